@@ -43,6 +43,14 @@ metrics_table! {
         /// Write-ahead log files that recovery would replay after a restart.
         pub wal_segments: IntGauge = gauge("tidelog_wal_segments");
 
+        // The disk's measured cost.
+        /// 1 while the disk is used as a network volume, because of its round trip.
+        pub disk_remote: IntGauge = gauge("tidelog_wal_disk_remote");
+        /// Time that the fastest recent group commits took, in seconds.
+        pub disk_round_trip: Gauge = float_gauge("tidelog_wal_disk_round_trip_seconds");
+        /// Unsynced bytes of a partition from which its batches are written only once.
+        pub early_threshold: IntGauge = gauge("tidelog_wal_early_threshold_bytes");
+
         // Recovery.
         /// Damaged frames found in the write-ahead log. Should be 0; more means a failing disk.
         pub wal_corrupt_records: IntCounter = counter("tidelog_wal_corrupt_records_total");

@@ -332,8 +332,12 @@ impl WalShared {
         cost.record(bytes, taken, now);
         self.pool.set_skips_zeros(cost.are_zeros_costly());
         if let Some(early_files) = &self.early_files {
-            early_files.set_own_sync_bytes_min(cost.own_sync_bytes_min(&self.config));
+            let bytes_min = cost.own_sync_bytes_min(&self.config);
+            early_files.set_own_sync_bytes_min(bytes_min);
+            self.metrics.early_threshold.set(bytes_min as i64);
         }
+        self.metrics.disk_remote.set(cost.is_remote().into());
+        self.metrics.disk_round_trip.set(cost.round_trip().unwrap_or_default().as_secs_f64());
     }
 
     /// Returns the bytes that one background job may have in flight on the disk.

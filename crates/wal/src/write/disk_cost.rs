@@ -5,21 +5,19 @@
 //!
 //! `docs/adr/0038-the-disks-measured-cost-decides.md` has the reasons.
 
+mod estimates;
+
 use std::time::{Duration, Instant};
 
 use tidelog_journal::env::IN_FLIGHT_MAX;
 
+use self::estimates::{Backoff, MeanGroup, RoundTrip, Throughput};
 use crate::config::WalConfig;
 
-/// A disk is remote if its fastest group commit took this long. On a local disk, threads and extra
-/// syncs cost more processor time than they save in waiting.
-const REMOTE_ROUND_TRIP: Duration = Duration::from_micros(400);
+/// The time of a group up to this size is about the round trip.
+const SMALL_GROUP_BYTES: u64 = 32 << 10;
 /// The time of a smaller group is mostly the round trip, and says little about the throughput.
 const LARGE_GROUP_BYTES: u64 = 256 << 10;
-/// The throughput covers about this many of the latest bytes.
-const WINDOW_BYTES: f64 = (16 << 20) as f64;
-/// The throughput that is assumed until a large group was written, in bytes per second.
-const ASSUMED_THROUGHPUT: f64 = (128 << 20) as f64;
 /// The number of groups that the average size covers.
 const AVERAGED_GROUPS: u64 = 8;
 /// How long a background job may delay a group commit.
@@ -35,8 +33,6 @@ const EARLY_GROUP_TIME_MAX: Duration = Duration::from_millis(300);
 /// Many early files don't pay on a disk if this many groups in a row each took half of that time,
 /// and longer than writing them twice.
 const COSTLY_GROUPS_MAX: u32 = 3;
-/// How long only the busiest partitions use early files after that.
-const EARLY_BACKOFF: Duration = Duration::from_secs(600);
 /// One operation takes as much of a remote disk's budget as this many bytes.
 const REMOTE_OPERATION_BYTES: u64 = 32 << 10;
 
@@ -46,19 +42,22 @@ pub(crate) type GroupBytes = (u64, u64);
 /// The measured cost of the disk that holds the WAL. Without measurements, the disk is local.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct DiskCost {
-    /// The time of the fastest group commit.
-    round_trip: Option<Duration>,
+    round_trip: RoundTrip,
     /// The throughput of large groups without early files. With them, a disk that seeks slowly
     /// would seem to have little throughput, and get more early files for it.
     sequential: Throughput,
     /// The throughput of all large groups.
     overall: Throughput,
+    /// The size of the last few groups, which reacts at once to a burst.
     average_group_bytes: u64,
+    /// The same over a second, which the few large groups after a stall hardly change.
+    mean_group: MeanGroup,
     written_bytes: u64,
     last_group_at: Option<Instant>,
     /// The number of consecutive groups whose early files were too costly.
     costly_groups: u32,
-    backoff_until: Option<Instant>,
+    /// While it lasts, only the busiest partitions use early files.
+    early_backoff: Backoff,
 }
 
 impl DiskCost {
@@ -71,16 +70,20 @@ impl DiskCost {
     ) {
         let bytes = wal_bytes + early_bytes;
         self.written_bytes += bytes;
-        self.round_trip = Some(self.round_trip.map_or(taken, |fastest| fastest.min(taken)));
+        self.round_trip.record(taken, early_bytes == 0 && bytes <= SMALL_GROUP_BYTES, now);
+        let elapsed = now.saturating_duration_since(self.last_group_at.unwrap_or(now));
+        self.mean_group.record(bytes, elapsed);
+        self.sequential.age_by(elapsed);
+        self.overall.age_by(elapsed);
         let earlier = if self.is_writer_active(now) { self.average_group_bytes } else { 0 };
         self.average_group_bytes = (earlier * (AVERAGED_GROUPS - 1) + bytes) / AVERAGED_GROUPS;
         self.last_group_at = Some(now);
         let is_costly = early_bytes > 0
             && taken > EARLY_GROUP_TIME_MAX / 2
-            && self.sequential.bytes_in(taken) > bytes + early_bytes;
+            && self.sequential_bytes_in(taken) > bytes + early_bytes;
         self.costly_groups = if is_costly { self.costly_groups.saturating_add(1) } else { 0 };
         if self.costly_groups >= COSTLY_GROUPS_MAX {
-            self.backoff_until = Some(now + EARLY_BACKOFF);
+            self.early_backoff.on_failure(now);
         }
         if bytes >= LARGE_GROUP_BYTES {
             self.overall.record(bytes, taken);
@@ -92,13 +95,18 @@ impl DiskCost {
 
     /// Returns whether each operation waits for a long round trip, as on a network volume.
     pub(crate) fn is_remote(&self) -> bool {
-        self.round_trip.is_some_and(|round_trip| round_trip >= REMOTE_ROUND_TRIP)
+        self.round_trip.is_remote
+    }
+
+    /// Returns the time of a small group on the otherwise idle disk, if any was measured.
+    pub(crate) fn round_trip(&self) -> Option<Duration> {
+        self.round_trip.time
     }
 
     /// Returns whether producers are writing, and leave the disk capacity to spare. Groups grow
     /// large once requests queue for it.
     pub(crate) fn is_lightly_loaded(&self, now: Instant) -> bool {
-        self.is_writer_active(now) && self.average_group_bytes < LARGE_GROUP_BYTES
+        self.is_writer_active(now) && self.mean_group.bytes() < LARGE_GROUP_BYTES
     }
 
     /// Returns the bytes of all recorded groups.
@@ -120,10 +128,10 @@ impl DiskCost {
     /// early file: what the disk could write during that round trip.
     pub(crate) fn own_sync_bytes_min(&self, config: &WalConfig) -> u64 {
         let most = config.own_sync_bytes_default();
-        match self.round_trip.filter(|_| self.is_remote()) {
-            Some(_) if self.backoff_until > self.last_group_at => most.saturating_mul(2),
+        match self.round_trip().filter(|_| self.is_remote()) {
+            Some(_) if self.early_backoff.until > self.last_group_at => most.saturating_mul(2),
             Some(round_trip) => {
-                self.sequential.bytes_in(round_trip).clamp(config.early_bytes_min / 2, most)
+                self.sequential_bytes_in(round_trip).clamp(config.early_bytes_min / 2, most)
             }
             None => most,
         }
@@ -160,29 +168,16 @@ impl DiskCost {
         self.average_group_bytes >= bytes_min
     }
 
+    /// Returns what the disk writes to one file in `time`. That isn't measured while every group
+    /// has early files, but it is no less than what those groups reach.
+    fn sequential_bytes_in(&self, time: Duration) -> u64 {
+        let is_outdated = !self.sequential.is_trusted() && self.overall.is_trusted();
+        let reached = if is_outdated { self.overall.bytes_in(time) } else { 0 };
+        self.sequential.trusted_bytes_in(time).max(reached)
+    }
+
     fn is_writer_active(&self, now: Instant) -> bool {
         self.last_group_at.is_some_and(|at| now.saturating_duration_since(at) < IDLE_AFTER)
-    }
-}
-
-/// The bytes and the time of the latest writes.
-#[derive(Debug, Clone, Copy, Default)]
-struct Throughput {
-    bytes: f64,
-    seconds: f64,
-}
-
-impl Throughput {
-    fn record(&mut self, bytes: u64, taken: Duration) {
-        let kept = WINDOW_BYTES / (WINDOW_BYTES + bytes as f64);
-        self.bytes = (self.bytes + bytes as f64) * kept;
-        self.seconds = (self.seconds + taken.as_secs_f64()) * kept;
-    }
-
-    /// Returns the bytes that the disk writes in `time`.
-    fn bytes_in(&self, time: Duration) -> u64 {
-        let rate = if self.seconds > 0.0 { self.bytes / self.seconds } else { ASSUMED_THROUGHPUT };
-        (rate * time.as_secs_f64()) as u64
     }
 }
 
@@ -232,8 +227,42 @@ mod tests {
             let taken = Duration::from_millis(millis);
             (0..groups).for_each(|_| cost.record((4096, 12 << 20), taken, now));
             assert_eq!(cost.own_sync_bytes_min(&config) >> 10, expected_kib, "{groups} {millis}");
-            cost.record((4096, 0), Duration::from_millis(1), now + EARLY_BACKOFF);
+            cost.record((4096, 0), Duration::from_millis(1), now + Duration::from_secs(5));
             assert_eq!(cost.own_sync_bytes_min(&config) >> 10, 128);
+        }
+    }
+
+    #[test]
+    fn the_threshold_follows_the_disk_although_every_group_has_early_files() {
+        for (before_mb_per_second, mb_per_second, expected_kib) in
+            [(1024, 128, 128), (16, 1024, 800)]
+        {
+            let mut now = Instant::now();
+            let mut cost = measured(800, before_mb_per_second, 1000, now);
+            for _ in 0..1100 {
+                now += Duration::from_millis(10);
+                cost.record((0, mb_per_second * 10_000), Duration::from_millis(10), now);
+            }
+            let bytes = cost.own_sync_bytes_min(&WalConfig::new("/data"));
+            assert_eq!((bytes + 512) >> 10, expected_kib, "{mb_per_second} MB/s");
+        }
+    }
+
+    #[test]
+    fn a_stall_does_not_end_a_light_load() {
+        let (mut cost, mut now) = (DiskCost::default(), Instant::now());
+        for (name, groups, kib, millis, is_light) in [
+            ("light", 3000, 48, 1, true),
+            ("a stall", 1, 48, 200, true),
+            ("its backlog", 20, 480, 2, true),
+            ("heavy", 250, 2000, 4, false),
+            ("light again", 1000, 48, 1, true),
+        ] {
+            for _ in 0..groups {
+                now += Duration::from_millis(millis);
+                cost.record((kib << 10, 0), Duration::from_millis(millis), now);
+            }
+            assert_eq!(cost.is_lightly_loaded(now), is_light, "{name}");
         }
     }
 
