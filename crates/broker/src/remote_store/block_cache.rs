@@ -32,6 +32,10 @@ const FAILURE_KEPT_FOR: Duration = Duration::from_secs(1);
 const SLOT_BYTES: u64 = 512;
 /// The most readers that are woken when there is room again. Others retry at their deadlines.
 const STARVED_MAX: usize = 1024;
+/// The blocks that are loaded ahead of a sequential reader. Their number doubles up to the limit
+/// whenever the reader has to wait for one.
+pub(super) const PREFETCH_BLOCKS_MIN: usize = 8;
+const PREFETCH_BLOCKS_MAX: usize = 32;
 
 /// A block, or the reason why it can't be read.
 pub type Loaded = Result<Arc<Block>, RemoteError>;
@@ -61,6 +65,10 @@ struct Slot {
     is_block: bool,
     bytes: u64,
     state: SlotState,
+    /// Whether a reader has waited for the load.
+    was_awaited: bool,
+    /// The blocks that the first read wanted loaded after this one.
+    prefetch_blocks: usize,
 }
 
 enum SlotState {
@@ -70,8 +78,8 @@ enum SlotState {
 
 /// The result of [`BlockCache::look_up`].
 pub(super) enum Lookup {
-    /// `is_sequential` is set for the first read of a block whose predecessor was read too.
-    Loaded { block: Loaded, is_sequential: bool },
+    /// `prefetch_blocks` is 0 except in the first read of a block whose predecessor was read too.
+    Loaded { block: Loaded, prefetch_blocks: usize },
     /// The caller must start a load for the slot of its offset.
     StartLoad,
     /// The wait is registered, for a load or for room.
@@ -156,15 +164,14 @@ impl BlockCache {
                 }
                 SlotState::Loaded(block, loaded_at) => (block.clone(), *loaded_at),
             };
-            let predecessor = (log, slot.start);
             let is_first_read = self.release(key);
+            let prefetch_blocks = if is_first_read { self.plan_prefetch(key) } else { 0 };
             self.evictable.promote(&key);
             if block.is_err() && loaded_at.elapsed() > FAILURE_KEPT_FOR {
                 self.evict(key);
             }
-            let is_sequential = is_first_read && self.evictable.contains(&predecessor);
             let waiters = if is_first_read { self.next_starved() } else { Waiters::default() };
-            return (Lookup::Loaded { block, is_sequential }, waiters);
+            return (Lookup::Loaded { block, prefetch_blocks }, waiters);
         }
         let has_load = wait.0.has_load.load(Ordering::Relaxed);
         let limit = if has_load { self.bytes_max / 2 } else { self.bytes_max };
@@ -213,12 +220,22 @@ impl BlockCache {
 
     /// Reserves a slot for a block that no reader has requested yet. Returns `None` if there is no
     /// room, and otherwise whether the caller must load it.
-    pub fn prefetch(&mut self, log: u64, offsets: Range<Offset>, bytes: u64) -> Option<bool> {
+    ///
+    /// `distance` counts the blocks between it and its reader. Distant blocks get a smaller part of
+    /// the budget, so that a fast reader leaves room for the next blocks of others.
+    pub fn prefetch(
+        &mut self,
+        log: u64,
+        offsets: Range<Offset>,
+        bytes: u64,
+        distance: usize,
+    ) -> Option<bool> {
         let key = (log, offsets.end);
         if self.slots.contains_key(&key) {
             return Some(false);
         }
-        self.has_room(bytes, self.bytes_max / 2).then(|| {
+        let divisor = if distance < PREFETCH_BLOCKS_MIN { 2 } else { 3 };
+        self.has_room(bytes, self.bytes_max / divisor).then(|| {
             self.insert(key, Some(offsets.start), bytes, Waiters::default());
             true
         })
@@ -226,7 +243,8 @@ impl BlockCache {
 
     /// Stores the result of a slot's load.
     pub fn finish(&mut self, key: SlotKey, block: Loaded) -> Waiters {
-        let (slot, mut waiters) = self.take_load(key);
+        let (mut slot, mut waiters) = self.take_load(key);
+        slot.was_awaited = !waiters.0.is_empty();
         let (bytes, now) = (if block.is_ok() { slot.bytes } else { SLOT_BYTES }, Instant::now());
         if block.is_err() {
             waiters.0.extend(self.next_starved().0);
@@ -236,6 +254,19 @@ impl BlockCache {
         self.bytes += bytes;
         self.held_bytes += bytes;
         waiters
+    }
+
+    /// Decides at a block's first read how many blocks to load after it.
+    fn plan_prefetch(&mut self, key: SlotKey) -> usize {
+        let predecessor = (key.0, self.slots[&key].start);
+        if !self.evictable.contains(&predecessor) {
+            return 0;
+        }
+        let before = self.slots[&predecessor].prefetch_blocks;
+        let slot = self.slots.get_mut(&key).expect("a block that is read must have a slot");
+        let wanted = if slot.was_awaited { 2 * before } else { before };
+        slot.prefetch_blocks = wanted.clamp(PREFETCH_BLOCKS_MIN, PREFETCH_BLOCKS_MAX);
+        slot.prefetch_blocks
     }
 
     /// Returns whether the held slots stay within `limit` with one more. The first always does.
@@ -249,7 +280,8 @@ impl BlockCache {
     fn insert(&mut self, key: SlotKey, block_start: Option<Offset>, bytes: u64, waiters: Waiters) {
         let (start, is_block) = (block_start.unwrap_or(key.1.plus(-1)), block_start.is_some());
         let (bytes, state) = (bytes + SLOT_BYTES, SlotState::Loading(waiters));
-        let other = self.slots.insert(key, Slot { start, is_block, bytes, state });
+        let slot = Slot { start, is_block, bytes, state, was_awaited: false, prefetch_blocks: 0 };
+        let other = self.slots.insert(key, slot);
         assert!(other.is_none(), "two loads share the slot at offset {}", key.1);
         self.bytes += bytes;
         self.held_bytes += bytes;
@@ -289,5 +321,43 @@ impl BlockCache {
     fn next_starved(&mut self) -> Waiters {
         let mut waiting = std::iter::from_fn(|| self.starved.pop_front());
         Waiters(waiting.find(|waiter| waiter.strong_count() > 0).into_iter().collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn more_is_loaded_ahead_only_of_a_reader_that_waits() {
+        let (mut cache, wait) = (BlockCache::new(224 * MIB), LoadWait::default());
+        let reads = [(true, 0), (true, 8), (false, 8), (true, 16), (true, 32), (true, 32)];
+        for (offset, (waits, expected)) in (0..).map(Offset).zip(reads) {
+            assert_eq!(cache.prefetch(0, offset..offset.plus(1), MIB, 0), Some(true));
+            if waits {
+                assert!(matches!(cache.look_up((0, offset), MIB, &wait).0, Lookup::Waiting));
+            }
+            let key = (0, offset.plus(1));
+            cache.finish(key, Err(RemoteError::stopping())).wake();
+            cache.release(key);
+            assert_eq!(cache.plan_prefetch(key), expected, "at {offset}");
+        }
+    }
+
+    #[test]
+    fn a_fast_reader_leaves_room_to_load_ahead_of_the_next() {
+        for (budget_mib, expected) in [(21, [8, 2]), (56, [18, 8]), (224, [32, 32])] {
+            let mut cache = BlockCache::new(budget_mib * MIB);
+            let blocks = [0, 1].map(|log| {
+                let load = |distance| {
+                    let start = Offset(distance as i64);
+                    cache.prefetch(log, start..start.plus(1), MIB, distance)
+                };
+                (0..PREFETCH_BLOCKS_MAX).map_while(load).count()
+            });
+            assert_eq!(blocks, expected, "{budget_mib} MiB");
+        }
     }
 }

@@ -27,11 +27,9 @@ use tokio::{runtime::Handle, time::timeout};
 
 use super::{
     Activity, LogFolder, Pacer, RemoteError, RemoteStore,
-    block_cache::{BlockCache, LoadWait, Loaded, Lookup, SlotKey},
+    block_cache::{BlockCache, LoadWait, Loaded, Lookup, PREFETCH_BLOCKS_MIN, SlotKey},
 };
 
-/// The most blocks that are loaded ahead of a sequential reader.
-const PREFETCH_BLOCKS: usize = 8;
 /// How often a reader that found no room in the cache tries again.
 const ROOM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The memory for an index's bookkeeping.
@@ -146,9 +144,9 @@ impl LogReader {
         let (lookup, waiters) = lock(blocks).look_up((self.cache_key, offset), *block_bytes, wait);
         waiters.wake();
         match lookup {
-            Lookup::Loaded { block, is_sequential } => {
-                if let Some(block) = block.as_ref().ok().filter(|_| is_sequential) {
-                    runtime.spawn(self.clone().prefetch(block.end()));
+            Lookup::Loaded { block, prefetch_blocks } => {
+                if let Some(block) = block.as_ref().ok().filter(|_| prefetch_blocks > 0) {
+                    runtime.spawn(self.clone().prefetch(block.end(), prefetch_blocks));
                 }
                 RemoteRead::Ready(block)
             }
@@ -221,19 +219,24 @@ impl LogReader {
     }
 
     /// Starts to load the blocks from `from` on. The reader finds any error when it gets there.
-    async fn prefetch(self, mut from: Offset) {
-        for _ in 0..PREFETCH_BLOCKS {
+    async fn prefetch(self, mut from: Offset, blocks: usize) {
+        for distance in 0..blocks {
             if from >= self.local_start {
                 return;
             }
             let Ok(Some(found)) = self.locate(from, i64::MIN).await else { return };
             let (offsets, bytes) = (found.offsets(), found.bytes());
             from = offsets.end;
-            let is_new = lock(&self.reader.blocks).prefetch(self.cache_key, offsets, bytes);
+            let is_new =
+                lock(&self.reader.blocks).prefetch(self.cache_key, offsets, bytes, distance);
             match is_new {
                 Some(true) => {
                     if found.block.position.start == 0 {
                         self.reader.runtime.spawn(self.clone().prefetch_index(found.chunk_end));
+                        if blocks > PREFETCH_BLOCKS_MIN {
+                            let next = self.clone().prefetch_index_after(found.chunk_end);
+                            self.reader.runtime.spawn(next);
+                        }
                     }
                     self.reader.runtime.spawn(self.clone().load_block(found));
                 }
@@ -247,6 +250,13 @@ impl LogReader {
     async fn prefetch_index(self, offset: Offset) {
         if offset < self.local_start {
             let _ = self.locate(offset, i64::MIN).await;
+        }
+    }
+
+    /// Loads the index after that one, because a fast reader takes two chunks in a round trip.
+    async fn prefetch_index_after(self, offset: Offset) {
+        if let Ok([chunk, ..]) = self.extents_from(offset).await.as_deref() {
+            self.prefetch_index(chunk.end).await;
         }
     }
 
