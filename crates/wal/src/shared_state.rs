@@ -114,6 +114,10 @@ pub(crate) struct WalShared {
 #[derive(Debug, Default)]
 struct ColdQueue {
     jobs: VecDeque<ColdJob>,
+    /// Whether the reader thread is running slow jobs.
+    is_reader_blocked: bool,
+    /// The jobs that arrived meanwhile. The cache reader runs them, or moves them to `jobs`.
+    unsorted: VecDeque<ColdJob>,
     /// Whether the reader thread has exited.
     is_closed: bool,
 }
@@ -148,6 +152,7 @@ pub(crate) struct Wakers {
     pub(crate) preallocator: ThreadWaker,
     pub(crate) remover: ThreadWaker,
     pub(crate) reader: ThreadWaker,
+    pub(crate) cache_reader: ThreadWaker,
     pub(crate) cleaner: ThreadWaker,
 }
 
@@ -359,18 +364,46 @@ impl WalShared {
     /// closed.
     pub(crate) fn queue_cold(&self, job: ColdJob) -> Result<(), ColdJob> {
         let mut cold = lock(&self.cold);
-        if cold.is_closed || cold.jobs.len() >= COLD_JOBS_MAX {
+        if cold.is_closed || cold.len() >= COLD_JOBS_MAX {
             return Err(job);
+        }
+        let (queue, waker) = match cold.is_reader_blocked {
+            true => (&mut cold.unsorted, &self.wakers.cache_reader),
+            false => (&mut cold.jobs, &self.wakers.reader),
+        };
+        queue.push_back(job);
+        drop(cold);
+        waker.wake();
+        Ok(())
+    }
+
+    /// Sets whether new jobs go to the cache reader first.
+    pub(crate) fn set_reader_blocked(&self, is_blocked: bool) {
+        let ColdQueue { jobs, is_reader_blocked, unsorted, .. } = &mut *lock(&self.cold);
+        *is_reader_blocked = is_blocked;
+        jobs.append(unsorted);
+    }
+
+    /// Takes the next job for the cache reader.
+    pub(crate) fn next_unsorted_cold(&self) -> Option<ColdJob> {
+        lock(&self.cold).unsorted.pop_front()
+    }
+
+    /// Passes a job from the cache reader to the reader thread. Returns it if that has exited.
+    pub(crate) fn queue_uncached(&self, job: ColdJob) -> Option<ColdJob> {
+        let mut cold = lock(&self.cold);
+        if cold.is_closed {
+            return Some(job);
         }
         cold.jobs.push_back(job);
         drop(cold);
         self.wakers.reader.wake();
-        Ok(())
+        None
     }
 
     /// Returns whether the reader thread's queue holds enough jobs for its next two steps.
     pub(crate) fn is_reader_saturated(&self) -> bool {
-        lock(&self.cold).jobs.len() >= 2 * IN_FLIGHT_MAX
+        lock(&self.cold).len() >= 2 * IN_FLIGHT_MAX
     }
 
     /// Takes the jobs that the reader thread runs together: the first, and as many as fit into the
@@ -546,6 +579,12 @@ impl WalShared {
     pub(crate) fn close(&self) {
         self.queue().is_closing = true;
         self.budget.set_rejection(Some(StorageError::Closed));
+    }
+}
+
+impl ColdQueue {
+    fn len(&self) -> usize {
+        self.jobs.len() + self.unsorted.len()
     }
 }
 

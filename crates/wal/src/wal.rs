@@ -439,6 +439,7 @@ impl Wal {
         let mut threads = std::mem::take(&mut *lock(&self.running.threads)).into_iter();
         self.shared.wakers.writer.wake();
         self.shared.wakers.reader.wake();
+        self.shared.wakers.cache_reader.wake();
         // Join the writer first, because the other threads still have to process its last frames.
         if let Some(writer) = threads.next() {
             join(writer);
@@ -485,6 +486,9 @@ impl Wal {
             |w| &w.preallocator,
             move || preallocator.resize_and_step(Instant::now()),
         )?);
+        let cache_reader = reader.clone();
+        let step_cached = move || Ok(cache_reader.step_cached());
+        threads.push(spawn("wal-cached", shared, |w| &w.cache_reader, step_cached)?);
         threads.push(spawn("wal-reader", shared, |w| &w.reader, move || reader.step())?);
         threads.push(spawn("wal-remover", shared, |w| &w.remover, move || remover.step())?);
         Ok(())

@@ -1,4 +1,7 @@
 //! The reader thread: serves the reads and timestamp searches that need the disk, several at once.
+//!
+//! While it waits for the disk, a second thread, the *cache reader*, serves the reads whose bytes
+//! are in the page cache.
 
 use std::{
     ops::Range,
@@ -81,6 +84,13 @@ impl ColdJob {
         }
     }
 
+    fn is_cached(&self) -> bool {
+        let (ColdJob::Read { log, read, .. } | ColdJob::Send { log, read, .. }) = self else {
+            return false;
+        };
+        log.reader().is_some_and(|reader| reader.is_cached(read.from, read.max_bytes as u64))
+    }
+
     fn is_abandoned(&self) -> bool {
         match self {
             ColdJob::Read { done, .. } => done.is_abandoned(),
@@ -103,12 +113,12 @@ impl ColdJob {
     }
 }
 
-/// The state of the thread that reads segment files.
-#[derive(Debug)]
+/// The state of a thread that reads segment files.
+#[derive(Debug, Clone)]
 pub(crate) struct ColdReader {
     shared: Arc<WalShared>,
     files: Arc<FileCache>,
-    streams: Mutex<ReadStreams<FileRegion>>,
+    streams: Arc<Mutex<ReadStreams<FileRegion>>>,
     idle_steps: u32,
     /// Whether enough of the last step's jobs were slow for the next ones to get threads.
     is_disk_bound: bool,
@@ -116,7 +126,7 @@ pub(crate) struct ColdReader {
 
 impl ColdReader {
     pub(crate) fn new(shared: Arc<WalShared>, files: Arc<FileCache>) -> ColdReader {
-        ColdReader { shared, files, streams: Mutex::default(), idle_steps: 0, is_disk_bound: true }
+        ColdReader { shared, files, streams: Arc::default(), idle_steps: 0, is_disk_bound: true }
     }
 
     /// Runs the next queued jobs, or reads ahead if the queue is empty.
@@ -131,14 +141,28 @@ impl ColdReader {
         self.files.set_read_share(self.shared.background_bytes_max() / jobs.len() as u64);
         let in_flight_max =
             if self.is_disk_bound { self.shared.config.open_files_max.read_jobs() } else { 1 };
+        self.shared.set_reader_blocked(self.is_disk_bound);
         let durations = concurrently(&*self.shared.fs, in_flight_max, jobs, |job| {
             let started = Instant::now();
             self.run(job);
             started.elapsed()
         });
+        self.shared.set_reader_blocked(false);
         let slow_jobs = durations.iter().filter(|duration| **duration >= SLOW_JOB_MIN).count();
         self.is_disk_bound = 4 * slow_jobs >= durations.len();
         Ok(Step::Worked)
+    }
+
+    /// The cache reader's step: runs the next job, or passes it on if it needs the disk.
+    pub(crate) fn step_cached(&self) -> Step {
+        let Some(job) = self.shared.next_unsorted_cold() else {
+            return if self.shared.queue().is_closing { Step::Done } else { Step::Idle };
+        };
+        let kept = if job.is_cached() { Some(job) } else { self.shared.queue_uncached(job) };
+        if let Some(job) = kept {
+            self.run(job);
+        }
+        Step::Worked
     }
 
     fn run(&self, job: ColdJob) {

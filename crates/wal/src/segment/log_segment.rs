@@ -340,6 +340,19 @@ impl Segment {
         Ok(self.try_intervals(files, extent, from, max_bytes)?.unwrap_or_default())
     }
 
+    /// Returns `Some` if the page cache has the index, and `max_bytes` of batches from `from` on.
+    pub(super) fn if_cached(&self, files: &FileCache, from: Offset, max_bytes: u64) -> Option<()> {
+        let if_cached = |id, path: &Path, part: Range<u64>| {
+            let len = part.end.saturating_sub(part.start) as usize;
+            files.read(id, path).ok()?.if_cached(part.start, len).map(drop)
+        };
+        let extent = self.extent_if_known()?;
+        if_cached(self.index_id, &self.index, 0..entry_position(extent.entries))?;
+        let first = self.search(files, extent, &|interval| interval.next > from).ok()??.1?;
+        let end = first.end_position().saturating_add(max_bytes).min(extent.bytes());
+        if_cached(self.log_id, &self.log, first.position..end)
+    }
+
     /// Returns the first index interval for which `reaches` is true. `reaches` must also be true
     /// for all later intervals.
     pub(crate) fn first_interval(

@@ -132,6 +132,13 @@ impl SegmentReader {
         Ok(read)
     }
 
+    /// Returns whether the page cache has all that a read from `from` needs.
+    pub(crate) fn is_cached(&self, from: Offset, max_bytes: u64) -> bool {
+        let Ok(view) = self.open_view() else { return false };
+        let Ok(Some((segment, _))) = self.locate(&view, from) else { return false };
+        segment.if_cached(&self.files, from, max_bytes).is_some()
+    }
+
     /// Reads ahead the bytes that a read from `from` would need, if they are large enough to be
     /// worth it. Errors are ignored, because the actual read reports them.
     pub(crate) fn read_ahead(&self, from: Offset, max_bytes: u64) -> Option<FileRegion> {
