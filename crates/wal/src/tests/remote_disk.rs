@@ -148,7 +148,7 @@ fn a_group_is_repeated_unchanged_although_its_limit_has_fallen() {
     let mut test = Test::with_config(20, true, WalConfig { commit_bytes_max: 8 << 10, ..config() });
     let shared = Arc::clone(test.node.wal.shared());
     let record_group = |taken| shared.record_group((0, 1 << 40), taken, Instant::now());
-    record_group(Duration::from_secs(1));
+    record_group(Duration::from_secs(1 << 20)); // 1 MiB a second
     [10; 4].into_iter().for_each(|batches| _ = test.write(batches));
     test.enqueue(2);
     test.faults.inject(Fault::enospc(Call::Write).on_path("wal/0").times(1));
