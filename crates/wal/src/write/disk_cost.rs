@@ -18,6 +18,9 @@ use crate::config::WalConfig;
 const SMALL_GROUP_BYTES: u64 = 32 << 10;
 /// The time of a smaller group is mostly the round trip, and says little about the throughput.
 const LARGE_GROUP_BYTES: u64 = 256 << 10;
+/// From this size of groups on, a local disk has no throughput to spare for zeros. It is below a
+/// large group, which a few clients with five requests in flight can't fill however long they wait.
+const LOCAL_ZEROS_GROUP_BYTES: u64 = 128 << 10;
 /// The number of groups that the average size covers.
 const AVERAGED_GROUPS: u64 = 8;
 /// How long a background job may delay a group commit.
@@ -164,7 +167,7 @@ impl DiskCost {
     /// each group in that file also syncs the file's metadata.
     pub(crate) fn are_zeros_costly(&self) -> bool {
         let bytes_min =
-            if self.is_remote() { REMOTE_OPERATION_BYTES / 2 } else { LARGE_GROUP_BYTES };
+            if self.is_remote() { REMOTE_OPERATION_BYTES / 2 } else { LOCAL_ZEROS_GROUP_BYTES };
         self.average_group_bytes >= bytes_min
     }
 
@@ -271,7 +274,7 @@ mod tests {
         let is_costly = |(round_trip_us, group_kib)| {
             measured(round_trip_us, 128, group_kib, Instant::now()).are_zeros_costly()
         };
-        let found = [(100, 32), (100, 512), (800, 8), (800, 32)].map(is_costly);
+        let found = [(100, 32), (100, 160), (800, 8), (800, 32)].map(is_costly);
         assert_eq!(found, [false, true, false, true]);
     }
 }
