@@ -431,6 +431,7 @@ impl Writer {
     fn advance_durable_ends(&mut self, frames: usize) -> (u64, Vec<(Arc<LogInner>, Offset)>) {
         let mut advanced = std::mem::take(&mut self.advanced);
         let mut bytes = 0;
+        prefetch_reference_counts(self.pending.range(..frames).flat_map(|queued| &queued.entry));
         for queued in self.pending.drain(..frames) {
             bytes += queued.entry.as_ref().map_or(0, Entry::memory_bytes);
             let mut state = queued.log.state();
@@ -562,6 +563,12 @@ impl GroupBuffer {
         }
         slices
     }
+}
+
+/// Loads the batches' reference counts into the CPU cache. These misses overlap, unlike those of
+/// the atomic updates that drop the batches.
+fn prefetch_reference_counts<'a>(entries: impl Iterator<Item = &'a Entry>) {
+    std::hint::black_box(entries.filter(|entry| entry.records.is_unique()).count());
 }
 
 fn group_limits(shared: &WalShared) -> GroupLimits {
