@@ -37,6 +37,8 @@ pub struct WalConfig {
     /// The bytes that a spill pass leaves in the page cache before it syncs them. The WAL's syncs
     /// queue behind that writeback.
     pub spill_dirty_bytes_max: u64,
+    /// The partitions that the spill may write at once on a local disk. `wal.spill.threads`
+    pub spill_threads: usize,
     /// The limit on bytes queued for the WAL writer. Appends wait at the limit.
     /// `wal.queue.max.bytes`
     pub queue_bytes_max: u64,
@@ -93,6 +95,7 @@ impl WalConfig {
             tail_bytes_base: 48 << 20,
             unspilled_age_max: Duration::from_secs(30),
             spill_dirty_bytes_max: 2 << 20,
+            spill_threads: 1,
             queue_bytes_max: 32 << 20,
             wal_bytes_max: 1 << 30,
             file_bytes: 64 << 20,

@@ -2,8 +2,8 @@
 //! recycles WAL files.
 //!
 //! [`plan`] decides what a pass does and in which order; this module executes it. A truncation
-//! between two effects is detected through the partition's truncation count. This one thread does
-//! all of it, so no other thread writes segments or checkpoints.
+//! between two effects is detected through the partition's truncation count. Only this thread
+//! writes segments and checkpoints, with short-lived threads that end within one effect.
 
 mod enforce_retention;
 mod pace;
@@ -261,6 +261,7 @@ impl Spill {
             pass_start,
             pace: SpillPace::new(
                 logs.values().map(|log| log.state().tail.unspilled_bytes()),
+                self.visits_per_second(),
                 cost.written_bytes(),
                 started,
             ),

@@ -29,7 +29,8 @@ settings! {
         /// Lets an empty directory replace one that had the only complete replica of a partition.
         /// Those records are then lost. Remove the setting after the start.
         node_accept_loss: bool = "node.accept.loss", Kind::Boolean, "false";
-        /// Sets 32 MiB of the disk aside, so that the node can start and vote when it is full.
+        /// Sets up to 32 MiB of the disk aside, so that the node can start and vote when it is
+        /// full.
         node_disk_reserve_enable: bool = "node.disk.reserve.enable", Kind::Boolean, "true";
         /// Keeps new replicas off this node, if it is `*` or the path in `log.dirs`. The replicas
         /// that the node has stay there, unless a rebalance moves them.
@@ -654,6 +655,9 @@ settings! {
         /// Maximum bytes that are written to the write-ahead log under one sync.
         wal_commit_max_bytes: i64 = "wal.commit.max.bytes",
             Kind::Long { min: 4096, max: 1_073_741_824 }, "4194304";
+        /// Threads that copy records to segment files on a local disk when one falls behind. 0
+        /// means one for every four cores, up to 8.
+        wal_spill_threads: i32 = "wal.spill.threads", Kind::Int { min: 0, max: 8 }, "0";
         /// Segment files that are kept open for reading, fewer if the process may open few files.
         /// Each takes a file descriptor.
         wal_open_files_max: i32 = "wal.open.files.max", Kind::Int { min: 8, max: INT_MAX }, "1024";

@@ -434,6 +434,10 @@ pub fn wal_config(settings: &BrokerSettings, dir: &Path) -> WalConfig {
             "page-cache" => Durability::PageCache,
             _ => Durability::Synced,
         },
+        spill_threads: match count(settings.wal_spill_threads) {
+            0 => std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 4).max(1)),
+            threads => threads,
+        },
         open_files_max: count(settings.wal_open_files_max).into(),
         index_interval_bytes: u32::try_from(settings.log_index_interval_bytes)
             .expect("log.index.interval.bytes must not be negative"),

@@ -38,6 +38,16 @@ impl TailEntry {
     }
 }
 
+/// Batches that have left the tail cache.
+pub(crate) struct Evicted(Vec<TailEntry>);
+
+impl Evicted {
+    /// Drops the batches, and returns the bytes freed.
+    pub(crate) fn free(self) -> u64 {
+        self.0.iter().map(TailEntry::bytes).sum()
+    }
+}
+
 /// A partition's cached batches in offset order. Damaged ranges may leave gaps, but batches never
 /// overlap.
 #[derive(Debug, Default)]
@@ -100,15 +110,12 @@ impl Tail {
         bytes
     }
 
-    /// Evicts spilled batches that end at or below `through`, and returns the bytes freed.
-    pub(crate) fn evict(&mut self, through: Offset) -> u64 {
-        let mut bytes = 0;
-        while self.spilled > 0
-            && let Some(front) = self.entries.pop_front_if(|front| front.last <= through)
-        {
-            self.spilled -= 1;
-            bytes += front.bytes();
-        }
+    /// Removes the spilled batches that end at or below `through`. Returns them, so that the caller
+    /// can free them without the log's lock.
+    pub(crate) fn evict(&mut self, through: Offset) -> Evicted {
+        let count = self.entries.partition_point(|entry| entry.last <= through).min(self.spilled);
+        let evicted = Evicted(self.entries.drain(..count).collect());
+        self.spilled -= count;
         assert!(
             self.spilled <= self.entries.len(),
             "{} cached batches count as flushed, but the cache has only {}",
@@ -118,7 +125,7 @@ impl Tail {
         if self.entries.len() <= self.entries.capacity() / 4 {
             self.entries.shrink_to(2 * self.entries.len());
         }
-        bytes
+        evicted
     }
 
     /// Marks all batches below `end` as spilled to segments.

@@ -9,9 +9,11 @@
 
 use std::time::{Duration, Instant};
 
-/// The partitions that the spill visits in a second under a light load. A partition's batches stay
-/// unspilled until its turn comes again.
+/// The partitions that the spill visits in a second under a light load, at most for each of its
+/// threads. A partition's batches stay unspilled until its turn comes again.
 const VISITS_PER_SECOND: f64 = 256.0;
+/// More visits than those of one thread only serve to give each partition a turn this often.
+const CYCLE_SECONDS: f64 = 8.0;
 /// A visit to a partition's files costs at least as much as writing this many bytes.
 pub(super) const VISIT_BYTES: u64 = 32 << 10;
 /// The bytes that a pass may write for each byte that the WAL writes meanwhile.
@@ -23,11 +25,16 @@ const PASS_SECONDS_MAX: f64 = 2.0;
 /// this.
 const PASSES_PER_CYCLE: f64 = 8.0;
 
+/// Returns the rate of visits in a directory with this number of logs.
+pub(super) fn visits_per_second(logs: usize, threads: usize) -> f64 {
+    (logs as f64 / CYCLE_SECONDS).min(threads as f64 * VISITS_PER_SECOND).max(VISITS_PER_SECOND)
+}
+
 /// Returns how many partitions have their turn `elapsed` after the last ones, in a directory with
 /// this number of logs. Returns 0 while those are too few for a pass.
-pub(super) fn visits_due(elapsed: Duration, logs: usize) -> usize {
+pub(super) fn visits_due(elapsed: Duration, logs: usize, visits_per_second: f64) -> usize {
     let least = (logs as f64 / PASSES_PER_CYCLE).max(VISITS_PER_SECOND);
-    let due = elapsed.as_secs_f64() * VISITS_PER_SECOND;
+    let due = elapsed.as_secs_f64() * visits_per_second;
     if due < least { 0 } else { due.min(3.0 * least) as usize }
 }
 
@@ -46,6 +53,7 @@ impl SpillPace {
     /// `visits` has the bytes that the pass writes to each partition.
     pub(super) fn new(
         visits: impl Iterator<Item = u64>,
+        visits_per_second: f64,
         wal_bytes: u64,
         now: Instant,
     ) -> SpillPace {
@@ -54,7 +62,7 @@ impl SpillPace {
         SpillPace {
             started: now,
             wal_bytes_before: wal_bytes,
-            bytes_per_second_min: in_time.max(VISITS_PER_SECOND * VISIT_BYTES as f64),
+            bytes_per_second_min: in_time.max(visits_per_second * VISIT_BYTES as f64),
             spent_bytes: 0,
         }
     }
@@ -86,9 +94,16 @@ mod tests {
             (4000, 10_000, 0),
             (5000, 10_000, 1280),
         ] {
-            let due = visits_due(Duration::from_millis(millis), logs);
+            let due = visits_due(Duration::from_millis(millis), logs, visits_per_second(logs, 1));
             assert_eq!(due, expected, "{logs} logs after {millis} ms");
         }
+    }
+
+    #[test]
+    fn more_threads_visit_faster_only_among_many_partitions() {
+        let cases = [(2000, 8), (10_000, 1), (10_000, 2), (10_000, 8), (100_000, 8)];
+        let rates = cases.map(|(logs, threads)| visits_per_second(logs, threads) as u64);
+        assert_eq!(rates, [256, 256, 512, 1250, 2048]);
     }
 
     #[test]
@@ -101,7 +116,7 @@ mod tests {
             (256, 64, 0, 2000),
             (4, 65_536, 200, 678),
         ] {
-            let mut pace = SpillPace::new((0..visits).map(|_| kib << 10), 77, start);
+            let mut pace = SpillPace::new((0..visits).map(|_| kib << 10), 256.0, 77, start);
             (0..visits).for_each(|_| pace.on_visit(kib << 10));
             let is_done = |millis: &u64| {
                 let wal_bytes = 77 + (wal_mib_per_second << 20) * millis / 1000;

@@ -189,7 +189,8 @@ impl Spill {
         if is_small || self.retention_scan.is_some() || !shared.disk_cost().is_lightly_loaded(now) {
             return 0;
         }
-        let due = visits_due(now - self.schedule.last_turn, shared.logs().len());
+        let logs = shared.logs().len();
+        let due = visits_due(now - self.schedule.last_turn, logs, self.visits_per_second());
         if due > 0 {
             self.schedule.last_turn = now;
         }

@@ -6,10 +6,14 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
+use tidelog_journal::env::concurrently;
 use tidelog_types::Offset;
 
 use super::{Spill, SpillPass};
-use crate::{read::tail_cache::TailEntry, shared_state::LogInner};
+use crate::{
+    read::tail_cache::TailEntry,
+    shared_state::{LogInner, WalShared},
+};
 
 /// Batches are evicted in steps of the tail cache's base size divided by this, so that the newest
 /// stay cached. An idle node keeps one step.
@@ -23,6 +27,13 @@ pub(super) struct Evictable {
     pub(super) log: Arc<LogInner>,
     through: Offset,
     pub(super) bytes: u64,
+}
+
+impl Evictable {
+    fn evict(self, shared: &WalShared) {
+        let evicted = self.log.state().tail.evict(self.through);
+        shared.budget.release(0, evicted.free());
+    }
 }
 
 /// Spreads the eviction of earlier passes' batches over the writes of one pass.
@@ -148,7 +159,10 @@ impl Spill {
     /// they stay cached for readers that lag slightly.
     pub(super) fn evict(&mut self, kept_bytes: u64) {
         while self.evictable_bytes > kept_bytes && self.is_memory_tight() {
-            self.evict_oldest();
+            match self.threads() {
+                1 => self.take_oldest().evict(&self.shared),
+                threads => self.evict_on(threads, kept_bytes),
+            }
         }
         self.shared.staging.shrink_heap();
     }
@@ -156,7 +170,7 @@ impl Spill {
     /// Evicts nearly everything, because the node is idle.
     pub(super) fn release_idle_memory(&mut self) {
         while self.evictable_bytes > self.shared.config.tail_base() / EVICTION_DIVISOR {
-            self.evict_oldest();
+            self.take_oldest().evict(&self.shared);
         }
         self.evictable.shrink_to_fit();
         self.files.buffers().clear();
@@ -173,7 +187,18 @@ impl Spill {
         }
     }
 
-    fn evict_oldest(&mut self) {
+    /// Evicts a step's bytes for each thread. Freeing small batches costs as much as writing them.
+    fn evict_on(&mut self, threads: usize, kept_bytes: u64) {
+        let bytes = threads as u64 * self.shared.config.tail_base() / EVICTION_DIVISOR;
+        let kept_bytes = kept_bytes.max(self.evictable_bytes.saturating_sub(bytes));
+        let mut runs = vec![self.take_oldest()];
+        while self.evictable_bytes > kept_bytes {
+            runs.push(self.take_oldest());
+        }
+        concurrently(&*self.shared.fs, threads, runs, |run| run.evict(&self.shared));
+    }
+
+    fn take_oldest(&mut self) -> Evictable {
         let next = self
             .evictable
             .pop_front()
@@ -185,8 +210,7 @@ impl Spill {
             self.evictable_bytes
         );
         self.evictable_bytes -= next.bytes;
-        let bytes = next.log.state().tail.evict(next.through);
-        self.shared.budget.release(0, bytes);
+        next
     }
 
     fn is_memory_tight(&self) -> bool {

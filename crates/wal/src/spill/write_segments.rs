@@ -21,7 +21,7 @@ use tidelog_types::{Entry, Offset, TopicIdPartition};
 use super::plan::select;
 use super::{
     PartitionSpill, Spill, SpillPass,
-    pace::SpillPace,
+    pace::{self, SpillPace},
     plan::{PassStart, SpillSelection, SpilledBatches},
     tail_cache_eviction::EvictionPace,
 };
@@ -66,7 +66,7 @@ impl Spill {
         let mut logs = pass.logs.values().peekable();
         let (mut unsynced, mut dirty_bytes) = (Vec::new(), 0);
         while logs.peek().is_some() {
-            let bytes_max = self.wave_bytes_max();
+            let (bytes_max, threads) = (self.wave_bytes_max(), self.threads() as u64);
             // The segment and its index each take an operation.
             let visit_bytes = 2 * self.shared.disk_cost().operation_bytes();
             let (mut wave, mut wave_bytes) = (Vec::new(), dirty_bytes);
@@ -75,7 +75,7 @@ impl Spill {
                 dirty_bytes += dirty_bytes_of(&self.files, copied_bytes) + visit_bytes;
                 wave_bytes += copied_bytes + visit_bytes;
                 wave.push(write);
-                if wave_bytes.max(dirty_bytes) >= bytes_max {
+                if (wave_bytes / threads).max(dirty_bytes) >= bytes_max {
                     break;
                 }
             }
@@ -121,15 +121,41 @@ impl Spill {
     }
 
     pub(super) fn partitions_in_flight_max(&self) -> usize {
-        let config = &self.shared.config;
-        let affordable = (config.tail_bytes_max / TAIL_BYTES_PER_PARTITION)
-            .min(config.open_files_max.writing as u64 / DESCRIPTORS_PER_PARTITION)
-            .clamp(1, PARTITIONS_IN_FLIGHT_MAX);
-        match self.shared.is_writer_done() {
-            // A node that stops right after its start has not measured its disk.
-            true => affordable as usize,
-            false => self.shared.disk_cost().writes_in_flight_max().min(affordable as usize),
+        // A node that stops right after its start has not measured its disk.
+        match self.shared.disk_cost().is_remote() || self.shared.is_writer_done() {
+            true => self.affordable_threads(),
+            false => self.threads(),
         }
+    }
+
+    /// Returns how many threads share the copying and the eviction now. Writes in parallel delay
+    /// group commits, so one thread works for as long as it keeps up.
+    pub(crate) fn threads(&self) -> usize {
+        let is_behind = self.unspilled_bytes() > self.shared.config.tail_base()
+            && !self.may_pace(Instant::now());
+        if is_behind { self.threads_max() } else { 1 }
+    }
+
+    /// A remote disk's budget limits the spill before the processor does.
+    fn threads_max(&self) -> usize {
+        match self.shared.disk_cost().is_remote() {
+            true => 1,
+            false => self.shared.config.spill_threads.clamp(1, self.affordable_threads()),
+        }
+    }
+
+    /// Returns how many threads the memory and the file descriptors allow.
+    fn affordable_threads(&self) -> usize {
+        let config = &self.shared.config;
+        (config.tail_bytes_max / TAIL_BYTES_PER_PARTITION)
+            .min(config.open_files_max.writing as u64 / DESCRIPTORS_PER_PARTITION)
+            .clamp(1, PARTITIONS_IN_FLIGHT_MAX) as usize
+    }
+
+    /// Returns how many partitions have their turn in a second.
+    pub(super) fn visits_per_second(&self) -> f64 {
+        let logs = self.shared.logs().len();
+        pace::visits_per_second(logs, self.threads_max())
     }
 
     /// Waits while the pass is ahead of its pace.

@@ -382,7 +382,7 @@ impl World {
         // Evict the spilled batches first, so that the check sees what is on disk.
         for other in node.wal.shared().all_logs() {
             let spilled = other.state().spilled_end;
-            let bytes = other.state().tail.evict(spilled.plus(-1));
+            let bytes = other.state().tail.evict(spilled.plus(-1)).free();
             node.wal.shared().budget.release(0, bytes);
         }
         let start = log.log_start_offset();

@@ -6,6 +6,7 @@ use std::{
 };
 
 use tidelog_journal::env::{FileSystem, mem::MemFileSystem};
+use tidelog_types::Offset;
 
 use super::support::*;
 use crate::{ReserveTicket, WalConfig, threads::Step};
@@ -111,4 +112,35 @@ fn the_spill_does_not_spin_on_a_removed_log_that_the_cleaner_still_uses() {
     node.wal.remove_log(id(0)).unwrap();
     node.write().unwrap();
     spill_if_due(&mut node);
+}
+
+#[test]
+fn a_spill_that_is_behind_uses_its_threads_and_survives_a_power_loss_at_any_call() {
+    let config = WalConfig {
+        spill_threads: 4,
+        tail_bytes_max: 64 << 20,
+        tail_bytes_base: 4 << 10,
+        ..small_config()
+    };
+    for call in 1.. {
+        let mem = MemFileSystem::new();
+        let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
+        let mut node = Node::open(&fs, config.clone()).unwrap();
+        let logs = [0, 1, 2, 3].map(|partition| node.log(partition).0);
+        assert_eq!(node.steppers.spill.threads(), 1);
+        logs.iter().for_each(|log| drop(node.append(log, 1, 1500, call)));
+        node.write().unwrap();
+        assert_eq!(node.steppers.spill.threads(), 4);
+        let written = logs.map(|log| read_all(&mut node, &log, Offset::ZERO));
+        mem.crash_at(mem.calls() + call);
+        let spilled = node.spill();
+        if !mem.is_off() {
+            return spilled.unwrap();
+        }
+        drop(node);
+        mem.crash(call);
+        let mut node = Node::open(&fs, config.clone()).unwrap();
+        let logs = [0, 1, 2, 3].map(|partition| node.log(partition).0);
+        assert!(logs.map(|log| read_all(&mut node, &log, Offset::ZERO)) == written, "call {call}");
+    }
 }
