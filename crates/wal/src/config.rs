@@ -37,15 +37,16 @@ pub struct WalConfig {
     /// The bytes that a spill pass leaves in the page cache before it syncs them. The WAL's syncs
     /// queue behind that writeback.
     pub spill_dirty_bytes_max: u64,
+    /// The partitions that the spill may write at once on a local disk. `wal.spill.threads`
+    pub spill_threads: usize,
     /// The limit on bytes queued for the WAL writer. Appends wait at the limit.
     /// `wal.queue.max.bytes`
     pub queue_bytes_max: u64,
     /// The limit on the total size of all WAL files, in bytes.
     pub wal_bytes_max: u64,
-    /// The size of one WAL file, in bytes. No batch may be larger.
+    /// The size of one WAL file under load, in bytes.
     pub file_bytes: u64,
-    /// The size of a new directory's first WAL file, in bytes. Small, so that the first startup is
-    /// quick.
+    /// The size of the WAL files of a new or idle directory, in bytes.
     pub first_file_bytes: u64,
     /// The maximum bytes written per sync, which bounds the latency of a group commit.
     pub commit_bytes_max: u64,
@@ -94,10 +95,11 @@ impl WalConfig {
             tail_bytes_base: 48 << 20,
             unspilled_age_max: Duration::from_secs(30),
             spill_dirty_bytes_max: 2 << 20,
+            spill_threads: 1,
             queue_bytes_max: 32 << 20,
             wal_bytes_max: 1 << 30,
             file_bytes: 64 << 20,
-            first_file_bytes: 8 << 20,
+            first_file_bytes: 2 << 20,
             commit_bytes_max: 4 << 20,
             durability: Durability::Synced,
             open_files_max: 512.into(),

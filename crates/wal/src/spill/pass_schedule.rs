@@ -189,7 +189,8 @@ impl Spill {
         if is_small || self.retention_scan.is_some() || !shared.disk_cost().is_lightly_loaded(now) {
             return 0;
         }
-        let due = visits_due(now - self.schedule.last_turn, shared.logs().len());
+        let logs = shared.logs().len();
+        let due = visits_due(now - self.schedule.last_turn, logs, self.visits_per_second());
         if due > 0 {
             self.schedule.last_turn = now;
         }
@@ -237,10 +238,11 @@ impl Spill {
     /// the oldest file.
     fn last_sequence_to_recycle(&self) -> u64 {
         let files = self.shared.pool.live_files();
-        let mut bytes: u64 = files.iter().map(|file| file.bytes).sum();
+        let counted = |bytes: u64| bytes.max(self.shared.config.file_bytes);
+        let mut bytes: u64 = files.iter().map(|file| counted(file.bytes)).sum();
         let durable_sequence = self.shared.durable_sequence();
         for (oldest, next) in files.iter().zip(files.iter().skip(1)) {
-            bytes -= oldest.bytes;
+            bytes -= counted(oldest.bytes);
             if bytes <= self.schedule.wal_bytes_due {
                 return durable_sequence.min(next.header.first_sequence - 1);
             }

@@ -264,11 +264,25 @@ impl Writer {
             return self.write_idle();
         }
         self.is_quiet = true;
+        if self.shared.roll_wanted.swap(false, Ordering::AcqRel)
+            && self.shared.pool.can_roll_to_smaller_file()
+        {
+            return self.roll_to_smaller_file();
+        }
         Ok(match (is_closing, self.idle_due) {
             (true, _) => Step::Done,
             (false, true) => Step::Backoff,
             (false, false) => Step::Idle,
         })
+    }
+
+    /// Leaves a file that is too large for the load. An idle frame then syncs the new file's
+    /// header, and a checkpoint frees the old file.
+    fn roll_to_smaller_file(&mut self) -> Result<Step, Fatal> {
+        self.idle_due = true;
+        let step = self.next_file(tidelog_journal::chain::BLOCK_BYTES)?;
+        self.shared.request_checkpoint();
+        Ok(step)
     }
 
     fn write_idle(&mut self) -> Result<Step, Fatal> {
@@ -417,6 +431,7 @@ impl Writer {
     fn advance_durable_ends(&mut self, frames: usize) -> (u64, Vec<(Arc<LogInner>, Offset)>) {
         let mut advanced = std::mem::take(&mut self.advanced);
         let mut bytes = 0;
+        prefetch_reference_counts(self.pending.range(..frames).flat_map(|queued| &queued.entry));
         for queued in self.pending.drain(..frames) {
             bytes += queued.entry.as_ref().map_or(0, Entry::memory_bytes);
             let mut state = queued.log.state();
@@ -548,6 +563,12 @@ impl GroupBuffer {
         }
         slices
     }
+}
+
+/// Loads the batches' reference counts into the CPU cache. These misses overlap, unlike those of
+/// the atomic updates that drop the batches.
+fn prefetch_reference_counts<'a>(entries: impl Iterator<Item = &'a Entry>) {
+    std::hint::black_box(entries.filter(|entry| entry.records.is_unique()).count());
 }
 
 fn group_limits(shared: &WalShared) -> GroupLimits {
