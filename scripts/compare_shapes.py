@@ -237,6 +237,9 @@ def compare_shape(arguments: argparse.Namespace, subjects: list[Subject],
         say(f"{name}, Kafka's warm-up, processor µs: {listed([1e6 / each for each in slices])}")
         # A new node first creates the files of its write-ahead log.
         tidelog.run_load_tool(SHAPES["plain-100"], 1)
+        if shape.has_history:
+            # Tidelog wrote the history past the page cache, and only reads bring it there.
+            tidelog.warm_up(shape)
     rounds = []
     for number in range(arguments.rounds):
         title = f"{name}, round {number + 1}"

@@ -34,7 +34,7 @@ pub struct Decompressor {
 /// Why the fast path has no result. Neither reason is a verdict on the batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FastPathMiss {
-    /// The records don't fit into the buffer.
+    /// The records don't fit into the buffer, or their framing says so.
     TooLarge,
     /// The batch is invalid, needs a correction, or has a rare framing.
     Unusual,
@@ -70,6 +70,10 @@ impl Decompressor {
 }
 
 fn gzip(input: &[u8], output: &mut [u8]) -> Result<usize, FastPathMiss> {
+    // A member ends with its decompressed size.
+    if input.last_chunk().is_some_and(|size| u32::from_le_bytes(*size) as usize > output.len()) {
+        return Err(TooLarge);
+    }
     let (mut decoder, mut filled) = (GzipMembers(GzDecoder::new(input)), 0);
     while filled < output.len() {
         match decoder.read(&mut output[filled..]).map_err(|_| Unusual)? {
@@ -146,8 +150,11 @@ fn zstd(reused: &mut DCtx<'_>, frame: &[u8], output: &mut [u8]) -> Result<usize,
         [0x28, _, _, _, _, window, ..] => 1 << (10 + (window >> 3)),
         _ => return Err(Unusual),
     };
-    // A reused context may remember more than the window, which a consumer's doesn't.
     let content_bytes = get_frame_content_size(frame).map_err(|_| Unusual)?;
+    if content_bytes > Some(output.len() as u64) {
+        return Err(TooLarge);
+    }
+    // A reused context may remember more than the window, which a consumer's doesn't.
     let may_exceed_window = content_bytes.unwrap_or(output.len() as u64) > window_bytes;
     let context = if may_exceed_window { &mut zstd_context() } else { reused };
     context.reset(ResetDirective::SessionOnly).map_err(|_| Unusual)?;

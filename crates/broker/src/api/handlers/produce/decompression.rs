@@ -35,7 +35,7 @@ const SMALL_BYTES_MAX: usize = 256 << 10;
 /// The most decompressed bytes of a medium batch, well above the defaults of clients.
 const MEDIUM_BYTES_MAX: usize = 2 << 20;
 /// A batch is tried as a tiny or small one only if it would fit at this compression ratio.
-const EXPECTED_RATIO: usize = 8;
+const EXPECTED_RATIO: usize = 4;
 /// A larger batch is validated as a stream, if nothing else needs its records.
 const IN_MEMORY_BYTES_MAX: usize = 8 << 20;
 /// The decompressed bytes that are validated for even the smallest batch.
@@ -107,7 +107,8 @@ pub(super) fn validate_inline(partitions: &mut PlannedPartitions) {
 }
 
 impl DecompressionPools {
-    /// Starts the pools. Large batches get only half of the cores.
+    /// Starts the pools. Medium batches leave one core to the threads that other requests wait for,
+    /// and large ones half of the cores.
     ///
     /// # Errors
     /// If a thread can't be spawned.
@@ -117,7 +118,7 @@ impl DecompressionPools {
         let large_threads = cores.div_ceil(2).min(settings.large_batch_threads_max());
         Ok(DecompressionPools([
             FairPool::start("codec-small", threads)?,
-            FairPool::start("codec-medium", threads)?,
+            FairPool::start("codec-medium", threads.min(cores - 1).max(1))?,
             FairPool::start("codec-large", large_threads)?,
         ]))
     }
