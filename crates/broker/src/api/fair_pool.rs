@@ -1,8 +1,8 @@
 //! A thread pool that shares its time equally among its clients, by start-time fair queueing.
 //!
-//! Each client has a virtual time, which grows by the time that its jobs take. The job of the client
-//! with the lowest one runs next. A client that was idle starts at the virtual time of the running
-//! jobs, so it goes first but has saved nothing up.
+//! Each client has a virtual time, which grows by the time that its jobs take. The job of the
+//! client with the lowest one runs next. A client that was idle starts at the virtual time of the
+//! running jobs, so it goes first but has saved nothing up.
 
 use std::{
     collections::BTreeMap,

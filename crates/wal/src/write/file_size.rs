@@ -38,6 +38,7 @@ impl FileSize {
     /// Returns the size for a WAL that has written `written_bytes` since it was opened.
     pub(crate) fn update(&mut self, written_bytes: u64, now: Instant) -> u64 {
         let (started, written_before) = self.period_start;
+        assert!(written_bytes >= written_before, "the WAL's total of written bytes has fallen");
         let wanted = (written_bytes - written_before) * PERIODS_PER_FILE;
         let fitting = wanted.next_power_of_two().clamp(self.bytes_min, self.bytes_max);
         self.bytes = self.bytes.max(fitting);

@@ -3,7 +3,7 @@
 //! A small batch is validated on its connection's thread, because a hand-off would cost more than
 //! the work. The others go to one pool for each size class. A thread can't interrupt a batch, but
 //! the kernel interrupts threads, so no batch waits for one of a larger class. A batch that
-//! outgrows its class starts again in the next. Each limit applies to one batch, never to its request.
+//! outgrows its class starts again in the next. No size limit applies to a whole request.
 
 use std::{
     cell::{Cell, RefCell},
@@ -200,8 +200,8 @@ impl Decompression {
         Some(Decompression { stored, rules, decompressed_bytes_max, class })
     }
 
-    /// As [`Decompression::apply`], but a batch beyond `bytes_max` gets no verdict, and moves to the
-    /// `next` class.
+    /// As [`Decompression::apply`], but a batch beyond `bytes_max` gets no verdict, and moves to
+    /// the `next` class.
     fn apply_within(
         &mut self,
         entry: &mut Entry,
