@@ -89,6 +89,23 @@ fn a_small_node_stores_requests_of_many_connections_that_expand_beyond_its_memor
     assert!(peak < 256 * MIB, "peak {} MiB", peak / MIB);
 }
 
+#[test]
+fn a_small_node_keeps_no_memory_of_large_batches() {
+    let node = Node::start(Options::default().set("node.memory.bytes", &(256 * MIB).to_string()));
+    let mut wire = node.wire();
+    let settings = [("compression.type", "lz4"), ("max.message.bytes", "2000000")];
+    assert_eq!(wire.create_topic("large", &settings).expect("a response"), 0);
+    let plain = Batch::new(vec![vec![0; 30_000_000]]).encode();
+    let packed = snap::raw::Encoder::new().compress_vec(&plain[batch::HEADER_BYTES..]);
+    let large = with_records(2, 1, &packed.expect("memory"));
+    let resident = [0, 1, 2].map(|offset| {
+        assert_eq!(wire.produce("large", large.clone()).expect("a response"), (0, offset));
+        node.resident_bytes() / MIB
+    });
+    // By default, glibc releases the first block of a size, and keeps the later ones.
+    assert!(resident[2] < resident[0] + 20, "{resident:?} MiB");
+}
+
 /// Builds a batch with a valid header around arbitrary compressed records.
 fn with_records(attributes: i16, count: usize, records: &[u8]) -> Bytes {
     let mut batch = Batch::new(vec![b"x".to_vec(); count]).encode();

@@ -16,12 +16,20 @@ const QUIET_TIME: Duration = Duration::from_millis(200);
 const GROWTH_BYTES: u64 = 4 << 20;
 /// The trims of one series. Caches free their entries some time after the load, so one is too few.
 const TRIMS: u32 = 30;
+/// A node with less memory can't wait for a quiet time: its threads would each keep the memory of
+/// the largest batches that they have decompressed.
+const SMALL_NODE_BYTES: i64 = 1 << 30;
+/// Such a node keeps only smaller blocks, which include the requests of clients with defaults.
+const LARGE_BLOCK_BYTES: i32 = 2 << 20;
 
 /// Starts a thread that trims the heap for as long as the process runs.
 ///
 /// # Errors
 /// If the thread cannot be spawned.
-pub fn start() -> io::Result<()> {
+pub fn start(node_memory_bytes: i64) -> io::Result<()> {
+    if node_memory_bytes < SMALL_NODE_BYTES {
+        heap_trim::release_large_blocks(LARGE_BLOCK_BYTES);
+    }
     let run = || {
         let mut schedule = TrimSchedule::default();
         loop {

@@ -124,7 +124,7 @@ fn start_and_serve(
 
     let (runtime, watchdog) = runtime()?;
     let start = StartupSignals::begin(&runtime)?;
-    idle_heap_trim::start()?;
+    idle_heap_trim::start(settings.broker.node_memory_bytes)?;
     let stage = Arc::new(NodeStatus::new(STARTING));
     let systemd = SystemdNotifier::start(&stage)?;
     let schemas = Arc::default();
