@@ -48,6 +48,8 @@ impl SteppedLog {
         let directory = tempfile::tempdir().expect("a directory");
         let metrics = WalMetrics::register(&Registry::new()).expect("a registry of its own");
         let config = WalConfig::new(directory.path());
+        // A small file would be full before the next is prepared, and `commit` would write nothing.
+        let config = WalConfig { first_file_bytes: config.file_bytes, ..config };
         let (stepped, _) =
             SteppedWal::open(config, Arc::new(StdFileSystem), metrics).expect("a new log");
         let open = |partition| {
