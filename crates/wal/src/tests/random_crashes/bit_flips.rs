@@ -19,6 +19,7 @@ impl World {
         let Some((files, frames, proven_through)) = frames_on_disk(&fs, &self.config) else {
             return;
         };
+        let proven_through = proven_through.min(self.proven_after_power_loss());
         let candidates: Vec<&FrameOnDisk> = frames
             .iter()
             .filter(|frame| {
@@ -58,6 +59,19 @@ impl World {
         if in_header {
             self.lost_headers.push(LostHeader { id: chosen.id, sequence: chosen.sequence });
         }
+    }
+
+    /// Returns the sequence that the checkpoint still proves durable after a power loss. A kill may
+    /// have left a newer checkpoint that is readable, but not synced.
+    fn proven_after_power_loss(&self) -> u64 {
+        let proven = (0..16).map(|seed| {
+            let fork = self.mem.fork();
+            fork.crash(seed);
+            let fs: Arc<dyn FileSystem> = Arc::new(fork);
+            let checkpoint = Checkpoint::read(&fs, &self.config.dir.join("wal")).ok().flatten();
+            checkpoint.map_or(0, |checkpoint| checkpoint.proven_durable_through())
+        });
+        proven.fold(u64::MAX, u64::min)
     }
 
     /// Corrupts or deletes one copy of the checkpoint.
