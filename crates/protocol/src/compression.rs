@@ -184,6 +184,9 @@ pub fn compress_with_level(codec: Compression, level: Option<i32>, records: &[u8
         Compression::Gzip => {
             let level = level
                 .map(|level| u32::try_from(level).expect("the gzip level must not be negative"));
+            // Level 1 of zlib-rs has no Huffman tables of its own, and compresses far worse than
+            // Kafka's. A batch that Kafka stores could then exceed `max.message.bytes`.
+            let level = level.map(|level| if level == 1 { 2 } else { level });
             let level = level.map_or_else(flate2::Compression::default, flate2::Compression::new);
             let mut encoder = flate2::write::GzEncoder::new(Vec::new(), level);
             encoder.write_all(records).expect(into_memory);
@@ -349,6 +352,12 @@ mod tests {
             let size = zstd::zstd_safe::get_frame_content_size(&packed).expect("a frame");
             assert_eq!(size, Some(7), "level {level}: who knows the size knows the window");
         }
+    }
+
+    #[test]
+    fn the_fastest_gzip_level_compresses_as_well_as_zlibs() {
+        let packed = compress_with_level(Compression::Gzip, Some(1), &vec![0; 1 << 20]);
+        assert!(packed.len() < 5000, "{} bytes", packed.len());
     }
 
     /// The expected results are how Apache Kafka 4.3.1 responded to batches with these first bytes.

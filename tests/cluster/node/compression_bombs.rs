@@ -128,7 +128,7 @@ fn unpacked() -> impl io::Read {
 }
 
 fn gzip() -> Vec<u8> {
-    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::new(2));
     io::copy(&mut unpacked(), &mut encoder).expect("memory");
     encoder.finish().expect("memory")
 }
