@@ -224,6 +224,7 @@ impl PartitionBuffer {
         }
         if self.open_batch.is_none()
             && let Some((batch, mark)) = self.batches.pop_front()
+            && self.end.is_none_or(|end| batch.batch_header().base_offset.0 < end)
         {
             self.mark = mark;
             let offset = batch.batch_header().base_offset.0;
@@ -357,6 +358,16 @@ mod tests {
         assert_eq!(values(&mut log), [(13, "d".to_owned())]);
         assert!(log.is_done());
         assert_eq!(log.resume_offset(), 14);
+    }
+
+    #[test]
+    fn batches_after_the_end_are_not_decompressed() {
+        let mut log = PartitionBuffer::new(0, 0, Some(1), 2);
+        log.decompressed_bytes_max = 100;
+        let bytes = [plain(0, &["a"]), plain(1, &[&"b".repeat(200)])].concat();
+        log.apply_fetch(bytes.into(), &[], 2).expect("good batches");
+        assert_eq!(values(&mut log), [(0, "a".to_owned())]);
+        assert!(log.is_done());
     }
 
     #[test]
