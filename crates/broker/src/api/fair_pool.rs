@@ -9,7 +9,7 @@ use std::{
     io,
     sync::{
         Arc, Condvar, Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     thread,
     time::Instant,
@@ -40,6 +40,7 @@ struct SharedQueue {
     queue: Mutex<JobQueue>,
     changed: Condvar,
     result_bytes_max: usize,
+    waiting_clients: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -70,6 +71,7 @@ impl FairPool {
             queue: Mutex::default(),
             changed: Condvar::new(),
             result_bytes_max: threads * RESULT_BYTES_PER_THREAD,
+            waiting_clients: AtomicUsize::new(0),
         }));
         for _ in 0..threads {
             let shared = Arc::clone(&pool.0);
@@ -104,10 +106,16 @@ impl FairPool {
         client.0.store(virtual_start + took.as_nanos() as u64, Ordering::Relaxed);
         Some((result, memory))
     }
+
+    /// Returns how many clients have submitted a job and not yet taken its result.
+    pub fn waiting_clients(&self) -> usize {
+        self.0.waiting_clients.load(Ordering::Relaxed)
+    }
 }
 
 impl SharedQueue {
     fn submit(&self, virtual_time: u64, job: Job) -> QueuedJob<'_> {
+        self.waiting_clients.fetch_add(1, Ordering::Relaxed);
         let mut queue = lock(&self.queue);
         let key = (virtual_time.max(queue.virtual_now), queue.submitted);
         queue.submitted += 1;
@@ -148,6 +156,7 @@ impl Drop for FairPool {
 
 impl Drop for QueuedJob<'_> {
     fn drop(&mut self) {
+        self.shared.waiting_clients.fetch_sub(1, Ordering::Relaxed);
         let _dropped_after_the_lock = lock(&self.shared.queue).jobs.remove(&self.key);
     }
 }
@@ -184,9 +193,10 @@ mod tests {
             pool.run(client, move || (started.fetch_add(1, Ordering::SeqCst), 0))
         }));
         assert!((&mut jobs).now_or_never().is_none());
+        assert_eq!(pool.waiting_clients(), 4);
         drop(memory);
         let turns: Vec<_> = jobs.await.into_iter().map(|outcome| outcome.unwrap().0).collect();
-        assert_eq!(turns, [3, 2, 0, 1]);
+        assert_eq!((turns, pool.waiting_clients()), (vec![3, 2, 0, 1], 0));
     }
 
     #[tokio::test]
@@ -196,6 +206,6 @@ mod tests {
         let request = Arc::new(());
         let held = Arc::clone(&request);
         assert!(pool.run(&client, move || (held, 0)).now_or_never().is_none());
-        assert_eq!(Arc::strong_count(&request), 1);
+        assert_eq!((Arc::strong_count(&request), pool.waiting_clients()), (1, 0));
     }
 }

@@ -57,7 +57,7 @@ pub(super) fn start_append(
         next_slot: 0,
         response: ProduceResponse { topics: plan.topics, ..ProduceResponse::default() },
     };
-    validate_inline(&mut request.remaining);
+    validate_inline(&mut request.remaining, &broker.decompression);
     if request.next_pool().is_none() && request.try_append_ready(&broker) {
         return request.respond(broker);
     }

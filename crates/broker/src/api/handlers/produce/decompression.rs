@@ -45,6 +45,9 @@ const TIME_SLICE: Duration = Duration::from_millis(1);
 /// A connection's thread spends at most its time divided by this on decompression. The rest goes
 /// to the pools, which can use other cores.
 const INLINE_DIVISOR: u32 = 2;
+/// While more connections wait for the pool, only tiny batches are validated inline. The backlog
+/// then forms in the pool, where a quiet client goes first, and not on the connections' threads.
+const WAITING_CONNECTIONS_MAX: usize = 32;
 
 thread_local! {
     static DECOMPRESSOR: RefCell<Decompressor> = RefCell::default();
@@ -79,7 +82,7 @@ pub(super) struct Decompression {
 
 /// Validates small batches on the calling thread, until one needs a pool or the thread has used its
 /// share of time.
-pub(super) fn validate_inline(partitions: &mut PlannedPartitions) {
+pub(super) fn validate_inline(partitions: &mut PlannedPartitions, pools: &DecompressionPools) {
     let mut spent = Duration::ZERO;
     for planned in partitions {
         let (Some(work), Ok((_, entry))) = (&mut planned.decompression, &mut planned.batch) else {
@@ -87,7 +90,8 @@ pub(super) fn validate_inline(partitions: &mut PlannedPartitions) {
         };
         let started = Instant::now();
         let earned_at = INLINE_EARNED_AT.get().max(started);
-        let has_time = earned_at <= started + TIME_SLICE;
+        let has_time = earned_at <= started + TIME_SLICE
+            && pools.0[SizeClass::Small as usize].waiting_clients() <= WAITING_CONNECTIONS_MAX;
         let bytes_max = if has_time { SMALL_BYTES_MAX } else { TINY_BYTES_MAX };
         if entry.len() > bytes_max / EXPECTED_RATIO || spent >= TIME_SLICE {
             return;
