@@ -7,7 +7,7 @@ use std::{
     time::Instant,
 };
 
-use prometheus::{IntGauge, Registry};
+use prometheus::Registry;
 use tidelog_broker::{
     Broker, BrokerIdentity, BrokerMetrics, BrokerParts, DISK_HANGS, MetadataEvents, NodeLimit,
     NodeSettings, ProcessInfo, ReconfigureCallback, StorageMetrics, config::BrokerSettings,
@@ -67,8 +67,7 @@ pub struct Node {
     peers: Option<Peers>,
     foreign_cluster: Option<ForeignClusterCheck>,
     audit: Option<AuditFiles>,
-    /// The number of partitions that compaction skips because they are damaged.
-    uncleanable: IntGauge,
+    wal_metrics: WalMetrics,
     /// `wal.dir`, if it is set, and `wal.max.bytes`.
     wal_volume: Option<(PathBuf, u64)>,
     /// The disk reserve is refilled until this is dropped.
@@ -107,7 +106,7 @@ struct Logs {
     recovered: Recovered,
     raft: RaftHandle,
     raft_events: MetadataEvents,
-    uncleanable: IntGauge,
+    wal_metrics: WalMetrics,
     sampled: StorageMetrics,
 }
 
@@ -124,7 +123,7 @@ impl NodeParts<'_> {
         stage: &NodeStatus,
         was_member: bool,
     ) -> anyhow::Result<Node> {
-        let Logs { wal, recovered, raft, raft_events, uncleanable, sampled } = self.open_logs()?;
+        let Logs { wal, recovered, raft, raft_events, wal_metrics, sampled } = self.open_logs()?;
         let NodeParts { settings, identity, peers, fs, registry, .. } = self;
         let dir = self.wal.dir;
         let wal_volume = self.wal.wal_dir.map(|dir| (dir, self.wal.wal_bytes_max));
@@ -173,7 +172,7 @@ impl NodeParts<'_> {
             peers,
             foreign_cluster,
             audit,
-            uncleanable,
+            wal_metrics,
             wal_volume,
             _refilling: refilling,
         })
@@ -193,14 +192,13 @@ impl NodeParts<'_> {
             Some(peers) => peers.transport(),
             None => Box::new(NullTransport),
         };
-        let log_metrics = WalMetrics::register(registry)?;
+        let wal_metrics = WalMetrics::register(registry)?;
         let metrics = RaftMetrics::register(registry)?;
-        let uncleanable = log_metrics.cleaner_uncleanable.clone();
         let sampled = StorageMetrics {
-            wal_syncs: log_metrics.wal_fsync_duration.clone(),
+            wal_syncs: wal_metrics.wal_fsync_duration.clone(),
             raft: metrics.clone(),
         };
-        let open_wal = || Wal::open(wal.clone(), Arc::clone(fs), log_metrics);
+        let open_wal = || Wal::open(wal.clone(), Arc::clone(fs), wal_metrics.clone());
         let start_raft = || RaftNode::start(config, Arc::clone(fs), transport, events, metrics);
         let started = Instant::now();
         let (opened, raft) = match peers {
@@ -213,7 +211,7 @@ impl NodeParts<'_> {
         let (partitions, replayed_bytes) = (recovered.partitions.len(), recovered.replayed_bytes);
         let took_ms = started.elapsed().as_millis() as u64;
         info!(partitions, replayed_bytes, took_ms, "recovered the data directory");
-        Ok(Logs { wal, recovered, raft, raft_events, uncleanable, sampled })
+        Ok(Logs { wal, recovered, raft, raft_events, wal_metrics, sampled })
     }
 }
 
@@ -322,15 +320,12 @@ impl Node {
             let memory = for_limits.as_ref().map(RunningRegistry::memory_limit);
             refusals.by_limit().map(row).into_iter().chain(memory).collect()
         });
-        let (foreign, uncleanable) = (self.foreign_cluster.clone(), self.uncleanable.clone());
+        let (foreign, wal_metrics) = (self.foreign_cluster.clone(), self.wal_metrics.clone());
         let wal_volume = self.wal_volume.clone();
         let problems = move || {
             let wal_space =
                 wal_volume.as_ref().and_then(|(dir, bytes)| wal_dir::missing_space(dir, *bytes));
             let foreign_seed = foreign.as_ref().and_then(ForeignClusterCheck::problem);
-            let uncleanable = Some(uncleanable.get()).filter(|count| *count > 0);
-            let uncleanable =
-                uncleanable.map(|count| format!("{count} damaged partitions are not compacted"));
             let limit = limits.exceeded_connection_limit();
             let limit = limit.map(|limit| format!("{limit} of {limit} connections are in use"));
             let failing = Some(failing_listeners().join(", ")).filter(|names| !names.is_empty());
@@ -342,7 +337,7 @@ impl Node {
                 (NodeProblemKind::CertificateExpired, expired),
                 (NodeProblemKind::CertificateReload, failing),
                 (NodeProblemKind::ForeignSeed, foreign_seed),
-                (NodeProblemKind::UnreadableRecords, uncleanable),
+                (NodeProblemKind::UnreadableRecords, skipped_by_compaction(&wal_metrics)),
                 (NodeProblemKind::ConnectionLimit, limit),
                 (NodeProblemKind::WalDiskTooSmall, wal_space),
             ];
@@ -447,11 +442,27 @@ pub fn wal_config(settings: &BrokerSettings, dir: &Path) -> WalConfig {
     }
 }
 
+fn skipped_by_compaction(metrics: &WalMetrics) -> Option<String> {
+    match (metrics.cleaner_uncleanable.get(), metrics.cleaner_unread_batches.get()) {
+        (0, 0) => None,
+        (0, _) => Some("compaction has left batches unchanged that it can't decode".to_owned()),
+        (partitions, _) => Some(format!("{partitions} damaged partitions are not compacted")),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use tidelog_journal::env::os_file_system::StdFileSystem;
 
     use super::*;
+
+    #[test]
+    fn a_batch_that_compaction_cannot_decode_is_a_problem() {
+        let metrics = WalMetrics::register(&Registry::new()).unwrap();
+        assert_eq!(skipped_by_compaction(&metrics), None);
+        metrics.cleaner_unread_batches.inc();
+        assert!(skipped_by_compaction(&metrics).unwrap().contains("can't decode"));
+    }
 
     #[test]
     fn only_a_disk_full_error_gets_the_needed_bytes_added() {

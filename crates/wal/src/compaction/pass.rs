@@ -552,6 +552,11 @@ impl CleanerPass {
     ) -> Option<Entry> {
         let batch_header = batch.batch_header();
         if !self.decompress(batch, context) {
+            if !self.has_unreadable_batch {
+                let partition = context.shared.config.names.partition(self.log.id);
+                let offset = batch_header.base_offset.0;
+                tracing::warn!(partition, offset, "compaction keeps a batch that it can't decode");
+            }
             self.has_unreadable_batch = true;
             metrics(context).cleaner_unread_batches.inc();
             return Some(batch.clone());
