@@ -11,6 +11,7 @@ use tidelog_types::Compression;
 use twox_hash::XxHash32;
 use zstd::zstd_safe::{
     DCtx, DParameter, InBuffer, OutBuffer, ResetDirective, get_frame_content_size,
+    zstd_sys::ZSTD_ErrorCode,
 };
 
 use super::{
@@ -23,6 +24,10 @@ use super::{
 const ZSTD_WINDOW_LOG_MAX: u32 = 23;
 /// The zstd frame flag that says the window is the whole content.
 const ZSTD_SINGLE_SEGMENT_BIT: u8 = 0b10_0000;
+const ZSTD_HEADER_BYTES_MAX: usize = 18;
+/// What zstd returns if the output doesn't fit.
+const ZSTD_OUTPUT_FULL: usize =
+    (ZSTD_ErrorCode::ZSTD_error_dstSize_tooSmall as usize).wrapping_neg();
 
 /// The buffer and the decoder state of one thread. It allocates them at their first use.
 #[derive(Default)]
@@ -158,17 +163,27 @@ fn zstd(reused: &mut DCtx<'_>, frame: &[u8], output: &mut [u8]) -> Result<usize,
     let may_exceed_window = content_bytes.unwrap_or(output.len() as u64) > window_bytes;
     let context = if may_exceed_window { &mut zstd_context() } else { reused };
     context.reset(ResetDirective::SessionOnly).map_err(|_| Unusual)?;
-    let (mut input, mut filled) = (InBuffer::around(frame), 0);
-    // With room for the whole content in its first call, zstd would decode in one pass.
-    for end in [FIRST_OUTPUT_BYTES.min(output.len()), output.len()] {
-        let mut part = OutBuffer::around_pos(&mut output[..end], filled);
-        let missing = context.decompress_stream(&mut part, &mut input).map_err(|_| Unusual)?;
-        filled = part.pos();
-        if missing == 0 {
-            return if input.pos() == frame.len() { Ok(filled) } else { Err(Unusual) };
+    // Otherwise the output can serve as the window, which saves a copy.
+    context.set_parameter(DParameter::StableOutBuffer(!may_exceed_window)).map_err(|_| Unusual)?;
+    // zstd decodes in one pass if its first call gets a whole frame that states its size. The
+    // general decoder lets that happen only to small frames.
+    let is_large = content_bytes > Some(FIRST_OUTPUT_BYTES as u64);
+    let first_end = if is_large { ZSTD_HEADER_BYTES_MAX.min(frame.len() - 1) } else { frame.len() };
+    let (mut input, mut output) = (InBuffer::around(frame), OutBuffer::around(output));
+    for end in [first_end, frame.len()] {
+        input.src = &frame[..end];
+        match context.decompress_stream(&mut output, &mut input) {
+            Ok(0) => {
+                let is_exact = input.pos() == frame.len()
+                    && content_bytes.is_none_or(|bytes| bytes == output.pos() as u64);
+                return if is_exact { Ok(output.pos()) } else { Err(Unusual) };
+            }
+            Ok(_) => {}
+            Err(ZSTD_OUTPUT_FULL) => return Err(TooLarge),
+            Err(_) => return Err(Unusual),
         }
     }
-    Err(if filled == output.len() { TooLarge } else { Unusual })
+    Err(if output.pos() == output.capacity() { TooLarge } else { Unusual })
 }
 
 #[cfg(test)]
