@@ -44,7 +44,10 @@ use crate::{
 /// The maximum size of one read, except for direct reads into a request's buffer.
 const SCRATCH_BYTES: usize = 256 * 1024;
 /// A request that still lacks this many bytes is read directly into its own buffer.
-const DIRECT_BYTES_MIN: usize = 64 * 1024;
+const DIRECT_BYTES_MIN: usize = SpareFrame::BYTES_LIMIT;
+/// The size of the read after such a request. The next one is probably large too, and only its
+/// start is then copied.
+const START_BYTES: usize = 1024;
 /// A request whose handling allocates fewer bytes than this does not wait for memory.
 const COSTLY_BYTES: u64 = 64 * 1024;
 /// The interval at which a connection that is not reading checks for a client disconnect.
@@ -86,6 +89,7 @@ pub(crate) struct Connection<S: Service> {
     leftover: Bytes,
     /// The size of the allocation behind `leftover`, which stays alive until all of it is consumed.
     leftover_bytes: u64,
+    was_last_request_large: bool,
     /// A request that blocks the handling of all later requests until it resolves.
     waiting: Option<(BlockingRequest, InFlightRequest)>,
     /// A request that waits for the memory needed to handle it, and that amount in bytes.
@@ -146,6 +150,7 @@ impl<S: Service> Connection<S> {
             arrived: now,
             leftover: Bytes::new(),
             leftover_bytes: 0,
+            was_last_request_large: false,
             waiting: None,
             costly: None,
             replies: ResponseQueue::default(),
@@ -460,6 +465,8 @@ impl<S: Service> Connection<S> {
             LOGIN_READ_BYTES
         } else if self.muted_input.has_overflowed {
             SCRATCH_BYTES.min(self.decoder.missing_bytes() + READ_AHEAD_BYTES)
+        } else if self.was_last_request_large && self.socket.tls.is_none() {
+            self.decoder.missing_bytes() + START_BYTES
         } else {
             SCRATCH_BYTES
         }
@@ -559,6 +566,7 @@ impl<S: Service> Connection<S> {
 
     fn handle_frame(&mut self, frame: Bytes) {
         self.advance_login(LoginStage::Requesting);
+        self.was_last_request_large = frame.len() >= DIRECT_BYTES_MIN + START_BYTES;
         let cost = if self.decoder.expects_bare_tokens() { 0 } else { self.service.cost(&frame) };
         self.handle_request(frame, cost);
         self.update_login();

@@ -75,6 +75,7 @@ impl Socket {
     /// Reads once into the spare capacity of `body`, where the caller expects `wanted` bytes.
     pub fn read_spare(&mut self, body: &mut Vec<u8>, wanted: usize) -> io::Result<usize> {
         assert!(self.tls.is_none(), "a TLS connection was read without decryption");
+        assert_eq!(body.capacity() - body.len(), wanted, "a read would pass its request's end");
         try_read(&self.stream, wanted, || {
             Ok(recv(&self.stream, spare_capacity(body), RecvFlags::empty())?.0)
         })

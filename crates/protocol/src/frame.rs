@@ -87,10 +87,14 @@ struct Body {
 pub struct SpareFrame(Vec<u8>);
 
 impl SpareFrame {
+    /// From this size on, a frame gets a buffer without excess capacity, so that a socket can be
+    /// read directly into it.
+    pub const BYTES_LIMIT: usize = 32 * 1024;
+
     /// Returns whether a frame's buffer has a size that is worth reusing.
     #[must_use]
     pub fn is_worth_reusing(frame: &Bytes) -> bool {
-        (SPARE_BYTES_MIN..=EAGER_BYTES).contains(&frame.len())
+        (SPARE_BYTES_MIN..SpareFrame::BYTES_LIMIT).contains(&frame.len())
     }
 
     /// Keeps a frame's buffer for reuse, unless a slice of it is still referenced.
@@ -103,9 +107,7 @@ impl SpareFrame {
 
     fn take(&mut self, length: usize) -> Option<Vec<u8>> {
         let fits = (length..=length + length / SPARE_DIVISOR).contains(&self.0.capacity());
-        // A larger frame is read directly into its buffer, whose capacity must not exceed the
-        // frame's length.
-        (fits && length <= EAGER_BYTES).then(|| std::mem::take(&mut self.0))
+        (fits && length < SpareFrame::BYTES_LIMIT).then(|| std::mem::take(&mut self.0))
     }
 }
 
