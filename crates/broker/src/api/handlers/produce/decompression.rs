@@ -48,6 +48,9 @@ const INLINE_DIVISOR: u32 = 2;
 /// While more connections wait for the pool, only tiny batches are validated inline. The backlog
 /// then forms in the pool, where a quiet client goes first, and not on the connections' threads.
 const WAITING_CONNECTIONS_MAX: usize = 32;
+/// A batch of this compressed size goes to the pool whenever that is in use. The pool would
+/// otherwise run out of work while the thread that feeds it decodes.
+const SLOW_BYTES_MIN: usize = 16 << 10;
 
 thread_local! {
     static DECOMPRESSOR: RefCell<Decompressor> = RefCell::default();
@@ -90,8 +93,9 @@ pub(super) fn validate_inline(partitions: &mut PlannedPartitions, pools: &Decomp
         };
         let started = Instant::now();
         let earned_at = INLINE_EARNED_AT.get().max(started);
+        let waiting_max = if entry.len() < SLOW_BYTES_MIN { WAITING_CONNECTIONS_MAX } else { 0 };
         let has_time = earned_at <= started + TIME_SLICE
-            && pools.0[SizeClass::Small as usize].waiting_clients() <= WAITING_CONNECTIONS_MAX;
+            && pools.0[SizeClass::Small as usize].waiting_clients() <= waiting_max;
         let bytes_max = if has_time { SMALL_BYTES_MAX } else { TINY_BYTES_MAX };
         if entry.len() > bytes_max / EXPECTED_RATIO || spent >= TIME_SLICE {
             return;
