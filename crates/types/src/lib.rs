@@ -22,6 +22,7 @@ pub mod producer_fence;
 pub mod properties;
 pub mod protobuf_nesting_guard;
 pub mod record_batch;
+pub mod recorded_loss;
 pub mod remote_log;
 pub mod replication_messages;
 pub mod scram_credential;
