@@ -31,9 +31,8 @@ from soak_cluster import NODES, Cluster, Node, Usage
 from soak_run import Run
 
 try:
-    from soak_actions import ACTIONS
     from soak_loads import TIMEOUT_SECONDS, Loads
-    from soak_operations import Operations
+    from soak_operations import ACTIONS, Operations
 except ImportError:
     sys.exit("This script needs confluent-kafka: run scripts/soak, or pip install confluent-kafka")
 

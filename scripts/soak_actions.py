@@ -9,7 +9,9 @@ from typing import TypeVar
 
 from soak_applications import Application
 from soak_checks import Failed
-from soak_deployment import Deployment, in_parallel
+from soak_clients import deletion_settings
+from soak_cluster import Node
+from soak_deployment import DEFAULTS, KEEPING_DEFAULTS, Deployment, in_parallel
 from soak_ledger import GroupLedger
 from soak_operated_cluster import OperatedCluster
 
@@ -29,7 +31,7 @@ class NotNow(Exception):
 
 
 class Operator:
-    """Each action is a method. It draws its choices from `draw`, never from what it observes."""
+    """Has the everyday actions. Each draws its choices from `draw`, never from what it observes."""
 
     def __init__(self, deployment: Deployment, draw: random.Random) -> None:
         self.deployment, self.draw, self.run = deployment, draw, deployment.run
@@ -41,26 +43,26 @@ class Operator:
         self.deployment.check_every_replica(self.application())
 
     def add_node(self) -> None:
-        self.grow(self.cluster(lambda each: len(each.nodes) < NODES_MAX))
+        self.grow(self.cluster(lambda each: len(each.brokers) < NODES_MAX))
 
     def remove_node(self) -> None:
         """Removes a running or a dead node. In the smallest cluster, it adds another first."""
         cluster = self.cluster()
-        if len(cluster.nodes) == NODES_MIN:
+        if len(cluster.brokers) == NODES_MIN:
             self.grow(cluster)
-        node, is_dead = self.draw.choice(cluster.nodes), self.draw.random() < 0.5
+        node, is_dead = self.draw.choice(cluster.brokers), self.draw.random() < 0.5
         self.run.say(f"  node {node.number}, {'dead' if is_dead else 'running'}")
         if is_dead:
             node.kill()
         process, node.process = node.process, None
-        cluster.set_nodes([each for each in cluster.nodes if each is not node])
+        cluster.set_brokers([each for each in cluster.brokers if each is not node])
         cluster.command("cluster", "remove", node.number, "--yes", unless="has no node")
         if process:
             cluster.wait_for_exit(node, process)
 
     def restart_node(self) -> None:
         cluster = self.cluster()
-        self.restart(cluster, self.draw.choice(cluster.nodes).number)
+        self.restart(cluster, self.draw.choice(cluster.nodes))
 
     def upgrade_node(self) -> None:
         """Upgrades the next node, and finalizes the upgrade after the last."""
@@ -68,9 +70,19 @@ class Operator:
         old = [node for node in cluster.nodes if cluster.releases[node] != cluster.binary]
         node = self.choose(old)
         cluster.releases[node] = cluster.binary
-        self.restart(cluster, node.number)
+        self.restart(cluster, node)
         if old == [node]:
             cluster.command("cluster", "finalize-upgrade", "--yes")
+
+    def change_one_default(self) -> None:
+        """Gives one broker's file another retention, until `status` reports that."""
+        cluster = self.cluster()
+        node = self.draw.choice(cluster.brokers)
+        cluster.own_defaults[node] = {"log.retention.ms": 30 * 86_400_000}
+        self.restart(cluster, node)
+        cluster.expect_problem("defaults_differ")
+        del cluster.own_defaults[node]
+        self.restart(cluster, node)
 
     def kill_node(self) -> None:
         self.deployment.kill_node(self.cluster(), self.draw)
@@ -107,7 +119,8 @@ class Operator:
         application = self.application(
             lambda each: bool(each.retention_seconds) if is_short else not each.is_compacted)
         if is_short:
-            alter(application, "--unset=retention.ms")
+            inherits = application.cluster.defaults in KEEPING_DEFAULTS
+            alter(application, "--unset=retention.ms" if inherits else "--config=retention.ms=7d")
             self.deployment.settle()  # all nodes have the setting
             with application.lock:
                 application.allow_expiry()
@@ -145,14 +158,7 @@ class Operator:
                         backoff_seconds=2)
 
     def start_tiering(self) -> None:
-        application = self.application(lambda each: not each.is_tiered and not each.is_compacted)
-        starts = offsets(application, "start")
-        with self.disturbed(application.cluster):
-            alter(application, "--config=remote.storage.enable=true",
-                  f"--config=local.retention.ms={LOCAL_RETENTION_MS}",
-                  "--unset=remote.log.copy.disable")
-            self.expect_rise(application, "local_start", starts)
-        application.is_tiered = True
+        self.tier(self.application(lambda each: not each.is_tiered and not each.is_compacted))
 
     def stop_tiering(self) -> None:
         """Gives up the records below LOCAL START, which stands still once uploads have stopped."""
@@ -183,13 +189,13 @@ class Operator:
 
     def restore_topic(self) -> None:
         """Deletes a topic and restores it. Its clients restart, because it has a new id."""
-        application = self.application(lambda each: not self.is_mirrored(each))
+        application = self.unmirrored_application()
         application.close()
         self.restore(application, application.topic)
 
     def restore_topic_as(self) -> None:
         """Restores a topic under another name, to which its running producer then writes."""
-        application = self.application(lambda each: not self.is_mirrored(each))
+        application = self.unmirrored_application()
         application.stop()
         self.restore(application, f"{application.name}-{next(self.deployment.numbers)}")
 
@@ -203,7 +209,7 @@ class Operator:
         take_point(cluster)
         prefix = own_prefix(cluster)["prefix"]
         drill = self.deployment.new_cluster("drill")
-        drill.form(1, drill.binary)
+        drill.form(1, drill.binary, self.draw.choice(DEFAULTS), has_controllers=False)
         with self.disturbed(drill):
             drill.command("backup", "restore", f"--from={prefix}", "--yes", unless=RESTORED)
         drill.command("status", "--wait=2m")
@@ -211,6 +217,10 @@ class Operator:
             found = application.check_records(drill, required[application])
             if transactions := {write for each in found for write in each.transaction}:
                 application.check_records(drill, list(transactions))
+            old, new = (deletion_settings(each.bootstrap, application.topic)
+                        for each in (cluster, drill))
+            if new != old:  # retention would show that only after a day
+                raise Failed(f"{application.topic} had {old}, but is restored with {new}")
         for worker, before in committed.items():
             worker.check_offsets(drill, before)
         self.run.expect("the drill removes its hold", lambda: not own_prefix(cluster)["holds"],
@@ -228,11 +238,7 @@ class Operator:
     def create_mirror(self) -> None:
         if self.deployment.target:
             raise NotNow
-        source, target = self.deployment.cluster, self.deployment.new_cluster("cluster")
-        self.run.say(f"  from {source.name} into {target.name}")
-        target.form(NODES_MIN, target.binary)
-        self.deployment.target = target
-        self.deployment.configure_share_group(target)
+        source, target = self.deployment.cluster, self.form_target()
         with self.disturbed(self.draw.choice([source, target])):
             target.command("mirror", "create", source.name, "--yes", unless="exist")
 
@@ -254,26 +260,32 @@ class Operator:
         in_parallel(Application.close, moving)
         if self.draw.random() < 0.25 and moving[0].readers[0].cluster is source:
             delete_group(moving[0])
-        target.command("mirror", "verify", source.name)
+        target.command("mirror", "verify", source.name, topics_flag(remaining))
         with self.disturbed(self.draw.choice([source, target])):
-            target.command("mirror", "promote", source.name, "--yes",
-                           f"--topics=({'|'.join(each.name for each in moving)}).*")
-        for application in moving:
-            application.cluster, application.is_tiered = target, False
-            application.allow_redelivery()
-            for worker in application.workers:
-                worker.cluster = target
-            application.check()
-            application.start()
+            target.command("mirror", "promote", source.name, "--yes", topics_flag(moving))
+        move_clients(moving, target)
         if len(moving) == len(remaining):
-            target.command("mirror", "delete", source.name, "--yes", unless="no mirror")
-            self.deployment.cluster, self.deployment.target = target, None
-            source.destroy()
+            self.end_mirror()
+
+    def form_target(self) -> OperatedCluster:
+        target = self.deployment.new_cluster("cluster")
+        self.run.say(f"  from {self.deployment.cluster.name} into {target.name}")
+        target.form(NODES_MIN, target.binary, self.draw.choice(DEFAULTS),
+                    has_controllers=self.draw.random() < 0.5)
+        self.deployment.target = target
+        self.deployment.configure_share_group(target)
+        return target
+
+    def end_mirror(self) -> None:
+        source, target = self.deployment.cluster, self.target()
+        target.command("mirror", "delete", source.name, "--yes", unless="no mirror")
+        self.deployment.cluster, self.deployment.target = target, None
+        source.destroy()
 
     def move(self, application: Application) -> None:
         """Moves each partition to two of the nodes, and then to three."""
         cluster = application.cluster
-        numbers = [node.number for node in cluster.nodes]
+        numbers = [node.number for node in cluster.brokers]
         with self.disturbed(cluster):
             for partition in range(application.partitions):
                 for count in (2, 3):
@@ -281,17 +293,26 @@ class Operator:
                     cluster.command("topic", "move", application.topic,
                                     f"--partition={partition}", f"--to={nodes}", "--yes")
 
+    def tier(self, application: Application) -> None:
+        starts = offsets(application, "start")
+        with self.disturbed(application.cluster):
+            alter(application, "--config=remote.storage.enable=true",
+                  f"--config=local.retention.ms={LOCAL_RETENTION_MS}",
+                  "--unset=remote.log.copy.disable")
+            self.expect_rise(application, "local_start", starts)
+        application.is_tiered = True
+
     def grow(self, cluster: OperatedCluster) -> None:
-        node = cluster.add(cluster.binary)
+        node = cluster.new_node(cluster.binary)
+        cluster.set_brokers([*cluster.brokers, node])
         cluster.start(node)
         node.wait_until_ready()
         with self.disturbed(cluster):
             cluster.command("cluster", "rebalance", "--yes")
 
-    def restart(self, cluster: OperatedCluster, number: int) -> None:
-        node, = (each for each in cluster.nodes if each.number == number)
-        self.run.say(f"  node {number} of {cluster.name}")
-        cluster.command("cluster", "can-stop", number, "--wait")
+    def restart(self, cluster: OperatedCluster, node: Node) -> None:
+        self.run.say(f"  node {node.number} of {cluster.name}")
+        cluster.command("cluster", "can-stop", node.number, "--wait")
         cluster.stop(node)
         cluster.start(node)
         node.wait_until_ready()
@@ -349,7 +370,17 @@ class Operator:
         return cluster
 
     def target(self) -> OperatedCluster:
-        return self.choose(self.deployment.clusters[1:])
+        """Creates a mirror if there is none."""
+        if not self.deployment.target:
+            self.create_mirror()
+        return self.deployment.clusters[1]
+
+    def unmirrored_application(self) -> Application:
+        """Promotes some topics if all are mirrored."""
+        if all(map(self.is_mirrored, self.deployment.applications)):
+            self.promote_topics()
+            self.deployment.settle()
+        return self.application(lambda each: not self.is_mirrored(each))
 
     def is_mirrored(self, application: Application) -> bool:
         return self.deployment.target not in (None, application.cluster)
@@ -358,6 +389,21 @@ class Operator:
         if not items:
             raise NotNow
         return self.draw.choice(items)
+
+
+def topics_flag(applications: list[Application]) -> str:
+    return f"--topics=({'|'.join(each.name for each in applications)}).*"
+
+
+def move_clients(applications: list[Application], target: OperatedCluster) -> None:
+    """Starts closed applications on their promoted topics."""
+    for application in applications:
+        application.cluster, application.is_tiered = target, False
+        application.allow_redelivery()
+        for worker in application.workers:
+            worker.cluster = target
+        application.check()
+        application.start()
 
 
 def alter(application: Application, *changes: str) -> None:
@@ -395,13 +441,3 @@ def delete_group(application: Application) -> None:
     reader.cluster.command("group", "delete", reader.group.name, "--yes", unless="no group")
     reader.group = GroupLedger(reader.group.name, application.ledger)
     reader.check_offsets(reader.cluster, {})
-
-
-ACTIONS = {action.__name__: action for action in [
-    Operator.move_replicas, Operator.change_leaders, Operator.add_node, Operator.remove_node,
-    Operator.restart_node, Operator.upgrade_node, Operator.kill_node, Operator.fail_store,
-    Operator.slow_store, Operator.add_partitions, Operator.trim, Operator.change_retention,
-    Operator.change_cleanup_policy, Operator.start_tiering, Operator.stop_tiering,
-    Operator.switch_backups, Operator.restore_topic, Operator.restore_topic_as,
-    Operator.restore_drill, Operator.delete_group, Operator.create_mirror, Operator.move_consumer,
-    Operator.promote_topics]}

@@ -62,6 +62,16 @@ class Application:
             if isinstance(worker.group, ShareGroupLedger):
                 worker.group.allow_redelivery()
 
+    def allow_truncation(self, partition: int, end: int, aborts: bool) -> int:
+        with self.lock:
+            lost = self.ledger.allow_truncation(partition, end, aborts)
+            for worker in self.workers:
+                worker.group.on_truncation(partition, end)
+        self.run.say(f"  {self.topic}-{partition} gives up {lost} records: it ends at {end}"
+                     + (", in a transaction" if aborts else ""))
+        self.run.count("records_given_up", lost)
+        return lost
+
     def allow_expiry(self) -> None:
         if self.retention_seconds is not None:
             self.ledger.allow_expiry(time.time() - self.retention_seconds)

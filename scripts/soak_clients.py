@@ -20,11 +20,20 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
+from confluent_kafka import (
+    OFFSET_BEGINNING,
+    Consumer,
+    KafkaError,
+    KafkaException,
+    TopicCollection,
+    TopicPartition,
+)
+from confluent_kafka.admin import AdminClient, ConfigResource
 
 from soak_checks import Failed
 from soak_ledger import Record, Write
@@ -33,6 +42,8 @@ from soak_run import Run
 
 LIBRARIES = ("librdkafka", "java", "franz-go", "sarama")
 NONE = "-"
+DELETION_SETTINGS = ("cleanup.policy", "retention.ms", "retention.bytes", "delete.retention.ms",
+                     "min.compaction.lag.ms", "max.compaction.lag.ms")
 # What the libraries say when a broker has lost or damaged records. No action explains that.
 DATA_LOSS = re.compile(r"out.?of.?order|truncation|corrupt|crc", re.IGNORECASE)
 
@@ -132,6 +143,28 @@ def committed_offsets(brokers: str, group: str, topic: str, partitions: int) -> 
             break
     consumer.close()
     return {each.partition: each.offset for each in offsets if each.offset >= 0}
+
+
+def topic_id(brokers: str, topic: str) -> str:
+    """Returns the id as it is in paths and keys."""
+    found = describe(brokers, lambda admin: admin.describe_topics(TopicCollection([topic])))
+    return str(found.topic_id).replace("+", "-").replace("/", "_")
+
+
+def deletion_settings(brokers: str, topic: str) -> dict[str, str]:
+    """Returns the effective values of the settings that delete records."""
+    resource = ConfigResource("topic", topic)
+    found = describe(brokers, lambda admin: admin.describe_configs([resource]))
+    return {key: found[key].value for key in DELETION_SETTINGS}
+
+
+def describe(brokers: str, request: Callable[[AdminClient], Any]) -> Any:
+    admin = AdminClient(CLIENT | {"bootstrap.servers": brokers})
+    for _ in attempts("an admin client describes a topic"):
+        with suppress(KafkaException):
+            response, = request(admin).values()
+            return response.result()
+    raise AssertionError("the last attempt fails the run")
 
 
 def new_consumer(brokers: str, group: str) -> Consumer:

@@ -46,6 +46,8 @@ class Node:
         self.command = [*command, f"--node-id={number}", f"--data-dir={self.directory}",
                         f"--admin=127.0.0.1:{admin_port}"]
         self.process: subprocess.Popen[bytes] | None = None
+        # Patterns of the errors that it may log, because the test has caused them.
+        self.expected_errors: list[str] = []
 
     @property
     def pid(self) -> int:
@@ -91,7 +93,8 @@ class Node:
     def check_log(self) -> None:
         with open(self.log, errors="replace") as lines:
             for line in lines:
-                if re.search(r"\b(ERROR|panicked)\b", line):
+                if re.search(r"\b(ERROR|panicked)\b", line) and not any(
+                        re.match(pattern, line) for pattern in self.expected_errors):
                     raise Failed(f"node {self.number} logged: {line.strip()}")
 
     def usage(self) -> Usage | None:

@@ -45,6 +45,13 @@ SETTINGS = {
 }
 # A tombstone outlasts any scan, and any lag of a mirror.
 TOPIC_SETTINGS = ["segment.ms=4000", "min.cleanable.dirty.ratio=0.1", "delete.retention.ms=120000"]
+# Defaults in brokers' files. The first cluster's topics inherit one that keeps their records. A
+# mirror or a restore must then protect them from the defaults of each later cluster.
+KEEPING_DEFAULTS: list[dict[str, object]] = [
+    {}, {"log.retention.ms": -1, "log.cleaner.min.compaction.lag.ms": 1000}]
+DELETING_DEFAULTS: list[dict[str, object]] = [
+    {"log.retention.ms": 10_000}, {"log.retention.bytes": 1000}, {"log.cleanup.policy": "compact"}]
+DEFAULTS = [*KEEPING_DEFAULTS, *DELETING_DEFAULTS]
 STATUS_BACKOFF_SECONDS = 0.5
 
 
@@ -70,10 +77,11 @@ class Deployment:
         return OperatedCluster(f"{kind}-{next(self.numbers)}", self.binary, self.settings,
                                self.home, self.run)
 
-    def start(self, release: str, tools: Path, draw: random.Random) -> None:
+    def start(self, release: str, tools: Path, seed: int) -> None:
         """Each library writes one topic, and reads one. The seed decides which."""
         programs = [Program(library, tools, self.home, self.run) for library in LIBRARIES]
-        self.cluster.form(3, release)
+        draw = random.Random(seed)
+        self.cluster.form(3, release, draw.choice(KEEPING_DEFAULTS), has_controllers=seed % 2 == 0)
         self.configure_share_group(self.cluster)
         writers, readers = (draw.sample(programs, len(programs)) for _ in range(2))
         for name, writer, reader in zip(APPLICATIONS, writers, readers, strict=True):
@@ -98,8 +106,7 @@ class Deployment:
 
     def settle(self) -> None:
         """Waits until `status` is healthy and each client has made progress since."""
-        if not self.run.eventually(lambda: not self.problems(), STATUS_BACKOFF_SECONDS):
-            check_progress([], self.problems())
+        self.wait_until_healthy()
         watches = [worker.watch() for each in self.applications for worker in each.workers]
 
         def stuck() -> list[str]:
@@ -107,6 +114,10 @@ class Deployment:
 
         if not self.run.eventually(lambda: not stuck()):
             check_progress(stuck(), self.problems())
+
+    def wait_until_healthy(self) -> None:
+        if not self.run.eventually(lambda: not self.problems(), STATUS_BACKOFF_SECONDS):
+            check_progress([], self.problems())
 
     def problems(self) -> list[str]:
         return [problem for cluster in self.clusters for problem in cluster.problems()]

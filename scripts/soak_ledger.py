@@ -32,6 +32,8 @@ class Outcome(Enum):
     UNKNOWN = auto()
     # The broker has acknowledged it, or a consumer has read it.
     ACKNOWLEDGED = auto()
+    # An unclean election or a forced promotion has given it up, as its preview said.
+    LOST = auto()
 
 
 @dataclass(eq=False)
@@ -110,6 +112,8 @@ class TopicLedger:
             raise Failed(f"{where}: no producer has sent this record of the key {record.key}")
         if write.outcome is Outcome.UNCOMMITTED:
             raise Failed(f"{where}: read a record of an open or aborted transaction")
+        if write.outcome is Outcome.LOST:
+            raise Failed(f"{where}: read a record that a preview has called lost")
         if log.by_offset.get(record.offset, write) is not write:
             raise Failed(f"{where}: another record has replaced the acknowledged one")
         if write.offset not in (-1, record.offset):
@@ -121,6 +125,25 @@ class TopicLedger:
     def allow_deletion(self, partition: int, end: int) -> None:
         log = self.logs[partition]
         log.deleted_end = max(log.deleted_end, end)
+
+    def allow_truncation(self, partition: int, end: int, aborts: bool) -> int:
+        """A preview has said that the log will end here, and whether a transaction is open there.
+
+        The lost records must not return. Returns how many of them were acknowledged.
+        """
+        log = self.logs[partition]
+        lost = {write for write in log.by_offset.values() if write.offset >= end}
+        if aborts and (last := log.by_offset.get(end - 1)):  # the topic has only one producer
+            lost.update(write for write in last.transaction if write.partition == partition)
+        acknowledged = sum(write.outcome is Outcome.ACKNOWLEDGED for write in lost)
+        for write in lost:
+            write.outcome = Outcome.LOST
+            del log.by_offset[write.offset]
+            for other in write.transaction:
+                other.transaction = [each for each in other.transaction if each not in lost]
+        log.last_offset = min(log.last_offset, end - 1)
+        log.deleted_end, log.compacted_end = min(log.deleted_end, end), min(log.compacted_end, end)
+        return acknowledged
 
     def allow_expiry(self, before: float) -> None:
         self.expired_before = max(self.expired_before, before)
@@ -175,7 +198,7 @@ class TopicLedger:
         end = math.inf if self.is_compacted else log.compacted_end
         versions = log.by_key[write.key]
         return write.offset < end and (write.value is None or any(
-            later.outcome is not Outcome.UNCOMMITTED and later.offset < end
+            later.outcome in (Outcome.UNKNOWN, Outcome.ACKNOWLEDGED) and later.offset < end
             for later in versions[versions.index(write) + 1:]))
 
     def where(self, partition: int, offset: int) -> str:
@@ -211,6 +234,19 @@ class GroupLedger:
 
     def on_committed(self, records: Iterable[Record]) -> None:
         self.committed |= offsets_after(records)
+
+    def on_truncation(self, partition: int, end: int) -> None:
+        """The group must read the new records from `end` on, so its offset may be lowered to it."""
+        for offsets in (self.read_end, self.committed):
+            if partition in offsets:
+                offsets[partition] = min(offsets[partition], end)
+        if beyond := {each for each in self.sent if each[0] == partition and each[1] > end}:
+            self.sent = (self.sent - beyond) | {(partition, end)}
+
+    def allow_rewind(self, copied: dict[int, int]) -> None:
+        """A forced promotion may lose the commits after those that the mirror has reported."""
+        self.committed = {partition: min(offset, copied.get(partition, -1))
+                          for partition, offset in self.committed.items()}
 
     def unread(self, required: Iterable[Write]) -> list[Write]:
         """The required writes that the group has yet to read. Fails if it has passed one."""
@@ -248,6 +284,9 @@ class ShareGroupLedger(GroupLedger):
 
     def on_committed(self, records: Iterable[Record]) -> None:
         self.accepted.update(records)
+
+    def on_truncation(self, partition: int, end: int) -> None:
+        self.accepted = {record for record in self.accepted if record.partition != partition}
 
     def allow_redelivery(self) -> None:
         """A restore or a mirror keeps only the group's start offsets."""

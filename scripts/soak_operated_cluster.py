@@ -27,35 +27,47 @@ class OperatedCluster:
         self.name, self.binary, self.run = name, binary, run
         self.home, self.sources = home / name, home / "mirrors"
         self.settings = [*settings, f"mirror.sources.dir={self.sources}"]
-        self.nodes: list[Node] = []
+        self.brokers: list[Node] = []
+        # The nodes that are only controllers. Without any, each broker has both roles.
+        self.controllers: list[Node] = []
+        # The topics' defaults in the brokers' files, and what single brokers have instead.
+        self.defaults: dict[str, object] = {}
+        self.own_defaults: dict[Node, dict[str, object]] = {}
+        # The kinds of problem that the operator knows of, and can't end.
+        self.known_problems: set[str] = set()
         self.releases: dict[Node, str] = {}
-        self.controllers: dict[Node, str] = {}
+        self.peer_addresses: dict[Node, str] = {}
         self.reserved_ports: list[socket.socket] = []
         self.has_backups = False
         self.home.mkdir()
         self.sources.mkdir(exist_ok=True)
 
     @property
+    def nodes(self) -> list[Node]:
+        return [*self.controllers, *self.brokers]
+
+    @property
     def bootstrap(self) -> str:
-        return ",".join(node.address for node in self.nodes)
+        return ",".join(node.address for node in self.brokers)
 
-    def form(self, count: int, release: str) -> None:
-        for node in [self.add(release) for _ in range(count)]:
-            self.start(node)
-        for node in self.nodes:
-            node.wait_until_ready()
+    def form(self, brokers: int, release: str, defaults: dict[str, object],
+             has_controllers: bool) -> None:
+        self.run.say(f"  {self.name} has {'separate' if has_controllers else 'no separate'} "
+                     f"controllers, and its brokers have the defaults {defaults}")
+        self.defaults = defaults
+        self.controllers = [self.new_node(release) for _ in range(SEEDS_MAX) if has_controllers]
+        self.set_brokers([self.new_node(release) for _ in range(brokers)])
+        self.start_all()
 
-    def add(self, release: str) -> Node:
-        """Adds a node that has not started yet."""
-        client, controller, admin = (self.reserve_port() for _ in range(3))
+    def new_node(self, release: str) -> Node:
+        client, peer, admin = (self.reserve_port() for _ in range(3))
         node = Node(len(self.releases) + 1, [], f"127.0.0.1:{client}", admin, self.home)
-        self.releases[node], self.controllers[node] = release, f"127.0.0.1:{controller}"
-        self.set_nodes([*self.nodes, node])
+        self.releases[node], self.peer_addresses[node] = release, f"127.0.0.1:{peer}"
         return node
 
-    def set_nodes(self, nodes: list[Node]) -> None:
+    def set_brokers(self, brokers: list[Node]) -> None:
         """Also writes the file with which a mirror finds this cluster."""
-        self.nodes = nodes
+        self.brokers = brokers
         draft = self.home / "source.properties"
         draft.write_text(f"bootstrap.servers={self.bootstrap}\n")
         draft.rename(self.sources / f"{self.name}.properties")
@@ -68,13 +80,26 @@ class OperatedCluster:
         self.reserved_ports.append(holder)
         return int(holder.getsockname()[1])
 
+    def start_all(self) -> None:
+        for node in self.nodes:
+            self.start(node)
+        for node in self.nodes:
+            node.wait_until_ready()
+
     def start(self, node: Node) -> None:
-        seeds = ",".join(self.controllers[seed] for seed in self.nodes[:SEEDS_MAX])
+        seeds = ",".join(self.peer_addresses[seed] for seed in self.nodes[:SEEDS_MAX])
+        listeners, own = [f"CONTROLLER://{self.peer_addresses[node]}"], [f"cluster.seeds={seeds}"]
+        if node in self.brokers:
+            listeners.insert(0, f"PLAINTEXT://{node.address}")
+            defaults = self.defaults | self.own_defaults.get(node, {})
+            own += [f"{key}={value}" for key, value in defaults.items()]
+        if self.controllers:
+            own.append(f"process.roles={'broker' if node in self.brokers else 'controller'}")
         node.command = [
             self.releases[node], "serve", f"--node-id={node.number}",
             f"--data-dir={node.directory}", f"--admin=127.0.0.1:{node.admin_port}",
-            f"--listen=PLAINTEXT://{node.address},CONTROLLER://{self.controllers[node]}",
-            *(f"--set={setting}" for setting in [*self.settings, f"cluster.seeds={seeds}"])]
+            f"--listen={','.join(listeners)}",
+            *(f"--set={setting}" for setting in [*own, *self.settings])]
         node.start()
         assert node.process
         self.run.adopt(node.process)
@@ -89,10 +114,13 @@ class OperatedCluster:
         if code := process.wait(READY_SECONDS_MAX):
             raise Failed(f"node {node.number} of {self.name} has stopped with exit code {code}")
 
-    def destroy(self) -> None:
-        """Keeps only the logs."""
+    def kill(self) -> None:
         for node in self.nodes:
             node.kill()
+
+    def destroy(self) -> None:
+        """Keeps only the logs."""
+        self.kill()
         self.check_logs()
         for node in self.releases:
             shutil.rmtree(node.directory)
@@ -138,17 +166,27 @@ class OperatedCluster:
         return partitions
 
     def problems(self) -> list[str]:
-        """The problems that `status` reports."""
+        return [f"{self.name}: {text}" for kind, text in self.status()
+                if kind not in self.known_problems]
+
+    def expect_problem(self, kind: str) -> None:
+        self.run.expect(f"`status` reports {kind} on {self.name}",
+                        lambda: kind in dict(self.status()), RETRY_BACKOFF_SECONDS)
+
+    def status(self) -> list[tuple[str, str]]:
+        """The kind and the text of each problem that `status` reports."""
         code, output, errors = self.attempt("status", "--output=json")
         if code == 0:
             return []
         findings = json.loads(output)["findings"] if output else []
-        return [f"{self.name}: {each['text']}" for each in findings
-                if each["severity"] == "problem"] or [f"{self.name}: {errors.strip()}"]
+        return [(each["kind"], each["text"]) for each in findings
+                if each["severity"] == "problem"] or [("", errors.strip())]
 
     def attempt(self, *words: object) -> tuple[int, str, str]:
         """Runs a command once, and adds it to the cluster's commands.log."""
-        arguments = [*map(str, words), f"--bootstrap-servers={self.bootstrap}"]
+        arguments = [*map(str, words)]
+        if words[0] != "wal":  # that works on a data directory
+            arguments.append(f"--bootstrap-servers={self.bootstrap}")
         text, began = " ".join(["tidelog", *arguments]), time.strftime("%H:%M:%S")
         process = self.run.adopt(subprocess.Popen(
             [self.binary, *arguments], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,

@@ -4,20 +4,31 @@ import argparse
 import random
 import resource
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from soak_actions import ACTIONS, NODES_MIN, NotNow, Operator
+from soak_actions import NotNow, Operator
 from soak_checks import Failed
+from soak_damage import damage_chunk, damage_follower
 from soak_deployment import Deployment, in_parallel
+from soak_losses import elect_uncleanly, force_promotion, split_cluster
 from soak_run import Run
 
-# One round has each action once, and these twice.
-ROUND = [*(name for name in ACTIONS if name != "upgrade_node"), "start_tiering", "promote_topics"]
+ACTIONS: dict[str, Callable[[Operator], None]] = {action.__name__: action for action in (
+    Operator.move_replicas, Operator.change_leaders, Operator.add_node, Operator.remove_node,
+    Operator.restart_node, Operator.upgrade_node, Operator.change_one_default, Operator.kill_node,
+    Operator.fail_store, Operator.slow_store, Operator.add_partitions, Operator.trim,
+    Operator.change_retention, Operator.change_cleanup_policy, Operator.start_tiering,
+    Operator.stop_tiering, Operator.switch_backups, Operator.restore_topic,
+    Operator.restore_topic_as, Operator.restore_drill, Operator.delete_group,
+    Operator.create_mirror, Operator.move_consumer, Operator.promote_topics, force_promotion,
+    split_cluster, elect_uncleanly, damage_follower, damage_chunk)}
+# One round has each action once. Several also tier or promote topics.
+ROUND = [name for name in ACTIONS if name != "upgrade_node"]
 # What runs between the upgrades of two nodes. The others would meet the old release's own faults.
 DURING_UPGRADE = ["move_replicas", "kill_node", "add_partitions", "start_tiering", "switch_backups",
                   "change_cleanup_policy", "fail_store"]
-ACTIONS_PER_UPGRADE = 2
+ACTIONS_DURING_UPGRADE = 6
 
 
 class Operations(Run):
@@ -41,7 +52,7 @@ class Operations(Run):
     def operate(self) -> None:
         arguments, deployment = self.arguments, self.deployment
         deployment.start(arguments.upgrade_from or arguments.binary, arguments.tools,
-                         random.Random(arguments.seed))
+                         arguments.seed)
         deployment.settle()
         for name in arguments.actions or self.draw_actions():
             self.perform(name)
@@ -52,8 +63,10 @@ class Operations(Run):
 
     def draw_actions(self) -> Iterator[str]:
         draw = random.Random(f"{self.arguments.seed} actions")
-        for _ in range(NODES_MIN if self.arguments.upgrade_from else 0):
-            yield from [*draw.sample(DURING_UPGRADE, ACTIONS_PER_UPGRADE), "upgrade_node"]
+        nodes = len(self.deployment.cluster.nodes)
+        for _ in range(nodes if self.arguments.upgrade_from else 0):
+            yield from draw.sample(DURING_UPGRADE, ACTIONS_DURING_UPGRADE // nodes)
+            yield "upgrade_node"
         while True:
             for name in draw.sample(ROUND, len(ROUND)):
                 if time.monotonic() - self.started > self.arguments.duration:
@@ -80,6 +93,8 @@ class Operations(Run):
         own, children = map(resource.getrusage, [resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN])
         busy = sum(each.ru_utime + each.ru_stime for each in (own, children))
         return {"seed": self.arguments.seed, "actions": ",".join(self.actions),
+                "actions_left_out": ",".join(name for name in self.arguments.actions or ROUND
+                                             if name not in self.actions),
                 **dict(sorted(self.counts.items())),
                 "cores_used": round(busy / (time.monotonic() - self.started), 2),
                 "problems": self.problems}

@@ -5,8 +5,11 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 from soak_checks import Failed
+
+Found = TypeVar("Found")
 
 # The longest wait for a condition.
 WAIT_SECONDS_MAX = 240
@@ -64,8 +67,17 @@ class Run:
         if not self.eventually(holds, backoff_seconds):
             raise Failed(f"not within {WAIT_SECONDS_MAX} s: {what}")
 
-    def eventually(self, holds: Callable[[], bool], backoff_seconds: float = 0.1) -> bool:
+    def wait_for(self, what: str, find: Callable[[], Found | None]) -> Found:
         deadline = time.monotonic() + WAIT_SECONDS_MAX
+        while (found := find()) is None:
+            if time.monotonic() > deadline:
+                raise Failed(f"not within {WAIT_SECONDS_MAX} s: {what}")
+            time.sleep(0.5)
+        return found
+
+    def eventually(self, holds: Callable[[], bool], backoff_seconds: float = 0.1,
+                   seconds_max: float = WAIT_SECONDS_MAX) -> bool:
+        deadline = time.monotonic() + seconds_max
         while not holds():
             if time.monotonic() > deadline:
                 return False

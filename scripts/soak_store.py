@@ -3,7 +3,10 @@
 import io
 import re
 import sys
+import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -22,6 +25,17 @@ class FaultyStore(Store):
         # Returns the status 503, after a PUT or a deletion has taken effect or instead of that.
         self.fails_after = self.fails_before = False
         self.delay_seconds = 0.0
+        # A folder whose chunks wait, their keys, and the event that they wait for.
+        self.delayed: tuple[str, set[str], threading.Event] | None = None
+
+    @contextmanager
+    def delaying_chunks(self, folder: str) -> Iterator[set[str]]:
+        """Lets the uploads of chunks into a folder wait while the block runs. Yields their keys."""
+        self.delayed = (folder, set(), threading.Event())
+        _, keys, resumed = self.delayed
+        yield keys
+        self.delayed = None
+        resumed.set()
 
     def handle_error(self, request: object, client_address: object) -> None:
         self.run.fail(f"the store can't serve a request: {sys.exception()!r}")
@@ -48,6 +62,7 @@ class FaultyHandler(Handler):
     def do_PUT(self) -> None:
         """Stores or copies an object."""
         if "x-amz-copy-source" not in self.headers:
+            self.wait_if_delayed()
             connection, self.rfile = self.rfile, io.BytesIO(self.body)
             try:
                 super().do_PUT()
@@ -62,6 +77,13 @@ class FaultyHandler(Handler):
             self.respond(200, '<CopyObjectResult><ETag>"any"</ETag></CopyObjectResult>')
         else:
             self.respond(404, "<Error><Code>NoSuchKey</Code></Error>")
+
+    def wait_if_delayed(self) -> None:
+        if delayed := self.server.delayed:
+            folder, keys, resumed = delayed
+            if folder in self.key() and self.key().endswith(".chunk"):
+                keys.add(self.key())
+                resumed.wait()
 
     def do_POST(self) -> None:
         """Deletes a batch of objects."""

@@ -210,6 +210,65 @@ class Groups(unittest.TestCase):
                 group.on_read(NEXT)
 
 
+class AnnouncedLosses(unittest.TestCase):
+    def test_exactly_the_announced_records_go(self) -> None:
+        topic = written()
+        self.assertEqual(topic.allow_truncation(0, 3, aborts=False), 2)
+        scan(topic, at(0, 1, 2))
+        for records, problem in [(at(0, 1), "offset 2: .* is lost"), (LOG, "has called lost")]:
+            with self.subTest(problem), self.assertRaisesRegex(Failed, problem):
+                scan(topic, records)
+
+    def test_nothing_excuses_a_new_record_at_a_lost_offset(self) -> None:
+        topic = written()
+        topic.allow_deletion(0, 5)
+        topic.allow_truncation(0, 3, aborts=False)
+        topic.on_offsets(send(topic, NEXT), [3])
+        with self.assertRaisesRegex(Failed, "offset 3: .* is lost"):
+            scan(topic, [])
+
+    def test_a_lost_record_overwrites_no_value(self) -> None:
+        topic = written()
+        topic.set_compacted(True)
+        topic.allow_truncation(0, 2, aborts=False)
+        with self.assertRaisesRegex(Failed, "offset 0: .* is lost"):
+            scan(topic, at(1))
+
+    def test_a_commit_is_aborted_only_in_the_announced_partition(self) -> None:
+        topic, other = written(), Record(1, 0, "d", "6")
+        writes = send(topic, NEXT, other, is_transaction=True)
+        topic.on_offsets(writes, [5, 0])
+        topic.on_committed(writes)
+        topic.allow_truncation(0, 6, aborts=False)
+        with self.assertRaisesRegex(Failed, "topic-0 at offset 5: .* is lost"):
+            scan(topic, [*LOG, other])
+        topic.allow_truncation(0, 6, aborts=True)
+        scan(topic, [*LOG, other])
+        for records, problem in [(LOG, "topic-1 .* is lost"), ([*LOG, NEXT], "has called lost")]:
+            with self.subTest(problem), self.assertRaisesRegex(Failed, problem):
+                scan(topic, records)
+
+    def test_a_group_continues_between_its_copied_offset_and_the_new_end(self) -> None:
+        topic = written()
+        group = GroupLedger("group", topic)
+        for record in LOG:
+            group.on_read(record)
+            group.on_commit_sent([record])
+            group.on_committed([record])
+        topic.allow_truncation(0, 3, aborts=False)
+        group.on_truncation(0, 3)
+        self.assertEqual(group.committed, {0: 3})
+        group.allow_rewind({0: 2})
+        for offset in [2, 3]:
+            group.check_offsets(group.committed, {0: offset})
+        for offset, problem in [(1, "it has committed 2"), (5, "it has not committed")]:
+            with self.subTest(problem), self.assertRaisesRegex(Failed, problem):
+                group.check_offsets(group.committed, {0: offset})
+        new = send(topic, NEXT)
+        topic.on_offsets(new, [3])
+        self.assertEqual(group.unread(topic.acknowledged()), new)
+
+
 class Actions(unittest.TestCase):
     def test_a_command_ends_or_fails_with_a_message(self) -> None:
         check_command("tidelog", 0, "")
