@@ -67,6 +67,11 @@ impl CloudServer {
         server
     }
 
+    /// Makes Google's stand-in treat the keys with this pattern as `locked` or `throttled`.
+    pub fn set_rule(&self, name: &str, pattern: &str) {
+        fs::write(self.dir.path().join(name), pattern).expect("a file");
+    }
+
     fn new(is_azure: bool) -> CloudServer {
         let dir = tempfile::Builder::new().prefix("tidelog-store-").tempdir();
         CloudServer { is_azure, dir: dir.expect("a directory"), port: ports::free(), process: None }

@@ -72,7 +72,7 @@ fn a_deleted_topic_is_restored_beside_a_new_one_of_its_name() {
             ("echo [$(tidelog consume old)] [$(tidelog consume t)]", 0, "[3 4 5 6] [new]"),
             ("tidelog consume old -o json | head -1", 0, r#""offset":2,"#),
             ("tidelog topic describe old", 0, "restored records are exempt from retention.ms"),
-            ("tidelog status", 0, "retention.ms deletes no restored records of old until"),
+            ("tidelog status", 0, "deletes no promoted or restored records of old"),
             ("tidelog topic alter old --unset retention.ms --yes", 0, "no longer exempt"),
             ("tidelog topic describe old | grep -c exempt", 1, "0"),
         ],
@@ -87,7 +87,7 @@ fn a_cluster_is_restored_only_into_an_empty_one_and_damage_is_named() {
     check(
         &source,
         &[
-            ("seq 3 | tidelog produce t --create", 0, ""),
+            ("seq 3 | tidelog produce t --create && tidelog topic create empty", 0, ""),
             ("tidelog backup create", 0, "took the restore point of"),
             ("tidelog backup verify", 0, "is complete and intact"),
         ],
@@ -105,7 +105,7 @@ fn a_cluster_is_restored_only_into_an_empty_one_and_damage_is_named() {
             ("tidelog backup restore --from ../other --yes", 3, "not a cluster's prefix"),
             (&format!("{restore} --at 2001-01-01 --yes"), 3, "no complete restore point at or"),
             (&format!("tidelog topic create own && {restore} --yes"), 1, "cannot restore"),
-            (&format!("tidelog topic delete own --yes && {restore} --dry-run"), 0, "1 topic"),
+            (&format!("tidelog topic delete own --yes && {restore} --dry-run"), 0, "2 topics"),
             (&format!("{restore} --yes"), 0, "restored the cluster"),
             (&format!("{restore}/ --yes"), 1, "has finished"),
             ("echo 4 | tidelog produce t && echo [$(tidelog consume t)]", 0, "[1 2 3 4]"),
@@ -123,7 +123,8 @@ fn a_cluster_is_restored_only_into_an_empty_one_and_damage_is_named() {
             (&format!("tidelog backup verify {from}"), 1, "is damaged in 1 partition"),
             (&format!("{intact} --dry-run"), 0, "t-0: offsets 0 to 2"),
             (&format!("{intact} --yes"), 0, "restored topic intact without the damaged records"),
-            ("tidelog status", 0, "the last restore has skipped damaged records"),
+            (&format!("tidelog topic restore empty --as later {from} --yes"), 0, "restored topic"),
+            ("tidelog status", 0, "restore has skipped damaged records"),
         ],
     );
 }

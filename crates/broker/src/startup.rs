@@ -34,12 +34,16 @@ use crate::{
         fetch_sessions::FetchSessions,
         handlers::produce::DecompressionPools,
         large_responses::LargeResponses,
+        loss_recorder::LossRecorder,
         peer_service::{ClusterService, PeerServices},
         timestamp_scan_thread::RecordWalker,
         unsupported_feature_logging::UnsupportedFeatureLog,
     },
     backup::{self, Backups},
-    common::{clock::ClusterClock, service_tasks::ServiceTasks, timer_thread::TimerThread},
+    common::{
+        clock::ClusterClock, loss_queue::LossQueue, service_tasks::ServiceTasks,
+        timer_thread::TimerThread,
+    },
     config::{
         NodeSettings, listener_settings::ListenerKey, listeners::Listeners, no_effect_settings,
         topic_defaults::topic_defaults,
@@ -68,9 +72,13 @@ use crate::{
     mirror::{self, Mirrors, Sources},
     node_context::NodeContext,
     partition::{
-        compaction_scheduler, housekeeping, metrics_sampler::MetricsSampler,
-        producer_budget::ProducerBudget, remote_log::TieringLink, replica_manager::ReplicaManager,
+        compaction_scheduler, housekeeping,
+        metrics_sampler::MetricsSampler,
+        producer_budget::ProducerBudget,
+        remote_log::TieringLink,
+        replica_manager::ReplicaManager,
         retention_scheduler::Retention,
+        scrub_scheduler::{self, ScrubStep},
     },
     remote_store::{RemoteParts, RemoteReader, RemoteStore},
     replication::ReplicationContext,
@@ -164,12 +172,13 @@ impl Broker {
             start_coordinator_threads(&wiring).map_err(StartError::Thread)?;
         let timers = start_timer_threads(node).map_err(StartError::Thread)?;
         let authorizer = Authorizer::new(node, &audit).map(Arc::new);
-        let Services { transactions, tasks, backups, mirrors, shares } = wiring.start_services(
-            &groups.handle,
-            &transaction_coordinator.handle,
-            authorizer.clone(),
-            service.as_ref(),
-        );
+        let Services { transactions, tasks, backups, mirrors, shares, losses } = wiring
+            .start_services(
+                &groups.handle,
+                &transaction_coordinator.handle,
+                authorizer.clone(),
+                service.as_ref(),
+            );
 
         let NodeContext { settings, image, replicas, wal, clock, metrics, .. } = node.clone();
         let broker = Arc::new(Broker {
@@ -207,6 +216,7 @@ impl Broker {
             remote: wiring.store,
             backups,
             mirrors,
+            losses,
             tasks,
             _timers: timers,
             traffic_sampler: OnceLock::new(),
@@ -261,6 +271,7 @@ struct Services {
     backups: Option<Arc<Backups>>,
     mirrors: Arc<Mirrors>,
     shares: Arc<ShareGroups>,
+    losses: Arc<LossRecorder>,
 }
 
 impl Wiring {
@@ -295,16 +306,19 @@ impl Wiring {
             tasks.spawn(tiering::run(node.clone(), Arc::clone(&store), self.is_store_in_data_dir));
             Backups::start(node.clone(), store, groups.clone(), &mut tasks)
         });
+        tasks.spawn(backup::sparing::run(node.clone()));
         let mirrors = Mirrors::start(node.clone(), Arc::clone(sources), groups.clone(), &mut tasks);
+        let losses = LossRecorder::start(node.clone(), &mut tasks);
         if let Some(service) = service {
             service.accept_requests(PeerServices {
                 transactions: Arc::downgrade(&transactions),
                 shares: Arc::downgrade(&shares),
                 backups: backups.as_ref().map(Arc::downgrade).unwrap_or_default(),
                 mirrors: Arc::downgrade(&mirrors),
+                losses: Arc::downgrade(&losses),
             });
         }
-        Services { transactions, tasks, backups, mirrors, shares }
+        Services { transactions, tasks, backups, mirrors, shares, losses }
     }
 }
 
@@ -352,7 +366,13 @@ fn start_timer_threads(node: &NodeContext) -> io::Result<Vec<TimerThread>> {
         topics_max: settings.topic_metrics_max as usize,
         partitions_max: settings.partition_metrics_max as usize,
     };
-    Ok(vec![housekeeping, retention, compaction, sampler.start()?])
+    let scrub = TimerThread::start("scrub", Duration::ZERO, scrub_steps(node))?;
+    Ok(vec![housekeeping, retention, scrub, compaction, sampler.start()?])
+}
+
+fn scrub_steps(node: &NodeContext) -> ScrubStep {
+    let NodeContext { wal, clock, settings, image, .. } = node.clone();
+    scrub_scheduler::steps(wal, clock, &settings, image)
 }
 
 /// Connects a broker's components, and starts none of them.
@@ -410,13 +430,16 @@ fn wire(
     let BrokerParts { wal, raft, runtime, .. } = parts;
     let (me, settings) = (parts.identity.node_id, &parts.settings.broker);
     let image = Arc::new(ArcSwap::default());
+    let losses = LossQueue::new(Arc::clone(&image));
     let metrics = Arc::clone(&parts.metrics);
     let skew = metrics.clock_skew_seconds.clone();
     let clock = Arc::new(ClusterClock::new(Arc::clone(&parts.clock), parts.peers.is_none(), skew));
     // Transfers of whole objects have one half, and the cache of remote reads the other.
     let half = settings.remote_memory_max_bytes.unsigned_abs() / 2;
-    let store =
-        parts.remote.as_ref().map(|it| Arc::new(RemoteStore::new(it, half, Arc::clone(&metrics))));
+    let store = parts
+        .remote
+        .as_ref()
+        .map(|it| Arc::new(RemoteStore::new(it, half, Arc::clone(&metrics), losses.clone())));
     let reader = store.as_ref().map(|store| {
         let bytes = (half, store.sizes.block_bytes as u64);
         Arc::new(RemoteReader::new(Arc::clone(store), Arc::clone(&image), runtime.clone(), bytes))
@@ -442,6 +465,7 @@ fn wire(
             clock,
             metrics,
             controller,
+            losses,
             cluster,
             backups_changed: watch::Sender::default(),
             mirrors_changed: watch::Sender::default(),
@@ -520,6 +544,7 @@ fn lifecycle_manager(
         registration,
         startup,
         wal: node.wal.clone(),
+        replicas: Arc::clone(&node.replicas),
         heartbeat_interval: milliseconds(settings.broker.broker_heartbeat_interval_ms),
         session: milliseconds(settings.broker.broker_session_timeout_ms),
         silence: milliseconds(settings.broker.broker_silence_timeout_ms),

@@ -101,6 +101,11 @@ impl ChunkBuilder {
         self.pieces.extend([head.into(), batches]);
     }
 
+    /// Adds a block of another chunk.
+    pub fn copy_block(&mut self, block: Block, max_timestamp_ms: i64) {
+        self.add_block(block.batches, block.end, max_timestamp_ms, &block.aborts);
+    }
+
     /// Returns the chunk's entry for the manifest, and the pieces of its object. Retention judges
     /// a chunk without timestamps by `now_ms`.
     #[must_use]

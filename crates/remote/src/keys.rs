@@ -148,7 +148,13 @@ pub fn parse_pack(name: &str) -> Option<ObjectId> {
 /// Returns the key with which a cluster stops the sweeps of `prefix` while it restores from it.
 #[must_use]
 pub fn restore_hold(prefix: &str, cluster_id: Uuid) -> String {
-    hold(prefix, &format!("restore-{cluster_id}"))
+    hold(prefix, &restore_holder(cluster_id))
+}
+
+/// Returns the name under which a cluster holds the prefix that it restores from.
+#[must_use]
+pub fn restore_holder(cluster_id: Uuid) -> String {
+    format!("restore-{cluster_id}")
 }
 
 /// Returns the key with which the cluster with the prefix `holder` stops the sweeps of `prefix`.

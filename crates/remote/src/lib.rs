@@ -8,7 +8,9 @@
 //! - A remote log's chunks are in offset order, and never overlap.
 
 pub mod chunk;
+pub mod damage;
 mod encoding;
+pub mod holds;
 pub mod intact_batches;
 pub mod keys;
 pub mod log_copy;

@@ -81,17 +81,7 @@ impl Manifest {
         assert!(page_chunks > 0, "a page would have no chunk");
         let first = self.extents.partition_point(Extent::is_page);
         let chunks = self.extents.get(first..first + page_chunks)?;
-        let object = seal(PAGE_MAGIC, id, |out| put_list(out, chunks, put_extent));
-        let page = Extent {
-            kind: ObjectKind::Page,
-            id,
-            start: chunks[0].start,
-            end: chunks[page_chunks - 1].end,
-            bytes: chunks.iter().map(|it| it.bytes).sum(),
-            max_timestamp_ms: chunks.iter().map(|it| it.max_timestamp_ms).fold(-1, i64::max),
-            newest_ms: chunks.iter().map(|it| it.newest_ms).fold(-1, i64::max),
-            index: 0..object.len() as u64,
-        };
+        let (page, object) = encode_page(chunks, id);
         self.extents.splice(first..first + page_chunks, [page]);
         Some(object)
     }
@@ -118,6 +108,23 @@ impl Manifest {
             Ok(Manifest { extents, last_epoch, snapshot: get_bytes(input)? })
         })
     }
+}
+
+/// Returns the extent and the object of a page with these chunks.
+#[must_use]
+pub fn encode_page(chunks: &[Extent], id: ObjectId) -> (Extent, Bytes) {
+    let object = seal(PAGE_MAGIC, id, |out| put_list(out, chunks, put_extent));
+    let page = Extent {
+        kind: ObjectKind::Page,
+        id,
+        start: chunks[0].start,
+        end: chunks[chunks.len() - 1].end,
+        bytes: chunks.iter().map(|it| it.bytes).sum(),
+        max_timestamp_ms: chunks.iter().map(|it| it.max_timestamp_ms).fold(-1, i64::max),
+        newest_ms: chunks.iter().map(|it| it.newest_ms).fold(-1, i64::max),
+        index: 0..object.len() as u64,
+    };
+    (page, object)
 }
 
 /// Decodes the chunks of a page.

@@ -34,12 +34,6 @@ pub fn may_delete(object: (ObjectKind, ObjectId), base: SweepEpoch, reached: &Re
     is_old(object.1, base) && !reached.contains(&object)
 }
 
-/// Returns whether the sweep must leave a prefix alone, given the objects in its folder of holds.
-#[must_use]
-pub fn is_held(holds: &[(String, u64)]) -> bool {
-    !holds.is_empty()
-}
-
 /// Returns whether a point has expired. One of the base's epoch or later may be about to be
 /// committed.
 #[must_use]

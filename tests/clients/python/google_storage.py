@@ -4,7 +4,8 @@ usage: google_storage.py PORT
 
 It serves the requests of the XML API that Tidelog sends, and the JSON API's batch of deletes. As in
 Google's store, only x-goog-if-generation-match makes a write conditional. It accepts the tokens that
-key.pem has signed, and its listings have small pages.
+key.pem has signed, and its listings have small pages. The files `locked` and `throttled` may have a
+pattern of keys: those are under a retention policy, or their first delete is throttled.
 """
 
 import base64
@@ -25,12 +26,18 @@ OBJECTS = Path("objects")
 PAGE_KEYS = 20
 BATCH_KEYS_MAX = 100
 LOCK = threading.Lock()
+THROTTLED: set[Path] = set()
 
 Response = tuple[int, bytes, dict[str, str]]
 
 
 def file_of(key: str) -> Path:
     return OBJECTS / quote(key, safe="")
+
+
+def has_rule(name: str, file: Path) -> bool:
+    rule = Path(name)
+    return rule.exists() and file.exists() and bool(re.search(rule.read_text(), unquote(file.name)))
 
 
 def error(status: int, code: str) -> Response:
@@ -83,6 +90,17 @@ def read(file: Path, wanted: str | None) -> Response:
     return 206, content[first : last + 1], {"Content-Range": f"bytes {first}-{last}/{len(content)}"}
 
 
+def delete(file: Path) -> tuple[str, str]:
+    if has_rule("locked", file):
+        return "403 Forbidden", '{"error": {"errors": [{"reason": "retentionPolicyNotMet"}]}}'
+    if has_rule("throttled", file) and file not in THROTTLED:
+        THROTTLED.add(file)
+        return "429 Too Many Requests", ""
+    status = "204 No Content" if file.exists() else "404 Not Found"
+    file.unlink(missing_ok=True)
+    return status, ""
+
+
 def delete_batch(content_type: str, body: bytes) -> Response:
     parts = list(email.message_from_bytes(f"Content-Type: {content_type}\n\n".encode() + body).walk())
     if len(parts[1:]) > BATCH_KEYS_MAX:
@@ -91,12 +109,10 @@ def delete_batch(content_type: str, body: bytes) -> Response:
     for part in parts[1:]:
         request = re.match(f"DELETE /storage/v1/b/{BUCKET}/o/(\\S+)", str(part.get_payload()))
         assert request, part
-        file = file_of(unquote(request[1]))
-        status = "204 No Content" if file.exists() else "404 Not Found"
-        file.unlink(missing_ok=True)
+        status, text = delete(file_of(unquote(request[1])))
         response += "--end\r\nContent-Type: application/http\r\n"
         response += f"Content-ID: <response-{part['Content-ID'][1:]}\r\n\r\n"
-        response += f"HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n\r\n"
+        response += f"HTTP/1.1 {status}\r\nContent-Length: {len(text)}\r\n\r\n{text}\r\n"
     return 200, f"{response}--end--\r\n".encode(), {"Content-Type": "multipart/mixed; boundary=end"}
 
 
@@ -138,6 +154,8 @@ class Handler(BaseHTTPRequestHandler):
     def write(self, file: Path, body: bytes) -> Response:
         if self.headers["x-goog-if-generation-match"] == "0" and file.exists():
             return error(412, "PreconditionFailed")
+        if has_rule("locked", file):
+            return error(403, "RetentionPolicyNotMet")
         result = b""
         if source := self.headers["x-goog-copy-source"]:
             original = file_of(unquote(source).removeprefix(f"{BUCKET}/"))

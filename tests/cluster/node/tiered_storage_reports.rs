@@ -11,6 +11,7 @@ use tidelog_tests::{
     external_programs::wait_until,
     node::{NODE_TIMEOUT, Node, Options},
     status::{run_line, wait_for_finding, wait_for_findings},
+    tiered_log::prefixes,
 };
 
 /// The records of each `tidelog produce` that the test runs.
@@ -20,7 +21,7 @@ fn shell(node: &Node, script: &str) -> (i32, String) {
     run_line(&format!("set -e; export TIDELOG_BOOTSTRAP_SERVERS={}; {script}", node.bootstrap()))
 }
 
-fn run(node: &Node, script: &str) -> String {
+pub fn run(node: &Node, script: &str) -> String {
     let (exit, output) = shell(node, script);
     assert_eq!(exit, 0, "{script}: {output}");
     output
@@ -58,7 +59,7 @@ fn chunks_in(folder: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn both_tiers_are_shown_and_a_missing_object_is_named_until_it_is_trimmed() {
+fn both_tiers_are_shown_and_a_missing_object_is_named() {
     let store = tempfile::tempdir().unwrap();
     let url = format!("file://{}", store.path().display());
     let node = Node::start(options().set("remote.storage.url", &url));
@@ -126,4 +127,98 @@ fn consume_fails_instead_of_ending_early_if_remote_records_take_too_long() {
     produce_and_offload(&node, 2 * RECORDS);
     let (exit, output) = shell(&node, "tidelog consume t --timeout 8");
     assert!(exit == 1 && output.contains("remote store is too slow"), "{output}");
+}
+
+/// Starts a node whose topic `t` has its first records only in the store.
+fn with_remote_records(store: &Path) -> Node {
+    let options = options().store_directory(store).expect_log("uploading them again");
+    let node = Node::start(options.set("remote.log.manager.task.interval.ms", "50"));
+    create_tiered_topic(&node);
+    produce_and_offload(&node, RECORDS);
+    node
+}
+
+/// Produces more than a chunk of records that stay on the disk, and waits for an upload.
+fn fill_both_tiers(node: &Node) {
+    run(node, "tidelog topic alter t --unset local.retention.ms --unset segment.ms --yes");
+    run(node, "seq -f %0100000g 180 | tidelog produce t");
+    wait_until("a chunk is uploaded", NODE_TIMEOUT, || {
+        describe(node, "t")["partitions"][0]["remote_end"].as_i64() > Some(RECORDS)
+    });
+}
+
+/// Waits for a healthy node, empties its disk, and counts the records in the store.
+fn count_remote_records(node: &Node) -> String {
+    wait_for_findings(&format!("-b {}", node.bootstrap()), <[_]>::is_empty);
+    run(node, "tidelog topic alter t -c local.retention.ms=1 --yes");
+    wait_until("the records are only in the store", NODE_TIMEOUT, || {
+        describe(node, "t")["partitions"][0]["local_start"] == RECORDS + 180
+    });
+    run(node, "tidelog consume t 2>/dev/null | wc -l")
+}
+
+#[test]
+fn a_default_of_compact_stops_neither_uploads_nor_local_retention_nor_a_trim() {
+    let store = tempfile::tempdir().unwrap();
+    let node = with_remote_records(store.path());
+    run(&node, "tidelog config set log.cleanup.policy=compact --yes");
+    produce_and_offload(&node, 2 * RECORDS);
+    run(&node, "tidelog topic trim t --before 1 --yes");
+}
+
+#[test]
+fn damage_stays_reported_across_a_restart_until_its_object_is_back() {
+    let store = tempfile::tempdir().unwrap();
+    let mut node = with_remote_records(store.path());
+    let (chunk, aside) = (chunks_in(store.path()).remove(0), store.path().join("aside"));
+    fs::rename(&chunk, &aside).unwrap();
+    run(&node, "tidelog config set backup.enable=true --yes; tidelog backup create");
+    assert_eq!(shell(&node, "tidelog backup verify").0, 1);
+    wait_for_findings(&format!("-b {}", node.bootstrap()), |findings| {
+        findings.iter().any(|it| it.text.contains("t-0") && !it.text.contains("not stored yet"))
+    });
+    assert!(node.terminate().success());
+    node.restart();
+    assert!(shell(&node, "tidelog status -o json").1.contains("remote_log_damaged"));
+    fs::rename(aside, chunk).unwrap();
+    wait_for_findings(&format!("-b {}", node.bootstrap()), <[_]>::is_empty);
+}
+
+#[test]
+fn a_restore_names_the_command_that_finds_the_damage_in_its_tiered_records() {
+    let store = tempfile::tempdir().unwrap();
+    let node = with_remote_records(store.path());
+    run(&node, "tidelog config set backup.enable=true --yes; tidelog backup create");
+    fs::write(&chunks_in(store.path())[0], "damaged").unwrap();
+    let output = run(&node, "tidelog topic restore t --as drill --yes");
+    let (_, advice) = output.split_once("NOT CHECKED").expect(&output);
+    let (exit, output) = shell(&node, advice.split('`').nth(1).unwrap());
+    assert!(exit == 1 && output.contains("is damaged in 1 partition"), "{output}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_chunk_that_verify_finds_damaged_is_uploaded_again() {
+    let store = tempfile::tempdir().unwrap();
+    let node = with_remote_records(store.path());
+    let older = chunks_in(store.path());
+    fill_both_tiers(&node);
+    run(&node, "tidelog config set backup.enable=true --yes; tidelog backup create");
+    let chunk = chunks_in(store.path()).into_iter().find(|chunk| !older.contains(chunk));
+    fs::write(chunk.unwrap(), "damaged").unwrap();
+    assert_eq!(shell(&node, "tidelog backup verify").0, 1);
+    assert_eq!(count_remote_records(&node), "280\n");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_lost_store_is_given_up_with_a_trim_that_deletes_no_local_record() {
+    let store = tempfile::tempdir().unwrap();
+    let node = with_remote_records(store.path());
+    let trim = format!("tidelog topic trim t --before {RECORDS} --yes");
+    run(&node, &trim);
+    fill_both_tiers(&node);
+    fs::remove_dir_all(&prefixes(store.path())[0]).unwrap();
+    run(&node, &trim);
+    assert_eq!(count_remote_records(&node), "180\n");
 }

@@ -84,7 +84,7 @@ async fn execute(
         BackupRequest::Release { holder } => {
             let (key, store) = (find_hold(broker, store, &holder).await?, Arc::clone(store));
             audited(broker, context, format!("release the hold of {holder}"), async move {
-                store.delete(vec![key]).await.map_err(|error| unavailable(&error))?;
+                store.release(&key).await.map_err(|error| unavailable(&error))?;
                 info!(
                     holder,
                     "released another cluster's hold, which stopped deletions in the remote store"
@@ -205,10 +205,12 @@ async fn find_hold(
         )
     };
     let prefix = &image.remote().store().ok_or_else(missing)?.prefix;
-    let listed = holders(store, prefix).await.map_err(|error| unavailable(&error))?;
+    let listed = store.holds(prefix).await.map_err(|error| unavailable(&error))?.active();
     let key = keys::hold(prefix, listed.iter().find(|it| *it == holder).ok_or_else(missing)?);
     let own = image.backup().restore().zip(image.cluster().cluster_id());
-    if own.is_some_and(|(restore, id)| keys::restore_hold(&restore.source.prefix, id) == key) {
+    if own.is_some_and(|(restore, id)| {
+        key.starts_with(&keys::restore_hold(&restore.source.prefix, id))
+    }) {
         let text = "this cluster's own restore needs the hold, which blocks the deletion of the \
             backup being restored; `tidelog backup cancel` ends the restore";
         return Err((ErrorCode::InvalidRequest, text.to_owned()));
@@ -246,12 +248,6 @@ async fn describe(
         complete: name.is_complete,
     };
     let points = store.restore_points(prefix).await?.into_iter().map(report).collect();
-    Ok(PrefixReport { prefix: prefix.clone(), role, points, holds: holders(store, prefix).await? })
-}
-
-async fn holders(store: &RemoteStore, prefix: &str) -> Result<Vec<String>, RemoteError> {
-    let holds = store.list(&keys::holds_folder(prefix)).await?.objects;
-    let mut names = Vec::from_iter(holds.into_iter().map(|(name, _)| name));
-    names.sort_unstable();
-    Ok(names)
+    let holds = store.holds(prefix).await?.active();
+    Ok(PrefixReport { prefix: prefix.clone(), role, points, holds })
 }

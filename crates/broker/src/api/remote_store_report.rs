@@ -52,21 +52,7 @@ impl Broker {
                 format!("the cluster has taken no complete restore point for {minutes} minutes");
             problems.push(Kind::BackupsLagging.with_detail(detail));
         }
-        problems.extend(self.incomplete_restore().filter(|_| is_controller));
         problems
-    }
-
-    /// Reports a restore that has left damage out, for as long as its topics count as restored.
-    fn incomplete_restore(&self) -> Option<NodeProblem> {
-        let image = self.image.load();
-        let (restore, _) = image.backup().last_restore().zip(image.backup().topics().next())?;
-        let partitions = restore.left_out.chunk_by(|a, b| a.id == b.id).count();
-        let detail = format!(
-            "the last restore has skipped damaged records in {partitions} of the backup's \
-             partitions"
-        );
-        (partitions > 0 && restore.error.is_none())
-            .then(|| Kind::RestoreIncomplete.with_detail(detail))
     }
 
     /// Returns the state of backups, unless they are off.
@@ -77,13 +63,13 @@ impl Broker {
         Some(BackupStatus { age: has_point.then_some(age), retention })
     }
 
-    /// Returns the visible topics whose restored records are spared from their `retention.ms`.
+    /// Returns the visible topics whose copied records are spared from their `retention.ms`.
     pub(super) fn spared_topics(&self, is_visible: &dyn Fn(&str) -> bool) -> Vec<(String, i64)> {
         let (image, topics) = (self.image.load(), self.replicas.topics());
-        let spared = image.backup().topics().filter_map(|(id, state)| {
+        let spared = image.backup().spared().filter_map(|(id, until_ms)| {
             let topic = topics.with_id(id).filter(|topic| is_visible(&topic.name))?;
             let expires = topic.settings.has_delete_policy() && topic.settings.retention_ms >= 0;
-            Some((topic.name.to_string(), state.retained_until_ms.filter(|_| expires)?))
+            expires.then(|| (topic.name.to_string(), until_ms))
         });
         spared.collect()
     }
@@ -118,42 +104,31 @@ impl Broker {
     }
 }
 
-/// Describes the failures of each activity. An outage has one cause for all partitions, while each
-/// damaged partition has its own.
+/// Describes the work that fails, by activity. The list of losses reports damaged records.
 fn failure_problems(failures: &[Failure], is_visible: &dyn Fn(&str) -> bool) -> Vec<NodeProblem> {
-    let mut problems = Vec::new();
-    for failures in failures.chunk_by(|a, b| a.activity == b.activity) {
-        let (damage, outage): (Vec<_>, Vec<_>) = failures.iter().partition(|it| it.is_damage());
+    let problems = failures.chunk_by(|a, b| a.activity == b.activity).filter_map(|failures| {
         let kind = match failures[0].activity {
             Activity::Maintain => Kind::RemoteSweepFailing,
             Activity::Restore => Kind::RestoreFailing,
+            Activity::Repair => Kind::RemoteLogDamaged,
             Activity::Upload | Activity::Read | Activity::Replicate | Activity::Backup => {
                 Kind::RemoteStoreFailing
             }
         };
-        let damage_kind = match failures[0].activity {
-            Activity::Restore => kind,
-            Activity::Backup => Kind::BackupDamaged,
-            _ => Kind::RemoteLogDamaged,
-        };
-        problems.extend(describe(&outage, is_visible).map(|it| kind.with_detail(it)));
-        let (named, rest) = damage.split_at(damage.len().min(NAMED_MAX));
-        let details = named.chunks(1).chain([rest]).filter_map(|it| describe(it, is_visible));
-        problems.extend(details.map(|it| damage_kind.with_detail(it)));
-    }
-    problems.dedup();
-    problems
+        Some(kind.with_detail(describe(failures, is_visible)?))
+    });
+    problems.collect()
 }
 
 /// Describes failures of one activity with the newest error. An error names its object, so one
 /// about a topic that is not visible is left out.
-fn describe(failures: &[&Failure], is_visible: &dyn Fn(&str) -> bool) -> Option<String> {
+fn describe(failures: &[Failure], is_visible: &dyn Fn(&str) -> bool) -> Option<String> {
     let work = match failures.first()?.activity {
         Activity::Upload => "uploads fail",
         Activity::Read => "remote reads fail",
         Activity::Replicate => "loading the remote log's metadata fails",
         Activity::Maintain => "maintenance of the remote store fails",
-        Activity::Backup if failures[0].is_damage() => "the backup is damaged",
+        Activity::Repair => "the repair of the remote log fails",
         Activity::Backup => "backups fail",
         Activity::Restore => "the restore fails",
     };
@@ -200,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_is_one_problem_for_each_activity_and_damage_one_for_each_partition() {
+    fn an_outage_is_one_problem_for_each_activity() {
         let (down, missing) = (&StoreError::Failed("down".to_owned()), &StoreError::NotFound);
         let mut failures =
             ["a-0", "a-1", "a-2", "a-3"].map(|it| (Activity::Upload, it, down)).to_vec();
@@ -211,8 +186,7 @@ mod tests {
         ]);
         let expected = [
             (Kind::RemoteStoreFailing, "uploads fail for a-3, a-2, a-1 and others", "A-3", down),
-            (Kind::RemoteLogDamaged, "remote reads fail for b-1", "B-1", missing),
-            (Kind::RemoteLogDamaged, "remote reads fail for b-0", "B-0", missing),
+            (Kind::RemoteStoreFailing, "remote reads fail for b-1, b-0", "B-1", missing),
             (Kind::RemoteSweepFailing, "maintenance of the remote store fails", "SWEEP", down),
         ];
         let expected = expected.map(|(kind, work, key, cause)| {
@@ -232,7 +206,7 @@ mod tests {
         ]);
         let upload = "uploads fail for a-0 and others: cannot read A-0 in the remote store: down";
         let read = "remote reads fail for a topic that this user may not describe";
-        let expected = [(Kind::RemoteStoreFailing, upload), (Kind::RemoteLogDamaged, read)];
+        let expected = [(Kind::RemoteStoreFailing, upload), (Kind::RemoteStoreFailing, read)];
         assert_eq!(found, expected.map(|(kind, text)| (kind, text.to_owned())));
     }
 

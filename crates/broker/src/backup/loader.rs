@@ -91,7 +91,7 @@ impl Backups {
         let mut failures = self.store.health.failures().into_iter();
         let failure = failures.find(|failure| failure.activity == Activity::Restore);
         let error = failure.map(|it| {
-            let remedy = if it.is_damage() { DAMAGE_REMEDY } else { "" };
+            let remedy = if it.error.is_damage() { DAMAGE_REMEDY } else { "" };
             format!("{}: {}{remedy}", it.subject, it.error)
         });
         PeerBackupResponse::Loads { ready, remaining_bytes: held.map(|_| remaining_bytes), error }

@@ -14,11 +14,13 @@ mod copy_job;
 mod cuts;
 mod internal_topics;
 mod loader;
+mod loss_reports;
 mod pack_writer;
 mod points;
 mod preview;
 mod restore;
 mod restored_offsets;
+pub(crate) mod sparing;
 mod verify;
 
 use std::{
@@ -259,7 +261,8 @@ impl From<RemoteError> for StepError {
 pub(crate) fn subscriber(node: &NodeContext) -> Subscriber {
     let changed = node.backups_changed.clone();
     Box::new(move |change| {
-        if change.is_first || change.delta.restore || has_broker_settings(change.delta) {
+        let has_restore = change.delta.restore || !change.delta.restored_topics.is_empty();
+        if change.is_first || has_restore || has_broker_settings(change.delta) {
             changed.send_replace(());
         }
     })

@@ -12,8 +12,8 @@ use std::{
 use futures_util::future::join_all;
 use tidelog_base::Backoff;
 use tidelog_metadata::{
-    ControllerResult, MetadataImage, MetadataRecord, StoreState, control::features::REMOTE_FEATURE,
-    encode_records, image::TopicImage,
+    ControllerResult, MetadataImage, StoreState, control::features::REMOTE_FEATURE, encode_records,
+    image::TopicImage,
 };
 use tidelog_remote::{
     FormatError, keys,
@@ -31,8 +31,8 @@ use tokio::{
 use tracing::{debug, info, warn};
 
 use super::{
-    Backups, POLL_INTERVAL, Rejection, StepError, cuts::PAUSE_TIMEOUT_MIN, preview::failures,
-    rejection,
+    Backups, POLL_INTERVAL, Rejection, StepError, cuts::PAUSE_TIMEOUT_MIN,
+    loss_reports::missing_packs, preview::failures, rejection,
 };
 use crate::{
     common::{random_u64, spawn_blocking::spawn_blocking},
@@ -206,7 +206,7 @@ impl Backups {
         let pause = self.pause_all(&leaders, pause_timeout).await;
         // The commit proves that this node is still the controller, so that this image names all
         // leaders of the time of the pause.
-        let (image, metadata) = self.replace_chain(chain, chain, Some(epoch)).await?;
+        let image = self.replace_chain(chain, chain, Some(epoch)).await?;
         let epoch_length = Duration::from_millis(self.settings().schedule.epoch_ms());
         let request = CopyRequest {
             attempt: pause.attempt,
@@ -225,13 +225,18 @@ impl Backups {
             true => Some(self.store.packs(&state.prefix).await?),
             false => None,
         };
+        let defaults = self.node.broker_defaults().await;
+        let missing =
+            stored.iter().flat_map(|it| missing_packs(&state.prefix, &previous, &it.stored));
+        missing.for_each(|change| self.node.losses.push(change));
         let newest = self.node.image.load_full();
         let expired_below = state.points.first().filter(|base| base.is_swept);
         let expired_below = expired_below.and_then(|base| base.backups.oldest_needed());
         let id = ObjectId { epoch, random: random_u64() };
         let assembled = spawn_blocking(move || {
             let mut point = assemble(&image, &newest, &previous, results);
-            point.metadata = encode_records(&[image.backup_records(), metadata].concat());
+            let defaults = defaults.to_point_records(&image);
+            point.metadata = encode_records(&[image.backup_records(), defaults].concat());
             let expired_below = expired_below.map_or(0, |name| name.sequence);
             match &predecessor {
                 Some((name, earlier)) => point.note_deleted(earlier, *name, expired_below),
@@ -259,7 +264,7 @@ impl Backups {
                 },
                 false => RemoteError::Request { action: "find", key, cause: StoreError::NotFound },
             };
-            self.store.health.record(Activity::Backup, "earlier restore points", Some(&error));
+            self.store.health.log(Activity::Backup, "earlier restore points", &error);
         }
         let (sequence, is_complete) = (chain.sequence + 1, failed.is_empty());
         let mut name = PointName { sequence, time_ms: pause.time_ms, id, is_complete };
@@ -358,18 +363,17 @@ impl Backups {
         Some(results)
     }
 
-    /// Commits a chain. Returns the controller's image at that time, and its inherited settings.
+    /// Commits a chain. Returns the controller's image at that time.
     async fn replace_chain(
         &self,
         expected: BackupChain,
         next: BackupChain,
         epoch: Option<SweepEpoch>,
-    ) -> Result<(MetadataImage, Vec<MetadataRecord>), StepError> {
+    ) -> Result<MetadataImage, StepError> {
         let replaced = self.commit(move |controller| {
             let ControllerResult { records, response } =
                 controller.replace_backup_chain(expected, next, epoch);
-            let image =
-                response.then(|| (controller.image().clone(), controller.inherited_settings()));
+            let image = response.then(|| controller.image().clone());
             ControllerResult { records, response: Ok(image) }
         });
         replaced.await?.ok_or(StepError::Outdated)

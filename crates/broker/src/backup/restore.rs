@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use tidelog_metadata::{
     Controller, ControllerResult, MetadataRecord, TopicToRestore, decode_records,
     image::{
@@ -32,7 +32,7 @@ use tracing::{error, info, warn};
 
 use super::{
     Backups, POLL_INTERVAL, Plan, RESPONSE_TIMEOUT, StepError, loader::DAMAGE_REMEDY,
-    preview::NAMED_MAX, to_reference,
+    loss_reports::left_out, preview::NAMED_MAX, to_reference,
 };
 use crate::{
     common::{RETRY_BACKOFF, concurrently::concurrently, random_u64, random_uuid},
@@ -40,8 +40,8 @@ use crate::{
     tiering::check_claim,
 };
 
-/// The interval of the check whether restored records are still spared from retention.
-const RETENTION_CHECK_INTERVAL: Duration = Duration::from_mins(1);
+/// The interval between attempts to delete a hold that a restore has left.
+const RELEASE_INTERVAL: Duration = Duration::from_mins(1);
 /// The number of records or partitions at which a plan is full.
 const PLAN_ITEMS_MAX: usize = 1000;
 /// How many remote logs are copied at once, and how many objects of each.
@@ -83,11 +83,10 @@ pub(super) async fn run(backups: Arc<Backups>) {
         let Some(restore) = state.restore() else {
             memory = Memory::default();
             backups.store.health.clear(Activity::Restore);
-            if state.topics().next().is_none() && held_source.is_none() {
+            if held_source.is_none() {
                 let _ = changes.changed().await; // the replica manager has the sender
             } else {
-                let _ = timeout(RETENTION_CHECK_INTERVAL, changes.changed()).await;
-                backups.resume_retention().await;
+                let _ = timeout(RELEASE_INTERVAL, changes.changed()).await;
             }
             continue;
         };
@@ -153,10 +152,17 @@ impl Backups {
     /// of the previous hold may have removed that, and the point itself serves then.
     pub(super) async fn read_held(&self, source: &RestoreSource) -> Result<HeldPoint, RemoteError> {
         let (store, name) = (&self.store, source.point);
-        let point = match store.restore_point_at(self.hold_key(source), name).await {
-            Err(error) if error.is_damage() => store.restore_point(&source.prefix, name).await?,
-            result => result?,
-        };
+        let mut read = store.restore_point_at(self.hold_key(source), name).await;
+        if read.as_ref().is_err_and(RemoteError::is_damage) {
+            let mut copies = self.listed_holds(source).await?;
+            copies.push(keys::restore_point(&source.prefix, name));
+            for key in copies {
+                if read.as_ref().is_err_and(RemoteError::is_damage) {
+                    read = store.restore_point_at(key, name).await;
+                }
+            }
+        }
+        let point = read?;
         Ok(HeldPoint { source: source.clone(), point })
     }
 
@@ -172,7 +178,7 @@ impl Backups {
             result => return result,
         };
         let source = &restore.source;
-        self.store.delete(vec![self.hold_key(source)]).await?;
+        self.release_holds(source).await?;
         error!(
             prefix = source.prefix, restore_point = %source.point, cause, "a restore has failed"
         );
@@ -202,7 +208,7 @@ impl Backups {
         }
         let loading = self.loading_topics();
         if *phase == RestorePhase::Records && loading.is_empty() {
-            self.store.delete(vec![self.hold_key(source)]).await?;
+            self.release_holds(source).await?;
             self.advance(restore, RestorePhase::Ended).await?;
             info!(prefix = source.prefix, restore_point = %source.point, "a restore has finished");
             return Ok(());
@@ -229,7 +235,7 @@ impl Backups {
     async fn write_hold(&self, source: &RestoreSource) -> Result<(), RemoteError> {
         let (store, RestoreSource { prefix, point: name, .. }) = (&self.store, source);
         let point = store.restore_point(prefix, *name).await?;
-        store.put(&self.hold_key(source), vec![point.encode(name.id)]).await?;
+        store.hold(prefix, &self.holder(), point.encode(name.id)).await?;
         store.get(&keys::restore_point(prefix, *name), Some(0..1)).await.map(drop)
     }
 
@@ -244,6 +250,7 @@ impl Backups {
         let records = records.or(Err(damaged("this release can't decode its metadata")))?;
         let mut configs = settings_by_resource(&records);
         let defaults = configs.remove(&ConfigResource::Broker(None)).unwrap_or_default();
+        let defaults = self.node.broker_defaults().await.to_restore(defaults);
         let image = self.node.image.load_full();
         let own_id = image.cluster().cluster_id().unwrap_or_default().to_string();
         let keeps_id = source.topic.is_none() && !source.prefix.starts_with(&own_id);
@@ -309,9 +316,16 @@ impl Backups {
             }
             to_copy.extend(logs);
         }
-        let until_ms = Some(self.node.clock.wall_ms() + RestoredTopic::RETAINED_FOR_MS);
+        let until_ms = self.node.clock.wall_ms() + RestoredTopic::RETAINED_FOR_MS;
         for ids in into_plans(finished, |_| 1, |_, _| false) {
-            self.commit(move |controller| controller.retain_restored(&ids, until_ms)).await?;
+            let losses = left_out(&image, restore, &held.point, &ids);
+            let now_ms = self.node.clock.wall_ms();
+            self.commit_step(restore, move |controller| {
+                let mut plan = controller.retain_restored(&ids, until_ms);
+                plan.records.splice(..0, controller.change_losses(&losses, now_ms));
+                plan
+            })
+            .await?;
         }
         let mut topic_ids = BTreeSet::from_iter(to_copy.iter().map(|(id, ..)| id.topic_id));
         let copy = |(id, source_id, log): (TopicIdPartition, _, _)| async move {
@@ -378,13 +392,10 @@ impl Backups {
 
     /// Deletes the hold that a cancelled restore may have left. Returns false if that has failed.
     async fn release_left_hold(&self, source: &RestoreSource) -> bool {
-        let (store, key) = (&self.store, self.hold_key(source));
+        let key = self.hold_key(source);
         let release = async {
             // A cluster that may not write the hold may not delete it either.
-            match store.get(&key, Some(0..1)).await {
-                Err(error) if error.is_missing() => return Ok(()),
-                found => found?,
-            };
+            let listed = self.listed_holds(source).await?;
             let image = self.node.image.load_full();
             let is_needed = image.backup().restore().is_some_and(|it| {
                 it.source.prefix == source.prefix && it.phase > RestorePhase::Hold
@@ -392,7 +403,7 @@ impl Backups {
             if is_needed || !self.is_active_controller() {
                 return Ok(());
             }
-            store.delete(vec![key.clone()]).await
+            try_join_all(listed.iter().map(|key| self.store.release(key))).await.map(drop)
         };
         let error = match timeout(RESPONSE_TIMEOUT, release).await {
             Ok(Ok(())) => return true,
@@ -407,21 +418,6 @@ impl Backups {
              store; if that lasts, run `tidelog backup release` in that cluster"
         );
         false
-    }
-
-    async fn resume_retention(&self) {
-        let (image, now_ms) = (self.node.image.load_full(), self.node.clock.expiry_ms());
-        let due = image
-            .backup()
-            .topics()
-            .filter(|(_, it)| it.retained_until_ms.is_some_and(|ms| ms <= now_ms));
-        let due = Vec::from_iter(due.map(|(id, _)| id).filter(|_| self.is_active_controller()));
-        for ids in into_plans(due, |_| 1, |_, _| false) {
-            let topics = ids.len();
-            if self.commit(move |controller| controller.retain_restored(&ids, None)).await.is_ok() {
-                info!(topics, "retention applies to the restored topics again");
-            }
-        }
     }
 
     async fn loads(self: &Arc<Backups>) -> Loads {
@@ -475,9 +471,25 @@ impl Backups {
             .collect()
     }
 
+    async fn release_holds(&self, source: &RestoreSource) -> Result<(), RemoteError> {
+        let mut holds = BTreeSet::from_iter(self.listed_holds(source).await?);
+        holds.insert(self.hold_key(source));
+        try_join_all(holds.iter().map(|key| self.store.release(key))).await.map(drop)
+    }
+
+    /// Returns the keys of this cluster's holds on the source.
+    async fn listed_holds(&self, source: &RestoreSource) -> Result<Vec<String>, RemoteError> {
+        let names = self.store.holds(&source.prefix).await?.active_of(&self.holder());
+        Ok(names.iter().map(|name| keys::hold(&source.prefix, name)).collect())
+    }
+
+    /// Returns the key that the hold has unless the store has refused to delete an earlier one.
     fn hold_key(&self, source: &RestoreSource) -> String {
-        let cluster_id = self.node.image.load().cluster().cluster_id();
-        keys::restore_hold(&source.prefix, cluster_id.unwrap_or_default())
+        keys::hold(&source.prefix, &self.holder())
+    }
+
+    fn holder(&self) -> String {
+        keys::restore_holder(self.node.image.load().cluster().cluster_id().unwrap_or_default())
     }
 }
 
@@ -523,7 +535,7 @@ fn mirrored_topics(
     topics
 }
 
-fn settings_by_resource(
+pub(super) fn settings_by_resource(
     records: &[MetadataRecord],
 ) -> BTreeMap<ConfigResource, BTreeMap<String, String>> {
     let mut settings: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();

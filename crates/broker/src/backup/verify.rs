@@ -7,19 +7,20 @@ use std::{collections::BTreeSet, iter::repeat, ops::Range, sync::Arc, time::Dura
 use bytes::Bytes;
 use tidelog_metadata::is_internal_topic;
 use tidelog_protocol::backup_tagged_field::{DamagedOffsets, Verified, VerifyCursor};
-use tidelog_remote::{
-    Block, ChunkIndex, Extent, FormatError, keys,
-    log_copy::LogCopy,
-    manifest::{decode_page, extents_from},
-};
+use tidelog_remote::{keys, log_copy::LogCopy, manifest::extents_from};
 use tidelog_types::{
     ErrorCode, Offset, TopicIdPartition, Uuid,
     backup::{DamagedRange, PeerBackupRequest, RestoreSource},
+    recorded_loss::LossChange,
     remote_log::{ObjectId, RemoteLog},
 };
 use tokio::time::{Instant, timeout};
 
-use super::{Backups, Rejection, unavailable};
+use super::{
+    Backups, Rejection,
+    loss_reports::{backup_damage, backup_key},
+    unavailable,
+};
 use crate::{
     common::concurrently::concurrently,
     remote_store::{Activity, LogFolder, RemoteError},
@@ -38,6 +39,8 @@ const PARTITIONS_MAX: usize = 4096;
 struct PartitionCheck<'a> {
     id: TopicIdPartition,
     copy: &'a LogCopy,
+    /// The offset at which this request began to read.
+    first_offset: Offset,
     /// The offset below which all is read.
     offset: Offset,
     bytes: u64,
@@ -48,6 +51,8 @@ struct PartitionCheck<'a> {
 struct Damage {
     /// The offsets that can't be restored from it.
     lost: Vec<Range<Offset>>,
+    /// The offsets that the damage itself covers. A restore may have to give up more, or fewer.
+    unreadable: Vec<Range<Offset>>,
     /// `None` for an object of a remote log.
     pack: Option<ObjectId>,
     error: RemoteError,
@@ -74,13 +79,21 @@ impl Backups {
         let work = begun.into_iter().chain(new.map(|index| (index, 0)));
         let check = |(index, offset): (usize, i64)| {
             let ((id, backup), offset) = (partitions[index], Offset(offset));
-            let mut check =
-                PartitionCheck { id, copy: &backup.copy, offset, bytes: 0, damage: Vec::new() };
+            let mut check = PartitionCheck {
+                id,
+                copy: &backup.copy,
+                first_offset: offset,
+                offset,
+                bytes: 0,
+                damage: Vec::new(),
+            };
             async move { (index, self.check(&source.prefix, &mut check, deadline).await, check) }
         };
-        let (mut verified, mut begun, mut damaged) = (Verified::default(), Vec::new(), Vec::new());
+        let (mut verified, mut begun, mut packs) =
+            (Verified::default(), Vec::new(), BTreeSet::new());
         for (index, result, check) in concurrently(work, PARTITIONS_IN_FLIGHT, check).await {
             (next, verified.bytes) = (next.max(index + 1), verified.bytes + check.bytes);
+            self.record(source, topic_of(check.id), &check, result == Ok(true));
             if !result.map_err(|error| unavailable(&error))? {
                 begun.push((index, check.offset.0));
             }
@@ -88,11 +101,11 @@ impl Backups {
                 let name = format!("{}-{}", topic_of(check.id), check.id.partition);
                 verified.damage.push(format!("{name}: {}", first.error));
                 verified.damaged_offsets.extend(check.damaged_offsets(topic_of(check.id)));
-                damaged.push((name, check));
+                packs.extend(check.damage.iter().filter_map(|damage| damage.pack));
             }
         }
         if self.node.image.load().remote().store().is_some_and(|it| it.prefix == source.prefix) {
-            self.report_damage(&source.prefix, &damaged).await;
+            self.replace_packs(&source.prefix, packs).await;
         }
         verified.cursor =
             (next < count || !begun.is_empty()).then_some(VerifyCursor { begun, next });
@@ -116,9 +129,9 @@ impl Backups {
                 Ok(extents) => break extents,
                 Err(error) if error.is_damage() => {
                     // A remote log can only lose its start, so all before the damage goes too.
-                    let end = damaged_index_end(&folder, rest).await?;
-                    let end = end.ok_or_else(|| error.clone())?;
-                    check.damage.push(Damage::in_remote_log(remote.start..end, error));
+                    let unreadable = damaged_indexes(&folder, rest).await?;
+                    let end = unreadable.last().ok_or_else(|| error.clone())?.end;
+                    check.damage.push(Damage::in_remote_log(remote.start..end, unreadable, error));
                     check.offset = end;
                 }
                 Err(error) => return Err(error),
@@ -129,13 +142,11 @@ impl Backups {
                 return Ok(false);
             }
             let _memory = store.transfers.reserve(chunk.index.end).await;
-            let read = folder.read(chunk.kind, chunk.id, None, |it| check_chunk(chunk, &it)).await;
-            match read {
-                Err(error) if error.is_damage() => {
-                    let lost = check.offset.max(remote.start)..chunk.end;
-                    check.damage.push(Damage::in_remote_log(lost, error));
-                }
-                other => other?,
+            if let (parts, Some(error)) = folder.check_chunk(chunk, remote.start).await? {
+                let lost = check.offset.max(remote.start)..chunk.end;
+                let damaged = parts.into_iter().filter(|part| part.block.is_err());
+                let unreadable = damaged.map(|part| part.offsets).collect();
+                check.damage.push(Damage::in_remote_log(lost, unreadable, error));
             }
             (check.offset, check.bytes) = (chunk.end, check.bytes + chunk.bytes);
         }
@@ -145,37 +156,59 @@ impl Backups {
             }
             let read = store.read_piece(prefix, piece.range, copy.offsets_of(piece)).await?;
             if let Some((error, lost)) = read.damage {
-                check.damage.push(Damage { lost, pack: Some(piece.range.pack), error });
+                let (unreadable, pack) = (vec![copy.offsets_of(piece)], Some(piece.range.pack));
+                check.damage.push(Damage { lost, unreadable, pack, error });
             }
             (check.offset, check.bytes) = (piece.end, check.bytes + piece.range.bytes);
         }
         Ok(true)
     }
 
-    /// Shows damage of this cluster's own backup in the node's report, and has it copied again.
-    async fn report_damage(
-        self: &Arc<Backups>,
-        prefix: &str,
-        damaged: &[(String, PartitionCheck<'_>)],
+    /// Records what a check has found in this cluster's backup, or in the remote log of a topic
+    /// that this cluster has. What is intact in a point from after the damage is repaired.
+    fn record(
+        &self,
+        source: &RestoreSource,
+        topic: &str,
+        check: &PartitionCheck<'_>,
+        is_finished: bool,
     ) {
-        let (store, mut packs) = (&self.store, BTreeSet::new());
-        for (name, check) in damaged {
-            for Damage { pack, error, lost } in &check.damage {
-                let activity = if pack.is_some() { Activity::Backup } else { Activity::Read };
-                store.health.record(activity, name, Some(error));
-                packs.extend(*pack);
-                let reader = self.node.replicas.tiering_link().reader.as_ref();
-                if let Some((reader, offsets)) = reader.zip(lost.first()).filter(|_| pack.is_none())
-                {
-                    reader.watch_damage(check.id, offsets.clone());
+        let (image, losses, id) = (self.node.image.load(), &self.node.losses, check.id);
+        let is_own = image.remote().store().is_some_and(|it| it.prefix == source.prefix);
+        for Damage { unreadable, pack, error, .. } in &check.damage {
+            for offsets in unreadable {
+                let is_in_log = pack.is_none()
+                    && self.store.record_damage(
+                        &image,
+                        id,
+                        &error.clone().affecting(offsets.clone()),
+                    );
+                if is_own && !is_in_log {
+                    losses.push(backup_damage(topic, id, offsets.clone(), error));
                 }
             }
+            if is_own {
+                let activity = if pack.is_some() { Activity::Backup } else { Activity::Read };
+                self.store.health.log(activity, &format!("{topic}-{}", id.partition), error);
+            }
         }
+        let key = backup_key(topic, id);
+        let is_recent = image.backup().chain().complete == Some(source.point)
+            || image.loss(&key).is_some_and(|loss| loss.last_ms < source.point.time_ms);
+        if is_own && is_recent && source.point.is_complete && check.damage.is_empty() {
+            let end = if is_finished { check.copy.end } else { check.offset };
+            losses.push(LossChange::Repaired { key, offsets: Some(check.first_offset..end) });
+        }
+    }
+
+    /// Has the records of these damaged packs copied again.
+    async fn replace_packs(self: &Arc<Backups>, prefix: &str, packs: BTreeSet<ObjectId>) {
+        let store = &self.store;
         if packs.is_empty() {
             return;
         }
         for pack in packs {
-            let marked = store.put(&keys::damage_marker(prefix, pack), Vec::new()).await;
+            let marked = store.mark(&keys::damage_marker(prefix, pack), Bytes::new()).await;
             store.health.record(
                 Activity::Backup,
                 "recording which objects are damaged",
@@ -189,8 +222,17 @@ impl Backups {
 }
 
 impl Damage {
-    fn in_remote_log(offsets: Range<Offset>, error: RemoteError) -> Damage {
-        Damage { error: error.affecting(offsets.clone()), lost: vec![offsets], pack: None }
+    fn in_remote_log(
+        offsets: Range<Offset>,
+        unreadable: Vec<Range<Offset>>,
+        error: RemoteError,
+    ) -> Damage {
+        Damage {
+            error: error.affecting(offsets.clone()),
+            lost: vec![offsets],
+            unreadable,
+            pack: None,
+        }
     }
 }
 
@@ -227,34 +269,22 @@ pub(crate) fn to_ranges(damage: &[DamagedOffsets]) -> Result<Vec<DamagedRange>, 
     damage.iter().map(|it| parse(it).ok_or_else(invalid)).collect()
 }
 
-/// Returns the end of the records whose manifest or last damaged page is unreadable, or `None` if
-/// all of those can be read now.
-async fn damaged_index_end(
+/// Returns the offsets whose manifest or page is unreadable, in order.
+async fn damaged_indexes(
     folder: &LogFolder<'_>,
     log: RemoteLog,
-) -> Result<Option<Offset>, RemoteError> {
-    let Some(id) = log.manifest() else { return Ok(None) };
+) -> Result<Vec<Range<Offset>>, RemoteError> {
+    let (all, mut damaged) = (log.start..log.end(), Vec::new());
+    let Some(id) = log.manifest() else { return Ok(damaged) };
     let manifest = match folder.manifest(id).await {
-        Err(error) if error.is_damage() => return Ok(Some(log.end())),
+        Err(error) if error.is_damage() => return Ok(vec![all]),
         read => read?,
     };
-    for page in extents_from(&manifest.extents, log.start).iter().rev().filter(|it| it.is_page()) {
-        match folder.read(page.kind, page.id, None, |bytes| decode_page(page, &bytes)).await {
-            Err(error) if error.is_damage() => return Ok(Some(page.end)),
+    for page in extents_from(&manifest.extents, log.start).iter().filter(|it| it.is_page()) {
+        match folder.page(page).await {
+            Err(error) if error.is_damage() => damaged.push(page.start..page.end),
             read => drop(read?),
         }
     }
-    Ok(None)
-}
-
-fn check_chunk(chunk: &Extent, bytes: &Bytes) -> Result<(), FormatError> {
-    if (bytes.len() as u64) < chunk.index.end {
-        return Err(FormatError::Damaged("it is too short"));
-    }
-    let part = |range: &Range<u64>| bytes.slice(range.start as usize..range.end as usize);
-    let index = ChunkIndex::decode(chunk, &part(&chunk.index))?;
-    index
-        .blocks()
-        .iter()
-        .try_for_each(|block| Block::decode(block, part(&block.position)).map(drop))
+    Ok(damaged)
 }

@@ -12,7 +12,7 @@ type Labels = [(&'static str, &'static [&'static str]); 2];
 const REQUEST_LABELS: Labels =
     [("action", &["copy", "delete", "list", "read", "write"]), ("outcome", &["failed", "ok"])];
 const FAILURE_LABELS: Labels = [
-    ("activity", &["backup", "maintain", "read", "replicate", "restore", "upload"]),
+    ("activity", &["backup", "maintain", "read", "repair", "replicate", "restore", "upload"]),
     ("cause", &["damage", "unavailable"]),
 ];
 const PAUSE_SECONDS: &[f64] = &[0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.4];

@@ -25,13 +25,16 @@ mod mirrored_log;
 mod open_and_recover;
 pub(crate) mod producer_budget;
 pub mod purgatory;
+mod range_repair;
 pub mod rejected_batches;
 pub(crate) mod remote_log;
+pub(crate) mod repair_states;
 pub mod replica_manager;
 pub(crate) mod replication_throttle;
 mod restored_log;
 pub(crate) mod retention_scheduler;
 pub(crate) mod scrape;
+pub(crate) mod scrub_scheduler;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transaction_watch;
@@ -240,6 +243,7 @@ impl Partition {
         }
         let log_start_offset = offset.max(state.log_start_offset(&self.log));
         let wakes = state.advance_log_start(&self.log, log_start_offset);
+        state.tier.iter_mut().for_each(|tier| tier.is_trimmed = true);
         let done = state.replica.wait_until_deleted(log_start_offset, waiter);
         drop(state);
         wake_all(wakes);

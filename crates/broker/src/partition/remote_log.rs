@@ -3,8 +3,9 @@
 //! The log's start offset is the *local start*. Clients see the start of the remote log instead.
 //! The partition only records what is due; the tiering task does the work with the store.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
+use tidelog_remote::damage::first_damaged;
 use tidelog_replica::{Leadership, PartitionSnapshot};
 use tidelog_types::{BrokerId, LeaderEpoch, Offset, remote_log::RemoteLog};
 use tidelog_wal::{Log, LogSettings, StorageError};
@@ -37,6 +38,10 @@ pub(super) struct Tier {
     deletable_below: Offset,
     /// The start that DeleteRecords requests wait for.
     requested_start: Offset,
+    /// Whether a client has sent DeleteRecords since [`Partition::take_trim`].
+    pub is_trimmed: bool,
+    /// The offsets whose objects are recorded as damaged. Local retention keeps them.
+    damage: Vec<Range<Offset>>,
     /// Whether this follower's empty log waits to restart at the remote end.
     awaits_restart: bool,
     /// The leadership that begins once the log has restarted at the remote end.
@@ -100,12 +105,7 @@ impl Partition {
         state.tier.iter_mut().for_each(|tier| tier.log = log);
         let wakes =
             state.replica.set_remote_start(log.map(|it| it.start), self.log.log_start_offset());
-        if state.lacks_remote_state(&self.log)
-            && let Some(tier) = state.tier.as_mut().filter(|tier| tier.merge_deadline.is_none())
-        {
-            tier.merge_deadline = Some(now + REMOTE_STATE_TIMEOUT);
-            tier.link.urgent.notify_one();
-        }
+        state.request_remote_state(&self.log, now);
         drop(state);
         wakes.into_iter().for_each(wake_all);
         self.delete_below_remote_start();
@@ -209,11 +209,31 @@ impl Partition {
             log_end: replica.log_end_offset(),
             deletable_below: tier.deletable_below,
             requested_start: tier.requested_start,
-            restored_end: replica.restored_end_offset(),
+            restored_end: replica.copied_end_offset(),
             needs_manifest: tier.must_restart()
                 || state.lacks_remote_state(&self.log)
                 || state.deletable_end(&self.log) > local_start,
         })
+    }
+
+    /// Sets the offsets that local retention must keep, because the store lacks them.
+    pub(crate) fn set_remote_damage(&self, damage: &[Range<Offset>]) {
+        self.shared.lock().tier.iter_mut().for_each(|tier| damage.clone_into(&mut tier.damage));
+    }
+
+    /// Returns whether a client's DeleteRecords has been committed since the last call.
+    pub(crate) fn take_trim(&self) -> bool {
+        self.shared.lock().tier.as_mut().is_some_and(|tier| {
+            tier.requested_start <= tier.log.unwrap_or_default().start
+                && std::mem::take(&mut tier.is_trimmed)
+        })
+    }
+
+    /// Returns the offsets of the remote log that this replica has too.
+    pub(crate) fn uploaded_offsets(&self) -> Range<Offset> {
+        let (state, start) = (self.shared.lock(), self.log.log_start_offset());
+        let remote = state.remote_log().filter(|it| it.end() <= state.replica.log_end_offset());
+        start..remote.map_or(start, |remote| state.replica.uploaded_end(&remote, start))
     }
 
     /// Acts on the manifest of `log`, which the caller has just read from the store: restarts the
@@ -351,6 +371,21 @@ impl LockedReplica {
         }
     }
 
+    /// Requests the remote log's state for a replica whose own state was rebuilt.
+    pub(super) fn merge_remote_state_again(&mut self, log: &Log, now: Duration) {
+        self.tier.iter_mut().for_each(|tier| tier.merged_at = None);
+        self.request_remote_state(log, now);
+    }
+
+    fn request_remote_state(&mut self, log: &Log, now: Duration) {
+        if self.lacks_remote_state(log)
+            && let Some(tier) = self.tier.as_mut().filter(|tier| tier.merge_deadline.is_none())
+        {
+            tier.merge_deadline = Some(now + REMOTE_STATE_TIMEOUT);
+            tier.link.urgent.notify_one();
+        }
+    }
+
     fn lacks_remote_state(&self, log: &Log) -> bool {
         let Some((tier, remote)) = self.tier.as_ref().zip(self.remote_log()) else { return false };
         self.replica.lacks_remote_state(&remote, log.log_start_offset())
@@ -372,7 +407,8 @@ impl LockedReplica {
             return Offset::ZERO;
         };
         let end = self.replica.uploaded_end(&remote, log.log_start_offset());
-        let end = end.min(tier.deletable_below);
+        let damaged = first_damaged(&tier.damage, log.log_start_offset().max(remote.start));
+        let end = end.min(tier.deletable_below).min(damaged.unwrap_or(end));
         self.pinned_log().map_or(end, |pinned| end.min(pinned.start))
     }
 }
@@ -386,6 +422,8 @@ impl Tier {
             settings,
             deletable_below: Offset::ZERO,
             requested_start: Offset::ZERO,
+            is_trimmed: false,
+            damage: Vec::new(),
             awaits_restart: false,
             deferred_leadership: None,
             merged_at: None,
@@ -409,6 +447,7 @@ impl Tier {
     /// Forgets what the previous role was waiting for.
     pub fn end_role(&mut self) {
         (self.awaits_restart, self.deferred_leadership) = (false, None);
+        self.is_trimmed = false;
         (self.deletable_below, self.requested_start) = (Offset::ZERO, Offset::ZERO);
     }
 

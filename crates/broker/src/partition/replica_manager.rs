@@ -38,7 +38,8 @@ use crate::{
         Leadership, Partition, damaged_partition_report::DamagedPartitions,
         fetcher_assignments::FetcherAssignments, isr_watch::IsrWatch,
         log_conflict_queue::LogConflicts, producer_budget::ProducerBudget, remote_log::TieringLink,
-        replication_throttle::Throttles, transaction_watch::TransactionWatch,
+        repair_states::RepairStates, replication_throttle::Throttles,
+        transaction_watch::TransactionWatch,
     },
 };
 
@@ -89,7 +90,8 @@ fn log_settings(settings: &TopicSettings, restored_ms: Option<i64>) -> LogSettin
     // Without uploads, the local log has the only copy of the newer records.
     let is_uploaded = settings.remote_storage_enable && !settings.remote_log_copy_disable;
     let (retention_ms, retention_bytes) = match settings.has_delete_policy() {
-        true if is_uploaded => {
+        // Local retention deletes no record from the topic, so it applies under any policy.
+        _ if is_uploaded => {
             (settings.effective_local_retention_ms(), settings.effective_local_retention_bytes())
         }
         true => (settings.retention_ms, settings.retention_bytes),
@@ -130,6 +132,7 @@ pub struct ReplicaManager {
     /// The topics with a replica that was reassigned here while its old log is still being deleted.
     pending_reopen: Mutex<BTreeSet<TopicId>>,
     conflicts: LogConflicts,
+    pub(crate) repairs: RepairStates,
     transaction_watch: TransactionWatch,
     /// The topics that existed at the start, and the deadline of their startup checks. A restored
     /// disk can lack such a topic's log altogether.
@@ -170,6 +173,7 @@ impl ReplicaManager {
             gives_silence_hints: AtomicBool::new(true),
             pending_reopen: Mutex::default(),
             conflicts: LogConflicts::default(),
+            repairs: RepairStates::default(),
             transaction_watch: TransactionWatch::default(),
             at_startup: OnceLock::new(),
             open_transactions_max: OPEN_TRANSACTIONS_MAX,
@@ -223,10 +227,10 @@ impl ReplicaManager {
         self.restores.store(Arc::new(image.clone()));
     }
 
-    /// Returns when a topic's restore has ended, if retention still spares its records. Unlike the
+    /// Returns when a topic was restored or promoted, if retention spares its records. Unlike the
     /// published image, this is never behind the topics' settings.
     pub(crate) fn restored_ms(&self, id: TopicId) -> Option<i64> {
-        self.restores.load().topic(id)?.restored_ms()
+        self.restores.load().spared_since_ms(id)
     }
 
     /// Sets the phases of mirrored partitions. Only the publisher may call this, before

@@ -199,6 +199,14 @@ impl BlockCache {
     ) -> Result<(), Waiters> {
         let waiters = self.take_load(key).1;
         let block_key = (key.0, offsets.end);
+        // Records that were uploaded again are in other blocks, which the old ones would hide.
+        let replaced = self.slots.range(key..=block_key).filter(|(_, slot)| {
+            slot.is_block && slot.start >= key.1 && matches!(slot.state, SlotState::Loaded(..))
+        });
+        for replaced in Vec::from_iter(replaced.map(|(key, _)| *key)) {
+            self.release(replaced);
+            self.evict(replaced);
+        }
         match self.slots.get_mut(&block_key).map(|slot| &mut slot.state) {
             Some(SlotState::Loading(others)) => {
                 others.0.extend(waiters.0);
@@ -344,6 +352,16 @@ mod tests {
             cache.release(key);
             assert_eq!(cache.plan_prefetch(key), expected, "at {offset}");
         }
+    }
+
+    #[test]
+    fn a_block_of_a_replaced_chunk_hides_no_new_block() {
+        let (mut cache, wait) = (BlockCache::new(8 * MIB), LoadWait::default());
+        assert_eq!(cache.prefetch(0, Offset(4)..Offset(6), MIB, 0), Some(true));
+        cache.finish((0, Offset(6)), Err(RemoteError::stopping())).wake();
+        assert!(matches!(cache.look_up((0, Offset(2)), MIB, &wait).0, Lookup::StartLoad));
+        assert!(cache.widen((0, Offset(3)), Offset(0)..Offset(8), MIB).is_ok());
+        assert!(matches!(cache.look_up((0, Offset(2)), MIB, &wait).0, Lookup::Waiting));
     }
 
     #[test]

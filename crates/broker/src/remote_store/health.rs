@@ -27,6 +27,8 @@ pub(crate) enum Activity {
     Read,
     /// A replica loads the manifest, to delete local records or to start at the remote end.
     Replicate,
+    /// A replica checks recorded damage, or uploads those records again.
+    Repair,
     /// The controller claims an epoch, sweeps, or copies after a fork.
     Maintain,
     /// A node copies its logs for a restore point, or the controller stores the point.
@@ -58,6 +60,7 @@ impl Activity {
             Activity::Upload => "upload",
             Activity::Read => "read",
             Activity::Replicate => "replicate",
+            Activity::Repair => "repair",
             Activity::Maintain => "maintain",
             Activity::Backup => "backup",
             Activity::Restore => "restore",
@@ -73,20 +76,26 @@ impl Health {
     /// Records the outcome of work on `subject`. Logs and counts a failure.
     pub fn record(&self, activity: Activity, subject: &str, error: Option<&RemoteError>) {
         let mut activities = lock(&self.activities);
-        let (throttle, failures) = activities.entry(activity).or_default();
-        // Other objects of a damaged log stay readable, so a read doesn't refute damage.
-        let stays = |it: &Failure| error.is_none() && activity == Activity::Read && it.is_damage();
-        failures.retain(|it| it.subject != subject || stays(it));
+        let (_, failures) = activities.entry(activity).or_default();
+        failures.retain(|it| it.subject != subject);
         let Some(error) = error else { return };
-        let (subject, at) = (subject.to_owned(), Instant::now());
-        if let Some(suppressed) = throttle.should_log(at) {
+        let at = Instant::now();
+        failures.insert(0, Failure { activity, subject: subject.into(), error: error.clone(), at });
+        failures.truncate(SUBJECTS_MAX);
+        drop(activities);
+        self.log(activity, subject, error);
+    }
+
+    /// Only logs and counts a failure, because the list of losses reports it.
+    pub fn log(&self, activity: Activity, subject: &str, error: &RemoteError) {
+        let mut activities = lock(&self.activities);
+        let (throttle, _) = activities.entry(activity).or_default();
+        if let Some(suppressed) = throttle.should_log(Instant::now()) {
             let activity = activity.name();
             warn!(activity, subject, %error, suppressed, "an operation on the remote store failed");
         }
         let cause = if error.is_damage() { "damage" } else { "unavailable" };
         self.metrics.remote.failures.with_label_values(&[activity.name(), cause]).inc();
-        failures.insert(0, Failure { activity, subject, error: error.clone(), at });
-        failures.truncate(SUBJECTS_MAX);
     }
 
     /// Forgets the failures of work that has ended.
@@ -99,12 +108,5 @@ impl Health {
         let activities = lock(&self.activities);
         let all = activities.values().flat_map(|(_, failures)| failures);
         all.filter(|failure| failure.at.elapsed() < REPORTED_FOR).cloned().collect()
-    }
-}
-
-impl Failure {
-    /// Returns whether records or their index are missing or damaged.
-    pub fn is_damage(&self) -> bool {
-        self.error.is_damage()
     }
 }

@@ -5,12 +5,14 @@ use std::ops::Range;
 use bytes::Bytes;
 use tidelog_metadata::MetadataImage;
 use tidelog_remote::{
-    Extent, FormatError, Manifest, ObjectKind, keys,
+    Extent, FormatError, Manifest, ObjectKind,
+    damage::{ChunkPart, check_chunk},
+    keys,
     manifest::{decode_page, extents_from},
     sweep::Reached,
 };
 use tidelog_types::{
-    TopicIdPartition,
+    Offset, TopicIdPartition,
     remote_log::{ObjectId, RemoteLog},
 };
 
@@ -58,13 +60,37 @@ impl LogFolder<'_> {
         self.read(ObjectKind::Manifest, id, None, |bytes| Manifest::decode(id, &bytes)).await
     }
 
-    /// Reads an object or a range of it, and decodes it.
+    /// Reads the chunks of a page.
+    pub async fn page(&self, page: &Extent) -> Result<Vec<Extent>, RemoteError> {
+        let read = self.read(page.kind, page.id, None, |bytes| decode_page(page, &bytes));
+        read.await.map_err(|error| error.affecting(page.start..page.end))
+    }
+
+    /// Reads a whole chunk. Returns its parts from `start` on, and the error if any is damaged.
+    pub async fn check_chunk(
+        &self,
+        chunk: &Extent,
+        start: Offset,
+    ) -> Result<(Vec<ChunkPart>, Option<RemoteError>), RemoteError> {
+        let mut parts = check_chunk(chunk, &Bytes::new(), start);
+        let check = |bytes| {
+            parts = check_chunk(chunk, &bytes, start);
+            parts.iter().find_map(|part| part.block.as_ref().err().cloned()).map_or(Ok(()), Err)
+        };
+        match self.read(chunk.kind, chunk.id, None, check).await {
+            Err(error) if !error.is_damage() => Err(error),
+            read => Ok((parts, read.err())),
+        }
+    }
+
+    /// Reads an object or a range of it, and decodes it. It counts as damaged only if two reads
+    /// return the same bytes.
     pub async fn read<T>(
         &self,
         kind: ObjectKind,
         id: ObjectId,
         range: Option<Range<u64>>,
-        decode: impl FnOnce(Bytes) -> Result<T, FormatError>,
+        mut decode: impl FnMut(Bytes) -> Result<T, FormatError>,
     ) -> Result<T, RemoteError> {
         let mut missing = None;
         let own = self.prefixes.iter().map(|prefix| keys::object(prefix, self.partition, kind, id));
@@ -72,7 +98,14 @@ impl LogFolder<'_> {
         for key in Vec::from_iter(own.chain(source)) {
             match self.store.get(&key, range.clone()).await {
                 Ok(bytes) => {
-                    return decode(bytes).map_err(|cause| RemoteError::Format { key, cause });
+                    if let Ok(decoded) = decode(bytes.clone()) {
+                        return Ok(decoded);
+                    }
+                    let again = self.store.get(&key, range).await?;
+                    return decode(again.clone()).map_err(|cause| match again == bytes {
+                        true => RemoteError::Format { key, cause },
+                        false => RemoteError::Garbled(key),
+                    });
                 }
                 Err(error) if error.is_missing() => missing = Some(error),
                 Err(error) => return Err(error),
@@ -93,11 +126,12 @@ impl LogFolder<'_> {
     /// Returns the pages and chunks of a remote log that end above its start.
     pub async fn extents(&self, log: RemoteLog) -> Result<Vec<Extent>, RemoteError> {
         let Some(manifest) = log.manifest() else { return Ok(Vec::new()) };
-        let (listed, mut extents) = (self.manifest(manifest).await?.extents, Vec::new());
+        let manifest = self.manifest(manifest).await;
+        let manifest = manifest.map_err(|error| error.affecting(log.start..log.end()))?;
+        let (listed, mut extents) = (manifest.extents, Vec::new());
         for extent in extents_from(&listed, log.start) {
             if extent.is_page() {
-                let page = self.read(extent.kind, extent.id, None, |it| decode_page(extent, &it));
-                extents.extend_from_slice(extents_from(&page.await?, log.start));
+                extents.extend_from_slice(extents_from(&self.page(extent).await?, log.start));
             }
             extents.push(extent.clone());
         }

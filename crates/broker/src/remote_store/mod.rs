@@ -2,8 +2,9 @@
 
 mod backup_objects;
 mod block_cache;
-mod damage_watch;
+mod damage_reports;
 mod health;
+mod holds;
 mod log_objects;
 mod pacer;
 mod reader;
@@ -25,12 +26,13 @@ pub use self::{
     reader::RemoteRead,
 };
 pub(crate) use self::{
+    damage_reports::{damage_key, recorded_damage},
     log_objects::LogFolder,
     pacer::Pacer,
     reader::{LogReader, RemoteReader},
     transfer_budget::TransferBudget,
 };
-use crate::metrics::BrokerMetrics;
+use crate::{common::loss_queue::LossQueue, metrics::BrokerMetrics};
 
 /// The store that a broker is started with.
 #[derive(Clone)]
@@ -84,6 +86,17 @@ pub enum RemoteError {
         .0.start, .0.end - 1, .0.end
     )]
     Gap(Range<i64>),
+    /// Each read of this object has returned other invalid bytes, so the object may be intact.
+    #[error("each read of {0} in the remote store returns other bytes; check the store's health")]
+    Garbled(String),
+    /// The store lacks the cluster's claims at this key.
+    #[error(
+        "the remote store lacks {0}, which this cluster has written: set remote.storage.url to the \
+         same bucket or shared directory on every node, check that a directory is mounted, and \
+         copy all objects when you move the store. If the store is lost, see \
+         docs/operations/tiered-storage.md"
+    )]
+    WrongStore(String),
     /// Any other cause, as a whole sentence.
     #[error("{0}")]
     Other(String),
@@ -97,12 +110,18 @@ impl RemoteError {
 
     /// Returns the error for a store that lacks the cluster's claims at `key`.
     pub(crate) fn wrong_store(key: &str) -> RemoteError {
-        RemoteError::Other(format!(
-            "the remote store lacks {key}, which this cluster has written: set remote.storage.url \
-             to the same bucket or shared directory on every node, check that a directory is \
-             mounted, and copy all objects when you move the store. If the store is lost, see \
-             docs/operations/tiered-storage.md"
-        ))
+        RemoteError::WrongStore(key.to_owned())
+    }
+
+    /// Returns whether the object exists, and a policy of the store protects it.
+    pub(crate) fn is_locked(&self) -> bool {
+        matches!(self, RemoteError::Request { cause: StoreError::Locked(_), .. })
+    }
+
+    /// Returns whether the store works, but refuses to delete an object.
+    pub(crate) fn is_refused_delete(&self) -> bool {
+        self.is_locked()
+            || matches!(self, RemoteError::Request { cause: StoreError::DeleteDenied(_), .. })
     }
 
     /// Returns whether the store responded that the object doesn't exist.
@@ -119,10 +138,12 @@ impl RemoteError {
     /// Adds the affected offsets to damage, so that an operator can delete past them.
     pub(crate) fn affecting(self, offsets: Range<Offset>) -> RemoteError {
         let offsets = offsets.start.0..offsets.end.0;
-        if self.is_damage() {
-            RemoteError::Unreadable { offsets, cause: Box::new(self) }
-        } else {
-            self
+        match self {
+            RemoteError::Unreadable { cause, .. } => RemoteError::Unreadable { offsets, cause },
+            cause if cause.is_damage() => {
+                RemoteError::Unreadable { offsets, cause: Box::new(cause) }
+            }
+            other => other,
         }
     }
 }
@@ -132,6 +153,7 @@ pub(crate) struct RemoteStore {
     store: Arc<dyn ObjectStore>,
     pub metrics: Arc<BrokerMetrics>,
     pub health: Health,
+    losses: LossQueue,
     pub sizes: Sizes,
     pub transfers: TransferBudget,
 }
@@ -142,10 +164,11 @@ impl RemoteStore {
         parts: &RemoteParts,
         transfer_bytes: u64,
         metrics: Arc<BrokerMetrics>,
+        losses: LossQueue,
     ) -> RemoteStore {
         let (store, health) = (Arc::clone(&parts.store), Health::new(Arc::clone(&metrics)));
         let transfers = TransferBudget::new(transfer_bytes);
-        RemoteStore { store, metrics, health, sizes: parts.sizes, transfers }
+        RemoteStore { store, metrics, health, losses, sizes: parts.sizes, transfers }
     }
 
     /// Returns the size of the batches at which a chunk or a pack is full.
@@ -201,7 +224,8 @@ impl RemoteStore {
         request: StoreFuture<T>,
     ) -> Result<T, RemoteError> {
         let result = request.await;
-        let has_failed = matches!(result, Err(StoreError::Failed(_)));
+        let has_failed =
+            !matches!(result, Ok(_) | Err(StoreError::NotFound | StoreError::AlreadyExists));
         let outcome = if has_failed { "failed" } else { "ok" };
         self.metrics.remote.requests.with_label_values(&[action, outcome]).inc();
         result.map_err(|cause| RemoteError::Request { action, key: key.to_owned(), cause })

@@ -2,7 +2,6 @@
 //! all readers. A load is a task, so it outlives the request that caused it.
 
 use std::{
-    collections::BTreeSet,
     ops::Range,
     sync::{
         Arc, Mutex,
@@ -16,8 +15,7 @@ use lru::LruCache;
 use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
 use tidelog_remote::{
-    Block, BlockLocation, ChunkIndex, Extent, ObjectKind,
-    manifest::{decode_page, extents_from},
+    Block, BlockLocation, ChunkIndex, Extent, ObjectKind, manifest::extents_from,
 };
 use tidelog_types::{
     Offset, TopicIdPartition,
@@ -48,9 +46,7 @@ pub enum RemoteRead {
 pub(crate) struct RemoteReader {
     store: Arc<RemoteStore>,
     image: Arc<ArcSwap<MetadataImage>>,
-    pub(super) runtime: Handle,
-    /// The partitions whose damage is being read again.
-    pub(super) watched_damage: Mutex<BTreeSet<TopicIdPartition>>,
+    runtime: Handle,
     blocks: Mutex<BlockCache>,
     indexes: Mutex<IndexCache>,
     /// The memory to reserve for a block of unknown size.
@@ -108,7 +104,6 @@ impl RemoteReader {
             store,
             image,
             runtime,
-            watched_damage: Mutex::default(),
             blocks: Mutex::new(BlockCache::new(memory_bytes - index_bytes)),
             indexes: Mutex::new(indexes),
             block_bytes,
@@ -121,13 +116,6 @@ impl RemoteReader {
     /// whenever its topic becomes tiered.
     pub fn new_cache_key(&self) -> u64 {
         self.next_cache_key.fetch_add(1, Ordering::Relaxed)
-    }
-
-    /// Returns a reader of a partition's current remote log that shares no block with others.
-    pub(super) fn uncached_log(self: &Arc<Self>, id: TopicIdPartition) -> Option<LogReader> {
-        let (log, cache_key) = (self.image.load().remote().log(id)?, self.new_cache_key());
-        // With this local start, nothing is prefetched.
-        Some(LogReader { reader: Arc::clone(self), id, cache_key, log, local_start: log.start })
     }
 
     /// Returns the memory of both caches.
@@ -280,10 +268,11 @@ impl LogReader {
         let image = self.reader.image.load();
         if let Some(topic) = image.topics().get_by_id(self.id.topic_id) {
             let name = format!("{}-{}", topic.name(), self.id.partition);
-            self.reader.store.health.record(Activity::Read, &name, error);
-        }
-        if let Some(RemoteError::Unreadable { offsets, .. }) = error {
-            self.reader.watch_damage(self.id, Offset(offsets.start)..Offset(offsets.end));
+            let store = &self.reader.store;
+            match error.filter(|error| store.record_damage(&image, self.id, error)) {
+                Some(damage) => store.health.log(Activity::Read, &name, damage),
+                None => store.health.record(Activity::Read, &name, error),
+            }
         }
     }
 
@@ -339,9 +328,7 @@ impl LogReader {
         if let Some(Index::Extents(chunks)) = self.cached(page.id) {
             return Ok(chunks);
         }
-        let folder = self.folder();
-        let read = folder.read(page.kind, page.id, None, |bytes| decode_page(page, &bytes));
-        let chunks = read.await.map_err(|error| error.affecting(page.start..page.end))?;
+        let chunks = self.folder().page(page).await?;
         Ok(self.cache_extents(page.id, chunks))
     }
 

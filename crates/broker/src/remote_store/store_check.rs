@@ -9,7 +9,7 @@ const CONTENTS: Bytes = Bytes::from_static(b"Written by `tidelog backup check`; 
 const NAMES: [&str; 3] = ["copied", "created", "written"];
 
 impl RemoteStore {
-    /// Checks the store in a folder of its own, which it then removes.
+    /// Checks the store in a folder of its own, which it then removes unless a policy locks it.
     pub async fn check(&self) -> Result<(), RemoteError> {
         // Some stores would create a missing bucket at the first write.
         self.list("").await?;
@@ -17,6 +17,9 @@ impl RemoteStore {
         let keys = NAMES.map(|name| format!("{folder}/{name}"));
         let tried = self.try_requests(&folder, &keys).await;
         let deleted = self.delete(keys.to_vec()).await;
+        if deleted.as_ref().is_err_and(RemoteError::is_locked) {
+            return tried;
+        }
         tried.and(deleted)?;
         let is_deleted = match self.get(&keys[0], None).await {
             Err(error) if !error.is_missing() => return Err(error),
@@ -44,6 +47,7 @@ impl RemoteStore {
         for _ in 0..2 {
             match self.create(key, bytes.clone()).await {
                 Err(RemoteError::Request { cause: StoreError::AlreadyExists, .. }) => return Ok(()),
+                Err(error) if error.is_locked() => return Ok(()),
                 created => created?,
             }
         }

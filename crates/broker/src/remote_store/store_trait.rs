@@ -16,6 +16,12 @@ pub enum StoreError {
     /// [`ObjectStore::create`] found an object with its key.
     #[error("it exists already")]
     AlreadyExists,
+    /// A policy of the store keeps an object from being deleted or replaced for now.
+    #[error("{0}")]
+    Locked(String),
+    /// The store has refused to delete an object for another reason, such as a missing right.
+    #[error("{0}")]
+    DeleteDenied(String),
     /// Any other cause, with what to do about it. The text has no secret.
     #[error("{0}")]
     Failed(String),
@@ -44,7 +50,7 @@ pub trait ObjectStore: Send + Sync {
     fn list(&self, folder: &str) -> StoreFuture<Listing>;
     /// Copies an object within the store.
     fn copy(&self, from: &str, to: &str) -> StoreFuture<()>;
-    /// Deletes objects. A missing one is no error.
+    /// Deletes objects. A missing one is no error. If the store refuses some, the others still go.
     fn delete(&self, keys: Vec<String>) -> StoreFuture<()>;
     /// Runs the copies and checksums that prepare an upload. A store with a thread of its own runs
     /// them there. Dropping `work` reports that the node is stopping.

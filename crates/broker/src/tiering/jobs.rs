@@ -10,11 +10,11 @@ use tidelog_types::{
     remote_log::{RemoteLog, RemoteLogChange, RemoteRecords},
 };
 
-use super::{Tiering, upload};
+use super::{Tiering, repair, upload};
 use crate::{
     common::spawn_blocking::spawn_blocking,
     partition::{Partition, remote_log::TierStatus, replica_manager::Topic},
-    remote_store::{LogReader, RemoteError},
+    remote_store::{LogReader, RemoteError, recorded_damage},
 };
 
 /// Work on one partition, with the store or the controller. A job may wait long for its turn, so
@@ -27,6 +27,8 @@ pub(super) enum Job {
     ApplyManifest,
     /// The leader applies retention to the remote log, uploads, or both.
     Extend { applies_retention: bool, uploads: bool },
+    /// A replica checks the recorded damage, and repairs what it can.
+    Repair { is_trimmed: bool },
 }
 
 /// The reason why a job must be repeated.
@@ -67,6 +69,7 @@ impl Job {
                 led.commit(led.status.log.starting_at(start.ok_or(JobError::Outdated)?)).await
             }
             Job::ApplyManifest => apply_manifest(tiering, partition).await,
+            Job::Repair { is_trimmed } => repair::run(tiering, partition, is_trimmed).await,
             // Neither failure may stop the other part.
             Job::Extend { applies_retention, uploads } => {
                 let retained =
@@ -168,10 +171,12 @@ async fn apply_manifest(tiering: &Tiering, partition: &Arc<Partition>) -> Result
     let snapshot = match log.manifest() {
         Some(id) => {
             let folder = tiering.store.folder(&tiering.node.image.load(), partition.id());
-            decode_snapshot(&folder.manifest(id).await?.snapshot)?
+            let manifest = folder.manifest(id).await;
+            decode_snapshot(&manifest.map_err(|it| it.affecting(log.start..log.end()))?.snapshot)?
         }
         None => PartitionSnapshot::default(),
     };
+    partition.set_remote_damage(recorded_damage(&tiering.node.image.load(), partition.id()));
     let partition = Arc::clone(partition);
     match spawn_blocking(move || partition.apply_manifest(log, snapshot)).await {
         Ok(Ok(())) => Ok(()),

@@ -1,13 +1,16 @@
 //! Tiered storage: uploads, retention and new replicas, and the controller's care of the store.
 //!
 //! One task checks the tiered partitions, and starts a job for whatever is due. Only a partition's
-//! leader changes its remote log: it writes chunks, then a manifest, and then commits.
+//! leader extends its remote log: it writes chunks, then a manifest, and then commits. Any in-sync
+//! replica may replace a damaged chunk.
 
 mod adoption;
 mod commit_queue;
 mod controller_link;
 mod jobs;
+mod local_blocks;
 mod maintenance;
+mod repair;
 mod scheduler;
 mod upload;
 

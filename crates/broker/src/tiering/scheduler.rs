@@ -1,8 +1,9 @@
 //! Checks the tiered partitions twice a second, and runs their jobs with a bounded concurrency.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use tidelog_base::Backoff;
+use tidelog_remote::damage::first_damaged;
 use tidelog_types::{BrokerId, Offset, TopicIdPartition, TopicSettings, remote_log::RemoteLog};
 use tokio::{
     sync::Semaphore,
@@ -17,7 +18,7 @@ use super::{
 use crate::{
     config::{NodeSettings, dynamic_config},
     partition::{Partition, remote_log::TierStatus},
-    remote_store::Activity,
+    remote_store::{Activity, recorded_damage},
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -28,6 +29,8 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 const JOBS_MAX: usize = 32;
 /// The age at which records are uploaded even if they fill no chunk.
 const UPLOAD_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+/// The task intervals between two checks of damage that no replica has repaired.
+const DAMAGE_CHECK_INTERVALS: u32 = 10;
 
 /// A partition runs one job at a time in each lane, and lanes don't wait for each other. So a
 /// hanging upload delays neither DeleteRecords nor a new replica.
@@ -36,9 +39,10 @@ enum Lane {
     Start,
     Replica,
     Upload,
+    Repair,
 }
 
-const LANES: [Lane; 3] = [Lane::Start, Lane::Replica, Lane::Upload];
+const LANES: [Lane; 4] = [Lane::Start, Lane::Replica, Lane::Upload, Lane::Repair];
 
 struct Scheduler {
     tiering: Arc<Tiering>,
@@ -57,6 +61,9 @@ struct Schedule {
     next_retention_check: Instant,
     /// What retention by size last saw, so that a quiet partition causes no request.
     size_checked: Option<(RemoteLog, u64, i64)>,
+    /// The recorded damage that this replica has to check, and when it does so next.
+    damage: Vec<Range<Offset>>,
+    next_repair: Option<Instant>,
     is_tiered: bool,
 }
 
@@ -131,17 +138,26 @@ impl Scheduler {
         partition: &Arc<Partition>,
         settings: &TopicSettings,
     ) -> Option<TierStatus> {
+        let image = self.tiering.node.image.load();
+        let damage = recorded_damage(&image, partition.id());
+        partition.set_remote_damage(damage);
         let (status, now, id) = (partition.tier_status()?, Instant::now(), partition.id());
         let tiering = &self.tiering;
         let schedule = self.partitions.entry(id).or_insert_with(|| Schedule::new(tiering, now));
         schedule.is_tiered = true;
-        let is_upload_due = schedule.is_upload_due(tiering, &status, settings, now);
+        let is_upload_due = schedule.is_upload_due(tiering, &status, settings, damage, now);
         for lane in LANES {
             let LaneState { is_running, retry_at, .. } = schedule.lanes[lane as usize];
             let job = match lane {
                 _ if is_running || now < retry_at => None,
                 Lane::Start => status.start_to_commit(settings).map(|_| Job::RaiseStart),
                 Lane::Replica => status.needs_manifest.then_some(Job::ApplyManifest),
+                Lane::Repair => {
+                    let is_trimmed =
+                        partition.take_trim() && status.local_start <= status.log.start;
+                    let is_due = schedule.is_repair_due(tiering, &status, damage, now);
+                    (is_due || is_trimmed).then_some(Job::Repair { is_trimmed })
+                }
                 Lane::Upload => {
                     let applies_retention =
                         schedule.is_retention_due(tiering, &status, settings, now);
@@ -156,8 +172,15 @@ impl Scheduler {
             self.jobs.spawn(async move {
                 let _permit = permits.acquire().await;
                 let result = Box::pin(job.run(&tiering, &partition)).await;
-                let activity =
-                    if lane == Lane::Replica { Activity::Replicate } else { Activity::Upload };
+                let activity = match lane {
+                    Lane::Start | Lane::Upload => Activity::Upload,
+                    Lane::Replica => Activity::Replicate,
+                    Lane::Repair => Activity::Repair,
+                };
+                // A follower's metadata may be so old that the sweep has deleted its manifest.
+                if let (Err(JobError::Failed(error)), Some(_)) = (&result, status.leader_epoch) {
+                    tiering.store.record_damage(&tiering.node.image.load(), id, error);
+                }
                 let (health, name) = (&tiering.store.health, partition.log().name());
                 match &result {
                     Ok(()) => health.record(activity, &name, None),
@@ -178,6 +201,9 @@ impl Scheduler {
         if !has_succeeded {
             state.retry_at = now + state.backoff.delay();
             schedule.size_checked = None;
+            if lane == Lane::Repair {
+                schedule.next_repair = Some(now);
+            }
             return;
         }
         state.backoff.reset();
@@ -202,6 +228,8 @@ impl Schedule {
             due_since: None,
             next_retention_check: now,
             size_checked: None,
+            damage: Vec::new(),
+            next_repair: None,
             is_tiered: true,
         }
     }
@@ -212,6 +240,7 @@ impl Schedule {
         tiering: &Tiering,
         status: &TierStatus,
         settings: &TopicSettings,
+        damage: &[Range<Offset>],
         now: Instant,
     ) -> bool {
         let end = status.log.end();
@@ -223,10 +252,39 @@ impl Schedule {
         }
         let is_due = may_upload && {
             let (_, since) = *self.pending_since.get_or_insert((end, now));
-            has_gap || status.wants_chunk_at(end, tiering) || now - since >= UPLOAD_AFTER
+            let was_lost = first_damaged(damage, end).is_some();
+            has_gap
+                || was_lost
+                || status.wants_chunk_at(end, tiering)
+                || now - since >= UPLOAD_AFTER
         };
         let unfinished = self.due_since.filter(|(_, stable_end)| end < *stable_end);
         self.due_since = is_due.then(|| unfinished.unwrap_or((now, status.stable_end)));
+        is_due
+    }
+
+    /// The leader checks damage whenever it changes. A follower checks it only if it has some of
+    /// those records, and gives the leader time to be first.
+    fn is_repair_due(
+        &mut self,
+        tiering: &Tiering,
+        status: &TierStatus,
+        damage: &[Range<Offset>],
+        now: Instant,
+    ) -> bool {
+        let (start, delay) = match status.leader_epoch {
+            Some(_) => (status.log.start, Duration::ZERO),
+            None => (status.log.start.max(status.local_start), tiering.task_interval),
+        };
+        let clamped = damage.iter().map(|it| it.start.max(start)..it.end.min(status.log.end()));
+        let damage = Vec::from_iter(clamped.filter(|range| !range.is_empty()));
+        if damage != self.damage {
+            (self.damage, self.next_repair) = (damage, Some(now + delay));
+        }
+        let is_due = self.next_repair.take_if(|at| *at <= now).is_some();
+        if is_due && !self.damage.is_empty() {
+            self.next_repair = Some(now + tiering.task_interval * DAMAGE_CHECK_INTERVALS);
+        }
         is_due
     }
 

@@ -3,31 +3,28 @@
 //! The leader reads offsets, not files, because segments differ between replicas. A round that
 //! fails leaves only objects that no manifest reaches, which the sweep deletes.
 
-use std::{mem, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tidelog_metadata::StoreState;
-use tidelog_protocol::record_iterator::with_max_timestamp;
 use tidelog_remote::{ChunkBuilder, Manifest, ObjectKind, keys};
 use tidelog_replica::{PartitionSnapshot, producer_state::EVICTABLE_AFTER_MS};
 use tidelog_types::{
-    Entry, Offset,
+    Offset,
     remote_log::{ObjectId, RemoteLog, RemoteRecords, SweepEpoch},
     transaction_messages::EndTxnMarker,
 };
-use tidelog_wal::ReadError;
 use tokio::task::{JoinSet, yield_now};
 
 use super::{
     adoption,
     jobs::{JobError, LedPartition, decode_snapshot, summarize},
+    local_blocks::LocalBlock,
     maintenance::check_claim,
 };
 use crate::{
-    common::{
-        decompression_limits::DECOMPRESSED_BYTES_MAX, random_u64, spawn_blocking::spawn_blocking,
-    },
-    remote_store::{RemoteError, block_of},
+    common::random_u64,
+    remote_store::{RemoteError, recorded_damage},
 };
 
 /// The most chunks of one round. They are written concurrently, as far as memory allows.
@@ -51,6 +48,8 @@ pub(super) async fn run(led: &LedPartition<'_>) -> Result<(), JobError> {
     let (began_in, epoch) = (state.clone(), state.write_epoch().ok_or(JobError::Outdated)?);
     check_claim(&tiering.store, state).await?;
     let folder = tiering.store.folder(&image, partition.id());
+    let is_repeated =
+        recorded_damage(&image, partition.id()).iter().any(|it| it.contains(&status.log.end()));
     drop(image);
     let mut log = status.log;
     let base = match log.manifest() {
@@ -61,6 +60,15 @@ pub(super) async fn run(led: &LedPartition<'_>) -> Result<(), JobError> {
         log.end() < status.local_start || base.as_ref().is_err_and(RemoteError::is_missing);
     let adopted = if is_stale { adoption::find(&folder, led).await? } else { None };
     let is_adopted = adopted.is_some();
+    if is_repeated && !is_adopted && log.end() < status.local_start {
+        let text = format!(
+            "this leader lacks offsets {} to {}, which an earlier one has yet to upload again; \
+             make that replica the leader, or trim the partition if that replica is lost",
+            log.end(),
+            status.local_start.plus(-1)
+        );
+        return Err(RemoteError::Other(text).into());
+    }
     let manifest =
         adopted.map_or(base, Ok).map_err(|error| error.affecting(log.start..log.end()))?;
     let snapshot = match manifest.extents.first() {
@@ -138,51 +146,26 @@ impl Round<'_> {
     async fn add_block(&mut self, chunk: &mut ChunkBuilder) -> Result<bool, JobError> {
         let LedPartition { tiering, partition, status, .. } = self.led;
         let from = chunk.end();
-        let range = partition.stable_range(from, status.stable_end);
-        let mut range = range.map_err(|error| unreadable(from, &error))?;
-        let read =
-            partition.read_local(from, &mut range, tiering.store.sizes.block_bytes, &mut 2).await;
-        let entries = read.map_err(|error| match error {
-            ReadError::OffsetOutOfRange { .. } | ReadError::Closed | ReadError::Busy => {
-                JobError::Outdated
-            }
-            error => unreadable(from, &error),
-        })?;
-        let Some(last) = entries.last().map(Entry::batch_header) else { return Ok(false) };
+        let block = LocalBlock::read(&tiering.store, partition, from..status.stable_end).await?;
+        let Some(block) = block else { return Ok(false) };
         // A deposed leader's log may be rewritten at any time, so its batches need not line up.
         partition.offsets(status.leader_epoch.unwrap_or_default()).or(Err(JobError::Outdated))?;
-        if entries[0].batch_header().base_offset < self.manifest.end() {
+        if block.entries[0].batch_header().base_offset < self.manifest.end() {
             let text = format!(
                 "the local log differs from the remote log at offset {from}; move the partition's \
                  leader, or delete the records below offset {}",
-                last.next_offset()
+                block.end
             );
             return Err(RemoteError::Other(text).into());
         }
         let now_ms = tiering.node.clock.wall_ms();
-        for entry in &entries {
+        for entry in &block.entries {
             let header = entry.batch_header();
             let written_ms = header.max_timestamp.clamp(now_ms - EVICTABLE_AFTER_MS, now_ms);
             self.snapshot.replay(&header, EndTxnMarker::in_batch(entry), written_ms);
+            self.manifest.last_epoch = header.leader_epoch;
         }
-        self.manifest.last_epoch = last.leader_epoch;
-        let max_timestamp_ms = match entries
-            .iter()
-            .any(|it| it.batch_header().may_hide_max_timestamp())
-        {
-            true => {
-                let entries = entries.clone();
-                spawn_blocking(move || max_timestamp(&entries)).await.or(Err(JobError::Outdated))?
-            }
-            false => max_timestamp(&entries),
-        };
-        let mut building = mem::replace(chunk, ChunkBuilder::new(from));
-        let add = move || {
-            let (batches, end) = (block_of(&entries), last.next_offset());
-            building.add_block(batches, end, max_timestamp_ms, &range.aborts);
-            building
-        };
-        *chunk = tiering.store.prepare(add).await.or(Err(JobError::Outdated))?;
+        block.add_to(&tiering.store, chunk).await?;
         Ok(true)
     }
 
@@ -257,20 +240,4 @@ impl Round<'_> {
     fn new_id(&self) -> ObjectId {
         ObjectId { epoch: self.epoch, random: random_u64() }
     }
-}
-
-/// Returns the largest timestamp of the records. Some producers leave it out of the batch header.
-fn max_timestamp(entries: &[Entry]) -> i64 {
-    let of_batch = |entry: &Entry| {
-        let header = entry.batch_header();
-        let bytes_max = DECOMPRESSED_BYTES_MAX.max(entry.records.len());
-        let scan = || with_max_timestamp(entry, Offset::ZERO, bytes_max).ok().flatten();
-        let hidden = header.may_hide_max_timestamp().then(scan).flatten();
-        hidden.map_or(header.latest_timestamp(), |record| record.timestamp_ms)
-    };
-    entries.iter().map(of_batch).fold(-1, i64::max)
-}
-
-fn unreadable(offset: Offset, error: &dyn std::error::Error) -> JobError {
-    RemoteError::Other(format!("cannot read offset {offset} of the local log: {error}")).into()
 }

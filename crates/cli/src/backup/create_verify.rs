@@ -74,9 +74,9 @@ pub(super) async fn verify(args: &VerifyArgs) -> Result<(), Failure> {
     let failure = named.fold(Failure::new(Exit::Failed, text), |it, line| it.detail(line));
     Err(failure.tip(
         "run this command in the cluster that wrote the backup, which then uploads the damaged \
-         records again; check that with `tidelog backup create` and another `verify`. To use \
-         this restore point, you need --skip-damaged, or the objects' earlier versions from the \
-         bucket",
+         records again if its replicas still have them; check that with `tidelog backup create` \
+         and another `verify`. To use this restore point, you need --skip-damaged, or the objects' \
+         earlier versions from the bucket",
     ))
 }
 

@@ -96,6 +96,8 @@ pub(crate) async fn run(
         true => read_all(&cluster, &point).await?,
         false => Verified::default(),
     };
+    let unchecked = unchecked_note(&point).filter(|_| !args.skip_damaged);
+    point.notes.extend(unchecked.clone());
     let (is_json, text) = (args.output == Output::Json, preview(&point, topic, &left_out));
     match is_json {
         true if args.change.yes || args.change.dry_run => {}
@@ -121,6 +123,7 @@ pub(crate) async fn run(
         let mut json = to_json(&point);
         (json["dry_run"], json["notes"]) = (json!(!is_applied), json!(point.notes));
         json["left_out"] = json!(left_out);
+        json["unchecked_bytes"] = json!(if args.skip_damaged { 0 } else { point.tiered_bytes });
         return output::json(&json);
     }
     if is_applied {
@@ -130,8 +133,21 @@ pub(crate) async fn run(
         output::text(&format!(
             "restored {what}; retention.ms is suspended for the restored records for up to a day\n"
         ))?;
+        unchecked.iter().for_each(|text| output::note(text));
     }
     Ok(())
+}
+
+/// The store copies tiered records itself, so a restore that succeeds says nothing about them.
+fn unchecked_note(point: &PointSummary) -> Option<String> {
+    let (prefix, time) = (printable(&point.reference.prefix), exact_time(point.time_ms));
+    (point.tiered_bytes > 0).then(|| {
+        format!(
+            "{} of tiered records are copied, but NOT CHECKED; check them with `tidelog backup \
+             verify --from={prefix} --at {time}`",
+            bytes(point.tiered_bytes)
+        )
+    })
 }
 
 fn preview(

@@ -43,14 +43,20 @@ type PendingStarts = BTreeMap<i32, i64>;
 pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     cluster.find_topics(std::slice::from_ref(&args.topic)).await?;
-    check_policy(&cluster, &args.topic).await?;
+    let is_tiered = check_policy(&cluster, &args.topic).await?;
     let trims = plan(&mut cluster, args).await?;
     match args.output {
         Output::Json => output::json(&to_json(args, &trims))?,
         Output::Table => output::text(&to_text(args, &trims))?,
     }
     let total = trims.iter().map(Trim::deleted).fold(0, i64::saturating_add);
+    // The leader of a tiered partition takes any request as the consent to give up a lost store.
+    let needed = trims.iter().filter(|trim| is_tiered || trim.deleted() > 0);
+    let pending = needed.map(|trim| (trim.partition, trim.new_start)).collect();
     if total == 0 {
+        if is_tiered && args.change.yes && !args.change.dry_run {
+            delete(&mut cluster, &args.topic, pending).await?;
+        }
         output::note("nothing to delete");
         return Ok(());
     }
@@ -58,8 +64,6 @@ pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
     if !args.change.should_apply(&format!("Permanently delete {what}?"))? {
         return Ok(());
     }
-    let needed = trims.iter().filter(|trim| trim.deleted() > 0);
-    let pending = needed.map(|trim| (trim.partition, trim.new_start)).collect();
     delete(&mut cluster, &args.topic, pending).await?;
     match args.output {
         Output::Json => Ok(()),
@@ -80,16 +84,21 @@ pub(super) fn parse_before(text: &str) -> Result<Position, String> {
     }
 }
 
-/// Rejects the topics that brokers refuse to trim, so that a dry run finds that too.
-async fn check_policy(cluster: &Cluster, topic: &str) -> Result<(), Failure> {
+/// Rejects the topics that brokers refuse to trim, so that a dry run finds that too. Returns
+/// whether the topic is tiered.
+async fn check_policy(cluster: &Cluster, topic: &str) -> Result<bool, Failure> {
     if cluster.topic(topic).is_some_and(|topic| topic.is_internal) {
         let why = format!("{topic} is an internal topic and can't be trimmed");
         return Err(Failure::new(Exit::Failed, why));
     }
     // A user who may delete records need not have the right to read settings.
     let described = describe_topics(cluster, &[topic.to_owned()]).await.unwrap_or_default();
-    let policy = described.get(topic).and_then(|settings| settings.get("cleanup.policy"));
-    if policy.and_then(|it| it.current.value.as_deref()).is_some_and(|it| it.trim() == "compact") {
+    let has = |key: &str, wanted: &str| {
+        let value = described.get(topic).and_then(|it| it.get(key)?.current.value.as_deref());
+        value.is_some_and(|value| value.trim().eq_ignore_ascii_case(wanted))
+    };
+    let is_tiered = has("remote.storage.enable", "true");
+    if has("cleanup.policy", "compact") && !is_tiered {
         let why = format!("topic {topic} is compacted, so it keeps the last record of each key");
         return Err(Failure::new(Exit::Failed, why).tip(format!(
             "`tidelog topic alter -c cleanup.policy=compact,delete {}` allows trimming, but also \
@@ -97,7 +106,7 @@ async fn check_policy(cluster: &Cluster, topic: &str) -> Result<(), Failure> {
             shell_operand(topic)
         )));
     }
-    Ok(())
+    Ok(is_tiered)
 }
 
 async fn plan(cluster: &mut Cluster, args: &TrimArgs) -> Result<Vec<Trim>, Failure> {

@@ -16,7 +16,8 @@ use crate::{
 };
 
 impl Controller {
-    /// Plans a leader's changes of remote logs. Results are in request order.
+    /// Plans a leader's changes of remote logs. Results are in request order. An in-sync follower
+    /// may replace a manifest with one of the same offsets, because it may have the last copy.
     ///
     /// A change fails with `INVALID_UPDATE_VERSION` if it builds on another manifest than the
     /// present one, or if the store no longer accepts its new manifest's epoch. The objects that a
@@ -67,7 +68,10 @@ impl Controller {
         if state.leader_epoch != change.leader_epoch {
             return Err(ErrorCode::FencedLeaderEpoch);
         }
-        if state.leader != Some(leader) {
+        let is_repair = state.isr.contains(&leader)
+            && change.next.start <= present.start
+            && change.next.records.is_some_and(|records| records.end == present.end());
+        if state.leader != Some(leader) && !is_repair {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         if !self.image.is_tiered(topic.name()) || change.next.start < Offset::ZERO {

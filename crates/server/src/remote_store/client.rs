@@ -31,7 +31,7 @@ use tokio::{
 
 use super::{
     connection::{BUCKET_REQUESTS_MAX, Connection},
-    error_messages::{explain, is_past_the_end, is_pending_copy, root_cause},
+    error_messages::{explain, explain_delete, is_past_the_end, is_pending_copy, root_cause},
     location::{CloudOptions, StoreLocation, URL},
     stalls::{PROGRESS, Progress, Wait},
 };
@@ -149,7 +149,8 @@ impl ObjectStore for StoreClient {
 
     fn delete(&self, keys: Vec<String>) -> StoreFuture<()> {
         let shared = Arc::clone(&self.shared);
-        self.request(|store| async move {
+        let request = self.request(|store| async move {
+            let mut refusal = None;
             // One call at a time, because a longer list would open several connections.
             let batch_keys = match shared.cloud_options() {
                 Some(CloudOptions::Azure(_)) => AZURE_BATCH_KEYS,
@@ -161,15 +162,18 @@ impl ObjectStore for StoreClient {
                 let mut results = store.delete_stream(stream::iter(keys).boxed());
                 while let Some(result) = results.next().await {
                     Progress::current().advance(Wait::Response);
-                    if let Err(error) = result
-                        && explain(&shared.location, &error) != StoreError::NotFound
-                    {
-                        return Err(error);
+                    match result.map_err(|error| explain_delete(&shared.location, &error)) {
+                        Ok(_) | Err(StoreError::NotFound) => {}
+                        Err(error @ (StoreError::Locked(_) | StoreError::DeleteDenied(_))) => {
+                            refusal = Some(error)
+                        }
+                        Err(error) => return Ok(Some(error)),
                     }
                 }
             }
-            Ok(())
-        })
+            Ok(refusal)
+        });
+        Box::pin(async move { request.await?.map_or(Ok(()), Err) })
     }
 
     fn prepare(&self, work: Box<dyn FnOnce() + Send>) {

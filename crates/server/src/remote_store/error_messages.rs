@@ -19,6 +19,13 @@ use crate::data_dir::owner::access_advice;
 
 /// The most characters of an error's text.
 const CAUSE_CHARS_MAX: usize = 200;
+/// The error codes of Google and Azure for an object that a policy protects, in lower case.
+const LOCKED_CODES: [&str; 4] = [
+    "retentionpolicynotmet",
+    "objectunderactivehold",
+    "blobimmutableduetopolicy",
+    "blobimmutableduetolegalhold",
+];
 
 /// Returns what a failed request means to the broker.
 pub fn explain(location: &StoreLocation, error: &Error) -> StoreError {
@@ -32,6 +39,22 @@ pub fn explain(location: &StoreLocation, error: &Error) -> StoreError {
             let advice = access_advice(&cause);
             StoreError::Failed(format!("{cause}; check the directory {path} ({URL}){advice}"))
         }
+    }
+}
+
+/// Like [`explain`], but tells a refused delete from a store that doesn't work.
+pub fn explain_delete(location: &StoreLocation, error: &Error) -> StoreError {
+    let is_refused = match bad_response(error) {
+        Some(bad @ BadResponse::Refused { status: 200 | 403 | 409 | 412, .. }) => {
+            !bad.is_transient()
+        }
+        Some(_) => false,
+        None => find_cause::<io::Error>(error)
+            .is_some_and(|it| it.kind() == io::ErrorKind::PermissionDenied),
+    };
+    match explain(location, error) {
+        StoreError::Failed(text) if is_refused => StoreError::DeleteDenied(text),
+        other => other,
     }
 }
 
@@ -125,6 +148,12 @@ impl Bucket {
                 // Any other 409 says that concurrent writes conflicted, not that one has succeeded.
                 (304 | 412, _) | (409, "BlobAlreadyExists") if exists => {
                     return StoreError::AlreadyExists;
+                }
+                _ if LOCKED_CODES.contains(&&*code.to_ascii_lowercase()) => {
+                    return StoreError::Locked(format!(
+                        "{server} responded {cause}: a retention policy or a legal hold locks the \
+                         object; set backup.retention.ms to at least the policy's period"
+                    ));
                 }
                 _ => format!("{server} responded {cause}: {}", self.advice(status, &code)),
             },

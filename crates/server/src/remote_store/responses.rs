@@ -59,7 +59,8 @@ pub fn check(expected: Expected, body: &[u8]) -> Result<(), BadResponse> {
     }
     let outline = Outline::of(&text);
     if outline.has_error {
-        return Err(BadResponse::refused(200, &text));
+        let errors = text.split_inclusive("</Error>").map(|error| BadResponse::refused(200, error));
+        return Err(most_urgent(errors).unwrap_or(BadResponse::Incomplete));
     }
     let Expected::Document(root) = expected else { return Ok(()) };
     let can_continue = !outline.is_truncated || outline.has_continuation_token;
@@ -72,14 +73,16 @@ pub fn check(expected: Expected, body: &[u8]) -> Result<(), BadResponse> {
 /// `object_store` would take a missing response of Azure for a success, and panic at a wrong id.
 fn check_batch(text: &str, deletes: usize) -> Result<(), BadResponse> {
     let responses = Vec::from_iter(text.split("\nHTTP/1.1 ").skip(1));
+    let mut refusals = Vec::new();
     for response in &responses {
         let status = response.get(..3).and_then(|digits| digits.parse().ok());
         let status = status.ok_or(BadResponse::Incomplete)?;
         let is_missing = status == 404 && !response.contains("ContainerNotFound");
         if !(200..300).contains(&status) && !is_missing {
-            return Err(BadResponse::refused(status, response));
+            refusals.push(BadResponse::refused(status, response));
         }
     }
+    most_urgent(refusals.into_iter()).map_or(Ok(()), Err)?;
     let headers = text.lines().filter_map(|line| line.split_once(':'));
     let ids = headers.filter(|(name, _)| name.eq_ignore_ascii_case("content-id"));
     let mut ids = ids.filter_map(|(_, id)| id.trim().parse::<usize>().ok());
@@ -87,6 +90,11 @@ fn check_batch(text: &str, deletes: usize) -> Result<(), BadResponse> {
         true => Ok(()),
         false => Err(BadResponse::Incomplete),
     }
+}
+
+/// Chooses among the refusals of a batch's keys. A locked key must not hide one that needs a retry.
+fn most_urgent(refusals: impl Iterator<Item = BadResponse>) -> Option<BadResponse> {
+    refusals.min_by_key(|refusal| !refusal.is_transient())
 }
 
 impl BadResponse {
@@ -98,15 +106,19 @@ impl BadResponse {
 
     /// Takes the first error code from a body. The rest may repeat the request's credentials.
     pub fn refused(status: u16, body: &str) -> BadResponse {
-        let code = body.split_once("<Code>").map_or("", |(_, rest)| rest).chars();
+        // Google's batches have JSON.
+        let code = body.split_once("<Code>").or_else(|| body.split_once("\"reason\":"));
+        let code = code.map_or("", |(_, rest)| rest.trim_start_matches([' ', '"'])).chars();
         let code = code.take_while(char::is_ascii_alphanumeric).take(CODE_CHARS_MAX).collect();
         BadResponse::Refused { status, code }
     }
 
     /// Returns whether an immediate retry may succeed.
     pub fn is_transient(&self) -> bool {
-        let BadResponse::Refused { code, .. } = self else { return true };
-        ["InternalError", "SlowDown", "ServiceUnavailable", "RequestTimeout"].contains(&&**code)
+        let BadResponse::Refused { status, code } = self else { return true };
+        matches!(status, 408 | 429 | 500 | 502..=504)
+            || ["InternalError", "SlowDown", "ServiceUnavailable", "RequestTimeout"]
+                .contains(&&**code)
     }
 }
 

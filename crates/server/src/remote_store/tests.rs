@@ -381,6 +381,9 @@ async fn status_200_counts_only_with_a_complete_body_without_an_error() {
             _ => store.get("a", None).await.map(drop),
         };
         let is_right = match (&result, expected) {
+            (Err(StoreError::DeleteDenied(text)), Some(expected)) if request == "delete" => {
+                text.contains(expected)
+            }
             (Err(StoreError::Failed(text)), Some(expected)) => text.contains(expected),
             (result, expected) => result.is_ok() && expected.is_none(),
         };

@@ -142,10 +142,10 @@ fn has_cause(error: &RemoteError, store: &Store, log: &CommittedLog) -> bool {
         // The node's metadata may be old. The model checks the objects that the newest reaches.
         RemoteError::Request { cause: StoreError::NotFound, .. } => true,
         RemoteError::Request { .. } => store.has_failed(),
-        RemoteError::Format { .. } => store.has_flipped(),
+        RemoteError::Format { .. } | RemoteError::Garbled(_) => store.has_flipped(),
         RemoteError::Unreadable { cause, .. } => has_cause(cause, store, log),
         // Retention has deleted these records.
         RemoteError::Gap(offsets) => offsets.end <= log.log_start_offset.0,
-        RemoteError::Other(_) => false,
+        RemoteError::WrongStore(_) | RemoteError::Other(_) => false,
     }
 }

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind as Kind};
+use tidelog_protocol::node_report_tagged_field::{
+    LOSS_PREFIX, NodeProblem, NodeProblemKind as Kind,
+};
+use tidelog_types::deletion_settings::keeps_most;
 
 use super::{Finding, StatusFacts, alter_command};
 use crate::{
@@ -31,8 +34,10 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     findings.extend(no_controller(cluster));
     for (id, node) in &cluster.nodes {
         findings.extend(almost_full_disk(facts, *id, node));
-        findings.extend(node.problems().filter_map(|it| reported(facts, *id, node, it)));
+        let own = node.problems().filter(|it| !it.detail.starts_with(LOSS_PREFIX));
+        findings.extend(own.filter_map(|it| reported(facts, *id, node, it)));
     }
+    findings.extend(recorded_losses(facts));
     findings.extend(
         facts.admin_problems.iter().map(|problem| {
             Finding::problem("admin_port", problem, "the node's log has the details")
@@ -43,7 +48,26 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     findings.extend(missing_authorizer(cluster));
     findings.extend(acls_not_enforced(cluster));
     findings.extend(stores_on_data_disks(cluster));
+    findings.extend(differing_defaults(cluster));
     findings.extend(spared_records(cluster));
+    findings
+}
+
+/// Returns each recorded loss once, although every node reports it.
+fn recorded_losses(facts: &StatusFacts) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (id, node) in &facts.cluster.nodes {
+        for loss in node.problems().filter(|it| it.detail.starts_with(LOSS_PREFIX)) {
+            let finding = reported(facts, *id, node, loss).map(|it| Finding {
+                text: loss.detail.clone(),
+                remedy: format!("{}. {ACKNOWLEDGE_REMEDY}", it.remedy),
+                command: Some("tidelog loss list".to_owned()),
+                ..it
+            });
+            let new = finding.filter(|finding| !findings.contains(finding));
+            findings.extend(new);
+        }
+    }
     findings
 }
 
@@ -171,9 +195,9 @@ const NO_REMOTE_STORE_REMEDY: &str =
 const REMOTE_STORE_REMEDY: &str = "check the remote store, and this node's remote.storage.* \
      settings. The node keeps trying, and deletes no record that the store lacks, so watch its \
      disk";
-const REMOTE_DAMAGE_REMEDY: &str = "if the remote store was moved, check that all objects were \
-     copied. Otherwise restore the object from a copy or an earlier version in the bucket. Only if \
-     there is none, delete the records up to the end of the damage with `tidelog topic trim` \
+const REMOTE_DAMAGE_REMEDY: &str = "a replica that has the records uploads them again. If this \
+     lasts, put the object back from a copy or an earlier version in the bucket. If there is none, \
+     move the groups past the damage with `tidelog group reset` \
      (docs/operations/tiered-storage.md)";
 const REMOTE_SWEEP_REMEDY: &str = "check the remote store, and that this node may list, read, \
     write and delete its objects. `tidelog backup list` shows whether another cluster has a hold \
@@ -188,8 +212,12 @@ const RESTORE_REMEDY: &str = "check the remote store and the node's disk; the re
 const BACKUP_DAMAGE_REMEDY: &str = "stop whatever changes or deletes objects in the remote store. \
     The next restore point copies the records again; check it with `tidelog backup verify`. \
     Earlier restore points need --skip-damaged (docs/operations/backup.md)";
-const INCOMPLETE_RESTORE_REMEDY: &str = "produce the missing records again, and check the groups' \
-     offsets. This finding clears within a day";
+const INCOMPLETE_RESTORE_REMEDY: &str =
+    "produce the missing records again, and check the groups' offsets";
+const SOURCE_WRITTEN_REMEDY: &str = "stop the producers at the mirror's source, and keep its \
+     topics until this cluster has the records";
+const ACKNOWLEDGE_REMEDY: &str =
+    "If the entry remains after that, end it with `tidelog loss acknowledge`";
 const UPLOAD_LAG_REMEDY: &str = "solve any problem with the remote store, or raise \
      remote.log.manager.copy.max.bytes.per.second. Records stay on disk until they are uploaded";
 
@@ -232,13 +260,22 @@ fn reported(
         Kind::CatchingUp => {
             problem("node_catching_up", "wait for this node, and stop no other node meanwhile")
         }
+        Kind::UnknownSetting => problem(
+            "unknown_setting",
+            "upgrade the node, or remove the setting with `tidelog topic alter --unset`. The \
+             default retention then applies at once",
+        ),
         Kind::Stopping => problem("node_stopping", "start the node again once it has stopped"),
+        Kind::DamagedPartitions if !node.report.as_ref()?.is_damage_final => problem(
+            "partition_damaged",
+            "check the node's disk, and start the other replicas' nodes if they are down: the node \
+             copies the records from them. If this lasts, follow the runbook of the alert \
+             LogDamaged",
+        ),
         Kind::DamagedPartitions => problem(
             "partition_damaged",
-            "check the node's disk. If other replicas are in sync, the node copies the records \
-             from them; restart the node if the copying doesn't begin. Only if no replica has the \
-             records, stop the node, and restore the segments from a backup or accept the loss of \
-             the records",
+            "check the node's disk. Then stop the node, and restore the segments from a backup or \
+             accept the loss of the records",
         )
         .with_command(format!("tidelog wal accept-loss --data-dir {data_dir}")),
         Kind::UnreadableRecords => problem(
@@ -304,6 +341,8 @@ fn reported(
         Kind::RegistryDamaged => {
             problem("registry_damaged", "follow the runbook of the alert RegistryProblem")
         }
+        Kind::MirrorSourceWritten => problem("mirror_source_written", SOURCE_WRITTEN_REMEDY),
+        Kind::LossRecorded => problem("loss_recorded", "see the manual of the later release"),
         Kind::AclsNotEnforced => return None, // one finding covers all nodes
         Kind::Unknown => problem("node_problem", "the node's log has the details"),
     })
@@ -424,16 +463,40 @@ fn acls_not_enforced(cluster: &ClusterFacts) -> Option<Finding> {
     Some(Finding::problem("acls_not_enforced", text, remedy).with_command(command).warning_if(true))
 }
 
+/// Reports each default that deletes records and is not the same on all brokers.
+fn differing_defaults(cluster: &ClusterFacts) -> Vec<Finding> {
+    let mut by_key: BTreeMap<&str, BTreeMap<&str, Vec<i32>>> = BTreeMap::new();
+    for (id, node) in cluster.nodes.iter().filter(|(_, node)| !node.is_only_controller) {
+        for (key, value) in node.report.iter().flat_map(|report| &report.deletion_defaults) {
+            by_key.entry(key).or_default().entry(value).or_default().push(*id);
+        }
+    }
+    by_key.retain(|_, values| values.len() > 1);
+    let findings = by_key.into_iter().map(|(key, values)| {
+        let most = values.keys().map(ToString::to_string).reduce(|a, b| keeps_most(&a, &b));
+        let each = values.into_iter().map(|(it, ids)| format!("{it} on {}", cluster.names(ids)));
+        let text = format!(
+            "the brokers' {key} differs, so a change of leader can delete records: {}",
+            Vec::from_iter(each).join("; ")
+        );
+        let remedy = "give all brokers the same value, and remove any that was set with --node. \
+                      This one keeps most";
+        let command = format!("tidelog config set {key}={}", most.unwrap_or_default());
+        Finding::problem("defaults_differ", text, remedy).with_command(command)
+    });
+    findings.collect()
+}
+
 fn spared_records(cluster: &ClusterFacts) -> Option<Finding> {
     let reports = cluster.nodes.values().filter_map(|node| node.report.as_ref());
     let spared = BTreeMap::from_iter(reports.flat_map(|it| it.spared_topics.iter().cloned()));
     let until = local_time(*spared.values().max()?);
     let topics = abbreviated_list(&Vec::from_iter(spared.keys()));
     let text = format!(
-        "retention.ms deletes no restored records of {topics} until {until}, or until a record \
-         that was produced after the restore expires"
+        "retention.ms deletes no promoted or restored records of {topics} until {until}, or until \
+         a record that was produced since then expires"
     );
-    let remedy = "if you need the restored records for longer, raise retention.ms with `tidelog \
+    let remedy = "if you need those records for longer, raise retention.ms with `tidelog \
                   topic alter`. Any value that you set applies to them at once";
     Some(Finding::problem("restored_records_spared", text, remedy).warning_if(true))
 }

@@ -35,9 +35,7 @@ impl Maintenance {
             return Err(RemoteError::wrong_store(&keys::claims_folder(oldest)));
         }
         for source in &state.sources {
-            store
-                .put(&keys::hold(source, &state.prefix), vec![state.prefix.clone().into()])
-                .await?;
+            store.mark(&keys::hold(source, &state.prefix), state.prefix.clone().into()).await?;
         }
         Ok(())
     }
@@ -63,7 +61,9 @@ impl Maintenance {
             );
         }
         if !state.finished_holds.is_empty() {
-            self.store.delete(state.finished_holds.clone()).await?;
+            for key in &state.finished_holds {
+                self.store.release(key).await?;
+            }
             self.commit(state, |state| state.finished_holds.clear()).await?;
         }
         Ok(())
@@ -118,14 +118,23 @@ impl Maintenance {
                 "the copy {key} in the remote store is incomplete"
             )));
         }
-        let damage = match store.folder(&image, id).reached_by(image.remote().log(id)).await {
-            Ok(reached) => reached.into_iter().find(|it| !found.contains_key(it)).map(|it| {
-                RemoteError::Request { action: "copy", key: key(it), cause: StoreError::NotFound }
-            }),
-            Err(error) if error.is_damage() => Some(error),
+        let log = image.remote().log(id).unwrap_or_default();
+        let damage = match store.folder(&image, id).extents(log).await {
+            Ok(extents) => {
+                let missing =
+                    extents.into_iter().filter(|it| !found.contains_key(&(it.kind, it.id)));
+                Vec::from_iter(missing.map(|it| {
+                    let (key, cause) = (key((it.kind, it.id)), StoreError::NotFound);
+                    RemoteError::Request { action: "copy", key, cause }.affecting(it.start..it.end)
+                }))
+            }
+            Err(error) if error.is_damage() => vec![error],
             Err(error) => return Err(error),
         };
-        self.report(id, damage.as_ref());
+        for error in &damage {
+            store.record_damage(&image, id, error);
+        }
+        self.report(id, damage.first());
         Ok(())
     }
 }

@@ -7,7 +7,10 @@ mod claims;
 mod fork;
 mod sweep;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use tidelog_base::Backoff;
 use tidelog_metadata::StoreState;
@@ -17,6 +20,7 @@ use tidelog_remote::{
 };
 use tidelog_types::{
     TopicIdPartition,
+    recorded_loss::LossKind,
     remote_log::{KeptPoint, ObjectId, SweepEpoch},
 };
 use tokio::time::sleep;
@@ -54,6 +58,8 @@ struct Maintenance {
     last_contents: Contents,
     /// The base of an interrupted sweep, and the last folder that it has visited.
     sweep_progress: Option<(ObjectId, TopicIdPartition)>,
+    /// The last keys that the store has refused to delete.
+    refused: Mutex<Vec<String>>,
 }
 
 /// What the metadata says that the store contains.
@@ -62,6 +68,8 @@ struct Contents {
     /// While backups are off, the number of the last restore point.
     backups_ended_at: Option<u64>,
     has_records: bool,
+    /// When a remote log's damage was last recorded. `has_records` can change twice between polls.
+    damaged_ms: Option<i64>,
 }
 
 /// Maintains the store whenever this node is the active controller. Never returns.
@@ -74,6 +82,7 @@ pub(crate) async fn run(node: NodeContext, store: Arc<RemoteStore>, is_in_data_d
         last_tick: None,
         last_contents,
         sweep_progress: None,
+        refused: Mutex::default(),
     };
     let (mut backoff, mut has_failed) = (FAILURE_BACKOFF, false);
     loop {
@@ -81,7 +90,7 @@ pub(crate) async fn run(node: NodeContext, store: Arc<RemoteStore>, is_in_data_d
         let tick = Duration::from_millis(schedule.tick_ms());
         let mut delay = tick.min(POLL_INTERVAL);
         if !maintenance.is_active() {
-            maintenance.last_tick = None;
+            (maintenance.last_tick, maintenance.refused) = Default::default();
         } else if has_failed || maintenance.is_due(tick) {
             maintenance.last_contents = maintenance.contents();
             let result = Box::pin(maintenance.tick(schedule)).await;
@@ -137,7 +146,7 @@ impl Maintenance {
             self.sweep(state, state.points[0]).await?;
             self.commit(state, |state| state.points[0].is_swept = true).await?;
         }
-        Ok(())
+        Ok(self.retry_refused(state).await?)
     }
 
     /// Returns the state of the store, after committing a new prefix if the cluster needs one.
@@ -308,7 +317,9 @@ impl Maintenance {
         let image = self.node.image.load();
         let chain = image.backup().chain();
         let backups_ended_at = chain.current_ms.is_none().then_some(chain.sequence);
-        Contents { backups_ended_at, has_records: image.remote().has_records() }
+        let damage = image.losses().filter(|it| it.report.key.kind == LossKind::RemoteLogDamaged);
+        let damaged_ms = damage.map(|loss| loss.last_ms).max();
+        Contents { backups_ended_at, has_records: image.remote().has_records(), damaged_ms }
     }
 
     fn schedule(&self) -> Schedule {

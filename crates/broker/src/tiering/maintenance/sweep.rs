@@ -1,12 +1,16 @@
 //! The sweep, which alone deletes restore points, packs and the objects of remote logs.
 
+use std::collections::BTreeSet;
+
 use futures_util::future::join_all;
+use tidelog_base::lock;
 use tidelog_metadata::StoreState;
 use tidelog_remote::{
+    holds::Holds,
     keys,
     point::Point,
     restore_point::RestorePoint,
-    sweep::{is_expired, is_held, is_old, is_restore_point_expired, may_delete},
+    sweep::{is_expired, is_old, is_restore_point_expired, may_delete},
 };
 use tidelog_types::{
     TopicIdPartition,
@@ -20,6 +24,8 @@ use crate::remote_store::{Activity, RemoteError, RemoteStore};
 
 /// The most keys in one request to delete, as in S3.
 const DELETIONS_MAX: usize = 1000;
+/// The most expired restore points that a sweep reads, if the store refuses to delete them.
+const UNDELETED_POINTS_MAX: usize = 4;
 
 /// The oldest states that are kept. An old object that they don't reach is in no later state.
 struct Base {
@@ -27,8 +33,9 @@ struct Base {
     epoch: SweepEpoch,
     point: Point,
     restore_point: Option<RestorePoint>,
-    /// The last complete point before `restore_point`, if that is partial.
-    complete: RestorePoint,
+    /// The last complete point before `restore_point`, if that is partial, and the expired points
+    /// that the store has refused to delete.
+    earlier: Vec<RestorePoint>,
 }
 
 impl Maintenance {
@@ -43,7 +50,7 @@ impl Maintenance {
         let points = listing.objects.iter().filter_map(|(name, _)| keys::parse_point(name));
         let expired = points.filter(|id| is_expired(*id, kept.id.epoch));
         let expired: Vec<_> = expired.map(|id| keys::point(prefix, id)).collect();
-        store.delete(expired).await?;
+        self.try_delete(&expired).await?;
         let has_backups = self.node.image.load().backup().chain() != BackupChain::default();
         // A restore writes its hold and then looks for its point. So once the expired points are
         // gone, either that fails or the hold is visible.
@@ -56,8 +63,16 @@ impl Maintenance {
             assert!(!expired.contains(&name), "{name} of {chain:?} has expired with {kept:?}");
         }
         let expired = Vec::from_iter(expired.iter().map(|it| keys::restore_point(prefix, *it)));
-        self.delete_unless_held(state, &expired).await?;
-        check_not_held(store, prefix).await?;
+        let mut undeleted = Vec::new();
+        if self.delete_unless_held(state, &expired).await? < expired.len() {
+            undeleted = store.restore_points(prefix).await?;
+            undeleted.retain(|name| is_restore_point_expired(*name, &kept.backups));
+        }
+        let holds = check_not_held(store, prefix).await?;
+        match store.delete(holds.unused().iter().map(|it| keys::hold(prefix, it)).collect()).await {
+            Err(error) if error.is_refused_delete() => {} // they may be young, and have no records
+            deleted => deleted?,
+        }
         let oldest = kept.backups.latest.or(unexpired.first().copied());
         let base = read_base(store, prefix, kept, oldest).await;
         let damage = base.as_ref().err().filter(|error| error.is_damage());
@@ -65,7 +80,8 @@ impl Maintenance {
         if damage.is_some() {
             return Ok(()); // the next base catches up
         }
-        let base = base?;
+        let mut base = base?;
+        base.protect(store, prefix, &undeleted).await?;
 
         let mut objects = if has_backups { self.sweep_packs(state, &base).await? } else { 0 };
         let mut folders = list_logs(store, prefix).await?;
@@ -89,11 +105,23 @@ impl Maintenance {
         Ok(())
     }
 
+    /// Fails for as long as the store refuses the last keys that it has refused, so that `status`
+    /// shows it. The other ones wait for the next sweep.
+    pub(super) async fn retry_refused(&self, state: &StoreState) -> Result<(), RemoteError> {
+        let keys = lock(&self.refused).clone();
+        if keys.first().is_some_and(|key| key.starts_with(&state.prefix)) {
+            check_not_held(&self.store, &state.prefix).await?;
+            self.store.delete(keys).await?;
+        }
+        lock(&self.refused).clear();
+        Ok(())
+    }
+
     /// Deletes the packs that no kept restore point needs, and returns how many.
     async fn sweep_packs(&self, state: &StoreState, base: &Base) -> Result<usize, RemoteError> {
         let packs = self.store.packs(&state.prefix).await?;
-        let mut needed = base.complete.packs();
-        needed.extend(base.restore_point.iter().flat_map(RestorePoint::packs));
+        let points = base.earlier.iter().chain(&base.restore_point);
+        let needed = BTreeSet::from_iter(points.flat_map(RestorePoint::packs));
         let is_unused = |id: &&_| is_old(**id, base.epoch) && !needed.contains(*id);
         let markers = packs.damaged.iter().filter(is_unused);
         let markers = markers.map(|id| keys::damage_marker(&state.prefix, *id));
@@ -130,10 +158,12 @@ impl Maintenance {
             return Ok(0);
         }
         let (folder, current_log) = (store.folder(&image, id), image.remote().log(id));
-        let mut reached = folder.reached_by(base_log).await?;
-        let complete_log = base.complete.partition(id).and_then(|it| it.copy.remote);
-        for log in [current_log, backup_log, complete_log] {
-            if log != base_log {
+        let reached = folder.reached_by(current_log).await;
+        let mut reached =
+            reached.inspect_err(|error| _ = store.record_damage(&image, id, error))?;
+        let earlier = Vec::from_iter(base.earlier.iter().map(|it| it.partition(id)?.copy.remote));
+        for log in [base_log, backup_log].into_iter().chain(earlier) {
+            if log != current_log {
                 reached.append(&mut folder.reached_by(log).await?);
             }
         }
@@ -142,22 +172,56 @@ impl Maintenance {
         self.delete_unless_held(state, &unused).await
     }
 
-    /// Returns how many of the objects it has deleted.
+    /// Returns how many of the objects are known to be deleted.
     async fn delete_unless_held(
         &self,
         state: &StoreState,
         keys: &[String],
     ) -> Result<usize, RemoteError> {
-        let store = &self.store;
+        let (store, mut deleted) = (&self.store, 0);
         for batch in keys.chunks(DELETIONS_MAX) {
             // A sweep can take hours, during which a copy of the cluster may start.
             check_claim(store, state).await?;
             check_not_held(store, &state.prefix).await?;
             let foreign = batch.iter().find(|key| !key.starts_with(&state.prefix));
             assert!(foreign.is_none(), "the sweep of {} would delete {foreign:?}", state.prefix);
-            store.delete(batch.to_vec()).await?;
+            deleted += self.try_delete(batch).await?;
         }
-        Ok(keys.len())
+        Ok(deleted)
+    }
+
+    /// Returns the number of keys, or 0 if the store refuses any. That doesn't stop the sweep.
+    async fn try_delete(&self, keys: &[String]) -> Result<usize, RemoteError> {
+        match self.store.delete(keys.to_vec()).await {
+            Err(error) if error.is_refused_delete() => {
+                *lock(&self.refused) = keys.to_vec();
+                Ok(0)
+            }
+            deleted => deleted.map(|()| keys.len()),
+        }
+    }
+}
+
+impl Base {
+    /// Keeps the objects of these expired points, oldest first, because a restore can choose them.
+    /// The last point that is read stands for all later ones, as the base does.
+    async fn protect(
+        &mut self,
+        store: &RemoteStore,
+        prefix: &str,
+        points: &[PointName],
+    ) -> Result<(), RemoteError> {
+        for (index, name) in points.iter().enumerate() {
+            match store.restore_point(prefix, *name).await {
+                Err(error) if error.is_damage() => continue,
+                point => self.earlier.push(point?),
+            }
+            if index + 1 >= UNDELETED_POINTS_MAX {
+                self.epoch = self.epoch.min(name.id.epoch);
+                break;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -170,15 +234,15 @@ async fn read_base(
     let key = keys::point(prefix, id);
     let bytes = store.get(&key, None).await?;
     let point = Point::decode(id, &bytes).map_err(|cause| RemoteError::Format { key, cause })?;
-    let complete = match backups.complete.filter(|name| Some(*name) != oldest) {
-        Some(name) => store.restore_point(prefix, name).await?,
-        None => RestorePoint::default(),
+    let earlier = match backups.complete.filter(|name| Some(*name) != oldest) {
+        Some(name) => vec![store.restore_point(prefix, name).await?],
+        None => Vec::new(),
     };
     let Some(name) = oldest else {
-        return Ok(Base { epoch: id.epoch, point, restore_point: None, complete });
+        return Ok(Base { epoch: id.epoch, point, restore_point: None, earlier });
     };
     let restore_point = Some(store.restore_point(prefix, name).await?);
-    Ok(Base { epoch: id.epoch.min(name.id.epoch), point, restore_point, complete })
+    Ok(Base { epoch: id.epoch.min(name.id.epoch), point, restore_point, earlier })
 }
 
 /// Lists the partitions that have a folder under a prefix, in order.
@@ -193,12 +257,9 @@ pub(super) async fn list_logs(
 }
 
 /// A hold fails the sweep, which is therefore reported, and repeated until the hold is gone.
-async fn check_not_held(store: &RemoteStore, prefix: &str) -> Result<(), RemoteError> {
-    let holds = store.list(&keys::holds_folder(prefix)).await?.objects;
-    if !is_held(&holds) {
-        return Ok(());
-    }
-    let holder = &holds[0].0;
+async fn check_not_held(store: &RemoteStore, prefix: &str) -> Result<Holds, RemoteError> {
+    let holds = store.holds(prefix).await?;
+    let Some(holder) = holds.active().into_iter().next() else { return Ok(holds) };
     Err(RemoteError::Other(format!(
         "a restore from this cluster's backup, or a copy of this cluster, holds its prefix in the \
          remote store (a hold protects this cluster's objects from deletion), so this cluster \

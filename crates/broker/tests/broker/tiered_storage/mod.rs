@@ -4,6 +4,7 @@ pub mod backups;
 mod maintenance;
 pub mod memory_store;
 mod reads;
+mod repairs;
 mod replicas;
 mod retention;
 
@@ -65,7 +66,7 @@ fn with_topic(settings: &[(&str, &str)]) -> (BrokerTest, MemoryStore) {
     (test, store)
 }
 
-fn set_topic_config(test: &BrokerTest, settings: &[(&str, &str)]) {
+pub fn set_topic_config(test: &BrokerTest, settings: &[(&str, &str)]) {
     let changes: Vec<_> = settings.iter().map(|(key, value)| (*key, SET, Some(*value))).collect();
     assert_eq!(alter(test, 2, "topic", &changes), (0, String::new()));
 }

@@ -320,21 +320,6 @@ fn a_missing_short_or_damaged_chunk_fails_only_its_own_offsets() {
 }
 
 #[test]
-#[ignore = "waits until the broker reads the damage again"]
-fn damage_is_read_and_reported_again_after_its_consumer_has_left() {
-    let (test, store) = with_topic(&[]);
-    fill(&test, 0..1);
-    await_remote_only(&test, 1);
-    let chunk = store.keys(".chunk").pop().expect("a chunk");
-    store.objects().remove(&chunk);
-    wait_until("the read fails", || {
-        Fetch { max_wait_ms: 50, ..fetch_at(0) }.call(&test).error_code == STORAGE_ERROR
-    });
-    let reported = failures(&test, "read", "damage");
-    wait_until("another failure", || failures(&test, "read", "damage") > reported);
-}
-
-#[test]
 fn the_quotas_delay_uploads_and_reads_until_they_are_raised() {
     let (test, _store) = with_topic(&[]);
     let set_quota = |direction: &str, rate: &str| {

@@ -16,11 +16,11 @@ use crate::{
 };
 
 /// Moves the partition's only replica to a node.
-fn move_to(node: &Node) {
+pub(super) fn move_to(node: &Node) {
     assign(node, &[node.id]);
 }
 
-fn assign(node: &Node, replicas: &[i32]) {
+pub(super) fn assign(node: &Node, replicas: &[i32]) {
     let replicas = replicas.iter().map(|&id| id.into()).collect();
     let partition = ReassignablePartition::default().with_replicas(Some(replicas));
     let topic = ReassignableTopic::default().with_name(TopicName(text("topic")));
@@ -29,7 +29,7 @@ fn assign(node: &Node, replicas: &[i32]) {
     retry(|| (node.test.call(0, &request).error_code, ()));
 }
 
-fn await_leadership(node: &Node) {
+pub(super) fn await_leadership(node: &Node) {
     wait_until("the node leads", || offset_of(&node.test, 11, LATEST).0 == 0);
 }
 

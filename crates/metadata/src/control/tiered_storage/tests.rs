@@ -215,3 +215,26 @@ fn tiered_topics_use_the_default_store_only_on_a_single_node() {
     assert!(test.join(2, 1, 0).is_ok());
     assert!(test.create(&[tiered("t")])[0].result.is_err());
 }
+
+#[test]
+fn an_in_sync_follower_may_only_replace_a_manifest_with_one_of_the_same_offsets() {
+    let mut test = ControllerTest::with_brokers(2);
+    test.create(&[CreateTopic { configs: tiered("t").configs, ..topic("t", 1, 2) }]);
+    let epoch = SweepEpoch(5);
+    set_store(&mut test, StoreState { epoch, is_claimed: true, ..StoreState::default() });
+    let id = TopicIdPartition { topic_id: test.topic_id("t"), partition: 0 };
+    let leader = test.image.topics().partition(id).and_then(|it| it.leader).expect("a leader");
+    let planned = test.controller.commit_remote_logs(leader, &[change(&test, id, (0, 9), 4)]);
+    assert_eq!(test.play(planned), [Ok(())]);
+    let follower = BrokerId(3 - leader.0);
+    for (sender, offsets, expected) in [
+        (follower, (0, 9), true),
+        (follower, (1, 9), false),
+        (follower, (0, 8), false),
+        (follower, (0, 10), false),
+        (BrokerId(3), (0, 9), false),
+    ] {
+        let planned = test.controller.commit_remote_logs(sender, &[change(&test, id, offsets, 5)]);
+        assert_eq!(planned.response[0].is_ok(), expected, "{sender} with {offsets:?}");
+    }
+}

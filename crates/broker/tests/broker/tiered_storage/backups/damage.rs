@@ -192,6 +192,8 @@ fn damage_that_a_verification_finds_is_reported_and_copied_again() {
     assert_eq!(verify(&test, &take_point(&test)).len(), 1);
     let reported = problems(&test, NodeProblemKind::BackupDamaged);
     assert_eq!(verify(&test, &take_point(&test)), [""; 0]);
-    let names_it = |text: &String| text.starts_with("the backup is damaged for topic-0: ");
+    let names_it =
+        |text: &String| text.starts_with("recorded loss: the backup is damaged for topic-0: ");
     assert!(reported.iter().any(names_it), "{reported:?}");
+    wait_until("the entry ends", || problems(&test, NodeProblemKind::BackupDamaged).is_empty());
 }

@@ -64,7 +64,7 @@ pub(super) fn call(
 }
 
 /// Starts a broker with backups and these settings.
-fn with_backups(settings: &[(&str, &str)]) -> (BrokerTest, MemoryStore) {
+pub(super) fn with_backups(settings: &[(&str, &str)]) -> (BrokerTest, MemoryStore) {
     let store = MemoryStore::default();
     (start(remote_parts(&store), MemFileSystem::new(), &[BACKUPS, settings].concat()), store)
 }
@@ -147,7 +147,7 @@ pub fn restore(test: &BrokerTest, query: PointQuery) {
 }
 
 /// Returns the damage in a point.
-fn verify(test: &BrokerTest, point: &PointSummary) -> Vec<String> {
+pub(super) fn verify(test: &BrokerTest, point: &PointSummary) -> Vec<String> {
     read_point(test, point).damage
 }
 
@@ -170,7 +170,7 @@ fn report(test: &BrokerTest) -> NodeReport {
 }
 
 /// Returns the details of the node's problems of one kind.
-fn problems(test: &BrokerTest, kind: NodeProblemKind) -> Vec<String> {
+pub(super) fn problems(test: &BrokerTest, kind: NodeProblemKind) -> Vec<String> {
     report(test).problems.into_iter().filter(|it| it.kind == kind).map(|it| it.detail).collect()
 }
 
