@@ -1,7 +1,7 @@
 """The rolling upgrade behind `scripts/upgrade`: upgrade.py OLD_BINARY NEW_BINARY.
 
-Every step runs under `tidelog bench verify`. Two topics and a group also live through all steps,
-so that each release reads what the other one stored.
+Every step runs under `tidelog bench verify`. Two topics, a group and a recorded loss also live
+through all steps, so that each release reads what the other one stored.
 """
 
 import json
@@ -12,13 +12,14 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import soak_cluster
 from soak_checks import Failed
-from soak_cluster import NODES, Node
+from soak_cluster import NODES, Node, free_ports
 
 # This node is killed instead of stopped, so that the other release recovers its log.
 KILLED = 2
@@ -53,6 +54,8 @@ class Cluster(soak_cluster.Cluster):
         super().__init__(str(old), home, [*SETTINGS, store])  # earlier releases ignore it
         self.home, self.client = home, new
         self.written = 0
+        self.registry = f"http://127.0.0.1:{free_ports(1, 1)[0][0]}"
+        self.losses = ""
 
     def produce_requests(self) -> float:
         pages = "".join(node.page("/metrics") or "" for node in self.nodes)
@@ -109,6 +112,8 @@ def upgrade(cluster: Cluster, old: Path, new: Path) -> None:
             level = cluster.level()
             if level["finalized"] != before:
                 raise Failed(f"the metadata level changed by itself, from {before} to {level}")
+            if name == "new":
+                check_recorded_loss(cluster, node)
             is_mixed = node.number != NODES[-1]
             if is_mixed and level["supported"] > before:
                 cluster.run("cluster", "finalize-upgrade", "--yes", succeeds=False)
@@ -122,6 +127,7 @@ def upgrade(cluster: Cluster, old: Path, new: Path) -> None:
     level = cluster.level()
     if level["finalized"] != level["supported"]:
         raise Failed(f"the upgrade is not finalized: {level}")
+    cluster.run("loss", "acknowledge", "--all", "--yes")
     use_tiering(cluster)
     with under_load(cluster, f"node {KILLED} restarts at level {level['finalized']}"):
         restart(cluster, cluster.nodes[KILLED - 1], new)
@@ -132,6 +138,29 @@ def upgrade(cluster: Cluster, old: Path, new: Path) -> None:
 def use_features(cluster: Cluster, succeeds: bool = True) -> None:
     for use in (TRANSACTIONS, GROUP_SETTING, SHARE_CONSUMER):
         cluster.run(*use, succeeds=succeeds)
+
+
+def check_recorded_loss(cluster: Cluster, upgraded: Node) -> None:
+    """The first new node finds a loss. A new controller stores it, and the old release keeps it."""
+    def listed() -> str:
+        command = [str(cluster.client), "loss", "list", "--output=json", "-b", upgraded.address]
+        return subprocess.check_output(command, text=True, timeout=TIMEOUT_SECONDS)
+
+    if cluster.losses:
+        if listed() != cluster.losses:
+            raise Failed(f"the recorded losses were {cluster.losses}, and are {listed()}")
+        return
+    if upgraded.number == NODES[0]:
+        request = urllib.request.Request(f"{cluster.registry}/subjects/lost/versions",
+                                         json.dumps({"schema": '"int"'}).encode(),
+                                         {"Content-Type": "application/json"})
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        opener.open(request, timeout=TIMEOUT_SECONDS).close()
+        cluster.run("topic", "delete", "_schemas", "--yes")
+        wait_until("the node reports the loss", lambda: "schemas_lost" in listed())
+    if upgraded.number == NODES[-1]:
+        wait_until("the loss is stored", lambda: "schemas_lost" in listed())
+        cluster.losses = listed()
 
 
 def use_tiering(cluster: Cluster) -> None:
@@ -155,8 +184,12 @@ def restart(cluster: Cluster, node: Node, binary: Path) -> None:
         if code := node.process.wait(TIMEOUT_SECONDS):
             raise Failed(f"node {node.number} stopped with exit code {code}")
     node.kill()
-    node.command[0] = str(binary)
+    command = [str(binary), *node.command[1:]]
+    has_registry = node.number == NODES[0] and not cluster.losses
+    registry = [f"--set=registry.listener={cluster.registry}"] if has_registry else []
+    node.command = command + registry
     node.start()
+    node.command = command
     wait_until("all nodes are ready",
                lambda: all(each.page("/readyz") is not None for each in cluster.nodes))
 

@@ -40,7 +40,7 @@ groups:
           runbook_url: "docs/operations/runbooks.md#nodenotserving"
       # Other alerts cover the excluded kinds.
       - alert: NodeProblem
-        expr: tidelog_node_problem{job="tidelog", kind!~"acls_not_enforced|backup_damaged|backups_lagging|catching_up|certificate_expired|certificate_reload|controller_port_open|damaged_partitions|disk_full|disk_hangs|group_memory|limit_reached|registry_damaged|registry_read_only|registry_unavailable|remote_log_damaged|remote_store_failing|remote_sweep_failing|remote_upload_lagging|restore_failing|restore_incomplete|stopping|transaction_memory"} == 1
+        expr: tidelog_node_problem{job="tidelog", kind!~"acls_not_enforced|backup_damaged|backups_lagging|catching_up|certificate_expired|certificate_reload|controller_port_open|damaged_partitions|disk_full|disk_hangs|group_memory|limit_reached|loss_recorded|mirror_source_written|registry_damaged|registry_read_only|registry_unavailable|remote_log_damaged|remote_store_failing|remote_sweep_failing|remote_upload_lagging|restore_failing|restore_incomplete|stopping|transaction_memory"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -280,6 +280,15 @@ groups:
           summary: "{{ $labels.instance }} has damaged data on its disk"
           description: "The node refuses requests for damaged or lost records. /readyz names the partitions, and the node's log names the files."
           runbook_url: "docs/operations/runbooks.md#logdamaged"
+      # Every node exports the cluster's list.
+      - alert: LossRecorded
+        expr: max by (job, kind) (tidelog_node_recorded_losses{job="tidelog"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster has recorded a loss of the kind {{ $labels.kind }}"
+          description: "It is reported until it is repaired or acknowledged. `tidelog loss list` has the details."
+          runbook_url: "docs/operations/runbooks.md#lossrecorded"
 
   - name: tidelog-tiered-storage
     rules:

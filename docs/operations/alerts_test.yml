@@ -975,6 +975,24 @@ tests:
       - {alertname: NodeProblem, eval_time: 7m, exp_alerts: []}
       - {alertname: RemoteStoreFailing, eval_time: 12m, exp_alerts: []}
 
+  - name: LossRecorded fires once for the cluster, until the entry ends
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_node_recorded_losses{job="tidelog",instance="a",kind="late_writes"}', values: '0 2x8 0x5'}
+      - {series: 'tidelog_node_recorded_losses{job="tidelog",instance="b",kind="late_writes"}', values: '0 2x8 0x5'}
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="mirror_source_written"}', values: '0 1x8 0x5'}
+    alert_rule_test:
+      - alertname: LossRecorded
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog, kind: late_writes}
+            exp_annotations:
+              summary: "The cluster has recorded a loss of the kind late_writes"
+              description: "It is reported until it is repaired or acknowledged. `tidelog loss list` has the details."
+              runbook_url: docs/operations/runbooks.md#lossrecorded
+      - {alertname: NodeProblem, eval_time: 6m, exp_alerts: []}
+      - {alertname: LossRecorded, eval_time: 12m, exp_alerts: []}
+
   - name: RemoteLogDamaged fires for one damaged object, and not for an outage
     interval: 1m
     input_series:

@@ -237,6 +237,8 @@ metrics_table! {
     pub struct HealthMetrics {
         /// 1 while the node has a problem of this kind. `tidelog status` has the details.
         pub problems: SeriesTable<1> = gauge_table("tidelog_node_problem", ["kind"]);
+        /// Losses that are neither repaired nor acknowledged. `tidelog loss list` shows them.
+        pub losses: SeriesTable<1> = gauge_table("tidelog_node_recorded_losses", ["kind"]);
         /// Nodes that are registered in the cluster, including those that are down.
         pub nodes: IntGauge = gauge("tidelog_nodes_registered");
         /// Voters to which this node has no connection.
@@ -319,10 +321,15 @@ impl BrokerMetrics {
     /// Counts an election that may have lost acknowledged records.
     pub(crate) fn count_unclean_election(&self) {
         self.replication.unclean_elections.inc();
+        self.remember_unclean_election();
+    }
+
+    /// Makes `status` report such an election.
+    pub(crate) fn remember_unclean_election(&self) {
         *lock(&self.last_unclean_election) = Some(Instant::now());
     }
 
-    /// Returns whether this broker has held an unclean election in the last hour.
+    /// Returns whether this broker has held or won an unclean election in the last hour.
     pub(crate) fn has_recent_unclean_election(&self) -> bool {
         let last = *lock(&self.last_unclean_election);
         last.is_some_and(|at| at.elapsed() < UNCLEAN_ELECTION_REPORTED_FOR)

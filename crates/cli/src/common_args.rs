@@ -7,9 +7,10 @@ use tidelog_base::parse_timeout;
 
 use crate::{
     acl::AclCommand, backup::BackupCommand, cluster::ClusterCommand, consume::ConsumeArgs,
-    group::GroupCommand, lazy_args::LazyArgs, mirror::MirrorCommand, produce::ProduceArgs,
-    profile::ProfileCommand, quota::QuotaCommand, schema::SchemaCommand, status::StatusArgs,
-    top::TopArgs, topic::TopicCommand, transaction::TransactionCommand, user::UserCommand,
+    group::GroupCommand, lazy_args::LazyArgs, loss::LossCommand, mirror::MirrorCommand,
+    produce::ProduceArgs, profile::ProfileCommand, quota::QuotaCommand, schema::SchemaCommand,
+    status::StatusArgs, top::TopArgs, topic::TopicCommand, transaction::TransactionCommand,
+    user::UserCommand,
 };
 
 /// The subcommands that act as a Kafka client.
@@ -56,6 +57,9 @@ pub enum ClientCommand {
     /// Copies topics from another cluster with the same offsets, and promotes them.
     #[command(subcommand)]
     Mirror(LazyArgs<MirrorCommand>),
+    /// Lists and acknowledges the recorded losses of records and schemas.
+    #[command(subcommand)]
+    Loss(LazyArgs<LossCommand>),
 }
 
 /// Connection arguments: the bootstrap servers, the credentials and the request timeout.

@@ -5,9 +5,9 @@
 //! against Apache Kafka. Only `status` can also query Tidelog's admin port, but needs none.
 //! `schema` speaks Confluent's REST API, so it works with any compatible registry.
 //! Only `cluster finalize-upgrade` names a Tidelog feature.
-//! `acl why`, `acl preview`, `backup`, `mirror` and `top` use tagged fields that only Tidelog
-//! knows. `status`, `cluster can-stop` and `cluster recover` use such fields where a broker has
-//! them.
+//! `acl why`, `acl preview`, `backup`, `loss`, `mirror` and `top` use tagged fields that only
+//! Tidelog knows. `status`, `cluster can-stop` and `cluster recover` use such fields where a broker
+//! has them.
 //!
 //! Architecture invariant: results go to standard output; notes and errors for the user go to
 //! standard error. Nothing is printed in colour.
@@ -31,6 +31,7 @@ mod consume;
 mod group;
 mod json_preview;
 mod lazy_args;
+mod loss;
 mod mirror;
 mod output;
 mod produce;
@@ -123,6 +124,7 @@ async fn run_command(command: ClientCommand) -> Result<(), Failure> {
         ClientCommand::Cluster(command) => interruptible(Box::pin(cluster::run(&command.0))).await,
         ClientCommand::Backup(command) => interruptible(backup::run(&command.0)).await,
         ClientCommand::Mirror(command) => interruptible(Box::pin(mirror::run(&command.0))).await,
+        ClientCommand::Loss(command) => interruptible(loss::run(&command.0)).await,
         ClientCommand::Top(args) => interruptible(top::run(&args.0)).await,
         ClientCommand::Profile(command) => profile::run(&command.0),
         ClientCommand::Status(args) => interruptible(status::run(&args.0)).await,

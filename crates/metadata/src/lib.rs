@@ -13,6 +13,7 @@
 
 pub mod auto_balance;
 pub mod broker_connectivity;
+pub mod broker_defaults;
 pub mod broker_sessions;
 pub mod broker_stability;
 pub mod control;
@@ -20,6 +21,7 @@ pub mod controller;
 pub mod delta;
 pub mod error;
 pub mod image;
+pub mod losses;
 pub mod record;
 pub mod replica_placement;
 pub mod snapshot;

@@ -26,6 +26,7 @@ pub mod fetch;
 pub mod frame;
 pub mod header;
 pub mod leader_hint;
+pub mod loss_tagged_field;
 pub mod lost_records_tagged_field;
 pub mod mirror_tagged_field;
 pub mod node_report_tagged_field;

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use tidelog_types::{BrokerId, LeaderEpoch, Offset};
+use tidelog_types::{BrokerId, LeaderEpoch, Offset, recorded_loss::LossKind};
 
 use crate::{
     error::Malformed,
@@ -17,6 +17,10 @@ use crate::{
 /// The tag of both the request's and the response's field, chosen far above the tags that Kafka
 /// assigns. Readers ignore trailing bytes, so a later release may append fields.
 const TAG: i32 = 10_000;
+
+/// Begins the detail of a [`NodeProblem`] that is about the list of recorded losses. Those are
+/// ordinary problems, so that the `status` of earlier releases shows them too.
+pub const LOSS_PREFIX: &str = "recorded loss: ";
 
 /// What a node knows about itself and Kafka's protocol has no field for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +58,10 @@ pub struct NodeReport {
     /// The topics whose restored records are spared from `retention.ms`, each with the time until
     /// which they are, in milliseconds since 1970.
     pub spared_topics: Vec<(String, i64)>,
+    /// Whether it has damaged records, and has found that no other replica has any of them.
+    pub is_damage_final: bool,
+    /// Its defaults for the topic settings that delete records, by broker key.
+    pub deletion_defaults: Vec<(String, String)>,
 }
 
 /// The state of a cluster's backups.
@@ -139,7 +147,7 @@ pub enum NodeProblemKind {
     RestoreFailing = 29,
     /// An object of the cluster's restore points is missing or damaged.
     BackupDamaged = 30,
-    /// A recent restore has left damaged records out.
+    /// A restore has left damaged records out.
     RestoreIncomplete = 31,
     /// The schema registry can't read its topic.
     RegistryUnavailable = 32,
@@ -147,6 +155,12 @@ pub enum NodeProblemKind {
     RegistryReadOnly = 33,
     /// The schema registry's topic has wrong settings, unreadable records or contradictory ones.
     RegistryDamaged = 34,
+    /// A promoted mirror lacks records that its source has committed.
+    MirrorSourceWritten = 40,
+    /// The list of recorded losses has an entry of a later release's kind.
+    LossRecorded = 41,
+    /// A topic has a stored setting that only another release knows.
+    UnknownSetting = 42,
 }
 
 /// How nodes authenticate each other.
@@ -245,6 +259,11 @@ impl NodeReport {
                 out.put_string(true, Some(topic));
                 out.put_int64(*until_ms);
             });
+            put_list(&mut out, &self.deletion_defaults, |out, (key, value)| {
+                out.put_string(true, Some(key));
+                out.put_string(true, Some(value));
+            });
+            out.push(self.is_damage_final.into());
         }
         BTreeMap::from([(TAG, out.into())])
     }
@@ -294,7 +313,23 @@ impl NodeProblemKind {
         (NodeProblemKind::RegistryUnavailable, "registry_unavailable"),
         (NodeProblemKind::RegistryReadOnly, "registry_read_only"),
         (NodeProblemKind::RegistryDamaged, "registry_damaged"),
+        (NodeProblemKind::UnknownSetting, "unknown_setting"),
+        (NodeProblemKind::MirrorSourceWritten, "mirror_source_written"),
+        (NodeProblemKind::LossRecorded, "loss_recorded"),
     ];
+
+    /// Returns the kind under which every node reports a recorded loss.
+    #[must_use]
+    pub fn of_loss(kind: LossKind) -> NodeProblemKind {
+        match kind {
+            LossKind::RemoteLogDamaged => NodeProblemKind::RemoteLogDamaged,
+            LossKind::BackupDamaged => NodeProblemKind::BackupDamaged,
+            LossKind::RestoreIncomplete => NodeProblemKind::RestoreIncomplete,
+            LossKind::LateWrites | LossKind::CommitAborted => NodeProblemKind::MirrorSourceWritten,
+            LossKind::SchemasLost => NodeProblemKind::RegistryDamaged,
+            LossKind::Unknown(_) => NodeProblemKind::LossRecorded,
+        }
+    }
 
     /// Creates a problem of this kind.
     #[must_use]
@@ -365,6 +400,10 @@ fn report(reader: &mut Reader<'_>) -> Result<NodeReport> {
         is_store_on_data_disk: reader.int8().is_ok_and(|flag| flag != 0),
         backups: reader.list(backup_status).unwrap_or_default().pop(),
         spared_topics: reader.list(|it| Ok((it.owned_text()?, it.int64()?))).unwrap_or_default(),
+        deletion_defaults: reader
+            .list(|it| Ok((it.owned_text()?, it.owned_text()?)))
+            .unwrap_or_default(),
+        is_damage_final: reader.int8().is_ok_and(|flag| flag != 0),
     })
 }
 
@@ -431,7 +470,9 @@ mod tests {
                 retention: Duration::from_secs(9),
             }),
             spared_topics: vec![("s".to_owned(), 1 << 41)],
+            deletion_defaults: vec![("k".to_owned(), "v".to_owned())],
             has_metadata_leader: true,
+            is_damage_final: true,
             voters: vec![BrokerId(1), BrokerId(3)],
             problems: NodeProblemKind::ALL.iter().map(|(kind, _)| kind.with_detail("é")).collect(),
             peer_tls: Some(PeerTlsState {
@@ -457,7 +498,17 @@ mod tests {
         };
         let field = report.to_tagged_fields()[&TAG].clone();
         let decode = |field: Bytes| NodeReport::from_tagged_fields(&[(TAG, field)].into());
-        let before_0_3 = NodeReport { spared_topics: Vec::new(), ..report.clone() };
+        assert_eq!(
+            decode([&field[..], b"of a later release"].concat().into()),
+            Some(report.clone())
+        );
+        let (field, report) =
+            (field.slice(..field.len() - 1), NodeReport { is_damage_final: false, ..report });
+        assert_eq!(decode(field.clone()), Some(report.clone()));
+        let of_0_3 = NodeReport { deletion_defaults: Vec::new(), ..report.clone() };
+        let field = field.slice(..field.len() - 5);
+        assert_eq!(decode(field.clone()), Some(of_0_3.clone()));
+        let before_0_3 = NodeReport { spared_topics: Vec::new(), ..of_0_3 };
         let without_tiering =
             NodeReport { is_store_on_data_disk: false, backups: None, ..before_0_3.clone() };
         let of_release_3 = NodeReport { has_authorizer: None, ..without_tiering.clone() };
@@ -467,6 +518,5 @@ mod tests {
         for length in 0..field.len() - 17 {
             assert_eq!(decode(field.slice(..length)), None, "{length}");
         }
-        assert_eq!(decode([&field[..], b"of a later release"].concat().into()), Some(report));
     }
 }

@@ -54,7 +54,7 @@ pub(crate) fn of(log: &Log, metrics: &Metrics) -> Health {
         Health { problems: outage.into_iter().chain(obstacle).collect(), memory_bytes: 0 };
     if let Some(replayed) = &*log.replayed() {
         let topic = &log.topic.config.topic;
-        let damage = [unreadable, conflict, misplaced, lost].map(|check| check(replayed, topic));
+        let damage = [unreadable, conflict, misplaced].map(|check| check(replayed, topic));
         health
             .problems
             .extend(damage.into_iter().flatten().map(|it| Kind::RegistryDamaged.with_detail(it)));
@@ -99,10 +99,6 @@ fn misplaced(replayed: &Replayed, topic: &str) -> Option<String> {
              registry's change at offset {offset} was made without knowing that record"
         )
     })
-}
-
-fn lost(replayed: &Replayed, topic: &str) -> Option<String> {
-    replayed.losses.last().map(|loss| loss.describe(&replayed.state, topic))
 }
 
 pub(crate) fn wall_ms() -> i64 {

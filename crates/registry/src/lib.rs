@@ -3,7 +3,7 @@
 //!
 //! Architecture invariants:
 //! * There is no leader, no forwarding and no metadata record. The registry is a Kafka client, and
-//!   reads no state of the broker.
+//!   reads no state of the broker. It reports lost schemas to a [`LossSink`].
 //! * A node never parses a schema. Its child process does, with limits on memory and time.
 //!   `formats` is that process's code. Replay and reads by id don't need it.
 //! * `request`, `plan`, `state` and `loss` are pure. Only replaying a record changes a schema.
@@ -31,7 +31,7 @@ pub use error::ApiError;
 pub use health::Health;
 pub use plan::Caller;
 pub use request::HttpRequest;
-pub use service::{Registry, RegistryConfig};
+pub use service::{LossSink, Registry, RegistryConfig};
 
 #[cfg(test)]
 mod tests;

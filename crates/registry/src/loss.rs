@@ -5,12 +5,14 @@
 
 use std::collections::BTreeSet;
 
+use tidelog_types::recorded_loss::{LossChange, LossKey, LossReport};
+
 use crate::{
     request::Endpoint,
     state::{State, Version},
 };
 
-/// How long a loss is reported, and its schemas are served.
+/// How long the lost schemas are served.
 const REMEMBERED_MS: i64 = 3_600_000;
 
 /// An earlier state, some of whose ids the topic no longer has.
@@ -19,12 +21,20 @@ pub(crate) struct Loss {
     /// Each with its context. There is at least one.
     ids: BTreeSet<(String, i32)>,
     noticed_ms: i64,
+    /// Its entry in the list of recorded losses.
+    key: LossKey,
 }
 
 impl Loss {
     /// Compares the states before and after a load, and keeps the new one from giving a known id.
     /// Unless `is_replaced`, the node may also have missed a deletion, which is no loss.
-    pub fn find(before: State, after: &mut State, is_replaced: bool, now_ms: i64) -> Option<Loss> {
+    pub fn find(
+        key: LossKey,
+        before: State,
+        after: &mut State,
+        is_replaced: bool,
+        now_ms: i64,
+    ) -> Option<Loss> {
         let may_be_deleted = |it: &Version| {
             let highest = after.contexts.get(it.context()).map_or(0, |context| context.highest_id);
             !is_replaced && it.id <= highest && after.with_id(it.context(), it.id).next().is_none()
@@ -32,14 +42,37 @@ impl Loss {
         let lost = before.versions.values().filter(|it| !has(after, it) && !may_be_deleted(it));
         let ids = BTreeSet::from_iter(lost.map(|it| (it.context().to_owned(), it.id)));
         after.keep_ids_of(&before);
-        (!ids.is_empty()).then_some(Loss { state: before, ids, noticed_ms: now_ms })
+        (!ids.is_empty()).then_some(Loss { state: before, ids, noticed_ms: now_ms, key })
     }
 
     /// Forgets the ids that have their schemas again. Returns whether the loss still counts.
     pub fn update(&mut self, current: &State, now_ms: i64) -> bool {
-        let Loss { state, ids, noticed_ms } = self;
+        let Loss { state, ids, noticed_ms, .. } = self;
         ids.retain(|(context, id)| !state.with_id(context, *id).any(|it| has(current, it)));
         !ids.is_empty() && now_ms.saturating_sub(*noticed_ms) < REMEMBERED_MS
+    }
+
+    /// Returns what the list of recorded losses must know after an update. A reused id has an entry
+    /// of its own, because it is news even if the loss was acknowledged.
+    pub fn changes(&self, current: &State) -> Vec<LossChange> {
+        let reuse =
+            LossKey { subject: format!("{}, reused", self.key.subject), ..self.key.clone() };
+        if self.ids.is_empty() {
+            return [self.key.clone(), reuse]
+                .map(|key| LossChange::Repaired { key, offsets: None })
+                .into();
+        }
+        let (key, count) = match self.reused_ids(current).count() {
+            0 => (self.key.clone(), self.ids.len()),
+            reused => (reuse, reused),
+        };
+        let detail = self.describe(current, &key.topic);
+        vec![LossChange::Found(LossReport {
+            key,
+            offsets: Vec::new(),
+            count: count as u64,
+            detail,
+        })]
     }
 
     /// Returns whether a request is about a lost schema.
@@ -54,16 +87,20 @@ impl Loss {
     }
 
     pub fn describe(&self, current: &State, topic: &str) -> String {
-        let reused = self.ids.iter().find(|it| current.with_id(&it.0, it.1).next().is_some());
+        let reused = self.reused_ids(current).next();
         let (count, highest) = (self.ids.len(), self.ids.iter().map(|it| it.1).max());
         let effect = match reused {
-            Some((_, id)) => format!("The id {id} now stands for another schema"),
-            None => "This node serves them for an hour, but not after a restart".to_owned(),
+            Some(id) => format!("The id {id} now stands for another schema"),
+            None => "Nodes serve them for an hour after the loss, unless they restart".to_owned(),
         };
         format!(
             "{topic} was deleted or has lost records, with {count} of the ids up to {}. {effect}",
             highest.expect("a loss must have an id")
         )
+    }
+
+    fn reused_ids(&self, current: &State) -> impl Iterator<Item = i32> {
+        self.ids.iter().filter(|it| current.with_id(&it.0, it.1).next().is_some()).map(|it| it.1)
     }
 }
 

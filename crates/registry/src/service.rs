@@ -1,8 +1,9 @@
 //! Serves a request: reads to the end of the log, plans, runs the parser, and appends.
 
-use std::{collections::BTreeMap, io, sync::Arc, thread, time::Duration};
+use std::{collections::BTreeMap, fmt::Debug, io, sync::Arc, thread, time::Duration};
 
 use tidelog_client::Relay;
+use tidelog_types::recorded_loss::LossChange;
 use tokio::{
     runtime::{Builder, Handle},
     sync::{Mutex, MutexGuard, Semaphore},
@@ -54,6 +55,14 @@ pub struct RegistryConfig {
     pub server: String,
     /// Sends Kafka requests with all rights.
     pub relay: Arc<dyn Relay>,
+    /// Receives the losses of schemas.
+    pub losses: Arc<dyn LossSink>,
+}
+
+/// The way to the cluster's list of recorded losses.
+pub trait LossSink: Debug + Send + Sync {
+    /// Queues a change without waiting. Repeats are free.
+    fn push(&self, change: LossChange);
 }
 
 /// One node's schema registry.

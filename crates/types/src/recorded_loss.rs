@@ -4,6 +4,8 @@ use std::ops::Range;
 
 use crate::{Offset, TopicId};
 
+const OVERFLOW_SUBJECT: &str = "(more)";
+
 /// What has happened to the records. The list bounds each kind separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LossKind {
@@ -19,6 +21,8 @@ pub enum LossKind {
     CommitAborted,
     /// The schema registry's topic has lost schemas.
     SchemasLost,
+    /// A kind that only a later release knows, with its code.
+    Unknown(u8),
 }
 
 /// Identifies an entry. Reports with the same key merge.
@@ -72,4 +76,72 @@ pub enum LossChange {
         /// The offsets that are intact again, or `None` for all.
         offsets: Option<Range<Offset>>,
     },
+}
+
+impl LossKind {
+    /// Every known kind, with its stored code and its name in commands and metrics.
+    pub const ALL: [(LossKind, u8, &str); 6] = [
+        (LossKind::RemoteLogDamaged, 1, "remote_log_damaged"),
+        (LossKind::BackupDamaged, 2, "backup_damaged"),
+        (LossKind::RestoreIncomplete, 3, "restore_incomplete"),
+        (LossKind::LateWrites, 4, "late_writes"),
+        (LossKind::CommitAborted, 5, "commit_aborted"),
+        (LossKind::SchemasLost, 6, "schemas_lost"),
+    ];
+
+    /// Returns the kind with this code.
+    #[must_use]
+    pub fn from_code(code: u8) -> LossKind {
+        LossKind::ALL.iter().find(|it| it.1 == code).map_or(LossKind::Unknown(code), |it| it.0)
+    }
+
+    /// Returns its code in the metadata and between nodes.
+    #[must_use]
+    pub fn code(self) -> u8 {
+        match self {
+            LossKind::Unknown(code) => code,
+            _ => LossKind::ALL.iter().find(|it| it.0 == self).expect("every kind has a code").1,
+        }
+    }
+
+    /// Returns its name in commands and metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        LossKind::ALL.iter().find(|it| it.0 == self).map_or("unknown", |it| it.2)
+    }
+}
+
+impl LossKey {
+    /// Returns whether this entry stands for the losses for which the list had no room.
+    #[must_use]
+    pub fn is_overflow(&self) -> bool {
+        self.topic.is_empty() && self.subject == OVERFLOW_SUBJECT
+    }
+}
+
+impl LossReport {
+    /// Returns the report that stands for the losses for which the list has no room.
+    #[must_use]
+    pub fn overflow(kind: LossKind) -> LossReport {
+        let (topic, subject) = (String::new(), OVERFLOW_SUBJECT.to_owned());
+        LossReport {
+            key: LossKey { kind, topic, topic_id: TopicId::ZERO, partition: None, subject },
+            offsets: Vec::new(),
+            count: 1,
+            detail: format!(
+                "there were more losses of the kind {} than the list holds",
+                kind.name()
+            ),
+        }
+    }
+}
+
+impl LossChange {
+    /// Returns the entry that it changes.
+    #[must_use]
+    pub fn key(&self) -> &LossKey {
+        match self {
+            LossChange::Found(LossReport { key, .. }) | LossChange::Repaired { key, .. } => key,
+        }
+    }
 }

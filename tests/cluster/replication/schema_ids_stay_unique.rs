@@ -19,7 +19,7 @@ use tidelog_tests::{
     network_faults::LinkState,
     ports,
     registry::{Registry, TOPIC, numbered_schema},
-    status::wait_for_finding,
+    status::{wait_for_finding, wait_for_findings, wait_until_fixed},
     topics::{NewTopic, leader_of, wait_until_in_sync},
 };
 
@@ -215,4 +215,32 @@ fn a_node_that_has_missed_ids_of_a_deleted_topic_does_not_give_them_again() {
     wait_for_finding(&format!("-b {}", cluster.bootstrap()), "registry_damaged");
     let body = json!({ "schema": numbered_schema(3) });
     assert_eq!(call([second; 3], 0, "POST /subjects/c/versions", &body)["id"], 3);
+}
+
+#[test]
+fn a_loss_is_shown_once_and_outlasts_its_controller_and_the_node_that_found_it() {
+    let mut cluster = Cluster::new(3, options().expect_log("topic was deleted or replaced"));
+    let registry = Registry(ports::free());
+    cluster[3].change(|options| registry.add_to(options));
+    cluster.restart();
+    cluster.wait_for_full_quorum();
+    assert_eq!(registry.register("a", &numbered_schema(1))["id"], 1);
+    Commands(cluster.bootstrap()).succeed(&[&format!("tidelog topic delete {TOPIC} --yes")]);
+    let (flags, list) = (format!("-b {}", cluster.bootstrap()), "tidelog loss list -o json");
+    let listed = Commands(cluster[1].bootstrap()).wait_for(list, |it| it.contains(TOPIC));
+    cluster[3].kill();
+    cluster[3].restart();
+    let controller = cluster.leader();
+    cluster[controller].kill();
+
+    let next = cluster.leader();
+    let follower = cluster.numbers().find(|it| ![controller, next].contains(it)).unwrap();
+    let commands = Commands(cluster[follower].bootstrap());
+    commands.check(list, 0, listed.trim_end());
+    wait_for_findings(&flags, |all| {
+        all.iter().filter(|it| it.kind == "registry_damaged").count() == 1
+    });
+    commands.succeed(&["tidelog loss acknowledge --all --yes"]);
+    commands.check(list, 0, "[]");
+    wait_until_fixed(&flags, "registry_damaged");
 }

@@ -33,6 +33,7 @@ use super::{
     handlers::produce::DecompressionPools,
     heartbeat_pacer::HeartbeatPacer,
     large_responses::LargeResponses,
+    loss_recorder::LossRecorder,
     node_report::ProcessInfo,
     pending_reply::{DEFAULT_TIMEOUT, timeout},
     request_context::RequestContext,
@@ -103,6 +104,7 @@ pub struct Broker {
     pub(crate) remote: Option<Arc<RemoteStore>>,
     pub(crate) backups: Option<Arc<Backups>>,
     pub(crate) mirrors: Arc<Mirrors>,
+    pub(crate) losses: Arc<LossRecorder>,
     pub(crate) tasks: ServiceTasks,
     /// The threads of retention, compaction and sampled metrics.
     pub(crate) _timers: Vec<TimerThread>,

@@ -7,13 +7,17 @@ use tidelog_metadata::MetadataImage;
 use tidelog_protocol::node_report_tagged_field::{
     NodeProblem, NodeProblemKind as Kind, NodeReport, OfflineLog, PeerAuthentication, PeerTlsState,
 };
-use tidelog_types::{BrokerId, TopicIdPartition, acl::Resource};
+use tidelog_types::{BrokerId, TopicIdPartition, acl::Resource, recorded_loss::LossKind};
 
 use super::{
     broker::Broker, handlers::describe_log_dirs::log_dir, node_limits::NodeLimit,
     request_context::RequestContext,
 };
-use crate::{metrics::coordinator::CoordinatorMetrics, partition::Partition};
+use crate::{
+    config::{dynamic_config::describe_unknown_topic_settings, topic_defaults::deletion_defaults},
+    metrics::coordinator::CoordinatorMetrics,
+    partition::Partition,
+};
 
 /// The not-ready reason for a disk that hangs without returning an error.
 pub const DISK_HANGS: &str = "a write to the metadata log is overdue: the disk hangs or is full";
@@ -65,8 +69,16 @@ impl Broker {
         let mut problems = self.problems(&self.limits());
         let is_visible = |topic: &str| self.may_list(context, Resource::topic(topic));
         problems.extend(self.remote_store_problems(&is_visible));
-        let damage = self.replicas.damaged_partitions();
-        problems.extend(damage.sentences().map(|it| Kind::DamagedPartitions.with_detail(it)));
+        let unknown = describe_unknown_topic_settings(&image, &is_visible);
+        problems.extend(unknown.map(|it| Kind::UnknownSetting.with_detail(it)));
+        let mut damage = Vec::from_iter(self.replicas.damaged_partitions().sentences());
+        let is_damage_final = damage.last_mut().is_some_and(|sentence| {
+            let (copies, are_all_lost) = self.replicas.describe_copies(&image);
+            sentence.push_str(&copies);
+            are_all_lost
+        });
+        problems.extend(damage.into_iter().map(|it| Kind::DamagedPartitions.with_detail(it)));
+        problems.extend(self.loss_problems(context));
         NodeReport {
             node_id: self.identity.node_id,
             version: self.process.get().map_or("", |process| process.version).to_owned(),
@@ -78,10 +90,12 @@ impl Broker {
             stalled_groups,
             reassignment_idle: self.reassignment_idle(&image),
             offline_logs,
+            is_damage_final,
             has_authorizer: Some(self.has_authorizer()),
             is_store_on_data_disk: self.is_store_on_data_disk(),
             backups: self.backup_status(),
             spared_topics: self.spared_topics(&is_visible),
+            deletion_defaults: deletion_defaults(&self.effective_settings(&image)),
             wall_ms: self.clock.wall_ms(),
         }
     }
@@ -95,7 +109,14 @@ impl Broker {
         if logs.unavailable.get() + logs.damaged.get() > 0 {
             kinds.push(Kind::DamagedPartitions);
         }
+        let unknown = describe_unknown_topic_settings(&self.image.load(), &|_| false);
+        kinds.extend(unknown.map(|_| Kind::UnknownSetting));
         let metrics = &self.metrics.health;
+        let losses = self.loss_kinds();
+        kinds.extend(losses.iter().copied().map(Kind::of_loss));
+        let names = LossKind::ALL.iter().map(|it| it.2).chain([LossKind::Unknown(0).name()]);
+        let count = |name: &str| losses.iter().filter(|kind| kind.name() == name).count() as f64;
+        metrics.losses.replace(names.map(|name| ([name.to_owned()], count(name))));
         let flag = |label: &str, is_set: bool| ([label.to_owned()], f64::from(is_set));
         let problems = Kind::ALL.iter().map(|(kind, label)| flag(label, kinds.contains(kind)));
         metrics.problems.replace(problems);

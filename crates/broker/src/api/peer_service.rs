@@ -16,7 +16,10 @@ use tidelog_protocol::Outgoing;
 use tidelog_types::{ErrorCode, Principal, backup::PeerBackupRequest, mirror::PeerMirrorRequest};
 use tokio::{sync::oneshot, time::timeout_at};
 
-use super::{broker::Broker, console_relay, dispatch, forwarding::is_for_next_controller};
+use super::{
+    broker::Broker, console_relay, dispatch, forwarding::is_for_next_controller,
+    loss_recorder::LossRecorder,
+};
 use crate::{
     backup::Backups,
     common::spawn_blocking::spawn_blocking,
@@ -48,6 +51,7 @@ pub(crate) struct PeerServices {
     /// Empty on a node without a remote store.
     pub backups: Weak<Backups>,
     pub mirrors: Weak<Mirrors>,
+    pub losses: Weak<LossRecorder>,
 }
 
 impl ClusterService {
@@ -118,6 +122,10 @@ async fn handle_peer_request(
         (Request::DurableOffsets { broker_epoch, partitions: offsets }, Some(followers)) => {
             followers.on_durable_offsets(from.node_id, broker_epoch, &offsets)
         }
+        (Request::Repair(request), _) => match service.replication() {
+            Some(replication) => replication.serve_repair(request).await,
+            None => rejection(ErrorCode::NotLeaderOrFollower, "the broker is starting".to_owned()),
+        },
         (Request::Time, _) => Response::Time { wall_ms: cluster.clock.machine_wall_ms() },
         (Request::LogOffsets(queries), _) => log_offsets(service, queries).await,
         (Request::DiskUsage, _) => disk_usage(service).await,
@@ -144,6 +152,9 @@ async fn handle_peer_request(
         (Request::Backup(request), _) => serve_backups(service, request).await,
         (Request::Mirror(request), _) => serve_mirrors(service, request).await,
         _ if !cluster.is_active_controller() => cluster.not_leader(),
+        (request @ (Request::ChangeLosses(_) | Request::AcknowledgeLosses(_)), _) => {
+            serve_losses(service, request).await
+        }
         (Request::Forward(request), _) => {
             serve_forwarded(service, Principal::anonymous(), request).await
         }
@@ -237,6 +248,13 @@ async fn serve_mirrors(service: &ClusterService, request: PeerMirrorRequest) -> 
     }
 }
 
+async fn serve_losses(service: &ClusterService, request: Request) -> Response {
+    let Some(losses) = service.services.get().and_then(|it| it.losses.upgrade()) else {
+        return service.cluster.not_leader(); // the broker is still starting
+    };
+    losses.serve(request).await.unwrap_or_else(|(code, message)| rejection(code, message))
+}
+
 /// Serves a request of another node's console, also on the client runtime.
 async fn serve_console(
     service: &ClusterService,
@@ -293,11 +311,14 @@ async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Re
         | Request::LogOffsets(_)
         | Request::DescribeLogs { .. }
         | Request::DiskUsage
+        | Request::Repair(_)
         | Request::ShareState(_)
         | Request::AppendDeadLetters { .. }
         | Request::WriteMarkers(_)
         | Request::Backup(_)
         | Request::Mirror(_)
+        | Request::ChangeLosses(_)
+        | Request::AcknowledgeLosses(_)
         | Request::Verify(_)
         | Request::FindTransactions { .. } => {
             unreachable!("a non-controller request was routed to the controller")

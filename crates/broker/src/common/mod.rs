@@ -3,6 +3,7 @@
 pub(crate) mod clock;
 pub(crate) mod concurrently;
 pub(crate) mod decompression_limits;
+pub(crate) mod loss_queue;
 mod safe_deletion_time;
 pub(crate) mod service_tasks;
 pub(crate) mod spawn_blocking;

@@ -13,6 +13,7 @@ pub mod producer_ids;
 pub mod remote;
 pub mod scram;
 pub(crate) mod sole_voter_recovery;
+pub(crate) mod sparing;
 pub mod topics;
 
 pub use acls::AclsImage;
@@ -31,6 +32,7 @@ pub use topics::{TopicImage, TopicsImage};
 use crate::{
     control::features::{METADATA_FEATURE, MIRROR_FEATURE, REMOTE_FEATURE, SECURITY_FEATURE},
     delta::MetadataDelta,
+    losses::{self, LossesImage},
     record::{ConfigResource, MetadataRecord, ProcessRole},
 };
 
@@ -52,6 +54,7 @@ pub struct MetadataImage {
     remote: RemoteImage,
     backup: BackupImage,
     mirrors: MirrorsImage,
+    pub(crate) losses: LossesImage,
 }
 
 impl MetadataImage {
@@ -127,10 +130,21 @@ impl MetadataImage {
                 }
                 self.remote.replay_remove_logs(*topic_id, delta);
                 self.backup.replay_topic(*topic_id, None, delta);
+                self.backup.replay_promoted(*topic_id, None, delta);
                 self.mirrors.replay_remove_topic(*topic_id);
                 delta.removed(topic);
             }
+            MetadataRecord::Config { resource, key, value } if *resource == losses::RESOURCE => {
+                let unreadable = self.losses.replay(key, value.as_deref());
+                if unreadable.is_some() || self.configs.get(resource).is_some() {
+                    self.configs.replay(resource, key, unreadable);
+                    delta.configs.insert(resource.clone());
+                }
+            }
             MetadataRecord::Config { resource, key, value } => {
+                if let Some(id) = sparing::promoted_topic(resource) {
+                    return self.backup.replay_promoted(id, value.as_deref(), delta);
+                }
                 self.configs.replay(resource, key, value.as_deref());
                 delta.configs.insert(resource.clone());
                 if let ConfigResource::Topic(name) = resource
@@ -352,6 +366,7 @@ impl MetadataImage {
         self.remote.to_records(&mut records);
         self.backup.to_records(&mut records);
         self.mirrors.to_records(&mut records);
+        self.losses.to_records(&mut records);
         records
     }
 

@@ -7,10 +7,11 @@ use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, Offset, Principal, ProducerId, TopicIdPartition,
     backup::{PeerBackupRequest, PeerBackupResponse},
     mirror::{PeerMirrorRequest, PeerMirrorResponse},
+    recorded_loss::LossChange,
     remote_log::RemoteLogChange,
     replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchRecords, FetchedPartition, IsrRequest,
-        IsrResponse, LogConflict, LogSummary,
+        IsrResponse, LogConflict, LogSummary, RepairRequest, RepairResponse,
     },
     share_messages::{ShareSnapshot, ShareStateRequest},
     transaction_messages::{CoordinatorPosition, MarkerRequest, TransactionQuery, VerifyRequest},
@@ -51,6 +52,8 @@ pub enum Request {
     },
     /// Fetches records for a follower from the partitions that the receiving broker leads.
     Fetch(FetchRecords),
+    /// Fetches batches that are damaged on the sender. It uses the connection of replica fetches.
+    Repair(RepairRequest),
     /// Reports the offsets up to which a follower has synced its partitions.
     DurableOffsets {
         /// The follower's broker epoch.
@@ -122,6 +125,10 @@ pub enum Request {
     Backup(PeerBackupRequest),
     /// A request about a mirror.
     Mirror(PeerMirrorRequest),
+    /// A node reports losses and repairs to the controller.
+    ChangeLosses(Vec<LossChange>),
+    /// Ends the recorded losses with these ids. The sender has authorized the operator.
+    AcknowledgeLosses(Vec<String>),
 }
 
 /// A client's request that another node must handle.
@@ -229,6 +236,8 @@ pub enum Response {
     },
     /// The leader's fetch result for each partition: records, a divergence or an error.
     Fetched(Vec<FetchedPartition>),
+    /// The batches for a repair, or the reason why there are none.
+    Repair(RepairResponse),
     /// The high watermark of each partition in request order, or the error with which its report
     /// was rejected.
     DurableOffsets(Vec<Result<Offset, ErrorCode>>),
@@ -279,6 +288,11 @@ pub enum Response {
     Backup(PeerBackupResponse),
     /// The response to a request about a mirror.
     Mirror(PeerMirrorResponse),
+    /// The list of recorded losses has the change.
+    LossesChanged {
+        /// The index of the controller's metadata image.
+        index: u64,
+    },
     /// The request was not executed, because the node is not the active controller.
     NotLeader {
         /// The Raft id of the active controller, if known.

@@ -5,7 +5,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_types::{BrokerEpoch, BrokerId, Principal};
+use tidelog_types::{
+    BrokerEpoch, BrokerId, Offset, Principal,
+    recorded_loss::{LossChange, LossKind, LossReport},
+};
 
 use super::harness::{Node, client_request, listener, member};
 use crate::{
@@ -30,6 +33,15 @@ fn version_3_has_the_bytes_of_the_release_that_introduced_it() {
         };
         assert_eq!(written.map(|written| written.body), Some(frame.body), "{name}");
     }
+}
+
+#[test]
+fn losses_are_sent_only_from_version_5_on_and_keep_an_unknown_kind() {
+    let offsets = vec![Offset(1)..Offset(2), Offset(4)..Offset(6)];
+    let found = LossReport { offsets, ..LossReport::overflow(LossKind::Unknown(99)) };
+    let request = RpcRequest::Request(Request::ChangeLosses(vec![LossChange::Found(found)]));
+    assert_eq!(request.frame_in(4, 1), None);
+    assert_eq!(RpcRequest::parse(&request.frame(1), 5).unwrap(), (1, request));
 }
 
 #[tokio::test]

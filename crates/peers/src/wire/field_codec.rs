@@ -340,6 +340,17 @@ impl<A: Field, B: Field> Field for (A, B) {
     }
 }
 
+impl<T: Field> Field for std::ops::Range<T> {
+    fn write(&self, out: &mut FieldWriter) {
+        self.start.write(out);
+        self.end.write(out);
+    }
+
+    fn read(from: &mut FieldReader) -> Option<Self> {
+        Some(T::read(from)?..T::read(from)?)
+    }
+}
+
 fn length(length: usize) -> u32 {
     u32::try_from(length).expect("a field's length must fit in 32 bits")
 }

@@ -11,10 +11,12 @@ use tidelog_types::{
         CopyEvent, CopyProgress, CopyReport, LocalOffset, LocalOffsets, MirroredOffsets,
         OffsetOrigin, PeerMirrorRequest, PeerMirrorResponse, Stop, StopCause, VerifyProgress,
     },
+    recorded_loss::{LossChange, LossKey, LossKind, LossReport},
     remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords, SweepEpoch},
     replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
         FetchedPartition, IsrRequest, IsrResponse, IsrState, LogConflict, LogSummary,
+        RepairRequest, RepairResponse,
     },
     share_messages::{
         DeliveryState, ShareSnapshot, ShareStateOperation, ShareStateRequest, StateBatch,
@@ -84,7 +86,8 @@ impl RpcRequest {
 impl RpcResponse {
     /// Encodes the response in the given protocol version. Returns `None` if that version lacks it.
     pub(crate) fn frame_in(&self, version: u32, number: u64) -> Option<Frame> {
-        let has_records = matches!(self, RpcResponse::Response(Response::Fetched(_)));
+        let has_records =
+            matches!(self, RpcResponse::Response(Response::Fetched(_) | Response::Repair(_)));
         frame(
             if has_records { FrameKind::Records } else { FrameKind::Response },
             version,
@@ -143,6 +146,7 @@ enums! {
         15 @ 4 => DescribeLogs { metadata_index, partitions },
         16 @ 4 => ReportLogConflicts { broker_id, broker_epoch, conflicts },
         17 @ 4 => DiskUsage,
+        19 @ 5 => Repair(request),
         30 @ 4 => WriteMarkers(markers),
         31 @ 4 => Verify(request),
         32 @ 4 => FindTransactions { shards, queries, after_write },
@@ -153,6 +157,8 @@ enums! {
         60 @ 4 => CommitRemoteLogs(changes),
         61 @ 4 => Backup(request),
         70 @ 4 => Mirror(request),
+        80 @ 5 => ChangeLosses(changes),
+        81 @ 5 => AcknowledgeLosses(ids),
     }
     RpcResponse {
         1 => Response(answer),
@@ -173,6 +179,7 @@ enums! {
         15 @ 4 => Logs(logs),
         16 @ 4 => LogConflictsReported,
         17 @ 4 => DiskUsage { free_bytes, replica_bytes },
+        19 @ 5 => Repair(response),
         30 @ 4 => MarkersWritten(codes),
         31 @ 4 => Verified(results),
         32 @ 4 => TransactionsFound(found),
@@ -181,6 +188,7 @@ enums! {
         60 @ 4 => RemoteLogsCommitted { results, index },
         61 @ 4 => Backup(response),
         70 @ 4 => Mirror(response),
+        80 @ 5 => LossesChanged { index },
     }
     PeerBackupRequest {
         1 => Pause { attempt, timeout_ms },
@@ -234,6 +242,10 @@ enums! {
         5 => Ended(offset),
         6 => Missed(below),
     }
+    LossChange {
+        1 => Found(report),
+        2 => Repaired { key, offsets },
+    }
     StopCause {
         1 => Recreated,
         2 => Truncated,
@@ -245,6 +257,12 @@ enums! {
         2 => Diverging { epoch, end_offset },
         3 => OutOfRange { log_start_offset, log_end_offset },
         4 => Rejected(code),
+    }
+    RepairResponse {
+        1 => Batches { batches, epoch_at_end },
+        2 => Withheld,
+        3 => Missing(until),
+        4 => Suspect,
     }
     TransactionResult {
         0 => Abort,
@@ -268,6 +286,8 @@ structs! {
         broken_links @ 4, is_disk_slow @ 4
     }
     BrokenLinks { outbound, inbound }
+    LossKey { kind, topic, topic_id, partition, subject }
+    LossReport { key, offsets, count, detail }
     Stop { cause, offset }
     CopyReport { id, leader_epoch, event }
     CopyProgress {
@@ -281,6 +301,7 @@ structs! {
     FetchRecords { broker_epoch, session, number, positions, removed, bytes_max, wait_ms }
     FetchPosition { id, leader_epoch, fetch_offset, last_fetched_epoch }
     DamagedReplica { id, is_suspect }
+    RepairRequest { id, from, end }
     DurableOffsets { id, leader_epoch, durable_end_offset, log_start_offset, is_damaged }
     FetchedPartition { id, leader_epoch, outcome }
     IsrRequest { id, leader_epoch, partition_epoch, isr }
@@ -313,6 +334,16 @@ structs! {
     DamagedRange { id, start, end }
     RestoredOffsets { group_id, is_share_group, offsets }
     RestoredOffset { id, offset, metadata }
+}
+
+impl Field for LossKind {
+    fn write(&self, out: &mut FieldWriter) {
+        self.code().write(out);
+    }
+
+    fn read(from: &mut FieldReader) -> Option<LossKind> {
+        u8::read(from).map(LossKind::from_code)
+    }
 }
 
 /// Operations that release 3 lacks are loads with a negative epoch, which it rejects as fenced.

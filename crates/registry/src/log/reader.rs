@@ -8,7 +8,10 @@ use std::{
 use tidelog_base::lock;
 use tidelog_client::request_builders::OffsetSpec;
 use tidelog_protocol::{batch_validation::split, record_iterator::Records};
-use tidelog_types::{BatchHeader, Entry};
+use tidelog_types::{
+    BatchHeader, Entry, Uuid,
+    recorded_loss::{LossKey, LossKind},
+};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
@@ -16,7 +19,7 @@ use super::{Author, FIRST_PRODUCER_ID, Log, MisplacedBatch, Replayed, Round};
 use crate::{
     health::wall_ms,
     loss::Loss,
-    state::StoredRecord,
+    state::{State, StoredRecord},
     topic::{Location, Position},
 };
 
@@ -76,7 +79,7 @@ impl Log {
     /// Forgets the losses that have ended, and loads the topic again if it has lost its start.
     async fn check_losses(&self, location: Option<&Location>) {
         if let Some(Replayed { state, losses, .. }) = &mut *self.served() {
-            losses.retain_mut(|loss| loss.update(state, wall_ms()));
+            self.update_losses(losses, state);
         }
         let Some(location) = location else { return };
         let Ok(start) = self.topic.offset(location, OffsetSpec::Start).await else { return };
@@ -193,10 +196,21 @@ impl Log {
         let versions = replayed.state.versions.len();
         let mut served = self.served();
         let id_before = served.as_ref().and_then(|before| before.topic_id);
-        if let Some(Replayed { state, start_offset, mut losses, .. }) = served.take() {
+        if let Some(Replayed { state, start_offset, position, mut losses, .. }) = served.take() {
             let is_replaced = id_before != topic_id || start_offset < replayed.start_offset;
-            losses.extend(Loss::find(state, &mut replayed.state, is_replaced, wall_ms()));
-            losses.retain_mut(|loss| loss.update(&replayed.state, wall_ms()));
+            // Nodes that had read equally far have lost the same schemas.
+            let key = LossKey {
+                kind: LossKind::SchemasLost,
+                topic: topic.clone(),
+                topic_id: Uuid(id_before.unwrap_or_default().into_bytes()),
+                partition: None,
+                subject: format!(
+                    "offsets {start_offset}..{} up to leader epoch {}",
+                    position.offset, position.leader_epoch
+                ),
+            };
+            losses.extend(Loss::find(key, state, &mut replayed.state, is_replaced, wall_ms()));
+            self.update_losses(&mut losses, &replayed.state);
             replayed.losses = losses.split_off(losses.len().saturating_sub(LOSSES_MAX));
         }
         *served = Some(replayed);
@@ -208,6 +222,15 @@ impl Log {
             None if topic_id.is_some() => info!(topic, versions, "loaded the schema registry"),
             _ => {}
         }
+    }
+
+    /// Reports the losses and their repairs, and drops those whose schemas are no longer served.
+    fn update_losses(&self, losses: &mut Vec<Loss>, current: &State) {
+        losses.retain_mut(|loss| {
+            let is_served = loss.update(current, wall_ms());
+            loss.changes(current).into_iter().for_each(|it| self.topic.config.losses.push(it));
+            is_served
+        });
     }
 
     fn served(&self) -> RwLockWriteGuard<'_, Option<Replayed>> {

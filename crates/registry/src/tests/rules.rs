@@ -1,7 +1,10 @@
 //! What no recording shows: compaction, rights, limits, damaged topics and bad schemas.
 
 use serde_json::json;
-use tidelog_types::acl::AclOperation;
+use tidelog_types::{
+    acl::AclOperation,
+    recorded_loss::{LossChange, LossKind, LossReport},
+};
 
 use super::InMemory;
 use crate::{loss::Loss, state::State};
@@ -49,13 +52,19 @@ fn a_load_tells_lost_ids_from_missed_deletions() {
         (&[(1, 1), (2, 9)], false, Some("The id 2 now stands for another schema"), 0),
     ] {
         let mut state = state_of(loaded);
-        let loss = Loss::find(known(), &mut state, is_replaced, 0);
+        let key = LossReport::overflow(LossKind::SchemasLost).key;
+        let loss = Loss::find(key.clone(), known(), &mut state, is_replaced, 0);
         assert_eq!(loss.is_some(), text.is_some(), "{loaded:?}");
         assert_eq!(state.lost_highest_ids().len(), ids_to_write, "{loaded:?}");
         if let Some((mut loss, text)) = loss.zip(text) {
-            assert!(loss.describe(&state, "t").contains(text), "{loaded:?}");
+            let [LossChange::Found(found)] = &loss.changes(&state)[..] else { panic!("no report") };
+            assert!(found.detail.contains(text), "{loaded:?}");
+            assert_eq!(found.key != key, text.contains("another schema"));
             assert!(loss.update(&state, 1) && !loss.update(&State::default(), 3_600_000));
+            let repaired = LossChange::Repaired { key, offsets: None };
+            assert!(!loss.changes(&State::default()).contains(&repaired), "time repairs nothing");
             assert!(!loss.update(&known(), 1), "the ids have their schemas again");
+            assert!(loss.changes(&known()).contains(&repaired));
         }
     }
 }

@@ -12,10 +12,11 @@ use bytes::Bytes;
 use tidelog_broker::{Broker, NodeLimit, config::BrokerSettings};
 use tidelog_client::{Relay, RelayedResponse};
 use tidelog_records::{LocalRegistry, RegistryResponse};
-use tidelog_registry::{Caller, HttpRequest, Registry, RegistryConfig};
+use tidelog_registry::{Caller, HttpRequest, LossSink, Registry, RegistryConfig};
 use tidelog_types::{
     Principal, Uuid,
     acl::{AclOperation, Resource},
+    recorded_loss::LossChange,
 };
 
 pub use self::listener::RegistryListener;
@@ -73,6 +74,7 @@ impl RunningRegistry {
             cluster_id: cluster_id.to_string(),
             server: broker.relay_address(),
             relay: Arc::new(OperatorRelay(Arc::downgrade(broker))),
+            losses: Arc::new(OperatorRelay(Arc::downgrade(broker))),
         };
         let url = format!("{}://{address}", settings.registry_scheme());
         Ok(RunningRegistry {
@@ -95,6 +97,14 @@ impl RunningRegistry {
 pub fn known_hosts(settings: &BrokerSettings) -> Vec<String> {
     let named = settings.console_hosts.split(',').map(|host| host.trim().to_owned());
     named.chain(settings.registry().ok().flatten().map(|endpoint| endpoint.host)).collect()
+}
+
+impl LossSink for OperatorRelay {
+    fn push(&self, change: LossChange) {
+        if let Some(broker) = self.0.upgrade() {
+            broker.change_losses(change);
+        }
+    }
 }
 
 impl Relay for OperatorRelay {

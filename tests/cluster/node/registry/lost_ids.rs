@@ -1,11 +1,15 @@
 //! Tests a topic that loses schemas while the node runs.
 
+use std::fs;
+
+use serde_json::Value;
 use tidelog_tests::{
+    console::Console,
     external_programs::wait_until,
     mirror::Commands,
-    node::{NODE_TIMEOUT, Options},
+    node::{NODE_TIMEOUT, Options, STANDARD_AUTHORIZER},
     registry::{Registry, TOPIC, numbered_schema},
-    status::{wait_for_finding, wait_until_fixed},
+    status::{wait_for_finding, wait_for_findings, wait_until_fixed},
 };
 
 #[test]
@@ -63,4 +67,53 @@ fn a_node_writes_the_highest_id_that_the_topic_has_lost() {
     node.kill();
     node.restart();
     assert_eq!(registry.register("b", &numbered_schema(2))["id"], 2);
+}
+
+#[test]
+fn a_loss_outlasts_restarts_until_a_user_with_the_rights_acknowledges_it() {
+    let options = Options::default()
+        .set("authorizer.class.name", STANDARD_AUTHORIZER)
+        .set("allow.everyone.if.no.acl.found", "true");
+    let (mut node, registry) = Registry::start(options.expect_log("topic was deleted or replaced"));
+    assert_eq!(registry.register("a", &numbered_schema(1))["id"], 1);
+    let commands = Commands(node.bootstrap());
+    commands.succeed(&[&format!("tidelog topic delete {TOPIC} --yes")]);
+    wait_for_findings(&format!("-b {}", node.bootstrap()), |all| {
+        all.iter().any(|it| it.kind == "registry_damaged" && !it.text.contains("not stored yet"))
+    });
+    node.kill();
+    node.restart();
+    commands.check("tidelog status", 5, "_schemas was deleted");
+    assert!(Console::of(&node, &[]).get("").1.contains("_schemas was deleted"));
+    let series = [r#"problem{kind="registry_damaged"}"#, r#"recorded_losses{kind="schemas_lost"}"#];
+    assert_eq!(series.map(|it| node.metric(&format!("tidelog_node_{it}")).unwrap()), [1.0; 2]);
+    let listed: Value = commands.check("tidelog loss list -o json", 0, TOPIC).parse().unwrap();
+    let id = listed[0]["id"].as_str().unwrap();
+    let acknowledge = format!("tidelog loss acknowledge {id} --yes");
+    commands.check(&format!("{acknowledge} 0123"), 3, "no entry has the id 0123");
+    commands.check(&format!("{acknowledge} --dry-run"), 0, "nothing was changed");
+
+    // A resource's first ACL takes the other rights on it from everybody else.
+    let operator = Commands(format!("unix:{}", node.dir().display()));
+    let allow =
+        |flags| operator.succeed(&[&format!("tidelog acl add --operation describe {flags}")]);
+    allow("-u other --cluster");
+    commands.check("tidelog loss list", 1, "CLUSTER_AUTHORIZATION_FAILED");
+    allow("-u ANONYMOUS --cluster");
+    commands.check(&acknowledge, 1, "CLUSTER_AUTHORIZATION_FAILED");
+    allow("-u other --topic _schemas");
+    for (line, exit) in [("status -o json", 5), ("loss list", 0), ("loss acknowledge --all -y", 1)]
+    {
+        let shown = commands.check(&format!("tidelog {line}"), exit, "may not describe");
+        assert!(!shown.contains(TOPIC) && !shown.contains(id), "{shown}");
+    }
+
+    operator.check(&acknowledge, 0, "acknowledged");
+    wait_until("the acknowledgement is audited", NODE_TIMEOUT, || {
+        let log = fs::read_to_string(node.dir().join("audit/changes.log")).unwrap_or_default();
+        log.contains(&format!("acknowledge the loss {id} (schemas_lost): _schemas was deleted"))
+    });
+    node.kill();
+    node.restart();
+    commands.check("tidelog loss list", 0, "no loss is recorded");
 }

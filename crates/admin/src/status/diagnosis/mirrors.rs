@@ -16,7 +16,9 @@ const ROUND_AGE_MAX: Duration = Duration::from_mins(15);
 pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     let mut findings = Vec::new();
     for mirror in &facts.mirrors {
-        let by_kind = mirror.problems.chunk_by(|a, b| a.kind == b.kind);
+        let unlisted = mirror.problems.iter().filter(|it| !is_recorded_loss(facts, it));
+        let unlisted = Vec::from_iter(unlisted.cloned());
+        let by_kind = unlisted.chunk_by(|a, b| a.kind == b.kind);
         findings.extend(by_kind.map(|problems| of_one_kind(mirror, problems)));
         findings.extend(old_round(mirror, facts.stalled_after));
         findings.extend(mirror.differences.iter().map(|difference| {
@@ -31,6 +33,11 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
         }));
     }
     findings
+}
+
+fn is_recorded_loss(facts: &StatusFacts, problem: &MirrorProblem) -> bool {
+    let mut reported = facts.cluster.nodes.values().flat_map(|node| node.problems());
+    problem.kind == Kind::SourceWritten && reported.any(|it| it.detail.contains(&problem.detail))
 }
 
 fn of_one_kind(mirror: &MirrorReport, problems: &[MirrorProblem]) -> Finding {

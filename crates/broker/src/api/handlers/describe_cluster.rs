@@ -13,16 +13,17 @@ use kafka_protocol::{
 use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
-    RequestError, activity_tagged_field as activity, backup_tagged_field, mirror_tagged_field,
-    node_report_tagged_field::{NodeProblemKind, NodeReport},
+    RequestError, activity_tagged_field as activity, backup_tagged_field, loss_tagged_field,
+    mirror_tagged_field,
+    node_report_tagged_field::NodeReport,
     registry_tagged_field::{self, RegistryReport},
     request,
 };
-use tidelog_types::{ErrorCode, acl::Resource};
+use tidelog_types::{ErrorCode, acl::Resource, recorded_loss::LossKind};
 
 use crate::{
     api::{
-        backup_requests, broker::Broker, controller_reports, mirror_requests,
+        backup_requests, broker::Broker, controller_reports, loss_requests, mirror_requests,
         reachable_brokers::ReachableBrokers, request_context::RequestContext,
     },
     config::Endpoint,
@@ -46,6 +47,9 @@ pub(crate) fn handle(
     }
     if let Some(mirror) = request.unknown_tagged_fields.get(&mirror_tagged_field::TAG) {
         return Ok(mirror_requests::respond(Arc::clone(broker), context, mirror.clone()));
+    }
+    if let Some(loss) = request.unknown_tagged_fields.get(&loss_tagged_field::TAG) {
+        return Ok(loss_requests::respond(Arc::clone(broker), context, loss.clone()));
     }
     let wants_report = NodeReport::is_requested(&request.unknown_tagged_fields)
         && broker.may_list(&context, Resource::CLUSTER);
@@ -107,8 +111,7 @@ fn registry_report(
     };
     let address = Endpoint { host, port: listening.port() };
     let has_topic = image.topics().get(&settings.registry_topic).is_some();
-    let is_used = has_topic
-        || (process.problems)().iter().any(|it| it.kind == NodeProblemKind::RegistryDamaged);
+    let is_used = has_topic || broker.loss_kinds().contains(&LossKind::SchemasLost);
     Some(RegistryReport { url: format!("{}://{address}", settings.registry_scheme()), is_used })
 }
 

@@ -1,0 +1,198 @@
+//! The cluster's list of lost and damaged records, and the plans that change it.
+//!
+//! The list is stored as configs of a broker that can't exist, so earlier releases keep it without
+//! reading it. It also remembers what an operator has acknowledged, because nodes repeat reports.
+
+mod codec;
+mod merging;
+mod pending;
+
+use imbl::OrdMap;
+use tidelog_types::{
+    BrokerId,
+    recorded_loss::{LossChange, LossKey, LossKind, LossReport, RecordedLoss},
+};
+
+pub use self::{codec::loss_id, pending::PendingLosses};
+use crate::{Controller, ControllerResult, MetadataImage, MetadataRecord, record::ConfigResource};
+
+/// No broker can register with this id, so no client can read or alter its configs.
+pub(crate) const RESOURCE: ConfigResource = ConfigResource::Broker(Some(BrokerId(-2)));
+/// The most open entries of one kind. One more then stands for the rest.
+const OPEN_MAX: usize = 250;
+/// The most acknowledged entries of one kind. The oldest is forgotten, and may be reported again.
+const ACKNOWLEDGED_MAX: usize = 1000;
+
+/// A key can have one entry in each state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum EntryState {
+    Open,
+    Acknowledged,
+}
+
+/// The part of the metadata image that holds the list.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct LossesImage {
+    open: OrdMap<LossKey, RecordedLoss>,
+    /// Their `last_ms` is the time of the acknowledgement.
+    acknowledged: OrdMap<LossKey, RecordedLoss>,
+}
+
+/// A plan's records so far, and the list after them.
+struct LossPlan {
+    list: LossesImage,
+    records: Vec<MetadataRecord>,
+    now_ms: i64,
+}
+
+impl MetadataImage {
+    /// Returns the losses that are neither repaired nor acknowledged, ordered by key.
+    pub fn losses(&self) -> impl Iterator<Item = &RecordedLoss> {
+        self.losses.open.values()
+    }
+
+    /// Returns one of [`MetadataImage::losses`].
+    #[must_use]
+    pub fn loss(&self, key: &LossKey) -> Option<&RecordedLoss> {
+        self.losses.open.get(key)
+    }
+}
+
+impl Controller {
+    /// Plans changes of the list, in order. What the list has already needs no record.
+    #[must_use]
+    pub fn change_losses(&self, changes: &[LossChange], now_ms: i64) -> Vec<MetadataRecord> {
+        let mut plan = LossPlan::new(&self.image, now_ms);
+        changes.iter().for_each(|change| plan.change(change));
+        plan.records
+    }
+
+    /// Plans the end of the entries with these [`loss_id`]s. If one of them has changed or ended,
+    /// it plans nothing, and responds with that id.
+    pub fn acknowledge_losses(
+        &self,
+        ids: &[String],
+        now_ms: i64,
+    ) -> ControllerResult<Result<(), String>> {
+        let mut named = Vec::from_iter(self.image.losses().map(|loss| (loss_id(loss), loss)));
+        named.retain(|(id, _)| ids.contains(id));
+        if let Some(unknown) = ids.iter().find(|id| named.iter().all(|it| it.0 != **id)) {
+            return ControllerResult::unchanged(Err(unknown.clone()));
+        }
+        assert!(named.len() <= ids.len(), "an id names several losses");
+        let mut plan = LossPlan::new(&self.image, now_ms);
+        named.iter().for_each(|(_, loss)| plan.acknowledge(loss));
+        ControllerResult { records: plan.records, response: Ok(()) }
+    }
+}
+
+impl LossPlan {
+    fn new(image: &MetadataImage, now_ms: i64) -> LossPlan {
+        LossPlan { list: image.losses.clone(), records: Vec::new(), now_ms }
+    }
+
+    fn change(&mut self, change: &LossChange) {
+        let (key, offsets) = match change {
+            LossChange::Found(report) => return self.add(merging::normalize(report)),
+            LossChange::Repaired { key, offsets } => (key, offsets.as_ref()),
+        };
+        for state in [EntryState::Open, EntryState::Acknowledged] {
+            let Some(known) = self.list.entries_mut(state).get(key).cloned() else { continue };
+            // The limit on ranges may overstate a loss, but never an acknowledgement.
+            let rest = merging::subtract(&known.report, offsets)
+                .filter(|rest| state == EntryState::Open || merging::fits(rest))
+                .map(merging::coarsen);
+            if rest.as_ref() != Some(&known.report) {
+                self.store(state, key, rest.map(|report| RecordedLoss { report, ..known }));
+            }
+        }
+    }
+
+    fn add(&mut self, found: LossReport) {
+        let (key, now_ms) = (found.key.clone(), self.now_ms);
+        let (open, acknowledged) = (self.list.open.get(&key), self.list.acknowledged.get(&key));
+        if open.into_iter().chain(acknowledged).any(|it| merging::covers(&it.report, &found)) {
+            return;
+        }
+        let (report, first_ms) = match open {
+            Some(open) => (merging::merge(&open.report, &found), open.first_ms),
+            None if key.is_overflow() || of_kind(&self.list.open, key.kind).count() < OPEN_MAX => {
+                (found, now_ms)
+            }
+            None => return self.add(LossReport::overflow(key.kind)),
+        };
+        let (report, last_ms) = (merging::coarsen(report), now_ms.max(first_ms));
+        self.store(EntryState::Open, &key, Some(RecordedLoss { report, first_ms, last_ms }));
+    }
+
+    fn acknowledge(&mut self, loss: &RecordedLoss) {
+        let key = &loss.report.key;
+        self.store(EntryState::Open, key, None);
+        if key.is_overflow() {
+            return; // the next overflow may be of other losses
+        }
+        let earlier = self.list.acknowledged.get(key);
+        let both = earlier.map(|earlier| merging::merge(&earlier.report, &loss.report));
+        let others = || of_kind(&self.list.acknowledged, key.kind);
+        if earlier.is_none()
+            && others().count() >= ACKNOWLEDGED_MAX
+            && let Some(oldest) = others().min_by_key(|it| it.last_ms).cloned()
+        {
+            self.store(EntryState::Acknowledged, &oldest.report.key, None);
+        }
+        let mut report = both.filter(merging::fits).unwrap_or_else(|| loss.report.clone());
+        report.detail.clear();
+        let entry = RecordedLoss { report, first_ms: loss.first_ms, last_ms: self.now_ms };
+        self.store(EntryState::Acknowledged, key, Some(entry));
+    }
+
+    fn store(&mut self, state: EntryState, key: &LossKey, entry: Option<RecordedLoss>) {
+        let (name, value) =
+            (codec::encode_key(state, key), entry.as_ref().map(codec::encode_value));
+        self.list.replay(&name, value.as_deref());
+        assert_eq!(self.list.entries_mut(state).get(key), entry.as_ref(), "a loss must read back");
+        self.records.push(MetadataRecord::Config { resource: RESOURCE, key: name, value });
+    }
+}
+
+impl LossesImage {
+    /// Applies a config of [`RESOURCE`]. Returns the value if this release can't read it.
+    pub(crate) fn replay<'a>(&mut self, name: &str, value: Option<&'a str>) -> Option<&'a str> {
+        let Some((state, key)) = codec::decode_key(name) else { return value };
+        let entries = self.entries_mut(state);
+        entries.remove(&key);
+        let Some(entry) = codec::decode_value(key.clone(), value?) else { return value };
+        entries.insert(key, entry);
+        None
+    }
+
+    pub(crate) fn to_records(&self, records: &mut Vec<MetadataRecord>) {
+        for (state, entries) in
+            [(EntryState::Open, &self.open), (EntryState::Acknowledged, &self.acknowledged)]
+        {
+            records.extend(entries.iter().map(|(key, entry)| MetadataRecord::Config {
+                resource: RESOURCE,
+                key: codec::encode_key(state, key),
+                value: Some(codec::encode_value(entry)),
+            }));
+        }
+    }
+
+    fn entries_mut(&mut self, state: EntryState) -> &mut OrdMap<LossKey, RecordedLoss> {
+        match state {
+            EntryState::Open => &mut self.open,
+            EntryState::Acknowledged => &mut self.acknowledged,
+        }
+    }
+}
+
+/// Returns the entries that count towards a kind's limit.
+fn of_kind(
+    entries: &OrdMap<LossKey, RecordedLoss>,
+    kind: LossKind,
+) -> impl Iterator<Item = &RecordedLoss> {
+    entries.values().filter(move |it| it.report.key.kind == kind && !it.report.key.is_overflow())
+}
+
+#[cfg(test)]
+mod tests;
