@@ -26,7 +26,7 @@ fn an_offset_beyond_the_log_end_is_an_error() {
 }
 
 #[test]
-fn the_commit_has_a_leader_epoch_and_an_offset_beyond_that_epochs_end_is_an_error() {
+fn an_offset_beyond_its_epochs_end_is_an_error_unless_another_client_has_repeated_the_epoch() {
     let mut node = Node::start(Options::default());
     run(&node, "seq 3 | tidelog produce t --create; tidelog consume t -g g");
     let request = OffsetFetchRequest::default().with_group_id(group_id("g")).with_topics(None);
@@ -39,14 +39,28 @@ fn the_commit_has_a_leader_epoch_and_an_offset_beyond_that_epochs_end_is_an_erro
         run(&node, "seq 4 9 | tidelog produce t >/dev/null; tidelog consume t -g g -n 1"),
         "4\n"
     );
-    let mut lost = commit_request("g", "t", 1, 6);
-    lost.topics[0].partitions[0].committed_leader_epoch = epoch;
-    assert_eq!(
-        node.wire().call(&lost, 8).expect("a response").topics[0].partitions[0].error_code,
-        0
-    );
+    let commit_in_first_epoch = |offset, metadata| {
+        let mut request = commit_request("g", "t", 1, offset);
+        request.topics[0].partitions[0].committed_leader_epoch = epoch;
+        request.topics[0].partitions[0].committed_metadata = metadata;
+        let response = node.wire().call(&request, 8).expect("a response");
+        assert_eq!(response.topics[0].partitions[0].error_code, 0);
+    };
+    commit_in_first_epoch(6, response.topics[0].partitions[0].metadata.clone());
     let refusal = run(&node, "! tidelog consume t -g g");
     assert!(refusal.contains("from offset 3 on were lost"), "{refusal}");
+    commit_in_first_epoch(6, None);
+    assert_eq!(run(&node, "tidelog consume t -g g"), "7\n8\n9\n");
+
+    // A restore skips epochs, as an unclean election does.
+    run(&node, "tidelog config set backup.enable=true --yes; tidelog backup create");
+    run(&node, "tidelog topic delete t --yes; tidelog topic restore t --yes");
+    run(&node, "seq 10 11 | tidelog produce t");
+    commit_in_first_epoch(10, None);
+    let refusal = run(&node, "! tidelog consume t -g g");
+    assert!(refusal.contains("may be lost"), "{refusal}");
+    run(&node, "tidelog group reset g --topic t --partition 0 --to 10 --yes");
+    assert_eq!(run(&node, "tidelog consume t -g g"), "11\n");
 }
 
 #[test]

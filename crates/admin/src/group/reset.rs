@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use kafka_protocol::protocol::StrBytes;
 use serde_json::{Value, json};
 use tidelog_client::{
     Cluster,
@@ -17,6 +18,9 @@ use crate::{
     offset_lookup::{self, Isolation, Offsets, Partition, select_partitions},
     text::count,
 };
+
+/// The metadata of a commit whose leader epoch is known to belong to its offset.
+pub const EXACT_EPOCH: &str = "tidelog consume";
 
 /// A group's offset in one partition, before and after the reset.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,6 +134,9 @@ pub(crate) async fn commit_offsets(
         let mut request = offset_commit(group, topic_name(topic), offsets);
         for partition in request.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
             partition.committed_leader_epoch = leader_epoch(partition.partition_index);
+            if partition.committed_leader_epoch >= 0 {
+                partition.committed_metadata = Some(StrBytes::from_static_str(EXACT_EPOCH));
+            }
         }
         let what = format!("cannot commit the offsets of group {group} in topic {topic}");
         loop {

@@ -9,7 +9,11 @@ use kafka_protocol::messages::{
 use tidelog_admin::{
     command_error::{Exit, Failure},
     connection_errors::{backoff_or_fail, no_leader},
-    group::queries::{committed, offsets_of},
+    group::{
+        queries::{committed, offsets_of},
+        reset::EXACT_EPOCH,
+    },
+    metadata_level::Level,
     offset_lookup::{Offsets, Partition},
     transaction::show_partitions,
 };
@@ -17,7 +21,7 @@ use tidelog_client::{
     Cluster,
     request_builders::{CoordinatorType, group_id, topic_name},
 };
-use tidelog_types::ErrorCode;
+use tidelog_types::{ErrorCode, LeaderEpoch};
 
 use crate::output::note;
 
@@ -76,6 +80,9 @@ pub(super) async fn stable_committed(
 
 /// Fails if a committed leader epoch now ends below its offset (KIP-320). The group would skip the
 /// records that have taken those offsets.
+///
+/// Another client's epoch proves no loss: sarama commits the epoch that it has fetched again, with
+/// all its later offsets.
 async fn require_untruncated(
     cluster: &mut Cluster,
     response: &OffsetFetchResponse,
@@ -83,22 +90,48 @@ async fn require_untruncated(
     for topic in &response.topics {
         for stored in topic.partitions.iter().filter(|it| it.committed_leader_epoch >= 0) {
             let (name, index) = (topic.name.to_string(), stored.partition_index);
-            let end = epoch_end(cluster, (&name, index), stored.committed_leader_epoch).await?;
-            let offset = stored.committed_offset;
-            if (0..offset).contains(&end) {
-                let text = format!(
-                    "the group has offset {offset} in {name}-{index}, but the records that it has \
-                     read there from offset {end} on were lost, as in an unclean election"
-                );
-                let tip = format!(
-                    "`tidelog group reset --to {end}` continues with the new records that reuse \
-                     those offsets"
-                );
-                return Err(Failure::new(Exit::Failed, text).tip(tip));
+            let (offset, epoch) = (stored.committed_offset, stored.committed_leader_epoch);
+            let end = epoch_end(cluster, (&name, index), epoch).await?;
+            let is_exact = stored.metadata.as_deref() == Some(EXACT_EPOCH);
+            if !(0..offset).contains(&end)
+                || !is_exact
+                    && has_only_clean_elections(cluster, (&name, index), epoch, offset).await?
+            {
+                continue;
             }
+            let were = if is_exact { "were" } else { "may be" };
+            let text = format!(
+                "the group has offset {offset} in {name}-{index}, but the records that it has read \
+                 there from offset {end} on {were} lost, as in an unclean election"
+            );
+            let reset =
+                format!("tidelog group reset GROUP --topic {name} --partition {index} --to");
+            let mut tip =
+                format!("`{reset} {end}` continues with the new records that reuse those offsets");
+            if !is_exact {
+                tip += &format!(
+                    ". Clients such as sarama also cause this, by committing an old leader epoch. \
+                     If nothing was lost, `{reset} {offset}` keeps the group's position"
+                );
+            }
+            return Err(Failure::new(Exit::Failed, text).tip(tip));
         }
     }
     Ok(())
+}
+
+/// Returns whether the log shows that no unclean election lies between an epoch and an offset. Only
+/// Tidelog marks those elections, by a gap in the epochs.
+async fn has_only_clean_elections(
+    cluster: &mut Cluster,
+    partition: (&String, i32),
+    leader_epoch: i32,
+    offset: i64,
+) -> Result<bool, Failure> {
+    let last_clean = leader_epoch.saturating_add(LeaderEpoch::UNCLEAN_GAP - 1);
+    let clean_end = epoch_end(cluster, partition, last_clean).await?;
+    let leader = Vec::from_iter(cluster.leader(partition.0, partition.1));
+    Ok(!(0..offset).contains(&clean_end) && Level::of(cluster, leader).await.is_some())
 }
 
 /// Returns the offset at which a leader epoch ends, or -1 if the leader doesn't know it.
