@@ -85,6 +85,7 @@ external:
   # Uses node ports in place of load balancers: this one to bootstrap, and the next ones for the pods.
   firstNodePort: 0
   annotations: {}
+  # The networks that may reach the load balancers. Node ports need a firewall instead.
   sourceRanges: []
 
 updates:

@@ -62,6 +62,30 @@ fn the_chart_passes_lint_and_rejects_unsafe_or_misspelled_values() {
 }
 
 #[test]
+fn source_ranges_with_node_ports_fail_an_installation_but_no_upgrade() {
+    let values =
+        format!("{ALL_FEATURES},external.firstNodePort=30090,external.sourceRanges={{10.0.0.0/8}}");
+    let error = String::from_utf8(finish(helm(&["template", "tidelog"], &values), "").stderr);
+    assert!(error.unwrap().contains("external.sourceRanges applies only to load balancers"));
+    run(helm(&["template", "tidelog", "--is-upgrade"], &values), "");
+}
+
+#[test]
+fn a_version_with_build_metadata_makes_valid_labels() {
+    let (dir, mut package, mut template) =
+        (tempfile::tempdir().unwrap(), on_path("helm"), on_path("helm"));
+    package.args(["package", "--version=1.2.3+a", "--app-version=1.2.3+b", "--destination"]);
+    package.arg(dir.path()).arg(deploy_file("chart"));
+    run(package, "");
+    template.args(["template", "--set=image.repository=a"]);
+    template.arg(dir.path().join("tidelog-1.2.3+a.tgz"));
+    let manifests = read_yaml(&run(template, ""));
+    let labels = &find(&manifests, "StatefulSet")["metadata"]["labels"];
+    let versions = ["helm.sh/chart", "app.kubernetes.io/version"].map(|key| text(&labels[key]));
+    assert_eq!(versions, ["tidelog-1.2.3_a", "1.2.3_b"]);
+}
+
+#[test]
 fn only_the_bootstrap_services_leave_out_unready_pods() {
     let manifests = render(ALL_FEATURES);
     let set = &find(&manifests, "StatefulSet")["spec"];

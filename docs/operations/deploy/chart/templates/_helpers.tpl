@@ -28,10 +28,25 @@
 {{- $labels := include "tidelog.selector" . | fromJson }}
 {{- if not (include "tidelog.hasLegacyNames" .) }}
   {{- $_ := set $labels "app.kubernetes.io/managed-by" .Release.Service }}
-  {{- $_ = set $labels "app.kubernetes.io/version" .Chart.AppVersion }}
-  {{- $_ = set $labels "helm.sh/chart" (print .Chart.Name "-" .Chart.Version) }}
+  {{- $_ = set $labels "app.kubernetes.io/version" (include "tidelog.labelValue" .Chart.AppVersion) }}
+  {{- $_ = set $labels "helm.sh/chart" (print .Chart.Name "-" .Chart.Version | include "tidelog.labelValue") }}
 {{- end }}
 {{- toJson $labels }}
+{{- end }}
+
+{{/* A label can't have the + of a version such as 1.2.3+abc, which Flux sets. */}}
+{{- define "tidelog.labelValue" -}}
+{{- replace "+" "_" . | trunc 63 | trimAll "-_." }}
+{{- end }}
+
+{{/*
+Not empty if external.sourceRanges has no effect. A NetworkPolicy can't replace it, because a machine
+that forwards a node port replaces the client's address.
+*/}}
+{{- define "tidelog.ignoredSourceRanges" -}}
+{{- if and .Values.external.firstNodePort .Values.external.sourceRanges -}}
+external.sourceRanges applies only to load balancers, so any address can reach the ports of external.firstNodePort. Restrict them in the machines' firewall, and remove external.sourceRanges.
+{{- end }}
 {{- end }}
 
 {{/*
@@ -85,6 +100,9 @@ which have the labels of its selector. The result is stored, because each lookup
 {{- end }}
 {{- if and .Values.external.firstNodePort (not $external) }}
   {{- fail "external.firstNodePort needs external.domain, whose names clients connect to" }}
+{{- end }}
+{{- with include "tidelog.ignoredSourceRanges" . }}
+  {{- if not $.Release.IsUpgrade }}{{ fail . }}{{ end }}
 {{- end }}
 {{- $protocol := "PLAINTEXT" }}
 {{- if $users }}{{ $protocol = "SASL_SSL" }}{{ else if $tls }}{{ $protocol = "SSL" }}{{ end }}
