@@ -158,6 +158,9 @@ impl MetadataDelta {
         let (old, new) = (old.backup(), new.backup());
         let all = old.topics().chain(new.topics()).map(|(id, _)| id);
         self.restored_topics.extend(all.filter(|id| old.topic(*id) != new.topic(*id)));
+        let spared = old.spared().chain(new.spared()).map(|(id, _)| id);
+        let has_changed = |id: &TopicId| old.spared_since_ms(*id) != new.spared_since_ms(*id);
+        self.restored_topics.extend(spared.filter(has_changed));
     }
 
     fn add_mirrored_topics(&mut self, old: &MetadataImage, new: &MetadataImage) {

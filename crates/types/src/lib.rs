@@ -2,7 +2,7 @@
 //!
 //! Architecture invariant: pure. No clock, disk, socket, thread or task, and no dependency on
 //! another Tidelog crate. It defines types and their encodings; its only rules are those in
-//! [`producer_fence`], which two cores share.
+//! [`producer_fence`] and [`deletion_settings`], which several crates share.
 
 pub mod acks;
 pub mod acl;
@@ -11,6 +11,7 @@ pub mod backup;
 pub mod batch_header;
 pub mod client_quota;
 pub mod clock;
+pub mod deletion_settings;
 pub mod error_code;
 pub mod file_region;
 pub mod group_config;

@@ -7,6 +7,7 @@ mod authorization;
 mod cluster_formation;
 mod console_access;
 mod controller_kills;
+mod copied_settings;
 mod deployment_files;
 mod health_reports;
 mod java_client_failover;

@@ -27,12 +27,14 @@ pub fn node(id: i32) -> NodeFacts {
         is_store_on_data_disk: false,
         backups: None,
         spared_topics: Vec::new(),
+        deletion_defaults: Vec::new(),
         has_metadata_leader: true,
         voters: (1..=3).map(BrokerId).collect(),
         problems: Vec::new(),
         peer_tls: None,
         stalled_groups: Vec::new(),
         reassignment_idle: None,
+        is_damage_final: false,
         offline_logs: Vec::new(),
     };
     NodeFacts {

@@ -30,7 +30,7 @@ const CREATE_PARTITIONS_VERSION: i16 = 1;
 const KEYS_MOVE: &str = "keys will map to other partitions, so consumers may read the records of a \
                          key out of order. Partitions can't be removed later";
 const RETENTION_MS: &str = "retention.ms";
-const NO_LONGER_SPARED: &str = "the restored records are no longer exempt from retention: those \
+const NO_LONGER_SPARED: &str = "the copied records are no longer exempt from retention: those \
     older than retention.ms will be deleted";
 
 /// The changes of settings and partition counts. Replicas have a plan of their own.

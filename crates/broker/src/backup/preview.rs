@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 
 use tidelog_metadata::{
     MetadataImage, MetadataRecord,
+    broker_defaults::{BrokerDefaults, are_a_controllers},
     control::features::{REMOTE_DAMAGE_LEVEL, REMOTE_FEATURE},
     decode_records,
     image::backup::Restore,
     is_internal_topic,
+    record::ConfigResource,
 };
 use tidelog_protocol::backup_tagged_field::{PointQuery, PointReference, PointSummary};
 use tidelog_remote::{
@@ -16,11 +18,16 @@ use tidelog_remote::{
     restore_point::{CopyFailure, RestorePoint},
 };
 use tidelog_types::{
-    ErrorCode, TopicId, Uuid,
+    ErrorCode, TopicId, TopicSettings, Uuid,
     backup::{PointName, RestoreSource},
 };
 
-use super::{Backups, Rejection, restore::restored_topics, unavailable};
+use super::{
+    Backups, Rejection,
+    restore::{restored_topics, settings_by_resource},
+    unavailable,
+};
+use crate::config::topic_defaults::describe_other_default;
 
 /// The most partitions or topics that a report names.
 pub(super) const NAMED_MAX: usize = 20;
@@ -104,6 +111,11 @@ impl Backups {
         let earlier = names.iter().rfind(|it| it.is_complete && **it < name);
         let mut summary = self.summarize(&source, &point);
         summary.notes.append(&mut notes);
+        summary.notes.extend(notes_on_settings(
+            &source,
+            &point,
+            &self.node.broker_defaults().await,
+        ));
         Ok(PointSummary { previous_complete_ms: earlier.map(|it| it.time_ms), ..summary })
     }
 
@@ -204,6 +216,30 @@ impl Backups {
             summary.obstacle.get_or_insert_with(|| text.to_owned());
         }
     }
+}
+
+/// Names the point's defaults that differ from this cluster's, and settings of another release.
+fn notes_on_settings(
+    source: &RestoreSource,
+    point: &RestorePoint,
+    here: &BrokerDefaults,
+) -> Vec<String> {
+    let mut settings = settings_by_resource(&decode_records(&point.metadata).unwrap_or_default());
+    let defaults = settings.remove(&ConfigResource::Broker(None)).unwrap_or_default();
+    let of_old_release = "this restore point is from 0.3.0 or earlier, and may lack the old \
+        brokers' log.retention.*, log.cleanup.policy and log.cleaner.*; set those in this cluster \
+        before the restore";
+    let mut notes = Vec::from_iter(are_a_controllers(&defaults).then(|| of_old_release.to_owned()));
+    let other = defaults.iter().filter_map(|(key, it)| describe_other_default(here, key, it));
+    notes.extend(other);
+    let unknown = restored_topics(source, point).filter_map(|(_, name, topic)| {
+        let own = settings.get(&ConfigResource::Topic(topic.name.clone()));
+        let mut all = own.into_iter().flatten().chain(&defaults);
+        let (key, value) = all.find(|(key, it)| TopicSettings::check(key, it).is_err())?;
+        Some(format!("this release doesn't know {key}={value} of {name}, and will ignore it"))
+    });
+    notes.extend(unknown.take(NAMED_MAX));
+    notes
 }
 
 /// Returns the failed partitions of the selected topics and of the internal ones, each described.

@@ -89,6 +89,27 @@ pub(crate) fn log_malformed_values(image: &MetadataImage) {
     }
 }
 
+/// Describes the stored topic settings that this release ignores, if there are any. It names one of
+/// a topic that `is_visible`.
+pub(crate) fn describe_unknown_topic_settings(
+    image: &MetadataImage,
+    is_visible: &dyn Fn(&str) -> bool,
+) -> Option<String> {
+    let defaults = TopicSettings::default();
+    let unknown = Vec::from_iter(image.topics().iter().filter_map(|topic| {
+        Some((topic.name(), defaults.with_overrides(image.configs().topic(topic.name())).err()?))
+    }));
+    let example = unknown.iter().find(|(topic, _)| is_visible(topic));
+    let example = example.map_or(String::new(), |(topic, error)| format!(" ({topic}: {error})"));
+    (!unknown.is_empty()).then(|| {
+        format!(
+            "the node ignores a setting of another release in {} of the topics, and deletes none \
+             of their records by a default{example}",
+            unknown.len()
+        )
+    })
+}
+
 fn malformed_values(image: &MetadataImage) -> impl Iterator<Item = (&ConfigResource, String)> {
     image.configs().resources().flat_map(|resource| {
         let values = image.configs().get(resource).into_iter().flat_map(|set| set.iter());

@@ -1,6 +1,10 @@
 //! Derives topic defaults from the broker settings that are their synonyms.
 
-use tidelog_types::topic_settings::TopicSettings;
+use tidelog_metadata::broker_defaults::BrokerDefaults;
+use tidelog_types::{
+    deletion_settings::{DELETION_SETTINGS, keeps_all, keeps_most},
+    topic_settings::{Support, TopicSettings},
+};
 
 use crate::config::NodeSettings;
 
@@ -85,6 +89,40 @@ pub fn topic_defaults(settings: &NodeSettings) -> TopicSettings {
     defaults
 }
 
+/// Returns the keys of all broker settings that are defaults of topics.
+pub(crate) fn broker_keys() -> impl Iterator<Item = &'static str> {
+    SYNONYMS.iter().flat_map(|(_, synonyms)| *synonyms).map(|synonym| synonym.key)
+}
+
+/// Returns the defaults that delete records, by the broker keys that take precedence.
+pub(crate) fn deletion_defaults(settings: &NodeSettings) -> Vec<(String, String)> {
+    let defaults = topic_defaults(settings);
+    let pair = |key| Some((broker_synonyms(key).first()?.key.into(), defaults.normalized(key)?));
+    DELETION_SETTINGS.iter().filter_map(|(key, _)| pair(*key)).collect()
+}
+
+/// Describes a default of a mirror's or a restore's source, if a broker here has another one.
+pub(crate) fn describe_other_default(
+    here: &BrokerDefaults,
+    key: &str,
+    value: &str,
+) -> Option<String> {
+    let has_effect = matches!(TopicSettings::support(key), Some(Support::Honoured));
+    let broker_key = broker_synonyms(key).first().filter(|_| has_effect)?.key;
+    let (own, value) = (here.other_than(key, value)?, value.replace(' ', ""));
+    let command = format!("`tidelog config set {broker_key}={value}`");
+    let deletes_more =
+        keeps_all(key).is_some() && keeps_most(&own, &value) != keeps_most(&value, &value);
+    let advice = match deletes_more {
+        true => format!("{command} sets it here, but can DELETE records of other topics"),
+        false => format!("Run {command}"),
+    };
+    Some(format!(
+        "The default {key} is {own} in this cluster, and {value} at the source. {advice}. Until \
+         then, the copied topics rely on their own setting, which tools such as Terraform remove"
+    ))
+}
+
 impl Synonym {
     /// Converts the broker setting's value to the topic setting's unit. Negative values mean the
     /// same in every unit.
@@ -121,6 +159,23 @@ mod tests {
             let mut settings = NodeSettings::default();
             set.iter().for_each(|(key, value)| settings.set(key, value).expect("valid"));
             assert_eq!(topic_defaults(&settings).retention_ms, retention_ms, "{set:?}");
+        }
+    }
+
+    #[test]
+    fn a_default_that_deletes_more_is_not_recommended() {
+        let brokers = [(tidelog_types::BrokerId(1), Some(TopicSettings::default()))].into();
+        let here = BrokerDefaults { brokers, ..BrokerDefaults::default() };
+        for (key, value, is_recommended) in [
+            ("retention.ms", "604800000", None),
+            ("retention.ms", "-1", Some(true)),
+            ("retention.ms", "5", Some(false)),
+            ("cleanup.policy", "compact", Some(false)),
+            ("max.message.bytes", "5", Some(true)),
+            ("flush.ms", "5", None),
+        ] {
+            let text = describe_other_default(&here, key, value);
+            assert_eq!(text.map(|it| it.contains("Run `")), is_recommended, "{key}={value}");
         }
     }
 

@@ -7,6 +7,7 @@ mod lease;
 pub(crate) mod recently_fenced_brokers;
 mod registration;
 pub(crate) mod startup_signal;
+mod static_defaults;
 mod voter_clock_polling;
 
 use std::{
@@ -37,7 +38,7 @@ use tokio::{
 use self::{
     controlled_shutdown::ForwardedRequests, lease::BrokerLease,
     recently_fenced_brokers::RecentlyFenced, registration::keep_registered,
-    voter_clock_polling::poll_voter_clocks,
+    static_defaults::StaticDefaults, voter_clock_polling::poll_voter_clocks,
 };
 pub(crate) use self::{lease::milliseconds, registration::LifecycleManager};
 use crate::common::clock::ClusterClock;
@@ -121,6 +122,8 @@ pub(crate) struct Cluster {
     pub lease: BrokerLease,
     /// The brokers that were fenced recently.
     pub recently_fenced: RecentlyFenced,
+    /// The defaults for topics in the other brokers' files.
+    pub static_defaults: StaticDefaults,
     /// Triggers an immediate heartbeat, when this broker is fenced or the controller has changed.
     pub heartbeat_now: Notify,
     requests: Sender<BrokerRequest>,
@@ -152,6 +155,7 @@ impl Cluster {
             founding_seeds: AtomicUsize::new(0),
             lease: BrokerLease::default(),
             recently_fenced: RecentlyFenced::default(),
+            static_defaults: StaticDefaults::default(),
             heartbeat_now: Notify::new(),
             requests,
             forwarded: ForwardedRequests::new(),

@@ -6,7 +6,7 @@ use std::{
 };
 
 use tidelog_metadata::{
-    ControllerResult, CreateTopic, MetadataImage, control::mirrors::check_mirror_name,
+    ControllerResult, CreateTopic, MIN_INSYNC, MetadataImage, control::mirrors::check_mirror_name,
     image::mirrors::Mirror,
 };
 use tidelog_protocol::mirror_tagged_field::{CreatePreview, MirrorDefinition};
@@ -15,12 +15,12 @@ use tokio::time::timeout;
 use tracing::info;
 
 use super::{
-    Mirrors, Source, SourceError, SourceListing,
+    Mirrors, Source, SourceConfigs, SourceError, SourceListing,
     access::{is_fence, plan_access},
     commands::{SOURCE_TIMEOUT, find, invalid},
     differences::{Differences, OwnTopic, reads_any},
     snapshot::select,
-    topics::{Configs, TopicSelection, mirrored_by},
+    topics::{TopicSelection, mirrored_by},
 };
 use crate::common::{Rejection, random_u64};
 
@@ -71,25 +71,31 @@ impl Mirrors {
 
     /// Adds what these topics have only at the source. With `new_replicas`, it includes those that
     /// don't exist here yet.
-    pub(super) fn compare_topics(
+    pub(super) async fn compare_topics(
         &self,
         (image, mirror): (&MetadataImage, &Mirror),
-        (listing, configs): (&SourceListing, &BTreeMap<Arc<str>, Configs>),
+        (listing, configs): (&SourceListing, &BTreeMap<Arc<str>, SourceConfigs>),
         new_replicas: Option<usize>,
         differences: &mut Differences,
     ) {
-        let defaults = self.topic_defaults(image);
+        let defaults = self.node.broker_defaults().await;
+        differences.compare_defaults(&defaults, configs, &mirror.configs);
         for (name, configs) in configs {
             let own = image.topics().get(name);
             let replicas =
                 own.and_then(|it| it.partitions().map(|(_, it)| it.replicas.len()).min());
             let overrides = mirror.configs.iter().map(|(key, it)| (key.as_str(), it.as_str()));
-            let settings = defaults.with_overrides(image.configs().topic(name).chain(overrides));
-            if let (Some(replicas), Ok(settings), Ok(source)) =
-                (replicas.or(new_replicas), &settings, listing.topic(name))
-            {
-                let own = OwnTopic { name, replicas, settings, overrides: &mirror.configs };
-                differences.compare_topic(&own, source, configs);
+            let settings =
+                &defaults.controller.with_stored(image.configs().topic(name).chain(overrides));
+            if let (Some(replicas), Ok(source)) = (replicas.or(new_replicas), listing.topic(name)) {
+                let configured = settings.min_insync_replicas;
+                let min_insync = match mirror.configs.contains_key(MIN_INSYNC) {
+                    true => configured,
+                    false => image.configs().min_insync(name, configured).for_replicas(replicas),
+                };
+                let own =
+                    OwnTopic { name, replicas, min_insync, settings, overrides: &mirror.configs };
+                differences.compare_topic(&own, source, &configs.values);
             }
         }
     }
@@ -128,7 +134,8 @@ impl Mirrors {
         }
         let new = names.iter().find(|name| image.topics().get(name).is_none());
         let replicas = self.replicas_of(new).await;
-        self.compare_topics((image, mirror), (&listing, &configs), replicas, &mut differences);
+        self.compare_topics((image, mirror), (&listing, &configs), replicas, &mut differences)
+            .await;
         let groups = source.groups(BTreeMap::new()).await;
         differences.add("The source's groups can't be read now", groups.as_ref().err());
         let (groups, topics) =

@@ -1,21 +1,27 @@
 //! Collects what differs between a copy and its source, for previews and reports.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use tidelog_metadata::{MetadataImage, record::ConfigResource};
+use tidelog_metadata::{MetadataImage, broker_defaults::BrokerDefaults, record::ConfigResource};
 use tidelog_protocol::mirror_tagged_field::Difference;
 use tidelog_types::TopicSettings;
 
 use super::{
-    SourceGroup, SourceTopic,
+    SourceConfigs, SourceGroup, SourceTopic,
     topics::{Configs, OLD_TIMESTAMP_LIMIT, is_compacted, is_copied},
 };
+use crate::config::topic_defaults::describe_other_default;
 
 /// The most names that one difference lists.
 pub(super) const NAMES_MAX: usize = 10;
 /// Settings of older releases of Kafka that have no effect on records in format 2, or successors.
 const OBSOLETE_SETTINGS: [&str; 3] =
     ["message.format.version", "message.downconversion.enable", OLD_TIMESTAMP_LIMIT];
+/// A limit of Kafka 4.4 that Tidelog lacks, with its default, which limits nothing.
+const UNUSED_LIMIT: (&str, &str) = ("max.decompressed.message.bytes", "2147483639");
 const MIN_ISR: &str = "min.insync.replicas";
 
 /// The differences, by their text.
@@ -26,6 +32,8 @@ pub(super) struct Differences(BTreeMap<String, Difference>);
 pub(super) struct OwnTopic<'a> {
     pub name: &'a str,
     pub replicas: usize,
+    /// Unlike that in `settings`, it includes the default that the cluster was formed with.
+    pub min_insync: u32,
     pub settings: &'a TopicSettings,
     /// The mirror's own settings.
     pub overrides: &'a Configs,
@@ -57,17 +65,15 @@ impl Differences {
                 own.replicas
             ));
         }
-        let effective = |value: Option<&String>, replicas: usize| {
-            value.and_then(|it| it.parse::<usize>().ok()).unwrap_or(1).min(replicas)
-        };
-        let here = effective(own.settings.get(MIN_ISR).as_ref(), own.replicas);
-        let there = effective(configs.get(MIN_ISR), replicas);
+        let here = own.replicas.min(own.min_insync as usize);
+        let there = replicas.min(configs.get(MIN_ISR).and_then(|it| it.parse().ok()).unwrap_or(1));
         if here < there {
             add(format!("{MIN_ISR} is {here} in this cluster, and {there} at the source"));
         }
         for (key, value) in configs.iter().filter(|(key, _)| !own.overrides.contains_key(*key)) {
             if is_copied(key) {
-                let is_lost = TopicSettings::check(key, value).is_err();
+                let is_lost = TopicSettings::check(key, value).is_err()
+                    && (key.as_str(), value.as_str()) != UNUSED_LIMIT;
                 if is_lost && !OBSOLETE_SETTINGS.contains(&key.as_str()) {
                     add(format!("Tidelog doesn't support {key}={value}"));
                 }
@@ -79,6 +85,27 @@ impl Differences {
         }
         if is_compacted(configs) && own.overrides.keys().any(|key| key.starts_with("remote.")) {
             add("Compacted topics are not tiered".to_owned());
+        }
+    }
+
+    /// Adds the source's defaults that its topics rely on, and that the brokers here lack.
+    pub fn compare_defaults(
+        &mut self,
+        here: &BrokerDefaults,
+        topics: &BTreeMap<Arc<str>, SourceConfigs>,
+        overrides: &Configs,
+    ) {
+        let mut texts = BTreeMap::new();
+        for (topic, SourceConfigs { values, inherited, .. }) in topics {
+            let applies = |key: &str| {
+                inherited.contains(key) && is_copied(key) && !overrides.contains_key(key)
+            };
+            for (key, value) in values.iter().filter(|(key, _)| applies(key)) {
+                let describe = || describe_other_default(here, key, value);
+                if let Some(text) = texts.entry((key, value)).or_insert_with(describe) {
+                    self.add_topic(text, topic);
+                }
+            }
         }
     }
 

@@ -248,7 +248,7 @@ impl Mirrors {
         let configs = BTreeMap::from_iter(names.iter().zip(session.configs(names.clone()).await?));
         for copy in copies.values() {
             if let Some(Ok(configs)) = configs.get(&copy.topic) {
-                copy.set_compacted_at_source(is_compacted(configs));
+                copy.set_compacted_at_source(is_compacted(&configs.values));
             }
         }
         Ok(())

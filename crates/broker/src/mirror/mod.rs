@@ -3,6 +3,7 @@
 //! Each leader fetches its partitions from the source (`fetcher`, `partition_copy`). The active
 //! controller copies topics, settings, ACLs and group offsets in `rounds`, and executes the
 //! operator's `commands`. After a `promotion` has begun, each leader reports its `cut_over`.
+//! From then on, `late_writes` and `forced_aborts` record what only the source has.
 //!
 //! Architecture invariants:
 //! * Without a mirror or a promotion, no task of this folder runs a timer.
@@ -17,10 +18,12 @@ mod cut_over;
 mod definition;
 mod differences;
 mod fetcher;
+mod forced_aborts;
 mod forced_commits;
 mod group_comparison;
 mod group_offsets;
 mod late_commits;
+mod late_writes;
 mod log_comparison;
 mod partition_copy;
 mod promotion;
@@ -63,9 +66,9 @@ use tokio::{
 };
 
 pub use self::source::{
-    KnownGroups, Source, SourceAccess, SourceError, SourceFetch, SourceFetchResult, SourceFuture,
-    SourceGroup, SourceGroupOffset, SourceLeadership, SourceListing, SourceOffsetKind,
-    SourcePartition, SourceRecords, SourceTopic, Sources,
+    KnownGroups, Source, SourceAccess, SourceConfigs, SourceError, SourceFetch, SourceFetchResult,
+    SourceFuture, SourceGroup, SourceGroupOffset, SourceLeadership, SourceListing,
+    SourceOffsetKind, SourcePartition, SourceRecords, SourceTopic, Sources,
 };
 pub(crate) use self::topics::reserved_names;
 use crate::{
@@ -103,6 +106,8 @@ struct RunningMirror {
     /// The report behind the metrics, while this node is the active controller.
     exported: Mutex<Option<MirrorReport>>,
     comparison: verify::ComparisonSlot,
+    /// The last run of `verify` that has compared its records, and needs a cycle after that.
+    compared_run: Mutex<Option<u64>>,
 }
 
 impl Mirrors {
@@ -190,6 +195,8 @@ impl Mirrors {
                     set.spawn(Box::pin(fetcher::run(Arc::clone(&self), Arc::clone(&running))));
                     set.spawn(Box::pin(rounds::run(Arc::clone(&self), Arc::clone(&running))));
                     set.spawn(Box::pin(verify::run(Arc::clone(&self), Arc::clone(&running))));
+                    let aborts = forced_aborts::run(Arc::clone(&self), Arc::clone(&running));
+                    set.spawn(Box::pin(aborts));
                     set
                 });
             }

@@ -17,6 +17,7 @@ use tidelog_protocol::mirror_tagged_field::{MirrorProblem, MirrorProblemKind};
 use tidelog_types::{
     Offset, TopicId, TopicIdPartition,
     mirror::{CopyProgress, LocalOffsets, OffsetOrigin, PeerMirrorRequest},
+    recorded_loss::LossChange,
 };
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
@@ -27,12 +28,13 @@ use super::{
     group_comparison::{Comparison, compare, deleted_offsets},
     group_offsets::OffsetChange,
     late_commits::LateCommits,
+    late_writes::LeftAtSource,
     report::problem,
     snapshot::{Snapshot, SourceLog, SourceState, list, select},
     topics::{TopicSelection, mirrored_by},
 };
 
-const CYCLE_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const CYCLE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the source must be unchanged before a planned promotion.
 const STANDSTILL: Duration = Duration::from_secs(5);
 /// How long a cycle waits for the copy. After that, a later cycle completes the round.
@@ -59,6 +61,9 @@ pub(super) struct RoundStatus {
     pub groups: Option<(Comparison, i64)>,
     /// The topics that a group's members read at the source.
     pub running: BTreeSet<(String, TopicId)>,
+    pub left_at_source: LeftAtSource,
+    /// The last run of `verify` that had compared its records when the cycle began.
+    pub follows_run: Option<u64>,
 }
 
 struct Rounds<'a> {
@@ -117,12 +122,16 @@ impl Rounds<'_> {
     async fn cycle(&mut self, session: &mut Option<Box<dyn Source>>) -> RoundStatus {
         let (mut status, image) = (RoundStatus::default(), self.mirrors.node.image.load_full());
         let Some(mirror) = image.mirrors().get(self.name) else { return status };
+        status.follows_run = *lock(&self.running.compared_run);
         if self.local.is_none() || mirror.is_promoted {
             let _ = self.list_local_offsets().await; // the comparison reports a failure
         }
         let open = || self.mirrors.sources.open(self.name);
         let mut source = session.take().unwrap_or_else(open);
         let read = self.read(&mut *source, (&image, mirror), &mut status).await;
+        if let Err(error) = &read {
+            status.left_at_source.add_unchecked(None, &error.0);
+        }
         // A change of the file takes effect with the next session.
         *session = (read.is_ok() && status.problems.is_empty()).then_some(source);
         if mirror.is_promoted {
@@ -131,6 +140,10 @@ impl Rounds<'_> {
                 unnoticed; if it is gone, delete the mirror";
             status.differences.add(text, read.err());
             return status;
+        }
+        if read.is_err() {
+            // The preview of a forced promotion must still name them.
+            status.differences = self.running.status.borrow().differences.clone();
         }
         let failing = |text| problem(MirrorProblemKind::Failing, None, text);
         let snapshot = read.map_err(|error| status.problems.push(failing(error.0))).ok();
@@ -156,7 +169,7 @@ impl Rounds<'_> {
         &mut self,
         source: &mut dyn Source,
         (image, mirror): (&MetadataImage, &Mirror),
-        RoundStatus { problems, differences, .. }: &mut RoundStatus,
+        RoundStatus { problems, differences, left_at_source, .. }: &mut RoundStatus,
     ) -> Result<Snapshot, SourceError> {
         let (mirrors, name) = (self.mirrors, self.name);
         let (began_ms, rounds) = (mirrors.node.clock.wall_ms(), mirror.rounds);
@@ -164,11 +177,7 @@ impl Rounds<'_> {
         let mut listing = list(source, image, name, None).await?;
         for topic in listing.topics.keys().filter(|it| mirrored_by(image, name, it).is_none()) {
             if selection.is_defined_for(topic) && !selection.matches(topic) {
-                differences.add_topic(
-                    "These topics are not copied, because they match the --topics of an earlier \
-                     `tidelog mirror promote`",
-                    topic,
-                );
+                left_at_source.add_uncopied(topic, differences);
             }
         }
         select(&mut listing, image, name, &selection);
@@ -182,11 +191,19 @@ impl Rounds<'_> {
         problems.extend(found);
         let (image, known) = (&*mirrors.node.image.load_full(), self.known_groups());
         let state = SourceState::read(source, (image, name, &selection), listing, known).await?;
-        problems.extend(state.late_writes(image, name));
+        for late in left_at_source.add_promoted((image, name), &state, differences) {
+            mirrors.node.losses.push(LossChange::Found(late));
+        }
         match &state.groups {
             Ok(groups) => {
                 if let Some(local) = &self.local {
-                    problems.extend(self.late_commits.update((image, name), groups, local));
+                    for late in self.late_commits.update((image, name), groups, local) {
+                        left_at_source.add(late.topic.as_deref(), late.detail.clone());
+                        problems.push(late);
+                    }
+                } else {
+                    let cause = "a group coordinator in this cluster has not listed its offsets";
+                    left_at_source.add_unchecked(None, cause);
                 }
                 if !mirror.is_promoted {
                     differences.compare_groups(
@@ -197,9 +214,11 @@ impl Rounds<'_> {
                 }
             }
             Err(error) if mirror.is_promoted => return Err(error.clone()),
-            Err(_) => {}
+            Err(error) => left_at_source.add_unchecked(None, &error.0),
         }
-        mirrors.compare_topics((image, mirror), (&state.listing, &configs), None, differences);
+        mirrors
+            .compare_topics((image, mirror), (&state.listing, &configs), None, differences)
+            .await;
         let mut snapshot = Snapshot { began_ms, rounds, ..Snapshot::default() };
         snapshot.fill((image, name), &state, &configs);
         problems.append(&mut snapshot.problems);

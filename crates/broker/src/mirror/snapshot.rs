@@ -21,10 +21,10 @@ use tidelog_types::{
 };
 
 use super::{
-    KnownGroups, Source, SourceError, SourceGroup, SourceListing, SourceOffsetKind, SourceTopic,
-    name_of,
+    KnownGroups, Source, SourceConfigs, SourceError, SourceGroup, SourceListing, SourceOffsetKind,
+    SourceTopic, name_of,
     report::problem,
-    topics::{Configs, TopicSelection, mirrored_by},
+    topics::{TopicSelection, mirrored_by},
 };
 
 /// The responses of the source that a [`Snapshot`] is made from.
@@ -154,35 +154,13 @@ impl SourceState {
         Ok(SourceState { listing, relisting, logs, groups, hidden })
     }
 
-    /// Returns a problem for each partition of a promoted topic that has grown at the source.
-    pub fn late_writes(&self, image: &MetadataImage, mirror: &str) -> Vec<MirrorProblem> {
-        let late = self.logs.iter().filter_map(|((name, partition), log)| {
-            let mirrored =
-                mirrored_by(image, mirror, name).filter(|it| it.promoted_ms.is_some())?;
-            let (topic_id, log) = (image.topics().get(name)?.topic_id(), log.as_ref().ok()?);
-            let id = TopicIdPartition { topic_id, partition: *partition };
-            let is_same = self.listing.topic(name).ok()?.id == mirrored.source_id;
-            let first = match is_same && *partition < mirrored.partitions {
-                true => image.mirrors().partition(id).cut_over?.offset,
-                false => log.start,
-            };
-            let text = match is_same {
-                true => format!(
-                    "{name}-{partition} has records from offset {first} on only at the source, \
-                     where its end offset is {}; stop its producers there, and produce those \
-                     records again in this cluster",
-                    log.end
-                ),
-                false => format!(
-                    "the source has created the topic {name} again, and {name}-{partition} has \
-                     records there; if its application has moved back to the source, delete the \
-                     topic in this cluster; otherwise stop its producers there, and look at \
-                     those records"
-                ),
-            };
-            (log.end > first).then(|| problem(MirrorProblemKind::SourceWritten, Some(name), text))
-        });
-        late.collect()
+    /// Returns a topic's partitions, each with its index.
+    pub fn logs_of(
+        &self,
+        topic: &Arc<str>,
+    ) -> impl Iterator<Item = (i32, &Result<SourceLog, SourceError>)> {
+        let logs = self.logs.range((Arc::clone(topic), 0)..=(Arc::clone(topic), i32::MAX));
+        logs.map(|((_, partition), log)| (*partition, log))
     }
 }
 
@@ -192,7 +170,7 @@ impl Snapshot {
         &mut self,
         (image, mirror): (&MetadataImage, &str),
         state: &SourceState,
-        configs: &BTreeMap<Arc<str>, Configs>,
+        configs: &BTreeMap<Arc<str>, SourceConfigs>,
     ) {
         let is_promoted = |name: &str| {
             mirrored_by(image, mirror, name).is_some_and(|it| it.promoted_ms.is_some())
@@ -208,7 +186,7 @@ impl Snapshot {
                 Err(error) => self.hold_back(name, format!("topic {name}: {error}"), true),
             }
             let minimum =
-                configs.get(name).and_then(|it| it.get("min.insync.replicas")?.parse().ok());
+                configs.get(name).and_then(|it| it.values.get("min.insync.replicas")?.parse().ok());
             let mut partitions = listed.iter().flat_map(|it| &it.partitions);
             if let Some(index) =
                 partitions.position(|it| it.in_sync < it.replicas.min(minimum.unwrap_or(1)))
@@ -245,9 +223,10 @@ impl Snapshot {
             }
         }
         match &state.groups {
-            Ok(groups) => {
-                groups.iter().filter(|it| !it.is_denied).for_each(|it| self.add_group(image, it))
-            }
+            Ok(groups) => groups
+                .iter()
+                .filter(|it| !it.is_denied)
+                .for_each(|it| self.add_group((image, mirror), it)),
             Err(error) => {
                 self.lacks = Some(error.0.clone());
                 self.problems.push(problem(MirrorProblemKind::Failing, None, error.0.clone()));
@@ -318,8 +297,7 @@ impl Snapshot {
         state: &SourceState,
     ) {
         let own = own.filter(|(_, mirrored)| mirrored.source_id == listed.id);
-        let logs = state.logs.range((Arc::clone(name), 0)..=(Arc::clone(name), i32::MAX));
-        for (&(_, partition), log) in logs {
+        for (partition, log) in state.logs_of(name) {
             let log = match log {
                 Ok(log) => *log,
                 Err(error) => {
@@ -380,9 +358,10 @@ impl Snapshot {
         self.hold_back(name, text, is_hidden);
     }
 
-    fn add_group(&mut self, image: &MetadataImage, group: &SourceGroup) {
+    fn add_group(&mut self, (image, mirror): (&MetadataImage, &str), group: &SourceGroup) {
         let (group_id, is_share_group) = (group.id.clone(), group.is_share_group);
         let topic = |name: &String| {
+            mirrored_by(image, mirror, name)?;
             image.topics().get(name).filter(|it| image.mirrors().is_mirrored(it.topic_id()))
         };
         for topic in group.pending_topics.iter().filter_map(topic) {
@@ -402,7 +381,7 @@ impl Snapshot {
         for topic in copied.into_iter().filter_map(|id| image.topics().get_by_id(id)) {
             let reason = format!(
                 "the Streams group {group_id} runs at the source, and may read {}; stop it there, \
-                 or wait until its first commit shows its topics",
+                 or let the mirror's user describe its topics",
                 topic.name()
             );
             self.hold_back(&topic.shared_name(), reason, false);

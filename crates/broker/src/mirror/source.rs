@@ -44,7 +44,7 @@ pub trait Source: Send {
     fn configs(
         &mut self,
         topics: Vec<Arc<str>>,
-    ) -> SourceFuture<'_, Vec<Result<BTreeMap<String, String>, SourceError>>>;
+    ) -> SourceFuture<'_, Vec<Result<SourceConfigs, SourceError>>>;
 
     /// Looks up an offset at each partition's leader, and returns the results in request order.
     /// A new leader whose high watermark is outdated fails, and returns no lower offset.
@@ -82,6 +82,18 @@ pub struct SourceTopic {
     pub id: TopicId,
     /// Its partitions by index; at least one.
     pub partitions: Vec<SourceLeadership>,
+}
+
+/// A topic's settings at the source.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct SourceConfigs {
+    /// The effective values. A default that deletes records is that of the leader that keeps most,
+    /// among those in the session's last listing of all topics.
+    pub values: BTreeMap<String, String>,
+    /// The keys whose values are defaults, and not the topic's own.
+    pub inherited: BTreeSet<String>,
+    /// Whether the defaults of some partition's leader are unknown.
+    pub lacks_leader: bool,
 }
 
 /// The replicas of a partition at the source.
@@ -177,7 +189,7 @@ pub struct SourceGroup {
     pub pending_topics: BTreeSet<String>,
     /// The topics that its current members read.
     pub read_topics: BTreeSet<String>,
-    /// Whether it has members whose topics are unknown, as a Streams group before its first commit.
+    /// Whether it has members whose topics are unknown, as if the source hides a Streams topology.
     pub may_read_any_topic: bool,
     /// The settings that the group itself has, as far as the user may read them.
     pub configs: BTreeMap<String, String>,

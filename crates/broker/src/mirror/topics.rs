@@ -5,17 +5,20 @@ use std::{collections::BTreeMap, sync::Arc};
 use regex::bytes::Regex;
 use tidelog_metadata::{
     CreateTopic, EPOCH_JUMP, MetadataImage,
+    broker_defaults::BrokerDefaults,
     image::mirrors::{Mirror, MirroredTopic},
     is_internal_topic,
 };
 use tidelog_protocol::mirror_tagged_field::{MirrorProblem, MirrorProblemKind};
-use tidelog_types::{ErrorCode, LeaderEpoch, TopicSettings};
-
-use super::{Mirrors, Source, SourceError, SourceListing, SourceTopic, report::problem};
-use crate::{
-    common::{Rejection, concurrently::concurrently, random_uuid, topic_pattern},
-    config::{dynamic_config, topic_defaults::topic_defaults},
+use tidelog_types::{
+    ErrorCode, LeaderEpoch, TopicSettings,
+    deletion_settings::{keeps_all, keeps_most},
 };
+
+use super::{
+    Mirrors, Source, SourceConfigs, SourceError, SourceListing, SourceTopic, report::problem,
+};
+use crate::common::{Rejection, concurrently::concurrently, random_uuid, topic_pattern};
 
 /// The beginnings of the keys of replication and tiering settings, which stay this cluster's.
 const OWN_SETTINGS: [&str; 6] =
@@ -97,7 +100,7 @@ impl Mirrors {
         source: &mut dyn Source,
         (name, mirror): (&str, &Mirror),
         listing: &SourceListing,
-    ) -> Result<(BTreeMap<Arc<str>, Configs>, Vec<MirrorProblem>), SourceError> {
+    ) -> Result<(BTreeMap<Arc<str>, SourceConfigs>, Vec<MirrorProblem>), SourceError> {
         let image = self.node.image.load_full();
         let is_promoted = |topic: &str| {
             mirrored_by(&image, name, topic).is_some_and(|it| it.promoted_ms.is_some())
@@ -105,7 +108,7 @@ impl Mirrors {
         let names = Vec::from_iter(listing.topics.keys().filter(|it| !is_promoted(it)).cloned());
         let configs = source.configs(names.clone()).await?;
         let topics = Vec::from_iter(names.into_iter().zip(configs));
-        let (defaults, image) = (&self.topic_defaults(&image), &*image);
+        let (defaults, image) = (&self.node.broker_defaults().await, &*image);
         let copy = |index: usize| {
             let (topic, configs) = &topics[index];
             async move {
@@ -114,8 +117,12 @@ impl Mirrors {
                     .and_then(|it| Ok((it, configs.as_ref().map_err(Clone::clone)?)));
                 let result = match found {
                     Ok((found, configs)) => {
-                        let wanted = wanted_settings(defaults, configs, &mirror.configs);
-                        self.copy_topic(image, name, (topic, found), (defaults, wanted)).await
+                        let stored = image
+                            .topics()
+                            .get(topic)
+                            .map(|_| image.configs().topic(topic).collect());
+                        let changes = changes(defaults, configs, &mirror.configs, stored.as_ref());
+                        self.copy_topic(image, name, (topic, found), changes).await
                     }
                     Err(error) => Err(error.0),
                 };
@@ -133,25 +140,16 @@ impl Mirrors {
         Ok((configs.collect(), problems.into_iter().flatten().collect()))
     }
 
-    pub(super) fn topic_defaults(&self, image: &MetadataImage) -> TopicSettings {
-        topic_defaults(&dynamic_config::effective(&self.node.settings, image, self.node.me))
-    }
-
     async fn copy_topic(
         &self,
         image: &MetadataImage,
         mirror: &str,
         (name, source): (&str, &SourceTopic),
-        (defaults, wanted): (&TopicSettings, Configs),
+        mut changes: Configs,
     ) -> Result<(), String> {
         let count = i32::try_from(source.partitions.len()).unwrap_or(i32::MAX);
-        let own = defaults.with_overrides(image.configs().topic(name));
-        let own = own.map_err(|error| error.to_string())?;
-        let is_misfit = own.remote_storage_enable
-            && is_compacted(&wanted)
-            && image.topics().get(name).is_some();
-        let mut changes = differences(&own, wanted);
-        changes.retain(|(key, _)| !(is_misfit && key == "cleanup.policy"));
+        let is_misfit = image.is_tiered(name) && is_compacted(&changes);
+        changes.retain(|key, _| !(is_misfit && key == "cleanup.policy"));
         let Some(topic_id) = image.topics().get(name).map(|topic| topic.topic_id()) else {
             let topic = MirroredTopic {
                 mirror: Some(mirror.to_owned()),
@@ -181,6 +179,7 @@ impl Mirrors {
             grown.map_err(|(_, text)| format!("cannot add partitions in this cluster: {text}"))?;
         }
         if !changes.is_empty() {
+            let changes = Vec::from_iter(changes);
             let altered =
                 self.commit(move |it| it.configure_mirrored_topic(topic_id, changes)).await;
             altered.map_err(|(_, text)| format!("cannot copy the topic's settings: {text}"))?;
@@ -207,6 +206,33 @@ pub(super) fn mirrored_by<'a>(
     mirrored.filter(|mirrored| mirrored.mirror.as_deref() == Some(mirror))
 }
 
+/// Returns the settings to store for a topic that has the `stored` ones, or is new.
+fn changes(
+    here: &BrokerDefaults,
+    source: &SourceConfigs,
+    overrides: &Configs,
+    stored: Option<&BTreeMap<&str, &str>>,
+) -> Configs {
+    let own = here.controller.with_stored(stored.into_iter().flatten().map(|(k, v)| (*k, *v)));
+    let mut wanted = wanted_settings(&here.controller, &source.values, overrides);
+    wanted.retain(|key, value| {
+        let key = key.as_str();
+        let origin = if source.values.contains_key(key) { key } else { OLD_TIMESTAMP_LIMIT };
+        let is_default = source.inherited.contains(origin) && !overrides.contains_key(key);
+        // The last cycle before the source dies may reach only a broker that keeps less.
+        if is_default && source.lacks_leader && stored.is_some() && keeps_all(key).is_some() {
+            *value = keeps_most(value, &own.get(key).unwrap_or_default());
+        }
+        match stored.is_some_and(|stored| stored.contains_key(key)) {
+            true => !own.has_value(key, value),
+            // A tiered topic can't follow a default of `compact`, and the caller must learn that.
+            false if own.remote_storage_enable && value.contains("compact") => true,
+            false => !is_default || here.must_store(key, value, stored.is_none()),
+        }
+    });
+    wanted
+}
+
 /// Returns the settings that a mirrored topic should have: the source's effective values as far as
 /// they are valid here, and then the mirror's own as far as they fit.
 pub(super) fn wanted_settings(
@@ -221,6 +247,12 @@ pub(super) fn wanted_settings(
         wanted.extend(
             TIMESTAMP_LIMITS.into_iter().filter(is_unset).map(|key| (key.into(), old.clone())),
         );
+    }
+    for (key, value) in wanted.iter_mut().filter(|(key, it)| TopicSettings::check(key, it).is_err())
+    {
+        if let Some(all) = keeps_all(key) {
+            all.clone_into(value); // without a value, a default would delete records
+        }
     }
     wanted.retain(|key, value| is_copied(key) && TopicSettings::check(key, value).is_ok());
     let is_compacted = is_compacted(&wanted);
@@ -252,15 +284,6 @@ pub(super) fn is_copied(key: &str) -> bool {
     !OWN_SETTINGS.iter().any(|prefix| key.starts_with(prefix))
 }
 
-/// Returns the wanted settings whose effective value here is another one.
-fn differences(own: &TopicSettings, wanted: Configs) -> Vec<(String, String)> {
-    let differs = |(key, value): &(String, String)| {
-        let changed = own.with_overrides([(key.as_str(), value.as_str())]);
-        changed.is_ok_and(|changed| changed.get(key) != own.get(key))
-    };
-    wanted.into_iter().filter(differs).collect()
-}
-
 /// A running consumer brings the source's leader epoch. If that were above this cluster's, it would
 /// skip to the end.
 fn first_epoch(source: &SourceTopic) -> Result<LeaderEpoch, String> {
@@ -270,5 +293,39 @@ fn first_epoch(source: &SourceTopic) -> Result<LeaderEpoch, String> {
             "the topic's leader epoch {highest} at the source is too high: this cluster must \
              continue with a higher epoch"
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_types::BrokerId;
+
+    use super::*;
+
+    #[test]
+    fn a_topics_own_setting_is_always_stored_and_a_default_if_it_differs() {
+        const KEY: &str = "retention.ms";
+        let controller = TopicSettings { retention_ms: 7, ..TopicSettings::default() };
+        let brokers = [(BrokerId(1), Some(controller.clone()))].into();
+        let here = BrokerDefaults { controller, brokers };
+        for case @ (value, is_default, lacks_leader, stored, expected) in [
+            ("7", false, false, None, Some("7")),
+            ("7", false, false, Some("07"), None),
+            ("7", true, false, None, None),
+            ("30", true, false, None, Some("30")),
+            ("7", true, false, Some("30"), Some("7")),
+            ("7", true, true, Some("30"), None),
+            ("-2", false, false, None, Some("-1")),
+        ] {
+            let inherited = is_default.then(|| KEY.into()).into_iter().collect();
+            let source = SourceConfigs {
+                values: [(KEY.into(), value.into())].into(),
+                inherited,
+                lacks_leader,
+            };
+            let stored = BTreeMap::from_iter(stored.map(|it| (KEY, it)));
+            let found = changes(&here, &source, &Configs::new(), Some(&stored));
+            assert_eq!(found.get(KEY).map(String::as_str), expected, "{case:?}");
+        }
     }
 }

@@ -105,7 +105,7 @@ impl LogObserver for PartitionInner {
     }
 
     fn restored_end_offset(&self) -> Option<Offset> {
-        self.lock().replica.restored_end_offset()
+        self.lock().replica.copied_end_offset()
     }
 
     fn defers_log_start(&self, to: Offset) -> bool {

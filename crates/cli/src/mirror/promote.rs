@@ -40,6 +40,9 @@ warning   Records that are not copied yet will be missing.
           Consumers may process records twice, because group offsets are older.
           Offsets that are stored elsewhere, as by Flink, must be lowered to the
           end of the copy (the cut-over offsets), or their consumers skip new records.
+          Copied records that are older than retention.ms are deleted in a day, or
+          when a new record expires, even if unread. Raise it to keep them longer.
+          retention.bytes, compaction and nodes of 0.3.0 delete records at once.
 ";
 
 pub(super) async fn run(args: &PromoteArgs) -> Result<(), Failure> {
@@ -218,8 +221,10 @@ fn result_text(args: &PromoteArgs, promotion: &Promotion, mirror: &MirrorReport)
     }
     text += &line("next", "restart the topics' producers and consumers against this cluster");
     if mirror.is_promoted {
-        let delete = suggestion("delete", &args.name, &args.brokers);
-        text += &line("then", &format!("once no producer can write to the source, run {delete}"));
+        let [verify, delete] =
+            ["verify", "delete"].map(|it| suggestion(it, &args.name, &args.brokers));
+        text += &line("then", &format!("once no producer can write to the source, run {verify}"));
+        text += &line("", &format!("if that succeeds, or the source is lost, run {delete}"));
     }
     text
 }

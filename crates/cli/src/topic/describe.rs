@@ -80,7 +80,10 @@ fn to_text(topic: &TopicDescription<'_>) -> String {
         text += &format!(", {key}={value}");
     }
     let spared = topic.spared_until_ms.map(local_time).map(|until| {
-        format!("restored records are exempt from retention.ms until {until} at the latest\n")
+        format!(
+            "promoted or restored records are exempt from retention.ms until {until} at the \
+             latest\n"
+        )
     });
     printable(&text)
         + "\n"

@@ -1,11 +1,9 @@
-//! Planning for backups: what a restore point stores of the metadata, and which points count.
+//! Planning for backups: which restore points count.
 
 use tidelog_types::{backup::BackupChain, remote_log::SweepEpoch};
 
-use super::{features::REMOTE_FEATURE, replication::INHERITED_SETTINGS};
-use crate::{
-    Controller, ControllerError, ControllerResult, MetadataRecord, record::ConfigResource,
-};
+use super::features::REMOTE_FEATURE;
+use crate::{Controller, ControllerError, ControllerResult, MetadataRecord};
 
 impl Controller {
     /// Plans to raise [`REMOTE_FEATURE`] for the first backup.
@@ -30,17 +28,5 @@ impl Controller {
             return ControllerResult::unchanged(false);
         }
         ControllerResult { records: vec![MetadataRecord::BackupChain(next)], response: true }
-    }
-
-    /// Returns the defaults of topic settings that a restore point stores, as settings of all
-    /// brokers.
-    #[must_use]
-    pub fn inherited_settings(&self) -> Vec<MetadataRecord> {
-        let record = |key: &&str| MetadataRecord::Config {
-            resource: ConfigResource::Broker(None),
-            key: (*key).to_owned(),
-            value: self.config.topic_defaults.get(key),
-        };
-        INHERITED_SETTINGS.iter().map(record).collect()
     }
 }

@@ -176,7 +176,10 @@ impl Controller {
                 if alteration.names(RETENTION_MS)
                     || overrides.get(RETENTION_MS) != set.get(RETENTION_MS)
                 {
-                    records.extend(self.resume_retention(name));
+                    let topic = self.image.topics().get(name);
+                    records.extend(
+                        topic.and_then(|it| self.image.backup().end_sparing(it.topic_id())),
+                    );
                 }
                 self.check_topic_consistency(&overrides).map(|()| records)
             }

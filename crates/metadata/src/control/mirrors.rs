@@ -18,7 +18,11 @@ use super::{
 use crate::{
     AlterConfigs, Alteration, ConfigOperation, Controller, ControllerError, ControllerResult,
     CreatePartitions, CreateTopic, MetadataRecord,
-    image::mirrors::{AccessItem, Mirror, MirroredPartition, MirroredTopic},
+    image::{
+        backup::RestoredTopic,
+        mirrors::{AccessItem, Mirror, MirroredPartition, MirroredTopic},
+        sparing::promoted_record,
+    },
     record::ConfigResource,
 };
 
@@ -215,7 +219,12 @@ impl Controller {
             ));
         }
         let mut records = vec![mirror_record(name, mirror)];
+        let spared_until_ms = promote.now_ms.saturating_add(RestoredTopic::RETAINED_FOR_MS);
         for &topic_id in promote.topic_ids {
+            // The source may have been down for longer than `retention.ms`, and its consumers too.
+            if promote.is_forced && self.copied_topic(topic_id).is_some() {
+                records.push(promoted_record(topic_id, Some(spared_until_ms)));
+            }
             records.extend(self.copied_topic(topic_id).map(|(_, topic)| {
                 let (promoted_ms, is_forced) =
                     (Some(promote.now_ms), promote.is_forced && has_level);

@@ -13,7 +13,7 @@ use tidelog_types::{
     },
 };
 
-use super::MetadataImage;
+use super::{MetadataImage, sparing::promoted_record};
 use crate::{
     delta::MetadataDelta,
     record::{ConfigResource, MetadataRecord},
@@ -25,6 +25,8 @@ pub struct BackupImage {
     chain: BackupChain,
     restore: Option<Arc<Restore>>,
     topics: OrdMap<TopicId, Arc<RestoredTopic>>,
+    /// Until when the records of topics that were promoted by force are spared.
+    pub(super) promoted: OrdMap<TopicId, i64>,
 }
 
 /// A restore. A cluster runs one at a time.
@@ -158,12 +160,6 @@ impl RestorePhase {
 impl RestoredTopic {
     /// How long restored records are spared from retention by age, at most.
     pub const RETAINED_FOR_MS: i64 = 24 * 60 * 60 * 1000;
-
-    /// Returns the time at which the topic's restore has ended.
-    #[must_use]
-    pub fn restored_ms(&self) -> Option<i64> {
-        Some(self.retained_until_ms?.saturating_sub(RestoredTopic::RETAINED_FOR_MS))
-    }
 }
 
 impl PreparedCommit {
@@ -271,6 +267,7 @@ impl BackupImage {
 
     pub(super) fn to_records(&self, records: &mut Vec<MetadataRecord>) {
         let chain = Some(self.chain).filter(|chain| *chain != BackupChain::default());
+        records.extend(self.promoted.iter().map(|(id, ms)| promoted_record(*id, Some(*ms))));
         records.extend(chain.map(MetadataRecord::BackupChain));
         records.extend(self.last_restore().cloned().map(MetadataRecord::Restore));
         records.extend(self.topics().map(|(topic_id, state)| MetadataRecord::RestoredTopic {

@@ -34,9 +34,14 @@ impl<P, F> Replica<P, F> {
         self.is_recently_restored = is_recently_restored;
     }
 
-    /// Returns the offset after the restored batches, if this replica serves a restored topic.
+    /// Returns the offset after the batches that a mirror or a restore has copied.
     #[must_use]
-    pub fn restored_end_offset(&self) -> Option<Offset> {
+    pub fn copied_end_offset(&self) -> Option<Offset> {
+        self.cut_over_offset().max(self.restored_end_offset())
+    }
+
+    /// Returns the offset after the restored batches, if this replica serves a restored topic.
+    fn restored_end_offset(&self) -> Option<Offset> {
         let first_own = self.leader_epoch().last_restore().max(self.epoch_after_last_jump())?;
         let own = self.leader_epochs.entries().iter().find(|it| it.leader_epoch >= first_own);
         Some(own.map_or(self.log_end_offset, |it| it.start_offset))
@@ -54,8 +59,7 @@ impl<P, F> Replica<P, F> {
     /// Batches that a mirror or a restore has copied can have the ids and sequences of this
     /// partition's own producers. So a leader never compares a new batch with a copied one.
     pub(super) fn forget_source_producers(&mut self) {
-        let copied_end = self.cut_over_offset().max(self.restored_end_offset());
-        if let Some(offset) = copied_end.filter(|_| self.leader().is_some()) {
+        if let Some(offset) = self.copied_end_offset().filter(|_| self.leader().is_some()) {
             self.producers.forget_below(offset);
         }
     }

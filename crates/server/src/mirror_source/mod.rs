@@ -6,6 +6,7 @@
 //! * No response can end the node or hold a call beyond its timeout, and no error has a secret.
 
 mod access;
+mod configs;
 mod connection;
 mod group_details;
 mod groups;
@@ -13,13 +14,14 @@ mod partitions;
 mod session;
 mod topics;
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use tidelog_broker::{
     config::BrokerSettings,
     mirror::{
-        KnownGroups, Source, SourceAccess, SourceError, SourceFetch, SourceFetchResult,
-        SourceFuture, SourceGroup, SourceListing, SourceOffsetKind, SourcePartition, Sources,
+        KnownGroups, Source, SourceAccess, SourceConfigs, SourceError, SourceFetch,
+        SourceFetchResult, SourceFuture, SourceGroup, SourceListing, SourceOffsetKind,
+        SourcePartition, Sources,
     },
 };
 use tidelog_client::{ClientConfig, ResponseMemory};
@@ -80,11 +82,8 @@ impl Source for Session {
         in_time(topics::list(self.begin_call(), names))
     }
 
-    fn configs(
-        &mut self,
-        topics: Vec<Arc<str>>,
-    ) -> SourceFuture<'_, Vec<Result<BTreeMap<String, String>>>> {
-        in_time(topics::configs(self.begin_call(), topics))
+    fn configs(&mut self, topics: Vec<Arc<str>>) -> SourceFuture<'_, Vec<Result<SourceConfigs>>> {
+        in_time(configs::read(self.begin_call(), topics))
     }
 
     fn offsets(

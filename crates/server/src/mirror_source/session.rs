@@ -43,6 +43,8 @@ pub(super) struct Session {
     has_fetched: bool,
     /// Whether the last listing of all topics had the offsets topic.
     pub sees_offsets_topic: bool,
+    /// Each topic's leaders in that listing. `None` stands for partitions without one.
+    pub leaders: BTreeMap<Arc<str>, BTreeSet<Option<BrokerId>>>,
     /// The groups whose settings the user may not read. Each attempt would enter the audit log.
     pub denied_settings: BTreeSet<String>,
 }
@@ -67,6 +69,7 @@ impl Session {
             brokers: BTreeMap::new(),
             has_fetched: false,
             sees_offsets_topic: false,
+            leaders: BTreeMap::new(),
             denied_settings: BTreeSet::new(),
         }
     }

@@ -1,26 +1,20 @@
-//! Lists the source's topics, and reads their settings.
+//! Lists the source's topics.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use kafka_protocol::messages::{
-    DescribeConfigsRequest, MetadataResponse, metadata_response::MetadataResponseTopic,
-};
+use kafka_protocol::messages::{MetadataResponse, metadata_response::MetadataResponseTopic};
 use tidelog_broker::mirror::{SourceLeadership, SourceListing, SourceTopic};
-use tidelog_client::request_builders::{TOPIC_RESOURCE, config_resource};
 use tidelog_types::{BrokerId, ErrorCode, LeaderEpoch, Uuid};
 
 use super::{
     Result,
-    connection::{Connection, check, concurrently, error, malformed},
+    connection::{check, error, malformed},
     groups::OFFSETS_TOPIC,
     session::Session,
 };
 
 /// The longest name of a topic, and the longest cluster id.
 const NAME_BYTES_MAX: usize = 249;
-const TOPICS_PER_REQUEST: usize = 200;
-
-type Configs = BTreeMap<String, String>;
 
 pub(super) async fn list(
     session: &mut Session,
@@ -29,7 +23,7 @@ pub(super) async fn list(
     let mut names = names.map(|names| Vec::from_iter(names.iter().map(ToString::to_string)));
     names.iter_mut().for_each(|names| names.sort_unstable());
     let mut listing = to_listing(&session.metadata(names.as_deref()).await?)?;
-    match names {
+    match &names {
         Some(names) => listing
             .topics
             .retain(|name, _| names.binary_search_by(|it| it.as_str().cmp(name)).is_ok()),
@@ -39,20 +33,14 @@ pub(super) async fn list(
     for partition in topics.flat_map(|topic| &mut topic.partitions) {
         partition.leader.take_if(|leader| !session.addresses.contains_key(leader));
     }
-    Ok(listing)
-}
-
-pub(super) async fn configs(
-    session: &mut Session,
-    topics: Vec<Arc<str>>,
-) -> Result<Vec<Result<Configs>>> {
-    if topics.is_empty() {
-        return Ok(Vec::new());
+    if names.is_none() {
+        let leaders = listing.topics.iter().filter_map(|(name, topic)| {
+            let partitions = topic.as_ref().ok()?.partitions.iter();
+            Some((Arc::clone(name), partitions.map(|it| it.leader).collect()))
+        });
+        session.leaders = leaders.collect();
     }
-    let broker = session.any_broker().await?;
-    let calls = topics.chunks(TOPICS_PER_REQUEST).map(|topics| describe_configs(&broker, topics));
-    let calls = Vec::from_iter(calls);
-    Ok(concurrently(calls).await?.into_iter().flatten().collect())
+    Ok(listing)
 }
 
 pub(super) fn to_listing(metadata: &MetadataResponse) -> Result<SourceListing> {
@@ -93,23 +81,4 @@ fn to_topic(name: &str, topic: &MetadataResponseTopic) -> Result<SourceTopic> {
         in_sync: it.isr_nodes.len(),
     });
     Ok(SourceTopic { id, partitions: partitions.collect() })
-}
-
-async fn describe_configs(
-    broker: &Connection,
-    topics: &[Arc<str>],
-) -> Result<Vec<Result<Configs>>> {
-    let resources = topics.iter().map(|topic| config_resource(TOPIC_RESOURCE, topic, None));
-    let request = DescribeConfigsRequest::default().with_resources(resources.collect());
-    let results = broker.call(&request).await?.results;
-    let results = BTreeMap::from_iter(results.iter().map(|it| (it.resource_name.as_str(), it)));
-    let of_topic = |topic: &Arc<str>| {
-        let result = results.get(&**topic).ok_or_else(|| malformed("no settings for the topic"))?;
-        check(result.error_code, "DescribeConfigs", format_args!("the topic {topic}"))?;
-        let configs = result.configs.iter();
-        Ok(configs
-            .filter_map(|it| Some((it.name.to_string(), it.value.as_ref()?.to_string())))
-            .collect())
-    };
-    Ok(topics.iter().map(of_topic).collect())
 }

@@ -9,9 +9,9 @@ use std::{
 use rand::Rng as _;
 use tidelog_base::lock;
 use tidelog_broker::mirror::{
-    KnownGroups, Source, SourceAccess, SourceError, SourceFetch, SourceFetchResult, SourceFuture,
-    SourceGroup, SourceGroupOffset, SourceLeadership, SourceListing, SourceOffsetKind,
-    SourcePartition, SourceTopic, Sources,
+    KnownGroups, Source, SourceAccess, SourceConfigs, SourceError, SourceFetch, SourceFetchResult,
+    SourceFuture, SourceGroup, SourceGroupOffset, SourceLeadership, SourceListing,
+    SourceOffsetKind, SourcePartition, SourceTopic, Sources,
 };
 use tidelog_protocol::batch_validation;
 use tidelog_types::Offset;
@@ -91,8 +91,15 @@ impl Source for SourceSession {
     fn configs(
         &mut self,
         topics: Vec<Arc<str>>,
-    ) -> SourceFuture<'_, Vec<Result<BTreeMap<String, String>, SourceError>>> {
-        self.call(move |_| topics.iter().map(|topic| Ok(configs(topic))).collect())
+    ) -> SourceFuture<'_, Vec<Result<SourceConfigs, SourceError>>> {
+        self.call(move |_| {
+            topics
+                .iter()
+                .map(|topic| {
+                    Ok(SourceConfigs { values: configs(topic), ..SourceConfigs::default() })
+                })
+                .collect()
+        })
     }
 
     fn offsets(

@@ -77,7 +77,7 @@ pub(crate) enum ConfigSource {
 pub(crate) struct DescribedConfig {
     pub property: &'static Property,
     /// The whole key, if the setting is that of one listener.
-    pub listener_key: Option<String>,
+    pub full_key: Option<String>,
     pub value: String,
     pub source: ConfigSource,
     pub read_only: bool,
@@ -163,7 +163,7 @@ fn result(
             let is_wanted = |key: &str| keys.as_ref().is_none_or(|keys| keys.contains(key));
             let wanted = described
                 .into_iter()
-                .filter(|d| is_wanted(d.listener_key.as_deref().unwrap_or(d.property.key)));
+                .filter(|d| is_wanted(d.full_key.as_deref().unwrap_or(d.property.key)));
             let configs = wanted.map(|d| to_wire(request, context.version(), d)).collect();
             result.with_configs(configs).with_error_message(None)
         }
@@ -305,9 +305,23 @@ impl TopicDefaults {
                 None => DescribedConfig { value, ..described },
             }
         });
-        described.collect()
+        let unknown = overrides.iter().filter(|(key, _)| TopicSettings::property(key).is_none());
+        let unknown = unknown.map(|&(key, value)| DescribedConfig {
+            full_key: Some(key.to_owned()),
+            ..DescribedConfig::of(&UNKNOWN, false, vec![("", value.into(), ConfigSource::Topic)])
+        });
+        described.chain(unknown).collect()
     }
 }
+
+/// Stands for a stored setting of another release. Tools remove only settings that are described.
+const UNKNOWN: Property = Property {
+    key: "",
+    kind: Kind::Text,
+    default: "",
+    doc: "A setting of another release, which this one ignores.",
+    dynamic: false,
+};
 
 /// Returns the broker-level synonyms that a topic setting falls back to.
 fn inherited(broker: &Broker, image: &MetadataImage, property: &'static Property) -> Vec<Synonym> {
@@ -331,11 +345,8 @@ fn inherited(broker: &Broker, image: &MetadataImage, property: &'static Property
 fn node(broker: &Broker, image: &MetadataImage) -> Vec<DescribedConfig> {
     let describe = |key: &str, property: &'static Property| {
         let synonyms = broker_synonyms(broker, image, key, property);
-        let listener_key = (key != property.key).then(|| key.to_owned());
-        DescribedConfig {
-            listener_key,
-            ..DescribedConfig::of(property, !property.dynamic, synonyms)
-        }
+        let full_key = (key != property.key).then(|| key.to_owned());
+        DescribedConfig { full_key, ..DescribedConfig::of(property, !property.dynamic, synonyms) }
     };
     let of_node = NodeSettings::properties().map(|property| describe(property.key, property));
     let of_node = of_node
@@ -395,7 +406,7 @@ fn broker_synonyms(
 impl DescribedConfig {
     fn of(property: &'static Property, read_only: bool, synonyms: Vec<Synonym>) -> DescribedConfig {
         let (_, value, source) = synonyms.first().cloned().expect("a setting must have a value");
-        DescribedConfig { property, listener_key: None, value, source, read_only, synonyms }
+        DescribedConfig { property, full_key: None, value, source, read_only, synonyms }
     }
 }
 
@@ -404,11 +415,11 @@ fn to_wire(
     version: i16,
     described: DescribedConfig,
 ) -> DescribeConfigsResourceResult {
-    let DescribedConfig { property, listener_key, value, source, read_only, synonyms } = described;
+    let DescribedConfig { property, full_key, value, source, read_only, synonyms } = described;
     let is_sensitive = property.kind == Kind::Secret;
     let shown = |value: String| (!is_sensitive).then(|| StrBytes::from_string(value));
-    let listener_key = listener_key.map(StrBytes::from_string);
-    let name = |key| listener_key.clone().unwrap_or_else(|| StrBytes::from_static_str(key));
+    let full_key = full_key.map(StrBytes::from_string);
+    let name = |key| full_key.clone().unwrap_or_else(|| StrBytes::from_static_str(key));
     let synonym = |(key, value, source): Synonym| {
         DescribeConfigsSynonym::default()
             .with_name(name(key))

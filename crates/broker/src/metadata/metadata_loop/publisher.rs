@@ -16,7 +16,7 @@ use tidelog_metadata::{
 };
 use tidelog_types::{BrokerId, TopicId, TopicIdPartition, Uuid, topic_settings::TopicSettings};
 use tidelog_wal::{RecoveredPartition, Wal};
-use tracing::{debug, error, info, warn};
+use tracing::{debug, info, warn};
 
 use crate::{
     config::{
@@ -133,6 +133,9 @@ impl Publisher {
         }
         if !was_registered || before.acls().count() == 0 {
             self.warn_about_ignored_acls();
+        }
+        if was_registered && self.image.cluster().only_role(self.me).is_some() {
+            self.report_unclean_elections(&before, delta);
         }
         let (mut specs, removed) = match was_registered {
             true => self.changed(delta),
@@ -263,6 +266,28 @@ impl Publisher {
         self.parts.metrics.authorizer.observing.set(is_observing.into());
     }
 
+    /// Reports the unclean elections that this broker has won. `status` can't query the separate
+    /// controller that has held them.
+    fn report_unclean_elections(&self, before: &MetadataImage, delta: &MetadataDelta) {
+        for (&topic_id, change) in &delta.topics {
+            let TopicDelta::Changed(changed) = change else { continue };
+            for &partition in changed {
+                let id = TopicIdPartition { topic_id, partition };
+                if let Some(old) = before.topics().partition(id)
+                    && let Some(new) = self.image.topics().partition(id)
+                    && new.leader == Some(self.me)
+                    && new.leader_epoch.is_unclean_since(old.leader_epoch)
+                    && !before.mirrors().is_mirrored(topic_id)
+                // a mirror skips epochs too
+                {
+                    let topic = before.topics().get_by_id(topic_id).map(|topic| topic.name());
+                    self.parts.metrics.remember_unclean_election();
+                    warn!(topic, partition, "unclean election: acknowledged records may be lost");
+                }
+            }
+        }
+    }
+
     fn warn_about_ignored_acls(&self) {
         let has_authorizer = self.parts.settings.broker.authorizer_class_name.is_set();
         if !has_authorizer && self.image.acls().count() > 0 {
@@ -368,11 +393,7 @@ impl Publisher {
 
     fn partial_spec(&self, topic: &TopicImage, is_changed: impl Fn(i32) -> bool) -> TopicSpec {
         let overrides = self.image.configs().topic(topic.name());
-        let settings = self.topic_defaults.with_overrides(overrides);
-        let mut settings = settings.unwrap_or_else(|error| {
-            error!(topic = topic.name(), %error, "a stored setting is unknown to this release");
-            self.topic_defaults.clone()
-        });
+        let mut settings = self.topic_defaults.with_stored(overrides);
         // No record expires during its restore. A mirror's log start follows the source's.
         let is_mirrored = self.image.mirrors().is_mirrored(topic.topic_id());
         if is_mirrored || self.image.backup().loading_topic(topic.topic_id()).is_some() {

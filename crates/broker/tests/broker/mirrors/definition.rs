@@ -80,8 +80,11 @@ fn acls_arrive_after_a_partial_promotion_except_those_that_would_stop_moved_clie
 
 #[test]
 fn fewer_replicas_are_reported_and_the_old_limit_on_timestamps_is_translated() {
-    let configs =
-        [("min.insync.replicas", "2"), ("message.timestamp.difference.max.ms", "7200000")];
+    let configs = [
+        ("min.insync.replicas", "2"),
+        ("message.timestamp.difference.max.ms", "7200000"),
+        ("max.decompressed.message.bytes", "2147483639"),
+    ];
     let source = MemorySource::with_topics(&["topic"], &configs);
     let test = start(&source, &[]);
     let request = MirrorRequest::Create { definition: definition(&[]), validate_only: false };
@@ -114,4 +117,5 @@ fn a_promoted_mirror_reports_added_partitions_and_a_source_that_it_cannot_read()
     wait_until("it is reported", || {
         differences(&test).concat().starts_with("The source can't be read")
     });
+    assert_eq!(problems(&test), [MirrorProblemKind::SourceWritten]);
 }

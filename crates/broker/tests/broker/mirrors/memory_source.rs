@@ -9,9 +9,9 @@ use std::{
 use bytes::Bytes;
 use tidelog_broker::{
     mirror::{
-        KnownGroups, Source, SourceAccess, SourceError, SourceFetch, SourceFetchResult,
-        SourceFuture, SourceGroup, SourceGroupOffset, SourceLeadership, SourceListing,
-        SourceOffsetKind, SourcePartition, SourceRecords, SourceTopic, Sources,
+        KnownGroups, Source, SourceAccess, SourceConfigs, SourceError, SourceFetch,
+        SourceFetchResult, SourceFuture, SourceGroup, SourceGroupOffset, SourceLeadership,
+        SourceListing, SourceOffsetKind, SourcePartition, SourceRecords, SourceTopic, Sources,
     },
     random_uuid,
 };
@@ -299,9 +299,14 @@ impl Source for MemorySource {
     fn configs(
         &mut self,
         topics: Vec<Arc<str>>,
-    ) -> SourceFuture<'_, Vec<Result<BTreeMap<String, String>, SourceError>>> {
+    ) -> SourceFuture<'_, Vec<Result<SourceConfigs, SourceError>>> {
         self.respond("configs", |cluster| {
-            let configs = |name: &str| cluster.topics.get(name).map(|it| it.configs.clone());
+            let configs = |name: &str| {
+                cluster.topics.get(name).map(|it| SourceConfigs {
+                    values: it.configs.clone(),
+                    ..SourceConfigs::default()
+                })
+            };
             topics
                 .iter()
                 .map(|name| configs(name).ok_or(SourceError("it is gone".into())))

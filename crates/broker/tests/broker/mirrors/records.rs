@@ -223,3 +223,31 @@ fn retention_begins_with_the_promotion() {
     force(&test, None);
     wait_until("the copied records expire", || offset(&test, "topic", EARLIEST) == 30);
 }
+
+#[test]
+fn a_forced_promotion_spares_old_records_within_the_limits_of_a_restore() {
+    const HOUR_MS: i64 = 3_600_000;
+    let (expiring, topics) = ([("retention.ms", "1000")], ["topic", "written", "idle"]);
+    let source = MemorySource::with_topics(&topics, &expiring);
+    topics.iter().for_each(|topic| source.log(topic, |log| log.fill(3)));
+    let settings = [("log.retention.check.interval.ms", "20")];
+    let test = start(&source, &settings);
+    create(&test, definition(&[]));
+    topics.iter().for_each(|topic| await_copy(&test, &source, topic));
+    force(&test, None);
+    let test = start_on(test.stop(), &source, None, &settings);
+    test.advance_ms(HOUR_MS);
+    let start_of = |topic| offset(&test, topic, EARLIEST);
+    for end in 4..=5 {
+        retry(|| produce(&test, "written", batch(&["new"])));
+        test.advance_ms(HOUR_MS);
+        wait_until("the new record expires", || start_of("written") == end);
+    }
+    assert_eq!(topics.map(start_of), [0, 5, 0]);
+    crate::tiered_storage::set_topic_config(&test, &expiring);
+    wait_until("the setting applies", || topics.map(start_of) == [3, 5, 0]);
+    test.advance_ms(24 * HOUR_MS);
+    // A change of any setting saves the wait for the controller's next check.
+    assert_eq!(test.set_on_all_brokers("backup.enable", "false"), 0);
+    wait_until("the day ends", || start_of("idle") == 3);
+}

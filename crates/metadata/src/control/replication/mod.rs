@@ -39,7 +39,6 @@ pub use isolated_leader::LeaderIsolation;
 pub use leader_change_logging::{ElectionReason, LeaderChange};
 pub use reassign::Reassignment;
 pub use replication_defaults::MinInsync;
-pub(crate) use restore::INHERITED_SETTINGS;
 pub use restore::TopicToRestore;
 pub(crate) use topic_name::INTERNAL_TOPICS;
 pub use topic_name::{TOPIC_NAME_BYTES_MAX, check_topic_name, is_internal_topic};

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::{
     BrokerEpoch, BrokerId, LeaderEpoch, ProducerId, TopicId, TopicIdPartition, Uuid,
     backup::{DamagedRange, RestoreSource},
+    deletion_settings::{CLEANUP_POLICY, keeps_most},
     mirror::CutOver,
     remote_log::{RemoteLog, SweepEpoch},
 };
@@ -31,11 +32,6 @@ use crate::{
     replica_placement::place_replicas,
 };
 
-/// The settings that decide which records a topic keeps. If the source's default of one differs
-/// from this cluster's, restored topics get it as their own setting.
-pub(crate) const INHERITED_SETTINGS: [&str; 3] =
-    ["cleanup.policy", "retention.bytes", "retention.ms"];
-
 /// The error of a restore that an operator has ended.
 const CANCELLED: &str = "it was cancelled";
 /// The most ranges that a restore leaves out. Their record must fit into a Raft entry.
@@ -57,7 +53,7 @@ pub struct TopicToRestore {
     pub name: String,
     /// Its settings.
     pub configs: BTreeMap<String, String>,
-    /// The source's defaults of topic settings.
+    /// The source's defaults that it gets as its own settings.
     pub defaults: BTreeMap<String, String>,
     /// Its number of replicas, which is lowered if there are too few brokers.
     pub replication_factor: usize,
@@ -271,22 +267,14 @@ impl Controller {
     }
 
     /// Plans the end of these topics' loading, and the suspension of their retention until a time.
-    /// With `None`, it plans the end of that suspension.
-    pub fn retain_restored(&self, ids: &[TopicId], until_ms: Option<i64>) -> StepResult {
+    pub fn retain_restored(&self, ids: &[TopicId], until_ms: i64) -> StepResult {
         let records = ids.iter().filter_map(|&topic_id| {
             let source_id = self.image.backup().topic(topic_id)?.source_id;
             let state =
-                RestoredTopic { source_id, commits: Vec::new(), retained_until_ms: until_ms };
-            Some(MetadataRecord::RestoredTopic { topic_id, state: until_ms.map(|_| state) })
+                RestoredTopic { source_id, commits: Vec::new(), retained_until_ms: Some(until_ms) };
+            Some(MetadataRecord::RestoredTopic { topic_id, state: Some(state) })
         });
         to_result(Ok(records.collect()))
-    }
-
-    /// Plans to apply `retention.ms` to a topic's restored records, if they are still spared.
-    pub(crate) fn resume_retention(&self, topic: &str) -> Option<MetadataRecord> {
-        let topic_id = self.image.topics().get(topic)?.topic_id();
-        self.image.backup().topic(topic_id)?.retained_until_ms?;
-        Some(MetadataRecord::RestoredTopic { topic_id, state: None })
     }
 
     /// Returns the record that ends the restore of a topic, if this is that topic.
@@ -336,9 +324,13 @@ impl Controller {
         // They name the source's brokers.
         configs.retain(|key, _| !key.ends_with(".replication.throttled.replicas"));
         for (key, value) in &topic.defaults {
-            if self.config.topic_defaults.get(key).is_some_and(|own| own != *value) {
-                configs.entry(key.clone()).or_insert_with(|| value.clone());
-            }
+            configs.entry(key.clone()).or_insert_with(|| value.clone());
+        }
+        // A default of `compact` doesn't apply to a tiered topic, and is invalid as its own policy.
+        if let Some(policy) = configs.get_mut(CLEANUP_POLICY)
+            && enables_tiering(&topic.configs)
+        {
+            *policy = keeps_most(policy, "delete");
         }
         records.push(MetadataRecord::Topic { name: name.clone(), topic_id });
         records.extend(topic_config_records(name, &configs));

@@ -59,7 +59,7 @@ fn a_restore_is_cancelled_in_each_phase_and_only_its_finished_topics_stay() {
         let mut test = restoring(source(false), phase);
         if is_finished {
             let ids = [test.topic_id("topic")];
-            test.play(test.controller.retain_restored(&ids, Some(1))).expect("a plan");
+            test.play(test.controller.retain_restored(&ids, 1)).expect("a plan");
         }
         assert!(test.controller.cancel_restore(&source(true)).response.is_err(), "another one");
         for _ in 0..2 {
