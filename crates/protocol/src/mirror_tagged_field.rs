@@ -309,8 +309,11 @@ pub struct Verification {
     pub partitions: usize,
     /// The number of partitions that are equal.
     pub equal: usize,
-    /// One sentence for each partition that differs.
+    /// One sentence for each partition that differs, and for each topic or write that may be only
+    /// at the source after a promotion.
     pub differences: Vec<String>,
+    /// Whether the controller looks for those. Release 0.3.0 doesn't.
+    pub checks_late_writes: bool,
     /// One sentence for each partition or node that could not be compared.
     pub failures: Vec<String>,
     /// The bytes that were read from the source.

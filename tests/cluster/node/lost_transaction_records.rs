@@ -143,7 +143,7 @@ impl Producer {
 
     /// Ends the transaction, and waits until the coordinator has no marker left to write. It would
     /// write such a marker again after a restart.
-    fn end(&self, node: &Node, commits: bool) {
+    pub fn end(&self, node: &Node, commits: bool) {
         let request = EndTxnRequest::default()
             .with_transactional_id(id())
             .with_producer_id(self.identity.producer_id)

@@ -18,13 +18,14 @@ fn one_application_moves_to_a_second_cluster_and_the_other_stays() {
     let page = fs::read_to_string(root().join("docs/operations/splitting.md")).expect("the page");
     let page = page.replace("old-1:9092", &old.0).replace("new-1:9092", &new.0);
     let variables = blocks(&page, "Choose the topics", "sh").concat();
-    let follow = |block: &str| {
-        for line in block.lines() {
-            let asks = !line.contains(" describe ") && !line.contains(" verify ");
-            let yes = if asks { "--yes" } else { "" };
-            old.check(&format!("{variables}{line} {yes}"), 0, "");
-        }
+    let script = |block: &str| {
+        let confirm = |line: &str| match line.contains(" describe ") || line.contains(" verify ") {
+            true => line.to_owned(),
+            false => line.replace(" -b ", " --yes -b "),
+        };
+        format!("{variables}{}", String::from_iter(block.split_inclusive('\n').map(confirm)))
     };
+    let follow = |block: &str| drop(old.check(&format!("set -e; {}", script(block)), 0, ""));
     old.succeed(&[
         "seq 3 | tidelog produce billing-in --create",
         "seq 3 | tidelog produce orders --create",
@@ -41,7 +42,17 @@ fn one_application_moves_to_a_second_cluster_and_the_other_stays() {
     follow(&blocks(&page, "Switch the clients", "sh").concat());
     new.succeed(&["echo 5 | tidelog produce billing-in"]);
     new.check("echo [$(tidelog consume billing-in --group billing)]", 0, "[2 3 4 5]");
-    follow(&blocks(&page, "Clean up", "sh").concat());
+    let clean_up = blocks(&page, "Clean up", "sh").concat();
+    for (topic, kept, expected, remedy) in [
+        ("billing-in", "[1 2 3 4 late]", "from offset 4 on only at the source", "trim --before 5"),
+        ("billing-new", "[late]", "billing-new, of which this cluster has no copy", "delete"),
+    ] {
+        old.succeed(&[&format!("echo late | tidelog produce {topic} --create")]);
+        old.check(&script(&clean_up), 1, expected);
+        old.check(&format!("echo [$(tidelog consume {topic})]"), 0, kept);
+        old.succeed(&[&format!("tidelog topic {remedy} {topic} --yes")]);
+    }
+    follow(&clean_up);
 
     new.check(
         "echo [$(tidelog consume billing-in --format '%o=%s\\n')]",

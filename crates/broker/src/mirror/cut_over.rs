@@ -19,6 +19,9 @@ use crate::partition::Partition;
 const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(500));
 /// The most transactions that one append aborts.
 const ABORTS_MAX: usize = 1000;
+/// The marker with which a mirror aborts a transaction. No coordinator has that epoch.
+pub(super) const OWN_ABORT: EndTxnMarker =
+    EndTxnMarker { result: TransactionResult::Abort, coordinator_epoch: LeaderEpoch::NONE };
 
 /// Finishes the promotion of the partitions that this node leads. Never returns.
 pub(super) async fn run(mirrors: Arc<Mirrors>) {
@@ -50,12 +53,10 @@ pub(super) fn abort_markers(
     count: usize,
     now_ms: i64,
 ) -> Vec<Entry> {
-    let marker =
-        EndTxnMarker { result: TransactionResult::Abort, coordinator_epoch: LeaderEpoch::NONE };
     let mut open = partition.open_transactions();
     open.sort_by_key(|open| open.first_offset);
     let markers = open.into_iter().take(count).zip(from.0..).map(|(open, offset)| {
-        let mut entry = marker_batch(open.producer, marker, now_ms);
+        let mut entry = marker_batch(open.producer, OWN_ABORT, now_ms);
         entry.assign_offset_and_epoch(Offset(offset), LeaderEpoch::NONE);
         entry
     });

@@ -20,7 +20,7 @@ pub(super) struct LateCommits {
 }
 
 impl LateCommits {
-    /// Returns a problem for each group whose offset has changed, or is ahead of its copy.
+    /// Returns a problem for each group and topic with an offset that is new or ahead of its copy.
     pub fn update(
         &mut self,
         (image, mirror): (&MetadataImage, &str),
@@ -68,7 +68,7 @@ impl LateCommits {
                     it.offset,
                     name_of(image, *id)
                 );
-                problems.entry(group).or_insert(problem(
+                problems.entry((group, topic_id)).or_insert(problem(
                     MirrorProblemKind::SourceWritten,
                     Some(&it.topic),
                     text,

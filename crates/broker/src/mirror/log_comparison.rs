@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use tidelog_metadata::MetadataImage;
 use tidelog_protocol::record_iterator::Records;
 use tidelog_types::{
     BatchHeader, Entry, LeaderEpoch, Offset,
@@ -18,14 +19,16 @@ use tidelog_types::{
 use tokio::time::sleep;
 
 use super::{
-    Mirrors, Source, SourceFetch, SourceFetchResult, SourceOffsetKind, SourcePartition,
-    SourceRecords,
+    Mirrors, Source, SourceFetch, SourceFetchResult, SourceListing, SourceOffsetKind,
+    SourcePartition, SourceRecords,
+    forced_aborts::{self, ForcedAborts},
+    late_writes::REMEDY,
     source_batches::{self, Unusable},
     verify::ComparisonSlot,
 };
 use crate::{
     common::{decompression_limits::DECOMPRESSED_BYTES_MAX, spawn_blocking::spawn_blocking},
-    partition::{Partition, batch_reads::has_records_to_consume},
+    partition::{Partition, batch_reads::has_records_to_consume, replica_manager::Topic},
 };
 
 /// The attempts for one partition, and for one read that returns nothing.
@@ -37,11 +40,12 @@ const KEY_BYTES: i64 = 128;
 
 /// The two logs of one partition.
 pub(super) struct Logs<'a> {
-    pub mirrors: &'a Mirrors,
-    pub slot: &'a ComparisonSlot,
-    pub session: &'a mut dyn Source,
-    pub source: SourcePartition,
-    pub own: &'a Partition,
+    mirrors: &'a Mirrors,
+    /// Counts the bytes that are read from the source.
+    pub slot: Option<&'a ComparisonSlot>,
+    session: &'a mut dyn Source,
+    source: SourcePartition,
+    own: &'a Partition,
     /// The offset at which the comparison ends. It only ever falls.
     pub end: Offset,
     /// The highest log start offset that either side has shown.
@@ -50,8 +54,8 @@ pub(super) struct Logs<'a> {
 
 /// Consecutive batches of one log, each with whether a `read_committed` consumer gets its records.
 #[derive(Default)]
-struct Page {
-    batches: Vec<(Entry, bool)>,
+pub(super) struct Page {
+    pub batches: Vec<(Entry, bool)>,
     next: Offset,
     stable_end: Offset,
 }
@@ -62,15 +66,73 @@ type Latest = Option<(Offset, Option<u64>)>;
 /// The first difference, if there is one, or the reason why the logs could not be compared.
 type Outcome = Result<Option<String>, String>;
 
-impl Logs<'_> {
-    /// Finds a transaction that is open here, although the source has ended it within the copy.
-    pub async fn find_missed_marker(&mut self) -> Outcome {
+impl<'a> Logs<'a> {
+    pub fn new(
+        mirrors: &'a Mirrors,
+        image: &MetadataImage,
+        (session, listing): (&'a mut dyn Source, &SourceListing),
+        (topic, own): (&Topic, &'a Partition),
+    ) -> Result<Logs<'a>, String> {
+        let mirrored = image.mirrors().topic(topic.id).ok_or("the topic was deleted")?;
+        let source = listing.partition((&topic.name, mirrored.source_id), own.id().partition)?;
+        let (start, end) = (Offset::ZERO, Offset(i64::MAX));
+        Ok(Logs { mirrors, slot: None, session, source, own, end, start })
+    }
+
+    /// Finds committed records below the cut-over offset that only the source has, because the
+    /// promotion has aborted them or this cluster has deleted them. Lowers the end to the copy's.
+    pub async fn find_dropped_records(&mut self, cut_over: Offset) -> Outcome {
+        let mut aborts = ForcedAborts::read(self.own, cut_over).await?;
+        self.end = aborts.markers.start;
+        self.read_outcomes(&mut aborts).await?;
+        let [_, end, start] = self.source_offsets().await?;
+        if let Some(lost) = aborts.lost.as_ref().filter(|lost| lost.end > start) {
+            return Ok(Some(format!("{}; {REMEDY}", forced_aborts::describe(lost))));
+        }
+        if aborts.has_open_transaction() {
+            return Err("the source may yet commit a transaction that was aborted here".to_owned());
+        }
+        let last = self.own.log_start_offset().min(self.end).min(end).plus(-1);
+        Ok((start <= last && !self.has_expired_at_source(last).await?).then(|| {
+            format!(
+                "this cluster has deleted the offsets {start} to {last}, which the source keeps; \
+                 check the topic's retention here, and if you don't need those records, delete \
+                 them at the source with `tidelog topic trim`"
+            )
+        }))
+    }
+
+    /// Both clusters delete whole segments, so either may keep expired records for longer.
+    async fn has_expired_at_source(&mut self, offset: Offset) -> Result<bool, String> {
+        let configs = self.session.configs(vec![self.source.topic.clone()]).await?.pop();
+        let configs = configs.ok_or("the source has sent no settings")??.values;
+        let deletes = configs.get("cleanup.policy").is_none_or(|it| it.contains("delete"));
+        let retention_ms = configs.get("retention.ms").and_then(|it| it.parse::<i64>().ok());
+        let Some(retention_ms) = retention_ms.filter(|ms| deletes && *ms >= 0) else {
+            return Ok(false);
+        };
+        let expired = 0..self.mirrors.node.clock.wall_ms().saturating_sub(retention_ms);
+        let page = self.read_source(offset).await?;
+        Ok(page
+            .batches
+            .first()
+            .is_some_and(|it| expired.contains(&it.0.batch_header().max_timestamp)))
+    }
+
+    /// Returns the source's last stable offset, high watermark and log start, read in that order.
+    pub async fn source_offsets(&mut self) -> Result<[Offset; 3], String> {
         let kinds = [SourceOffsetKind::Stable, SourceOffsetKind::End, SourceOffsetKind::Start];
         let mut source = [Offset::ZERO; 3];
         for (offset, kind) in source.iter_mut().zip(kinds) {
             let found = self.session.offsets(kind, vec![self.source.clone()]).await?.pop();
             *offset = found.transpose()?.unwrap_or_default();
         }
+        Ok(source)
+    }
+
+    /// Finds a transaction that is open here, although the source has ended it within the copy.
+    pub async fn find_missed_marker(&mut self) -> Outcome {
+        let source = self.source_offsets().await?;
         let own = self.own.offsets(LeaderEpoch::NONE).map_err(|error| error.to_string())?;
         let ([stable, end, start], first) = (source, own.last_stable_offset);
         // Kafka's last stable offset is never below its log start, even in an open transaction.
@@ -141,9 +203,13 @@ impl Logs<'_> {
             let differing =
                 keys.values().filter(is_settled).filter(|[a, b]| value(*a) != value(*b));
             if let Some((offset, _)) = differing.flatten().flatten().min() {
+                let remedy = match self.own.is_mirrored() {
+                    true => "; delete the topic in this cluster to copy it again",
+                    false => "",
+                };
                 return Ok(Some(format!(
                     "the key of the record at offset {offset} has a different latest value at the \
-                     source; delete the topic in this cluster to copy it again"
+                     source{remedy}"
                 )));
             }
             let Some(next) = hashes.end().checked_add(1) else { return Ok(None) };
@@ -182,7 +248,7 @@ impl Logs<'_> {
         }
     }
 
-    async fn read_source(&mut self, from: Offset) -> Result<Page, String> {
+    pub async fn read_source(&mut self, from: Offset) -> Result<Page, String> {
         let mut attempts = 0;
         loop {
             self.mirrors.await_quota().await;
@@ -192,7 +258,9 @@ impl Logs<'_> {
             let request = SourceFetch { partitions, bytes_max, wait, is_read_committed: true };
             match self.mirrors.fetch_within_quota(self.session, request).await?.pop() {
                 Some(SourceFetchResult::Records(records)) => {
-                    self.slot.update(|progress| progress.bytes += records.batches.len() as u64);
+                    if let Some(slot) = self.slot {
+                        slot.update(|progress| progress.bytes += records.batches.len() as u64);
+                    }
                     self.start = self.start.max(records.log_start_offset);
                     let page = source_page(&records, from)?;
                     attempts += 1;
@@ -214,15 +282,13 @@ impl Logs<'_> {
     }
 
     async fn read_own(&mut self, from: Offset) -> Result<Page, String> {
-        let unreadable =
-            |error: &dyn std::error::Error| format!("cannot read this cluster's log: {error}");
-        let offsets = self.own.offsets(LeaderEpoch::NONE).map_err(|error| unreadable(&error))?;
+        let offsets = self.own.offsets(LeaderEpoch::NONE).map_err(unreadable)?;
         self.start = self.start.max(offsets.log_start_offset);
         let (from, stable_end) = (from.max(offsets.log_start_offset), offsets.last_stable_offset);
-        let mut range = self.own.stable_range(from, stable_end).map_err(|it| unreadable(&it))?;
+        let mut range = self.own.stable_range(from, stable_end).map_err(unreadable)?;
         let mut disk_reads = usize::MAX;
         let read = self.own.read_batches(from, &mut range, PAGE_BYTES, &mut disk_reads).await;
-        let entries = read.map_err(|error| unreadable(&error))?;
+        let entries = read.map_err(unreadable)?;
         let next = entries.last().map_or(range.end_offset, |it| it.batch_header().next_offset());
         let with_outcome = |entry: Entry| {
             let is_committed = has_records_to_consume(&entry.batch_header(), &range.aborts);
@@ -233,6 +299,10 @@ impl Logs<'_> {
         }
         Ok(Page { batches: entries.into_iter().map(with_outcome).collect(), next, stable_end })
     }
+}
+
+pub(super) fn unreadable(error: impl std::error::Error) -> String {
+    format!("cannot read this cluster's log: {error}")
 }
 
 /// Decides the outcome of each batch as a consumer does.

@@ -11,6 +11,7 @@ use tidelog_protocol::mirror_tagged_field::{
 use tidelog_types::{
     Offset, TopicId, TopicIdPartition,
     mirror::{CopyProgress, PeerMirrorRequest, PeerMirrorResponse, Stop, StopCause},
+    recorded_loss::{LossKind, LossReport},
 };
 
 use super::{
@@ -59,6 +60,7 @@ impl Mirrors {
         let (mirror, now_ms) = (find(&image, name)?, self.node.clock.wall_ms());
         let facts = Facts { image: &image, status, progress: &progress, now_ms };
         let (mut problems, mut differences) = (status.problems.clone(), status.differences.clone());
+        problems.splice(0..0, self.recorded_losses(name));
         // The last cycle may have begun before the promotion.
         problems.retain(|it| !mirror.is_promoted || it.kind == MirrorProblemKind::SourceWritten);
         let topics = image.mirrors().topics_of(name);
@@ -89,6 +91,20 @@ impl Mirrors {
             groups_age_ms: status.groups.as_ref().map(|(_, ms)| distance(*ms, now_ms)),
             groups,
         })
+    }
+
+    /// Returns the unacknowledged losses in a mirror's topics.
+    fn recorded_losses(&self, name: &str) -> Vec<MirrorProblem> {
+        let (pending, image) = (self.node.losses.pending(), self.node.image.load());
+        let all = pending.iter().chain(image.losses().map(|loss| &loss.report));
+        let own = all.filter(|LossReport { key, .. }| {
+            let topic = image.mirrors().topic(key.topic_id);
+            matches!(key.kind, LossKind::LateWrites | LossKind::CommitAborted)
+                && topic.is_some_and(|topic| topic.mirror.as_deref() == Some(name))
+        });
+        let by_key = BTreeMap::from_iter(own.map(|it| (&it.key, it.detail.clone())));
+        let kind = MirrorProblemKind::SourceWritten;
+        by_key.into_iter().map(|(key, detail)| problem(kind, Some(&key.topic), detail)).collect()
     }
 
     /// Asks the leaders of a mirror's partitions how far they are.

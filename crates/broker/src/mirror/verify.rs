@@ -1,5 +1,6 @@
 //! Runs `tidelog mirror verify`: each node compares the partitions that it leads with the source's,
-//! for as long as the command asks for the progress.
+//! for as long as the command asks for the progress. After a promotion, the controller then reads
+//! the source once more, to find what only the source has.
 
 use std::{
     collections::BTreeSet,
@@ -8,6 +9,7 @@ use std::{
 };
 
 use tidelog_base::lock;
+use tidelog_metadata::MetadataImage;
 use tidelog_protocol::mirror_tagged_field::Verification;
 use tidelog_types::{
     ErrorCode, Offset, TopicId,
@@ -20,7 +22,7 @@ use tokio::{
 
 use super::{
     Mirrors, RunningMirror, Source, SourceListing,
-    commands::invalid,
+    commands::{find, invalid},
     log_comparison::{ATTEMPTS, Logs, RETRY_DELAY},
     name_of,
     snapshot::list,
@@ -144,9 +146,11 @@ impl Mirrors {
             topics,
             partitions: open.len(),
             is_finished: true,
+            checks_late_writes: true,
             ..Default::default()
         };
         let named = |(id, text): &(_, String)| format!("{}: {text}", name_of(&image, *id));
+        let mut silent = Vec::new();
         for (node, response) in self.broadcast(request).await {
             match response {
                 Ok(PeerMirrorResponse::Verify(progress)) => {
@@ -160,12 +164,11 @@ impl Mirrors {
                     all.is_finished &= progress.is_finished;
                 }
                 Err(refusal @ (ErrorCode::InvalidRequest, _)) => return Err(refusal),
-                other => {
-                    all.failures.extend(other.err().map(|(_, it)| format!("node {node}: {it}")))
-                }
+                other => silent.extend(other.err().map(|(_, it)| format!("node {node}: {it}"))),
             }
         }
         if let Some(first) = open.first().filter(|_| all.is_finished) {
+            all.failures.append(&mut silent);
             all.failures.push(format!(
                 "{} partitions, such as {}, were not compared, because no broker reported a result \
                  as their leader; run the command again",
@@ -174,7 +177,17 @@ impl Mirrors {
             ));
         }
         if all.is_finished {
-            running.hurry.notify_one(); // the command compares the groups next
+            if lock(&running.compared_run).replace(run) != Some(run) {
+                running.hurry.notify_one();
+            }
+            // Before a promotion, the command itself waits for that cycle, to compare the groups.
+            if has_promoted(&image, name)? {
+                let status = running.status.borrow().clone();
+                all.is_finished = status.follows_run == Some(run);
+                let reasons = status.left_at_source.reasons(|it| selection.matches(it));
+                // The command of 0.3.0 succeeds despite failures if all partitions are equal.
+                all.differences.extend(reasons.into_iter().filter(|_| all.is_finished));
+            }
         }
         Ok(all)
     }
@@ -232,18 +245,13 @@ impl Mirrors {
                 (session, listing)
             }
         };
-        let mirrored = image.mirrors().topic(topic.id).ok_or("the topic was deleted")?;
-        let cut_over = image.mirrors().partition(id).cut_over;
-        let mut logs = Logs {
-            mirrors: self,
-            slot: &running.comparison,
-            session: &mut *session,
-            source: listing.partition((&topic.name, mirrored.source_id), id.partition)?,
-            own,
-            end: cut_over.map_or(Offset(i64::MAX), |cut_over| cut_over.offset),
-            start: Offset::ZERO,
+        let mut logs = Logs::new(self, &image, (&mut *session, &listing), (topic, own))?;
+        logs.slot = Some(&running.comparison);
+        let missed = match image.mirrors().partition(id).cut_over {
+            Some(cut_over) => logs.find_dropped_records(cut_over.offset).await?,
+            None => logs.find_missed_marker().await?,
         };
-        let difference = match logs.find_missed_marker().await? {
+        let difference = match missed {
             None if topic.settings.is_compacted() => logs.compare_keys().await?,
             None => logs.compare_batches().await?,
             missed => missed,
@@ -252,4 +260,11 @@ impl Mirrors {
         *slot = Some((session, listing));
         Ok(difference.map_or(Ok(end), Err))
     }
+}
+
+fn has_promoted(image: &MetadataImage, name: &str) -> Result<bool, Rejection> {
+    let mirror = find(image, name)?;
+    Ok(mirror.is_promoted
+        || !mirror.promoted_patterns.is_empty()
+        || image.mirrors().topics_of(name).any(|(_, topic)| topic.promoted_ms.is_some()))
 }

@@ -84,11 +84,12 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
     output::text(&format!(
         "The promoted topics of the mirror {name} stay. This cluster stops reading the source, so \
          it no longer reports writes that still arrive there, and `tidelog mirror verify` can't \
-         compare them.\n"
+         compare them. Run that first if you will delete the source's topics.\n"
     ))?;
-    for problem in describe_one(&mut cluster, &args.name).await?.problems {
-        output::text(&line("problem", &problem.detail))?;
-    }
+    let mirror = describe_one(&mut cluster, &args.name).await?;
+    let problems = mirror.problems.iter().map(|it| line("problem", &it.detail));
+    let differences = mirror.differences.iter().map(|it| line("differs", &it.to_string()));
+    output::text(&String::from_iter(problems.chain(differences)))?;
     if !args.change.should_apply("Delete the mirror?")? {
         return Ok(());
     }

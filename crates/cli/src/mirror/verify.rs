@@ -33,37 +33,34 @@ pub(super) async fn run(args: &VerifyArgs) -> Result<(), Failure> {
     let mut result = compare_records(&mut cluster, args).await?;
     // A controller of 0.2.0 lists no topics, and compares no groups.
     let selects = |topic: &String| args.topics.is_none() || result.topics.contains(topic);
-    let gaps_of = |mirror: &MirrorReport| {
-        // The comparison covers only the offsets that both clusters have.
-        let gaps = mirror
-            .problems
-            .iter()
-            .filter(|it| matches!(it.kind, Kind::Stopped | Kind::Missing | Kind::SourceWritten));
-        Vec::from_iter(
-            gaps.filter(|it| it.topic.as_ref().is_none_or(selects)).map(|it| it.detail.clone()),
-        )
-    };
     let waits_for = |mirror: &MirrorReport| {
         let mut copying = mirror.topics.iter().filter(|it| it.state != TopicState::Promoted);
         let has_groups = copying.any(|topic| result.topics.contains(&topic.name));
-        if !has_groups || !result.differences.is_empty() || !gaps_of(mirror).is_empty() {
+        if !has_groups || !result.differences.is_empty() {
             return None;
         }
         // The offsets of a running group are never equal, so a round since the start must do.
         let behind =
             mirror.groups.iter().find(|it| it.state == GroupState::Behind && selects(&it.topic));
         let behind = behind.filter(|_| !is_newer(mirror.round_age_ms, began_at));
+        let behind = behind.filter(|_| gaps_of(mirror, selects).is_empty());
         outdated(mirror, began_at).or(behind.map(|it| describe(it, mirror)))
     };
     let (mut mirror, late) = wait(&mut cluster, args, waits_for).await?;
-    let mut failures = gaps_of(&mirror);
+    let mut failures = gaps_of(&mirror, selects);
+    let is_promoted =
+        mirror.topics.iter().any(|it| it.state == TopicState::Promoted && selects(&it.name));
+    let outdated = "the controller's release can miss writes at the source since the promotion; \
+                    upgrade all nodes";
+    failures.extend((is_promoted && !result.checks_late_writes).then(|| outdated.to_owned()));
     mirror.groups.retain(|group| selects(&group.topic));
     let differing = mirror.groups.iter().filter(|it| it.state > GroupState::Behind);
     failures.extend(differing.map(|it| describe(it, &mirror)).chain(late));
     failures.extend((result.partitions == 0).then(|| "the mirror has no topic".to_owned()));
-    let is_equal =
-        result.equal == result.partitions && result.differences.is_empty() && failures.is_empty();
     result.failures.append(&mut failures);
+    let is_equal = result.equal == result.partitions
+        && result.differences.is_empty()
+        && result.failures.is_empty();
     match args.output {
         Output::Json => {
             let mut json = json!(result);
@@ -73,7 +70,25 @@ pub(super) async fn run(args: &VerifyArgs) -> Result<(), Failure> {
         Output::Table if is_equal => output::text(&equal_text(&args.name, &result, &mirror))?,
         Output::Table => {}
     }
-    if is_equal { Ok(()) } else { Err(unequal(&args.name, &result)) }
+    if is_equal { Ok(()) } else { Err(unequal(&args.name, &result, is_promoted)) }
+}
+
+/// Names the stopped and missing topics. The comparison covers only what both clusters have.
+fn gaps_of(mirror: &MirrorReport, selects: impl Fn(&String) -> bool) -> Vec<String> {
+    let missing = mirror
+        .problems
+        .iter()
+        .filter(|it| it.kind == Kind::Missing && it.topic.as_ref().is_none_or(&selects));
+    // The list of problems has only the first few, which may all be in other topics.
+    let stopped =
+        mirror.topics.iter().filter(|it| it.state == TopicState::Stopped && selects(&it.name));
+    let stopped = stopped.flat_map(|topic| {
+        let partitions = topic.partitions.iter();
+        partitions.filter_map(|it| {
+            Some(format!("{}-{}: {}", topic.name, it.partition, it.problem.as_ref()?))
+        })
+    });
+    stopped.chain(missing.map(|it| it.detail.clone())).collect()
 }
 
 async fn compare_records(
@@ -209,10 +224,14 @@ fn equal_text(name: &str, result: &Verification, mirror: &MirrorReport) -> Strin
     text
 }
 
-fn unequal(name: &str, result: &Verification) -> Failure {
+fn unequal(name: &str, result: &Verification, is_promoted: bool) -> Failure {
     let Verification { partitions, equal, differences, failures, .. } = result;
     let (all, different) = (count(*partitions as u64, "partition"), differences.len());
     let (text, tip) = match different {
+        _ if is_promoted => (
+            format!("the source of the mirror {name} may have data that this cluster lacks"),
+            "keep the promoted topics in both clusters until this command succeeds",
+        ),
         0 if equal == partitions => (
             format!(
                 "the records that the mirror {name} has copied equal the source's, but other \

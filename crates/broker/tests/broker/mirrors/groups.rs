@@ -127,7 +127,7 @@ fn missing_output_holds_the_groups_back_but_neither_log_starts_nor_a_planned_pro
 }
 
 #[test]
-fn a_streams_group_that_has_not_committed_yet_blocks_every_topic() {
+fn a_streams_group_whose_topics_are_unknown_blocks_every_topic() {
     let (test, source) = with_group();
     source.change(|cluster| {
         cluster.groups.entry("streams".to_owned()).or_default();
@@ -151,7 +151,7 @@ fn a_topic_that_has_gone_back_to_the_source_is_neither_fenced_nor_to_be_produced
     cycle_until(&test, "it is reported", || problems(&test) == [MirrorProblemKind::SourceWritten]);
     let text = describe(&test).problems.remove(0).detail;
     assert!(
-        text.contains("if its application has moved back to the source, delete the topic"),
+        text.contains("if its application has moved back to the source, don't produce them"),
         "{text}"
     );
     assert_eq!(promote(&test, None, true, true).topics, ["topic"]);

@@ -4,6 +4,7 @@ mod changed_sources;
 mod definition;
 mod failovers;
 mod groups;
+mod left_at_source;
 mod memory_source;
 mod promotion;
 mod records;

@@ -8,15 +8,20 @@ use super::*;
 const TWO_DAYS_MS: i64 = 2 * 86_400_000;
 
 #[track_caller]
-fn verify(test: &BrokerTest, run: u64) -> Verification {
+pub fn verify(test: &BrokerTest, run: u64) -> Verification {
+    let result = try_verify(test, run);
+    assert_eq!(result.failures, [""; 0]);
+    result
+}
+
+#[track_caller]
+pub fn try_verify(test: &BrokerTest, run: u64) -> Verification {
     let (request, mut result) = (MirrorRequest::Verify { name: MIRROR.into(), run }, None);
     wait_until("the comparison ends", || {
         result = execute(test, &request).verification.filter(|it| it.is_finished);
         result.is_some()
     });
-    let result = result.expect("it has just ended");
-    assert_eq!(result.failures, [""; 0]);
-    result
+    result.expect("it has just ended")
 }
 
 #[test]

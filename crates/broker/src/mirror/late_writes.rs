@@ -1,0 +1,130 @@
+//! Finds the topics and records that only the source has after a promotion, from its offsets.
+
+use std::{ops::Range, sync::Arc};
+
+use tidelog_metadata::MetadataImage;
+use tidelog_types::{
+    Offset, TopicIdPartition,
+    recorded_loss::{LossKey, LossKind, LossReport},
+};
+
+use super::{differences::Differences, snapshot::SourceState, topics::mirrored_by};
+
+/// What makes `verify` pass again if only the source has some records.
+pub(super) const REMEDY: &str = "stop the producers there, produce the records that you need \
+    again in this cluster, and then delete them at the source with `tidelog topic trim`";
+
+/// What the deletion of the source's topics could lose, according to one cycle.
+#[derive(Debug, Default)]
+pub(super) struct LeftAtSource {
+    /// Each has its topic, unless it concerns all.
+    reasons: Vec<(Option<Arc<str>>, String)>,
+}
+
+impl LeftAtSource {
+    /// Returns the reasons why `verify` must fail for the selected topics.
+    pub fn reasons(&self, selects: impl Fn(&str) -> bool) -> Vec<String> {
+        let selected = self.reasons.iter().filter(|it| it.0.as_deref().is_none_or(&selects));
+        selected.map(|(_, text)| text.clone()).collect()
+    }
+
+    pub fn add(&mut self, topic: Option<&str>, reason: String) {
+        self.reasons.push((topic.map(Arc::from), reason));
+    }
+
+    pub fn add_unchecked(&mut self, topic: Option<&str>, cause: &str) {
+        self.add(topic, format!("cannot check the source for writes since the promotion: {cause}"));
+    }
+
+    /// Adds a topic that the mirror selects, but whose name a promotion has given to this cluster.
+    pub fn add_uncopied(&mut self, topic: &str, differences: &mut Differences) {
+        let text = "These topics are not copied, because they match the --topics of an earlier \
+            `tidelog mirror promote`";
+        differences.add_topic(text, topic);
+        let reason = format!(
+            "the source has the topic {topic}, of which this cluster has no copy; copy it with \
+             another mirror, and leave it out of --topics"
+        );
+        self.add(Some(topic), reason);
+    }
+
+    /// Adds the promoted topics. Returns their late writes, also those that the source has deleted.
+    pub fn add_promoted(
+        &mut self,
+        (image, mirror): (&MetadataImage, &str),
+        state: &SourceState,
+        differences: &mut Differences,
+    ) -> Vec<LossReport> {
+        let mut late = Vec::new();
+        for name in state.listing.topics.keys() {
+            if let Err(cause) = self.add_topic((image, mirror), name, state, &mut late) {
+                self.add_unchecked(Some(name), &cause);
+                let text = "These promoted topics can't be read at the source, so producers that \
+                    still write to them go unnoticed";
+                differences.add_topic(text, name);
+            }
+        }
+        late
+    }
+
+    /// Fails if a partition's offsets are unknown, after it has added the other partitions.
+    fn add_topic(
+        &mut self,
+        (image, mirror): (&MetadataImage, &str),
+        name: &Arc<str>,
+        state: &SourceState,
+        late: &mut Vec<LossReport>,
+    ) -> Result<(), String> {
+        let promoted = mirrored_by(image, mirror, name).filter(|it| it.promoted_ms.is_some());
+        let Some((mirrored, topic)) = promoted.zip(image.topics().get(name)) else { return Ok(()) };
+        let listed = state.listing.topic(name).map_err(|error| format!("topic {name}: {error}"))?;
+        let (is_same, mut result) = (listed.id == mirrored.source_id, Ok(()));
+        for (partition, log) in state.logs_of(name) {
+            let id = TopicIdPartition { topic_id: topic.topic_id(), partition };
+            let mut add = |text: &str| self.add(Some(name), format!("{name}-{partition} {text}"));
+            let is_copy = is_same && partition < mirrored.partitions;
+            let (log, first) = match (log, image.mirrors().partition(id).cut_over) {
+                (Ok(log), _) if !is_copy => (log, log.start),
+                (Ok(log), Some(cut_over)) => (log, cut_over.offset),
+                (Ok(_), None) => {
+                    add("is still being promoted; see `tidelog status`");
+                    continue;
+                }
+                (Err(error), _) => {
+                    result = Err(format!("{name}-{partition}: {error}"));
+                    continue;
+                }
+            };
+            if log.end > first.max(log.start) {
+                let text = describe(first.max(log.start)..log.end, is_same);
+                add(&if is_same { format!("{text}; {REMEDY}") } else { text });
+            } else if log.has_open_transaction {
+                add("has an open transaction at the source; wait until it ends");
+            }
+            let offsets = first..log.end;
+            late.extend((!offsets.is_empty()).then(|| LossReport {
+                key: loss_key(LossKind::LateWrites, mirror, name, id),
+                detail: format!("{name}-{partition} {}", describe(offsets.clone(), is_same)),
+                offsets: vec![offsets],
+                count: 0,
+            }));
+        }
+        result
+    }
+}
+
+pub(super) fn loss_key(kind: LossKind, mirror: &str, topic: &str, id: TopicIdPartition) -> LossKey {
+    let (topic, subject) = (topic.to_owned(), mirror.to_owned());
+    LossKey { kind, topic, topic_id: id.topic_id, partition: Some(id.partition), subject }
+}
+
+fn describe(Range { start, end }: Range<Offset>, is_same_topic: bool) -> String {
+    match is_same_topic {
+        true => format!(
+            "has records from offset {start} on only at the source, where its end offset is {end}"
+        ),
+        false => "has records at the source, which has created the topic again; if its \
+            application has moved back to the source, don't produce them again"
+            .to_owned(),
+    }
+}
