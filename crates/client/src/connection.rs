@@ -3,7 +3,7 @@
 //! This module has no retries, metadata or connection pool. The caller chooses the broker.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     future::poll_fn,
     io,
     ops::RangeInclusive,
@@ -19,13 +19,13 @@ use std::{
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kafka_protocol::{
     messages::{
-        ApiVersionsRequest, ApiVersionsResponse, RequestHeader, ResponseHeader, ShareFetchRequest,
-        ShareFetchResponse,
+        ApiVersionsRequest, ApiVersionsResponse, ConsumerGroupDescribeRequest, GroupId,
+        RequestHeader, ResponseHeader, ShareFetchRequest, ShareFetchResponse,
     },
     protocol::{Encodable, HeaderVersion, Request, StrBytes},
 };
 use tidelog_base::lock;
-use tidelog_protocol::share_groups::with_record_limit;
+use tidelog_protocol::{ApiKey, share_groups::with_record_limit, streams_groups};
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, sleep_until, timeout},
@@ -264,6 +264,24 @@ impl Client {
         let frame = encode_request(request, 1, correlation_id, &self.config.client_id)?;
         let frame = with_record_limit(&frame).expect("an encoded request must be complete");
         decode_response::<ShareFetchRequest>(self.exchange(frame, correlation_id).await?, 1)
+    }
+
+    /// Sends StreamsGroupDescribe in version 0, which the codec lacks. Returns the topics in the
+    /// group's topology, or none if the broker doesn't show it.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub async fn streams_topics(&self, group: GroupId) -> Result<BTreeSet<String>, ClientError> {
+        let correlation_id = self.correlation_ids.fetch_add(1, Ordering::Relaxed);
+        let (api_key, version) =
+            (ApiKey::StreamsGroupDescribe as i16, streams_groups::TWIN_VERSION);
+        let twin = ConsumerGroupDescribeRequest::default().with_group_ids(vec![group]);
+        let mut frame =
+            encode_request(&twin, version, correlation_id, &self.config.client_id)?.to_vec();
+        frame[4..6].copy_from_slice(&api_key.to_be_bytes());
+        let topics =
+            streams_groups::decode_topics(&self.exchange(frame.into(), correlation_id).await?);
+        topics.map_err(|it| ClientError::Undecodable { api_key, version, reason: it.to_string() })
     }
 
     /// Sends a raw, length-prefixed frame whose header carries `correlation_id`. Returns the

@@ -1,5 +1,7 @@
 //! Minimal support for StreamsGroupDescribe (KIP-1071), which the kafka-protocol crate lacks:
-//! enough for a broker without streams groups.
+//! enough for a broker without streams groups, and for a mirror of one that has them.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use kafka_protocol::{
@@ -12,14 +14,16 @@ use crate::{
     ApiKey, RequestHeader,
     encoded_response::{Outgoing, begin_frame},
     error::{Malformed, RequestError},
-    primitive_types::Writer,
+    primitive_types::{Reader, Writer},
     request_schema_check,
 };
 
 /// The version of ConsumerGroupDescribe whose request has the same fields.
-const TWIN_VERSION: i16 = 0;
+pub const TWIN_VERSION: i16 = 0;
 /// The value of `authorized_operations` that means "not requested".
 const AUTHORIZED_OPERATIONS_OMITTED: i32 = i32::MIN;
+/// The most topics in a topology. It bounds the memory of a decoded response.
+const TOPICS_MAX: usize = 100_000;
 
 /// The error entry for a group that cannot be described.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,6 +70,55 @@ pub fn encode(request: &RequestHeader, groups: &[GroupError]) -> Outgoing {
     Outgoing::from_frame(frame)
 }
 
+/// Returns the topics in the topology of a response's first group, or none if it has no topology,
+/// as after an error. `frame` begins with the response header.
+///
+/// # Errors
+/// If the response is malformed.
+pub fn decode_topics(frame: &[u8]) -> Result<BTreeSet<String>, Malformed> {
+    let (reader, mut topics) = (&mut Reader::new(frame), BTreeSet::new());
+    reader.int32()?; // correlation id
+    reader.skip_tagged_fields()?;
+    reader.int32()?; // throttle time
+    reader.required_count(true)?;
+    let error_code = reader.int16()?;
+    for _ in ["error message", "group id", "group state"] {
+        reader.string(true)?;
+    }
+    reader.take(8)?; // group epoch and assignment epoch
+    if error_code != 0 || reader.int8()? < 0 {
+        return Ok(topics);
+    }
+    reader.int32()?; // topology epoch
+    for _ in 0..reader.count(true)?.unwrap_or(0) {
+        reader.string(true)?; // subtopology id
+        // Sources, repartition sinks, changelogs and repartition sources.
+        for has_settings in [false, false, true, true] {
+            for _ in 0..reader.required_count(true)? {
+                topics.insert(reader.owned_text()?);
+                if topics.len() > TOPICS_MAX {
+                    return Err(reader.malformed("a topology has too many topics"));
+                }
+                if has_settings {
+                    skip_topic_settings(reader)?;
+                }
+            }
+        }
+        reader.skip_tagged_fields()?;
+    }
+    Ok(topics)
+}
+
+fn skip_topic_settings(reader: &mut Reader<'_>) -> Result<(), Malformed> {
+    reader.take(6)?; // partitions and replication factor
+    for _ in 0..reader.required_count(true)? {
+        reader.string(true)?;
+        reader.string(true)?;
+        reader.skip_tagged_fields()?;
+    }
+    reader.skip_tagged_fields().map(drop)
+}
+
 #[cfg(test)]
 mod tests {
     use kafka_protocol::protocol::StrBytes;
@@ -92,5 +145,6 @@ mod tests {
         let head = [0, 0, 0, 34, 0, 0, 0, 7, 0, 0, 0, 0, 0, 2];
         let expected = [&head[..], &group, &[0]].concat();
         assert_eq!(encode(&header, &[missing]).to_bytes(), expected);
+        assert_eq!(decode_topics(&expected[4..]), Ok(BTreeSet::new()));
     }
 }

@@ -47,6 +47,9 @@ const VERSIONS: [(ApiKey, i16); 6] = [
     (ApiKey::OffsetFetch, 7),
 ];
 
+/// The key of an API that the codec lacks.
+const STREAMS_GROUP_DESCRIBE: i16 = 89;
+
 /// The responses of a broker with one topic of two records, and the group `g` at offset 1.
 struct Script {
     versions: ApiVersionsResponse,
@@ -56,6 +59,8 @@ struct Script {
     offsets: ListOffsetsResponse,
     groups: ListGroupsResponse,
     committed: OffsetFetchResponse,
+    /// The end of the response to StreamsGroupDescribe, from the group's topology on.
+    topology: &'static [u8],
     /// Replaces the body of one API's responses.
     raw: Option<(ApiKey, Vec<u8>)>,
     /// Replaces the length of each frame.
@@ -141,6 +146,36 @@ fn malformed_records_and_offsets_stop_only_their_own_mirror() {
     let promote = "tidelog mirror promote sound --dry-run";
     commands.wait_for(promote, |preview| preview.contains("g has an open transaction"));
     commands.check("echo [$(tidelog consume sound --group g)]", 0, "[last]");
+}
+
+#[test]
+fn a_streams_group_without_offsets_blocks_only_the_topics_of_its_topology() {
+    // One subtopology has the changelog `a` with a setting, and the other reads `b`.
+    const TOPOLOGY: &[u8] = b"\x01\0\0\0\0\x03\
+        \x020\x01\x01\x02\x02a\0\0\0\0\0\0\x02\x02k\x02v\0\0\x01\0\
+        \x021\x02\x02b\x01\x01\x01\0";
+    fn run_streams(script: &mut Script, topology: &'static [u8]) {
+        script.versions.api_keys.push(ApiVersion::default().with_api_key(STREAMS_GROUP_DESCRIBE));
+        script.groups.groups[0].protocol_type = text("streams");
+        script.committed.topics.clear();
+        script.topology = topology;
+    }
+    let cases: [(&str, Fault, &str); 5] = [
+        ("unrelated", |it| run_streams(it, TOPOLOGY), "changed in the last 5 s"),
+        ("a", |it| run_streams(it, TOPOLOGY), "g still reads a at the source"),
+        ("b", |it| run_streams(it, TOPOLOGY), "g still reads b at the source"),
+        ("hidden", |it| run_streams(it, b"\xff"), "may read hidden"),
+        ("cut", |it| run_streams(it, &TOPOLOGY[..20]), "unexpected end of data"),
+    ];
+    let (files, options) = SourceFiles::new(Options::default());
+    let node = Node::start(options);
+    for (name, fault, expected) in cases {
+        files.write(name, &start_source(name, fault));
+        let line = format!(
+            "tidelog mirror create {name} -y; tidelog mirror promote {name} --dry-run; true"
+        );
+        Commands(node.bootstrap()).check(&line, 0, expected);
+    }
 }
 
 /// The shortest broker in a Metadata response.
@@ -230,6 +265,7 @@ impl Script {
                     .with_name(name())
                     .with_partitions(vec![committed]),
             ]),
+            topology: &[],
             raw: None,
             frame_length: None,
             is_recreated: false,
@@ -244,7 +280,10 @@ impl Script {
             stream.read_exact(&mut length)?;
             let mut frame = vec![0; u32::from_be_bytes(length) as usize];
             stream.read_exact(&mut frame)?;
-            let key = ApiKey::try_from((&frame[..]).get_i16()).expect("a known API");
+            let key = match (&frame[..]).get_i16() {
+                STREAMS_GROUP_DESCRIBE => ApiKey::ConsumerGroupDescribe, // it has the same header
+                key => ApiKey::try_from(key).expect("a known API"),
+            };
             let (version, mut frame) = ((&frame[2..]).get_i16(), Bytes::from(frame));
             let header: RequestHeader = decode(&mut frame, key.request_header_version(version));
             has_fetched |= key == ApiKey::Fetch;
@@ -269,6 +308,9 @@ impl Script {
             ApiKey::ApiVersions => encode(&self.versions, version),
             ApiKey::DescribeConfigs => encode(&self.configs, version),
             ApiKey::ListGroups => encode(&self.groups, version),
+            ApiKey::ConsumerGroupDescribe => {
+                [&array(1, b"\0\0\0\x02g\x07Stable")[..], &[0; 8], self.topology].concat()
+            }
             ApiKey::Metadata => {
                 assert!(!decode::<MetadataRequest>(body, version).allow_auto_topic_creation);
                 let mut response = self.metadata.clone();
@@ -297,7 +339,9 @@ impl Script {
             }
             ApiKey::OffsetFetch => {
                 let mut response = self.committed.clone();
-                if decode::<OffsetFetchRequest>(body, version).require_stable {
+                if decode::<OffsetFetchRequest>(body, version).require_stable
+                    && !response.topics.is_empty()
+                {
                     let partition = &mut response.topics[0].partitions[0];
                     partition.error_code = ErrorCode::UnstableOffsetCommit.code();
                     partition.committed_offset = -1;

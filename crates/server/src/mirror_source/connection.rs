@@ -1,6 +1,7 @@
 //! A connection to one of the source's brokers, the requests that it may carry, and their errors.
 
 use std::{
+    collections::BTreeSet,
     fmt::Display,
     io,
     ops::RangeInclusive,
@@ -12,8 +13,8 @@ use kafka_protocol::{
     messages::{
         ConsumerGroupDescribeRequest, DescribeAclsRequest, DescribeClientQuotasRequest,
         DescribeConfigsRequest, DescribeGroupsRequest, DescribeShareGroupOffsetsRequest,
-        DescribeUserScramCredentialsRequest, FetchRequest, ListGroupsRequest, ListOffsetsRequest,
-        MetadataRequest, OffsetFetchRequest,
+        DescribeUserScramCredentialsRequest, FetchRequest, GroupId, ListGroupsRequest,
+        ListOffsetsRequest, MetadataRequest, OffsetFetchRequest,
     },
     protocol::{Encodable as _, Request},
 };
@@ -23,6 +24,7 @@ use tidelog_client::{
     Client, ClientError, ConnectError, ServedVersions, handshake_any, is_authorization_code,
     is_closed_by_peer,
 };
+use tidelog_protocol::ApiKey;
 use tidelog_types::{BrokerId, ErrorCode};
 
 use super::{Result, session::SourceFile};
@@ -132,15 +134,30 @@ impl Connection {
         let response = self.client.call(request, version).await;
         let response = response.map_err(|failure| explain(file, &self.server, &failure))?;
         self.client.throttle(R::throttle_time_ms(&response).min(THROTTLE_MS_MAX));
-        let bytes = response.compute_size(version).map_err(malformed)?;
-        let bytes_max = file.config.response_bytes_max;
-        if file.received_bytes.fetch_add(bytes, Ordering::Relaxed) > bytes_max {
+        self.count_received(response.compute_size(version).map_err(malformed)?)?;
+        Ok(response)
+    }
+
+    /// Returns the topics of a Streams group (KIP-1071), or none if the source doesn't show them.
+    pub async fn streams_topics(&self, group: GroupId) -> Result<BTreeSet<String>> {
+        if self.versions.newest(ApiKey::StreamsGroupDescribe as i16, 0..=0).is_none() {
+            return Ok(BTreeSet::new());
+        }
+        let topics = self.client.streams_topics(group).await;
+        let topics = topics.map_err(|failure| explain(&self.file, &self.server, &failure))?;
+        self.count_received(topics.iter().map(|it| size_of::<String>() + it.len()).sum())?;
+        Ok(topics)
+    }
+
+    fn count_received(&self, bytes: usize) -> Result<()> {
+        let bytes_max = self.file.config.response_bytes_max;
+        if self.file.received_bytes.fetch_add(bytes, Ordering::Relaxed) > bytes_max {
             return Err(error(format!(
                 "the source has sent more than {bytes_max} bytes of metadata or offsets; let the \
                  mirror's user describe fewer topics and groups"
             )));
         }
-        Ok(response)
+        Ok(())
     }
 }
 

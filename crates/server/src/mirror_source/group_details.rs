@@ -13,7 +13,11 @@ use tidelog_client::{
     request_builders::{GROUP_RESOURCE, config_resource},
 };
 
-use super::{Result, connection::Connection, groups::GROUPS_PER_REQUEST};
+use super::{
+    Result,
+    connection::{Connection, concurrently},
+    groups::GROUPS_PER_REQUEST,
+};
 
 /// The source of a setting that the group itself has (`DYNAMIC_GROUP_CONFIG`).
 const GROUP_CONFIG: i8 = 8;
@@ -60,12 +64,16 @@ pub(super) async fn add_read_topics(
         }
     }
     let streams = running.filter(|it| it.protocol_type.as_str() == "streams");
-    let streams = BTreeSet::from_iter(streams.map(|it| it.group_id.as_str()));
+    let calls =
+        Vec::from_iter(streams.clone().map(|it| broker.streams_topics(it.group_id.clone())));
+    let streams = Vec::from_iter(streams.map(|it| it.group_id.to_string()));
+    let topologies = concurrently(calls).await?;
+    topics.extend(streams.iter().cloned().zip(topologies));
     for group in groups {
-        group.may_read_any_topic = group.offsets.is_empty() && streams.contains(group.id.as_str());
         let Some(read) = topics.remove(&group.id) else { continue };
         let with_offsets = || group.offsets.iter().map(|it| it.topic.clone()).collect();
         group.read_topics = if read.is_empty() { with_offsets() } else { read };
+        group.may_read_any_topic = group.read_topics.is_empty() && streams.contains(&group.id);
     }
     Ok(())
 }
