@@ -201,7 +201,10 @@ fn consequence(partition: &OfflinePartition) -> String {
                  would be lost"
             )
         }
-        Some(0) => "it is empty, so all records would be lost".to_owned(),
+        // Apache Kafka, or a broker that denies DescribeLogDirs, doesn't report a remote log.
+        Some(0) => "it is empty, so all records would be lost, unless they are tiered or in a \
+                    backup"
+            .to_owned(),
         Some(end) => format!("any records from offset {end} on would be lost"),
         None => "the records that it lacks would be lost".to_owned(),
     };

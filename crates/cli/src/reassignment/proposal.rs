@@ -77,9 +77,9 @@ impl Proposal {
         let remedy = match reason {
             SkipReason::NoLeader => {
                 "start the node that has the partition, or list the remaining replicas with \
-                 `tidelog cluster recover`. If the only copy is lost, either delete the topic, or \
-                 start that node on an empty directory with --set node.accept.loss=true and run \
-                 `tidelog cluster recover`"
+                 `tidelog cluster recover`. If the only copy is lost, start that node on an \
+                 empty directory with --set node.accept.loss=true and run `tidelog cluster \
+                 recover`, which keeps tiered records and the topic's other partitions"
             }
             SkipReason::TooFewBrokers => "start or add a node",
             SkipReason::LastInSyncReplica => {

@@ -341,7 +341,7 @@ impl Controller {
         Err(ControllerError::InvalidRequest(format!(
             "node.id {broker_id} has the only complete replica of {}, in another data directory \
              than this one. Start the node with that directory. If the directory is lost for good, \
-             start with node.accept.loss=true to give up those records.",
+             start with node.accept.loss=true to give up the records that only it had.",
             format_partitions(&lost)
         )))
     }

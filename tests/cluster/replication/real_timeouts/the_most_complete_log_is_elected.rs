@@ -16,6 +16,7 @@ use tidelog_tests::{
     external_programs::{files_below, finish, tidelog, wait_until},
     node::{Node, Options},
     status::unwrapped,
+    tiered_log::TieredLog,
     topics::{NewTopic, leader_of, partitions, wait_until_in_sync},
 };
 
@@ -25,6 +26,24 @@ const TOPIC: &str = "orders";
 const ELECTED_WITH_LOSS: &str = "elected the best log; acknowledged records may be lost";
 const TRUNCATED: &str = "truncated records after an unclean election; they are kept";
 const REPORTED: &str = "asks the controller to elect the replica";
+
+#[test]
+fn recover_counts_the_tiered_records_of_a_lost_disk_as_kept() {
+    let store = tempfile::tempdir().unwrap();
+    let options = options().short_sessions().expect_log("no cluster yet");
+    let mut cluster = Cluster::start(3, options.quick_tiering().store_directory(store.path()));
+    NewTopic::on(TOPIC, &[&[2]]).tiered().create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, 1);
+    TieredLog::new(TOPIC).append_and_offload(&cluster[2], "kept", 100);
+    cluster[2].kill();
+    cluster[2].wipe();
+    cluster[2].change(|options| options.set("node.accept.loss", "true"));
+    cluster[2].restart();
+    wait_until("the preview names the remote records", CLUSTER_TIMEOUT, || {
+        let preview = command(&["cluster", "recover", "--dry-run", "-b", &cluster.bootstrap()]);
+        String::from_utf8_lossy(&preview.stdout).contains("the remote store keeps the records")
+    });
+}
 
 #[test]
 fn an_unclean_election_prefers_the_surviving_log_to_empty_replicas() {

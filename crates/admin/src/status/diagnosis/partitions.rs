@@ -71,8 +71,8 @@ fn offline_with_absent_replica(
         QuorumFacts::Leaderless { .. } => finding(format!("bring back {absent}")),
         _ if !has_running => finding(format!(
             "bring back {absent}, and no records are lost. If the disk is lost, so are the \
-             records: start the node on an empty directory with --set node.accept.loss=true, and \
-             then run `tidelog cluster recover`"
+             records that are neither tiered nor in a backup: start the node on an empty \
+             directory with --set node.accept.loss=true, and then run `tidelog cluster recover`"
         )),
         _ => finding(format!(
             "bring back {absent}, and no records are lost. If you can't, review what an unclean \

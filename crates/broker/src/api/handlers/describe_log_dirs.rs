@@ -20,13 +20,11 @@ use tidelog_protocol::{
     RequestError, lost_records_tagged_field::LossReport, remote_log_tagged_field::RemoteLogReport,
     request,
 };
+use tidelog_types::{BrokerId, Offset, TopicIdPartition};
 
 use crate::{
     api::{broker::Broker, request_context::RequestContext},
-    partition::{
-        Partition,
-        replica_manager::{Topic, Topics},
-    },
+    partition::replica_manager::{Topic, Topics},
 };
 
 /// First version with the disk's size (KIP-827).
@@ -46,9 +44,13 @@ pub(crate) fn handle(
     broker.check_topic_items(&context, wanted.map(|topic| 1 + topic.partitions.len()).sum())?;
     let topics = broker.replicas.topics();
     let image = broker.image.load();
-    let image = (context.version() >= TAGGED_FIELDS_FROM).then_some(&**image);
+    let image =
+        (context.version() >= TAGGED_FIELDS_FROM).then_some((&**image, broker.identity.node_id));
     let described = match &request.topics {
-        None => topics.iter().map(|it| described(image, it, it.local_partitions())).collect(),
+        None => topics
+            .iter()
+            .map(|it| described(image, it, it.local_partitions().map(|it| it.id().partition)))
+            .collect(),
         Some(wanted) => named(image, &topics, wanted),
     };
     let mut result = DescribeLogDirsResult::default()
@@ -76,7 +78,7 @@ pub(crate) fn handle(
 /// Describes the requested partitions, each once. Partitions that this broker doesn't host are
 /// omitted, as in Kafka.
 fn named(
-    image: Option<&MetadataImage>,
+    image: Option<(&MetadataImage, BrokerId)>,
     topics: &Topics,
     wanted: &[DescribableLogDirTopic],
 ) -> Vec<DescribeLogDirsTopic> {
@@ -88,35 +90,50 @@ fn named(
         indexes.sort_unstable();
         indexes.dedup();
         let topic = topics.named(name).ok()?;
-        Some(described(image, topic, indexes.iter().filter_map(|index| topic.log(*index))))
+        Some(described(image, topic, indexes.into_iter()))
     });
     described.collect()
 }
 
 /// Describes these replicas. With an `image`, tiered ones get a tagged field for their remote log.
-fn described<'a>(
-    image: Option<&MetadataImage>,
+fn described(
+    image: Option<(&MetadataImage, BrokerId)>,
     topic: &Topic,
-    partitions: impl Iterator<Item = &'a Arc<Partition>>,
+    indexes: impl Iterator<Item = i32>,
 ) -> DescribeLogDirsTopic {
-    let partitions = partitions.map(|partition| {
-        let bytes = i64::try_from(partition.readable_bytes()).unwrap_or(i64::MAX);
-        let image = image.filter(|_| topic.settings.remote_storage_enable);
-        let remote = image.map(|image| remote_log(image, partition).to_tagged_fields());
-        DescribeLogDirsPartition::default()
-            .with_partition_index(partition.id().partition)
+    let image = image.filter(|_| topic.settings.remote_storage_enable);
+    let partitions = indexes.filter_map(|index| {
+        let (id, own) =
+            (TopicIdPartition { topic_id: topic.id, partition: index }, topic.log(index));
+        // On a new disk, an offline replica has no log yet, but its remote records are not lost.
+        let is_offline = |(image, me): (&MetadataImage, BrokerId)| {
+            let state = image.topics().partition(id);
+            state.is_some_and(|it| it.leader.is_none() && it.replicas.contains(&me))
+        };
+        if own.is_none() && !image.is_some_and(is_offline) {
+            return None;
+        }
+        let local_start = own.map(|own| own.log().log_start_offset());
+        let remote = image.map(|(image, _)| remote_log(image, id, local_start).to_tagged_fields());
+        let bytes = own.map_or(0, |own| i64::try_from(own.readable_bytes()).unwrap_or(i64::MAX));
+        let described = DescribeLogDirsPartition::default()
+            .with_partition_index(index)
             .with_partition_size(bytes)
-            .with_offset_lag(partition.lag())
-            .with_unknown_tagged_fields(remote.unwrap_or_default())
+            .with_offset_lag(own.map_or(0, |own| own.lag()));
+        Some(described.with_unknown_tagged_fields(remote.unwrap_or_default()))
     });
     let partitions = partitions.collect();
     let name = TopicName(StrBytes::from_string(topic.name.to_string()));
     DescribeLogDirsTopic::default().with_name(name).with_partitions(partitions)
 }
 
-fn remote_log(image: &MetadataImage, partition: &Partition) -> RemoteLogReport {
-    let local_start = partition.log().log_start_offset();
-    let log = image.remote().log(partition.id());
+fn remote_log(
+    image: &MetadataImage,
+    id: TopicIdPartition,
+    local_start: Option<Offset>,
+) -> RemoteLogReport {
+    let log = image.remote().log(id);
+    let local_start = local_start.or(log.map(|log| log.end())).unwrap_or_default();
     RemoteLogReport {
         remote_bytes: log.map_or(0, |log| log.bytes()),
         remote_end: log.map_or(local_start, |log| log.end()),

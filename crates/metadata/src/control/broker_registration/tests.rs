@@ -245,7 +245,7 @@ fn a_broker_with_an_empty_disk_never_leads_what_it_had() {
     let empty = RegisterBrokerRequest { accepts_loss: false, ..told.clone() };
     let text = "node.id 2 has the only complete replica of alone-1, in another data directory than \
          this one. Start the node with that directory. If the directory is lost for good, start \
-         with node.accept.loss=true to give up those records.";
+         with node.accept.loss=true to give up the records that only it had.";
     assert_eq!(rejection(&test, empty), (ErrorCode::InvalidRequest, text.to_owned()));
     let planned = test.controller.register_broker(&told, &test.own);
     test.play(planned).expect("the id of a broker that is gone");
