@@ -25,6 +25,9 @@ ACTIONS: dict[str, Callable[[Operator], None]] = {action.__name__: action for ac
     split_cluster, elect_uncleanly, damage_follower, damage_chunk)}
 # One round has each action once. Several also tier or promote topics.
 ROUND = [name for name in ACTIONS if name != "upgrade_node"]
+# These come in about the first two thirds of a round, so that a slow machine reaches them too.
+EARLY = dict.fromkeys(["change_one_default", "force_promotion", "split_cluster", "elect_uncleanly",
+                       "damage_follower", "damage_chunk", "restore_drill"], 0.6)
 # What runs between the upgrades of two nodes. The others would meet the old release's own faults.
 DURING_UPGRADE = ["move_replicas", "kill_node", "add_partitions", "start_tiering", "switch_backups",
                   "change_cleanup_policy", "fail_store"]
@@ -68,7 +71,7 @@ class Operations(Run):
             yield from draw.sample(DURING_UPGRADE, ACTIONS_DURING_UPGRADE // nodes)
             yield "upgrade_node"
         while True:
-            for name in draw.sample(ROUND, len(ROUND)):
+            for name in sorted(ROUND, key=lambda name: draw.uniform(0, EARLY.get(name, 1))):
                 if time.monotonic() - self.started > self.arguments.duration:
                     return
                 yield name
