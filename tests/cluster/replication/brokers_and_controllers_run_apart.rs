@@ -127,6 +127,29 @@ fn the_brokers_defaults_apply_to_a_topic_that_is_created_automatically() {
 }
 
 #[test]
+fn status_reports_the_unclean_election_of_a_separate_controller() {
+    let (dir, port) = (tempfile::tempdir().unwrap(), ports::free());
+    let shared = format!(
+        "controller.quorum.bootstrap.servers=localhost:{port}\n\
+         listener.security.protocol.map=CONTROLLER:PLAINTEXT,BROKER:PLAINTEXT"
+    );
+    let mut nodes = [1, 2, 3].map(|id| spawn(dir.path(), id, (id == 3).then_some(port), &shared));
+    nodes.iter_mut().for_each(Node::wait_until_ready);
+    let flags = format!("-b {},{}", nodes[0].bootstrap(), nodes[1].bootstrap());
+    run("topic create orders", &flags);
+    nodes.iter_mut().for_each(|node| node.change(|it| it.expect_log("unclean election")));
+    nodes[0].kill();
+    let (code, text) = run_line(&format!("echo lost | tidelog produce orders {flags}"));
+    assert_eq!(code, 0, "{text}");
+    nodes[1].kill();
+    nodes[0].spawn();
+    wait_until("an election", CLUSTER_TIMEOUT, || {
+        run_line(&format!("tidelog cluster recover --yes {flags}")).1.contains("has a new leader")
+    });
+    wait_for_finding(&flags, "records_lost");
+}
+
+#[test]
 #[ignore = "waits for replica moves and for a node's removal"]
 fn nodes_that_lose_a_role_keep_their_replicas_and_votes_until_those_have_moved() {
     let options = Options::default().expect_node_failures();

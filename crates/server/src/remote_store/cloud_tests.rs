@@ -52,6 +52,31 @@ fn each_mistake_in_the_settings_is_named_without_a_secret() {
     }
 }
 
+#[test]
+fn googles_credentials_are_refused_if_they_cannot_work_or_would_replace_the_machines() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(google::LOGIN_FILE);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    let file = (google::FILE_VARIABLE, path.to_str().unwrap());
+    let machine = (google::CLOUD.instance_credentials, "true");
+    let key = (google::KEY, r#"{"client_email": "", "private_key": "", "private_key_id": ""}"#);
+    let common = [(URL, "gs://bucket"), ("HOME", dir.path().to_str().unwrap())];
+    read(&[&common[..], &[machine]].concat()).unwrap();
+    for (kind, given, expected) in [
+        ("authorized_user", vec![machine], Some("would replace the machine's")),
+        ("authorized_user", vec![machine, file], None),
+        ("external_account", vec![file], Some("of the type external_account")),
+        ("external_account", vec![machine, file, key], None),
+    ] {
+        fs::write(&path, format!(r#"{{"type": "{kind}"}}"#)).unwrap();
+        match (read(&[&common[..], &given].concat()), expected) {
+            (Ok(_), None) => {}
+            (Err(problems), Some(text)) if problems[0].1.contains(text) => {}
+            (result, _) => panic!("{kind}, {given:?}: {result:?}"),
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_file_without_googles_key_is_named_and_not_quoted() {
     let file = tempfile::NamedTempFile::new().unwrap();
