@@ -24,6 +24,7 @@ pub mod mirror_fetch;
 pub mod producer_epoch_snapshot;
 pub mod producer_state;
 pub mod purgatory;
+pub mod repair_progress;
 pub mod replica;
 pub mod share_partition;
 pub mod transactions;
@@ -46,7 +47,10 @@ pub use leader_log_check::{LeaderLogCheck, LeaderLogVerdict};
 pub use producer_epoch_snapshot::PartitionSnapshot;
 pub use producer_state::{ActiveProducer, AppendVerdict, ProducerState};
 pub use purgatory::{OffsetWaits, Purgatory, Ticket, Watchers};
-pub use replica::{FollowerAppendPlan, RecoveredLog, Replica, ScannedBatches};
+pub use repair_progress::{OtherCopies, RepairDeadline};
+pub use replica::{
+    FollowerAppendPlan, OfferVerdict, OfferedBatches, RecoveredLog, Replica, ScannedBatches,
+};
 pub use transactions::{StableRange, Transactions};
 pub use verification::VerificationGuard;
 

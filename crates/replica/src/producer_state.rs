@@ -156,6 +156,10 @@ impl ProducerState {
         self.lost = Some(LostBatches { below, found_ms: now_ms });
     }
 
+    pub(crate) fn lost_below(&self) -> Option<Offset> {
+        self.lost.map(|lost| lost.below)
+    }
+
     /// Returns whether unreadable batches may belong to unexpired producers. If so, the state must
     /// not be written to a snapshot.
     #[must_use]

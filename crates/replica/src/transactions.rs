@@ -249,6 +249,11 @@ impl Transactions {
         self.unknown.get_or_insert(start..lost.end).end = lost.end;
     }
 
+    /// Withdraws the assumption of [`Transactions::end_replay`] that these offsets have none.
+    pub(crate) fn mark_unknown(&mut self, offsets: Range<Offset>) {
+        self.unknown.get_or_insert(offsets);
+    }
+
     /// Ends a replay. If it has found no transaction at all, the lost batches are assumed to have
     /// none either: `read_committed` is the default of many clients that never see one.
     pub(crate) fn end_replay(&mut self) {

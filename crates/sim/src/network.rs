@@ -662,7 +662,7 @@ impl NetworkState {
 /// Returns whether this is a replication request, whose handler is aborted once the sender stops
 /// waiting.
 fn is_replication_request(request: &Request) -> bool {
-    matches!(request, Request::Fetch(_) | Request::DurableOffsets { .. })
+    matches!(request, Request::Fetch(_) | Request::Repair(_) | Request::DurableOffsets { .. })
 }
 
 fn no_response(why: &str) -> RpcError {

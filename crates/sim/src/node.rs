@@ -198,6 +198,7 @@ pub struct Running {
     watch: Timer,
     background: Timer,
     cleanup: Timer,
+    scrub: Timer,
     ping: Timer,
 }
 
@@ -419,6 +420,7 @@ impl Node {
             watch: Timer::default(),
             background: Timer::default(),
             cleanup: Timer::default(),
+            scrub: Timer::default(),
             ping: Timer::default(),
         });
         Ok(())
@@ -508,6 +510,9 @@ impl Running {
         if !disk.hangs {
             self.wal.run_background()?;
             self.cleaner.run()?;
+            while disk.now >= self.scrub.0 {
+                self.scrub.0 = disk.now + self.broker.run_scrub();
+            }
         }
         Ok(self.wal.run_reader()?)
     }

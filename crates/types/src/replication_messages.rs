@@ -247,3 +247,32 @@ pub struct LogConflict {
     /// The epoch in which the sender leads or follows.
     pub leader_epoch: LeaderEpoch,
 }
+
+/// A damaged replica's request for the batches of another replica, in any role.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RepairRequest {
+    /// The partition.
+    pub id: TopicIdPartition,
+    /// The first damaged offset.
+    pub from: Offset,
+    /// The offset after the damage.
+    pub end: Offset,
+}
+
+/// What a replica has at the first offset of a [`RepairRequest`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RepairResponse {
+    /// Committed batches that compaction has not reached.
+    Batches {
+        /// The first batches of the range.
+        batches: Bytes,
+        /// The leader epoch of the record after the range, if the replica has one.
+        epoch_at_end: Option<LeaderEpoch>,
+    },
+    /// The records are compacted, or not known to be committed.
+    Withheld,
+    /// The replica has no intact record from there up to this offset.
+    Missing(Offset),
+    /// The replica may have lost records at unknown offsets, and serves none.
+    Suspect,
+}

@@ -16,6 +16,7 @@ use std::{fmt, ops::Range, sync::Arc};
 use tidelog_journal::{env::FileSystem, error::DiskError};
 use tidelog_types::{Offset, TopicIdPartition};
 
+pub(crate) use self::repair::empty_batches;
 use self::{repair::repair_partition, scan::LossScan};
 use crate::{
     LogObserver, LogSettings, Snapshot, Wal, WalConfig, WalMetrics,

@@ -30,7 +30,9 @@ mod producer_snapshot;
 mod read;
 mod recovery;
 mod retention;
+mod scrubber;
 pub mod segment;
+mod segment_repair;
 mod shared_state;
 mod spill;
 mod thread_waker;
@@ -56,7 +58,9 @@ pub use partition_log::{
     Snapshot, StableAborts,
 };
 pub use read::{cold_read::ColdRead, header_scan::BatchHeaders};
+pub use scrubber::Scrubber;
 pub use segment::{SegmentError, SegmentReader, Segments, SegmentsConfig, SegmentsReport};
+pub use segment_repair::{RepairDone, RepairError, RepairStep, SegmentRepair};
 #[cfg(any(test, feature = "test-fs"))]
 pub use threadless_wal::{SteppedCleaner, SteppedWal};
 pub use topic_names::TopicNames;

@@ -67,6 +67,8 @@ pub(crate) struct LogState {
     /// The number of truncations and resets so far. Other threads compare it to detect that what
     /// they read earlier is stale.
     pub(crate) truncation_count: u64,
+    /// The number of segments repaired so far.
+    pub(crate) repair_count: u64,
     /// The partition's own valid producer snapshots on disk, oldest first.
     pub(crate) snapshots: Vec<SnapshotName>,
     /// Its valid entry in a combined snapshot.
@@ -344,6 +346,11 @@ impl LogState {
     /// Returns whether the log is suspect or has damaged records.
     pub(crate) fn is_damaged(&self) -> bool {
         self.is_suspect || self.damage_above_start().next().is_some()
+    }
+
+    /// Returns a number that grows whenever damaged batches may have been replaced.
+    pub(crate) fn replacement_count(&self) -> u64 {
+        self.truncation_count + self.repair_count
     }
 
     /// Returns the start of the first damaged range above `offset`.

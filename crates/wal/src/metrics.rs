@@ -90,6 +90,14 @@ metrics_table! {
         /// Damaged ranges found in segment files. Should be 0; more means a failing disk.
         pub damaged_ranges: IntCounter = counter("tidelog_wal_damaged_ranges_total");
 
+        // Scrubbing and repairs.
+        /// Bytes of segment files that the background scrub has verified.
+        pub scrub_bytes: IntCounter = counter("tidelog_log_scrub_bytes_total");
+        /// Share of the segment bytes that the current scrub pass has verified, 0 to 1.
+        pub scrub_progress: Gauge = float_gauge("tidelog_log_scrub_progress_ratio");
+        /// Damaged segments that were repaired with records of another replica.
+        pub repaired_segments: IntCounter = counter("tidelog_log_repaired_segments_total");
+
         // Retention and removals.
         /// Segments deleted by retention and DeleteRecords.
         pub dropped_segments: IntCounter = counter("tidelog_log_dropped_segments_total");

@@ -30,6 +30,7 @@ use crate::{
     partition_log::LogObserver,
     read::disk_reader_thread::ColdJob,
     segment::{CompactedSegment, REMOTE_READ_BYTES, SegmentReader},
+    segment_repair::RepairJob,
     thread_waker::ThreadWaker,
     wal_directory::Pairing,
     write::{
@@ -100,6 +101,8 @@ pub(crate) struct WalShared {
     compaction_wanted: Mutex<Option<CompactionTime>>,
     /// The mailbox through which the cleaner hands compacted segments to the spill thread.
     swaps: Mutex<SwapMailbox>,
+    /// The jobs of repairs for the spill thread, at most one for each log.
+    pub(crate) repair_jobs: Mutex<Vec<RepairJob>>,
     disk_full: Mutex<SpaceNeeded>,
     log_start_waits: Mutex<Vec<LogStartWait>>,
     /// The removed partitions, each with the last sequence that belongs to the removed log.
@@ -226,7 +229,7 @@ pub(crate) struct LogInner {
     is_deleting: AtomicBool,
     /// Whether the log's files have been deleted.
     pub(crate) is_deleted: AtomicBool,
-    /// Whether the cleaner is writing files into the log's directory.
+    /// Whether the cleaner or a repair is writing files into the log's directory.
     pub(crate) is_cleaning: AtomicBool,
 }
 
@@ -288,6 +291,7 @@ impl WalShared {
             allows_checkpoint_version_4: AtomicBool::new(false),
             pairing: None,
             swaps: Mutex::default(),
+            repair_jobs: Mutex::default(),
             disk_full: Mutex::default(),
             log_start_waits: Mutex::default(),
             tombstones: Mutex::new(tombstones),
@@ -675,6 +679,11 @@ impl LogInner {
             reported.push(range);
         }
         is_new
+    }
+
+    /// Lets new damage at these offsets be logged again.
+    pub(crate) fn forget_reported(&self, repaired: &Range<Offset>) {
+        lock(&self.reported).retain(|range| !repaired.contains(&range.start));
     }
 
     pub(crate) fn settings(&self) -> LogSettings {

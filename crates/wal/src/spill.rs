@@ -13,6 +13,7 @@ pub(crate) mod plan;
 mod rename_stray_log_dirs;
 mod store_aborts;
 mod swap_compacted;
+mod swap_repaired;
 mod tail_cache_eviction;
 mod unlink_and_trim_files;
 mod write_combined_snapshot;
@@ -174,7 +175,7 @@ impl Spill {
     pub(crate) fn step(&mut self) -> Result<Step, Fatal> {
         let mut pass = match self.pass.take() {
             Some(pass) => pass,
-            None if self.swap_in_compacted()? => return Ok(Step::Worked),
+            None if self.swap_in_compacted()? || self.run_repair_job()? => return Ok(Step::Worked),
             None => {
                 let is_scanning =
                     !self.shared.is_writer_done() && (self.step_retention() | self.measure_some());

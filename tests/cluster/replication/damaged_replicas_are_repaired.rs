@@ -11,8 +11,8 @@ use std::{
 use tidelog_tests::{
     cluster::Cluster,
     cluster_under_load::{Scenario, TOPIC},
-    external_programs::{files_below, run, tidelog},
-    node::{Node, Options},
+    external_programs::{files_below, run, tidelog, wait_until},
+    node::{NODE_TIMEOUT, Node, Options},
     replica_comparison::{CompareMode, assert_agree},
     topics::{NewTopic, partitions, wait_until_in_sync},
 };
@@ -21,14 +21,14 @@ use crate::options;
 
 /// Number of records written to each partition before the corruption.
 const RECORDS: u64 = 1000;
-/// Byte positions to corrupt in the first segment, one per replica. A consumer hits the second
-/// after it has read past the first from the next leader.
+/// Byte positions to corrupt in the first segment, one per replica.
 const DAMAGED_AT: [u64; 2] = [20_000, 150_000];
 /// The filler bytes that record values consist of.
 const VALUE: &[u8] = b"........";
+const REPAIRED: &str = "repaired a segment";
 
 #[test]
-fn damaged_records_are_read_elsewhere_and_replicated_again() {
+fn a_leader_and_a_follower_are_repaired_under_load() {
     let options = options().small_bounds();
     let options = options.expect_log("a segment is damaged: reads of these offsets are refused");
     let mut scenario = Scenario::start(Cluster::start(3, options), &[]);
@@ -46,9 +46,10 @@ fn damaged_records_are_read_elsewhere_and_replicated_again() {
     for (node, position) in [leader, successor].into_iter().zip(DAMAGED_AT) {
         flip_bit(&first_segment(&scenario.cluster[node]), position);
     }
+    scrub_every_second(&scenario.cluster);
     scenario.load.finish_and_verify(&scenario.cluster.bootstrap());
     for node in [leader, successor] {
-        scenario.cluster[node].wait_for_log("copying the leader's log from its start");
+        scenario.cluster[node].wait_for_log(REPAIRED);
     }
     scenario.wait_until_in_sync();
     assert_agree(&mut scenario.cluster, &[(TOPIC, CompareMode::Bytes)]);
@@ -82,9 +83,80 @@ fn damage_that_a_restart_finds_is_repaired_without_a_consumer() {
         }
     }
     cluster[2].restart();
-    cluster[2].wait_for_log("copying the leader's log from its start");
+    cluster[2].wait_for_log(REPAIRED);
     wait_until_in_sync(&cluster, TOPIC, 3);
     assert_agree(&mut cluster, &[(TOPIC, CompareMode::Bytes)]);
+}
+
+#[test]
+fn the_scrub_repairs_a_follower_that_stays_in_the_isr() {
+    for replicas in [&[1, 2][..], &[1, 2, 3]] {
+        let mut cluster = with_old_segments(replicas);
+        let fetched = || cluster[2].metric("tidelog_replication_bytes_in_total").expect("a metric");
+        let state = || partitions(&cluster[1], TOPIC).expect("a response");
+        let (fetched_before, state_before) = (fetched(), state());
+        flip_bit(&first_segment(&cluster[2]), DAMAGED_AT[0]);
+        scrub_every_second(&cluster);
+        cluster[2].wait_for_log(REPAIRED);
+        wait_for_status(&cluster, |text| !text.contains("damaged"));
+        let segment_bytes = fs::metadata(first_segment(&cluster[2])).expect("a segment").len();
+        assert!((1.0..=segment_bytes as f64).contains(&(fetched() - fetched_before)));
+        assert_eq!(state(), state_before, "a removal from the ISR raises the leader epoch");
+        assert_agree(&mut cluster, &[(TOPIC, CompareMode::Bytes)]);
+    }
+}
+
+#[test]
+fn status_offers_to_accept_a_loss_only_once_no_replica_has_the_records() {
+    let mut cluster = with_old_segments(&[1, 2]);
+    let segments = [1, 2].map(|node| first_segment(&cluster[node]));
+    cluster[2].terminate();
+    segments.iter().for_each(|segment| flip_bit(segment, DAMAGED_AT[0]));
+    scrub_every_second(&cluster);
+    wait_for_status(&cluster, |text| {
+        assert!(!text.contains("accept-loss"), "{text}");
+        text.contains("broker 2 may have the records")
+    });
+    cluster[2].restart();
+    wait_for_status(&cluster, |text| {
+        text.contains("no other replica has the records") && text.contains("accept-loss")
+    });
+}
+
+/// Starts three nodes with a partition whose first segment is closed on all these replicas.
+fn with_old_segments(replicas: &[usize]) -> Cluster {
+    let cluster = Cluster::start(3, options().small_bounds().expect_log("damaged"));
+    NewTopic::on(TOPIC, &[replicas]).set("segment.bytes", "1048576").create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, replicas.len());
+    let mut produce = Command::new(tidelog());
+    produce.args(["produce", TOPIC, "-b", &cluster.bootstrap()]);
+    run(produce, &format!("{}\n", ".".repeat(500)).repeat(8000));
+    for node in replicas {
+        let spilled = || cluster[*node].metric("tidelog_wal_spill_bytes_total").expect("a metric");
+        wait_until("the records are in segments", NODE_TIMEOUT, || spilled() > 2e6);
+    }
+    cluster
+}
+
+fn scrub_every_second(cluster: &Cluster) {
+    let mut set = Command::new(tidelog());
+    set.args([
+        "config",
+        "set",
+        "--yes",
+        "log.scrub.interval.ms=1000",
+        "-b",
+        &cluster[1].bootstrap(),
+    ]);
+    run(set, "");
+}
+
+fn wait_for_status(cluster: &Cluster, holds: impl Fn(&str) -> bool) {
+    wait_until("status has the expected finding", NODE_TIMEOUT, || {
+        let mut status = Command::new(tidelog());
+        status.args(["status", "-o", "json", "-b", &cluster[1].bootstrap()]);
+        holds(&String::from_utf8_lossy(&status.output().expect("tidelog runs").stdout))
+    });
 }
 
 /// Returns the path of partition 0's first segment on a running node.

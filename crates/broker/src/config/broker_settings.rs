@@ -388,6 +388,10 @@ settings! {
         /// partition's size, in milliseconds.
         log_retention_check_interval_ms: i64 = "log.retention.check.interval.ms",
             Kind::Long { min: 1, max: i64::MAX }, "300000";
+        /// Time in which the node reads and verifies all its segments in the background, in
+        /// milliseconds. Damage that it finds is repaired from another replica.
+        log_scrub_interval_ms: i64 = "log.scrub.interval.ms",
+            Kind::Long { min: 1000, max: i64::MAX }, "1209600000", dynamic;
         /// Minimum time that the files of a deleted segment stay on disk, in milliseconds. Some
         /// stay for five minutes more, for reuse.
         log_segment_delete_delay_ms: i64 = "log.segment.delete.delay.ms",

@@ -19,6 +19,7 @@ use crate::{
     common::spawn_blocking,
     config::heartbeat_fencing_timeouts::HEARTBEATS_PER_TIMEOUT,
     lifecycle::startup_signal::{MetadataLoopError, StartupSignal},
+    partition::replica_manager::ReplicaManager,
 };
 
 /// How long registration tries to reach a controller before it logs a warning.
@@ -47,6 +48,7 @@ pub(crate) struct LifecycleManager {
     pub registration: RegisterBrokerRequest,
     pub startup: Arc<StartupSignal>,
     pub wal: Wal,
+    pub replicas: Arc<ReplicaManager>,
     pub heartbeat_interval: Duration,
     pub session: Duration,
     /// This broker's own silence timeout, for a controller that sends none.
@@ -154,7 +156,7 @@ impl LifecycleManager {
                 wants_shutdown,
                 is_disk_slow: self.is_disk_slow(),
                 cannot_write: hangs || self.is_disk_full(),
-                damaged: self.wal.damaged_logs(),
+                damaged: self.replicas.beyond_range_repair(self.wal.damaged_logs()),
                 broken_links: Some(broken_links.clone()),
             });
             // Use half a session, so that a new controller still gets a heartbeat in time.

@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// The maximum number of partitions that are listed by name. All are counted.
-const NAMED_MAX: usize = 10;
+pub(super) const NAMED_MAX: usize = 10;
 
 /// The number of partitions on this node, and which of them are damaged.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -72,7 +72,7 @@ impl Partition {
         Some(DurableOffsets { is_damaged: self.log.damage().is_some(), ..held })
     }
 
-    /// Triggers a new report of the durable offsets, so that the leader learns that this log is
+    /// Triggers a new report of the durable offsets, so that the leader learns whether this log is
     /// damaged.
     pub fn report_damage(&self) {
         let state = self.shared.lock();
@@ -327,7 +327,7 @@ impl Partition {
 
 /// Splits the leader's bytes into batches and verifies their checksums. The batches are copies,
 /// because a slice in the tail cache would keep the whole fetch response in memory.
-fn read_batches(pieces: &[Bytes]) -> Result<Vec<Entry>, ApplyError> {
+pub(super) fn read_batches(pieces: &[Bytes]) -> Result<Vec<Entry>, ApplyError> {
     let mut entries = Vec::new();
     for piece in pieces {
         let before = entries.len();

@@ -82,7 +82,9 @@ pub(super) fn replay<P, F>(replica: &mut Replica<P, F>, log: &Log, now_ms: i64) 
         return;
     }
     let lost = match log.headers_from(from) {
-        Ok(found) => {
+        Ok(mut found) => {
+            // A leader appends during the replay after a repair.
+            found.headers.retain(|batch| batch.base_offset < log_end_offset);
             let batches = found.headers.len();
             debug!(
                 partition = log.name(),
@@ -114,7 +116,7 @@ pub(super) fn replay<P, F>(replica: &mut Replica<P, F>, log: &Log, now_ms: i64) 
             warn!(
                 partition, before_offset = %below,
                 "transaction markers may be unreadable: read_committed consumers can't read past \
-                 them, and compaction stops; repair the log and restart the node"
+                 them, and compaction stops, until the log is repaired; see the LogDamaged runbook"
             );
         }
     }

@@ -9,6 +9,7 @@
 mod follower;
 mod leader;
 mod log_conflict_reporter;
+mod range_repair;
 #[cfg(test)]
 mod tests;
 
@@ -67,7 +68,7 @@ pub(crate) struct Replication {
 }
 
 impl Replication {
-    /// Starts the tasks that fetch from leaders, maintain ISRs and report log conflicts.
+    /// Starts the tasks that fetch from leaders, maintain ISRs, report conflicts and repair logs.
     pub fn start(context: ReplicationContext, runtime: &Handle) -> Arc<Replication> {
         let context = Arc::new(context);
         let candidates = Arc::new(ExpansionCandidates::default());
@@ -82,6 +83,7 @@ impl Replication {
         tasks.spawn_on(alter_isr::run_isr_manager(Arc::clone(&context), candidates), runtime);
         tasks.spawn_on(log_conflict_reporter::run_conflict_reporter(Arc::clone(&context)), runtime);
         tasks.spawn_on(run_fetcher_manager(Arc::clone(&context)), runtime);
+        tasks.spawn_on(range_repair::run_repairs(Arc::clone(&context)), runtime);
         Arc::new(Replication { followers, context, tasks: Mutex::new(tasks) })
     }
 

@@ -39,10 +39,11 @@ use crate::{
     node_context::NodeContext,
     partition::{
         compaction_scheduler, replica_manager::ReplicaManager, retention_scheduler::Retention,
+        scrub_scheduler::ScrubStep,
     },
     replication::ReplicationContext,
     share::ShareGroups,
-    startup::{BrokerParts, MetadataComponents, Services, assemble},
+    startup::{BrokerParts, MetadataComponents, Services, assemble, scrub_steps},
     transactions::Transactions,
 };
 
@@ -59,6 +60,7 @@ pub struct SteppedBroker {
     transaction_coordinator: TransactionHandle,
     services: Services,
     retention: Retention,
+    scrub: ScrubStep,
     registered: Receiver<Result<(), MetadataLoopError>>,
     /// Taken when replication starts, which is after registration.
     replication_context: Option<ReplicationContext>,
@@ -87,6 +89,7 @@ impl SteppedBroker {
         wiring.runtime.spawn(async move { leased.lease.watch(me, &image, &replicas, || {}).await });
         SteppedBroker {
             me,
+            scrub: scrub_steps(&wiring.node),
             metadata: SteppedLoop::new(metadata_loop, publisher),
             controller: wiring.node.controller,
             published: wiring.node.image,
@@ -129,6 +132,11 @@ impl SteppedBroker {
             self.service.replicate(context);
         }
         Ok(has_published)
+    }
+
+    /// Runs one step of the scrub, and returns the delay until the next.
+    pub fn run_scrub(&mut self) -> Duration {
+        (self.scrub)()
     }
 
     /// Runs one retention check.

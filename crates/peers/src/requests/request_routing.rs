@@ -59,7 +59,9 @@ async fn send(
         }
         let outgoing = shared.outgoing(raft_id);
         let client = match request {
-            Request::Fetch(_) | Request::DurableOffsets { .. } => outgoing.records(shared),
+            Request::Fetch(_) | Request::Repair(_) | Request::DurableOffsets { .. } => {
+                outgoing.records(shared)
+            }
             _ => Some(&outgoing.requests),
         };
         let client = client.ok_or_else(|| {

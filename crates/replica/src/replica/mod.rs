@@ -3,6 +3,7 @@
 mod follower_role;
 mod leader_role;
 mod mirrored_log;
+mod range_repair;
 mod recovery;
 mod remote_state;
 mod restored_log;
@@ -21,6 +22,7 @@ use tidelog_types::{
 use self::startup_log_comparison::StartupCheck;
 pub use self::{
     follower_role::{FollowerAppendPlan, may_truncate},
+    range_repair::{OfferVerdict, OfferedBatches},
     recovery::{RecoveredLog, ScannedBatches},
     transaction_rules::OPEN_TRANSACTIONS_MAX,
 };

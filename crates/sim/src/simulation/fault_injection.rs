@@ -7,7 +7,7 @@ use rand::{
     rngs::StdRng,
     seq::{IteratorRandom as _, SliceRandom as _},
 };
-use tidelog_metadata::{Reassignment, TopicReference};
+use tidelog_metadata::{Reassignment, TopicReference, record::ConfigResource};
 use tidelog_types::BrokerId;
 use tracing::{info, warn};
 
@@ -296,6 +296,19 @@ impl Simulation {
         if let Some(file) = self.nodes[index].flip(choice, may_damage) {
             info!(file = %file.display(), "flipped a bit on disk");
             self.model.damage.flip(id, &file);
+            if choice.is_multiple_of(2) {
+                self.scrub_every_second();
+            }
+        }
+    }
+
+    pub(super) fn scrub_every_second(&self) {
+        for controller in self.controllers() {
+            controller.broker.set_config(
+                ConfigResource::Broker(None),
+                "log.scrub.interval.ms",
+                "1000",
+            );
         }
     }
 

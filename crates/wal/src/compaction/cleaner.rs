@@ -35,8 +35,8 @@ pub(crate) struct Cleaner {
     /// The origin of the times that are passed to the throttle.
     started: Instant,
     run: Option<CleanerRun>,
-    /// Damaged logs, each with its truncation count when the damage was found. They are skipped
-    /// until the next restart, or until they are replicated again from the leader.
+    /// Damaged logs, each with its replacement count when the damage was found. They are skipped
+    /// until the next restart, or until they are repaired.
     uncleanable: BTreeMap<TopicIdPartition, u64>,
     /// Logs whose last pass retained tombstones because a replica had not fetched them.
     waiting: BTreeMap<TopicIdPartition, WaitingTombstones>,
@@ -169,13 +169,13 @@ impl Cleaner {
             PassError::Unreadable(error) => {
                 metrics.cleaner_failures.inc();
                 self.shared.report_read_error(&pass.log, pass.truncation_count, error);
-                self.uncleanable.insert(pass.log.id, pass.truncation_count);
+                let replacement_count = pass.truncation_count + pass.log.state().repair_count;
+                self.uncleanable.insert(pass.log.id, replacement_count);
                 metrics.cleaner_uncleanable.set(self.uncleanable.len() as i64);
                 tracing::error!(
                     partition = partition(), %error,
                     "stopped compacting a damaged log; follow the LogDamaged runbook. Compaction \
-                     is retried after a restart, or once this node has fetched a new copy of the \
-                     log from the leader"
+                     is retried after a restart, or once the log is repaired"
                 );
             }
         }
@@ -236,16 +236,13 @@ impl Cleaner {
         Some(CleanerRun { time, began, due, pass: None })
     }
 
-    /// Drops logs from the uncleanable set once they have been deleted or truncated for replication
-    /// from the leader.
+    /// Drops logs from the uncleanable set once they have been deleted, truncated or repaired.
     fn prune_uncleanable(&mut self) {
         let logs = self.shared.logs();
-        let is_same = |log: &Arc<LogInner>, truncation_count| {
-            !log.is_removed() && log.state().truncation_count == truncation_count
+        let is_same = |log: &Arc<LogInner>, count| {
+            !log.is_removed() && log.state().replacement_count() == count
         };
-        self.uncleanable.retain(|id, truncation_count| {
-            logs.get(id).is_some_and(|log| is_same(log, *truncation_count))
-        });
+        self.uncleanable.retain(|id, count| logs.get(id).is_some_and(|log| is_same(log, *count)));
         drop(logs);
         self.shared.metrics.cleaner_uncleanable.set(self.uncleanable.len() as i64);
     }

@@ -211,7 +211,9 @@ impl CleanerPass {
             return None;
         }
         let oldest_snapshot = log.state().oldest_snapshot().unwrap_or(Offset(i64::MAX));
-        log.is_cleaning.store(true, Ordering::SeqCst);
+        if log.is_cleaning.swap(true, Ordering::SeqCst) {
+            return None; // a repair is rewriting a segment
+        }
         fence(Ordering::SeqCst); // the pass sees a removal, or the spill thread sees the pass
         let pass = CleanerPass {
             truncation_count,

@@ -160,7 +160,7 @@ fn write_repaired(
 }
 
 /// Returns empty batches that span the offsets in `lost`.
-fn empty_batches(lost: Range<Offset>, leader_epoch: LeaderEpoch) -> Vec<Entry> {
+pub(crate) fn empty_batches(lost: Range<Offset>, leader_epoch: LeaderEpoch) -> Vec<Entry> {
     let (mut batches, mut next) = (Vec::new(), lost.start);
     while next < lost.end {
         let offsets = (lost.end.0 - next.0).min(BATCH_OFFSETS_MAX);

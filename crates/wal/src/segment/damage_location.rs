@@ -12,7 +12,7 @@ use super::{
     SegmentReader,
     log_segment::{Segment, paths_of},
 };
-use crate::files::file_cache::FileCache;
+use crate::{error::ReadError, files::file_cache::FileCache};
 
 /// The segment file to which a damaged offset belongs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,6 +108,18 @@ impl SegmentReader {
         }
         let first = segment.first_interval(files, end, |found| found.end_position() > bytes);
         Some(first.ok()??.base..extent.end())
+    }
+
+    /// Returns the offsets of the segment that holds `offset`, or of the gap that it is in, and the
+    /// size of that segment or of the one before the gap.
+    pub(crate) fn span_of(&self, offset: Offset) -> Option<(Range<Offset>, u64)> {
+        let view = self.open_view().ok()?;
+        let (segment, end) = match self.locate(&view, offset) {
+            Err(ReadError::Damaged { range }) => return Some((range, 0)),
+            located => located.ok()??,
+        };
+        let gap_start = segment.clean_end(self.files()).ok().flatten().filter(|it| *it <= offset);
+        Some((gap_start.unwrap_or(segment.base)..end, segment.bytes(self.files()).unwrap_or(0)))
     }
 
     /// Returns the location of `offset` among the segments in `dir`.

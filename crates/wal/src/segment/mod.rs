@@ -63,7 +63,7 @@ pub(crate) use self::{
     read_region::{FileRegion, REMOTE_READ_BYTES},
     roll::{RollTracker, SegmentLimits},
     summaries::roll_tracker,
-    swap_compacted::{CompactedSegment, CompactedWriter, swap_range_of},
+    swap_compacted::{CompactedSegment, CompactedWriter, discard_output, swap_range_of},
     timestamp_search::{MaxTimestampCandidates, TimestampCandidates},
     verified_reader::{ReadRequest, SegmentRead},
     write::dirty_bytes_of,
@@ -460,14 +460,20 @@ impl Segments {
     fn prepare_segment(&mut self, base: Offset) -> Result<Arc<Segment>, SegmentError> {
         self.close_last()?;
         self.sync_files()?;
-        let fs = Arc::clone(self.files.fs());
-        fs.create_dir_all(&self.dir)
-            .map_err(|error| write_error("cannot create", &self.dir, error))?;
-        // The partition's directory and its ancestors up to the data directory all need a sync.
-        self.dirty_dirs.extend(self.dir.ancestors().take(4).map(Path::to_owned));
+        self.create_dir()?;
         let segment = Arc::new(self.segment(base, Some(SegmentExtent::empty(base))));
         self.incomplete_segment = Some(Arc::clone(&segment));
         Ok(segment)
+    }
+
+    /// Creates the partition's directory if it is missing.
+    pub(crate) fn create_dir(&mut self) -> Result<(), SegmentError> {
+        let created = self.files.fs().create_dir_all(&self.dir);
+        created.map_err(|error| write_error("cannot create", &self.dir, error))?;
+        // The partition's directory and its ancestors up to the data directory all need a sync.
+        self.dirty_dirs.extend(self.dir.ancestors().take(4).map(Path::to_owned));
+        self.write_mark = self.files.write_mark();
+        Ok(())
     }
 
     /// Gives a new segment a recycled file, if there is one of about the previous segment's size. A

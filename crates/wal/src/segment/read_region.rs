@@ -6,7 +6,7 @@ use std::{io, ops::Range};
 use bytes::Bytes;
 use tidelog_journal::{
     buffer_pool::SMALL_STEP_BYTES,
-    env::{DIRECT_ALIGN, File},
+    env::{Caching, DIRECT_ALIGN, File, OpenMode},
 };
 
 use super::log_segment::Segment;
@@ -51,7 +51,13 @@ impl FileRegion {
             limit_read_ahead(files, &*file, start, len);
         }
         let (bytes, is_cached) = match len >= LARGE_BYTES_MIN {
-            true => read_large(files, segment, &*file, start, len)?,
+            true => {
+                let is_first_read = || {
+                    segment.record_scan(start, start + len as u64)
+                        && file.if_cached(start, len).is_none()
+                };
+                read_large(files, segment, &*file, start, len, is_first_read)?
+            }
             // Each reading thread has a heap of its own, which would keep this memory.
             false if len >= SMALL_STEP_BYTES => {
                 let mut buffer = files.buffers().take(len);
@@ -64,6 +70,22 @@ impl FileRegion {
                 bytes.truncate(read);
                 (bytes.into(), true)
             }
+        };
+        Ok(FileRegion { log_id: segment.log_id, start, bytes, is_cached })
+    }
+
+    /// Reads the intervals' bytes from the disk, even if the page cache has them.
+    pub(super) fn read_uncached(
+        files: &FileCache,
+        segment: &Segment,
+        intervals: &[IndexInterval],
+    ) -> io::Result<FileRegion> {
+        let (start, end) = (intervals[0].position, intervals[intervals.len() - 1].end_position());
+        // A cached descriptor would hide that the file is gone.
+        let file = files.fs().open(&segment.log, OpenMode::Read, Caching::Buffered)?;
+        let (bytes, is_cached) = match available_bytes(&*file, start, end - start)? {
+            0 => (Bytes::new(), false),
+            len => read_large(files, segment, &*file, start, len as usize, || true)?,
         };
         Ok(FileRegion { log_id: segment.log_id, start, bytes, is_cached })
     }
@@ -122,8 +144,8 @@ fn remote_read_end(start: u64, len: u64, share: u64) -> u64 {
     (start + len).next_multiple_of(REMOTE_READ_BYTES).max(allowed - allowed % REMOTE_READ_BYTES)
 }
 
-/// Reads a large range, with direct I/O if it is not cached and is read for the first time. Such a
-/// read comes from a consumer that is catching up: caching it would only evict other pages, and
+/// Reads a large range, with direct I/O if `skips_cache`. The first read of an uncached range does.
+/// It comes from a consumer that is catching up: caching it would only evict other pages, and
 /// costs more than the disk read. A repeated read means that there are several consumers, so it
 /// fills the page cache.
 fn read_large(
@@ -132,14 +154,14 @@ fn read_large(
     file: &dyn File,
     start: u64,
     len: usize,
+    skips_cache: impl FnOnce() -> bool,
 ) -> io::Result<(Bytes, bool)> {
     let within = (start % DIRECT_ALIGN as u64) as usize;
     let aligned = (within + len).next_multiple_of(DIRECT_ALIGN);
     let mut buffer = files.buffers().take(aligned);
     let mut read = 0;
     if !segment.unreadable.has_any()
-        && segment.record_scan(start, start + len as u64)
-        && file.if_cached(start, len).is_none()
+        && skips_cache()
         && let Some(direct) = files.read_direct(segment.log_id, &segment.log)?
     {
         read = match direct.read_at(buffer.bytes_mut(), start - within as u64) {
@@ -169,7 +191,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use tidelog_journal::env::{Caching, FileSystem as _, OpenMode, mem::MemFileSystem};
+    use tidelog_journal::env::{FileSystem as _, mem::MemFileSystem};
 
     #[test]
     fn a_remote_read_extends_as_far_as_its_share_of_the_disk_allows() {

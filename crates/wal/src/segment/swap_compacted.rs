@@ -1,5 +1,5 @@
-//! Atomically replaces old segments with their compacted segment. No reader ever sees a partial
-//! result, or old and new together, even after a crash.
+//! Atomically replaces old segments with a compacted or repaired one. No reader ever sees a
+//! partial result, or old and new together, even after a crash.
 //!
 //! The new files are written as `*.cleaned` and synced. Renaming them to `*.swap` records the
 //! intent to replace the offset range in their name. Then the old segments are removed, and finally
@@ -222,6 +222,10 @@ impl CompactedWriter {
 }
 
 impl CompactedSegment {
+    pub(crate) fn offsets(&self) -> Range<Offset> {
+        self.range.base..self.range.end
+    }
+
     /// Returns the end offset of the last segment that this one replaces.
     pub(crate) fn end(&self) -> Offset {
         self.range.end
@@ -272,12 +276,41 @@ impl Segments {
         delay: Duration,
     ) -> Result<bool, SegmentError> {
         self.finish_swap()?;
-        let CompactedSegment { range, interval_bytes, extent, .. } = compacted;
-        let replaced = self.segments_of(range);
+        let replaced = self.segments_of(compacted.range);
         if replaced.is_empty() {
             compacted.discard(&**self.files.fs())?;
             return Ok(false);
         }
+        self.holes_below = self.holes_below.max(compacted.range.end);
+        self.swap_in(&compacted, replaced, delay).map(|()| true)
+    }
+
+    /// Like [`Segments::replace`], for a repaired segment. It adds no holes, and may fill a gap.
+    ///
+    /// # Errors
+    /// As [`Segments::replace`].
+    pub(crate) fn replace_damaged(
+        &mut self,
+        repaired: CompactedSegment,
+        delay: Duration,
+    ) -> Result<bool, SegmentError> {
+        assert!(self.swapping.is_none(), "another swap began during the repair of a segment");
+        let (offsets, replaced) = (repaired.offsets(), self.segments_of(repaired.range));
+        let is_gap = !self.reader.view().segments.iter().any(|it| offsets.contains(&it.base));
+        let is_in_log = self.start_offset() < offsets.end && offsets.end <= self.end_offset();
+        if !is_in_log || (replaced.is_empty() && !is_gap) {
+            return repaired.discard(&**self.files.fs()).map(|()| false);
+        }
+        self.swap_in(&repaired, replaced, delay).map(|()| true)
+    }
+
+    fn swap_in(
+        &mut self,
+        new: &CompactedSegment,
+        replaced: Vec<Arc<Segment>>,
+        delay: Duration,
+    ) -> Result<(), SegmentError> {
+        let CompactedSegment { range, interval_bytes, extent, .. } = *new;
         if extent.open.max_timestamp < 0 {
             self.preserve_age(range, &replaced);
         }
@@ -296,14 +329,13 @@ impl Segments {
             }
         }
         let paths = range.paths(&self.dir, SWAP);
-        let (files, holes) = (&self.files, Holes::Allowed);
+        let files = &self.files;
+        let holes = if range.base < self.holes_below { Holes::Allowed } else { Holes::None };
         let segment =
             Segment::with_paths(files, range.base, paths, interval_bytes, holes, Some(extent));
         let (segment, stage) = (Arc::new(segment), SwapStage::Intended);
-        self.holes_below = self.holes_below.max(range.end);
         self.swapping = Some(Swap { range, segment, replaced, stage, delay });
-        self.finish_swap()?;
-        Ok(true)
+        self.finish_swap()
     }
 
     /// Gives a compacted segment without records the age of the segments that it replaces.
@@ -514,6 +546,16 @@ fn recover_swap_index(
         remove_if_exists(fs, path)?;
     }
     Ok(true)
+}
+
+/// Deletes what a [`CompactedWriter`] for these offsets has written.
+pub(crate) fn discard_output(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    offsets: Range<Offset>,
+) -> Result<(), SegmentError> {
+    let range = ReplacedRange { base: offsets.start, end: offsets.end };
+    range.paths(dir, CLEANED).iter().try_for_each(|path| remove_if_exists(fs, path))
 }
 
 fn discard(fs: &dyn FileSystem, dir: &Path, range: ReplacedRange) -> Result<(), SegmentError> {

@@ -132,6 +132,25 @@ impl SegmentReader {
         Ok(read)
     }
 
+    /// Verifies about `bytes` of the first batches in a range, as the disk has them. Returns the
+    /// offset after them and their size, which is 0 if the range has no whole batch.
+    pub(crate) fn scrub(
+        &self,
+        offsets: Range<Offset>,
+        bytes: u64,
+    ) -> Result<(Offset, u64), ReadError> {
+        let (view, from) = (self.open_view()?, offsets.start);
+        let Some((segment, end)) = self.locate(&view, from)? else { return Ok((from, 0)) };
+        let intervals = self.intervals(segment, end, from, bytes)?;
+        let region = FileRegion::read_uncached(&self.files, segment, &intervals);
+        let region = region.map_err(|error| io_error(segment, end, error))?;
+        let (upper, max_bytes) = (offsets.end.min(end), usize::MAX);
+        let request =
+            ReadRequest { from, upper, max_bytes, at_least_one: true, allows_sendfile: false };
+        let picked = self.pick(&region, &intervals, &request)?;
+        Ok((picked.next, picked.range.len() as u64))
+    }
+
     /// Returns whether the page cache has all that a read from `from` needs.
     pub(crate) fn is_cached(&self, from: Offset, max_bytes: u64) -> bool {
         let Ok(view) = self.open_view() else { return false };

@@ -54,7 +54,7 @@ impl Spill {
 
     /// Evicts a log's cached batches below `end`, so that readers see the compacted segment and not
     /// the old batches.
-    fn evict_below(&mut self, log: &Arc<LogInner>, end: Offset) {
+    pub(super) fn evict_below(&mut self, log: &Arc<LogInner>, end: Offset) {
         let mut bytes = log.state().tail.evict(end.plus(-1)).free();
         self.shared.budget.release(0, bytes);
         // Remove the evicted bytes from the eviction queue, so that they are not counted twice.

@@ -25,6 +25,7 @@ mod remote_disk;
 mod restart_cost;
 mod retention;
 mod segment_recycling;
+mod segment_repair;
 mod spill;
 mod stray_logs;
 pub(crate) mod support;

@@ -24,6 +24,10 @@ use super::{
     planted_bugs::{Rule, without},
     random_crashes::run,
     remote_disk::a_failed_sync_is_not_hidden_by_a_retriable_error,
+    segment_repair::{
+        a_repaired_segment_is_synced, a_truncation_voids_a_repair,
+        damage_is_listed_until_the_swap_is_durable,
+    },
     support::*,
     wal_directory::{
         a_crash_in_a_checkpoint_keeps_the_pairing, a_move_survives_crashes,
@@ -104,7 +108,7 @@ type Case = fn(bool) -> bool;
 /// whether the rule is enabled, and returns whether the WAL behaved correctly.
 #[test]
 fn disabling_any_defence_breaks_its_dedicated_case() {
-    let defences: [(&str, Case); 15] = [
+    let defences: [(&str, Case); 18] = [
         ("the epoch of a frame", a_forged_frame_is_rejected),
         ("what the checkpoint proves", lost_checkpointed_offsets_are_reported),
         ("the checkpoint's name synced again", startup_syncs_the_checkpoint_before_using_it),
@@ -130,6 +134,9 @@ fn disabling_any_defence_breaks_its_dedicated_case() {
         ("the marker after the checkpoint", the_previous_checkpoint_is_refused),
         ("the new WAL before the checkpoint that names it", a_move_survives_crashes),
         ("the list before a free file is deleted", a_failed_roll_keeps_the_listed_file),
+        ("the sync of a repaired segment", a_repaired_segment_is_synced),
+        ("the swap before the damage is cleared", damage_is_listed_until_the_swap_is_durable),
+        ("the truncation count of a repair", a_truncation_voids_a_repair),
     ];
     for (rule, holds_up) in defences {
         assert!(holds_up(true), "{rule}: does not do what it is for");

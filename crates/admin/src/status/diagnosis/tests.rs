@@ -204,6 +204,14 @@ fn a_nodes_own_report_gets_its_remedy() {
         (
             |it| it.cluster.add_problem(2, Kind::DamagedPartitions),
             "partition_damaged",
+            &["broker 2: DETAIL", "LogDamaged"],
+        ),
+        (
+            |it| {
+                it.cluster.add_problem(2, Kind::DamagedPartitions);
+                it.cluster.report_mut(2).is_damage_final = true;
+            },
+            "partition_damaged",
             &["broker 2: DETAIL", "$ tidelog wal accept-loss --data-dir '/data dir'\n"],
         ),
         (

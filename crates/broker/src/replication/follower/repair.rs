@@ -1,4 +1,4 @@
-//! The repair of a follower's damaged log: it checks the leader's log, and then discards its own.
+//! The repair of a whole log: a follower checks the leader's log, and then discards its own.
 
 use tidelog_protocol::batch_validation;
 use tidelog_replica::{LeaderLogCheck, LeaderLogVerdict};
@@ -30,7 +30,7 @@ pub(crate) enum FetchMode {
 
 impl FetchMode {
     /// Returns the position to send in place of the follower's `own`. Returns `None` if the
-    /// metadata for the epoch hasn't arrived, or the log is still being truncated.
+    /// metadata for the epoch hasn't arrived, or the log is still being truncated or repaired.
     pub(crate) fn position(
         &mut self,
         context: &ReplicationContext,
@@ -40,7 +40,9 @@ impl FetchMode {
         let epoch = own.leader_epoch;
         let is_checked = match self {
             FetchMode::Following(known) if *known == epoch => return Some(own),
-            FetchMode::Checking(check) if check.position().leader_epoch == epoch => {
+            FetchMode::Checking(check)
+                if check.position().leader_epoch == epoch && partition.log().damage().is_some() =>
+            {
                 return Some(check.position());
             }
             _ => *self == FetchMode::Discarding(epoch),
@@ -51,6 +53,7 @@ impl FetchMode {
             None => own,
             Some(_) if may_be_elected(context, partition, epoch)? => own,
             Some(_) if is_checked => discard(partition, own)?,
+            Some(_) if context.replicas.repairs.is_expected(partition) => return None,
             Some(damage) => {
                 let check = LeaderLogCheck::new(own, damage.is_suspect);
                 let position = check.position();

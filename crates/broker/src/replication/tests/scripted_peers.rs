@@ -509,6 +509,11 @@ async fn a_damaged_log_is_discarded_unless_its_replica_is_in_the_isr_or_elr() {
 
     let Fixture { context, _events } = Fixture::new(FOLLOWER, &node, |_| None);
     let (new, checked) = (FetchMode::Undecided, FetchMode::Discarding(LeaderEpoch(3)));
+    context.image.store(Arc::new(image(3, &[LEADER], &[])));
+    assert_eq!(new.clone().position(&context, &partition, position), None, "a range repair runs");
+    for failed_at in [0, 5].map(Duration::from_secs) {
+        context.replicas.repairs.with(&partition, |state| state.deadline.on_failure(failed_at));
+    }
     for (mode, leader_epoch, isr, elr, expected) in [
         (&new, 2, &[LEADER][..], &[][..], None), // the image is still in an older epoch
         (&new, 3, &[LEADER, FOLLOWER], &[], Some(1)),

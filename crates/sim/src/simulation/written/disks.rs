@@ -1,8 +1,10 @@
 //! Scenarios in which disks fail, lose writes or damage them, and in which logs are compacted.
 
-use std::{convert::identity, path::PathBuf};
+use std::{convert::identity, path::PathBuf, time::Duration};
 
-use tidelog_types::BATCH_HEADER_LEN;
+use rand::{Rng as _, seq::IteratorRandom as _};
+use tidelog_protocol::batch_validation;
+use tidelog_types::{BATCH_HEADER_LEN, Entry};
 
 use super::{WrittenScenario, steps::ms};
 use crate::{
@@ -67,6 +69,45 @@ pub const SCENARIOS: &[WrittenScenario] = &[
         steps: restart_beside_unknown_damage,
     },
     WrittenScenario {
+        name: "scrub-of-two-replicas",
+        planted_bugs: &[],
+        cluster: |plain| plain.placed_on(&[2, 3], &[1, 2]),
+        steps: repair_every_replica,
+    },
+    WrittenScenario {
+        name: "damage-on-every-replica",
+        planted_bugs: &[],
+        cluster: identity,
+        steps: repair_every_replica,
+    },
+    WrittenScenario {
+        name: "power-loss-during-repairs",
+        planted_bugs: &[],
+        cluster: identity,
+        steps: lose_power_during_repairs,
+    },
+    WrittenScenario {
+        name: "replays-skip-damage-on-every-replica",
+        planted_bugs: &[],
+        cluster: identity,
+        steps: restart_all_with_damage,
+    },
+    WrittenScenario {
+        name: "replays-skip-damaged-transactions",
+        planted_bugs: &[],
+        cluster: Scenario::with_transactions,
+        steps: |world| {
+            world.wait_for(Situation::AbortedRecordSkipped);
+            restart_all_with_damage(world);
+        },
+    },
+    WrittenScenario {
+        name: "damage-in-a-compacted-range",
+        planted_bugs: &[],
+        cluster: |plain| plain.with_topic(1, Cleanup::Compact),
+        steps: copy_a_compacted_log_again,
+    },
+    WrittenScenario {
         name: "leader-commits-damaged-batches",
         planted_bugs: &[],
         cluster: |plain| plain.with_topic(1, Cleanup::Size).placed_on(&[2, 3], &[1, 2]),
@@ -104,14 +145,125 @@ fn commit_damaged_batches(world: &mut Simulation) {
 
 /// No consumer reads the damage, so only the replay after the restart can find it.
 fn restart_with_a_damaged_segment(world: &mut Simulation) {
-    let (node, id) = (world.follower(), world.first_partition(TOPIC));
+    let node = world.follower();
     world.run_for(ms(100));
     wait_for_segment(world, node);
     world.inject(Kill { node, down: ms(50) });
     damage_last_segment(world, node);
+    world.wait_until("the follower is repaired", |world| is_intact(world, node));
+}
+
+/// A copied batch could revive a deleted key, so the follower copies the whole log.
+fn copy_a_compacted_log_again(world: &mut Simulation) {
+    let node = world.follower();
+    for node in world.in_sync(TOPIC) {
+        world.wait_until("it compacts", |world| world.replica(node).log().holes_below().0 > 0);
+    }
+    wait_for_segment(world, node);
+    // A pass in progress could replace the damaged segment.
+    world.inject(Kill { node, down: ms(50) });
+    let segment = segments(world, node).next().expect("the replica must have a segment");
+    let position = BATCH_HEADER_LEN as u64 - 1;
+    world.nodes[node].disk.flip(&segment, position, 0).expect("a segment must have a batch");
+    world.model.damage.flip(world.nodes[node].id, &segment);
+    world.scrub_every_second();
     world.wait_until("the follower has discarded its log", |world| {
-        local_partition(&world.nodes[node], id).is_some_and(|it| it.log().truncation_count() > 0)
+        let replica = local_partition(&world.nodes[node], world.first_partition(TOPIC));
+        replica.is_some_and(|it| it.log().truncation_count() > 0)
     });
+}
+
+/// Only the scrub finds the damage, and the repairs change neither the leader nor the ISR.
+fn repair_every_replica(world: &mut Simulation) {
+    let (nodes, id) = (damage_every_replica(world, ms(600)), world.first_partition(TOPIC));
+    let before = world.model.state(id).partition_epoch;
+    world.is_producing = true;
+    world.scrub_every_second();
+    wait_until_intact(world, &nodes);
+    world.run_for(ms(500));
+    let state = world.model.state(id);
+    ensure!(Check::ScenarioSteps, state.partition_epoch == before, "the repairs led to {state:?}");
+}
+
+/// Each node loses power a few disk calls after it has begun to write a repaired segment.
+fn lose_power_during_repairs(world: &mut Simulation) {
+    let nodes = damage_every_replica(world, ms(600));
+    world.scrub_every_second();
+    let is_rewriting = |world: &Simulation, node: usize| {
+        let (files, id) = (world.nodes[node].disk.files(), world.first_partition(TOPIC));
+        let mut own = files.iter().filter(|file| file.starts_with(partition_directory(id)));
+        own.any(|file| file.extension().is_some_and(|it| it == "cleaned"))
+    };
+    let mut spared = nodes.clone();
+    while !spared.is_empty() {
+        world.wait_until("a repair runs", |world| spared.iter().any(|it| is_rewriting(world, *it)));
+        for node in Vec::from_iter(spared.extract_if(.., |node| is_rewriting(world, *node))) {
+            let calls = world.random.random_range(1..24);
+            world.inject(PowerLossAt { node, calls, down: ms(50) });
+        }
+    }
+    wait_until_intact(world, &nodes);
+}
+
+/// The replays skip the damage, so even the leader must rebuild its state after its repair.
+fn restart_all_with_damage(world: &mut Simulation) {
+    let nodes = damage_every_replica(world, ms(100));
+    world.scrub_every_second(); // for damage that a snapshot covers
+    world.run_for(ms(20));
+    world.inject(PowerLossOfAll { down: ms(50) });
+    wait_until_intact(world, &nodes);
+    world.is_producing = true;
+    world.run_for(ms(500));
+}
+
+/// Produces for a while, and flips a bit in another batch on each replica. Returns their nodes.
+fn damage_every_replica(world: &mut Simulation, produces_for: Duration) -> Vec<usize> {
+    world.run_for(produces_for);
+    let (nodes, id) = (world.in_sync(TOPIC), world.first_partition(TOPIC));
+    (world.is_producing, world.has_consumers) = (false, false);
+    let end = world.model.partitions[&id].committed_end;
+    // Returns the segment and the last position of each batch below `end`, once all are spilled.
+    let batches = |world: &Simulation, node: usize| {
+        let (disk, mut found) = (&world.nodes[node].disk, Vec::new());
+        for segment in segments(world, node) {
+            let mut position = 0;
+            for batch in batch_validation::split(disk.contents(&segment).ok()?.into()) {
+                position += batch.len() as u64;
+                found.push((segment.clone(), position - 1));
+                if batch.batch_header().next_offset() == end {
+                    return Some(found);
+                }
+            }
+        }
+        None
+    };
+    world.wait_until("all have spilled", |world| {
+        nodes.iter().all(|it| batches(world, *it).is_some())
+    });
+    for (turn, &node) in nodes.iter().enumerate() {
+        let batches = batches(world, node).expect("the batches must stay in the segments");
+        let own = batches.iter().skip(turn).step_by(nodes.len()).choose(&mut world.random);
+        let ((segment, position), node) = (own.expect("each needs a batch"), &world.nodes[node]);
+        node.disk.flip(segment, *position, 0).expect("the position must be in the segment");
+        world.model.damage.flip(node.id, segment);
+    }
+    nodes
+}
+
+fn wait_until_intact(world: &mut Simulation, nodes: &[usize]) {
+    for node in nodes {
+        world.wait_until("a replica is repaired", |world| is_intact(world, *node));
+    }
+}
+
+/// Returns whether a running node has only intact segments, and knows that.
+fn is_intact(world: &Simulation, node: usize) -> bool {
+    let is_valid =
+        |it: Entry| batch_validation::crc(&it.header, &it.records) == it.batch_header().crc;
+    let contents = segments(world, node).map(|it| world.nodes[node].disk.contents(it));
+    let replica = local_partition(&world.nodes[node], world.first_partition(TOPIC));
+    replica.is_some_and(|replica| replica.log().damage().is_none())
+        && contents.flatten().all(|bytes| batch_validation::split(bytes.into()).all(is_valid))
 }
 
 /// The follower has the last intact copy of a batch whose damage the leader doesn't know of.
@@ -139,8 +291,12 @@ fn wait_for_segment(world: &mut Simulation, node: usize) {
 }
 
 fn last_segment(world: &Simulation, node: usize) -> Option<PathBuf> {
+    segments(world, node).next_back()
+}
+
+fn segments(world: &Simulation, node: usize) -> impl DoubleEndedIterator<Item = PathBuf> {
     let directory = partition_directory(world.first_partition(TOPIC));
-    world.nodes[node].disk.files().into_iter().rfind(|file| {
+    world.nodes[node].disk.files().into_iter().filter(move |file| {
         file.starts_with(&directory) && file.extension().is_some_and(|it| it == "log")
     })
 }
