@@ -130,6 +130,9 @@ fn preview(offline: &[OfflinePartition]) -> String {
     });
     let mut text = format_table(&columns, rows) + "\n";
     text.extend(offline.iter().map(|it| format!("{}: {}\n", it.name(), consequence(it))));
+    if offline.iter().filter_map(OfflinePartition::expected_leader).any(|it| !it.is_complete) {
+        text += "A transaction whose commit marker is lost may also lose its earlier records.\n";
+    }
     let awaited = BTreeSet::from_iter(offline.iter().flat_map(OfflinePartition::awaited_brokers));
     if !awaited.is_empty() {
         let brokers = broker_list(awaited);
