@@ -93,6 +93,8 @@ metrics_table! {
         // Scrubbing and repairs.
         /// Bytes of segment files that the background scrub has verified.
         pub scrub_bytes: IntCounter = counter("tidelog_log_scrub_bytes_total");
+        /// Segments that the scrub has skipped after an I/O error that shows no damage.
+        pub scrub_errors: IntCounter = counter("tidelog_log_scrub_errors_total");
         /// Share of the segment bytes that the current scrub pass has verified, 0 to 1.
         pub scrub_progress: Gauge = float_gauge("tidelog_log_scrub_progress_ratio");
         /// Damaged segments that were repaired with records of another replica.

@@ -142,7 +142,10 @@ impl Scrubber {
             Err(ReadError::OffsetOutOfRange { log_start_offset: start, .. }) => {
                 (if from < start { start } else { end }, 0)
             }
-            Err(ReadError::Io { .. }) => (reader.span_of(from).map_or(end, |(it, _)| it.end), 0),
+            Err(ReadError::Io { .. }) => {
+                self.shared.metrics.scrub_errors.inc();
+                (reader.span_of(from).map_or(end, |(it, _)| it.end), 0)
+            }
             Err(ReadError::Busy | ReadError::TooManyOpenFiles) => return None,
         };
         assert!(next > from, "the scrub of partition {} stays at offset {from}", log.id);

@@ -337,7 +337,7 @@ impl Node {
                 (NodeProblemKind::CertificateExpired, expired),
                 (NodeProblemKind::CertificateReload, failing),
                 (NodeProblemKind::ForeignSeed, foreign_seed),
-                (NodeProblemKind::UnreadableRecords, skipped_by_compaction(&wal_metrics)),
+                (NodeProblemKind::UnreadableRecords, skipped_records(&wal_metrics)),
                 (NodeProblemKind::ConnectionLimit, limit),
                 (NodeProblemKind::WalDiskTooSmall, wal_space),
             ];
@@ -442,9 +442,10 @@ pub fn wal_config(settings: &BrokerSettings, dir: &Path) -> WalConfig {
     }
 }
 
-fn skipped_by_compaction(metrics: &WalMetrics) -> Option<String> {
+fn skipped_records(metrics: &WalMetrics) -> Option<String> {
     match (metrics.cleaner_uncleanable.get(), metrics.cleaner_unread_batches.get()) {
-        (0, 0) => None,
+        (0, 0) if metrics.scrub_errors.get() == 0 => None,
+        (0, 0) => Some("the scrub has skipped segments that it can't read".to_owned()),
         (0, _) => Some("compaction has left batches unchanged that it can't decode".to_owned()),
         (partitions, _) => Some(format!("{partitions} damaged partitions are not compacted")),
     }
@@ -457,11 +458,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_that_compaction_cannot_decode_is_a_problem() {
+    fn what_compaction_or_the_scrub_skips_is_a_problem() {
         let metrics = WalMetrics::register(&Registry::new()).unwrap();
-        assert_eq!(skipped_by_compaction(&metrics), None);
+        assert_eq!(skipped_records(&metrics), None);
+        metrics.scrub_errors.inc();
+        assert!(skipped_records(&metrics).unwrap().contains("scrub"));
         metrics.cleaner_unread_batches.inc();
-        assert!(skipped_by_compaction(&metrics).unwrap().contains("can't decode"));
+        assert!(skipped_records(&metrics).unwrap().contains("can't decode"));
     }
 
     #[test]
