@@ -222,3 +222,19 @@ fn a_lost_store_is_given_up_with_a_trim_that_deletes_no_local_record() {
     run(&node, &trim);
     assert_eq!(count_remote_records(&node), "180\n");
 }
+
+#[test]
+fn an_acknowledgement_hides_no_damage_that_a_later_verification_finds() {
+    let store = tempfile::tempdir().unwrap();
+    let node = with_remote_records(store.path());
+    let chunk = chunks_in(store.path()).remove(0);
+    run(&node, "tidelog config set backup.enable=true --yes; tidelog backup create");
+    for contents in ["damaged", "damaged in another way"] {
+        fs::write(&chunk, contents).unwrap();
+        assert_eq!(shell(&node, "tidelog backup verify").0, 1);
+        wait_until("an entry is acknowledged", NODE_TIMEOUT, || {
+            let (exit, output) = shell(&node, "tidelog loss acknowledge --all --yes");
+            exit == 0 && output.contains("remote_log_damaged")
+        });
+    }
+}

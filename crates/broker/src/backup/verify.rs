@@ -175,6 +175,10 @@ impl Backups {
     ) {
         let (image, losses, id) = (self.node.image.load(), &self.node.losses, check.id);
         let is_own = image.remote().store().is_some_and(|it| it.prefix == source.prefix);
+        let checked = check.first_offset..if is_finished { check.copy.end } else { check.offset };
+        if is_own {
+            self.store.forget_acknowledged_damage(&image, id, checked.clone());
+        }
         for Damage { unreadable, pack, error, .. } in &check.damage {
             for offsets in unreadable {
                 let is_in_log = pack.is_none()
@@ -196,8 +200,7 @@ impl Backups {
         let is_recent = image.backup().chain().complete == Some(source.point)
             || image.loss(&key).is_some_and(|loss| loss.last_ms < source.point.time_ms);
         if is_own && is_recent && source.point.is_complete && check.damage.is_empty() {
-            let end = if is_finished { check.copy.end } else { check.offset };
-            losses.push(LossChange::Repaired { key, offsets: Some(check.first_offset..end) });
+            losses.push(LossChange::Repaired { key, offsets: Some(checked) });
         }
     }
 

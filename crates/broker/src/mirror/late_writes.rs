@@ -79,6 +79,11 @@ impl LeftAtSource {
         let Some((mirrored, topic)) = promoted.zip(image.topics().get(name)) else { return Ok(()) };
         let listed = state.listing.topic(name).map_err(|error| format!("topic {name}: {error}"))?;
         let (is_same, mut result) = (listed.id == mirrored.source_id, Ok(()));
+        // A new topic reuses the offsets, which an earlier acknowledgement must not cover.
+        let subject = match is_same {
+            true => mirror.to_owned(),
+            false => format!("{mirror}, source topic {}", listed.id),
+        };
         for (partition, log) in state.logs_of(name) {
             let id = TopicIdPartition { topic_id: topic.topic_id(), partition };
             let mut add = |text: &str| self.add(Some(name), format!("{name}-{partition} {text}"));
@@ -103,7 +108,7 @@ impl LeftAtSource {
             }
             let offsets = first..log.end;
             late.extend((!offsets.is_empty()).then(|| LossReport {
-                key: loss_key(LossKind::LateWrites, mirror, name, id),
+                key: loss_key(LossKind::LateWrites, &subject, name, id),
                 detail: format!("{name}-{partition} {}", describe(offsets.clone(), is_same)),
                 offsets: vec![offsets],
                 count: 0,

@@ -1,6 +1,6 @@
 //! Records the damage of remote logs in the cluster's list of losses, and looks it up there.
 
-use std::ops::Range;
+use std::{ops::Range, slice};
 
 use tidelog_metadata::MetadataImage;
 use tidelog_types::{
@@ -12,6 +12,7 @@ use super::{RemoteError, RemoteStore};
 
 /// The subject of offsets that no object should have. No replica can repair them.
 const GAP: &str = "gap";
+const ALL_OFFSETS: Range<Offset> = Offset::ZERO..Offset(i64::MAX);
 
 impl RemoteStore {
     /// Records the offsets that an error names. Returns false if the remote log has none of them.
@@ -39,12 +40,39 @@ impl RemoteStore {
         }));
         true
     }
+
+    /// Ends the acknowledgement of offsets that a verification has read. Their objects may have
+    /// been put back since, and new damage there must be repaired. Open entries stay unchanged.
+    pub fn forget_acknowledged_damage(
+        &self,
+        image: &MetadataImage,
+        id: TopicIdPartition,
+        offsets: Range<Offset>,
+    ) {
+        let Some(key) = image.remote().log(id).and_then(|_| damage_key(image, id)) else { return };
+        let pending = self.losses.pending();
+        let pending = pending.iter().filter(|it| it.key == key).flat_map(|it| &it.offsets);
+        let mut open = pending.chain(recorded_damage(image, id));
+        if open.all(|it| it.end <= offsets.start || offsets.end <= it.start) {
+            self.losses.push(LossChange::Repaired { key, offsets: Some(offsets) });
+        }
+    }
 }
 
 /// Returns the offsets of a remote log whose objects are recorded as missing or damaged.
 pub(crate) fn recorded_damage(image: &MetadataImage, id: TopicIdPartition) -> &[Range<Offset>] {
     let key = image.losses().next().and_then(|_| damage_key(image, id));
     key.and_then(|key| image.loss(&key)).map_or(&[], |loss| &loss.report.offsets)
+}
+
+/// Returns the offsets that local retention must keep. While the list is full, the damage that it
+/// lacks may be anywhere.
+pub(crate) fn offsets_to_keep(image: &MetadataImage, id: TopicIdPartition) -> &[Range<Offset>] {
+    let overflow = image.losses().next().map(|_| LossReport::overflow(LossKind::RemoteLogDamaged));
+    match overflow.is_some_and(|overflow| image.loss(&overflow.key).is_some()) {
+        true => slice::from_ref(&ALL_OFFSETS),
+        false => recorded_damage(image, id),
+    }
 }
 
 /// Returns the key of a remote log's entry, unless its topic was deleted.
@@ -56,4 +84,27 @@ pub(crate) fn damage_key(image: &MetadataImage, id: TopicIdPartition) -> Option<
         partition: Some(id.partition),
         subject: String::new(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tidelog_metadata::Controller;
+    use tidelog_types::TopicId;
+
+    use super::*;
+
+    #[test]
+    fn local_retention_keeps_everything_while_the_list_lacks_some_damage() {
+        let id = TopicIdPartition { topic_id: TopicId::ZERO, partition: 0 };
+        for (kind, kept) in
+            [(LossKind::RemoteLogDamaged, Some(&ALL_OFFSETS)), (LossKind::LateWrites, None)]
+        {
+            let full = [LossChange::Found(LossReport::overflow(kind))];
+            let records = Controller::new(Arc::default()).change_losses(&full, 1);
+            let (image, _) = MetadataImage::default().apply(&records, 1);
+            assert_eq!(offsets_to_keep(&image, id).first(), kept);
+        }
+    }
 }

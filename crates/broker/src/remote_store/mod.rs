@@ -26,7 +26,7 @@ pub use self::{
     reader::RemoteRead,
 };
 pub(crate) use self::{
-    damage_reports::{damage_key, recorded_damage},
+    damage_reports::{damage_key, offsets_to_keep, recorded_damage},
     log_objects::LogFolder,
     pacer::Pacer,
     reader::{LogReader, RemoteReader},

@@ -14,7 +14,7 @@ use super::{Tiering, repair, upload};
 use crate::{
     common::spawn_blocking::spawn_blocking,
     partition::{Partition, remote_log::TierStatus, replica_manager::Topic},
-    remote_store::{LogReader, RemoteError, recorded_damage},
+    remote_store::{LogReader, RemoteError, offsets_to_keep},
 };
 
 /// Work on one partition, with the store or the controller. A job may wait long for its turn, so
@@ -176,7 +176,7 @@ async fn apply_manifest(tiering: &Tiering, partition: &Arc<Partition>) -> Result
         }
         None => PartitionSnapshot::default(),
     };
-    partition.set_remote_damage(recorded_damage(&tiering.node.image.load(), partition.id()));
+    partition.set_remote_damage(offsets_to_keep(&tiering.node.image.load(), partition.id()));
     let partition = Arc::clone(partition);
     match spawn_blocking(move || partition.apply_manifest(log, snapshot)).await {
         Ok(Ok(())) => Ok(()),

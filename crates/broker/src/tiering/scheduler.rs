@@ -18,7 +18,7 @@ use super::{
 use crate::{
     config::{NodeSettings, dynamic_config},
     partition::{Partition, remote_log::TierStatus},
-    remote_store::{Activity, recorded_damage},
+    remote_store::{Activity, offsets_to_keep, recorded_damage},
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -140,7 +140,7 @@ impl Scheduler {
     ) -> Option<TierStatus> {
         let image = self.tiering.node.image.load();
         let damage = recorded_damage(&image, partition.id());
-        partition.set_remote_damage(damage);
+        partition.set_remote_damage(offsets_to_keep(&image, partition.id()));
         let (status, now, id) = (partition.tier_status()?, Instant::now(), partition.id());
         let tiering = &self.tiering;
         let schedule = self.partitions.entry(id).or_insert_with(|| Schedule::new(tiering, now));

@@ -60,3 +60,20 @@ fn verify_fails_if_it_cannot_rule_out_late_commits() {
     });
     assert!(verify(&test, 3).differences.concat().starts_with("the group group has committed"));
 }
+
+#[test]
+fn each_topic_that_the_source_creates_again_is_a_loss_of_its_own() {
+    let source = MemorySource::with_topics(&["topic"], &[]);
+    let test = mirroring(&source);
+    force(&test, None);
+    for (run, records) in [(1, 9), (2, 3)] {
+        source.change(|cluster| {
+            cluster.create_topic("topic", &[]);
+            cluster.log("topic").fill(records);
+        });
+        try_verify(&test, run);
+    }
+    let problems = describe(&test).problems;
+    let losses = problems.iter().filter(|it| it.detail.contains("created the topic again"));
+    assert_eq!(losses.count(), 2, "{problems:?}");
+}
