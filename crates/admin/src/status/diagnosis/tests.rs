@@ -194,7 +194,7 @@ fn failures_with_the_remote_store_are_problems_and_lag_is_a_warning() {
         },
         "remote_sweep_failing remote_log_damaged remote_store_failing no_remote_store \
          (remote_upload_lagging)",
-        &["broker 2: DETAIL", "`tidelog topic trim`", "set remote.storage.url"],
+        &["broker 2: DETAIL", "`tidelog group reset`", "set remote.storage.url"],
     )]);
 }
 

@@ -79,8 +79,11 @@ fn a_consumer_at_the_source_blocks_only_its_topics_and_its_later_commits_are_rep
     let (test, source) = with_group();
     source.change(|cluster| cluster.running.insert("group"));
     assert_eq!(promote_planned(&test, Some("other"), false), None);
-    let obstacle = promote_planned(&test, None, false).expect("a refusal");
-    assert!(obstacle.starts_with("the group group still reads topic at the source"), "{obstacle}");
+    // A cycle that began before that promotion may still wait for the other topic.
+    wait_until("the group is the obstacle", || {
+        let obstacle = promote_planned(&test, None, false).expect("a refusal");
+        obstacle.starts_with("the group group still reads topic at the source")
+    });
     source.change(|cluster| cluster.running.clear());
     assert_eq!(promote_planned(&test, None, false), None);
     commit_as_sarama(&test, 8);
