@@ -53,7 +53,7 @@ impl Loss {
     }
 
     /// Returns what the list of recorded losses must know after an update. A reused id has an entry
-    /// of its own, because it is news even if the loss was acknowledged.
+    /// of its own, so that an acknowledgement of the loss does not hide it.
     pub fn changes(&self, current: &State) -> Vec<LossChange> {
         let reuse =
             LossKey { subject: format!("{}, reused", self.key.subject), ..self.key.clone() };
