@@ -1,8 +1,9 @@
 //! Tests the web console in headless Chromium. `node/console.js` has the steps and their checks.
 
 use tidelog_tests::{
-    cluster::Cluster, interactive_process::InteractiveProcess, producer_load::Load,
-    schema_registry::SchemaRegistry, status::run_line, topics::wait_until_in_sync,
+    cluster::Cluster, interactive_process::InteractiveProcess, node::Options, producer_load::Load,
+    registry::Registry, schema_registry::SchemaRegistry, status::run_line,
+    topics::wait_until_in_sync,
 };
 
 use crate::{kafkajs::kafkajs, quick_groups};
@@ -47,4 +48,14 @@ fn a_user_runs_a_cluster_under_load_from_the_console() {
     run(&["hasRecovered", "deleteGroup", "deleteTopic"]);
     browser.finish();
     load.finish_and_verify(&bootstrap);
+}
+
+#[test]
+fn a_user_checks_and_registers_schemas_in_the_console() {
+    let (node, registry) = Registry::start(Options::default().set("console.write", "true"));
+    let mut program = kafkajs("console.js");
+    program.arg(format!("http://127.0.0.1:{}/console/", node.admin_port()));
+    let mut browser = InteractiveProcess::start(program);
+    assert_eq!(browser.request(&format!("schemas {}", registry.url())), "ok");
+    browser.finish();
 }

@@ -522,6 +522,19 @@ impl Node {
         threads.flatten().filter_map(time).sum()
     }
 
+    /// Returns the `/proc` folders of the broker's child processes.
+    pub fn child_processes(&self) -> Vec<PathBuf> {
+        let line = format!("\nPPid:\t{}\n", self.pid());
+        let is_child =
+            |it: &PathBuf| fs::read_to_string(it.join("status")).is_ok_and(|it| it.contains(&line));
+        fs::read_dir("/proc")
+            .expect("Linux")
+            .flatten()
+            .map(|it| it.path())
+            .filter(is_child)
+            .collect()
+    }
+
     /// Returns the number of file descriptors that the broker has open.
     pub fn open_files(&self) -> usize {
         fs::read_dir(format!("/proc/{}/fd", self.pid())).expect("the broker runs").count()

@@ -1,8 +1,8 @@
 //! A schema registry on loopback that serves fixed schemas, and counts its requests.
 
 use std::{
-    io::{BufRead as _, BufReader, Write as _},
-    net::TcpListener,
+    io::{BufRead as _, BufReader, Read as _, Write as _},
+    net::{TcpListener, TcpStream},
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -50,8 +50,7 @@ impl SchemaRegistry {
         let counted = Arc::clone(&requests);
         thread::spawn(move || {
             for socket in listener.incoming().flatten() {
-                let lines = BufReader::new(&socket).lines().map_while(Result::ok);
-                let head = String::from_iter(lines.take_while(|line| !line.is_empty()));
+                let head = read_request(&socket);
                 let target = head.split(' ').nth(1).unwrap_or_default();
                 let path = target.split('?').next().unwrap_or_default();
                 let found = responses.iter().find(|it| it.0 == target || it.0 == path);
@@ -75,4 +74,14 @@ impl SchemaRegistry {
     pub fn requests(&self) -> usize {
         self.requests.load(Ordering::SeqCst)
     }
+}
+
+/// Returns the request line. Reads the body too, because unread bytes would reset the connection.
+fn read_request(socket: &TcpStream) -> String {
+    let mut input = BufReader::new(socket);
+    let lines = (&mut input).lines().map_while(Result::ok);
+    let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+    let length = head.iter().find_map(|it| it.strip_prefix("content-length: ")?.parse().ok());
+    let _ = input.read_exact(&mut vec![0; length.unwrap_or(0)]);
+    head.into_iter().next().unwrap_or_default()
 }

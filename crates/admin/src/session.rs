@@ -25,6 +25,7 @@ pub use crate::{
     config::{requests::Mode, settings::Change, units::parse_setting},
     consume::{
         partition_buffer::{PartitionBuffer, TransactionMark},
+        recent_records::RecentRecords,
         topic_reader::{Chunk, FailedPartition, ReadLimits, Reader},
     },
     offset_argument::{Position, local_time, parse as parse_position},
@@ -158,8 +159,9 @@ impl Session {
         let names = [name.to_owned()];
         self.cluster.find_topics(&names).await?;
         let records = topic::create_delete::describe_records(&mut self.cluster, &names).await;
-        let warning = topic::create_delete::deletion_warning(name);
-        Ok(json!({ "topic": name, "records": records, "warning": warning }))
+        let risk = topic::schemas_topic::SchemasTopic::find(&self.cluster).await?.risk(name);
+        let warning = topic::create_delete::deletion_warning(name).or_else(|| risk.clone());
+        Ok(json!({ "topic": name, "records": records, "warning": warning, "schemas_risk": risk }))
     }
 
     /// Deletes a topic.
@@ -219,6 +221,11 @@ impl Session {
         limits: ReadLimits,
     ) -> Reader {
         Reader::new(self.cluster, topic.to_owned(), isolation, partitions, limits).with_marks()
+    }
+
+    /// Starts to read a few of a topic's last records.
+    pub async fn recent(self, topic: &str, limits: ReadLimits) -> Result<RecentRecords, Failure> {
+        RecentRecords::open(self.cluster, topic, limits).await
     }
 
     /// `tidelog group list` without lags, and the reasons why groups may be missing.

@@ -5,11 +5,17 @@ use serde_json::Value;
 /// The placeholder for a cell without a value.
 pub const NONE: &str = "-";
 
-/// Formats JSON. The serializer escapes only ASCII's control characters, so this escapes the rest.
+/// Formats JSON, with all control characters escaped.
 #[must_use]
 pub fn format_json(value: &Value) -> String {
+    printable_json(&format!("{value:#}\n"))
+}
+
+/// Escapes the control characters that a JSON serializer leaves, which are those beyond ASCII's.
+#[must_use]
+pub fn printable_json(json: &str) -> String {
     let mut text = String::new();
-    for letter in format!("{value:#}\n").chars() {
+    for letter in json.chars() {
         match is_control(letter) && letter != '\n' {
             true => text += &format!("\\u{:04x}", u32::from(letter)),
             false => text.push(letter),

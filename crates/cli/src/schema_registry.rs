@@ -14,7 +14,7 @@ use tidelog_types::Secret;
 use crate::common_args::BrokerArgs;
 
 /// The memory of the child process that decodes and encodes records.
-const DECODER_BYTES_MAX: u64 = 256 << 20;
+pub(crate) const DECODER_BYTES_MAX: u64 = 256 << 20;
 
 /// The flag that names a schema registry.
 #[derive(Debug, Args)]

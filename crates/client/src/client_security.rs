@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     env,
+    ffi::OsString,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -78,12 +79,23 @@ impl ClientSecurity {
     /// # Errors
     /// Names the first line or key that is wrong, and never quotes a secret.
     pub fn parse(text: &str) -> Result<ClientSecurity, String> {
+        ClientSecurity::parse_with(text, env::vars_os().collect())
+    }
+
+    /// Like [`ClientSecurity::parse`], with these variables in place of the environment.
+    ///
+    /// # Errors
+    /// As [`ClientSecurity::parse`].
+    pub fn parse_with(
+        text: &str,
+        variables: Vec<(OsString, OsString)>,
+    ) -> Result<ClientSecurity, String> {
         let (entries, errors) = properties::read(text);
         if let Some(error) = errors.first() {
             return Err(format!("line {}: {}", error.line, error.what));
         }
         let values = entries.into_iter().map(|entry| (entry.key, Secret::new(entry.value)));
-        let values = resolve_references(values.collect())?;
+        let values = resolve_references(values.collect(), variables)?;
         let (has_tls, has_sasl) = protocol(&values)?;
         let tls_settings = Arc::new(tls_settings(&values)?);
         let tls = has_tls.then(|| tls::client_config(&tls_settings));
@@ -99,9 +111,10 @@ impl ClientSecurity {
 /// Replaces the references to config providers in the settings that concern security.
 fn resolve_references(
     mut values: BTreeMap<String, Secret>,
+    variables: Vec<(OsString, OsString)>,
 ) -> Result<BTreeMap<String, Secret>, String> {
     let settings = values.iter().map(|(key, value)| (key.as_str(), value.expose()));
-    let providers = ConfigProviders::new(settings, env::vars_os());
+    let providers = ConfigProviders::new(settings, variables);
     let is_read = |key: &str| [PROTOCOL_KEY, "ssl.", "sasl."].iter().any(|it| key.starts_with(it));
     for (key, value) in values.iter_mut().filter(|(key, _)| is_read(key)) {
         let resolved = providers.resolve(value.expose());

@@ -5,8 +5,8 @@ use axum::{http::StatusCode, response::Response};
 use crate::{
     page::{PageError, PageResult, redirect},
     pages::{
-        cluster, group_delete, group_reset, groups, node, overview, produce, records, schemas,
-        topic_changes, topics,
+        cluster, group_delete, group_reset, groups, node, overview, produce, records, schema_form,
+        schemas, topic_changes, topics,
     },
     urls,
     visit::Visit,
@@ -19,6 +19,8 @@ pub(crate) async fn respond(visit: &Visit) -> Response {
         ["new-topic"]
         | ["topics", _, "alter" | "delete" | "produce"]
         | ["groups", _, "reset" | "delete"] => change(visit, &path).await,
+        ["new-schema"] => submit_schema(visit, None).await,
+        ["schemas", subject, "new-version"] => submit_schema(visit, Some(subject)).await,
         _ if visit.form.is_some() => Err(PageError::wrong_method()),
         ["topics", topic, "records", ref rest @ ..] => read_records(visit, topic, rest).await,
         _ => view(visit, &path).await,
@@ -73,11 +75,17 @@ async fn read_records(visit: &Visit, topic: &str, rest: &[&str]) -> PageResult {
     }
 }
 
-async fn change(visit: &Visit, path: &[&str]) -> PageResult {
-    if !visit.may_write {
-        let tip = "use the `tidelog` commands, or start the node with `console.write=true`";
-        return Err(PageError::new(StatusCode::FORBIDDEN, "this console is read-only", tip));
+/// A check changes nothing, so the form itself requires `console.write` for a registration.
+async fn submit_schema(visit: &Visit, subject: Option<&str>) -> PageResult {
+    if !visit.may_read_records {
+        return Err(hidden(visit, "schemas"));
     }
+    let _permit = visit.limits.pages.acquire().await;
+    schema_form::page(visit, subject).await
+}
+
+async fn change(visit: &Visit, path: &[&str]) -> PageResult {
+    visit.require_writable()?;
     let _permit = visit.limits.pages.acquire().await;
     match path {
         ["new-topic"] => topic_changes::create(visit).await,

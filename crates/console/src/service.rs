@@ -67,7 +67,7 @@ pub struct User {
     pub server: String,
     /// Sends Kafka requests as this user.
     pub relay: Arc<dyn UserSession>,
-    /// Reads the node's schema registry as this user, if it is on.
+    /// Uses the node's schema registry as this user, if it is on.
     pub registry: Option<Arc<dyn LocalRegistry>>,
 }
 

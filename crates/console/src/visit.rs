@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt::Display, str::FromStr, sync::Arc};
 
-use axum::http::Uri;
+use axum::http::{StatusCode, Uri};
 use tidelog_admin::session::Session;
 use tidelog_records::SchemaCodec;
 use tokio::sync::Semaphore;
@@ -56,6 +56,14 @@ impl Visit {
         Ok(Session::open(self.user.server.clone(), Arc::clone(&self.user.relay) as _).await?)
     }
 
+    pub fn require_writable(&self) -> Result<(), PageError> {
+        if self.may_write {
+            return Ok(());
+        }
+        let tip = "use the `tidelog` commands, or start the node with `console.write=true`";
+        Err(PageError::new(StatusCode::FORBIDDEN, "this console is read-only", tip))
+    }
+
     /// Returns this page's URL with some fields of its query replaced.
     pub fn url_with(&self, changes: &[(&str, &str)]) -> String {
         let mut fields = BTreeMap::from_iter(self.query.lasting());
@@ -67,6 +75,10 @@ impl Visit {
 impl Fields {
     pub fn parse(encoded: &[u8]) -> Fields {
         Fields(form_urlencoded::parse(encoded).into_owned().take(FIELDS_MAX).collect())
+    }
+
+    pub fn of_pairs(pairs: &[(&str, &str)]) -> Fields {
+        Fields(pairs.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect())
     }
 
     pub fn of_query(uri: &Uri) -> Fields {

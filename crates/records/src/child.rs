@@ -3,48 +3,68 @@
 use std::{
     cell::RefCell,
     env,
+    ffi::OsString,
     io::{self, BufReader, BufWriter, Write as _},
     process::ExitCode,
 };
 
+use serde::{Deserialize, Serialize};
 use tidelog_types::Secret;
 
 use crate::{
     child_process::{BUFFER_BYTES, become_child},
-    job::{ask_parent, read_request, write_reply},
+    job::{ask_parent, read_part, read_request, write_reply},
     registry::{Registry, Source},
     registry_client::{RegistryClient, RegistrySettings},
     schemas::{self, SchemaCache},
 };
 
-/// The first argument of the child. [`BUILT_IN`] and the registry's properties file may follow.
 pub(crate) const ARGUMENT: &str = "--schema-decoder";
-pub(crate) const BUILT_IN: &str = "--built-in";
-/// Holds the registry's URL, whose password other users must not see among the arguments. If it is
-/// empty, the parent serves the schemas.
-pub(crate) const URL_VARIABLE: &str = "TIDELOG_SCHEMA_REGISTRY";
+
+/// The parent's first message. It may have passwords, so it is in no argument and no variable.
+#[derive(Serialize, Deserialize)]
+struct Setup {
+    /// If it is empty, the parent serves the schemas.
+    url: String,
+    file: Option<OsString>,
+    is_built_in: bool,
+    /// The environment variables that the file refers to.
+    variables: Vec<(OsString, OsString)>,
+}
 
 /// Runs the decoder if this process was started as one, and returns its exit code. A binary that
 /// uses a [`crate::SchemaCodec`] must call this first.
 #[must_use]
 pub fn run_if_decoder() -> Option<ExitCode> {
-    let mut arguments = env::args_os().skip(1).peekable();
-    arguments.next().filter(|first| first == ARGUMENT)?;
-    let url = Secret::new(env::var(URL_VARIABLE).unwrap_or_default());
-    let is_built_in = arguments.next_if(|it| it == BUILT_IN).is_some();
+    env::args_os().nth(1).filter(|first| first == ARGUMENT)?;
     // The loop ends with an error when the parent closes the socket.
-    let _ = serve(&RegistrySettings { url, file: arguments.next().map(Into::into), is_built_in });
+    let _ = serve();
     Some(ExitCode::SUCCESS)
 }
 
-fn serve(settings: &RegistrySettings) -> io::Result<()> {
+/// Returns the bytes that a new child reads first.
+pub(crate) fn setup_message(settings: &RegistrySettings) -> io::Result<Vec<u8>> {
+    let json = serde_json::to_vec(&Setup {
+        url: settings.url.expose().to_owned(),
+        file: settings.file.clone().map(Into::into),
+        is_built_in: settings.is_built_in,
+        variables: settings.referenced_variables(),
+    })?;
+    Ok([&(json.len() as u32).to_be_bytes()[..], &json].concat())
+}
+
+fn serve() -> io::Result<()> {
     let socket = become_child(c"tidelog-decoder")?;
     let input = RefCell::new(BufReader::with_capacity(BUFFER_BYTES, &socket));
     let output = RefCell::new(BufWriter::with_capacity(BUFFER_BYTES, &socket));
     let ask = |path: &str| ask_parent(&mut *output.borrow_mut(), &mut *input.borrow_mut(), path);
+    let Setup { url, file, is_built_in, variables } =
+        serde_json::from_slice(&read_part(&mut *input.borrow_mut())?)?;
+    let settings =
+        RegistrySettings { url: Secret::new(url), file: file.map(Into::into), is_built_in };
     let source = match settings.url.expose() {
         "" => Ok(Source::Parent(&ask)),
-        _ => RegistryClient::new(settings).map(Source::Http),
+        _ => RegistryClient::with_variables(&settings, variables).map(Source::Http),
     };
     let (registry, mut cache, mut cached_for) = (source.map(Registry), SchemaCache::new(), 0);
     loop {

@@ -25,6 +25,10 @@ use crate::job::FIELD_BYTES_MAX;
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 /// The variable that gives a child its limit.
 const MEMORY_VARIABLE: &str = "TIDELOG_CHILD_MEMORY_BYTES";
+/// The only variables that a child inherits: those for libraries, trusted CAs and host names. Any
+/// other may hold a secret.
+const INHERITED_VARIABLES: [&str; 5] =
+    ["LD_LIBRARY_PATH", "SSL_CERT_FILE", "SSL_CERT_DIR", "LOCALDOMAIN", "RES_OPTIONS"];
 
 /// A running child. Dropping it ends it, and so does the end of the thread that has started it.
 #[derive(Debug)]
@@ -35,21 +39,18 @@ pub struct ChildProcess {
 }
 
 impl ChildProcess {
-    /// Starts this binary with `argument` as the first one. Needs a runtime with I/O.
+    /// Starts this binary with `argument` as the only one. Needs a runtime with I/O.
     ///
     /// # Errors
     /// If the process or its socket can't be created.
-    pub fn start(
-        argument: &str,
-        memory_bytes_max: u64,
-        configure: impl FnOnce(&mut Command),
-    ) -> io::Result<ChildProcess> {
+    pub fn start(argument: &str, memory_bytes_max: u64) -> io::Result<ChildProcess> {
         let (ours, theirs) = net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         let socket = BufReader::with_capacity(BUFFER_BYTES, UnixStream::from_std(ours)?);
         // This path leads to the running binary, even after an upgrade has replaced its file.
         let mut command = Command::new("/proc/self/exe");
-        configure(command.arg0("tidelog").arg(argument));
+        command.arg0("tidelog").arg(argument).env_clear();
+        command.envs(INHERITED_VARIABLES.iter().filter_map(|it| Some((it, env::var_os(it)?))));
         command.env(MEMORY_VARIABLE, memory_bytes_max.to_string());
         command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).stderr(Stdio::null());
         // Ctrl-C is for the parent, which may still have records to print.

@@ -43,9 +43,13 @@ pub(crate) enum Action {
     Encode,
     /// Returns the texts of the schema and its references, as JSON.
     Describe,
-    /// Returns the id of the subject's version that the content names, and as the name its number.
-    /// The reply is absent if the subject doesn't exist.
+    /// Returns the id of the subject's version that the content names, then the subject as the
+    /// registry spells it, and as the name the version. Absent if the subject doesn't exist.
     Resolve,
+    /// Returns as the name a subject that may stand in for a topic's missing one.
+    FindRelated,
+    /// Compiles the unregistered schema in the content.
+    Try,
 }
 
 #[derive(Debug, Clone)]
@@ -53,7 +57,7 @@ pub(crate) struct Job {
     pub action: Action,
     /// The registry finds the context of an id by the subject.
     pub subject: Arc<str>,
-    /// Only [`Action::Resolve`] has none.
+    /// The actions from [`Action::Resolve`] on have none.
     pub id: Option<SchemaId>,
     pub content: Bytes,
 }
@@ -70,7 +74,7 @@ pub(crate) struct Output {
 }
 
 impl Action {
-    const ALL: [Action; 7] = [
+    const ALL: [Action; 9] = [
         Action::Load,
         Action::Decode,
         Action::DecodeShortKey,
@@ -78,6 +82,8 @@ impl Action {
         Action::Encode,
         Action::Describe,
         Action::Resolve,
+        Action::FindRelated,
+        Action::Try,
     ];
 }
 
@@ -152,7 +158,7 @@ fn read_array<const N: usize>(input: &mut impl Read) -> io::Result<[u8; N]> {
     input.read_exact(&mut bytes).map(|()| bytes)
 }
 
-fn read_part(input: &mut impl Read) -> io::Result<Vec<u8>> {
+pub(crate) fn read_part(input: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut part = vec![0; u32::from_be_bytes(read_array(input)?) as usize];
     input.read_exact(&mut part).map(|()| part)
 }

@@ -7,6 +7,7 @@
 //!   child process of the same binary does, with limits on memory and time. `schemas` is its code.
 //! * Decoding doesn't fail. What can't be decoded becomes hex, with the reason.
 //! * Encoding never rounds a decimal or a time, drops a field or guesses a type. It fails instead.
+//! * A child has no secret in its arguments or its environment.
 //! * No record can name a host: it only selects a schema in the configured registry.
 
 mod child;
@@ -21,8 +22,10 @@ mod json_line;
 mod registry;
 mod registry_client;
 mod schema_codec;
+mod schema_evidence;
 mod schema_id;
 mod schemas;
+mod submission;
 mod writing;
 
 pub use child::run_if_decoder;
@@ -32,8 +35,13 @@ pub use decoded_record::{
 };
 pub use filter::Filter;
 pub use json_line::{fits_json_line, json_line};
+pub use registry::context_of;
 pub use registry_client::{RegistryClient, RegistrySettings, SendError, encode_subject};
 pub use schema_codec::{LocalRegistry, RegistryResponse, SchemaCodec};
+pub use schema_evidence::{RecordSample, SchemaEvidence};
 pub use schema_id::{RecordPart, SchemaId};
 pub use schemas::built_in_protobuf_files;
+#[cfg(any(test, feature = "test-fuzz"))]
+pub use schemas::fuzz;
+pub use submission::parse_reference;
 pub use writing::{SchemaChoice, WriterSchema};

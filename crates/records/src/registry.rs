@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use crate::{
@@ -47,7 +47,7 @@ pub(crate) struct RegisteredSchema {
     pub id: Option<i32>,
     pub version: Option<i32>,
     /// It begins with the context, unless that is the default one.
-    subject: Option<String>,
+    pub subject: Option<String>,
     #[serde(default)]
     rule_set: Value,
 }
@@ -116,7 +116,7 @@ impl Registry<'_> {
     ) -> Result<(RegisteredSchema, References), FetchError> {
         let (mut budget, mut references) = (FetchBudget::new(), References::new());
         let in_context = format!("{}?subject={}", id.path(), encode_subject(subject));
-        let mut root = match self.get(&in_context, &mut budget) {
+        let mut root: RegisteredSchema = match self.get(&in_context, &mut budget) {
             // Some registries find an id only under a subject that has it.
             Err(FetchError::Missing(_)) if context_of(subject).is_empty() => {
                 self.get(&id.path(), &mut budget)?
@@ -139,6 +139,26 @@ impl Registry<'_> {
         match self.get(&version_path(subject, version), &mut FetchBudget::new()) {
             Err(FetchError::Missing(_)) if version == "latest" => Ok(None),
             found => found.map(Some),
+        }
+    }
+
+    /// Fetches the references of a schema that need not be registered.
+    pub fn references(&self, schema: &RegisteredSchema) -> Result<References, FetchError> {
+        let mut references = References::new();
+        self.add_references(schema, &mut references, &mut FetchBudget::new())?;
+        Ok(references)
+    }
+
+    /// Finds a subject that a topic's serializers may use in place of `TOPIC-key` or `TOPIC-value`.
+    pub fn related_subject(&self, usual: &str) -> Result<Option<String>, FetchError> {
+        let topic = usual.rsplit_once('-').map_or(usual, |(topic, _)| topic);
+        let prefix = encode_subject(&format!(":*:{topic}-"));
+        let path = format!("/subjects?deleted=true&subjectPrefix={prefix}");
+        match self.get::<Vec<String>>(&path, &mut FetchBudget::new()) {
+            Ok(subjects) => Ok(subjects.into_iter().find(|it| is_related(it, usual))),
+            Err(error @ FetchError::Unavailable(_)) => Err(error),
+            // Not every registry lets every user list subjects.
+            Err(_) => Ok(None),
         }
     }
 
@@ -174,7 +194,11 @@ impl Registry<'_> {
         Ok(())
     }
 
-    fn get(&self, path: &str, budget: &mut FetchBudget) -> Result<RegisteredSchema, FetchError> {
+    fn get<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        budget: &mut FetchBudget,
+    ) -> Result<T, FetchError> {
         let (name, is_built_in, response) = match &self.0 {
             Source::Http(client) => {
                 let time_left = budget.deadline.saturating_duration_since(Instant::now());
@@ -234,8 +258,36 @@ fn version_path(subject: &str, version: &str) -> String {
     format!("/subjects/{}/versions/{version}", encode_subject(subject))
 }
 
+/// Returns whether a subject is the usual one in any context, or for values `TOPIC-full.Name`.
+fn is_related(subject: &str, usual: &str) -> bool {
+    let record = usual.strip_suffix("value").and_then(|prefix| subject.strip_prefix(prefix));
+    let is_full_name = |it: &str| it.contains('.') && !it.contains('-') && !it.ends_with(".proto");
+    subject[context_of(subject).len()..] == *usual || record.is_some_and(is_full_name)
+}
+
 /// Returns a subject's prefix `:.CONTEXT:`, or nothing.
-fn context_of(subject: &str) -> &str {
+#[must_use]
+pub fn context_of(subject: &str) -> &str {
     let end = subject.strip_prefix(":.").and_then(|rest| rest.find(':'));
     end.map_or("", |end| &subject[..end + ":.:".len()])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_subjects_of_other_topics_are_not_related() {
+        for (subject, usual, expected) in [
+            ("t-value", "t-value", true),
+            (":.team:t-key", "t-key", true),
+            ("t-shop.Event", "t-value", true),
+            ("t-shop.Event", "t-key", false),
+            ("t-key", "t-value", false),
+            ("t-eu.west-value", "t-value", false),
+            ("t-types.proto", "t-value", false),
+        ] {
+            assert_eq!(is_related(subject, usual), expected, "{subject} {usual}");
+        }
+    }
 }

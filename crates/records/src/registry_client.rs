@@ -1,7 +1,9 @@
 //! The HTTP client of a Confluent-compatible schema registry, with its login and its TLS settings.
 
 use std::{
-    env, io,
+    env,
+    ffi::OsString,
+    io,
     net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
@@ -75,6 +77,19 @@ impl RegistrySettings {
     pub fn check(&self) -> Result<(), String> {
         RegistryClient::new(self).map(drop)
     }
+
+    /// Returns the environment variables that the file's settings for the registry refer to. The
+    /// client reports a file that can't be read.
+    pub(crate) fn referenced_variables(&self) -> Vec<(OsString, OsString)> {
+        let text = self.file.as_deref().and_then(|path| text_file::read(path).ok());
+        let (mut entries, _) = properties::read(&text.unwrap_or_default());
+        entries.retain(|it| self.is_built_in || it.key == LOGIN_KEY || it.key.starts_with(PREFIX));
+        let referenced = env::vars_os().filter(|(name, _)| {
+            let end = format!(":{}}}", name.display());
+            entries.iter().any(|entry| entry.value.contains(&end))
+        });
+        referenced.collect()
+    }
 }
 
 impl RegistryClient {
@@ -83,6 +98,14 @@ impl RegistryClient {
     /// # Errors
     /// As [`RegistrySettings::check`].
     pub fn new(settings: &RegistrySettings) -> Result<RegistryClient, String> {
+        RegistryClient::with_variables(settings, env::vars_os().collect())
+    }
+
+    /// Resolves the file's references with these environment variables.
+    pub(crate) fn with_variables(
+        settings: &RegistrySettings,
+        variables: Vec<(OsString, OsString)>,
+    ) -> Result<RegistryClient, String> {
         let text = settings.url.expose().trim();
         if has_misplaced_login(text) {
             return Err(MISPLACED_LOGIN.to_owned());
@@ -103,10 +126,13 @@ impl RegistryClient {
         let (mut login, mut tls_settings, mut brokers) = Default::default();
         match &settings.file {
             Some(path) if is_built_in => {
-                brokers = ClientSecurity::load(path).map_err(|it| it.to_string())?
+                let parsed =
+                    read_text(path).and_then(|it| ClientSecurity::parse_with(&it, variables));
+                brokers = parsed.map_err(|why| in_file(path, why))?
             }
             Some(path) => {
-                (login, tls_settings) = read_file(path).map_err(|why| in_file(path, why))?
+                (login, tls_settings) =
+                    read_file(path, variables).map_err(|why| in_file(path, why))?
             }
             None => {}
         }
@@ -224,14 +250,17 @@ fn has_misplaced_login(url: &str) -> bool {
 }
 
 /// Reads the login and the TLS settings, by the keys of Confluent's clients. Ignores other keys.
-fn read_file(path: &Path) -> Result<(Secret, TlsSettings), String> {
-    let text = text_file::read(path).map_err(|error| format!("cannot read it: {error}"))?;
+fn read_file(
+    path: &Path,
+    variables: Vec<(OsString, OsString)>,
+) -> Result<(Secret, TlsSettings), String> {
+    let text = read_text(path)?;
     let (entries, errors) = properties::read(&text);
     if let Some(error) = errors.first() {
         return Err(format!("line {}: {}", error.line, error.what));
     }
     let pairs = || entries.iter().map(|entry| (entry.key.as_str(), entry.value.as_str()));
-    let providers = ConfigProviders::new(pairs(), env::vars_os());
+    let providers = ConfigProviders::new(pairs(), variables);
     let (mut login, mut tls_settings) = (Secret::default(), TlsSettings::default());
     for (key, value) in pairs() {
         let resolved = || match providers.resolve(value) {
@@ -246,6 +275,10 @@ fn read_file(path: &Path) -> Result<(Secret, TlsSettings), String> {
         }
     }
     Ok((login, tls_settings))
+}
+
+fn read_text(path: &Path) -> Result<String, String> {
+    text_file::read(path).map_err(|error| format!("cannot read it: {error}"))
 }
 
 #[cfg(test)]

@@ -1,10 +1,9 @@
 //! Starts the child process that decodes and encodes by schemas, and replaces it when it fails.
 
 use std::{
-    fmt, io,
+    fmt, io, mem,
     num::NonZeroUsize,
     pin::Pin,
-    process::Command,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -19,7 +18,7 @@ use tokio::{
 
 use crate::{
     ChildProcess, RegistrySettings, SchemaChoice,
-    child::{ARGUMENT, BUILT_IN, URL_VARIABLE},
+    child::{ARGUMENT, setup_message},
     job::{ASKS, Action, FIELD_BYTES_MAX, Job, Reply, reply_of, write_request},
     schema_id::{RecordPart, SchemaId},
 };
@@ -45,6 +44,8 @@ pub trait LocalRegistry: fmt::Debug + Send + Sync {
     fn user(&self) -> String;
     /// Responds to a GET request for a path with its query.
     fn get<'a>(&'a self, path: &'a str) -> RegistryResponse<'a>;
+    /// Responds to a POST request. The child can't send one.
+    fn post<'a>(&'a self, path: &'a str, json: String) -> RegistryResponse<'a>;
 }
 
 /// Decodes and encodes by the schemas of one registry. Its child starts with the first job, and
@@ -77,6 +78,8 @@ struct DecoderProcess {
     child: ChildProcess,
     /// The number of jobs that it has not responded to.
     owed: usize,
+    /// What precedes the first request.
+    setup: Vec<u8>,
 }
 
 /// The exclusive use of the child for a queue of jobs.
@@ -155,11 +158,15 @@ impl SchemaCodec {
         part: RecordPart,
         id: SchemaId,
     ) -> Result<(String, Vec<(String, String)>), String> {
-        let (subject, content) = (part.subject(topic), Bytes::new());
-        let texts =
-            self.run(&Job { action: Action::Describe, subject, id: Some(id), content }).await?;
+        let texts = self.texts(part.subject(topic), id).await?;
         let texts = texts.and_then(|it| serde_json::from_slice(&it.body).ok());
         texts.ok_or_else(|| "the schema decoder process returned no schema".to_owned())
+    }
+
+    /// Returns the schema that an id means under a subject, with its references.
+    pub(crate) async fn texts(&self, subject: Arc<str>, id: SchemaId) -> Reply {
+        self.run(&Job { action: Action::Describe, subject, id: Some(id), content: Bytes::new() })
+            .await
     }
 
     pub(crate) async fn run(&self, job: &Job) -> Reply {
@@ -282,12 +289,9 @@ impl Conversation<'_> {
 impl DecoderProcess {
     fn start(codec: &SchemaCodec) -> io::Result<DecoderProcess> {
         let SchemaCodec { registry, memory_bytes_max, .. } = codec;
-        let configure = |command: &mut Command| {
-            command.args(registry.is_built_in.then_some(BUILT_IN)).args(&registry.file);
-            command.env(URL_VARIABLE, registry.url.expose());
-        };
         Ok(DecoderProcess {
-            child: ChildProcess::start(ARGUMENT, *memory_bytes_max, configure)?,
+            child: ChildProcess::start(ARGUMENT, *memory_bytes_max)?,
+            setup: setup_message(registry)?,
             owed: 0,
         })
     }
@@ -300,7 +304,7 @@ impl DecoderProcess {
     ) -> io::Result<Reply> {
         let child = &mut self.child;
         if !jobs.is_empty() {
-            let mut request = Vec::new();
+            let mut request = mem::take(&mut self.setup);
             write_request(&mut request, session, jobs)?;
             child.socket.write_all(&request).await?;
             self.owed = jobs.len();

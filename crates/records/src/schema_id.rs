@@ -22,7 +22,7 @@ pub enum SchemaId {
 }
 
 /// A part of a record that may have a schema.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RecordPart {
     /// The key.
     Key,
@@ -56,8 +56,17 @@ impl RecordPart {
         ["__key_schema_id", "__value_schema_id"][self as usize]
     }
 
+    /// Returns the schema id that a new key or value has already.
+    #[must_use]
+    pub fn id_in(self, bytes: &[u8], headers: &[(String, Option<Vec<u8>>)]) -> Option<SchemaId> {
+        let mut named = headers.iter().rev().filter(|it| it.0 == self.header());
+        let in_header = named.find_map(|it| SchemaId::split(it.1.as_ref()?));
+        in_header.or_else(|| SchemaId::of_prefix(bytes)).map(|(id, _)| id)
+    }
+
     /// Returns the subject that serializers use by default.
-    pub(crate) fn subject(self, topic: &str) -> Arc<str> {
+    #[must_use]
+    pub fn subject(self, topic: &str) -> Arc<str> {
         format!("{topic}-{}", self.name()).into()
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     SchemaCodec,
-    job::{Action, Job, SCHEMA_TYPES},
+    job::{Action, Job, Output, SCHEMA_TYPES},
     schema_id::{RecordPart, SchemaId},
 };
 
@@ -54,10 +54,7 @@ impl SchemaChoice {
         bytes: &[u8],
         headers: &[(String, Option<Vec<u8>>)],
     ) -> bool {
-        let named = headers.iter().filter(|it| it.0 == part.header());
-        let mut ids = named.filter_map(|it| SchemaId::split(it.1.as_ref()?));
-        let mut has_id = || SchemaId::of_prefix(bytes).is_some() || ids.next().is_some();
-        self.is_explicit() || *self == SchemaChoice::Auto && !has_id()
+        self.is_explicit() || *self == SchemaChoice::Auto && part.id_in(bytes, headers).is_none()
     }
 }
 
@@ -85,7 +82,8 @@ impl SchemaCodec {
     /// Finds the chosen schema for a topic's keys or values, if there is one.
     ///
     /// # Errors
-    /// If the registry fails, or lacks a subject or version that the user has named.
+    /// If the registry fails, lacks a subject or version that the user has named, or would give
+    /// the topic's readers another schema for the id.
     pub async fn resolve(
         &self,
         choice: &SchemaChoice,
@@ -107,9 +105,51 @@ impl SchemaCodec {
             let missing = format!("the registry has no subject {}", job.subject);
             return if choice.is_explicit() { Err(missing) } else { Ok(None) };
         };
-        let (id, _) = SchemaId::split(&found.body).ok_or("the registry has sent no schema id")?;
+        let (id, subject) =
+            SchemaId::split(&found.body).ok_or("the registry has sent no schema id")?;
+        let subject = Arc::<str>::from(String::from_utf8_lossy(subject));
+        if subject != part.subject(topic) {
+            let meant = self.texts(Arc::clone(&subject), id).await?;
+            self.require_meaning(topic, part, id, meant).await.map_err(|why| {
+                format!(
+                    "{subject} has {id}, but {why}. Each context has its own ids, so register the \
+                     schema in the context that the topic's readers use"
+                )
+            })?;
+        }
         let registered = Some((SCHEMA_TYPES[found.schema_type], found.name));
-        Ok(Some(WriterSchema { subject: job.subject, id, registered }))
+        Ok(Some(WriterSchema { subject, id, registered }))
+    }
+
+    /// Checks that an id keeps its meaning in a copy from `source` to `topic`. Returns false if the
+    /// registry doesn't say what it means in the source.
+    ///
+    /// # Errors
+    /// If the topic's readers would get another schema, or none.
+    pub async fn check_copy(
+        &self,
+        source: &str,
+        topic: &str,
+        part: RecordPart,
+        id: SchemaId,
+    ) -> Result<bool, String> {
+        let Ok(meant) = self.texts(part.subject(source), id).await else { return Ok(false) };
+        self.require_meaning(topic, part, id, meant).await.map(|()| true)
+    }
+
+    /// A record has only the id, which readers look up under the topic's subject.
+    async fn require_meaning(
+        &self,
+        topic: &str,
+        part: RecordPart,
+        id: SchemaId,
+        meant: Option<Output>,
+    ) -> Result<(), String> {
+        match self.texts(part.subject(topic), id).await {
+            Ok(read) if read == meant => Ok(()),
+            Ok(_) => Err(format!("readers of {topic} get another schema for that id")),
+            Err(why) => Err(format!("readers of {topic} get no schema for that id ({why})")),
+        }
     }
 
     /// Replaces each JSON document with its encoding, which begins with the schema id.

@@ -97,7 +97,7 @@ impl Parser {
 }
 
 fn start(memory_bytes_max: u64) -> Result<ChildProcess, ApiError> {
-    ChildProcess::start(ARGUMENT, memory_bytes_max, |_| {})
+    ChildProcess::start(ARGUMENT, memory_bytes_max)
         .map_err(|why| Code::Unavailable.because(format!("cannot start the schema parser: {why}")))
 }
 

@@ -238,6 +238,39 @@ const steps = {
     await see(".schema-link", "Payment");
   },
 
+  async schemas(registry) {
+    const fields = [...Array(100).keys()].map((it) => ({ name: `column_${it}`, type: "int" }));
+    const schema = JSON.stringify({ type: "record", name: "Order", doc: `</textarea>${MARKUP}`, fields });
+    await open("schemas");
+    await follow("link", "Check or register a schema");
+    await submit("Check", { subject: "orders-value", schema });
+    await follow("button", "Register the schema");
+    await follow("link", "Check or register a schema");
+    const latest = await page.locator("textarea[name=schema]").inputValue();
+    const changed = (type) => ({ schema: latest.replace(/(column_80",\s+"type": ")int/, `$1${type}`) });
+    await submit("Check", changed("string"));
+    await see("[role=alert]", "column_80");
+    await inspect("schema-refused");
+    await submit("Check", changed("long"));
+    await follow("button", "Register the schema");
+    await see("#difference ins", "long");
+    await inspect("schema-version");
+
+    await open("new-schema");
+    await page.locator("select").selectOption("PROTOBUF");
+    await submit("Check", { subject: MARKUP, schema: 'syntax = "proto3";\nenum B { ONE = 1; }' });
+    await see(".warning", "cannot use this schema");
+    await inspect("schema-warning");
+    await follow("button", "Register the schema");
+    await fetch(`${registry}/subjects/${encodeURIComponent(MARKUP)}`, { method: "DELETE" });
+    await open("schemas");
+    assert.deepEqual(await texts("#subjects td"), ["orders-value", "AVRO", "2", "2", "BACKWARD", "READWRITE"]);
+    await inspect("schemas");
+    await follow("link", MARKUP);
+    await see(".warning", "This subject is soft-deleted");
+    await inspect("schema-deleted");
+  },
+
   // The clients stay connected, so that the later pages show them too.
   async hostileText() {
     const client = kafka(HOSTILE);

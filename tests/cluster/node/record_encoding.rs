@@ -108,7 +108,7 @@ fn without_a_registry_the_console_warns_before_it_writes_beside_records_with_a_s
     );
     let console = Console::of(&node, &[]);
     let (status, page) = console.post("topics/t/produce", "value=a");
-    assert!(status == 200 && page.contains("newest value has schema 1"), "{page}");
+    assert!(status == 200 && page.contains("recent value of t has schema 1"), "{page}");
     assert_eq!(newest(&node, "t"), ENCODED_NEW);
     assert_eq!(console.post("topics/t/produce", "value=a&confirm=1").0, 303);
     assert_eq!(newest(&node, "t"), "61");

@@ -30,6 +30,8 @@ pub struct NewRecord {
     pub timestamp_ms: Option<i64>,
     /// The partition that a copied record keeps.
     pub partition: Option<i32>,
+    /// The topic that the record was copied from.
+    pub source_topic: Option<String>,
 }
 
 /// Writes one record to an existing topic, and returns the report as JSON.

@@ -1,17 +1,24 @@
 //! Encodes the keys and values of `produce` with their schemas.
 
+use std::collections::HashSet;
+
 use tidelog_admin::{
     command_error::{Exit, Failure},
+    consume::{recent_records::RecentRecords, topic_reader::ReadLimits},
     produce::NewRecord,
     text::printable,
 };
-use tidelog_records::{RecordPart, SchemaChoice, SchemaCodec, WriterSchema};
+use tidelog_records::{
+    RecordPart, RecordSample, SchemaChoice, SchemaCodec, SchemaEvidence, SchemaId, WriterSchema,
+};
 
 use super::{ProduceArgs, input::source_name};
-use crate::output::note;
+use crate::{cluster_connection::connect, output::note};
 
 /// The number of records that are encoded together. The decoder has a time limit for them.
 const BATCH_RECORDS_MAX: usize = 1024;
+/// After this many unknown ids, copied keys or values count as binary data without a schema.
+const UNKNOWN_IDS_MAX: usize = 100;
 
 pub(super) struct Encoder<'a> {
     args: &'a ProduceArgs,
@@ -19,6 +26,19 @@ pub(super) struct Encoder<'a> {
     /// The schemas of keys and of values, once they were looked up. A copy of encoded records
     /// needs none, so it works while the registry is down.
     schemas: [Option<Option<WriterSchema>>; 2],
+    /// The topic's recent records, once a subject was missing.
+    sample: Option<RecordSample>,
+    checked_copies: HashSet<CopiedId>,
+    /// For keys and for values, how many of those ids the registry didn't know.
+    unknown_ids: [usize; 2],
+}
+
+/// A schema id in a record from another topic.
+#[derive(PartialEq, Eq, Hash)]
+struct CopiedId {
+    source: String,
+    part: RecordPart,
+    id: SchemaId,
 }
 
 impl<'a> Encoder<'a> {
@@ -35,7 +55,14 @@ impl<'a> Encoder<'a> {
         };
         let schemas =
             RecordPart::BOTH.map(|it| (*args.schema(it) == SchemaChoice::None).then_some(None));
-        let mut encoder = Encoder { args, codec, schemas };
+        let mut encoder = Encoder {
+            args,
+            codec,
+            schemas,
+            sample: None,
+            checked_copies: HashSet::new(),
+            unknown_ids: [0; 2],
+        };
         for part in named {
             encoder.schema(part).await?;
         }
@@ -51,7 +78,34 @@ impl<'a> Encoder<'a> {
     pub async fn encode(&mut self, records: &mut [NewRecord]) -> Result<(), Failure> {
         for batch in records.chunks_mut(BATCH_RECORDS_MAX) {
             for part in RecordPart::BOTH {
+                if *self.args.schema(part) == SchemaChoice::Auto {
+                    self.check_copies(part, batch).await?;
+                }
                 self.encode_part(part, batch).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses encoded bytes whose id means something else in this topic than in their own.
+    async fn check_copies(&mut self, part: RecordPart, batch: &[NewRecord]) -> Result<(), Failure> {
+        let (name, topic) = (part.name(), &self.args.topic);
+        for NewRecord { line, key, value, headers, source_topic, .. } in batch {
+            let field = if part == RecordPart::Key { key } else { value };
+            if let Some(source) = source_topic.as_ref().filter(|it| *it != topic)
+                && let Some(id) = field.as_ref().and_then(|it| part.id_in(it, headers))
+                && self.unknown_ids[part as usize] < UNKNOWN_IDS_MAX
+                && self.checked_copies.insert(CopiedId { source: source.clone(), part, id })
+            {
+                let is_known =
+                    self.codec.check_copy(source, topic, part, id).await.map_err(|why| {
+                        let what =
+                            format!("the {name} in line {line} has {id} of {source}, but {why}");
+                        let advice =
+                            format!("--{name}-schema SUBJECT encodes {name}_decoded instead");
+                        self.failure(part, Exit::Usage, &what).detail(&advice)
+                    })?;
+                self.unknown_ids[part as usize] += usize::from(!is_known);
             }
         }
         Ok(())
@@ -89,18 +143,59 @@ impl<'a> Encoder<'a> {
             return Ok(known.clone());
         }
         let (name, args) = (part.name(), self.args);
-        let found =
-            self.codec.resolve(args.schema(part), &args.topic, part).await.map_err(|why| {
-                self.failure(
-                    part,
-                    Exit::Failed,
-                    &format!("cannot look up the {name}s' schema: {why}"),
-                )
-            })?;
-        if let Some(schema) = &found {
-            note(&printable(&format!("{name}s are encoded with {schema}")));
+        let found = self.codec.resolve(args.schema(part), &args.topic, part).await;
+        let found = found.map_err(|why| self.lookup_failure(part, &why))?;
+        match &found {
+            Some(schema) => note(&printable(&format!("{name}s are encoded with {schema}"))),
+            None => Box::pin(self.require_plain(part)).await?,
         }
         Ok(self.schemas[part as usize].insert(found).clone())
+    }
+
+    /// Refuses to write without a schema if the topic's consumers seem to expect one.
+    async fn require_plain(&mut self, part: RecordPart) -> Result<(), Failure> {
+        let (name, topic) = (part.name(), &self.args.topic);
+        let sample = match self.sample.take() {
+            Some(sample) => sample,
+            None => self.read_sample().await,
+        };
+        let evidence = self.sample.insert(sample).evidence(Some(&self.codec), topic, part).await;
+        let Some(evidence) = evidence.map_err(|why| self.lookup_failure(part, &why))? else {
+            return Ok(());
+        };
+        let fact = evidence.describe(topic, part);
+        if matches!(evidence, SchemaEvidence::Undecoded(_)) {
+            note(&format!("{fact}, but can't be decoded; new {name}s are written as they are"));
+            return Ok(());
+        }
+        let message = format!("{fact}, so consumers may fail at {name}s without a schema");
+        let advice = format!("to encode them, set --{name}-schema to {}", evidence.choice());
+        Err(self.failure(part, Exit::Usage, &message).detail(&advice))
+    }
+
+    /// A producer need not have the right to read, so a failure is only noted.
+    async fn read_sample(&self) -> RecordSample {
+        let (topic, mut sample) = (&self.args.topic, RecordSample::default());
+        let read = async {
+            let cluster = connect(&self.args.brokers).await?;
+            let mut recent = RecentRecords::open(cluster, topic, ReadLimits::COMMAND).await?;
+            while let Some(records) = recent.read().await? {
+                sample.add(Some(&self.codec), topic, &records).await;
+            }
+            Ok::<(), Failure>(())
+        };
+        if let Err(Failure::Message { message, .. }) = read.await {
+            note(&format!("cannot check whether the records of {topic} have a schema: {message}"));
+        }
+        sample
+    }
+
+    fn lookup_failure(&self, part: RecordPart, why: &str) -> Failure {
+        self.failure(
+            part,
+            Exit::Failed,
+            &format!("cannot choose the {}s' schema: {why}", part.name()),
+        )
     }
 
     fn failure(&self, part: RecordPart, exit: Exit, message: &str) -> Failure {

@@ -17,7 +17,7 @@ const KNOWN: &str = "key, value, headers, timestamp, key_base64, value_base64";
 const EXPECTED_HEADERS: &str =
     "headers: expected an object, or a list of objects with a name and a value";
 
-/// Parses one object. Ignores the fields that describe its source.
+/// Parses one object. Of its source, it keeps only the topic and the partition.
 ///
 /// A key or value keeps its exact bytes. What was decoded from them is taken instead if they are
 /// missing, or if `prefers_decoded` says so for the key and for the value.
@@ -30,7 +30,8 @@ pub(super) fn read(text: &[u8], prefers_decoded: [bool; 2]) -> Result<NewRecord,
     let mut objects = [None, None];
     for (name, value) in members(&object)? {
         match name.as_str() {
-            "topic" | "offset" | "key_error" | "value_error" | "key_schema" | "value_schema" => {}
+            "topic" => record.source_topic = read_text(value).ok(),
+            "offset" | "key_error" | "value_error" | "key_schema" | "value_schema" => {}
             "tstype" | "broker" | "key_schema_id" | "value_schema_id" | "payload_error" => {}
             "partition" => record.partition = value.parse().ok().filter(|it| *it >= 0),
             // An object is no encoded key or value, whatever the headers say.
@@ -139,7 +140,15 @@ mod tests {
     fn the_json_of_consume_kcat_and_rpk_is_read() {
         let headers = vec![("a".to_owned(), Some(b"b".to_vec())), ("c".to_owned(), None)];
         let (value, timestamp_ms, partition) = (Some(b"v".to_vec()), Some(5), Some(1));
-        let expected = NewRecord { value, headers, timestamp_ms, partition, ..Default::default() };
+        let source_topic = Some("t".to_owned());
+        let expected = NewRecord {
+            source_topic,
+            value,
+            headers,
+            timestamp_ms,
+            partition,
+            ..Default::default()
+        };
         for fields in [
             r#""timestamp":5,"key":null,"value_base64":"dg==",
                "headers":[{"name":"a","value":"b"},{"name":"c","value":null}]"#,

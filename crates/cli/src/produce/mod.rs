@@ -86,7 +86,7 @@ pub struct ProduceArgs {
     #[command(flatten)]
     pub registry: RegistryArgs,
     /// The schema that encodes each value, which must then be JSON: latest, a schema id, SUBJECT,
-    /// SUBJECT:VERSION or none. auto is the latest of TOPIC-value, if the registry has that subject
+    /// SUBJECT:VERSION or none. auto is the latest of TOPIC-value, or none in a plain topic
     #[arg(long, value_name = "SCHEMA", default_value = "auto")]
     pub value_schema: SchemaChoice,
     /// The schema that encodes each key, as for --value-schema

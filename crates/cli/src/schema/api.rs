@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tidelog_admin::command_error::{Exit, Failure};
-use tidelog_records::{RegistryClient, SendError, encode_subject};
+use tidelog_records::{RegistryClient, RegistrySettings, SchemaCodec, SendError, encode_subject};
 
 use super::CommonArgs;
 use crate::{
     cluster_connection::connect,
     common_args::Output,
-    output,
-    schema_registry::{built_in, invalid},
+    output, prompt,
+    schema_registry::{DECODER_BYTES_MAX, built_in, invalid},
 };
 
 const RESPONSE_BYTES_MAX: u64 = 256 << 20;
@@ -20,6 +20,7 @@ pub(super) struct Api {
     client: RegistryClient,
     timeout: Duration,
     pub output: Output,
+    pub codec: SchemaCodec,
 }
 
 impl Api {
@@ -34,7 +35,21 @@ impl Api {
             }
         };
         let client = RegistryClient::new(&settings).map_err(invalid)?;
-        Ok(Api { client, timeout: brokers.timeout, output: *output })
+        prompt::set_target(&format!("Schema registry {}", client.url));
+        let codec = SchemaCodec::new(settings, DECODER_BYTES_MAX);
+        Ok(Api { client, codec, timeout: brokers.timeout, output: *output })
+    }
+
+    /// Opens the registry that `compare` compares with this one.
+    pub fn open_source(&self, settings: &RegistrySettings) -> Result<Api, Failure> {
+        let usage = |why: &str| Failure::new(Exit::Usage, format!("SOURCE: {why}"));
+        let client = RegistryClient::new(settings).map_err(|why| usage(&why))?;
+        if client.url == self.client.url {
+            return Err(usage("both registries have this URL")
+                .tip("name the new one with --schema-registry URL"));
+        }
+        let codec = SchemaCodec::new(settings.clone(), DECODER_BYTES_MAX);
+        Ok(Api { client, codec, timeout: self.timeout, output: self.output })
     }
 
     pub fn get(&self, path: &str) -> Result<Value, Failure> {

@@ -14,7 +14,7 @@ use tidelog_admin::{
 use super::{
     DeleteArgs, SchemaType, ScopeArgs, SubmissionArgs,
     api::{Api, optional, segment},
-    views::{Setting, items, version_table, versions},
+    views::{MODE, Setting, items, version_table, versions},
 };
 use crate::{
     json_preview,
@@ -24,36 +24,40 @@ use crate::{
 /// More than any registry takes. It ends the reading of a wrong file.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-pub(super) fn parse_reference(text: &str) -> Result<Value, String> {
-    let parts = text
-        .rsplit_once(':')
-        .and_then(|(rest, version)| Some((rest.split_once('=')?, version.parse::<i32>().ok()?)));
-    let ((name, subject), version) =
-        parts.ok_or("expected NAME=SUBJECT:VERSION, such as money.proto=money:1")?;
-    Ok(json!({ "name": name, "subject": subject, "version": version }))
-}
-
-pub(super) fn register(api: &Api, args: &SubmissionArgs) -> Result<(), Failure> {
+pub(super) async fn register(api: &Api, args: &SubmissionArgs) -> Result<(), Failure> {
     let (path, body) = (format!("/subjects/{}", segment(&args.subject)?), args.body()?);
     let mut stored = api.send("POST", &format!("{path}/versions{}", args.query()), Some(&body))?;
     if stored["version"].is_null() {
         // Older registries respond with only the id.
         stored = api.send("POST", &format!("{path}{}", args.query()), Some(&body))?;
     }
+    warn_if_unusable(api, args, &body).await;
     let (subject, version, id) = (&args.subject, &stored["version"], &stored["id"]);
     let text =
         format!("the schema is version {version} of {}, with the id {id}\n", printable(subject));
     api.print(&json!({ "subject": subject, "version": version, "id": id }), &text)
 }
 
-pub(super) fn check(api: &Api, args: &SubmissionArgs) -> Result<(), Failure> {
+pub(super) async fn check(api: &Api, args: &SubmissionArgs) -> Result<(), Failure> {
     let (encoded, body, subject) =
         (segment(&args.subject)?, args.body()?, printable(&args.subject));
     let path = format!("/compatibility/subjects/{encoded}/versions{}", args.query());
-    let verdict = api.send("POST", &path, Some(&body))?;
-    let (is_compatible, problems) = (verdict["is_compatible"] == true, items(&verdict["messages"]));
-    let json =
-        json!({ "subject": args.subject, "compatible": is_compatible, "problems": problems });
+    let verdict = api.send("POST", &(path + "&asRegistration=true"), Some(&body))?;
+    let mut is_compatible = verdict["is_compatible"] == true;
+    let (mut problems, mut warnings) = (items(&verdict["messages"]).to_vec(), Vec::new());
+    if is_compatible {
+        warnings.extend(warn_if_unusable(api, args, &body).await);
+        if let Some(mode) = refusing_mode(api, args, &body)? {
+            problems.push(format!("{subject} is in {mode} mode; set READWRITE first").into());
+            is_compatible = false;
+        }
+    }
+    let json = json!({
+        "subject": args.subject,
+        "compatible": is_compatible,
+        "problems": problems,
+        "warnings": warnings,
+    });
     if is_compatible {
         // A misspelled subject takes any schema.
         if optional(api.get(&format!("/subjects/{encoded}/versions")))?.is_none() {
@@ -65,6 +69,29 @@ pub(super) fn check(api: &Api, args: &SubmissionArgs) -> Result<(), Failure> {
         problems.iter().map(|it| format!("  {}\n", printable(it.as_str().unwrap_or_default())));
     api.print(&json, &format!("{subject} would refuse the schema:\n{}", String::from_iter(lines)))?;
     Err(Failure::Silent(Exit::Failed))
+}
+
+async fn warn_if_unusable(api: &Api, args: &SubmissionArgs, body: &Value) -> Option<String> {
+    let warning = api.codec.warning_for(&args.subject, body).await?;
+    note(&format!("warning: {}", printable(&warning)));
+    Some(warning)
+}
+
+/// Returns the mode that keeps the subject from taking the schema. Other registries ignore
+/// `asRegistration`, and some have no modes or don't show them.
+fn refusing_mode(
+    api: &Api,
+    args: &SubmissionArgs,
+    body: &Value,
+) -> Result<Option<String>, Failure> {
+    let mode = match MODE.read(api, Some(&args.subject)) {
+        Ok(mode) if mode.starts_with("READONLY") || mode == "IMPORT" => mode,
+        Err(failure @ Failure::Message { exit: Exit::Unavailable, .. }) => return Err(failure),
+        _ => return Ok(None),
+    };
+    // Registering an existing version succeeds in any mode.
+    let path = format!("/subjects/{}{}", segment(&args.subject)?, args.query());
+    Ok(optional(api.send("POST", &path, Some(body)))?.is_none().then_some(mode))
 }
 
 pub(super) fn delete(api: &Api, args: &DeleteArgs) -> Result<(), Failure> {
@@ -112,7 +139,13 @@ pub(super) fn setting(
         let body = json!({ setting.name: value.to_ascii_uppercase() });
         api.send("PUT", &(path + if force { "?force=true" } else { "" }), Some(&body))?;
     } else if scope.reset {
-        optional(api.send("DELETE", &path, None))?;
+        let before = optional(api.send("DELETE", &path, None))?.unwrap_or_default();
+        let after = api.get(&format!("{path}?defaultToGlobal=true"))?;
+        for (name, value) in before.as_object().into_iter().flatten() {
+            if name != setting.member && after[name] != *value {
+                note(&printable(&format!("{name} was {value}, and is reset too")));
+            }
+        }
     }
     let value = setting.read(api, subject)?;
     api.print(&json!({ "subject": subject, setting.name: value }), &format!("{value}\n"))

@@ -2,12 +2,14 @@
 
 mod api;
 mod changes;
+mod compare;
 mod views;
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 use tidelog_admin::command_error::Failure;
+use tidelog_records::parse_reference;
 
 use self::api::Api;
 use crate::{
@@ -67,6 +69,8 @@ pub enum SchemaCommand {
     Register(SubmissionArgs),
     /// Says whether a subject would take a schema, and exits with 1 if not.
     Check(SubmissionArgs),
+    /// Compares another registry with this one before a move, and exits with 1 if they differ.
+    Compare(compare::CompareArgs),
     /// Deletes a subject or one of its versions.
     Delete(DeleteArgs),
     /// Shows or sets the compatibility level.
@@ -117,7 +121,7 @@ pub struct SubmissionArgs {
     #[arg(long = "type", value_name = "TYPE", value_enum, ignore_case = true)]
     schema_type: Option<SchemaType>,
     /// A schema that this one imports or names; may be repeated
-    #[arg(long, value_name = "NAME=SUBJECT:VERSION", value_parser = changes::parse_reference)]
+    #[arg(long, value_name = "NAME=SUBJECT:VERSION", value_parser = parse_reference)]
     reference: Vec<serde_json::Value>,
     /// Sort the parts whose order has no meaning
     #[arg(long)]
@@ -175,8 +179,11 @@ pub(crate) async fn run(command: &SchemaCommand) -> Result<(), Failure> {
             *version,
             *id,
         ),
-        SchemaCommand::Register(args) => changes::register(&Api::open(&args.common).await?, args),
-        SchemaCommand::Check(args) => changes::check(&Api::open(&args.common).await?, args),
+        SchemaCommand::Register(args) => {
+            changes::register(&Api::open(&args.common).await?, args).await
+        }
+        SchemaCommand::Check(args) => changes::check(&Api::open(&args.common).await?, args).await,
+        SchemaCommand::Compare(args) => compare::run(args).await,
         SchemaCommand::Delete(args) => {
             let delete = async { changes::delete(&Api::open(&args.common).await?, args) };
             json_preview::run((args.common.output, args.change), &["versions"], delete).await

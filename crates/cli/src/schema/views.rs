@@ -1,9 +1,11 @@
 //! The subcommands of `tidelog schema` that only read.
 
+use std::io::{self, IsTerminal as _, Write as _};
+
 use serde_json::{Value, json};
 use tidelog_admin::{
     command_error::Failure,
-    text::{NONE, printable},
+    text::{NONE, printable, printable_json},
 };
 use tidelog_records::json::{canonical, indent};
 
@@ -65,8 +67,13 @@ pub(super) fn get(
         }
     })?;
     let text = schema["schema"].as_str().unwrap_or_default();
-    let text = canonical(text.as_bytes()).map_or_else(|_| text.to_owned(), |json| indent(&json));
-    api.print(&schema, &format!("{}\n", text.trim_end()))
+    let json = canonical(text.as_bytes()).map(|json| printable_json(&indent(&json)));
+    let text = json.as_deref().unwrap_or(text).trim_end();
+    if api.output == Output::Table && !io::stdout().is_terminal() {
+        // The escapes that protect a terminal would change a Protobuf file.
+        return Ok(writeln!(io::stdout(), "{text}")?);
+    }
+    api.print(&schema, &format!("{text}\n"))
 }
 
 /// Describes one version of a subject or all, including soft-deleted ones.

@@ -67,7 +67,8 @@ pub(crate) fn document(
 fn menu(visit: Option<&Visit>) -> Markup {
     let section =
         visit.map(|visit| urls::segments(&visit.path).into_iter().next().unwrap_or_default());
-    let section = section.map(|it| it.replace("new-topic", "topics"));
+    let section =
+        section.map(|it| it.replace("new-topic", "topics").replace("new-schema", "schemas"));
     let has_registry = visit.is_some_and(|visit| visit.user.registry.is_some());
     let pages = MENU.into_iter().filter(|(_, path)| *path != "schemas" || has_registry);
     html! {
@@ -111,6 +112,7 @@ fn notice(visit: &Visit) -> Option<&'static str> {
         "delete" => Some("The topic was deleted."),
         "delete-group" => Some("The group was deleted."),
         "produce" => Some("The record was written."),
+        "register" => Some("The schema is registered."),
         "reset" => Some("The offsets were reset."),
         _ => None,
     }

@@ -10,6 +10,8 @@ pub(crate) mod produce;
 mod record_rows;
 mod record_schemas;
 pub(crate) mod records;
+mod schema_difference;
+pub(crate) mod schema_form;
 pub(crate) mod schemas;
 pub(crate) mod topic_changes;
 pub(crate) mod topics;

@@ -1,13 +1,10 @@
 //! The form that writes one record, encoded with a schema if the topic has one.
 
-use std::time::Duration;
-
 use axum::http::StatusCode;
 use maud::{Markup, html};
 use serde_json::{Value, json};
-use tidelog_admin::session::{Isolation, NewRecord, parse_pair};
-use tidelog_records::{Formats, RecordPart, SchemaChoice};
-use tokio::time::{Instant, timeout_at};
+use tidelog_admin::session::{NewRecord, parse_pair};
+use tidelog_records::{RecordPart, RecordSample, SchemaChoice};
 
 use super::topics::header;
 use crate::{
@@ -17,15 +14,13 @@ use crate::{
         text::hint,
     },
     page::{PageError, PageResult},
-    records::scan::{Scan, ScanKind, ScanRequest},
+    records::scan::{LIMITS, take_slot},
     urls,
     visit::{Fields, Visit},
 };
 
 const FIELDS: &[&str] =
     &["key", "value", "null", "headers", "partition", "key_schema", "value_schema", CONFIRM];
-/// How long the topic's newest record is looked for. Unavailable partitions must not delay a write.
-const NEWEST_RECORD_TIMEOUT: Duration = Duration::from_secs(3);
 const SCHEMA_HELP: &str = "with a schema, type JSON. `auto` takes the latest schema of the \
     topic's subject, if there is one. You can also enter `none`, a schema id, `SUBJECT` or \
     `SUBJECT:VERSION`";
@@ -42,8 +37,8 @@ pub(crate) async fn page(visit: &Visit, topic: &str) -> PageResult {
                 unencoded.push(part);
             }
         }
-        if !unencoded.is_empty() && visit.may_read_records && !form.is_on(CONFIRM) {
-            let warnings = warnings(visit, topic, &unencoded).await;
+        if !unencoded.is_empty() && !form.is_on(CONFIRM) {
+            let warnings = warnings(visit, topic, &unencoded).await?;
             if !warnings.is_empty() {
                 return Ok(Submitted::Preview(json!({ "warnings": warnings })));
             }
@@ -113,7 +108,7 @@ async fn encode(
     let failed = |message| PageError::new(StatusCode::BAD_REQUEST, message, &tip);
     let schema = codec.resolve(&choice, topic, part).await;
     let schema =
-        schema.map_err(|why| failed(format!("cannot look up the {name}'s schema: {why}")))?;
+        schema.map_err(|why| failed(format!("cannot choose the {name}'s schema: {why}")))?;
     let Some(schema) = schema else { return Ok(Encoding::NoSchemaFound) };
     headers.retain(|header| header.0 != part.header());
     let encoded = codec.encode(&schema, &mut [bytes]).await;
@@ -121,32 +116,51 @@ async fn encode(
     Ok(Encoding::AsChosen)
 }
 
-/// Warns of each part that has a schema in the topic's newest record, if the user may read that.
-async fn warnings(visit: &Visit, topic: &str, unencoded: &[RecordPart]) -> Vec<String> {
-    let request = ScanRequest {
-        topic,
-        partition: None,
-        kind: ScanKind::Newest,
-        search: "",
-        formats: Formats::default(),
-        isolation: Isolation::ReadUncommitted,
-        cursor: None,
-    };
-    let deadline = Instant::now() + NEWEST_RECORD_TIMEOUT;
-    let Ok(Ok(mut scan)) = timeout_at(deadline, Scan::open(visit, request)).await else {
-        return Vec::new();
-    };
-    // What was read until the timeout still counts.
-    let _ = timeout_at(deadline, scan.finish()).await;
-    let ids = scan.first_schemas().into_iter().filter(|(part, _)| unencoded.contains(part));
-    let warning = |(part, id): (RecordPart, _)| {
-        let name = part.name();
-        format!(
-            "the topic's newest {name} has {id}, but this {name} has no schema. Consumers that \
-             expect a schema will fail at this record"
-        )
-    };
-    ids.map(warning).collect()
+/// Warns of each part for which the topic's consumers seem to expect a schema.
+async fn warnings(
+    visit: &Visit,
+    topic: &str,
+    unencoded: &[RecordPart],
+) -> Result<Vec<String>, PageError> {
+    let (codec, mut sample, mut warnings) =
+        (visit.schemas.as_deref(), RecordSample::default(), Vec::new());
+    // A producer need not have the right to read.
+    if visit.may_read_records
+        && let Err(error) = Box::pin(read_sample(visit, topic, &mut sample)).await
+        && error.status != StatusCode::FORBIDDEN
+        && codec.is_some()
+    {
+        warnings.push("the topic's records could not be read, and may have a schema".to_owned());
+    }
+    for &part in unencoded {
+        let failed = |why| PageError::new(StatusCode::BAD_REQUEST, why, "nothing was written");
+        let Some(evidence) = sample.evidence(codec, topic, part).await.map_err(failed)? else {
+            continue;
+        };
+        let (name, fact) = (part.name(), evidence.describe(topic, part));
+        let advice = match codec {
+            Some(_) => format!("set its schema to {}", evidence.choice()),
+            None => "start the node with `console.schema.registry.url`".to_owned(),
+        };
+        warnings.push(format!(
+            "{fact}, and this {name} has no schema. Consumers that expect a schema will fail at \
+             this record. To encode the {name}, {advice}"
+        ));
+    }
+    Ok(warnings)
+}
+
+async fn read_sample(
+    visit: &Visit,
+    topic: &str,
+    sample: &mut RecordSample,
+) -> Result<(), PageError> {
+    let _slot = take_slot(visit)?;
+    let mut recent = visit.session().await?.recent(topic, LIMITS).await?;
+    while let Some(records) = recent.read().await? {
+        sample.add(visit.schemas.as_deref(), topic, &records).await;
+    }
+    Ok(())
 }
 
 fn view(visit: &Visit, data: &Value) -> Markup {

@@ -21,7 +21,7 @@ pub(super) const FORMATTED_BYTES_MAX: usize = 256 << 10;
 pub(super) async fn fetch(visit: &Visit, topic: &str, scan: &Scan) -> Value {
     let mut schemas = Vec::new();
     for (codec, (part, id)) in visit.schemas.iter().cycle().zip(scan.first_schemas()) {
-        let mut schema = json!({ "part": part.name(), "id": id });
+        let mut schema = json!({ "part": part.name(), "id": id, "subject": *part.subject(topic) });
         match codec.describe(topic, part, id).await {
             Ok((text, references)) => {
                 let named = |(name, text)| json!({ "name": name, "text": text });
@@ -48,7 +48,9 @@ pub(super) fn view(visit: &Visit, schemas: &Value) -> Markup {
                     @if visit.schemas.as_ref().is_some_and(|it| it.is_local())
                         && schema["id"].is_number()
                     {
-                        a href={ (urls::page("schemas")) "?id=" (schema["id"]) } { "Subjects" }
+                        @let id = schema["id"].to_string();
+                        @let query = [("id", &*id), ("subject", string(&schema["subject"]))];
+                        a href=(urls::with_query(&urls::page("schemas"), query)) { "Subjects" }
                     }
                 }
                 @if schema["problem"].is_null() { (source(&schema["text"])) }

@@ -27,7 +27,7 @@ pub(crate) const TAIL_TIME_MAX: Duration = Duration::from_mins(10);
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(30);
 /// How much a scan may read, both before and after decompression.
 const BYTES_MAX: u64 = 1 << 30;
-pub(super) const LIMITS: ReadLimits = ReadLimits {
+pub(crate) const LIMITS: ReadLimits = ReadLimits {
     // It is small, because heartbeats between nodes may wait behind a fetch.
     fetch_bytes_max: 512 << 10,
     decompressed_bytes_max: 16 << 20,
@@ -129,7 +129,7 @@ pub(crate) struct Scan {
 }
 
 /// Counts a read of records against the node's limit.
-pub(super) fn take_slot(visit: &Visit) -> Result<Arc<Slot>, PageError> {
+pub(crate) fn take_slot(visit: &Visit) -> Result<Arc<Slot>, PageError> {
     let busy = || PageError::busy("too many live record views and searches are running");
     visit.limits.scans.take(&visit.user).ok_or_else(busy)
 }

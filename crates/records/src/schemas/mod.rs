@@ -2,6 +2,8 @@
 
 mod avro;
 mod cache;
+#[cfg(any(test, feature = "test-fuzz"))]
+pub mod fuzz;
 mod json_schema;
 mod json_tree;
 mod json_writer;
@@ -36,14 +38,13 @@ enum Schema {
 pub(crate) fn run(cache: &mut SchemaCache, registry: &Registry<'_>, job: &Job) -> Reply {
     let (subject, now) = (&job.subject, Instant::now());
     let Some(id) = job.id else {
-        let version = String::from_utf8_lossy(&job.content);
-        let found = cache.request(now, || registry.version(subject, &version))?;
-        return found.map(|it| resolved(&it)).transpose();
+        return run_on_subject(cache, registry, job);
     };
     if job.action == Action::Describe {
         let (root, references) = cache.request(now, || registry.fetch(id, subject, true))?;
         let texts = json!([root.schema, references]).to_string();
-        return Ok(Some(Output { body: texts.into_bytes(), ..Output::default() }));
+        let schema_type = type_index(&root).unwrap_or_default();
+        return Ok(Some(Output { schema_type, body: texts.into_bytes(), ..Output::default() }));
     }
     let may_be_long = match job.action {
         Action::DecodeShortKey | Action::DecodeShortKeyOfPlainValue => {
@@ -71,6 +72,29 @@ pub(crate) fn run(cache: &mut SchemaCache, registry: &Registry<'_>, job: &Job) -
     }
 }
 
+/// Runs a job that has no schema id.
+fn run_on_subject(cache: &mut SchemaCache, registry: &Registry<'_>, job: &Job) -> Reply {
+    let (subject, now) = (&*job.subject, Instant::now());
+    match job.action {
+        Action::FindRelated => {
+            let found = cache.request(now, || registry.related_subject(subject))?;
+            Ok(found.map(|name| Output { name, ..Output::default() }))
+        }
+        Action::Try => {
+            let mut root: RegisteredSchema =
+                serde_json::from_slice(&job.content).map_err(|why| why.to_string())?;
+            root.subject = Some(subject.to_owned());
+            let references = cache.request(now, || registry.references(&root))?;
+            Schema::compile(root, references, true).map(|_| None)
+        }
+        _ => {
+            let version = String::from_utf8_lossy(&job.content);
+            let found = cache.request(now, || registry.version(subject, &version))?;
+            found.map(|it| resolved(&it, subject)).transpose()
+        }
+    }
+}
+
 /// A Java long from 2^24 on begins like a schema id, and may even fit that schema. Decides by the
 /// topic's subjects which one a key of eight bytes is. Returns `None` if they don't say.
 fn is_long(
@@ -93,10 +117,12 @@ fn is_long(
     })
 }
 
-fn resolved(found: &RegisteredSchema) -> Result<Output, String> {
+fn resolved(found: &RegisteredSchema, requested: &str) -> Result<Output, String> {
     let (id, version) = found.id.zip(found.version).ok_or("the registry has sent no schema id")?;
-    let (name, body) = (version.to_string(), SchemaId::Number(id).prefix());
-    Ok(Output { schema_type: type_index(found)?, name, body })
+    // An alias leads to another subject. A response never spells out the default context.
+    let subject = found.subject.as_deref().filter(|it| requested.strip_prefix(":.:") != Some(*it));
+    let body = [SchemaId::Number(id).prefix(), subject.unwrap_or(requested).into()].concat();
+    Ok(Output { schema_type: type_index(found)?, name: version.to_string(), body })
 }
 
 /// Returns the index in [`crate::job::SCHEMA_TYPES`].

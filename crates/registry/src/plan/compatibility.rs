@@ -37,12 +37,15 @@ impl Planner<'_> {
                 None => Ok(candidate),
             });
         let is_verbose = self.query.is_on("verbose");
-        let messages = match candidate {
+        let mut messages = match candidate {
             Err(Stop::Failed(error)) if is_verbose && error.code == Code::InvalidSchema as u16 => {
                 vec![error.message]
             }
             candidate => self.problems(subject, &candidate?, &versions)?,
         };
+        if messages.is_empty() && self.query.is_on("asRegistration") {
+            messages.extend(self.refusal_of(subject, sent)?);
+        }
         respond(match is_verbose {
             true => json!({ "is_compatible": messages.is_empty(), "messages": messages }),
             false => json!({ "is_compatible": messages.is_empty() }),

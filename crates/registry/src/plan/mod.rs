@@ -5,6 +5,8 @@
 
 mod compatibility;
 mod deletion;
+mod extensions;
+mod old_java;
 mod reads;
 mod registration;
 mod rights;
@@ -76,12 +78,14 @@ pub(crate) fn plan(state: &State, request: &Request, facts: &Facts<'_>) -> Plann
         Endpoint::Setting(key, action) => planner.on_setting(key, action),
     }?;
     plan.records.extend(planner.highest_ids(&plan.records));
+    plan.body = old_java::adapt(request, plan.body);
     Ok(plan)
 }
 
 /// Responds to a read of an id that memory has. No later record can change its schema.
 pub(crate) fn read_known_id(state: &State, request: &Request, facts: &Facts<'_>) -> Option<String> {
-    Planner { state, facts, query: &request.query }.read_known_id(&request.endpoint)
+    let body = Planner { state, facts, query: &request.query }.read_known_id(&request.endpoint)?;
+    Some(old_java::adapt(request, body))
 }
 
 impl<'a> Planner<'a> {

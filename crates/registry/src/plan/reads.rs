@@ -83,6 +83,9 @@ impl<'a> Planner<'a> {
             let is_deleted = self.live_versions(subject).next().is_none();
             self.is_selected(is_deleted)
         });
+        if self.query.is_on("summary") {
+            return self.respond_page(subjects.filter_map(|it| self.summary_of(it)));
+        }
         self.respond_page(subjects)
     }
 
@@ -170,6 +173,7 @@ impl<'a> Planner<'a> {
 
     pub(super) fn read_id(&self, id: i32, view: IdView) -> Planned {
         let (context, preferred) = self.find_id(id);
+        self.check_not_lost(id, preferred)?;
         let all = preferred.into_iter().chain(self.state.with_id(&context, id));
         let missing = || Code::NoSchema.because(format!("there is no schema with the id {id}"));
         let version = self.first_visible(all.clone()).ok_or_else(missing)??;
@@ -197,6 +201,31 @@ impl<'a> Planner<'a> {
         view.respond(shape)
     }
 
+    /// Refuses to guess the context of an id that the subject may have lost in one of them. After a
+    /// 404, a client might try the default context.
+    fn check_not_lost(&self, id: i32, found: Option<&Version>) -> Result<(), ApiError> {
+        let named = self.query.get("subject").unwrap_or_default();
+        let scope = self.query.qualify(named);
+        let is_guess = !named.starts_with(":.")
+            && subject::split(&scope).0 == DEFAULT_CONTEXT
+            && found.is_none_or(|it| it.context() != DEFAULT_CONTEXT);
+        let may_be_lost = self.state.awaits_gap || id <= self.state.gap.floor;
+        if !may_be_lost || !is_guess {
+            return Ok(());
+        }
+        let guessed = found.map_or(DEFAULT_CONTEXT, Version::context);
+        let others = self.state.contexts.keys().filter(|context| *context != guessed);
+        let lacking = others.filter(|context| self.state.with_id(context, id).next().is_none());
+        let mut subjects = lacking.map(|context| subject::qualify(context, &scope));
+        match subjects.any(|it| self.state.versions_of(&it).next().is_some()) {
+            false => Ok(()),
+            true => Err(Code::NotPermitted.because(format!(
+                "a context of {scope} has no schema with the id {id}, and may have lost it; if \
+                 the id is of another context, name that one"
+            ))),
+        }
+    }
+
     /// Returns the context of an id, and the version in which the request's subject has it. An
     /// unqualified subject may be in any context.
     fn find_id(&self, id: i32) -> (String, Option<&'a Version>) {
@@ -212,11 +241,11 @@ impl<'a> Planner<'a> {
 
     pub(super) fn read_guid(&self, guid: Uuid) -> Planned {
         let view = self.formatted(self.find_guid(guid)?)?;
-        respond(SchemaView { subject: None, version: None, id: None, ..view })
+        respond(SchemaView { subject: None, version: None, id: None, guid, ..view })
     }
 
     pub(super) fn list_ids(&self, guid: Uuid) -> Planned {
-        self.find_guid(guid)?;
+        let guid = self.find_guid(guid)?.guid;
         let visible = self.state.with_guid(guid).filter(|it| self.may_see(&it.key.0));
         let ids = BTreeSet::from_iter(visible.map(|it| (it.context(), it.id)));
         self.respond_page(ids.iter().map(|(context, id)| json!({ "context": context, "id": id })))
@@ -224,7 +253,10 @@ impl<'a> Planner<'a> {
 
     fn find_guid(&self, guid: Uuid) -> Result<&'a Version, ApiError> {
         let missing = || Code::NoSchema.because(format!("there is no schema with the GUID {guid}"));
-        self.first_visible(self.state.with_guid(guid)).ok_or_else(missing)?
+        let had_it = |it: &&Version| it.schema.earlier_guid(&it.others) == Some(guid);
+        self.first_visible(self.state.with_guid(guid))
+            .or_else(|| self.first_visible(self.state.versions.values().filter(had_it)))
+            .ok_or_else(missing)?
     }
 
     /// Returns `None` if there is no version at all.

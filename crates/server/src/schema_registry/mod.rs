@@ -5,6 +5,7 @@ mod listener;
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
+    pin::Pin,
     sync::{Arc, Weak},
 };
 
@@ -12,11 +13,12 @@ use bytes::Bytes;
 use tidelog_broker::{Broker, NodeLimit, config::BrokerSettings};
 use tidelog_client::{Relay, RelayedResponse};
 use tidelog_records::{LocalRegistry, RegistryResponse};
-use tidelog_registry::{Caller, HttpRequest, LossSink, Registry, RegistryConfig};
+use tidelog_registry::{Caller, ClusterMetadata, HttpRequest, Registry, RegistryConfig};
 use tidelog_types::{
     Principal, Uuid,
     acl::{AclOperation, Resource},
     recorded_loss::LossChange,
+    schema_ids::{IdBound, IdHistory},
 };
 
 pub use self::listener::RegistryListener;
@@ -74,7 +76,7 @@ impl RunningRegistry {
             cluster_id: cluster_id.to_string(),
             server: broker.relay_address(),
             relay: Arc::new(OperatorRelay(Arc::downgrade(broker))),
-            losses: Arc::new(OperatorRelay(Arc::downgrade(broker))),
+            metadata: Arc::new(OperatorRelay(Arc::downgrade(broker))),
         };
         let url = format!("{}://{address}", settings.registry_scheme());
         Ok(RunningRegistry {
@@ -99,8 +101,24 @@ pub fn known_hosts(settings: &BrokerSettings) -> Vec<String> {
     named.chain(settings.registry().ok().flatten().map(|endpoint| endpoint.host)).collect()
 }
 
-impl LossSink for OperatorRelay {
-    fn push(&self, change: LossChange) {
+impl ClusterMetadata for OperatorRelay {
+    fn id_history(&self) -> Option<IdHistory> {
+        self.0.upgrade().map(|broker| broker.id_history())
+    }
+
+    fn has_recovered_topics(&self) -> bool {
+        self.0.upgrade().is_some_and(|broker| broker.has_recovered_topics())
+    }
+
+    fn raise_id_bound(&self, bound: IdBound) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(async move {
+            if let Some(broker) = self.0.upgrade() {
+                broker.raise_id_bound(bound).await;
+            }
+        })
+    }
+
+    fn change_losses(&self, change: LossChange) {
         if let Some(broker) = self.0.upgrade() {
             broker.change_losses(change);
         }
@@ -139,7 +157,18 @@ impl LocalRegistry for RegistryUser {
     }
 
     fn get<'a>(&'a self, path: &'a str) -> RegistryResponse<'a> {
-        let request = HttpRequest { method: "GET".into(), target: path.into(), body: Bytes::new() };
+        self.send("GET", path, Bytes::new())
+    }
+
+    fn post<'a>(&'a self, path: &'a str, json: String) -> RegistryResponse<'a> {
+        self.send("POST", path, json.into())
+    }
+}
+
+impl RegistryUser {
+    fn send(&self, method: &str, path: &str, body: Bytes) -> RegistryResponse<'_> {
+        let request =
+            HttpRequest { method: method.into(), target: path.into(), body, is_old_java: false };
         Box::pin(async move {
             let response = self.registry.respond(request, Arc::new(self.clone())).await;
             response.map_or_else(|error| (error.status(), error.to_json()), |body| (200, body))

@@ -1,8 +1,11 @@
 //! Tests the built-in schema registry on single nodes.
 
 mod commands;
+mod daily_use;
 mod lost_ids;
+mod moving;
 mod other_writers;
+mod protection;
 mod released_schemas;
 mod security;
 
@@ -144,7 +147,7 @@ fn a_full_registry_says_so_and_serves_what_it_has() {
 }
 
 #[test]
-fn a_restored_cluster_has_the_same_ids() {
+fn clusters_from_one_restore_point_share_its_ids_and_no_later_one() {
     let store = tempfile::tempdir().unwrap();
     let options = Options::default().store_directory(store.path());
     let (mut source, registry) = Registry::start(options.clone().set("backup.enable", "true"));
@@ -156,13 +159,18 @@ fn a_restored_cluster_has_the_same_ids() {
     let schemas = registry.get("/schemas");
     source.kill();
 
-    let (target, registry) = Registry::start(options);
-    assert_eq!(registry.get("/schemas"), json!([]));
     let prefix = prefixes(store.path()).remove(0);
-    let restore =
-        format!("tidelog backup restore --from {} --yes", prefix.file_name().unwrap().display());
-    Commands(target.bootstrap()).succeed(&[&restore]);
-    assert_eq!(registry.get("/schemas"), schemas);
-    assert_eq!(registry.register("again", &numbered_schema(2))["id"], 2);
-    assert_eq!(registry.register("new", &numbered_schema(4))["id"], 4);
+    let new_ids = [4, 5].map(|number| {
+        let (target, registry) = Registry::start(options.clone());
+        assert_eq!(registry.get("/schemas"), json!([]));
+        let restore = format!(
+            "tidelog backup restore --from {} --yes",
+            prefix.file_name().unwrap().display()
+        );
+        Commands(target.bootstrap()).succeed(&[&restore]);
+        assert_eq!(registry.get("/schemas"), schemas);
+        assert_eq!(registry.register("again", &numbered_schema(2))["id"], 2);
+        registry.register_after_gap("new", number)
+    });
+    assert_ne!(new_ids[0], new_ids[1]);
 }

@@ -1,8 +1,12 @@
 //! Tests that the registry has the cluster's TLS, users and ACLs.
 
+use std::{fs, io::ErrorKind};
+
 use tidelog_tests::{
+    console::Console,
     mirror::Commands,
-    node::Options,
+    node::{Node, Options},
+    ports,
     registry::{Registry, SecureRegistry, numbered_schema},
 };
 
@@ -63,5 +67,65 @@ fn a_web_sites_name_does_not_reach_a_registry_on_loopback() {
     for (host, text) in [("site.test", "console.hosts"), ("own.test", "[]"), ("registry", "[]")] {
         let line = format!("curl -s --noproxy '*' -H 'Host: {host}' {}/subjects", registry.url());
         Commands(node.bootstrap()).check(&line, 0, text);
+    }
+}
+
+#[test]
+fn the_consoles_form_obeys_the_settings_and_the_users_rights() {
+    let authorizer = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
+    let options =
+        Options::default().set("authorizer.class.name", authorizer).expect_log("PLAINTEXT");
+    let (mut node, registry) =
+        Registry::start(options.set("allow.everyone.if.no.acl.found", "true"));
+    Commands(node.bootstrap()).succeed(&[
+        "tidelog acl add --user ANONYMOUS --operation describe --topic seen",
+        "tidelog acl add --user other --operation describe --topic secret",
+    ]);
+    let console = Console::of(&node, &[]);
+    let submit = |subject: &str, expected: u16, text: &str| {
+        let (status, page) =
+            console.post("new-schema", &format!("schema=\"int\"&subject={subject}"));
+        assert!(status == expected && page.contains(text), "{subject}: {status}: {page}");
+    };
+    submit("seen-value", 200, "would take");
+    submit("secret-value", 403, "Describe on the topic secret");
+    submit("a&confirm=1", 403, "console is read-only");
+    let mut restart_with = |key, value| {
+        node.terminate();
+        node.change(|options| options.set(key, value));
+        node.restart();
+    };
+    restart_with("console.write", "true");
+    submit("seen-value&confirm=1", 403, "Write on the topic seen");
+    submit("b&confirm=1", 303, "");
+    restart_with("console.hosts", "proxy.test");
+    submit("c&confirm=1", 403, "are hidden");
+    assert_eq!(registry.get("/subjects").to_string(), r#"["b"]"#);
+}
+
+#[test]
+fn the_parser_and_the_decoder_have_no_secret_in_their_environment() {
+    let (registry, file) = (Registry(ports::free()), tempfile::NamedTempFile::new().unwrap());
+    let login = "basic.auth.user.info=${env:LOGIN}\nconfig.providers=env\n\
+        config.providers.env.class=org.apache.kafka.common.config.provider.EnvVarConfigProvider";
+    fs::write(&file, login).unwrap();
+    let options = Options::default()
+        .env("AWS_SECRET_ACCESS_KEY", "made-up")
+        .env("LOGIN", "a:made-up")
+        .set("console.schema.registry.url", &registry.url().replace("//", "//b:made-up@"))
+        .set("console.schema.registry.config", file.path().to_str().unwrap())
+        .set("console.write", "true");
+    let node = Node::start(registry.add_to(options));
+    registry.register("t-value", &numbered_schema(1));
+    Commands(node.bootstrap()).succeed(&["tidelog topic create t"]);
+    assert_eq!(Console::of(&node, &[]).post("topics/t/produce", "value={}").0, 303);
+    let children = node.child_processes();
+    assert_eq!(children.len(), 2);
+    for path in children.iter().flat_map(|it| [it.join("cmdline"), it.join("environ")]) {
+        match fs::read_to_string(&path) {
+            Ok(text) => assert!(!text.contains("made-up"), "{} has a secret", path.display()),
+            // Only root can read a child's environment.
+            Err(error) => assert_eq!(error.kind(), ErrorKind::PermissionDenied),
+        }
     }
 }

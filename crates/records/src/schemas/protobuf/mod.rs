@@ -91,6 +91,12 @@ fn parse(
     // Some clients register a descriptor in Base64, and not every registry converts it to text.
     let encoded = BASE64_STANDARD.decode(text).ok();
     if let Some(file) = encoded.and_then(|it| FileDescriptorProto::decode(&it[..]).ok()) {
+        // The compiler would panic.
+        if let Some(syntax) =
+            file.syntax.as_deref().filter(|it| !matches!(*it, "proto2" | "proto3"))
+        {
+            return Err(format!("the descriptor's syntax {syntax:?} is not proto2 or proto3"));
+        }
         return Ok(FileDescriptorProto { name: Some(name.to_owned()), ..file });
     }
     let file = File::from_source(name, text).map_err(|error| {
@@ -169,7 +175,7 @@ fn explain(error: &Error, missing_imports: &BTreeSet<String>) -> String {
             "the type {name} is not defined; register the schema with a reference for {}",
             list(missing_imports)
         ),
-        (false, _) => format!("it repeats or misuses {name}; compile it with `protoc` for details"),
+        (false, _) => format!("{text}; compile it with `protoc` for details"),
     }
 }
 

@@ -1,0 +1,37 @@
+//! What `tidelog schema` and the console share for a schema that a user checks or registers.
+
+use serde_json::{Value, json};
+
+use crate::{
+    SchemaCodec,
+    job::{Action, Job},
+    json::canonical,
+};
+
+/// Turns `NAME=SUBJECT:VERSION` into a reference of the registry's API.
+///
+/// # Errors
+/// If the text has another form.
+pub fn parse_reference(text: &str) -> Result<Value, String> {
+    let parts = text
+        .rsplit_once(':')
+        .and_then(|(rest, version)| Some((rest.split_once('=')?, version.parse::<i32>().ok()?)));
+    let ((name, subject), version) =
+        parts.ok_or("expected NAME=SUBJECT:VERSION, such as money.proto=money:1")?;
+    Ok(json!({ "name": name, "subject": subject, "version": version }))
+}
+
+impl SchemaCodec {
+    /// Warns if the schema in the body of a registration doesn't compile. Registries accept
+    /// Protobuf that no compiler does.
+    pub async fn warning_for(&self, subject: &str, body: &Value) -> Option<String> {
+        if body["schemaType"] != "PROTOBUF" {
+            // A registry removes comments from JSON, so the decoder would get another text.
+            canonical(body["schema"].as_str()?.as_bytes()).ok()?;
+        }
+        let (subject, content) = (subject.into(), body.to_string().into());
+        let job = Job { action: Action::Try, subject, id: None, content };
+        let why = self.run(&job).await.err()?;
+        Some(format!("`consume`, `produce` and the console cannot use this schema of {why}"))
+    }
+}
