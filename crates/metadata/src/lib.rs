@@ -24,6 +24,7 @@ pub mod image;
 pub mod losses;
 pub mod record;
 pub mod replica_placement;
+mod schema_ids;
 pub mod snapshot;
 
 #[cfg(test)]
@@ -45,9 +46,9 @@ pub use control::{
     replication::{
         BEST_LOG_TIMEOUT, BestLogElected, BestLogElections, CreatePartitions,
         CreatePartitionsResult, CreateTopic, CreateTopicResult, CreatedTopic, DamagedReplicas,
-        DeleteTopicResult, DeletedTopic, Election, ElectionReason, LeaderChange, LeaderIsolation,
-        MIN_INSYNC, MinInsync, Reassignment, ReplicaAssignment, TopicReference, TopicToRestore,
-        is_internal_topic,
+        DeleteTopicResult, DeletedTopic, Election, ElectionReason, EndingEpochs, LeaderChange,
+        LeaderIsolation, MIN_INSYNC, MinInsync, PlanTiming, Reassignment, ReplicaAssignment,
+        TopicReference, TopicToRestore, is_internal_topic,
     },
     scram_credentials::{AlterScramCredential, ScramChange, ScramResults},
 };

@@ -28,6 +28,7 @@ pub mod repair_progress;
 pub mod replica;
 pub mod share_partition;
 pub mod transactions;
+pub mod write_pause;
 
 mod bytes_reader;
 mod follower_progress;

@@ -49,6 +49,8 @@ pub struct CommittedLog {
     pub acknowledged_end: Offset,
     /// Each producer's next record number.
     next_records: BTreeMap<ProducerId, i32>,
+    /// The offset of each batch without idempotence, by its producer and first record.
+    unsequenced: BTreeMap<(ProducerId, i32), Offset>,
     /// Each producer's first record number that retention has not deleted.
     first_retained: BTreeMap<ProducerId, i32>,
     /// The last record of each key, if the topic is compacted. A transaction's records count once
@@ -91,6 +93,7 @@ impl CommittedLog {
             acknowledged: BTreeMap::new(),
             acknowledged_end: Offset::ZERO,
             next_records: BTreeMap::new(),
+            unsequenced: BTreeMap::new(),
             first_retained: BTreeMap::new(),
             latest: BTreeMap::new(),
             transactions: TransactionIndex::default(),
@@ -146,6 +149,16 @@ impl CommittedLog {
         self.uncommitted_bytes -= header.batch_bytes();
         if header.is_transactional() {
             self.transactions.on_batch(header);
+            return Content::Records(batch_id);
+        }
+        if header.producer_id == ProducerId::NONE {
+            let first =
+                *self.unsequenced.entry((batch_id.producer, batch_id.record)).or_insert(offset);
+            ensure!(
+                Check::Handover,
+                first == offset,
+                "{self}: {batch_id:?} is at {first} and at {offset}"
+            );
             return Content::Records(batch_id);
         }
         let next = self.next_records.insert(batch_id.producer, batch_id.record + batch_id.count);
@@ -465,6 +478,9 @@ impl fmt::Display for CommittedLog {
     }
 }
 
+/// Identifies a batch. Without idempotence, its checksum takes the place of the sequence.
 fn sequence_of(header: &BatchHeader) -> (ProducerId, ProducerEpoch, i32) {
-    (header.producer_id, header.producer_epoch, header.base_sequence)
+    let has_sequence = header.producer_id != ProducerId::NONE;
+    let sequence = if has_sequence { header.base_sequence } else { header.crc.cast_signed() };
+    (header.producer_id, header.producer_epoch, sequence)
 }

@@ -73,6 +73,8 @@ pub enum PlantedBug {
     AcknowledgedAtOnce,
     /// A broker accepts a producer's next batch right after rejecting the previous one.
     Overtaken,
+    /// A planned election doesn't wait for the old leader's writes.
+    WritesNotFinished,
     /// Consumers read above the high watermark.
     ReadTooEarly,
     /// A leader counts what a follower has received, on disk or not.
@@ -207,6 +209,7 @@ impl PlantedBug {
                 (Convergence, &[Assertion, SameMetadata])
             }
             PlantedBug::ForgottenProducers | PlantedBug::Overtaken => (Idempotence, &[]),
+            PlantedBug::WritesNotFinished => (Handover, &[]),
             PlantedBug::SameEpochAfterRestart => (OneLeader, &[Convergence]),
             PlantedBug::EntriesAcknowledgedTooEarly => (SameMetadata, &[Assertion, Convergence]),
             PlantedBug::ReadTooEarly | PlantedBug::HighWatermarkTooHigh => (HighWatermark, &[]),
@@ -502,6 +505,7 @@ pub fn tamper_request(from: u64, mut request: Request) -> Request {
                 *durable_end_offset = received.max(*durable_end_offset);
             }
         }
+        (Some(PlantedBug::WritesNotFinished), Request::FinishWrites(ending)) => ending.clear(),
         (Some(PlantedBug::EpochsNotCompared), Request::Fetch(fetch)) => {
             fetch.positions.iter_mut().for_each(|at| at.last_fetched_epoch = LeaderEpoch::NONE);
         }

@@ -1,4 +1,4 @@
-//! Simulated idempotent producers that behave like librdkafka. Several batches are in flight at
+//! Simulated producers that behave like librdkafka. Several batches are in flight at
 //! once, batches sent after a rejected one are still processed, and requests on an abandoned
 //! connection may still arrive.
 
@@ -42,10 +42,11 @@ const DELAYED_PERCENT: u32 = 1;
 /// The maximum delay of a response that waits behind another partition's request.
 const RESPONSE_DELAY_MAX_MS: u64 = 1000;
 
-/// An idempotent producer of one partition.
+/// A producer of one partition.
 pub struct Producer {
     id: ProducerId,
     partition: TopicIdPartition,
+    is_idempotent: bool,
     /// The percentage of steps in which the producer creates a batch.
     batch_rate: u32,
     /// The percentage of requests whose response is delayed.
@@ -105,7 +106,7 @@ struct Connection {
 struct Request {
     batch_id: BatchId,
     /// The batch's identity as the broker tracks it for rejections.
-    sent: BatchSequence,
+    sent: Option<BatchSequence>,
     entry: Entry,
     arrives_at: Duration,
     /// The earliest time of the response. Responses leave in order, and until then one for another
@@ -132,6 +133,7 @@ impl Producer {
         Producer {
             id,
             partition,
+            is_idempotent: true,
             batch_rate: if mode == Mode::Safety { 12 } else { 1 },
             delayed_percent: DELAYED_PERCENT,
             request_timeout: REQUEST_TIMEOUT,
@@ -148,6 +150,12 @@ impl Producer {
             retry_plan: None,
             backoff_until: Duration::ZERO,
         }
+    }
+
+    /// A producer whose retry of a stored batch doubles it. It nearly always has a batch in flight.
+    pub fn without_idempotence(id: ProducerId, partition: TopicIdPartition) -> Producer {
+        let producer = Producer::new(id, partition, Mode::Safety);
+        Producer { is_idempotent: false, batch_rate: 30, delayed_percent: 0, ..producer }
     }
 
     /// A new client with one batch. It retries on a new connection until that is acknowledged.
@@ -328,13 +336,16 @@ impl Producer {
                 if is_held_up { random.random_range(0..=RESPONSE_DELAY_MAX_MS) } else { 0 };
             let batch_id = BatchId { producer: self.id, record: batch.record, count: batch.count };
             let sequence = batch.record - self.epoch_start;
-            let entry =
-                batch_id.entry(self.epoch, sequence, libc_overrides::date_ms(batch.created_at));
+            let timestamp_ms = libc_overrides::date_ms(batch.created_at);
+            let entry = match self.is_idempotent {
+                true => batch_id.entry(self.epoch, sequence, timestamp_ms),
+                false => batch_id.entry_without_producer(timestamp_ms),
+            };
             model.committed_log(self.partition).send(batch_id, entry.batch_header());
             let sent = BatchSequence::new(self.partition.partition as u64, &entry.batch_header());
             connection.requests.push_back(Request {
                 batch_id,
-                sent: sent.expect("an idempotent producer's batch must have a sequence"),
+                sent,
                 entry,
                 arrives_at: connection.last_at,
                 respond_after: connection.last_at + Duration::from_millis(held_up_ms),
@@ -373,14 +384,14 @@ impl Connection {
                 leader_partition(node, partition)
                     .is_none_or(|log| log.ignores_earlier_rejection(&batch))
             };
-            let refusal = self.rejected.check(&request.sent, may_judge);
+            let refusal = request.sent.and_then(|sent| self.rejected.check(&sent, may_judge));
             let refusal = refusal.filter(|_| !planted_bugs::is_enabled(PlantedBug::Overtaken));
             let judged = refusal.map_or_else(|| request.try_append(node, partition), Err);
             match judged {
                 Ok(Some(appended)) => request.status = appended,
                 Ok(None) => break, // no WAL memory: the connection waits
                 Err(code) => {
-                    self.rejected.record(&request.sent, code);
+                    request.sent.iter().for_each(|sent| self.rejected.record(sent, code));
                     request.status = RequestStatus::Rejected(code);
                 }
             }
@@ -396,7 +407,7 @@ impl Connection {
             let code = wait.outcome(0);
             if wait.is_complete() && code != ErrorCode::None {
                 request.status = RequestStatus::Rejected(code);
-                self.rejected.record(&request.sent, code);
+                request.sent.iter().for_each(|sent| self.rejected.record(sent, code));
             }
         }
     }

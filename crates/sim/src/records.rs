@@ -40,6 +40,11 @@ impl BatchId {
         self.fill(batch, timestamp_ms)
     }
 
+    /// Encodes the batch as a producer without idempotence sends it.
+    pub fn entry_without_producer(self, timestamp_ms: i64) -> Entry {
+        self.fill(BatchBuilder::new(timestamp_ms), timestamp_ms)
+    }
+
     /// Encodes the batch as a transactional producer sends it, under the id that it has now.
     pub fn transactional_entry(
         self,

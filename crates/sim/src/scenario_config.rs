@@ -78,6 +78,8 @@ pub struct Scenario {
     pub is_restore_target: bool,
     /// Whether an operator creates and promotes a mirror.
     pub has_mirror: bool,
+    /// Whether the plain producers are idempotent. If not, nothing may fail.
+    pub has_idempotence: bool,
     /// Set in a written scenario. Otherwise the controller places the replicas.
     pub placement: Option<Placement>,
 }
@@ -198,6 +200,7 @@ impl Scenario {
             backup_interval: None,
             is_restore_target: false,
             has_mirror: false,
+            has_idempotence: true,
             placement: Some(Placement { client_topics: &[2, 3, 1], internal_topics: &[1, 3, 2] }),
         }
     }

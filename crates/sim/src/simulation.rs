@@ -427,7 +427,10 @@ impl Simulation {
             clients.entry(*id).or_insert_with(|| {
                 let new_producer = |_| {
                     *producers_started += 1;
-                    Producer::new(ProducerId(*producers_started), *id, load)
+                    match self.scenario.has_idempotence {
+                        true => Producer::new(ProducerId(*producers_started), *id, load),
+                        false => Producer::without_idempotence(ProducerId(*producers_started), *id),
+                    }
                 };
                 let producers = (0..producer_count).map(new_producer).collect();
                 PartitionClients { producers, consumer: Consumer::new(*id) }

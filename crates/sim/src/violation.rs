@@ -27,6 +27,8 @@ pub enum Check {
     SameRecords,
     /// Each record of a producer is stored once and in order.
     Idempotence,
+    /// A planned change of leader doubles no record of a producer without idempotence.
+    Handover,
     /// A log reports damage or a read error only where the simulator caused one.
     Readable,
     /// No node logs damage in a run without a flipped bit.

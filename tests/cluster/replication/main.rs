@@ -41,6 +41,7 @@ mod mirrors_copy_a_secured_source;
 mod mirrors_survive_a_broken_source;
 mod new_leaders_serve_timestamp_lookups;
 mod nodes_authenticate_each_other;
+mod planned_elections_double_nothing;
 mod power_loss_loses_nothing;
 mod real_timeouts;
 mod reassignments_obey_their_throttle;

@@ -13,7 +13,10 @@ use tidelog_metadata::{RegisterBrokerRequest, decode_registration};
 use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_peers::{ClientRequest, NodeInfo, OffsetsQuery, PeerService, Request, Response};
 use tidelog_protocol::Outgoing;
-use tidelog_types::{ErrorCode, Principal, backup::PeerBackupRequest, mirror::PeerMirrorRequest};
+use tidelog_types::{
+    ErrorCode, LeaderEpoch, Principal, TopicIdPartition, backup::PeerBackupRequest,
+    mirror::PeerMirrorRequest,
+};
 use tokio::{sync::oneshot, time::timeout_at};
 
 use super::{
@@ -129,6 +132,7 @@ async fn handle_peer_request(
         (Request::Time, _) => Response::Time { wall_ms: cluster.clock.machine_wall_ms() },
         (Request::LogOffsets(queries), _) => log_offsets(service, queries).await,
         (Request::DiskUsage, _) => disk_usage(service).await,
+        (Request::FinishWrites(ending), _) => finish_writes(service, ending).await,
         (Request::DescribeLogs { metadata_index, partitions }, _) => {
             let Some(replication) = service.replication() else {
                 let message = "the broker has not opened its logs yet".to_owned();
@@ -151,10 +155,17 @@ async fn handle_peer_request(
         }
         (Request::Backup(request), _) => serve_backups(service, request).await,
         (Request::Mirror(request), _) => serve_mirrors(service, request).await,
-        _ if !cluster.is_active_controller() => cluster.not_leader(),
-        (request @ (Request::ChangeLosses(_) | Request::AcknowledgeLosses(_)), _) => {
-            serve_losses(service, request).await
+        (request @ Request::ChangeLosses(_), _) if !cluster.is_active_controller() => {
+            let _ = serve_losses(service, request).await; // this only queues some of them
+            cluster.not_leader()
         }
+        _ if !cluster.is_active_controller() => cluster.not_leader(),
+        (
+            request @ (Request::ChangeLosses(_)
+            | Request::AcknowledgeLosses(_)
+            | Request::RaiseIdBound { .. }),
+            _,
+        ) => serve_losses(service, request).await,
         (Request::Forward(request), _) => {
             serve_forwarded(service, Principal::anonymous(), request).await
         }
@@ -185,6 +196,21 @@ async fn disk_usage(service: &ClusterService) -> Response {
         spawn_blocking(move || replication.disk_usage())
     };
     measuring.await.unwrap_or_else(|_| unavailable())
+}
+
+/// Finishes the writes of these leader epochs, also on the client runtime.
+async fn finish_writes(
+    service: &ClusterService,
+    ending: Vec<(TopicIdPartition, LeaderEpoch)>,
+) -> Response {
+    let Some(replicas) = service.replication().map(|it| Arc::clone(it.replicas())) else {
+        return Response::WritesFinished; // the broker serves no clients yet
+    };
+    match service.cluster.runtime.spawn(async move { replicas.finish_writes(&ending).await }).await
+    {
+        Ok(true) => Response::WritesFinished,
+        _ => rejection(ErrorCode::RequestTimedOut, "writes still wait for a replica".to_owned()),
+    }
 }
 
 /// Serves a request about transactions, also on the client runtime.
@@ -311,6 +337,7 @@ async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Re
         | Request::LogOffsets(_)
         | Request::DescribeLogs { .. }
         | Request::DiskUsage
+        | Request::FinishWrites(_)
         | Request::Repair(_)
         | Request::ShareState(_)
         | Request::AppendDeadLetters { .. }
@@ -319,6 +346,7 @@ async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Re
         | Request::Mirror(_)
         | Request::ChangeLosses(_)
         | Request::AcknowledgeLosses(_)
+        | Request::RaiseIdBound { .. }
         | Request::Verify(_)
         | Request::FindTransactions { .. } => {
             unreachable!("a non-controller request was routed to the controller")

@@ -87,6 +87,8 @@ pub(crate) enum BrokerRequest {
     LogsDescribed { term: u64, replica: BrokerId, response: Result<Response, RpcError> },
     /// The automatic moves that this controller began to plan in `term`.
     MovesPlanned { term: u64, plan: Box<MovePlan> },
+    /// The leaders of the handover with this number have finished their writes, or timed out.
+    HandoverEnded(u64),
     /// This node has detected that a broker's process has exited.
     Died(BrokerId),
     /// The controller's response to this broker's own request for a block of producer ids.

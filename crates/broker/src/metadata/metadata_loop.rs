@@ -14,6 +14,7 @@ mod decommission;
 mod failure_detector;
 mod initial_users;
 mod leader_change_logging;
+mod leader_handover;
 mod periodic_tasks;
 mod producer_ids;
 mod publisher;
@@ -23,7 +24,7 @@ mod simulated_loop;
 
 use std::{
     collections::VecDeque,
-    process,
+    mem, process,
     sync::{Arc, atomic::Ordering},
 };
 
@@ -40,11 +41,11 @@ use tidelog_metadata::{
     record::ConfigResource, snapshot, split_records,
 };
 use tidelog_raft::{ProposeError, RaftEvent, RaftHandle};
-use tidelog_types::{ErrorCode, ProducerId};
+use tidelog_types::{Clock, ErrorCode, ProducerId};
 use tracing::{debug, error, info};
 
 pub use self::publisher::ReconfigureCallback;
-use self::{best_log_election::BestLogs, producer_ids::ProducerIds};
+use self::{best_log_election::BestLogs, leader_handover::HeldPlan, producer_ids::ProducerIds};
 pub(crate) use self::{
     broker_membership::{Members, MembersConfig},
     initial_users::initial_users,
@@ -68,6 +69,7 @@ pub(crate) struct MetadataLoop {
     pub raft: RaftHandle,
     pub events: Receiver<RaftEvent>,
     pub commands: Receiver<Command>,
+    pub clock: Arc<dyn Clock>,
     pub metrics: Arc<BrokerMetrics>,
     pub registration: RegisterBrokerRequest,
     pub controller: ControllerConfig,
@@ -104,6 +106,7 @@ struct RunningLoop {
     active: Option<ActiveController>,
     producer_ids: ProducerIds,
     next_ticket: u64,
+    next_handover: u64,
 }
 
 /// The state of this node while it is the active controller. It plans against an image that
@@ -113,6 +116,8 @@ struct ActiveController {
     controller: Controller,
     /// The proposals in flight, oldest first, with the replies that wait for them.
     parked: VecDeque<PendingProposal>,
+    /// The plans after those, which wait for a handover.
+    held: VecDeque<HeldPlan>,
     auto_balancer: AutoBalancer,
     best_logs: BestLogs,
     decommissions: Decommissions,
@@ -156,6 +161,7 @@ impl RunningLoop {
             active: None,
             producer_ids: ProducerIds::default(),
             next_ticket: 0,
+            next_handover: 0,
         }
     }
 
@@ -227,6 +233,7 @@ impl RunningLoop {
             term,
             controller,
             parked: VecDeque::new(),
+            held: VecDeque::new(),
             auto_balancer: AutoBalancer::default(),
             best_logs,
             decommissions: Decommissions::default(),
@@ -292,6 +299,7 @@ impl RunningLoop {
         if let Some(active) = self.active.take() {
             info!(term = active.term, "no longer the active controller");
             active.parked.into_iter().for_each(|parked| parked.fail(PlanFailure::LeadershipLost));
+            self.fail_held(active.held);
         }
         self.producer_ids.fail_all(ErrorCode::NotController);
     }
@@ -305,6 +313,21 @@ impl RunningLoop {
         let is_dropped = |parked: &PendingProposal| tickets.contains(&parked.ticket);
         let Some(kept) = active.parked.iter().position(is_dropped) else { return };
         let discarded = active.parked.split_off(kept);
+        let held = mem::take(&mut active.held);
+        self.reset_controller();
+        let dropped = PlanFailure::NotProposed(ErrorCode::NotController);
+        discarded.into_iter().for_each(|parked| parked.fail(dropped));
+        self.fail_held(held);
+        if let Err(error) = self.inputs.raft.resume() {
+            error!(%error,
+                "cannot resume appending to the metadata log: metadata changes will keep failing"
+            );
+        }
+    }
+
+    /// Makes the controller forget all plans that are neither committed nor in flight.
+    fn reset_controller(&mut self) {
+        let active = self.active.as_mut().expect("this node is not the active controller");
         let image = Arc::clone(&self.image);
         let reachability = active.controller.reachability().clone();
         let damaged = active.controller.damaged().clone();
@@ -312,14 +335,6 @@ impl RunningLoop {
         *active.controller.reachability_mut() = reachability;
         *active.controller.damaged_mut() = damaged;
         active.parked.iter().for_each(|parked| active.controller.replay_all(&parked.records));
-        let dropped = PlanFailure::NotProposed(ErrorCode::NotController);
-        discarded.into_iter().for_each(|parked| parked.fail(dropped));
-        self.producer_ids.fail_all(ErrorCode::NotController);
-        if let Err(error) = self.inputs.raft.resume() {
-            error!(%error,
-                "cannot resume appending to the metadata log: metadata changes will keep failing"
-            );
-        }
     }
 
     /// Applies a committed entry and any that are ready after it, publishes once, and then
@@ -482,20 +497,30 @@ impl RunningLoop {
             let changes = active.controller.image().leader_changes(&records, cause);
             replies.extend((!changes.is_empty()).then_some(OnCommit::Elections(changes)));
         }
+        self.submit_or_hold(records, replies);
+    }
+
+    /// Submits a plan to Raft. Returns false, and fails the replies, if Raft rejects any of it.
+    fn submit(&mut self, records: Vec<MetadataRecord>, replies: Vec<OnCommit>) -> bool {
+        let active = self.active.as_mut().expect("this node is not the active controller");
         if records.is_empty() {
             if let Some(parked) = active.parked.back_mut() {
-                return parked.replies.extend(replies);
+                parked.replies.extend(replies);
+            } else {
+                let planned = self.run_commit_actions(replies);
+                self.publishing.complete_after(&self.image, planned);
             }
-            let planned = self.run_commit_actions(replies);
-            return self.publishing.complete_after(&self.image, planned);
+            return true;
         }
-        match self.propose_entry(records, replies) {
-            Ok(()) => {}
+        let proposed = match self.propose_entry(records, replies) {
             Err(NotProposed { records, replies, error: ProposeError::TooLarge { limit, .. } }) => {
-                self.propose_in_pieces(records, replies, limit);
+                self.propose_in_pieces(records, replies, limit)
             }
-            Err(NotProposed { replies, error, .. }) => self.fail_replies(replies, &error),
-        }
+            proposed => proposed,
+        };
+        let Err(NotProposed { replies, error, .. }) = proposed else { return true };
+        self.fail_replies(replies, &error);
+        false
     }
 
     fn propose_entry(
@@ -523,17 +548,15 @@ impl RunningLoop {
         records: Vec<MetadataRecord>,
         replies: Vec<OnCommit>,
         bytes_max: u64,
-    ) {
+    ) -> Result<(), NotProposed> {
         let mut pieces = split_records(records, usize::try_from(bytes_max).unwrap_or(usize::MAX));
         let last = pieces.pop().expect("a metadata change must have a record");
         for piece in pieces {
-            if let Err(NotProposed { error, .. }) = self.propose_entry(piece, Vec::new()) {
-                return self.fail_replies(replies, &error);
+            if let Err(rejected) = self.propose_entry(piece, Vec::new()) {
+                return Err(NotProposed { replies, ..rejected });
             }
         }
-        if let Err(rejected) = self.propose_entry(last, replies) {
-            self.fail_replies(rejected.replies, &rejected.error);
-        }
+        self.propose_entry(last, replies)
     }
 
     fn fail_replies(&mut self, replies: Vec<OnCommit>, error: &ProposeError) {

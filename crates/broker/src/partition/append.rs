@@ -5,6 +5,7 @@ use std::time::Duration;
 use tidelog_protocol::batch_builder::marker_batch;
 use tidelog_replica::{
     AppendRejection, AppendVerdict, ProducerError, Replica, TransactionError, VerificationGuard,
+    write_pause::WritePause,
 };
 use tidelog_types::{
     Acks, BatchHeader, ClockReading, Entry, ErrorCode, LeaderEpoch, Offset,
@@ -48,6 +49,8 @@ struct Appender<'a> {
     now: Duration,
     /// Whether the budget for producer state has room for a new producer.
     has_room: bool,
+    /// Whether a handover has paused the writes that a retry would double.
+    is_paused: bool,
     /// The follower fetches to wake once the lock is released.
     followers: Vec<FetchWaiter>,
 }
@@ -244,10 +247,20 @@ impl Partition {
         }
         state.check_ready_to_append(now)?;
         let has_room = state.producer_account.has_room();
+        let is_paused = state.remaining_pause(now).is_some();
         let log_start_offset = state.log_start_offset(&self.log);
         let (log, replica, followers) = (&*self.log, &mut state.replica, Vec::new());
-        let mut appender =
-            Appender { log, replica, reservation, now_ms, expiry_ms, now, has_room, followers };
+        let mut appender = Appender {
+            log,
+            replica,
+            reservation,
+            now_ms,
+            expiry_ms,
+            now,
+            has_room,
+            is_paused,
+            followers,
+        };
         let written = write(&mut appender);
         let Appender { replica, followers, .. } = appender;
         let info = written.map(|batch| {
@@ -288,6 +301,9 @@ impl Appender<'_> {
     /// Validates a client's batch against its producer's state, and a new producer against the
     /// budget.
     fn check(&mut self, batch: &BatchHeader, acks: Acks) -> Result<AppendVerdict, AppendError> {
+        if self.is_paused && WritePause::applies_to(batch, acks) {
+            return Err(AppendError::NotLeader);
+        }
         let mut checked = self.replica.check_append(batch, acks, self.expiry_ms);
         if let Err(AppendRejection::Producer(ProducerError::OutOfOrderSequence { .. })) = checked {
             self.replica.evict_outdated_producer(batch, self.log.holes_below(), self.expiry_ms);

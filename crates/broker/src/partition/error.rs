@@ -9,7 +9,7 @@ use tidelog_wal::StorageError;
 /// The reason why a leader rejects a batch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AppendError {
-    /// This broker does not lead the partition.
+    /// This broker does not lead the partition, or is handing it over.
     #[error("this broker does not lead the partition")]
     NotLeader,
     /// The ISR is too small for a write with `acks=all`.

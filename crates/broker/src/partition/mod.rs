@@ -15,6 +15,7 @@ pub(crate) mod error_codes;
 mod fetch_watch;
 pub(crate) mod fetcher_assignments;
 mod follower;
+mod handover;
 pub(crate) mod housekeeping;
 pub(crate) mod isr_watch;
 mod leader;
@@ -46,7 +47,7 @@ use std::{
 };
 
 use tidelog_base::lock;
-use tidelog_replica::{ActiveProducer, EpochEnd, Replica, Wakes};
+use tidelog_replica::{ActiveProducer, EpochEnd, Replica, Wakes, write_pause::WritePause};
 pub use tidelog_replica::{Leadership, TransactionError, VerificationGuard};
 use tidelog_types::{
     Acks, BatchHeader, BrokerId, Clock, ErrorCode, LeaderEpoch, Offset, TopicIdPartition,
@@ -117,6 +118,9 @@ struct PartitionInner {
     role_lock: Mutex<()>,
     /// Whether the last ISR check kept a follower that lags. Producers read it without the lock.
     is_throttling: AtomicBool,
+    /// Set from a handover until a producer finds its pause over. Producers read it without the
+    /// lock.
+    may_be_paused: AtomicBool,
     state: Mutex<LockedReplica>,
 }
 
@@ -137,6 +141,7 @@ struct LockedReplica {
     producer_account: producer_budget::ProducerAccount,
     /// The lag of the ISR above which producers wait, while `is_throttling` is set.
     throttled_above: Duration,
+    write_pause: WritePause,
     /// Set while the topic is tiered.
     tier: Option<Box<remote_log::Tier>>,
     /// Whether the topic's tiering was turned off.
@@ -243,7 +248,6 @@ impl Partition {
         }
         let log_start_offset = offset.max(state.log_start_offset(&self.log));
         let wakes = state.advance_log_start(&self.log, log_start_offset);
-        state.tier.iter_mut().for_each(|tier| tier.is_trimmed = true);
         let done = state.replica.wait_until_deleted(log_start_offset, waiter);
         drop(state);
         wake_all(wakes);

@@ -32,6 +32,7 @@ impl Partition {
             apply_lock: Mutex::default(),
             role_lock: Mutex::default(),
             is_throttling: AtomicBool::new(false),
+            may_be_paused: AtomicBool::new(false),
             state: Mutex::new(LockedReplica {
                 replica,
                 last_fetched_at,

@@ -9,7 +9,6 @@
 mod follower;
 mod leader;
 mod log_conflict_reporter;
-mod range_repair;
 #[cfg(test)]
 mod tests;
 
@@ -22,7 +21,9 @@ use arc_swap::ArcSwap;
 use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
 use tidelog_peers::{FETCH_BYTES_MAX, Response};
-use tidelog_types::{BrokerEpoch, BrokerId, Clock, TopicIdPartition};
+use tidelog_types::{
+    BrokerEpoch, BrokerId, Clock, ErrorCode, TopicIdPartition, replication_messages::RepairRequest,
+};
 use tidelog_wal::Wal;
 use tokio::{runtime::Handle, task::JoinSet};
 
@@ -32,7 +33,9 @@ use self::{
     leader::alter_isr::{self, ExpansionCandidates},
 };
 use crate::{
-    lifecycle::Cluster, metrics::BrokerMetrics, partition::replica_manager::ReplicaManager,
+    lifecycle::Cluster,
+    metrics::BrokerMetrics,
+    partition::{error_codes, replica_manager::ReplicaManager},
 };
 
 /// The memory limit for fetch responses from all leaders. Responses to all followers have the same
@@ -68,7 +71,7 @@ pub(crate) struct Replication {
 }
 
 impl Replication {
-    /// Starts the tasks that fetch from leaders, maintain ISRs, report conflicts and repair logs.
+    /// Starts the tasks that fetch from leaders, maintain ISRs and report conflicts.
     pub fn start(context: ReplicationContext, runtime: &Handle) -> Arc<Replication> {
         let context = Arc::new(context);
         let candidates = Arc::new(ExpansionCandidates::default());
@@ -83,8 +86,12 @@ impl Replication {
         tasks.spawn_on(alter_isr::run_isr_manager(Arc::clone(&context), candidates), runtime);
         tasks.spawn_on(log_conflict_reporter::run_conflict_reporter(Arc::clone(&context)), runtime);
         tasks.spawn_on(run_fetcher_manager(Arc::clone(&context)), runtime);
-        tasks.spawn_on(range_repair::run_repairs(Arc::clone(&context)), runtime);
         Arc::new(Replication { followers, context, tasks: Mutex::new(tasks) })
+    }
+
+    /// Returns the partitions on this broker.
+    pub fn replicas(&self) -> &Arc<ReplicaManager> {
+        &self.context.replicas
     }
 
     /// Reports the sizes of this broker's replicas and its free disk space to the controller.
@@ -96,6 +103,23 @@ impl Replication {
         Response::DiskUsage {
             free_bytes,
             replica_bytes: sizes.take(REPORTED_REPLICAS_MAX).collect(),
+        }
+    }
+
+    /// Serves a damaged replica's request for batches.
+    pub async fn serve_repair(&self, RepairRequest { id, from, end }: RepairRequest) -> Response {
+        let Some(partition) = self.context.replicas.local_replica(id) else {
+            let message = format!("this broker has no replica of partition {id}");
+            return Response::Rejected { code: ErrorCode::NotLeaderOrFollower, message };
+        };
+        match partition.read_for_repair(from..end).await {
+            Ok(response) => {
+                self.context.metrics.replication.bytes_out.inc_by(response.batch_bytes());
+                Response::Repair(response)
+            }
+            Err(error) => {
+                Response::Rejected { code: error_codes::read(&error), message: error.to_string() }
+            }
         }
     }
 

@@ -4,7 +4,7 @@ use std::{future::Future, net::SocketAddr, pin::Pin};
 
 use bytes::Bytes;
 use tidelog_types::{
-    BrokerEpoch, BrokerId, ErrorCode, Offset, Principal, ProducerId, TopicIdPartition,
+    BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, Principal, ProducerId, TopicIdPartition,
     backup::{PeerBackupRequest, PeerBackupResponse},
     mirror::{PeerMirrorRequest, PeerMirrorResponse},
     recorded_loss::LossChange,
@@ -13,6 +13,7 @@ use tidelog_types::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchRecords, FetchedPartition, IsrRequest,
         IsrResponse, LogConflict, LogSummary, RepairRequest, RepairResponse,
     },
+    schema_ids::IdBound,
     share_messages::{ShareSnapshot, ShareStateRequest},
     transaction_messages::{CoordinatorPosition, MarkerRequest, TransactionQuery, VerifyRequest},
 };
@@ -84,6 +85,9 @@ pub enum Request {
         /// The partitions whose logs to describe.
         partitions: Vec<TopicIdPartition>,
     },
+    /// The controller is about to end these leader epochs. Their leader pauses the writes that a
+    /// retry would double, and responds once the earlier ones are committed.
+    FinishWrites(Vec<(TopicIdPartition, LeaderEpoch)>),
     /// The controller queries the sizes of a broker's replicas and its free space, to plan moves.
     DiskUsage,
     /// A replica asks the controller to elect the best logs.
@@ -129,6 +133,13 @@ pub enum Request {
     ChangeLosses(Vec<LossChange>),
     /// Ends the recorded losses with these ids. The sender has authorized the operator.
     AcknowledgeLosses(Vec<String>),
+    /// Raises the bound of a schema registry's ids, which is stored beside the recorded losses.
+    RaiseIdBound {
+        /// The registry's topic.
+        topic: String,
+        /// What the sender has read there.
+        bound: IdBound,
+    },
 }
 
 /// A client's request that another node must handle.
@@ -257,6 +268,8 @@ pub enum Response {
     LogOffsets(Vec<Option<LogOffsets>>),
     /// One summary for each partition, in the order of the request.
     Logs(Vec<LogSummary>),
+    /// No write from before the pause waits any more.
+    WritesFinished,
     /// What a broker's disk holds, and what it still takes.
     DiskUsage {
         /// The free space, if the file system reports it.

@@ -18,6 +18,7 @@ use tidelog_types::{
         FetchedPartition, IsrRequest, IsrResponse, IsrState, LogConflict, LogSummary,
         RepairRequest, RepairResponse,
     },
+    schema_ids::IdBound,
     share_messages::{
         DeliveryState, ShareSnapshot, ShareStateOperation, ShareStateRequest, StateBatch,
     },
@@ -147,6 +148,7 @@ enums! {
         16 @ 4 => ReportLogConflicts { broker_id, broker_epoch, conflicts },
         17 @ 4 => DiskUsage,
         19 @ 5 => Repair(request),
+        22 @ 5 => FinishWrites(epochs),
         30 @ 4 => WriteMarkers(markers),
         31 @ 4 => Verify(request),
         32 @ 4 => FindTransactions { shards, queries, after_write },
@@ -159,6 +161,7 @@ enums! {
         70 @ 4 => Mirror(request),
         80 @ 5 => ChangeLosses(changes),
         81 @ 5 => AcknowledgeLosses(ids),
+        82 @ 5 => RaiseIdBound { topic, bound },
     }
     RpcResponse {
         1 => Response(answer),
@@ -180,6 +183,7 @@ enums! {
         16 @ 4 => LogConflictsReported,
         17 @ 4 => DiskUsage { free_bytes, replica_bytes },
         19 @ 5 => Repair(response),
+        22 @ 5 => WritesFinished,
         30 @ 4 => MarkersWritten(codes),
         31 @ 4 => Verified(results),
         32 @ 4 => TransactionsFound(found),
@@ -288,6 +292,7 @@ structs! {
     BrokenLinks { outbound, inbound }
     LossKey { kind, topic, topic_id, partition, subject }
     LossReport { key, offsets, count, detail }
+    IdBound { floor, sum, highest }
     Stop { cause, offset }
     CopyReport { id, leader_epoch, event }
     CopyProgress {
@@ -300,7 +305,7 @@ structs! {
     VerifyProgress { equal, different, failed, bytes, is_finished }
     FetchRecords { broker_epoch, session, number, positions, removed, bytes_max, wait_ms }
     FetchPosition { id, leader_epoch, fetch_offset, last_fetched_epoch }
-    DamagedReplica { id, is_suspect }
+    DamagedReplica { id, is_suspect, is_repairing @ 5 }
     RepairRequest { id, from, end }
     DurableOffsets { id, leader_epoch, durable_end_offset, log_start_offset, is_damaged }
     FetchedPartition { id, leader_epoch, outcome }

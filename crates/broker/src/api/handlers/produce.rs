@@ -6,6 +6,8 @@
 
 mod append;
 mod decompression;
+mod expired_lease;
+mod handover;
 mod reply;
 mod transactional;
 
@@ -100,9 +102,36 @@ pub(crate) fn handle(
     if request.transactional_id.is_some() {
         context.connection().state.hints.note_transactions();
     }
-    let mut plan = plan(broker, &context, &request, acks);
-    Ok(match transactional::unverified_producer(&request, &plan) {
-        Err(code) => reject_all(broker, context, &request, code),
+    if acks != Acks::None && lacks_idempotence(&request) {
+        context.connection().state.hints.note_no_idempotence();
+        if expired_lease::must_wait(broker, &context, &request) {
+            let broker = Arc::clone(broker);
+            return Ok(Handled::Wait(Box::pin(async move {
+                while expired_lease::must_wait(&broker, &context, &request) {
+                    tokio::time::sleep(expired_lease::CHECK_INTERVAL).await;
+                }
+                plan_and_execute(&broker, context, &request, acks)
+            })));
+        }
+    }
+    Ok(plan_and_execute(broker, context, &request, acks))
+}
+
+/// A request comes from one producer, so its first batch decides.
+fn lacks_idempotence(request: &ProduceRequest) -> bool {
+    let mut batches = request.topics().flat_map(|(_, partitions)| partitions);
+    batches.find_map(batch_header).is_some_and(|header| header.producer_id.0 < 0)
+}
+
+fn plan_and_execute(
+    broker: &Arc<Broker>,
+    context: RequestContext,
+    request: &ProduceRequest,
+    acks: Acks,
+) -> Handled {
+    let mut plan = plan(broker, &context, request, acks);
+    match transactional::unverified_producer(request, &plan) {
+        Err(code) => reject_all(broker, context, request, code),
         Ok(None) => execute(Arc::clone(broker), context, plan),
         Ok(Some(producer)) => {
             let broker = Arc::clone(broker);
@@ -112,7 +141,7 @@ pub(crate) fn handle(
                 execute(broker, context, plan)
             }))
         }
-    })
+    }
 }
 
 /// Rejects all batches of a user who is over a quota.
@@ -125,10 +154,10 @@ pub(crate) fn reject_over_quota(
     Ok(reject_all(broker, context, &request, ErrorCode::ThrottlingQuotaExceeded))
 }
 
-/// Appends the plan's batches, after a delay if followers are overloaded. The connection reads
-/// nothing meanwhile, which slows the producer and keeps its batches in order.
+/// Appends the plan's batches, after a delay if followers are overloaded or a partition is handed
+/// over. The connection reads nothing meanwhile, which slows the producer and keeps its order.
 fn execute(broker: Arc<Broker>, context: RequestContext, plan: ProducePlan) -> Handled {
-    if !plan.has_overloaded_partition() {
+    if !plan.has_overloaded_partition() && plan.paused_for().is_none() {
         return start_append(broker, context, plan);
     }
     let deadline = Instant::now() + OVERLOAD_DELAY_MAX.min(timeout(plan.timeout_ms) / 2);
@@ -136,6 +165,7 @@ fn execute(broker: Arc<Broker>, context: RequestContext, plan: ProducePlan) -> H
         while plan.has_overloaded_partition() && Instant::now() < deadline {
             tokio::time::sleep(OVERLOAD_CHECK_INTERVAL).await;
         }
+        plan.await_handovers(&broker).await;
         start_append(broker, context, plan)
     }))
 }

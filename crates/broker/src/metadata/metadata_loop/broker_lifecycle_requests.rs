@@ -56,6 +56,7 @@ impl RunningLoop {
             BrokerRequest::LogsDescribed { term, replica, response } => {
                 self.on_logs_described(term, replica, response);
             }
+            BrokerRequest::HandoverEnded(number) => self.on_handover_ended(number),
             BrokerRequest::MovesPlanned { term, plan } => self.on_moves_planned(term, *plan),
             BrokerRequest::ProducerIds { broker_id, broker_epoch, reply } => {
                 let active = self.active.as_ref().expect("this node is not the active controller");

@@ -45,7 +45,7 @@ impl RunningLoop {
         self.grow_early_topics();
         let active = self.active.as_mut().expect("this node is not the active controller");
         // A proposal that fails or is dropped leaves the index as it is.
-        if active.parked.is_empty() && self.next_ticket == ticket {
+        if active.parked.is_empty() && active.held.is_empty() && self.next_ticket == ticket {
             active.fully_grown_at = index;
         }
     }

@@ -12,6 +12,7 @@ mod elect_leaders;
 mod election_config_changes;
 #[cfg(test)]
 mod election_proptests;
+mod handover;
 mod internal_topic_replicas;
 mod isolated_leader;
 mod leader_change_logging;
@@ -35,6 +36,7 @@ pub use damaged_replicas::DamagedReplicas;
 pub use delete_topics::{DeleteTopicResult, DeletedTopic, TopicReference};
 pub use elect_leaders::Election;
 pub use election_config_changes::MIN_INSYNC;
+pub use handover::{EndingEpochs, PlanTiming};
 pub use isolated_leader::LeaderIsolation;
 pub use leader_change_logging::{ElectionReason, LeaderChange};
 pub use reassign::Reassignment;

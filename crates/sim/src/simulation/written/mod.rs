@@ -5,6 +5,7 @@
 //! must pass, and it must fail with each of its planted bugs.
 
 mod disks;
+mod handovers;
 mod metadata;
 mod mirrors;
 mod remote_store;
@@ -31,6 +32,7 @@ impl WrittenScenario {
         let lists = [
             disks::SCENARIOS,
             replication::SCENARIOS,
+            handovers::SCENARIOS,
             metadata::SCENARIOS,
             transactions::SCENARIOS,
             remote_store::SCENARIOS,

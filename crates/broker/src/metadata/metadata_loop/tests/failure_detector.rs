@@ -1,4 +1,4 @@
-//! Tests of the controller when two brokers die together, or when one has a damaged replica.
+//! Tests of the controller when brokers die, have a damaged replica, or hand a partition over.
 
 use std::{collections::BTreeMap, future::Future, pin::Pin, sync::Mutex};
 
@@ -38,7 +38,7 @@ impl SimulatedNetwork for FakeContacts {
         _: u64,
         _: Request,
     ) -> Pin<Box<dyn Future<Output = Result<Response, RpcError>> + Send>> {
-        unreachable!("the metadata leader asks nobody")
+        Box::pin(std::future::pending()) // every handover times out
     }
 
     fn is_up(&self, _: u64) -> bool {
@@ -122,8 +122,27 @@ impl ThreeBrokers {
         brokers
     }
 
-    /// Commits all pending proposals.
+    /// Plans the shutdown of the partition's leader, and then a topic.
+    fn begin_handover(&mut self) -> Created {
+        let controller = &self.test.state.active.as_ref().expect("it is active").controller;
+        let planned = controller.begin_shutdown(PAIR[0], self.epochs[&PAIR[0]]);
+        self.test.state.propose(planned.records, Vec::new());
+        let created = self.test.create("later");
+        assert_eq!(self.held_plans(), 2);
+        created
+    }
+
+    fn held_plans(&self) -> usize {
+        self.test.state.active.as_ref().map_or(0, |active| active.held.len())
+    }
+
+    /// Waits for the handovers, and commits all pending proposals.
     fn commit_all(&mut self) {
+        while self.held_plans() > 0 {
+            let requests = &self.test.state.inputs.members.as_ref().expect("a cluster").requests;
+            let ended = requests.recv_timeout(Duration::from_secs(20)).expect("a handover ends");
+            self.test.state.on_broker_request(ended);
+        }
         while self.test.state.active.as_ref().is_some_and(|leading| !leading.parked.is_empty()) {
             let event = next_event(&self.test.withheld);
             self.test.state.on_event(event).expect("a valid event");
@@ -227,7 +246,7 @@ fn a_replica_leads_again_once_its_broker_can_read_it_and_leader_rebalancing_is_o
     settings.broker.leader_imbalance_check_interval_seconds = 0; // rebalance leaders on every tick
     let topic_id = brokers.test.state.image.topics().get("pair").expect("a topic").topic_id();
     let id = TopicIdPartition { topic_id, partition: 0 };
-    let damaged = DamagedReplica { id, is_suspect: false };
+    let damaged = DamagedReplica::new(id, false);
     brokers.heartbeat(PAIR[1]); // the second replica is undamaged
     for (damaged, is_enabled, leader) in
         [(vec![damaged], true, PAIR[1]), (Vec::new(), false, PAIR[1]), (Vec::new(), true, PAIR[0])]
@@ -237,6 +256,45 @@ fn a_replica_leads_again_once_its_broker_can_read_it_and_leader_rebalancing_is_o
         brokers.heartbeat_with(PAIR[0], damaged);
         brokers.tick();
         assert_eq!(brokers.leader_isr_elr(), (Some(leader), PAIR.to_vec(), Vec::new()));
+    }
+}
+
+#[test]
+fn a_planned_election_goes_ahead_if_the_leader_does_not_respond() {
+    let mut brokers = ThreeBrokers::new();
+    let mut created = brokers.begin_handover();
+    brokers.commit_all();
+    assert_eq!(
+        (brokers.leader_isr_elr().0, result_of(&mut created)),
+        (Some(PAIR[1]), Some(Ok(())))
+    );
+}
+
+#[test]
+fn a_failover_waits_for_no_handover() {
+    let mut brokers = ThreeBrokers::new();
+    let mut created = brokers.begin_handover();
+    let controller = &brokers.test.state.active.as_ref().expect("it is active").controller;
+    let fenced = controller.fence_all(&[(PAIR[1], brokers.epochs[&PAIR[1]])]);
+    brokers.test.state.propose(fenced.records, Vec::new());
+    assert_eq!(brokers.held_plans(), 0);
+    brokers.commit_all();
+    assert_eq!(result_of(&mut created), Some(Ok(())));
+}
+
+#[test]
+fn held_plans_fail_with_a_dropped_proposal_and_with_the_controller() {
+    for is_deposed in [false, true] {
+        let mut brokers = ThreeBrokers::new();
+        let _earlier = brokers.test.create("earlier");
+        let mut created = brokers.begin_handover();
+        let state = &mut brokers.test.state;
+        match is_deposed {
+            true => state.on_follower(None),
+            false => state.on_dropped(&[state.next_ticket - 1]),
+        }
+        assert_eq!(result_of(&mut created), Some(Err(ErrorCode::NotController)));
+        assert!(state.active.iter().all(|it| it.controller.image().cluster().is_active(PAIR[0])));
     }
 }
 

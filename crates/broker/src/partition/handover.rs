@@ -1,0 +1,61 @@
+//! A leader's side of a handover: it pauses new writes, and finishes those that wait.
+
+use std::{
+    future::poll_fn,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use tidelog_replica::write_pause::{FINISH_WRITES_TIMEOUT, WritePause};
+use tidelog_types::{Acks, Entry, ErrorCode, LeaderEpoch, TopicIdPartition};
+use tokio::time::timeout;
+
+use super::{
+    LockedReplica, Partition,
+    purgatory::{ProduceWait, ProduceWaiter},
+    replica_manager::ReplicaManager,
+};
+
+impl ReplicaManager {
+    /// Pauses these leader epochs, and waits until their records are on all in-sync replicas.
+    /// Returns false if that takes too long.
+    pub(crate) async fn finish_writes(&self, ending: &[(TopicIdPartition, LeaderEpoch)]) -> bool {
+        let wait = ProduceWait::new(ending.len());
+        for (slot, (id, last_epoch)) in ending.iter().enumerate() {
+            let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot };
+            match self.topics().with_id(id.topic_id).and_then(|topic| topic.log(id.partition)) {
+                Some(partition) => {
+                    partition.pause_writes(*last_epoch);
+                    partition.await_committed(LeaderEpoch::NONE, waiter);
+                }
+                None => waiter.complete(ErrorCode::NotLeaderOrFollower),
+            }
+        }
+        timeout(FINISH_WRITES_TIMEOUT, poll_fn(|task| wait.poll(task))).await.is_ok()
+    }
+}
+
+impl Partition {
+    /// Returns the longest time for which a handover keeps this batch out, if it does.
+    pub(crate) fn paused_for(&self, entry: &Entry, acks: Acks) -> Option<Duration> {
+        if !self.shared.may_be_paused.load(Ordering::Relaxed) {
+            return None;
+        }
+        let (now, state) = (self.shared.clock.elapsed(), self.shared.lock());
+        let remaining = state.remaining_pause(now);
+        self.shared.may_be_paused.store(remaining.is_some(), Ordering::Relaxed);
+        remaining.filter(|_| WritePause::applies_to(&entry.batch_header(), acks))
+    }
+
+    fn pause_writes(&self, last_epoch: LeaderEpoch) {
+        let (now, mut state) = (self.shared.clock.elapsed(), self.shared.lock());
+        state.write_pause.begin(last_epoch, now);
+        self.shared.may_be_paused.store(true, Ordering::Relaxed);
+    }
+}
+
+impl LockedReplica {
+    pub(super) fn remaining_pause(&self, now: Duration) -> Option<Duration> {
+        self.write_pause.remaining(self.replica.leader()?.leader_epoch(), now)
+    }
+}

@@ -1,0 +1,117 @@
+//! Decides which leaders may finish their writes before a plan ends their leader epochs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidelog_types::{BrokerId, LeaderEpoch, TopicIdPartition};
+
+use crate::{
+    image::MetadataImage,
+    record::{MetadataRecord, PartitionChange, PartitionRegistration},
+};
+
+/// The leader epochs that a plan ends, by their leader.
+pub type EndingEpochs = BTreeMap<BrokerId, Vec<(TopicIdPartition, LeaderEpoch)>>;
+
+/// When the controller proposes a plan.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PlanTiming {
+    /// At once. The plan replaces a failed replica, for which writes may be waiting.
+    Failover,
+    /// Once these leaders have finished their writes, which would otherwise fail and yet be stored.
+    AfterHandover(EndingEpochs),
+    /// After the earlier plans.
+    InOrder,
+}
+
+impl MetadataImage {
+    /// Returns when to propose `records`, which were planned against this image.
+    #[must_use]
+    pub fn plan_timing(&self, records: &[MetadataRecord]) -> PlanTiming {
+        let (mut stopping, mut restarted) = (BTreeSet::new(), BTreeSet::new());
+        for record in records {
+            match record {
+                MetadataRecord::BrokerChange {
+                    broker_id,
+                    in_controlled_shutdown: Some(true),
+                    ..
+                } => stopping.insert(*broker_id),
+                MetadataRecord::RegisterBroker(broker) => restarted.insert(broker.broker_id),
+                _ => continue,
+            };
+        }
+        let is_stopping = |id: BrokerId| {
+            stopping.contains(&id)
+                || self.cluster().broker(id).is_some_and(|it| it.in_controlled_shutdown)
+        };
+        let mut ending = EndingEpochs::new();
+        for record in records {
+            let MetadataRecord::PartitionChange(change) = record else { continue };
+            let id = TopicIdPartition { topic_id: change.topic_id, partition: change.partition };
+            let Some(before) = self.topics().partition(id) else { continue };
+            let leader = before.leader.filter(|_| change.leader_epoch.is_some());
+            let has_failed =
+                |id: &BrokerId| falls_out_of_sync(*id, before, change) && !is_stopping(*id);
+            if before.isr.iter().any(has_failed) || leader.is_some_and(|id| restarted.contains(&id))
+            {
+                return PlanTiming::Failover;
+            }
+            if let Some(leader) = leader {
+                ending.entry(leader).or_default().push((id, before.leader_epoch));
+            }
+        }
+        if ending.is_empty() { PlanTiming::InOrder } else { PlanTiming::AfterHandover(ending) }
+    }
+}
+
+/// Returns whether a member of the ISR leaves it, but remains a replica.
+fn falls_out_of_sync(
+    id: BrokerId,
+    before: &PartitionRegistration,
+    change: &PartitionChange,
+) -> bool {
+    change.isr.as_ref().is_some_and(|isr| !isr.contains(&id))
+        && change.replicas.as_ref().unwrap_or(&before.replicas).contains(&id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Election, Reassignment,
+        test_controller::{ControllerTest, topic},
+    };
+
+    #[test]
+    fn a_planned_end_of_a_leader_epoch_has_a_handover_and_a_failure_has_none() {
+        let mut test = ControllerTest::with_brokers(1);
+        test.join(2, 1, 0).expect("a valid registration");
+        test.unfence(2).expect("its present registration");
+        test.create(&[topic("topic", 1, 2)]);
+        let [leader, follower] = [1, 2].map(BrokerId);
+        let reassign = |test: &ControllerTest, replicas: &[BrokerId]| {
+            let replicas = Some(replicas.to_vec());
+            let wanted = Reassignment { topic: "topic".to_owned(), partition: 0, replicas };
+            test.controller.alter_reassignments(&[wanted], true)
+        };
+        let reordered = reassign(&test, &[follower, leader]);
+        test.play(reordered);
+        let topic_id = test.image.topics().get("topic").expect("a topic").topic_id();
+        let ending = vec![(TopicIdPartition { topic_id, partition: 0 }, LeaderEpoch(0))];
+        let handover = PlanTiming::AfterHandover([(leader, ending)].into());
+        let epoch = |id| test.image.cluster().broker(id).expect("registered").broker_epoch;
+        let controller = &test.controller;
+        let preferred = controller.elect_leaders(&[("topic".to_owned(), 0)], Election::Preferred);
+        for (records, expected) in [
+            (preferred.records, &handover),
+            (reassign(&test, &[follower]).records, &handover),
+            (reassign(&test, &[leader]).records, &handover),
+            (controller.begin_shutdown(leader, epoch(leader)).records, &handover),
+            (controller.begin_shutdown(follower, epoch(follower)).records, &PlanTiming::InOrder),
+            (controller.set_fenced(leader, epoch(leader), true).records, &PlanTiming::Failover),
+            (controller.set_fenced(follower, epoch(follower), true).records, &PlanTiming::Failover),
+            (controller.hand_over_leaders(leader, epoch(leader)).records, &PlanTiming::Failover),
+        ] {
+            assert_eq!(&test.image.plan_timing(&records), expected, "{records:?}");
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! The pause in which a leader finishes its writes, before a planned end of its leader epoch.
+
+use std::time::Duration;
+
+use tidelog_types::{Acks, BatchHeader, LeaderEpoch};
+
+/// How long a planned election waits for the old leader's writes.
+pub const FINISH_WRITES_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time after which a leader resumes if no election has come.
+pub const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// A pause of the writes that a retry would double. The default is no pause.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct WritePause {
+    /// The last epoch that is paused. The replica may not have reached it yet.
+    last_epoch: Option<LeaderEpoch>,
+    until: Duration,
+}
+
+impl WritePause {
+    /// Returns whether a pause applies to this batch. An idempotent producer's retry is recognized,
+    /// and a batch with `acks=0` is never retried.
+    #[must_use]
+    pub fn applies_to(batch: &BatchHeader, acks: Acks) -> bool {
+        batch.producer_id.0 < 0 && acks != Acks::None
+    }
+
+    /// Pauses writes until `last_epoch` has ended. A repeated or late request extends no pause.
+    pub fn begin(&mut self, last_epoch: LeaderEpoch, now: Duration) {
+        if self.remaining(last_epoch, now).is_none() {
+            *self = WritePause { last_epoch: Some(last_epoch), until: now + PAUSE_MAX };
+        }
+    }
+
+    /// Returns the longest time for which a leader in this epoch stays paused, if it is paused.
+    #[must_use]
+    pub fn remaining(&self, leader_epoch: LeaderEpoch, now: Duration) -> Option<Duration> {
+        (leader_epoch <= self.last_epoch? && now < self.until).then(|| self.until - now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_ends_with_its_leader_epoch_or_by_itself() {
+        let (mut pause, ms) = (WritePause::default(), Duration::from_millis);
+        for (now_ms, requested, leader_epoch, remaining_ms) in [
+            (0, None, 0, None),
+            (0, Some(5), 4, Some(1000)),
+            (100, Some(5), 5, Some(900)),
+            (200, Some(4), 5, Some(800)),
+            (1000, None, 5, None),
+            (2000, Some(5), 5, Some(1000)),
+            (2100, None, 6, None),
+            (2200, Some(6), 6, Some(1000)),
+        ] {
+            requested.into_iter().for_each(|epoch| pause.begin(LeaderEpoch(epoch), ms(now_ms)));
+            let remaining = pause.remaining(LeaderEpoch(leader_epoch), ms(now_ms));
+            assert_eq!(remaining, remaining_ms.map(ms), "at {now_ms} ms");
+        }
+    }
+}
