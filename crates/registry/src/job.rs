@@ -49,8 +49,14 @@ pub(crate) struct Output {
     pub problems: Vec<String>,
 }
 
-/// Equal for the schemas that count as one version of a subject.
-pub(crate) type Fingerprint = [u8; 16];
+/// The hashes by which a subject's version is found.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Fingerprint {
+    /// Equal for the schemas that count as one version of a subject.
+    pub strict: [u8; 16],
+    /// Also equal for those that count as one only with `normalize=true`.
+    pub loose: [u8; 16],
+}
 
 /// A schema's text. Cloning it copies no bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]

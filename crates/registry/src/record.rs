@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use md5::{Digest as _, Md5};
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value, json};
-use uuid::Uuid;
 
 use crate::{job::Text, subject};
 
 /// The name under which a NOOP record has a context's highest id. Confluent's registry ignores it.
 const HIGHEST_ID: &str = "highest-id";
+/// The same for the last gap in the ids.
+const ID_GAP: &str = "id-gap";
+pub(crate) const RULE_SET: &str = "ruleSet";
 
 /// A key. The scope of a setting is a subject or a context.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,6 +26,8 @@ pub(crate) enum Key {
     Context(String),
     /// Keeps the highest id of a context after compaction has removed its schema.
     HighestId(String),
+    /// Ends a gap in the ids of all contexts.
+    Gap,
 }
 
 /// A record that a plan appends. A null value is a tombstone.
@@ -88,6 +91,7 @@ impl Key {
             ("CLEAR_SUBJECT", _) => Key::ClearSubject(scope),
             ("CONTEXT", _) => Key::Context(key.context.ok_or("its key has no context")?),
             ("NOOP", (context, HIGHEST_ID)) => Key::HighestId(context.to_owned()),
+            ("NOOP", (_, ID_GAP)) => Key::Gap,
             _ => return Ok(None),
         }))
     }
@@ -109,6 +113,7 @@ impl Key {
             Key::Context(name) => {
                 ("CONTEXT", format!(r#","tenant":"default","context":{}"#, json!(name)))
             }
+            Key::Gap => ("NOOP", of_scope(&format!(":.:{ID_GAP}"))),
             Key::HighestId(context) => ("NOOP", of_scope(&format!(":{context}:{HIGHEST_ID}"))),
         };
         let magic = u8::from(matches!(self, Key::Schema(..)));
@@ -117,16 +122,18 @@ impl Key {
 }
 
 impl Schema {
-    /// Takes its members out of a record's value or a request.
+    /// Takes its members out of a record's value or a request. A rule set without rules stays.
     pub fn take_from(members: &mut Members) -> Result<Schema, String> {
         let has_rules = |set: &Value| {
             set.as_object().is_none_or(|kinds| kinds.values().any(|rules| !rules[0].is_null()))
         };
+        let mut rule_set = take::<Value>(members, RULE_SET)?;
+        members.extend(rule_set.take_if(|set| !has_rules(set)).map(|it| (RULE_SET.to_owned(), it)));
         Ok(Schema {
             schema_type: take(members, "schemaType")?.unwrap_or_else(|| "AVRO".to_owned()),
             references: take(members, "references")?.unwrap_or_default(),
             metadata: take(members, "metadata")?,
-            rule_set: take(members, "ruleSet")?.filter(has_rules),
+            rule_set,
             text: take(members, "schema")?.ok_or("the member \"schema\" is missing")?,
         })
     }
@@ -144,22 +151,6 @@ impl Schema {
     pub fn bytes(&self) -> usize {
         let trees = json_bytes(&self.metadata) + json_bytes(&self.rule_set);
         self.text.len() + json_bytes(&self.references) + 8 * trees
-    }
-
-    /// Computes the GUID that record headers carry. It is Confluent's, except with a rule set.
-    pub fn guid(&self) -> Uuid {
-        let mut hash = Md5::new_with_prefix(self.text.as_bytes());
-        for Reference { name, subject, version } in &self.references {
-            hash.update([name.as_bytes(), subject.as_bytes(), &version.to_be_bytes()].concat());
-        }
-        if let Some(Metadata { tags, properties, sensitive }) = &self.metadata {
-            hash.update([1]);
-            let tags = tags.iter().flat_map(|(path, tags)| [path].into_iter().chain(tags));
-            let properties = properties.iter().flat_map(|(key, value)| [key, value]);
-            tags.chain(properties).chain(sensitive).for_each(|text| hash.update(text));
-        }
-        self.rule_set.iter().for_each(|rules| hash.update(rules.to_string()));
-        Uuid::from_bytes(hash.finalize().into())
     }
 }
 

@@ -25,11 +25,14 @@ pub struct HttpRequest {
     pub target: String,
     /// The body, which is JSON or empty.
     pub body: Bytes,
+    /// Whether the client may fail on members of a response that it doesn't know.
+    pub is_old_java: bool,
 }
 
 pub(crate) struct Request {
     pub endpoint: Endpoint,
     pub query: Query,
+    pub is_old_java: bool,
 }
 
 pub(crate) enum Endpoint {
@@ -130,7 +133,7 @@ impl Request {
         let query = Query { context, fields };
         let method = if http.method == "HEAD" { "GET" } else { &http.method };
         if let Some(endpoint) = route(method, path, &query, &http.body)? {
-            return Ok(Request { endpoint, query });
+            return Ok(Request { endpoint, query, is_old_java: http.is_old_java });
         }
         let is_routed = |other: &&str| !matches!(route(other, path, &query, &[]), Ok(None));
         Err(match Vec::from_iter(["GET", "POST", "PUT", "DELETE"].into_iter().filter(is_routed)) {

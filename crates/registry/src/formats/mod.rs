@@ -13,7 +13,7 @@ use std::fmt::Display;
 use md5::{Digest as _, Md5};
 
 use self::{avro::AvroSchema, json_schema::JsonSchema, protobuf::ProtobufSchema};
-use crate::job::{Document, Job, Outcome, Output, SchemaType, Sides};
+use crate::job::{Document, Fingerprint, Job, Outcome, Output, SchemaType, Sides};
 
 /// How deep the text of a schema may be nested.
 const DEPTH_MAX: usize = 128;
@@ -36,6 +36,10 @@ trait Format: Sized {
     /// Returns a text that is equal for the schemas that count as one version of a subject.
     fn identity(&self) -> String {
         self.canonical()
+    }
+    /// Returns an identity without the spellings that the normalized text keeps, if it keeps any.
+    fn loose_identity(&self, _normalize: bool) -> Option<String> {
+        None
     }
     /// Returns the text for `format=resolved` or `format=serialized`, whichever the type has.
     fn rendered(&self) -> Result<String, String> {
@@ -67,16 +71,23 @@ pub(crate) fn run(job: &Job) -> Outcome {
 
 fn run_as<F: Format>(job: &Job) -> Outcome {
     let schema = F::parse(job.document())?;
-    let fingerprint = |schema: &F| Md5::digest(schema.identity()).into();
     Ok(match job {
         Job::Parse { document, normalize } => {
             let text = if *normalize { schema.normalized() } else { schema.canonical() };
             // Later requests are compared with the stored text, so it must parse too.
             let stored = F::parse(&Document { text: text.as_str().into(), ..document.clone() })?;
             let problems = Vec::from_iter(schema.flaw().map(abbreviate));
-            Output { text: text.as_str().into(), fingerprint: fingerprint(&stored), problems }
+            let loose = if *normalize { schema.loose_identity(true) } else { None };
+            Output {
+                text: text.as_str().into(),
+                fingerprint: fingerprint(&stored, loose),
+                problems,
+            }
         }
-        Job::Fingerprint(_) => Output { fingerprint: fingerprint(&schema), ..Output::default() },
+        Job::Fingerprint(_) => {
+            let fingerprint = fingerprint(&schema, schema.loose_identity(false));
+            Output { fingerprint, ..Output::default() }
+        }
         Job::Render(_) => Output { text: schema.rendered()?.as_str().into(), ..Output::default() },
         Job::Compare { writer, sides, .. } => {
             let problems = schema.problems(&F::parse(writer)?, sides);
@@ -84,6 +95,12 @@ fn run_as<F: Format>(job: &Job) -> Outcome {
             Output { problems: problems.collect(), ..Output::default() }
         }
     })
+}
+
+fn fingerprint(schema: &impl Format, loose_identity: Option<String>) -> Fingerprint {
+    let strict = Md5::digest(schema.identity()).into();
+    let loose = loose_identity.map_or(strict, |text| Md5::digest(text).into());
+    Fingerprint { strict, loose }
 }
 
 impl Problem {

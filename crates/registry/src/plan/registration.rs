@@ -5,7 +5,9 @@ use std::borrow::Cow;
 use serde_json::{Value, json};
 use tidelog_types::acl::AclOperation;
 
-use super::{Planned, Planner, Stop, invalid, reads::SchemaView, respond, respond_after};
+use super::{
+    Planned, Planner, Stop, invalid, reads::SchemaView, respond, respond_after, settings::VALIDATE,
+};
 use crate::{
     error::{ApiError, Code},
     job::{Document, Fingerprint, Job},
@@ -39,8 +41,12 @@ struct Match<'a> {
 
 impl<'a> Planner<'a> {
     pub(super) fn look_up(&self, subject: &str, submission: &Submission) -> Planned {
-        let versions = self.existing_versions(subject, self.query.is_on("deleted"))?;
-        let Some(found) = self.find(subject, &submission.schema, &versions)? else {
+        let versions = self.existing_versions(subject, self.query.is_on("deleted"));
+        // An invalid text comes before a missing subject. References may have been lost with it.
+        if versions.is_err() && submission.schema.references.is_empty() {
+            self.parse(subject, &submission.schema)?;
+        }
+        let Some(found) = self.find(subject, &submission.schema, &versions?)? else {
             let flaw = self.parse(subject, &submission.schema)?.flaw;
             let missing = || Code::NoSchema.because(format!("{subject} doesn't have this schema"));
             return Err(flaw.map_or_else(missing, invalid).into());
@@ -100,7 +106,10 @@ impl<'a> Planner<'a> {
         let id = self.id_for(subject, &schema)?;
         // The schema moves from its soft-deleted version, unless another schema refers to that.
         let replaced = self.state.versions_of(subject).filter(|it| {
-            it.id == id && it.is_deleted && self.state.referrers_of(it).next().is_none()
+            it.id == id
+                && it.is_deleted
+                && it.guid == schema.guid()
+                && self.state.referrers_of(it).next().is_none()
         });
         let tombstones =
             replaced.map(|it| (Key::Schema(subject.to_owned(), it.key.1), Value::Null));
@@ -162,10 +171,10 @@ impl<'a> Planner<'a> {
         let is_sound = |id| !self.state.conflicts.contains(&(context.to_owned(), id));
         let known =
             known.find(|it| it.context() == context && *it.schema == *schema && is_sound(it.id));
-        let highest = self.state.contexts.get(context).map_or(0, |it| it.highest_id);
+        let highest = self.state.last_id(context);
         known.map(|it| it.id).or(highest.checked_add(1)).ok_or_else(|| {
             Code::NotPermitted
-                .because(format!("an import has taken the last id of the context {context}"))
+                .because(format!("an import of a high id has left no id for the context {context}"))
         })
     }
 
@@ -175,19 +184,19 @@ impl<'a> Planner<'a> {
         last.checked_add(1).ok_or_else(|| Code::NotPermitted.because(exhausted()))
     }
 
-    /// Refuses a version that would lack the rules or defaults which another registry has stored.
+    /// Refuses a version that would ignore the rules or settings which another registry has stored.
     fn check_rules(&self, subject: &str, schema: &Schema) -> Result<(), ApiError> {
         if schema.rule_set.is_some() {
             return Err(Code::InvalidSchema.unsupported("rule sets, such as field encryption"));
         }
         let latest = self.live_versions(subject).next_back();
-        let rules = latest.and_then(|it| it.schema.rule_set.as_ref()).map(|_| "a rule set");
-        rules.or_else(|| self.unsupported_default(subject)).map_or(Ok(()), |feature| {
-            Err(Code::InvalidSchema.because(format!(
-                "{subject} has {feature}, which this registry doesn't support and a new version \
+        if latest.is_some_and(|it| it.schema.rule_set.is_some()) {
+            return Err(Code::InvalidSchema.because(format!(
+                "{subject} has a rule set, which this registry doesn't support and a new version \
                  would lose; use another subject"
-            )))
-        })
+            )));
+        }
+        self.check_config_is_supported(subject)
     }
 
     /// Returns the latest of these versions that is the same schema.
@@ -226,8 +235,14 @@ impl<'a> Planner<'a> {
         if !jobs.is_empty() {
             return Err(Stop::Needs(jobs));
         }
-        let mut same = similar.filter(|it| self.fingerprint(it) == Ok(Some(candidate.fingerprint)));
-        Ok(same.next().map(|version| Match { version, is_exact: false }))
+        let with_equal = |hash: fn(Fingerprint) -> [u8; 16]| {
+            let wanted = Some(hash(candidate.fingerprint));
+            similar.clone().find(|it| self.fingerprint(it).ok().flatten().map(hash) == wanted)
+        };
+        // A subject may have several spellings as versions, and each keeps its id.
+        let same = with_equal(|it| it.strict)
+            .or_else(|| with_equal(|it| it.loose).filter(|_| self.normalizes(subject)));
+        Ok(same.map(|version| Match { version, is_exact: false }))
     }
 
     /// Returns the fingerprint of a stored schema, or the job that computes it.
@@ -267,14 +282,20 @@ impl<'a> Planner<'a> {
         let output = self.outcome(job)?.as_ref().map_err(invalid)?;
         schema.text = output.text.clone();
         let document = Document { text: output.text.clone(), ..document };
-        let flaw = flaw.or(output.problems.first().cloned());
+        let problem = output.problems.first().filter(|_| self.validates(subject));
+        let flaw = flaw.or(problem.map(|why| {
+            format!("{why}. To allow it, send {{\"{VALIDATE}\":false}} to PUT /config/{subject}")
+        }));
         Ok(Candidate { schema, document, fingerprint: output.fingerprint, flaw })
     }
 
-    /// Confluent's registry adds the time only if the texts differ.
+    /// Confluent's registry adds the time only if the texts differ, or the schema has a later id.
     fn view_of(&self, found: &Match<'a>) -> Planned<SchemaView<'a>> {
         let mut view = self.formatted(found.version)?;
-        view.history.take_if(|_| found.is_exact);
+        let copies = self.state.with_guid(found.version.guid);
+        let copies = copies.filter(|it| it.context() == found.version.context());
+        let last_id = copies.max_by_key(|it| it.offset).map(|it| it.id);
+        view.history.take_if(|_| found.is_exact && last_id == Some(found.version.id));
         Ok(view)
     }
 }

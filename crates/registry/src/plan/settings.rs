@@ -9,7 +9,7 @@ use tidelog_types::acl::AclOperation;
 use super::{Planned, Planner, deletion::tombstones, no_subject, respond, respond_after};
 use crate::{
     error::{ApiError, Code},
-    record::{Key, Members, Record, take},
+    record::{Key, Members, Record},
     request::SettingAction,
     subject::{self, GLOBAL_CONTEXT},
 };
@@ -26,17 +26,19 @@ const LEVELS: [&str; 7] = [
 const MODES: [&str; 4] = ["READWRITE", "READONLY", "READONLY_OVERRIDE", "IMPORT"];
 /// The stored name of the level. A PUT request and its response call it `compatibility`.
 const LEVEL: &str = "compatibilityLevel";
-/// The members of a config that Confluent's registry adds to each new version.
-const DEFAULTS: [(&str, &str); 4] = [
+/// If it is false, a new schema may have the flaws that a stored one may have.
+pub(super) const VALIDATE: &str = "validateNewSchemas";
+/// The members of a config that are true or false. New rules are refused, so none is validated.
+const FLAGS: [&str; 4] = ["normalize", VALIDATE, "validateRules", "validateFields"];
+/// The members that may only be null or false, each with its feature.
+const UNSUPPORTED: [(&str, &str); 8] = [
     ("defaultMetadata", "default metadata"),
     ("overrideMetadata", "override metadata"),
     ("defaultRuleSet", "a default rule set"),
     ("overrideRuleSet", "an override rule set"),
-];
-const OTHER_UNSUPPORTED: [(&str, &str); 4] = [
     ("compatibilityGroup", "compatibility groups"),
     ("compatibilityPolicy", "compatibility policies"),
-    ("validateFields", "validateFields"),
+    ("validateFields", "checks of reserved fields"),
     ("aliasForDeks", "field encryption"),
 ];
 
@@ -96,30 +98,8 @@ impl<'a> Planner<'a> {
         self.check_changeable(scope)?;
         let mut config =
             self.state.settings.get(&Key::Config(scope.to_owned())).cloned().unwrap_or_default();
-        for (member, feature) in DEFAULTS.into_iter().chain(OTHER_UNSUPPORTED) {
-            match sent.get(member) {
-                Some(Value::Null | Value::Bool(false)) => drop(config.remove(member)),
-                Some(_) => return Err(Code::InvalidConfig.unsupported(feature).into()),
-                None => {}
-            }
-        }
-        let (mut sent, invalid) = (sent.clone(), |why| Code::InvalidConfig.because(why));
-        if let Some(level) = take::<String>(&mut sent, "compatibility").map_err(invalid)? {
-            config.insert(LEVEL.to_owned(), one_of(&level, &LEVELS).map_err(invalid)?.into());
-        }
-        if let Some(normalize) = take::<bool>(&mut sent, "normalize").map_err(invalid)? {
-            config.insert("normalize".to_owned(), normalize.into());
-        }
-        match take::<String>(&mut sent, "alias").map_err(invalid)? {
-            Some(alias) if alias.is_empty() => drop(config.remove("alias")),
-            Some(_) if subject::split(scope).1.is_empty() => {
-                return Err(invalid("only a subject can have an alias".to_owned()).into());
-            }
-            Some(alias) => {
-                subject::check_name(&alias)?;
-                config.insert("alias".to_owned(), alias.into());
-            }
-            None => {}
+        for (member, value) in sent {
+            set_member(&mut config, scope, member, value)?;
         }
         let record = setting(Key::Config, scope, config.clone().into());
         config.remove("subject");
@@ -187,8 +167,20 @@ impl<'a> Planner<'a> {
         Some(subject::qualify(subject::split(subject).0, alias))
     }
 
-    pub(super) fn unsupported_default(&self, subject: &str) -> Option<&'static str> {
-        DEFAULTS.into_iter().find(|it| self.configured(subject, it.0).is_some()).map(|it| it.1)
+    pub(super) fn validates(&self, subject: &str) -> bool {
+        self.configured(subject, VALIDATE) != Some(&false.into())
+    }
+
+    /// Fails if another registry has stored a member that this one can't apply.
+    pub(super) fn check_config_is_supported(&self, subject: &str) -> Result<(), ApiError> {
+        let is_set = |member| self.configured(subject, member).is_some_and(|it| *it != false);
+        UNSUPPORTED.into_iter().find(|it| is_set(it.0)).map_or(Ok(()), |(member, feature)| {
+            Err(Code::InvalidSchema.unsupported(&format!(
+                "{feature}, but {member} is set for {subject}. To do without it, send \
+                 {{\"{member}\":null}} to PUT /config, or to PUT /config/NAME for the subject or \
+                 context that has it"
+            )))
+        })
     }
 
     fn configured(&self, subject: &str, member: &str) -> Option<&'a Value> {
@@ -209,6 +201,45 @@ impl<'a> Planner<'a> {
         let settings = &self.state.settings;
         scopes.into_iter().filter_map(move |scope| settings.get(&key(scope)))
     }
+}
+
+/// Applies one member of a PUT request, or refuses it.
+fn set_member(
+    config: &mut Members,
+    scope: &str,
+    member: &str,
+    value: &Value,
+) -> Result<(), ApiError> {
+    let invalid = |why: &str| Code::InvalidConfig.because(format!("the member {member:?}: {why}"));
+    let unsupported = UNSUPPORTED.into_iter().find(|it| it.0 == member);
+    if let Some((_, feature)) = unsupported.filter(|_| !value.is_null() && *value != false) {
+        return Err(Code::InvalidConfig.unsupported(&format!("{feature} ({member})")));
+    }
+    match (member, value) {
+        // Clients send back the level that they have read, and Confluent's registry ignores it.
+        (LEVEL, _) | ("compatibility" | "normalize" | "alias", Value::Null) => {}
+        (_, Value::Null) => drop(config.remove(member)),
+        ("compatibility", Value::String(level)) => {
+            let level = one_of(level, &LEVELS).map_err(|why| invalid(&why))?;
+            config.insert(LEVEL.to_owned(), level.into());
+        }
+        ("alias", Value::String(alias)) if alias.is_empty() => drop(config.remove(member)),
+        ("alias", _) if subject::split(scope).1.is_empty() => {
+            return Err(invalid("only a subject can have an alias"));
+        }
+        ("alias", Value::String(alias)) => {
+            subject::check_name(alias)?;
+            config.insert(member.to_owned(), value.clone());
+        }
+        ("compatibility" | "alias", _) => return Err(invalid("expected a string")),
+        _ if FLAGS.contains(&member) => {
+            let flag = value.as_bool().ok_or_else(|| invalid("expected true or false"))?;
+            config.insert(member.to_owned(), flag.into());
+        }
+        _ if unsupported.is_some() => drop(config.remove(member)),
+        _ => return Err(invalid("this registry doesn't know it; check its spelling")),
+    }
+    Ok(())
 }
 
 fn setting(key: fn(String) -> Key, scope: &str, mut value: Value) -> Record {

@@ -61,7 +61,8 @@ impl InMemory {
 
     fn send(&mut self, method: &str, target: &str, body: &str) -> (u16, String) {
         let (method, target, body) = (method.into(), target.into(), body.to_owned().into());
-        let request = match Request::parse(&HttpRequest { method, target, body }) {
+        let http = HttpRequest { method, target, body, is_old_java: false };
+        let request = match Request::parse(&http) {
             Ok(request) => request,
             Err(error) => return (error.status(), error.to_json()),
         };

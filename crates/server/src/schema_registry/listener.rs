@@ -247,7 +247,8 @@ impl Server {
         }
         let (user, body) = read?;
         let target = head.uri.path_and_query().map_or("/", |it| it.as_str()).to_owned();
-        let request = HttpRequest { method: head.method.to_string(), target, body };
+        let is_old_java = is_old_java(&head.headers);
+        let request = HttpRequest { method: head.method.to_string(), target, body, is_old_java };
         let text = self.listener.registry.respond(request, user).await?;
         let mut response = CountedBody::default();
         response.extend(text.as_bytes(), &self.response_bytes)?;
@@ -330,6 +331,13 @@ fn check_headers(method: &Method, headers: &HeaderMap) -> Result<(), ApiError> {
         return Ok(());
     }
     Err(error(415, "send the body with the header Content-Type: application/json"))
+}
+
+/// An old Java client names no version, but a current one says that it ignores unknown members.
+fn is_old_java(headers: &HeaderMap) -> bool {
+    let agent = headers.get(header::USER_AGENT).and_then(|it| it.to_str().ok()).unwrap_or_default();
+    agent.split(' ').any(|product| product.starts_with("Java/"))
+        && !headers.contains_key("confluent-accept-unknown-properties")
 }
 
 fn refusal(denial: Denial) -> ApiError {

@@ -178,7 +178,7 @@ impl<'a> Descriptor<'a> {
 }
 
 /// Returns the fields in the order of their declaration, and then the extensions.
-fn members(message: &DynamicMessage, [open, close]: [&str; 2]) -> Options {
+pub(super) fn members(message: &DynamicMessage, [open, close]: [&str; 2]) -> Options {
     let descriptor = message.descriptor();
     let declared = &descriptor.descriptor_proto().field;
     let order = |field: &FieldDescriptor| declared.iter().position(|it| it.name() == field.name());

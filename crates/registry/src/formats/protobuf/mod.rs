@@ -2,6 +2,7 @@
 
 mod compare;
 mod from_descriptor;
+mod options;
 mod parse;
 mod print;
 mod to_descriptor;
@@ -15,11 +16,9 @@ use std::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use prost_reflect::DescriptorPool;
 
-use self::tree::{
-    FIELD_NUMBER_MAX, Field, File, Message, OptionValue, Options, Reserved, TYPE_NAMES, full_name,
-};
+use self::tree::{FIELD_NUMBER_MAX, Field, File, Message, Reserved, TYPE_NAMES, full_name};
 use super::{Format, Problem};
-use crate::job::{Document, Sides};
+use crate::job::{Document, Sides, Text};
 
 /// The options with which Confluent's converters and serializers annotate a schema.
 const META: &str = r#"syntax = "proto3"; package confluent;
@@ -46,6 +45,7 @@ static BUILT_IN_NAMES: LazyLock<Names> = LazyLock::new(|| {
 });
 
 pub(super) struct ProtobufSchema {
+    text: Text,
     file: File,
     /// Each comes after those that it imports.
     references: Vec<(String, File)>,
@@ -76,7 +76,7 @@ impl Format for ProtobufSchema {
         for file in references.iter().map(|it| &it.1).chain([&file]) {
             names.add(&full_name("", &file.package), &file.top);
         }
-        Ok(ProtobufSchema { file, references, names })
+        Ok(ProtobufSchema { text: document.text.clone(), file, references, names })
     }
 
     fn flaw(&self) -> Option<String> {
@@ -88,13 +88,22 @@ impl Format for ProtobufSchema {
     }
 
     fn normalized(&self) -> String {
-        print::file(&self.normalize(&self.file))
+        print_without_proto2(self.normalize(&self.file))
     }
 
-    /// A descriptor of proto2 doesn't say whether its text named the syntax.
     fn identity(&self) -> String {
-        let syntax = self.file.syntax.clone().filter(|syntax| syntax != "proto2");
-        print::file(&File { syntax, ..self.file.clone() })
+        print_without_proto2(self.file.clone())
+    }
+
+    fn loose_identity(&self, normalize: bool) -> Option<String> {
+        let (mut file, mut definitions) = (self.file.clone(), self.references.clone());
+        if !file.top.extends.is_empty() {
+            // Only a second reading of a descriptor knows the options that it defines itself.
+            definitions.push(("default".to_owned(), file));
+            file = read(&self.text, &definitions).ok()?;
+        }
+        let file = if normalize { self.normalize(&file) } else { file };
+        Some(print_without_proto2(options::respelled(&file, &definitions)))
     }
 
     fn rendered(&self) -> Result<String, String> {
@@ -104,6 +113,12 @@ impl Format for ProtobufSchema {
     fn problems(&self, writer: &ProtobufSchema, sides: &Sides) -> Vec<Problem> {
         compare::problems(self, writer, sides)
     }
+}
+
+/// A descriptor of proto2 doesn't say whether its text named the syntax.
+fn print_without_proto2(mut file: File) -> String {
+    file.syntax.take_if(|syntax| syntax == "proto2");
+    print::file(&file)
 }
 
 /// Reads text, or a descriptor in Base64, which Python's serializer sends.
@@ -120,7 +135,7 @@ impl ProtobufSchema {
     /// Checks what decoding depends on.
     fn check(&self, scope: &str, message: &Message) -> Result<(), String> {
         let (mut numbers, mut names) = (BTreeSet::new(), BTreeSet::new());
-        for (Field { name, number, type_name, .. }, _) in message.all_fields() {
+        for (Field { label, name, number, type_name, .. }, _) in message.all_fields() {
             let is_reserved = |range: &Reserved| match range {
                 Reserved::Range(first, last) => {
                     (*first..=last.unwrap_or(i32::MAX)).contains(number)
@@ -134,6 +149,8 @@ impl ProtobufSchema {
                 format!("its number {number} is reserved, or that of another field")
             } else if !names.insert(name) {
                 "another field has this name".to_owned()
+            } else if *label == Some("required") && self.file.syntax.as_deref() == Some("proto3") {
+                "proto3 has no required fields".to_owned()
             } else if !TYPE_NAMES.contains(&&**type_name)
                 && self.names.find(scope, type_name).is_none()
             {
@@ -161,13 +178,10 @@ impl ProtobufSchema {
         file.imports.sort();
         file.imports.dedup();
         self.normalize_message(&scope, &mut file.top);
-        for service in &mut file.services {
-            sort_options(&mut service.options);
-            for method in &mut service.methods {
-                sort_options(&mut method.options);
-                method.types.iter_mut().for_each(|it| self.qualify(&scope, &mut it.1));
-            }
+        for method in file.services.iter_mut().flat_map(|service| &mut service.methods) {
+            method.types.iter_mut().for_each(|it| self.qualify(&scope, &mut it.1));
         }
+        options::sort(&mut file);
         file
     }
 
@@ -177,27 +191,22 @@ impl ProtobufSchema {
             self.normalize_message(&full_name(scope, &nested.name), nested);
         }
         sort_reserved(&mut message.reserved);
-        sort_options(&mut message.options);
         message.extensions.sort_by(|a, b| a.0.cmp(&b.0));
         self.normalize_fields(scope, &mut message.fields);
         for block in message.oneofs.iter_mut().chain(&mut message.extends) {
-            sort_options(&mut block.options);
             self.normalize_fields(scope, &mut block.fields);
         }
         message.oneofs.sort_by_key(|oneof| oneof.fields.first().map(|field| field.number));
         message.extends.iter_mut().for_each(|extend| self.qualify(scope, &mut extend.name));
         for definition in &mut message.enums {
             sort_reserved(&mut definition.reserved);
-            sort_options(&mut definition.options);
             definition.values.sort_by(|a, b| (a.1, &a.0).cmp(&(b.1, &b.0)));
-            definition.values.iter_mut().for_each(|value| sort_options(&mut value.2));
         }
     }
 
     fn normalize_fields(&self, scope: &str, fields: &mut [Field]) {
         fields.sort_by_key(|field| field.number);
         for field in fields {
-            sort_options(&mut field.options);
             self.qualify(scope, &mut field.type_name);
             if let Some(Symbol::MapEntry([key, value])) = self.names.0.get(&field.type_name) {
                 let entry = std::mem::replace(&mut field.type_name, value.clone());
@@ -249,16 +258,4 @@ fn candidates<'a>(scope: &'a str, name: &'a str) -> impl Iterator<Item = String>
 fn sort_reserved(statements: &mut Vec<Vec<Reserved>>) {
     let sorted = BTreeSet::from_iter(statements.drain(..).flatten());
     statements.extend(sorted.into_iter().map(|range| vec![range]));
-}
-
-fn sort_options(options: &mut Options) {
-    fn sort_value(value: &mut OptionValue) {
-        match value {
-            OptionValue::Message(members) => sort_options(members),
-            OptionValue::List(items) => items.iter_mut().for_each(sort_value),
-            OptionValue::Word(_) | OptionValue::Text(_) => {}
-        }
-    }
-    options.sort_by(|a, b| a.0.trim_start_matches('(').cmp(b.0.trim_start_matches('(')));
-    options.iter_mut().for_each(|(_, value)| sort_value(value));
 }

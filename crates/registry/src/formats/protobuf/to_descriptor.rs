@@ -14,11 +14,12 @@ use super::{
         Service, TYPE_NAMES, full_name, map_entry_option,
     },
 };
+use crate::formats::DEPTH_MAX;
 
 /// The number of `TYPE_GROUP`.
 pub(super) const GROUP: usize = 10;
 
-struct Encoder<'a> {
+pub(super) struct Encoder<'a> {
     /// Defines the options. Those that it lacks are left out.
     pool: &'a DescriptorPool,
     scope: String,
@@ -48,8 +49,7 @@ pub(super) fn descriptor_type(pool: &DescriptorPool, name: &str) -> MessageDescr
 }
 
 fn encode_with(pool: &DescriptorPool, name: &str, file: &File) -> Result<Vec<u8>, String> {
-    let is_proto3 = file.syntax.as_deref() == Some("proto3");
-    let encoder = Encoder { pool, scope: full_name("", &file.package), is_proto3 };
+    let encoder = Encoder::new(pool, file);
     let mut text = string("name", name);
     text.extend((!file.package.is_empty()).then(|| string("package", &file.package)));
     for (index, (is_public, path)) in file.imports.iter().enumerate() {
@@ -65,7 +65,28 @@ fn encode_with(pool: &DescriptorPool, name: &str, file: &File) -> Result<Vec<u8>
     parsed.map(|it| it.encode_to_vec()).map_err(|why| format!("it has no descriptor: {why}"))
 }
 
-impl Encoder<'_> {
+impl<'a> Encoder<'a> {
+    pub fn new(pool: &'a DescriptorPool, file: &File) -> Encoder<'a> {
+        let is_proto3 = file.syntax.as_deref() == Some("proto3");
+        Encoder { pool, scope: full_name("", &file.package), is_proto3 }
+    }
+
+    /// Returns the options that the pool defines as one message of this type, and the others.
+    pub fn interpret(&self, type_name: &str, options: &Options) -> (DynamicMessage, Options) {
+        let descriptor = descriptor_type(self.pool, type_name);
+        let (mut known, mut unknown) = (DynamicMessage::new(descriptor.clone()), Options::new());
+        let parse =
+            |text: String| DynamicMessage::parse_text_format(descriptor.clone(), &text).ok();
+        for (name, value) in options {
+            let parsed = self.option(name, value).and_then(parse);
+            // Merging joins the options that set parts of one message.
+            if parsed.is_none_or(|option| known.merge(&*option.encode_to_vec()).is_err()) {
+                unknown.push((name.clone(), value.clone()));
+            }
+        }
+        (known, unknown)
+    }
+
     fn definitions(&self, key: &str, parent: &Message) -> String {
         // The entries of maps come last, so that they change no message's index.
         let entries = Vec::from_iter(parent.all_fields().filter_map(|it| map_entry(it.0)));
@@ -166,14 +187,7 @@ impl Encoder<'_> {
     }
 
     fn options(&self, type_name: &str, options: &Options) -> String {
-        let mut message = DynamicMessage::new(descriptor_type(self.pool, type_name));
-        for text in options.iter().filter_map(|(name, value)| self.option(name, value)) {
-            let parsed =
-                DynamicMessage::parse_text_format(descriptor_type(self.pool, type_name), &text);
-            // Merging joins the options that set parts of one message.
-            let _ = parsed.map(|option| message.merge(&*option.encode_to_vec()));
-        }
-        match message.to_text_format() {
+        match self.interpret(type_name, options).0.to_text_format() {
             none if none.is_empty() => none,
             text => nested("options", text),
         }
@@ -181,15 +195,18 @@ impl Encoder<'_> {
 
     /// Turns `(a).b = 1` into `[package.a] { b: 1 }`.
     fn option(&self, name: &str, value: &OptionValue) -> Option<String> {
-        let Some((extension, path)) = name.strip_prefix('(').and_then(|it| it.split_once(')'))
-        else {
-            return Some(scalar(name, value));
-        };
         let is_known = |name: &String| self.pool.get_extension_by_name(&name[1..]).is_some();
-        let extension = candidates(&self.scope, extension).find(is_known)?;
-        let path = path.rsplit('.').filter(|part| !part.is_empty());
-        let value = path.fold(value.to_string(), |inner, part| format!("{{ {part}: {inner} }}"));
-        Some(scalar(&format!("[{}]", &extension[1..]), value))
+        let mut path = Vec::new();
+        // Every second piece was in parentheses.
+        for (index, piece) in name.split(['(', ')']).enumerate() {
+            if index % 2 == 1 {
+                path.push(format!("[{}]", &candidates(&self.scope, piece).find(is_known)?[1..]));
+            } else {
+                path.extend(piece.split('.').filter(|it| !it.is_empty()).map(str::to_owned));
+            }
+        }
+        let (last, outer) = path.split_last().filter(|_| path.len() <= DEPTH_MAX)?;
+        Some(outer.iter().rfold(scalar(last, value), |inner, part| nested(part, inner)))
     }
 }
 
