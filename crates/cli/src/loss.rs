@@ -1,13 +1,14 @@
 //! `tidelog loss`: lists and acknowledges the cluster's recorded losses.
 
 use clap::{Args, Subcommand};
-use kafka_protocol::messages::DescribeClusterRequest;
+use kafka_protocol::messages::{BrokerId, DescribeClusterRequest};
 use serde_json::json;
 use tidelog_admin::{
     command_error::{Exit, Failure},
     offset_argument::local_time,
     text::{count, printable},
 };
+use tidelog_client::Cluster;
 use tidelog_protocol::loss_tagged_field::{IDS_MAX, ListedLoss, LossRequest, TAG, decode, encode};
 use tidelog_types::ErrorCode;
 
@@ -71,6 +72,34 @@ pub(crate) async fn run(command: &LossCommand) -> Result<(), Failure> {
     }
 }
 
+/// Lets the leader of trimmed partitions give up a missing store, and prints what it has done.
+/// Apache Kafka and earlier releases ignore the request.
+pub(crate) async fn give_up_store(
+    cluster: &mut Cluster,
+    leader: BrokerId,
+    topic: &str,
+    partitions: &[i32],
+) -> Result<(), Failure> {
+    let Some(version) = cluster.version::<DescribeClusterRequest>(0..=0) else { return Ok(()) };
+    for partitions in partitions.chunks(IDS_MAX).map(<[i32]>::to_vec) {
+        let request = carrier(&LossRequest::GiveUpStore { topic: topic.to_owned(), partitions });
+        let response = cluster.broker(leader).await?.call(&request, version).await;
+        let response = response.map_err(|error| cluster.request_failure(leader, &error))?;
+        if response.error_code != 0 {
+            let context = "the records are deleted, but the missing remote store is not given up";
+            return Err(Failure::from_code(
+                response.error_code,
+                context,
+                response.error_message.as_deref(),
+            ));
+        }
+        let notes: Option<Vec<String>> =
+            response.unknown_tagged_fields.get(&TAG).and_then(|it| decode(it));
+        notes.iter().flatten().for_each(|note| output::note(&printable(note)));
+    }
+    Ok(())
+}
+
 async fn acknowledge(args: &AcknowledgeArgs) -> Result<(), Failure> {
     let mut losses = send(&args.brokers, &LossRequest::List).await?;
     losses.retain(|loss| args.all || loss.id.as_ref().is_some_and(|id| args.ids.contains(id)));
@@ -103,13 +132,11 @@ async fn send(brokers: &BrokerArgs, request: &LossRequest) -> Result<Vec<ListedL
             .tip("connect to a node of Tidelog 0.4.0 or later")
     };
     let version = cluster.version::<DescribeClusterRequest>(0..=0).ok_or_else(unsupported)?;
-    let fields = [(TAG, encode(request))].into();
-    let carrier = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
-    let response = cluster.send(&carrier, version).await?;
+    let response = cluster.send(&carrier(request), version).await?;
     let message = response.error_message.as_deref();
     let context = match request {
         LossRequest::List => "cannot list the losses",
-        LossRequest::Acknowledge(_) => "cannot acknowledge the losses",
+        _ => "cannot acknowledge the losses",
     };
     match ErrorCode::from_wire(response.error_code) {
         Some(ErrorCode::None) => response
@@ -123,6 +150,10 @@ async fn send(brokers: &BrokerArgs, request: &LossRequest) -> Result<Vec<ListedL
         }
         _ => Err(Failure::from_code(response.error_code, context, message)),
     }
+}
+
+fn carrier(request: &LossRequest) -> DescribeClusterRequest {
+    DescribeClusterRequest::default().with_unknown_tagged_fields([(TAG, encode(request))].into())
 }
 
 fn print(losses: &[ListedLoss]) -> Result<(), Failure> {

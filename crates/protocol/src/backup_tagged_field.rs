@@ -141,7 +141,7 @@ pub struct VerifyCursor {
 pub struct Verified {
     /// The size of the records that were read.
     pub bytes: u64,
-    /// The first damage of each damaged partition.
+    /// Each damaged object, after its partition's name and a colon.
     pub damage: Vec<String>,
     /// The offsets of all damage.
     pub damaged_offsets: Vec<DamagedOffsets>,

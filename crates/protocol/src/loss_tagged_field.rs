@@ -8,14 +8,24 @@ pub use crate::mirror_tagged_field::{decode, encode};
 pub const TAG: i32 = 10_010;
 /// The most ids in one request.
 pub const IDS_MAX: usize = 100;
+/// Part of the detail of each problem that a missing store causes. Those have their own remedy.
+pub const LOST_STORE: &str = "the store is lost";
 
-/// An operator's request. The response is a list of [`ListedLoss`].
+/// An operator's request. The response is a list of [`ListedLoss`], unless it says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LossRequest {
     /// Returns the open entries.
     List,
     /// Ends and returns the entries with these ids: all of them, or none.
     Acknowledge(Vec<String>),
+    /// If the remote store is missing, makes the leader of these partitions empty the remote logs
+    /// whose records it has. The response is a list of notes for the operator.
+    GiveUpStore {
+        /// The tiered topic.
+        topic: String,
+        /// At most [`IDS_MAX`].
+        partitions: Vec<i32>,
+    },
 }
 
 /// An entry of the list of recorded losses, as one user may see it.

@@ -188,12 +188,15 @@ fn damage_stays_reported_across_a_restart_until_its_object_is_back() {
 fn a_restore_names_the_command_that_finds_the_damage_in_its_tiered_records() {
     let store = tempfile::tempdir().unwrap();
     let node = with_remote_records(store.path());
+    produce_and_offload(&node, 2 * RECORDS);
     run(&node, "tidelog config set backup.enable=true --yes; tidelog backup create");
-    fs::write(&chunks_in(store.path())[0], "damaged").unwrap();
+    let chunks = chunks_in(store.path());
+    chunks.iter().for_each(|chunk| fs::write(chunk, "damaged").unwrap());
     let output = run(&node, "tidelog topic restore t --as drill --yes");
     let (_, advice) = output.split_once("NOT CHECKED").expect(&output);
     let (exit, output) = shell(&node, advice.split('`').nth(1).unwrap());
     assert!(exit == 1 && output.contains("is damaged in 1 partition"), "{output}");
+    assert_eq!(output.matches(".chunk").count(), chunks.len(), "{output}");
 }
 
 #[test]
@@ -218,21 +221,28 @@ fn a_lost_store_is_given_up_with_a_trim_that_deletes_no_local_record() {
     let trim = format!("tidelog topic trim t --before {RECORDS} --yes");
     run(&node, &trim);
     fill_both_tiers(&node);
+    run(&node, "tidelog config set backup.enable=true --yes; tidelog backup create");
     fs::remove_dir_all(&prefixes(store.path())[0]).unwrap();
     run(&node, &trim);
+    wait_for_finding(&format!("-b {}", node.bootstrap()), "remote_log_damaged");
+    let (_, status) = shell(&node, "tidelog status -o json");
+    assert!(status.contains("topic trim") && !status.contains("group reset"), "{status}");
+    run(&node, "tidelog config set backup.enable=false --yes");
     assert_eq!(count_remote_records(&node), "180\n");
 }
 
 #[test]
-fn an_acknowledgement_hides_no_damage_that_a_later_verification_finds() {
+fn an_acknowledgement_hides_no_damage_that_a_later_verification_or_consumer_finds() {
     let store = tempfile::tempdir().unwrap();
     let node = with_remote_records(store.path());
     let chunk = chunks_in(store.path()).remove(0);
     run(&node, "tidelog config set backup.enable=true --yes; tidelog backup create");
-    for contents in ["damaged", "damaged in another way"] {
+    for (contents, command) in
+        [("a", "backup verify"), ("b", "backup verify"), ("c", "consume t --timeout 1")]
+    {
         fs::write(&chunk, contents).unwrap();
-        assert_eq!(shell(&node, "tidelog backup verify").0, 1);
-        wait_until("an entry is acknowledged", NODE_TIMEOUT, || {
+        assert_ne!(shell(&node, &format!("tidelog {command}")).0, 0);
+        wait_until(&format!("the damage {contents} is acknowledged"), NODE_TIMEOUT, || {
             let (exit, output) = shell(&node, "tidelog loss acknowledge --all --yes");
             exit == 0 && output.contains("remote_log_damaged")
         });

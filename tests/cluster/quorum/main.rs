@@ -21,4 +21,5 @@ mod real_timeouts;
 mod replication_defaults;
 mod size_limits;
 mod systemd_notify;
+mod unstored_damage;
 mod voter_changes;

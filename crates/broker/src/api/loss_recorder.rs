@@ -5,9 +5,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::join_all;
 use tidelog_metadata::ControllerResult;
 use tidelog_peers::{Request, Response, RpcError};
-use tidelog_types::ErrorCode;
+use tidelog_types::{
+    ErrorCode,
+    recorded_loss::{LossChange, LossKind},
+};
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
@@ -19,10 +23,13 @@ use crate::{
 };
 
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+const SHARE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most reports in one request to another broker.
+const SHARED_MAX: usize = 100;
 
 /// Both ends of the requests that change the list.
 pub(crate) struct LossRecorder {
-    node: NodeContext,
+    pub node: NodeContext,
 }
 
 impl LossRecorder {
@@ -59,16 +66,25 @@ impl LossRecorder {
         timeout(COMMIT_TIMEOUT, committed).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
-    /// Executes a request on the active controller.
+    /// Executes a request on the active controller. Another node only queues the damage in it.
     pub async fn serve(&self, request: Request) -> Result<Response, Rejection> {
         let (controller, now_ms) = (&self.node.controller, self.node.clock.wall_ms());
+        let is_active = self.node.cluster.as_ref().is_none_or(|it| it.is_active_controller());
         let planned = match request {
+            Request::ChangeLosses(changes) if !is_active => {
+                changes.into_iter().filter(holds_retention).for_each(|it| self.queue().push(it));
+                return Err(rejection(ErrorCode::NotController));
+            }
             Request::ChangeLosses(changes) => controller.plan(changes.len(), move |it| {
                 ControllerResult { records: it.change_losses(&changes, now_ms), response: Ok(()) }
             }),
             Request::AcknowledgeLosses(ids) => {
                 controller.plan(ids.len(), move |it| it.acknowledge_losses(&ids, now_ms))
             }
+            Request::RaiseIdBound { topic, bound } => controller.plan(1, move |it| {
+                let records = Vec::from_iter(it.raise_id_bound(&topic, bound));
+                ControllerResult { records, response: Ok(()) }
+            }),
             _ => unreachable!("another request was routed to the list of losses"),
         };
         let response = planned.await.unwrap_or(Err(ErrorCode::NotController)).map_err(rejection)?;
@@ -87,11 +103,35 @@ impl LossRecorder {
                 }
                 Err((_, error)) => {
                     debug!(error, "cannot change the list of recorded losses yet");
+                    self.share_damage().await;
                     sleep(backoff.delay()).await;
                 }
             }
         }
     }
+
+    /// Sends the damage that no controller stores to the other nodes. They then keep their copies
+    /// of those records, and the report outlasts this node's restart.
+    async fn share_damage(&self) {
+        let Some(cluster) = &self.node.cluster else { return };
+        let mut changes = Vec::from_iter(self.queue().pending().into_iter().map(LossChange::Found));
+        changes.retain(holds_retention);
+        let mut others =
+            Vec::from_iter(self.node.image.load().cluster().alive().map(|it| it.broker_id));
+        others.retain(|node| *node != self.node.me);
+        for changes in changes.chunks(SHARED_MAX) {
+            let (request, deadline) =
+                (Request::ChangeLosses(changes.to_vec()), Instant::now() + SHARE_TIMEOUT);
+            let sent = Vec::from_iter(
+                others.iter().map(|node| cluster.peers.send(*node, request.clone(), deadline)),
+            );
+            join_all(sent).await; // the next attempt repeats it
+        }
+    }
+}
+
+fn holds_retention(change: &LossChange) -> bool {
+    matches!(change, LossChange::Found(report) if report.key.kind == LossKind::RemoteLogDamaged)
 }
 
 pub(super) fn unknown_id(id: &str) -> Rejection {

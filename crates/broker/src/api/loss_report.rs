@@ -16,6 +16,8 @@ use super::{broker::Broker, request_context::RequestContext};
 
 /// The most entries of one kind that a node's report describes.
 const DESCRIBED_MAX: usize = 10;
+const UNSTORED_DAMAGE: &str = "it is not repaired, and nodes of 0.3.0 may delete their copies; \
+    the cluster needs an active controller of 0.4.0 or later";
 
 impl Broker {
     /// Reports a loss or a repair that another part of the process has found.
@@ -40,7 +42,11 @@ impl Broker {
         });
         let unstored = pending.iter().map(|report| {
             let (detail, me) = (&report.detail, self.identity.node_id);
-            let detail = format!("{detail} (not stored yet, so a restart of node {me} forgets it)");
+            let risk = match report.key.kind {
+                LossKind::RemoteLogDamaged => UNSTORED_DAMAGE.to_owned(),
+                _ => format!("a restart of node {me} forgets it"),
+            };
+            let detail = format!("{detail} (not stored yet, so {risk})");
             (&report.key, ListedLoss { detail, ..to_listed(report) })
         });
         let mut all = Vec::from_iter(stored.chain(unstored).map(|(key, listed)| {

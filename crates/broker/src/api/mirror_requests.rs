@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kafka_protocol::messages::DescribeClusterResponse;
+use futures_util::TryFutureExt as _;
 use tidelog_metadata::control::features::MIRROR_FEATURE;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::mirror_tagged_field::{
@@ -15,11 +15,7 @@ use tidelog_types::{
     mirror::{PeerMirrorRequest, PeerMirrorResponse},
 };
 
-use super::{
-    broker::Broker,
-    pending_reply::respond_with,
-    request_context::{RequestContext, message},
-};
+use super::{broker::Broker, request_context::RequestContext, tagged_reply::respond_in_field};
 use crate::common::{Rejection, rejection};
 
 /// How long the controller may take. It may have to wait for the source.
@@ -29,20 +25,8 @@ const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Responds to a DescribeCluster request that carries a [`MirrorRequest`].
 pub(super) fn respond(broker: Arc<Broker>, context: RequestContext, request: Bytes) -> Handled {
-    respond_with(async move {
-        let mut response = DescribeClusterResponse::default();
-        // In a task of its own, so that the audit log has the change even if the client leaves.
-        let executed =
-            tokio::spawn(Box::pin(execute(Arc::clone(&broker), context.clone(), request)));
-        match executed.await.unwrap_or_else(|_| Err(rejection(ErrorCode::RequestTimedOut))) {
-            Ok(result) => response.unknown_tagged_fields = [(TAG, encode(&result))].into(),
-            Err((code, text)) => {
-                response.error_code = context.error(&broker.metrics, code);
-                response.error_message = Some(message(text));
-            }
-        }
-        context.encode(&broker.metrics, &response)
-    })
+    let work = execute(Arc::clone(&broker), context.clone(), request);
+    respond_in_field(broker, context, TAG, work.map_ok(|response| encode(&response)))
 }
 
 async fn execute(

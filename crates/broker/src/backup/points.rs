@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use tidelog_base::Backoff;
 use tidelog_metadata::{
@@ -68,6 +69,31 @@ struct TakenPoint {
     failures: BTreeSet<CopyFailure>,
 }
 
+/// The earlier points on which a new one builds.
+struct PointBasis {
+    previous_name: Option<PointName>,
+    previous: RestorePoint,
+    /// Without a previous point, the newest one of an earlier chain.
+    predecessor: Option<(PointName, RestorePoint)>,
+    /// The sequence number below which points have expired.
+    expired_below: u64,
+}
+
+/// What all nodes have copied, with the time and the metadata of their pause.
+struct CopiedLogs {
+    time_ms: i64,
+    image: MetadataImage,
+    results: Results,
+}
+
+struct AssembledPoint {
+    point: RestorePoint,
+    bytes: Bytes,
+    /// Whether it equals the previous point.
+    is_unchanged: bool,
+    failures: BTreeSet<CopyFailure>,
+}
+
 /// What one node has copied.
 #[derive(Default)]
 struct NodeResults {
@@ -89,6 +115,7 @@ pub(super) async fn run(backups: Arc<Backups>) {
         let (settings, chain) = (backups.settings(), backups.node.image.load().backup().chain());
         if !settings.is_enabled && chain.current_ms.is_none() {
             last = None;
+            backups.store.health.clear(Activity::Backup);
             let _ = changes.changed().await; // the replica manager has the sender
             continue;
         }
@@ -197,11 +224,56 @@ impl Backups {
     ) -> Result<TakenPoint, StepError> {
         let (state, epoch) = self.prepare_store().await?;
         let chain = self.node.image.load().backup().chain();
+        let basis = self.read_basis(&state, chain).await?;
+        let previous = basis.previous_name;
+        let copies = self.copy_all((&state, epoch), chain, previous, pause_timeout).await?;
+        let (time_ms, id) = (copies.time_ms, ObjectId { epoch, random: random_u64() });
+        let AssembledPoint { point, bytes, is_unchanged, failures } =
+            self.assemble_point(&state.prefix, id, basis, copies, must_check).await?;
+        let is_complete = failures.is_empty();
+        // An idle cluster stores one point in each epoch, so that its sweep can advance.
+        let reused = previous
+            .filter(|it| is_unchanged && !is_requested && it.id.epoch == epoch)
+            .filter(|it| it.is_complete == is_complete);
+        let name =
+            reused.unwrap_or(PointName { sequence: chain.sequence + 1, time_ms, id, is_complete });
+        let next = match reused {
+            Some(_) if is_complete => BackupChain { current_ms: Some(time_ms), ..chain },
+            Some(_) => chain,
+            None => {
+                self.store.put(&keys::restore_point(&state.prefix, name), vec![bytes]).await?;
+                log_point(name, &point, chain);
+                chain.with_point(name)
+            }
+        };
+        self.replace_chain(chain, next, Some(epoch)).await?;
+        Ok(TakenPoint { name, failures })
+    }
+
+    async fn read_basis(
+        &self,
+        state: &StoreState,
+        chain: BackupChain,
+    ) -> Result<PointBasis, RemoteError> {
         let (previous_name, previous) = self.read_previous(&state.prefix, chain).await?;
         let predecessor = match previous_name {
             Some(_) => None,
             None => self.read_newest_stored(&state.prefix).await?,
         };
+        let swept = state.points.first().filter(|base| base.is_swept);
+        let oldest = swept.and_then(|base| base.backups.oldest_needed());
+        let expired_below = oldest.map_or(0, |name| name.sequence);
+        Ok(PointBasis { previous_name, previous, predecessor, expired_below })
+    }
+
+    /// Makes all leaders cut their logs at one time, and upload what `previous` lacks.
+    async fn copy_all(
+        self: &Arc<Backups>,
+        (state, epoch): (&StoreState, SweepEpoch),
+        chain: BackupChain,
+        previous: Option<PointName>,
+        pause_timeout: &mut Duration,
+    ) -> Result<CopiedLogs, StepError> {
         let leaders = leaders(&self.node.image.load());
         let pause = self.pause_all(&leaders, pause_timeout).await;
         // The commit proves that this node is still the controller, so that this image names all
@@ -213,79 +285,52 @@ impl Backups {
             metadata_index: self.node.image.load().index(),
             prefix: state.prefix.clone(),
             epoch,
-            previous: previous_name,
+            previous,
             time_limit_ms: UPLOAD_TIME_MAX.min(epoch_length * 3 / 4).as_millis() as u64,
         };
         let copies = Vec::from_iter(pause.nodes.iter().map(|node| self.collect(*node, &request)));
         let mut results = Results::from_iter(leaders.iter().map(|node| (*node, None)));
         results.extend(pause.nodes.iter().copied().zip(join_all(copies).await));
+        Ok(CopiedLogs { time_ms: pause.time_ms, image, results })
+    }
 
+    async fn assemble_point(
+        &self,
+        prefix: &str,
+        id: ObjectId,
+        basis: PointBasis,
+        CopiedLogs { image, results, .. }: CopiedLogs,
+        must_check: bool,
+    ) -> Result<AssembledPoint, StepError> {
         // Later points inherit packs without reading them, so a loss would go unnoticed.
-        let stored = match previous_name.is_some_and(|it| must_check || it.id.epoch != epoch) {
-            true => Some(self.store.packs(&state.prefix).await?),
-            false => None,
-        };
+        let stored =
+            match basis.previous_name.is_some_and(|it| must_check || it.id.epoch != id.epoch) {
+                true => Some(self.store.packs(prefix).await?),
+                false => None,
+            };
         let defaults = self.node.broker_defaults().await;
         let missing =
-            stored.iter().flat_map(|it| missing_packs(&state.prefix, &previous, &it.stored));
+            stored.iter().flat_map(|it| missing_packs(prefix, &basis.previous, &it.stored));
         missing.for_each(|change| self.node.losses.push(change));
-        let newest = self.node.image.load_full();
-        let expired_below = state.points.first().filter(|base| base.is_swept);
-        let expired_below = expired_below.and_then(|base| base.backups.oldest_needed());
-        let id = ObjectId { epoch, random: random_u64() };
+        let (newest, prefix) = (self.node.image.load_full(), prefix.to_owned());
         let assembled = spawn_blocking(move || {
-            let mut point = assemble(&image, &newest, &previous, results);
+            let mut point = assemble(&image, &newest, &basis.previous, results);
             let defaults = defaults.to_point_records(&image);
             point.metadata = encode_records(&[image.backup_records(), defaults].concat());
-            let expired_below = expired_below.map_or(0, |name| name.sequence);
-            match &predecessor {
-                Some((name, earlier)) => point.note_deleted(earlier, *name, expired_below),
-                None => {
-                    point.note_deleted(&previous, previous_name.unwrap_or_default(), expired_below)
-                }
-            }
+            basis.note_deleted(&mut point);
             let lost = stored.and_then(|packs| {
                 let lost = point.drop_lost_copies(&(&packs.stored - &packs.damaged))?;
-                Some((lost, packs.damaged.contains(&lost)))
+                Some(lost_pack(keys::pack(&prefix, lost), packs.damaged.contains(&lost)))
             });
-            let failed = point.failures(|id| image.backup().loading_topic(id).is_some());
-            (point.encode(id), point == previous, point, lost, failed)
+            let failures = point.failures(|id| image.backup().loading_topic(id).is_some());
+            let (bytes, is_unchanged) = (point.encode(id), point == basis.previous);
+            (AssembledPoint { point, bytes, is_unchanged, failures }, lost)
         });
-        let (bytes, is_unchanged, point, lost, failed) =
-            assembled.await.or(Err(StepError::Outdated))?;
-        if let Some((pack, is_damaged)) = lost {
-            let key = keys::pack(&state.prefix, pack);
-            let error = match is_damaged {
-                true => RemoteError::Format {
-                    key,
-                    cause: FormatError::Damaged(
-                        "`tidelog backup verify` has found that the object's contents are corrupt",
-                    ),
-                },
-                false => RemoteError::Request { action: "find", key, cause: StoreError::NotFound },
-            };
+        let (assembled, lost) = assembled.await.or(Err(StepError::Outdated))?;
+        if let Some(error) = lost {
             self.store.health.log(Activity::Backup, "earlier restore points", &error);
         }
-        let (sequence, is_complete) = (chain.sequence + 1, failed.is_empty());
-        let mut name = PointName { sequence, time_ms: pause.time_ms, id, is_complete };
-        // An idle cluster stores one point in each epoch, so that its sweep can advance.
-        let next = match previous_name
-            .filter(|it| is_unchanged && !is_requested && it.id.epoch == epoch)
-            .filter(|it| it.is_complete == is_complete)
-        {
-            Some(previous) => {
-                name = previous;
-                let current_ms = if is_complete { Some(pause.time_ms) } else { chain.current_ms };
-                BackupChain { current_ms, ..chain }
-            }
-            None => {
-                self.store.put(&keys::restore_point(&state.prefix, name), vec![bytes]).await?;
-                log_point(name, &point, chain);
-                chain.with_point(name)
-            }
-        };
-        self.replace_chain(chain, next, Some(epoch)).await?;
-        Ok(TakenPoint { name, failures: failed })
+        Ok(assembled)
     }
 
     /// Turns backups on in the metadata. Returns the state of the store once leaders may upload.
@@ -377,6 +422,24 @@ impl Backups {
             ControllerResult { records, response: Ok(image) }
         });
         replaced.await?.ok_or(StepError::Outdated)
+    }
+}
+
+impl PointBasis {
+    fn note_deleted(&self, point: &mut RestorePoint) {
+        let (name, earlier) = match &self.predecessor {
+            Some((name, earlier)) => (*name, earlier),
+            None => (self.previous_name.unwrap_or_default(), &self.previous),
+        };
+        point.note_deleted(earlier, name, self.expired_below);
+    }
+}
+
+fn lost_pack(key: String, is_damaged: bool) -> RemoteError {
+    let text = "`tidelog backup verify` has found that the object's contents are corrupt";
+    match is_damaged {
+        true => RemoteError::Format { key, cause: FormatError::Damaged(text) },
+        false => RemoteError::Request { action: "find", key, cause: StoreError::NotFound },
     }
 }
 

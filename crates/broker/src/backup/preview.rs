@@ -36,12 +36,7 @@ impl Backups {
     /// Describes the point that a query means.
     pub async fn preview(&self, query: PointQuery) -> Result<PointSummary, Rejection> {
         let image = self.node.image.load_full();
-        let own = image.remote().store().map(|state| state.prefix.clone());
-        let no_backups = "this cluster has never had backups; to use another cluster's, give its \
-            prefix from `tidelog backup list` with --from";
-        let prefix = query.prefix.or(own).ok_or_else(|| not_found(no_backups.to_owned()))?;
-        let prefix = prefix.trim_end_matches('/').to_owned();
-        check_prefix(&prefix)?;
+        let prefix = prefix_or_own(query.prefix, &image)?;
         // A command that is run again follows its restore, although there may be newer points.
         let new_name = query.topic.as_ref().map(|(_, new_name)| new_name);
         if let Some(Restore { source, .. }) = image.backup().restore()
@@ -51,61 +46,19 @@ impl Backups {
             return self.describe(source).await;
         }
         let names = self.store.restore_points(&prefix).await.map_err(|it| unavailable(&it))?;
-        let Choice { point: name, doubtful } =
-            choose(&names, query.at_ms, self.node.clock.wall_ms());
-        let mut name = name.ok_or_else(|| {
-            let which = if names.is_empty() {
-                "restore point"
-            } else {
-                "complete restore point at or before the requested time"
-            };
-            not_found(format!("{prefix} has no {which}; see `tidelog backup list --points`"))
-        })?;
-        let (mut point, mut topic, mut notes) = (self.read(&prefix, name).await?, None, Vec::new());
-        notes.extend(doubtful.map(|PointName { time_ms, .. }| {
-            format!(
-                "a node's clock was wrong, so a later restore point may also be from before that \
-                time; --at @{time_ms} restores that later one"
-            )
-        }));
+        let (mut name, mut notes) =
+            choose_by_time(&prefix, &names, query.at_ms, self.node.clock.wall_ms())?;
+        let (mut point, mut topic) = (self.read(&prefix, name).await?, None);
         if let Some((wanted, new_name)) = query.topic {
             if query.at_ms.is_none() {
                 let mut deleted = last_points(&wanted, (name, &point), &image);
                 deleted.retain(|it| names.contains(it));
+                notes.extend(notes_on_namesakes(&wanted, (name, &point), &deleted));
                 if let Some(last) = deleted.pop().filter(|last| *last != name) {
-                    if point.topic_named(&wanted).is_some() {
-                        notes.push(format!(
-                            "this is a deleted topic; --at @{} restores the newer one of that name",
-                            name.time_ms
-                        ));
-                    }
                     (name, point) = (last, self.read(&prefix, last).await?);
                 }
-                let times = deleted.iter().rev().take(NAMED_MAX).map(|it| it.time_ms);
-                notes.extend(
-                    times.map(|ms| format!("--at @{ms} restores an earlier topic of that name")),
-                );
             }
-            let found = point.topic_named(&wanted).filter(|_| !is_internal_topic(&wanted));
-            let (id, backup) = found.ok_or_else(|| {
-                not_found(match query.at_ms {
-                    Some(_) => format!(
-                        "the last complete restore point before that time has no topic {wanted}"
-                    ),
-                    None => format!(
-                        "the backup has no topic {wanted}; backups keep a deleted topic only for \
-                         backup.retention.ms"
-                    ),
-                })
-            })?;
-            if backup.is_unrestored(name) {
-                let text = format!(
-                    "the restore point lacks {wanted}, because that topic was \
-                    still being restored at the time; choose another restore point with --at"
-                );
-                return Err(not_found(text));
-            }
-            topic = Some((id, new_name));
+            topic = Some((find_topic(&wanted, (name, &point), query.at_ms)?, new_name));
         }
         let source = RestoreSource { prefix, point: name, topic };
         let earlier = names.iter().rfind(|it| it.is_complete && **it < name);
@@ -216,6 +169,85 @@ impl Backups {
             summary.obstacle.get_or_insert_with(|| text.to_owned());
         }
     }
+}
+
+fn prefix_or_own(prefix: Option<String>, image: &MetadataImage) -> Result<String, Rejection> {
+    let own = image.remote().store().map(|state| state.prefix.clone());
+    let no_backups = "this cluster has never had backups; to use another cluster's, give its \
+        prefix from `tidelog backup list` with --from";
+    let prefix = prefix.or(own).ok_or_else(|| not_found(no_backups.to_owned()))?;
+    let prefix = prefix.trim_end_matches('/').to_owned();
+    check_prefix(&prefix)?;
+    Ok(prefix)
+}
+
+/// Returns the point for a time, or else the newest, with a note if that choice is doubtful.
+fn choose_by_time(
+    prefix: &str,
+    names: &[PointName],
+    at_ms: Option<i64>,
+    now_ms: i64,
+) -> Result<(PointName, Vec<String>), Rejection> {
+    let Choice { point: name, doubtful } = choose(names, at_ms, now_ms);
+    let name = name.ok_or_else(|| {
+        let which = if names.is_empty() {
+            "restore point"
+        } else {
+            "complete restore point at or before the requested time"
+        };
+        not_found(format!("{prefix} has no {which}; see `tidelog backup list --points`"))
+    })?;
+    let notes = Vec::from_iter(doubtful.map(|PointName { time_ms, .. }| {
+        format!(
+            "a node's clock was wrong, so a later restore point may also be from before that \
+            time; --at @{time_ms} restores that later one"
+        )
+    }));
+    Ok((name, notes))
+}
+
+/// Names the other topics that have had this name, given the last points of the deleted ones.
+fn notes_on_namesakes(
+    topic: &str,
+    (name, newest): (PointName, &RestorePoint),
+    deleted: &[PointName],
+) -> Vec<String> {
+    let Some((last, earlier)) = deleted.split_last() else { return Vec::new() };
+    let newer = (*last != name && newest.topic_named(topic).is_some()).then(|| {
+        let ms = name.time_ms;
+        format!("this is a deleted topic; --at @{ms} restores the newer one of that name")
+    });
+    let times = earlier.iter().rev().take(NAMED_MAX).map(|it| it.time_ms);
+    let earlier = times.map(|ms| format!("--at @{ms} restores an earlier topic of that name"));
+    newer.into_iter().chain(earlier).collect()
+}
+
+/// Returns the id of a topic that can be restored from the point.
+fn find_topic(
+    wanted: &str,
+    (name, point): (PointName, &RestorePoint),
+    at_ms: Option<i64>,
+) -> Result<TopicId, Rejection> {
+    let found = point.topic_named(wanted).filter(|_| !is_internal_topic(wanted));
+    let (id, backup) = found.ok_or_else(|| {
+        not_found(match at_ms {
+            Some(_) => {
+                format!("the last complete restore point before that time has no topic {wanted}")
+            }
+            None => format!(
+                "the backup has no topic {wanted}; backups keep a deleted topic only for \
+                 backup.retention.ms"
+            ),
+        })
+    })?;
+    if backup.is_unrestored(name) {
+        let text = format!(
+            "the restore point lacks {wanted}, because that topic was \
+            still being restored at the time; choose another restore point with --at"
+        );
+        return Err(not_found(text));
+    }
+    Ok(id)
 }
 
 /// Names the point's defaults that differ from this cluster's, and settings of another release.

@@ -32,7 +32,7 @@ const READ_TIME: Duration = Duration::from_secs(2);
 const POINT_WAIT: Duration = Duration::from_millis(500);
 /// How many partitions are read at once, as far as memory allows.
 const PARTITIONS_IN_FLIGHT: usize = 16;
-/// The most partitions that one request begins. It bounds the damage that a response lists.
+/// The most partitions that one request begins.
 const PARTITIONS_MAX: usize = 4096;
 
 /// The verification of one partition.
@@ -97,13 +97,12 @@ impl Backups {
             if !result.map_err(|error| unavailable(&error))? {
                 begun.push((index, check.offset.0));
             }
-            if let Some(first) = check.damage.first() {
-                let name = format!("{}-{}", topic_of(check.id), check.id.partition);
-                verified.damage.push(format!("{name}: {}", first.error));
-                verified.damaged_offsets.extend(check.damaged_offsets(topic_of(check.id)));
-                packs.extend(check.damage.iter().filter_map(|damage| damage.pack));
-            }
+            let name = format!("{}-{}", topic_of(check.id), check.id.partition);
+            verified.damage.extend(check.damage.iter().map(|it| format!("{name}: {}", it.error)));
+            verified.damaged_offsets.extend(check.damaged_offsets(topic_of(check.id)));
+            packs.extend(check.damage.iter().filter_map(|damage| damage.pack));
         }
+        verified.damage.dedup(); // a pack has several pieces
         if self.node.image.load().remote().store().is_some_and(|it| it.prefix == source.prefix) {
             self.replace_packs(&source.prefix, packs).await;
         }
@@ -182,7 +181,7 @@ impl Backups {
         for Damage { unreadable, pack, error, .. } in &check.damage {
             for offsets in unreadable {
                 let is_in_log = pack.is_none()
-                    && self.store.record_damage(
+                    && self.store.record_failed_read(
                         &image,
                         id,
                         &error.clone().affecting(offsets.clone()),

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use arc_swap::ArcSwap;
 use tidelog_base::lock;
 use tidelog_metadata::{MetadataImage, losses::PendingLosses};
-use tidelog_types::recorded_loss::{LossChange, LossReport};
+use tidelog_types::recorded_loss::{LossChange, LossKey, LossReport};
 use tokio::sync::Notify;
 
 /// This node's changes of the list of recorded losses, until its image has them.
@@ -28,6 +28,21 @@ impl LossQueue {
         if is_queued {
             self.pushed.notify_one();
         }
+    }
+
+    /// Queues a loss, even if an operator has acknowledged one at its offsets.
+    pub fn reopen(&self, report: LossReport) {
+        let is_queued = lock(&self.pending).reopen(&self.image.load(), report);
+        if is_queued {
+            self.pushed.notify_one();
+        }
+    }
+
+    /// Returns what is queued and what is stored of one entry.
+    pub fn reports_of(&self, key: &LossKey) -> Vec<LossReport> {
+        let (pending, image) = (lock(&self.pending), self.image.load());
+        let stored = image.loss(key).map(|loss| &loss.report);
+        pending.report(key).into_iter().chain(stored).cloned().collect()
     }
 
     /// Returns the losses that are not stored yet. An image that is loaded afterwards has the rest.

@@ -3,15 +3,17 @@
 //! The abort markers take offsets below the cut-over offset, at which the source has other batches.
 //! So equal end offsets can hide a commit, or records. Each leader finds those markers in its log.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
+use tidelog_base::lock;
+use tidelog_metadata::MetadataImage;
 use tidelog_types::{
     Entry, LeaderEpoch, Offset, ProducerId, TopicIdPartition,
+    mirror::CopyProgress,
     recorded_loss::{LossChange, LossKind, LossReport},
     transaction_messages::{EndTxnMarker, TransactionResult},
 };
-use tokio::time::sleep;
-use tracing::debug;
+use tokio::time::{sleep, timeout};
 
 use super::{
     Mirrors, RunningMirror,
@@ -20,8 +22,21 @@ use super::{
     log_comparison::{Logs, unreadable},
     rounds::CYCLE_INTERVAL,
     snapshot::list,
+    verify::Session,
 };
-use crate::partition::Partition;
+use crate::partition::{Partition, replica_manager::Topic};
+
+/// How long one partition is read at a time. A source may withhold its records without an error.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// One check of the promoted partitions that this node leads.
+struct AbortCheck<'a> {
+    mirrors: &'a Mirrors,
+    mirror: &'a str,
+    image: &'a MetadataImage,
+    /// `None` until a partition needs it. A source that can't be reached is tried only once.
+    session: Option<Result<Session, String>>,
+}
 
 /// One partition's aborts, and what the source has in their place.
 #[derive(Debug)]
@@ -40,7 +55,7 @@ pub(super) struct ForcedAborts {
 pub(super) async fn run(mirrors: Arc<Mirrors>, running: Arc<RunningMirror>) {
     let (mut changes, mut known) = (mirrors.node.mirrors_changed.subscribe(), BTreeMap::new());
     loop {
-        match mirrors.check_forced_aborts(&running.name, &mut known).await {
+        match mirrors.check_forced_aborts(&running, &mut known).await {
             true => drop(changes.changed().await), // the replica manager has the sender
             false => sleep(CYCLE_INTERVAL).await,
         }
@@ -51,17 +66,19 @@ impl Mirrors {
     /// Returns whether no partition needs another check.
     async fn check_forced_aborts(
         &self,
-        mirror: &str,
+        running: &RunningMirror,
         known: &mut BTreeMap<TopicIdPartition, ForcedAborts>,
     ) -> bool {
         let (image, topics) =
             (self.node.image.load_full(), Arc::clone(&self.node.replicas.topics()));
-        let (mut led, mut session, mut is_finished) = (Vec::new(), None, true);
+        let (mirror, mut led) = (running.name.as_str(), Vec::new());
         // Release 0.2.0 didn't record whether a promotion was forced.
         for (id, _) in image.mirrors().topics_of(mirror).filter(|it| it.1.promoted_ms.is_some()) {
             let Some(topic) = topics.with_id(id) else { continue };
             led.extend(topic.leaderships().map(|(partition, _)| (topic, partition)));
         }
+        let mut check = AbortCheck { mirrors: self, mirror, image: &image, session: None };
+        let (mut failed, mut is_finished) = (Vec::new(), true);
         for (topic, own) in led {
             let id = own.id();
             let Some(cut_over) = image.mirrors().partition(id).cut_over else { continue };
@@ -69,39 +86,89 @@ impl Mirrors {
                 Some(aborts) => Ok(aborts),
                 None => ForcedAborts::read(own, cut_over.offset).await,
             };
-            let Ok(mut aborts) = read else {
-                is_finished = false;
-                continue;
+            let result = match read {
+                Ok(aborts) => check.decide(topic, own, known.entry(id).or_insert(aborts)).await,
+                Err(error) => Err(error),
             };
-            if !aborts.is_decided() && session.is_none() {
-                let mut source = self.sources.open(mirror);
-                let listing = list(&mut *source, &image, mirror, None).await;
-                // The controller reports a source that can't be read.
-                session = Some(listing.ok().map(|listing| (source, listing)));
-            }
-            if let Some(Some((source, listing))) = session.as_mut().filter(|_| !aborts.is_decided())
-            {
-                let read = match Logs::new(self, &image, (&mut **source, listing), (topic, own)) {
-                    Ok(mut logs) => logs.read_outcomes(&mut aborts).await,
-                    Err(error) => Err(error),
-                };
-                if let Err(error) = read {
-                    debug!(partition = own.log().name(), error, "cannot read the source's markers");
-                }
-                if let Some(offsets) = aborts.lost.clone() {
-                    self.node.losses.push(LossChange::Found(LossReport {
-                        key: loss_key(LossKind::CommitAborted, mirror, &topic.name, id),
-                        detail: format!("{}-{}: {}", topic.name, id.partition, describe(&offsets)),
-                        offsets: vec![offsets],
-                        count: 0,
-                    }));
-                }
-            }
-            is_finished &= aborts.is_decided();
-            known.insert(id, aborts);
+            failed.extend(result.err().and_then(|error| to_progress(own, cut_over.offset, error)));
+            is_finished &= known.get(&id).is_some_and(ForcedAborts::is_decided);
         }
+        *lock(&running.unread_markers) = failed;
         is_finished
     }
+}
+
+impl AbortCheck<'_> {
+    /// Reads the outcomes that are still unknown, and records a loss.
+    async fn decide(
+        &mut self,
+        topic: &Topic,
+        own: &Partition,
+        aborts: &mut ForcedAborts,
+    ) -> Result<(), String> {
+        if aborts.is_decided() {
+            return Ok(());
+        }
+        let (id, result) = (own.id(), self.read_source(topic, own, aborts).await);
+        if let Some(offsets) = aborts.lost.clone() {
+            self.mirrors.node.losses.push(LossChange::Found(LossReport {
+                key: loss_key(LossKind::CommitAborted, self.mirror, &topic.name, id),
+                detail: format!("{}-{}: {}", topic.name, id.partition, describe(&offsets)),
+                offsets: vec![offsets],
+                count: 0,
+            }));
+        }
+        result
+    }
+
+    async fn read_source(
+        &mut self,
+        topic: &Topic,
+        own: &Partition,
+        aborts: &mut ForcedAborts,
+    ) -> Result<(), String> {
+        let session = match self.session.take() {
+            Some(session) => session,
+            None => open(self.mirrors, self.image, self.mirror).await,
+        };
+        let (source, listing) = self.session.insert(session).as_mut().map_err(|it| it.clone())?;
+        let source_id = self.image.mirrors().topic(topic.id).map(|it| it.source_id);
+        let listed = listing.topics.get(&topic.name);
+        if listed.is_none_or(|it| it.as_ref().is_ok_and(|it| Some(it.id) != source_id)) {
+            return Ok(()); // the source has deleted the topic, so nothing is left to find
+        }
+        let mut logs = Logs::new(self.mirrors, self.image, (&mut **source, listing), (topic, own))?;
+        let read = timeout(READ_TIMEOUT, logs.read_outcomes(aborts)).await;
+        let read = read.unwrap_or_else(|_| Err("the source is too slow".to_owned()));
+        read.inspect_err(|_| self.session = None)
+    }
+}
+
+/// Lists the topics by name, so that a hidden one is an error.
+async fn open(mirrors: &Mirrors, image: &MetadataImage, mirror: &str) -> Result<Session, String> {
+    let mut names = Vec::new();
+    for (id, _) in image.mirrors().topics_of(mirror) {
+        names.extend(image.topics().get_by_id(id).map(|topic| topic.shared_name()));
+    }
+    let mut source = mirrors.sources.open(mirror);
+    let listing = list(&mut *source, image, mirror, Some(names)).await?;
+    Ok((source, listing))
+}
+
+/// Describes a failure for the controller, unless this leader is too new to have tried.
+fn to_progress(own: &Partition, cut_over: Offset, error: String) -> Option<CopyProgress> {
+    let offsets = own.offsets(LeaderEpoch::NONE).ok()?;
+    (offsets.last_stable_offset >= cut_over).then(|| CopyProgress {
+        id: own.id(),
+        log_start_offset: offsets.log_start_offset,
+        last_stable_offset: cut_over,
+        log_end_offset: cut_over,
+        open_transactions: 0,
+        source_end_offset: None,
+        confirmed_epoch: LeaderEpoch::NONE,
+        caught_up_ms: 0,
+        error: Some(error),
+    })
 }
 
 impl Logs<'_> {

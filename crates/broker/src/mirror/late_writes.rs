@@ -5,10 +5,12 @@ use std::{ops::Range, sync::Arc};
 use tidelog_metadata::MetadataImage;
 use tidelog_types::{
     Offset, TopicIdPartition,
-    recorded_loss::{LossKey, LossKind, LossReport},
+    recorded_loss::{LossChange, LossKey, LossKind, LossReport},
 };
 
-use super::{differences::Differences, snapshot::SourceState, topics::mirrored_by};
+use super::{
+    differences::Differences, late_aborts::LateAborts, snapshot::SourceState, topics::mirrored_by,
+};
 
 /// What makes `verify` pass again if only the source has some records.
 pub(super) const REMEDY: &str = "stop the producers there, produce the records that you need \
@@ -53,11 +55,12 @@ impl LeftAtSource {
         &mut self,
         (image, mirror): (&MetadataImage, &str),
         state: &SourceState,
+        aborts: &LateAborts,
         differences: &mut Differences,
-    ) -> Vec<LossReport> {
+    ) -> Vec<LossChange> {
         let mut late = Vec::new();
         for name in state.listing.topics.keys() {
-            if let Err(cause) = self.add_topic((image, mirror), name, state, &mut late) {
+            if let Err(cause) = self.add_topic((image, mirror), name, state, aborts, &mut late) {
                 self.add_unchecked(Some(name), &cause);
                 let text = "These promoted topics can't be read at the source, so producers that \
                     still write to them go unnoticed";
@@ -73,7 +76,8 @@ impl LeftAtSource {
         (image, mirror): (&MetadataImage, &str),
         name: &Arc<str>,
         state: &SourceState,
-        late: &mut Vec<LossReport>,
+        aborts: &LateAborts,
+        late: &mut Vec<LossChange>,
     ) -> Result<(), String> {
         let promoted = mirrored_by(image, mirror, name).filter(|it| it.promoted_ms.is_some());
         let Some((mirrored, topic)) = promoted.zip(image.topics().get(name)) else { return Ok(()) };
@@ -100,19 +104,26 @@ impl LeftAtSource {
                     continue;
                 }
             };
-            if log.end > first.max(log.start) {
-                let text = describe(first.max(log.start)..log.end, is_same);
+            let skip_aborted = |from| if is_copy { aborts.skip(id, from) } else { from };
+            let kept = skip_aborted(first.max(log.start))..log.end;
+            if !kept.is_empty() {
+                let text = describe(kept, is_same);
                 add(&if is_same { format!("{text}; {REMEDY}") } else { text });
             } else if log.has_open_transaction {
                 add("has an open transaction at the source; wait until it ends");
             }
-            let offsets = first..log.end;
-            late.extend((!offsets.is_empty()).then(|| LossReport {
-                key: loss_key(LossKind::LateWrites, &subject, name, id),
-                detail: format!("{name}-{partition} {}", describe(offsets.clone(), is_same)),
-                offsets: vec![offsets],
-                count: 0,
+            let key = loss_key(LossKind::LateWrites, &subject, name, id);
+            let offsets = skip_aborted(first)..log.end;
+            // A transaction has counted while it was open.
+            late.extend((first < offsets.start).then(|| LossChange::Repaired {
+                key: key.clone(),
+                offsets: Some(first..offsets.start),
             }));
+            if !offsets.is_empty() {
+                let detail = format!("{name}-{partition} {}", describe(offsets.clone(), is_same));
+                let offsets = vec![offsets];
+                late.push(LossChange::Found(LossReport { key, offsets, count: 0, detail }));
+            }
         }
         result
     }

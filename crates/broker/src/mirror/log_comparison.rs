@@ -34,7 +34,7 @@ use crate::{
 /// The attempts for one partition, and for one read that returns nothing.
 pub(super) const ATTEMPTS: u32 = 3;
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
-const PAGE_BYTES: usize = 512 << 10;
+pub(super) const PAGE_BYTES: usize = 512 << 10;
 /// The memory of one key in the map of latest values.
 const KEY_BYTES: i64 = 128;
 
@@ -306,7 +306,7 @@ pub(super) fn unreadable(error: impl std::error::Error) -> String {
 }
 
 /// Decides the outcome of each batch as a consumer does.
-fn source_page(records: &SourceRecords, from: Offset) -> Result<Page, String> {
+pub(super) fn source_page(records: &SourceRecords, from: Offset) -> Result<Page, String> {
     let (entries, unusable) = source_batches::split(records, i64::MAX);
     let stable_end = records.last_stable_offset;
     let next = entries.last().map_or(stable_end, |last| last.batch_header().next_offset());

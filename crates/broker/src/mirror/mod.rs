@@ -22,6 +22,7 @@ mod forced_aborts;
 mod forced_commits;
 mod group_comparison;
 mod group_offsets;
+mod late_aborts;
 mod late_commits;
 mod late_writes;
 mod log_comparison;
@@ -56,7 +57,7 @@ use tidelog_peers::{Request, Response, RpcError};
 use tidelog_protocol::mirror_tagged_field::MirrorReport;
 use tidelog_types::{
     BrokerId, Entry, ErrorCode, TopicId, TopicIdPartition,
-    mirror::{CopyReport, PeerMirrorRequest, PeerMirrorResponse},
+    mirror::{CopyProgress, CopyReport, PeerMirrorRequest, PeerMirrorResponse},
 };
 use tidelog_wal::{Reservation, ReserveTicket, StorageError};
 use tokio::{
@@ -97,6 +98,8 @@ struct RunningMirror {
     name: String,
     /// The partitions that this node leads and copies.
     copies: Mutex<BTreeMap<TopicIdPartition, Arc<partition_copy::PartitionCopy>>>,
+    /// The promoted partitions whose markers at the source this leader can't read.
+    unread_markers: Mutex<Vec<CopyProgress>>,
     /// The result of the last cycle, while this node is the active controller.
     status: watch::Sender<Arc<rounds::RoundStatus>>,
     /// Starts the next cycle at once, because a promotion waits.
@@ -134,9 +137,11 @@ impl Mirrors {
                 Ok(PeerMirrorResponse::Done)
             }
             PeerMirrorRequest::Progress(mirror) => {
-                let copies = self.running(&mirror).map(|it| lock(&it.copies).clone());
-                let copies = copies.into_iter().flat_map(BTreeMap::into_values);
-                Ok(PeerMirrorResponse::Progress(copies.filter_map(|it| it.progress()).collect()))
+                let running = self.running(&mirror).unwrap_or_default();
+                let copies = lock(&running.copies).clone();
+                let mut all = Vec::from_iter(copies.values().filter_map(|it| it.progress()));
+                all.extend(lock(&running.unread_markers).clone());
+                Ok(PeerMirrorResponse::Progress(all))
             }
             PeerMirrorRequest::AdvanceStarts(starts) => {
                 let topics = self.node.replicas.topics();

@@ -21,6 +21,8 @@ use crate::common::Rejection;
 
 /// The most problems of one kind in a report.
 const PROBLEMS_PER_KIND: usize = 5;
+const UNREAD_MARKERS: &str = "The leaders of these topics can't read whether the source has \
+    committed the transactions that the promotion has aborted; `tidelog mirror verify` says why";
 
 /// What a report is made from.
 struct Facts<'a> {
@@ -180,6 +182,11 @@ impl Facts<'_> {
                 });
                 report.lag_records = report.lag_records.saturating_add(lag);
             }
+            let unread =
+                own.and_then(|own| own.error.clone()).filter(|_| state == TopicState::Promoted);
+            if unread.is_some() {
+                differences.add_topic(UNREAD_MARKERS, &report.name);
+            }
             if let Some((kind, text)) = &found {
                 report.state = match (kind, report.state) {
                     (MirrorProblemKind::Stopped, _) => TopicState::Stopped,
@@ -198,7 +205,7 @@ impl Facts<'_> {
                 source_end_offset: source_end.map(|offset| offset.0),
                 cut_over_offset: mirrors.partition(id).cut_over.map(|it| it.offset.0),
                 open_transactions: own.map_or(0, |own| own.open_transactions),
-                problem: found.map(|(_, text)| text),
+                problem: found.map(|(_, text)| text).or(unread),
             });
         }
         report

@@ -17,7 +17,6 @@ use tidelog_protocol::mirror_tagged_field::{MirrorProblem, MirrorProblemKind};
 use tidelog_types::{
     Offset, TopicId, TopicIdPartition,
     mirror::{CopyProgress, LocalOffsets, OffsetOrigin, PeerMirrorRequest},
-    recorded_loss::LossChange,
 };
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
@@ -27,6 +26,7 @@ use super::{
     differences::Differences,
     group_comparison::{Comparison, compare, deleted_offsets},
     group_offsets::OffsetChange,
+    late_aborts::LateAborts,
     late_commits::LateCommits,
     late_writes::LeftAtSource,
     report::problem,
@@ -77,6 +77,7 @@ struct Rounds<'a> {
     /// The groups' offsets here. `None` if a coordinator has not listed them, as 0.2.0 can't.
     local: Option<Vec<LocalOffsets>>,
     late_commits: LateCommits,
+    late_aborts: LateAborts,
 }
 
 /// Runs a mirror's cycles whenever this node is the active controller. Never returns.
@@ -87,9 +88,17 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, running: Arc<RunningMirror>) {
             sleep(POLL_INTERVAL).await;
         }
         let mut session = None;
-        let (waiting, unchanged, local, late_commits) = Default::default();
-        let mut rounds =
-            Rounds { mirrors, running: &running, name, waiting, unchanged, local, late_commits };
+        let (waiting, unchanged, local, late_commits, late_aborts) = Default::default();
+        let mut rounds = Rounds {
+            mirrors,
+            running: &running,
+            name,
+            waiting,
+            unchanged,
+            local,
+            late_commits,
+            late_aborts,
+        };
         while mirrors.is_active_controller() {
             running.status.send_replace(Arc::new(rounds.cycle(&mut session).await));
             let report = mirrors.describe(&running, false).await.ok();
@@ -191,9 +200,10 @@ impl Rounds<'_> {
         problems.extend(found);
         let (image, known) = (&*mirrors.node.image.load_full(), self.known_groups());
         let state = SourceState::read(source, (image, name, &selection), listing, known).await?;
-        for late in left_at_source.add_promoted((image, name), &state, differences) {
-            mirrors.node.losses.push(LossChange::Found(late));
-        }
+        self.late_aborts.update(mirrors, (image, name), &state).await;
+        let late =
+            left_at_source.add_promoted((image, name), &state, &self.late_aborts, differences);
+        late.into_iter().for_each(|change| mirrors.node.losses.push(change));
         match &state.groups {
             Ok(groups) => {
                 if let Some(local) = &self.local {

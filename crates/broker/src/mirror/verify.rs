@@ -12,7 +12,7 @@ use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
 use tidelog_protocol::mirror_tagged_field::Verification;
 use tidelog_types::{
-    ErrorCode, Offset, TopicId,
+    ErrorCode, Offset, TopicId, TopicIdPartition,
     mirror::{CopyEvent, CopyReport, PeerMirrorRequest, PeerMirrorResponse, VerifyProgress},
 };
 use tokio::{
@@ -37,7 +37,7 @@ use crate::{
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A session with the source, and the mirror's topics there.
-type Session = (Box<dyn Source>, SourceListing);
+pub(super) type Session = (Box<dyn Source>, SourceListing);
 
 /// The comparison that runs on this node for one mirror.
 #[derive(Default)]
@@ -124,23 +124,10 @@ impl Mirrors {
             let name = image.topics().get_by_id(id)?.name();
             selection.matches(name).then_some((id, name, mirrored))
         });
-        let (topics, mirror) = (Vec::from_iter(topics), name.to_owned());
-        let request = match (pattern, self.node_to_upgrade()) {
-            (None, _) => PeerMirrorRequest::Verify { mirror, run },
-            (Some(_), Some(node)) => {
-                return Err(invalid(&format!("node {node} must be upgraded first")));
-            }
-            (Some(_), None) if topics.is_empty() => {
-                return Err(invalid(&format!("no topic of the mirror {name} matches --topics")));
-            }
-            (Some(_), None) => PeerMirrorRequest::VerifyTopics {
-                mirror,
-                run,
-                topics: topics.iter().map(|it| it.0).collect(),
-            },
-        };
-        let mut open =
-            BTreeSet::from_iter(topics.iter().flat_map(|(id, _, it)| it.partition_ids(*id)));
+        let topics = Vec::from_iter(topics);
+        let selected = pattern.map(|_| topics.iter().map(|it| it.0).collect());
+        let request = self.verify_request(name, run, selected)?;
+        let open = BTreeSet::from_iter(topics.iter().flat_map(|(id, _, it)| it.partition_ids(*id)));
         let topics = topics.iter().map(|(_, name, _)| (*name).to_owned()).collect();
         let mut all = Verification {
             topics,
@@ -149,7 +136,49 @@ impl Mirrors {
             checks_late_writes: true,
             ..Default::default()
         };
-        let named = |(id, text): &(_, String)| format!("{}: {text}", name_of(&image, *id));
+        self.collect_progress(request, &image, open, &mut all).await?;
+        if all.is_finished {
+            if lock(&running.compared_run).replace(run) != Some(run) {
+                running.hurry.notify_one();
+            }
+            // Before a promotion, the command itself waits for that cycle, to compare the groups.
+            if has_promoted(&image, name)? {
+                let status = running.status.borrow().clone();
+                all.is_finished = status.follows_run == Some(run);
+                let reasons = status.left_at_source.reasons(|it| selection.matches(it));
+                // The command of 0.3.0 succeeds despite failures if all partitions are equal.
+                all.differences.extend(reasons.into_iter().filter(|_| all.is_finished));
+            }
+        }
+        Ok(all)
+    }
+
+    fn verify_request(
+        &self,
+        name: &str,
+        run: u64,
+        selected: Option<Vec<TopicId>>,
+    ) -> Result<PeerMirrorRequest, Rejection> {
+        let mirror = name.to_owned();
+        let Some(topics) = selected else { return Ok(PeerMirrorRequest::Verify { mirror, run }) };
+        if let Some(node) = self.node_to_upgrade() {
+            return Err(invalid(&format!("node {node} must be upgraded first")));
+        }
+        if topics.is_empty() {
+            return Err(invalid(&format!("no topic of the mirror {name} matches --topics")));
+        }
+        Ok(PeerMirrorRequest::VerifyTopics { mirror, run, topics })
+    }
+
+    /// Adds each node's progress to `all`. An `open` partition that ends without a result fails.
+    async fn collect_progress(
+        &self,
+        request: PeerMirrorRequest,
+        image: &MetadataImage,
+        mut open: BTreeSet<TopicIdPartition>,
+        all: &mut Verification,
+    ) -> Result<(), Rejection> {
+        let named = |(id, text): &(_, String)| format!("{}: {text}", name_of(image, *id));
         let mut silent = Vec::new();
         for (node, response) in self.broadcast(request).await {
             match response {
@@ -173,23 +202,10 @@ impl Mirrors {
                 "{} partitions, such as {}, were not compared, because no broker reported a result \
                  as their leader; run the command again",
                 open.len(),
-                name_of(&image, *first)
+                name_of(image, *first)
             ));
         }
-        if all.is_finished {
-            if lock(&running.compared_run).replace(run) != Some(run) {
-                running.hurry.notify_one();
-            }
-            // Before a promotion, the command itself waits for that cycle, to compare the groups.
-            if has_promoted(&image, name)? {
-                let status = running.status.borrow().clone();
-                all.is_finished = status.follows_run == Some(run);
-                let reasons = status.left_at_source.reasons(|it| selection.matches(it));
-                // The command of 0.3.0 succeeds despite failures if all partitions are equal.
-                all.differences.extend(reasons.into_iter().filter(|_| all.is_finished));
-            }
-        }
-        Ok(all)
+        Ok(())
     }
 
     async fn compare_all(&self, running: &RunningMirror) {

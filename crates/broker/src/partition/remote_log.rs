@@ -38,8 +38,6 @@ pub(super) struct Tier {
     deletable_below: Offset,
     /// The start that DeleteRecords requests wait for.
     requested_start: Offset,
-    /// Whether a client has sent DeleteRecords since [`Partition::take_trim`].
-    pub is_trimmed: bool,
     /// The offsets whose objects are recorded as damaged. Local retention keeps them.
     damage: Vec<Range<Offset>>,
     /// Whether this follower's empty log waits to restart at the remote end.
@@ -219,14 +217,6 @@ impl Partition {
     /// Sets the offsets that local retention must keep, because the store lacks them.
     pub(crate) fn set_remote_damage(&self, damage: &[Range<Offset>]) {
         self.shared.lock().tier.iter_mut().for_each(|tier| damage.clone_into(&mut tier.damage));
-    }
-
-    /// Returns whether a client's DeleteRecords has been committed since the last call.
-    pub(crate) fn take_trim(&self) -> bool {
-        self.shared.lock().tier.as_mut().is_some_and(|tier| {
-            tier.requested_start <= tier.log.unwrap_or_default().start
-                && std::mem::take(&mut tier.is_trimmed)
-        })
     }
 
     /// Returns the offsets of the remote log that this replica has too.
@@ -422,7 +412,6 @@ impl Tier {
             settings,
             deletable_below: Offset::ZERO,
             requested_start: Offset::ZERO,
-            is_trimmed: false,
             damage: Vec::new(),
             awaits_restart: false,
             deferred_leadership: None,
@@ -447,7 +436,6 @@ impl Tier {
     /// Forgets what the previous role was waiting for.
     pub fn end_role(&mut self) {
         (self.awaits_restart, self.deferred_leadership) = (false, None);
-        self.is_trimmed = false;
         (self.deletable_below, self.requested_start) = (Offset::ZERO, Offset::ZERO);
     }
 

@@ -1,6 +1,6 @@
 //! Records the damage of remote logs in the cluster's list of losses, and looks it up there.
 
-use std::{ops::Range, slice};
+use std::ops::Range;
 
 use tidelog_metadata::MetadataImage;
 use tidelog_types::{
@@ -9,36 +9,33 @@ use tidelog_types::{
 };
 
 use super::{RemoteError, RemoteStore};
+use crate::common::loss_queue::LossQueue;
 
 /// The subject of offsets that no object should have. No replica can repair them.
 const GAP: &str = "gap";
 const ALL_OFFSETS: Range<Offset> = Offset::ZERO..Offset(i64::MAX);
 
 impl RemoteStore {
-    /// Records the offsets that an error names. Returns false if the remote log has none of them.
+    /// Records the offsets that an error of background work names, unless they are acknowledged.
+    /// Returns false if the remote log has none of them.
     pub fn record_damage(
         &self,
         image: &MetadataImage,
         id: TopicIdPartition,
         error: &RemoteError,
     ) -> bool {
-        let (offsets, subject) = match error {
-            RemoteError::Unreadable { offsets, .. } => (offsets, ""),
-            RemoteError::Gap(offsets) => (offsets, GAP),
-            _ => return false,
-        };
-        let log = image.remote().log(id).unwrap_or_default();
-        let offsets = Offset(offsets.start).max(log.start)..Offset(offsets.end).min(log.end());
-        let Some(key) = damage_key(image, id).filter(|_| !offsets.is_empty()) else { return false };
-        let detail = format!("remote reads fail for {}-{}: {error}", key.topic, id.partition);
-        let key = LossKey { subject: subject.to_owned(), ..key };
-        self.losses.push(LossChange::Found(LossReport {
-            key,
-            offsets: vec![offsets],
-            count: 0,
-            detail,
-        }));
-        true
+        damage_report(image, id, error).map(|it| self.losses.push(LossChange::Found(it))).is_some()
+    }
+
+    /// Like [`RemoteStore::record_damage`], for a client's read. That counts at acknowledged
+    /// offsets too: the damage may be new, and it stops the client in any case.
+    pub fn record_failed_read(
+        &self,
+        image: &MetadataImage,
+        id: TopicIdPartition,
+        error: &RemoteError,
+    ) -> bool {
+        damage_report(image, id, error).map(|report| self.losses.reopen(report)).is_some()
     }
 
     /// Ends the acknowledgement of offsets that a verification has read. Their objects may have
@@ -65,14 +62,27 @@ pub(crate) fn recorded_damage(image: &MetadataImage, id: TopicIdPartition) -> &[
     key.and_then(|key| image.loss(&key)).map_or(&[], |loss| &loss.report.offsets)
 }
 
-/// Returns the offsets that local retention must keep. While the list is full, the damage that it
-/// lacks may be anywhere.
-pub(crate) fn offsets_to_keep(image: &MetadataImage, id: TopicIdPartition) -> &[Range<Offset>] {
-    let overflow = image.losses().next().map(|_| LossReport::overflow(LossKind::RemoteLogDamaged));
-    match overflow.is_some_and(|overflow| image.loss(&overflow.key).is_some()) {
-        true => slice::from_ref(&ALL_OFFSETS),
-        false => recorded_damage(image, id),
-    }
+/// Returns whether the stored list has these offsets, or is full and so may lack them.
+pub(crate) fn may_be_damaged(
+    image: &MetadataImage,
+    id: TopicIdPartition,
+    offsets: &Range<Offset>,
+) -> bool {
+    let covers = |it: &Range<Offset>| it.start <= offsets.start && offsets.end <= it.end;
+    recorded_damage(image, id).iter().any(covers) || image.loss(&overflow_key()).is_some()
+}
+
+/// Returns the offsets that local retention must keep, also those that are not stored yet. While
+/// the list is full, the damage that it lacks may be anywhere.
+pub(crate) fn offsets_to_keep(
+    losses: &LossQueue,
+    image: &MetadataImage,
+    id: TopicIdPartition,
+) -> Vec<Range<Offset>> {
+    let own = damage_key(image, id).into_iter().flat_map(|key| losses.reports_of(&key));
+    let mut offsets = Vec::from_iter(own.flat_map(|report| report.offsets));
+    offsets.extend(losses.reports_of(&overflow_key()).first().map(|_| ALL_OFFSETS));
+    offsets
 }
 
 /// Returns the key of a remote log's entry, unless its topic was deleted.
@@ -84,6 +94,28 @@ pub(crate) fn damage_key(image: &MetadataImage, id: TopicIdPartition) -> Option<
         partition: Some(id.partition),
         subject: String::new(),
     })
+}
+
+fn overflow_key() -> LossKey {
+    LossReport::overflow(LossKind::RemoteLogDamaged).key
+}
+
+fn damage_report(
+    image: &MetadataImage,
+    id: TopicIdPartition,
+    error: &RemoteError,
+) -> Option<LossReport> {
+    let (offsets, subject) = match error {
+        RemoteError::Unreadable { offsets, .. } => (offsets, ""),
+        RemoteError::Gap(offsets) => (offsets, GAP),
+        _ => return None,
+    };
+    let log = image.remote().log(id).unwrap_or_default();
+    let offsets = Offset(offsets.start).max(log.start)..Offset(offsets.end).min(log.end());
+    let key = damage_key(image, id).filter(|_| !offsets.is_empty())?;
+    let detail = format!("remote reads fail for {}-{}: {error}", key.topic, id.partition);
+    let key = LossKey { subject: subject.to_owned(), ..key };
+    Some(LossReport { key, offsets: vec![offsets], count: 0, detail })
 }
 
 #[cfg(test)]
@@ -104,7 +136,12 @@ mod tests {
             let full = [LossChange::Found(LossReport::overflow(kind))];
             let records = Controller::new(Arc::default()).change_losses(&full, 1);
             let (image, _) = MetadataImage::default().apply(&records, 1);
-            assert_eq!(offsets_to_keep(&image, id).first(), kept);
+            let stored = LossQueue::new(Arc::new(Arc::new(image.clone()).into()));
+            let queued = LossQueue::default();
+            queued.push(full[0].clone());
+            for losses in [stored, queued] {
+                assert_eq!(offsets_to_keep(&losses, &image, id).first(), kept);
+            }
         }
     }
 }

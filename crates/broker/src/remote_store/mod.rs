@@ -15,6 +15,7 @@ mod transfer_budget;
 use std::{ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
+use tidelog_protocol::loss_tagged_field::LOST_STORE;
 use tidelog_remote::{FormatError, Sizes};
 use tidelog_types::{Entry, Offset};
 use tokio::sync::oneshot;
@@ -26,7 +27,7 @@ pub use self::{
     reader::RemoteRead,
 };
 pub(crate) use self::{
-    damage_reports::{damage_key, offsets_to_keep, recorded_damage},
+    damage_reports::{damage_key, may_be_damaged, offsets_to_keep, recorded_damage},
     log_objects::LogFolder,
     pacer::Pacer,
     reader::{LogReader, RemoteReader},
@@ -93,7 +94,7 @@ pub enum RemoteError {
     #[error(
         "the remote store lacks {0}, which this cluster has written: set remote.storage.url to the \
          same bucket or shared directory on every node, check that a directory is mounted, and \
-         copy all objects when you move the store. If the store is lost, see \
+         copy all objects when you move the store. If {LOST_STORE}, see \
          docs/operations/tiered-storage.md"
     )]
     WrongStore(String),

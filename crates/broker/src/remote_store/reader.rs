@@ -269,7 +269,7 @@ impl LogReader {
         if let Some(topic) = image.topics().get_by_id(self.id.topic_id) {
             let name = format!("{}-{}", topic.name(), self.id.partition);
             let store = &self.reader.store;
-            match error.filter(|error| store.record_damage(&image, self.id, error)) {
+            match error.filter(|error| store.record_failed_read(&image, self.id, error)) {
                 Some(damage) => store.health.log(Activity::Read, &name, damage),
                 None => store.health.record(Activity::Read, &name, error),
             }

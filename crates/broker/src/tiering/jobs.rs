@@ -14,7 +14,7 @@ use super::{Tiering, repair, upload};
 use crate::{
     common::spawn_blocking::spawn_blocking,
     partition::{Partition, remote_log::TierStatus, replica_manager::Topic},
-    remote_store::{LogReader, RemoteError, offsets_to_keep},
+    remote_store::{LogReader, RemoteError},
 };
 
 /// Work on one partition, with the store or the controller. A job may wait long for its turn, so
@@ -28,7 +28,7 @@ pub(super) enum Job {
     /// The leader applies retention to the remote log, uploads, or both.
     Extend { applies_retention: bool, uploads: bool },
     /// A replica checks the recorded damage, and repairs what it can.
-    Repair { is_trimmed: bool },
+    Repair,
 }
 
 /// The reason why a job must be repeated.
@@ -69,7 +69,7 @@ impl Job {
                 led.commit(led.status.log.starting_at(start.ok_or(JobError::Outdated)?)).await
             }
             Job::ApplyManifest => apply_manifest(tiering, partition).await,
-            Job::Repair { is_trimmed } => repair::run(tiering, partition, is_trimmed).await,
+            Job::Repair => repair::run(tiering, partition).await,
             // Neither failure may stop the other part.
             Job::Extend { applies_retention, uploads } => {
                 let retained =
@@ -176,7 +176,7 @@ async fn apply_manifest(tiering: &Tiering, partition: &Arc<Partition>) -> Result
         }
         None => PartitionSnapshot::default(),
     };
-    partition.set_remote_damage(offsets_to_keep(&tiering.node.image.load(), partition.id()));
+    tiering.keep_damaged(partition);
     let partition = Arc::clone(partition);
     match spawn_blocking(move || partition.apply_manifest(log, snapshot)).await {
         Ok(Ok(())) => Ok(()),

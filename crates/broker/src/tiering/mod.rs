@@ -11,6 +11,7 @@ mod jobs;
 mod local_blocks;
 mod maintenance;
 mod repair;
+pub(crate) mod reset;
 mod scheduler;
 mod upload;
 
@@ -24,7 +25,10 @@ use tokio::task::JoinSet;
 use self::commit_queue::CommitQueue;
 pub(crate) use self::maintenance::check_claim;
 use crate::{
-    metadata::metadata_loop::Subscriber, node_context::NodeContext, remote_store::RemoteStore,
+    metadata::metadata_loop::Subscriber,
+    node_context::NodeContext,
+    partition::Partition,
+    remote_store::{RemoteStore, offsets_to_keep},
 };
 
 /// What the jobs of all partitions share.
@@ -37,6 +41,12 @@ struct Tiering {
 }
 
 impl Tiering {
+    /// Stops a partition's local retention at the known damage of its remote log.
+    fn keep_damaged(&self, partition: &Partition) {
+        let NodeContext { losses, image, .. } = &self.node;
+        partition.set_remote_damage(&offsets_to_keep(losses, &image.load(), partition.id()));
+    }
+
     /// Returns a topic's retention at this time.
     fn retention(&self, settings: &TopicSettings) -> Retention {
         let (retention_ms, retention_bytes) = match settings.has_delete_policy() {

@@ -18,9 +18,14 @@ use tidelog_types::{
     recorded_loss::LossChange,
     remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords},
 };
-use tracing::{info, warn};
+use tracing::info;
 
-use super::{Tiering, check_claim, jobs::JobError, local_blocks::LocalBlock};
+use super::{
+    Tiering, check_claim,
+    jobs::JobError,
+    local_blocks::LocalBlock,
+    reset::{may_reset, reset},
+};
 use crate::{
     common::random_u64,
     partition::Partition,
@@ -41,32 +46,23 @@ struct RepairRound<'a> {
     unrepaired: Vec<Range<Offset>>,
 }
 
-/// Runs one round. `is_trimmed` says that a client has just deleted all that this leader lacks.
-/// That is how an operator gives up a lost store, which looks like one that isn't mounted.
-pub(super) async fn run(
-    tiering: &Tiering,
-    partition: &Partition,
-    is_trimmed: bool,
-) -> Result<(), JobError> {
+/// Runs one round.
+pub(super) async fn run(tiering: &Tiering, partition: &Partition) -> Result<(), JobError> {
     let (image, id) = (tiering.node.image.load_full(), partition.id());
     let status = partition.tier_status().ok_or(JobError::Outdated)?;
     let (log, damage) = (status.log, recorded_damage(&image, id).to_vec());
-    let Some(manifest) = log.manifest().filter(|_| is_trimmed || !damage.is_empty()) else {
+    let Some(manifest) = log.manifest().filter(|_| !damage.is_empty()) else {
         return Ok(());
     };
     let folder = tiering.store.folder(&image, id);
     let mut round = RepairRound { tiering, partition, image, folder, log, unrepaired: Vec::new() };
     let local = partition.uploaded_offsets();
-    let may_reset =
-        status.leader_epoch.is_some() && local.start <= log.start && log.end() <= local.end;
     match round.folder.manifest(manifest).await {
-        Err(error @ RemoteError::WrongStore(_)) if is_trimmed && may_reset => {
-            round.reset(error).await?
-        }
-        _ if damage.is_empty() => {}
         Ok(manifest) => round.check_newest(manifest, &damage).await?,
         Err(error) if !error.is_damage() => return Err(error.into()),
-        Err(error) if may_reset => round.reset(error).await?,
+        Err(error) if may_reset(partition, &status) => {
+            reset(&tiering.node, partition, &status, &error.to_string()).await?
+        }
         Err(error) => round.note_unrepaired(log.start..log.end(), error),
     }
     let kept = first_damaged(&round.unrepaired, local.start.max(log.start));
@@ -80,23 +76,6 @@ pub(super) async fn run(
 }
 
 impl RepairRound<'_> {
-    /// Empties the remote log, whose records this leader has and then uploads as new ones.
-    async fn reset(&self, cause: RemoteError) -> Result<(), JobError> {
-        let (log, partition) = (self.log, self.partition);
-        let offsets = log.start.0..log.end().0;
-        let error = RemoteError::Unreadable { offsets, cause: Box::new(cause) };
-        self.tiering.store.record_damage(&self.image, partition.id(), &error);
-        if partition.log().log_start_offset() > log.start {
-            return Err(JobError::Outdated);
-        }
-        self.commit(log, RemoteLog { records: None, ..log }).await?;
-        warn!(
-            partition = partition.log().name(), start_offset = %log.start,
-            "the remote store has lost a partition's records; uploading them again"
-        );
-        Ok(())
-    }
-
     /// Checks the newest chunks with damaged offsets, because replicas have the newest records.
     async fn check_newest(
         &mut self,

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     config::{NodeSettings, dynamic_config},
     partition::{Partition, remote_log::TierStatus},
-    remote_store::{Activity, offsets_to_keep, recorded_damage},
+    remote_store::{Activity, recorded_damage},
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -140,7 +140,7 @@ impl Scheduler {
     ) -> Option<TierStatus> {
         let image = self.tiering.node.image.load();
         let damage = recorded_damage(&image, partition.id());
-        partition.set_remote_damage(offsets_to_keep(&image, partition.id()));
+        self.tiering.keep_damaged(partition);
         let (status, now, id) = (partition.tier_status()?, Instant::now(), partition.id());
         let tiering = &self.tiering;
         let schedule = self.partitions.entry(id).or_insert_with(|| Schedule::new(tiering, now));
@@ -153,10 +153,7 @@ impl Scheduler {
                 Lane::Start => status.start_to_commit(settings).map(|_| Job::RaiseStart),
                 Lane::Replica => status.needs_manifest.then_some(Job::ApplyManifest),
                 Lane::Repair => {
-                    let is_trimmed =
-                        partition.take_trim() && status.local_start <= status.log.start;
-                    let is_due = schedule.is_repair_due(tiering, &status, damage, now);
-                    (is_due || is_trimmed).then_some(Job::Repair { is_trimmed })
+                    schedule.is_repair_due(tiering, &status, damage, now).then_some(Job::Repair)
                 }
                 Lane::Upload => {
                     let applies_retention =

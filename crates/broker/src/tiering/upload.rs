@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     common::random_u64,
-    remote_store::{RemoteError, recorded_damage},
+    remote_store::{RemoteError, may_be_damaged},
 };
 
 /// The most chunks of one round. They are written concurrently, as far as memory allows.
@@ -48,8 +48,8 @@ pub(super) async fn run(led: &LedPartition<'_>) -> Result<(), JobError> {
     let (began_in, epoch) = (state.clone(), state.write_epoch().ok_or(JobError::Outdated)?);
     check_claim(&tiering.store, state).await?;
     let folder = tiering.store.folder(&image, partition.id());
-    let is_repeated =
-        recorded_damage(&image, partition.id()).iter().any(|it| it.contains(&status.log.end()));
+    let first = status.log.end()..status.log.end().plus(1);
+    let is_repeated = may_be_damaged(&image, partition.id(), &first);
     drop(image);
     let mut log = status.log;
     let base = match log.manifest() {

@@ -15,7 +15,7 @@ use crate::{
     cluster_connection::connect, common_args::Output, output, progress_display::ProgressDisplay,
 };
 
-/// The most damaged partitions that the message names.
+/// The most damaged objects that the message names.
 const NAMED_MAX: usize = 20;
 
 pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
@@ -68,9 +68,12 @@ pub(super) async fn verify(args: &VerifyArgs) -> Result<(), Failure> {
     if damage.is_empty() {
         return if point.failed_count == 0 { Ok(()) } else { Err(partial(&point)) };
     }
-    let partitions = count(damage.len() as u64, "partition");
+    let by_partition = damage.chunk_by(|a, b| partition_of(a) == partition_of(b));
+    let partitions = count(by_partition.count() as u64, "partition");
     let text = format!("the restore point of {time} is damaged in {partitions}");
-    let named = damage.iter().take(NAMED_MAX);
+    let more = (damage.len() > NAMED_MAX)
+        .then(|| format!("and {} more; `-o json` lists all", damage.len() - NAMED_MAX));
+    let named = damage.iter().take(NAMED_MAX).chain(&more);
     let failure = named.fold(Failure::new(Exit::Failed, text), |it, line| it.detail(line));
     Err(failure.tip(
         "run this command in the cluster that wrote the backup, which then uploads the damaged \
@@ -102,11 +105,14 @@ pub(super) async fn read_all(cluster: &Cluster, point: &PointSummary) -> Result<
             display.show(&format!("read {} of {}", bytes(read), bytes(total)), (read, total), None);
         }
     }
-    // Each response names the first damage that it has found in a partition.
-    all.damage.sort_unstable();
-    all.damage.dedup_by(|a, b| a.split(':').next() == b.split(':').next());
+    all.damage.sort_by(|a, b| partition_of(a).cmp(partition_of(b)));
+    all.damage.dedup();
     all.damaged_offsets.sort_unstable();
     Ok(all)
+}
+
+fn partition_of(damage: &str) -> &str {
+    damage.split_once(':').map_or(damage, |(partition, _)| partition)
 }
 
 /// Returns what scripts need to know of a point.

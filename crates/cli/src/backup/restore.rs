@@ -75,30 +75,15 @@ pub(crate) async fn run(
     let cluster = connect(&args.brokers).await?;
     let names = topic.map(|(name, new_name)| (name.clone(), new_name.clone()));
     let query = PointQuery { prefix: prefix.cloned(), at_ms: args.time.at, topic: names };
-    let mut point = choose(&cluster, query).await?;
-    // A later release adds such a note itself, for any node.
-    if node_report(&cluster).await.is_some_and(|report| report.version.starts_with("0.2.")) {
-        point.notes.push(OLD_RELEASE_NOTE.to_owned());
-    }
-    if let Some(obstacle) = &point.obstacle {
-        return Err(Failure::new(Exit::Failed, format!("cannot restore: {obstacle}")));
-    }
-    if point.failed_count > 0 && args.time.at.is_none() {
-        let failure = partial(&point);
-        let earlier = point.previous_complete_ms.map(exact_time);
-        let earlier =
-            earlier.map(|time| format!("--at {time} uses the last complete restore point, and "));
-        let this = exact_time(point.time_ms);
-        return Err(failure
-            .tip(format!("{}--at {this} uses this partial one", earlier.unwrap_or_default())));
-    }
-    let Verified { damage, damaged_offsets: left_out, .. } = match args.skip_damaged {
+    let mut point = choose_restorable(&cluster, query).await?;
+    let verified = match args.skip_damaged {
         true => read_all(&cluster, &point).await?,
         false => Verified::default(),
     };
+    let left_out = &verified.damaged_offsets;
     let unchecked = unchecked_note(&point).filter(|_| !args.skip_damaged);
     point.notes.extend(unchecked.clone());
-    let (is_json, text) = (args.output == Output::Json, preview(&point, topic, &left_out));
+    let (is_json, text) = (args.output == Output::Json, preview(&point, topic, left_out));
     match is_json {
         true if args.change.yes || args.change.dry_run => {}
         true => text.lines().for_each(output::note),
@@ -107,34 +92,84 @@ pub(crate) async fn run(
     let is_applied = args.change.should_apply("Restore it?")?;
     if is_applied {
         // The broker may have closed the connection while the prompt was open.
-        let mut cluster = if args.change.yes { cluster } else { connect(&args.brokers).await? };
-        let reference = point.reference.clone();
-        let request = match damage.is_empty() {
-            true => BackupRequest::Restore(reference),
-            false => BackupRequest::RestoreIntact { point: reference, left_out: left_out.clone() },
-        };
-        call(&cluster, &request).await?;
-        follow(&mut cluster, &point, args.brokers.timeout).await?;
-        if let Some((_, new_name)) = topic {
-            cluster.find_topics(std::slice::from_ref(new_name)).await?;
-        }
+        let cluster = if args.change.yes { cluster } else { connect(&args.brokers).await? };
+        restore(cluster, &point, &verified, args.brokers.timeout).await?;
     }
-    if is_json {
-        let mut json = to_json(&point);
-        (json["dry_run"], json["notes"]) = (json!(!is_applied), json!(point.notes));
-        json["left_out"] = json!(left_out);
-        json["unchecked_bytes"] = json!(if args.skip_damaged { 0 } else { point.tiered_bytes });
-        return output::json(&json);
+    match args.output {
+        Output::Json => print_json(&point, left_out, args, is_applied),
+        Output::Table if is_applied => print_success(&point, left_out, unchecked),
+        Output::Table => Ok(()),
     }
-    if is_applied {
-        let what =
-            topic.map_or("the cluster".to_owned(), |it| format!("topic {}", printable(it.1)));
-        let what = if left_out.is_empty() { what } else { what + " without the damaged records" };
-        output::text(&format!(
-            "restored {what}; retention.ms is suspended for the restored records for up to a day\n"
-        ))?;
-        unchecked.iter().for_each(|text| output::note(text));
+}
+
+/// Fails if the point can't be restored here, or is partial and was not chosen by its time.
+async fn choose_restorable(cluster: &Cluster, query: PointQuery) -> Result<PointSummary, Failure> {
+    let has_time = query.at_ms.is_some();
+    let mut point = choose(cluster, query).await?;
+    // A later release adds such a note itself, for any node.
+    if node_report(cluster).await.is_some_and(|report| report.version.starts_with("0.2.")) {
+        point.notes.push(OLD_RELEASE_NOTE.to_owned());
     }
+    if let Some(obstacle) = &point.obstacle {
+        return Err(Failure::new(Exit::Failed, format!("cannot restore: {obstacle}")));
+    }
+    if point.failed_count > 0 && !has_time {
+        let failure = partial(&point);
+        let earlier = point.previous_complete_ms.map(exact_time);
+        let earlier =
+            earlier.map(|time| format!("--at {time} uses the last complete restore point, and "));
+        let this = exact_time(point.time_ms);
+        return Err(failure
+            .tip(format!("{}--at {this} uses this partial one", earlier.unwrap_or_default())));
+    }
+    Ok(point)
+}
+
+/// Starts the restore, and waits until its topics are usable.
+async fn restore(
+    mut cluster: Cluster,
+    point: &PointSummary,
+    verified: &Verified,
+    timeout: Duration,
+) -> Result<(), Failure> {
+    let (reference, left_out) = (point.reference.clone(), verified.damaged_offsets.clone());
+    let request = match verified.damage.is_empty() {
+        true => BackupRequest::Restore(reference),
+        false => BackupRequest::RestoreIntact { point: reference, left_out },
+    };
+    call(&cluster, &request).await?;
+    follow(&mut cluster, point, timeout).await?;
+    if let Some((_, new_name)) = &point.reference.topic {
+        cluster.find_topics(std::slice::from_ref(new_name)).await?;
+    }
+    Ok(())
+}
+
+fn print_json(
+    point: &PointSummary,
+    left_out: &[DamagedOffsets],
+    args: &CommonArgs,
+    is_applied: bool,
+) -> Result<(), Failure> {
+    let mut json = to_json(point);
+    (json["dry_run"], json["notes"]) = (json!(!is_applied), json!(point.notes));
+    json["left_out"] = json!(left_out);
+    json["unchecked_bytes"] = json!(if args.skip_damaged { 0 } else { point.tiered_bytes });
+    output::json(&json)
+}
+
+fn print_success(
+    point: &PointSummary,
+    left_out: &[DamagedOffsets],
+    unchecked: Option<String>,
+) -> Result<(), Failure> {
+    let topic = point.reference.topic.as_ref();
+    let what = topic.map_or("the cluster".to_owned(), |it| format!("topic {}", printable(&it.1)));
+    let what = if left_out.is_empty() { what } else { what + " without the damaged records" };
+    output::text(&format!(
+        "restored {what}; retention.ms is suspended for the restored records for up to a day\n"
+    ))?;
+    unchecked.into_iter().for_each(|text| output::note(&text));
     Ok(())
 }
 

@@ -16,6 +16,7 @@ use tidelog_admin::{
     offset_argument::{self, Position, show_time},
     offset_lookup::{self, Isolation, OffsetRange, select_partitions},
     text::{abbreviated_list, count, shell_operand},
+    topic::schemas_topic::{SchemasTopic, require_force},
 };
 use tidelog_client::{Cluster, is_retriable_code, request_builders::topic_name};
 use tidelog_types::ErrorCode;
@@ -24,6 +25,7 @@ use super::TrimArgs;
 use crate::{
     cluster_connection::connect,
     common_args::Output,
+    loss::give_up_store,
     output::{self, Align, format_table},
 };
 
@@ -43,6 +45,7 @@ type PendingStarts = BTreeMap<i32, i64>;
 pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     cluster.find_topics(std::slice::from_ref(&args.topic)).await?;
+    require_force(SchemasTopic::find(&cluster).await?.risk(&args.topic), args.force)?;
     let is_tiered = check_policy(&cluster, &args.topic).await?;
     let trims = plan(&mut cluster, args).await?;
     match args.output {
@@ -50,12 +53,12 @@ pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
         Output::Table => output::text(&to_text(args, &trims))?,
     }
     let total = trims.iter().map(Trim::deleted).fold(0, i64::saturating_add);
-    // The leader of a tiered partition takes any request as the consent to give up a lost store.
+    // Even a trim that deletes nothing gives up a lost store.
     let needed = trims.iter().filter(|trim| is_tiered || trim.deleted() > 0);
     let pending = needed.map(|trim| (trim.partition, trim.new_start)).collect();
     if total == 0 {
         if is_tiered && args.change.yes && !args.change.dry_run {
-            delete(&mut cluster, &args.topic, pending).await?;
+            delete(&mut cluster, &args.topic, is_tiered, pending).await?;
         }
         output::note("nothing to delete");
         return Ok(());
@@ -64,7 +67,7 @@ pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
     if !args.change.should_apply(&format!("Permanently delete {what}?"))? {
         return Ok(());
     }
-    delete(&mut cluster, &args.topic, pending).await?;
+    delete(&mut cluster, &args.topic, is_tiered, pending).await?;
     match args.output {
         Output::Json => Ok(()),
         Output::Table => output::text(&format!("deleted {what}\n")),
@@ -73,9 +76,6 @@ pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
 
 /// Parses `--before`. Rejects the times that would delete far more than the user expects.
 pub(super) fn parse_before(text: &str) -> Result<Position, String> {
-    if text.split(|letter: char| !letter.is_ascii_alphabetic()).any(|unit| unit == "M") {
-        return Err("the time unit M is ambiguous: write min or months".to_owned());
-    }
     match offset_argument::parse(text)? {
         Position::Time(time) if time > Utc::now() => {
             Err(format!("{} is in the future; `end` deletes all records", show_time(&time)))
@@ -137,12 +137,15 @@ async fn plan(cluster: &mut Cluster, args: &TrimArgs) -> Result<Vec<Trim>, Failu
 async fn delete(
     cluster: &mut Cluster,
     topic: &str,
+    is_tiered: bool,
     mut pending: PendingStarts,
 ) -> Result<(), Failure> {
     let (retries, all) = (cluster.retry.start(), pending.len());
     loop {
         cluster.refresh(Some(&[topic.to_owned()])).await?;
-        let Err((failure, is_retriable)) = delete_once(cluster, topic, &mut pending).await else {
+        let Err((failure, is_retriable)) =
+            delete_once(cluster, topic, is_tiered, &mut pending).await
+        else {
             return Ok(());
         };
         let left = abbreviated_list(&pending.keys().collect::<Vec<_>>());
@@ -162,6 +165,7 @@ async fn delete(
 async fn delete_once(
     cluster: &mut Cluster,
     topic: &str,
+    is_tiered: bool,
     pending: &mut PendingStarts,
 ) -> Result<(), (Failure, bool)> {
     let mut by_leader: BTreeMap<BrokerId, PendingStarts> = BTreeMap::new();
@@ -172,12 +176,13 @@ async fn delete_once(
     }
     let mut error = None;
     for (leader, starts) in by_leader {
-        let results =
-            call_leader(cluster, leader, topic, &starts).await.unwrap_or_else(|failure| {
+        let results = call_leader(cluster, leader, topic, is_tiered, &starts).await.unwrap_or_else(
+            |failure| {
                 let is_retriable = !failure.is_refusal();
                 error = Some((failure, is_retriable));
                 Vec::new()
-            });
+            },
+        );
         for DeleteRecordsPartitionResult { partition_index, error_code, .. } in results {
             if error_code == 0 {
                 pending.remove(&partition_index);
@@ -203,18 +208,25 @@ async fn call_leader(
     cluster: &mut Cluster,
     leader: BrokerId,
     topic: &str,
+    is_tiered: bool,
     starts: &PendingStarts,
 ) -> Result<Vec<DeleteRecordsPartitionResult>, Failure> {
     let partitions = starts.iter().map(|(partition, offset)| {
         DeleteRecordsPartition::default().with_partition_index(*partition).with_offset(*offset)
     });
-    let topic = DeleteRecordsTopic::default().with_name(topic_name(topic));
+    let named = DeleteRecordsTopic::default().with_name(topic_name(topic));
     let request = DeleteRecordsRequest::default()
-        .with_topics(vec![topic.with_partitions(partitions.collect())])
+        .with_topics(vec![named.with_partitions(partitions.collect())])
         .with_timeout_ms(cluster.config.timeout_ms());
     let response = cluster.broker(leader).await?.call(&request, DELETE_RECORDS_VERSION).await;
     let response = response.map_err(|error| cluster.request_failure(leader, &error))?;
-    Ok(response.topics.into_iter().flat_map(|topic| topic.partitions).collect())
+    let results = Vec::from_iter(response.topics.into_iter().flat_map(|topic| topic.partitions));
+    if is_tiered {
+        let trimmed = results.iter().filter(|it| it.error_code == 0).map(|it| it.partition_index);
+        let trimmed = Vec::from_iter(trimmed);
+        give_up_store(cluster, leader, topic, &trimmed).await?;
+    }
+    Ok(results)
 }
 
 impl Trim {

@@ -50,9 +50,26 @@ impl PendingLosses {
         true
     }
 
+    /// Queues a loss that no earlier acknowledgement may hide. Returns whether it is queued.
+    pub fn reopen(&mut self, image: &MetadataImage, report: LossReport) -> bool {
+        if image.loss(&report.key).is_none_or(|open| !merging::covers(&open.report, &report)) {
+            // A repair ends the acknowledgement. The controller plans both changes together.
+            for offsets in report.offsets.iter().cloned().map(Some) {
+                self.push(image, &LossChange::Repaired { key: report.key.clone(), offsets });
+            }
+        }
+        self.push(image, &LossChange::Found(report))
+    }
+
     /// Returns the queued losses.
     pub fn reports(&self) -> impl Iterator<Item = &LossReport> {
         self.entries.values().filter_map(|entry| entry.found.as_ref())
+    }
+
+    /// Returns one of [`PendingLosses::reports`].
+    #[must_use]
+    pub fn report(&self, key: &LossKey) -> Option<&LossReport> {
+        self.entries.get(key)?.found.as_ref()
     }
 
     /// Returns a copy of the entries to send next, if there are any.

@@ -110,6 +110,25 @@ async fn an_error_of_azure_names_its_cause_and_only_an_existing_blob_counts_as_o
 }
 
 #[tokio::test]
+async fn an_immutable_blob_is_locked_for_writes_and_in_a_batch_of_deletes() {
+    for (code, is_locked) in [
+        ("BlobImmutableDueToPolicy", true),
+        ("BlobImmutableDueToLegalHold", true),
+        ("SnapshotsPresent", false),
+    ] {
+        let error = format!("<Error><Code>{code}</Code></Error>");
+        let batch = format!("--b\r\nContent-ID: 0\r\n\r\nHTTP/1.1 409 X\r\n\r\n{error}\r\n--b--");
+        let (url, _requests) = server(Some((409, error)));
+        let written = azure_client(&url, &[KEY]).create("a", Bytes::new()).await;
+        let (url, _requests) = server(Some((202, batch)));
+        let deleted = azure_client(&url, &[KEY]).delete(vec!["a".to_owned()]).await;
+        for error in [written, deleted].map(Result::unwrap_err) {
+            assert_eq!(matches!(error, StoreError::Locked(_)), is_locked, "{code}: {error}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_listing_of_azure_counts_only_if_it_is_whole() {
     let start = "\u{feff}<?xml version=\"1.0\"?><EnumerationResults><Blobs/>";
     for (body, is_whole) in [

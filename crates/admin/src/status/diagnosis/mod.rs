@@ -3,6 +3,7 @@
 //! Architecture invariant: pure. No request, clock or output.
 
 mod mirrors;
+mod node_remedies;
 pub(crate) mod nodes;
 pub(crate) mod partitions;
 

@@ -2,12 +2,16 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tidelog_protocol::node_report_tagged_field::{
-    LOSS_PREFIX, NodeProblem, NodeProblemKind as Kind,
+use tidelog_protocol::{
+    loss_tagged_field::LOST_STORE,
+    node_report_tagged_field::{LOSS_PREFIX, NodeProblem, NodeProblemKind as Kind},
 };
 use tidelog_types::deletion_settings::keeps_most;
 
-use super::{Finding, StatusFacts, alter_command};
+use super::{
+    Finding, StatusFacts, alter_command,
+    node_remedies::{CUT_OFF_REMEDY, FINAL_DAMAGE_REMEDY, LOST_STORE_REMEDY, name_and_remedy},
+};
 use crate::{
     cluster_facts::{
         ClusterFacts, Contact, NodeFacts, NodeState, QuorumFacts, topic_configs::SizeLimit,
@@ -52,6 +56,9 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     findings.extend(spared_records(cluster));
     findings
 }
+
+const ACKNOWLEDGE_REMEDY: &str =
+    "If the entry remains after that, end it with `tidelog loss acknowledge`";
 
 /// Returns each recorded loss once, although every node reports it.
 fn recorded_losses(facts: &StatusFacts) -> Vec<Finding> {
@@ -121,9 +128,6 @@ fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
     }
 }
 
-const CUT_OFF_REMEDY: &str = "repair the network: every node must reach the controller listener of \
-     every other. This node's log gives the cause in the line `not connected to another node`";
-
 /// Diagnoses a broker that runs, but that a client on this machine can't use.
 fn unreachable(cluster: &ClusterFacts, id: i32, node: &NodeFacts, why: &str) -> Finding {
     let address = node.address.as_deref().unwrap_or_default();
@@ -182,45 +186,6 @@ fn no_controller(cluster: &ClusterFacts) -> Option<Finding> {
     Some(Finding::problem("majority_lost", format!("{text}: {effect}"), remedy))
 }
 
-const NO_TOKEN_KEYS_REMEDY: &str = "check sasl.oauthbearer.jwks.endpoint.url and the identity \
-     provider. The node's log has the error, and the node keeps trying";
-const EXPIRED_CERTIFICATE_REMEDY: &str = "replace the keystore, which the node reloads by itself. \
-     Don't restart the node before that: it doesn't start with an expired certificate";
-const SLOW_FOLLOWER_REMEDY: &str = "check the follower's disk and network. If only that node is \
-     slow, stop it. Otherwise reduce the load";
-const OPEN_CONTROLLER_PORT_REMEDY: &str = "make the nodes authenticate each other on the \
-     controller listener (docs/operations/security.md)";
-const NO_REMOTE_STORE_REMEDY: &str =
-    "set remote.storage.url on this node as on the other nodes, and restart the node";
-const REMOTE_STORE_REMEDY: &str = "check the remote store, and this node's remote.storage.* \
-     settings. The node keeps trying, and deletes no record that the store lacks, so watch its \
-     disk";
-const REMOTE_DAMAGE_REMEDY: &str = "a replica that has the records uploads them again. If this \
-     lasts, put the object back from a copy or an earlier version in the bucket. If there is none, \
-     move the groups past the damage with `tidelog group reset` \
-     (docs/operations/tiered-storage.md)";
-const REMOTE_SWEEP_REMEDY: &str = "check the remote store, and that this node may list, read, \
-    write and delete its objects. `tidelog backup list` shows whether another cluster has a hold \
-    (a marker that blocks deletions in the store). Meanwhile deleted records stay in the store, \
-    and uploads may wait";
-const BACKUP_LAG_REMEDY: &str = "`tidelog backup create` names the partitions that fail, or the \
-    error of the remote store. Until it succeeds, the backup lacks all records since the last \
-    complete restore point";
-const RESTORE_REMEDY: &str = "check the remote store and the node's disk; the restore keeps \
-     trying. If an object is lost, run the restore again with --skip-damaged. `tidelog backup \
-     cancel` ends the restore (docs/operations/backup.md)";
-const BACKUP_DAMAGE_REMEDY: &str = "stop whatever changes or deletes objects in the remote store. \
-    The next restore point copies the records again; check it with `tidelog backup verify`. \
-    Earlier restore points need --skip-damaged (docs/operations/backup.md)";
-const INCOMPLETE_RESTORE_REMEDY: &str =
-    "produce the missing records again, and check the groups' offsets";
-const SOURCE_WRITTEN_REMEDY: &str = "stop the producers at the mirror's source, and keep its \
-     topics until this cluster has the records";
-const ACKNOWLEDGE_REMEDY: &str =
-    "If the entry remains after that, end it with `tidelog loss acknowledge`";
-const UPLOAD_LAG_REMEDY: &str = "solve any problem with the remote store, or raise \
-     remote.log.manager.copy.max.bytes.per.second. Records stay on disk until they are uploaded";
-
 /// Diagnoses a problem in a node's own report.
 fn reported(
     facts: &StatusFacts,
@@ -232,120 +197,35 @@ fn reported(
         true => format!("{} is not ready: {detail}", facts.cluster.names([id])),
         false => format!("{}: {detail}", facts.cluster.names([id])),
     };
-    let data_dir = shell_word(&node.report.as_ref()?.data_dir);
-    let problem = |name, remedy: &str| Finding::problem(name, text.clone(), remedy);
+    let (report, (name, remedy)) = (node.report.as_ref()?, name_and_remedy(*kind)?);
+    let problem = |remedy: &str| Finding::problem(name, text.clone(), remedy);
+    let tool = |name| format!("tidelog wal {name} --data-dir {}", shell_word(&report.data_dir));
     Some(match kind {
         // Deleting records frees no space in `wal.dir`.
-        Kind::DiskFull if node.problems().any(|it| it.kind == Kind::WalDiskTooSmall) => {
-            problem("disk_full", "grow that disk, or remove files of other programs from it")
+        Kind::DiskFull if node.problems().all(|it| it.kind != Kind::WalDiskTooSmall) => {
+            make_room(facts, id, name, text.clone())
         }
-        Kind::WalDiskTooSmall => problem(
-            "wal_disk_too_small",
-            "grow that disk, remove files of other programs from it, or lower wal.max.bytes",
-        ),
-        Kind::DiskFull => make_room(facts, id, "disk_full", text.clone()),
-        Kind::DiskHangs => {
-            problem("disk_hangs", "check the node's disk (dmesg, iostat), or stop the node")
-        }
-        Kind::ForeignSeed => problem(
-            "foreign_seed",
-            "correct cluster.seeds (the addresses of this cluster's nodes), or follow the advice \
-             in the message above",
-        ),
         // Without a controller, every node's session expires.
         Kind::SessionExpired if matches!(facts.cluster.quorum, QuorumFacts::Leaderless { .. }) => {
-            problem("node_cut_off", "wait: the node recovers once there is an active controller")
+            problem("wait: the node recovers once there is an active controller")
         }
-        Kind::SessionExpired => problem("node_cut_off", CUT_OFF_REMEDY),
-        Kind::CatchingUp => {
-            problem("node_catching_up", "wait for this node, and stop no other node meanwhile")
+        Kind::DamagedPartitions if report.is_damage_final => {
+            problem(FINAL_DAMAGE_REMEDY).with_command(tool("accept-loss"))
         }
-        Kind::UnknownSetting => problem(
-            "unknown_setting",
-            "upgrade the node, or remove the setting with `tidelog topic alter --unset`. The \
-             default retention then applies at once",
-        ),
-        Kind::Stopping => problem("node_stopping", "start the node again once it has stopped"),
-        Kind::DamagedPartitions if !node.report.as_ref()?.is_damage_final => problem(
-            "partition_damaged",
-            "check the node's disk, and start the other replicas' nodes if they are down: the node \
-             copies the records from them. If this lasts, follow the runbook of the alert \
-             LogDamaged",
-        ),
-        Kind::DamagedPartitions => problem(
-            "partition_damaged",
-            "check the node's disk. Then stop the node, and restore the segments from a backup or \
-             accept the loss of the records",
-        )
-        .with_command(format!("tidelog wal accept-loss --data-dir {data_dir}")),
-        Kind::UnreadableRecords => problem(
-            "records_unreadable",
-            "the node's log names the records. Stop the node and \
-                                           verify its data",
-        )
-        .with_command(format!("tidelog wal verify --data-dir {data_dir}")),
-        Kind::LimitReached => {
-            problem("limit_reached", "reduce the usage, or raise the setting named above")
+        Kind::UnreadableRecords => problem(remedy).with_command(tool("verify")),
+        Kind::RemoteLogDamaged | Kind::RemoteSweepFailing if has_lost_store(&facts.cluster) => {
+            problem(LOST_STORE_REMEDY)
         }
-        Kind::DeadLettersBlocked => problem(
-            "dead_letters_blocked",
-            "repair the dead-letter topic or the ACLs, or configure another dead-letter topic",
-        ),
-        Kind::GroupMemory => problem(
-            "coordinator_memory_full",
-            "delete unused groups, or raise group.memory.max.bytes with `tidelog config set`",
-        ),
-        Kind::TransactionMemory => problem(
-            "coordinator_memory_full",
-            "make producers reuse their transactional ids, or raise transaction.memory.max.bytes \
-             with `tidelog config set`",
-        ),
-        Kind::ConnectionLimit => {
-            problem("connection_limit", "disconnect some clients, or raise max.connections")
+        // Uploads may lag because of a quota, or a topic that was large when it became tiered.
+        Kind::RemoteUploadLagging | Kind::RestoreIncomplete | Kind::RegistryReadOnly => {
+            problem(remedy).warning_if(true)
         }
-        Kind::CertificateReload => problem(
-            "certificate_reload_failing",
-            "find `cannot reload TLS` in the node's log, and correct the file named there. Until \
-             then the old certificates stay in use, and the node can't restart",
-        ),
-        Kind::ThreadStuck => problem("thread_stuck", "check the node's disk, and restart the node"),
-        Kind::NoTokenKeys => problem("no_token_keys", NO_TOKEN_KEYS_REMEDY),
-        Kind::CertificateExpired => problem("certificate_expired", EXPIRED_CERTIFICATE_REMEDY),
-        Kind::ControllerPortOpen => problem("controller_port_open", OPEN_CONTROLLER_PORT_REMEDY),
-        Kind::ClusterForming => {
-            problem("cluster_forming", "wait, or read the logs of the other nodes in cluster.seeds")
-        }
-        Kind::SlowFollower => problem("slow_follower", SLOW_FOLLOWER_REMEDY),
-        Kind::NoRemoteStore => problem("no_remote_store", NO_REMOTE_STORE_REMEDY),
-        Kind::RemoteStoreFailing => problem("remote_store_failing", REMOTE_STORE_REMEDY),
-        Kind::RemoteLogDamaged => problem("remote_log_damaged", REMOTE_DAMAGE_REMEDY),
-        Kind::RemoteSweepFailing => problem("remote_sweep_failing", REMOTE_SWEEP_REMEDY),
-        // A quota may be the cause, or a topic that was large when it became tiered.
-        Kind::RemoteUploadLagging => {
-            problem("remote_upload_lagging", UPLOAD_LAG_REMEDY).warning_if(true)
-        }
-        Kind::BackupsLagging => problem("backups_lagging", BACKUP_LAG_REMEDY),
-        Kind::RestoreFailing => problem("restore_failing", RESTORE_REMEDY),
-        Kind::BackupDamaged => problem("backup_damaged", BACKUP_DAMAGE_REMEDY),
-        Kind::RestoreIncomplete => {
-            problem("restore_incomplete", INCOMPLETE_RESTORE_REMEDY).warning_if(true)
-        }
-        Kind::RegistryUnavailable => problem(
-            "registry_unavailable",
-            "start the nodes that have the topic's replicas. Until then the registry serves only \
-             the schemas that it knows",
-        ),
-        Kind::RegistryReadOnly => {
-            problem("registry_read_only", "finish the move to this registry").warning_if(true)
-        }
-        Kind::RegistryDamaged => {
-            problem("registry_damaged", "follow the runbook of the alert RegistryProblem")
-        }
-        Kind::MirrorSourceWritten => problem("mirror_source_written", SOURCE_WRITTEN_REMEDY),
-        Kind::LossRecorded => problem("loss_recorded", "see the manual of the later release"),
-        Kind::AclsNotEnforced => return None, // one finding covers all nodes
-        Kind::Unknown => problem("node_problem", "the node's log has the details"),
+        _ => problem(remedy),
     })
+}
+
+fn has_lost_store(cluster: &ClusterFacts) -> bool {
+    cluster.nodes.values().flat_map(NodeFacts::problems).any(|it| it.detail.contains(LOST_STORE))
 }
 
 fn almost_full_disk(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {

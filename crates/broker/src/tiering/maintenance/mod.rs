@@ -60,6 +60,8 @@ struct Maintenance {
     sweep_progress: Option<(ObjectId, TopicIdPartition)>,
     /// The last keys that the store has refused to delete.
     refused: Mutex<Vec<String>>,
+    /// The partition that `status` names as the next one to give up in a missing store.
+    lacking: Option<TopicIdPartition>,
 }
 
 /// What the metadata says that the store contains.
@@ -83,6 +85,7 @@ pub(crate) async fn run(node: NodeContext, store: Arc<RemoteStore>, is_in_data_d
         last_contents,
         sweep_progress: None,
         refused: Mutex::default(),
+        lacking: None,
     };
     let (mut backoff, mut has_failed) = (FAILURE_BACKOFF, false);
     loop {
@@ -183,7 +186,7 @@ impl Maintenance {
 
     /// Requests a fork if another cluster has claimed this epoch or the next. Returns false if this
     /// epoch's claim is lost although the other objects are there, which a new epoch repairs.
-    async fn check_ownership(&self, state: &mut StoreState) -> Result<bool, TickError> {
+    async fn check_ownership(&mut self, state: &mut StoreState) -> Result<bool, TickError> {
         let store = &self.store;
         let current = match claims::read(store, &state.prefix, state.epoch).await {
             Err(error) if error.is_damage() => None,
@@ -195,6 +198,9 @@ impl Maintenance {
         {
             return Err(self.request_fork(state).await);
         }
+        if let Some(id) = self.lacking.take() {
+            self.report(id, None);
+        }
         if current.is_none() && !self.has_contents(state).await? {
             return Err(RemoteError::wrong_store(&keys::claim(&state.prefix, state.epoch)).into());
         }
@@ -203,7 +209,7 @@ impl Maintenance {
 
     /// Returns whether the store has the newest restore point, while backups are on, and the
     /// manifest of every remote log. The directory below a missing mount has neither.
-    async fn has_contents(&self, state: &StoreState) -> Result<bool, RemoteError> {
+    async fn has_contents(&mut self, state: &StoreState) -> Result<bool, RemoteError> {
         let image = self.node.image.load_full();
         let chain = image.backup().chain();
         if let Some(name) = chain.current_ms.and(chain.latest) {
@@ -215,8 +221,14 @@ impl Maintenance {
         }
         for (id, log) in Vec::from_iter(image.remote().logs()) {
             let Some(manifest) = log.manifest() else { continue };
-            match self.store.folder(&image, id).manifest(manifest).await {
+            let read = self.store.folder(&image, id).manifest(manifest).await;
+            match read {
                 Err(error) if error.is_missing() => return Ok(false),
+                Err(error @ RemoteError::WrongStore(_)) => {
+                    self.lacking = Some(id);
+                    self.report(id, Some(&error));
+                    return Ok(false);
+                }
                 Err(error) if !error.is_damage() => return Err(error),
                 Ok(_) | Err(_) => {}
             }

@@ -77,3 +77,40 @@ fn each_topic_that_the_source_creates_again_is_a_loss_of_its_own() {
     let losses = problems.iter().filter(|it| it.detail.contains("created the topic again"));
     assert_eq!(losses.count(), 2, "{problems:?}");
 }
+
+#[test]
+fn a_late_transaction_counts_until_it_is_aborted_and_hides_no_later_record() {
+    let source = MemorySource::with_topics(&["topic"], &[]);
+    let test = mirroring(&source);
+    force(&test, None);
+    source.log("topic", |log| log.append(&transactional(7, 0, "late")));
+    assert!(verify(&test, 1).differences.concat().contains("from offset 0 on"));
+    source.log("topic", |log| log.end_transaction(7, Abort));
+    assert_eq!(verify(&test, 2).differences, [""; 0]);
+    wait_until("the entry ends", || problems(&test).is_empty());
+    source.log("topic", |log| {
+        log.append(&transactional(7, 1, "late"));
+        log.fill(1);
+        log.end_transaction(7, Abort);
+    });
+    assert!(verify(&test, 3).differences.concat().contains("from offset 3 on"));
+    assert_eq!(problems(&test), [MirrorProblemKind::SourceWritten]);
+}
+
+#[test]
+fn a_leader_that_cannot_read_the_sources_markers_reports_that() {
+    let source = MemorySource::with_topics(&["topic"], &[]);
+    source.log("topic", |log| log.append(&transactional(7, 0, "open")));
+    let test = mirroring(&source);
+    await_copy(&test, &source, "topic");
+    source.change(|cluster| {
+        cluster.failing = Some("fetch");
+        cluster.log("topic").end_transaction(7, Commit);
+    });
+    force(&test, None);
+    let test = restart(test, &source);
+    let is_reported = || differences(&test).concat().contains("can't read whether the source");
+    wait_until("the failure is reported", is_reported);
+    source.change(|cluster| cluster.failing = None);
+    wait_until("the loss replaces it", || !is_reported() && !problems(&test).is_empty());
+}

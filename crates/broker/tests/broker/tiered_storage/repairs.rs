@@ -1,7 +1,9 @@
 //! Tests of damaged remote logs whose records a replica still has.
 
 use tidelog_protocol::{
-    kafka_protocol::messages::ElectLeadersRequest, node_report_tagged_field::NodeProblemKind,
+    kafka_protocol::messages::{DescribeClusterRequest, ElectLeadersRequest},
+    loss_tagged_field::{LossRequest, TAG, decode, encode},
+    node_report_tagged_field::NodeProblemKind,
 };
 
 use super::{
@@ -9,7 +11,10 @@ use super::{
     replicas::{assign, await_leadership, move_to},
     *,
 };
-use crate::{admin_apis::delete_records, three_broker_cluster::start_three_nodes_with_store};
+use crate::{
+    admin_apis::delete_records, harness::RUNTIME,
+    three_broker_cluster::start_three_nodes_with_store,
+};
 
 /// The settings of a tiered topic that keeps all records on the disk too.
 const BOTH_TIERS: &[(&str, &str)] = &[REMOTE_ONLY[0], REMOTE_ONLY[2], ("min.insync.replicas", "1")];
@@ -44,7 +49,8 @@ fn lost_chunks_and_manifests_are_uploaded_again_from_the_log_start_on() {
         assert_eq!(delete_records(&test, "topic", 3), (0, 3));
         let point = take_point(&test);
         store.objects().retain(|key, _| !key.ends_with(ending));
-        assert_eq!(verify(&test, &point).len(), 1, "{ending}");
+        let named = verify(&test, &point).len();
+        assert_eq!(named.min(2), if ending == ".chunk" { 2 } else { 1 }, "{ending}");
         wait_until("the repair is confirmed", || damage(&test).is_empty());
         set_topic_config(&test, &[REMOTE_ONLY[1]]);
         await_remote_only(&test, 60);
@@ -97,4 +103,45 @@ fn a_follower_replaces_a_chunk_that_its_leader_has_never_had() {
     wait_until("the leader reads the new chunk", || fetch_at(0).call(&new.test).error_code == 0);
     assert_eq!(read_to_end(&new.test, 0), Vec::from_iter(0..60));
     wait_until("the repair is confirmed", || damage(&new.test).is_empty());
+}
+
+/// Sends the request that follows a trim, and returns its notes.
+fn give_up_store(test: &BrokerTest) -> String {
+    let _timers = RUNTIME.enter();
+    let request = LossRequest::GiveUpStore { topic: "topic".to_owned(), partitions: vec![0] };
+    let fields = [(TAG, encode(&request))].into();
+    let response =
+        test.call(0, &DescribeClusterRequest::default().with_unknown_tagged_fields(fields));
+    assert_eq!(response.error_code, 0, "{:?}", response.error_message);
+    decode::<Vec<String>>(&response.unknown_tagged_fields[&TAG]).expect("notes").concat()
+}
+
+#[test]
+fn only_an_operator_gives_up_a_missing_store_and_that_outlasts_a_restart() {
+    let (test, store) = with_topic(&[]);
+    fill(&test, 0..20);
+    await_remote_only(&test, 20);
+    set_topic_config(&test, &[("local.retention.bytes", "-2")]);
+    fill(&test, 20..60);
+    wait_until("full chunks are uploaded", || offset(&test, LATEST_TIERED) > 50);
+    assert_eq!(give_up_store(&test), "");
+    let fs = test.stop();
+    store.objects().clear();
+    let test = start(remote_parts(&store), fs, &[]);
+    assert!(give_up_store(&test).contains("its leader lacks offsets 0 to 19"));
+
+    assert_eq!(delete_records(&test, "topic", 20), (0, 20));
+    let failed = failures(&test, "maintain", "unavailable");
+    wait_until("the store stays rejected", || {
+        failures(&test, "maintain", "unavailable") > failed + 3.0
+    });
+    let reported = || problems(&test, NodeProblemKind::RemoteSweepFailing).concat();
+    wait_until("the partition is named", || reported().contains("for topic-0"));
+    assert_eq!((offset(&test, LATEST_TIERED) > 50, store.keys("")), (true, vec![]));
+
+    assert!(give_up_store(&test).contains("will upload its records again"));
+    let test = restart(test, &store);
+    set_topic_config(&test, &[REMOTE_ONLY[1]]);
+    await_remote_only(&test, 60);
+    assert_eq!(read_to_end(&test, 20), Vec::from_iter(20..60));
 }

@@ -98,10 +98,13 @@ fn no_restore_point_goes_to_an_emptied_store_until_backups_were_off() {
     store.objects().clear();
     let test = start(remote_parts(&store), fs, BACKUPS);
     wait_until("the controller reports it", || failures(&test, "maintain", "unavailable") > 1.0);
+    let failing = || problems(&test, NodeProblemKind::RemoteStoreFailing).concat();
+    wait_until("backups fail", || failing().contains("backups fail"));
     assert_eq!(store.keys(""), [""; 0]);
 
     assert_eq!(test.set_on_all_brokers("backup.enable", "false"), 0);
     wait_until("the controller uses the store", || !store.keys("").is_empty());
+    wait_until("that report ends", || failing().is_empty());
     assert_eq!(test.set_on_all_brokers("backup.enable", "true"), 0);
     assert_eq!(verify(&test, &take_point(&test)), [""; 0]);
 }
