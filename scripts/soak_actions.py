@@ -14,6 +14,7 @@ from soak_cluster import Node
 from soak_deployment import DEFAULTS, KEEPING_DEFAULTS, Deployment, in_parallel
 from soak_ledger import GroupLedger
 from soak_operated_cluster import OperatedCluster
+from soak_schemas import HOST_APPLICATION, REGISTRY_TOPIC, SUBJECTS
 
 Item = TypeVar("Item")
 
@@ -223,6 +224,10 @@ class Operator:
                 raise Failed(f"{application.topic} had {old}, but is restored with {new}")
         for worker, before in committed.items():
             worker.check_offsets(drill, before)
+        if cluster is self.deployment.schemas.cluster():
+            self.deployment.schemas.write_each(cluster)
+            self.deployment.schemas.write_each(drill)
+            self.deployment.schemas.check(drill)
         self.run.expect("the drill removes its hold", lambda: not own_prefix(cluster)["holds"],
                         backoff_seconds=1)
         drill.destroy()
@@ -261,9 +266,10 @@ class Operator:
         if self.draw.random() < 0.25 and moving[0].readers[0].cluster is source:
             delete_group(moving[0])
         target.command("mirror", "verify", source.name, topics_flag(remaining))
-        with self.disturbed(self.draw.choice([source, target])):
-            target.command("mirror", "promote", source.name, "--yes", topics_flag(moving))
-        move_clients(moving, target)
+        with self.deployment.schemas.lock:
+            with self.disturbed(self.draw.choice([source, target])):
+                target.command("mirror", "promote", source.name, "--yes", topics_flag(moving))
+            move_clients(moving, target)
         if len(moving) == len(remaining):
             self.end_mirror()
 
@@ -392,7 +398,10 @@ class Operator:
 
 
 def topics_flag(applications: list[Application]) -> str:
-    return f"--topics=({'|'.join(each.name for each in applications)}).*"
+    names = [each.name for each in applications]
+    if HOST_APPLICATION in names:
+        names += [REGISTRY_TOPIC, *SUBJECTS]
+    return f"--topics=({'|'.join(names)}).*"
 
 
 def move_clients(applications: list[Application], target: OperatedCluster) -> None:

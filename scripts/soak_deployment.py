@@ -14,6 +14,7 @@ from soak_clients import LIBRARIES, Program
 from soak_ledger import GroupLedger, ShareGroupLedger, check_progress
 from soak_operated_cluster import OperatedCluster
 from soak_run import Run
+from soak_schemas import HOST_APPLICATION, SchemaLoad
 from soak_store import FaultyStore
 
 Item = TypeVar("Item")
@@ -68,6 +69,11 @@ class Deployment:
         self.cluster = self.new_cluster("cluster")
         self.target: OperatedCluster | None = None
         self.applications: list[Application] = []
+        self.schemas = SchemaLoad(lambda: self.schemas_host.cluster, run)
+
+    @property
+    def schemas_host(self) -> Application:
+        return next(each for each in self.applications if each.name == HOST_APPLICATION)
 
     @property
     def clusters(self) -> list[OperatedCluster]:
@@ -99,6 +105,7 @@ class Deployment:
         for application in self.applications:
             self.run.say(f"{application.name}: {', '.join(map(str, application.workers))}")
             application.start()
+        self.schemas.start()
 
     def configure_share_group(self, cluster: OperatedCluster) -> None:
         cluster.command("group", "config", SHARE_GROUP, "share.auto.offset.reset=earliest",
@@ -125,6 +132,7 @@ class Deployment:
     def check(self) -> None:
         """Reads all topics and offsets, and the nodes' logs."""
         in_parallel(Application.check, self.applications)
+        self.schemas.check(self.schemas.cluster())
         for cluster in self.clusters:
             cluster.check_logs()
 

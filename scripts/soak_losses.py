@@ -42,7 +42,7 @@ def elect_uncleanly(operator: Operator) -> None:
     cluster.command("cluster", "recover", topic, "--yes")
     application.allow_truncation(partition, end, aborts=False)
     cluster.expect_problem("records_lost")
-    cluster.known_problems.add("records_lost")  # it stays for an hour
+    cluster.command("loss", "acknowledge", "--all", "--yes")
     application.check_records(cluster, application.acknowledged())
     lower_offsets(application, partition, end)
     application.start()
@@ -59,8 +59,9 @@ def elect_uncleanly(operator: Operator) -> None:
 
 def force_promotion(operator: Operator) -> None:
     """Loses the source of a mirror that lags. It returns once, which must reveal the loss."""
-    deployment = operator.deployment
+    deployment, schemas = operator.deployment, operator.deployment.schemas
     source, target = deployment.cluster, operator.target()
+    kept = len(schemas.schemas)
     moving = [each for each in deployment.applications if each.cluster is source]
     copied = {worker: worker.committed() for each in moving for worker in each.workers
               if worker.cluster is source}
@@ -68,6 +69,7 @@ def force_promotion(operator: Operator) -> None:
     target.command("config", "set", f"{MIRROR_QUOTA}=1", "--yes")
     in_parallel(wait_for_writes, moving)
     in_parallel(Application.close, moving)
+    schemas.write_each(schemas.cluster())
     source.kill()
     target.command("config", "unset", MIRROR_QUOTA, "--yes")
 
@@ -81,7 +83,10 @@ def force_promotion(operator: Operator) -> None:
         worker.group.allow_rewind(offsets)
     with operator.disturbed(target):
         target.command("mirror", "promote", source.name, "--force", "--yes")
-    move_clients(moving, target)
+    with schemas.lock:
+        move_clients(moving, target)
+        if deployment.schemas_host in moving:
+            schemas.allow_loss(kept)
     if source_has_more:
         source.start_all()
         target.expect_problem(LATE_WRITES)
@@ -102,9 +107,10 @@ def split_cluster(operator: Operator) -> None:
     target.command(*create, topics_flag(moving), unless="exist")
     target.command(*verify)
     in_parallel(Application.close, moving)
-    with operator.disturbed(operator.draw.choice([source, target])):
-        target.command("mirror", "promote", source.name, "--yes")
-    move_clients(moving, target)
+    with deployment.schemas.lock:
+        with operator.disturbed(operator.draw.choice([source, target])):
+            target.command("mirror", "promote", source.name, "--yes")
+        move_clients(moving, target)
     target.command(*verify)
 
     operator.run.expect("a forgotten producer writes", lambda: write_once(moving[0], source))

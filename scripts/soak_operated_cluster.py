@@ -34,9 +34,9 @@ class OperatedCluster:
         self.defaults: dict[str, object] = {}
         self.own_defaults: dict[Node, dict[str, object]] = {}
         # The kinds of problem that the operator knows of, and can't end.
-        self.known_problems: set[str] = set()
         self.releases: dict[Node, str] = {}
         self.peer_addresses: dict[Node, str] = {}
+        self.registries: dict[Node, str] = {}
         self.reserved_ports: list[socket.socket] = []
         self.has_backups = False
         self.home.mkdir()
@@ -63,6 +63,7 @@ class OperatedCluster:
         client, peer, admin = (self.reserve_port() for _ in range(3))
         node = Node(len(self.releases) + 1, [], f"127.0.0.1:{client}", admin, self.home)
         self.releases[node], self.peer_addresses[node] = release, f"127.0.0.1:{peer}"
+        self.registries[node] = f"127.0.0.1:{self.reserve_port()}"
         return node
 
     def set_brokers(self, brokers: list[Node]) -> None:
@@ -91,6 +92,7 @@ class OperatedCluster:
         listeners, own = [f"CONTROLLER://{self.peer_addresses[node]}"], [f"cluster.seeds={seeds}"]
         if node in self.brokers:
             listeners.insert(0, f"PLAINTEXT://{node.address}")
+            own.append(f"registry.listener={self.registries[node]}")
             defaults = self.defaults | self.own_defaults.get(node, {})
             own += [f"{key}={value}" for key, value in defaults.items()]
         if self.controllers:
@@ -166,8 +168,7 @@ class OperatedCluster:
         return partitions
 
     def problems(self) -> list[str]:
-        return [f"{self.name}: {text}" for kind, text in self.status()
-                if kind not in self.known_problems]
+        return [f"{self.name}: {text}" for _, text in self.status()]
 
     def expect_problem(self, kind: str) -> None:
         self.run.expect(f"`status` reports {kind} on {self.name}",

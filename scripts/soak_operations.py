@@ -13,6 +13,7 @@ from soak_damage import damage_chunk, damage_follower
 from soak_deployment import Deployment, in_parallel
 from soak_losses import elect_uncleanly, force_promotion, split_cluster
 from soak_run import Run
+from soak_schema_losses import elect_stale_schemas, restore_schemas
 
 ACTIONS: dict[str, Callable[[Operator], None]] = {action.__name__: action for action in (
     Operator.move_replicas, Operator.change_leaders, Operator.add_node, Operator.remove_node,
@@ -22,12 +23,14 @@ ACTIONS: dict[str, Callable[[Operator], None]] = {action.__name__: action for ac
     Operator.stop_tiering, Operator.switch_backups, Operator.restore_topic,
     Operator.restore_topic_as, Operator.restore_drill, Operator.delete_group,
     Operator.create_mirror, Operator.move_consumer, Operator.promote_topics, force_promotion,
-    split_cluster, elect_uncleanly, damage_follower, damage_chunk)}
+    split_cluster, elect_uncleanly, damage_follower, damage_chunk, restore_schemas,
+    elect_stale_schemas)}
 # One round has each action once. Several also tier or promote topics.
 ROUND = [name for name in ACTIONS if name != "upgrade_node"]
 # These come in about the first two thirds of a round, so that a slow machine reaches them too.
 EARLY = dict.fromkeys(["change_one_default", "force_promotion", "split_cluster", "elect_uncleanly",
-                       "damage_follower", "damage_chunk", "restore_drill"], 0.6)
+                       "damage_follower", "damage_chunk", "restore_drill", "restore_schemas",
+                       "elect_stale_schemas"], 0.6)
 # What runs between the upgrades of two nodes. The others would meet the old release's own faults.
 DURING_UPGRADE = ["move_replicas", "kill_node", "add_partitions", "start_tiering", "switch_backups",
                   "change_cleanup_policy", "fail_store"]

@@ -156,7 +156,7 @@ def check_recorded_loss(cluster: Cluster, upgraded: Node) -> None:
                                          {"Content-Type": "application/json"})
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         opener.open(request, timeout=TIMEOUT_SECONDS).close()
-        cluster.run("topic", "delete", "_schemas", "--yes")
+        cluster.run("topic", "delete", "_schemas", "--force", "--yes")
         wait_until("the node reports the loss", lambda: "schemas_lost" in listed())
     if upgraded.number == NODES[-1]:
         wait_until("the loss is stored", lambda: "schemas_lost" in listed())

@@ -67,6 +67,13 @@ impl Registry {
         self.call(&format!("POST /subjects/{subject}/versions"), &json!({ "schema": schema }))
     }
 
+    /// Registers a numbered schema, and returns its id, which must be far above the first ones.
+    pub fn register_after_gap(self, subject: &str, number: usize) -> i64 {
+        let response = self.register(subject, &numbered_schema(number));
+        let id = response["id"].as_i64().filter(|id| *id > 1_000_000);
+        id.unwrap_or_else(|| panic!("the id follows no gap: {response}"))
+    }
+
     /// Asserts that the responses are the recorded ones.
     pub fn assert_agrees(self, scenarios: &[Value]) {
         let mut send = |step: &Value, path: &str, body: &str| {

@@ -5,7 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use tidelog_types::recorded_loss::{LossChange, LossKey, LossReport};
+use tidelog_types::{
+    TopicId,
+    recorded_loss::{LossChange, LossKey, LossKind, LossReport},
+    schema_ids::IdBound,
+};
 
 use crate::{
     request::Endpoint,
@@ -102,6 +106,28 @@ impl Loss {
     fn reused_ids(&self, current: &State) -> impl Iterator<Item = i32> {
         self.ids.iter().filter(|it| current.with_id(&it.0, it.1).next().is_some()).map(|it| it.1)
     }
+}
+
+/// Names a loss by what the topic had before it, and by the topic's start after it. So a node that
+/// has restarted reports the same entry as one that remembers the schemas.
+pub(crate) fn key_of(topic: &str, before: IdBound, start_offset: i64) -> LossKey {
+    LossKey {
+        kind: LossKind::SchemasLost,
+        topic: topic.to_owned(),
+        topic_id: TopicId::ZERO,
+        partition: None,
+        subject: format!("id bound {}/{}, log start {start_offset}", before.floor, before.sum),
+    }
+}
+
+/// Reports a loss that only the stored bound shows.
+pub(crate) fn report_of(key: LossKey, before: IdBound) -> LossChange {
+    let detail = format!(
+        "{} was deleted or has lost records, with some of the ids up to {}. Records with a lost \
+         id can't be decoded",
+        key.topic, before.highest
+    );
+    LossChange::Found(LossReport { key, offsets: Vec::new(), count: 1, detail })
 }
 
 fn has(state: &State, version: &Version) -> bool {

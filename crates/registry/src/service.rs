@@ -2,13 +2,18 @@
 
 use std::{collections::BTreeMap, fmt::Debug, io, sync::Arc, thread, time::Duration};
 
+use futures_util::future::BoxFuture;
 use tidelog_client::Relay;
-use tidelog_types::recorded_loss::LossChange;
+use tidelog_types::{
+    recorded_loss::LossChange,
+    schema_ids::{IdBound, IdHistory},
+};
 use tokio::{
     runtime::{Builder, Handle},
     sync::{Mutex, MutexGuard, Semaphore},
     time::{Instant, sleep, timeout},
 };
+use tracing::info;
 
 use crate::{
     child::Parser,
@@ -31,10 +36,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Larger jobs have a child process of their own, because they can take seconds.
 const SMALL_JOB_BYTES_MAX: usize = 128 << 10;
-/// How often a node checks whether it knows a higher id than the topic.
-const LOST_IDS_INTERVAL: Duration = Duration::from_millis(250);
-/// How long changes wait after a load with a loss, so that the other nodes can write their ids.
-const LOST_IDS_WAIT: Duration = Duration::from_secs(2);
+/// How often a node checks whether the topic needs a gap in its ids.
+const GAP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The settings of one node's registry.
 #[derive(Debug, Clone)]
@@ -55,14 +58,20 @@ pub struct RegistryConfig {
     pub server: String,
     /// Sends Kafka requests with all rights.
     pub relay: Arc<dyn Relay>,
-    /// Receives the losses of schemas.
-    pub losses: Arc<dyn LossSink>,
+    /// Keeps what must outlive the topic.
+    pub metadata: Arc<dyn ClusterMetadata>,
 }
 
-/// The way to the cluster's list of recorded losses.
-pub trait LossSink: Debug + Send + Sync {
-    /// Queues a change without waiting. Repeats are free.
-    fn push(&self, change: LossChange);
+/// The registry's part of the cluster's metadata.
+pub trait ClusterMetadata: Debug + Send + Sync {
+    /// Returns what this node knows about the topic, or `None` while it stops.
+    fn id_history(&self) -> Option<IdHistory>;
+    /// Returns whether any topic comes from a restore or from a forced promotion.
+    fn has_recovered_topics(&self) -> bool;
+    /// Makes one attempt to store the bound.
+    fn raise_id_bound(&self, bound: IdBound) -> BoxFuture<'_, ()>;
+    /// Queues a change of the list of recorded losses without waiting. Repeats are free.
+    fn change_losses(&self, change: LossChange);
 }
 
 /// One node's schema registry.
@@ -97,8 +106,8 @@ struct Progress {
 enum Step {
     Respond(String),
     Parse(Vec<Job>),
-    Append(PlannedBatch, String),
-    Wait(Duration),
+    /// Without a response, the batch is a gap, after which the request is planned again.
+    Append(PlannedBatch, Option<String>),
 }
 
 impl Registry {
@@ -125,7 +134,7 @@ impl Registry {
         let own = Arc::clone(&registry);
         let run = move || {
             runtime.block_on(async {
-                tokio::join!(own.log.read_on_demand(), own.log.follow(), own.keep_lost_ids())
+                tokio::join!(own.log.read_on_demand(), own.log.follow(), own.leave_gaps())
             })
         };
         thread::Builder::new().name("registry".to_owned()).spawn(run).map(|_| registry)
@@ -203,11 +212,6 @@ impl Registry {
                         outcomes.insert(job, outcome);
                     }
                 }
-                Step::Wait(time) => {
-                    drop(turn.take());
-                    sleep(time).await;
-                    currency = self.log.catch_up().await;
-                }
                 Step::Append(batch, body) => {
                     let wins = match &mut turn {
                         Some(wins) if batch.topic_id == writable => wins,
@@ -219,11 +223,17 @@ impl Registry {
                             continue;
                         }
                     };
+                    let Some(body) = body else {
+                        self.append_gap(batch, &mut progress.failure).await?;
+                        continue;
+                    };
                     let began = Instant::now();
                     progress.is_stored = Some(false);
                     if self.log.append(batch, &mut progress.failure).await? {
                         **wins = Wins { count: wins.count + 1, took: wins.took + began.elapsed() };
                         progress.is_stored = Some(true);
+                        drop(turn);
+                        self.log.store_bound().await;
                         return Ok(body);
                     }
                     (**wins, progress.is_stored) = (Wins::default(), None);
@@ -242,26 +252,30 @@ impl Registry {
         wins
     }
 
-    /// Writes the highest ids that the topic has lost, because other nodes may never have seen
-    /// them. It doesn't create the topic, which would prevent a restore.
-    async fn keep_lost_ids(&self) {
-        let plan = || {
-            let replayed = self.log.replayed();
-            let replayed = replayed.as_ref().filter(|it| it.topic_id.is_some())?;
-            let records = replayed.state.lost_highest_ids();
-            (!records.is_empty()).then(|| replayed.batch_of(&records))
-        };
+    async fn append_gap(&self, gap: PlannedBatch, failure: &mut String) -> Result<(), ApiError> {
+        if self.log.append(gap, failure).await? {
+            let floor = self.log.replayed().as_ref().map(|it| it.state.gap.floor);
+            info!(floor, "the schema registry may have lost ids, so new ones begin higher");
+            self.log.store_bound().await;
+        }
+        Ok(())
+    }
+
+    /// Writes a gap without waiting for a change, so that mirrors copy it. It doesn't create the
+    /// topic, which would prevent a restore.
+    async fn leave_gaps(&self) {
+        let plan = || self.log.replayed().as_ref().filter(|it| it.topic_id.is_some())?.plan_gap();
         let write = async || {
             let _turn = self.turn.lock().await;
             let writable = self.log.find_writable().await.ok()??.ok();
             self.log.catch_up().await.ok()?;
             let batch = plan().filter(|batch| batch.topic_id == writable)?;
-            self.log.append(batch, &mut String::new()).await.ok()
+            self.append_gap(batch, &mut String::new()).await.ok()
         };
         loop {
-            sleep(LOST_IDS_INTERVAL).await;
+            sleep(GAP_INTERVAL).await;
             if plan().is_some() {
-                // After any failure, the next plan has the same records.
+                // After any failure, the topic still needs the gap.
                 let _ = timeout(REQUEST_TIMEOUT, write()).await;
             }
         }
@@ -279,10 +293,13 @@ impl Registry {
         let Some(replayed) = replayed.as_ref() else {
             return Err(outage.expect("a round must load the state"));
         };
+        let is_by_id = matches!(request.endpoint, Endpoint::Id(..));
+        let is_miss =
+            |it: &ApiError| it.status() == 404 || is_by_id && it.code == Code::NotPermitted as u16;
         let is_check = matches!(request.endpoint, Endpoint::Subject(_, SubjectAction::Check(..)));
         match (plan::plan(&replayed.state, request, facts), outage) {
             (Err(Stop::Needs(jobs)), _) => Ok(Step::Parse(jobs)),
-            (Err(Stop::Failed(error)), None) if error.status() == 404 => {
+            (Err(Stop::Failed(error)), None) if is_miss(&error) => {
                 self.miss(replayed, request, facts).unwrap_or(Err(error))
             }
             (Err(Stop::Failed(error)), outage) => {
@@ -294,12 +311,12 @@ impl Registry {
             }
             (Ok(Plan { records, body }), _) if records.is_empty() => Ok(Step::Respond(body)),
             (Ok(Plan { records, body }), _) => {
-                let has_loss = replayed.topic_id.is_some() && !replayed.losses.is_empty();
-                let wait = LOST_IDS_WAIT.saturating_sub(replayed.loaded_at.elapsed());
                 match health::unreadable(replayed, &self.log.topic.config.topic) {
                     Some(why) => Err(Code::NotPermitted.because(why)),
-                    None if has_loss && !wait.is_zero() => Ok(Step::Wait(wait)),
-                    None => Ok(Step::Append(replayed.batch_of(&records), body)),
+                    None => Ok(match replayed.plan_gap() {
+                        Some(gap) => Step::Append(gap, None),
+                        None => Step::Append(replayed.batch_of(&records), Some(body)),
+                    }),
                 }
             }
         }

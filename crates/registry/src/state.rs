@@ -9,11 +9,14 @@ use std::{
 
 use bytes::Bytes;
 use serde_json::Value;
+use tidelog_types::schema_ids::IdBound;
 use uuid::Uuid;
 
 use crate::{
+    gap::Gap,
     job::Fingerprint,
     record::{Key, Members, Record, Reference, Schema, json_bytes, take},
+    redpanda::seq_of,
     subject::{self, is_within},
 };
 
@@ -36,6 +39,10 @@ pub(crate) struct State {
     pub unreadable: BTreeMap<Bytes, (i64, String)>,
     /// The ids that stand for several schemas, each with its context.
     pub conflicts: BTreeSet<(String, i32)>,
+    /// The last gap in the ids.
+    pub gap: Gap,
+    /// Whether the reader has found a possible loss that no gap covers yet.
+    pub awaits_gap: bool,
     by_guid: BTreeSet<(Uuid, VersionKey)>,
     /// Each referenced version with one that refers to it.
     referrers: BTreeSet<(VersionKey, VersionKey)>,
@@ -51,8 +58,8 @@ pub(crate) struct Context {
     pub highest_id: i32,
     /// The value of its [`Key::HighestId`].
     pub recorded_highest_id: i32,
-    /// Whether the highest id came from an earlier state, and not from the topic.
-    has_lost_ids: bool,
+    /// The highest id in the records of this load, including those that tombstones have removed.
+    replayed_id: i32,
     /// Whether it has its [`Key::Context`].
     pub is_listed: bool,
 }
@@ -100,7 +107,11 @@ impl State {
             spellings.extend(self.spellings.get(key).into_iter().flatten().cloned());
             match value {
                 Value::Null => encoded.extend(spellings.into_iter().map(|key| (key, None))),
-                _ => encoded.extend(spellings.pop().map(|it| (it, Some(value.to_string().into())))),
+                _ => {
+                    // Redpanda's spelling is valid only at its own offset.
+                    let key = spellings.into_iter().rfind(|it| seq_of(it).is_none());
+                    encoded.extend(key.map(|it| (it, Some(value.to_string().into()))));
+                }
             }
         }
         encoded
@@ -130,19 +141,41 @@ impl State {
     pub fn keep_ids_of(&mut self, before: &State) {
         for (name, known) in &before.contexts {
             let context = self.context(name);
-            context.has_lost_ids = context.highest_id < known.highest_id;
             context.highest_id = context.highest_id.max(known.highest_id);
         }
     }
 
-    /// Returns the records that tell other nodes about the highest ids that the topic has lost.
-    pub fn lost_highest_ids(&self) -> Vec<Record> {
-        let lost = self.contexts.iter().filter(|it| it.1.has_lost_ids);
-        let unrecorded = lost.filter(|(name, it)| {
-            it.recorded_highest_id < it.highest_id
-                && self.with_id(name, it.highest_id).next().is_none()
-        });
-        unrecorded.map(|(name, it)| (Key::HighestId(name.clone()), it.highest_id.into())).collect()
+    /// Returns the id after which a context's new ids begin.
+    pub fn last_id(&self, context: &str) -> i32 {
+        self.contexts.get(context).map_or(0, |it| it.highest_id).max(self.gap.floor)
+    }
+
+    /// Returns the bound of the ids that compaction keeps, which no later load may be behind.
+    pub fn kept_bound(&self) -> IdBound {
+        self.bound_of(|context| context.by_id.last().map_or(0, |last| last.0))
+    }
+
+    /// Also counts the ids that another registry has deleted without keeping the highest.
+    pub fn id_bound(&self) -> IdBound {
+        self.bound_of(|context| context.replayed_id)
+    }
+
+    fn bound_of(&self, highest_of: fn(&Context) -> i32) -> IdBound {
+        let counted = |it: &Context| highest_of(it).max(it.recorded_highest_id);
+        // A context whose last id was imported must not take all ids from the others.
+        let highest = self.contexts.values().map(|it| it.highest_id).filter(|id| *id < i32::MAX);
+        IdBound {
+            floor: self.gap.floor,
+            sum: self.contexts.values().map(counted).map(i64::from).sum(),
+            highest: highest.fold(self.gap.floor, i32::max),
+        }
+    }
+
+    /// Keeps the id of an ignored record from new schemas, in case its writer has used it.
+    pub fn reserve_id(&mut self, record: &StoredRecord) {
+        let mut alone = State::default();
+        alone.replay(record);
+        self.keep_ids_of(&alone);
     }
 
     pub fn with_guid(&self, guid: Uuid) -> impl Iterator<Item = &Version> + Clone {
@@ -174,8 +207,8 @@ impl State {
                 self.set(key, value.map(members).transpose()?);
             }
             (Key::DeleteSubject(subject), Some(value)) => {
-                let last =
-                    take(&mut members(value)?, "version")?.ok_or("its value has no version")?;
+                // Redpanda names no version.
+                let last = take(&mut members(value)?, "version")?.unwrap_or(i32::MAX);
                 self.soft_delete(&subject, last, record.offset);
             }
             (Key::ClearSubject(scope), Some(_)) => {
@@ -190,7 +223,15 @@ impl State {
                 (context.recorded_highest_id, context.highest_id) =
                     (id, context.highest_id.max(id));
             }
-            (Key::DeleteSubject(_) | Key::ClearSubject(_) | Key::HighestId(_), None) => {}
+            (Key::Gap, Some(value)) => {
+                let gap: Gap =
+                    serde_json::from_value(value).map_err(|_| "its value is not a gap")?;
+                if gap.floor > self.gap.floor {
+                    self.gap = gap;
+                }
+            }
+            (Key::DeleteSubject(_) | Key::ClearSubject(_) | Key::HighestId(_) | Key::Gap, None) => {
+            }
         }
         Ok(())
     }
@@ -233,6 +274,7 @@ impl State {
         let context = self.context(&context);
         context.by_id.insert((id, version.offset, key.clone()));
         context.highest_id = context.highest_id.max(id);
+        context.replayed_id = context.replayed_id.max(id);
         self.versions.insert(key, version);
     }
 
@@ -294,12 +336,11 @@ impl Version {
         let schema = Schema::take_from(&mut members)?;
         let id = take(&mut members, "id")?.ok_or("its value has no id")?;
         let is_deleted = take(&mut members, "deleted")?.unwrap_or(false);
-        let stored_guid = members.get("guid").and_then(|guid| guid.as_str()?.parse().ok());
         let is_unknown = |member: &(String, Value)| member.0 != "subject" && member.0 != "version";
         Ok(Version {
             key,
             id,
-            guid: stored_guid.unwrap_or_else(|| schema.guid()),
+            guid: schema.guid_in_record(&members),
             schema: Arc::new(schema),
             is_deleted,
             timestamp_ms: record.timestamp_ms,

@@ -30,6 +30,8 @@ const FETCH_BYTES: i32 = 1 << 20;
 const METADATA_VERSION: i16 = 12;
 const FETCH_VERSION: i16 = 13;
 const PRODUCE_VERSION: i16 = 13;
+/// The first version with the leader epoch.
+const LIST_OFFSETS_VERSION: i16 = 4;
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
 /// Its methods fail with the reason, as a part of a sentence.
@@ -42,6 +44,7 @@ pub(crate) struct Topic {
 pub(crate) struct Location {
     pub id: Uuid,
     pub partitions: usize,
+    pub leader_epoch: i32,
     leader: Option<String>,
 }
 
@@ -73,7 +76,13 @@ impl Topic {
         check(topic.error_code)?;
         let first = topic.partitions.iter().find(|partition| partition.partition_index == 0);
         let leader = first.and_then(|partition| build::server_of(&metadata, partition.leader_id));
-        Ok(Some(Location { id: topic.topic_id, partitions: topic.partitions.len(), leader }))
+        let leader_epoch = first.map_or(-1, |partition| partition.leader_epoch);
+        Ok(Some(Location {
+            id: topic.topic_id,
+            partitions: topic.partitions.len(),
+            leader_epoch,
+            leader,
+        }))
     }
 
     /// Fails unless most nodes lack the topic too. This node's metadata may lag behind the first
@@ -94,7 +103,7 @@ impl Topic {
         }
     }
 
-    /// Creates the topic with as many replicas as the groups' offsets would get.
+    /// Creates the topic with as many replicas as brokers run. The controller adds the others.
     pub async fn create(&self) -> Result<(), String> {
         let RegistryConfig { server, topic: name, replication_factor, .. } = &self.config;
         let brokers = self.metadata(server, name).await?.brokers.len();
@@ -117,8 +126,10 @@ impl Topic {
         location: &Location,
         spec: build::OffsetSpec,
     ) -> Result<i64, String> {
-        let request = build::list_offsets(build::topic_name(&self.config.topic), [0], spec);
-        let response = self.call(location.leader()?, &request, build::LIST_OFFSETS_VERSION).await?;
+        let mut request = build::list_offsets(build::topic_name(&self.config.topic), [0], spec);
+        // Stale metadata must not hide an unclean election.
+        request.topics[0].partitions[0].current_leader_epoch = location.leader_epoch;
+        let response = self.call(location.leader()?, &request, LIST_OFFSETS_VERSION).await?;
         let partition = only(only(response.topics)?.partitions)?;
         check(partition.error_code).map(|()| partition.offset)
     }

@@ -26,6 +26,7 @@ pub mod record_batch;
 pub mod recorded_loss;
 pub mod remote_log;
 pub mod replication_messages;
+pub mod schema_ids;
 pub mod scram_credential;
 pub mod secret;
 pub mod setting_definition;

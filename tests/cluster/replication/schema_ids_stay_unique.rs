@@ -161,7 +161,8 @@ fn eight_writers_on_three_nodes_never_share_an_id() {
 
 #[test]
 fn without_its_topic_a_node_serves_what_it_knows_and_reports_no_miss() {
-    let (mut cluster, [registry, ..]) = start(Cluster::new(3, options()));
+    let options = options().set("offsets.topic.replication.factor", "1");
+    let (mut cluster, [registry, ..]) = start(Cluster::new(3, options));
     NewTopic::on(TOPIC, &[&[3]])
         .set("cleanup.policy", "compact")
         .set("min.insync.replicas", "1")
@@ -211,10 +212,11 @@ fn a_node_that_has_missed_ids_of_a_deleted_topic_does_not_give_them_again() {
     let (cluster, [first, second, _]) = start(Cluster::new(3, options));
     assert_eq!(second.register("a", &numbered_schema(1))["id"], 1);
     assert_eq!(first.register("b", &numbered_schema(2))["id"], 2);
-    Commands(cluster.bootstrap()).succeed(&[&format!("tidelog topic delete {TOPIC} --yes")]);
+    Commands(cluster.bootstrap())
+        .succeed(&[&format!("tidelog topic delete {TOPIC} --force --yes")]);
     wait_for_finding(&format!("-b {}", cluster.bootstrap()), "registry_damaged");
     let body = json!({ "schema": numbered_schema(3) });
-    assert_eq!(call([second; 3], 0, "POST /subjects/c/versions", &body)["id"], 3);
+    assert!(call([second; 3], 0, "POST /subjects/c/versions", &body)["id"].as_i64() > Some(2));
 }
 
 #[test]
@@ -225,7 +227,8 @@ fn a_loss_is_shown_once_and_outlasts_its_controller_and_the_node_that_found_it()
     cluster.restart();
     cluster.wait_for_full_quorum();
     assert_eq!(registry.register("a", &numbered_schema(1))["id"], 1);
-    Commands(cluster.bootstrap()).succeed(&[&format!("tidelog topic delete {TOPIC} --yes")]);
+    Commands(cluster.bootstrap())
+        .succeed(&[&format!("tidelog topic delete {TOPIC} --force --yes")]);
     let (flags, list) = (format!("-b {}", cluster.bootstrap()), "tidelog loss list -o json");
     let listed = Commands(cluster[1].bootstrap()).wait_for(list, |it| it.contains(TOPIC));
     cluster[3].kill();
@@ -243,4 +246,39 @@ fn a_loss_is_shown_once_and_outlasts_its_controller_and_the_node_that_found_it()
     commands.succeed(&["tidelog loss acknowledge --all --yes"]);
     commands.check(list, 0, "[]");
     wait_until_fixed(&flags, "registry_damaged");
+}
+
+#[test]
+fn the_topic_grows_and_shrinks_with_the_cluster() {
+    let (mut cluster, [registry, ..]) = start(Cluster::new(3, options()));
+    assert!(cluster[3].terminate().success());
+    let body = json!({ "schema": numbered_schema(1) });
+    assert_eq!(call([registry; 3], 0, "POST /subjects/a/versions", &body)["id"], 1);
+    cluster[3].restart();
+    wait_until_in_sync(&cluster, TOPIC, 3);
+    Commands(cluster[1].bootstrap()).succeed(&["tidelog cluster remove 3 --yes"]);
+    assert!(cluster[3].wait_for_exit(CLUSTER_TIMEOUT).success());
+}
+
+#[test]
+fn an_unclean_election_leaves_a_gap() {
+    let options = options().set("offsets.topic.replication.factor", "2");
+    let mut cluster = Cluster::new(3, options.expect_log("unclean"));
+    let registry = Registry(ports::free());
+    cluster[2].change(|options| registry.add_to(options));
+    cluster.restart();
+    cluster.wait_for_full_quorum();
+    NewTopic::on(TOPIC, &[&[1, 2]])
+        .set("cleanup.policy", "compact")
+        .set("min.insync.replicas", "1")
+        .create(&cluster[1]);
+    assert_eq!(registry.register("a", &numbered_schema(1))["id"], 1);
+    assert!(cluster[2].terminate().success());
+    cluster[1].kill();
+    cluster[2].restart();
+    Commands(cluster[2].bootstrap())
+        .wait_for("tidelog cluster recover --yes; tidelog consume _schemas", |it| {
+            it.contains("f1")
+        });
+    registry.register_after_gap("b", 2);
 }

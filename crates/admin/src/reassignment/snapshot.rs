@@ -18,6 +18,7 @@ use crate::{
     log_dirs::{self, LogDirs},
     offset_lookup::Partition as PartitionKey,
     text::printable,
+    topic::schemas_topic::SchemasTopic,
 };
 
 /// The first version of DescribeCluster that lists fenced brokers (KIP-1073).
@@ -29,6 +30,7 @@ pub struct Snapshot {
     /// The brokers in the order of their ids, and the partitions in the order of their keys.
     pub layout: Layout,
     pub running: BTreeMap<PartitionKey, RunningMove>,
+    /// The topics that shrink with the cluster, including the schema registry's.
     pub internal_topics: BTreeSet<String>,
     pub log_dirs: LogDirs,
     pub configs: BrokerConfigs,
@@ -76,6 +78,7 @@ impl Snapshot {
         snapshot.layout.brokers = registered_brokers(cluster).await?;
         snapshot.log_dirs = log_dirs::describe(cluster, None).await;
         snapshot.add_partitions(cluster)?;
+        snapshot.internal_topics.extend(SchemasTopic::find(cluster).await?.configured);
         snapshot.add_unlisted_brokers();
         if reads_configs {
             snapshot.configs = BrokerConfigs::read(cluster, &snapshot.layout.brokers).await?;

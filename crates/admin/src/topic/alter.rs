@@ -12,6 +12,7 @@ use tidelog_client::{Cluster, request_builders::topic_name};
 use super::{
     create_delete::{rejection, request_failure},
     describe::LogFacts,
+    schemas_topic::SchemasTopic,
 };
 use crate::{
     cluster_facts::node_probe::spared_topics,
@@ -41,6 +42,8 @@ pub struct Plan {
     /// The number of topics that change.
     pub topics: u64,
     pub preview: Preview,
+    /// Set if the changes endanger the schema registry's topic.
+    pub schemas_risk: Option<String>,
 }
 
 /// The requested numbers of partitions and replicas.
@@ -69,7 +72,11 @@ pub(crate) async fn one(
     if mode == Mode::Apply {
         plan.send(cluster, mode).await?;
     }
-    Ok(plan.preview.to_json())
+    let mut preview = plan.preview.to_json();
+    if let Some(risk) = plan.schemas_risk {
+        preview["schemas_risk"] = risk.into();
+    }
+    Ok(preview)
 }
 
 pub async fn plan(
@@ -84,7 +91,14 @@ pub async fn plan(
         described => described?,
     };
     let preview = Preview::new("topic");
-    let mut plan = Plan { settings: Vec::new(), partitions: Vec::new(), topics: 0, preview };
+    let mut plan = Plan {
+        settings: Vec::new(),
+        partitions: Vec::new(),
+        topics: 0,
+        preview,
+        schemas_risk: None,
+    };
+    let schemas = SchemasTopic::find(cluster).await?;
     let unknown = Settings::new();
     let is_named = |key| changes.iter().any(|change| change.key == key);
     let spared =
@@ -103,13 +117,19 @@ pub async fn plan(
     for (name, topic) in topics {
         let settings = settings.get(name).unwrap_or(&unknown);
         // The coordinators' topics need replicas too, but they depend on their other properties.
-        let is_exempt = counts.is_for_all && topic.is_internal;
+        let is_exempt = counts.is_for_all && (topic.is_internal || schemas.is(name));
         let changes = if is_exempt { &[] } else { changes };
         let has_settings = plan.add_settings(name, settings, changes, spared.contains_key(name))?;
         if let Some(warning) = logs.as_ref().and_then(|it| tiering_off_warning(name, topic, it)) {
             plan.preview.warn(name, warning);
         }
         let has_partitions = !is_exempt && plan.add_partitions(name, topic, counts)?;
+        if (has_partitions || has_settings && changes.iter().any(ends_compaction))
+            && let Some(risk) = schemas.risk(name)
+        {
+            plan.preview.warn(name, risk.clone());
+            plan.schemas_risk = Some(risk);
+        }
         plan.topics += u64::from(has_settings || has_partitions);
         if let Some(warning) = min_insync_warning(topic, settings, changes, counts.replicas) {
             plan.preview.warn(name, warning);
@@ -197,6 +217,10 @@ impl Plan {
             false => failure,
         })
     }
+}
+
+fn ends_compaction(change: &Change) -> bool {
+    change.key == "cleanup.policy" && change.value.as_deref().map(str::trim) != Some("compact")
 }
 
 async fn create_partitions(

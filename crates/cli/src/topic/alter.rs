@@ -8,7 +8,10 @@ use tidelog_admin::{
         settings::{Change, check_distinct},
     },
     text::count,
-    topic::alter::{TargetCounts, plan},
+    topic::{
+        alter::{TargetCounts, plan},
+        schemas_topic::require_force,
+    },
 };
 use tidelog_client::Cluster;
 
@@ -32,6 +35,7 @@ pub(super) async fn run(args: &AlterArgs) -> Result<(), Failure> {
     let counts =
         TargetCounts { partitions: args.partitions, replicas: args.replicas, is_for_all: args.all };
     let mut plan = plan(&mut cluster, counts, &topics, &changes).await?;
+    require_force(plan.schemas_risk.take(), args.force)?;
     let mut partitions = cluster.metadata.topics.iter().flat_map(|topic| &topic.partitions);
     if let Some(factor) = args.replicas.map(usize::from)
         && partitions.any(|partition| partition.replica_nodes.len() > factor)

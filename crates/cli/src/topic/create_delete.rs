@@ -8,6 +8,7 @@ use tidelog_admin::{
             create_one, delete_one, deletion_warning, describe_records, record_counts,
         },
         listed,
+        schemas_topic::{SchemasTopic, require_force},
     },
 };
 use tidelog_client::{Cluster, request_builders::NewTopic};
@@ -19,6 +20,7 @@ use super::{
 use crate::{
     backup::{cancel, deletion::Coverage},
     cluster_connection::connect,
+    connection_flags::for_this_cluster,
     output::{self, Align},
     prompt::confirm,
 };
@@ -54,14 +56,16 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
         false => reject_patterns(&args.topics).map(|()| None)?,
     };
     let mut cluster = connect(&args.brokers).await?;
+    let schemas = SchemasTopic::find(&cluster).await?;
     // Patterns are matched once, so a topic that is created after the preview stays.
     let topics = match patterns {
-        Some(patterns) => matching(&mut cluster, &patterns).await?,
+        Some(patterns) => matching(&mut cluster, &patterns, &schemas).await?,
         None => match cluster.find_topics(&args.topics).await {
             Ok(()) => args.topics.clone(),
             Err(error) => return cancel_restore(&cluster, args, error.into()).await,
         },
     };
+    require_force(topics.iter().find_map(|name| schemas.risk(name)), args.force)?;
     let mut ids = Vec::new();
     for name in topics.iter().filter(|_| !args.change.yes) {
         ids.push(cluster.topic_id(name, None).await?);
@@ -100,16 +104,21 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
         delete_one(&mut cluster, name).await?;
         output::text(&format!("deleted topic {name}\n"))?;
         if let Some(coverage) = &coverage {
-            output::text(&format!("{}\n", coverage.note(name)))?;
+            output::text(&format!("{}\n", for_this_cluster(&coverage.note(name))))?;
         }
     }
     Ok(())
 }
 
-/// Returns the topics that match, without internal ones. Fails if there is none.
-async fn matching(cluster: &mut Cluster, patterns: &TopicPatterns) -> Result<Vec<String>, Failure> {
+/// Returns the topics that match, without internal ones and the registry's. Fails if there is none.
+async fn matching(
+    cluster: &mut Cluster,
+    patterns: &TopicPatterns,
+    schemas: &SchemasTopic,
+) -> Result<Vec<String>, Failure> {
     cluster.refresh(None).await?;
-    let names = listed(cluster, false).into_iter().map(|topic| topic.name);
+    let names =
+        listed(cluster, false).into_iter().map(|topic| topic.name).filter(|name| !schemas.is(name));
     let names = Vec::from_iter(names.filter(|name| patterns.matches(name)).map(str::to_owned));
     match names.is_empty() {
         true => Err(Failure::new(Exit::NotFound, "no topic matches").tip(PATTERN_TIP)),

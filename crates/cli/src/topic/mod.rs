@@ -165,7 +165,7 @@ pub struct AlterArgs {
     /// Names of the topics
     #[arg(value_name = "TOPIC", required_unless_present = "all")]
     pub topics: Vec<String>,
-    /// Alter all topics. Only --replicas applies to internal topics, such as __consumer_offsets
+    /// Alter all topics. Only --replicas applies to internal topics and to the schema registry's
     #[arg(long, conflicts_with = "topics")]
     pub all: bool,
     /// A new value of a setting, such as retention.ms=7d; can be repeated
@@ -183,6 +183,9 @@ pub struct AlterArgs {
     #[arg(long, short, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..))]
     #[arg(group = "changes", alias = "replication-factor")]
     pub replicas: Option<u16>,
+    /// Allow ending the compaction of the schema registry's topic, or adding partitions to it
+    #[arg(long)]
+    pub force: bool,
     /// How replicas are copied.
     #[command(flatten)]
     pub reassign: ReassignArgs,
@@ -208,6 +211,9 @@ pub struct TrimArgs {
     #[arg(long, value_name = "POSITION", value_parser = trim::parse_before,
         allow_hyphen_values = true)]
     pub before: Position,
+    /// Allow trimming the schema registry's topic
+    #[arg(long)]
+    pub force: bool,
     /// Limit the command to this partition; can be repeated
     #[arg(long, short, value_name = "NUMBER")]
     pub partition: Vec<i32>,
@@ -231,6 +237,9 @@ pub struct DeleteArgs {
     /// Take each TOPIC as a regular expression for the whole name, such as 'test-.*'
     #[arg(long, short)]
     pub regex: bool,
+    /// Allow naming the schema registry's topic, which patterns never match
+    #[arg(long)]
+    pub force: bool,
     /// Whether to ask.
     #[command(flatten)]
     pub change: ChangeArgs,

@@ -20,6 +20,9 @@ use crate::{
 
 const SETTINGS_LABEL: &str = "Settings, one KEY=VALUE on each line";
 const SETTINGS_HINT: &str = "such as retention.ms=7d or retention.bytes=10GiB";
+/// The check box that allows a change which endangers the schema registry's topic.
+const FORCE: &str = "force";
+const FORCE_LABEL: &str = "I accept that records may lose their schemas";
 const CHANGES: [Column; 3] =
     [("key", "Setting", Cell::Name), ("old", "Old", Cell::Name), ("new", "New", Cell::Name)];
 
@@ -59,17 +62,18 @@ pub(crate) async fn alter(visit: &Visit, topic: &str) -> PageResult {
             form.get("unset").split([' ', ',']).filter(|key| !key.is_empty()).map(Change::unset),
         );
         let partitions = form.number("partitions", 1)?;
-        let mode = if form.is_on(CONFIRM) { Mode::Apply } else { Mode::ValidateOnly };
-        let preview = visit.session().await?.alter_topic(topic, &changes, partitions, mode).await?;
-        Ok(match mode {
-            Mode::ValidateOnly => Submitted::Preview(preview),
-            Mode::Apply if changes.is_empty() => {
-                Submitted::Done(urls::topic(topic) + "?done=alter")
-            }
-            Mode::Apply => Submitted::Done(urls::topic(topic) + "/settings?done=alter"),
-        })
+        let mut session = visit.session().await?;
+        let preview = session.alter_topic(topic, &changes, partitions, Mode::ValidateOnly).await?;
+        if !form.is_on(CONFIRM) {
+            return Ok(Submitted::Preview(preview));
+        }
+        require_force(form, &preview["schemas_risk"])?;
+        session.alter_topic(topic, &changes, partitions, Mode::Apply).await?;
+        let page = if changes.is_empty() { "?done=alter" } else { "/settings?done=alter" };
+        Ok(Submitted::Done(urls::topic(topic) + page))
     };
-    let form = Form { fields: &["settings", "unset", "partitions", CONFIRM], view: alter_view };
+    let form =
+        Form { fields: &["settings", "unset", "partitions", FORCE, CONFIRM], view: alter_view };
     forms::serve(visit, topic, json!({ "topic": topic }), form, submit).await
 }
 
@@ -78,6 +82,7 @@ fn alter_view(visit: &Visit, data: &Value) -> Markup {
     let changes = html! {
         (table::plain(&CHANGES, &preview["changes"]))
         (layout::warnings(&preview["warnings"]))
+        (force_box(&preview["schemas_risk"]))
     };
     let content = html! {
         (text_area(form, "settings", SETTINGS_LABEL, SETTINGS_HINT))
@@ -100,14 +105,16 @@ fn alter_view(visit: &Visit, data: &Value) -> Markup {
 pub(crate) async fn delete(visit: &Visit, topic: &str) -> PageResult {
     let mut session = visit.session().await?;
     let data = session.preview_deletion(topic).await?;
+    let risk = data["schemas_risk"].clone();
     let submit = async |form: &Fields| {
         if form.get("name").trim() != topic {
             return Err(PageError::invalid("name", format!("type {topic} to delete this topic")));
         }
+        require_force(form, &risk)?;
         session.delete_topic(topic).await?;
         Ok(Submitted::Done(urls::page("topics?done=delete")))
     };
-    let form = Form { fields: &["name"], view: delete_view };
+    let form = Form { fields: &["name", FORCE], view: delete_view };
     forms::serve(visit, topic, data, form, submit).await
 }
 
@@ -116,7 +123,21 @@ fn delete_view(visit: &Visit, data: &Value) -> Markup {
         p { "This deletes the topic with " (string(&data["records"])) ". It can't be undone." }
         @if !data["warning"].is_null() { p.box.warning { (sentence(&data["warning"])) } }
         (input(&forms::submitted(visit), "name", "Type the topic's name to confirm", ""))
+        (force_box(&data["schemas_risk"]))
         button.danger { "Delete the topic" }
     };
     html! { (header(visit, data)) (forms::form(visit, "Delete the topic", data, content)) }
+}
+
+fn force_box(risk: &Value) -> Markup {
+    html! { @if !risk.is_null() { (forms::checkbox(&Fields::default(), FORCE, FORCE_LABEL)) } }
+}
+
+fn require_force(form: &Fields, risk: &Value) -> Result<(), PageError> {
+    match risk.as_str().filter(|_| !form.is_on(FORCE)) {
+        Some(risk) => {
+            Err(PageError::invalid(FORCE, format!("{risk}. Tick the box to accept that")))
+        }
+        None => Ok(()),
+    }
 }

@@ -15,7 +15,6 @@ use crate::{
     controller::{Controller, ControllerResult},
     error::ControllerError,
     image::{BrokerRegistration, TopicImage},
-    is_internal_topic,
     record::{ConfigResource, MetadataRecord, ProcessRole},
 };
 
@@ -101,7 +100,8 @@ impl Controller {
         let possible_holders = self.image.possible_holders();
         let lacks_room = |topic: &TopicImage| {
             topic.partitions().map(|(_, state)| state.target_replicas()).any(|replicas| {
-                let needed = if is_internal_topic(topic.name()) { 1 } else { replicas.len() };
+                let needed =
+                    if self.image.follows_cluster_size(topic.name()) { 1 } else { replicas.len() };
                 replicas.iter().any(|id| draining.contains(id))
                     && possible_holders(&replicas) < needed
             })

@@ -135,6 +135,9 @@ impl MetadataImage {
                 delta.removed(topic);
             }
             MetadataRecord::Config { resource, key, value } if *resource == losses::RESOURCE => {
+                if key.starts_with(crate::schema_ids::KEY_PREFIX) {
+                    return self.configs.replay(resource, key, value.as_deref());
+                }
                 let unreadable = self.losses.replay(key, value.as_deref());
                 if unreadable.is_some() || self.configs.get(resource).is_some() {
                     self.configs.replay(resource, key, unreadable);

@@ -4,10 +4,7 @@ use tidelog_balancer::{Broker, Layout, Partition, Placement};
 use tidelog_types::{BrokerId, TopicIdPartition};
 
 use super::{BrokerRegistration, MetadataImage, TopicImage};
-use crate::{
-    is_internal_topic,
-    record::{ConfigResource, PartitionRegistration, ProcessRole},
-};
+use crate::record::{ConfigResource, PartitionRegistration, ProcessRole};
 
 /// The key of the broker setting that keeps new replicas off a broker (KIP-1066).
 pub const CORDONED_LOG_DIRS: &str = "cordoned.log.dirs";
@@ -95,7 +92,7 @@ impl MetadataImage {
             for (partition, state) in topic.partitions() {
                 let id = TopicIdPartition { topic_id: topic.topic_id(), partition };
                 let mut described = describe_partition(topic, partition, state, size_bytes(id));
-                if is_internal_topic(topic.name()) {
+                if self.follows_cluster_size(topic.name()) {
                     let holders = possible_holders(&described.replicas).max(1);
                     described.replication_factor = described.replication_factor.min(holders);
                 }

@@ -1,5 +1,6 @@
 //! Keeps this node's copy of the topic up to date, and appends to the topic.
 
+mod lost_ids;
 mod reader;
 mod writer;
 
@@ -9,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use tidelog_types::schema_ids::IdBound;
 use tokio::{
     sync::{Notify, watch},
     time::timeout,
@@ -17,7 +19,9 @@ use uuid::Uuid;
 
 pub(crate) use self::writer::{Obstacle, PlannedBatch};
 use crate::{
+    gap::LossEvidence,
     loss::Loss,
+    redpanda::RaceFilter,
     state::State,
     topic::{Position, Topic},
 };
@@ -57,7 +61,11 @@ pub(crate) struct Replayed {
     /// The log start offset at the load, and whether it has risen since.
     start_offset: i64,
     is_trimmed: bool,
-    pub loaded_at: Instant,
+    races: RaceFilter,
+    /// From the last round.
+    evidence: LossEvidence,
+    /// The bound whose loss this node has reported without knowing the schemas.
+    missed_bound: Option<IdBound>,
     /// The oldest comes first.
     pub losses: Vec<Loss>,
 }
@@ -153,7 +161,9 @@ impl Replayed {
             misplaced: None,
             start_offset: offset,
             is_trimmed: false,
-            loaded_at: Instant::now(),
+            races: RaceFilter::default(),
+            evidence: LossEvidence::default(),
+            missed_bound: None,
             losses: Vec::new(),
         }
     }

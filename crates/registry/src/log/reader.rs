@@ -8,17 +8,14 @@ use std::{
 use tidelog_base::lock;
 use tidelog_client::request_builders::OffsetSpec;
 use tidelog_protocol::{batch_validation::split, record_iterator::Records};
-use tidelog_types::{
-    BatchHeader, Entry, Uuid,
-    recorded_loss::{LossKey, LossKind},
-};
+use tidelog_types::{BatchHeader, Entry};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::{Author, FIRST_PRODUCER_ID, Log, MisplacedBatch, Replayed, Round};
+use super::{Author, FIRST_PRODUCER_ID, Log, MisplacedBatch, Obstacle, Replayed, Round};
 use crate::{
     health::wall_ms,
-    loss::Loss,
+    loss::{self, Loss},
     state::{State, StoredRecord},
     topic::{Location, Position},
 };
@@ -41,7 +38,7 @@ impl Log {
         loop {
             self.demand.notified().await;
             let started = Instant::now();
-            let failure = self.read_to_end(&mut loading).await.err();
+            let failure = self.run_round(&mut loading).await.err();
             let has_failed = failure.is_some();
             self.last_round.send_modify(|round| {
                 let since = round.failure.as_ref().map_or(started, |failure| failure.0);
@@ -60,12 +57,18 @@ impl Log {
             let location = self.topic.locate().await.ok().flatten();
             let known = self.replayed().as_ref().map(|replayed| replayed.topic_id);
             let is_healthy = self.last_round.borrow().failure.is_none();
-            let is_idle = location.is_none() && known == Some(None) && is_healthy;
+            let is_idle = location.is_none()
+                && known == Some(None)
+                && is_healthy
+                && self.has_compared_bound();
             let is_current = is_idle || self.catch_up().await.is_ok();
             if is_current && checked.is_none_or(|it| it.elapsed() >= CHECK_INTERVAL) {
                 checked = Some(Instant::now());
                 // A failed check shows in the response to a write.
-                let _ = self.find_obstacle(location.as_ref()).await;
+                let obstacle = self.find_obstacle(location.as_ref()).await;
+                if matches!(obstacle, Ok(None | Some(Obstacle::WrongSettings(_)))) {
+                    self.store_bound().await;
+                }
                 self.check_losses(location.as_ref()).await;
             }
             let position = self.replayed().as_ref().map(|replayed| replayed.position);
@@ -89,23 +92,35 @@ impl Log {
         }
     }
 
-    async fn read_to_end(&self, loading: &mut Option<Replayed>) -> Result<(), String> {
-        let Some(location) = self.topic.locate().await? else {
+    async fn run_round(&self, loading: &mut Option<Replayed>) -> Result<(), String> {
+        let history = self.history()?;
+        let location = self.topic.locate().await?;
+        self.read_to_end(location.as_ref(), loading).await?;
+        self.compare_with(history, location.as_ref());
+        Ok(())
+    }
+
+    async fn read_to_end(
+        &self,
+        location: Option<&Location>,
+        loading: &mut Option<Replayed>,
+    ) -> Result<(), String> {
+        let Some(location) = location else {
             self.topic.confirm_absence().await?;
             *loading = None;
             self.serve(Replayed::new(None, 0));
             return Ok(());
         };
-        let end = self.topic.offset(&location, OffsetSpec::End).await?;
-        if loading.is_none() && self.advance(&location, end).await? {
+        let end = self.topic.offset(location, OffsetSpec::End).await?;
+        if loading.is_none() && self.advance(location, end).await? {
             return Ok(());
         }
         if loading.as_ref().is_none_or(|it| it.topic_id != Some(location.id)) {
-            let start = self.topic.offset(&location, OffsetSpec::Start).await?;
+            let start = self.topic.offset(location, OffsetSpec::Start).await?;
             *loading = Some(Replayed::new(Some(location.id), start));
         }
         while let Some(replayed) = loading.as_mut().filter(|it| it.position.offset < end) {
-            match self.next_batches(&location, replayed.position, end).await? {
+            match self.next_batches(location, replayed.position, end).await? {
                 Some(batches) => batches.iter().for_each(|batch| self.replay(replayed, batch)),
                 None => *loading = None,
             }
@@ -170,7 +185,13 @@ impl Log {
             Vec::new()
         });
         let unread = records.iter().filter(|record| record.offset >= replayed.position.offset);
-        unread.for_each(|record| replayed.state.replay(record));
+        for record in unread {
+            // 0.3.0 has overwritten Redpanda's keys in their own spelling.
+            match header.producer_id.0 < FIRST_PRODUCER_ID && replayed.races.has_lost(record) {
+                true => replayed.state.reserve_id(record),
+                false => replayed.state.replay(record),
+            }
+        }
         let (end, leader_epoch) = (header.next_offset().0, header.leader_epoch.0);
         replayed.position = Position { offset: end, leader_epoch };
 
@@ -196,22 +217,8 @@ impl Log {
         let versions = replayed.state.versions.len();
         let mut served = self.served();
         let id_before = served.as_ref().and_then(|before| before.topic_id);
-        if let Some(Replayed { state, start_offset, position, mut losses, .. }) = served.take() {
-            let is_replaced = id_before != topic_id || start_offset < replayed.start_offset;
-            // Nodes that had read equally far have lost the same schemas.
-            let key = LossKey {
-                kind: LossKind::SchemasLost,
-                topic: topic.clone(),
-                topic_id: Uuid(id_before.unwrap_or_default().into_bytes()),
-                partition: None,
-                subject: format!(
-                    "offsets {start_offset}..{} up to leader epoch {}",
-                    position.offset, position.leader_epoch
-                ),
-            };
-            losses.extend(Loss::find(key, state, &mut replayed.state, is_replaced, wall_ms()));
-            self.update_losses(&mut losses, &replayed.state);
-            replayed.losses = losses.split_off(losses.len().saturating_sub(LOSSES_MAX));
+        if let Some(before) = served.take() {
+            self.find_losses(before, &mut replayed);
         }
         *served = Some(replayed);
         drop(served);
@@ -224,16 +231,34 @@ impl Log {
         }
     }
 
+    /// Hands what this node knew before a load on to the new state.
+    fn find_losses(&self, before: Replayed, after: &mut Replayed) {
+        let is_replaced =
+            before.topic_id != after.topic_id || before.start_offset < after.start_offset;
+        let (bound, mut losses) = (before.state.kept_bound(), before.losses);
+        (after.evidence, after.missed_bound) = (before.evidence, before.missed_bound);
+        let key = loss::key_of(&self.topic.config.topic, bound, after.start_offset);
+        if let Some(loss) = Loss::find(key, before.state, &mut after.state, is_replaced, wall_ms())
+        {
+            after.evidence.bound = after.evidence.bound.merge(bound);
+            losses.push(loss);
+        }
+        self.update_losses(&mut losses, &after.state);
+        after.losses = losses.split_off(losses.len().saturating_sub(LOSSES_MAX));
+    }
+
     /// Reports the losses and their repairs, and drops those whose schemas are no longer served.
     fn update_losses(&self, losses: &mut Vec<Loss>, current: &State) {
         losses.retain_mut(|loss| {
             let is_served = loss.update(current, wall_ms());
-            loss.changes(current).into_iter().for_each(|it| self.topic.config.losses.push(it));
+            loss.changes(current)
+                .into_iter()
+                .for_each(|it| self.topic.config.metadata.change_losses(it));
             is_served
         });
     }
 
-    fn served(&self) -> RwLockWriteGuard<'_, Option<Replayed>> {
+    pub(super) fn served(&self) -> RwLockWriteGuard<'_, Option<Replayed>> {
         self.replayed.write().expect("a replay must not panic")
     }
 }

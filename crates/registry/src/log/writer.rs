@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidelog_base::{Backoff, lock};
 use tidelog_protocol::batch_builder::BatchBuilder;
-use tidelog_types::{ErrorCode, ProducerEpoch, ProducerId};
+use tidelog_types::{ErrorCode, LeaderEpoch, ProducerEpoch, ProducerId};
 use tokio::time::sleep;
 use uuid::Uuid;
 
@@ -35,13 +35,15 @@ pub(crate) enum Obstacle {
 pub(crate) struct PlannedBatch {
     pub topic_id: Option<Uuid>,
     offset: i64,
+    leader_epoch: LeaderEpoch,
     records: Vec<(Bytes, Option<Bytes>)>,
 }
 
 impl Replayed {
     pub fn batch_of(&self, records: &[Record]) -> PlannedBatch {
         let (topic_id, offset) = (self.topic_id, self.position.offset);
-        PlannedBatch { topic_id, offset, records: self.state.encode(records) }
+        let leader_epoch = LeaderEpoch(self.evidence.leader_epoch);
+        PlannedBatch { topic_id, offset, leader_epoch, records: self.state.encode(records) }
     }
 }
 
@@ -122,6 +124,9 @@ impl Log {
         }
         let mirror =
             self.topic.mirror().await.map_err(|why| format!("cannot describe mirrors: {why}"))?;
+        if mirror.is_none() && self.history()?.is_mirrored {
+            return Err("this node's metadata doesn't have the promotion yet".to_owned());
+        }
         *lock(&self.unmirrored) = mirror.is_none().then_some(location.id);
         Ok(mirror)
     }
@@ -133,7 +138,7 @@ impl Log {
         batch: PlannedBatch,
         failure: &mut String,
     ) -> Result<bool, ApiError> {
-        let PlannedBatch { topic_id, offset, records } = batch;
+        let PlannedBatch { topic_id, offset, leader_epoch, records } = batch;
         let topic_id = topic_id.expect("the topic must exist before the first plan is stored");
         assert!(!records.is_empty() && (0..FIRST_PRODUCER_ID).contains(&offset), "offset {offset}");
         let (now_ms, mut backoff) = (wall_ms(), RETRY_BACKOFF);
@@ -144,16 +149,19 @@ impl Log {
         *lock(&self.awaited) = Some(AwaitedBatch { topic_id, offset, records, author: None });
         loop {
             // A success may be that of another node's batch, so only the log tells the result.
-            if let Err(why) = self.produce((topic_id, offset), bytes.clone()).await? {
+            if let Err(why) = self.produce((topic_id, offset), leader_epoch, bytes.clone()).await? {
                 *failure = why;
             }
             while let Err(why) = self.catch_up().await {
                 *failure = why;
             }
-            let end = self.replayed().as_ref().map(|it| (it.topic_id, it.position.offset));
+            let is_plan_valid = self.replayed().as_ref().is_some_and(|it| {
+                (it.topic_id, it.position.offset) == (Some(topic_id), offset)
+                    && !LeaderEpoch(it.evidence.leader_epoch).is_unclean_since(leader_epoch)
+            });
             match lock(&self.awaited).as_ref().and_then(|awaited| awaited.author) {
                 Some(Author::Foreign) => return Err(self.foreign_write(offset)),
-                None if end == Some((Some(topic_id), offset)) => {}
+                None if is_plan_valid => {}
                 author => return Ok(author == Some(Author::Own)),
             }
             sleep(backoff.delay()).await;
@@ -164,6 +172,7 @@ impl Log {
     async fn produce(
         &self,
         (topic_id, offset): (Uuid, i64),
+        planned_epoch: LeaderEpoch,
         batch: Bytes,
     ) -> Result<Result<(), String>, ApiError> {
         let (name, bytes) = (&self.topic.config.topic, batch.len());
@@ -173,7 +182,11 @@ impl Log {
             if !is_fresh || self.replayed().as_ref().is_none_or(|it| it.position.offset != offset) {
                 return Err("the log may have grown".to_owned());
             }
-            self.topic.produce(&location.ok_or("the topic was deleted")?, batch).await
+            let location = location.ok_or("the topic was deleted")?;
+            if LeaderEpoch(location.leader_epoch).is_unclean_since(planned_epoch) {
+                return Err("the log may have lost records".to_owned());
+            }
+            self.topic.produce(&location, batch).await
         };
         match sent.await.map(|code| (ErrorCode::from_wire(code), check(code))) {
             Ok((Some(ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge), _)) => {

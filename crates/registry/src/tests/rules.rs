@@ -43,19 +43,19 @@ fn a_load_tells_lost_ids_from_missed_deletions() {
     };
     let known = || state_of(&[(1, 1), (2, 2)]);
     // The ids and schemas after the load, and whether the topic is another one.
-    for (loaded, is_replaced, text, ids_to_write) in [
-        (&[(1, 1), (2, 2)][..], true, None, 0),
-        (&[(2, 2)], false, None, 0),
-        (&[(2, 2)], true, Some("1 of the ids up to 1."), 0),
-        (&[(1, 1)], false, Some("1 of the ids up to 2."), 1),
-        (&[], true, Some("2 of the ids up to 2."), 1),
-        (&[(1, 1), (2, 9)], false, Some("The id 2 now stands for another schema"), 0),
+    for (loaded, is_replaced, text, is_behind) in [
+        (&[(1, 1), (2, 2)][..], true, None, false),
+        (&[(2, 2)], false, None, false),
+        (&[(2, 2)], true, Some("1 of the ids up to 1."), false),
+        (&[(1, 1)], false, Some("1 of the ids up to 2."), true),
+        (&[], true, Some("2 of the ids up to 2."), true),
+        (&[(1, 1), (2, 9)], false, Some("The id 2 now stands for another schema"), false),
     ] {
         let mut state = state_of(loaded);
         let key = LossReport::overflow(LossKind::SchemasLost).key;
         let loss = Loss::find(key.clone(), known(), &mut state, is_replaced, 0);
         assert_eq!(loss.is_some(), text.is_some(), "{loaded:?}");
-        assert_eq!(state.lost_highest_ids().len(), ids_to_write, "{loaded:?}");
+        assert_eq!(state.id_bound().is_behind(known().id_bound()), is_behind, "{loaded:?}");
         if let Some((mut loss, text)) = loss.zip(text) {
             let [LossChange::Found(found)] = &loss.changes(&state)[..] else { panic!("no report") };
             assert!(found.detail.contains(text), "{loaded:?}");

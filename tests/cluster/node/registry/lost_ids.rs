@@ -6,7 +6,7 @@ use serde_json::Value;
 use tidelog_tests::{
     console::Console,
     external_programs::wait_until,
-    mirror::Commands,
+    mirror::{Commands, SourceFiles},
     node::{NODE_TIMEOUT, Options, STANDARD_AUTHORIZER},
     registry::{Registry, TOPIC, numbered_schema},
     status::{wait_for_finding, wait_for_findings, wait_until_fixed},
@@ -19,7 +19,7 @@ fn a_deleted_topic_is_reported_until_it_is_restored_and_its_ids_are_not_given_ag
     let (node, registry) = Registry::start(options.expect_log("topic was deleted or replaced"));
     let (commands, flags) = (Commands(node.bootstrap()), format!("-b {}", node.bootstrap()));
     assert_eq!(registry.register("t-value", &numbered_schema(1))["id"], 1);
-    commands.succeed(&[&format!("tidelog topic delete {TOPIC} --yes")]);
+    commands.succeed(&[&format!("tidelog topic delete {TOPIC} --force --yes")]);
 
     let finding = wait_for_finding(&flags, "registry_damaged");
     assert!(finding.text.contains("1 of the ids up to 1"), "{}", finding.text);
@@ -29,33 +29,33 @@ fn a_deleted_topic_is_reported_until_it_is_restored_and_its_ids_are_not_given_ag
 
     // A registration creates the topic again. The runbook has these steps.
     let before = commands.check("date -u +%Y-%m-%dT%H:%M:%S.%3NZ", 0, "Z");
-    assert_eq!(registry.register("new", &numbered_schema(2))["id"], 2);
+    let id = registry.register_after_gap("new", 2);
     commands.succeed(&[
-        &format!("tidelog topic delete {TOPIC} --yes"),
+        &format!("tidelog topic delete {TOPIC} --force --yes"),
         &format!("tidelog topic restore {TOPIC} --at {} --yes", before.trim()),
     ]);
     assert_eq!(registry.get("/subjects/t-value/versions/1")["id"], 1);
     commands.succeed(&[
         "tidelog schema mode new --set import",
         &format!(
-            "curl -sf --noproxy '*' {url}/schemas/ids/2 | sed 's/{{/{{\"id\":2,/' | curl -sf \
+            "curl -sf --noproxy '*' {url}/schemas/ids/{id} | sed 's/{{/{{\"id\":{id},/' | curl -sf \
              --noproxy '*' -H 'Content-Type: application/json' -d @- {url}/subjects/new/versions",
             url = registry.url()
         ),
         "tidelog schema mode new --reset",
     ]);
-    assert_eq!(registry.get("/subjects/new/versions/latest")["id"], 2);
+    assert_eq!(registry.get("/subjects/new/versions/latest")["id"], id);
     wait_until_fixed(&flags, "registry_damaged");
 }
 
 #[test]
-fn a_node_writes_the_highest_id_that_the_topic_has_lost() {
+fn a_node_writes_a_gap_into_a_trimmed_topic() {
     let (mut node, registry) = Registry::start(Options::default());
     let commands = Commands(node.bootstrap());
     assert_eq!(registry.register("a", &numbered_schema(1))["id"], 1);
     commands.succeed(&[
-        &format!("tidelog topic alter {TOPIC} -c cleanup.policy=delete --yes"),
-        &format!("tidelog topic trim {TOPIC} --before end --yes"),
+        &format!("tidelog topic alter {TOPIC} -c cleanup.policy=delete --force --yes"),
+        &format!("tidelog topic trim {TOPIC} --before end --force --yes"),
         &format!("tidelog topic alter {TOPIC} -c cleanup.policy=compact --yes"),
     ]);
     wait_until("the node has written a record", NODE_TIMEOUT, || {
@@ -66,7 +66,7 @@ fn a_node_writes_the_highest_id_that_the_topic_has_lost() {
 
     node.kill();
     node.restart();
-    assert_eq!(registry.register("b", &numbered_schema(2))["id"], 2);
+    registry.register_after_gap("b", 2);
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn a_loss_outlasts_restarts_until_a_user_with_the_rights_acknowledges_it() {
     let (mut node, registry) = Registry::start(options.expect_log("topic was deleted or replaced"));
     assert_eq!(registry.register("a", &numbered_schema(1))["id"], 1);
     let commands = Commands(node.bootstrap());
-    commands.succeed(&[&format!("tidelog topic delete {TOPIC} --yes")]);
+    commands.succeed(&[&format!("tidelog topic delete {TOPIC} --force --yes")]);
     wait_for_findings(&format!("-b {}", node.bootstrap()), |all| {
         all.iter().any(|it| it.kind == "registry_damaged" && !it.text.contains("not stored yet"))
     });
@@ -116,4 +116,68 @@ fn a_loss_outlasts_restarts_until_a_user_with_the_rights_acknowledges_it() {
     node.kill();
     node.restart();
     commands.check("tidelog loss list", 0, "no loss is recorded");
+}
+
+#[test]
+fn a_deletion_that_no_registry_has_seen_is_recorded_and_all_contexts_leave_a_gap() {
+    let (mut node, registry) = Registry::start(Options::default());
+    assert_eq!(registry.register(":.team:a", &numbered_schema(1))["id"], 1);
+    node.kill();
+    node.change(|options| options.set("registry.listener", ""));
+    node.restart();
+    assert_eq!(node.wire().delete_topic(TOPIC).unwrap(), 0);
+    node.kill();
+    node.change(|options| registry.add_to(options));
+    node.restart();
+
+    let id = registry.register_after_gap(":.team:a", 2);
+    assert_eq!(registry.register_after_gap("b", 3), id);
+    Commands(node.bootstrap()).check("tidelog loss list", 0, "schemas_lost");
+    node.kill();
+    node.restart();
+    assert_eq!(registry.register_after_gap("b", 4), id + 1);
+}
+
+#[test]
+fn an_id_whose_loss_was_accepted_is_not_given_again_or_read_from_another_context() {
+    let (mut node, registry) = Registry::start(Options::default());
+    for (subject, number, id) in [("a", 1, 1), ("a", 2, 2), (":.team:b", 3, 1), (":.team:b", 4, 2)]
+    {
+        assert_eq!(registry.register(subject, &numbered_schema(number))["id"], id);
+    }
+    let segment = node.dir().join(node.topic_folder(TOPIC)).join("0/00000000000000000000.log");
+    assert!(node.terminate().success());
+    let mut bytes = fs::read(&segment).unwrap();
+    let position = bytes.windows(3).rposition(|it| it == b"\"f4").unwrap();
+    bytes[position] ^= 1;
+    fs::write(&segment, bytes).unwrap();
+    assert!(crate::disk_corruption::accept_loss(&node, &["--yes"]).status.success());
+    node.restart();
+
+    assert_eq!(registry.get("/schemas/ids/2?subject=b")["error_code"], 42205);
+    registry.register_after_gap(":.team:b", 5);
+    assert_eq!(registry.get("/schemas/ids/2?subject=b")["error_code"], 42205);
+    assert_eq!(registry.get("/schemas/ids/1?subject=b")["schema"], numbered_schema(3));
+}
+
+#[test]
+fn a_forced_promotion_leaves_a_gap_even_if_the_topic_has_not_arrived() {
+    for topic in [TOPIC, "t"] {
+        let (mut source, first) = Registry::start(Options::default());
+        match topic {
+            TOPIC => assert_eq!(first.register("a", &numbered_schema(1))["id"], 1),
+            _ => Commands(source.bootstrap()).succeed(&["echo a | tidelog produce t --create"]),
+        }
+        let (files, options) = SourceFiles::new(Options::default().expect_log("mirror"));
+        files.write("old", &format!("bootstrap.servers={}", source.bootstrap()));
+        let (node, registry) = Registry::start(options);
+        let commands = Commands(node.bootstrap());
+        commands.succeed(&["tidelog mirror create old --yes"]);
+        wait_until("the record has arrived", NODE_TIMEOUT, || {
+            node.wire().list_offset(topic, -1).unwrap() == (0, 1)
+        });
+        source.kill();
+        commands.succeed(&["tidelog mirror promote old --force --yes"]);
+        registry.register_after_gap("b", 2);
+    }
 }

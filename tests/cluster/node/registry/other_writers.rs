@@ -54,7 +54,7 @@ fn mirror_and_promote(source_port: u16) {
     assert_producers_find_their_ids(registry);
     assert_refuses_writes(&node, registry, "registry_read_only", "the mirror old");
 
-    commands.succeed(&["tidelog mirror promote old --timeout 2m --yes"]);
+    commands.check("tidelog mirror promote old --timeout 2m --yes", 0, "tidelog schema compare");
     assert_producers_find_their_ids(registry);
     registry.assert_agrees(&[reads, writes]);
     wait_until_fixed(&format!("-b {}", node.bootstrap()), "registry_read_only");
@@ -94,8 +94,9 @@ fn writes_are_refused_while_they_could_lose_or_repeat_an_id() {
     assert_eq!(registry.register("a", &numbered_schema(1))["id"], 1);
     groups::leave(&mut wire, "schema-registry", member);
 
-    let set_policy =
-        |policy| format!("tidelog topic alter {TOPIC} --config cleanup.policy={policy} --yes");
+    let set_policy = |policy| {
+        format!("tidelog topic alter {TOPIC} --config cleanup.policy={policy} --force --yes")
+    };
     commands.succeed(&[&set_policy("delete")]);
     assert_refuses_writes(&node, registry, "registry_damaged", "cleanup.policy=delete");
     commands.succeed(&[&set_policy("compact")]);
@@ -111,4 +112,33 @@ fn writes_are_refused_while_they_could_lose_or_repeat_an_id() {
 
     assert_eq!(registry.register("b", &numbered_schema(2))["id"], 2);
     wait_for_findings(&format!("-b {}", node.bootstrap()), <[_]>::is_empty);
+}
+
+#[test]
+fn a_topic_of_redpanda_is_read_without_the_records_that_have_lost_a_race() {
+    let (mut node, registry) = Registry::start(options());
+    let mut wire = node.wire();
+    assert_eq!(wire.create_topic(TOPIC, &[("cleanup.policy", "compact")]).unwrap(), 0);
+    let version = |id, number| json!({ "id": id, "schema": numbered_schema(number) });
+    for (keytype, subject, seq, value) in [
+        ("SCHEMA", "a", 0, version(1, 1)),
+        ("SCHEMA", "a", 0, version(1, 2)),
+        ("SCHEMA", "removed", 2, version(2, 3)),
+        ("SCHEMA", "removed", 2, Value::Null),
+        ("SCHEMA", "deleted", 4, version(3, 4)),
+        ("DELETE_SUBJECT", "deleted", 5, json!({ "subject": "deleted" })),
+        ("DELETE_SUBJECT", "a", 3, json!({ "subject": "a" })),
+    ] {
+        let key = json!({ "keytype": keytype, "subject": subject, "version": 1, "seq": seq });
+        let (keys, are_tombstones) = (vec![key.to_string().into()], value.is_null());
+        let batch = Batch { keys, are_tombstones, ..Batch::new(vec![value.to_string().into()]) };
+        assert_eq!(wire.produce(TOPIC, batch.encode().freeze()).unwrap().0, 0);
+    }
+    assert_eq!(registry.get("/subjects"), json!(["a"]));
+    assert_eq!(registry.get("/schemas/ids/1")["schema"], numbered_schema(1));
+    assert_eq!(registry.register("new", &numbered_schema(5))["id"], 4);
+    assert_eq!(registry.call("DELETE /subjects/a/versions/1", &Value::Null), 1);
+    node.kill();
+    node.restart();
+    assert_eq!(registry.get("/subjects"), json!(["new"]));
 }

@@ -12,9 +12,11 @@ use crate::{
     replica_placement::Candidate,
 };
 
+/// It also applies to the schema registry's topic.
+const OFFSETS_FACTOR: &str = "offsets.topic.replication.factor";
 /// Each internal topic, with the setting for its replication factor.
 const FACTORS: [(&str, &str); 2] = [
-    ("__consumer_offsets", "offsets.topic.replication.factor"),
+    ("__consumer_offsets", OFFSETS_FACTOR),
     ("__transaction_state", "transaction.state.log.replication.factor"),
 ];
 
@@ -30,7 +32,8 @@ impl Controller {
     /// as far as brokers are available. Partitions with a reassignment in progress are skipped.
     pub fn grow_internal_topics(&self) -> ControllerResult<()> {
         let mut records = Vec::new();
-        for (name, key) in FACTORS {
+        let registries = self.image.registry_topics().map(|name| (name, OFFSETS_FACTOR));
+        for (name, key) in registries.chain(FACTORS) {
             let factor = self.config.broker_settings.iter().find(|it| it.property.key == key);
             let factor: Option<usize> = factor.and_then(|factor| factor.value.parse().ok());
             if let (Some(topic), Some(factor)) = (self.image.topics().get(name), factor) {

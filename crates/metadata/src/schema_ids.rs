@@ -1,0 +1,68 @@
+//! The bound of a schema registry's ids, which outlives the registry's topic.
+//!
+//! It is stored beside the list of losses, so earlier releases keep it without reading it.
+
+use tidelog_types::schema_ids::{IdBound, IdHistory};
+
+use crate::{Controller, MetadataImage, MetadataRecord, is_internal_topic, losses::RESOURCE};
+
+/// The topic's name follows it in the config's key.
+pub(crate) const KEY_PREFIX: &str = "schema-ids/";
+
+impl MetadataImage {
+    /// Returns what the registry with this topic needs to notice lost ids.
+    #[must_use]
+    pub fn id_history(&self, topic: &str) -> IdHistory {
+        let topic_id = self.topics().get(topic).map(|it| it.topic_id());
+        let copy = topic_id.and_then(|id| self.mirrors().topic(id));
+        IdHistory {
+            bound: self.id_bound(topic).unwrap_or_default(),
+            is_mirrored: topic_id.is_some_and(|id| self.mirrors().is_mirrored(id)),
+            copied_epoch: copy.filter(|it| !it.is_forced).map(|it| it.first_epoch),
+        }
+    }
+
+    /// Returns whether any topic comes from a restore or from a forced promotion.
+    #[must_use]
+    pub fn has_recovered_topics(&self) -> bool {
+        let mut first_partitions = self.topics().iter().filter_map(|topic| topic.partition(0));
+        self.mirrors().topics().any(|(_, topic)| topic.is_forced)
+            || first_partitions.any(|it| it.leader_epoch.last_restore().is_some())
+    }
+
+    /// Returns the names of the topics that the built-in registry has owned.
+    pub(crate) fn registry_topics(&self) -> impl Iterator<Item = &str> {
+        let keys = self.configs().get(&RESOURCE).into_iter().flat_map(|configs| configs.keys());
+        keys.filter_map(|key| key.strip_prefix(KEY_PREFIX))
+    }
+
+    /// Returns whether a topic's replication factor grows and shrinks with the cluster.
+    pub(crate) fn follows_cluster_size(&self, topic: &str) -> bool {
+        is_internal_topic(topic) || self.registry_topics().any(|name| name == topic)
+    }
+
+    fn id_bound(&self, topic: &str) -> Option<IdBound> {
+        let value = self.configs().get(&RESOURCE)?.get(&format!("{KEY_PREFIX}{topic}"))?;
+        let mut fields = value.split('/');
+        Some(IdBound {
+            floor: fields.next()?.parse().ok()?,
+            sum: fields.next()?.parse().ok()?,
+            highest: fields.next()?.parse().ok()?,
+        })
+    }
+}
+
+impl Controller {
+    /// Plans a higher bound for the registry with this topic. A late report changes nothing.
+    #[must_use]
+    pub fn raise_id_bound(&self, topic: &str, reported: IdBound) -> Option<MetadataRecord> {
+        let stored = self.image.id_bound(topic).unwrap_or_default();
+        let raised @ IdBound { floor, sum, highest } = stored.merge(reported);
+        assert!(!raised.is_behind(stored) && highest >= stored.highest, "a bound must not fall");
+        (raised != stored).then(|| MetadataRecord::Config {
+            resource: RESOURCE,
+            key: format!("{KEY_PREFIX}{topic}"),
+            value: Some(format!("{floor}/{sum}/{highest}")),
+        })
+    }
+}

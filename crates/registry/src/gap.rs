@@ -1,0 +1,92 @@
+//! Decides when new ids must leave a gap, because the topic may have lost some, and where it ends.
+//!
+//! Architecture invariant: pure.
+
+use serde::{Deserialize, Serialize};
+use tidelog_types::{LeaderEpoch, schema_ids::IdBound};
+use uuid::Uuid;
+
+/// How many ids above the highest known one may be lost.
+const GAP_MIN: i32 = 1_000_000;
+/// The random part of a gap takes up to one in this many of the remaining ids.
+const SHARE_DIVISOR: i32 = 64;
+
+/// The value of the record that ends a gap.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Gap {
+    /// New ids are higher, in every context.
+    pub floor: i32,
+    /// It covers the losses of this topic up to this epoch. A copy has epochs of its own.
+    topic_id: String,
+    leader_epoch: i32,
+}
+
+/// What a node knew when it began to read to the end of the topic.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct LossEvidence {
+    pub topic_id: Uuid,
+    pub leader_epoch: i32,
+    /// The topic's first leader epoch, if a mirror has copied all of it.
+    pub copied_epoch: Option<LeaderEpoch>,
+    /// A complete topic is not behind this.
+    pub bound: IdBound,
+    /// Whether a restore or a forced promotion may have brought records without this topic.
+    pub may_be_left_out: bool,
+}
+
+impl LossEvidence {
+    /// Returns whether a topic with this bound and this last gap may lack an id that was given.
+    pub fn needs_gap(&self, found: IdBound, last: &Gap) -> bool {
+        let covered = (last.topic_id == self.topic_id.to_string()).then_some(last.leader_epoch);
+        let complete = covered.map(LeaderEpoch).max(self.copied_epoch).unwrap_or(LeaderEpoch(0));
+        // Restores and mirrors skip even more epochs than an unclean election.
+        let may_be_truncated = LeaderEpoch(self.leader_epoch).is_unclean_since(complete);
+        let has_ids_left = last.floor < i32::MAX;
+        has_ids_left && (may_be_truncated || self.may_be_left_out || found.is_behind(self.bound))
+    }
+
+    /// Chooses the gap's end. It is random, because two copies of one state know nothing of each
+    /// other, and the lost records may include an earlier gap.
+    pub fn next_gap(&self, found: IdBound, random: u32) -> Gap {
+        let highest = found.merge(self.bound).highest;
+        let least = highest.saturating_add(GAP_MIN);
+        let choices = (i32::MAX - least) / SHARE_DIVISOR + 1;
+        let floor = least + random.cast_signed().rem_euclid(choices);
+        assert!(floor > highest || floor == i32::MAX, "a gap must end above all known ids");
+        Gap { floor, topic_id: self.topic_id.to_string(), leader_epoch: self.leader_epoch }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_gap_follows_each_possible_loss_and_nothing_else() {
+        let found = IdBound { floor: 0, sum: 12, highest: 9 };
+        let at = |leader_epoch| LossEvidence { leader_epoch, ..LossEvidence::default() };
+        let copy = |epoch| LossEvidence { copied_epoch: Some(LeaderEpoch(1_000_000)), ..at(epoch) };
+        let knows =
+            |floor, sum, highest| LossEvidence { bound: IdBound { floor, sum, highest }, ..at(0) };
+        for (case, evidence, is_needed) in [
+            ("clean elections", at(50), false),
+            ("an unclean election", at(10_001), true),
+            ("a forced promotion", at(1_000_001), true),
+            ("a promotion", copy(1_000_001), false),
+            ("a restore of a promoted topic", copy(10_000_000), true),
+            ("a late bound", knows(0, 11, 9), false),
+            ("a smaller context lacks an id", knows(0, 13, 9), true),
+            ("a lost gap", knows(90_000_000, 12, 90_000_000), true),
+            ("no ids are left", knows(i32::MAX, 13, i32::MAX), true),
+        ] {
+            assert_eq!(evidence.needs_gap(found, &Gap::default()), is_needed, "{case}");
+            for gap in [0, u32::MAX].map(|random| evidence.next_gap(found, random)) {
+                let after = IdBound { floor: gap.floor, highest: gap.floor, ..found };
+                assert!(!evidence.needs_gap(after, &gap), "{case}");
+            }
+        }
+        let of_source = LossEvidence { topic_id: Uuid::max(), ..at(10_000_000) }.next_gap(found, 0);
+        assert!(at(10_001).needs_gap(found, &of_source), "another topic's epochs cover nothing");
+    }
+}
