@@ -24,7 +24,8 @@ use tidelog_protocol::{
 };
 
 use crate::{
-    config::NetConfig,
+    close_detection::CloseDetector,
+    config::{NetConfig, milliseconds},
     connection_info::{ConnectionInfo, Transport},
     connection_registry::{ConnectionCommand, ConnectionHandle},
     connection_timeouts::{Activity, Alarm, Deadlines, PROGRESS_BYTES},
@@ -52,6 +53,8 @@ const START_BYTES: usize = 1024;
 const COSTLY_BYTES: u64 = 64 * 1024;
 /// The interval at which a connection that is not reading checks for a client disconnect.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long after its last response a drained connection waits for the client to close.
+const LINGER_MAX: Duration = Duration::from_millis(250);
 /// The maximum number of read/write rounds before the task yields.
 const ROUNDS_MAX: usize = 8;
 /// The API key recorded for a non-Kafka request or a bare SASL token.
@@ -106,6 +109,7 @@ pub(crate) struct Connection<S: Service> {
     alarm: Alarm,
     /// The time of the last check for a client disconnect while reads are paused.
     last_liveness_check: Instant,
+    close_detector: CloseDetector,
     local_metrics: LocalMetrics,
 }
 
@@ -162,6 +166,7 @@ impl<S: Service> Connection<S> {
             deadlines: Deadlines::new(now),
             alarm: Alarm::new(now),
             last_liveness_check: now,
+            close_detector: CloseDetector::new(now),
             local_metrics: LocalMetrics::default(),
         }
     }
@@ -218,9 +223,24 @@ impl<S: Service> Connection<S> {
         match self.closing {
             _ if blocked => Ok(()),
             Some(reason) => Err(reason),
-            None if drained => Err(CloseReason::Shutdown),
+            None if drained => self.linger(cx, now),
             None => Ok(()),
         }
+    }
+
+    /// Lets the client read its last responses. Closing a socket with unread requests resets it,
+    /// and a producer would then send acknowledged batches again.
+    fn linger(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<(), CloseReason> {
+        let drain_timeout = milliseconds(self.limits().config.drain_ms).unwrap_or_default();
+        let until = self.deadlines.last_active() + LINGER_MAX.min(drain_timeout / 2);
+        if self.login.is_some()
+            || now >= until
+            || SCRATCH.with_borrow_mut(|scratch| self.socket.poll_close(cx, scratch)).is_ready()
+        {
+            return Err(CloseReason::Shutdown);
+        }
+        self.alarm.arm(Some(until), cx, now);
+        Ok(())
     }
 
     /// Writes responses until none is ready. Returns true if the rest must wait for the socket or
@@ -270,6 +290,9 @@ impl<S: Service> Connection<S> {
         self.update_login();
         self.update_mute(now);
         if let Some((waiting, request)) = &mut self.waiting {
+            if self.socket.has_reported_close() {
+                self.info.mark_closed_by_client();
+            }
             let Poll::Ready(handled) = waiting.as_mut().poll(cx) else { return Ok(false) };
             let mut request = *request;
             self.waiting = None;
@@ -586,6 +609,9 @@ impl<S: Service> Connection<S> {
         let mut timer = PhaseTimer { api_key, since: self.arrived };
         let now = Instant::now();
         timer.end(Phase::Queue, now, spent);
+        if self.close_detector.is_closed(&self.socket, self.arrived, now) {
+            self.info.mark_closed_by_client();
+        }
         let handled = self.service.handle(&self.info, &self.state, frame, now);
         timer.end(Phase::Handle, Instant::now(), spent);
         self.account.decoded();

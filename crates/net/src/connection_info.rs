@@ -59,6 +59,8 @@ pub enum Transport {
 pub struct ConnectionControl {
     is_logged_in: AtomicBool,
     expects_bare_tokens: AtomicBool,
+    /// The only field that the connection sets for the service.
+    is_closed_by_client: AtomicBool,
     created: Instant,
     /// The end of the mute, in nanoseconds since `created`, or 0 if the connection isn't muted.
     muted_until_ns: AtomicU64,
@@ -69,6 +71,7 @@ impl Default for ConnectionControl {
         ConnectionControl {
             is_logged_in: AtomicBool::new(false),
             expects_bare_tokens: AtomicBool::new(false),
+            is_closed_by_client: AtomicBool::new(false),
             created: Instant::now(),
             muted_until_ns: AtomicU64::new(0),
         }
@@ -111,6 +114,17 @@ impl ConnectionInfo {
     pub fn muted_until(&self) -> Option<Instant> {
         let nanoseconds = self.control.muted_until_ns.load(Ordering::SeqCst);
         (nanoseconds > 0).then(|| self.control.created + Duration::from_nanos(nanoseconds))
+    }
+
+    /// Returns whether the client is known to have closed the connection, so that it reads no more
+    /// responses. The service still receives the requests that it sent before.
+    #[must_use]
+    pub fn is_closed_by_client(&self) -> bool {
+        self.control.is_closed_by_client.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn mark_closed_by_client(&self) {
+        self.control.is_closed_by_client.store(true, Ordering::SeqCst);
     }
 
     /// Ends the mute that lasted until `until`, unless the service has extended it meanwhile.

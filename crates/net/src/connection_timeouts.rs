@@ -154,6 +154,11 @@ impl Deadlines {
         }
     }
 
+    /// Returns the time of the last read or write.
+    pub fn last_active(&self) -> Instant {
+        self.active
+    }
+
     pub fn is_write_stalled(&self) -> bool {
         self.write_stalled.is_some()
     }

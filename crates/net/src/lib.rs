@@ -13,6 +13,7 @@
 //! Never in it: opening files (it only sends from open ones), the log, SASL, authorization,
 //! retries.
 
+mod close_detection;
 pub mod config;
 mod connection;
 mod connection_info;

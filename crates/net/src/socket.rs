@@ -6,14 +6,15 @@
 use std::{
     io::{self, IoSlice, Write},
     os::fd::{AsFd, BorrowedFd},
-    task::{Context, Poll, ready},
+    pin::pin,
+    task::{Context, Poll, Waker, ready},
 };
 
 use rustix::{
     buffer::spare_capacity,
     event::{PollFd, PollFlags, Timespec, poll},
     fs::sendfile,
-    net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg},
+    net::{RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown, recv, sendmsg, shutdown},
 };
 use tidelog_security::tls::TlsSession;
 use tidelog_types::FileBytes;
@@ -110,6 +111,16 @@ impl Socket {
         self.has_event(PollFlags::RDHUP)
     }
 
+    /// As [`Socket::is_peer_closed`], but from the events so far, without a system call.
+    pub fn has_reported_close(&self) -> bool {
+        let cx = &mut Context::from_waker(Waker::noop());
+        let events = match &self.stream {
+            Stream::Tcp(stream) => pin!(stream.ready(Interest::READABLE)).poll(cx),
+            Stream::Unix(stream) => pin!(stream.ready(Interest::READABLE)).poll(cx),
+        };
+        self.has_tls_ended() || matches!(events, Poll::Ready(Ok(it)) if it.is_read_closed())
+    }
+
     /// Returns whether the client has reset the connection.
     pub fn is_reset(&self) -> bool {
         self.has_event(PollFlags::empty())
@@ -158,6 +169,24 @@ impl Socket {
             }
         }
         Poll::Ready(Ok(()))
+    }
+
+    /// Ends the output, and discards input until the client closes too.
+    pub fn poll_close(&mut self, cx: &mut Context<'_>, scratch: &mut [u8]) -> Poll<io::Result<()>> {
+        if let Some(mut session) = self.tls.take() {
+            session.close(&mut self.stream);
+        }
+        shutdown(&self.stream, Shutdown::Write).map_err(io::Error::from)?;
+        loop {
+            ready!(self.poll_read_ready(cx))?;
+            match self.read(scratch) {
+                Ok(0) => return Poll::Ready(Ok(())),
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
+                    return Poll::Ready(Err(error));
+                }
+                Ok(_) | Err(_) => {}
+            }
+        }
     }
 
     fn has_tls_ended(&self) -> bool {

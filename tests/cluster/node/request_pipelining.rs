@@ -6,7 +6,8 @@ use kafka_protocol::messages::{ApiVersionsRequest, ProduceRequest};
 use tidelog_testkit::check_speed;
 use tidelog_tests::{
     batch::Batch,
-    node::{Node, Options},
+    external_programs::wait_until,
+    node::{NODE_TIMEOUT, Node, Options},
     wire::{encode, fetch_request, produce_request},
 };
 
@@ -70,6 +71,26 @@ fn acks_0_gets_no_response_and_an_error_closes_the_connection() {
     lost.send_frame(&encode(&produce("no-such-topic", b"x", 0), 9, 1)).expect("sent");
     assert!(lost.receive_frame().is_err(), "closed, because there is no other way to say it");
     wire.api_versions().expect("others are served");
+}
+
+#[test]
+fn a_resumed_node_drops_the_writes_of_closed_connections_except_with_acks_0() {
+    let mut node = Node::start(Options::default());
+    let (mut accepted, mut open) = (node.wire(), node.wire());
+    assert_eq!(accepted.create_topic("left", &[]).expect("a response"), 0);
+    open.api_versions().expect("a response");
+    node.pause();
+    let in_accept_queue = node.wire();
+    for mut closed in [accepted, in_accept_queue] {
+        for acks in [-1, 1, 0] {
+            closed.send_one_way(&produce("left", b"x", acks), 9).expect("sent");
+        }
+    }
+    node.resume();
+    let records = || node.metric("tidelog_produce_records_total").expect("metrics");
+    wait_until("the records with acks=0 are appended", NODE_TIMEOUT, || records() >= 2.0);
+    assert_eq!(open.produce("left", batch(b"y")).expect("a response"), (0, 2));
+    assert_eq!(node.metric("tidelog_produce_abandoned_requests_total").expect("metrics"), 4.0);
 }
 
 fn produce(topic: &str, value: &[u8], acks: i16) -> ProduceRequest {

@@ -64,6 +64,8 @@ pub(crate) struct BrokerLease {
     is_revoked: AtomicBool,
     /// Notified when the lease may end sooner than it was going to.
     shortened: Notify,
+    /// When a request first waited for the renewal of the expired lease.
+    awaited_since: Mutex<Option<Instant>>,
     /// When each follower last sent a fetch, durable offsets or a keepalive.
     fetched_at: Mutex<BTreeMap<BrokerId, Instant>>,
     /// Like `fetched_at`, but without keepalives, which a follower also sends while it can't store
@@ -85,6 +87,7 @@ impl Default for BrokerLease {
             renewed_ms: AtomicU64::new(0),
             is_revoked: AtomicBool::new(false),
             shortened: Notify::new(),
+            awaited_since: Mutex::default(),
             fetched_at: Mutex::default(),
             replicated_at: Mutex::default(),
             resumed_at: Mutex::default(),
@@ -109,6 +112,12 @@ impl BrokerLease {
         }
         self.session_ms.store(milliseconds(session), Ordering::Relaxed);
         self.is_revoked.store(false, Ordering::Relaxed);
+        lock(&self.awaited_since).take_if(|_| !self.is_expired());
+    }
+
+    /// Returns the time of the first call since the lease expired.
+    pub fn awaited_since(&self) -> Instant {
+        *lock(&self.awaited_since).get_or_insert_with(Instant::now)
     }
 
     /// Revokes the lease, because the controller has fenced this broker or knows that its disk is

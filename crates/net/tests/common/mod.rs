@@ -130,6 +130,8 @@ pub struct MockService {
     /// The gate on which `Costly` requests block their thread.
     pub thread_gate: Gate,
     pub seen: Mutex<Vec<i32>>,
+    /// The requests that found their connection closed by the client.
+    pub abandoned: Mutex<Vec<i32>>,
     pub frame_bytes: AtomicUsize,
     pub file: Mutex<Option<FileBytes>>,
     /// The transport of the last request.
@@ -180,6 +182,9 @@ impl Service for MockService {
         };
         let (correlation_id, code, argument) = (number(4), frame[8], number(9));
         self.seen.lock().expect("no panic").push(correlation_id);
+        if info.is_closed_by_client() {
+            self.abandoned.lock().expect("no panic").push(correlation_id);
+        }
         let gate = Arc::clone(&self.gate);
         let pending = |gate, deadline| {
             let reply = Pending { correlation_id, gate, deadline };

@@ -434,3 +434,18 @@ async fn a_stopping_listener_aborts_connections_after_the_drain_timeout() {
     assert_eq!(test.stopped().await, Drained { connections: 1, aborted: 1 });
     assert!(peer.ended().await);
 }
+
+#[tokio::test]
+async fn a_stopping_listener_does_not_reset_a_connection_with_unread_requests() {
+    let mut test = NetTest::start(NetConfig::default());
+    let (mut idle, mut peer) = (test.connect().await, test.connect().await);
+    peer.send(&request(1, Action::AtGate)).await;
+    test.until("handled", |test| test.service.seen() == [1]).await;
+    test.stop();
+    assert!(idle.ended().await);
+    peer.send(&request(2, Action::Nothing)).await;
+    test.service.gate.open();
+    assert_eq!(test.stopped().await, Drained { connections: 2, aborted: 0 });
+    assert!(peer.0.take_error().unwrap().is_none(), "the connection was reset");
+    assert_eq!((peer.receive().await.0, test.service.seen()), (1, vec![1]));
+}

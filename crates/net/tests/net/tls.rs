@@ -225,3 +225,24 @@ async fn a_shutdown_sends_pending_responses_and_does_not_wait_for_handshakes() {
     assert_eq!(peer.receive().await.0, 1);
     assert_eq!(test.net.stopped().await, Drained { connections: 2, aborted: 0 });
 }
+
+#[tokio::test]
+async fn requests_ahead_of_a_close_are_marked_with_or_without_close_notify() {
+    let test = TlsTest::start(NetConfig::default(), &[]);
+    for (id, notifies) in [(1, true), (2, false)] {
+        let mut peer = test.connect().await;
+        assert!(peer.is_served().await);
+        let (mut socket, mut session) = peer.0.into_inner();
+        session.writer().write_all(&request(id, Action::Nothing)).unwrap();
+        if notifies {
+            session.send_close_notify();
+        }
+        // The listener shares this thread, so it doesn't run between these calls.
+        socket.try_write(&records(&mut session)).unwrap();
+        if !notifies {
+            socket.shutdown().await.unwrap();
+        }
+        test.net.until_closed("disconnected", id as usize).await;
+    }
+    assert_eq!(*test.net.service.abandoned.lock().unwrap(), [1, 2]);
+}

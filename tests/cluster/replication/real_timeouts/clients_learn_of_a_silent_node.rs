@@ -17,6 +17,7 @@ use tidelog_tests::{
 use crate::options;
 
 const TOPIC: &str = "healthy";
+const SINGLE: &str = "unreplicated";
 const NOT_LEADER_OR_FOLLOWER: i16 = 6;
 const JAVA: &str = "apache-kafka-java";
 
@@ -25,8 +26,6 @@ fn known_clients_get_one_hint_on_each_older_connection() {
     let mut cluster = Cluster::start(3, options().real_timeouts());
     NewTopic::on(TOPIC, &[&[1, 2]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, 2);
-    NewTopic::on("unreplicated", &[&[1], &[3]]).create(&cluster[1]);
-    wait_until_in_sync(&cluster, "unreplicated", 1);
     let [mut producer, mut consumer, mut transactional, mut told_nothing] =
         ["librdkafka"; 4].map(|name| connect(&cluster[1], name));
     let with_id = record_for(TOPIC).with_transactional_id(Some(text("id").into()));
@@ -53,8 +52,7 @@ fn known_clients_get_one_hint_on_each_older_connection() {
     let moved = [(3, i32::from(cluster[1].port()))];
     let epoch = partitions(&cluster[1], TOPIC).expect("a response")[0].leader_epoch;
     let no_hint = (BrokerId(-1), -1, Vec::new());
-    assert_eq!(produce(&mut producer, "unreplicated"), no_hint);
-    assert_eq!(produce(&mut producer, TOPIC), (BrokerId(1), epoch, moved.into()));
+    assert_eq!(produce(&mut producer, TOPIC), (BrokerId(1), epoch, vec![(3, 0)]));
     assert_eq!(produce(&mut producer, TOPIC), no_hint);
     assert_eq!(produce(&mut transactional, TOPIC), no_hint);
     let response = consumer.call(&fetch, 16).expect("a response");
@@ -75,6 +73,40 @@ fn known_clients_get_one_hint_on_each_older_connection() {
 }
 
 #[test]
+fn a_leaderless_partition_of_any_topic_leaves_hints_to_idempotent_producers() {
+    let mut cluster = with_an_only_replica_on_node_3();
+    NewTopic::on(TOPIC, &[&[1, 2]]).create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, 2);
+    let [mut plain, mut idempotent] = ["librdkafka"; 2].map(|name| connect(&cluster[1], name));
+    let producer_id = idempotent.init_producer_id().expect("a response");
+    let batch =
+        Batch { producer_id, producer_epoch: 0, base_sequence: 0, ..Batch::new(vec![vec![1]]) };
+
+    cluster[3].pause();
+    wait_until("node 3 is fenced", CLUSTER_TIMEOUT, || !lists_node_3(&mut cluster[1].wire()));
+    assert_eq!(produce(&mut plain, TOPIC), (BrokerId(-1), -1, Vec::new()));
+    let response = idempotent.call(&produce_request(TOPIC, batch.encode().freeze(), -1), 10);
+    let ports = response.expect("a response").node_endpoints.into_iter().map(|it| it.port);
+    assert_eq!(Vec::from_iter(ports), [i32::from(cluster[1].port())]);
+    cluster[3].resume();
+}
+
+#[test]
+fn an_only_replica_appends_its_backlog_once_it_leads_again() {
+    let mut cluster = with_an_only_replica_on_node_3();
+    let mut producer = connect(&cluster[3], "librdkafka");
+    cluster[3].pause();
+    producer.send(&record_for(SINGLE), 10).expect("sent");
+    wait_until("node 3 is fenced", CLUSTER_TIMEOUT, || !lists_node_3(&mut cluster[1].wire()));
+    cluster[3].resume();
+    let response = producer.receive::<ProduceRequest>(10).expect("a response");
+    assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
+    // In the old epoch, the fence would race with the acknowledgement.
+    let stored = producer.fetch(SINGLE, 0, 1 << 20).expect("a response").records;
+    assert_ne!(stored[12..16], [0; 4], "the batch's leader epoch");
+}
+
+#[test]
 fn a_crash_or_a_shutdown_causes_no_hint() {
     let mut cluster = Cluster::start(3, options().real_timeouts());
     NewTopic::on(TOPIC, &[&[1, 2]]).create(&cluster[1]);
@@ -88,6 +120,13 @@ fn a_crash_or_a_shutdown_causes_no_hint() {
         cluster[3].restart();
         wait_until("node 3 is unfenced", CLUSTER_TIMEOUT, || lists_node_3(&mut java));
     }
+}
+
+fn with_an_only_replica_on_node_3() -> Cluster {
+    let cluster = Cluster::start(3, options().real_timeouts());
+    NewTopic::on(SINGLE, &[&[3]]).create(&cluster[1]);
+    wait_until_in_sync(&cluster, SINGLE, 1);
+    cluster
 }
 
 fn connect(node: &Node, software: &str) -> Wire {

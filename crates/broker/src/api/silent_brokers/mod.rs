@@ -1,5 +1,6 @@
 //! Makes clients stop waiting for a broker that has fallen silent without closing its connections.
 
+mod awaited_brokers;
 mod rules;
 
 use std::{
@@ -19,8 +20,8 @@ use tidelog_protocol::{
 };
 use tidelog_types::{BrokerId, ErrorCode};
 
-pub(crate) use self::rules::is_librdkafka;
 use self::rules::{Carrier, HINTED_FOR, Hint};
+pub(crate) use self::{awaited_brokers::AwaitedBrokers, rules::is_librdkafka};
 use super::{broker::Broker, leader_hints::topic_of, request_context::RequestContext};
 use crate::lifecycle::recently_fenced_brokers::Fence;
 
@@ -31,12 +32,28 @@ pub(crate) struct HintState {
     last_hint: Mutex<Instant>,
     has_fetched: AtomicBool,
     has_transactions: AtomicBool,
+    lacks_idempotence: AtomicBool,
 }
 
 impl HintState {
     /// Records that the connection is a transactional producer's.
     pub fn note_transactions(&self) {
         self.has_transactions.store(true, Relaxed);
+    }
+
+    /// Records that the connection has carried a batch without a producer id.
+    pub fn note_no_idempotence(&self) {
+        self.lacks_idempotence.store(true, Relaxed);
+    }
+
+    fn produce_carrier(&self, version: i16) -> Carrier {
+        if self.has_transactions.load(Relaxed) {
+            Carrier::TransactionalProduce
+        } else if self.lacks_idempotence.load(Relaxed) {
+            Carrier::PlainProduce(version)
+        } else {
+            Carrier::IdempotentProduce(version)
+        }
     }
 }
 
@@ -46,6 +63,7 @@ impl Default for HintState {
             last_hint: Mutex::new(Instant::now()),
             has_fetched: AtomicBool::new(false),
             has_transactions: AtomicBool::new(false),
+            lacks_idempotence: AtomicBool::new(false),
         }
     }
 }
@@ -56,22 +74,15 @@ pub(crate) fn hint_produce(
     context: &RequestContext,
     response: &mut ProduceResponse,
 ) {
-    let request = match context.connection().state.hints.has_transactions.load(Relaxed) {
-        true => Carrier::TransactionalProduce,
-        false => Carrier::Produce(context.version()),
-    };
-    give_hint(broker, context, request, |_, silent| {
+    let request = context.connection().state.hints.produce_carrier(context.version());
+    give_hint(broker, context, request, |hint, silent| {
         let mut written = response.topics.iter_mut().flat_map(|topic| {
             let partitions = topic.partitions.iter_mut();
             partitions.filter(|it| it.error_code == ErrorCode::None).map(|it| (&topic.topic, it))
         });
         let (topic, partition) = written.next()?;
-        // Without a new leader, a retry gains nothing, and may double what the old one has read.
-        if topic_of(&broker.image.load(), topic)?.partitions().any(|(_, it)| it.leader.is_none()) {
-            return None;
-        }
         partition.current_leader = Some(current_leader(broker, topic, partition.index)?);
-        add_own_address(broker, context, silent, &mut response.node_endpoints)
+        add_addresses(broker, context, hint, silent, &mut response.node_endpoints)
     });
 }
 
@@ -101,7 +112,7 @@ pub(crate) fn hint_fetch(
             return Some(());
         }
         partition.current_leader = Some(current_leader(broker, topic, index)?);
-        add_own_address(broker, context, silent, &mut response.node_endpoints)
+        add_addresses(broker, context, hint, silent, &mut response.node_endpoints)
     });
 }
 
@@ -141,6 +152,10 @@ fn give_hint(
     // client that requests metadata would get the old leaders again.
     let is_published = |id| image.cluster().broker(id).is_some_and(|it| it.fenced);
     silent.retain(|(id, fence)| fence.is_silent && !dead.contains(id) && is_published(*id));
+    if let Carrier::PlainProduce(_) = request {
+        // Without a new leader, a retry gains nothing, and may double what the old one has read.
+        silent.retain(|(id, _)| !broker.awaited_brokers.contains(&image, *id));
+    }
     let due = silent.iter().filter(|(_, fence)| rules::needs_hint(*fence, *last_hint, now));
     let Some(latest) = due.map(|(_, fence)| fence.at).max() else { return };
     if add(hint, &Vec::from_iter(silent.iter().map(|(id, _)| *id))).is_some() {
@@ -154,20 +169,23 @@ fn current_leader(broker: &Broker, topic: &TopicRef, index: i32) -> Option<Curre
     Some(CurrentLeader { leader_id: partition.leader?, leader_epoch: partition.leader_epoch })
 }
 
-/// Lists the `silent` brokers at this broker's address.
-fn add_own_address(
+/// Lists the `silent` brokers at the address that the hint gives them.
+fn add_addresses(
     broker: &Broker,
     context: &RequestContext,
+    hint: Hint,
     silent: &[BrokerId],
     endpoints: &mut Vec<NodeEndpoint>,
 ) -> Option<()> {
     let image = broker.image.load();
     let own = image.cluster().endpoint(broker.identity.node_id, context.listener())?;
-    endpoints.extend(silent.iter().map(|&node_id| NodeEndpoint {
-        node_id,
-        host: own.host.clone(),
-        port: own.port.into(),
-        rack: None,
+    endpoints.extend(silent.iter().filter_map(|&node_id| {
+        let (host, port) = if hint == Hint::UnusableAddress {
+            (&image.cluster().broker(node_id)?.endpoint(context.listener())?.host, 0)
+        } else {
+            (&own.host, own.port.into())
+        };
+        Some(NodeEndpoint { node_id, host: host.clone(), port, rack: None })
     }));
     Some(())
 }

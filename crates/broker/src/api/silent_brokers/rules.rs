@@ -13,6 +13,9 @@ pub(super) enum Hint {
     /// A successful response gives the silent broker this broker's address (KIP-951). librdkafka
     /// then closes its old connection, and requests metadata.
     NewAddress,
+    /// The same with an address that accepts no connection. Metadata corrects the address, which
+    /// would close such a connection with writes in flight. See decision 60.
+    UnusableAddress,
     /// One partition of a Fetch gets NOT_LEADER_OR_FOLLOWER, so the consumer requests metadata.
     NotLeader,
 }
@@ -20,7 +23,9 @@ pub(super) enum Hint {
 /// A request whose response may carry a hint, with its version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Carrier {
-    Produce(i16),
+    IdempotentProduce(i16),
+    /// Its producer doubles each appended batch that it sends again.
+    PlainProduce(i16),
     Fetch(i16),
     /// librdkafka caches a group's coordinator for its transactions. If it then learns that this
     /// broker is gone, `send_offsets_to_transaction` can hang for ever.
@@ -32,7 +37,8 @@ pub(super) enum Carrier {
 pub(super) fn hint(software: &str, request: Carrier) -> Option<Hint> {
     let name = software.split(' ').next()?;
     match request {
-        Carrier::Produce(10..) | Carrier::Fetch(16..) if is_librdkafka(software) => {
+        Carrier::PlainProduce(10..) if is_librdkafka(software) => Some(Hint::UnusableAddress),
+        Carrier::IdempotentProduce(10..) | Carrier::Fetch(16..) if is_librdkafka(software) => {
             Some(Hint::NewAddress)
         }
         Carrier::Fetch(_) if ["apache-kafka-java", "kafka-python"].contains(&name) => {
@@ -74,9 +80,15 @@ mod tests {
             ("sarama 1.61.1", [None; 4]),
             ("apache-kafka-java-fork 1", [None; 4]),
         ] {
-            let requests =
-                [Carrier::Produce(9), Carrier::Produce(10), Carrier::Fetch(15), Carrier::Fetch(16)];
+            let requests = [
+                Carrier::IdempotentProduce(9),
+                Carrier::IdempotentProduce(10),
+                Carrier::Fetch(15),
+                Carrier::Fetch(16),
+            ];
             assert_eq!(requests.map(|request| hint(software, request)), expected, "{software}");
+            let plain = [9, 10].map(|version| hint(software, Carrier::PlainProduce(version)));
+            assert_eq!(plain, [None, expected[1].and(Some(Hint::UnusableAddress))], "{software}");
             assert_eq!(hint(software, Carrier::TransactionalProduce), None, "{software}");
         }
     }

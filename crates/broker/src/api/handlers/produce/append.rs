@@ -57,6 +57,9 @@ pub(super) fn start_append(
         next_slot: 0,
         response: ProduceResponse { topics: plan.topics, ..ProduceResponse::default() },
     };
+    if request.is_abandoned() {
+        return drop_abandoned(&broker);
+    }
     validate_inline(&mut request.remaining, &broker.decompression);
     if request.next_pool().is_none() && request.try_append_ready(&broker) {
         return request.respond(broker);
@@ -77,16 +80,28 @@ impl AppendingRequest {
                 };
                 (self.remaining, rewritten_memory) = (partitions, Some(memory));
             }
+            if self.is_abandoned() {
+                return drop_abandoned(&broker);
+            }
             if !self.try_append_ready(&broker) {
                 let (mut ticket, bytes) = (ReserveTicket::default(), self.ready_bytes());
                 let reserved =
-                    poll_fn(|cx| broker.wal.poll_reserve(&mut ticket, bytes, cx.waker()));
-                self.append_reserved(&broker, reserved.await);
+                    poll_fn(|cx| broker.wal.poll_reserve(&mut ticket, bytes, cx.waker())).await;
+                if self.is_abandoned() {
+                    return drop_abandoned(&broker);
+                }
+                self.append_reserved(&broker, reserved);
             }
             drop(rewritten_memory);
             self.reject_rest_if_timed_out();
         }
         self.respond(broker)
+    }
+
+    /// Returns whether the client has given up on the response, and so may have sent the batches
+    /// again. With `acks=0` it expects none.
+    fn is_abandoned(&self) -> bool {
+        self.acks != Acks::None && self.context.connection().info.is_closed_by_client()
     }
 
     /// Returns the class of the first batch that must still be decompressed.
@@ -169,6 +184,12 @@ impl AppendingRequest {
         };
         ProduceReply { broker, context, response, wait, deadline }.respond(acks)
     }
+}
+
+/// The connection stays, because its other requests still count.
+fn drop_abandoned(broker: &Broker) -> Handled {
+    broker.metrics.produce.abandoned.inc();
+    Handled::NoReply
 }
 
 fn wait_for(plan: &ProducePlan, rejections: &Arc<Rejections>) -> Arc<ProduceWait> {
