@@ -3,9 +3,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     env, fs,
+    io::{BufRead as _, BufReader, Write as _},
+    net::{SocketAddr, TcpListener},
     os::unix::fs::symlink,
     path::Path,
     process::Command,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -62,12 +65,40 @@ fn the_chart_passes_lint_and_rejects_unsafe_or_misspelled_values() {
 }
 
 #[test]
-fn source_ranges_with_node_ports_fail_an_installation_but_no_upgrade() {
-    let values =
-        format!("{ALL_FEATURES},external.firstNodePort=30090,external.sourceRanges={{10.0.0.0/8}}");
-    let error = String::from_utf8(finish(helm(&["template", "tidelog"], &values), "").stderr);
-    assert!(error.unwrap().contains("external.sourceRanges applies only to load balancers"));
-    run(helm(&["template", "tidelog", "--is-upgrade"], &values), "");
+fn source_ranges_with_node_ports_fail_only_a_real_installation() {
+    const WARNING: &str = "external.sourceRanges applies only to load balancers";
+    let ranges = "external.firstNodePort=30090,external.sourceRanges={10.0.0.0/8}";
+    let values = format!("{ALL_FEATURES},legacyNames=false,{ranges}");
+    let server = format!("--kube-apiserver=http://{}", serve_an_empty_namespace());
+    assert!(run(helm(&["template", "tidelog"], &values), "").contains(WARNING));
+    for is_upgrade in [false, true] {
+        let mut template = helm(&["template", "tidelog", "--dry-run=server", &server], &values);
+        template.arg(format!("--is-upgrade={is_upgrade}")).env("KUBECONFIG", "/dev/null");
+        // The upgrade renders, and fails only because this server can't validate the result.
+        let expected = if is_upgrade { "from release manifest" } else { WARNING };
+        let error = String::from_utf8(finish(template, "").stderr).unwrap();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+/// Serves as much of Kubernetes' API as the chart's lookups need.
+fn serve_an_empty_namespace() -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = listener.local_addr().expect("an address");
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let head = String::from_iter(lines.take_while(|line| !line.is_empty()));
+            let resource = |kind| json!({"name": "objects", "kind": kind});
+            let body = match head.contains("/objects") {
+                true => json!({"kind": "List", "apiVersion": "v1", "items": []}),
+                false => json!({"resources": [resource("Service"), resource("StatefulSet")]}),
+            };
+            let _ =
+                write!(stream, "HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n{body}");
+        }
+    });
+    address
 }
 
 #[test]

@@ -102,7 +102,8 @@ which have the labels of its selector. The result is stored, because each lookup
   {{- fail "external.firstNodePort needs external.domain, whose names clients connect to" }}
 {{- end }}
 {{- with include "tidelog.ignoredSourceRanges" . }}
-  {{- if not $.Release.IsUpgrade }}{{ fail . }}{{ end }}
+  {{- /* `helm template` calls everything an installation, but its lookups return nothing. */}}
+  {{- if and $.Release.IsInstall (lookup "v1" "Service" $.Release.Namespace "") }}{{ fail . }}{{ end }}
 {{- end }}
 {{- $protocol := "PLAINTEXT" }}
 {{- if $users }}{{ $protocol = "SASL_SSL" }}{{ else if $tls }}{{ $protocol = "SSL" }}{{ end }}

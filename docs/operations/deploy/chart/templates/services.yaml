@@ -29,14 +29,15 @@ spec:
 {{- if .Values.external.domain }}
 {{- range append (until (int .Values.replicas) | toStrings) "bootstrap" }}
 {{- $pod := print $name "-" . }}
-{{- $dns := dict "external-dns.alpha.kubernetes.io/hostname" (print $pod "." $.Values.external.domain) }}
+{{- $annotations := dict "external-dns.alpha.kubernetes.io/hostname" (print $pod "." $.Values.external.domain) }}
+{{- with include "tidelog.ignoredSourceRanges" $ }}{{ $_ := set $annotations "tidelog/warning" . }}{{ end }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ $pod }}-external
   labels: {{ include "tidelog.labels" $ }}
-  annotations: {{ merge $dns $.Values.external.annotations | toJson }}
+  annotations: {{ merge $annotations $.Values.external.annotations | toJson }}
 spec:
   {{- if $.Values.external.firstNodePort }}
   type: NodePort
