@@ -18,6 +18,7 @@ const FOLDERS: &[&str] = &[
     "replication",
     "metadata",
     "node_context",
+    "range_repair",
     "tiering",
     "coordinator",
     "transactions",

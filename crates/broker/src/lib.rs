@@ -25,6 +25,7 @@ pub mod metrics;
 pub mod mirror;
 mod node_context;
 pub mod partition;
+mod range_repair;
 pub mod remote_store;
 mod replication;
 mod security;

@@ -14,14 +14,14 @@ pub(crate) mod transaction_coordinator;
 
 use std::{
     sync::{Arc, Mutex, OnceLock, atomic::AtomicU64},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
 };
 use tidelog_base::{
-    LastRejection, lock,
+    LastRejection,
     metrics::{counter, counters, gauge, gauges, register},
     metrics_table,
 };
@@ -51,14 +51,10 @@ const SECONDS: &[f64] = &[
     0.1, 0.25, 0.5, 1.0, 2.5, 10.0,
 ];
 
-/// How long `tidelog status` reports an election that may have lost records.
-const UNCLEAN_ELECTION_REPORTED_FOR: Duration = Duration::from_secs(60 * 60);
-
 /// The broker's metrics.
 #[derive(Debug)]
 pub struct BrokerMetrics {
     apis: Vec<ApiMetrics>,
-    last_unclean_election: Mutex<Option<Instant>>,
     pub(crate) traffic_history: Mutex<TrafficHistory>,
     pub(crate) busiest_partitions: Mutex<BusiestPartitions>,
     pub(crate) events: Mutex<EventLog>,
@@ -125,6 +121,8 @@ metrics_table! {
         pub bytes: IntCounter = counter("tidelog_produce_bytes_total");
         /// Records that producers wrote.
         pub records: IntCounter = counter("tidelog_produce_records_total");
+        /// Produce requests that were dropped because the client had closed its connection.
+        pub abandoned: IntCounter = counter("tidelog_produce_abandoned_requests_total");
         /// Batches that producers sent again. They are acknowledged and not written twice.
         pub duplicates: IntCounter = counter("tidelog_produce_duplicate_batches_total");
         /// Batches that the broker recompressed to match compression.type.
@@ -284,7 +282,6 @@ impl BrokerMetrics {
         let software = ClientSoftwareMetrics::register(registry, omitted("client_connections"))?;
         Ok(BrokerMetrics {
             apis: register_apis(registry)?,
-            last_unclean_election: Mutex::default(),
             busiest_partitions: Mutex::default(),
             traffic_history: Mutex::default(),
             events: Mutex::default(),
@@ -316,23 +313,6 @@ impl BrokerMetrics {
             coordinator: Arc::new(GroupMetrics::register(registry, omitted("group_lags"))?),
             transaction_coordinator: Arc::new(TransactionCoordinatorMetrics::register(registry)?),
         })
-    }
-
-    /// Counts an election that may have lost acknowledged records.
-    pub(crate) fn count_unclean_election(&self) {
-        self.replication.unclean_elections.inc();
-        self.remember_unclean_election();
-    }
-
-    /// Makes `status` report such an election.
-    pub(crate) fn remember_unclean_election(&self) {
-        *lock(&self.last_unclean_election) = Some(Instant::now());
-    }
-
-    /// Returns whether this broker has held or won an unclean election in the last hour.
-    pub(crate) fn has_recent_unclean_election(&self) -> bool {
-        let last = *lock(&self.last_unclean_election);
-        last.is_some_and(|at| at.elapsed() < UNCLEAN_ELECTION_REPORTED_FOR)
     }
 
     /// One API's metrics.

@@ -80,6 +80,7 @@ use crate::{
         retention_scheduler::Retention,
         scrub_scheduler::{self, ScrubStep},
     },
+    range_repair::run_repairs,
     remote_store::{RemoteParts, RemoteReader, RemoteStore},
     replication::ReplicationContext,
     security::{
@@ -205,6 +206,7 @@ impl Broker {
             walker,
             raft,
             decompression,
+            awaited_brokers: Default::default(),
             groups,
             shares,
             heartbeat_pacer: Mutex::default(),
@@ -309,6 +311,7 @@ impl Wiring {
         tasks.spawn(backup::sparing::run(node.clone()));
         let mirrors = Mirrors::start(node.clone(), Arc::clone(sources), groups.clone(), &mut tasks);
         let losses = LossRecorder::start(node.clone(), &mut tasks);
+        tasks.spawn(run_repairs(node.clone()));
         if let Some(service) = service {
             service.accept_requests(PeerServices {
                 transactions: Arc::downgrade(&transactions),
@@ -388,6 +391,7 @@ fn assemble(parts: BrokerParts) -> MetadataComponents {
         raft: parts.raft.clone(),
         events: parts.raft_events,
         commands: command_queue,
+        clock: Arc::clone(&node.clock),
         metrics: Arc::clone(&node.metrics),
         registration: registration.clone(),
         controller: controller_config(&node.settings, parts.remote.as_ref()),

@@ -16,6 +16,7 @@ pub struct LossReport {
     /// The number of files of records that this broker truncated after elections that lost data.
     pub truncated_files: u32,
     /// Whether this broker, as the controller, ran an election that lost data in the last hour.
+    /// Only releases up to 0.3.0 set it. Later ones record a loss.
     pub has_recent_election: bool,
 }
 

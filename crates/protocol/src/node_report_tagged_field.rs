@@ -161,6 +161,8 @@ pub enum NodeProblemKind {
     LossRecorded = 41,
     /// A topic has a stored setting that only another release knows.
     UnknownSetting = 42,
+    /// An unclean election may have lost acknowledged records.
+    RecordsLost = 43,
 }
 
 /// How nodes authenticate each other.
@@ -316,6 +318,7 @@ impl NodeProblemKind {
         (NodeProblemKind::UnknownSetting, "unknown_setting"),
         (NodeProblemKind::MirrorSourceWritten, "mirror_source_written"),
         (NodeProblemKind::LossRecorded, "loss_recorded"),
+        (NodeProblemKind::RecordsLost, "records_lost"),
     ];
 
     /// Returns the kind under which every node reports a recorded loss.
@@ -327,6 +330,7 @@ impl NodeProblemKind {
             LossKind::RestoreIncomplete => NodeProblemKind::RestoreIncomplete,
             LossKind::LateWrites | LossKind::CommitAborted => NodeProblemKind::MirrorSourceWritten,
             LossKind::SchemasLost => NodeProblemKind::RegistryDamaged,
+            LossKind::UncleanElection => NodeProblemKind::RecordsLost,
             LossKind::Unknown(_) => NodeProblemKind::LossRecorded,
         }
     }

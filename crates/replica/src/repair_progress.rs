@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use tidelog_types::{BrokerId, Offset};
 
-/// How long a range repair may take before the controller learns of the damage.
+/// How long a range repair may take before the controller replaces the replica.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same for a repair whose attempts fail.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -18,6 +18,8 @@ pub enum OtherCopies {
     Possible(BrokerId),
     /// This replica has some.
     On(BrokerId),
+    /// The remote log has some.
+    InStore,
 }
 
 /// Decides when a damaged replica falls back to leaving the ISR and copying its whole log.
@@ -49,6 +51,7 @@ impl fmt::Display for OtherCopies {
         match self {
             OtherCopies::NoneBelow(_) => write!(f, "no other replica has the records"),
             OtherCopies::Possible(id) => write!(f, "broker {id} may have the records"),
+            OtherCopies::InStore => write!(f, "the remote store has records that are damaged here"),
             OtherCopies::On(id) => write!(f, "broker {id} has records that are damaged here"),
         }
     }
@@ -68,7 +71,7 @@ impl RepairDeadline {
         }
     }
 
-    /// Returns whether the replica must report its damage. The range repair continues.
+    /// Returns whether the controller may replace the replica. The range repair continues.
     #[must_use]
     pub fn has_expired(&self, now: Duration) -> bool {
         now >= self.expires_at
@@ -89,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_reported_once_its_repair_keeps_failing_or_is_slow() {
+    fn a_replica_is_replaced_once_its_repair_keeps_failing_or_is_slow() {
         for (failures, now, expected) in
             [(&[][..], 59, false), (&[], 60, true), (&[5, 6], 30, false), (&[5, 7], 7, true)]
         {

@@ -21,6 +21,8 @@ pub enum LossKind {
     CommitAborted,
     /// The schema registry's topic has lost schemas.
     SchemasLost,
+    /// A replica that may lack acknowledged records has become the leader.
+    UncleanElection,
     /// A kind that only a later release knows, with its code.
     Unknown(u8),
 }
@@ -36,7 +38,7 @@ pub struct LossKey {
     pub topic_id: TopicId,
     /// `None` for the whole topic.
     pub partition: Option<i32>,
-    /// The mirror, restore point or group that the kind refers to, or empty.
+    /// The mirror, restore point, election or group that the kind refers to, or empty.
     pub subject: String,
 }
 
@@ -80,13 +82,14 @@ pub enum LossChange {
 
 impl LossKind {
     /// Every known kind, with its stored code and its name in commands and metrics.
-    pub const ALL: [(LossKind, u8, &str); 6] = [
+    pub const ALL: [(LossKind, u8, &str); 7] = [
         (LossKind::RemoteLogDamaged, 1, "remote_log_damaged"),
         (LossKind::BackupDamaged, 2, "backup_damaged"),
         (LossKind::RestoreIncomplete, 3, "restore_incomplete"),
         (LossKind::LateWrites, 4, "late_writes"),
         (LossKind::CommitAborted, 5, "commit_aborted"),
         (LossKind::SchemasLost, 6, "schemas_lost"),
+        (LossKind::UncleanElection, 7, "unclean_election"),
     ];
 
     /// Returns the kind with this code.

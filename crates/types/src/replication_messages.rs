@@ -63,6 +63,16 @@ pub struct DamagedReplica {
     /// until its log is reset. If false, some records are unreadable, but the replica accepts new
     /// ones.
     pub is_suspect: bool,
+    /// Whether a range repair is expected to end the damage soon, so the replica keeps its roles.
+    pub is_repairing: bool,
+}
+
+impl DamagedReplica {
+    /// Returns the report of a replica that expects no range repair.
+    #[must_use]
+    pub fn new(id: TopicIdPartition, is_suspect: bool) -> DamagedReplica {
+        DamagedReplica { id, is_suspect, is_repairing: false }
+    }
 }
 
 /// A follower's fetch request for all partitions that it replicates from one leader broker.
@@ -275,4 +285,12 @@ pub enum RepairResponse {
     Missing(Offset),
     /// The replica may have lost records at unknown offsets, and serves none.
     Suspect,
+}
+
+impl RepairResponse {
+    /// Returns the size of its batches.
+    #[must_use]
+    pub fn batch_bytes(&self) -> u64 {
+        if let RepairResponse::Batches { batches, .. } = self { batches.len() as u64 } else { 0 }
+    }
 }

@@ -390,7 +390,7 @@ impl Wal {
         let check = |id: TopicIdPartition| {
             let log = self.shared.logs().get(&id).cloned().filter(|log| !log.is_removed())?;
             let state = log.state();
-            state.is_damaged().then(|| DamagedReplica { id, is_suspect: state.is_suspect })
+            state.is_damaged().then(|| DamagedReplica::new(id, state.is_suspect))
         };
         ids.into_iter().filter_map(check).collect()
     }

@@ -15,7 +15,7 @@ use tidelog_tests::{
     external_programs::wait_until,
     node::{Node, Options, STANDARD_AUTHORIZER},
     ports,
-    status::{run_line, wait_for_finding},
+    status::{run_line, wait_for_finding, wait_until_fixed},
     wire::topic_name,
 };
 
@@ -127,7 +127,7 @@ fn the_brokers_defaults_apply_to_a_topic_that_is_created_automatically() {
 }
 
 #[test]
-fn status_reports_the_unclean_election_of_a_separate_controller() {
+fn the_unclean_election_of_a_separate_controller_is_reported_until_it_is_acknowledged() {
     let (dir, port) = (tempfile::tempdir().unwrap(), ports::free());
     let shared = format!(
         "controller.quorum.bootstrap.servers=localhost:{port}\n\
@@ -147,6 +147,12 @@ fn status_reports_the_unclean_election_of_a_separate_controller() {
         run_line(&format!("tidelog cluster recover --yes {flags}")).1.contains("has a new leader")
     });
     wait_for_finding(&flags, "records_lost");
+    [0, 2].into_iter().for_each(|node| nodes[node].kill());
+    [0, 2].into_iter().for_each(|node| nodes[node].spawn());
+    let text = wait_for_finding(&flags, "records_lost").text;
+    assert!(text.contains("orders-0") && text.contains("ended at offset 0"), "{text}");
+    run("loss acknowledge --all --yes", &flags);
+    wait_until_fixed(&flags, "records_lost");
 }
 
 #[test]

@@ -13,7 +13,9 @@ use tidelog_tests::{
     cluster_under_load::{Scenario, TOPIC},
     external_programs::{files_below, run, tidelog, wait_until},
     node::{NODE_TIMEOUT, Node, Options},
-    replica_comparison::{CompareMode, assert_agree},
+    replica_comparison::{CompareMode, assert_agree, segments},
+    status::run_line,
+    tiered_log::TieredLog,
     topics::{NewTopic, partitions, wait_until_in_sync},
 };
 
@@ -123,6 +125,78 @@ fn status_offers_to_accept_a_loss_only_once_no_replica_has_the_records() {
     });
 }
 
+#[test]
+fn a_consumer_gets_every_record_although_each_replica_is_damaged() {
+    let mut cluster = with_old_segments(&[1, 2, 3]);
+    for node in cluster.numbers() {
+        let folder = first_segment(&cluster[node]).with_file_name("");
+        cluster[node].terminate();
+        flip_bit(&segments(&folder)[node - 1].1, DAMAGED_AT[0]);
+        cluster[node].restart();
+        wait_until_in_sync(&cluster, TOPIC, 3);
+    }
+    let (_, lines) =
+        run_line(&format!("tidelog consume {TOPIC} -b {} | wc -l", cluster.bootstrap()));
+    assert_eq!(lines.lines().next(), Some("8000"), "{lines}");
+}
+
+#[test]
+fn a_wrong_leader_epoch_is_repaired_although_the_index_is_missing() {
+    let mut cluster = with_old_segments(&[1, 2]);
+    let segment = first_segment(&cluster[2]);
+    cluster[2].terminate();
+    File::options().write(true).open(&segment).unwrap().write_all_at(&[1], 13).unwrap();
+    fs::remove_file(segment.with_extension("seek")).unwrap();
+    cluster[2].restart();
+    scrub_every_second(&cluster);
+    cluster[2].wait_for_log(REPAIRED);
+    assert_agree(&mut cluster, &[(TOPIC, CompareMode::Bytes)]);
+}
+
+#[test]
+fn a_standalone_node_repairs_a_tiered_topic_from_the_store() {
+    let mut node = Node::start(options().quick_tiering().expect_log("damaged"));
+    let log = upload_and_keep(&node, &[1]);
+    let segment = first_segment(&node);
+    node.terminate();
+    flip_bit(&segment, DAMAGED_AT[0]);
+    node.restart();
+    log.verify(&node);
+    node.wait_for_log(REPAIRED);
+}
+
+#[test]
+fn tiered_records_that_no_replica_has_are_repaired_from_the_store() {
+    let store = tempfile::tempdir().unwrap();
+    let options = options().quick_tiering().store_directory(store.path());
+    let mut cluster = Cluster::start(3, options.expect_log("damaged"));
+    upload_and_keep(&cluster[1], &[1, 2]);
+    for node in [1, 2] {
+        wait_for_spill(&cluster[node]);
+        flip_bit(&first_segment(&cluster[node]), DAMAGED_AT[0]);
+    }
+    scrub_every_second(&cluster);
+    for node in [1, 2] {
+        cluster[node].wait_for_log(REPAIRED);
+    }
+    assert_agree(&mut cluster, &[(TOPIC, CompareMode::Bytes)]);
+}
+
+/// Creates a tiered topic whose first records are both in the store and on the disks.
+fn upload_and_keep(leader: &Node, replicas: &[usize]) -> TieredLog {
+    NewTopic::on(TOPIC, &[replicas]).set("remote.storage.enable", "true").create(leader);
+    let mut log = TieredLog::new(TOPIC);
+    log.append(leader, &".".repeat(900), 4000);
+    wait_until("an upload", NODE_TIMEOUT, || {
+        log.append(leader, "more", 500);
+        let (_, json) =
+            run_line(&format!("tidelog topic describe {TOPIC} -o json -b {}", leader.bootstrap()));
+        let topics: serde_json::Value = serde_json::from_str(&json).expect("JSON");
+        topics[0]["partitions"][0]["remote_end"].as_i64() > Some(1000)
+    });
+    log
+}
+
 /// Starts three nodes with a partition whose first segment is closed on all these replicas.
 fn with_old_segments(replicas: &[usize]) -> Cluster {
     let cluster = Cluster::start(3, options().small_bounds().expect_log("damaged"));
@@ -131,11 +205,13 @@ fn with_old_segments(replicas: &[usize]) -> Cluster {
     let mut produce = Command::new(tidelog());
     produce.args(["produce", TOPIC, "-b", &cluster.bootstrap()]);
     run(produce, &format!("{}\n", ".".repeat(500)).repeat(8000));
-    for node in replicas {
-        let spilled = || cluster[*node].metric("tidelog_wal_spill_bytes_total").expect("a metric");
-        wait_until("the records are in segments", NODE_TIMEOUT, || spilled() > 2e6);
-    }
+    replicas.iter().for_each(|node| wait_for_spill(&cluster[*node]));
     cluster
+}
+
+fn wait_for_spill(node: &Node) {
+    let spilled = || node.metric("tidelog_wal_spill_bytes_total").expect("a metric");
+    wait_until("the records are in segments", NODE_TIMEOUT, || spilled() > 2e6);
 }
 
 fn scrub_every_second(cluster: &Cluster) {

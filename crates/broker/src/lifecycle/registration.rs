@@ -156,7 +156,7 @@ impl LifecycleManager {
                 wants_shutdown,
                 is_disk_slow: self.is_disk_slow(),
                 cannot_write: hangs || self.is_disk_full(),
-                damaged: self.replicas.beyond_range_repair(self.wal.damaged_logs()),
+                damaged: self.replicas.mark_repairing(self.wal.damaged_logs()),
                 broken_links: Some(broken_links.clone()),
             });
             // Use half a session, so that a new controller still gets a heartbeat in time.

@@ -4,8 +4,9 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use tidelog_protocol::batch_validation::crc;
 use tidelog_replica::{OfferVerdict, OfferedBatches, OtherCopies, StableRange};
-use tidelog_types::{BrokerId, Entry, Offset, replication_messages::RepairResponse};
+use tidelog_types::{BrokerId, Entry, LeaderEpoch, Offset, replication_messages::RepairResponse};
 use tidelog_wal::{ReadError, ReadOutcome};
 
 use super::{
@@ -92,14 +93,52 @@ impl Partition {
             RepairResponse::Missing(_) | RepairResponse::Suspect => return Err(unproven),
         };
         let batches = read_batches(&[batches]).map_err(|_| unproven)?;
+        match self.check_offer(damaged, &batches, epoch_at_end, is_in_sync) {
+            OfferVerdict::Same => Ok(batches),
+            OfferVerdict::Stale => Err(OtherCopies::NoneBelow(damaged.end)),
+            OfferVerdict::Unproven => Err(unproven),
+        }
+    }
+
+    /// Returns batches of the remote log that may replace the start of the `damaged` range. The
+    /// reader reports its own failures.
+    pub(crate) async fn read_remote_for_repair(
+        &self,
+        damaged: &Range<Offset>,
+    ) -> Option<Vec<Entry>> {
+        let reader = self.remote_reader()?;
+        if !(reader.log.start.max(self.log.holes_below())..reader.log.end())
+            .contains(&damaged.start)
+        {
+            return None;
+        }
+        let block = reader.read(damaged.start).await.ok()?;
+        let next = block.read(damaged.end..block.end(), 0, true);
+        let epoch_at_end = next.first().map(|batch| batch.batch_header().leader_epoch);
+        let mut batches = block.read(damaged.start..block.end(), RESPONSE_BYTES_MAX, true);
+        batches.retain(|batch| batch.batch_header().base_offset < damaged.end);
+        let is_intact = |it: &Entry| crc(&it.header, &it.records) == it.batch_header().crc;
+        let is_same = batches.iter().all(is_intact)
+            && self.check_offer(damaged, &batches, epoch_at_end, true) == OfferVerdict::Same;
+        is_same.then_some(batches)
+    }
+
+    /// Compares batches with this replica's history, and prepares it for those that agree.
+    fn check_offer(
+        &self,
+        damaged: &Range<Offset>,
+        batches: &[Entry],
+        epoch_at_end: Option<LeaderEpoch>,
+        is_in_sync: bool,
+    ) -> OfferVerdict {
         let headers = &Vec::from_iter(batches.iter().map(Entry::batch_header));
         let replica = &mut self.shared.lock().replica;
-        match replica.check_offer(damaged, OfferedBatches { headers, epoch_at_end, is_in_sync }) {
-            OfferVerdict::Same => replica.expect_repaired(headers),
-            OfferVerdict::Stale => return Err(OtherCopies::NoneBelow(damaged.end)),
-            OfferVerdict::Unproven => return Err(unproven),
+        let verdict =
+            replica.check_offer(damaged, OfferedBatches { headers, epoch_at_end, is_in_sync });
+        if verdict == OfferVerdict::Same {
+            replica.expect_repaired(headers);
         }
-        Ok(batches)
+        verdict
     }
 
     /// Replays the batches that were skipped as damaged. Blocks on the disk, while a leader goes on

@@ -1,6 +1,9 @@
 //! The state of this node's range repairs, for the heartbeat, the fetchers and `tidelog status`.
 
-use std::{collections::BTreeMap, sync::Mutex};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
 
 use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
@@ -66,14 +69,14 @@ impl RepairStates {
         let is_alone = image.topics().partition(partition.id())?.replicas.len() == 1;
         let failure = lock(&self.0).get(&partition.id()).and_then(|it| it.last_failure.clone());
         let (copies, obstacle) = match failure.filter(|failure| failure.damage == damage) {
-            _ if is_alone => (OtherCopies::NONE, None),
+            _ if is_alone && !is_uploaded => (OtherCopies::NONE, None),
             Some(failure) => (failure.copies, failure.obstacle),
             None => return Some(("the repair is running".to_owned(), false)),
         };
         Some(match obstacle {
             Some(obstacle) => (format!("{copies}, but the repair fails: {obstacle}"), false),
             None if copies.are_lost() && is_uploaded => {
-                ("the remote store has records that are damaged here".to_owned(), false)
+                ("only the remote store may have the records".to_owned(), false)
             }
             None => (copies.to_string(), copies.are_lost()),
         })
@@ -81,16 +84,16 @@ impl RepairStates {
 }
 
 impl ReplicaManager {
-    /// Returns the replicas that the controller must replace.
-    pub(crate) fn beyond_range_repair(
-        &self,
-        mut damaged: Vec<DamagedReplica>,
-    ) -> Vec<DamagedReplica> {
-        let topics = self.topics();
-        damaged.retain(|DamagedReplica { id, .. }| {
-            let partition = topics.with_id(id.topic_id).and_then(|topic| topic.log(id.partition));
-            partition.is_none_or(|partition| !self.repairs.is_expected(partition))
-        });
+    /// Returns a local replica in any role, also if it serves no clients.
+    pub(crate) fn local_replica(&self, id: TopicIdPartition) -> Option<Arc<Partition>> {
+        self.topics().with_id(id.topic_id)?.log(id.partition).cloned()
+    }
+
+    /// Marks the replicas that the controller must not replace yet.
+    pub(crate) fn mark_repairing(&self, mut damaged: Vec<DamagedReplica>) -> Vec<DamagedReplica> {
+        for DamagedReplica { id, is_repairing, .. } in &mut damaged {
+            *is_repairing = self.local_replica(*id).is_some_and(|it| self.repairs.is_expected(&it));
+        }
         damaged
     }
 

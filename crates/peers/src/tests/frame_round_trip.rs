@@ -338,6 +338,7 @@ impl MessageGenerator {
                 damaged: self.many(|generator| DamagedReplica {
                     id: generator.id(),
                     is_suspect: generator.0.random(),
+                    is_repairing: generator.0.random(),
                 }),
                 broken_links: self.0.random::<bool>().then(|| BrokenLinks {
                     outbound: self.many(Self::broker_id),

@@ -5,7 +5,7 @@ use std::{io, ops::Range};
 
 use tidelog_journal::{checksum::crc32c, env::File};
 use tidelog_types::{
-    BATCH_HEADER_LEN, BatchHeader, Offset,
+    BATCH_HEADER_LEN, BatchHeader, LeaderEpoch, Offset,
     batch_header::{BATCH_CRC_START, BATCH_OVERHEAD_LEN},
 };
 
@@ -125,15 +125,51 @@ pub(crate) struct BatchScan {
     /// The partial interval after the complete ones.
     pub(crate) open: IndexInterval,
     pub(crate) stop: ScanEnd,
+    /// The first and the last batch with records. Empty ones may have a guessed leader epoch.
+    first: Option<BatchHeader>,
+    last: Option<BatchHeader>,
 }
 
 impl BatchScan {
+    /// Compares the leader epochs at both ends with those of the neighbouring batches.
+    pub(crate) fn check_ends(&mut self, before: Option<LeaderEpoch>, after: Option<LeaderEpoch>) {
+        let floor = before.unwrap_or(LeaderEpoch::NONE);
+        let too_low = self.first.filter(|first| first.leader_epoch < floor);
+        let too_high = self.last.filter(|last| after.is_some_and(|it| it < last.leader_epoch));
+        too_low.iter().chain(&too_high).for_each(|batch| self.reject(batch));
+    }
+
     /// Completes the last interval, however small it is.
     pub(crate) fn close(&mut self) {
         if self.open.bytes > 0 {
             self.complete.push(self.open);
             self.open = self.open.following();
         }
+    }
+
+    /// Adds the next batch. Its CRC doesn't cover its leader epoch, but a log's epochs never
+    /// decrease. If they do, either batch may be the damaged one.
+    fn add(&mut self, header: &[u8; BATCH_HEADER_LEN], batch: BatchHeader) {
+        self.open.add(header, &batch);
+        if batch.records_count == 0 {
+            return;
+        }
+        self.first.get_or_insert(batch);
+        if let Some(previous) = self.last.replace(batch)
+            && previous.leader_epoch > batch.leader_epoch
+        {
+            self.reject(&previous);
+            self.reject(&batch);
+        }
+    }
+
+    /// Makes every read of a scanned batch's interval fail.
+    fn reject(&mut self, batch: &BatchHeader) {
+        let offset = batch.base_offset;
+        let ordinal = self.complete.partition_point(|interval| interval.next <= offset);
+        let interval = self.complete.get_mut(ordinal).unwrap_or(&mut self.open);
+        assert!((interval.base..interval.next).contains(&offset), "{offset} was not scanned");
+        interval.headers_checksum = interval.headers_checksum.wrapping_add(1);
     }
 }
 
@@ -154,7 +190,13 @@ pub(crate) fn scan_batches(
     interval_bytes: u32,
     holes: Holes,
 ) -> io::Result<BatchScan> {
-    let mut scan = BatchScan { complete: Vec::new(), open: start, stop: ScanEnd::ReachedTarget };
+    let mut scan = BatchScan {
+        complete: Vec::new(),
+        open: start,
+        stop: ScanEnd::ReachedTarget,
+        first: None,
+        last: None,
+    };
     let mut window = ReadWindow { log, limit, start: 0, bytes: Vec::new() };
     while scan.open.next < upper {
         let position = scan.open.end_position();
@@ -167,7 +209,7 @@ pub(crate) fn scan_batches(
             scan.stop = ScanEnd::Short;
             break;
         };
-        scan.open.add(header, &batch_header);
+        scan.add(header, batch_header);
         if scan.open.bytes >= u64::from(interval_bytes) {
             scan.complete.push(scan.open);
             scan.open = scan.open.following();

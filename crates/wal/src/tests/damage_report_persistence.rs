@@ -48,7 +48,7 @@ fn damage_found_by_a_read_is_reported_until_the_bytes_are_restored() {
     mem.kill();
     mem.flip(segment(0), DAMAGED_BYTE, 0).unwrap();
     let known = LogDamage { is_suspect: false, ranges: vec![Offset(2)..Offset(4)] };
-    let damaged = DamagedReplica { id: id(0), is_suspect: false };
+    let damaged = DamagedReplica::new(id(0), false);
 
     let mut node = Node::open(&fs, small_config()).unwrap();
     let (log, _) = node.log(0);

@@ -68,6 +68,11 @@ fn flip(mem: &MemFileSystem, offset: i64, position: u64) {
     mem.flip(segment(offset / 6 * 6), offset as u64 % 6 / 2 * BATCH_BYTES + position, 0).unwrap();
 }
 
+fn flip_without_index(mem: &MemFileSystem, offset: i64, position: u64) {
+    flip(mem, offset, position);
+    mem.remove_file(&segment(offset / 6 * 6).with_extension("seek")).unwrap();
+}
+
 /// Scrubs from one second to another, and returns the bytes that the node has verified.
 fn scrub(node: &Node, from: u64, to: u64) -> u64 {
     let mut scrubber = Scrubber::open(&node.wal, Duration::from_secs(from));
@@ -110,9 +115,14 @@ fn repair(node: &mut Node, log: &Log) -> Option<usize> {
 #[test]
 fn a_repair_fetches_only_the_batches_that_the_scrub_found_damaged() {
     type Damage = fn(&MemFileSystem);
-    let cases: [(&str, i64, Damage, usize); 9] = [
+    let cases: [(&str, i64, Damage, usize); 14] = [
         ("a record", 0, |mem| flip(mem, 8, 100), 1),
         ("a header, and so its index interval", 0, |mem| flip(mem, 6, 15), 3),
+        ("a higher epoch", 0, |mem| flip_without_index(mem, 8, 13), 2),
+        ("a lower epoch", 0, |mem| flip_without_index(mem, 8, 15), 2),
+        ("a higher last epoch", 0, |mem| flip_without_index(mem, 10, 13), 1),
+        ("a lower first epoch", 0, |mem| flip_without_index(mem, 6, 15), 1),
+        ("an epoch in the active segment", 0, |mem| flip_without_index(mem, 14, 13), 2),
         ("two batches", 0, |mem| [6, 10].into_iter().for_each(|it| flip(mem, it, 100)), 2),
         ("the active segment", 0, |mem| flip(mem, 16, 100), 1),
         ("a partly deleted batch", 3, |mem| flip(mem, 2, 100), 1),

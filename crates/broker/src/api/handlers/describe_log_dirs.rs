@@ -64,10 +64,8 @@ pub(crate) fn handle(
         result = result.with_total_bytes(wire(total)).with_usable_bytes(wire(free));
     }
     let response = DescribeLogDirsResponse::default().with_results(vec![result]);
-    let loss = LossReport {
-        truncated_files: broker.wal.truncated_files(),
-        has_recent_election: broker.metrics.has_recent_unclean_election(),
-    };
+    let loss =
+        LossReport { truncated_files: broker.wal.truncated_files(), ..LossReport::default() };
     let response = match context.version() >= TAGGED_FIELDS_FROM {
         true => response.with_unknown_tagged_fields(loss.to_tagged_fields()),
         false => response,

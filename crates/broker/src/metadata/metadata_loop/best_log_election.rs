@@ -152,9 +152,13 @@ impl RunningLoop {
         let active = self.active.as_mut().expect("this node is not the active controller");
         let planned = active.best_logs.elections.plan(&active.controller, now);
         if !planned.records.is_empty() {
+            // The losses come first, because a large proposal is split.
+            let now_ms = self.inputs.clock.wall_ms();
+            let mut records = active.controller.record_unclean_elections(&planned.response, now_ms);
+            records.extend(planned.records);
             let with_loss = planned.response.iter().filter(|elected| elected.may_lose_records);
             with_loss.for_each(|elected| self.warn_of_loss(elected));
-            self.propose(planned.records, Vec::new());
+            self.propose(records, Vec::new());
         }
         self.respond_to_waiting(now);
     }
@@ -184,7 +188,7 @@ impl RunningLoop {
         let BestLogElected { id, leader, leader_epoch, log_end_offset, .. } = *elected;
         let topic = self.image.topics().get_by_id(id.topic_id).map(|topic| topic.name());
         let (partition, log_end_offset) = (id.partition, log_end_offset.map(|offset| offset.0));
-        self.inputs.metrics.count_unclean_election();
+        self.inputs.metrics.replication.unclean_elections.inc();
         let not_compared: Vec<i32> = elected.not_compared.iter().map(|id| id.0).collect();
         warn!(
             topic, partition, %leader, %leader_epoch, log_end_offset, ?not_compared,

@@ -134,9 +134,6 @@ impl Publisher {
         if !was_registered || before.acls().count() == 0 {
             self.warn_about_ignored_acls();
         }
-        if was_registered && self.image.cluster().only_role(self.me).is_some() {
-            self.report_unclean_elections(&before, delta);
-        }
         let (mut specs, removed) = match was_registered {
             true => self.changed(delta),
             false => (Vec::new(), Vec::new()),
@@ -264,28 +261,6 @@ impl Publisher {
         let settings = dynamic_config::effective(&self.parts.settings, &self.image, self.me);
         let is_observing = settings.broker.authorizer_mode == OBSERVE;
         self.parts.metrics.authorizer.observing.set(is_observing.into());
-    }
-
-    /// Reports the unclean elections that this broker has won. `status` can't query the separate
-    /// controller that has held them.
-    fn report_unclean_elections(&self, before: &MetadataImage, delta: &MetadataDelta) {
-        for (&topic_id, change) in &delta.topics {
-            let TopicDelta::Changed(changed) = change else { continue };
-            for &partition in changed {
-                let id = TopicIdPartition { topic_id, partition };
-                if let Some(old) = before.topics().partition(id)
-                    && let Some(new) = self.image.topics().partition(id)
-                    && new.leader == Some(self.me)
-                    && new.leader_epoch.is_unclean_since(old.leader_epoch)
-                    && !before.mirrors().is_mirrored(topic_id)
-                // a mirror skips epochs too
-                {
-                    let topic = before.topics().get_by_id(topic_id).map(|topic| topic.name());
-                    self.parts.metrics.remember_unclean_election();
-                    warn!(topic, partition, "unclean election: acknowledged records may be lost");
-                }
-            }
-        }
     }
 
     fn warn_about_ignored_acls(&self) {

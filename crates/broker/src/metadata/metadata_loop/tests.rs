@@ -73,6 +73,7 @@ impl LoopTest {
             raft: raft.expect("a node"),
             events: crossbeam::channel::never(),
             commands: crossbeam::channel::never(),
+            clock: Arc::new(SystemClock::default()),
             metrics,
             registration: registration(me),
             controller: ControllerConfig::default(),

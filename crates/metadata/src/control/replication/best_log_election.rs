@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, LeaderEpoch, Offset, TopicIdPartition,
+    recorded_loss::{LossChange, LossKey, LossKind, LossReport},
     replication_messages::{LogConflict, LogSummary},
 };
 
@@ -42,6 +43,28 @@ pub struct BestLogElected {
     pub may_lose_records: bool,
     /// Replicas whose logs are unknown: fenced, too slow, or of an older release.
     pub not_compared: Vec<BrokerId>,
+}
+
+impl BestLogElected {
+    /// Each election has its own entry, so that no acknowledgement hides a later one.
+    fn to_loss(&self, topic: &str) -> LossReport {
+        let TopicIdPartition { topic_id, partition } = self.id;
+        let key = LossKey {
+            kind: LossKind::UncleanElection,
+            topic: topic.to_owned(),
+            topic_id,
+            partition: Some(partition),
+            subject: format!("leader epoch {}", self.leader_epoch),
+        };
+        let end = self.log_end_offset.map(|end| format!(", whose log ended at offset {end}"));
+        let detail = format!(
+            "{topic}-{partition} may have lost acknowledged records in the unclean election of \
+             broker {}{}",
+            self.leader,
+            end.unwrap_or_default()
+        );
+        LossReport { key, offsets: Vec::new(), count: 1, detail }
+    }
 }
 
 impl PartitionRegistration {
@@ -122,6 +145,20 @@ impl Controller {
         });
         let records = changes.map(MetadataRecord::PartitionChange).collect();
         ControllerResult { records, response: Ok(()) }
+    }
+
+    /// Plans an entry in the list of losses for each of these elections that may lose records.
+    #[must_use]
+    pub fn record_unclean_elections(
+        &self,
+        elected: &[BestLogElected],
+        now_ms: i64,
+    ) -> Vec<MetadataRecord> {
+        let losses = elected.iter().filter(|it| it.may_lose_records).map(|elected| {
+            let topic = self.image.topics().get_by_id(elected.id.topic_id);
+            LossChange::Found(elected.to_loss(topic.expect("an election needs a topic").name()))
+        });
+        self.change_losses(&Vec::from_iter(losses), now_ms)
     }
 
     /// Plans the result of one best-log election. Returns `None` if it has to wait for more

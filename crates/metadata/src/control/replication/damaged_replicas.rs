@@ -35,6 +35,14 @@ impl DamagedReplicas {
         self.0.get(&broker_id).is_some_and(|damaged| damaged.contains_key(&id))
     }
 
+    /// Returns whether this replica is fetching its damaged batches from the others.
+    pub(super) fn is_repairing(&self, broker_id: BrokerId, id: TopicIdPartition) -> bool {
+        self.0
+            .get(&broker_id)
+            .and_then(|damaged| damaged.get(&id))
+            .is_some_and(|it| it.is_repairing)
+    }
+
     fn of(&self, broker_id: BrokerId) -> impl Iterator<Item = &DamagedReplica> {
         self.0.get(&broker_id).into_iter().flat_map(BTreeMap::values)
     }
@@ -49,7 +57,7 @@ impl Controller {
         damaged: &DamagedReplicas,
     ) -> ControllerResult<usize> {
         let plan = |one| self.plan_damaged_replica(broker_id, one, damaged);
-        let changes = damaged.of(broker_id).filter_map(plan);
+        let changes = damaged.of(broker_id).filter(|one| !one.is_repairing).filter_map(plan);
         let records: Vec<_> = changes.map(MetadataRecord::PartitionChange).collect();
         let response = records.len();
         ControllerResult { records, response }
@@ -61,7 +69,7 @@ impl Controller {
         replica: &DamagedReplica,
         damaged: &DamagedReplicas,
     ) -> Option<PartitionChange> {
-        let DamagedReplica { id, is_suspect } = *replica;
+        let DamagedReplica { id, is_suspect, .. } = *replica;
         let topic = self.image.topics().get_by_id(id.topic_id)?;
         let before = topic.partition(id.partition)?;
         let (cluster, rules) = (self.image.cluster(), self.election_rules(topic.name()));
@@ -130,12 +138,15 @@ mod tests {
     fn a_damaged_replica_is_replaced_in_a_new_epoch_while_two_others_stay() {
         for min_insync_replicas in [1, 2] {
             let (mut test, id, [first, second, third]) = partition(min_insync_replicas);
-            let flipped = [DamagedReplica { id, is_suspect: false }];
+            let flipped = [DamagedReplica::new(id, false)];
             let mut damaged = DamagedReplicas::default();
             damaged.report(second, &flipped);
             assert_eq!(replace(&mut test, &damaged, second), 0, "nobody says that he is whole");
             [first, third].into_iter().for_each(|id| damaged.report(id, &[]));
             assert_eq!(replace(&mut test, &damaged, first), 0, "it is whole");
+            let mut repairing = damaged.clone();
+            repairing.report(second, &[DamagedReplica { is_repairing: true, ..flipped[0] }]);
+            assert_eq!(replace(&mut test, &repairing, second), 0, "it repairs itself");
             for expected in [1, 0] {
                 assert_eq!(replace(&mut test, &damaged, second), expected);
             }
@@ -163,12 +174,12 @@ mod tests {
         assert_eq!((&*state.isr, &*state.elr), (&[first][..], &[second][..]));
         test.unfence(second.0).expect("it is registered");
         let mut damaged = DamagedReplicas::default();
-        damaged.report(second, &[DamagedReplica { id, is_suspect: true }]);
+        damaged.report(second, &[DamagedReplica::new(id, true)]);
         assert_eq!(replace(&mut test, &damaged, second), 1);
         let state = test.partition("copied", 0);
         assert_eq!((&*state.isr, &*state.elr), (&[first][..], &[][..]));
         damaged.report(second, &[]);
-        damaged.report(first, &[DamagedReplica { id, is_suspect: true }]);
+        damaged.report(first, &[DamagedReplica::new(id, true)]);
         assert_eq!(replace(&mut test, &damaged, first), 0, "nobody else is complete");
     }
 }

@@ -244,7 +244,7 @@ mod tests {
             assert_eq!(test.play(planned), moved, "{tolerated_percent} %");
         }
         let id = TopicIdPartition { topic_id: test.topic_id("topic"), partition: 7 };
-        damaged.report(BrokerId(2), &[DamagedReplica { id, is_suspect: false }]);
+        damaged.report(BrokerId(2), &[DamagedReplica::new(id, false)]);
         for (damaged, moved) in [(damaged, 0), (DamagedReplicas::default(), 1)] {
             let planned = test.controller.balance_leaders(24, 9, &damaged, |_| true);
             assert_eq!(test.play(planned), moved, "{damaged:?}");

@@ -84,23 +84,25 @@ impl Controller {
         let mut after = before.as_ref().clone();
         match &request.replicas {
             None if !before.is_reassigning() => return Err(ControllerError::NoReassignment),
-            None => after.replicas = original_replicas(before, &[]),
+            None => {
+                after.replicas = original_replicas(before, &[]);
+                after.adding_replicas.clear();
+                after.removing_replicas.clear();
+            }
             Some(replicas) => {
                 self.check_brokers(request.partition, replicas, &before.replicas)?;
                 if !allow_factor_change {
                     check_factor(before, replicas.len())?;
                 }
                 start_reassignment(&mut after, replicas);
-                let (topic_id, partition) = (topic.topic_id(), request.partition);
-                self.check_keeps_intact_replica(TopicIdPartition { topic_id, partition }, &after)?;
-                if !is_internal_topic(&request.topic) {
-                    usage.add_reassignment(before, replicas)?;
-                }
             }
         }
-        if request.replicas.is_none() {
-            after.adding_replicas.clear();
-            after.removing_replicas.clear();
+        let id = TopicIdPartition { topic_id: topic.topic_id(), partition: request.partition };
+        self.check_keeps_intact_replica(id, before, &after)?;
+        if let Some(replicas) = &request.replicas
+            && !is_internal_topic(&request.topic)
+        {
+            usage.add_reassignment(before, replicas)?;
         }
         update_leader_and_isr(
             &mut after,
@@ -115,19 +117,28 @@ impl Controller {
     fn check_keeps_intact_replica(
         &self,
         id: TopicIdPartition,
-        state: &PartitionRegistration,
+        before: &PartitionRegistration,
+        after: &PartitionRegistration,
     ) -> Result<(), ControllerError> {
         let is_damaged = |broker_id: &BrokerId| self.damaged.is_damaged(*broker_id, id);
-        let (removed, kept): (Vec<_>, Vec<_>) =
-            state.isr_and_elr().partition(|broker_id| state.removing_replicas.contains(broker_id));
-        if !state.adding_replicas.is_empty() || !kept.iter().all(is_damaged) {
+        let awaits_copy = after.replicas.iter().any(|broker_id| after.is_copying_to(*broker_id));
+        let staying = if awaits_copy { after.replicas.clone() } else { after.target_replicas() };
+        let (kept, removed): (Vec<_>, Vec<_>) =
+            before.isr_and_elr().partition(|broker_id| staying.contains(broker_id));
+        if !kept.iter().all(is_damaged) {
             return Ok(());
         }
-        let intact = removed.iter().find(|broker_id| !is_damaged(broker_id));
-        let Some((damaged, intact)) = kept.first().zip(intact) else { return Ok(()) };
+        // A repair also uses a replica that is damaged at other offsets.
+        let is_repairing = kept.iter().any(|broker_id| self.damaged.is_repairing(*broker_id, id));
+        let needed = removed.iter().find(|broker_id| is_repairing || !is_damaged(broker_id));
+        let Some((damaged, needed)) = kept.first().zip(needed) else { return Ok(()) };
+        let remedy = match is_repairing {
+            true => "Try again once `tidelog status` shows that its repair has ended.",
+            false => "Give the partition three replicas first, which repairs the damage.",
+        };
         Err(ControllerError::InvalidReplicaAssignment(format!(
-            "The replica on broker {damaged} is damaged, so the one on broker {intact} can't be \
-             removed. Give the partition three replicas first, which repairs the damage."
+            "The replica on broker {damaged} is damaged, so the one on broker {needed} can't be \
+             removed. {remedy}"
         )))
     }
 }

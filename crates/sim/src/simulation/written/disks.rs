@@ -3,6 +3,7 @@
 use std::{convert::identity, path::PathBuf, time::Duration};
 
 use rand::{Rng as _, seq::IteratorRandom as _};
+use tidelog_metadata::Reassignment;
 use tidelog_protocol::batch_validation;
 use tidelog_types::{BATCH_HEADER_LEN, Entry};
 
@@ -73,6 +74,12 @@ pub const SCENARIOS: &[WrittenScenario] = &[
         planted_bugs: &[],
         cluster: |plain| plain.placed_on(&[2, 3], &[1, 2]),
         steps: repair_every_replica,
+    },
+    WrittenScenario {
+        name: "move-during-a-repair",
+        planted_bugs: &[],
+        cluster: |plain| Scenario { min_insync: 2, ..plain.placed_on(&[2, 3], &[1, 2]) },
+        steps: remove_the_source_of_a_repair,
     },
     WrittenScenario {
         name: "damage-on-every-replica",
@@ -183,6 +190,20 @@ fn repair_every_replica(world: &mut Simulation) {
     world.run_for(ms(500));
     let state = world.model.state(id);
     ensure!(Check::ScenarioSteps, state.partition_epoch == before, "the repairs led to {state:?}");
+}
+
+/// The leader's repair waits for the follower, whose replica an operator tries to remove.
+fn remove_the_source_of_a_repair(world: &mut Simulation) {
+    let nodes = damage_every_replica(world, ms(600));
+    let (leader, follower) = (world.leader(), world.follower());
+    world.inject(Kill { node: follower, down: ms(8000) });
+    world.wait_until_out_of_sync(follower);
+    world.scrub_every_second();
+    world.wait_until("the damage is found", |world| world.replica(leader).log().damage().is_some());
+    world.run_for(ms(500)); // for a heartbeat
+    let replicas = Some(vec![world.nodes[leader].id]);
+    world.request(&Reassignment { topic: TOPIC.into(), partition: 0, replicas });
+    wait_until_intact(world, &nodes);
 }
 
 /// Each node loses power a few disk calls after it has begun to write a repaired segment.

@@ -254,7 +254,7 @@ fn a_damaged_log_is_reported_as_uncleanable_until_it_is_deleted() {
         world.compact().unwrap();
         assert_eq!((world.passes(), uncleanable(&world)), (0, 1));
         let damaged = world.node.as_ref().unwrap().0.wal.damaged_logs();
-        assert_eq!(damaged, [DamagedReplica { id: id(0), is_suspect: false }], "others are told");
+        assert_eq!(damaged, [DamagedReplica::new(id(0), false)], "others are told");
     }
     world.node.as_ref().unwrap().0.wal.remove_log(id(0)).unwrap();
     world.compact().unwrap();

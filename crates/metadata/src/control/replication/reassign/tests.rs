@@ -187,19 +187,36 @@ fn an_invalid_reassignment_is_rejected() {
 #[test]
 fn the_last_intact_replica_is_removed_only_after_it_was_copied() {
     let refused = Err(ErrorCode::InvalidReplicaAssignment);
-    for (damaged, target, expected) in [
-        (&[2][..], &[2][..], refused),
-        (&[2], &[1], Ok(())),
-        (&[2], &[2, 3], Ok(())),
-        (&[1, 2], &[2], Ok(())),
+    for (damaged, is_repairing, target, expected) in [
+        (&[2][..], false, &[2][..], refused),
+        (&[2], true, &[2], refused),
+        (&[2], true, &[1], Ok(())),
+        (&[2], false, &[1], Ok(())),
+        (&[2], false, &[2, 3], Ok(())),
+        (&[1, 2], false, &[2], Ok(())),
+        (&[1, 2], true, &[2], refused),
     ] {
         let mut test = four();
-        let id = TopicIdPartition { topic_id: test.topic_id("topic"), partition: 0 };
-        let report = [DamagedReplica { id, is_suspect: false }];
-        for broker_id in damaged {
-            test.controller.damaged_mut().report(BrokerId(*broker_id), &report);
-        }
+        report_damage(&mut test, damaged, is_repairing);
         let result = reassign(&mut test, target).map_err(|error| error.error_code());
         assert_eq!(result, expected, "{damaged:?} damaged, target {target:?}");
     }
+}
+
+#[test]
+fn a_changed_or_cancelled_move_keeps_a_new_replica_that_is_the_last_intact_one() {
+    let mut test = four();
+    reassign(&mut test, &[3, 4]).unwrap();
+    in_sync(&mut test, &[1, 2, 3]);
+    report_damage(&mut test, &[1, 2], false);
+    for result in [cancel(&mut test), reassign(&mut test, &[1, 4])] {
+        assert_eq!(result.map_err(|it| it.error_code()), Err(ErrorCode::InvalidReplicaAssignment));
+    }
+    assert_eq!(reassign(&mut test, &[1, 2, 3]), Ok(()));
+}
+
+fn report_damage(test: &mut ControllerTest, brokers: &[i32], is_repairing: bool) {
+    let id = TopicIdPartition { topic_id: test.topic_id("topic"), partition: 0 };
+    let report = [DamagedReplica { id, is_suspect: false, is_repairing }];
+    brokers.iter().for_each(|it| test.controller.damaged_mut().report(BrokerId(*it), &report));
 }

@@ -1,4 +1,4 @@
-//! Repairs damaged segments, one at a time, with the batches of any other replica.
+//! Repairs damaged segments, one at a time, with the batches of another replica or the remote log.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,17 +12,20 @@ use tidelog_journal::error::DiskError;
 use tidelog_peers::{Request, Response};
 use tidelog_replica::OtherCopies;
 use tidelog_types::{
-    BrokerId, Entry, ErrorCode, Offset, TopicIdPartition,
+    BrokerId, Entry, Offset,
     replication_messages::{RepairRequest, RepairResponse},
 };
 use tidelog_wal::{LogDamage, RepairDone, RepairError, RepairStep, SegmentRepair};
-use tokio::{sync::oneshot, time::sleep};
+use tokio::{
+    sync::oneshot,
+    time::{sleep, timeout},
+};
 use tracing::{debug, error, info};
 
-use super::{Replication, ReplicationContext};
 use crate::{
     common::spawn_blocking::{exit, spawn_blocking},
-    partition::{Partition, error_codes, repair_states::FailedRepair},
+    node_context::NodeContext,
+    partition::{Partition, repair_states::FailedRepair},
 };
 
 /// The time between two checks for new damage.
@@ -36,7 +39,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One attempt to repair a segment of a partition.
 struct RepairAttempt<'a> {
-    context: &'a ReplicationContext,
+    context: &'a NodeContext,
     partition: &'a Partition,
     truncation_count: u64,
     /// The other replicas, each with whether it is in the ISR or ELR. Those come first.
@@ -48,6 +51,13 @@ struct RepairAttempt<'a> {
     rewrite_time: Duration,
 }
 
+/// Checked batches for the start of a damaged range.
+struct FetchedBatches {
+    /// The replica that has sent them, or `None` for the remote log.
+    source: Option<BrokerId>,
+    batches: Vec<Entry>,
+}
+
 #[derive(Debug, thiserror::Error)]
 enum RewriteFailure {
     #[error("the segment is also damaged at offset {0}, where {1}")]
@@ -57,7 +67,7 @@ enum RewriteFailure {
 }
 
 /// Repairs this node's replicas until it stops.
-pub(super) async fn run_repairs(context: Arc<ReplicationContext>) {
+pub(crate) async fn run_repairs(context: NodeContext) {
     let (states, mut retries) = (&context.replicas.repairs, BTreeMap::new());
     loop {
         let damaged = context.wal.damaged_logs().into_iter().map(|replica| replica.id);
@@ -65,7 +75,7 @@ pub(super) async fn run_repairs(context: Arc<ReplicationContext>) {
         retries.retain(|id, _| ids.contains(id));
         for &id in &ids {
             let (retry_at, backoff) = retries.entry(id).or_insert((Instant::now(), BACKOFF));
-            match context.partition(id) {
+            match context.replicas.local_replica(id) {
                 None => states.remove(id),
                 Some(_) if Instant::now() < *retry_at => {}
                 Some(partition) => match repair(&context, partition).await {
@@ -79,7 +89,7 @@ pub(super) async fn run_repairs(context: Arc<ReplicationContext>) {
 }
 
 /// Repairs one segment and the replica's state. The error is an addition to the backoff.
-async fn repair(context: &ReplicationContext, partition: Arc<Partition>) -> Result<(), Duration> {
+async fn repair(context: &NodeContext, partition: Arc<Partition>) -> Result<(), Duration> {
     let states = &context.replicas.repairs;
     let mut attempt = RepairAttempt::new(context, &partition).ok_or(Duration::ZERO)?;
     if let Some(damage) = partition.log().damage() {
@@ -104,27 +114,8 @@ async fn repair(context: &ReplicationContext, partition: Arc<Partition>) -> Resu
     Ok(())
 }
 
-impl Replication {
-    /// Serves a damaged replica's request for batches.
-    pub async fn serve_repair(&self, RepairRequest { id, from, end }: RepairRequest) -> Response {
-        let Some(partition) = self.context.partition(id) else {
-            let message = format!("this broker has no replica of partition {id}");
-            return Response::Rejected { code: ErrorCode::NotLeaderOrFollower, message };
-        };
-        match partition.read_for_repair(from..end).await {
-            Ok(response) => {
-                self.context.metrics.replication.bytes_out.inc_by(batch_bytes(&response));
-                Response::Repair(response)
-            }
-            Err(error) => {
-                Response::Rejected { code: error_codes::read(&error), message: error.to_string() }
-            }
-        }
-    }
-}
-
 impl<'a> RepairAttempt<'a> {
-    fn new(context: &'a ReplicationContext, partition: &'a Partition) -> Option<RepairAttempt<'a>> {
+    fn new(context: &'a NodeContext, partition: &'a Partition) -> Option<RepairAttempt<'a>> {
         let image = context.image.load();
         let state = image.topics().partition(partition.id())?;
         let others = state.replicas.iter().copied().filter(|id| *id != context.me);
@@ -163,13 +154,15 @@ impl<'a> RepairAttempt<'a> {
             match self.fetch(&range).await {
                 Err(OtherCopies::NoneBelow(until)) => self.next = until.min(range.end),
                 Err(found) => copies = copies.and(found),
-                Ok((source, batches)) => {
+                Ok(FetchedBatches { source, batches }) => {
                     let Err(failure) = self.rewrite(range.start, batches).await else {
                         let partition = self.partition.log().name();
+                        let source = source.map_or("store".to_owned(), |id| id.to_string());
                         info!(partition, offset = %range.start, %source, "repaired a segment");
                         return Ok(());
                     };
-                    (copies, obstacle) = (OtherCopies::On(source), Some(failure.to_string()));
+                    copies = source.map_or(OtherCopies::InStore, OtherCopies::On);
+                    obstacle = Some(failure.to_string());
                 }
             }
         }
@@ -207,7 +200,7 @@ impl<'a> RepairAttempt<'a> {
                     match prefetched.take_if(|_| range.start == offset) {
                         Some(batches) => fetched = batches,
                         None => match self.fetch(&range).await {
-                            Ok((_, batches)) => fetched = batches,
+                            Ok(next) => fetched = next.batches,
                             Err(copies) => break RewriteFailure::NoBatches(range.start, copies),
                         },
                     }
@@ -224,20 +217,18 @@ impl<'a> RepairAttempt<'a> {
         Err(failure)
     }
 
-    /// Fetches the first batches of a range from the first replica that has them.
-    async fn fetch(
-        &mut self,
-        range: &Range<Offset>,
-    ) -> Result<(BrokerId, Vec<Entry>), OtherCopies> {
+    /// Fetches the first batches of a range from any replica, or else from the remote log.
+    async fn fetch(&mut self, range: &Range<Offset>) -> Result<FetchedBatches, OtherCopies> {
         let mut copies = OtherCopies::NONE;
         for source @ (id, _) in self.sources.clone() {
             let response = self.send(id, range).await.ok_or(OtherCopies::Possible(id));
             match response.and_then(|it| self.partition.accept_for_repair(range, source, it)) {
-                Ok(batches) => return Ok((id, batches)),
+                Ok(batches) => return Ok(FetchedBatches { source: Some(id), batches }),
                 Err(found) => copies = copies.and(found),
             }
         }
-        Err(copies)
+        let remote = timeout(REQUEST_TIMEOUT, self.partition.read_remote_for_repair(range)).await;
+        Ok(FetchedBatches { source: None, batches: remote.ok().flatten().ok_or(copies)? })
     }
 
     async fn send(&mut self, source: BrokerId, range: &Range<Offset>) -> Option<RepairResponse> {
@@ -245,10 +236,11 @@ impl<'a> RepairAttempt<'a> {
             return None;
         }
         let request = RepairRequest { id: self.partition.id(), from: range.start, end: range.end };
-        let (peers, deadline) = (&self.context.cluster.peers, Instant::now() + REQUEST_TIMEOUT);
+        let (peers, deadline) =
+            (&self.context.cluster.as_ref()?.peers, Instant::now() + REQUEST_TIMEOUT);
         match peers.send(source, Request::Repair(request), deadline).await {
             Ok(Response::Repair(response)) => {
-                self.context.metrics.replication.bytes_in.inc_by(batch_bytes(&response));
+                self.context.metrics.replication.bytes_in.inc_by(response.batch_bytes());
                 Some(response)
             }
             other => {
@@ -260,22 +252,12 @@ impl<'a> RepairAttempt<'a> {
     }
 }
 
-impl ReplicationContext {
-    fn partition(&self, id: TopicIdPartition) -> Option<Arc<Partition>> {
-        self.replicas.topics().with_id(id.topic_id)?.log(id.partition).cloned()
-    }
-}
-
 fn add_and_copy(
     segment: &mut SegmentRepair,
     batches: Vec<Entry>,
 ) -> Result<RepairStep, RepairError> {
     segment.add(batches)?;
     segment.copy()
-}
-
-fn batch_bytes(response: &RepairResponse) -> u64 {
-    if let RepairResponse::Batches { batches, .. } = response { batches.len() as u64 } else { 0 }
 }
 
 /// Returns a callback for the spill thread, and the future of its result.
