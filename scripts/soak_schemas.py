@@ -99,7 +99,9 @@ class SchemaLoad:
 
     def decodes(self, cluster: OperatedCluster, topic: str) -> bool:
         """Returns false after an error that may pass. A wrong value ends the run."""
-        code, output, _ = cluster.attempt("consume", topic, "--output=json")
+        registry = cluster.registries[cluster.brokers[len(self.schemas) % len(cluster.brokers)]]
+        code, output, _ = cluster.attempt("consume", topic, "--output=json",
+                                          f"--schema-registry=http://{registry}")
         records = [json.loads(line) for line in output.splitlines()]
         failed = {each["key"] for each in records if each.get("value_error")}
         for record in records:
