@@ -12,3 +12,4 @@ mod mirror_commands;
 mod quickstart;
 mod released_formats;
 mod scram_users;
+mod wrong_guesses;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chrono::{
     DateTime, Days, FixedOffset, Local, MappedLocalTime, NaiveDate, NaiveDateTime, NaiveTime,
-    TimeDelta, TimeZone,
+    TimeDelta, TimeZone, Utc,
 };
 
 /// The accepted forms of a position, for `--help` and for parse errors.
@@ -13,6 +13,8 @@ pub(crate) const FORMS: &str = "start, end, an offset, -N for N records before t
                                 2026-12-22T12:00+01:00";
 /// A Unix time after `@` is in milliseconds from this value up, and in seconds below it.
 const UNIX_MS_MIN: i64 = 100_000_000_000;
+/// The start of 2010. Kafka is younger, so a smaller number is not meant as a Unix time.
+const UNIX_SECONDS_MIN: i64 = 1_262_304_000;
 
 /// A position that resolves to an offset in each partition of a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,8 +52,28 @@ pub fn local_time(timestamp_ms: i64) -> String {
     time.map_or_else(|| timestamp_ms.to_string(), |time| show_time(&time.with_timezone(&Local)))
 }
 
+/// Returns how to write the time that a bare number may stand for: a Unix time in any unit, or a
+/// date such as 20261222. The time must lie between 2010 and next year.
+pub(crate) fn as_time(number: i64, now: DateTime<Utc>) -> Option<String> {
+    let plausible = UNIX_SECONDS_MIN..(now + TimeDelta::days(366)).timestamp();
+    if let Ok(date) = NaiveDate::parse_from_str(&format!("{number:08}"), "%Y%m%d")
+        && plausible.contains(&date.and_time(NaiveTime::MIN).and_utc().timestamp())
+    {
+        return Some(date.to_string());
+    }
+    let mut units = [1, 1000, 1_000_000, 1_000_000_000].into_iter();
+    let per_second = units.find(|per_second| plausible.contains(&(number / per_second)))?;
+    Some(format!("@{}", number / (per_second / 1000).max(1)))
+}
+
 fn read<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<Position, String> {
     let text = text.trim();
+    tidelog_base::reject_ambiguous_unit(text)?;
+    if text.starts_with('+') {
+        return Err("no position counts forward: write the offset itself. `tidelog group \
+                    describe` shows a group's offsets"
+            .to_owned());
+    }
     if let Some(count @ 0..) = text.strip_prefix('-').and_then(|it| it.parse::<i64>().ok()) {
         return Ok(Position::BeforeEnd(count));
     }
@@ -73,6 +95,9 @@ fn read_time<Z: TimeZone>(
     now: &DateTime<Z>,
 ) -> Result<Option<DateTime<FixedOffset>>, String> {
     if let Some(number) = text.strip_prefix('@').and_then(|number| number.parse::<i64>().ok()) {
+        if number >= UNIX_MS_MIN * 1000 {
+            return Err("expected seconds or milliseconds since 1970 after @".to_owned());
+        }
         let milliseconds = if number < UNIX_MS_MIN { number.saturating_mul(1000) } else { number };
         return Ok(DateTime::from_timestamp_millis(milliseconds).map(|time| time.fixed_offset()));
     }
@@ -184,6 +209,23 @@ mod tests {
             ("@1766404800123", time("2025-12-22T12:00:00.123+00:00")),
         ] {
             assert_eq!(read(text, &now()), Ok(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_a_number_near_the_present_may_be_a_time() {
+        for (number, expected) in [
+            (1_766_404_800, Some("@1766404800")),
+            (1_766_404_800_123, Some("@1766404800123")),
+            (1_766_404_800_123_456_789, Some("@1766404800123")),
+            (20_261_222, Some("2026-12-22")),
+            (202_611, None),
+            (1_000_000_000, None),
+            (9_999_999_999_999, None),
+            (i32::MAX.into(), None),
+            (i64::MAX, None),
+        ] {
+            assert_eq!(as_time(number, now().to_utc()).as_deref(), expected, "{number}");
         }
     }
 

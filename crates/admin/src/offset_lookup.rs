@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use chrono::Utc;
 use futures_util::future::join_all;
 use kafka_protocol::messages::{BrokerId, ListOffsetsRequest, ListOffsetsResponse};
 use tidelog_client::{
@@ -13,7 +14,7 @@ use tidelog_types::ErrorCode;
 use crate::{
     command_error::{Exit, Failure, STORAGE_ERROR_TEXT},
     connection_errors::{STORAGE_ERROR_TIMEOUT, no_leader},
-    offset_argument::Position,
+    offset_argument::{Position, as_time},
 };
 
 /// The first ListOffsets version with an isolation level.
@@ -88,12 +89,19 @@ pub(crate) async fn available_ranges(
 /// Resolves a position to an offset in each partition.
 ///
 /// # Errors
-/// As [`offset_ranges`].
+/// As [`offset_ranges`], or if an offset that no partition has reached looks like a time.
 pub async fn resolve(
     cluster: &mut Cluster,
     ranges: &BTreeMap<Partition, OffsetRange>,
     position: Position,
 ) -> Result<Offsets, Failure> {
+    if let Position::Offset(number) = position
+        && ranges.values().all(|range| range.end < number)
+        && let Some(time) = as_time(number, Utc::now())
+    {
+        let why = format!("no partition has reached offset {number}; for a time, write {time}");
+        return Err(Failure::new(Exit::Usage, why));
+    }
     let by_time = match position {
         Position::Time(time) => {
             let partitions: Vec<Partition> = ranges.keys().cloned().collect();
@@ -305,7 +313,6 @@ pub fn select_partitions(
 
 #[cfg(test)]
 mod tests {
-    use chrono::Utc;
     use kafka_protocol::messages::ApiKey;
     use tidelog_client::request_builders::METADATA_VERSION;
 

@@ -10,6 +10,7 @@ const DURATION_MAX: Duration = Duration::from_hours(100 * 365 * 24);
 /// # Errors
 /// If the text is not a duration, or is 2^64 seconds or more.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    reject_ambiguous_unit(text)?;
     let duration = sum_of_terms(text).or_else(|| scaled_number(text));
     let expected = || "expected a duration such as 500ms, 30s or 1h30m".to_owned();
     Ok(duration.ok_or_else(expected)?.min(DURATION_MAX))
@@ -23,6 +24,17 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     let timeout = parse_duration(text)?;
     let allowed = Duration::from_millis(1)..=Duration::from_hours(24);
     allowed.contains(&timeout).then_some(timeout).ok_or_else(|| "expected 1ms to 24h".to_owned())
+}
+
+/// Rejects the unit `M`, which some tools read as minutes and others as months.
+///
+/// # Errors
+/// If the text has that unit.
+pub fn reject_ambiguous_unit(text: &str) -> Result<(), String> {
+    match text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "M") {
+        true => Err("the time unit M is ambiguous: write min or months".to_owned()),
+        false => Ok(()),
+    }
 }
 
 /// `humantime` panics if its sum reaches 2^64 seconds, so it gets one number and unit at a time.

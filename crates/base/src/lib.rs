@@ -15,7 +15,7 @@ pub mod open_files;
 pub mod thread_priority;
 
 pub use backoff::Backoff;
-pub use duration::{parse_duration, parse_timeout};
+pub use duration::{parse_duration, parse_timeout, reject_ambiguous_unit};
 pub use last_rejection::LastRejection;
 pub use log_throttle::{ClientLog, LogThrottle, RepeatFilter};
 pub use mutex::lock;

@@ -7,11 +7,18 @@ use tidelog_admin::{
 };
 use tidelog_client::{ClientConfig, ClientSecurity, Cluster, RetryPolicy, operator_socket};
 
-use crate::{common_args::BrokerArgs, connection_flags};
+use crate::{common_args::BrokerArgs, connection_flags, prompt};
 
-/// Connects with the timeouts and the retry policy of the commands.
+/// Connects to the cluster that the command's tips and confirmations then name.
 pub(crate) async fn connect(args: &BrokerArgs) -> Result<Cluster, Failure> {
     connection_flags::remember(args);
+    let cluster = open(args).await?;
+    prompt::set_target(&format!("Cluster {}", cluster.server));
+    Ok(cluster)
+}
+
+/// Connects with the timeouts and the retry policy of the commands.
+pub(crate) async fn open(args: &BrokerArgs) -> Result<Cluster, Failure> {
     let config = ClientConfig {
         client_id: "tidelog-cli".to_owned(),
         connect_timeout: args.timeout.min(ClientConfig::default().connect_timeout),

@@ -1,48 +1,67 @@
-//! Adds this run's connection flags to the commands in the tip of an error.
+//! Adds this run's connection flags to the commands that it suggests.
 
-use std::{env, ffi::OsStr, sync::OnceLock};
+use std::{env, sync::OnceLock};
 
 use tidelog_admin::{command_error::Failure, status::report::DEFAULT_SERVER, text::printable};
 
-use crate::{common_args::BrokerArgs, status::render::with_connection_flags};
+use crate::{common_args::BrokerArgs, profile, status::render::with_connection_flags};
 
 /// The commands that connect to no broker, and the one that a tip suggests to another user.
 const UNCHANGED: [&str; 3] = ["tidelog wal ", "tidelog raft lead-alone", "tidelog acl why"];
+/// How a broker introduces a command for a mirror's source, which is another cluster.
+const AT_SOURCE: &str = "at the source with `";
 
 /// The flags of the first connection. A process runs one command.
 static FLAGS: OnceLock<BrokerArgs> = OnceLock::new();
 
-/// Records the flags, except for those that a pasted command gets from the environment too.
+/// Records the flags of the first connection.
 pub(crate) fn remember(args: &BrokerArgs) {
-    let is_set = |name, value: &OsStr| env::var_os(name).is_some_and(|set| set == value);
-    let mut args = args.clone();
-    if is_set("TIDELOG_BOOTSTRAP_SERVERS", args.bootstrap_servers.join(",").as_ref()) {
-        args.bootstrap_servers = vec![DEFAULT_SERVER.to_owned()];
-    }
-    args.command_config.take_if(|path| is_set("TIDELOG_COMMAND_CONFIG", path.as_os_str()));
-    FLAGS.get_or_init(|| args);
+    FLAGS.get_or_init(|| args.clone());
+}
+
+/// Returns the brokers that a suggested command must name.
+pub(crate) fn servers_to_name(args: &BrokerArgs) -> &[String] {
+    let servers = &args.bootstrap_servers[..];
+    if servers == [DEFAULT_SERVER] && are_implied(servers) { &[] } else { servers }
+}
+
+/// Returns whether a command without flags would connect to these brokers.
+fn are_implied(servers: &[String]) -> bool {
+    let exported = env::var("TIDELOG_BOOTSTRAP_SERVERS");
+    servers.join(",") == exported.as_deref().unwrap_or(DEFAULT_SERVER) && !profile::is_implied()
+}
+
+/// Makes the commands in backticks reach the same cluster.
+pub(crate) fn for_this_cluster(text: &str) -> String {
+    FLAGS.get().map_or_else(|| text.to_owned(), |args| add_to_commands(text, args))
 }
 
 /// Makes the commands in a failure's tip reach the same cluster.
 pub(crate) fn add_to_tip(mut failure: Failure) -> Failure {
-    if let (Failure::Message { tip: Some(tip), .. }, Some(args)) = (&mut failure, FLAGS.get()) {
-        *tip = add_to_commands(tip, args);
+    if let Failure::Message { tip: Some(tip), .. } = &mut failure {
+        *tip = for_this_cluster(tip);
     }
     failure
 }
 
-fn add_to_commands(mut rest: &str, args: &BrokerArgs) -> String {
+/// Adds the flags to the commands in backticks, except for those that the environment supplies.
+pub(crate) fn add_to_commands(mut rest: &str, args: &BrokerArgs) -> String {
+    let exported = env::var_os("TIDELOG_COMMAND_CONFIG");
     let mut text = String::new();
     while let Some(backtick) = rest.find("`tidelog ") {
         let (before, from_command) = rest.split_at(backtick + 1);
         let Some(length) = command_length(from_command) else { break };
         let (command, after) = from_command.split_at(length);
         let mut args = args.clone();
-        if command.starts_with("tidelog raft status -b ") {
-            args.bootstrap_servers = vec![DEFAULT_SERVER.to_owned()];
+        args.command_config.take_if(|path| exported.as_deref() == Some(path.as_os_str()));
+        if command.starts_with("tidelog raft status -b ") || are_implied(&args.bootstrap_servers) {
+            args.bootstrap_servers.clear();
         }
         text += before;
-        match command.ends_with(" --help") || UNCHANGED.iter().any(|it| command.starts_with(it)) {
+        let is_unchanged = before.ends_with(AT_SOURCE)
+            || command.ends_with(" --help")
+            || UNCHANGED.iter().any(|it| command.starts_with(it));
+        match is_unchanged {
             true => text += command,
             false => text += &printable(&with_connection_flags(command, &args)),
         }
@@ -79,6 +98,7 @@ mod tests {
             r"it's `tidelog group describe 'a'\''`b'FLAGS`",
             "`tidelog wal verify`, `tidelog acl why`, `tidelog cluster --help`, `tidelog`",
             "`tidelog status",
+            "delete them at the source with `tidelog topic trim`",
         ] {
             let text = add_to_commands(&expected.replace("FLAGS", ""), &args);
             assert_eq!(text, expected.replace("FLAGS", " -b a:1 --command-config c"));

@@ -22,6 +22,7 @@
 
 mod acl;
 mod backup;
+mod client_file;
 mod cluster;
 mod cluster_connection;
 mod common_args;
@@ -29,6 +30,7 @@ mod config;
 mod connection_flags;
 mod consume;
 mod group;
+mod ignored_inputs;
 mod json_preview;
 mod lazy_args;
 mod loss;
@@ -53,6 +55,7 @@ mod watch;
 
 use std::{
     io::{self, Write as _},
+    path::{self, Path},
     process::ExitCode,
 };
 
@@ -63,6 +66,7 @@ pub use self::{
     common_args::{BrokerArgs, ClientCommand, Output},
     config::BrokerConfigCommand,
     consume::write_batch_json,
+    ignored_inputs::Invocation,
     lazy_args::LazyArgs,
     profile::{NODE_FILE, ProfileFlags, profile_flags},
 };
@@ -98,12 +102,14 @@ fn run_to_exit_code(command: impl Future<Output = Result<(), Failure>>) -> ExitC
     }
 }
 
-/// Asks the user to confirm an irreversible change. If the user declines or there is no terminal,
-/// prints `unchanged` as the error message.
+/// Asks the user to confirm an irreversible change of a data directory. If the user declines or
+/// there is no terminal, prints `unchanged` as the error message.
 ///
 /// # Errors
 /// Returns the exit code if the change was not confirmed.
-pub fn confirm(question: &str, unchanged: &str) -> Result<(), ExitCode> {
+pub fn confirm(dir: &Path, question: &str, unchanged: &str) -> Result<(), ExitCode> {
+    let absolute = path::absolute(dir);
+    prompt::set_target(&format!("Data directory {}", absolute.as_deref().unwrap_or(dir).display()));
     prompt::confirm(question, unchanged).map_err(|failure| {
         let _ = write!(io::stderr(), "{failure}");
         ExitCode::from(failure.exit_code())

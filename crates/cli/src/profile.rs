@@ -8,6 +8,7 @@ use std::{
     os::unix::fs::OpenOptionsExt as _,
     path::{self, PathBuf},
     process,
+    sync::OnceLock,
 };
 
 use clap::{ArgMatches, Args, Command, Subcommand, parser::ValueSource};
@@ -31,6 +32,9 @@ use crate::{
 /// The variable with which the container image names a file. The node writes there how the
 /// commands in its container reach it.
 pub const NODE_FILE: &str = "TIDELOG_IMAGE_NODE_FILE";
+
+/// The profile that has supplied the brokers. A process runs one command.
+static APPLIED: OnceLock<String> = OnceLock::new();
 
 const EXAMPLES: &str = "\
 A command uses the first of these profiles that applies:
@@ -159,7 +163,6 @@ pub fn profile_flags(
         return named
             .map_or(Ok(ProfileFlags::default()), |_| Err(Failure::new(Exit::Usage, unused)));
     }
-    let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
     let has_typed_brokers = is_typed("bootstrap-servers") == Some(true);
     // The login of an exported or current profile must not go to another cluster.
     let exported = variable("TIDELOG_PROFILE").filter(|_| !has_typed_brokers);
@@ -181,6 +184,9 @@ pub fn profile_flags(
         return Ok(ProfileFlags { added, ..ProfileFlags::default() });
     };
     let profile = all.get(name)?.clone();
+    if !has_typed_brokers {
+        APPLIED.get_or_init(|| name.clone());
+    }
     let values = [
         ("bootstrap-servers", Some(profile.bootstrap_servers)),
         ("command-config", profile.command_config.map(|path| path.display().to_string())),
@@ -196,6 +202,22 @@ pub fn profile_flags(
         }
     }
     Ok(flags)
+}
+
+/// Returns the name of the profile that has supplied this command's brokers.
+pub(crate) fn applied() -> Option<&'static str> {
+    APPLIED.get().map(String::as_str)
+}
+
+/// Returns whether a command without flags would take its brokers from a profile.
+pub(crate) fn is_implied() -> bool {
+    variable("TIDELOG_PROFILE").is_some()
+        || variable("TIDELOG_BOOTSTRAP_SERVERS").is_none()
+            && Profiles::read().is_ok_and(|all| all.current.is_some())
+}
+
+fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 fn list(all: &Profiles, format: Output) -> Result<(), Failure> {

@@ -1,6 +1,9 @@
 //! The confirmation that a command needs before it changes the cluster.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::{
+    io::{self, IsTerminal as _, Write as _},
+    sync::Mutex,
+};
 
 use clap::Args;
 use rustix::{
@@ -11,8 +14,12 @@ use tidelog_admin::{
     command_error::{Exit, Failure},
     text::printable,
 };
+use tidelog_base::lock;
 
-use crate::output::note;
+use crate::{output::note, profile};
+
+/// What the command has connected to last. A process runs one command.
+static TARGET: Mutex<String> = Mutex::new(String::new());
 
 /// The flags of a command that previews a change before it makes it.
 #[derive(Debug, Clone, Copy, Args)]
@@ -42,19 +49,27 @@ impl ChangeArgs {
     }
 }
 
+/// Records the cluster, registry or data directory that confirmations name.
+pub(crate) fn set_target(target: &str) {
+    let profile = profile::applied().map(|name| format!(" (profile {name})"));
+    *lock(&TARGET) = target.to_owned() + &profile.unwrap_or_default();
+}
+
 /// Asks the user for confirmation, which is a line with only `y` or `yes`. Scripts pass `--yes`.
 ///
 /// # Errors
 /// Fails if the user declines or there is no terminal. `unchanged` becomes the error message.
 pub(crate) fn confirm(question: &str, unchanged: &str) -> Result<(), Failure> {
+    let question = format!("{}: {question}", lock(&TARGET));
     if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
         return Err(Failure::new(
             Exit::Usage,
             format!("{unchanged}: there is no terminal for the confirmation prompt"),
         )
+        .detail(&question)
         .tip("--yes skips the confirmation"));
     }
-    match read_reply(question) {
+    match read_reply(&question) {
         Ok(reply) if matches!(reply.to_ascii_lowercase().trim_ascii(), b"y" | b"yes") => Ok(()),
         Ok(_) => Err(Failure::new(Exit::Failed, unchanged)),
         Err(error) if error.kind() == io::ErrorKind::Interrupted => {

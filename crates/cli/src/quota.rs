@@ -164,6 +164,7 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
 }
 
 async fn set(args: &SetArgs) -> Result<(), Failure> {
+    args.entity.reject_misread_names()?;
     let entity = args.entity.parse()?;
     let values = [
         (QuotaKind::Produce, args.produce),
@@ -276,6 +277,20 @@ fn format_bytes(bytes: f64) -> String {
 }
 
 impl EntityArgs {
+    /// Rejects the names that a broker would take literally, so that the quota limits no client.
+    fn reject_misread_names(&self) -> Result<(), Failure> {
+        for (flag, name) in [("user", &self.user), ("client-id", &self.client_id)] {
+            if let Some(name @ ("*" | DEFAULT)) = name.as_deref() {
+                let why = format!("--{flag} {name} would match only that very name");
+                return Err(Failure::new(Exit::Usage, why).tip(format!("use --default-{flag}")));
+            }
+        }
+        match self.user.as_ref().is_some_and(|name| name.starts_with("User:")) {
+            true => Err(Failure::new(Exit::Usage, "--user: expected the name without User:")),
+            false => Ok(()),
+        }
+    }
+
     fn parse(&self) -> Result<QuotaEntity, Failure> {
         let ip = self.ip.map(|address| address.to_string());
         let components = [

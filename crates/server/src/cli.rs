@@ -2,23 +2,19 @@
 
 use std::{
     env,
-    ffi::{OsStr, OsString},
+    ffi::OsString,
     io::{self, Write as _},
-    path::{Path, PathBuf},
+    path::PathBuf,
     process,
 };
 
-use clap::{
-    Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand,
-    error::{ContextKind, ContextValue, ErrorKind},
-};
-use tidelog_admin::config::units::parse_setting;
+use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use tidelog_admin::{command_error::Failure, config::units::parse_setting};
 use tidelog_bench::BenchArgs;
-use tidelog_cli::{BrokerConfigCommand, ClientCommand, LazyArgs, profile_flags};
+use tidelog_cli::{BrokerConfigCommand, ClientCommand, Invocation, LazyArgs, profile_flags};
 
 use crate::{
     dev::DevArgs,
-    rpk_habits,
     settings::{Diagnostic, Origin, RawSetting, key_prefix},
     tools::{
         accept_loss::AcceptLoss,
@@ -29,6 +25,7 @@ use crate::{
         segment_dump::Dump,
         truncated_records::Truncated,
     },
+    usage,
 };
 
 /// A Kafka-compatible streaming broker: an acknowledged record is on disk.
@@ -191,61 +188,58 @@ impl Cli {
     /// Parses the command line, with the flags of its profile. On failure, prints the error and
     /// exits.
     pub fn read() -> Cli {
-        let (mut arguments, mut root) = (Vec::from_iter(env::args_os()), Cli::command());
-        let parsed = root.try_get_matches_from_mut(&arguments);
-        let parsed = parsed.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
-        let (cli, matches) = parsed.unwrap_or_else(|error| add_tip(error, &arguments).exit());
-        let (mut command, mut matches) = (&mut root, &matches);
-        while let Some((name, inner)) = matches.subcommand() {
-            command = command.find_subcommand_mut(name).expect("a parsed subcommand must exist");
-            matches = inner;
-        }
-        let flags =
-            profile_flags(command, matches, cli.profile.as_deref()).unwrap_or_else(|failure| {
-                let _ = write!(io::stderr(), "{failure}");
-                process::exit(failure.exit_code().into())
-            });
-        if flags.added.is_empty() {
-            return cli;
-        }
+        // Help for a pipe is not wrapped, so that `grep` finds a flag's whole description.
+        let mut root = Cli::command().term_width(0);
+        let mut arguments = Vec::from_iter(env::args_os());
+        let (cli, typed) = parse(&mut root, &arguments);
+        let command = innermost_command(&mut root, &typed);
+        let flags = or_exit(profile_flags(command, innermost(&typed), cli.profile.as_deref()));
         *command = std::mem::take(command).mut_args(|flag| match flag.get_long() {
             Some(long) if flags.without_variable.contains(&long) => flag.env(None),
             _ => flag,
         });
         let operands = arguments.iter().position(|it| it == "--").unwrap_or(arguments.len());
-        arguments.splice(operands..operands, flags.added.into_iter().map(OsString::from));
-        Cli::from_arg_matches(&root.get_matches_from(arguments)).unwrap_or_else(|it| it.exit())
+        let (cli, effective) = if flags.added.is_empty() {
+            (cli, typed.clone())
+        } else {
+            arguments.splice(operands..operands, flags.added.into_iter().map(OsString::from));
+            parse(&mut root, &arguments)
+        };
+        let invocation = Invocation {
+            name: typed.subcommand_name().unwrap_or_default(),
+            command: innermost_command(&mut root, &typed),
+            typed: innermost(&typed),
+            effective: innermost(&effective),
+        };
+        or_exit(invocation.check());
+        cli
     }
 }
 
-/// Adds a tip to common usage errors: a habit from `rpk`, an option before its subcommand, and a
-/// directory without `--data-dir`.
-fn add_tip(mut error: clap::Error, arguments: &[impl AsRef<OsStr>]) -> clap::Error {
-    let words = arguments.iter().skip(1).map(|it| it.as_ref().to_string_lossy().into_owned());
-    let unknown = error.get(ContextKind::InvalidArg).map(ToString::to_string);
-    let habit = rpk_habits::tip(&Vec::from_iter(words), unknown.as_deref());
-    if habit.is_some() {
-        error.remove(ContextKind::SuggestedSubcommand);
-        error.remove(ContextKind::SuggestedArg);
-    }
-    let tip = match (error.kind(), error.get(ContextKind::InvalidArg)) {
-        (ErrorKind::ArgumentConflict, _) if error.get(ContextKind::InvalidSubcommand).is_some() => {
-            Some(
-                "a command's options go after it: tidelog raft status --data-dir DIRECTORY"
-                    .to_owned(),
-            )
-        }
-        (ErrorKind::UnknownArgument, Some(ContextValue::String(given)))
-            if Path::new(given).is_dir() =>
-        {
-            Some(format!("to use this path as the data directory, pass --data-dir {given}"))
-        }
-        _ => None,
-    };
-    if let Some(tip) = habit.or(tip) {
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-    }
-    error
+fn parse(root: &mut clap::Command, arguments: &[OsString]) -> (Cli, ArgMatches) {
+    let parsed = root.try_get_matches_from_mut(arguments);
+    let parsed = parsed.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
+    parsed.unwrap_or_else(|error| usage::improve(error, Cli::command(), arguments).exit())
+}
+
+fn innermost(matches: &ArgMatches) -> &ArgMatches {
+    matches.subcommand().map_or(matches, |(_, inner)| innermost(inner))
+}
+
+fn innermost_command<'a>(
+    outer: &'a mut clap::Command,
+    matches: &ArgMatches,
+) -> &'a mut clap::Command {
+    let Some((name, matches)) = matches.subcommand() else { return outer };
+    let inner = outer.find_subcommand_mut(name).expect("a parsed subcommand must exist");
+    innermost_command(inner, matches)
+}
+
+fn or_exit<T>(result: Result<T, Failure>) -> T {
+    result.unwrap_or_else(|failure| {
+        let _ = write!(io::stderr(), "{failure}");
+        process::exit(failure.exit_code().into())
+    })
 }
 
 impl ServeArgs {
@@ -368,35 +362,6 @@ mod tests {
         }
     }
 
-    fn usage_error<'a>(line: impl IntoIterator<Item = &'a str>) -> String {
-        let line = Vec::from_iter(line);
-        add_tip(Cli::try_parse_from(&line).expect_err("an invalid line"), &line).to_string()
-    }
-
-    #[test]
-    fn a_habit_from_rpk_gets_a_tip_with_our_command() {
-        for (line, ours) in [
-            ("tidelog topic consume orders", "use `tidelog consume TOPIC`"),
-            ("tidelog cluster health", "use `tidelog status`"),
-            ("tidelog group seek g --to start", "use `tidelog group reset GROUP --to POSITION`"),
-            ("tidelog topic list --brokers a:1", "use -b HOST:PORT"),
-            ("tidelog topic list --brokers=a:1", "use -b HOST:PORT"),
-        ] {
-            let said = usage_error(line.split(' '));
-            assert!(said.contains(ours) && said.matches("tip:").count() == 1, "{said}");
-        }
-    }
-
-    #[test]
-    fn an_option_before_its_command_gets_a_tip() {
-        let line = ["tidelog", "--data-dir", "d", "raft", "status"];
-        let said = usage_error(line);
-        assert!(said.contains("tip: a command's options go after it: tidelog raft"), "{said}");
-        let line = ["tidelog", "status", "-w", "-o", "json"];
-        let said = usage_error(line);
-        assert!(!said.contains("tip:"), "{said}");
-    }
-
     #[test]
     fn wait_takes_the_next_word_only_where_that_is_no_operand() {
         for line in
@@ -404,18 +369,6 @@ mod tests {
         {
             let parsed = Cli::try_parse_from(["tidelog"].into_iter().chain(line.split(' ')));
             assert!(parsed.is_ok(), "{line}: {parsed:?}");
-        }
-    }
-
-    #[test]
-    fn a_directory_without_its_flag_gets_a_tip() {
-        for command in [["wal", "inspect"], ["raft", "status"]] {
-            let line = ["tidelog"].into_iter().chain(command).chain(["/"]);
-            let said = usage_error(line);
-            assert!(
-                said.contains("tip: to use this path as the data directory, pass --data-dir /"),
-                "{said}"
-            );
         }
     }
 

@@ -7,11 +7,11 @@ mod dev;
 mod mirror_source;
 mod monitoring;
 mod remote_store;
-mod rpk_habits;
 mod runtime;
 mod schema_registry;
 mod settings;
 mod tools;
+mod usage;
 
 use std::{
     io::{self, Write as _},

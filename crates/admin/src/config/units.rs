@@ -58,9 +58,7 @@ fn to_number(key: &str, value: &str) -> Result<Option<u128>, String> {
         None => Ok(None),
         Some(Quantity::Bytes) => Ok(Some(parse_bytes(value)? as u128)),
         Some(Quantity::Time((unit, milliseconds))) => {
-            if value.split(|it: char| !it.is_alphabetic()).any(|unit| unit == "M") {
-                return Err("the time unit M is ambiguous: write min or months".to_owned());
-            }
+            tidelog_base::reject_ambiguous_unit(value)?;
             let expected = |_| "expected a number, or a time such as 500ms, 12h or 7d";
             let time = tidelog_base::parse_duration(value).map_err(expected)?.as_nanos();
             match u128::from(milliseconds) * 1_000_000 {

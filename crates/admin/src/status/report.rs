@@ -195,7 +195,7 @@ pub fn label(severity: Severity) -> &'static str {
 /// Makes a suggested command reach the same cluster. Those for a data directory connect to none.
 pub fn add_flags(command: &str, servers: &[String], command_config: Option<&Path>) -> String {
     let mut flags = String::new();
-    if servers != [DEFAULT_SERVER] {
+    if !servers.is_empty() {
         let servers = Vec::from_iter(servers.iter().map(|it| shell_word(it)));
         flags += &format!(" -b {}", servers.join(","));
     }
@@ -265,7 +265,7 @@ mod tests {
             groups: Vec::new(),
             unchecked: Vec::new(),
         };
-        let json = status.to_json(&[DEFAULT_SERVER.to_owned()], None);
+        let json = status.to_json(&[], None);
         for (pointer, expected) in [
             ("/well", json!(false)),
             ("/problems", json!(["1 partition without a leader: t-0"])),

@@ -27,6 +27,7 @@ const DELETIONS_MAX: usize = 400;
 
 pub(super) async fn add(args: &AddArgs) -> Result<(), Failure> {
     let acls = args.acls.to_acls()?;
+    args.acls.selection.check_literal_names()?;
     let cluster = connect(&args.brokers).await?;
     let creations = acls.iter().map(acl_messages::to_creation).collect();
     let request = CreateAclsRequest::default().with_creations(creations);
@@ -178,6 +179,22 @@ pub(super) fn check_applies(operation: AclOperation, to: ResourceType) -> Result
 }
 
 impl Selection {
+    /// Finds names that look like a pattern or a list. Their ACLs, above all denials, would match
+    /// nothing. No topic can have such a name, but a group or a user can.
+    fn check_literal_names(&self) -> Result<(), Failure> {
+        const TIP: &str = "repeat the flag for each name; --prefix matches a resource's beginning";
+        let is_doubtful = |name: &&String| *name != WILDCARD && name.contains(['*', ',']);
+        if let Some(name) = self.topics.iter().find(is_doubtful) {
+            return Err(Failure::new(Exit::Usage, format!("no topic can be named {name}")).tip(TIP));
+        }
+        // A certificate's subject has commas.
+        let users = self.users.iter().filter(|name| !name.contains('='));
+        for name in users.chain(&self.groups).chain(&self.transactional_ids).filter(is_doubtful) {
+            output::note(&format!("warning: {} is one literal name; {TIP}", printable(name)));
+        }
+        Ok(())
+    }
+
     /// Returns a filter for each pair of a principal and a resource.
     fn to_filters(&self, pattern: impl Fn(Resource<'_>) -> PatternFilter) -> Vec<AclFilter> {
         let mut filters = Vec::new();

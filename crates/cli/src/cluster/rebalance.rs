@@ -10,6 +10,7 @@ use tidelog_balancer::Goal;
 use crate::{
     cluster_connection::connect,
     common_args::{BrokerArgs, Output},
+    connection_flags::for_this_cluster,
     prompt::ChangeArgs,
     reassignment::{ReassignArgs, execute, proposal::Proposal},
 };
@@ -49,10 +50,10 @@ pub(super) async fn run(args: &RebalanceArgs) -> Result<(), Failure> {
     let down = snapshot.layout.brokers.iter().find(|broker| !broker.is_alive);
     let unchanged = match down.map(|broker| broker.id) {
         None => "nothing to move: the cluster is balanced".to_owned(),
-        Some(id) => format!(
+        Some(id) => for_this_cluster(&format!(
             "nothing to move while node {id} is down; if it won't return, run `tidelog cluster \
              remove {id}`"
-        ),
+        )),
     };
     let proposal = Proposal::new(snapshot, Goal::Balanced, scope);
     execute::propose(&mut cluster, &proposal, (&args.reassign, args.change), &unchanged).await

@@ -25,6 +25,7 @@ use tidelog_types::{BrokerId, ErrorCode};
 use crate::{
     cluster_connection::{collect, connect},
     common_args::{BrokerArgs, Output},
+    connection_flags::for_this_cluster,
     output,
     prompt::ChangeArgs,
     reassignment::{
@@ -225,8 +226,9 @@ async fn decommission(
     let start = async |cluster: &mut Cluster| configs::alter(cluster, &change).await;
     throttle::start_with(cluster, proposal, args.throttle, start).await?;
     if args.no_wait {
+        let command = for_this_cluster("`tidelog cluster moves`");
         return output::text(&format!(
-            "started to remove node {node}; `tidelog cluster moves` shows the progress\n"
+            "started to remove node {node}; {command} shows the progress\n"
         ));
     }
     let skipped = proposal.plan.skipped.iter().map(|it| (it.topic.clone(), it.partition));
@@ -352,9 +354,8 @@ async fn cancel(
     let moves = Snapshot::read(cluster).await?.moves_off(node);
     execute::cancel(cluster, &moves).await?;
     throttle::remove_if_idle(cluster, has_decommission).await?;
-    output::text(&format!(
-        "node {node} stays; `tidelog cluster rebalance` moves replicas back to it\n"
-    ))
+    let command = for_this_cluster("`tidelog cluster rebalance`");
+    output::text(&format!("node {node} stays; {command} moves replicas back to it\n"))
 }
 
 #[cfg(test)]

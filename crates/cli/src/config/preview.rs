@@ -7,6 +7,7 @@ use tidelog_admin::{
 };
 
 use crate::{
+    connection_flags::for_this_cluster,
     json_preview,
     output::{self, Align, format_table},
 };
@@ -32,6 +33,7 @@ pub(crate) fn print_preview(preview: &Preview) -> Result<(), Failure> {
         output::text(&format_table(&columns, preview.rows.iter().map(row)))?;
     }
     for (warning, names) in &preview.warnings {
+        let warning = for_this_cluster(warning);
         let kind = format!("{}{}", preview.kind, if names.len() == 1 { "" } else { "s" });
         output::note(&printable(&format!("warning: {kind} {}: {warning}", show_names(names))));
     }

@@ -74,6 +74,12 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Token>, String> {
     Ok(tokens)
 }
 
+/// Returns whether a template has a word but no placeholder, like `json` or `{{.Value}}`. A single
+/// mark for each record, like `x\n`, is a way to count records.
+pub(super) fn is_only_words(tokens: &[Token]) -> bool {
+    matches!(tokens, [Token::Text(text)] if text.matches(char::is_alphabetic).count() > 1)
+}
+
 fn placeholder(name: char) -> Option<Token> {
     Some(match name {
         's' | 'v' => Token::Value,

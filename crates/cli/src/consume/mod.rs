@@ -7,7 +7,8 @@ mod stable_offsets;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io, slice,
+    io::{self, IsTerminal as _},
+    slice,
 };
 
 use clap::{Args, ValueEnum};
@@ -62,13 +63,13 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub struct ConsumeArgs {
     /// The topics
-    #[arg(value_name = "TOPIC", required = true)]
+    #[arg(value_name = "TOPIC", required = true, value_parser = parse_topic)]
     pub topics: Vec<String>,
     /// Where to begin: start, end, an offset, -N for N records before the end, or a time
-    #[arg(long, value_name = "POSITION", default_value = "start",
-        value_parser = offset_argument::parse,
-          allow_hyphen_values = true)]
-    pub from: Position,
+    /// [default: start]
+    #[arg(long, value_name = "POSITION")]
+    #[arg(value_parser = offset_argument::parse, allow_hyphen_values = true)]
+    pub from: Option<Position>,
     /// Stop before this position, written as for --from; end is the current end offset
     #[arg(long, value_name = "POSITION", default_value = "end", conflicts_with = "follow")]
     #[arg(value_parser = offset_argument::parse, allow_hyphen_values = true)]
@@ -166,7 +167,12 @@ pub(crate) async fn run(args: &ConsumeArgs) -> Result<(), Failure> {
         result
     });
     join_all(readers).await.into_iter().collect::<Result<(), _>>()?;
-    printer.lock().await.note_suggestions();
+    let printer = printer.lock().await;
+    let has_printed = printer.remaining < args.max.unwrap_or(u64::MAX);
+    if !has_printed && args.max != Some(0) && !args.follow && io::stderr().is_terminal() {
+        note(args.empty_result());
+    }
+    printer.note_suggestions();
     Ok(())
 }
 
@@ -193,15 +199,41 @@ pub fn write_batch_json(
 impl ConsumeArgs {
     fn format(&self) -> Result<Format, Failure> {
         match (&self.format, self.output) {
-            (Some(format), _) => {
-                let pieces: Result<Vec<Token>, String> = format::parse(format);
-                let usage_error =
-                    |why| Failure::new(Exit::Usage, format!("--format {format:?}: {why}"));
-                Ok(Format::Text(pieces.map_err(usage_error)?))
-            }
+            (Some(template), _) => parse_template(template).map(Format::Text),
             (None, ConsumeOutput::Json) => Ok(Format::Json),
             (None, ConsumeOutput::Lines) => Ok(Format::line(self.key_separator.as_deref())),
         }
+    }
+
+    /// Says why the command has printed no record.
+    fn empty_result(&self) -> &'static str {
+        if !self.filter.is_empty() {
+            "no record in the range matches --filter"
+        } else if self.from.is_some() || self.until != Position::End {
+            "the range is empty; `tidelog topic describe TOPIC` shows which offsets exist"
+        } else if self.group.is_some() {
+            "the range is empty: the group has no records left to read; --follow waits for more"
+        } else {
+            "the range is empty: there are no records; --follow waits for new ones"
+        }
+    }
+}
+
+fn parse_template(template: &str) -> Result<Vec<Token>, Failure> {
+    let invalid = |why: &str| Failure::new(Exit::Usage, format!("--format {template:?}: {why}"));
+    let tokens = format::parse(template).map_err(|why| invalid(&why))?;
+    if format::is_only_words(&tokens) {
+        return Err(invalid("it has no placeholder, so it would print nothing of the records")
+            .tip("-o json prints JSON, and --format '%k %s\\n' prints keys and values"));
+    }
+    Ok(tokens)
+}
+
+/// Rejects a template in place of a topic. In kcat and rpk, `-f` takes a template.
+fn parse_topic(text: &str) -> Result<String, &'static str> {
+    match text.contains('%') {
+        true => Err("a template goes after --format or -F; -f means --follow"),
+        false => Ok(text.to_owned()),
     }
 }
 
@@ -228,7 +260,14 @@ async fn open(
     };
     let ranges = offset_lookup::offset_ranges(&mut cluster, &partitions, isolation).await?;
     require_within_logs(&mut cluster, &committed, &ranges).await?;
-    let mut starts = offset_lookup::resolve(&mut cluster, &ranges, args.from).await?;
+    let from = args.from.unwrap_or(Position::Start);
+    let mut starts = offset_lookup::resolve(&mut cluster, &ranges, from).await?;
+    if args.from.is_some() && partitions.iter().any(|it| committed.contains_key(it)) {
+        note(&format!(
+            "warning: --from has no effect where the group has an offset in {topic}; `tidelog \
+             group reset` changes offsets"
+        ));
+    }
     for (partition, start) in &mut starts {
         let OffsetRange { start: first, end } = ranges[partition];
         *start = committed.get(partition).map_or(*start, |offset| *offset.clamp(&first, &end));

@@ -1,5 +1,6 @@
 //! `tidelog group reset`: shows the planned offsets, asks for confirmation, and commits them.
 
+use chrono::Utc;
 use serde_json::{Value, json};
 use tidelog_admin::{
     command_error::{Exit, Failure},
@@ -29,6 +30,7 @@ pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
     } else {
         output::text(&to_text(args, &moves))?;
     }
+    warn_if_out_of_range(args.to, &moves);
     if args.dry_run {
         return Ok(());
     }
@@ -42,6 +44,18 @@ pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
         output::text(&format!("reset the offsets of group {}\n", printable(&args.group)))?;
     }
     Ok(())
+}
+
+fn warn_if_out_of_range(position: Position, moves: &[OffsetChange]) {
+    match position {
+        Position::Offset(offset) if moves.iter().any(|moved| moved.to < offset) => output::note(
+            &format!("warning: a partition that ends before offset {offset} is reset to its end"),
+        ),
+        Position::Time(time) if time > Utc::now() => {
+            output::note("warning: this time is in the future");
+        }
+        _ => {}
+    }
 }
 
 fn to_json(args: &ResetArgs, moves: &[OffsetChange]) -> Value {

@@ -71,10 +71,10 @@ pub struct CreateArgs {
     /// The name of the mirror, and of its file NAME.properties
     pub name: String,
     /// Copy the topics whose whole name matches, also future ones
-    #[arg(long, value_name = "REGEX", default_value = ".*")]
+    #[arg(long, value_parser = parse_pattern, value_name = "REGEX", default_value = ".*")]
     pub topics: String,
     /// Leave out the topics whose whole name matches
-    #[arg(long, value_name = "REGEX")]
+    #[arg(long, value_parser = parse_pattern, value_name = "REGEX")]
     pub exclude: Option<String>,
     /// Also copy ACLs and quotas. The source's administrators can then grant rights in this cluster
     #[arg(long)]
@@ -100,10 +100,10 @@ pub struct AlterArgs {
     /// The mirror
     pub name: String,
     /// Copy the new topics whose whole name matches. Those that it has already stay
-    #[arg(long, value_name = "REGEX", group = "changes")]
+    #[arg(long, value_parser = parse_pattern, value_name = "REGEX", group = "changes")]
     pub topics: Option<String>,
     /// Leave out the new topics whose whole name matches; '' leaves out none
-    #[arg(long, value_name = "REGEX", group = "changes")]
+    #[arg(long, value_parser = parse_pattern, value_name = "REGEX", group = "changes")]
     pub exclude: Option<String>,
     /// Copy ACLs and quotas. The source's administrators can then grant rights in this cluster
     #[arg(long, group = "changes")]
@@ -150,7 +150,7 @@ pub struct VerifyArgs {
     /// The mirror
     pub name: String,
     /// Compare only the topics whose whole name matches
-    #[arg(long, value_name = "REGEX")]
+    #[arg(long, value_parser = parse_pattern, value_name = "REGEX")]
     pub topics: Option<String>,
     /// Compare no records, but wait until this group has stopped at the source and has its offsets
     #[arg(long, short, conflicts_with = "topics")]
@@ -172,7 +172,7 @@ pub struct PromoteArgs {
     /// The mirror
     pub name: String,
     /// Promote only the topics whose whole name matches, and keep copying the others
-    #[arg(long, value_name = "REGEX")]
+    #[arg(long, value_parser = parse_pattern, value_name = "REGEX")]
     pub topics: Option<String>,
     /// Don't wait for the source. Records that are not copied yet will be missing
     #[arg(long)]
@@ -202,6 +202,14 @@ pub struct DeleteArgs {
     /// The brokers.
     #[command(flatten)]
     pub brokers: BrokerArgs,
+}
+
+/// Rejects a list as MirrorMaker takes it, which would match no topic.
+fn parse_pattern(text: &str) -> Result<String, &'static str> {
+    match text.contains(',') && !text.contains(['{', '[']) {
+        true => Err("expected one regular expression: write a|b for a,b"),
+        false => Ok(text.to_owned()),
+    }
 }
 
 pub(crate) async fn run(command: &MirrorCommand) -> Result<(), Failure> {

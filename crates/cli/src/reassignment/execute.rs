@@ -26,6 +26,7 @@ use super::{
     throttle,
 };
 use crate::{
+    connection_flags::for_this_cluster,
     json_preview,
     output::{self, note},
     prompt::ChangeArgs,
@@ -52,7 +53,7 @@ impl ExitNote {
 
 impl Drop for ExitNote {
     fn drop(&mut self) {
-        self.0.iter().for_each(|text| note(text));
+        self.0.iter().for_each(|text| note(&for_this_cluster(text)));
     }
 }
 
@@ -127,7 +128,8 @@ pub(crate) async fn execute(
         let snapshot = Snapshot::poll(cluster, false).await?;
         elect_preferred(cluster, snapshot, &proposal.scope).await?;
         throttle::remove_if_idle(cluster, has_decommission).await?;
-        output::text(&format!("started {moves}; `tidelog cluster moves` shows the progress\n"))?;
+        let command = for_this_cluster("`tidelog cluster moves`");
+        output::text(&format!("started {moves}; {command} shows the progress\n"))?;
         return check_accepted(&rejected);
     }
     let followed = wait(cluster, Awaited::Replicas(targets), has_decommission).await;

@@ -13,6 +13,7 @@ use tidelog_admin::{
 use crate::{
     cluster_connection::{self, load_security},
     common_args::{BrokerArgs, Output},
+    connection_flags::servers_to_name,
     output,
     wait::WaitArgs,
     watch,
@@ -55,11 +56,9 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<(), Failure> {
     }
     let first_problem = |status: &Status| status.problems().next().map(|it| it.text.clone());
     let status = args.wait.until(check, first_problem).await?;
-    let BrokerArgs { bootstrap_servers, command_config, .. } = &args.brokers;
+    let (servers, file) = (servers_to_name(&args.brokers), args.brokers.command_config.as_deref());
     match args.output {
-        Output::Json => {
-            output::json(&status.to_json(bootstrap_servers, command_config.as_deref()))?
-        }
+        Output::Json => output::json(&status.to_json(servers, file))?,
         Output::Table => output::text(&render::to_text(&status, &args.brokers))?,
     }
     first_problem(&status).map_or(Ok(()), |_| Err(Failure::Silent(Exit::Unhealthy)))

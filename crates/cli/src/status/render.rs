@@ -18,6 +18,7 @@ use tidelog_protocol::node_report_tagged_field::{PeerAuthentication, PeerTlsStat
 
 use crate::{
     common_args::BrokerArgs,
+    connection_flags::{add_to_commands, servers_to_name},
     output::{self, Align, format_table},
 };
 
@@ -37,7 +38,7 @@ pub(super) fn to_text(status: &Status, brokers: &BrokerArgs) -> String {
     let findings = status.findings.iter().map(|finding| finding_text(finding, brokers));
     let sections =
         [headline, node_table(status), storage_table(status)].into_iter().chain(findings);
-    Vec::from_iter(sections.chain([summary(status)]).chain(lag_table(status))).join("\n")
+    Vec::from_iter(sections.chain([summary(status, brokers)]).chain(lag_table(status))).join("\n")
 }
 
 fn node_table(status: &Status) -> String {
@@ -76,13 +77,14 @@ fn storage_table(status: &Status) -> String {
     format_table(&columns, status.broker_rows().map(cells))
 }
 
-fn summary(status: &Status) -> String {
+fn summary(status: &Status, brokers: &BrokerArgs) -> String {
     let responding = status.broker_rows().filter(NodeRow::responds).count();
     let (topics, partitions) = status.topics_and_partitions();
     let mut text =
         format!("brokers  {responding} of {} responding\n", status.facts.cluster.brokers().count());
     if let Some(level) = status.level.filter(|level| level.finalized < level.supported) {
         let advice = "once all nodes are upgraded, run `tidelog cluster finalize-upgrade`";
+        let advice = add_to_commands(advice, brokers);
         text +=
             &labelled("level", &format!("{} of {}; {advice}", level.finalized, level.supported));
     }
@@ -134,14 +136,14 @@ fn lag_table(status: &Status) -> Option<String> {
 
 /// Makes a suggested command connect as this run did.
 pub(crate) fn with_connection_flags(command: &str, brokers: &BrokerArgs) -> String {
-    add_flags(command, &brokers.bootstrap_servers, brokers.command_config.as_deref())
+    add_flags(command, servers_to_name(brokers), brokers.command_config.as_deref())
 }
 
 fn finding_text(finding: &Finding, brokers: &BrokerArgs) -> String {
     let command = finding.command.iter().map(|it| printable(&with_connection_flags(it, brokers)));
     let command = String::from_iter(command.map(|command| format!("    run  {command}\n")));
     labelled(label(finding.severity), &finding.text)
-        + &labelled("    fix", &finding.remedy)
+        + &labelled("    fix", &add_to_commands(&finding.remedy, brokers))
         + &command
 }
 
@@ -280,6 +282,13 @@ mod tests {
         ] {
             assert_eq!(lag_summary(lags), expected);
         }
+    }
+
+    #[test]
+    fn a_command_in_a_remedy_names_the_cluster() {
+        let finding = Finding::problem("node_down", String::new(), "`tidelog cluster remove 3`");
+        let text = finding_text(&finding, &brokers(&["a:1"], None));
+        assert!(text.contains("`tidelog cluster remove 3 -b a:1`"), "{text}");
     }
 
     #[test]

@@ -103,7 +103,8 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     if !args.yes
-        && let Err(code) = tidelog_cli::confirm(confirmation_prompt(&losses), "nothing was changed")
+        && let Err(code) =
+            tidelog_cli::confirm(dir, confirmation_prompt(&losses), "nothing was changed")
     {
         return Ok(code);
     }
@@ -121,7 +122,7 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
 /// the records.
 fn abandon_wal(dir: &Path, is_confirmed: bool) -> anyhow::Result<ExitCode> {
     const PROMPT: &str = "Give up the records that were only in the write-ahead log?";
-    if !is_confirmed && let Err(code) = tidelog_cli::confirm(PROMPT, "nothing was changed") {
+    if !is_confirmed && let Err(code) = tidelog_cli::confirm(dir, PROMPT, "nothing was changed") {
         return Ok(code);
     }
     let fs: Arc<dyn FileSystem> = Arc::new(StdFileSystem);

@@ -91,7 +91,7 @@ pub fn run(args: &LeadAlone) -> anyhow::Result<ExitCode> {
     })?;
     if !args.yes
         && let Err(code) =
-            tidelog_cli::confirm("Continue without these nodes?", "nothing was changed")
+            tidelog_cli::confirm(dir, "Continue without these nodes?", "nothing was changed")
     {
         return Ok(code);
     }

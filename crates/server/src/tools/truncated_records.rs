@@ -79,8 +79,11 @@ pub fn run(args: &Truncated) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     if !args.yes
-        && let Err(code) =
-            tidelog_cli::confirm("Permanently delete these records?", "nothing was deleted")
+        && let Err(code) = tidelog_cli::confirm(
+            &args.place.data_dir,
+            "Permanently delete these records?",
+            "nothing was deleted",
+        )
     {
         return Ok(code);
     }
