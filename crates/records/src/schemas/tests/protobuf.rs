@@ -139,3 +139,9 @@ fn a_value_that_would_change_is_refused() {
         schema.assert_written_as(json, expected);
     }
 }
+
+#[test]
+fn a_descriptor_with_an_unknown_syntax_is_invalid() {
+    let why = Source("PROTOBUF", &[], "YghlZGl0aW9ucw==").decode(b"\0");
+    assert!(why.ends_with(r#"syntax "editions" is not proto2 or proto3"#), "{why}");
+}
