@@ -4,6 +4,9 @@ use std::{ops::Deref, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
+/// The name in [`Sides`] of the schema that a request submits.
+pub(crate) const NEW_SCHEMA: &str = "the new schema";
+
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Job {
     /// Returns the text to store and its fingerprint. A problem makes it invalid as a new schema.
@@ -82,6 +85,12 @@ impl Job {
             }
             Job::Compare { reader, .. } => reader,
         }
+    }
+}
+
+impl Sides {
+    pub fn is_writer_new(&self) -> bool {
+        self.writer == NEW_SCHEMA
     }
 }
 

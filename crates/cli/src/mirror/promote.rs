@@ -34,6 +34,12 @@ warning   If the source has allow.everyone.if.no.acl.found=true, a topic's first
           this ACL, allow those users to read the topic.
 ";
 
+const REGISTRY_WARNING: &str = "\
+warning   _schemas lacks a compatibility level that is set in the schema registry's
+          properties file; Tidelog's registry then uses BACKWARD. Before you move
+          to it, run `tidelog schema compare URL` with the old registry's URL.
+";
+
 const FORCE_WARNING: &str = "\
 warning   Records that are not copied yet will be missing.
           A transaction may survive in some of its partitions only.
@@ -175,6 +181,7 @@ fn preview(args: &PromoteArgs, promotion: &Promotion, mirror: &MirrorReport) -> 
             ),
         );
     }
+    text.extend(promotion.topics.iter().any(|it| it == "_schemas").then_some(REGISTRY_WARNING));
     text.extend(promotion.waits_for.iter().map(|reason| line("not ready", reason)));
     if args.force {
         text += &losses(mirror);

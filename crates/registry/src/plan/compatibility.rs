@@ -5,12 +5,11 @@ use serde_json::json;
 use super::{Planned, Planner, Stop, invalid, registration::Candidate, respond};
 use crate::{
     error::Code,
-    job::{Job, Sides},
+    job::{Job, NEW_SCHEMA, Sides},
     request::{Selector, Submission},
     state::Version,
 };
 
-const NEW_SCHEMA: &str = "the new schema";
 /// How many problems a response lists.
 const MESSAGES_MAX: usize = 20;
 

@@ -96,7 +96,10 @@ impl Comparison<'_> {
         let is_required = |field: &Field| field.label == Some("required");
         for (number, (field, oneof)) in own {
             let written = other.get(number);
-            if is_required(field) && !written.is_some_and(|it| is_required(it.0)) {
+            // Confluent lets a new schema make a required field optional.
+            let is_written =
+                written.is_some_and(|it| is_required(it.0) || self.sides.is_writer_new());
+            if is_required(field) && !is_written {
                 add(field, "FIELD_REQUIRED", format!("{reader} requires it, but {writer} doesn't"));
             } else if let Some((rule, text)) = written.and_then(|it| self.field(field, it.0)) {
                 add(field, rule, text);
