@@ -124,8 +124,10 @@ impl SchemaCodec {
 
     pub(crate) async fn plain_parts(&self, topic: &str) -> [bool; 2] {
         let Some(known) = &self.plain_parts else { return [false; 2] };
-        let is_plain =
-            async |part| matches!(self.resolve(&SchemaChoice::Auto, topic, part).await, Ok(None));
+        let is_plain = async |part| {
+            matches!(self.resolve(&SchemaChoice::Auto, topic, part).await, Ok(None))
+                && self.related_subject(topic, part).await == Ok(None)
+        };
         let find =
             || async { [is_plain(RecordPart::Key).await, is_plain(RecordPart::Value).await] };
         *known.get_or_init(find).await

@@ -60,14 +60,25 @@ impl RecordSample {
         if let Some(id) = decoded {
             return Ok(Some(SchemaEvidence::Decoded(id)));
         }
-        let (subject, content) = (part.subject(topic), Bytes::new());
-        let job = Job { action: Action::FindRelated, subject, id: None, content };
         if let Some(codec) = codec.filter(|_| !has_plain)
-            && let Some(found) = codec.run(&job).await?
+            && let Some(subject) = codec.related_subject(topic, part).await?
         {
-            return Ok(Some(SchemaEvidence::Subject(found.name)));
+            return Ok(Some(SchemaEvidence::Subject(subject)));
         }
         Ok(undecoded.map(SchemaEvidence::Undecoded))
+    }
+}
+
+impl SchemaCodec {
+    /// Finds a subject that a topic's serializers may use in place of the usual one.
+    pub(crate) async fn related_subject(
+        &self,
+        topic: &str,
+        part: RecordPart,
+    ) -> Result<Option<String>, String> {
+        let (subject, content) = (part.subject(topic), Bytes::new());
+        let job = Job { action: Action::FindRelated, subject, id: None, content };
+        Ok(self.run(&job).await?.map(|found| found.name))
     }
 }
 

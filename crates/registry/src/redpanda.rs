@@ -10,7 +10,13 @@ use crate::state::StoredRecord;
 /// Sees the records of other writers, in order.
 #[derive(Default)]
 pub(crate) struct RaceFilter {
-    last_winner: Option<i64>,
+    last_winner: Option<Winner>,
+}
+
+#[derive(Clone, Copy)]
+struct Winner {
+    seq: i64,
+    offset: i64,
 }
 
 impl RaceFilter {
@@ -19,10 +25,12 @@ impl RaceFilter {
         let Some(seq) = seq_of(&record.key).filter(|_| record.value.is_some()) else {
             return false;
         };
-        // A copy without the holes of compaction has lower offsets. There a repeat shows the loser.
-        let has_lost = seq < record.offset || self.last_winner == Some(seq);
+        // A copy may have other offsets. There only a repeat shows the loser.
+        let has_lost = self.last_winner.is_some_and(|winner| {
+            seq == winner.seq || (winner.seq == winner.offset && seq < record.offset)
+        });
         if !has_lost {
-            self.last_winner = Some(seq);
+            self.last_winner = Some(Winner { seq, offset: record.offset });
         }
         has_lost
     }
@@ -30,4 +38,16 @@ impl RaceFilter {
 
 pub(crate) fn seq_of(key: &[u8]) -> Option<i64> {
     serde_json::from_slice::<Value>(key).ok()?.get("seq")?.as_i64()
+}
+
+#[test]
+fn a_copy_at_other_offsets_has_the_same_losers() {
+    for first_offset in [0, 10, 20] {
+        let mut filter = RaceFilter::default();
+        let losers = (first_offset..).zip([10, 11, 11, 13]).map(|(offset, seq)| {
+            let (key, value) = (format!(r#"{{"seq":{seq}}}"#).into(), Some("{}".into()));
+            filter.has_lost(&StoredRecord { offset, timestamp_ms: 1, key, value })
+        });
+        assert_eq!(Vec::from_iter(losers), [false, false, true, false], "{first_offset}");
+    }
 }

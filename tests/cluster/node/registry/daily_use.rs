@@ -51,6 +51,14 @@ fn text_is_not_written_where_consumers_expect_a_schema() {
 }
 
 #[test]
+fn a_group_stops_at_an_unknown_id_also_if_the_subject_is_in_a_context() {
+    let (node, _) = start(&[":.x:t-value"]);
+    let commands = Commands(node.bootstrap());
+    commands.succeed(&[r"printf '\0\0\0\0\7a' | tidelog produce t --create --schema-registry ''"]);
+    commands.check("tidelog consume t --group g --from start", 1, "--skip-undecodable");
+}
+
+#[test]
 fn no_id_is_written_that_readers_resolve_to_another_schema() {
     let (node, registry) = start(&["a", ":.x:own-value", ":.x:b"]);
     registry.call("PUT /config/alias-value", &json!({ "alias": ":.x:own-value" }));
