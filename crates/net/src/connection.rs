@@ -24,7 +24,6 @@ use tidelog_protocol::{
 };
 
 use crate::{
-    close_detection::CloseDetector,
     config::{NetConfig, milliseconds},
     connection_info::{ConnectionInfo, Transport},
     connection_registry::{ConnectionCommand, ConnectionHandle},
@@ -33,6 +32,7 @@ use crate::{
     limits::{Limits, MemoryAccount},
     listener::ListenerState,
     muted_input::{MutedInput, READ_AHEAD_BYTES},
+    pause_detection::PAUSE_MIN,
     pending_logins::{LOGIN_BYTES_MAX, LOGIN_READ_BYTES, LoginStage, PendingLogin},
     request_handler_trait::{CloseReason, Handled, Phase, Reply, Service},
     response_memory_budget::ReplyReservation,
@@ -109,7 +109,6 @@ pub(crate) struct Connection<S: Service> {
     alarm: Alarm,
     /// The time of the last check for a client disconnect while reads are paused.
     last_liveness_check: Instant,
-    close_detector: CloseDetector,
     local_metrics: LocalMetrics,
 }
 
@@ -166,7 +165,6 @@ impl<S: Service> Connection<S> {
             deadlines: Deadlines::new(now),
             alarm: Alarm::new(now),
             last_liveness_check: now,
-            close_detector: CloseDetector::new(now),
             local_metrics: LocalMetrics::default(),
         }
     }
@@ -284,15 +282,23 @@ impl<S: Service> Connection<S> {
         }
     }
 
+    /// A close without a delay is that of a client that has exited, and will send nothing again.
+    fn check_abandoned(&self, now: Instant) {
+        let is_delayed = now >= self.arrived + PAUSE_MIN || self.listener.pauses.has_paused(now);
+        if is_delayed && (self.socket.has_tls_ended() || self.socket.is_peer_closed()) {
+            self.info.mark_abandoned();
+        }
+    }
+
     /// Dispatches requests from leftover input or from one read. Returns whether it made progress,
     /// in which case another round may find more work.
     fn process_input(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<bool, CloseReason> {
         self.update_login();
         self.update_mute(now);
+        if self.waiting.is_some() {
+            self.check_abandoned(now);
+        }
         if let Some((waiting, request)) = &mut self.waiting {
-            if self.socket.has_reported_close() {
-                self.info.mark_closed_by_client();
-            }
             let Poll::Ready(handled) = waiting.as_mut().poll(cx) else { return Ok(false) };
             let mut request = *request;
             self.waiting = None;
@@ -609,9 +615,7 @@ impl<S: Service> Connection<S> {
         let mut timer = PhaseTimer { api_key, since: self.arrived };
         let now = Instant::now();
         timer.end(Phase::Queue, now, spent);
-        if self.close_detector.is_closed(&self.socket, self.arrived, now) {
-            self.info.mark_closed_by_client();
-        }
+        self.check_abandoned(now);
         let handled = self.service.handle(&self.info, &self.state, frame, now);
         timer.end(Phase::Handle, Instant::now(), spent);
         self.account.decoded();

@@ -60,7 +60,7 @@ pub struct ConnectionControl {
     is_logged_in: AtomicBool,
     expects_bare_tokens: AtomicBool,
     /// The only field that the connection sets for the service.
-    is_closed_by_client: AtomicBool,
+    is_abandoned: AtomicBool,
     created: Instant,
     /// The end of the mute, in nanoseconds since `created`, or 0 if the connection isn't muted.
     muted_until_ns: AtomicU64,
@@ -71,7 +71,7 @@ impl Default for ConnectionControl {
         ConnectionControl {
             is_logged_in: AtomicBool::new(false),
             expects_bare_tokens: AtomicBool::new(false),
-            is_closed_by_client: AtomicBool::new(false),
+            is_abandoned: AtomicBool::new(false),
             created: Instant::now(),
             muted_until_ns: AtomicU64::new(0),
         }
@@ -116,15 +116,15 @@ impl ConnectionInfo {
         (nanoseconds > 0).then(|| self.control.created + Duration::from_nanos(nanoseconds))
     }
 
-    /// Returns whether the client is known to have closed the connection, so that it reads no more
-    /// responses. The service still receives the requests that it sent before.
+    /// Returns whether the client has closed the connection while its requests were delayed. The
+    /// service still receives those requests.
     #[must_use]
-    pub fn is_closed_by_client(&self) -> bool {
-        self.control.is_closed_by_client.load(Ordering::SeqCst)
+    pub fn is_abandoned(&self) -> bool {
+        self.control.is_abandoned.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn mark_closed_by_client(&self) {
-        self.control.is_closed_by_client.store(true, Ordering::SeqCst);
+    pub(crate) fn mark_abandoned(&self) {
+        self.control.is_abandoned.store(true, Ordering::SeqCst);
     }
 
     /// Ends the mute that lasted until `until`, unless the service has extended it meanwhile.

@@ -13,7 +13,6 @@
 //! Never in it: opening files (it only sends from open ones), the log, SASL, authorization,
 //! retries.
 
-mod close_detection;
 pub mod config;
 mod connection;
 mod connection_info;
@@ -26,6 +25,7 @@ pub mod listener;
 pub mod metrics;
 mod muted_input;
 mod operator_socket;
+mod pause_detection;
 mod pending_logins;
 pub mod recent_refusals;
 mod rejection_logging;

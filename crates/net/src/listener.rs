@@ -32,6 +32,7 @@ use crate::{
     connection_registry::{ConnectionCommand, ConnectionHandle, Refusal},
     limits::Limits,
     metrics::ListenerMetrics,
+    pause_detection::PauseDetector,
     rejection_logging::RejectionLog,
     request_handler_trait::{CloseReason, Service},
     socket::Socket,
@@ -95,6 +96,7 @@ pub(crate) struct ListenerState {
     pub limits: Arc<Limits>,
     pub metrics: ListenerMetrics,
     pub rejection_log: RejectionLog,
+    pub pauses: PauseDetector,
     open: AtomicUsize,
     all_closed: Notify,
 }
@@ -176,11 +178,13 @@ impl Listener {
         let listener = TcpListener::from_std(self.socket)?;
         let state = Arc::new(self.state);
         let mut shutdown = pin!(shutdown);
+        let mut ticks = pin!(state.pauses.run());
         let mut acceptor = Acceptor::new(&state);
         loop {
             tokio::select! {
                 biased;
                 () = &mut shutdown => break,
+                never = &mut ticks => match never {},
                 accepted = acceptor.accept(&listener) => match accepted {
                     Ok((socket, peer)) => acceptor.admit(socket, peer, &service),
                     Err(error) => {
@@ -218,6 +222,7 @@ impl ListenerState {
             metrics: limits.metrics.listener(name),
             limits: Arc::clone(limits),
             rejection_log: RejectionLog::default(),
+            pauses: PauseDetector::new(Instant::now()),
             open: AtomicUsize::new(0),
             all_closed: Notify::new(),
         }

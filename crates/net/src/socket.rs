@@ -6,8 +6,7 @@
 use std::{
     io::{self, IoSlice, Write},
     os::fd::{AsFd, BorrowedFd},
-    pin::pin,
-    task::{Context, Poll, Waker, ready},
+    task::{Context, Poll, ready},
 };
 
 use rustix::{
@@ -111,16 +110,6 @@ impl Socket {
         self.has_event(PollFlags::RDHUP)
     }
 
-    /// As [`Socket::is_peer_closed`], but from the events so far, without a system call.
-    pub fn has_reported_close(&self) -> bool {
-        let cx = &mut Context::from_waker(Waker::noop());
-        let events = match &self.stream {
-            Stream::Tcp(stream) => pin!(stream.ready(Interest::READABLE)).poll(cx),
-            Stream::Unix(stream) => pin!(stream.ready(Interest::READABLE)).poll(cx),
-        };
-        self.has_tls_ended() || matches!(events, Poll::Ready(Ok(it)) if it.is_read_closed())
-    }
-
     /// Returns whether the client has reset the connection.
     pub fn is_reset(&self) -> bool {
         self.has_event(PollFlags::empty())
@@ -189,7 +178,7 @@ impl Socket {
         }
     }
 
-    fn has_tls_ended(&self) -> bool {
+    pub fn has_tls_ended(&self) -> bool {
         self.tls.as_ref().is_some_and(|session| session.is_peer_closed())
     }
 

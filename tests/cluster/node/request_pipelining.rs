@@ -86,11 +86,33 @@ fn a_resumed_node_drops_the_writes_of_closed_connections_except_with_acks_0() {
             closed.send_one_way(&produce("left", b"x", acks), 9).expect("sent");
         }
     }
+    std::thread::sleep(Duration::from_secs(1)); // the pause
     node.resume();
     let records = || node.metric("tidelog_produce_records_total").expect("metrics");
     wait_until("the records with acks=0 are appended", NODE_TIMEOUT, || records() >= 2.0);
     assert_eq!(open.produce("left", batch(b"y")).expect("a response"), (0, 2));
     assert_eq!(node.metric("tidelog_produce_abandoned_requests_total").expect("metrics"), 4.0);
+}
+
+#[test]
+fn a_node_without_a_pause_keeps_the_writes_of_closed_connections() {
+    let node = Node::start(Options::default());
+    assert_eq!(node.wire().create_topic("left", &[]).expect("a response"), 0);
+    let metric = |name| node.metric(name).expect("metrics");
+    let (mut sent, mut kept) = (0.0, 0.0);
+    // A slow start counts as a pause.
+    wait_until("twenty writes in a row are kept", NODE_TIMEOUT, || {
+        for _ in 0..20 {
+            node.wire().send_one_way(&produce("left", b"x", 1), 9).expect("sent");
+        }
+        let kept_before = kept;
+        sent += 20.0;
+        wait_until("all writes are handled", NODE_TIMEOUT, || {
+            kept = metric("tidelog_produce_records_total");
+            kept + metric("tidelog_produce_abandoned_requests_total") >= sent
+        });
+        kept - kept_before >= 20.0
+    });
 }
 
 fn produce(topic: &str, value: &[u8], acks: i16) -> ProduceRequest {

@@ -182,7 +182,7 @@ impl Service for MockService {
         };
         let (correlation_id, code, argument) = (number(4), frame[8], number(9));
         self.seen.lock().expect("no panic").push(correlation_id);
-        if info.is_closed_by_client() {
+        if info.is_abandoned() {
             self.abandoned.lock().expect("no panic").push(correlation_id);
         }
         let gate = Arc::clone(&self.gate);

@@ -227,7 +227,7 @@ async fn a_shutdown_sends_pending_responses_and_does_not_wait_for_handshakes() {
 }
 
 #[tokio::test]
-async fn requests_ahead_of_a_close_are_marked_with_or_without_close_notify() {
+async fn a_close_during_a_pause_is_detected_with_or_without_close_notify() {
     let test = TlsTest::start(NetConfig::default(), &[]);
     for (id, notifies) in [(1, true), (2, false)] {
         let mut peer = test.connect().await;
@@ -242,6 +242,7 @@ async fn requests_ahead_of_a_close_are_marked_with_or_without_close_notify() {
         if !notifies {
             socket.shutdown().await.unwrap();
         }
+        std::thread::sleep(Duration::from_secs(1)); // the pause
         test.net.until_closed("disconnected", id as usize).await;
     }
     assert_eq!(*test.net.service.abandoned.lock().unwrap(), [1, 2]);

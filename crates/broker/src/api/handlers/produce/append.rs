@@ -101,7 +101,7 @@ impl AppendingRequest {
     /// Returns whether the client has given up on the response, and so may have sent the batches
     /// again. With `acks=0` it expects none.
     fn is_abandoned(&self) -> bool {
-        self.acks != Acks::None && self.context.connection().info.is_closed_by_client()
+        self.acks != Acks::None && self.context.connection().info.is_abandoned()
     }
 
     /// Returns the class of the first batch that must still be decompressed.
