@@ -15,6 +15,7 @@ pub struct WritePause {
     /// The last epoch that is paused. The replica may not have reached it yet.
     last_epoch: Option<LeaderEpoch>,
     until: Duration,
+    began_under_min_isr: bool,
 }
 
 impl WritePause {
@@ -25,23 +26,44 @@ impl WritePause {
         batch.producer_id.0 < 0 && acks != Acks::None
     }
 
-    /// Pauses writes until `last_epoch` has ended. A repeated or late request extends no pause.
-    pub fn begin(&mut self, last_epoch: LeaderEpoch, now: Duration) {
-        if self.remaining(last_epoch, now).is_none() {
-            *self = WritePause { last_epoch: Some(last_epoch), until: now + PAUSE_MAX };
+    /// Pauses writes until `last_epoch` has ended, or the ISR falls below its minimum. A repeated
+    /// or late request extends no pause.
+    pub fn begin(&mut self, last_epoch: LeaderEpoch, is_under_min_isr: bool, now: Duration) {
+        if self.remaining(last_epoch, is_under_min_isr, now).is_none() {
+            *self = WritePause {
+                last_epoch: Some(last_epoch),
+                until: now + PAUSE_MAX,
+                began_under_min_isr: is_under_min_isr,
+            };
         }
     }
 
     /// Returns the longest time for which a leader in this epoch stays paused, if it is paused.
     #[must_use]
-    pub fn remaining(&self, leader_epoch: LeaderEpoch, now: Duration) -> Option<Duration> {
-        (leader_epoch <= self.last_epoch? && now < self.until).then(|| self.until - now)
+    pub fn remaining(
+        &self,
+        leader_epoch: LeaderEpoch,
+        is_under_min_isr: bool,
+        now: Duration,
+    ) -> Option<Duration> {
+        let is_over =
+            leader_epoch > self.last_epoch? || (is_under_min_isr && !self.began_under_min_isr);
+        (!is_over && now < self.until).then(|| self.until - now)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pause_ends_when_the_isr_falls_below_its_minimum() {
+        let (mut pause, epoch, now) = (WritePause::default(), LeaderEpoch(0), Duration::ZERO);
+        pause.begin(epoch, false, now);
+        assert_eq!(pause.remaining(epoch, true, now), None);
+        pause.begin(epoch, true, now);
+        assert_eq!(pause.remaining(epoch, true, now), Some(PAUSE_MAX));
+    }
 
     #[test]
     fn a_pause_ends_with_its_leader_epoch_or_by_itself() {
@@ -56,8 +78,10 @@ mod tests {
             (2100, None, 6, None),
             (2200, Some(6), 6, Some(1000)),
         ] {
-            requested.into_iter().for_each(|epoch| pause.begin(LeaderEpoch(epoch), ms(now_ms)));
-            let remaining = pause.remaining(LeaderEpoch(leader_epoch), ms(now_ms));
+            requested
+                .into_iter()
+                .for_each(|epoch| pause.begin(LeaderEpoch(epoch), false, ms(now_ms)));
+            let remaining = pause.remaining(LeaderEpoch(leader_epoch), false, ms(now_ms));
             assert_eq!(remaining, remaining_ms.map(ms), "at {now_ms} ms");
         }
     }

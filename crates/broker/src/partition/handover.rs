@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use tidelog_replica::write_pause::{FINISH_WRITES_TIMEOUT, WritePause};
+use tidelog_replica::{
+    Leader,
+    write_pause::{FINISH_WRITES_TIMEOUT, WritePause},
+};
 use tidelog_types::{Acks, Entry, ErrorCode, LeaderEpoch, TopicIdPartition};
 use tokio::time::timeout;
 
@@ -49,13 +52,15 @@ impl Partition {
 
     fn pause_writes(&self, last_epoch: LeaderEpoch) {
         let (now, mut state) = (self.shared.clock.elapsed(), self.shared.lock());
-        state.write_pause.begin(last_epoch, now);
+        let is_under_min_isr = state.replica.leader().is_some_and(Leader::is_under_min_isr);
+        state.write_pause.begin(last_epoch, is_under_min_isr, now);
         self.shared.may_be_paused.store(true, Ordering::Relaxed);
     }
 }
 
 impl LockedReplica {
     pub(super) fn remaining_pause(&self, now: Duration) -> Option<Duration> {
-        self.write_pause.remaining(self.replica.leader()?.leader_epoch(), now)
+        let leader = self.replica.leader()?;
+        self.write_pause.remaining(leader.leader_epoch(), leader.is_under_min_isr(), now)
     }
 }

@@ -48,7 +48,7 @@ impl MetadataImage {
             let MetadataRecord::PartitionChange(change) = record else { continue };
             let id = TopicIdPartition { topic_id: change.topic_id, partition: change.partition };
             let Some(before) = self.topics().partition(id) else { continue };
-            let leader = before.leader.filter(|_| change.leader_epoch.is_some());
+            let leader = before.leader.filter(|_| fails_waiting_writes(before, change));
             let has_failed =
                 |id: &BrokerId| falls_out_of_sync(*id, before, change) && !is_stopping(*id);
             if before.isr.iter().any(has_failed) || leader.is_some_and(|id| restarted.contains(&id))
@@ -61,6 +61,11 @@ impl MetadataImage {
         }
         if ending.is_empty() { PlanTiming::InOrder } else { PlanTiming::AfterHandover(ending) }
     }
+}
+
+/// Returns whether the leader epoch ends, or the ISR falls below its minimum, which starts an ELR.
+fn fails_waiting_writes(before: &PartitionRegistration, change: &PartitionChange) -> bool {
+    change.leader_epoch.is_some() || (before.elr.is_empty() && change.elr.is_some())
 }
 
 /// Returns whether a member of the ISR leaves it, but remains a replica.
@@ -77,7 +82,8 @@ fn falls_out_of_sync(
 mod tests {
     use super::*;
     use crate::{
-        Election, Reassignment,
+        ControllerResult, Election, Reassignment,
+        record::ConfigResource,
         test_controller::{ControllerTest, topic},
     };
 
@@ -113,5 +119,15 @@ mod tests {
         ] {
             assert_eq!(&test.image.plan_timing(&records), expected, "{records:?}");
         }
+
+        let follower_epoch = epoch(follower);
+        let minimum = MetadataRecord::Config {
+            resource: ConfigResource::Topic("topic".to_owned()),
+            key: "min.insync.replicas".to_owned(),
+            value: Some("2".to_owned()),
+        };
+        test.play(ControllerResult { records: vec![minimum], response: () });
+        let below_minimum = test.controller.begin_shutdown(follower, follower_epoch);
+        assert_eq!(test.image.plan_timing(&below_minimum.records), handover);
     }
 }
