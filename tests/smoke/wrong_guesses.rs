@@ -40,6 +40,14 @@ fn a_value_with_two_readings_is_refused() {
             ("tidelog group reset g --create -t t --to 5 --yes", 0, ""),
             ("tidelog consume t -g g --format json", 2, "-o json"),
             ("tidelog consume t --share-group s --format '{{.Value}}'", 2, "no placeholder"),
+            ("tidelog consume t -g g --format ''", 2, "no placeholder"),
+            ("tidelog consume t -g e --from 202312221230", 2, "write 2023-12-22T12:30:00"),
+            ("tidelog group reset g --to 20231222123005 -y", 2, "write 2023-12-22T12:30:05"),
+            ("tidelog consume t --from -1M2H", 2, "min or months"),
+            ("tidelog consume t --from -1H30M", 0, "9"),
+            ("tidelog consume t --from -5M30S", 0, "9"),
+            ("tidelog topic create v retention.ms=5", 2, "after -c"),
+            ("tidelog topic create v", 0, "created topic v"),
             ("tidelog consume t -f %k:%s", 2, "--format"),
             ("tidelog group reset g --to +1 --yes", 2, "counts forward"),
             ("tidelog group reset g --to -6M --yes", 2, "min or months"),
@@ -68,6 +76,12 @@ fn an_input_without_effect_gets_a_warning() {
             ("tidelog group reset g --create -t t --to 99 --yes", 0, "is reset to its end"),
             ("tidelog group reset g --to 2999-01-01 --dry-run", 0, "in the future"),
             ("tidelog consume t -g g --from start", 0, "--from has no effect"),
+            ("tidelog consume t -g e --from 99", 0, "the group skips all"),
+            ("tidelog consume t --filter 9 --format found", 0, "no placeholder"),
+            ("tidelog topic create y 3", 0, "3 names another topic"),
+            ("tidelog topic create z -c retention.ms=7 -c retention.ms=8", 0, "8 replaces 7"),
+            ("tidelog mirror create m -c a=1 -c a=2; true", 0, "2 replaces 1"),
+            ("tidelog mirror alter m -c a=1 -c a=2; true", 0, "2 replaces 1"),
             ("tidelog consume t -o json -K :", 0, "--key-separator has no effect"),
             ("tidelog produce t --input json --null x", 0, "--null has no effect"),
             ("tidelog bench --key-range 5 --duration 0; true", 0, "--key-range has no effect"),
@@ -87,6 +101,8 @@ fn a_client_file_of_another_cluster_stops_a_command() {
     check(
         &node,
         &[
+            (&format!("echo metadata.broker.list={} > file", staging.bootstrap()), 0, ""),
+            (delete, 2, "is another cluster"),
             (&file(&staging.bootstrap()), 0, ""),
             (delete, 2, "is another cluster"),
             ("tidelog raft status --command-config file", 2, "is another cluster"),
@@ -105,6 +121,38 @@ fn a_client_file_of_another_cluster_stops_a_command() {
 }
 
 #[test]
+fn a_client_file_of_another_registry_stops_a_deletion() {
+    let port = ports::free();
+    let file = |port| format!("echo schema.registry.url=http://localhost:{port}/ > file");
+    let delete = "tidelog schema delete s --yes --command-config file";
+    check(
+        &Node::start(Options::default().set("registry.listener", &format!("127.0.0.1:{port}"))),
+        &[
+            (r#"echo '"string"' > s.avsc; tidelog schema register s s.avsc"#, 0, ""),
+            (&file(ports::free()), 0, ""),
+            (delete, 2, "may be another one"),
+            (&format!("{delete} --schema-registry ''"), 2, "may be another one"),
+            (&file(port), 0, ""),
+            (delete, 0, "deleted"),
+        ],
+    );
+}
+
+#[test]
+fn a_dry_run_deletes_no_group_and_no_user() {
+    check(
+        &node_with_records(),
+        &[
+            ("tidelog consume t -g g && tidelog user create u --generate", 0, ""),
+            ("tidelog group delete g --dry-run --yes", 0, "would delete group g"),
+            ("tidelog user delete u --dry-run --yes", 0, "would delete the user u"),
+            ("tidelog group delete g --yes", 0, "deleted group g"),
+            ("tidelog user delete u --yes", 0, "deleted the user u"),
+        ],
+    );
+}
+
+#[test]
 fn confirmations_and_suggested_commands_name_their_cluster() {
     let node = node_with_records();
     let servers = node.bootstrap();
@@ -117,6 +165,8 @@ fn confirmations_and_suggested_commands_name_their_cluster() {
             ("tidelog topic trim t --before 1 --profile p", 2, " (profile p): Permanently"),
             // Without the flag, a pasted command would use the profile.
             (&format!("TIDELOG_PROFILE=other tidelog topic create x -r 2 -b {servers}"), 1, &flag),
+            ("tidelog consume t -g g", 0, ""),
+            (&format!("TIDELOG_PROFILE=p tidelog consume t -g g --from 1 -b {servers}"), 0, &flag),
             ("tidelog config set max.connections=99 --node 1 --yes", 0, ""),
             ("TIDELOG_PROFILE=p tidelog config set max.connections=98 --dry-run", 0, &flag),
         ],
@@ -150,6 +200,8 @@ fn a_usage_error_gets_one_tip_that_is_safe_to_follow() {
         ("--profile dev topic list", Some("`tidelog topic list --profile dev`")),
         ("--data-dir d raft status", Some("`tidelog raft status --data-dir d`")),
         ("group -b a:1 --reset-offsets", Some("--to POSITION --dry-run")),
+        ("group delete --group g --topic t", Some("delete-offsets")),
+        ("group --delete --group g --topic=t", Some("delete-offsets")),
         ("group reset g --shift-by -1", Some("--to OFFSET")),
         ("consume t --from-beginning", Some("leave it out")),
         ("consume t -o beginning", Some("--from POSITION")),

@@ -53,13 +53,16 @@ pub fn local_time(timestamp_ms: i64) -> String {
 }
 
 /// Returns how to write the time that a bare number may stand for: a Unix time in any unit, or a
-/// date such as 20261222. The time must lie between 2010 and next year.
+/// date such as 20261222 or 202612221200. The time must lie between 2010 and next year.
 pub(crate) fn as_time(number: i64, now: DateTime<Utc>) -> Option<String> {
     let plausible = UNIX_SECONDS_MIN..(now + TimeDelta::days(366)).timestamp();
-    if let Ok(date) = NaiveDate::parse_from_str(&format!("{number:08}"), "%Y%m%d")
-        && plausible.contains(&date.and_time(NaiveTime::MIN).and_utc().timestamp())
+    let digits = number.to_string();
+    if matches!(digits.len(), 8 | 10 | 12 | 14 | 17)
+        && let Ok(time) =
+            NaiveDateTime::parse_from_str(&format!("{digits:0<17}"), "%Y%m%d%H%M%S%3f")
+        && plausible.contains(&time.and_utc().timestamp())
     {
-        return Some(date.to_string());
+        return Some(time.format(if digits.len() == 8 { "%F" } else { "%FT%T%.f" }).to_string());
     }
     let mut units = [1, 1000, 1_000_000, 1_000_000_000].into_iter();
     let per_second = units.find(|per_second| plausible.contains(&(number / per_second)))?;
@@ -68,7 +71,9 @@ pub(crate) fn as_time(number: i64, now: DateTime<Utc>) -> Option<String> {
 
 fn read<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<Position, String> {
     let text = text.trim();
-    tidelog_base::reject_ambiguous_unit(text)?;
+    if !has_evident_minutes(text) {
+        tidelog_base::reject_ambiguous_unit(text)?;
+    }
     if text.starts_with('+') {
         return Err("no position counts forward: write the offset itself. `tidelog group \
                     describe` shows a group's offsets"
@@ -87,6 +92,15 @@ fn read<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<Position, String> 
             read_time(lower, now)?.map(Position::Time).ok_or_else(|| format!("expected {FORMS}"))
         }
     }
+}
+
+/// Returns whether a neighbouring unit shows that the first `M` is minutes, as in `1H30M`.
+fn has_evident_minutes(text: &str) -> bool {
+    let units = text.split(|letter: char| !letter.is_alphabetic()).filter(|unit| !unit.is_empty());
+    let units = Vec::from_iter(units);
+    let Some(index) = units.iter().position(|unit| *unit == "M") else { return false };
+    units[..index].last().is_some_and(|unit| unit.starts_with(['d', 'D', 'h', 'H']))
+        || units.get(index + 1).is_some_and(|unit| unit.starts_with(['s', 'S']))
 }
 
 /// Parses a time from lower-case text. Returns `None` if the text is not a time.

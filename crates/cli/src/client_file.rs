@@ -1,4 +1,4 @@
-//! Compares the cluster that a `--command-config` file names with the one that a command uses.
+//! Compares the cluster and the registry in a `--command-config` file with a command's own.
 //!
 //! The file never selects the cluster, because a script may share one login among several.
 
@@ -13,26 +13,51 @@ use tidelog_security::{config_providers::ConfigProviders, text_file};
 use tidelog_types::{properties, secret::redact};
 use tokio::{runtime::Builder, time::timeout};
 
-use crate::{cluster_connection::open, common_args::BrokerArgs, output::note};
+use crate::{
+    cluster_connection::open, common_args::BrokerArgs, output::note, schema_registry::built_in,
+};
 
 /// How long a cluster may take to report its id.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The keys that name brokers. librdkafka has both.
+const SERVER_KEYS: [&str; 2] = ["bootstrap.servers", "metadata.broker.list"];
 
-/// Fails if the file's `bootstrap.servers` belong to another cluster than `servers`. If that can't
+/// Fails if the file's bootstrap servers belong to another cluster than `servers`. If that can't
 /// be determined, it fails for a destructive command, and warns for the others.
 pub(crate) fn check_cluster(
     file: &Path,
     servers: &str,
     is_destructive: bool,
 ) -> Result<(), Failure> {
-    let Some(named) = value_of(file, "bootstrap.servers") else { return Ok(()) };
+    SERVER_KEYS.iter().try_for_each(|key| check_servers(file, key, servers, is_destructive))
+}
+
+/// Fails unless one of the file's `urls` is that of the built-in registry of `servers`.
+pub(crate) fn check_registry(file: &Path, urls: &str, servers: &str) -> Result<(), Failure> {
+    let normalized = |url: &str| url.trim_end_matches('/').replace("//localhost:", "//127.0.0.1:");
+    let used = block_on(registry_url(file, servers))?.as_deref().map(normalized);
+    if split(urls).any(|url| Some(normalized(url)) == used) {
+        return Ok(());
+    }
+    let (file, urls) = (file.display(), Vec::from_iter(split(urls).map(redact)).join(","));
+    let problem = format!(
+        "{file} has schema.registry.url={urls}, but this command uses the registry of {servers}, \
+         which may be another one"
+    );
+    Err(Failure::new(Exit::Usage, problem).tip("choose the registry with --schema-registry URL"))
+}
+
+fn check_servers(
+    file: &Path,
+    key: &str,
+    servers: &str,
+    is_destructive: bool,
+) -> Result<(), Failure> {
+    let Some(named) = value_of(file, key) else { return Ok(()) };
     if split(&named).any(|server| split(servers).any(|used| used == server)) {
         return Ok(());
     }
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    let ids = runtime.block_on(join(cluster_id(file, servers), cluster_id(file, &named)));
-    // The lookup of a host name may still block a thread.
-    runtime.shutdown_background();
+    let ids = block_on(join(cluster_id(file, servers), cluster_id(file, &named)))?;
     let (verb, is_refused) = match ids {
         (Some(used), Some(named)) if used == named => return Ok(()),
         (Some(_), Some(_)) => ("is", true),
@@ -40,7 +65,7 @@ pub(crate) fn check_cluster(
     };
     let (file, named) = (file.display(), redact(&named));
     let problem = format!(
-        "{file} has bootstrap.servers={named}, but this command connects to {servers}, which \
+        "{file} has {key}={named}, but this command connects to {servers}, which \
          {verb} another cluster"
     );
     let tip = "choose the cluster with -b HOST:PORT";
@@ -66,12 +91,31 @@ fn split(servers: &str) -> impl Iterator<Item = &str> {
     servers.split(',').map(str::trim)
 }
 
-async fn cluster_id(file: &Path, servers: &str) -> Option<String> {
-    let args = BrokerArgs {
+fn block_on<T>(lookup: impl Future<Output = T>) -> Result<T, Failure> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let found = runtime.block_on(lookup);
+    // The lookup of a host name may still block a thread.
+    runtime.shutdown_background();
+    Ok(found)
+}
+
+fn lookup_args(file: &Path, servers: &str) -> BrokerArgs {
+    BrokerArgs {
         bootstrap_servers: split(servers).map(str::to_owned).collect(),
         command_config: Some(file.to_owned()),
         timeout: LOOKUP_TIMEOUT,
-    };
+    }
+}
+
+async fn registry_url(file: &Path, servers: &str) -> Option<String> {
+    let args = lookup_args(file, servers);
+    let mut cluster = timeout(LOOKUP_TIMEOUT, open(&args)).await.ok()?.ok()?;
+    let (registry, _) = built_in(&mut cluster, &args).await.ok()??;
+    Some(registry.url.expose().to_owned())
+}
+
+async fn cluster_id(file: &Path, servers: &str) -> Option<String> {
+    let args = lookup_args(file, servers);
     let mut cluster = timeout(LOOKUP_TIMEOUT, open(&args)).await.ok()?.ok()?;
     cluster.refresh(Some(&[])).await.ok()?;
     cluster.metadata.cluster_id.as_deref().map(str::to_owned)

@@ -1,9 +1,9 @@
 //! Finds the inputs of a valid command line that would be silently ignored.
 
-use std::{env, path::Path};
+use std::{collections::BTreeMap, env, path::Path};
 
 use clap::{ArgMatches, Command, parser::ValueSource};
-use tidelog_admin::command_error::Failure;
+use tidelog_admin::{command_error::Failure, text::printable};
 
 use crate::{client_file, output::note};
 
@@ -43,6 +43,16 @@ const DEPENDENCIES: [Dependency; 5] = [
     },
 ];
 
+/// Warns of each value of `-c` that a later one replaces. A script may override its own defaults.
+pub(crate) fn warn_of_repeated_keys(settings: &[(String, String)]) {
+    let mut values = BTreeMap::new();
+    for (key, value) in settings {
+        if let Some(earlier) = values.insert(key, value).filter(|earlier| *earlier != value) {
+            note(&printable(&format!("warning: {key} is named twice: {value} replaces {earlier}")));
+        }
+    }
+}
+
 /// A parsed command line.
 #[derive(Debug)]
 pub struct Invocation<'a> {
@@ -60,7 +70,7 @@ impl Invocation<'_> {
     /// Warns of each input that has no effect.
     ///
     /// # Errors
-    /// If `--command-config` names another cluster than the one that the command would use.
+    /// If `--command-config` names another cluster or registry than the command would use.
     pub fn check(&self) -> Result<(), Failure> {
         for Dependency { command, flags, other, value } in DEPENDENCIES {
             if command == self.name && self.value(other).as_deref() == Some(value) {
@@ -78,15 +88,22 @@ impl Invocation<'_> {
         }
         let Some(file) = self.value("command-config") else { return Ok(()) };
         let file = Path::new(&file);
+        let (servers, is_destructive) = (self.implied_servers(), self.id("yes").is_some());
+        // `schema` takes an empty URL, as from an unset variable, for the brokers' registry.
         if self.id("schema-registry").is_some()
-            && registry.is_none()
-            && client_file::value_of(file, "schema.registry.url").is_some()
+            && (registry.is_none() || self.name == "schema")
+            && let Some(urls) = client_file::value_of(file, "schema.registry.url")
         {
-            note("warning: the file's schema.registry.url has no effect; pass --schema-registry");
+            match &servers {
+                Some(servers) if is_destructive => {
+                    client_file::check_registry(file, &urls, servers)?
+                }
+                _ => note(
+                    "warning: the file's schema.registry.url has no effect; pass --schema-registry",
+                ),
+            }
         }
-        let is_destructive = self.id("yes").is_some();
-        self.implied_servers()
-            .map_or(Ok(()), |servers| client_file::check_cluster(file, &servers, is_destructive))
+        servers.map_or(Ok(()), |servers| client_file::check_cluster(file, &servers, is_destructive))
     }
 
     /// Returns the brokers, unless the user has typed them or has set them together with the file.

@@ -35,7 +35,7 @@ use crate::{
     common_args::{BrokerArgs, Output},
     interruptible,
     output::{self, Align},
-    prompt,
+    prompt::{self, ChangeArgs},
 };
 
 const CREATE_EXAMPLES: &str = "\
@@ -105,9 +105,9 @@ pub struct DeleteArgs {
     /// The user's name, without "User:"
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// Don't ask for confirmation
-    #[arg(long, short)]
-    pub yes: bool,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub change: ChangeArgs,
     /// The brokers.
     #[command(flatten)]
     pub brokers: BrokerArgs,
@@ -154,7 +154,10 @@ async fn change(args: &PasswordArgs, password: Secret) -> Result<(), Failure> {
 async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
     let (cluster, name) = (connect(&args.brokers).await?, printable(&args.name));
     let existing = mechanisms_of_existing(&cluster, &args.name).await?;
-    if !args.yes {
+    if args.change.dry_run {
+        return output::text(&format!("would delete the user {name}\n"));
+    }
+    if !args.change.yes {
         prompt::confirm(&format!("Delete the user {name}?"), "the user was not deleted")?;
     }
     let request = |mechanism: ScramMechanism| {

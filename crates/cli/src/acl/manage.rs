@@ -18,6 +18,7 @@ use super::{AclArgs, AddArgs, DeleteArgs, ListArgs, Selection};
 use crate::{
     cluster_connection::connect,
     common_args::Output,
+    connection_flags::for_this_cluster,
     output::{self, Align, format_table},
     prompt::confirm,
 };
@@ -54,7 +55,7 @@ pub(super) async fn list(args: &ListArgs) -> Result<(), Failure> {
     match args.output {
         Output::Json => output::json(&acls.iter().map(to_json).collect()),
         Output::Table if acls.is_empty() => {
-            output::note("found no ACL; `tidelog acl add` creates one");
+            output::note(&for_this_cluster("found no ACL; `tidelog acl add` creates one"));
             Ok(())
         }
         Output::Table => output::text(&table(&acls)),

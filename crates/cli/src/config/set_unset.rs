@@ -16,7 +16,7 @@ use tidelog_admin::{
 use tidelog_client::Cluster;
 
 use super::{NodeSettings, TargetArgs, preview::print_preview};
-use crate::{cluster_connection::connect, output};
+use crate::{cluster_connection::connect, connection_flags::for_this_cluster, output};
 
 /// A key that Apache Kafka lacks.
 const TIDELOG_KEY: &str = "admin.listener";
@@ -58,11 +58,11 @@ pub(super) async fn run(args: &TargetArgs, mut changes: Vec<Change>) -> Result<(
     alter(&mut cluster, &resource, &changes, Mode::ValidateOnly).await?;
     print_preview(&preview(&affected, &resource, &changes))?;
     if resets_minimum {
-        output::note(&format!(
+        output::note(&for_this_cluster(&format!(
             "all nodes share one {MIN_INSYNC}, which is reset to the value in the active \
              controller's static configuration, or else to the default. `tidelog config get \
              {MIN_INSYNC}` shows the result"
-        ));
+        )));
     }
     let what = format!("{} of {resource}", count(changes.len() as u64, "setting"));
     if args.change.should_apply(&format!("Change {what}?"))? {

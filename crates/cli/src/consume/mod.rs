@@ -36,6 +36,7 @@ use self::{
 use crate::{
     cluster_connection::connect,
     common_args::{BrokerArgs, parse_separator},
+    connection_flags::for_this_cluster,
     output::note,
     schema_registry::RegistryArgs,
 };
@@ -170,7 +171,7 @@ pub(crate) async fn run(args: &ConsumeArgs) -> Result<(), Failure> {
     let printer = printer.lock().await;
     let has_printed = printer.remaining < args.max.unwrap_or(u64::MAX);
     if !has_printed && args.max != Some(0) && !args.follow && io::stderr().is_terminal() {
-        note(args.empty_result());
+        note(&for_this_cluster(args.empty_result()));
     }
     printer.note_suggestions();
     Ok(())
@@ -199,10 +200,14 @@ pub fn write_batch_json(
 impl ConsumeArgs {
     fn format(&self) -> Result<Format, Failure> {
         match (&self.format, self.output) {
-            (Some(template), _) => parse_template(template).map(Format::Text),
+            (Some(template), _) => parse_template(template, self.has_group()).map(Format::Text),
             (None, ConsumeOutput::Json) => Ok(Format::Json),
             (None, ConsumeOutput::Lines) => Ok(Format::line(self.key_separator.as_deref())),
         }
+    }
+
+    fn has_group(&self) -> bool {
+        self.group.is_some() || self.share_group.is_some()
     }
 
     /// Says why the command has printed no record.
@@ -219,12 +224,18 @@ impl ConsumeArgs {
     }
 }
 
-fn parse_template(template: &str) -> Result<Vec<Token>, Failure> {
-    let invalid = |why: &str| Failure::new(Exit::Usage, format!("--format {template:?}: {why}"));
-    let tokens = format::parse(template).map_err(|why| invalid(&why))?;
-    if format::is_only_words(&tokens) {
-        return Err(invalid("it has no placeholder, so it would print nothing of the records")
-            .tip("-o json prints JSON, and --format '%k %s\\n' prints keys and values"));
+/// Rejects a template that shows nothing of the records, if a group would commit past them.
+fn parse_template(template: &str, has_group: bool) -> Result<Vec<Token>, Failure> {
+    let problem = |why: &str| format!("--format {template:?}: {why}");
+    let tokens = format::parse(template).map_err(|why| Failure::new(Exit::Usage, problem(&why)))?;
+    let problem = problem("it has no placeholder, so it prints nothing of the records");
+    let tip = "-o json prints JSON, and --format '%k %s\\n' prints keys and values";
+    let is_only_words = format::is_only_words(&tokens);
+    if has_group && (is_only_words || tokens.is_empty()) {
+        return Err(Failure::new(Exit::Usage, problem).tip(tip));
+    }
+    if is_only_words {
+        note(&format!("warning: {problem}; {tip}"));
     }
     Ok(tokens)
 }
@@ -263,10 +274,15 @@ async fn open(
     let from = args.from.unwrap_or(Position::Start);
     let mut starts = offset_lookup::resolve(&mut cluster, &ranges, from).await?;
     if args.from.is_some() && partitions.iter().any(|it| committed.contains_key(it)) {
-        note(&format!(
+        note(&for_this_cluster(&format!(
             "warning: --from has no effect where the group has an offset in {topic}; `tidelog \
              group reset` changes offsets"
-        ));
+        )));
+    }
+    if let (Some(_), Position::Offset(offset)) = (&args.group, from)
+        && starts.iter().any(|(it, start)| *start < offset && !committed.contains_key(it))
+    {
+        note(&format!("warning: the group skips all of a partition that ends before {offset}"));
     }
     for (partition, start) in &mut starts {
         let OffsetRange { start: first, end } = ranges[partition];

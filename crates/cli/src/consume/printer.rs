@@ -56,7 +56,6 @@ impl Printer {
             }
             note(&message);
         }
-        let has_group = args.group.is_some() || args.share_group.is_some();
         Ok(Printer {
             out: BufWriter::new(io::stdout().lock()),
             format: args.format()?,
@@ -64,7 +63,7 @@ impl Printer {
             schemas: args.registry.codec(&args.brokers)?,
             formats: Formats { key: args.key_format, value: args.value_format },
             filters,
-            stops_at_undecoded: has_group && !args.skip_undecodable,
+            stops_at_undecoded: args.has_group() && !args.skip_undecodable,
             noted: BTreeSet::new(),
             has_matched: false,
             remaining: args.max.unwrap_or(u64::MAX),

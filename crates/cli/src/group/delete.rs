@@ -20,7 +20,11 @@ pub(super) async fn groups(args: &DeleteArgs) -> Result<(), Failure> {
     for name in &args.groups {
         check_deletable(&mut cluster, name).await?;
     }
-    if !args.yes {
+    if args.change.dry_run {
+        let line = |name: &String| format!("would delete group {}\n", printable(name));
+        return output::text(&String::from_iter(args.groups.iter().map(line)));
+    }
+    if !args.change.yes {
         let groups = count(args.groups.len() as u64, "group");
         let question = format!("Delete {groups} ({}) and their offsets?", args.groups.join(", "));
         confirm(&question, "nothing is deleted")?;

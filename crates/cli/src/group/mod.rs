@@ -134,9 +134,9 @@ pub struct DeleteArgs {
     /// Names of the groups
     #[arg(value_name = "GROUP", required = true)]
     pub groups: Vec<String>,
-    /// Don't ask for confirmation
-    #[arg(long, short)]
-    pub yes: bool,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub change: ChangeArgs,
     /// The brokers.
     #[command(flatten)]
     pub brokers: BrokerArgs,

@@ -21,11 +21,14 @@ use crate::{
     backup::{cancel, deletion::Coverage},
     cluster_connection::connect,
     connection_flags::for_this_cluster,
+    ignored_inputs::warn_of_repeated_keys,
     output::{self, Align},
     prompt::confirm,
 };
 
 pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
+    args.topics.iter().skip(1).try_for_each(|name| check_further_name(name))?;
+    warn_of_repeated_keys(&args.config);
     let mut cluster = connect(&args.brokers).await?;
     let configs: Vec<(&str, &str)> =
         args.config.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
@@ -46,6 +49,25 @@ pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
             _ => String::new(),
         };
         output::text(&format!("{what} {name} with {partitions}{replicas}\n"))?;
+    }
+    Ok(())
+}
+
+/// Checks an operand after the first, which may be a value that lacks its flag. The broker would
+/// reject it only after it has created the topics before it.
+fn check_further_name(name: &str) -> Result<(), Failure> {
+    let is_legal = |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter);
+    if name.is_empty() || !name.chars().all(is_legal) {
+        let problem = format!("{name:?} is not a topic name, so nothing is created");
+        return Err(Failure::new(Exit::Usage, problem).tip(match name.contains('=') {
+            true => "a setting goes after -c",
+            false => "a name has only ASCII letters, digits, '.', '_' and '-'",
+        }));
+    }
+    if name.parse::<u32>().is_ok() {
+        output::note(&format!(
+            "warning: {name} names another topic; a number of partitions goes after --partitions"
+        ));
     }
     Ok(())
 }

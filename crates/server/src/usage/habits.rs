@@ -51,6 +51,7 @@ const FLAGS: &[(&str, &str, &str)] = &[
     ("topic", "--under-replicated-partitions --unavailable-partitions", "use `tidelog status`"),
     ("group", "--reset-offsets", "use `tidelog group reset GROUP --to POSITION --dry-run`"),
     ("group", "--all-groups", "name the groups; `tidelog group list` shows all"),
+    ("group delete", "--topic --topics -t", "use `tidelog group delete-offsets GROUP -t TOPIC`"),
     ("group", "--topics", "use --topic TOPIC"),
     ("group describe", "--members --offsets --state", "leave it out: that is always shown"),
     ("group reset", "--to-earliest", "use --to start"),
@@ -95,5 +96,8 @@ pub(super) fn tip(line: &TypedLine<'_>, unknown: &str) -> Option<String> {
         Some(format!("for {given}, {advice}"))
     };
     // In `group --bootstrap-server a:1 --reset-offsets`, the parser stops at a flag that is right.
-    for_flag(unknown).or_else(|| words().filter(|_| line.lacks_subcommand()).find_map(for_flag))
+    // In `group delete --group g --topic t`, it stops before the flag that needs another command.
+    let checks_all = line.lacks_subcommand() || line.path == ["group", "delete"];
+    let mut flags = words().filter(|_| checks_all).filter_map(|word| word.split('=').next());
+    for_flag(unknown).or_else(|| flags.find_map(for_flag))
 }
