@@ -600,6 +600,6 @@ fn controller_config(settings: &NodeSettings, remote: Option<&RemoteParts>) -> C
         limits: settings.cluster_limits(),
         has_remote_store: remote.is_some(),
         is_store_in_data_dir: remote.is_some_and(|remote| remote.is_in_data_dir),
-        must_fork: remote.is_some_and(|remote| remote.is_copy && !remote.is_in_data_dir),
+        is_copy: remote.is_some_and(|remote| remote.is_copy),
     }
 }

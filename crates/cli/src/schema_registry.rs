@@ -2,7 +2,10 @@
 
 use clap::Args;
 use kafka_protocol::messages::DescribeClusterRequest;
-use tidelog_admin::command_error::{Exit, Failure};
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    topic::schemas_topic::SchemasTopic,
+};
 use tidelog_client::Cluster;
 use tidelog_protocol::{
     mirror_tagged_field::decode,
@@ -15,6 +18,10 @@ use crate::common_args::BrokerArgs;
 
 /// The memory of the child process that decodes and encodes records.
 pub(crate) const DECODER_BYTES_MAX: u64 = 256 << 20;
+
+const FOREIGN_IDS: &str = "records from another cluster keep its schema ids, and this cluster's \
+    registry may decode them to WRONG values; read them with that cluster's registry, or import \
+    its schemas into a context";
 
 /// The flag that names a schema registry.
 #[derive(Debug, Args)]
@@ -73,6 +80,20 @@ pub(crate) async fn built_in(
         let file = brokers.command_config.clone();
         (RegistrySettings { url: Secret::new(url), file, is_built_in: true }, is_used)
     }))
+}
+
+/// Returns a warning if these topics come to a cluster with a registry, but without their schemas.
+pub(crate) async fn foreign_ids_warning(
+    cluster: &mut Cluster,
+    brokers: &BrokerArgs,
+    topics: impl IntoIterator<Item = &String>,
+) -> Result<Option<String>, Failure> {
+    if built_in(cluster, brokers).await?.is_none() {
+        return Ok(None);
+    }
+    let schemas = SchemasTopic::find(cluster).await?;
+    let has_schemas = topics.into_iter().any(|topic| schemas.is(topic));
+    Ok((!has_schemas).then(|| FOREIGN_IDS.to_owned()))
 }
 
 pub(crate) fn invalid(why: String) -> Failure {

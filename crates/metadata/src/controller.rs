@@ -48,9 +48,9 @@ pub struct ControllerConfig {
     pub has_remote_store: bool,
     /// Whether that store is inside this node's data directory, where no other node can read it.
     pub is_store_in_data_dir: bool,
-    /// Whether this node's data directory is a copy that shares its remote store with the original.
-    /// The node's registration then requests a fork.
-    pub must_fork: bool,
+    /// Whether this node's data directory is a copy of a standalone node's. Its registration then
+    /// counts as a rollback, and requests a fork if the original has the same remote store.
+    pub is_copy: bool,
 }
 
 impl ControllerConfig {
@@ -71,7 +71,7 @@ impl Default for ControllerConfig {
             limits: ClusterLimits::NONE,
             has_remote_store: true,
             is_store_in_data_dir: false,
-            must_fork: false,
+            is_copy: false,
         }
     }
 }

@@ -4,7 +4,9 @@
 
 use tidelog_types::schema_ids::{IdBound, IdHistory};
 
-use crate::{Controller, MetadataImage, MetadataRecord, is_internal_topic, losses::RESOURCE};
+use crate::{
+    Controller, EPOCH_JUMP, MetadataImage, MetadataRecord, is_internal_topic, losses::RESOURCE,
+};
 
 /// The topic's name follows it in the config's key.
 pub(crate) const KEY_PREFIX: &str = "schema-ids/";
@@ -16,7 +18,7 @@ impl MetadataImage {
         let topic_id = self.topics().get(topic).map(|it| it.topic_id());
         let copy = topic_id.and_then(|id| self.mirrors().topic(id));
         IdHistory {
-            bound: self.id_bound(topic).unwrap_or_default(),
+            bound: self.id_bound(topic).or_else(|| self.inherited_id_bound()).unwrap_or_default(),
             is_mirrored: topic_id.is_some_and(|id| self.mirrors().is_mirrored(id)),
             copied_epoch: copy.filter(|it| !it.is_forced).map(|it| it.first_epoch),
         }
@@ -30,6 +32,13 @@ impl MetadataImage {
             || first_partitions.any(|it| it.leader_epoch.last_restore().is_some())
     }
 
+    /// Returns how often the metadata may have returned to an earlier state, through a restore of
+    /// data directories or a forced recovery. The broker epochs jump each time.
+    #[must_use]
+    pub fn rollbacks(&self) -> i64 {
+        self.cluster().next_broker_epoch().0 / i64::from(EPOCH_JUMP)
+    }
+
     /// Returns the names of the topics that the built-in registry has owned.
     pub(crate) fn registry_topics(&self) -> impl Iterator<Item = &str> {
         let keys = self.configs().get(&RESOURCE).into_iter().flat_map(|configs| configs.keys());
@@ -39,6 +48,15 @@ impl MetadataImage {
     /// Returns whether a topic's replication factor grows and shrinks with the cluster.
     pub(crate) fn follows_cluster_size(&self, topic: &str) -> bool {
         is_internal_topic(topic) || self.registry_topics().any(|name| name == topic)
+    }
+
+    /// Returns the bound with which a new `registry.topic` begins. Even a complete copy needs a
+    /// gap, because other nodes may still write the earlier topic.
+    fn inherited_id_bound(&self) -> Option<IdBound> {
+        let bounds = self.registry_topics().filter_map(|topic| self.id_bound(topic));
+        let earlier = bounds.reduce(IdBound::merge)?;
+        let floor = earlier.highest.saturating_add(1);
+        Some(IdBound { floor, highest: floor, ..earlier })
     }
 
     fn id_bound(&self, topic: &str) -> Option<IdBound> {

@@ -258,11 +258,12 @@ fn version_path(subject: &str, version: &str) -> String {
     format!("/subjects/{}/versions/{version}", encode_subject(subject))
 }
 
-/// Returns whether a subject is the usual one in any context, or for values `TOPIC-full.Name`.
+/// Returns whether a subject is the usual one, or for values `TOPIC-full.Name`, in any context.
 fn is_related(subject: &str, usual: &str) -> bool {
+    let subject = &subject[context_of(subject).len()..];
     let record = usual.strip_suffix("value").and_then(|prefix| subject.strip_prefix(prefix));
     let is_full_name = |it: &str| it.contains('.') && !it.contains('-') && !it.ends_with(".proto");
-    subject[context_of(subject).len()..] == *usual || record.is_some_and(is_full_name)
+    subject == usual || record.is_some_and(is_full_name)
 }
 
 /// Returns a subject's prefix `:.CONTEXT:`, or nothing.
@@ -283,6 +284,7 @@ mod tests {
             (":.team:t-key", "t-key", true),
             ("t-shop.Event", "t-value", true),
             ("t-shop.Event", "t-key", false),
+            (":.team:t-shop.Event", "t-value", true),
             ("t-key", "t-value", false),
             ("t-eu.west-value", "t-value", false),
             ("t-types.proto", "t-value", false),

@@ -30,6 +30,7 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'
 /// The optional prefix of the login's key, and the prefix of the `ssl.*` keys.
 const PREFIX: &str = "schema.registry.";
 pub(crate) const LOGIN_KEY: &str = "basic.auth.user.info";
+const TOKEN_KEY: &str = "bearer.auth.token";
 const MEDIA_TYPE: &str = "application/vnd.schemaregistry.v1+json";
 const EXPECTED_URL: &str = "expected one URL, such as http://HOST:8081 or https://HOST/PATH";
 const MISPLACED_LOGIN: &str = "the URL has an @ after its host, or a port that is not a number; \
@@ -58,6 +59,14 @@ pub struct RegistryClient {
     sasl: Option<Arc<SaslClientConfig>>,
 }
 
+/// What a properties file says about a registry.
+#[derive(Default)]
+struct FileSettings {
+    login: Secret,
+    token: Option<Secret>,
+    tls: TlsSettings,
+}
+
 /// Why a request has no response.
 #[derive(Debug)]
 pub enum SendError {
@@ -83,7 +92,11 @@ impl RegistrySettings {
     pub(crate) fn referenced_variables(&self) -> Vec<(OsString, OsString)> {
         let text = self.file.as_deref().and_then(|path| text_file::read(path).ok());
         let (mut entries, _) = properties::read(&text.unwrap_or_default());
-        entries.retain(|it| self.is_built_in || it.key == LOGIN_KEY || it.key.starts_with(PREFIX));
+        entries.retain(|it| {
+            self.is_built_in
+                || [LOGIN_KEY, TOKEN_KEY].contains(&it.key.as_str())
+                || it.key.starts_with(PREFIX)
+        });
         let referenced = env::vars_os().filter(|(name, _)| {
             let end = format!(":{}}}", name.display());
             entries.iter().any(|entry| entry.value.contains(&end))
@@ -123,26 +136,24 @@ impl RegistryClient {
         }
         let (is_built_in, has_tls) = (settings.is_built_in, scheme == "https");
         let in_file = |path: &Path, why| format!("{}: {why}", path.display());
-        let (mut login, mut tls_settings, mut brokers) = Default::default();
+        let (mut file, mut brokers) = (FileSettings::default(), ClientSecurity::default());
         match &settings.file {
             Some(path) if is_built_in => {
                 let parsed =
                     read_text(path).and_then(|it| ClientSecurity::parse_with(&it, variables));
                 brokers = parsed.map_err(|why| in_file(path, why))?
             }
-            Some(path) => {
-                (login, tls_settings) =
-                    read_file(path, variables).map_err(|why| in_file(path, why))?
-            }
+            Some(path) => file = read_file(path, variables).map_err(|why| in_file(path, why))?,
             None => {}
         }
         let ClientSecurity { tls, sasl, .. } = brokers;
         let login = match in_url {
-            "" => Secret::expose(&login).as_bytes().to_vec(),
+            "" => file.login.expose().as_bytes().to_vec(),
             _ => percent_decode_str(in_url).collect(),
         };
+        let bearer = file.token.map(|token| Secret::new(format!("Bearer {}", token.expose())));
         let basic = || Secret::new(format!("Basic {}", BASE64_STANDARD.encode(&login)));
-        let tls = has_tls.then(|| tls.map_or_else(|| tls::client_config(&tls_settings), Ok));
+        let tls = has_tls.then(|| tls.map_or_else(|| tls::client_config(&file.tls), Ok));
         let tls =
             tls.transpose().map_err(|error| format!("the {PREFIX}ssl.* settings: {error}"))?;
         let is_private = has_tls || is_loopback(uri.host().unwrap_or_default());
@@ -151,7 +162,7 @@ impl RegistryClient {
             agent: tls::http_agent(tls, Duration::ZERO),
             url,
             is_built_in,
-            authorization: (!login.is_empty()).then(basic),
+            authorization: (!login.is_empty()).then(basic).or(bearer),
             sasl: sasl.filter(|_| is_private),
         })
     }
@@ -250,10 +261,7 @@ fn has_misplaced_login(url: &str) -> bool {
 }
 
 /// Reads the login and the TLS settings, by the keys of Confluent's clients. Ignores other keys.
-fn read_file(
-    path: &Path,
-    variables: Vec<(OsString, OsString)>,
-) -> Result<(Secret, TlsSettings), String> {
+fn read_file(path: &Path, variables: Vec<(OsString, OsString)>) -> Result<FileSettings, String> {
     let text = read_text(path)?;
     let (entries, errors) = properties::read(&text);
     if let Some(error) = errors.first() {
@@ -261,7 +269,7 @@ fn read_file(
     }
     let pairs = || entries.iter().map(|entry| (entry.key.as_str(), entry.value.as_str()));
     let providers = ConfigProviders::new(pairs(), variables);
-    let (mut login, mut tls_settings) = (Secret::default(), TlsSettings::default());
+    let mut file = FileSettings::default();
     for (key, value) in pairs() {
         let resolved = || match providers.resolve(value) {
             Ok(resolved) => Ok(resolved.unwrap_or_else(|| value.to_owned())),
@@ -269,12 +277,14 @@ fn read_file(
         };
         let short = key.strip_prefix(PREFIX);
         if short.unwrap_or(key) == LOGIN_KEY {
-            login = Secret::new(resolved()?);
+            file.login = Secret::new(resolved()?);
+        } else if short.unwrap_or(key) == TOKEN_KEY {
+            file.token = Some(resolved()?).filter(|it| !it.is_empty()).map(Secret::new);
         } else if let Some(short) = short.filter(|it| it.starts_with("ssl.")) {
-            tls_settings.set(short, &resolved()?).map_err(|error| format!("{key}: {error}"))?;
+            file.tls.set(short, &resolved()?).map_err(|error| format!("{key}: {error}"))?;
         }
     }
-    Ok((login, tls_settings))
+    Ok(file)
 }
 
 fn read_text(path: &Path) -> Result<String, String> {

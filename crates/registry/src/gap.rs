@@ -10,6 +10,8 @@ use uuid::Uuid;
 const GAP_MIN: i32 = 1_000_000;
 /// The random part of a gap takes up to one in this many of the remaining ids.
 const SHARE_DIVISOR: i32 = 64;
+/// A context with a higher id has gaps of its own, so that an import leaves ids for the others.
+pub(crate) const ORDINARY_ID_MAX: i32 = 2_000_000_000;
 
 /// The value of the record that ends a gap.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,9 +19,14 @@ const SHARE_DIVISOR: i32 = 64;
 pub(crate) struct Gap {
     /// New ids are higher, in every context.
     pub floor: i32,
+    /// The same for the contexts beyond [`ORDINARY_ID_MAX`].
+    pub high_floor: Option<i32>,
     /// It covers the losses of this topic up to this epoch. A copy has epochs of its own.
     topic_id: String,
     leader_epoch: i32,
+    /// It also covers this many rollbacks of the metadata.
+    #[serde(default)]
+    rollbacks: i64,
 }
 
 /// What a node knew when it began to read to the end of the topic.
@@ -27,6 +34,8 @@ pub(crate) struct Gap {
 pub(crate) struct LossEvidence {
     pub topic_id: Uuid,
     pub leader_epoch: i32,
+    /// How often the metadata may have returned to an earlier state, along with the topic.
+    pub rollbacks: i64,
     /// The topic's first leader epoch, if a mirror has copied all of it.
     pub copied_epoch: Option<LeaderEpoch>,
     /// A complete topic is not behind this.
@@ -42,20 +51,34 @@ impl LossEvidence {
         let complete = covered.map(LeaderEpoch).max(self.copied_epoch).unwrap_or(LeaderEpoch(0));
         // Restores and mirrors skip even more epochs than an unclean election.
         let may_be_truncated = LeaderEpoch(self.leader_epoch).is_unclean_since(complete);
+        let is_rolled_back = self.rollbacks > covered.map_or(0, |_| last.rollbacks);
         let has_ids_left = last.floor < i32::MAX;
-        has_ids_left && (may_be_truncated || self.may_be_left_out || found.is_behind(self.bound))
+        has_ids_left
+            && (may_be_truncated
+                || is_rolled_back
+                || self.may_be_left_out
+                || found.is_behind(self.bound))
     }
 
     /// Chooses the gap's end. It is random, because two copies of one state know nothing of each
     /// other, and the lost records may include an earlier gap.
     pub fn next_gap(&self, found: IdBound, random: u32) -> Gap {
-        let highest = found.merge(self.bound).highest;
-        let least = highest.saturating_add(GAP_MIN);
-        let choices = (i32::MAX - least) / SHARE_DIVISOR + 1;
-        let floor = least + random.cast_signed().rem_euclid(choices);
-        assert!(floor > highest || floor == i32::MAX, "a gap must end above all known ids");
-        Gap { floor, topic_id: self.topic_id.to_string(), leader_epoch: self.leader_epoch }
+        Gap {
+            floor: end_of_gap(found.merge(self.bound).highest, random),
+            high_floor: None,
+            topic_id: self.topic_id.to_string(),
+            leader_epoch: self.leader_epoch,
+            rollbacks: self.rollbacks,
+        }
     }
+}
+
+pub(crate) fn end_of_gap(highest: i32, random: u32) -> i32 {
+    let least = highest.saturating_add(GAP_MIN);
+    let choices = (i32::MAX - least) / SHARE_DIVISOR + 1;
+    let floor = least + random.cast_signed().rem_euclid(choices);
+    assert!(floor > highest || floor == i32::MAX, "a gap must end above all known ids");
+    floor
 }
 
 #[cfg(test)]
@@ -75,6 +98,7 @@ mod tests {
             ("a forced promotion", at(1_000_001), true),
             ("a promotion", copy(1_000_001), false),
             ("a restore of a promoted topic", copy(10_000_000), true),
+            ("a restored directory", LossEvidence { rollbacks: 1, ..at(0) }, true),
             ("a late bound", knows(0, 11, 9), false),
             ("a smaller context lacks an id", knows(0, 13, 9), true),
             ("a lost gap", knows(90_000_000, 12, 90_000_000), true),

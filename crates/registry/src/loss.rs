@@ -121,11 +121,11 @@ pub(crate) fn key_of(topic: &str, before: IdBound, start_offset: i64) -> LossKey
 }
 
 /// Reports a loss that only the stored bound shows.
-pub(crate) fn report_of(key: LossKey, before: IdBound) -> LossChange {
+pub(crate) fn report_of(key: LossKey) -> LossChange {
     let detail = format!(
-        "{} was deleted or has lost records, with some of the ids up to {}. Records with a lost \
+        "{} was deleted or has lost records, or registry.topic has changed. Records with a lost \
          id can't be decoded",
-        key.topic, before.highest
+        key.topic
     );
     LossChange::Found(LossReport { key, offsets: Vec::new(), count: 1, detail })
 }

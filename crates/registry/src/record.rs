@@ -11,6 +11,8 @@ use crate::{job::Text, subject};
 const HIGHEST_ID: &str = "highest-id";
 /// The same for the last gap in the ids.
 const ID_GAP: &str = "id-gap";
+/// The same for a deleted id. `ID/SUBJECT` follows.
+const DELETED_ID: &str = "deleted-id/";
 pub(crate) const RULE_SET: &str = "ruleSet";
 
 /// A key. The scope of a setting is a subject or a context.
@@ -28,6 +30,8 @@ pub(crate) enum Key {
     HighestId(String),
     /// Ends a gap in the ids of all contexts.
     Gap,
+    /// Remembers that a subject outside the default context had this id.
+    DeletedId(String, i32),
 }
 
 /// A record that a plan appends. A null value is a tombstone.
@@ -92,8 +96,14 @@ impl Key {
             ("CONTEXT", _) => Key::Context(key.context.ok_or("its key has no context")?),
             ("NOOP", (context, HIGHEST_ID)) => Key::HighestId(context.to_owned()),
             ("NOOP", (_, ID_GAP)) => Key::Gap,
+            ("NOOP", (context, name)) => return Ok(Key::decode_deleted_id(context, name)),
             _ => return Ok(None),
         }))
+    }
+
+    fn decode_deleted_id(context: &str, name: &str) -> Option<Key> {
+        let (id, name) = name.strip_prefix(DELETED_ID)?.split_once('/')?;
+        Some(Key::DeletedId(format!(":{context}:{name}"), id.parse().ok()?))
     }
 
     /// Compaction compares bytes, so the members have Confluent's order.
@@ -112,6 +122,10 @@ impl Key {
             Key::ClearSubject(scope) => ("CLEAR_SUBJECT", of_scope(scope)),
             Key::Context(name) => {
                 ("CONTEXT", format!(r#","tenant":"default","context":{}"#, json!(name)))
+            }
+            Key::DeletedId(subject, id) => {
+                let (context, name) = subject::split(subject);
+                ("NOOP", of_scope(&format!(":{context}:{DELETED_ID}{id}/{name}")))
             }
             Key::Gap => ("NOOP", of_scope(&format!(":.:{ID_GAP}"))),
             Key::HighestId(context) => ("NOOP", of_scope(&format!(":{context}:{HIGHEST_ID}"))),

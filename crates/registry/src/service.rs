@@ -68,6 +68,8 @@ pub trait ClusterMetadata: Debug + Send + Sync {
     fn id_history(&self) -> Option<IdHistory>;
     /// Returns whether any topic comes from a restore or from a forced promotion.
     fn has_recovered_topics(&self) -> bool;
+    /// Returns how often the metadata may have returned to an earlier state.
+    fn rollbacks(&self) -> Option<i64>;
     /// Makes one attempt to store the bound.
     fn raise_id_bound(&self, bound: IdBound) -> BoxFuture<'_, ()>;
     /// Queues a change of the list of recorded losses without waiting. Repeats are free.

@@ -13,7 +13,7 @@ use tidelog_types::schema_ids::IdBound;
 use uuid::Uuid;
 
 use crate::{
-    gap::Gap,
+    gap::{Gap, ORDINARY_ID_MAX},
     job::Fingerprint,
     record::{Key, Members, Record, Reference, Schema, json_bytes, take},
     redpanda::seq_of,
@@ -23,6 +23,7 @@ use crate::{
 /// The memory of a version or a setting with its index entries, apart from its texts.
 const ENTRY_BYTES: usize = 512;
 const REFERENCE_BYTES: usize = 256;
+const DELETED_ID_BYTES: usize = 64;
 
 /// A subject and a version's number.
 pub(crate) type VersionKey = (Arc<str>, i32);
@@ -39,6 +40,8 @@ pub(crate) struct State {
     pub unreadable: BTreeMap<Bytes, (i64, String)>,
     /// The ids that stand for several schemas, each with its context.
     pub conflicts: BTreeSet<(String, i32)>,
+    /// The subjects and ids of the [`Key::DeletedId`] records.
+    pub deleted_ids: BTreeSet<(String, i32)>,
     /// The last gap in the ids.
     pub gap: Gap,
     /// Whether the reader has found a possible loss that no gap covers yet.
@@ -147,7 +150,17 @@ impl State {
 
     /// Returns the id after which a context's new ids begin.
     pub fn last_id(&self, context: &str) -> i32 {
-        self.contexts.get(context).map_or(0, |it| it.highest_id).max(self.gap.floor)
+        let last = self.contexts.get(context).map_or(0, |it| it.highest_id).max(self.gap.floor);
+        self.gap.high_floor.filter(|_| last > ORDINARY_ID_MAX).map_or(last, |it| it.max(last))
+    }
+
+    /// Returns the last id of the contexts that are too high for the bound, and have ids left.
+    pub fn last_high_id(&self) -> Option<i32> {
+        let highest = self.contexts.values().map(|it| it.highest_id);
+        highest
+            .filter(|id| (ORDINARY_ID_MAX + 1..i32::MAX).contains(id))
+            .max()
+            .max(self.gap.high_floor)
     }
 
     /// Returns the bound of the ids that compaction keeps, which no later load may be behind.
@@ -162,8 +175,8 @@ impl State {
 
     fn bound_of(&self, highest_of: fn(&Context) -> i32) -> IdBound {
         let counted = |it: &Context| highest_of(it).max(it.recorded_highest_id);
-        // A context whose last id was imported must not take all ids from the others.
-        let highest = self.contexts.values().map(|it| it.highest_id).filter(|id| *id < i32::MAX);
+        let highest =
+            self.contexts.values().map(|it| it.highest_id).filter(|id| *id <= ORDINARY_ID_MAX);
         IdBound {
             floor: self.gap.floor,
             sum: self.contexts.values().map(counted).map(i64::from).sum(),
@@ -222,6 +235,16 @@ impl State {
                 let context = self.context(&name);
                 (context.recorded_highest_id, context.highest_id) =
                     (id, context.highest_id.max(id));
+            }
+            (Key::DeletedId(subject, id), value) => {
+                let (bytes, entry) = (DELETED_ID_BYTES + subject.len(), (subject, id));
+                if self.deleted_ids.remove(&entry) {
+                    self.memory_bytes -= bytes;
+                }
+                if value.is_some() {
+                    self.deleted_ids.insert(entry);
+                    self.memory_bytes += bytes;
+                }
             }
             (Key::Gap, Some(value)) => {
                 let gap: Gap =

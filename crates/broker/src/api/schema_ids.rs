@@ -19,6 +19,12 @@ impl Broker {
         self.image.load().has_recovered_topics()
     }
 
+    /// Returns how often the metadata may have returned to an earlier state.
+    #[must_use]
+    pub fn rollbacks(&self) -> i64 {
+        self.image.load().rollbacks()
+    }
+
     /// Makes one attempt to store the bound. [`Broker::id_history`] shows the result.
     pub async fn raise_id_bound(&self, bound: IdBound) {
         let topic = self.settings.broker.registry_topic.clone();

@@ -30,6 +30,7 @@ use crate::{
     output,
     progress_display::ProgressDisplay,
     prompt::ChangeArgs,
+    schema_registry::foreign_ids_warning,
 };
 
 /// The shortest delay between two polls. It grows with the time that a poll takes.
@@ -72,10 +73,13 @@ pub(crate) async fn run(
     topic: Option<(&String, &String)>,
     args: &CommonArgs,
 ) -> Result<(), Failure> {
-    let cluster = connect(&args.brokers).await?;
+    let mut cluster = connect(&args.brokers).await?;
     let names = topic.map(|(name, new_name)| (name.clone(), new_name.clone()));
     let query = PointQuery { prefix: prefix.cloned(), at_ms: args.time.at, topic: names };
     let mut point = choose_restorable(&cluster, query).await?;
+    if let (Some(_), Some((_, new_name))) = (prefix, topic) {
+        point.notes.extend(foreign_ids_warning(&mut cluster, &args.brokers, [new_name]).await?);
+    }
     let verified = match args.skip_damaged {
         true => read_all(&cluster, &point).await?,
         false => Verified::default(),

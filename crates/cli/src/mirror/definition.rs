@@ -12,11 +12,14 @@ use super::{
     line, required, suggestion,
 };
 use crate::{
+    ignored_inputs::warn_of_repeated_keys,
     json_preview,
     output::{self, Align, format_table},
+    schema_registry::foreign_ids_warning,
 };
 
 pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
+    warn_of_repeated_keys(&args.config);
     let mut cluster = connect(&args.brokers).await?;
     let definition = MirrorDefinition {
         name: args.name.clone(),
@@ -27,7 +30,9 @@ pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
     };
     let request =
         |validate_only| MirrorRequest::Create { definition: definition.clone(), validate_only };
-    let preview = required(call(&mut cluster, &request(true)).await?.preview)?;
+    let mut preview = required(call(&mut cluster, &request(true)).await?.preview)?;
+    let warning = foreign_ids_warning(&mut cluster, &args.brokers, preview.topics.keys()).await?;
+    preview.warnings.extend(warning);
     // That release would ignore the field.
     if args.exclude.is_some() && preview.groups.is_none() {
         return Err(Failure::new(
@@ -53,6 +58,7 @@ pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
 }
 
 pub(super) async fn alter(args: &AlterArgs) -> Result<(), Failure> {
+    warn_of_repeated_keys(&args.config);
     let mut cluster = connect(&args.brokers).await?;
     let mut definition = describe_one(&mut cluster, &args.name).await?.definition;
     if let Some(key) = args.unset.iter().find(|key| definition.configs.remove(*key).is_none()) {

@@ -19,6 +19,8 @@ const RESPONSE_BYTES_MAX: u64 = 256 << 20;
 pub(super) struct Api {
     client: RegistryClient,
     timeout: Duration,
+    /// The flag that names the file with the login.
+    login_flag: &'static str,
     pub output: Output,
     pub codec: SchemaCodec,
 }
@@ -37,7 +39,13 @@ impl Api {
         let client = RegistryClient::new(&settings).map_err(invalid)?;
         prompt::set_target(&format!("Schema registry {}", client.url));
         let codec = SchemaCodec::new(settings, DECODER_BYTES_MAX);
-        Ok(Api { client, codec, timeout: brokers.timeout, output: *output })
+        Ok(Api {
+            client,
+            codec,
+            timeout: brokers.timeout,
+            output: *output,
+            login_flag: "--command-config",
+        })
     }
 
     /// Opens the registry that `compare` compares with this one.
@@ -49,7 +57,13 @@ impl Api {
                 .tip("name the new one with --schema-registry URL"));
         }
         let codec = SchemaCodec::new(settings.clone(), DECODER_BYTES_MAX);
-        Ok(Api { client, codec, timeout: self.timeout, output: self.output })
+        Ok(Api {
+            client,
+            codec,
+            timeout: self.timeout,
+            output: self.output,
+            login_flag: "--source-config",
+        })
     }
 
     pub fn get(&self, path: &str) -> Result<Value, Failure> {
@@ -87,7 +101,7 @@ impl Api {
         };
         let failure = Failure::new(exit, message.unwrap_or_else(other));
         Err(if status == 401 {
-            failure.tip("--command-config FILE has the login")
+            failure.tip(format!("{} FILE has the login", self.login_flag))
         } else {
             failure
         })

@@ -107,7 +107,7 @@ impl Controller {
             true => self.plan_cluster_min_insync(),
             false => Vec::new(),
         };
-        if self.config.must_fork && same_process.is_none() {
+        if self.config.is_copy && !self.config.is_store_in_data_dir && same_process.is_none() {
             records.extend(self.image.remote().fork_request());
         }
         // Apply suspects only at a process's first registration. They may have been replicated
@@ -118,6 +118,12 @@ impl Controller {
             records.push(MetadataRecord::RegisterBroker(registration));
         }
         Ok((records, broker_epoch))
+    }
+
+    /// A copy skips the epochs that its original may have used, as a restored cluster does.
+    fn new_broker_epoch(&self) -> BrokerEpoch {
+        let skipped = if self.config.is_copy { crate::EPOCH_JUMP } else { 0 };
+        BrokerEpoch(self.image.cluster().next_broker_epoch().0 + i64::from(skipped))
     }
 
     fn plan_registration(
@@ -230,7 +236,7 @@ impl Controller {
         RegisterBroker {
             broker_id: request.broker_id,
             broker_epoch: same_process
-                .map_or(cluster.next_broker_epoch(), |existing| existing.broker_epoch),
+                .map_or(self.new_broker_epoch(), |existing| existing.broker_epoch),
             incarnation_id: request.incarnation_id,
             endpoints: request.endpoints.clone(),
             rack: request.rack.clone(),

@@ -11,7 +11,13 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::{Log, PlannedBatch, Replayed};
-use crate::{RegistryConfig, gap::LossEvidence, loss, record::Key, topic::Location};
+use crate::{
+    RegistryConfig,
+    gap::{LossEvidence, end_of_gap},
+    loss,
+    record::Key,
+    topic::Location,
+};
 
 /// How long a change waits for the controller. Every node's periodic check tries again.
 const BOUND_TIMEOUT: Duration = Duration::from_secs(1);
@@ -20,7 +26,9 @@ impl Replayed {
     /// Returns the batch that must precede any change, if the topic may have lost ids.
     pub fn plan_gap(&self) -> Option<PlannedBatch> {
         self.needs_gap().then(|| {
-            let gap = self.evidence.next_gap(self.state.id_bound(), Uuid::new_v4().as_fields().0);
+            let random = Uuid::new_v4().as_fields().0;
+            let mut gap = self.evidence.next_gap(self.state.id_bound(), random);
+            gap.high_floor = self.state.last_high_id().map(|id| end_of_gap(id, random));
             self.batch_of(&[(Key::Gap, json!(gap))])
         })
     }
@@ -60,6 +68,12 @@ impl Log {
         replayed.evidence = LossEvidence {
             topic_id: replayed.topic_id.unwrap_or_default(),
             leader_epoch: location.map_or(0, |it| it.leader_epoch),
+            rollbacks: self
+                .topic
+                .config
+                .metadata
+                .rollbacks()
+                .unwrap_or(replayed.evidence.rollbacks),
             copied_epoch: history.copied_epoch,
             bound: replayed.evidence.bound.merge(history.bound),
             may_be_left_out: is_empty
@@ -81,7 +95,7 @@ impl Log {
         // A lost gap alone is no lost schema.
         if found.is_behind(stored) && found.sum < stored.sum && replayed.losses.is_empty() {
             replayed.missed_bound = Some(stored);
-            metadata.change_losses(loss::report_of(key(stored), stored));
+            metadata.change_losses(loss::report_of(key(stored)));
         }
     }
 }

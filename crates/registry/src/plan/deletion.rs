@@ -10,6 +10,7 @@ use crate::{
     record::{Key, Record},
     request::Selector,
     state::Version,
+    subject::DEFAULT_CONTEXT,
 };
 
 impl Planner<'_> {
@@ -90,7 +91,11 @@ impl Planner<'_> {
 
 pub(super) fn tombstones(versions: &[&Version]) -> Vec<Record> {
     assert!(versions.iter().all(|it| it.is_deleted), "a soft deletion must come first");
-    versions.iter().map(|it| (Key::Schema(it.key.0.to_string(), it.key.1), Value::Null)).collect()
+    let removed =
+        versions.iter().map(|it| (Key::Schema(it.key.0.to_string(), it.key.1), Value::Null));
+    let in_contexts = versions.iter().filter(|it| it.context() != DEFAULT_CONTEXT);
+    let remembered = in_contexts.map(|it| (Key::DeletedId(it.key.0.to_string(), it.id), json!({})));
+    removed.chain(remembered).collect()
 }
 
 /// A permanent deletion follows a soft one.

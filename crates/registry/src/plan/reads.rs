@@ -177,6 +177,9 @@ impl<'a> Planner<'a> {
         let all = preferred.into_iter().chain(self.state.with_id(&context, id));
         let missing = || Code::NoSchema.because(format!("there is no schema with the id {id}"));
         let version = self.first_visible(all.clone()).ok_or_else(missing)??;
+        if preferred.is_none() && context == DEFAULT_CONTEXT {
+            self.check_not_deleted(id)?;
+        }
         let listed = all.filter(|it| self.is_selected(it.is_deleted) && self.may_see(&it.key.0));
         let keys = listed.map(|version| (&*version.key.0, version.key.1));
         let shape = match view {
@@ -222,6 +225,19 @@ impl<'a> Planner<'a> {
             true => Err(Code::NotPermitted.because(format!(
                 "a context of {scope} has no schema with the id {id}, and may have lost it; if \
                  the id is of another context, name that one"
+            ))),
+        }
+    }
+
+    /// Refuses the default context's schema for an id that the subject had in another context.
+    fn check_not_deleted(&self, id: i32) -> Result<(), ApiError> {
+        let named = self.query.get("subject").unwrap_or_default();
+        let mut subjects = self.state.contexts.keys().map(|it| subject::qualify(it, named));
+        match subjects.any(|it| self.state.deleted_ids.contains(&(it, id))) {
+            false => Ok(()),
+            true => Err(Code::NotPermitted.because(format!(
+                "the id {id} of {named} was deleted permanently in another context; if the id is \
+                 of the default context, register its schema under {named} there"
             ))),
         }
     }

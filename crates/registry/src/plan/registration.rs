@@ -134,7 +134,8 @@ impl<'a> Planner<'a> {
             self.state.versions_of(subject).find(|it| it.key.1 == number && it.id != id)
         {
             return Err(Stop::Failed(Code::NotPermitted.because(format!(
-                "version {number} of {subject} has the id {}; delete it permanently first",
+                "version {number} of {subject} has the id {}; import without the member \
+                 \"version\" to add the schema as the next version",
                 other.id
             ))));
         }

@@ -29,7 +29,7 @@ fn an_id_is_not_given_again_after_its_records_are_compacted_away() {
             registry.compact();
         }
     }
-    assert_eq!(registry.state.memory_bytes, 0);
+    assert_eq!(registry.state.memory_bytes, 3 * 72, "only the context's deleted ids remain");
 }
 
 #[test]

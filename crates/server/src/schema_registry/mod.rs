@@ -110,6 +110,10 @@ impl ClusterMetadata for OperatorRelay {
         self.0.upgrade().is_some_and(|broker| broker.has_recovered_topics())
     }
 
+    fn rollbacks(&self) -> Option<i64> {
+        self.0.upgrade().map(|broker| broker.rollbacks())
+    }
+
     fn raise_id_bound(&self, bound: IdBound) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(async move {
             if let Some(broker) = self.0.upgrade() {

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tidelog_tests::{
     console::Console,
     external_programs::wait_until,
@@ -35,15 +35,7 @@ fn a_deleted_topic_is_reported_until_it_is_restored_and_its_ids_are_not_given_ag
         &format!("tidelog topic restore {TOPIC} --at {} --yes", before.trim()),
     ]);
     assert_eq!(registry.get("/subjects/t-value/versions/1")["id"], 1);
-    commands.succeed(&[
-        "tidelog schema mode new --set import",
-        &format!(
-            "curl -sf --noproxy '*' {url}/schemas/ids/{id} | sed 's/{{/{{\"id\":{id},/' | curl -sf \
-             --noproxy '*' -H 'Content-Type: application/json' -d @- {url}/subjects/new/versions",
-            url = registry.url()
-        ),
-        "tidelog schema mode new --reset",
-    ]);
+    import_lost(&commands, registry, "new", id, "");
     assert_eq!(registry.get("/subjects/new/versions/latest")["id"], id);
     wait_until_fixed(&flags, "registry_damaged");
 }
@@ -180,4 +172,118 @@ fn a_forced_promotion_leaves_a_gap_even_if_the_topic_has_not_arrived() {
         commands.succeed(&["tidelog mirror promote old --force --yes"]);
         registry.register_after_gap("b", 2);
     }
+}
+
+#[test]
+fn a_lost_id_returns_to_its_context_even_if_its_version_is_taken() {
+    let (node, registry) = Registry::start(Options::default().expect_log("topic was deleted"));
+    let commands = Commands(node.bootstrap());
+    registry.register("a", &numbered_schema(1));
+    registry.register(":.x:b", &numbered_schema(2));
+    commands.succeed(&[&format!("tidelog topic delete {TOPIC} --force --yes")]);
+    let id = registry.register_after_gap(":.x:b", 3);
+
+    let refusal = import_lost(&commands, registry, ":.x:b", 1, "");
+    assert!(refusal.contains("import without the member"), "{refusal}");
+    import_lost(&commands, registry, ":.x:b", 1, r#"s/"version":[0-9]*,//"#);
+    commands.succeed(&["tidelog schema delete :.x:b --version 2 --yes"]);
+    assert_eq!(registry.get("/schemas/ids/1?subject=b")["schema"], numbered_schema(2));
+    assert_eq!(registry.get("/subjects/:.x:b/versions/latest")["id"], id);
+}
+
+#[test]
+fn each_restore_of_the_directory_leaves_one_gap_even_before_the_first_schema() {
+    let (mut node, registry) = Registry::start(Options::default());
+    let mut last = 0;
+    for (number, is_restored) in [true, false, true].into_iter().enumerate() {
+        node.kill();
+        if is_restored {
+            fs::remove_file(node.dir().join("original")).unwrap();
+            // The evidence must outlast a start without a registration.
+            node.restart();
+            node.kill();
+        }
+        node.restart();
+        let id = registry.register_after_gap("a", number);
+        assert_eq!(id > last + 1, is_restored, "{id} after {last}");
+        last = id;
+    }
+}
+
+#[test]
+fn another_topic_leaves_a_gap_and_reports_the_missing_schemas() {
+    let (mut node, registry) = Registry::start(Options::default());
+    assert_eq!(registry.register("a", &numbered_schema(1))["id"], 1);
+    node.kill();
+    node.change(|options| options.set("registry.topic", "other"));
+    node.restart();
+    let id = registry.register_after_gap("a", 2);
+    assert_eq!(registry.register_after_gap("a", 3), id + 1);
+    Commands(node.bootstrap()).check("tidelog loss list", 0, "registry.topic has changed");
+}
+
+#[test]
+fn a_context_with_a_high_id_has_a_gap_of_its_own() {
+    let (node, registry) = Registry::start(Options::default().expect_log("topic was deleted"));
+    let high = 2_100_000_000;
+    registry.call("PUT /mode/:.x:a", &json!({ "mode": "IMPORT" }));
+    registry.call("POST /subjects/:.x:a/versions", &json!({ "id": high, "schema": "\"int\"" }));
+    assert_eq!(node.wire().delete_topic(TOPIC).unwrap(), 0);
+    assert!(registry.register_after_gap("a", 1) < 40_000_000);
+    assert!(registry.register_after_gap(":.x:a", 1) > high + 1_000_000);
+}
+
+#[test]
+fn a_deleted_id_of_a_context_is_not_read_from_the_default_one() {
+    let (_node, registry) = Registry::start(Options::default());
+    registry.register("a", &numbered_schema(1));
+    registry.register(":.x:b", &numbered_schema(2));
+    for query in ["", "?permanent=true"] {
+        registry.call(&format!("DELETE /subjects/:.x:b{query}"), &Value::Null);
+    }
+    assert_eq!(registry.get("/schemas/ids/1?subject=b")["error_code"], 42205);
+    for subject in ["", "a", "other", ":.:b"] {
+        let found = registry.get(&format!("/schemas/ids/1?subject={subject}"));
+        assert_eq!(found["schema"], numbered_schema(1), "{subject}");
+    }
+}
+
+#[test]
+fn records_that_come_without_their_schemas_get_a_warning() {
+    let store = tempfile::tempdir().unwrap();
+    let options = || Options::default().store_directory(store.path());
+    let (source, first) = Registry::start(options().set("backup.enable", "true"));
+    first.register("a", &numbered_schema(1));
+    Commands(source.bootstrap()).succeed(&["tidelog topic create t", "tidelog backup create"]);
+    let prefix = fs::read_dir(store.path()).unwrap().next().unwrap().unwrap().file_name();
+    let (files, options) = SourceFiles::new(options());
+    files.write("old", &format!("bootstrap.servers={}", source.bootstrap()));
+    let (node, _) = Registry::start(options);
+    for (line, warns) in [
+        ("mirror create old", false),
+        ("mirror create old --exclude _schemas", true),
+        (&format!("topic restore t --from={}", prefix.display()), true),
+    ] {
+        let shown = Commands(node.bootstrap()).check(&format!("tidelog {line} --dry-run"), 0, "");
+        assert_eq!(shown.contains("WRONG"), warns, "{shown}");
+    }
+}
+
+/// Follows the runbook, with a further command for `sed`. Returns the response to the import.
+fn import_lost(
+    commands: &Commands,
+    registry: Registry,
+    subject: &str,
+    id: i64,
+    edit: &str,
+) -> String {
+    let (url, curl) = (registry.url(), "curl -s --noproxy '*'");
+    commands.succeed(&[&format!("tidelog schema mode {subject} --set import --force")]);
+    let line = format!(
+        "{curl} -f '{url}/schemas/ids/{id}?subject={subject}' | sed 's/{{/{{\"id\":{id},/;{edit}' \
+         | {curl} -H 'Content-Type: application/json' -d @- {url}/subjects/{subject}/versions"
+    );
+    let response = commands.check(&line, 0, "");
+    commands.succeed(&[&format!("tidelog schema mode {subject} --reset")]);
+    response
 }

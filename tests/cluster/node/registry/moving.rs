@@ -6,7 +6,7 @@ use tidelog_tests::{
     http,
     mirror::Commands,
     node::{Node, Options},
-    registry::{Registry, TOPIC, numbered_schema},
+    registry::{Registry, SecureRegistry, TOPIC, numbered_schema},
 };
 
 const OPTIONS: &str = r#"package p; import "google/protobuf/descriptor.proto";
@@ -162,6 +162,23 @@ fn a_schema_with_rules_is_found_by_confluents_guid_and_by_that_of_0_3_0() {
             assert_eq!(registry.get(&format!("/schemas/guids/{guid}/ids"))[0]["id"], id);
         }
     }
+}
+
+#[test]
+fn a_comparison_sends_the_sources_token_and_names_the_flag_for_its_login() {
+    let (source, (node, _)) = (SecureRegistry::start(), Registry::start(Options::default()));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let line = format!(
+        "tidelog schema compare {} --source-config {}",
+        source.url(),
+        file.path().display()
+    );
+    let trust = format!("schema.registry.ssl.truststore.location={}", source.ca().display());
+    let [anonymous, with_token] = ["", "bearer.auth.token=wrong"].map(|login| {
+        std::fs::write(&file, format!("{trust}\n{login}")).unwrap();
+        Commands(node.bootstrap()).check(&line, 1, "--source-config FILE")
+    });
+    assert_ne!(anonymous, with_token);
 }
 
 #[test]

@@ -188,7 +188,7 @@ fn a_recovery_or_a_copy_requests_a_fork_after_which_no_earlier_upload_counts() {
         assert_eq!(image.remote().store().map(StoreState::write_epoch), Some(None));
     }
     let before = store(&test);
-    test.controller.config.must_fork = true;
+    test.controller.config.is_copy = true;
     test.register(1, 2).expect("the copy");
     assert_eq!(store(&test), StoreState { is_fork_requested: true, ..before.clone() });
     assert!(!test.controller.replace_store_state(Some(&before), before.clone()).response);
