@@ -101,6 +101,10 @@ impl MirrorModel {
         lock(&self.source.0).only_compact();
     }
 
+    pub fn delete_source_topic(&self, name: &str) {
+        lock(&self.source.0).topics.remove(name).expect("the source must have the topic");
+    }
+
     /// Fails all calls to the source until this time. Its own clients go on.
     pub fn interrupt_source(&self, until: Duration) {
         lock(&self.source.0).down_until = until;

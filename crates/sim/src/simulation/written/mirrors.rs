@@ -39,6 +39,18 @@ pub const SCENARIOS: &[WrittenScenario] = &[
         },
     },
     WrittenScenario {
+        name: "promotion-after-the-source-has-deleted-a-topic",
+        planted_bugs: &[],
+        cluster: Scenario::with_mirror,
+        steps: |world| {
+            start_copy(world);
+            let now = world.now;
+            mirror(world).delete_source_topic(KEYED);
+            mirror(world).promote(now + ms(500), false);
+            world.run_for(ms(1000));
+        },
+    },
+    WrittenScenario {
         name: "eligible-follower-meets-uncommitted-gaps",
         planted_bugs: &[SourceGapTakenForTombstone],
         cluster: |plain| plain.placed_on(&[2, 3], &[1, 3]).with_mirror(),
