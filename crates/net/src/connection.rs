@@ -32,7 +32,6 @@ use crate::{
     limits::{Limits, MemoryAccount},
     listener::ListenerState,
     muted_input::{MutedInput, READ_AHEAD_BYTES},
-    pause_detection::PAUSE_MIN,
     pending_logins::{LOGIN_BYTES_MAX, LOGIN_READ_BYTES, LoginStage, PendingLogin},
     request_handler_trait::{CloseReason, Handled, Phase, Reply, Service},
     response_memory_budget::ReplyReservation,
@@ -282,10 +281,8 @@ impl<S: Service> Connection<S> {
         }
     }
 
-    /// A close without a delay is that of a client that has exited, and will send nothing again.
     fn check_abandoned(&self, now: Instant) {
-        let is_delayed = now >= self.arrived + PAUSE_MIN || self.listener.pauses.has_paused(now);
-        if is_delayed && (self.socket.has_tls_ended() || self.socket.is_peer_closed()) {
+        if self.listener.pauses.has_client_given_up(&self.socket, self.arrived, now) {
             self.info.mark_abandoned();
         }
     }

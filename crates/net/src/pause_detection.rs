@@ -6,8 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::socket::Socket;
+
 /// No client gives up on a request sooner.
-pub(crate) const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// How long after a pause its requests may still be unread.
 const BACKLOG_TIME: Duration = Duration::from_secs(10);
 
@@ -31,8 +33,15 @@ impl PauseDetector {
         }
     }
 
+    /// Returns whether a client has closed while the input that was read at `arrived` was delayed.
+    /// Without a delay it has only exited, and will send nothing again.
+    pub fn has_client_given_up(&self, socket: &Socket, arrived: Instant, now: Instant) -> bool {
+        let is_delayed = now >= arrived + PAUSE_MIN || self.has_paused(now);
+        is_delayed && (socket.has_tls_ended() || socket.is_peer_closed())
+    }
+
     /// Returns whether a pause has ended recently, also before the tick that follows it.
-    pub fn has_paused(&self, now: Instant) -> bool {
+    fn has_paused(&self, now: Instant) -> bool {
         self.is_tick_overdue(now)
             || self.milliseconds(now) < self.backlog_until_ms.load(Ordering::SeqCst)
     }
