@@ -26,6 +26,8 @@ pub fn run(input: &[u8]) {
 /// Takes a reader's schema, a writer's, and the name and the text of each reference.
 fn check_schemas(schema_type: SchemaType, texts: &[&str]) {
     let [reader, writer, references @ ..] = texts else { return };
+    // Each reference makes a run much slower.
+    let references = &references[..references.len().min(4)];
     let document = |text: &str| Document {
         schema_type,
         text: text.into(),
