@@ -75,6 +75,20 @@ pub const MIRROR_FEATURE: &str = "tidelog.mirror.version";
 /// promotions, and missed records. Nodes that support it also list and delete copied offsets.
 pub const MIRROR_LEVEL: i16 = 2;
 
+/// The level of [`SECURITY_FEATURE`] at which `Group:` ACLs and the topic policy apply. The first
+/// of them raises it. Nodes that support it also take imported users.
+pub const SECURITY_GROUPS_LEVEL: i16 = 2;
+
+/// The feature that allows the topic settings that release 0.3.0 doesn't know. The first topic
+/// with one of them raises it.
+pub const TOPIC_SETTINGS_FEATURE: &str = "tidelog.topic.settings.version";
+
+/// The feature that allows Streams groups (KIP-1071) to be stored.
+pub const STREAMS_FEATURE: &str = "streams.version";
+
+/// The level of [`STREAMS_FEATURE`] with Streams groups.
+pub const STREAMS_LEVEL: i16 = 1;
+
 /// All features that this release supports.
 pub const FEATURES: &[Feature] = &[
     Feature {
