@@ -7,6 +7,8 @@
 //! A TLS handshake comes first. Until it and the login are complete, the connection has a deadline,
 //! reads little at a time and handles one small request at a time.
 
+mod eviction;
+
 use std::{
     cell::RefCell,
     future::Future,
@@ -23,11 +25,12 @@ use tidelog_protocol::{
     wrong_protocol_detection::ForeignProtocol,
 };
 
+use self::eviction::trickles;
 use crate::{
-    config::{NetConfig, milliseconds},
+    config::milliseconds,
     connection_info::{ConnectionInfo, Transport},
     connection_registry::{ConnectionCommand, ConnectionHandle},
-    connection_timeouts::{Activity, Alarm, Deadlines, PROGRESS_BYTES},
+    connection_timeouts::{Activity, Alarm, Deadlines},
     http_tls_rejection,
     limits::{Limits, MemoryAccount},
     listener::ListenerState,
@@ -170,7 +173,7 @@ impl<S: Service> Connection<S> {
 
     /// Makes as much progress as possible without blocking.
     fn advance(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<(), CloseReason> {
-        self.apply_command(cx)?;
+        self.apply_command(cx, now)?;
         self.replies.woken();
         for _ in 0..ROUNDS_MAX {
             self.send_responses(cx, now)?;
@@ -186,22 +189,14 @@ impl<S: Service> Connection<S> {
     }
 
     /// Registers the task's waker with its handle, and applies any pending command.
-    fn apply_command(&mut self, cx: &Context<'_>) -> Result<(), CloseReason> {
+    fn apply_command(&mut self, cx: &Context<'_>, now: Instant) -> Result<(), CloseReason> {
         if !self.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
             self.handle.set_waker(cx.waker());
             self.waker = Some(cx.waker().clone());
         }
         match self.handle.pending_command() {
             ConnectionCommand::None => {}
-            ConnectionCommand::Evict if self.unfinished_bytes() > 0 => {
-                self.close(CloseReason::Evicted);
-                self.update_accounting();
-                self.account.evicted();
-            }
-            ConnectionCommand::Evict => {
-                self.handle.cancel_eviction();
-                self.account.evicted();
-            }
+            ConnectionCommand::Evict => self.evict_if_stalled(now),
             ConnectionCommand::Drain => {
                 self.end_input();
                 self.replies.on_shutdown();
@@ -778,15 +773,6 @@ impl LocalMetrics {
 fn api_key_of(frame: &Bytes) -> i16 {
     let key = frame.first_chunk().expect("a request frame must start with an API key");
     i16::from_be_bytes(*key)
-}
-
-/// Returns whether the socket holds too few bytes of a partial request to count as progress.
-fn trickles(socket: &Socket, wanted: usize, config: &NetConfig) -> bool {
-    let arrived = socket.unread_bytes();
-    // A client cannot send more than the receive buffer holds, and the kernel uses half of that
-    // buffer for bookkeeping.
-    let capacity = u64::try_from(config.receive_buffer_bytes).map_or(u64::MAX, |bytes| bytes / 2);
-    arrived < PROGRESS_BYTES.min(socket.unread_bytes_needed(wanted) as u64).min(capacity)
 }
 
 fn reason_of(error: &FrameError) -> CloseReason {

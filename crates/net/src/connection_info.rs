@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_types::Principal;
+use tidelog_types::{Identity, Principal};
 
 use crate::response_memory_budget::ReplyBudget;
 
@@ -48,7 +48,7 @@ pub enum Transport {
     Operator,
     /// The web console of this node or of another one, which has verified this user's login.
     /// Responses must not contain file ranges.
-    Console(Principal),
+    Console(Identity),
 }
 
 /// The login and throttling state that a service sets and its connection obeys.

@@ -320,6 +320,32 @@ async fn the_longest_stalled_partial_request_is_evicted() {
 }
 
 #[tokio::test]
+async fn a_request_that_the_broker_reads_late_is_not_evicted() {
+    let test = NetTest::start(NetConfig { request_stall_ms: 1, ..two_megabytes() });
+    let large = padded_request(1, Action::Respond(0), (1 << 20) - 100);
+    let (start, end) = large.split_at(large.len() - 1000);
+    let [mut sender, mut filler, mut waiter] =
+        [test.connect().await, test.connect().await, test.connect().await];
+    let received = |test: &NetTest| test.metric("tidelog_network_received_bytes_total", "");
+    sender.send(start).await;
+    test.until("the start is read", |test| received(test) == start.len() as f64).await;
+    waiter.send(&padded_request(2, Action::AtGate, (1 << 20) - 5000)).await;
+    test.until("the memory is nearly full", |test| test.service.seen() == [2]).await;
+    filler.send(&padded_request(3, Action::AtGate, 10_000)).await;
+    test.until("the memory is full", |test| test.limits.request_bytes() >= 2 << 20).await;
+
+    // Both arrive while the broker's only thread is blocked, and it serves the waiter first.
+    waiter.send(&request(4, Action::Respond(0))).await;
+    sender.send(end).await;
+    std::thread::sleep(Duration::from_millis(5));
+    assert!(test.connect().await.is_served().await);
+
+    test.service.gate.open();
+    assert_eq!(sender.receive_ids(1).await, [1]);
+    assert_eq!(test.metric("tidelog_connections_closed_total", "evicted"), 0.0);
+}
+
+#[tokio::test]
 async fn clients_that_keep_sending_are_all_served_under_memory_pressure() {
     let test = NetTest::start(NetConfig { request_stall_ms: 15_000, ..two_megabytes() });
     let mut peers = Vec::new();
