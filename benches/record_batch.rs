@@ -20,6 +20,7 @@ fn rules(timestamp_type: TimestampType) -> BatchRules {
         now_ms: 0,
         produce_version: 13,
         needs_keys: false,
+        record_bytes_max: None,
     }
 }
 

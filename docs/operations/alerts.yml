@@ -40,7 +40,7 @@ groups:
           runbook_url: "docs/operations/runbooks.md#nodenotserving"
       # Other alerts cover the excluded kinds.
       - alert: NodeProblem
-        expr: tidelog_node_problem{job="tidelog", kind!~"acls_not_enforced|backup_damaged|backups_lagging|catching_up|certificate_expired|certificate_reload|controller_port_open|damaged_partitions|disk_full|disk_hangs|group_memory|limit_reached|loss_recorded|mirror_source_written|records_lost|registry_damaged|registry_read_only|registry_unavailable|remote_log_damaged|remote_store_failing|remote_sweep_failing|remote_upload_lagging|restore_failing|restore_incomplete|stopping|transaction_memory"} == 1
+        expr: tidelog_node_problem{job="tidelog", kind!~"acls_not_enforced|backup_damaged|backups_lagging|catching_up|certificate_expired|certificate_reload|controller_port_open|damaged_partitions|deleted_unread|disk_full|disk_hangs|group_memory|idle_group_loss|hold_without_offset|limit_reached|loss_recorded|mirror_source_written|offset_invalid|records_lost|registry_damaged|registry_read_only|registry_unavailable|remote_log_damaged|remote_store_failing|remote_sweep_failing|remote_upload_lagging|restore_failing|restore_incomplete|stopping|transaction_memory|unread_at_risk"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -177,6 +177,14 @@ groups:
           summary: "The group {{ $labels.group }} keeps falling behind in {{ $labels.topic }}"
           description: "It has {{ $value | humanize }} unread records. The oldest is over five minutes old, and their number keeps growing."
           runbook_url: "docs/operations/runbooks.md#consumerlaggrowing"
+      - alert: UnreadRecordsAtRisk
+        expr: min by (job, group, topic) (tidelog_group_retention_left_seconds{job="tidelog"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Retention will soon delete records of {{ $labels.topic }} that the group {{ $labels.group }} has not read"
+          description: "The time left is {{ $value | humanizeDuration }}."
+          runbook_url: "docs/operations/runbooks.md#unreadrecordsatrisk"
 
   - name: tidelog-authorization
     rules:
@@ -280,9 +288,9 @@ groups:
           summary: "{{ $labels.instance }} has damaged data on its disk"
           description: "The node refuses requests for damaged or lost records. /readyz names the partitions, and the node's log names the files."
           runbook_url: "docs/operations/runbooks.md#logdamaged"
-      # Every node exports the cluster's list.
+      # Every node exports the cluster's list. An abandoned group's entries page nobody.
       - alert: LossRecorded
-        expr: max by (job, kind) (tidelog_node_recorded_losses{job="tidelog"}) > 0
+        expr: max by (job, kind) (tidelog_node_recorded_losses{job="tidelog", kind!~"deleted_unread_idle|offset_expired"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:

@@ -163,7 +163,7 @@ impl Broker {
             DecompressionPools::start(&parts.settings).map_err(StartError::Thread)?;
         let identity = parts.identity.clone();
         let raft = parts.raft.clone();
-        let audit = Arc::new(AuditLog::new(parts.audit_sink.clone(), Arc::clone(&parts.clock)));
+        let audit_sink = parts.audit_sink.clone();
         let console =
             ConsoleRelay::new(&parts.settings, &identity.endpoints, parts.runtime.clone());
 
@@ -172,6 +172,8 @@ impl Broker {
         let (groups, transaction_coordinator) =
             start_coordinator_threads(&wiring).map_err(StartError::Thread)?;
         let timers = start_timer_threads(node).map_err(StartError::Thread)?;
+        let audit =
+            Arc::new(AuditLog::new(audit_sink, Arc::clone(&node.clock), Arc::clone(&node.image)));
         let authorizer = Authorizer::new(node, &audit).map(Arc::new);
         let Services { transactions, tasks, backups, mirrors, shares, losses } = wiring
             .start_services(
@@ -210,6 +212,7 @@ impl Broker {
             groups,
             shares,
             heartbeat_pacer: Mutex::default(),
+            streams_topics: Default::default(),
             pattern_turn: Arc::new(Semaphore::new(1)),
             large_responses: LargeResponses::new(settings.net.queued_bytes()),
             pattern_refreshes: Arc::new(Semaphore::new(PATTERN_REFRESHES_MAX)),
@@ -370,7 +373,8 @@ fn start_timer_threads(node: &NodeContext) -> io::Result<Vec<TimerThread>> {
         partitions_max: settings.partition_metrics_max as usize,
     };
     let scrub = TimerThread::start("scrub", Duration::ZERO, scrub_steps(node))?;
-    Ok(vec![housekeeping, retention, scrub, compaction, sampler.start()?])
+    let holds = group::hold_reports::start_checks(node)?;
+    Ok(vec![housekeeping, retention, holds, scrub, compaction, sampler.start()?])
 }
 
 fn scrub_steps(node: &NodeContext) -> ScrubStep {

@@ -26,6 +26,11 @@ pub trait ClusterMetadata: Send + Sync {
         None
     }
 
+    /// Returns whether a topic's retention waits for this group.
+    fn is_held_for(&self, _topic: &str, _group_id: &str) -> bool {
+        false
+    }
+
     /// Returns the state of a partition that is or was mirrored.
     fn mirrored(&self, _topic: &str, _partition: i32) -> Option<MirroredPartition> {
         None

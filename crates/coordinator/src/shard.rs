@@ -1,9 +1,13 @@
 //! The groups of one partition of the offsets topic.
 
+mod added_partitions;
 mod group_entry;
 mod mirrored_offsets;
 mod modern_groups;
+pub mod positions;
 mod restored_offsets;
+mod running_reset;
+mod streams_groups;
 pub(crate) mod transactional_producers;
 mod transactions;
 
@@ -12,6 +16,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidelog_types::streams_messages::StreamsStatus;
 use tidelog_types::transaction_messages::CoordinatorPosition;
 use tidelog_types::{ErrorCode, Offset, TopicId, TopicIdPartition};
 
@@ -25,7 +30,7 @@ use crate::group::modern::classic_partitions;
 use crate::group::{Group, offsets};
 use crate::memory_estimate::{GROUP_BYTES, MemoryGrowth};
 use crate::modern_request::GroupKind;
-use crate::record::GroupRecord;
+use crate::record::{GroupRecord, modern::ModernRecord, streams::StreamsRecord};
 use crate::request::{
     CommitOffsets, DeleteOffsets, GroupRequest, GroupResponse, JoinGroup, LeaveGroup,
     LeaveGroupResult, Now, RequestId, SyncGroup,
@@ -113,13 +118,15 @@ pub enum RebalanceCause {
     OverCapacity,
     /// A subscribed topic was created, deleted or given more partitions.
     TopicsChanged,
-    /// A member of a consumer group did not give up its partitions in time.
+    /// A member did not give up its partitions or tasks in time.
     RevocationExpired,
+    /// An administrator removed all members to reset the offsets.
+    OffsetsReset,
 }
 
 impl RebalanceCause {
     /// All causes, for registering metrics.
-    pub const ALL: [RebalanceCause; 10] = [
+    pub const ALL: [RebalanceCause; 11] = [
         RebalanceCause::MemberJoined,
         RebalanceCause::MemberRejoined,
         RebalanceCause::StaticMemberReplaced,
@@ -130,6 +137,7 @@ impl RebalanceCause {
         RebalanceCause::OverCapacity,
         RebalanceCause::TopicsChanged,
         RebalanceCause::RevocationExpired,
+        RebalanceCause::OffsetsReset,
     ];
 
     /// Returns the cause as a metric label value.
@@ -146,6 +154,7 @@ impl RebalanceCause {
             RebalanceCause::OverCapacity => "over_capacity",
             RebalanceCause::TopicsChanged => "topics_changed",
             RebalanceCause::RevocationExpired => "revocation_expired",
+            RebalanceCause::OffsetsReset => "offsets_reset",
         }
     }
 }
@@ -167,16 +176,30 @@ pub struct GroupSummary<'a> {
 
 impl<'a> GroupSummary<'a> {
     /// Returns the committed offsets as `(topic, partition, offset)`. For a share group, that is
-    /// the start offset plus the finished records after it, from which its lag follows.
+    /// the start offset plus the finished records after it, from which its lag follows. An added
+    /// partition without a commit has offset 0.
     pub fn offsets(&self) -> impl Iterator<Item = (&'a str, i32, Offset)> + use<'a> {
-        let GroupSummary { entry, metadata, .. } = *self;
+        let GroupSummary { group_id, entry, metadata, .. } = *self;
+        let added = entry.added_partitions(group_id, &**metadata);
+        let added = added.map(|(topic, partition)| (&**topic, partition, Offset::ZERO));
         let shared = entry.modern.iter().flat_map(|group| group.share_offsets());
         let shared = shared.filter_map(|(id, it)| {
             let offset = it.start_offset?.plus(it.finished_count);
             Some((metadata.topic_name(id.topic_id)?, id.partition, offset))
         });
         let committed = entry.offsets.iter();
-        committed.map(|(topic, partition, value)| (&**topic, partition, value.offset)).chain(shared)
+        let committed = committed.map(|(topic, index, value)| (&**topic, index, value.offset));
+        committed.chain(added).chain(shared)
+    }
+
+    /// Returns the committed offsets, or those of a share group's first unfinished records.
+    pub fn first_needed_offsets(&self) -> impl Iterator<Item = (&'a str, i32, Offset)> + use<'a> {
+        let GroupSummary { entry, metadata, .. } = *self;
+        let shared = entry.modern.iter().flat_map(|group| group.share_offsets());
+        let shared = shared.filter_map(|(id, it)| {
+            Some((metadata.topic_name(id.topic_id)?, id.partition, it.start_offset?))
+        });
+        shared.chain(entry.offsets.iter().map(|(topic, index, it)| (&**topic, index, it.offset)))
     }
 
     /// Returns a function from a topic and partition to the index of the member that owns it.
@@ -185,6 +208,8 @@ impl<'a> GroupSummary<'a> {
         let mut owners = BTreeMap::new();
         if let Some(group) = entry.modern() {
             owners.extend(group.owned_partitions());
+        } else if let Some(group) = entry.streams() {
+            owners.extend(group.owned_partitions(&**metadata));
         } else if entry.group.uses_consumer_protocol() {
             for (index, member) in entry.group.members.values().enumerate() {
                 let partitions = classic_partitions(&member.assignment, &**metadata);
@@ -195,6 +220,12 @@ impl<'a> GroupSummary<'a> {
             let (topic_id, _) = metadata.topic(topic)?;
             owners.get(&TopicIdPartition { topic_id, partition }).copied()
         }
+    }
+
+    /// Returns why the members of a Streams group get no tasks.
+    #[must_use]
+    pub fn not_ready(&self) -> Option<&'a StreamsStatus> {
+        self.entry.streams()?.not_ready()
     }
 
     /// Returns the time of the group's latest offset commit, or 0.
@@ -228,6 +259,12 @@ impl GroupShard {
 
     /// Replaces the metadata. A group notices a change of its topics at its next heartbeat.
     pub fn set_metadata(&mut self, metadata: Arc<dyn ClusterMetadata>) {
+        if self.metadata.version() == 0 {
+            // The assignments were loaded without metadata.
+            self.groups
+                .iter_mut()
+                .for_each(|(id, entry)| entry.on_assignment(id, &*metadata, None));
+        }
         self.metadata = MetadataSnapshot(metadata);
     }
 
@@ -265,13 +302,12 @@ impl GroupShard {
             }
             GroupRequest::WriteMarker(request) => self.plan_marker(id, request, position),
             GroupRequest::AbortHanging(hanging) => self.plan_abort_hanging(id, *hanging, position),
+            GroupRequest::ResetOffsets(request) => self.plan_reset(id, request, now),
+            GroupRequest::DescribeReset(group_id) => {
+                self.respond(id, GroupResponse::LastReset(Ok(self.last_reset(group_id, now))))
+            }
             GroupRequest::FetchOffsets(request) => {
-                let entry = self.groups.get(request.group_id.as_str());
-                let modern = entry.and_then(GroupEntry::modern);
-                let checked = modern.map_or(Ok(()), |group| group.check_fetch(request));
-                let fetched =
-                    checked.map(|()| offsets::fetch(entry.map(|it| &it.offsets), request));
-                self.respond(id, GroupResponse::FetchOffsets(fetched))
+                self.respond(id, GroupResponse::FetchOffsets(self.fetch_offsets(request)))
             }
             GroupRequest::DeleteOffsets(request) => self.plan_delete_offsets(id, request),
             GroupRequest::List(request) => {
@@ -298,6 +334,13 @@ impl GroupShard {
             GroupRequest::DescribeModern(kind, group_id) => {
                 let described = self.existing(*kind, group_id).map(|group| group.described());
                 self.respond(id, GroupResponse::DescribeModern(described))
+            }
+            GroupRequest::StreamsHeartbeat(request) => {
+                self.plan_streams_heartbeat(id, request, now)
+            }
+            GroupRequest::DescribeStreams(group_id) => {
+                let group = self.streams_group(group_id).map(|it| it.described(&*self.metadata));
+                self.respond(id, GroupResponse::DescribeStreams(group))
             }
             GroupRequest::ShareState(request) => {
                 self.plan_share_state(id, request, now, position.offset)
@@ -333,6 +376,9 @@ impl GroupShard {
             Event::Volatile(Volatile(ShardChange::Modern { kind, group_id, change })) => {
                 self.with_group(group_id, |entry| entry.with_modern(*kind, |it| it.apply(change)));
             }
+            Event::Volatile(Volatile(ShardChange::Streams { group_id, change })) => {
+                self.with_group(group_id, |entry| entry.with_streams(|it| it.apply(change)));
+            }
             Event::Volatile(Volatile(ShardChange::Swept { up_to, next })) => {
                 self.sweep = Some((*next, up_to.clone()));
             }
@@ -349,9 +395,21 @@ impl GroupShard {
             }
             GroupRecord::GroupMetadata { group_id, value } => {
                 self.with_group(group_id, |entry| entry.group.replay(value.as_ref()));
+                if let Some(value) = value {
+                    self.on_assignment(group_id, value.state_timestamp_ms);
+                }
             }
             GroupRecord::Modern { kind, group_id, record } => {
                 self.with_group(group_id, |entry| entry.with_modern(*kind, |it| it.replay(record)));
+                if let ModernRecord::TargetEpoch(Some(target)) = record {
+                    self.on_assignment(group_id, Some(target.timestamp_ms));
+                }
+            }
+            GroupRecord::Streams { group_id, record } => {
+                self.with_group(group_id, |entry| entry.with_streams(|it| it.replay(record)));
+                if let StreamsRecord::TargetEpoch(Some(target)) = record {
+                    self.on_assignment(group_id, Some(target.timestamp_ms));
+                }
             }
             GroupRecord::Unknown { .. } => {}
         }
@@ -367,7 +425,15 @@ impl GroupShard {
                 planner.finish_loading();
                 planned.append(planner.into_planned());
             }
-            if entry.modern().is_none() && !entry.group.members.is_empty() {
+            if let Some(group) = &entry.streams {
+                let mut planner = self.streams_planner(group_id, group, now);
+                match entry.streams() {
+                    Some(_) => planner.finish_loading(),
+                    None => planner.delete_group(),
+                }
+                planned.append(planner.into_planned());
+            }
+            if entry.is_classic() && !entry.group.members.is_empty() {
                 let mut builder = self.plan_builder(group_id, Some(entry), now);
                 builder.start_sessions();
                 planned.append(builder.into_planned());
@@ -379,7 +445,7 @@ impl GroupShard {
     }
 
     /// Makes the offsets agree with the topics that exist: deletes the offsets of all other topics,
-    /// stores the topic id with offsets that have none, and lowers those beyond a cut-over offset.
+    /// stores missing topic ids and partition counts, and lowers offsets beyond a cut-over offset.
     ///
     /// `topic_id_of` looks a topic up by name. Its metadata must be at least as new as any that an
     /// offset in this shard was committed with.
@@ -388,7 +454,8 @@ impl GroupShard {
         let records = self.groups.iter().flat_map(|(id, entry)| {
             let offsets = entry.offsets.reconcile(id, &topic_id_of);
             let lowered = entry.offsets.iter().filter_map(|it| self.lowered_to_cut_over(id, it));
-            offsets.into_iter().chain(lowered).chain(self.stale_share_states(id, entry))
+            let counts = self.missing_counts(id, entry).into_iter();
+            counts.chain(offsets).chain(lowered).chain(self.stale_share_states(id, entry))
         });
         Planned::default().with_records(records.collect())
     }
@@ -411,6 +478,10 @@ impl GroupShard {
             let entry = self.groups.get(group_id);
             if let Some(group) = entry.and_then(GroupEntry::modern) {
                 let mut planner = self.modern_planner(group_id, group.clone(), now);
+                planner.expire_members(DUE_TIMERS_MAX);
+                planned.append(planner.into_planned());
+            } else if let Some(group) = entry.and_then(GroupEntry::streams) {
+                let mut planner = self.streams_planner(group_id, group, now);
                 planner.expire_members(DUE_TIMERS_MAX);
                 planned.append(planner.into_planned());
             } else {
@@ -448,14 +519,18 @@ impl GroupShard {
 
     /// All groups, for metrics.
     pub fn groups(&self) -> impl Iterator<Item = GroupSummary<'_>> {
-        self.groups.iter().map(|(group_id, entry)| GroupSummary {
+        self.groups.iter().map(|(group_id, entry)| self.summary(group_id, entry))
+    }
+
+    fn summary<'a>(&'a self, group_id: &'a str, entry: &'a GroupEntry) -> GroupSummary<'a> {
+        GroupSummary {
             group_id,
             state: entry.state(),
             group_type: entry.group_type(),
             members: entry.member_count(),
             entry,
             metadata: &self.metadata,
-        })
+        }
     }
 
     fn plan_join(&self, id: RequestId, request: &JoinGroup, now: Now) -> Planned {
@@ -466,6 +541,9 @@ impl GroupShard {
         });
         if let Err(error) = checked {
             return self.respond(id, GroupResponse::Join(join_error(error, &request.member_id)));
+        }
+        if let Some(group) = entry.and_then(GroupEntry::streams) {
+            return self.plan_join_of_streams_group(id, request, group, now);
         }
         let mut builder = self.plan_builder(&self.intern_group_id(&request.group_id), entry, now);
         builder.join(id, request);
@@ -516,7 +594,9 @@ impl GroupShard {
         let found = self.groups.get_key_value(request.group_id.as_str());
         let deleted = check_group_id(&request.group_id).and_then(|()| {
             let (group_id, entry) = found.ok_or(ErrorCode::GroupIdNotFound)?;
-            Ok(offsets::delete(group_id, &entry.protected_topics()?, &entry.offsets, request))
+            let (records, codes) =
+                offsets::delete(group_id, &entry.protected_topics()?, &entry.offsets, request);
+            Ok((self.with_new_counts(group_id, records), codes))
         });
         match deleted {
             Ok((records, codes)) => {
@@ -542,7 +622,8 @@ impl GroupShard {
         let (mut records, mut offsets_seen, mut last) = (Vec::new(), 0, None);
         let mut rest = self.groups.range((from, Bound::Unbounded));
         for (group_id, entry) in rest.by_ref().take(SWEPT_GROUPS_MAX) {
-            records.extend(entry.expire(&self.settings, &*self.metadata, group_id, now));
+            let expired = entry.expire(&self.settings, &*self.metadata, group_id, now);
+            records.extend(self.with_new_counts(group_id, expired));
             offsets_seen += entry.offsets.len();
             last = Some(group_id.clone());
             if offsets_seen >= SWEPT_OFFSETS_MAX {
@@ -559,9 +640,15 @@ impl GroupShard {
         planned
     }
 
+    fn on_assignment(&mut self, group_id: &str, time_ms: Option<i64>) {
+        if let Some(entry) = self.groups.get_mut(group_id) {
+            entry.on_assignment(group_id, &*self.metadata, time_ms);
+        }
+    }
+
     /// Returns the group if it is a classic one.
     fn group(&self, group_id: &str) -> Option<&Group> {
-        self.groups.get(group_id).filter(|it| it.modern().is_none()).map(|entry| &entry.group)
+        self.groups.get(group_id).filter(|it| it.is_classic()).map(|entry| &entry.group)
     }
 
     /// Returns the group id as an `Arc`, reusing the existing group's allocation if there is one.

@@ -22,6 +22,7 @@ pub mod delta;
 pub mod error;
 pub mod image;
 pub mod losses;
+mod point_format;
 pub mod record;
 pub mod replica_placement;
 mod schema_ids;

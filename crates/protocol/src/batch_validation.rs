@@ -48,6 +48,8 @@ pub struct BatchRules {
     pub produce_version: i16,
     /// Whether every record must have a key: the topic is compacted. `cleanup.policy`
     pub needs_keys: bool,
+    /// Largest record of a compressed batch, if there is a limit. `max.decompressed.message.bytes`
+    pub record_bytes_max: Option<usize>,
 }
 
 /// A topic's `message.timestamp.type`.
@@ -161,6 +163,14 @@ pub enum BatchError {
         /// The limit in bytes.
         bytes_max: usize,
     },
+    /// Over `max.decompressed.message.bytes`.
+    #[error("a record is {bytes} bytes, max.decompressed.message.bytes is {bytes_max}")]
+    RecordTooLarge {
+        /// The size of the decompressed record.
+        bytes: usize,
+        /// The topic's limit.
+        bytes_max: usize,
+    },
     /// The offset deltas of compressed records are not their indexes.
     #[error("the records' offset deltas don't count up from 0; upgrade the producer's library")]
     OffsetDeltas,
@@ -205,6 +215,7 @@ impl BatchError {
             | BatchError::Control
             | BatchError::Sequence { .. }
             | BatchError::NoKeys { .. }
+            | BatchError::RecordTooLarge { .. }
             | BatchError::Records(_) => ErrorCode::InvalidRecord,
             BatchError::LengthTooSmall { .. } | BatchError::Crc { .. } => ErrorCode::CorruptMessage,
             BatchError::Compression { .. } => ErrorCode::UnsupportedCompressionType,
@@ -366,6 +377,7 @@ mod tests {
             now_ms: NOW_MS,
             produce_version: 13,
             needs_keys: false,
+            record_bytes_max: None,
         }
     }
 

@@ -163,6 +163,20 @@ pub enum NodeProblemKind {
     UnknownSetting = 42,
     /// An unclean election may have lost acknowledged records.
     RecordsLost = 43,
+    /// Records were deleted before a group read them.
+    DeletedUnread = 50,
+    /// A group's offset lies beyond records that it has not read.
+    OffsetInvalid = 51,
+    /// A group without members has lost unread records, or its offset.
+    IdleGroupLoss = 52,
+    /// Retention will soon delete records that a group has not read.
+    UnreadAtRisk = 53,
+    /// An earlier release has stored `Group:` ACLs, which don't apply yet.
+    GroupAclsInactive = 60,
+    /// Retention waits for a group that has no offset in the topic, or whose coordinator is silent.
+    HoldWithoutOffset = 44,
+    /// The disk is so low that retention no longer waits for groups.
+    HoldSuspended = 45,
 }
 
 /// How nodes authenticate each other.
@@ -240,10 +254,9 @@ impl NodeReport {
         out.put_int64(self.wall_ms);
         out.push(self.has_metadata_leader.into());
         put_list(&mut out, &self.voters, |out, id| out.put_int32(id.0));
-        put_list(&mut out, &self.problems, |out, problem| {
-            out.push(problem.kind as u8);
-            out.put_string(true, Some(&problem.detail));
-        });
+        let (notes, problems): (Vec<_>, Vec<_>) =
+            self.problems.iter().cloned().partition(|it| it.kind.is_note());
+        put_list(&mut out, &problems, put_problem);
         put_list(&mut out, self.peer_tls.as_slice(), |out, tls| {
             out.push(tls.required.map_or(0, |required| required as u8));
             put_list(out, &tls.plaintext_peers, |out, id| out.put_int32(id.0));
@@ -266,6 +279,7 @@ impl NodeReport {
                 out.put_string(true, Some(value));
             });
             out.push(self.is_damage_final.into());
+            put_list(&mut out, &notes, put_problem);
         }
         BTreeMap::from([(TAG, out.into())])
     }
@@ -298,6 +312,7 @@ impl NodeProblemKind {
         (NodeProblemKind::DeadLettersBlocked, "dead_letters_blocked"),
         (NodeProblemKind::ThreadStuck, "thread_stuck"),
         (NodeProblemKind::NoTokenKeys, "no_token_keys"),
+        (NodeProblemKind::GroupAclsInactive, "group_acls_inactive"),
         (NodeProblemKind::CertificateExpired, "certificate_expired"),
         (NodeProblemKind::ControllerPortOpen, "controller_port_open"),
         (NodeProblemKind::ClusterForming, "cluster_forming"),
@@ -319,6 +334,12 @@ impl NodeProblemKind {
         (NodeProblemKind::MirrorSourceWritten, "mirror_source_written"),
         (NodeProblemKind::LossRecorded, "loss_recorded"),
         (NodeProblemKind::RecordsLost, "records_lost"),
+        (NodeProblemKind::DeletedUnread, "deleted_unread"),
+        (NodeProblemKind::OffsetInvalid, "offset_invalid"),
+        (NodeProblemKind::IdleGroupLoss, "idle_group_loss"),
+        (NodeProblemKind::UnreadAtRisk, "unread_at_risk"),
+        (NodeProblemKind::HoldWithoutOffset, "hold_without_offset"),
+        (NodeProblemKind::HoldSuspended, "hold_suspended"),
     ];
 
     /// Returns the kind under which every node reports a recorded loss.
@@ -331,8 +352,18 @@ impl NodeProblemKind {
             LossKind::LateWrites | LossKind::CommitAborted => NodeProblemKind::MirrorSourceWritten,
             LossKind::SchemasLost => NodeProblemKind::RegistryDamaged,
             LossKind::UncleanElection => NodeProblemKind::RecordsLost,
+            LossKind::DeletedUnread => NodeProblemKind::DeletedUnread,
+            LossKind::OffsetInvalid => NodeProblemKind::OffsetInvalid,
+            LossKind::DeletedUnreadIdle | LossKind::OffsetExpired => NodeProblemKind::IdleGroupLoss,
             LossKind::Unknown(_) => NodeProblemKind::LossRecorded,
         }
+    }
+
+    /// Returns whether this is a warning that earlier releases must not see. They take every
+    /// unknown kind for a sign of bad health.
+    #[must_use]
+    pub fn is_note(self) -> bool {
+        matches!(self, NodeProblemKind::IdleGroupLoss | NodeProblemKind::UnreadAtRisk)
     }
 
     /// Creates a problem of this kind.
@@ -367,6 +398,11 @@ fn put_list<T>(out: &mut Vec<u8>, items: &[T], put: fn(&mut Vec<u8>, &T)) {
     items.iter().for_each(|item| put(out, item));
 }
 
+fn put_problem(out: &mut Vec<u8>, problem: &NodeProblem) {
+    out.push(problem.kind as u8);
+    out.put_string(true, Some(&problem.detail));
+}
+
 fn put_stalled_group(out: &mut Vec<u8>, group: &StalledGroup) {
     out.put_string(true, Some(&group.group_id));
     out.put_string(true, Some(&group.topic));
@@ -388,7 +424,7 @@ fn put_seconds(out: &mut Vec<u8>, duration: &Duration) {
 }
 
 fn report(reader: &mut Reader<'_>) -> Result<NodeReport> {
-    Ok(NodeReport {
+    let mut report = NodeReport {
         node_id: broker_id(reader)?,
         version: reader.owned_text()?,
         data_dir: reader.owned_text()?,
@@ -408,7 +444,9 @@ fn report(reader: &mut Reader<'_>) -> Result<NodeReport> {
             .list(|it| Ok((it.owned_text()?, it.owned_text()?)))
             .unwrap_or_default(),
         is_damage_final: reader.int8().is_ok_and(|flag| flag != 0),
-    })
+    };
+    report.problems.extend(reader.list(problem).unwrap_or_default());
+    Ok(report)
 }
 
 fn backup_status(reader: &mut Reader<'_>) -> Result<BackupStatus> {
@@ -478,7 +516,11 @@ mod tests {
             has_metadata_leader: true,
             is_damage_final: true,
             voters: vec![BrokerId(1), BrokerId(3)],
-            problems: NodeProblemKind::ALL.iter().map(|(kind, _)| kind.with_detail("é")).collect(),
+            problems: NodeProblemKind::ALL
+                .iter()
+                .filter(|(kind, _)| !kind.is_note())
+                .map(|(kind, _)| kind.with_detail("é"))
+                .collect(),
             peer_tls: Some(PeerTlsState {
                 required: Some(PeerAuthentication::Login),
                 plaintext_peers: vec![BrokerId(2)],
@@ -506,6 +548,12 @@ mod tests {
             decode([&field[..], b"of a later release"].concat().into()),
             Some(report.clone())
         );
+        // A note follows all that earlier releases read.
+        let mut noted = report.clone();
+        noted.problems.push(NodeProblemKind::UnreadAtRisk.with_detail("soon"));
+        let (field, with_note) = (field.slice(..field.len() - 1), &noted.to_tagged_fields()[&TAG]);
+        assert!(with_note.starts_with(&field));
+        assert_eq!(decode(with_note.clone()), Some(noted));
         let (field, report) =
             (field.slice(..field.len() - 1), NodeReport { is_damage_final: false, ..report });
         assert_eq!(decode(field.clone()), Some(report.clone()));

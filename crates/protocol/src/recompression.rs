@@ -45,6 +45,8 @@ pub fn validate_records(
     let decompressed = Records::open(entry, decompressed_bytes_max)?.into_decompressed();
     let sent = header.compression().expect("a batch that decompresses has a known codec");
     let stored = stored.unwrap_or(StoredCodec { codec: sent, level: None });
+    let record_bytes_max = rules.record_bytes_max.filter(|_| sent != Compression::None);
+    let rules = &BatchRules { record_bytes_max, ..*rules };
     let stays_compressed = sent != Compression::None && stored.codec == sent;
     let checked = check_records(Records::of_decompressed(header, &decompressed[..]), rules);
     let corrected = match &checked {
@@ -155,6 +157,7 @@ mod tests {
             now_ms: NOW_MS,
             produce_version: 13,
             needs_keys: false,
+            record_bytes_max: None,
         }
     }
 
@@ -237,6 +240,18 @@ mod tests {
         let mut batch_header = entry.batch_header();
         alter(&mut batch_header);
         Entry { header: batch_header.encode(), records: entry.records.clone() }
+    }
+
+    #[test]
+    fn the_limit_on_a_record_applies_only_to_compressed_batches() {
+        let too_large = Err(BatchError::RecordTooLarge { bytes: 670, bytes_max: 669 });
+        for (bytes_max, expected) in [(670, Ok(())), (669, too_large)] {
+            let rules = BatchRules { record_bytes_max: Some(bytes_max), ..rules() };
+            assert!(validate(builder().build(), &rules).is_ok());
+            let mut entry = sent(Compression::Zstd, &rules);
+            assert_eq!(validate_records(&mut entry, None, &rules, BYTES_MAX), expected);
+            assert_eq!(validate_large_batch(&mut entry, &rules, BYTES_MAX), expected);
+        }
     }
 
     #[test]

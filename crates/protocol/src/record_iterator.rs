@@ -40,6 +40,8 @@ pub struct RecordInfo {
     pub has_key: bool,
     /// Whether the value is non-null. A record with a null value is a tombstone.
     pub has_value: bool,
+    /// The size without the length prefix.
+    pub bytes: usize,
 }
 
 /// A record with its key, value and headers, which are slices of the decompressed batch.
@@ -240,7 +242,7 @@ fn read_record(
     let (has_key, has_value) = (key.is_some(), value.is_some());
     let headers = headers_start..reader.position();
     Ok((
-        RecordInfo { offset, timestamp_ms, has_key, has_value },
+        RecordInfo { offset, timestamp_ms, has_key, has_value, bytes: record.len() },
         FieldRanges { key, value, headers },
     ))
 }
@@ -309,16 +311,17 @@ mod tests {
             .record(1000, Some(b"k"), Some(b"v"))
             .record(990, None, Some(b""))
             .record(2000, Some(b""), None);
-        let info = |offset, timestamp_ms, has_key, has_value| RecordInfo {
+        let info = |offset, timestamp_ms, has_key, has_value, bytes| RecordInfo {
+            bytes,
             offset: Offset(offset),
             timestamp_ms,
             has_key,
             has_value,
         };
         let expected = vec![
-            info(100, 1000, true, true),
-            info(101, 990, false, true),
-            info(102, 2000, true, false),
+            info(100, 1000, true, true, 8),
+            info(101, 990, false, true, 6),
+            info(102, 2000, true, false, 7),
         ];
         let codecs = [Compression::None, Compression::Gzip, Compression::Snappy];
         for codec in codecs.into_iter().chain([Compression::Lz4, Compression::Zstd]) {

@@ -30,8 +30,18 @@ impl From<TryGetError> for FormatError {
 
 /// Returns an envelope around the body that `write` produces.
 pub(crate) fn seal(magic: &[u8; 4], id: ObjectId, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+    seal_in(VERSION, magic, id, write)
+}
+
+/// Like [`seal`], for an object that has several versions.
+pub(crate) fn seal_in(
+    version: u16,
+    magic: &[u8; 4],
+    id: ObjectId,
+    write: impl FnOnce(&mut Vec<u8>),
+) -> Bytes {
     let mut out = magic.to_vec();
-    out.put_u16(VERSION);
+    out.put_u16(version);
     put_id(&mut out, id);
     write(&mut out);
     out.put_u32(crc32c([&out[..]]));
@@ -45,15 +55,26 @@ pub(crate) fn open<T>(
     bytes: &[u8],
     read: impl FnOnce(&mut &[u8]) -> Result<T, FormatError>,
 ) -> Result<T, FormatError> {
+    open_up_to(VERSION, magic, id, bytes, |_, input| read(input))
+}
+
+/// Like [`open`], for an object that has several versions. `read` gets the one that it has.
+pub(crate) fn open_up_to<T>(
+    newest: u16,
+    magic: &[u8; 4],
+    id: ObjectId,
+    bytes: &[u8],
+    read: impl FnOnce(u16, &mut &[u8]) -> Result<T, FormatError>,
+) -> Result<T, FormatError> {
     let (sealed, crc) = bytes.split_last_chunk().ok_or(FormatError::Damaged("it is too short"))?;
     check(crc32c([sealed]) == u32::from_be_bytes(*crc), "its checksum doesn't match")?;
     let mut input = sealed.strip_prefix(magic).ok_or(FormatError::Damaged("its type is wrong"))?;
-    match input.try_get_u16()? {
-        VERSION => {}
-        version => return Err(FormatError::NewerVersion(version)),
+    let version = input.try_get_u16()?;
+    if !(VERSION..=newest).contains(&version) {
+        return Err(FormatError::NewerVersion(version));
     }
     check(get_id(&mut input)? == id, "it has the contents of another object")?;
-    let decoded = read(&mut input)?;
+    let decoded = read(version, &mut input)?;
     check(input.is_empty(), "bytes follow its last field")?;
     Ok(decoded)
 }

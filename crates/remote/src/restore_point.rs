@@ -15,8 +15,8 @@ use tidelog_types::{
 use crate::{
     FormatError,
     encoding::{
-        check, get_bytes, get_id, get_list, get_offset, get_option, get_text, open, put_bytes,
-        put_id, put_list, put_option, seal,
+        check, get_bytes, get_id, get_list, get_offset, get_option, get_text, open, open_up_to,
+        put_bytes, put_id, put_list, put_option, seal, seal_in,
     },
     log_copy::{LogCopy, Piece},
     point::{get_partition, get_remote_log, put_remote_log},
@@ -34,6 +34,9 @@ const DELETED_MAX: usize = 10_000;
 pub struct RestorePoint {
     /// Encoded metadata records: settings, users, ACLs, quotas and the next producer id.
     pub metadata: Bytes,
+    /// Whether release 0.3.0 would misread those records. Version 2 has the layout of version 1,
+    /// and only makes that release refuse the point.
+    pub needs_version_2: bool,
     /// All topics, the internal ones too.
     pub topics: BTreeMap<TopicId, TopicBackup>,
     /// The name of each deleted topic and the last point that has it, oldest first.
@@ -149,7 +152,7 @@ impl RestorePoint {
     /// Encodes the point as the object `id`.
     #[must_use]
     pub fn encode(&self, id: ObjectId) -> Bytes {
-        seal(MAGIC, id, |out| {
+        seal_in(if self.needs_version_2 { 2 } else { 1 }, MAGIC, id, |out| {
             put_bytes(out, &self.metadata);
             put_list(out, &Vec::from_iter(&self.topics), |out, (id, topic)| {
                 out.put_slice(&id.0);
@@ -171,7 +174,7 @@ impl RestorePoint {
     /// # Errors
     /// If it is damaged, or from a later release.
     pub fn decode(id: ObjectId, bytes: &[u8]) -> Result<RestorePoint, FormatError> {
-        open(MAGIC, id, bytes, |input| {
+        open_up_to(2, MAGIC, id, bytes, |version, input| {
             let (metadata, topics) = (get_bytes(input)?, get_list(input, get_topic)?);
             check(topics.is_sorted_by(|a, b| a.0 < b.0), "its topics are out of order")?;
             let deleted = get_list(input, |input| {
@@ -181,7 +184,8 @@ impl RestorePoint {
                     point.ok_or(FormatError::Damaged("it has an invalid restore point name"))?,
                 ))
             })?;
-            Ok(RestorePoint { metadata, topics: topics.into_iter().collect(), deleted })
+            let topics = topics.into_iter().collect();
+            Ok(RestorePoint { metadata, needs_version_2: version == 2, topics, deleted })
         })
     }
 }
@@ -381,7 +385,23 @@ mod tests {
             )
         };
         let (metadata, topics) = (Bytes::from("records"), topics.iter().map(topic).collect());
-        RestorePoint { metadata, topics, deleted: vec![("gone".into(), PointName::default())] }
+        RestorePoint {
+            metadata,
+            needs_version_2: false,
+            topics,
+            deleted: vec![("gone".into(), PointName::default())],
+        }
+    }
+
+    #[test]
+    fn a_reader_of_version_1_refuses_only_a_point_that_needs_version_2() {
+        for needs_version_2 in [false, true] {
+            let (point, id) = (RestorePoint { needs_version_2, ..point(&[]) }, ObjectId::default());
+            let bytes = point.encode(id);
+            let old = open(MAGIC, id, &bytes, |_| Ok(()));
+            assert_eq!(old == Err(FormatError::NewerVersion(2)), needs_version_2);
+            assert_eq!(RestorePoint::decode(id, &bytes), Ok(point));
+        }
     }
 
     #[test]

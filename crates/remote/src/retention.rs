@@ -1,6 +1,9 @@
 //! Decides which of a remote log's oldest records retention deletes.
 
-use tidelog_types::Offset;
+use tidelog_types::{
+    Offset,
+    retention_hold::{Hold, RetentionLimits},
+};
 
 use crate::Extent;
 
@@ -13,9 +16,20 @@ pub struct Retention {
     pub retention_bytes: i64,
     /// The current time, in milliseconds since 1970.
     pub now_ms: i64,
+    /// The records that wait for groups.
+    pub hold: Option<Hold>,
 }
 
 impl Retention {
+    /// Returns the retention for an extent that ends at `end`: that of the cap if it is held.
+    #[must_use]
+    pub fn up_to(&self, end: Offset) -> Retention {
+        let Retention { retention_ms, retention_bytes, now_ms, hold } = *self;
+        let RetentionLimits { retention_ms, retention_bytes } =
+            RetentionLimits { retention_ms, retention_bytes }.up_to(end, hold);
+        Retention { retention_ms, retention_bytes, now_ms, hold: None }
+    }
+
     /// Returns whether records of this time have expired.
     #[must_use]
     pub fn is_expired(&self, newest_ms: i64) -> bool {
@@ -38,7 +52,8 @@ impl Retention {
         let mut bytes = extents.iter().map(|extent| extent.bytes).sum::<u64>() + pending_bytes;
         let deletable = extents.iter().take_while(|extent| {
             bytes -= extent.bytes;
-            self.is_expired(extent.newest_ms) || self.is_exceeded_by(bytes + 1)
+            let retention = self.up_to(extent.end);
+            retention.is_expired(extent.newest_ms) || retention.is_exceeded_by(bytes + 1)
         });
         let last = deletable.count().checked_sub(1)?;
         Some(extents.get(last + 1).map_or(extents[last].end, |next| next.start))

@@ -26,6 +26,7 @@ pub mod producer_state;
 pub mod purgatory;
 pub mod repair_progress;
 pub mod replica;
+pub mod retention_hold;
 pub mod share_partition;
 pub mod transactions;
 pub mod write_pause;

@@ -2,7 +2,7 @@
 //!
 //! Architecture invariant: pure. No clock, disk, socket, thread or task, and no dependency on
 //! another Tidelog crate. It defines types and their encodings; its only rules are those in
-//! [`producer_fence`] and [`deletion_settings`], which several crates share.
+//! [`producer_fence`], [`deletion_settings`] and [`topic_policy`], which several crates share.
 
 pub mod acks;
 pub mod acl;
@@ -15,6 +15,7 @@ pub mod deletion_settings;
 pub mod error_code;
 pub mod file_region;
 pub mod group_config;
+pub mod identity;
 pub mod ids;
 pub mod mirror;
 pub mod offsets_and_epochs;
@@ -22,16 +23,20 @@ pub mod principal;
 pub mod producer_fence;
 pub mod properties;
 pub mod protobuf_nesting_guard;
+pub mod read_history;
 pub mod record_batch;
 pub mod recorded_loss;
 pub mod remote_log;
 pub mod replication_messages;
+pub mod retention_hold;
 pub mod schema_ids;
 pub mod scram_credential;
 pub mod secret;
 pub mod setting_definition;
 pub mod share_messages;
+pub mod streams_messages;
 pub mod throttled_replicas;
+pub mod topic_policy;
 pub mod topic_settings;
 pub mod transaction_messages;
 
@@ -40,6 +45,7 @@ pub use batch_header::{BATCH_HEADER_LEN, BatchHeader, Compression};
 pub use clock::{Clock, ClockReading};
 pub use error_code::ErrorCode;
 pub use file_region::FileBytes;
+pub use identity::{Groups, Identity};
 pub use ids::{BrokerId, ProducerEpoch, ProducerId, TopicId, TopicIdPartition, Uuid};
 pub use offsets_and_epochs::{BrokerEpoch, LeaderEpoch, Offset, PartitionEpoch};
 pub use principal::{OPERATOR_SOCKET, Principal};

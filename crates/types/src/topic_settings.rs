@@ -3,6 +3,7 @@
 
 use crate::{
     Compression,
+    retention_hold::{GROUP_ID_BYTES_MAX, GROUPS_MAX, RETENTION_GROUPS, group_ids},
     setting_definition::{Kind, Property, PropertyError, nearest},
     settings,
     throttled_replicas::ThrottledReplicas,
@@ -11,6 +12,8 @@ use crate::{
 const COUNT_INT: Kind = Kind::Int { min: 0, max: i32::MAX as i64 };
 const COUNT_LONG: Kind = Kind::Long { min: 0, max: i64::MAX };
 const COUNT_OR_UNLIMITED: Kind = Kind::Long { min: -1, max: i64::MAX };
+/// The highest `max.decompressed.message.bytes`, which limits nothing.
+pub const RECORD_BYTES_MAX: u32 = 2_147_483_639;
 
 settings! {
     /// The effective settings of one topic.
@@ -69,6 +72,10 @@ settings! {
         /// have to disappear by a deadline.
         max_compaction_lag_ms: i64 = "max.compaction.lag.ms",
             Kind::Long { min: 1, max: i64::MAX }, "9223372036854775807";
+        /// Size of the largest record that a compressed batch may contain, in bytes after
+        /// decompression.
+        max_decompressed_message_bytes: u32 = "max.decompressed.message.bytes",
+            Kind::Int { min: 1, max: RECORD_BYTES_MAX as i64 }, "2147483639";
         /// Size of the largest record batch that the topic accepts, in bytes after compression.
         /// Raise it if producers get MESSAGE_TOO_LARGE.
         max_message_bytes: u32 = "max.message.bytes", COUNT_INT, "1048588";
@@ -112,6 +119,14 @@ settings! {
         /// Size that each partition may reach before its oldest segments are deleted, in bytes; -1
         /// sets no limit.
         retention_bytes: i64 = "retention.bytes", COUNT_OR_UNLIMITED, "-1";
+        /// Groups for which retention waits: it keeps the records that they have not read, up to
+        /// the next two limits. Kafka has no such setting.
+        retention_groups: String = "retention.groups", Kind::List(&[]), "";
+        /// The multiple of `retention.bytes` that a partition may reach for `retention.groups`.
+        retention_groups_max_factor: i32 =
+            "retention.groups.max.factor", Kind::Int { min: 1, max: i32::MAX as i64 }, "4";
+        /// How long after `retention.ms` records wait for `retention.groups`, in milliseconds.
+        retention_groups_max_ms: i64 = "retention.groups.max.ms", COUNT_LONG, "604800000";
         /// How long records are kept, in milliseconds; -1 keeps them forever.
         retention_ms: i64 = "retention.ms", COUNT_OR_UNLIMITED, "604800000";
         /// Size at which the active segment is rolled, in bytes. Old records are deleted by whole
@@ -150,6 +165,13 @@ const COPY_LAG_IGNORED: Support =
 /// The key of the setting that turns tiered storage on for a topic.
 pub const REMOTE_STORAGE_ENABLE: &str = "remote.storage.enable";
 
+/// Returns whether a topic may have this setting only once `tidelog.topic.settings.version` is on.
+/// Release 0.3.0 drops all settings of a topic that has a key which it doesn't know.
+#[must_use]
+pub fn is_gated_setting(key: &str) -> bool {
+    key.starts_with(RETENTION_GROUPS) || key == "max.decompressed.message.bytes"
+}
+
 /// The level of support for each topic setting.
 const SUPPORT: &[(&str, Support)] = &[
     ("cleanup.policy", Support::Honoured),
@@ -168,6 +190,7 @@ const SUPPORT: &[(&str, Support)] = &[
     ("local.retention.bytes", Support::Honoured),
     ("local.retention.ms", Support::Honoured),
     ("max.compaction.lag.ms", Support::Honoured),
+    ("max.decompressed.message.bytes", Support::Honoured),
     ("max.message.bytes", Support::Honoured),
     ("message.timestamp.after.max.ms", Support::Honoured),
     ("message.timestamp.before.max.ms", Support::Honoured),
@@ -182,6 +205,9 @@ const SUPPORT: &[(&str, Support)] = &[
     ("remote.log.delete.on.disable", Support::Honoured),
     ("remote.storage.enable", Support::Honoured),
     ("retention.bytes", Support::Honoured),
+    ("retention.groups", Support::Honoured),
+    ("retention.groups.max.factor", Support::Honoured),
+    ("retention.groups.max.ms", Support::Honoured),
     ("retention.ms", Support::Honoured),
     ("segment.bytes", Support::Honoured),
     ("segment.index.bytes", Support::Accepted("an index grows with its segment")),
@@ -196,6 +222,9 @@ pub enum TopicSettingError {
     /// The key is unknown or the value is invalid.
     #[error(transparent)]
     Property(#[from] PropertyError),
+    /// `retention.groups` is too long.
+    #[error("retention.groups takes at most {GROUPS_MAX} ids of up to {GROUP_ID_BYTES_MAX} bytes")]
+    TooManyGroups,
     /// A tiered topic would be compacted.
     #[error(
         "remote.storage.enable = true doesn't work with compaction: set cleanup.policy = delete, \
@@ -266,6 +295,12 @@ impl TopicSettings {
         property.check(value)?;
         if key.ends_with(".throttled.replicas") {
             ThrottledReplicas::check(property, value)?;
+        }
+        let is_too_long = |id: &str| id.len() > GROUP_ID_BYTES_MAX;
+        if key == RETENTION_GROUPS
+            && (group_ids(value).count() > GROUPS_MAX || group_ids(value).any(is_too_long))
+        {
+            return Err(TopicSettingError::TooManyGroups);
         }
         Ok(())
     }
@@ -363,6 +398,12 @@ impl TopicSettings {
         self.has_policy("compact") && !self.remote_storage_enable
     }
 
+    /// Returns whether new records go to the remote store.
+    #[must_use]
+    pub fn is_uploaded(&self) -> bool {
+        self.remote_storage_enable && !self.remote_log_copy_disable
+    }
+
     /// Returns whether `cleanup.policy` includes `delete`.
     #[must_use]
     pub fn has_delete_policy(&self) -> bool {
@@ -390,6 +431,11 @@ mod tests {
         let supported: Vec<_> = SUPPORT.iter().map(|(key, _)| *key).collect();
         assert_eq!(properties, supported);
         assert!(properties.is_sorted_by(|a, b| a < b), "sorted, and no key twice");
+    }
+
+    #[test]
+    fn only_the_keys_of_release_3_need_no_feature() {
+        assert_eq!(SUPPORT.iter().filter(|(key, _)| !is_gated_setting(key)).count(), 36);
     }
 
     #[test]

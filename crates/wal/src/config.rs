@@ -3,6 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use tidelog_journal::chain::whole_blocks;
+use tidelog_types::retention_hold::HoldCap;
 
 use crate::{
     compaction::CompactionConfig, files::file_cache::SegmentFilesMax, topic_names::TopicNames,
@@ -165,6 +166,8 @@ pub struct LogSettings {
     pub retention_ms: i64,
     /// The bytes to retain; a negative number means no limit. `retention.bytes`
     pub retention_bytes: i64,
+    /// Set if this retention waits for groups. `retention.groups`
+    pub hold_cap: Option<HoldCap>,
     /// When the log's restore ended, while retention by age spares the restored records.
     pub restored_ms: Option<i64>,
     /// Whether the log has a remote tier. Retention then deletes nothing, and only reports to
@@ -200,6 +203,7 @@ impl Default for LogSettings {
             index_interval_bytes: 4096,
             retention_ms: -1,
             retention_bytes: -1,
+            hold_cap: None,
             restored_ms: None,
             is_tiered: false,
             is_uploaded: false,

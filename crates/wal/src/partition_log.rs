@@ -173,6 +173,11 @@ pub trait LogObserver: Send + Sync {
     fn restored_end_offset(&self) -> Option<Offset> {
         None
     }
+    /// Returns the offset from which records wait until [`LogSettings::hold_cap`], or `None` while
+    /// the hold is suspended.
+    fn held_from(&self) -> Option<Offset> {
+        Some(Offset::ZERO)
+    }
     /// Returns whether retention must not raise the log start offset to `to` now. The observer then
     /// does that later.
     fn defers_log_start(&self, to: Offset) -> bool {

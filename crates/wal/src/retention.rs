@@ -4,7 +4,10 @@
 //! returns the new log start offset. Keeping data too long only costs space, but deleting it too
 //! early loses it. So a segment of unknown age is kept, along with all later segments.
 
-use tidelog_types::Offset;
+use tidelog_types::{
+    Offset,
+    retention_hold::{Hold, RetentionLimits},
+};
 
 /// The end offset, size and age of a segment, or of unspilled batches that will form one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,27 +34,20 @@ impl SegmentAge {
     }
 }
 
-/// A topic's retention settings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RetentionLimits {
-    /// Milliseconds that records are retained; negative means forever. `retention.ms`
-    pub(crate) retention_ms: i64,
-    /// The bytes to retain; negative means no limit. `retention.bytes`
-    pub(crate) retention_bytes: i64,
-}
-
-impl RetentionLimits {
-    /// Returns whether any retention limit is set.
-    pub(crate) fn is_limited(&self) -> bool {
-        self.retention_ms >= 0 || self.retention_bytes >= 0
-    }
+/// A request to check the retention of logs.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RetentionCheck {
+    pub(crate) now_ms: i64,
+    /// Whether it covers only the logs whose retention waits for groups.
+    pub(crate) is_for_holds: bool,
 }
 
 /// Returns the end offset of the last segment that may be deleted, or `None` if all must be kept.
 ///
 /// As in Kafka, a segment is deleted if the log still has `retention.bytes` without it, or if its
 /// newest record is older than `retention.ms`. A segment that extends above the high watermark is
-/// never deleted. A segment with future timestamps does not expire until they have passed.
+/// never deleted. A segment with future timestamps does not expire until they have passed. One
+/// with a record of the `hold` has the limits of its cap.
 ///
 /// # Errors
 /// The first error from `segments`, which is consumed lazily and only as far as needed.
@@ -60,13 +56,16 @@ pub(crate) fn removable_below<E>(
     total_bytes: u64,
     high_watermark: Offset,
     limits: RetentionLimits,
+    hold: Option<Hold>,
     now_ms: i64,
 ) -> Result<Option<Offset>, E> {
     let mut end = None;
-    let mut excess_bytes = i128::from(total_bytes) - i128::from(limits.retention_bytes);
+    let mut left_bytes = i128::from(total_bytes);
     for segment in segments {
         let segment = segment?;
-        let is_excess = limits.retention_bytes >= 0 && excess_bytes >= i128::from(segment.bytes);
+        let limits = limits.up_to(segment.end, hold);
+        left_bytes -= i128::from(segment.bytes);
+        let is_excess = (0..=left_bytes).contains(&limits.retention_bytes.into());
         let is_old = limits.retention_ms >= 0
             && segment.newest_ms.is_some_and(|newest_ms| {
                 i128::from(now_ms) - i128::from(newest_ms) > i128::from(limits.retention_ms)
@@ -82,7 +81,6 @@ pub(crate) fn removable_below<E>(
             "retention found segments out of order: end offset {} follows {end:?}",
             segment.end
         );
-        excess_bytes -= i128::from(segment.bytes);
         end = Some(segment.end);
     }
     Ok(end)
@@ -91,6 +89,8 @@ pub(crate) fn removable_below<E>(
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
+
+    use tidelog_types::retention_hold::HoldCap;
 
     use super::*;
 
@@ -111,7 +111,8 @@ mod tests {
         let total = segments.iter().map(|segment| segment.bytes).sum();
         let limits = RetentionLimits { retention_ms: limits.0, retention_bytes: limits.1 };
         let segments = segments.into_iter().map(Ok::<_, Infallible>);
-        let Ok(end) = removable_below(segments, total, Offset(high_watermark), limits, NOW_MS);
+        let Ok(end) =
+            removable_below(segments, total, Offset(high_watermark), limits, None, NOW_MS);
         end.map(|end| end.0)
     }
 
@@ -174,8 +175,30 @@ mod tests {
             }
             let segments = segments.into_iter().map(Ok::<_, Infallible>);
             let limits = RetentionLimits { retention_ms: 100, retention_bytes: -1 };
-            let Ok(end) = removable_below(segments, 300, Offset(30), limits, NOW_MS);
+            let Ok(end) = removable_below(segments, 300, Offset(30), limits, None, NOW_MS);
             assert_eq!(end, expected.map(Offset), "{indexes:?}");
+        }
+    }
+
+    #[test]
+    fn a_held_segment_stays_until_the_cap() {
+        let newest = [400, 300, 200, 100].map(|age_ms| Some(NOW_MS - age_ms));
+        for (from, retention_ms, retention_bytes, expected) in [
+            (0, 150, -1, None),
+            (19, 150, -1, Some(10)),
+            (20, 150, -1, Some(20)),
+            (40, 150, -1, Some(30)),
+            (0, 149, -1, Some(10)),
+            (0, -1, 101, None),
+            (0, -1, 100, Some(10)),
+            (20, -1, 100, Some(20)),
+        ] {
+            let cap = HoldCap { extra_ms: 250, bytes_factor: 3 };
+            let hold = Some(Hold { from: Offset(from), cap });
+            let limits = RetentionLimits { retention_ms, retention_bytes };
+            let segments = segments(&newest).into_iter().map(Ok::<_, Infallible>);
+            let Ok(end) = removable_below(segments, 400, Offset(40), limits, hold, NOW_MS);
+            assert_eq!(end, expected.map(Offset), "{from} {limits:?}");
         }
     }
 
@@ -197,7 +220,7 @@ mod tests {
             Ok::<_, Infallible>(segment)
         });
         let limits = RetentionLimits { retention_ms: 100, retention_bytes: -1 };
-        let Ok(end) = removable_below(segments, 900, Offset(90), limits, NOW_MS);
+        let Ok(end) = removable_below(segments, 900, Offset(90), limits, None, NOW_MS);
         assert_eq!((end, inspected), (None, 1));
     }
 }

@@ -29,6 +29,7 @@ use crate::{
     metrics::WalMetrics,
     partition_log::LogObserver,
     read::disk_reader_thread::ColdJob,
+    retention::RetentionCheck,
     segment::{CompactedSegment, REMOTE_READ_BYTES, SegmentReader},
     segment_repair::RepairJob,
     thread_waker::ThreadWaker,
@@ -95,8 +96,8 @@ pub(crate) struct WalShared {
     pub(crate) pairing: Option<Pairing>,
     /// The logs that were found damaged or suspect. They may since have been repaired or removed.
     pub(crate) damaged: Mutex<BTreeSet<TopicIdPartition>>,
-    /// The time of a requested retention check, in milliseconds since 1970.
-    retention_wanted: Mutex<Option<i64>>,
+    /// A requested retention check.
+    retention_wanted: Mutex<Option<RetentionCheck>>,
     /// The time of a requested search for logs to compact.
     compaction_wanted: Mutex<Option<CompactionTime>>,
     /// The mailbox through which the cleaner hands compacted segments to the spill thread.
@@ -472,13 +473,16 @@ impl WalShared {
         self.log_spills_wanted.swap(false, Ordering::AcqRel)
     }
 
-    /// Requests a retention check of all logs as of `now_ms`.
-    pub(crate) fn request_retention(&self, now_ms: i64) {
-        *lock(&self.retention_wanted) = Some(now_ms);
+    /// Requests a retention check. A pending one of all logs stays one of all logs.
+    pub(crate) fn request_retention(&self, mut check: RetentionCheck) {
+        let mut wanted = lock(&self.retention_wanted);
+        check.is_for_holds &= wanted.is_none_or(|pending| pending.is_for_holds);
+        *wanted = Some(check);
+        drop(wanted);
         self.wakers.spill.wake();
     }
 
-    pub(crate) fn take_retention(&self) -> Option<i64> {
+    pub(crate) fn take_retention(&self) -> Option<RetentionCheck> {
         lock(&self.retention_wanted).take()
     }
 

@@ -30,6 +30,7 @@ use crate::{
     partition_log::{Log, LogObserver, RecoveredPartition},
     read::disk_reader_thread::ColdReader,
     recovery::{Recovery, recover},
+    retention::RetentionCheck,
     shared_state::{LogInner, WalShared},
     spill::Spill,
     threads::{spawn, spawn_in_background},
@@ -237,7 +238,12 @@ impl Wal {
     /// Starts a retention check of all logs as of `now_ms`, in milliseconds since 1970. Returns
     /// immediately.
     pub fn run_retention(&self, now_ms: i64) {
-        self.shared.request_retention(now_ms);
+        self.shared.request_retention(RetentionCheck { now_ms, is_for_holds: false });
+    }
+
+    /// Like [`Wal::run_retention`], for the logs whose retention waits for groups.
+    pub fn run_retention_of_holds(&self, now_ms: i64) {
+        self.shared.request_retention(RetentionCheck { now_ms, is_for_holds: true });
     }
 
     /// Requests a checkpoint if a partition's high watermark is above the stored one. Returns
@@ -374,6 +380,16 @@ impl Wal {
     pub fn disk_bytes(&self) -> (Option<u64>, Option<u64>) {
         let (fs, dir) = (&self.shared.fs, &self.shared.config.dir);
         (fs.total_bytes(dir).ok(), fs.free_bytes(dir).ok())
+    }
+
+    /// Returns whether less than `percent` of the data disk is free, as `df` counts. Blocks.
+    #[must_use]
+    pub fn has_less_free_than(&self, percent: u64) -> bool {
+        assert!(percent <= 100, "{percent} % of a disk can't be free");
+        let (fs, dir) = (&self.shared.fs, &self.shared.config.dir);
+        let space = fs.free_bytes(dir).ok().zip(fs.used_bytes(dir).ok());
+        self.shared.is_data_disk_full()
+            || space.is_some_and(|(free, used)| free < free.saturating_add(used) / 100 * percent)
     }
 
     /// Returns the error with which appends are currently rejected, if any: the disk is full, or

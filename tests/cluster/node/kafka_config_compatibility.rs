@@ -67,7 +67,7 @@ fn kafkas_own_file_starts_a_node() {
 fn a_file_with_every_key_of_kafkas_at_its_default_starts_a_node() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut node = unconfigured(dir.path());
-    let keys = root().join("crates/server/src/settings/kafka-4.3.properties");
+    let keys = root().join("crates/server/src/settings/kafka-4.4.properties");
     let keys = fs::read_to_string(keys).expect("the list of keys");
     let defaults: Vec<&str> = keys.lines().filter(|line| line.contains('=')).collect();
     assert!(defaults.len() > 200, "{} keys with a default", defaults.len());

@@ -25,6 +25,7 @@ const ACCEPT: i8 = 1;
 const RELEASE: i8 = 2;
 const REJECT: i8 = 3;
 const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
+const GROUP_AUTHORIZATION_FAILED: i16 = 30;
 const INVALID_CONFIG: i16 = 40;
 const GROUP_ID_NOT_FOUND: i16 = 69;
 const INVALID_RECORD_STATE: i16 = 121;
@@ -200,6 +201,31 @@ fn an_offset_that_compaction_removed_gets_no_dead_letter() {
 }
 
 #[test]
+fn retention_waits_at_the_first_unfinished_record_of_a_group_that_the_user_may_describe() {
+    let options = Options::default()
+        .set("authorizer.class.name", STANDARD_AUTHORIZER)
+        .set("super.users", "User:ANONYMOUS")
+        .set("log.segment.bytes", "1024");
+    let (node, log_in) = queue_with_users(options);
+    command(&node, "acl add --user * --operation all --topic job --prefix", "");
+    command(&node, "acl add --user ann --operation describe --group workers", "");
+    for (user, code) in [("bob", GROUP_AUTHORIZATION_FAILED), ("ann", 0)] {
+        let (mut wire, key) = (log_in(user), "retention.groups");
+        assert_eq!(wire.create_topic("job", &[(key, "workers")]).unwrap(), code);
+        let request = alter_request(ConfigResource::Topic("jobs"), key, Some("workers"));
+        assert_eq!(wire.call(&request, 1).unwrap().responses[0].error_code, code);
+    }
+    (2..=4).for_each(|_| produce_keyed(&node, &[("a segment", 900)]));
+    let mut session = Session::open(&node, "a");
+    session.fetch();
+    assert_eq!([session.acknowledge(1, 2, ACCEPT), session.acknowledge(4, 4, ACCEPT)], [0, 0]);
+    command(&node, "topic alter jobs -c retention.ms=1 --yes", "");
+    let start = || node.wire().list_offset("jobs", -2).unwrap().1;
+    wait_until("finished records are deleted", NODE_TIMEOUT, || start() >= 3);
+    assert_eq!(start(), 3);
+}
+
+#[test]
 fn dead_letters_need_the_rights_of_the_user_that_set_them_up() {
     let options = Options::default()
         .set("authorizer.class.name", STANDARD_AUTHORIZER)
@@ -231,7 +257,14 @@ fn dead_letters_need_the_rights_of_the_user_that_set_them_up() {
     let blocked = wait_for_finding(&flags(&node), "dead_letters_blocked");
     assert!(blocked.text.contains("lacks Read on topic jobs"), "{blocked:?}");
     assert_eq!(command(&node, "consume dlq.jobs", ""), "");
+    // The owner's token is not at hand, so it may be a member of any group.
+    let deny = "--principal Group:any --deny --operation read --topic jobs";
+    command(&node, &format!("acl add {deny}"), "");
     command(&node, "acl add --user ann --operation read --topic jobs", "");
+    wait_until("the Deny stops the dead letters", NODE_TIMEOUT, || {
+        command(&node, "acl why -u ann", "").contains("Deny Group:any")
+    });
+    command(&node, &format!("acl delete --yes {deny}"), "");
     assert_eq!(dead_letters(&node), [": 1"]);
     wait_until_fixed(&flags(&node), "dead_letters_blocked");
 }

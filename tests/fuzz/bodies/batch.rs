@@ -36,6 +36,7 @@ pub fn run(data: &[u8]) {
         now_ms: NOW_MS,
         produce_version: i16::from(input.byte() % 14),
         needs_keys: flags & 64 != 0,
+        record_bytes_max: None,
     };
     let mut batch = input.rest().to_vec();
     if batch.len() >= BATCH_HEADER_LEN {

@@ -31,7 +31,8 @@ pub fn run(data: &[u8]) -> usize {
         assert_eq!(extents_from(&extents, extent.start), &extents[number..]);
     }
     let limit = i64::from(limit) - 1;
-    let retention = Retention { retention_ms: limit, retention_bytes: limit, now_ms: 1000 };
+    let retention =
+        Retention { retention_ms: limit, retention_bytes: limit, now_ms: 1000, hold: None };
     let start = retention.new_start(&extents, 100);
     let (first_end, last_end) = (extents[0].end, extents[extents.len() - 1].end);
     assert!(start.is_none_or(|start| (first_end..=last_end).contains(&start)));

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use serde_json::{Value, json};
+use tidelog_types::retention_hold::{RETENTION_GROUPS, group_ids};
 
 use super::settings::{Change, Level, Origin, Settings, unit_ms};
 use crate::text;
@@ -12,6 +13,7 @@ const RETENTION_TIME: [&str; 4] =
     ["retention.ms", "log.retention.ms", "log.retention.minutes", "log.retention.hours"];
 const RETENTION_BYTES: [&str; 2] = ["retention.bytes", "log.retention.bytes"];
 const CLEANUP_POLICY: [&str; 2] = ["cleanup.policy", "log.cleanup.policy"];
+const HOLD_CAPS: [&str; 2] = ["retention.groups.max.ms", "retention.groups.max.factor"];
 const UNCLEAN_ELECTION: &str = "unclean.leader.election.enable";
 pub(crate) const IS_TIERED: &str = "remote.storage.enable";
 const NOT_ON_ALL_DISKS: &str = "the records that are only in the remote store \
@@ -103,6 +105,7 @@ fn warnings(before: &Values<'_>, after: &Values<'_>) -> Vec<String> {
     }
     // Only `delete` applies retention. An unreported policy may be that one.
     if has_policy(after, "delete") || !has_policy(after, "compact") {
+        warnings.extend(hold_warning(before, after));
         warnings.extend(retention_warning(before, after, &RETENTION_TIME, |ms| {
             let age = humantime::format_duration(Duration::from_millis(ms)).to_string();
             let age =
@@ -117,6 +120,16 @@ fn warnings(before: &Values<'_>, after: &Values<'_>) -> Vec<String> {
         }));
     }
     warnings
+}
+
+/// Names the groups for which retention waits less long, or no longer.
+fn hold_warning(before: &Values<'_>, after: &Values<'_>) -> Option<String> {
+    let [old, new] = [before, after].map(|it| it.get(RETENTION_GROUPS)?.value.as_deref());
+    let is_cap_lower = HOLD_CAPS.iter().any(|key| limit(after, &[key]) < limit(before, &[key]));
+    let stays = |id: &str| !is_cap_lower && group_ids(new.unwrap_or("")).any(|it| it == id);
+    let ids = Vec::from_iter(group_ids(old?).filter(|id| !stays(id))).join(", ");
+    let ids = text::printable(&ids);
+    (!ids.is_empty()).then(|| format!("retention may delete records that it holds for {ids}"))
 }
 
 fn retention_warning(

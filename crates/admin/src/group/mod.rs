@@ -2,12 +2,16 @@
 
 mod caught_up;
 pub mod delete;
+pub mod holds;
 pub mod lag;
+pub mod losses;
 pub mod oldest_unread;
 pub mod progress;
 pub mod queries;
 pub mod reset;
+pub mod running_reset;
 pub mod share;
+pub mod streams;
 
 use std::collections::BTreeMap;
 

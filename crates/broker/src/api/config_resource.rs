@@ -12,6 +12,7 @@ use tidelog_types::{
     BrokerId, ErrorCode,
     acl::{AclOperation, Resource},
     setting_definition::PropertyValue as _,
+    topic_policy::TOPIC_POLICY,
 };
 
 use super::{
@@ -19,6 +20,7 @@ use super::{
     dead_letter_rights,
     pending_reply::{DEFAULT_TIMEOUT, park},
     request_context::{RequestContext, message},
+    retention_holds::added_values,
 };
 use crate::config::{
     authorizer_settings::AUTHORIZER_MODE,
@@ -37,9 +39,9 @@ pub(crate) const CLIENT_METRICS: i8 = 16;
 /// The resource type of a group's settings (KIP-848). In classic groups, the members supply them.
 pub(crate) const GROUP: i8 = 32;
 
-/// The dynamic settings that can switch access control off or remove a broker. Changing one needs
-/// the same right as changing ACLs and unregistering brokers.
-const PRIVILEGED_KEYS: [&str; 3] = [AUTHORIZER_MODE, PLAINTEXT_ALLOWED, DECOMMISSION];
+/// The dynamic settings that can switch access control or the topic policy off, or remove a broker.
+/// Changing one needs the same right as changing ACLs and unregistering brokers.
+const PRIVILEGED_KEYS: [&str; 4] = [AUTHORIZER_MODE, PLAINTEXT_ALLOWED, TOPIC_POLICY, DECOMMISSION];
 
 /// The error code and message with which a request for a resource is rejected.
 pub(crate) type ResourceError = (ErrorCode, String);
@@ -205,6 +207,11 @@ fn check(
                 check_all_nodes_have_tls(broker)?;
             }
         }
+    }
+    if kind == TOPIC {
+        let allowed = broker.require_named_groups(context, name, added_values(&alteration));
+        let text = "Adding a group to retention.groups needs the Describe permission on it.";
+        allowed.map_err(|code| (code, text.to_owned()))?;
     }
     if kind == GROUP {
         dead_letter_rights::authorize(broker, context, &resource, &mut alteration)?;

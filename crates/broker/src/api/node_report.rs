@@ -69,7 +69,9 @@ impl Broker {
         let mut problems = self.problems(&self.limits());
         let is_visible = |topic: &str| self.may_list(context, Resource::topic(topic));
         problems.extend(self.remote_store_problems(&is_visible));
+        problems.extend(self.hold_problems(&|resource| self.may_list(context, resource)));
         let unknown = describe_unknown_topic_settings(&image, &is_visible);
+        let unknown = unknown.into_iter().chain(self.unreadable_policy());
         problems.extend(unknown.map(|it| Kind::UnknownSetting.with_detail(it)));
         let mut damage = Vec::from_iter(self.replicas.damaged_partitions().sentences());
         let is_damage_final = damage.last_mut().is_some_and(|sentence| {
@@ -100,18 +102,25 @@ impl Broker {
         }
     }
 
+    fn unreadable_policy(&self) -> Option<String> {
+        self.image.load().parse_topic_policy()?.err()
+    }
+
     /// Updates the metrics of problems and limits.
     pub(super) fn export_health(&self) {
         self.export_backup_age();
+        self.export_deleted_unread();
         let (limits, logs) = (self.limits(), &self.metrics.logs);
         let problems = [self.problems(&limits), self.remote_store_problems(&|_| false)];
         let mut kinds = Vec::from_iter(problems.iter().flatten().map(|problem| problem.kind));
+        kinds.extend(self.hold_problems(&|_| true).iter().map(|problem| problem.kind));
         if logs.unavailable.get() + logs.damaged.get() > 0 {
             kinds.push(Kind::DamagedPartitions);
         }
         let unknown = describe_unknown_topic_settings(&self.image.load(), &|_| false);
-        kinds.extend(unknown.map(|_| Kind::UnknownSetting));
+        kinds.extend(unknown.or_else(|| self.unreadable_policy()).map(|_| Kind::UnknownSetting));
         let metrics = &self.metrics.health;
+        kinds.extend(lock(&self.metrics.coordinator.at_risk).first().map(|_| Kind::UnreadAtRisk));
         let losses = self.loss_kinds();
         kinds.extend(losses.iter().copied().map(Kind::of_loss));
         let names = LossKind::ALL.iter().map(|it| it.2).chain([LossKind::Unknown(0).name()]);
@@ -148,8 +157,13 @@ impl Broker {
         if self.has_authorizer() && self.metrics.authorizer.observing.get() == 1 {
             problems.push(Kind::AclsNotEnforced.with_detail("authorizer.mode is observe"));
         }
+        if self.has_authorizer() && self.image.load().acls().has_inactive_groups() {
+            let detail = "the ACLs for Group: principals have no effect, not even a Deny, because \
+                          an earlier release stored them";
+            problems.push(Kind::GroupAclsInactive.with_detail(detail));
+        }
         if self.logins.lacks_token_keys() {
-            let detail = "the node has not read the OAuth token keys (JWKS), so every login with a \
+            let detail = "the node has no current OAuth token keys (JWKS), so every login with a \
                           token fails";
             problems.push(Kind::NoTokenKeys.with_detail(detail));
         }

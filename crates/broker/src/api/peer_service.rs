@@ -14,8 +14,8 @@ use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Rep
 use tidelog_peers::{ClientRequest, NodeInfo, OffsetsQuery, PeerService, Request, Response};
 use tidelog_protocol::Outgoing;
 use tidelog_types::{
-    ErrorCode, LeaderEpoch, Principal, TopicIdPartition, backup::PeerBackupRequest,
-    mirror::PeerMirrorRequest,
+    ErrorCode, Identity, LeaderEpoch, Principal, TopicIdPartition, backup::PeerBackupRequest,
+    mirror::PeerMirrorRequest, retention_hold::HoldReport,
 };
 use tokio::{sync::oneshot, time::timeout_at};
 
@@ -26,7 +26,7 @@ use super::{
 use crate::{
     backup::Backups,
     common::spawn_blocking::spawn_blocking,
-    coordinator::group::lag_offset_lookup::look_up,
+    coordinator::group::{lag_offset_lookup::look_up, unread::histories},
     lifecycle::{BrokerRequest, Cluster, LifecycleManager},
     metadata::controller_handle::FailureSlot,
     mirror::Mirrors,
@@ -131,6 +131,11 @@ async fn handle_peer_request(
         },
         (Request::Time, _) => Response::Time { wall_ms: cluster.clock.machine_wall_ms() },
         (Request::LogOffsets(queries), _) => log_offsets(service, queries).await,
+        (Request::ReportHolds(reports), _) => report_holds(service, reports),
+        (Request::ReadHistories(ids), _) => match service.broker() {
+            Some(broker) => Response::ReadHistories(histories::look_up(&broker.replicas, &ids)),
+            None => rejection(ErrorCode::NotLeaderOrFollower, "the broker is starting".to_owned()),
+        },
         (Request::DiskUsage, _) => disk_usage(service).await,
         (Request::FinishWrites(ending), _) => finish_writes(service, ending).await,
         (Request::DescribeLogs { metadata_index, partitions }, _) => {
@@ -150,8 +155,8 @@ async fn handle_peer_request(
             let response = serve_shares(service, request).await;
             response.unwrap_or_else(|code| rejection(code, code.text().to_owned()))
         }
-        (Request::Console { principal, request }, _) => {
-            serve_console(service, principal, request).await
+        (Request::Console { identity, request }, _) => {
+            serve_console(service, identity, request).await
         }
         (Request::Backup(request), _) => serve_backups(service, request).await,
         (Request::Mirror(request), _) => serve_mirrors(service, request).await,
@@ -167,10 +172,11 @@ async fn handle_peer_request(
             _,
         ) => serve_losses(service, request).await,
         (Request::Forward(request), _) => {
-            serve_forwarded(service, Principal::anonymous(), request).await
+            serve_forwarded(service, Identity::without_groups(Principal::anonymous()), request)
+                .await
         }
-        (Request::ForwardAs { principal, request }, _) => {
-            serve_forwarded(service, principal, request).await
+        (Request::ForwardAs { identity, request }, _) => {
+            serve_forwarded(service, identity, request).await
         }
         (request, _) => send_to_metadata_thread(cluster, from, request).await,
     }
@@ -184,6 +190,14 @@ async fn log_offsets(service: &ClusterService, queries: Vec<OffsetsQuery>) -> Re
     let replicas = Arc::clone(&broker.replicas);
     let offsets = service.cluster.runtime.spawn(async move { look_up(&replicas, &queries).await });
     offsets.await.map_or_else(|_| unavailable(), Response::LogOffsets)
+}
+
+/// Applies the reports, also on the client runtime.
+fn report_holds(service: &ClusterService, reports: Vec<HoldReport>) -> Response {
+    if let Some(replicas) = service.replication().map(|it| Arc::clone(it.replicas())) {
+        service.cluster.runtime.spawn(async move { replicas.apply_hold_reports(&reports) });
+    }
+    Response::HoldsReported
 }
 
 /// Measures the disk usage on a blocking thread of the client runtime.
@@ -284,12 +298,12 @@ async fn serve_losses(service: &ClusterService, request: Request) -> Response {
 /// Serves a request of another node's console, also on the client runtime.
 async fn serve_console(
     service: &ClusterService,
-    principal: Principal,
+    identity: Identity,
     request: ClientRequest,
 ) -> Response {
     let failed = |why: &str| rejection(ErrorCode::UnknownServerError, why.to_owned());
     let Some(broker) = service.broker() else { return failed("the node is starting or stopping") };
-    match service.cluster.runtime.spawn(console_relay::execute(broker, principal, request)).await {
+    match service.cluster.runtime.spawn(console_relay::execute(broker, identity, request)).await {
         Ok(Ok(frame)) => Response::Forwarded { frame, index: 0 },
         Ok(Err(error)) => failed(&error.to_string()),
         Err(_) => failed("the node is stopping"),
@@ -299,11 +313,11 @@ async fn serve_console(
 /// Serves a forwarded client request, also on the client runtime.
 async fn serve_forwarded(
     service: &ClusterService,
-    principal: Principal,
+    identity: Identity,
     request: ClientRequest,
 ) -> Response {
     let cluster = &service.cluster;
-    let handled = cluster.runtime.spawn(handle_forwarded(service.clone(), principal, request));
+    let handled = cluster.runtime.spawn(handle_forwarded(service.clone(), identity, request));
     handled.await.unwrap_or_else(|_| cluster.not_leader()) // the node is stopping
 }
 
@@ -335,8 +349,10 @@ async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Re
         | Request::Console { .. }
         | Request::Time
         | Request::LogOffsets(_)
+        | Request::ReadHistories(_)
         | Request::DescribeLogs { .. }
         | Request::DiskUsage
+        | Request::ReportHolds(_)
         | Request::FinishWrites(_)
         | Request::Repair(_)
         | Request::ShareState(_)
@@ -371,7 +387,7 @@ fn read_registration(bytes: &Bytes, from: &NodeInfo) -> Result<Box<RegisterBroke
 /// Handles a forwarded client request as if the client had sent it to this broker.
 async fn handle_forwarded(
     service: ClusterService,
-    principal: Principal,
+    identity: Identity,
     request: ClientRequest,
 ) -> Response {
     let cluster = &service.cluster;
@@ -382,7 +398,7 @@ async fn handle_forwarded(
         return cluster.not_leader(); // this controller is about to resign
     };
     let failure_slot = FailureSlot::default();
-    let handled = dispatch::handle_forwarded(&broker, principal, &request, &failure_slot);
+    let handled = dispatch::handle_forwarded(&broker, identity, &request, &failure_slot);
     let handled = match handled {
         Ok(handled) => handled,
         Err(error) => return rejection(ErrorCode::InvalidRequest, error.to_string()),

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tidelog_base::Backoff;
 use tidelog_metadata::{
-    ControllerResult, MetadataImage, StoreState, control::features::REMOTE_FEATURE, encode_records,
-    image::TopicImage,
+    ControllerResult, MetadataImage, MetadataRecord, StoreState, control::features::REMOTE_FEATURE,
+    encode_records, image::TopicImage,
 };
 use tidelog_remote::{
     FormatError, keys,
@@ -316,7 +316,9 @@ impl Backups {
         let assembled = spawn_blocking(move || {
             let mut point = assemble(&image, &newest, &basis.previous, results);
             let defaults = defaults.to_point_records(&image);
-            point.metadata = encode_records(&[image.backup_records(), defaults].concat());
+            let records = [image.backup_records(), defaults].concat();
+            point.metadata = encode_records(&records);
+            point.needs_version_2 = records.iter().any(MetadataRecord::needs_point_version_2);
             basis.note_deleted(&mut point);
             let lost = stored.and_then(|packs| {
                 let lost = point.drop_lost_copies(&(&packs.stored - &packs.damaged))?;

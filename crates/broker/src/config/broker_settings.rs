@@ -1,7 +1,7 @@
 //! The table of a broker's settings.
 
 use tidelog_coordinator::{MigrationPolicy, RebalanceProtocols};
-use tidelog_types::{Secret, setting_definition::Kind, settings};
+use tidelog_types::{Secret, group_config::ReadFromStart, setting_definition::Kind, settings};
 
 use super::authorizer_settings::{AuthorizerClass, PrincipalList};
 
@@ -247,12 +247,19 @@ settings! {
         /// name must not create a topic.
         auto_create_topics_enable: bool = "auto.create.topics.enable",
             Kind::Boolean, "true", dynamic;
+        /// The cluster's rules for the names, sizes and settings of topics. `tidelog topic policy`
+        /// sets it. It can't be set at startup.
+        topic_policy: String = "topic.policy", Kind::Form("sections of rules"), "", dynamic;
         /// Lets clients delete topics.
         delete_topic_enable: bool = "delete.topic.enable", Kind::Boolean, "true";
         /// Size of the largest record batch that a topic accepts, in bytes after compression. Raise
         /// it if producers get MESSAGE_TOO_LARGE.
         message_max_bytes: i32 = "message.max.bytes",
             Kind::Int { min: 0, max: INT_MAX }, "1048588", dynamic;
+        /// Size of the largest record that a compressed batch may contain, in bytes after
+        /// decompression.
+        max_decompressed_message_bytes: i32 = "max.decompressed.message.bytes",
+            Kind::Int { min: 1, max: INT_MAX - 8 }, "2147483639", dynamic;
         /// How long a partition remembers an idle producer that has no open transaction, in
         /// milliseconds. Keep it above the producers' `delivery.timeout.ms`, or a retry may be
         /// stored twice.
@@ -529,16 +536,20 @@ settings! {
             Kind::Int { min: 0, max: INT_MAX }, "3000";
         /// Shortest `session.timeout.ms` that a consumer may request, in milliseconds.
         group_min_session_timeout_ms: i32 = "group.min.session.timeout.ms",
-            Kind::Int { min: 1, max: INT_MAX }, "6000";
+            Kind::Int { min: 0, max: INT_MAX }, "6000";
         /// Longest `session.timeout.ms` that a consumer may request, in milliseconds.
         group_max_session_timeout_ms: i32 = "group.max.session.timeout.ms",
             Kind::Int { min: 1, max: INT_MAX }, "1800000";
         /// Maximum members of one classic group. Others are refused.
         group_max_size: i32 = "group.max.size", Kind::Int { min: 1, max: INT_MAX }, "10000";
-        /// The protocols that groups may use. Without `consumer`, the node refuses consumers with
-        /// `group.protocol=consumer`. The other names have no effect.
+        /// The protocols that groups may use. Without `consumer` or `streams`, the node refuses
+        /// clients with that `group.protocol`. The other names have no effect.
         group_rebalance_protocols: RebalanceProtocols = "group.coordinator.rebalance.protocols",
-            Kind::Form("a list of classic, consumer, share and streams"), "classic,consumer";
+            Kind::Form("a list of classic, consumer, share and streams"),
+            "classic,consumer,streams";
+        /// Default of a group's `consumer.read.from.start`.
+        group_consumer_read_from_start: ReadFromStart = "group.consumer.read.from.start",
+            ReadFromStart::KIND, "added_partitions";
         /// Default of a group's `consumer.session.timeout.ms`.
         group_consumer_session_timeout_ms: u32 = "group.consumer.session.timeout.ms",
             Kind::Int { min: 1, max: INT_MAX }, "45000";
@@ -583,6 +594,27 @@ settings! {
         /// partitions are refused at 85 % of it, or at two thirds for a single user.
         share_memory_max_bytes: i64 = "share.memory.max.bytes",
             Kind::Long { min: 65_536, max: i64::MAX }, "67108864";
+        /// Default of a group's `streams.assignment.interval.ms`.
+        group_streams_assignment_interval_ms: u32 = "group.streams.assignment.interval.ms",
+            Kind::Int { min: 0, max: INT_MAX }, "1000", dynamic;
+        /// Default of a group's `streams.heartbeat.interval.ms`.
+        group_streams_heartbeat_interval_ms: u32 = "group.streams.heartbeat.interval.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "5000";
+        /// Default of a group's `streams.initial.rebalance.delay.ms`.
+        group_streams_initial_rebalance_delay_ms: u32 = "group.streams.initial.rebalance.delay.ms",
+            Kind::Int { min: 0, max: INT_MAX }, "3000";
+        /// Default of a group's `streams.num.standby.replicas`.
+        group_streams_num_standby_replicas: u32 = "group.streams.num.standby.replicas",
+            Kind::Int { min: 0, max: INT_MAX }, "0";
+        /// Default of a group's `streams.session.timeout.ms`.
+        group_streams_session_timeout_ms: u32 = "group.streams.session.timeout.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "45000";
+        /// Default of a group's `streams.task.offset.interval.ms`.
+        group_streams_task_offset_interval_ms: u32 = "group.streams.task.offset.interval.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "60000";
+        /// Maximum members of one Streams group. Each thread of an instance is a member.
+        group_streams_max_size: usize = "group.streams.max.size",
+            Kind::Int { min: 1, max: INT_MAX }, "10000";
         /// Memory for all groups, their members and offsets, in bytes. New groups are refused
         /// from 90 % on. Existing groups and other users then share a reserve of half this size.
         group_memory_max_bytes: i64 = "group.memory.max.bytes",

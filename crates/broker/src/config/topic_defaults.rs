@@ -46,6 +46,7 @@ const SYNONYMS: &[(&str, &[Synonym])] = &[
     ("local.retention.bytes", &[same("log.local.retention.bytes")]),
     ("local.retention.ms", &[same("log.local.retention.ms")]),
     ("max.compaction.lag.ms", &[same("log.cleaner.max.compaction.lag.ms")]),
+    ("max.decompressed.message.bytes", &[same("max.decompressed.message.bytes")]),
     ("max.message.bytes", &[same("message.max.bytes")]),
     ("message.timestamp.after.max.ms", &[same("log.message.timestamp.after.max.ms")]),
     ("message.timestamp.before.max.ms", &[same("log.message.timestamp.before.max.ms")]),

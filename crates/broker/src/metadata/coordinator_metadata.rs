@@ -4,7 +4,11 @@ use std::sync::Arc;
 
 use tidelog_coordinator::{ClusterMetadata, MirroredPartition};
 use tidelog_metadata::MetadataImage;
-use tidelog_types::{LeaderEpoch, TopicId, TopicIdPartition, group_config::GroupConfig};
+use tidelog_types::{
+    LeaderEpoch, TopicId, TopicIdPartition,
+    group_config::GroupConfig,
+    retention_hold::{RETENTION_GROUPS, group_ids},
+};
 
 use crate::config::group_config::group_config;
 
@@ -30,6 +34,11 @@ impl ClusterMetadata for CoordinatorMetadata {
 
     fn leader_epoch(&self, topic: &str, partition: i32) -> Option<LeaderEpoch> {
         Some(self.image.topics().get(topic)?.partition(partition)?.leader_epoch)
+    }
+
+    fn is_held_for(&self, topic: &str, group_id: &str) -> bool {
+        let named = self.image.configs().topic(topic).find(|(key, _)| *key == RETENTION_GROUPS);
+        named.is_some_and(|(_, list)| group_ids(list).any(|id| id == group_id))
     }
 
     fn mirrored(&self, topic: &str, partition: i32) -> Option<MirroredPartition> {

@@ -95,7 +95,7 @@ impl Mirrors {
                 };
                 let own =
                     OwnTopic { name, replicas, min_insync, settings, overrides: &mirror.configs };
-                differences.compare_topic(&own, source, &configs.values);
+                differences.compare_topic(&own, source, configs);
             }
         }
     }
@@ -164,12 +164,17 @@ impl Mirrors {
     ) -> Result<(), Rejection> {
         let access = source.access().await?;
         plan_access(image, mirror, &access, differences);
+        differences.add(
+            "These ACLs apply only to the groups in tokens (sasl.oauthbearer.groups.claim.name), \
+             and rule out nodes of release 0.3.0",
+            access.acls.iter().filter(|acl| acl.principal.is_group()),
+        );
         preview.acls = access.acls.iter().filter(|acl| !is_fence(acl)).count();
         preview.quotas = access.quotas.len();
         let known = BTreeSet::from_iter(image.scram().iter().map(|(user, ..)| user));
         let users = access.scram_users.iter().filter(|user| !known.contains(user.as_str()));
         differences.add(
-            "Passwords can't be read from the source, so create these users in this cluster",
+            "A mirror can't read passwords, so copy these users with `tidelog user import`",
             users,
         );
         if !self.node.settings.broker.authorizer_class_name.is_set() {
@@ -181,7 +186,7 @@ impl Mirrors {
     /// Returns the replication factor that a new topic would get.
     async fn replicas_of(&self, name: Option<&Arc<str>>) -> Option<usize> {
         let request = [CreateTopic::with_defaults(name?)];
-        let planned = self.node.controller.plan(1, move |controller| {
+        let planned = self.node.controller.without_topic_policy().plan(1, move |controller| {
             let mut response =
                 controller.create_topics(&request, true, &mut || TopicId::ZERO).response;
             ControllerResult::unchanged(response.remove(0).result.ok())

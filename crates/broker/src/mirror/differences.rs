@@ -20,8 +20,6 @@ pub(super) const NAMES_MAX: usize = 10;
 /// Settings of older releases of Kafka that have no effect on records in format 2, or successors.
 const OBSOLETE_SETTINGS: [&str; 3] =
     ["message.format.version", "message.downconversion.enable", OLD_TIMESTAMP_LIMIT];
-/// A limit of Kafka 4.4 that Tidelog lacks, with its default, which limits nothing.
-const UNUSED_LIMIT: (&str, &str) = ("max.decompressed.message.bytes", "2147483639");
 const MIN_ISR: &str = "min.insync.replicas";
 
 /// The differences, by their text.
@@ -56,7 +54,13 @@ impl Differences {
     }
 
     /// Adds the replicas and the settings that a topic has only at the source.
-    pub fn compare_topic(&mut self, own: &OwnTopic<'_>, source: &SourceTopic, configs: &Configs) {
+    pub fn compare_topic(
+        &mut self,
+        own: &OwnTopic<'_>,
+        source: &SourceTopic,
+        configs: &SourceConfigs,
+    ) {
+        let SourceConfigs { values: configs, built_in, .. } = configs;
         let replicas = source.partitions.iter().map(|it| it.replicas).min().unwrap_or(0);
         let mut add = |text: String| self.add_topic(&text, own.name);
         if own.replicas < replicas {
@@ -70,10 +74,10 @@ impl Differences {
         if here < there {
             add(format!("{MIN_ISR} is {here} in this cluster, and {there} at the source"));
         }
-        for (key, value) in configs.iter().filter(|(key, _)| !own.overrides.contains_key(*key)) {
+        let counts = |key: &str| !built_in.contains(key) && !own.overrides.contains_key(key);
+        for (key, value) in configs.iter().filter(|(key, _)| counts(key)) {
             if is_copied(key) {
-                let is_lost = TopicSettings::check(key, value).is_err()
-                    && (key.as_str(), value.as_str()) != UNUSED_LIMIT;
+                let is_lost = TopicSettings::check(key, value).is_err();
                 if is_lost && !OBSOLETE_SETTINGS.contains(&key.as_str()) {
                     add(format!("Tidelog doesn't support {key}={value}"));
                 }
@@ -96,9 +100,18 @@ impl Differences {
         overrides: &Configs,
     ) {
         let mut texts = BTreeMap::new();
-        for (topic, SourceConfigs { values, inherited, .. }) in topics {
+        let changed = TopicSettings::PROPERTIES
+            .iter()
+            .filter(|it| here.other_than(it.key, it.default).is_some());
+        let chosen_here = BTreeSet::from_iter(changed.map(|it| it.key));
+        for (topic, SourceConfigs { values, inherited, built_in, .. }) in topics {
+            // Releases differ in their defaults. That counts only if an operator chose one of them.
+            let is_chosen = |key: &str| !built_in.contains(key) || chosen_here.contains(key);
             let applies = |key: &str| {
-                inherited.contains(key) && is_copied(key) && !overrides.contains_key(key)
+                inherited.contains(key)
+                    && is_chosen(key)
+                    && is_copied(key)
+                    && !overrides.contains_key(key)
             };
             for (key, value) in values.iter().filter(|(key, _)| applies(key)) {
                 let describe = || describe_other_default(here, key, value);
@@ -142,4 +155,38 @@ impl Differences {
 /// Returns whether a group has offsets in one of these topics.
 pub(super) fn reads_any(group: &SourceGroup, topics: &BTreeSet<&str>) -> bool {
     group.offsets.iter().any(|offset| topics.contains(offset.topic.as_str()))
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_types::{BrokerId, TopicId};
+
+    use super::*;
+
+    #[test]
+    fn a_default_of_the_source_differs_only_if_an_operator_chose_one_of_the_two() {
+        let settings = &TopicSettings { retention_ms: 1, ..TopicSettings::default() };
+        let brokers = [(BrokerId(1), Some(settings.clone()))].into();
+        let (here, overrides) = (BrokerDefaults { brokers, ..Default::default() }, &Configs::new());
+        let own = OwnTopic { name: "t", replicas: 1, min_insync: 1, settings, overrides };
+        let source = SourceTopic { id: TopicId::ZERO, partitions: Vec::new() };
+        for (key, is_built_in, expected) in [
+            ("key.of.kafka.5", true, 0),
+            ("key.of.kafka.5", false, 1),
+            ("message.timestamp.after.max.ms", true, 0),
+            ("message.timestamp.after.max.ms", false, 1),
+            ("retention.ms", true, 1),
+        ] {
+            let configs = SourceConfigs {
+                values: [(key.into(), "7".into())].into(),
+                inherited: [key.into()].into(),
+                built_in: is_built_in.then(|| key.into()).into_iter().collect(),
+                lacks_leader: false,
+            };
+            let mut found = Differences::default();
+            found.compare_topic(&own, &source, &configs);
+            found.compare_defaults(&here, &[("t".into(), configs)].into(), overrides);
+            assert_eq!(found.into_vec().len(), expected, "{key} {is_built_in}");
+        }
+    }
 }

@@ -92,6 +92,8 @@ pub struct SourceConfigs {
     pub values: BTreeMap<String, String>,
     /// The keys whose values are defaults, and not the topic's own.
     pub inherited: BTreeSet<String>,
+    /// Those among them whose values are built into the source's release: no operator chose them.
+    pub built_in: BTreeSet<String>,
     /// Whether the defaults of some partition's leader are unknown.
     pub lacks_leader: bool,
 }

@@ -322,6 +322,7 @@ mod tests {
                 values: [(KEY.into(), value.into())].into(),
                 inherited,
                 lacks_leader,
+                ..SourceConfigs::default()
             };
             let stored = BTreeMap::from_iter(stored.map(|it| (KEY, it)));
             let found = changes(&here, &source, &Configs::new(), Some(&stored));

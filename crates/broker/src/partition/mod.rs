@@ -27,12 +27,14 @@ mod open_and_recover;
 pub(crate) mod producer_budget;
 pub mod purgatory;
 mod range_repair;
+mod read_history;
 pub mod rejected_batches;
 pub(crate) mod remote_log;
 pub(crate) mod repair_states;
 pub mod replica_manager;
 pub(crate) mod replication_throttle;
 mod restored_log;
+pub(crate) mod retention_hold;
 pub(crate) mod retention_scheduler;
 pub(crate) mod scrape;
 pub(crate) mod scrub_scheduler;
@@ -47,11 +49,15 @@ use std::{
 };
 
 use tidelog_base::lock;
-use tidelog_replica::{ActiveProducer, EpochEnd, Replica, Wakes, write_pause::WritePause};
+use tidelog_replica::{
+    ActiveProducer, EpochEnd, Replica, Wakes, retention_hold::RetentionHold,
+    write_pause::WritePause,
+};
 pub use tidelog_replica::{Leadership, TransactionError, VerificationGuard};
 use tidelog_types::{
     Acks, BatchHeader, BrokerId, Clock, ErrorCode, LeaderEpoch, Offset, TopicIdPartition,
-    replication_messages::DurableOffsets, transaction_messages::OpenTransaction,
+    read_history::ReadHistory, replication_messages::DurableOffsets,
+    transaction_messages::OpenTransaction,
 };
 use tidelog_wal::{Log, ReadError, ReadOutcome};
 
@@ -122,6 +128,8 @@ struct PartitionInner {
     /// lock.
     may_be_paused: AtomicBool,
     state: Mutex<LockedReplica>,
+    /// No other lock is taken under this one.
+    reads: Mutex<ReadHistory>,
 }
 
 /// A callback that receives a follower's durable offsets, to be reported to its leader.
@@ -146,6 +154,8 @@ struct LockedReplica {
     tier: Option<Box<remote_log::Tier>>,
     /// Whether the topic's tiering was turned off.
     was_tiered: bool,
+    /// Set while the topic names groups for which retention waits.
+    hold: Option<Box<RetentionHold>>,
     /// Set while a backup or a restore needs something of this leader.
     backup: Option<Box<backup_cut::BackupState>>,
 }

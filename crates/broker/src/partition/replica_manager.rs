@@ -38,7 +38,7 @@ use crate::{
         Leadership, Partition, damaged_partition_report::DamagedPartitions,
         fetcher_assignments::FetcherAssignments, isr_watch::IsrWatch,
         log_conflict_queue::LogConflicts, producer_budget::ProducerBudget, remote_log::TieringLink,
-        repair_states::RepairStates, replication_throttle::Throttles,
+        repair_states::RepairStates, replication_throttle::Throttles, retention_hold::HoldProblems,
         transaction_watch::TransactionWatch,
     },
 };
@@ -88,7 +88,7 @@ fn log_settings(settings: &TopicSettings, restored_ms: Option<i64>) -> LogSettin
     // The active segment can't be compacted, so it must roll within the maximum compaction lag.
     let segment_ms_max = compaction.map_or(i64::MAX, |compaction| compaction.max_lag_ms);
     // Without uploads, the local log has the only copy of the newer records.
-    let is_uploaded = settings.remote_storage_enable && !settings.remote_log_copy_disable;
+    let is_uploaded = settings.is_uploaded();
     let (retention_ms, retention_bytes) = match settings.has_delete_policy() {
         // Local retention deletes no record from the topic, so it applies under any policy.
         _ if is_uploaded => {
@@ -104,6 +104,7 @@ fn log_settings(settings: &TopicSettings, restored_ms: Option<i64>) -> LogSettin
         index_interval_bytes: u32::try_from(settings.index_interval_bytes).unwrap_or(0),
         retention_ms,
         retention_bytes,
+        hold_cap: settings.hold_cap().filter(|_| !is_uploaded),
         restored_ms: restored_ms.filter(|_| !is_uploaded),
         is_tiered: settings.remote_storage_enable,
         is_uploaded,
@@ -119,6 +120,7 @@ fn startup_check_deadline(started_at: Duration, registered_at: Duration) -> Dura
 /// Opens partitions, changes their roles and removes them as the metadata requires.
 pub struct ReplicaManager {
     pub(crate) me: BrokerId,
+    pub(crate) hold_problems: Mutex<HoldProblems>,
     wal: Wal,
     clock: Arc<dyn Clock>,
     metrics: Arc<BrokerMetrics>,
@@ -166,6 +168,7 @@ impl ReplicaManager {
             clock,
             metrics,
             topics,
+            hold_problems: Mutex::default(),
             assignments: Arc::default(),
             isr_watch: Arc::default(),
             throttles: Throttles::default(),
@@ -460,6 +463,7 @@ impl ReplicaManager {
                 topic: &name,
                 id: TopicIdPartition { topic_id, partition },
                 settings: log_settings,
+                topic_settings: &settings,
                 was_tiered,
                 counters: &counters,
                 before: before.unwrap_or(&HostedPartition::Elsewhere),
@@ -575,6 +579,7 @@ impl ReplicaManager {
     }
 
     fn apply_settings(&self, partition: &Partition, change: &RoleChange<'_>) {
+        partition.reset_hold(change.topic_settings); // before a shorter retention applies
         self.wal.update_settings(change.id, change.settings);
         let log = self.remote_logs.load().log(change.id);
         partition.set_tiering(&self.tiering_link, &change.settings, change.was_tiered, log);
@@ -660,6 +665,7 @@ struct RoleChange<'a> {
     topic: &'a str,
     id: TopicIdPartition,
     settings: LogSettings,
+    topic_settings: &'a TopicSettings,
     was_tiered: bool,
     counters: &'a Arc<TopicCounters>,
     before: &'a HostedPartition,

@@ -108,6 +108,10 @@ impl LogObserver for PartitionInner {
         self.lock().replica.copied_end_offset()
     }
 
+    fn held_from(&self) -> Option<Offset> {
+        self.first_held_offset()
+    }
+
     fn defers_log_start(&self, to: Offset) -> bool {
         self.lock().defers_log_start(to)
     }
@@ -116,6 +120,7 @@ impl LogObserver for PartitionInner {
         let Some(log) = self.log() else { return };
         let mut state = self.lock();
         let log_start_offset = log.log_start_offset();
+        self.note_log_start(state.log_start_offset(&log));
         let wakes = state.replica.on_log_start(log_start_offset);
         // The log may since have been fully truncated to a lower offset.
         let deleted = state.replica.on_durable_log_start(on_disk.min(log_start_offset));

@@ -19,7 +19,7 @@ use std::{sync::Arc, time::Duration};
 
 use tidelog_metadata::control::features::REMOTE_FEATURE;
 use tidelog_remote::retention::Retention;
-use tidelog_types::TopicSettings;
+use tidelog_types::{TopicSettings, retention_hold::RetentionLimits};
 use tokio::task::JoinSet;
 
 use self::commit_queue::CommitQueue;
@@ -47,13 +47,11 @@ impl Tiering {
         partition.set_remote_damage(&offsets_to_keep(losses, &image.load(), partition.id()));
     }
 
-    /// Returns a topic's retention at this time.
-    fn retention(&self, settings: &TopicSettings) -> Retention {
-        let (retention_ms, retention_bytes) = match settings.has_delete_policy() {
-            true => (settings.retention_ms, settings.retention_bytes),
-            false => (-1, -1),
-        };
-        Retention { retention_ms, retention_bytes, now_ms: self.node.clock.expiry_ms() }
+    /// Returns a partition's retention at this time.
+    fn retention(&self, partition: &Partition, settings: &TopicSettings) -> Retention {
+        let RetentionLimits { retention_ms, retention_bytes } = settings.retention();
+        let hold = partition.hold(settings);
+        Retention { retention_ms, retention_bytes, now_ms: self.node.clock.expiry_ms(), hold }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use tidelog_base::Backoff;
-use tidelog_remote::damage::first_damaged;
+use tidelog_remote::{damage::first_damaged, retention::Retention};
 use tidelog_types::{BrokerId, Offset, TopicIdPartition, TopicSettings, remote_log::RemoteLog};
 use tokio::{
     sync::Semaphore,
@@ -156,8 +156,9 @@ impl Scheduler {
                     schedule.is_repair_due(tiering, &status, damage, now).then_some(Job::Repair)
                 }
                 Lane::Upload => {
+                    let retention = || tiering.retention(partition, settings);
                     let applies_retention =
-                        schedule.is_retention_due(tiering, &status, settings, now);
+                        schedule.is_retention_due(tiering, &status, retention, now);
                     let job = Job::Extend { applies_retention, uploads: is_upload_due };
                     (applies_retention || is_upload_due).then_some(job)
                 }
@@ -290,7 +291,7 @@ impl Schedule {
         &mut self,
         tiering: &Tiering,
         status: &TierStatus,
-        settings: &TopicSettings,
+        retention: impl FnOnce() -> Retention,
         now: Instant,
     ) -> bool {
         let records = status.leader_epoch.and(status.log.records);
@@ -298,10 +299,12 @@ impl Schedule {
             return false;
         };
         self.next_retention_check = now + tiering.task_interval;
-        let retention = tiering.retention(settings);
+        let retention = retention();
+        let is_held = retention.hold.is_some(); // a hold moves while the sizes stay the same
+        let retention = retention.up_to(records.first_chunk_end);
         let sizes = (status.log, status.local_bytes, retention.retention_bytes);
         let may_be_too_large = retention.is_exceeded_by(records.bytes + status.local_bytes)
-            && self.size_checked.replace(sizes) != Some(sizes);
+            && (is_held || self.size_checked.replace(sizes) != Some(sizes));
         may_be_too_large
             || retention.is_expired(records.first_chunk_ms)
             || records.first_chunk_end <= status.log.start

@@ -13,13 +13,14 @@ use tidelog_admin::{
     command_error::{Exit, Failure},
     config::requests::describe_topics,
     connection_errors::no_leader,
+    group::holds::trim_warnings,
     offset_argument::{self, Position, show_time},
     offset_lookup::{self, Isolation, OffsetRange, select_partitions},
     text::{abbreviated_list, count, shell_operand},
     topic::schemas_topic::{SchemasTopic, require_force},
 };
 use tidelog_client::{Cluster, is_retriable_code, request_builders::topic_name};
-use tidelog_types::ErrorCode;
+use tidelog_types::{ErrorCode, retention_hold::RETENTION_GROUPS};
 
 use super::TrimArgs;
 use crate::{
@@ -39,6 +40,13 @@ struct Trim {
     new_start: i64,
 }
 
+/// The settings of a topic that matter for a trim.
+struct TrimPolicy {
+    is_tiered: bool,
+    /// `retention.groups`
+    groups: String,
+}
+
 /// The new start offsets that no leader has confirmed yet, by partition.
 type PendingStarts = BTreeMap<i32, i64>;
 
@@ -46,12 +54,15 @@ pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     cluster.find_topics(std::slice::from_ref(&args.topic)).await?;
     require_force(SchemasTopic::find(&cluster).await?.risk(&args.topic), args.force)?;
-    let is_tiered = check_policy(&cluster, &args.topic).await?;
+    let TrimPolicy { is_tiered, groups } = check_policy(&cluster, &args.topic).await?;
     let trims = plan(&mut cluster, args).await?;
+    let deleted = trims.iter().map(|it| (it.partition, it.range.start..it.new_start)).collect();
+    let warnings = trim_warnings(&mut cluster, &args.topic, &groups, &deleted).await;
     match args.output {
-        Output::Json => output::json(&to_json(args, &trims))?,
+        Output::Json => output::json(&to_json(args, &trims, &warnings))?,
         Output::Table => output::text(&to_text(args, &trims))?,
     }
+    warnings.iter().for_each(|warning| output::note(&format!("warning: {warning}")));
     let total = trims.iter().map(Trim::deleted).fold(0, i64::saturating_add);
     // Even a trim that deletes nothing gives up a lost store.
     let needed = trims.iter().filter(|trim| is_tiered || trim.deleted() > 0);
@@ -84,19 +95,16 @@ pub(super) fn parse_before(text: &str) -> Result<Position, String> {
     }
 }
 
-/// Rejects the topics that brokers refuse to trim, so that a dry run finds that too. Returns
-/// whether the topic is tiered.
-async fn check_policy(cluster: &Cluster, topic: &str) -> Result<bool, Failure> {
+/// Rejects the topics that brokers refuse to trim, so that a dry run finds that too.
+async fn check_policy(cluster: &Cluster, topic: &str) -> Result<TrimPolicy, Failure> {
     if cluster.topic(topic).is_some_and(|topic| topic.is_internal) {
         let why = format!("{topic} is an internal topic and can't be trimmed");
         return Err(Failure::new(Exit::Failed, why));
     }
     // A user who may delete records need not have the right to read settings.
     let described = describe_topics(cluster, &[topic.to_owned()]).await.unwrap_or_default();
-    let has = |key: &str, wanted: &str| {
-        let value = described.get(topic).and_then(|it| it.get(key)?.current.value.as_deref());
-        value.is_some_and(|value| value.trim().eq_ignore_ascii_case(wanted))
-    };
+    let value = |key: &str| described.get(topic)?.get(key)?.current.value.as_deref();
+    let has = |key, wanted| value(key).is_some_and(|it| it.trim().eq_ignore_ascii_case(wanted));
     let is_tiered = has("remote.storage.enable", "true");
     if has("cleanup.policy", "compact") && !is_tiered {
         let why = format!("topic {topic} is compacted, so it keeps the last record of each key");
@@ -106,7 +114,7 @@ async fn check_policy(cluster: &Cluster, topic: &str) -> Result<bool, Failure> {
             shell_operand(topic)
         )));
     }
-    Ok(is_tiered)
+    Ok(TrimPolicy { is_tiered, groups: value(RETENTION_GROUPS).unwrap_or_default().to_owned() })
 }
 
 async fn plan(cluster: &mut Cluster, args: &TrimArgs) -> Result<Vec<Trim>, Failure> {
@@ -239,7 +247,7 @@ impl Trim {
     }
 }
 
-fn to_json(args: &TrimArgs, trims: &[Trim]) -> Value {
+fn to_json(args: &TrimArgs, trims: &[Trim], warnings: &[String]) -> Value {
     let partition = |trim: &Trim| {
         json!({
             "partition": trim.partition,
@@ -250,7 +258,8 @@ fn to_json(args: &TrimArgs, trims: &[Trim]) -> Value {
         })
     };
     let partitions: Vec<Value> = trims.iter().map(partition).collect();
-    json!({ "topic": args.topic, "dry_run": args.change.dry_run, "partitions": partitions })
+    let (topic, dry_run) = (&args.topic, args.change.dry_run);
+    json!({ "topic": topic, "dry_run": dry_run, "partitions": partitions, "warnings": warnings })
 }
 
 fn to_text(args: &TrimArgs, trims: &[Trim]) -> String {

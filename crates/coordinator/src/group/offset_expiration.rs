@@ -24,7 +24,7 @@ pub(crate) enum RetentionStart {
 }
 
 /// Returns tombstones for a group's expired offsets. A tombstone would delete a pending offset too,
-/// so such a partition doesn't expire.
+/// so such a partition doesn't expire. Neither does a topic whose retention waits for the group.
 pub(crate) fn expire(
     settings: &GroupSettings,
     metadata: &dyn ClusterMetadata,
@@ -48,7 +48,10 @@ pub(crate) fn expire(
         let copied = mirrored.filter(|it| it.origin_of(value) == OffsetOrigin::Mirror);
         let since = copied.map_or(since, |it| since.max(it.promoted_ms.unwrap_or(i64::MAX)));
         let is_in_use = subscription.has(topic) || offsets.pending.contains(topic, partition);
-        if !is_in_use && has_expired(settings, value, since, now) {
+        if !is_in_use
+            && has_expired(settings, value, since, now)
+            && !metadata.is_held_for(topic, group_id)
+        {
             records.push(tombstone(group_id, topic, partition));
         }
     }

@@ -24,6 +24,16 @@ fn offsets_of_a_simple_group_expire_individually() {
 }
 
 #[test]
+fn an_offset_for_which_retention_waits_does_not_expire() {
+    let mut test = GroupTest::new();
+    test.shard.set_metadata(std::sync::Arc::new(modern::OneTopic(1)));
+    test.commit(non_member_commit(GROUP, "held", 0, 1));
+    test.commit(non_member_commit(GROUP, "other", 0, 2));
+    test.advance(RETENTION + HOUR);
+    assert_eq!(test.offsets(GROUP), [("held".into(), 0, 1)]);
+}
+
+#[test]
 fn a_clock_that_is_ahead_of_the_cluster_expires_no_offset() {
     let mut test = GroupTest::new();
     test.commit(non_member_commit(GROUP, "topic", 0, 1));

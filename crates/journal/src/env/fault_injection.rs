@@ -312,6 +312,10 @@ impl FileSystem for FaultFileSystem {
         self.inner.free_bytes(path)
     }
 
+    fn used_bytes(&self, path: &Path) -> io::Result<u64> {
+        self.inner.used_bytes(path)
+    }
+
     fn total_bytes(&self, path: &Path) -> io::Result<u64> {
         self.inner.total_bytes(path)
     }

@@ -171,6 +171,15 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    /// Returns the space that files take on that file system. Reserved blocks are neither used nor
+    /// free.
+    ///
+    /// # Errors
+    /// As [`FileSystem::total_bytes`].
+    fn used_bytes(&self, path: &Path) -> io::Result<u64> {
+        Ok(self.total_bytes(path)?.saturating_sub(self.free_bytes(path)?))
+    }
+
     /// Calls `job` once with each index below `count`, up to `in_flight_max` at once and in any
     /// order. Callers use [`concurrently`].
     fn run_jobs(&self, count: usize, in_flight_max: usize, job: &(dyn Fn(usize) + Sync)) {

@@ -141,6 +141,11 @@ impl FileSystem for StdFileSystem {
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 
+    fn used_bytes(&self, path: &Path) -> io::Result<u64> {
+        let stat = statvfs(path)?;
+        Ok(stat.f_blocks.saturating_sub(stat.f_bfree).saturating_mul(stat.f_frsize))
+    }
+
     fn total_bytes(&self, path: &Path) -> io::Result<u64> {
         let stat = statvfs(path)?;
         Ok(stat.f_blocks.saturating_mul(stat.f_frsize))

@@ -5,10 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::{
     group_config::{DEAD_LETTER_OWNER, DEAD_LETTER_TOPIC, GroupConfig},
     setting_definition::{Kind, Property, PropertyError, nearest},
-    topic_settings::TopicSettings,
+    topic_settings::{TopicSettings, is_gated_setting},
 };
 
-use super::{features::GROUP_FEATURE, replication::MIN_INSYNC};
+use super::{
+    features::{GROUP_FEATURE, TOPIC_SETTINGS_FEATURE},
+    replication::MIN_INSYNC,
+};
 use crate::{
     controller::{Controller, ControllerResult},
     error::ControllerError,
@@ -172,6 +175,7 @@ impl Controller {
             ConfigResource::Topic(name) => {
                 let overrides = altered(set, &records);
                 records.splice(..0, self.admit_tiering(name, &overrides)?);
+                records.splice(..0, self.admit_settings(overrides.keys())?);
                 self.check_tiering_disabled(name, alteration, &overrides)?;
                 if alteration.names(RETENTION_MS)
                     || overrides.get(RETENTION_MS) != set.get(RETENTION_MS)
@@ -181,13 +185,24 @@ impl Controller {
                         topic.and_then(|it| self.image.backup().end_sparing(it.topic_id())),
                     );
                 }
-                self.check_topic_consistency(&overrides).map(|()| records)
+                self.check_topic_consistency(&overrides)?;
+                self.check_policy_of_settings(name, &overrides).map(|()| records)
             }
-            ConfigResource::Broker(_) => Ok(records),
+            ConfigResource::Broker(_) => self.admit_topic_policy(records),
             ConfigResource::Group(_) => {
                 self.behind_feature(GROUP_FEATURE, "The settings of groups", records)
             }
         }
+    }
+
+    /// Returns the record that raises [`TOPIC_SETTINGS_FEATURE`], if these keys of topics are the
+    /// first to need it.
+    pub(super) fn admit_settings<'a>(
+        &self,
+        mut keys: impl Iterator<Item = &'a String>,
+    ) -> Result<Option<MetadataRecord>, ControllerError> {
+        let Some(key) = keys.find(|key| is_gated_setting(key)) else { return Ok(None) };
+        self.enable_feature(TOPIC_SETTINGS_FEATURE, &format!("Topics with {key}"))
     }
 
     /// Rejects a topic's overrides if they conflict with each other or with the defaults.

@@ -103,7 +103,12 @@ pub const FEATURES: &[Feature] = &[
         max_level: TRANSACTION_LEVEL,
         bootstrap_level: TRANSACTION_LEVEL,
     },
-    Feature { name: SECURITY_FEATURE, min_level: 0, max_level: 1, bootstrap_level: 0 },
+    Feature {
+        name: SECURITY_FEATURE,
+        min_level: 0,
+        max_level: SECURITY_GROUPS_LEVEL,
+        bootstrap_level: 0,
+    },
     Feature {
         name: GROUP_FEATURE,
         min_level: 0,
@@ -124,6 +129,8 @@ pub const FEATURES: &[Feature] = &[
         bootstrap_level: 0,
     },
     Feature { name: MIRROR_FEATURE, min_level: 0, max_level: MIRROR_LEVEL, bootstrap_level: 0 },
+    Feature { name: STREAMS_FEATURE, min_level: 0, max_level: STREAMS_LEVEL, bootstrap_level: 0 },
+    Feature { name: TOPIC_SETTINGS_FEATURE, min_level: 0, max_level: 1, bootstrap_level: 0 },
 ];
 
 /// Kafka's features that tools look for, each with its only level. They are not stored. Level 29 of
@@ -226,7 +233,7 @@ impl Controller {
     }
 
     /// Returns the security `records`, preceded by the record that raises [`SECURITY_FEATURE`] if
-    /// they are the cluster's first.
+    /// they are the cluster's first, or have its first group ACL.
     ///
     /// # Errors
     /// If a registered broker can't read them.
@@ -238,6 +245,11 @@ impl Controller {
             records.iter().all(MetadataRecord::is_security_record),
             "expected only user, ACL and quota records"
         );
+        if records.iter().any(MetadataRecord::adds_group_acl) {
+            let raised =
+                self.raise_feature(SECURITY_FEATURE, SECURITY_GROUPS_LEVEL, "Group ACLs")?;
+            return Ok(raised.into_iter().chain(records).collect());
+        }
         self.behind_feature(SECURITY_FEATURE, "Users, ACLs and quotas", records)
     }
 
@@ -313,7 +325,8 @@ impl Controller {
                 .map_err(|reason| reason + remedy)?;
         }
         let current = self.image.features().level(name);
-        let guards_formats = [METADATA_FEATURE, REMOTE_FEATURE].contains(&name.as_str());
+        let guards_formats =
+            [METADATA_FEATURE, REMOTE_FEATURE, SECURITY_FEATURE].contains(&name.as_str());
         match (level.cmp(&current), upgrade_type) {
             (Ordering::Less, UpgradeType::Upgrade) => Err("Can't downgrade the version of this \
                  feature without setting the upgrade type to either safe or unsafe downgrade."

@@ -86,6 +86,7 @@ impl Controller {
             broker_epoch: BrokerEpoch(-1),
             next_producer_id: ProducerId(next.ok_or(ControllerError::ProducerIdsExhausted)?),
         };
+        let admitted = self.admit_settings(mirror.configs.keys())?;
         let records = vec![mirror_record(name, mirror), jump];
         // Beside a node of 0.2.0, a mirror that needs no new field begins at level 1.
         let level =
@@ -93,6 +94,7 @@ impl Controller {
         Ok(self
             .raise_feature(MIRROR_FEATURE, level, "Mirrors")?
             .into_iter()
+            .chain(admitted)
             .chain(records)
             .collect())
     }
@@ -103,10 +105,11 @@ impl Controller {
         if old.is_promoted {
             return refuse(format!("the mirror {name} is promoted; create a new mirror"));
         }
+        let admitted = self.admit_settings(configs.keys())?;
         let Mirror { pattern, exclude, copies_acls, .. } = new;
         let record = mirror_record(name, Mirror { pattern, exclude, copies_acls, configs, ..old });
         let raised = self.raise_feature(MIRROR_FEATURE, MIRROR_LEVEL, "Changes of a mirror")?;
-        Ok(raised.into_iter().chain([record]).collect())
+        Ok(raised.into_iter().chain(admitted).chain([record]).collect())
     }
 
     /// Plans the deletion of a mirror. Its topics keep their first epochs and cut-over offsets.
@@ -134,7 +137,8 @@ impl Controller {
             return Ok(Vec::new());
         }
         let request = CreateTopic { num_partitions: topic.partitions, ..request };
-        let ControllerResult { records, mut response } = self.create_topics(&[request], false, ids);
+        let ControllerResult { records, mut response } =
+            self.without_topic_policy().create_topics(&[request], false, ids);
         Ok(with_mirrored_topic(records, response.remove(0).result?.topic_id, topic))
     }
 
@@ -143,7 +147,8 @@ impl Controller {
         let Some((name, topic)) = self.copied_topic(topic_id) else { return Ok(Vec::new()) };
         let request = CreatePartitions { name, count, assignments: None };
         let mut records = Vec::new();
-        self.add_partitions(&request, &mut self.usage(self.config.limits), &mut records)?;
+        let mut usage = self.usage(self.config.limits);
+        self.without_topic_policy().add_partitions(&request, &mut usage, &mut records)?;
         let topic = MirroredTopic { partitions: count, ..topic.clone() };
         Ok(with_mirrored_topic(records, topic_id, topic))
     }
@@ -158,7 +163,8 @@ impl Controller {
         let changes = configs.into_iter().map(|(key, value)| (key, ConfigOperation::Set(value)));
         let alteration = Alteration::Incremental(changes.collect());
         let request = AlterConfigs { resource: ConfigResource::Topic(name), alteration };
-        let ControllerResult { records, mut response } = self.alter_configs(&[request], false);
+        let ControllerResult { records, mut response } =
+            self.without_topic_policy().alter_configs(&[request], false);
         response.remove(0).map(|()| records)
     }
 

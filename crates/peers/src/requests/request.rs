@@ -4,15 +4,17 @@ use std::{future::Future, net::SocketAddr, pin::Pin};
 
 use bytes::Bytes;
 use tidelog_types::{
-    BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, Principal, ProducerId, TopicIdPartition,
+    BrokerEpoch, BrokerId, ErrorCode, Identity, LeaderEpoch, Offset, ProducerId, TopicIdPartition,
     backup::{PeerBackupRequest, PeerBackupResponse},
     mirror::{PeerMirrorRequest, PeerMirrorResponse},
+    read_history::ReplicaHistory,
     recorded_loss::LossChange,
     remote_log::RemoteLogChange,
     replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchRecords, FetchedPartition, IsrRequest,
         IsrResponse, LogConflict, LogSummary, RepairRequest, RepairResponse,
     },
+    retention_hold::HoldReport,
     schema_ids::IdBound,
     share_messages::{ShareSnapshot, ShareStateRequest},
     transaction_messages::{CoordinatorPosition, MarkerRequest, TransactionQuery, VerifyRequest},
@@ -32,15 +34,15 @@ pub enum Request {
     /// Forwards a request that the active controller must authorize. A release without an
     /// authorizer lacks this variant, so it is never sent such a request.
     ForwardAs {
-        /// The principal of the client's connection.
-        principal: Principal,
+        /// The identity of the client's connection.
+        identity: Identity,
         /// The client's request.
         request: ClientRequest,
     },
     /// Relays a request of a console's user. Any node authorizes and executes it.
     Console {
         /// The user, whose login the sending node has verified.
-        principal: Principal,
+        identity: Identity,
         /// The console's request.
         request: ClientRequest,
     },
@@ -78,6 +80,10 @@ pub enum Request {
     /// Queries the offsets of partitions that the receiving broker leads, so that a group
     /// coordinator can measure lag.
     LogOffsets(Vec<OffsetsQuery>),
+    /// A group coordinator suspects that a group has missed records of these partitions.
+    ReadHistories(Vec<TopicIdPartition>),
+    /// A group coordinator or a follower reports what decides the holds of a leader's partitions.
+    ReportHolds(Vec<HoldReport>),
     /// The controller compares the logs of partitions that have no leader.
     DescribeLogs {
         /// The broker responds once it has applied the metadata up to this index.
@@ -193,6 +199,8 @@ pub struct LogOffsets {
     pub high_watermark: Offset,
     /// The result of the requested search.
     pub next_record: Option<NextRecord>,
+    /// The estimated size that `retention.bytes` limits. 0 from an earlier release.
+    pub size_bytes: u64,
 }
 
 /// The first record at or after some offset that is neither a marker nor aborted.
@@ -266,6 +274,10 @@ pub enum Response {
     },
     /// One result per query, in request order; `None` if the broker doesn't serve the partition.
     LogOffsets(Vec<Option<LogOffsets>>),
+    /// The history of each requested partition, if the node serves a replica of it.
+    ReadHistories(Vec<Option<ReplicaHistory>>),
+    /// The leader has received the reports.
+    HoldsReported,
     /// One summary for each partition, in the order of the request.
     Logs(Vec<LogSummary>),
     /// No write from before the pause waits any more.

@@ -11,6 +11,7 @@ use tidelog_types::{
         CopyEvent, CopyProgress, CopyReport, LocalOffset, LocalOffsets, MirroredOffsets,
         OffsetOrigin, PeerMirrorRequest, PeerMirrorResponse, Stop, StopCause, VerifyProgress,
     },
+    read_history::{LogStart, MarkerRuns, ReadHistory, ReplicaHistory},
     recorded_loss::{LossChange, LossKey, LossKind, LossReport},
     remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords, SweepEpoch},
     replication_messages::{
@@ -18,6 +19,7 @@ use tidelog_types::{
         FetchedPartition, IsrRequest, IsrResponse, IsrState, LogConflict, LogSummary,
         RepairRequest, RepairResponse,
     },
+    retention_hold::{HoldFact, HoldReport},
     schema_ids::IdBound,
     share_messages::{
         DeliveryState, ShareSnapshot, ShareStateOperation, ShareStateRequest, StateBatch,
@@ -144,6 +146,8 @@ enums! {
         7 => AlterIsr { broker_id, broker_epoch, proposals, silent @ 4 },
         10 @ 4 => Time,
         25 @ 4 => LogOffsets(queries),
+        28 @ 5 => ReadHistories(ids),
+        26 @ 5 => ReportHolds(reports),
         15 @ 4 => DescribeLogs { metadata_index, partitions },
         16 @ 4 => ReportLogConflicts { broker_id, broker_epoch, conflicts },
         17 @ 4 => DiskUsage,
@@ -152,8 +156,8 @@ enums! {
         30 @ 4 => WriteMarkers(markers),
         31 @ 4 => Verify(request),
         32 @ 4 => FindTransactions { shards, queries, after_write },
-        40 @ 4 => ForwardAs { principal, request },
-        41 @ 4 => Console { principal, request },
+        40 @ 4 => ForwardAs { identity, request },
+        41 @ 4 => Console { identity, request },
         50 @ 4 => ShareState(request),
         51 @ 4 => AppendDeadLetters { partition, batch },
         60 @ 4 => CommitRemoteLogs(changes),
@@ -179,6 +183,8 @@ enums! {
         9 => IsrAltered { results, index },
         10 @ 4 => Time { wall_ms },
         25 @ 4 => LogOffsets(offsets),
+        28 @ 5 => ReadHistories(histories),
+        26 @ 5 => HoldsReported,
         15 @ 4 => Logs(logs),
         16 @ 4 => LogConflictsReported,
         17 @ 4 => DiskUsage { free_bytes, replica_bytes },
@@ -250,6 +256,10 @@ enums! {
         1 => Found(report),
         2 => Repaired { key, offsets },
     }
+    HoldFact {
+        1 => Group { group_id, offset },
+        2 => DiskLow,
+    }
     StopCause {
         1 => Recreated,
         2 => Truncated,
@@ -292,6 +302,7 @@ structs! {
     BrokenLinks { outbound, inbound }
     LossKey { kind, topic, topic_id, partition, subject }
     LossReport { key, offsets, count, detail }
+    HoldReport { id, fact }
     IdBound { floor, sum, highest }
     Stop { cause, offset }
     CopyReport { id, leader_epoch, event }
@@ -312,7 +323,11 @@ structs! {
     IsrRequest { id, leader_epoch, partition_epoch, isr }
     IsrResponse { id, result }
     OffsetsQuery { id, search_from }
-    LogOffsets { log_start_offset, high_watermark, next_record }
+    LogOffsets { log_start_offset, high_watermark, next_record, size_bytes @ 5 }
+    ReplicaHistory { reads, now_us, markers, leader_end, cuts }
+    ReadHistory { delivered, refused, starts }
+    LogStart { offset, since_us }
+    MarkerRuns { offsets, last, longest }
     NextRecord { offset, timestamp_ms, is_stable }
     LogConflict { id, leader_epoch }
     LogSummary { log_start_offset, log_end_offset, epochs, highest_epoch, is_damaged, is_suspect }

@@ -53,7 +53,7 @@ impl<R: Read> RecordStream<R> {
             false => self.header.base_timestamp.saturating_add(timestamp_delta),
         };
         let offset = Offset(self.header.base_offset.0.saturating_add(offset_delta.into()));
-        Ok(RecordInfo { offset, timestamp_ms, has_key, has_value })
+        Ok(RecordInfo { offset, timestamp_ms, has_key, has_value, bytes: self.position - start })
     }
 
     /// Skips a field with a length prefix. Returns whether it is not null.

@@ -36,6 +36,9 @@ pub(crate) fn check_records(
     let (mut errors, mut keyless, mut outside) = (Vec::new(), 0, None);
     for (record, batch_index) in records.zip(0..) {
         let record = record?;
+        if let Some(bytes_max) = rules.record_bytes_max.filter(|max| record.bytes > *max) {
+            return Err(BatchError::RecordTooLarge { bytes: record.bytes, bytes_max });
+        }
         checked.max_timestamp = checked.max_timestamp.max(record.timestamp_ms);
         checked.are_numbered &= record.offset.0 == i64::from(batch_index);
         let message = if rules.needs_keys && !record.has_key {

@@ -156,6 +156,7 @@ fn validating_a_batch_allocates_nothing_and_finds_a_corrupted_header() {
         now_ms: 0,
         produce_version: 13,
         needs_keys: false,
+        record_bytes_max: None,
     };
     let sent = batch.clone();
     assert_eq!(peak_of(|| batch_validation::validate(sent, &rules).is_ok()), (true, 0));

@@ -13,7 +13,8 @@ fn chunks([a, b, c]: [i64; 3]) -> [Extent; 3] {
 }
 
 fn new_start(extents: &[Extent], (ms, bytes): (i64, i64), pending_bytes: u64) -> Option<i64> {
-    let retention = Retention { retention_ms: ms, retention_bytes: bytes, now_ms: NOW_MS };
+    let retention =
+        Retention { retention_ms: ms, retention_bytes: bytes, now_ms: NOW_MS, hold: None };
     retention.new_start(extents, pending_bytes).map(|start| start.0)
 }
 

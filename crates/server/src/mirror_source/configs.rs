@@ -25,6 +25,8 @@ use super::{
 const TOPICS_PER_REQUEST: usize = 200;
 /// Kafka's source of a value that a topic has of its own.
 const TOPIC_CONFIG: i8 = 1;
+/// Kafka's source of a value that is set nowhere.
+const DEFAULT_CONFIG: i8 = 5;
 
 /// Each broker's defaults, by key.
 type Defaults = BTreeMap<BrokerId, BTreeMap<String, String>>;
@@ -80,6 +82,9 @@ fn apply_defaults(
         let values = leaders.iter().filter_map(|id| defaults.get(&(*id)?)?.get(*key).cloned());
         configs.lacks_leader |= values.clone().count() < leaders.len();
         let most = values.reduce(|a, b| if a == b { a } else { keeps_most(&a, &b) });
+        if most.is_some() && most.as_ref() != configs.values.get(*key) {
+            configs.built_in.remove(*key);
+        }
         configs.values.extend(most.map(|value| ((*key).to_owned(), value)));
     }
 }
@@ -96,6 +101,7 @@ async fn describe(broker: &Connection, topics: &[Arc<str>]) -> Result<Vec<Result
         for config in &result.configs {
             let (key, Some(value)) = (config.name.to_string(), &config.value) else { continue };
             configs.inherited.extend((config.config_source != TOPIC_CONFIG).then(|| key.clone()));
+            configs.built_in.extend((config.config_source == DEFAULT_CONFIG).then(|| key.clone()));
             configs.values.insert(key, value.to_string());
         }
         Ok(configs)

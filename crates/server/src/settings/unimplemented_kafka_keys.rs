@@ -35,6 +35,8 @@ const ELECTION: &str =
     "this is configured per topic; set false here, and set it on the topics that need it";
 const PER_TOPIC: &str = "throttled replicas are configured per topic";
 const NO_PLUGINS: &str = "Java classes cannot be loaded, so this plugin would never run; remove it";
+const NO_POLICY_CLASS: &str = "Java classes cannot be loaded; remove it, and set its rules with \
+    `tidelog topic policy set`";
 const FIXED_WINDOW: &str = "Tidelog measures replication throttles over a fixed time window";
 const NO_SHARE_COORDINATOR: &str = "the group coordinator stores the state of share groups";
 const REMOTE_STORAGE: &str =
@@ -148,9 +150,9 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("sasl.username", NoEffect(FOR_CLIENTS)),
     ("security.protocol", NoEffect(FOR_CLIENTS)),
     // Java plugins and metrics reporters.
-    ("alter.config.policy.class.name", Unsupported(is_set, NO_PLUGINS)),
+    ("alter.config.policy.class.name", Unsupported(is_set, NO_POLICY_CLASS)),
     ("client.quota.callback.class", Unsupported(is_set, NO_PLUGINS)),
-    ("create.topic.policy.class.name", Unsupported(is_set, NO_PLUGINS)),
+    ("create.topic.policy.class.name", Unsupported(is_set, NO_POLICY_CLASS)),
     ("config.providers", Satisfied),
     ("config.providers.*", Satisfied),
     ("auto.include.jmx.reporter", NoEffect(METRICS)),
@@ -173,6 +175,7 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("log.message.format.version", NoEffect(OLD_FORMATS)),
     ("log.message.timestamp.difference.max.ms", Replaced(TIMESTAMPS)),
     ("log.preallocate", NoEffect("Tidelog decides itself when to preallocate segment files")),
+    ("log.remote.copy.*", NoEffect(REMOTE_STORAGE)),
     ("inter.broker.protocol.version", NoEffect(OLD_FORMATS)),
     ("remote.log.storage.system.enable", Satisfied),
     (
@@ -202,13 +205,24 @@ const KEYS: &[(&str, KeyClass)] = &[
         NoEffect("Tidelog checks whether a producer id has expired whenever it is used"),
     ),
     // Groups.
+    (
+        "errors.deadletterqueue.auto.create.topics.enable",
+        NoEffect("create dead-letter topics with `tidelog topic create`"),
+    ),
+    (
+        "errors.deadletterqueue.topic.name.prefix",
+        NoEffect("the names of dead-letter topics always begin with dlq."),
+    ),
     ("group.consumer.*", NoEffect(FIXED_BOUNDS)),
     (
         "group.coordinator.*",
         NoEffect("Tidelog's group coordinator runs on one thread, and sizes its own buffers"),
     ),
     ("group.share.*", NoEffect(FIXED_BOUNDS)),
-    ("group.streams.*", NoEffect("Tidelog doesn't support Streams groups")),
+    (
+        "group.streams.*",
+        NoEffect("Tidelog has only the sticky assignor, no warm-up tasks, and fixed bounds"),
+    ),
     ("offsets.commit.*", NoEffect(LIKE_RECORDS)),
     ("offsets.load.buffer.size", NoEffect(LIKE_RECORDS)),
     ("offsets.topic.compression.codec", NoEffect("offsets are stored uncompressed")),
@@ -310,16 +324,22 @@ fn is_false(value: &str) -> bool {
 
 /// Kafka's own classes do what is built in here.
 fn is_foreign_class(value: &str) -> bool {
-    is_set(value) && !value.starts_with("org.apache.kafka.common.security.")
+    const OF_STRIMZI: [&str; 2] = [
+        "io.strimzi.kafka.oauth.server.OAuthKafkaPrincipalBuilder",
+        "io.strimzi.kafka.oauth.client.JaasClientOauthLoginCallbackHandler",
+    ];
+    is_set(value)
+        && !value.starts_with("org.apache.kafka.common.security.")
+        && !OF_STRIMZI.contains(&value)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Keys of Kafka 4.3 with their defaults, and keys that older versions had.
+    /// Keys of Kafka 4.4 with their defaults, and keys that older versions had.
     fn every_key() -> (Vec<(&'static str, Option<&'static str>)>, Vec<&'static str>) {
-        let (present, old) = include_str!("kafka-4.3.properties").split_once("\n\n").expect("two");
+        let (present, old) = include_str!("kafka-4.4.properties").split_once("\n\n").expect("two");
         let lines = |text: &'static str| text.lines().filter(|line| !line.starts_with('#'));
         let present = lines(present).map(|line| match line.split_once('=') {
             Some((key, default)) => (key, Some(default)),
@@ -331,7 +351,7 @@ mod tests {
     #[test]
     fn every_kafka_key_has_a_class_and_its_default_is_accepted() {
         let (present, old) = every_key();
-        assert_eq!((present.len(), old.len()), (360, 52));
+        assert_eq!((present.len(), old.len()), (379, 52));
         for (key, default) in present {
             let setting = NodeSettings::property(key);
             let class = class(key);

@@ -16,12 +16,16 @@ use std::{
 
 use tidelog_base::lock;
 use tidelog_journal::error::{DiskError, Fatal};
-use tidelog_types::{BatchHeader, Offset, TopicIdPartition, backup::SparedRecords};
+use tidelog_types::{
+    BatchHeader, Offset, TopicIdPartition,
+    backup::SparedRecords,
+    retention_hold::{Hold, RetentionLimits},
+};
 
 use super::{Spill, SpillPass, observe_high_watermark};
 use crate::{
     LogSettings,
-    retention::{RetentionLimits, SegmentAge, removable_below},
+    retention::{RetentionCheck, SegmentAge, removable_below},
     segment::{RollTracker, SegmentError, Segments, roll_tracker},
     shared_state::{LogInner, partition_dir},
 };
@@ -32,10 +36,10 @@ const DROPPING_LOGS_PER_PASS: usize = 64;
 /// The number of logs checked for retention per step, between checks for other work.
 const LOGS_PER_STEP: usize = 64;
 
-/// A retention scan in progress over all logs.
+/// A retention scan in progress.
 #[derive(Debug)]
 pub(super) struct RetentionScan {
-    now_ms: i64,
+    check: RetentionCheck,
     remaining: VecDeque<Arc<LogInner>>,
 }
 
@@ -63,35 +67,36 @@ impl Spill {
     /// Checks a few logs if a retention scan is requested or in progress. Returns whether the scan
     /// is still unfinished.
     pub(super) fn step_retention(&mut self) -> bool {
-        if let Some(now_ms) = self.shared.take_retention() {
-            // A scan in progress finishes with its own time, and the request is dropped. The next
-            // scan starts over.
-            let remaining = self.shared.all_logs().into();
-            self.retention_scan.get_or_insert(RetentionScan { now_ms, remaining });
+        // A scan in progress finishes with its own time, and the request is dropped, unless it
+        // covers more logs.
+        if let Some(check) = self.shared.take_retention()
+            && self
+                .retention_scan
+                .as_ref()
+                .is_none_or(|it| it.check.is_for_holds && !check.is_for_holds)
+        {
+            let mut remaining = VecDeque::from(self.shared.all_logs());
+            remaining.retain(|log| !check.is_for_holds || log.settings().hold_cap.is_some());
+            self.retention_scan = Some(RetentionScan { check, remaining });
         }
         let Some(mut scan) = self.retention_scan.take() else { return false };
         for _ in 0..LOGS_PER_STEP {
             let Some(log) = scan.remaining.pop_front() else {
-                let seconds = scan.now_ms / 1000;
-                self.shared.metrics.retention_last_run.set(seconds);
+                if !scan.check.is_for_holds {
+                    self.shared.metrics.retention_last_run.set(scan.check.now_ms / 1000);
+                }
                 return false;
             };
-            self.apply_retention(&log, scan.now_ms);
+            self.apply_retention(&log, scan.check);
         }
         self.retention_scan = Some(scan);
         true
     }
 
     /// Advances one log's start offset past the segments that retention may delete.
-    fn apply_retention(&self, log: &Arc<LogInner>, now_ms: i64) {
-        let settings = log.settings();
-        let is_leader = log.observer().is_some_and(|observer| observer.is_leader());
-        // A follower on a full disk doesn't fetch, so it never learns the leader's log start.
-        let deletes_by_time = is_leader || settings.is_tiered || self.shared.is_disk_full();
-        let limits = RetentionLimits {
-            retention_ms: if deletes_by_time { settings.retention_ms } else { -1 },
-            retention_bytes: settings.retention_bytes,
-        };
+    fn apply_retention(&self, log: &Arc<LogInner>, check: RetentionCheck) {
+        let (settings, now_ms) = (log.settings(), check.now_ms);
+        let limits = self.limits_of(log, &settings);
         if !limits.is_limited() || log.is_removed() {
             return;
         }
@@ -101,7 +106,10 @@ impl Spill {
             if segments.is_some_and(|segments| segments.end_offset() > log_end.spilled_end) {
                 return Ok(None); // left over from a failed pass
             }
-            let check = |limits| removable(segments, &log_end, limits, &settings, now_ms);
+            let hold = settings
+                .hold_cap
+                .and_then(|cap| Some(Hold { from: log.observer()?.held_from()?, cap }));
+            let check = |limits| removable(segments, &log_end, limits, hold, &settings, now_ms);
             let spared = settings.restored_ms.map(|restored_ms| {
                 let end_offset = log.observer().and_then(|it| it.restored_end_offset());
                 SparedRecords { restored_ms, end_offset }
@@ -122,7 +130,12 @@ impl Spill {
             }
             Ok(Some((_, to))) if log.observer().is_some_and(|it| it.defers_log_start(to)) => {}
             Ok(Some((log_end, to))) => self.raise_log_start(log, &log_end, to),
+            // A group may need records again that an earlier check has found deletable.
+            Ok(None) if settings.is_tiered && settings.hold_cap.is_some() => {
+                log.observer().iter().for_each(|it| it.on_deletable(Offset::ZERO, &settings));
+            }
             Ok(None) => {}
+            Err(_) if check.is_for_holds => {} // the next check of all logs warns
             Err(error) => {
                 tracing::warn!(
                     partition = self.shared.config.names.partition(log.id),
@@ -131,6 +144,18 @@ impl Spill {
                      partition"
                 );
             }
+        }
+    }
+
+    /// Returns the limits that a replica applies itself. A follower leaves the others to its
+    /// leader, but on a full disk it doesn't fetch, so it never learns the leader's log start.
+    fn limits_of(&self, log: &LogInner, settings: &LogSettings) -> RetentionLimits {
+        let is_leader = log.observer().is_some_and(|observer| observer.is_leader());
+        let applies = is_leader || settings.hold_cap.is_none() || self.shared.is_data_disk_full();
+        let applies_time = is_leader || settings.is_tiered || self.shared.is_disk_full();
+        RetentionLimits {
+            retention_ms: if applies && applies_time { settings.retention_ms } else { -1 },
+            retention_bytes: if applies { settings.retention_bytes } else { -1 },
         }
     }
 
@@ -363,6 +388,7 @@ fn removable(
     segments: Option<&Segments>,
     snapshot: &LogEndSnapshot,
     limits: RetentionLimits,
+    hold: Option<Hold>,
     settings: &LogSettings,
     now_ms: i64,
 ) -> io::Result<Option<Offset>> {
@@ -389,5 +415,5 @@ fn removable(
         Ok(segment) if number == count => Ok(SegmentAge { end: snapshot.log_end, ..segment }),
         segment => segment,
     });
-    removable_below(candidates, total_bytes, snapshot.bound, limits, now_ms)
+    removable_below(candidates, total_bytes, snapshot.bound, limits, hold, now_ms)
 }

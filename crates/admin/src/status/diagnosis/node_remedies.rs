@@ -44,6 +44,12 @@ const INCOMPLETE_RESTORE_REMEDY: &str =
     "produce the missing records again, and check the groups' offsets";
 const SOURCE_WRITTEN_REMEDY: &str = "stop the producers at the mirror's source, and keep its \
      topics until this cluster has the records";
+const DELETED_UNREAD_REMEDY: &str = "tell the group's owners. If it has jumped to the end, \
+     `tidelog group reset` moves it back to the records that are left";
+const IDLE_GROUP_REMEDY: &str = "delete the group if it is no longer used. Otherwise reset it \
+     before its consumers start";
+const AT_RISK_REMEDY: &str = "start or add consumers, raise the topic's retention, or name the \
+     group in the topic's retention.groups. Delete the group if it is no longer used";
 const UPLOAD_LAG_REMEDY: &str = "solve any problem with the remote store, or raise \
      remote.log.manager.copy.max.bytes.per.second. Records stay on disk until they are uploaded";
 
@@ -71,9 +77,15 @@ pub(super) fn name_and_remedy(kind: Kind) -> Option<(&'static str, &'static str)
         }
         Kind::UnknownSetting => (
             "unknown_setting",
-            "upgrade the node, or remove the setting with `tidelog topic alter --unset`. The \
+            "upgrade the node, or remove a topic's setting with `tidelog topic alter --unset`. The \
              default retention then applies at once",
         ),
+        Kind::HoldWithoutOffset => (
+            "hold_without_offset",
+            "start the group, or correct retention.groups with `tidelog topic alter`. If the group \
+             has offsets there, check its coordinator",
+        ),
+        Kind::HoldSuspended => ("hold_suspended", "grow the disk, or free space on it"),
         Kind::Stopping => ("node_stopping", "start the node again once it has stopped"),
         Kind::DamagedPartitions => (
             "partition_damaged",
@@ -90,7 +102,8 @@ pub(super) fn name_and_remedy(kind: Kind) -> Option<(&'static str, &'static str)
         }
         Kind::DeadLettersBlocked => (
             "dead_letters_blocked",
-            "repair the dead-letter topic or the ACLs, or configure another dead-letter topic",
+            "repair the dead-letter topic or the ACLs (see `tidelog acl why`), or configure \
+             another dead-letter topic",
         ),
         Kind::GroupMemory => (
             "coordinator_memory_full",
@@ -110,6 +123,11 @@ pub(super) fn name_and_remedy(kind: Kind) -> Option<(&'static str, &'static str)
              then the old certificates stay in use, and the node can't restart",
         ),
         Kind::ThreadStuck => ("thread_stuck", "check the node's disk, and restart the node"),
+        Kind::GroupAclsInactive => (
+            "group_acls_inactive",
+            "review them with `tidelog acl list`. Delete them, or upgrade all nodes and add one of \
+             them again, which activates all and rules out a downgrade to 0.3.0",
+        ),
         Kind::NoTokenKeys => ("no_token_keys", NO_TOKEN_KEYS_REMEDY),
         Kind::CertificateExpired => ("certificate_expired", EXPIRED_CERTIFICATE_REMEDY),
         Kind::ControllerPortOpen => ("controller_port_open", OPEN_CONTROLLER_PORT_REMEDY),
@@ -137,6 +155,10 @@ pub(super) fn name_and_remedy(kind: Kind) -> Option<(&'static str, &'static str)
         }
         Kind::MirrorSourceWritten => ("mirror_source_written", SOURCE_WRITTEN_REMEDY),
         Kind::RecordsLost => ("records_lost", "restart the partition's clients"),
+        Kind::DeletedUnread => ("deleted_unread", DELETED_UNREAD_REMEDY),
+        Kind::OffsetInvalid => ("offset_invalid", "reset the group, so that it reads the records"),
+        Kind::IdleGroupLoss => ("idle_group_loss", IDLE_GROUP_REMEDY),
+        Kind::UnreadAtRisk => ("unread_at_risk", AT_RISK_REMEDY),
         Kind::LossRecorded => ("loss_recorded", "see the manual of the later release"),
         Kind::AclsNotEnforced => return None, // one finding covers all nodes
         Kind::Unknown => ("node_problem", "the node's log has the details"),

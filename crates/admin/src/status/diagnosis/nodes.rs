@@ -16,6 +16,7 @@ use crate::{
     cluster_facts::{
         ClusterFacts, Contact, NodeFacts, NodeState, QuorumFacts, topic_configs::SizeLimit,
     },
+    group::losses::reset_command,
     log_dirs::DiskSpace,
     offset_argument::local_time,
     text::{abbreviated_list, bytes, count, shell_word},
@@ -65,10 +66,12 @@ fn recorded_losses(facts: &StatusFacts) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (id, node) in &facts.cluster.nodes {
         for loss in node.problems().filter(|it| it.detail.starts_with(LOSS_PREFIX)) {
+            let text = &loss.detail[LOSS_PREFIX.len()..];
+            let listed = facts.losses.iter().find(|it| text.starts_with(&it.detail));
             let finding = reported(facts, *id, node, loss).map(|it| Finding {
                 text: loss.detail.clone(),
                 remedy: format!("{}. {ACKNOWLEDGE_REMEDY}", it.remedy),
-                command: Some("tidelog loss list".to_owned()),
+                command: listed.and_then(reset_command).or(Some("tidelog loss list".to_owned())),
                 ..it
             });
             let new = finding.filter(|finding| !findings.contains(finding));
@@ -216,10 +219,12 @@ fn reported(
         Kind::RemoteLogDamaged | Kind::RemoteSweepFailing if has_lost_store(&facts.cluster) => {
             problem(LOST_STORE_REMEDY)
         }
+        Kind::HoldWithoutOffset => problem(remedy).warning_if(true),
         // Uploads may lag because of a quota, or a topic that was large when it became tiered.
         Kind::RemoteUploadLagging | Kind::RestoreIncomplete | Kind::RegistryReadOnly => {
             problem(remedy).warning_if(true)
         }
+        _ if kind.is_note() => Finding::problem(name, detail, remedy).warning_if(true),
         _ => problem(remedy),
     })
 }

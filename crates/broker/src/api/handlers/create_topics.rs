@@ -44,12 +44,18 @@ pub(crate) fn handle(
     let refused = take_refused(
         &mut request.topics,
         |topic| topic.name.clone(),
-        |topic| broker.require_create(&context, &topic.name),
+        |topic| {
+            broker.require_create(&context, &topic.name)?;
+            let set = topic.configs.iter().filter_map(|it| Some((&*it.name, it.value.as_deref()?)));
+            broker.require_named_groups(&context, &topic.name, set)
+        },
     );
     let names: Vec<String> = request.topics.iter().map(|topic| topic.name.to_string()).collect();
     let (topics, image) = (request.topics.into_iter().map(create_topic), broker.image.load());
     let topics = topics.map(|it| admit_internal_topic(it, &broker.settings, &image)).collect();
-    let receiver = broker.controller_for(&context).create_topics(topics, request.validate_only);
+    let now_ms = Some(broker.clock.wall_ms());
+    let receiver =
+        broker.controller_for(&context).create_topics(topics, request.validate_only, now_ms);
     let (wait, broker) = (broker.controller_timeout(request.timeout_ms), Arc::clone(broker));
     Ok(park(receiver, Some(wait), move |created| {
         let defaults = LazyCell::new(|| TopicDefaults::of(&broker, &broker.image.load()));

@@ -1,11 +1,13 @@
 //! The group coordinator: starts its thread and gives handlers access to it.
 
+pub(crate) mod hold_reports;
 pub(crate) mod lag;
 mod lag_coverage;
 pub(crate) mod lag_offset_lookup;
 pub(crate) mod lag_selection;
 mod runtime_adapter;
 mod stall_detector;
+pub(crate) mod unread;
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -13,7 +15,7 @@ use tidelog_coordinator::{GroupRequest, GroupResponse, GroupSettings, GroupShard
 use tracing::info;
 
 use super::{
-    group::lag::LagMeter,
+    group::{lag::LagMeter, runtime_adapter::GroupNotice, unread::UnreadCheck},
     runtime::{
         command_queue::{CoordinatorHandle, commands},
         coordinator_thread::CoordinatorThread,
@@ -52,7 +54,14 @@ pub(crate) fn start(
         metrics: Arc::clone(&node.metrics.coordinator),
         series_max: usize::try_from(node.settings.broker.group_lag_metrics_max).unwrap_or(0),
     };
-    let (handle, parts) = coordinator(node, shared, stats_reporter(meter)?);
+    let unread = UnreadCheck::start(node)?;
+    let queue = unread.queue();
+    let (handle, mut parts) = coordinator(node, shared, stats_reporter(meter, unread)?);
+    let report_rebalance = Arc::clone(&parts.reporter);
+    parts.reporter = Arc::new(move |notice: &GroupNotice| match notice {
+        GroupNotice::Positions(positions) => queue.push(positions),
+        GroupNotice::Rebalance(_) => report_rebalance(notice),
+    });
     CoordinatorThread::start("groups", handle, parts)
 }
 
@@ -74,7 +83,7 @@ pub(crate) fn coordinator(
         metrics: Arc::clone(&metrics.coordinator.runtime),
         shared: Arc::clone(shared),
         commands,
-        report_stats: report,
+        report_stats: hold_reports::with_offset_reports(node, report),
         reporter: rebalance_reporter(Arc::clone(&metrics.coordinator)),
         effects: Arc::new(|_, effect| match effect {}),
     };
@@ -83,7 +92,8 @@ pub(crate) fn coordinator(
 
 /// Counts and logs each rebalance that begins.
 fn rebalance_reporter(metrics: Arc<GroupMetrics>) -> Reporter<GroupShard> {
-    Arc::new(move |rebalance: &Rebalance| {
+    Arc::new(move |notice: &GroupNotice| {
+        let GroupNotice::Rebalance(rebalance) = notice else { return };
         let Rebalance { group_id, generation_id, cause, reason } = rebalance;
         metrics.count_rebalance(*cause);
         let group = &group_id[..group_id.floor_char_boundary(LOGGED_ID_BYTES_MAX)];
@@ -93,14 +103,20 @@ fn rebalance_reporter(metrics: Arc<GroupMetrics>) -> Reporter<GroupShard> {
 }
 
 /// Starts the lag thread. Returns the callback that updates the group, member and memory gauges,
-/// and triggers a lag measurement.
-fn stats_reporter(meter: LagMeter) -> io::Result<StatsReporter<GroupShard>> {
+/// and triggers a lag measurement and a check for missed records.
+fn stats_reporter(
+    meter: LagMeter,
+    mut unread: UnreadCheck,
+) -> io::Result<StatsReporter<GroupShard>> {
     let (metrics, clock) = (Arc::clone(&meter.metrics), Arc::clone(&meter.clock));
     let (series_max, measurements) = (meter.series_max, meter.start()?);
     let mut dormant_at = Duration::ZERO;
     Ok(Box::new(move |shards| {
         let (mut counts, mut members, mut memory_bytes) = ([0; STATES.len()], 0, 0);
-        let counted = shards.inspect(|shard| memory_bytes += shard.memory_bytes());
+        let mut shard_count = 0;
+        let counted = shards
+            .inspect(|_| shard_count += 1)
+            .inspect(|shard| memory_bytes += shard.memory_bytes());
         let groups: Vec<_> = counted.flat_map(GroupShard::groups).collect();
         for group in &groups {
             let index = STATES.iter().position(|state| *state == group.state);
@@ -110,6 +126,7 @@ fn stats_reporter(meter: LagMeter) -> io::Result<StatsReporter<GroupShard>> {
         metrics.set_groups(&counts);
         metrics.members.set(i64::try_from(members).unwrap_or(i64::MAX));
         metrics.memory_bytes.set(i64::try_from(memory_bytes).unwrap_or(i64::MAX));
+        unread.trigger(&groups, shard_count);
         let now = clock.elapsed();
         let input = lag_selection::select(groups, clock.wall_ms(), series_max, now >= dormant_at);
         let has_dormant = input.dormant.as_ref().is_some_and(|offsets| !offsets.is_empty());
@@ -126,12 +143,13 @@ fn group_settings(settings: &BrokerSettings) -> GroupSettings {
     let minutes = |count: i32| Duration::from_secs(60 * u64::try_from(count).unwrap_or(0));
     let count = |count: i32| usize::try_from(count).unwrap_or(0);
     GroupSettings {
-        session_timeout_min: milliseconds(settings.group_min_session_timeout_ms.into()),
+        session_timeout_min: milliseconds(settings.group_min_session_timeout_ms.max(1).into()),
         session_timeout_max: milliseconds(settings.group_max_session_timeout_ms.into()),
         initial_rebalance_delay: milliseconds(settings.group_initial_rebalance_delay_ms.into()),
         group_size_max: count(settings.group_max_size),
         consumer_group_size_max: settings.group_consumer_max_size,
         share_group_size_max: settings.group_share_max_size,
+        streams_group_size_max: settings.group_streams_max_size,
         migration_policy: settings.group_consumer_migration_policy,
         offset_metadata_chars_max: count(settings.offset_metadata_max_bytes),
         offsets_retention: minutes(settings.offsets_retention_minutes),

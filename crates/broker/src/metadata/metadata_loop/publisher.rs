@@ -9,7 +9,7 @@ use tidelog_metadata::{
     MetadataDelta, MetadataImage, MinInsync, RegisterBrokerRequest, TopicDelta,
     control::features::{
         GROUP_FEATURE, METADATA_FEATURE, MIRROR_FEATURE, REMOTE_FEATURE, SHARE_FEATURE,
-        TRANSACTION_FEATURE,
+        STREAMS_FEATURE, TOPIC_SETTINGS_FEATURE, TRANSACTION_FEATURE,
     },
     image::{BrokerRegistration, TopicImage},
     record::{ConfigResource, PartitionRegistration},
@@ -182,7 +182,8 @@ impl Publisher {
         if let Some(cluster) = &self.parts.cluster {
             cluster.next_image.store(Arc::clone(&self.image));
         }
-        let group_defaults = group_defaults(&self.parts.settings.broker);
+        let settings = dynamic_config::effective(&self.parts.settings, &self.image, self.me);
+        let group_defaults = group_defaults(&settings.broker);
         let metadata =
             Arc::new(CoordinatorMetadata { image: Arc::clone(&self.image), group_defaults });
         self.parts.coordinators.iter().for_each(|it| it.metadata.store(Arc::clone(&metadata)));
@@ -208,7 +209,14 @@ impl Publisher {
                 "transactions are now enabled: no node can be downgraded to a release without them"
             );
         }
-        for feature in [GROUP_FEATURE, SHARE_FEATURE, REMOTE_FEATURE, MIRROR_FEATURE] {
+        for feature in [
+            TOPIC_SETTINGS_FEATURE,
+            GROUP_FEATURE,
+            SHARE_FEATURE,
+            STREAMS_FEATURE,
+            REMOTE_FEATURE,
+            MIRROR_FEATURE,
+        ] {
             if before.features().level(feature) == 0 && self.image.features().level(feature) > 0 {
                 info!(
                     feature,

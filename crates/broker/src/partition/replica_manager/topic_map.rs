@@ -10,7 +10,10 @@ use tidelog_protocol::{
     TopicRef,
     batch_validation::{BatchRules, TimestampType},
 };
-use tidelog_types::{BrokerId, ErrorCode, LeaderEpoch, TopicId, topic_settings::TopicSettings};
+use tidelog_types::{
+    BrokerId, ErrorCode, LeaderEpoch, TopicId,
+    topic_settings::{RECORD_BYTES_MAX, TopicSettings},
+};
 
 use crate::{
     metrics::topics::TopicCounters,
@@ -157,6 +160,7 @@ impl Topic {
     /// Returns what the topic's settings require of a new batch.
     pub(crate) fn batch_rules(&self, produce_version: i16, now_ms: i64) -> BatchRules {
         let settings = &self.settings;
+        let record_bytes = settings.max_decompressed_message_bytes;
         BatchRules {
             batch_bytes_max: u64::from(settings.max_message_bytes),
             segment_bytes: u64::from(settings.segment_bytes),
@@ -169,6 +173,7 @@ impl Topic {
             now_ms,
             produce_version,
             needs_keys: settings.is_compacted(),
+            record_bytes_max: (record_bytes < RECORD_BYTES_MAX).then_some(record_bytes as usize),
         }
     }
 

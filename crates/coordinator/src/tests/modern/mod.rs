@@ -1,8 +1,10 @@
 //! The test harness for consumer groups and share groups: a cluster with one topic, and clients.
 
+mod added_partitions;
 mod consumer_groups;
 mod migration;
 mod random_histories;
+mod running_reset;
 mod share_groups;
 
 use tidelog_types::{TopicIdPartition, group_config::GroupConfig};
@@ -34,6 +36,10 @@ impl ClusterMetadata for OneTopic {
         (topic_id == TOPIC_ID && self.0 > 0).then_some(TOPIC)
     }
 
+    fn is_held_for(&self, topic: &str, _: &str) -> bool {
+        topic == "held"
+    }
+
     fn group_config(&self, _: &str) -> GroupConfig {
         GroupConfig::default()
     }
@@ -49,12 +55,18 @@ fn id(partition: i32) -> TopicIdPartition {
     TopicIdPartition { topic_id: TOPIC_ID, partition }
 }
 
+fn commit_of(partition: i32, offset: i64) -> CommitOffsets {
+    let mut request = non_member_commit(GROUP, TOPIC, partition, offset);
+    request.offsets[0].topic_id = TOPIC_ID;
+    request
+}
+
 fn numbers(partitions: &Partitions) -> Vec<i32> {
     partitions.iter().map(|id| id.partition).collect()
 }
 
 /// Builds a heartbeat with all fields.
-fn full(member_id: &str, member_epoch: i32, owned: &[i32]) -> MemberHeartbeat {
+pub(super) fn full(member_id: &str, member_epoch: i32, owned: &[i32]) -> MemberHeartbeat {
     MemberHeartbeat {
         group_id: GROUP.into(),
         member_id: member_id.into(),
@@ -89,7 +101,7 @@ fn classic_join(member_id: &str, owned: &[i32]) -> JoinGroup {
 }
 
 /// Keeps the last record of each key, unless it is a tombstone.
-fn compacted(log: &[Event]) -> Vec<Event> {
+pub(super) fn compacted(log: &[Event]) -> Vec<Event> {
     let mut seen = std::collections::BTreeSet::new();
     let is_kept = |event: &&Event| {
         let Event::Record(record) = event else { return true };
@@ -133,8 +145,7 @@ impl GroupTest {
     }
 
     fn commit_as(&mut self, member_id: &str, epoch: i32, partition: i32) -> ErrorCode {
-        let mut request = non_member_commit(GROUP, TOPIC, partition, 7);
-        request.offsets[0].topic_id = TOPIC_ID;
+        let request = commit_of(partition, 7);
         self.commit(CommitOffsets { member_id: member_id.into(), generation_id: epoch, ..request })
             [0]
     }

@@ -180,6 +180,10 @@ impl FileSystem for HeldFileSystem {
         StdFileSystem.free_bytes(path)
     }
 
+    fn used_bytes(&self, path: &Path) -> io::Result<u64> {
+        StdFileSystem.used_bytes(path)
+    }
+
     fn total_bytes(&self, path: &Path) -> io::Result<u64> {
         StdFileSystem.total_bytes(path)
     }

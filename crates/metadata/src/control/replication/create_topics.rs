@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidelog_types::{
-    BrokerId, LeaderEpoch, PartitionEpoch, TopicId, Uuid, topic_settings::TopicSettings,
+    BrokerId, LeaderEpoch, PartitionEpoch, TopicId, Uuid, topic_policy::TopicFacts,
+    topic_settings::TopicSettings,
 };
 
 use super::topic_name::{check_topic_name, is_internal_topic};
@@ -150,7 +151,8 @@ impl Controller {
             // creation.
             self.check_topic_consistency(&configs)?;
         }
-        let feature = self.admit_tiering(&topic.name, &configs)?;
+        let features =
+            [self.admit_tiering(&topic.name, &configs)?, self.admit_settings(configs.keys())?];
         let replicas = match topic.assignments.as_slice() {
             [] => self.place_partitions(topic, plan)?,
             assignments => {
@@ -159,6 +161,15 @@ impl Controller {
                 self.check_assignments(assignments)?
             }
         };
+        let is_growing =
+            topic.replication_factor == -1 && topic.assignments.is_empty() && self.lacks_brokers();
+        let facts = TopicFacts {
+            name: &topic.name,
+            partitions: replicas.len(),
+            replicas: self.final_replicas(replicas[0].len(), is_growing),
+            overrides: &configs,
+        };
+        self.check_policy(None, facts)?;
         if !topic.is_internal {
             plan.usage.add_partitions(&replicas)?;
         }
@@ -168,13 +179,13 @@ impl Controller {
             replication_factor: replicas[0].len() as i16,
             configs,
         };
-        if let Some(feature) =
-            feature.filter(|it| !plan.validate_only && plan.records.first() != Some(it))
-        {
-            plan.records.insert(0, feature);
+        for feature in features.into_iter().flatten() {
+            if !plan.validate_only && !plan.records.contains(&feature) {
+                plan.records.insert(0, feature);
+            }
         }
         self.add_records(&topic.name, &created, replicas, plan);
-        if topic.replication_factor == -1 && topic.assignments.is_empty() && !plan.validate_only {
+        if is_growing && !plan.validate_only {
             plan.records.extend(self.grow_later(created.topic_id));
         }
         Ok(created)

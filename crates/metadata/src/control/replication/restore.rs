@@ -18,9 +18,7 @@ use crate::{
     PRODUCER_ID_JUMP, StoreState,
     control::{
         configs::topic_config_records,
-        features::{
-            GROUP_FEATURE, MIRROR_FEATURE, REMOTE_DAMAGE_LEVEL, REMOTE_FEATURE, SECURITY_FEATURE,
-        },
+        features::{GROUP_FEATURE, MIRROR_FEATURE, REMOTE_DAMAGE_LEVEL, REMOTE_FEATURE},
         limits::Usage,
     },
     image::{
@@ -186,6 +184,7 @@ impl Controller {
     /// Plans those of a point's records that belong to no topic. A user who exists stays as it is.
     /// All credentials of one user must be among the same `records`.
     pub fn restore_cluster_records(&self, records: Vec<MetadataRecord>) -> StepResult {
+        let policy = self.restore_topic_policy(&records);
         let scram = self.image.scram();
         let users = BTreeSet::from_iter(scram.iter().map(|(user, ..)| user));
         let (mut security, mut groups, mut others) = (Vec::new(), Vec::new(), Vec::new());
@@ -193,7 +192,7 @@ impl Controller {
             match &record {
                 MetadataRecord::SaltSecret(_) if scram.salt_secret().is_some() => {}
                 MetadataRecord::ScramCredential { user, .. } if users.contains(user.as_str()) => {}
-                MetadataRecord::Acl { acl, .. } if self.image.acls().contains(acl) => {}
+                MetadataRecord::Acl { acl, .. } if self.image.acls().is_active(acl) => {}
                 _ if record.is_security_record() => security.push(record),
                 MetadataRecord::Config { resource: ConfigResource::Group(_), .. } => {
                     groups.push(record);
@@ -211,9 +210,10 @@ impl Controller {
             }
         }
         let plan = || {
-            let security = self.behind_feature(SECURITY_FEATURE, "Users and ACLs", security)?;
+            let security = self.behind_security_feature(security)?;
             let groups = self.behind_feature(GROUP_FEATURE, "The settings of groups", groups)?;
-            Ok([security, groups, others].concat())
+            // The policy's feature level must follow the lower one of users and ACLs.
+            Ok([security, policy?, groups, others].concat())
         };
         to_result(plan())
     }
@@ -259,6 +259,11 @@ impl Controller {
             if enables_tiering(&topic.configs) {
                 records.extend(missing.map(|(id, log)| MetadataRecord::RemoteLog { id, log }));
             }
+        }
+        match self.admit_settings(topics.iter().flat_map(|topic| topic.configs.keys())) {
+            Ok(Some(raised)) => records.insert(0, raised),
+            Ok(None) => {}
+            Err(error) => return to_result(Err(error)),
         }
         match records.iter().any(MetadataRecord::is_mirror_record) {
             true => to_result(self.behind_feature(MIRROR_FEATURE, "Mirrored topics", records)),

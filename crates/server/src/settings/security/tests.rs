@@ -121,8 +121,50 @@ fn a_bad_security_setting_stops_a_secure_node_and_is_reported_on_an_open_one() {
 }
 
 #[test]
+fn strimzis_settings_start_a_node_unless_it_would_check_less() {
+    let file = |option: &str, line: &str| {
+        let (prefix, strimzi) =
+            ("listener.name.sasl_plaintext.oauthbearer.sasl", "io.strimzi.kafka.oauth");
+        format!(
+            "{SASL}\nsasl.enabled.mechanisms=OAUTHBEARER\n{line}\n\
+             principal.builder.class={strimzi}.server.OAuthKafkaPrincipalBuilder\n\
+             {prefix}.login.callback.handler.class=\
+             {strimzi}.client.JaasClientOauthLoginCallbackHandler\n\
+             {prefix}.server.callback.handler.class=\
+             {strimzi}.server.JaasServerOauthValidatorCallbackHandler\n\
+             {prefix}.jaas.config=\
+             org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required \
+             oauth.jwks.endpoint.uri=\"https://localhost/keys\" oauth.valid.issuer.uri=\"idp\" \
+             oauth.client.secret=\"hunter2\" unsecuredLoginStringClaim_sub=\"x\" {option};"
+        )
+    };
+    let authorizer = "authorizer.class.name=io.strimzi.kafka.oauth.server.OAuthSessionAuthorizer";
+    for (option, line, variable, expected) in [
+        ("", "", None, None),
+        ("", "", Some(("OAUTH_SERVICE_HOST", "10.0.0.1")), None),
+        ("", "", Some(("OAUTH_CHECK_AUDIENCE", "true")), Some("OAUTH_CHECK_AUDIENCE")),
+        ("", "", Some(("KAFKA_OPTS", "-Doauth.check.audience=true")), Some("KAFKA_OPTS")),
+        ("", authorizer, None, Some("StandardAuthorizer")),
+        ("oauth.custom.claim.check=hunter2", "", None, Some("oauth.custom.claim.check")),
+        ("oauth.introspection.endpoint.uri=x", "", None, Some("oauth.introspection")),
+        ("oauth.check.audiance=true", "", None, Some("oauth.check.audiance")),
+        ("oauth.groups.claim=\"$..roles\"", "", None, Some("oauth.groups.claim")),
+    ] {
+        let (text, variables) = (file(option, line), variable.as_slice());
+        let error =
+            report::error_message(&StartupInput { variables, ..properties(&text) }.load().0);
+        assert_eq!(error.is_some(), expected.is_some(), "{option}{line}{variable:?}: {error:?}");
+        let error = error.unwrap_or_default();
+        assert!(
+            error.contains(expected.unwrap_or_default()) && !error.contains("hunter2"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
 fn kafkas_defaults_and_its_own_classes_start_a_secure_node() {
-    let lines = include_str!("../kafka-4.3.properties").lines().filter(|line| line.contains('='));
+    let lines = include_str!("../kafka-4.4.properties").lines().filter(|line| line.contains('='));
     let text =
         format!("{}\n{SASL}\nsasl.enabled.mechanisms=PLAIN", lines.collect::<Vec<_>>().join("\n"));
     assert_eq!(properties(&text).load().0.problems, []);

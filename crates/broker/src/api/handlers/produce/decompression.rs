@@ -193,7 +193,10 @@ impl Decompression {
         let sent = header.compression();
         let codec = topic.settings.codec().filter(|codec| sent != Some(*codec));
         let needs_validation = sent != Some(Compression::None)
-            && (validates_compressed || rules.needs_keys || needs_timestamp_scan(&header, &rules));
+            && (validates_compressed
+                || rules.needs_keys
+                || rules.record_bytes_max.is_some()
+                || needs_timestamp_scan(&header, &rules));
         if codec.is_none() && !needs_validation {
             return None;
         }

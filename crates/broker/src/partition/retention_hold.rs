@@ -1,0 +1,68 @@
+//! A partition's side of `retention.groups`: it keeps the reports, for retention to read.
+
+use std::collections::BTreeSet;
+
+use tidelog_replica::retention_hold::RetentionHold;
+use tidelog_types::{
+    Offset, TopicSettings,
+    retention_hold::{Hold, HoldReport},
+};
+
+use super::{Partition, PartitionInner, replica_manager::ReplicaManager};
+
+/// What is wrong with the holds on this node, as of their last check.
+#[derive(Debug, Default)]
+pub(crate) struct HoldProblems {
+    pub silent: BTreeSet<NamedGroup>,
+    /// Whether this node's disk is so low that it has suspended holds.
+    pub is_suspending: bool,
+}
+
+/// A group, and a topic that names it.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct NamedGroup {
+    pub group_id: String,
+    pub topic: String,
+}
+
+impl ReplicaManager {
+    /// Passes each report to its partition, if this node has a replica.
+    pub(crate) fn apply_hold_reports(&self, reports: &[HoldReport]) {
+        let topics = self.topics();
+        for HoldReport { id, fact } in reports {
+            let partition = topics.with_id(id.topic_id).and_then(|it| it.log(id.partition));
+            let Some(partition) = partition else { continue };
+            let (mut state, now) = (partition.shared.lock(), partition.shared.clock.elapsed());
+            let log_end_offset = state.replica.log_end_offset();
+            state.hold.iter_mut().for_each(|hold| hold.on_report(fact, log_end_offset, now));
+        }
+    }
+}
+
+impl Partition {
+    /// Forgets all reports, because the groups or this replica's role may have changed.
+    pub(super) fn reset_hold(&self, settings: &TopicSettings) {
+        let new = || RetentionHold::new(settings.holding_groups(), self.shared.clock.elapsed());
+        self.shared.lock().hold = settings.hold_cap().map(|_| Box::new(new()));
+    }
+
+    /// Returns the records that wait for groups under these settings.
+    pub(crate) fn hold(&self, settings: &TopicSettings) -> Option<Hold> {
+        Some(Hold { cap: settings.hold_cap()?, from: self.shared.first_held_offset()? })
+    }
+
+    /// Returns the named groups of which no coordinator reports.
+    pub(crate) fn silent_groups(&self) -> Vec<String> {
+        let (state, now) = (self.shared.lock(), self.shared.clock.elapsed());
+        state.hold.iter().flat_map(|hold| hold.silent_groups(now)).map(str::to_owned).collect()
+    }
+}
+
+impl PartitionInner {
+    /// The caller's settings name groups. If the partition has none, one of the two is outdated, so
+    /// all records stay.
+    pub(super) fn first_held_offset(&self) -> Option<Offset> {
+        let (state, now) = (self.lock(), self.clock.elapsed());
+        state.hold.as_ref().map_or(Some(Offset::ZERO), |hold| hold.held_from(now))
+    }
+}

@@ -1,0 +1,158 @@
+//! Tests that retention keeps what a group of `retention.groups` has not read, until a cap or a low
+//! disk ends that.
+
+use std::{fs, os::unix::fs::symlink};
+
+use tidelog_tests::{
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::wait_until,
+    groups::{commit, group_coordinated_by},
+    mirror::Commands,
+    node::{Node, Options},
+    small_disk::SmallDisk,
+    status::{wait_for_finding, wait_until_fixed},
+    tiered_log::{TieredLog, list_offset},
+    topics::{NewTopic, leader_of, wait_until_all, wait_until_in_sync},
+};
+
+use crate::{REPLICAS, options, requests::elect_preferred};
+
+const EARLIEST: i64 = -2;
+const MIB: u64 = 1 << 20;
+/// The size of a little under three batches of a [`TieredLog`]. Each fills one segment.
+const RETENTION_BYTES: &str = "98304";
+const BATCH_RECORDS: i64 = 32;
+
+#[test]
+fn a_stopped_group_reads_every_record_after_its_leader_and_its_coordinator_were_killed() {
+    let store = tempfile::tempdir().unwrap();
+    let options = few_shards().quick_tiering().store_directory(store.path()).keep_leaders();
+    let mut cluster = Cluster::start(3, options);
+    let group = group_coordinated_by(&mut cluster[1].wire(), 1);
+    let held = |name| held_topic(name, &group).set("retention.groups.max.factor", "100");
+    held("timed").set("retention.ms", "1000").create(&cluster[1]);
+    held("sized").set("retention.bytes", RETENTION_BYTES).create(&cluster[1]);
+    held("tiered").tiered().set("retention.ms", "1000").create(&cluster[1]);
+    let mut logs = ["tiered", "timed", "sized"].map(|topic| (topic, TieredLog::new(topic)));
+    logs[0].1.append_and_offload(&cluster[1], "remote", 320);
+    for (topic, log) in &mut logs {
+        commit_anywhere(&cluster, &group, topic, 0);
+        log.append(&cluster[1], "first", 320);
+    }
+
+    cluster[1].kill();
+    for (topic, log) in &mut logs {
+        wait_until_all(&cluster, topic, "led by another node", |it| it.leader > Some(1));
+        log.append(&cluster[leader_of(&cluster[2], topic, 0)], "second", 320);
+    }
+    // This topic becomes empty after three times the others' retention.
+    NewTopic::on("timer", &[&[2, 3]]).set("retention.ms", "3000").create(&cluster[2]);
+    TieredLog::new("timer").append(&cluster[2], "tick", 1);
+    cluster.restart();
+    wait_for_start(&cluster[2], "timer", BATCH_RECORDS);
+
+    for (topic, log) in &logs {
+        log.verify(&cluster[leader_of(&cluster[2], topic, 0)]);
+        wait_until_in_sync(&cluster, topic, REPLICAS);
+        elect_preferred(&mut cluster[1].wire(), topic, 1);
+        log.verify(&cluster[1]);
+        let read = if *topic == "tiered" { log.end() } else { 2 * BATCH_RECORDS + 1 };
+        commit_anywhere(&cluster, &group, topic, read);
+    }
+    wait_for_start(&cluster[1], "tiered", logs[0].1.end());
+    wait_for_start(&cluster[1], "timed", 2 * BATCH_RECORDS);
+    wait_for_start(&cluster[1], "sized", 2 * BATCH_RECORDS);
+}
+
+/// Retention's own runs are five minutes apart here.
+#[test]
+#[ignore = "slow"]
+fn at_the_cap_writes_go_on_and_the_loss_is_counted() {
+    let store = tempfile::tempdir().unwrap();
+    let options = few_shards().quick_tiering().set("log.retention.check.interval.ms", "300000");
+    let cluster = Cluster::start(3, options.store_directory(store.path()).expect_log("unread"));
+    let group = group_coordinated_by(&mut cluster[1].wire(), 2);
+    let timed = |name| {
+        held_topic(name, &group).set("retention.ms", "500").set("retention.groups.max.ms", "500")
+    };
+    timed("timed").create(&cluster[1]);
+    timed("tiered").tiered().create(&cluster[1]);
+    held_topic("sized", &group).set("retention.bytes", RETENTION_BYTES).create(&cluster[1]);
+    for (topic, batches, kept) in [("sized", 20, 12), ("timed", 3, 0), ("tiered", 5, 0)] {
+        commit_anywhere(&cluster, &group, topic, 0);
+        TieredLog::new(topic).append(&cluster[1], "a", (batches * BATCH_RECORDS) as usize);
+        let lost = (batches - kept) * BATCH_RECORDS;
+        wait_for_start(&cluster[1], topic, lost);
+        wait_for_loss(&cluster, lost);
+    }
+}
+
+#[test]
+#[ignore = "slow, and needs the right to mount"]
+fn a_follower_with_a_nearly_full_disk_ends_the_hold() {
+    let disk = SmallDisk::mount(1024 * MIB);
+    let mut cluster = Cluster::new(3, few_shards().small_bounds().expect_log("unread"));
+    fs::create_dir(disk.path().join("data")).unwrap();
+    symlink(disk.path().join("data"), cluster[3].dir()).unwrap();
+    cluster.restart();
+    let group = group_coordinated_by(&mut cluster[1].wire(), 2);
+    held_topic("t", &group).set("retention.bytes", RETENTION_BYTES).create(&cluster[1]);
+    commit_anywhere(&cluster, &group, "t", 0);
+    let (mut log, flags) = (TieredLog::new("t"), format!("-b {}", cluster.bootstrap()));
+    log.append(&cluster[1], "held", 320);
+    log.verify(&cluster[1]);
+
+    let ballast = disk.fill(120 * MIB);
+    wait_for_start(&cluster[1], "t", 7 * BATCH_RECORDS);
+    wait_for_finding(&flags, "hold_suspended");
+    log.append(&cluster[1], "more", 320);
+    wait_for_loss(&cluster, 17 * BATCH_RECORDS);
+    fs::remove_file(ballast).unwrap();
+    wait_until_fixed(&flags, "hold_suspended");
+}
+
+#[test]
+#[ignore = "waits for long timeouts"]
+fn a_misspelled_group_holds_and_shows_in_status_and_in_previews() {
+    let node = Node::start(few_shards());
+    let commands = Commands(node.bootstrap());
+    commands.succeed(&[
+        "tidelog topic create t -c retention.ms=1 -c retention.groups=biling",
+        "seq 5 | tidelog produce t",
+    ]);
+    let finding = wait_for_finding(&format!("-b {}", node.bootstrap()), "hold_without_offset");
+    assert!(finding.text.contains("group \"biling\" in topic t"), "{finding:?}");
+    commands.check("tidelog topic trim t --before 2 --yes", 0, "loses up to 2 unread records");
+    wait_for_start(&node, "t", 2);
+    for change in ["--unset retention.groups", "-c retention.groups.max.ms=1h"] {
+        commands.check(&format!("tidelog topic alter t {change} --dry-run"), 0, "holds for biling");
+    }
+}
+
+fn few_shards() -> Options {
+    options().set("offsets.topic.num.partitions", "3")
+}
+
+fn held_topic(name: &str, group: &str) -> NewTopic {
+    NewTopic::on(name, &[&[1, 2, 3]]).set("retention.groups", group).set("segment.bytes", "65536")
+}
+
+fn commit_anywhere(cluster: &Cluster, group: &str, topic: &str, offset: i64) {
+    wait_until("the coordinator takes a commit", CLUSTER_TIMEOUT, || {
+        let commits = |node: usize| commit(&mut cluster[node].wire(), group, topic, offset);
+        cluster.numbers().map(commits).any(|code| code.is_ok_and(|code| code == 0))
+    });
+}
+
+fn wait_for_start(leader: &Node, topic: &str, expected: i64) {
+    wait_until(&format!("{topic} starts at {expected}"), CLUSTER_TIMEOUT, || {
+        let start = list_offset(leader, topic, 0, EARLIEST);
+        assert!(start <= Some(expected), "{topic} starts at {start:?}, not at {expected}");
+        start == Some(expected)
+    });
+}
+
+fn wait_for_loss(cluster: &Cluster, count: i64) {
+    let has_count = |list: &str| list.contains(&format!("\"count\": {count},"));
+    Commands(cluster.bootstrap()).wait_for("tidelog loss list -o json", has_count);
+}
