@@ -9,7 +9,7 @@ use std::{
 };
 
 use tidelog_journal::error::{DiskError, Fatal};
-use tidelog_types::TopicIdPartition;
+use tidelog_types::{Offset, TopicIdPartition};
 
 use super::{
     BatchRewriter, CleanerConfig, CompactionConfig, CompactionTime,
@@ -35,6 +35,8 @@ pub(crate) struct Cleaner {
     /// The origin of the times that are passed to the throttle.
     started: Instant,
     run: Option<CleanerRun>,
+    /// A run that has only logs left that are being sealed. The next run replaces it.
+    paused: Option<CleanerRun>,
     /// Damaged logs, each with its replacement count when the damage was found. They are skipped
     /// until the next restart, or until they are repaired.
     uncleanable: BTreeMap<TopicIdPartition, u64>,
@@ -51,6 +53,8 @@ struct CleanerRun {
     /// The logs still to be compacted, dirtiest first.
     due: VecDeque<Arc<LogInner>>,
     pass: Option<CleanerPass>,
+    /// The logs whose active segment the spill thread is to seal, with their earlier sealed end.
+    sealing: Vec<(TopicIdPartition, Offset)>,
 }
 
 impl CleanerRun {
@@ -79,6 +83,7 @@ impl Cleaner {
             throttle: Throttle::new(config.io_bytes_per_second),
             started: Instant::now(),
             run: None,
+            paused: None,
             uncleanable: BTreeMap::new(),
             waiting: BTreeMap::new(),
         }
@@ -94,13 +99,15 @@ impl Cleaner {
         if self.throttle.is_throttled(began) {
             return Ok(Step::Backoff);
         }
-        let Some(mut run) = self.run.take().or_else(|| self.begin_run()) else {
+        let run = self.run.take().or_else(|| self.begin_run()).or_else(|| self.resume_run());
+        let Some(mut run) = run else {
             return Ok(Step::Idle);
         };
         let Some(pass) = run.pass.as_mut() else {
             run.pass = self.next_pass(&mut run);
             if run.pass.is_none() && run.due.is_empty() {
                 self.shared.metrics.cleaner_last_run.set(run.time_at(began).wall_ms / 1000);
+                self.paused = Some(run).filter(|run| !run.sealing.is_empty());
                 return Ok(Step::Worked);
             }
             self.run = Some(run);
@@ -211,11 +218,14 @@ impl Cleaner {
         self.prune_uncleanable();
         self.measure_tombstone_wait(time.expiry_ms);
         let mut due: Vec<(f64, Arc<LogInner>)> = Vec::new();
-        let (mut max_ratio, mut wants_spills, mut backlog): (f64, bool, u64) = (0.0, false, 0);
+        let (mut max_ratio, mut backlog, mut sealing) = (0.0_f64, 0_u64, Vec::new());
         for log in self.shared.all_logs() {
             let Some(limits) = self.config_if_cleanable(&log) else { continue };
-            wants_spills |= self.request_spill_if_rolling(&log);
-            wants_spills |= self.request_seal_if_overdue(&log, &limits, time.expiry_ms);
+            let sealed_end = sealed_end(&log);
+            let is_rolling = self.request_spill_if_rolling(&log);
+            if self.request_seal_if_overdue(&log, &limits, time.expiry_ms) || is_rolling {
+                sealing.push((log.id, sealed_end));
+            }
             let Some(DirtyLog { dirty, .. }) = self.check_dirty(&log, &limits, time.expiry_ms)
             else {
                 continue;
@@ -226,14 +236,40 @@ impl Cleaner {
                 due.push((dirty.ratio, log));
             }
         }
-        if wants_spills {
+        if !sealing.is_empty() {
             self.shared.request_log_spills(); // one request for all logs
         }
         self.throttle.on_scan(backlog);
         due.sort_by(|(a, _), (b, _)| b.total_cmp(a));
         self.shared.metrics.cleaner_dirty_ratio.set(max_ratio);
         let due = due.into_iter().map(|(_, log)| log).collect();
-        Some(CleanerRun { time, began, due, pass: None })
+        Some(CleanerRun { time, began, due, pass: None, sealing })
+    }
+
+    /// Continues the paused run with the logs that have become due by being sealed.
+    fn resume_run(&mut self) -> Option<CleanerRun> {
+        let mut run = self.paused.take()?;
+        assert!(run.pass.is_none() && run.due.is_empty(), "a compaction run paused with work left");
+        let now_ms = run.time_at(self.started.elapsed()).expiry_ms;
+        run.sealing.retain(|(id, earlier_end)| {
+            let Some(log) = self.shared.logs().get(id).cloned() else { return false };
+            let sealed_end = sealed_end(&log);
+            let is_sealed = *earlier_end < sealed_end && sealed_end <= log.state().spilled_end;
+            if is_sealed && self.is_due(&log, now_ms) {
+                run.due.push_back(log);
+            }
+            !is_sealed
+        });
+        if run.due.is_empty() {
+            self.paused = Some(run);
+            return None;
+        }
+        Some(run)
+    }
+
+    fn is_due(&self, log: &LogInner, now_ms: i64) -> bool {
+        let Some(limits) = self.config_if_cleanable(log) else { return false };
+        self.check_dirty(log, &limits, now_ms).is_some_and(|found| found.dirty.is_due(&limits))
     }
 
     /// Drops logs from the uncleanable set once they have been deleted, truncated or repaired.
@@ -301,7 +337,7 @@ impl Cleaner {
     }
 
     /// Marks the log for a spill if its unspilled batches would roll the active segment, so that
-    /// the next run can compact that segment. Returns whether the spill thread must be notified.
+    /// this run can compact that segment. Returns whether the spill thread must be notified.
     fn request_spill_if_rolling(&self, log: &LogInner) -> bool {
         if log.state().tail.unspilled().next().is_none() {
             return false;
@@ -356,6 +392,10 @@ impl Cleaner {
     }
 }
 
+fn sealed_end(log: &LogInner) -> Offset {
+    log.reader().map_or_else(|| log.state().spilled_end, |reader| reader.sealed_end())
+}
+
 /// Returns a log's dirty range and its segments, or `None` if nothing can be compacted now.
 fn find_dirty_range(
     log: &LogInner,
@@ -399,7 +439,7 @@ mod tests {
     fn a_late_pass_uses_the_current_time() {
         let began = Duration::from_secs(50);
         let time = CompactionTime::at(1_000_000);
-        let run = CleanerRun { time, began, due: VecDeque::new(), pass: None };
+        let run = CleanerRun { time, began, due: VecDeque::new(), pass: None, sealing: Vec::new() };
         for (later_ms, now_ms) in [(0, 1_000_000), (999, 1_000_000), (7_200_000, 8_200_000)] {
             assert_eq!(
                 run.time_at(began + Duration::from_millis(later_ms)),

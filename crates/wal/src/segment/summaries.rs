@@ -43,6 +43,13 @@ impl SegmentReader {
         Ok(infos)
     }
 
+    /// Returns the offset below which all segments are sealed.
+    pub(crate) fn sealed_end(&self) -> Offset {
+        let view = self.view();
+        let active = view.segments.last().filter(|last| last.base >= view.sealed_below);
+        active.map_or_else(|| self.end_offset(), |active| active.base)
+    }
+
     /// Returns the timestamp of the active segment's first batch, or `None` if it is sealed.
     pub(crate) fn active_since_ms(&self, files: &FileCache) -> io::Result<Option<i64>> {
         let view = self.view();

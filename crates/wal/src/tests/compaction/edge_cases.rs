@@ -213,7 +213,7 @@ fn a_record_past_max_compaction_lag_is_compacted_without_another_append() {
             run_cleaner(&mut world, written_ms + age_ms);
             world.passes() - before
         });
-        assert_eq!(passes, [0, 0, 1, 1, 1], "the run after the one that found it overdue");
+        assert_eq!(passes, [0, 1, 1, 1, 1], "in the run that found it overdue");
         let records = world.read().into_iter().map(|entry| entry.batch_header().records_count);
         assert_eq!(records.sum::<i32>(), 1, "{written_ms}");
     }
