@@ -11,15 +11,20 @@ use std::{
     thread,
 };
 
+use serde_json::Value;
 use tempfile::TempDir;
 use tidelog_tests::{
     cluster::Cluster,
     external_programs::{PROGRAM_TIMEOUT, java, on_path, python, root, run, tool, wait_until},
+    mirror::Commands,
     node::{Node, Options},
     replica_comparison::{CompareMode, assert_agree},
+    status::{assert_no_group_misses_records, run_line},
     topics::{NewTopic, leader_of, wait_until_in_sync},
     wire::Wire,
 };
+
+use crate::running::Running;
 
 const INPUT: &str = "input";
 /// The name that MirrorMaker 2 gives a copy of [`INPUT`]. All programs use it.
@@ -51,7 +56,7 @@ const VICTIMS: [Victim; 7] = [
 
 #[test]
 fn java_4_copies_exactly_once() {
-    on_three_nodes(|| java("java-newest", "clients.Copier"));
+    on_three_nodes(|| java("java", "clients.Copier"));
 }
 
 #[test]
@@ -73,7 +78,7 @@ fn kafka_streams_counts_exactly_once() {
 #[ignore = "slow, or needs the applications"]
 fn java_4_copies_exactly_once_with_the_consumer_protocol() {
     on_three_nodes(|| {
-        let mut command = java("java-newest", "clients.Copier");
+        let mut command = java("java", "clients.Copier");
         command.env("GROUP_PROTOCOL", "consumer");
         command
     });
@@ -125,6 +130,42 @@ fn quix_streams_copies_exactly_once() {
     });
 }
 
+#[test]
+#[ignore = "slow, or needs the applications"]
+fn three_instances_of_a_streams_group_join_exactly_once_between_two_runs_as_a_classic_group() {
+    let options = options()
+        .set("group.streams.session.timeout.ms", "10000")
+        .set("group.streams.num.standby.replicas", "1");
+    let mut cluster = Cluster::start(3, options.expect_node_failures());
+    let ports = cluster.numbers().map(|node| cluster[node].port()).collect();
+    let mut job = Job::start(|| joiner("classic"), &cluster[1], ports);
+    job.feed_until_busy();
+
+    job.change_protocol(|| joiner("streams"));
+    let [mut second, mut third] = ["second", "third"].map(|name| job.start_instance(name));
+    job.wait_for_standbys(3);
+    for victim in [Victim::LeaderOf(OFFSETS), Victim::Program, Victim::LeaderOf(OUTPUT)] {
+        job.feed_and_kill(&mut cluster, victim);
+    }
+    job.feed_until_busy();
+    third.assert_running();
+    drop(third); // for good, so that standbys take over
+    job.wait_for_standbys(2);
+    job.wait_for_all_output();
+    second.assert_running();
+    drop(second);
+
+    job.change_protocol(|| joiner("classic"));
+    job.wait_for_joiners(|group| group["type"] == "classic");
+    job.finish();
+}
+
+fn joiner(protocol: &str) -> Command {
+    let mut command = java("streams", "StreamsJoiner");
+    command.env("GROUP_PROTOCOL", protocol);
+    command
+}
+
 fn on_both(command: fn() -> Command) {
     on_three_nodes(command);
     on_one_node(command);
@@ -135,22 +176,10 @@ fn on_three_nodes(command: fn() -> Command) {
     let ports = cluster.numbers().map(|node| cluster[node].port()).collect();
     let mut job = Job::start(command, &cluster[1], ports);
     for victim in VICTIMS {
-        job.feed_until_busy();
-        let node = match victim {
-            Victim::Program => {
-                job.restart_program();
-                continue;
-            }
-            Victim::LeaderOf(topic) => leader_of(&cluster[1], topic, 0),
-            Victim::Controller => cluster.leader(),
-        };
-        cluster[node].kill();
-        cluster.restart();
-        for topic in [INPUT, OUTPUT, STATE, OFFSETS] {
-            wait_until_in_sync(&cluster, topic, 3);
-        }
+        job.feed_and_kill(&mut cluster, victim);
     }
     job.finish();
+    assert_input_is_read(&[&cluster[1], &cluster[2], &cluster[3]]);
     assert_agree(&mut cluster, &[(OUTPUT, CompareMode::Bytes)]);
 }
 
@@ -165,6 +194,14 @@ fn on_one_node(command: fn() -> Command) {
         job.restart_program();
     }
     job.finish();
+    assert_input_is_read(&[&node]);
+}
+
+/// Deletes the input, which must raise no alarm about the program's group.
+fn assert_input_is_read(nodes: &[&Node]) {
+    let trim = format!("tidelog topic trim {INPUT} --before end --yes -b {}", nodes[0].bootstrap());
+    assert_eq!(run_line(&trim).0, 0);
+    assert_no_group_misses_records(nodes);
 }
 
 /// Returns options with one coordinator of each kind, and with frequent compaction.
@@ -199,6 +236,53 @@ impl Job {
         let mut job = Job { command, ports, bootstrap, dir, program: None, written: 0 };
         job.restart_program();
         job
+    }
+
+    fn feed_and_kill(&mut self, cluster: &mut Cluster, victim: Victim) {
+        self.feed_until_busy();
+        let node = match victim {
+            Victim::Program => return self.restart_program(),
+            Victim::LeaderOf(topic) => leader_of(&cluster[1], topic, 0),
+            Victim::Controller => cluster.leader(),
+        };
+        cluster[node].kill();
+        cluster.restart();
+        for topic in [INPUT, OUTPUT, STATE, OFFSETS] {
+            wait_until_in_sync(cluster, topic, 3);
+        }
+    }
+
+    /// Starts another instance of the program, with a state folder of this name.
+    fn start_instance(&self, name: &str) -> Running {
+        let mut command = (self.command)();
+        command.arg(&self.bootstrap).arg(self.dir.path().join(name));
+        Running::start(command)
+    }
+
+    /// Replaces the program once it has committed all input, and its group is empty.
+    fn change_protocol(&mut self, command: fn() -> Command) {
+        self.wait_for_all_output();
+        self.kill_program();
+        self.wait_for_joiners(|group| group["state"] == "Empty");
+        self.command = command;
+        self.restart_program();
+    }
+
+    /// Waits until all nine tasks are active, and the six with state have a standby.
+    fn wait_for_standbys(&self, instances: usize) {
+        self.wait_for_joiners(|group| {
+            let members = group["members"].as_array().expect("members");
+            let tasks = ["active_tasks", "standby_tasks"]
+                .map(|role| members.iter().filter_map(|it| it[role].as_array()).flatten().count());
+            group["state"] == "Stable" && members.len() == instances && tasks == [9, 6]
+        });
+    }
+
+    fn wait_for_joiners(&self, condition: impl Fn(&Value) -> bool) {
+        Commands(self.bootstrap.clone())
+            .wait_for("tidelog group describe joiner -o json", |text| {
+                serde_json::from_str::<Value>(text).is_ok_and(|groups| condition(&groups[0]))
+            });
     }
 
     fn restart_program(&mut self) {
@@ -256,12 +340,16 @@ impl Job {
     /// Writes the last round, and waits until the committed output equals the input.
     fn finish(mut self) {
         self.feed();
+        self.wait_for_all_output();
+        self.kill_program();
+        assert_eq!(self.checked_output_records(), self.written);
+    }
+
+    fn wait_for_all_output(&mut self) {
         wait_until("all input is processed", PROGRAM_TIMEOUT, || {
             self.assert_running();
             self.checked_output_records() == self.written
         });
-        self.kill_program();
-        assert_eq!(self.checked_output_records(), self.written);
     }
 
     /// Reads all committed output, and asserts that no key has a gap or a repetition.

@@ -27,11 +27,6 @@ fn java_client_passes_the_basic_checks() {
 }
 
 #[test]
-fn newest_java_client_passes_the_basic_checks() {
-    assert_passes(java("java-newest", "clients.Stock"), &spilling_node());
-}
-
-#[test]
 fn java_client_3_consumes_in_a_group() {
     assert_passes(java("java-3", "clients.Groups"), &grouping_node());
 }
@@ -42,13 +37,8 @@ fn java_client_consumes_in_a_group() {
 }
 
 #[test]
-fn newest_java_client_consumes_in_a_group() {
-    assert_passes(java("java-newest", "clients.Groups"), &grouping_node());
-}
-
-#[test]
 fn admin_calls_of_consoles_behave_as_on_apache_kafka_without_security() {
-    for client in ["java-3", "java", "java-newest"] {
+    for client in ["java-3", "java"] {
         assert_passes(java(client, "clients.AdminCalls"), &Node::start(Options::default()));
     }
 }

@@ -140,7 +140,7 @@ impl Job {
 
     fn worker(&mut self, library: Library, protocol: &str, members: usize) -> Worker {
         let mut command = match library {
-            Library::Java => java("java-newest", "clients.Worker"),
+            Library::Java => java("java", "clients.Worker"),
             Library::Librdkafka => python("tests/clients/python/worker.py"),
             Library::FranzGo => Command::new(tool("go/franz-worker")),
         };

@@ -27,7 +27,7 @@ fn batches_in_the_brokers_snappy_are_read() {
 
 #[test]
 fn batches_in_the_brokers_lz4_are_read() {
-    recompressed("lz4", vec![java("java-newest", "clients.Stock"), go("franz"), rdkafka()]);
+    recompressed("lz4", vec![java("java", "clients.Stock"), go("franz"), rdkafka()]);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::{
     fs::{self, File},
+    path::PathBuf,
     process::{Child, Command},
     thread,
 };
@@ -15,7 +16,7 @@ use crate::{
 };
 
 /// The version that tests run unless they name another.
-pub const NEWEST_VERSION: &str = "4.3.1";
+pub const NEWEST_VERSION: &str = "4.4.0";
 
 /// A Kafka process. Dropping it kills the process.
 pub struct ApacheKafka {
@@ -81,6 +82,12 @@ impl ApacheKafka {
         self.port
     }
 
+    /// Returns the broker's `log.dirs`.
+    #[must_use]
+    pub fn data_dir(&self) -> PathBuf {
+        self.dir.path().join("data")
+    }
+
     fn new(version: &'static str, controller_port: u16) -> ApacheKafka {
         let dir = tempfile::Builder::new().prefix("tidelog-kafka-").tempdir();
         let (dir, port) = (dir.expect("a temporary directory"), ports::free());
@@ -129,7 +136,7 @@ impl ApacheKafka {
         };
         let own = [
             ("listeners", listeners.trim_end_matches(',').to_owned()),
-            ("log.dirs", self.dir.path().join("data").display().to_string()),
+            ("log.dirs", self.data_dir().display().to_string()),
         ];
         properties.extend(own.iter().chain(settings).map(|(key, it)| format!("{key}={it}\n")));
         let file = self.dir.path().join("server.properties");

@@ -49,6 +49,12 @@
     </dependency>
     <dependency>
       <groupId>org.apache.kafka</groupId>
+      <artifactId>kafka-server</artifactId>
+      <version>${kafka.version}</version>
+      <classifier>test-fixtures</classifier>
+    </dependency>
+    <dependency>
+      <groupId>org.apache.kafka</groupId>
       <artifactId>kafka-storage</artifactId>
       <version>${kafka.version}</version>
     </dependency>
@@ -57,6 +63,12 @@
       <artifactId>kafka-storage</artifactId>
       <version>${kafka.version}</version>
       <classifier>test</classifier>
+    </dependency>
+    <dependency>
+      <groupId>org.apache.kafka</groupId>
+      <artifactId>kafka-storage</artifactId>
+      <version>${kafka.version}</version>
+      <classifier>test-fixtures</classifier>
     </dependency>
     <dependency>
       <groupId>org.apache.kafka</groupId>
@@ -67,7 +79,7 @@
       <groupId>org.apache.kafka</groupId>
       <artifactId>kafka-clients</artifactId>
       <version>${kafka.version}</version>
-      <classifier>test</classifier>
+      <classifier>test-fixtures</classifier>
     </dependency>
     <dependency>
       <groupId>org.apache.kafka</groupId>
@@ -78,7 +90,7 @@
       <groupId>org.apache.kafka</groupId>
       <artifactId>kafka-server-common</artifactId>
       <version>${kafka.version}</version>
-      <classifier>test</classifier>
+      <classifier>test-fixtures</classifier>
     </dependency>
     <dependency>
       <groupId>org.apache.kafka</groupId>
@@ -89,7 +101,7 @@
       <groupId>org.apache.kafka</groupId>
       <artifactId>kafka-metadata</artifactId>
       <version>${kafka.version}</version>
-      <classifier>test</classifier>
+      <classifier>test-fixtures</classifier>
     </dependency>
     <dependency>
       <groupId>org.apache.kafka</groupId>
@@ -100,7 +112,7 @@
       <groupId>org.apache.kafka</groupId>
       <artifactId>kafka-raft</artifactId>
       <version>${kafka.version}</version>
-      <classifier>test</classifier>
+      <classifier>test-fixtures</classifier>
     </dependency>
     <dependency>
       <groupId>org.apache.kafka</groupId>
@@ -111,7 +123,7 @@
       <groupId>org.apache.kafka</groupId>
       <artifactId>kafka-group-coordinator</artifactId>
       <version>${kafka.version}</version>
-      <classifier>test</classifier>
+      <classifier>test-fixtures</classifier>
     </dependency>
     <dependency>
       <groupId>org.apache.kafka</groupId>
@@ -125,19 +137,19 @@
     </dependency>
     <dependency>
       <groupId>org.apache.kafka</groupId>
-      <artifactId>kafka-test-common-util</artifactId>
+      <artifactId>kafka-streams</artifactId>
       <version>${kafka.version}</version>
     </dependency>
     <dependency>
       <groupId>org.apache.kafka</groupId>
       <artifactId>kafka-streams</artifactId>
       <version>${kafka.version}</version>
-      <exclusions>
-        <exclusion>
-          <groupId>org.rocksdb</groupId>
-          <artifactId>*</artifactId>
-        </exclusion>
-      </exclusions>
+      <classifier>test-fixtures</classifier>
+    </dependency>
+    <dependency>
+      <groupId>junit</groupId>
+      <artifactId>junit</artifactId>
+      <version>4.13.2</version>
     </dependency>
     <dependency>
       <groupId>org.mockito</groupId>
@@ -152,12 +164,12 @@
     <dependency>
       <groupId>org.junit.jupiter</groupId>
       <artifactId>junit-jupiter-api</artifactId>
-      <version>5.13.1</version>
+      <version>5.14.4</version>
     </dependency>
     <dependency>
       <groupId>org.junit.platform</groupId>
       <artifactId>junit-platform-launcher</artifactId>
-      <version>1.13.1</version>
+      <version>1.14.4</version>
     </dependency>
   </dependencies>
 

@@ -6,10 +6,14 @@ use kafka_protocol::messages::{
     api_versions_response::{ApiVersion, FinalizedFeatureKey, SupportedFeatureKey},
 };
 use kafka_protocol::protocol::StrBytes;
-use tidelog_types::ErrorCode;
+use tidelog_types::{BrokerId, ErrorCode};
 
 use crate::{
-    RequestHeader, encoded_response::Outgoing, error::RequestError, request, response,
+    RequestHeader,
+    encoded_response::Outgoing,
+    error::RequestError,
+    newest_requests::{ApiVersionsWithIds, decode_api_versions},
+    request_schema_check, response,
     response::EncodeError,
 };
 
@@ -106,7 +110,7 @@ apis! {
     DescribeGroups = 15, advertised 0, served 0 to 6, flexible 5, frame 8 * MIB, Local;
     ListGroups = 16, advertised 0, served 0 to 5, flexible 3, frame MIB, Local;
     SaslHandshake = 17, advertised 0, served 0 to 1, flexible NEVER, frame MIB, Local;
-    ApiVersions = 18, advertised 0, served 0 to 4, flexible 3, frame MIB, Local;
+    ApiVersions = 18, advertised 0, served 0 to 5, flexible 3, frame MIB, Local;
     CreateTopics = 19, advertised 2, served 2 to 7, flexible 5, frame 8 * MIB, Forward;
     DeleteTopics = 20, advertised 1, served 1 to 6, flexible 4, frame 8 * MIB, Forward;
     DeleteRecords = 21, advertised 0, served 0 to 2, flexible 2, frame ALL_TOPICS, Local;
@@ -116,21 +120,21 @@ apis! {
     AddOffsetsToTxn = 25, advertised 0, served 0 to 4, flexible 3, frame MIB, Local;
     EndTxn = 26, advertised 0, served 0 to 5, flexible 3, frame MIB, Local;
     WriteTxnMarkers = 27, advertised 1, served 1 to 1, flexible 1, frame MIB, Local;
-    TxnOffsetCommit = 28, advertised 0, served 0 to 5, flexible 3, frame MIB, Local;
+    TxnOffsetCommit = 28, advertised 0, served 0 to 6, flexible 3, frame MIB, Local;
     DescribeAcls = 29, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
     CreateAcls = 30, advertised 1, served 1 to 3, flexible 2, frame MIB, Forward;
     DeleteAcls = 31, advertised 1, served 1 to 3, flexible 2, frame MIB, Forward;
     DescribeConfigs = 32, advertised 1, served 1 to 4, flexible 4, frame ALL_TOPICS, Local;
     AlterConfigs = 33, advertised 0, served 0 to 2, flexible 2, frame 8 * MIB, Forward;
     AlterReplicaLogDirs = 34, advertised 1, served 1 to 2, flexible 2, frame MIB, Local;
-    DescribeLogDirs = 35, advertised 1, served 1 to 4, flexible 2, frame ALL_TOPICS, Local;
+    DescribeLogDirs = 35, advertised 1, served 1 to 5, flexible 2, frame ALL_TOPICS, Local;
     SaslAuthenticate = 36, advertised 0, served 0 to 2, flexible 2, frame MIB, Local;
     CreatePartitions = 37, advertised 0, served 0 to 3, flexible 2, frame 8 * MIB, Forward;
     CreateDelegationToken = 38, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
     RenewDelegationToken = 39, advertised 1, served 1 to 2, flexible 2, frame MIB, Local;
     ExpireDelegationToken = 40, advertised 1, served 1 to 2, flexible 2, frame MIB, Local;
     DescribeDelegationToken = 41, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
-    DeleteGroups = 42, advertised 0, served 0 to 2, flexible 2, frame 8 * MIB, Local;
+    DeleteGroups = 42, advertised 0, served 0 to 3, flexible 2, frame 8 * MIB, Local;
     ElectLeaders = 43, advertised 0, served 0 to 2, flexible 2, frame 8 * MIB, Forward;
     IncrementalAlterConfigs = 44, advertised 0, served 0 to 1, flexible 1, frame 8 * MIB, Forward;
     AlterPartitionReassignments = 45, advertised 0, served 0 to 1, flexible 0, frame 8 * MIB,
@@ -160,7 +164,9 @@ apis! {
     ShareAcknowledge = 79, advertised 1, served 1 to 2, flexible 1, frame MIB, Local;
     AddRaftVoter = 80, advertised 0, served 0 to 0, flexible 0, frame MIB, Forward;
     RemoveRaftVoter = 81, advertised 0, served 0 to 0, flexible 0, frame MIB, Forward;
-    StreamsGroupDescribe = 89, advertised 0, served 0 to 0, flexible 0, frame 8 * MIB, Local;
+    StreamsGroupHeartbeat = 88, advertised 0, served 0 to 1, flexible 0, frame 8 * MIB,
+        ForwardToCreate;
+    StreamsGroupDescribe = 89, advertised 0, served 0 to 1, flexible 0, frame 8 * MIB, Local;
     DescribeShareGroupOffsets = 90, advertised 0, served 0 to 1, flexible 0, frame 8 * MIB, Local;
     AlterShareGroupOffsets = 91, advertised 0, served 0 to 0, flexible 0, frame MIB,
         ForwardToCreate;
@@ -215,9 +221,21 @@ pub struct ApiVersionsOutcome {
     pub software: Option<String>,
 }
 
+/// The node that a client means to connect to (KIP-1242).
+#[derive(Debug, Clone, Copy)]
+pub struct IntendedNode<'a> {
+    /// The id of its cluster.
+    pub cluster_id: &'a str,
+    /// Its id.
+    pub node_id: BrokerId,
+    /// The client's software name and version.
+    pub client_software: &'a str,
+}
+
 /// Builds the response to an ApiVersions request of any version, including unknown versions.
 ///
 /// `finalized_epoch` is the metadata offset at which the features were finalized, or -1 if unknown.
+/// A client that names a node must bootstrap again, unless `accepts` returns true for that node.
 ///
 /// # Errors
 /// If the request is malformed. The caller must close the connection.
@@ -226,6 +244,7 @@ pub fn respond(
     body: Bytes,
     features: &[Feature<'_>],
     finalized_epoch: i64,
+    accepts: impl FnOnce(IntendedNode<'_>) -> bool,
 ) -> Result<ApiVersionsOutcome, RequestError> {
     if !ApiKey::ApiVersions.serves(header.api_version) {
         let version = 0; // the only version that every client can parse
@@ -235,19 +254,29 @@ pub fn respond(
         let outgoing = response::encode_as(header, version, &rejection);
         return Ok(ApiVersionsOutcome { outgoing, software: None });
     }
-    let request: ApiVersionsRequest = request::decode(header.api_version, body)?;
-    if !has_valid_software(header.api_version, &request) {
-        let code = ErrorCode::InvalidRequest.code();
-        let rejection = ApiVersionsResponse::default().with_error_code(code);
-        return Ok(ApiVersionsOutcome {
-            outgoing: response::encode(header, &rejection),
-            software: None,
-        });
+    request_schema_check::check(ApiKey::ApiVersions, header.api_version, &body)?;
+    let ApiVersionsWithIds { request, cluster_id, node_id } =
+        decode_api_versions(header.api_version, body)?;
+    if !has_valid_software(header.api_version, &request)
+        || cluster_id.is_some() != node_id.is_some()
+    {
+        return Ok(rejection(header, ErrorCode::InvalidRequest));
     }
-    let supported = build_response(header.api_version, features, finalized_epoch);
     let (name, version) = (request.client_software_name, request.client_software_version);
     let software = (!name.is_empty()).then(|| format!("{} {}", name.as_str(), version.as_str()));
+    let client_software = software.as_deref().unwrap_or_default();
+    if let Some((cluster_id, node_id)) = cluster_id.as_deref().zip(node_id.map(BrokerId))
+        && !accepts(IntendedNode { cluster_id, node_id, client_software })
+    {
+        return Ok(rejection(header, ErrorCode::RebootstrapRequired));
+    }
+    let supported = build_response(header.api_version, features, finalized_epoch);
     Ok(ApiVersionsOutcome { outgoing: response::encode(header, &supported), software })
+}
+
+fn rejection(header: &RequestHeader, code: ErrorCode) -> ApiVersionsOutcome {
+    let rejection = ApiVersionsResponse::default().with_error_code(code.code());
+    ApiVersionsOutcome { outgoing: response::encode(header, &rejection), software: None }
 }
 
 /// Builds the successful response, which lists all advertised APIs and features.
@@ -341,7 +370,7 @@ mod tests {
 
     /// Handles a request and decodes the response, whose header never has tagged fields.
     fn round_trip(version: i16, body: Bytes, response_version: i16) -> ApiVersionsResponse {
-        let answer = respond(&header(version), body, FEATURES, 3).unwrap();
+        let answer = respond(&header(version), body, FEATURES, 3, |_| true).unwrap();
         let mut frame = answer.outgoing.unwrap().to_bytes();
         assert_eq!(frame.get_i32() as usize, frame.len());
         assert_eq!(frame.get_i32(), 5);
@@ -363,7 +392,7 @@ mod tests {
 
     #[test]
     fn an_unknown_version_gets_a_version_0_response_with_the_supported_range() {
-        for version in [5, 99, i16::MAX, -1] {
+        for version in [6, 99, i16::MAX, -1] {
             let response = round_trip(version, Bytes::from_static(b"who knows"), 0);
             assert_eq!(response.error_code, ErrorCode::UnsupportedVersion.code());
             assert_eq!(response.api_keys, vec![advertised(ApiKey::ApiVersions.api())]);
@@ -398,11 +427,15 @@ mod tests {
             let response = round_trip(4, request(4, name, software_version), 4);
             let code = if is_valid { ErrorCode::None } else { ErrorCode::InvalidRequest };
             assert_eq!(response.error_code, code.code(), "{name:?} {software_version:?}");
-            let outcome = respond(&header(4), request(4, name, software_version), FEATURES, 3);
+            let outcome =
+                respond(&header(4), request(4, name, software_version), FEATURES, 3, |_| true);
             let expected = is_valid.then(|| format!("{name} {software_version}"));
             assert_eq!(outcome.unwrap().software, expected);
         }
-        assert_eq!(respond(&header(2), request(2, "", ""), FEATURES, 3).unwrap().software, None);
+        assert_eq!(
+            respond(&header(2), request(2, "", ""), FEATURES, 3, |_| true).unwrap().software,
+            None
+        );
     }
 
     #[test]
@@ -416,7 +449,7 @@ mod tests {
     }
 
     /// Returns the kafka-protocol crate's minimum, maximum and first flexible version of a request.
-    /// The crate lacks the latest version of three APIs; `codec_version` and `offset_requests_v10`
+    /// The crate lacks the latest version of some APIs; `codec_version` and `newest_requests`
     /// handle those versions.
     fn codec_range<R: Message + HeaderVersion>() -> (i16, i16, i16) {
         let versions = R::VERSIONS.min..=R::VERSIONS.max;
@@ -523,13 +556,17 @@ mod tests {
                 codec_range::<codec::DeleteShareGroupOffsetsRequest>(),
             ),
         ];
-        // The kafka-protocol crate doesn't support StreamsGroupDescribe.
-        assert_eq!(codec.len() + 1, TABLE.len());
+        // The kafka-protocol crate doesn't support the two APIs of Streams groups.
+        assert_eq!(codec.len() + 2, TABLE.len());
         for (key, (min, max, flexible_from)) in codec {
             let api = key.api();
             let is_behind = matches!(
                 key,
                 ApiKey::ListOffsets
+                    | ApiKey::ApiVersions
+                    | ApiKey::DeleteGroups
+                    | ApiKey::DescribeLogDirs
+                    | ApiKey::TxnOffsetCommit
                     | ApiKey::OffsetCommit
                     | ApiKey::OffsetFetch
                     | ApiKey::ShareFetch

@@ -2,11 +2,12 @@
 
 use crate::api_versions::{Api, TABLE};
 
-/// Client APIs that Kafka 4.2 serves and Tidelog doesn't: key, name and versions.
+/// Client APIs that Kafka 4.4 serves and Tidelog doesn't: key, name and versions.
 const NOT_SERVED: &[(i16, &str, &str)] = &[
     (71, "GetTelemetrySubscriptions", "0"),
     (72, "PushTelemetry", "0"),
-    (88, "StreamsGroupHeartbeat", "0"),
+    (93, "StreamsGroupTopologyDescriptionUpdate", "0"),
+    (94, "UnregisterController", "0"),
 ];
 
 /// Returns the name of an API that Kafka serves and this broker doesn't.
@@ -28,7 +29,7 @@ pub fn tables() -> String {
          ## Not served\n\n\
          A request for one of these closes the connection, as a request for an unknown API does\n\
          in Kafka. None of them is advertised.\n\n\
-         | key | API | versions in Kafka 4.2 |\n\
+         | key | API | versions in Kafka 4.4 |\n\
          |---:|---|---|\n\
          {not_served}"
     )

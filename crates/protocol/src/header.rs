@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn the_correlation_id_of_an_unknown_api_versions_version_is_decoded() {
         let api_key = ApiKey::ApiVersions;
-        for api_version in [5, 99, i16::MAX, -1] {
+        for api_version in [6, 99, i16::MAX, -1] {
             for rest in [&[][..], &[0xff, 0xff, 0], &[0x7f; 40]] {
                 let decoded = decode_request_header(frame(18, api_version, rest));
                 let header =

@@ -6,7 +6,7 @@
 //!   Produce and Fetch, which have their own decoders, the bound is twice the frame size plus 64
 //!   KiB. For requests that the kafka-protocol crate ("the codec") decodes, it is
 //!   [`request_schema_check::MEMORY_FACTOR`] times the frame size. The codec only sees bodies that
-//!   passed [`request_schema_check::check`].
+//!   passed [`request_schema_check::check`]. The decoder of Streams groups keeps that bound too.
 //! - Record bytes are never copied into a response.
 //! - Served and advertised versions come from one table, [`api_versions::TABLE`].
 
@@ -24,13 +24,15 @@ pub mod encoded_response;
 pub mod error;
 pub mod fetch;
 pub mod frame;
+pub mod group_reset_tagged_field;
 pub mod header;
 pub mod leader_hint;
 pub mod loss_tagged_field;
 pub mod lost_records_tagged_field;
 pub mod mirror_tagged_field;
+pub mod newest_requests;
+pub mod newest_responses;
 pub mod node_report_tagged_field;
-mod offset_requests_v10;
 mod primitive_types;
 pub mod produce;
 pub mod recompression;
@@ -44,6 +46,7 @@ pub mod response;
 pub mod share_groups;
 pub mod streams_groups;
 pub mod throttle_time;
+pub mod user_import;
 pub mod wrong_protocol_detection;
 
 pub use api_versions::ApiKey;

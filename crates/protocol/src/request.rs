@@ -31,7 +31,7 @@ use crate::{
     error::{Malformed, RequestError},
     fetch::FetchRequest,
     header::decode_request_header,
-    offset_requests_v10,
+    newest_requests,
     produce::ProduceRequest,
     request_schema_check, share_groups, streams_groups,
 };
@@ -68,7 +68,12 @@ macro_rules! codec_requests {
             match api {
                 ApiKey::Produce => ProduceRequest::decode(version, body).map(drop),
                 ApiKey::Fetch => FetchRequest::decode(version, body).map(drop),
-                ApiKey::StreamsGroupDescribe => streams_groups::decode(version, body).map(drop),
+                ApiKey::StreamsGroupHeartbeat => {
+                    Ok(streams_groups::decode_heartbeat(&body).map(drop)?)
+                }
+                ApiKey::StreamsGroupDescribe => {
+                    Ok(streams_groups::DescribeRequest::decode(version, &body).map(drop)?)
+                }
                 $(ApiKey::$api => decode::<$request>(version, body).map(drop),)*
             }
         }
@@ -85,7 +90,11 @@ codec_requests! {
     AlterReplicaLogDirsRequest: AlterReplicaLogDirs,
     AlterShareGroupOffsetsRequest: AlterShareGroupOffsets,
     AlterUserScramCredentialsRequest: AlterUserScramCredentials,
-    ApiVersionsRequest: ApiVersions,
+    ApiVersionsRequest: ApiVersions {
+        fn decode_checked(version: i16, body: Bytes) -> Result<Self, Malformed> {
+            newest_requests::decode_api_versions(version, body).map(|decoded| decoded.request)
+        }
+    },
     ConsumerGroupDescribeRequest: ConsumerGroupDescribe,
     ConsumerGroupHeartbeatRequest: ConsumerGroupHeartbeat,
     CreateAclsRequest: CreateAcls,
@@ -127,13 +136,13 @@ codec_requests! {
     MetadataRequest: Metadata,
     OffsetCommitRequest: OffsetCommit {
         fn decode_checked(version: i16, body: Bytes) -> Result<Self, Malformed> {
-            offset_requests_v10::decode_offset_commit(version, body)
+            newest_requests::decode_offset_commit(version, body)
         }
     },
     OffsetDeleteRequest: OffsetDelete,
     OffsetFetchRequest: OffsetFetch {
         fn decode_checked(version: i16, body: Bytes) -> Result<Self, Malformed> {
-            offset_requests_v10::decode_offset_fetch(version, body)
+            newest_requests::decode_offset_fetch(version, body)
         }
     },
     OffsetForLeaderEpochRequest: OffsetForLeaderEpoch,
@@ -154,7 +163,11 @@ codec_requests! {
     ShareGroupDescribeRequest: ShareGroupDescribe,
     ShareGroupHeartbeatRequest: ShareGroupHeartbeat,
     SyncGroupRequest: SyncGroup,
-    TxnOffsetCommitRequest: TxnOffsetCommit,
+    TxnOffsetCommitRequest: TxnOffsetCommit {
+        fn decode_checked(version: i16, body: Bytes) -> Result<Self, Malformed> {
+            newest_requests::decode_txn_offset_commit(version, body, drop)
+        }
+    },
     UnregisterBrokerRequest: UnregisterBroker,
     UpdateFeaturesRequest: UpdateFeatures,
     WriteTxnMarkersRequest: WriteTxnMarkers,
@@ -174,6 +187,9 @@ pub fn cost(frame: &Bytes) -> u64 {
     match ApiKey::from_wire(key) {
         None | Some(ApiKey::Produce) => 0,
         Some(ApiKey::Fetch) => FETCH_COST_FACTOR * frame.len() as u64,
+        Some(ApiKey::StreamsGroupHeartbeat | ApiKey::StreamsGroupDescribe) => {
+            streams_groups::memory_max(frame.len()) as u64
+        }
         // Each byte can become an acknowledgement of its own.
         Some(ApiKey::ShareFetch | ApiKey::ShareAcknowledge) => {
             (codec_cost(frame.clone()).unwrap_or(0) + size_of::<Acknowledgement>() * frame.len())
@@ -202,7 +218,11 @@ pub fn decode<R: CodecRequest>(version: i16, body: Bytes) -> Result<R, RequestEr
 pub(crate) fn codec_version(api: ApiKey, version: i16) -> i16 {
     match api {
         ApiKey::ListOffsets => version.min(10),
-        ApiKey::DescribeShareGroupOffsets => 0, // only its response differs
+        ApiKey::ApiVersions => version.min(4), // only its request differs
+        // Only the results in the responses of these differ.
+        ApiKey::DeleteGroups => version.min(2),
+        ApiKey::DescribeLogDirs => version.min(4),
+        ApiKey::DescribeShareGroupOffsets => 0,
         _ => version,
     }
 }

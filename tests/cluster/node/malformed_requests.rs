@@ -102,7 +102,7 @@ fn frames_of_absurd_lengths_end_their_connection_only() {
 #[test]
 fn an_unknown_api_version_gets_a_response_so_that_clients_can_downgrade() {
     let node = Node::start(Options::default());
-    for version in [5, 99, i16::MAX] {
+    for version in [6, 99, i16::MAX] {
         let mut wire = node.wire();
         let mut frame = encode(&ApiVersionsRequest::default(), 3, 7);
         frame[2..4].copy_from_slice(&version.to_be_bytes());
@@ -307,6 +307,10 @@ fn valid_frame(key: i16, version: i16, topic_id: Uuid) -> Vec<u8> {
         ApiKey::Fetch => frame(&fetch(version, topic_id), version),
         ApiKey::ListOffsets => frame(&list_offsets(), version),
         ApiKey::Metadata => frame(&metadata(), version),
+        ApiKey::ApiVersions if version >= 5 => {
+            // The codec's empty tag section reads as a null cluster id. The node id -1 follows.
+            [frame(&api_versions(version), version), vec![0xff, 0xff, 0xff, 0xff, 0]].concat()
+        }
         ApiKey::ApiVersions => frame(&api_versions(version), version),
         ApiKey::CreateTopics => frame(&create_topics(), version),
         ApiKey::DeleteTopics => frame(&delete_topics(version), version),

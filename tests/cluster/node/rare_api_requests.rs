@@ -36,7 +36,7 @@ use kafka_protocol::messages::{
     txn_offset_commit_request::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
     write_txn_markers_request::{WritableTxnMarker, WritableTxnMarkerTopic},
 };
-use tidelog_tests::wire::topic_name;
+use tidelog_tests::{streams_member::StreamsMember, wire::topic_name};
 
 use crate::malformed_requests::{frame, text};
 
@@ -152,6 +152,8 @@ fn group_frame(api: ApiKey, version: i16) -> Option<Vec<u8>> {
         ApiKey::TxnOffsetCommit => {
             let partitions = vec![TxnOffsetCommitRequestPartition::default()];
             let topic = TxnOffsetCommitRequestTopic::default().with_partitions(partitions);
+            // With its length, this name reads as the topic id of version 6.
+            let topic = topic.with_name(text("fifteen-letters").into());
             frame(&TxnOffsetCommitRequest::default().with_topics(vec![topic]), version)
         }
         ApiKey::DescribeTransactions => {
@@ -215,9 +217,12 @@ fn group_frame(api: ApiKey, version: i16) -> Option<Vec<u8>> {
 
 /// A request for an API that the codec does not know.
 pub fn unknown_frame(key: i16, version: i16) -> Vec<u8> {
-    assert_eq!((key, version), (89, 0), "give it an honest request here");
-    // StreamsGroupDescribe: no client id, one group of one letter, no operations.
-    vec![0, 89, 0, 0, 0, 0, 0, 1, 255, 255, 0, 2, 2, b'a', 0, 0]
+    match key {
+        88 => StreamsMember { version, ..StreamsMember::new("streams", "input") }.heartbeat_frame(),
+        // StreamsGroupDescribe: no client id, one group of one letter, no flags.
+        89 => vec![0, 89, 0, version as u8, 0, 0, 0, 1, 255, 255, 0, 2, 2, b'a', 0, 0, 0],
+        _ => panic!("give API {key} an honest request here"),
+    }
 }
 
 /// Adds the flags of version 2 to a share request. It ends with as many empty arrays, and its tags.

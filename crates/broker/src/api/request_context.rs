@@ -16,7 +16,7 @@ use tidelog_protocol::{
     ApiKey, Outgoing, RequestError, RequestHeader,
     response::{self, EncodeError},
 };
-use tidelog_types::{ErrorCode, Principal};
+use tidelog_types::{ErrorCode, Groups, Identity, Principal};
 use tracing::error;
 
 use super::silent_brokers::HintState;
@@ -31,6 +31,7 @@ use crate::{
     partition::rejected_batches::Rejections,
     security::{
         connection_login::ConnectionLogin,
+        grant_cache::GrantCache,
         quotas::{ClientQuotas, QuotaCache},
     },
     share::ShareSession,
@@ -49,8 +50,10 @@ pub(crate) struct RequestContext {
     pub header: RequestHeader,
     /// The client's connection, or what a forwarding broker reported about it.
     pub origin: Origin,
-    /// The client's identity.
+    /// The client's principal.
     pub principal: Principal,
+    /// The groups of the client's login.
+    pub groups: Groups,
     /// The size of the request's frame, which any slice of it keeps in memory.
     pub frame_bytes: usize,
     /// The client's quotas, if it has any.
@@ -88,6 +91,7 @@ pub struct ConnectionState {
     /// Unused on a listener without SASL.
     pub(crate) login: Mutex<ConnectionLogin>,
     pub(crate) quotas: QuotaCache,
+    pub(crate) grants: Mutex<GrantCache>,
     /// The share sessions that were opened on this connection, and end with it.
     pub(crate) share_sessions: Mutex<Vec<Arc<ShareSession>>>,
     pub(crate) decompression: DecompressionUsage,
@@ -104,13 +108,14 @@ impl RequestContext {
         header: RequestHeader,
         frame_bytes: usize,
         origin: Origin,
-        principal: Principal,
+        Identity { principal, groups }: Identity,
         started: Instant,
     ) -> RequestContext {
         RequestContext {
             header,
             origin,
             principal,
+            groups,
             frame_bytes,
             quotas: None,
             raw_request: None,
@@ -128,7 +133,12 @@ impl RequestContext {
         }
     }
 
-    /// The client's identity, unless it is anonymous.
+    /// The client's principal and groups.
+    pub fn identity(&self) -> Identity {
+        Identity { principal: self.principal.clone(), groups: self.groups.clone() }
+    }
+
+    /// The client's principal, unless it is anonymous.
     pub fn user(&self) -> Option<Principal> {
         (!self.principal.is_anonymous()).then(|| self.principal.clone())
     }
@@ -225,7 +235,16 @@ impl RequestContext {
 
     /// Encodes a response that is ready now.
     pub fn respond<R: Encodable>(&self, metrics: &BrokerMetrics, response: &R) -> Handled {
-        match self.encode(metrics, response) {
+        self.respond_encoded(metrics, response::encode(&self.header, response))
+    }
+
+    /// As [`RequestContext::respond`], for a response that the caller has encoded.
+    pub fn respond_encoded(
+        &self,
+        metrics: &BrokerMetrics,
+        encoded: Result<Outgoing, EncodeError>,
+    ) -> Handled {
+        match self.finish_encoded(metrics, encoded) {
             Ok(outgoing) => Handled::Reply(Reply::Ready(outgoing)),
             Err(reason) => Handled::Close(reason),
         }

@@ -16,7 +16,7 @@ use crate::{
 };
 
 pub const TOPIC: i8 = 2;
-const BROKER: i8 = 4;
+pub const BROKER: i8 = 4;
 pub const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;

@@ -223,7 +223,7 @@ fn find_group_coordinator(test: &BrokerTest) -> i32 {
     })
 }
 
-fn broker_with_topic() -> BrokerTest {
+pub fn broker_with_topic() -> BrokerTest {
     let test = BrokerTest::with(SETTINGS);
     test.create_topic("topic", 1, &[]);
     test
@@ -287,7 +287,7 @@ fn fetch(test: &BrokerTest, require_stable: bool) -> Fetched {
     (error_code(partition.error_code), partition.committed_offset)
 }
 
-fn offset_once_stable(test: &BrokerTest) -> i64 {
+pub fn offset_once_stable(test: &BrokerTest) -> i64 {
     retry(|| {
         let (code, offset) = fetch(test, true);
         (code.code(), offset)

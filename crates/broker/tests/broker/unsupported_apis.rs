@@ -9,7 +9,7 @@ use tidelog_protocol::{
     kafka_protocol::messages::{
         AddRaftVoterRequest, AlterPartitionReassignmentsRequest, AlterReplicaLogDirsRequest,
         AlterUserScramCredentialsRequest, BrokerId, CreateAclsRequest,
-        CreateDelegationTokenRequest, DeleteAclsRequest, DescribeAclsRequest,
+        CreateDelegationTokenRequest, CreateTopicsRequest, DeleteAclsRequest, DescribeAclsRequest,
         DescribeConfigsRequest, DescribeDelegationTokenRequest, DescribeLogDirsRequest,
         DescribeShareGroupOffsetsRequest, DescribeUserScramCredentialsRequest, ElectLeadersRequest,
         ExpireDelegationTokenRequest, ListPartitionReassignmentsRequest, RemoveRaftVoterRequest,
@@ -18,6 +18,7 @@ use tidelog_protocol::{
         alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic},
         alter_replica_log_dirs_request::{AlterReplicaLogDir, AlterReplicaLogDirTopic},
         create_acls_request::AclCreation,
+        create_topics_request::CreatableTopic,
         delete_acls_request::DeleteAclsFilter,
         describe_configs_request::DescribeConfigsResource,
         describe_share_group_offsets_request::{
@@ -28,6 +29,7 @@ use tidelog_protocol::{
 };
 
 use crate::harness::{BrokerTest, resolve, text};
+use crate::three_broker_cluster::{start_three_nodes, wait_until};
 
 const NONE: i16 = 0;
 const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
@@ -35,8 +37,10 @@ const ILLEGAL_SASL_STATE: i16 = 34;
 const INVALID_REPLICA_ASSIGNMENT: i16 = 39;
 const INVALID_REQUEST: i16 = 42;
 const SECURITY_DISABLED: i16 = 54;
+const REPLICA_NOT_AVAILABLE: i16 = 9;
 const LOG_DIR_NOT_FOUND: i16 = 57;
 const DELEGATION_TOKEN_REQUEST_NOT_ALLOWED: i16 = 64;
+const UNKNOWN_MEMBER_ID: i16 = 25;
 const GROUP_ID_NOT_FOUND: i16 = 69;
 const ELECTION_NOT_NEEDED: i16 = 84;
 const NO_REASSIGNMENT_IN_PROGRESS: i16 = 85;
@@ -122,15 +126,21 @@ pub fn check_api(test: &BrokerTest, key: ApiKey, version: i16) {
             let request = RemoveRaftVoterRequest::default().with_cluster_id(None).with_voter_id(7);
             (test.call(version, &request).error_code, VOTER_NOT_FOUND)
         }
-        ApiKey::StreamsGroupDescribe => {
-            // Encoded by hand because the codec lacks this API: a null client id, one one-letter
-            // group, no operations.
-            let frame = [0, 89, 0, 0, 0, 0, 0, 42, 255, 255, 0, 2, 2, b'a', 0, 0];
-            let answer = resolve(test.send_frame(Bytes::copy_from_slice(&frame)));
+        // The codec lacks these APIs. Both requests name the missing group `a`.
+        ApiKey::StreamsGroupDescribe | ApiKey::StreamsGroupHeartbeat => {
+            let (body, code_position, expected): (&[u8], _, _) = match key {
+                ApiKey::StreamsGroupDescribe => (b"\x02\x02a\0\0\0", 14, GROUP_ID_NOT_FOUND),
+                _ => (
+                    b"\x02a\x02m\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\xff\0\0\0\0\xff\0\0\0\0\0",
+                    13,
+                    UNKNOWN_MEMBER_ID,
+                ),
+            };
+            let header = [0, key as u8, 0, version as u8, 0, 0, 0, 42, 255, 255, 0];
+            let answer = resolve(test.send_frame(Bytes::from([&header[..], body].concat())));
             let answer = answer.expect("the connection stays").expect("a response");
-            // The error code follows the length, correlation id, tags, throttle time and group
-            // count.
-            (i16::from_be_bytes([answer[14], answer[15]]), GROUP_ID_NOT_FOUND)
+            let code = [answer[code_position], answer[code_position + 1]];
+            (i16::from_be_bytes(code), expected)
         }
         other => panic!("{other:?} is checked elsewhere"),
     };
@@ -198,6 +208,23 @@ fn move_to(test: &BrokerTest, version: i16, path: &str) -> i16 {
     let dir = AlterReplicaLogDir::default().with_path(text(path)).with_topics(vec![topic]);
     let request = AlterReplicaLogDirsRequest::default().with_dirs(vec![dir]);
     test.call(version, &request).results[0].partitions[0].error_code
+}
+
+#[test]
+fn a_follower_has_its_replica_in_the_directory_and_another_node_does_not_have_it_yet() {
+    let nodes = start_three_nodes();
+    let topic = CreatableTopic::default().with_name(name("topic")).with_num_partitions(1);
+    let topics = vec![topic.with_replication_factor(2)];
+    wait_until("all brokers are listed", || nodes[0].test.metadata(12).brokers.len() == 3);
+    let created = nodes[0].test.call(7, &CreateTopicsRequest::default().with_topics(topics));
+    assert_eq!(created.topics[0].error_code, NONE);
+    let described = nodes[0].test.call(4, &DescribeLogDirsRequest::default());
+    wait_until("two nodes have the replica", || {
+        let codes = nodes.iter().map(|node| move_to(&node.test, 2, &described.results[0].log_dir));
+        let mut codes = Vec::from_iter(codes);
+        codes.sort_unstable();
+        codes == [NONE, NONE, REPLICA_NOT_AVAILABLE]
+    });
 }
 
 #[test]

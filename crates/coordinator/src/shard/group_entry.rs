@@ -3,30 +3,61 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidelog_types::ErrorCode;
+use tidelog_types::{ErrorCode, TopicIdPartition};
 
+use self::TypedGroup::{Classic, Modern, Streams};
+use super::added_partitions::UncommittedTopics;
 use crate::ClusterMetadata;
-use crate::group::modern::ModernGroup;
+use crate::group::modern::{ModernGroup, classic_partitions};
 use crate::group::offset_expiration::{self, RetentionStart};
 use crate::group::offsets::{self, Offsets, tombstone};
+use crate::group::streams::{STREAMS, StreamsGroup};
 use crate::group::subscription::Subscription;
 use crate::group::{Group, GroupState};
 use crate::modern_request::GroupKind;
 use crate::record::{GroupRecord, modern::ModernRecord};
-use crate::request::{CommitOffsets, ListGroups, ListedGroup, Now};
+use crate::request::{CommitOffsets, FetchOffsets, ListGroups, ListedGroup, Now};
 use crate::settings::GroupSettings;
 
 /// A group and its offsets, which are created and removed together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct GroupEntry {
-    /// The classic group. It is unused while a modern group exists.
+    /// The classic group. It is unused while a group of another type exists.
     pub(super) group: Group,
     /// At most one group of each kind. Once the shard is loaded, there is at most one in all.
     pub(super) modern: Vec<ModernGroup>,
+    /// Set for as long as a Streams group has records.
+    pub(super) streams: Option<Box<StreamsGroup>>,
     pub(super) offsets: Offsets,
+    pub(super) uncommitted: UncommittedTopics,
+}
+
+/// The group that an id stands for.
+pub(super) enum TypedGroup<'a> {
+    Classic(&'a Group),
+    Modern(&'a ModernGroup),
+    Streams(&'a StreamsGroup),
 }
 
 impl GroupEntry {
+    pub(super) fn typed(&self) -> TypedGroup<'_> {
+        self.modern().map(Modern).or(self.streams().map(Streams)).unwrap_or(Classic(&self.group))
+    }
+
+    pub(super) fn is_classic(&self) -> bool {
+        matches!(self.typed(), Classic(_))
+    }
+
+    /// Returns the Streams group, unless an older release has given its id to a modern group.
+    pub(super) fn streams(&self) -> Option<&StreamsGroup> {
+        self.streams.as_deref().filter(|group| group.exists() && self.modern().is_none())
+    }
+
+    pub(super) fn with_streams(&mut self, change: impl FnOnce(&mut StreamsGroup)) {
+        change(self.streams.get_or_insert_default().as_mut());
+        self.streams.take_if(|group| !group.has_records());
+    }
+
     /// Returns the consumer group or share group of this id, if it is one.
     pub(super) fn modern(&self) -> Option<&ModernGroup> {
         self.modern.iter().find(|group| group.exists())
@@ -44,31 +75,48 @@ impl GroupEntry {
     }
 
     pub(super) fn is_unused(&self) -> bool {
-        self.group.is_unused() && self.modern.is_empty() && self.offsets.is_empty()
+        self.group.is_unused()
+            && self.modern.is_empty()
+            && self.streams.is_none()
+            && self.offsets.is_empty()
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
         let modern: usize = self.modern.iter().map(ModernGroup::memory_bytes).sum();
-        self.group.memory_bytes() + modern + self.offsets.memory_bytes()
+        let streams = self.streams.as_deref().map_or(0, StreamsGroup::memory_bytes);
+        self.group.memory_bytes() + modern + streams + self.offsets.memory_bytes()
     }
 
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        match self.modern() {
-            Some(group) => group.next_deadline(),
-            None => self.group.next_due().map(|(deadline, _)| *deadline),
+        match self.typed() {
+            Modern(group) => group.next_deadline(),
+            Streams(group) => group.next_deadline(),
+            Classic(group) => group.next_due().map(|(deadline, _)| *deadline),
         }
     }
 
     pub(super) fn state(&self) -> &'static str {
-        self.modern().map_or(self.group.state.name(), ModernGroup::state)
+        match self.typed() {
+            Classic(group) => group.state.name(),
+            Modern(group) => group.state(),
+            Streams(group) => group.state(),
+        }
     }
 
     pub(super) fn group_type(&self) -> &'static str {
-        self.modern().map_or("classic", |group| group.kind.name())
+        match self.typed() {
+            Classic(_) => "classic",
+            Modern(group) => group.kind.name(),
+            Streams(_) => STREAMS,
+        }
     }
 
     pub(super) fn member_count(&self) -> usize {
-        self.modern().map_or(self.group.members.len(), ModernGroup::member_count)
+        match self.typed() {
+            Classic(group) => group.members.len(),
+            Modern(group) => group.member_count(),
+            Streams(group) => group.member_count(),
+        }
     }
 
     /// Returns the group's ListGroups entry if it matches the request's state and type filters.
@@ -77,7 +125,7 @@ impl GroupEntry {
         let matches = |filter: &[String], value: &str| {
             filter.is_empty() || filter.iter().any(|filter| filter.eq_ignore_ascii_case(value))
         };
-        let protocol_type = self.modern().map(|_| group_type);
+        let protocol_type = (!self.is_classic()).then_some(group_type);
         let protocol_type = protocol_type.or(self.group.protocol_type.as_deref());
         (matches(&request.states, state) && matches(&request.types, group_type)).then(|| {
             let protocol_type = protocol_type.unwrap_or_default().to_owned();
@@ -85,14 +133,48 @@ impl GroupEntry {
         })
     }
 
+    /// Returns the partitions of the group's newest assignment.
+    pub(super) fn assigned_partitions(
+        &self,
+        metadata: &dyn ClusterMetadata,
+    ) -> Vec<TopicIdPartition> {
+        let members = self.group.members.values();
+        match self.typed() {
+            Modern(group) => group.target_partitions().collect(),
+            Streams(group) => group.target_partitions(metadata),
+            Classic(_) => {
+                members.flat_map(|it| classic_partitions(&it.assignment, metadata)).collect()
+            }
+        }
+    }
+
+    /// Checks whether a client may fetch the group's offsets. A member that a reset has removed
+    /// may, because Java's consumer would pass the error to the application.
+    pub(super) fn check_fetch(&self, request: &FetchOffsets) -> Result<(), ErrorCode> {
+        let checked = match self.typed() {
+            Classic(_) => Ok(()),
+            Modern(group) => group.check_fetch(request),
+            Streams(group) => group.check_fetch(request),
+        };
+        match checked {
+            Err(ErrorCode::UnknownMemberId) if self.reset_partitions().next().is_some() => Ok(()),
+            checked => checked,
+        }
+    }
+
     /// Checks whether a client may commit offsets to a group, which need not exist.
     pub(super) fn check_commit(
         entry: Option<&GroupEntry>,
         request: &CommitOffsets,
     ) -> Result<(), ErrorCode> {
-        match entry.and_then(GroupEntry::modern) {
-            Some(group) => group.check_commit(request),
-            None => offsets::check_commit(entry.map(|entry| &entry.group), request),
+        if entry.is_some_and(|entry| entry.is_fenced_by_reset(request)) {
+            return Err(ErrorCode::UnknownMemberId);
+        }
+        match entry.map(GroupEntry::typed) {
+            Some(Classic(group)) => offsets::check_commit(Some(group), request),
+            Some(Modern(group)) => group.check_commit(request),
+            Some(Streams(group)) => group.check_commit(request),
+            None => offsets::check_commit(None, request),
         }
     }
 
@@ -109,8 +191,6 @@ impl GroupEntry {
         match GroupEntry::check_commit(entry, request) {
             Err(ErrorCode::UnknownMemberId) if names_no_member => Ok(()),
             Err(ErrorCode::RebalanceInProgress) => Ok(()),
-            // Producers know only the classic protocol's code.
-            Err(ErrorCode::StaleMemberEpoch) => Err(ErrorCode::IllegalGeneration),
             checked => checked,
         }
     }
@@ -118,12 +198,13 @@ impl GroupEntry {
     /// Returns the topics whose offsets OffsetDelete must keep. A classic group with members must
     /// use the consumer protocol, so that its subscriptions are known.
     pub(super) fn protected_topics(&self) -> Result<Subscription, ErrorCode> {
-        match self.modern() {
-            Some(group) => group.check_has_offsets().map(|()| group.subscription()),
-            None if self.is_empty() || self.group.uses_consumer_protocol() => {
-                Ok(self.group.subscription())
+        match self.typed() {
+            Modern(group) => group.check_has_offsets().map(|()| group.subscription()),
+            Streams(group) => Ok(group.subscription()),
+            Classic(group) if self.is_empty() || group.uses_consumer_protocol() => {
+                Ok(group.subscription())
             }
-            None => Err(ErrorCode::NonEmptyGroup),
+            Classic(_) => Err(ErrorCode::NonEmptyGroup),
         }
     }
 
@@ -147,13 +228,16 @@ impl GroupEntry {
         group_id: &Arc<str>,
         now: Now,
     ) -> Vec<GroupRecord> {
-        let (start, subscription, may_end) = match self.modern() {
-            Some(group) => (
+        let (start, subscription, may_end) = match self.typed() {
+            Modern(group) => (
                 RetentionStart::CommitOrLater(group.empty_since_ms()),
                 group.subscription(),
                 group.share_offsets().next().is_none(),
             ),
-            None => {
+            Streams(group) => {
+                (RetentionStart::CommitOrLater(group.empty_since_ms()), group.subscription(), true)
+            }
+            Classic(_) => {
                 let subscription = self.group.subscription();
                 let may_end = self.group.is_recorded && self.group.pending_members.is_empty();
                 (self.group.retention_start(&subscription), subscription, may_end)
@@ -176,14 +260,20 @@ impl GroupEntry {
         records
     }
 
-    fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.member_count() == 0 && self.group.state == GroupState::Empty
     }
 
     fn group_tombstones(&self, group_id: &Arc<str>) -> Vec<GroupRecord> {
-        match self.modern() {
-            Some(group) => records_of(group.kind, group_id, group.tombstones()),
-            None => vec![GroupRecord::GroupMetadata { group_id: group_id.clone(), value: None }],
+        match self.typed() {
+            Modern(group) => records_of(group.kind, group_id, group.tombstones()),
+            Streams(group) => {
+                let complete = |record| GroupRecord::Streams { group_id: group_id.clone(), record };
+                group.tombstones().into_iter().map(complete).collect()
+            }
+            Classic(_) => {
+                vec![GroupRecord::GroupMetadata { group_id: group_id.clone(), value: None }]
+            }
         }
     }
 }

@@ -145,7 +145,8 @@ pub(super) const TXN_OFFSET_COMMIT: &[Field] = &[
     list::<TxnOffsetCommitRequestTopic>(
         NEVER_NULL,
         &[
-            TEXT,
+            TEXT.until(5),
+            UUID.since(6),
             list::<TxnOffsetCommitRequestPartition>(
                 NEVER_NULL,
                 &[INT32, INT64, INT32.since(2), TEXT_OR_NULL],

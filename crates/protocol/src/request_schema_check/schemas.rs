@@ -58,9 +58,7 @@ pub(super) fn of(api: ApiKey) -> &'static [Field] {
         ApiKey::AlterShareGroupOffsets => ALTER_SHARE_GROUP_OFFSETS,
         ApiKey::AlterUserScramCredentials => ALTER_USER_SCRAM_CREDENTIALS,
         ApiKey::ApiVersions => API_VERSIONS,
-        ApiKey::ConsumerGroupDescribe
-        | ApiKey::ShareGroupDescribe
-        | ApiKey::StreamsGroupDescribe => GROUP_DESCRIBE,
+        ApiKey::ConsumerGroupDescribe | ApiKey::ShareGroupDescribe => GROUP_DESCRIBE,
         ApiKey::ConsumerGroupHeartbeat => CONSUMER_GROUP_HEARTBEAT,
         ApiKey::CreateAcls => CREATE_ACLS,
         ApiKey::CreateDelegationToken => CREATE_DELEGATION_TOKEN,
@@ -114,8 +112,11 @@ pub(super) fn of(api: ApiKey) -> &'static [Field] {
         ApiKey::UnregisterBroker => UNREGISTER_BROKER,
         ApiKey::UpdateFeatures => UPDATE_FEATURES,
         ApiKey::WriteTxnMarkers => WRITE_TXN_MARKERS,
-        ApiKey::Produce | ApiKey::Fetch => {
-            unreachable!("Produce and Fetch must not use the generic request decoder")
+        ApiKey::Produce
+        | ApiKey::Fetch
+        | ApiKey::StreamsGroupHeartbeat
+        | ApiKey::StreamsGroupDescribe => {
+            unreachable!("{api:?} must not use the generic request decoder")
         }
     }
 }
@@ -140,7 +141,8 @@ const ALTER_SHARE_GROUP_OFFSETS: &[Field] = &[
     ),
 ];
 
-const API_VERSIONS: &[Field] = &[TEXT.since(3), TEXT.since(3)];
+const API_VERSIONS: &[Field] =
+    &[TEXT.since(3), TEXT.since(3), TEXT_OR_NULL.since(5), INT32.since(5)];
 
 const CONSUMER_GROUP_HEARTBEAT: &[Field] = &[
     TEXT,
@@ -191,7 +193,7 @@ const CREATE_TOPICS: &[Field] = &[
 
 const DELETE_GROUPS: &[Field] = &[texts(NEVER_NULL)];
 
-/// The schema shared by the describe APIs of consumer, share and streams groups (KIP-848, KIP-932).
+/// The schema shared by the describe APIs of consumer and share groups (KIP-848, KIP-932).
 const GROUP_DESCRIBE: &[Field] = &[texts(NEVER_NULL), BOOLEAN];
 
 const DELETE_RECORDS: &[Field] = &[

@@ -11,7 +11,7 @@ use tidelog_tests::{
     external_programs::wait_until,
     node::Node,
     topics::{NewTopic, partitions, wait_until_in_sync},
-    wire::{Wire, fetch_request, produce_request, text},
+    wire::{Wire, encode, fetch_request, produce_request, text},
 };
 
 use crate::options;
@@ -19,6 +19,7 @@ use crate::options;
 const TOPIC: &str = "healthy";
 const SINGLE: &str = "unreplicated";
 const NOT_LEADER_OR_FOLLOWER: i16 = 6;
+const REBOOTSTRAP_REQUIRED: i16 = 129;
 const JAVA: &str = "apache-kafka-java";
 
 #[test]
@@ -61,6 +62,9 @@ fn known_clients_get_one_hint_on_each_older_connection() {
         moved
     );
     assert!(has_records(&response) && has_records(&in_session(4)));
+    let codes = [("librdkafka", 3), ("librdkafka", 2), (JAVA, 3)]
+        .map(|(software, intended)| connect_as_if_to(&cluster[1], software, intended));
+    assert_eq!(codes, [0, REBOOTSTRAP_REQUIRED, REBOOTSTRAP_REQUIRED]);
 
     for unhinted in [&mut consumer, &mut sarama, &mut connect(&cluster[1], JAVA)] {
         let response = unhinted.call(&fetch, 16).expect("a response");
@@ -130,12 +134,30 @@ fn with_an_only_replica_on_node_3() -> Cluster {
 }
 
 fn connect(node: &Node, software: &str) -> Wire {
-    let named = ApiVersionsRequest::default()
-        .with_client_software_name(text(software))
-        .with_client_software_version(text("1.0"));
     let mut wire = node.wire();
-    assert_eq!(wire.call(&named, 3).expect("a response").error_code, 0);
+    assert_eq!(wire.call(&api_versions(software), 3).expect("a response").error_code, 0);
     wire
+}
+
+/// Returns the error code for a client that names the `intended` node in ApiVersions 5.
+fn connect_as_if_to(node: &Node, software: &str, intended: i32) -> i16 {
+    let mut wire = node.wire();
+    let metadata = wire.call(&MetadataRequest::default(), 12).expect("a response");
+    let cluster_id = metadata.cluster_id.expect("an id");
+    let mut frame = encode(&api_versions(software), 4, 2);
+    frame[3] = 5; // the version
+    frame.pop(); // the tag section
+    frame.push(u8::try_from(cluster_id.len() + 1).expect("a short id"));
+    frame.extend([cluster_id.as_bytes(), &intended.to_be_bytes(), &[0]].concat());
+    wire.send_frame(&frame).expect("sent");
+    let response = wire.receive_frame().expect("a response");
+    i16::from_be_bytes([response[4], response[5]])
+}
+
+fn api_versions(software: &str) -> ApiVersionsRequest {
+    ApiVersionsRequest::default()
+        .with_client_software_name(text(software))
+        .with_client_software_version(text("1.0"))
 }
 
 fn lists_node_3(wire: &mut Wire) -> bool {

@@ -9,6 +9,8 @@ import java.util.function.*;
 import java.util.stream.*;
 import kafka.server.ControllerServer;
 import kafka.server.KafkaBroker;
+import org.apache.kafka.clients.admin.Admin;
+import org.apache.kafka.clients.admin.FeatureUpdate;
 import org.apache.kafka.clients.consumer.GroupProtocol;
 import org.apache.kafka.common.acl.*;
 import org.apache.kafka.common.network.ListenerName;
@@ -19,6 +21,7 @@ import org.apache.kafka.common.test.JaasUtils;
 import org.apache.kafka.common.test.api.ClusterConfig;
 import org.apache.kafka.common.test.api.Type;
 import org.apache.kafka.common.utils.Utils;
+import org.apache.kafka.server.common.Feature;
 import org.apache.kafka.server.fault.FaultHandlerException;
 import org.junit.jupiter.api.extension.ExtensionContext;
 
@@ -85,7 +88,6 @@ public final class Cluster implements ClusterInstance {
         node.home = home;
         node.needsLogin = config.brokerSecurityProtocol() == SecurityProtocol.SASL_PLAINTEXT;
         settings.put("node.id", "" + node.id);
-        settings.put("log.dirs", home.resolve("data" + node.id).toString());
         settings.put("process.roles", !node.controller ? "broker" : node.broker ? "broker,controller" : "controller");
         String clientListener = node.broker ? client + "://localhost:" + node.port + "," : "";
         settings.put("listeners", clientListener + peer + "://localhost:" + node.peerPort);
@@ -98,8 +100,10 @@ public final class Cluster implements ClusterInstance {
         if (node.needsLogin) configureLogins(settings, client, peer);
         settings.putAll(config.serverProperties());
         settings.putAll(config.perServerOverrideProperties().getOrDefault(node.id, Map.of()));
+        settings.put("log.dirs", home.resolve("data" + node.id).toString());
         // Tidelog takes these only for a topic, and doesn't start with them.
-        settings.keySet().removeAll(List.of("retention.bytes", "file.delete.delay.ms", "unclean.leader.election.enable"));
+        settings.keySet().removeAll(
+            List.of("retention.bytes", "log.cleaner.enable", "file.delete.delay.ms", "unclean.leader.election.enable"));
         if ("true".equals(settings.get("remote.log.storage.system.enable")))
             settings.put("remote.storage.url", "file://" + home.resolve("remote"));
     }
@@ -167,6 +171,7 @@ public final class Cluster implements ClusterInstance {
     @Override public Set<GroupProtocol> supportedGroupProtocols() { return Set.of(GroupProtocol.CLASSIC, GroupProtocol.CONSUMER); }
     @Override public Optional<FaultHandlerException> firstFatalException() { return Optional.empty(); }
     @Override public Optional<FaultHandlerException> firstNonFatalException() { return Optional.empty(); }
+    @Override public Map<String, Object> setClientSslConfig(Map<String, Object> settings) { return settings; }
     @Override public boolean started() { return started; }
     @Override public boolean stopped() { return stopped; }
 
@@ -189,6 +194,23 @@ public final class Cluster implements ClusterInstance {
         nodes().forEach(Node::start);
         waitForReadyBrokers();
         clusterId = anyBroker().metadata().clusterId();
+        if (config.numControllers() > 1) await("the controllers", () -> quorumSize() == nodes.size());
+        if (config.features().getOrDefault(Feature.TRANSACTION_VERSION, (short) 2) == 1)
+            await("transaction version 1", () -> lowerFeature(Feature.TRANSACTION_VERSION.featureName(), (short) 1));
+    }
+
+    private int quorumSize() throws Exception {
+        try (Admin admin = admin()) {
+            var quorum = admin.describeMetadataQuorum().quorumInfo().get();
+            return quorum.voters().size() + quorum.observers().size();
+        }
+    }
+
+    private boolean lowerFeature(String name, short level) throws Exception {
+        try (Admin admin = admin()) {
+            admin.updateFeatures(Map.of(name, new FeatureUpdate(level, FeatureUpdate.UpgradeType.SAFE_DOWNGRADE))).all().get();
+            return admin.describeFeatures().featureMetadata().get().finalizedFeatures().get(name).maxVersionLevel() == level;
+        }
     }
 
     @Override
@@ -224,6 +246,18 @@ public final class Cluster implements ClusterInstance {
     public void startBroker(int id) {
         nodes.get(id).start();
         await("broker " + id, () -> nodes.get(id).metadata().brokers().find(id) != null);
+    }
+
+    @Override
+    public void restartBroker(int id, Map<String, Object> overrides) {
+        shutdownBroker(id);
+        overrides.forEach((key, value) -> nodes.get(id).settings.put(key, value.toString()));
+        startBroker(id);
+    }
+
+    @Override
+    public void restartBrokersWithSwappedClientListenerPorts(int first, int second) {
+        throw new UnsupportedOperationException("no published test swaps ports");
     }
 
     @Override

@@ -4,7 +4,6 @@ import java.io.UncheckedIOException;
 import java.util.*;
 import java.util.function.Function;
 import kafka.cluster.Partition;
-import kafka.log.LogManager;
 import kafka.network.SocketServer;
 import kafka.raft.KafkaRaftManager;
 import kafka.server.*;
@@ -14,12 +13,14 @@ import org.apache.kafka.common.message.*;
 import org.apache.kafka.common.message.MetadataResponseData.*;
 import org.apache.kafka.common.requests.DescribeConfigsRequest;
 import org.apache.kafka.common.requests.DescribeLogDirsRequest;
+import org.apache.kafka.common.requests.ListOffsetsRequest;
 import org.apache.kafka.controller.Controller;
 import org.apache.kafka.coordinator.group.GroupCoordinator;
 import org.apache.kafka.image.loader.MetadataLoader;
 import org.apache.kafka.metadata.*;
 import org.apache.kafka.raft.*;
 import org.apache.kafka.storage.internals.log.LogConfig;
+import org.apache.kafka.storage.internals.log.LogManager;
 import org.apache.kafka.storage.internals.log.UnifiedLog;
 import org.mockito.MockMakers;
 import org.mockito.Mockito;
@@ -73,14 +74,26 @@ final class ServerMock<T> {
         return topic(node, name).flatMap(t -> t.partitions().stream().filter(p -> index.equals(p.partitionIndex())).findAny());
     }
 
-    private static Option<UnifiedLog> log(Node node, TopicPartition tp) {
-        if (!node.isRunning()) return Option.empty();
+    private static Optional<UnifiedLog> log(Node node, TopicPartition tp) {
+        if (!node.isRunning()) return Optional.empty();
         var request = new DescribeLogDirsRequest(new DescribeLogDirsRequestData().setTopics(null), (short) 4);
         var dirs = (DescribeLogDirsResponseData) node.send(request).data();
         boolean held = dirs.results().stream().flatMap(d -> d.topics().stream())
             .filter(t -> t.name().equals(tp.topic())).flatMap(t -> t.partitions().stream())
             .anyMatch(p -> p.partitionIndex() == tp.partition());
-        return Option.apply(held ? of(UnifiedLog.class).on("config", a -> topicConfig(node, tp.topic())).object : null);
+        if (!held) return Optional.empty();
+        return Optional.of(of(UnifiedLog.class)
+            .on("config", a -> topicConfig(node, tp.topic()))
+            .on("logEndOffset", a -> logEndOffset(node, tp)).object);
+    }
+
+    private static long logEndOffset(Node node, TopicPartition tp) {
+        var partition = new ListOffsetsRequestData.ListOffsetsPartition()
+            .setPartitionIndex(tp.partition()).setTimestamp(ListOffsetsRequest.LATEST_TIMESTAMP);
+        var topic = new ListOffsetsRequestData.ListOffsetsTopic().setName(tp.topic()).setPartitions(List.of(partition));
+        var request = ListOffsetsRequest.Builder.forReplica((short) 7, ListOffsetsRequest.DEBUGGING_REPLICA_ID);
+        var found = (ListOffsetsResponseData) node.send(request.setTargetTimes(List.of(topic)).build()).data();
+        return found.topics().get(0).partitions().get(0).offset();
     }
 
     private static LogConfig topicConfig(Node node, String topic) {
@@ -97,7 +110,7 @@ final class ServerMock<T> {
         var hosted = partition(node, tp.topic(), tp.partition()).filter(p -> p.replicaNodes().contains(node.id));
         return Option.apply(hosted.map(p -> of(Partition.class)
             .on("leaderIdIfLocal", a -> Option.apply(p.leaderId() == node.id ? (Object) node.id : null))
-            .on("leaderLogIfLocal", a -> p.leaderId() == node.id ? log(node, tp) : Option.empty()).object).orElse(null));
+            .on("leaderLogIfLocal", a -> Option.apply(p.leaderId() == node.id ? log(node, tp).orElse(null) : null)).object).orElse(null));
     }
 
     static KafkaBroker broker(Cluster cluster, Node node) {

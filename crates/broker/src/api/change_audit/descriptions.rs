@@ -11,8 +11,9 @@ use kafka_protocol::{
     protocol::{Decodable as _, HeaderVersion as _, Request, StrBytes},
 };
 use tidelog_protocol::{
-    ApiKey, acl_messages,
+    ApiKey, acl_messages, newest_responses,
     request::{self, CodecRequest},
+    user_import,
 };
 use tidelog_types::{
     ErrorCode, Secret, TopicSettings, Uuid, scram_credential::ScramMechanism,
@@ -73,7 +74,7 @@ impl Exchange {
         };
         let response = self.response.clone().and_then(|mut bytes| {
             ResponseHeader::decode(&mut bytes, R::Response::header_version(self.version)).ok()?;
-            R::Response::decode(&mut bytes, self.version).ok()
+            newest_responses::decode_own(R::API, self.version, bytes)
         });
         describe(&request, response.as_ref())
     }
@@ -233,6 +234,13 @@ fn alter_credentials(
     response: Option<&codec::AlterUserScramCredentialsResponse>,
 ) -> Changes {
     let codes = codes(response, |it| it.results.iter().map(|it| (&it.user, it.error_code)));
+    if let Some(users) = user_import::from_request(request) {
+        let changes = users.iter().zip(&request.upsertions).map(|(user, upsertion)| {
+            let verb = if user.may_replace { "import and replace" } else { "import" };
+            (format!("{verb} user {}", user.name), codes.get(&upsertion.name).copied())
+        });
+        return changes.collect();
+    }
     let deletions = request.deletions.iter().map(|it| ("delete", &it.name, it.mechanism));
     let upsertions = request.upsertions.iter().map(|it| ("set", &it.name, it.mechanism));
     let changes = deletions.chain(upsertions).map(|(verb, user, mechanism)| {

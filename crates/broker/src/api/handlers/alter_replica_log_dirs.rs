@@ -16,6 +16,7 @@ use tidelog_types::ErrorCode;
 use crate::api::{
     broker::Broker, handlers::describe_log_dirs::log_dir, request_context::RequestContext,
 };
+use crate::partition::replica_manager::{LookupError, Topic};
 
 pub(crate) fn handle(
     broker: &Arc<Broker>,
@@ -27,12 +28,8 @@ pub(crate) fn handle(
     context.check_items(wanted.map(|topic| 1 + topic.partitions.len()).sum())?;
     let topics = broker.replicas.topics();
     let here = log_dir(broker);
-    // A request for the directory that the partition is already in succeeds.
     let outcome = |path: &str, topic: &str, index| match Path::new(path) == Path::new(&here) {
-        true => {
-            let found = topics.named(topic).and_then(|topic| topic.partition(index));
-            found.map_or_else(|error| error.error_code(), |_| ErrorCode::None)
-        }
+        true => topics.named(topic).map_or_else(|error| error.error_code(), |it| keep(it, index)),
         false => ErrorCode::LogDirNotFound,
     };
     let mut results = Vec::new();
@@ -52,4 +49,14 @@ pub(crate) fn handle(
     }
     let response = AlterReplicaLogDirsResponse::default().with_results(results);
     Ok(context.respond(&broker.metrics, &response))
+}
+
+/// Returns the result for a replica that is to be in the only directory. Kafka's reassignment tool
+/// repeats its request after REPLICA_NOT_AVAILABLE, until the replica has arrived.
+fn keep(topic: &Topic, index: i32) -> ErrorCode {
+    match topic.partition(index) {
+        Err(LookupError::NotLeader) if topic.log(index).is_none() => ErrorCode::ReplicaNotAvailable,
+        Ok(_) | Err(LookupError::NotLeader) => ErrorCode::None,
+        Err(error) => error.error_code(),
+    }
 }

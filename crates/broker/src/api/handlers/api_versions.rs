@@ -5,16 +5,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidelog_base::lock;
 use tidelog_metadata::control::features::{FEATURES, FIXED_FEATURES};
-use tidelog_net::request_handler_trait::{CloseReason, Handled, Reply};
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
     RequestError,
-    api_versions::{self, Feature},
+    api_versions::{self, Feature, IntendedNode},
 };
-use tracing::error;
+use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
     request_context::{ClientConnection, RequestContext},
+    silent_brokers,
 };
 
 pub(crate) fn handle(
@@ -38,16 +39,24 @@ pub(crate) fn handle(
             finalized: Some(level),
         }))
         .collect();
-    let response =
-        api_versions::respond(&context.header, body, &features, image.features().epoch())?;
+    let epoch = image.features().epoch();
+    let response = api_versions::respond(&context.header, body, &features, epoch, |intended| {
+        accepts(broker, &context, intended)
+    })?;
     record_software(broker, context.connection(), response.software);
-    Ok(match response.outgoing {
-        Ok(outgoing) => Handled::Reply(Reply::Ready(context.finish(&broker.metrics, outgoing))),
-        Err(refused) => {
-            error!(%refused, "cannot encode a response");
-            Handled::Close(CloseReason::Internal)
-        }
-    })
+    Ok(context.respond_encoded(&broker.metrics, response.outgoing))
+}
+
+/// Returns whether the client has reached the node that it means, or follows this node's hint.
+fn accepts(broker: &Broker, context: &RequestContext, intended: IntendedNode<'_>) -> bool {
+    let IntendedNode { cluster_id, node_id, client_software } = intended;
+    let is_accepted = cluster_id == broker.cluster_id().as_str()
+        && (node_id == broker.identity.node_id
+            || silent_brokers::stands_in_for(broker, node_id, client_software));
+    if !is_accepted {
+        context.error(&broker.metrics, ErrorCode::RebootstrapRequired);
+    }
+    is_accepted
 }
 
 /// Stores the client's software and counts its connection. A client may repeat the request, and

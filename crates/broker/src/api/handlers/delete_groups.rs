@@ -8,7 +8,7 @@ use kafka_protocol::messages::{
 };
 use tidelog_coordinator::{GroupRequest, GroupResponse, modern_request::GroupKind};
 use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::{RequestError, request};
+use tidelog_protocol::{RequestError, newest_responses, request};
 use tidelog_types::{
     ErrorCode,
     acl::{AclOperation, Resource},
@@ -49,7 +49,8 @@ pub(crate) fn handle(
         if group_features::is_enabled(&owner, &context, GroupKind::Share) {
             announce_deletions(&owner, &response);
         }
-        context.encode(&owner.metrics, &response)
+        let encoded = newest_responses::delete_groups(&context.header, &response);
+        context.finish_encoded(&owner.metrics, encoded)
     }))
 }
 

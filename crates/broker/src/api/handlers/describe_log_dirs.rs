@@ -17,8 +17,8 @@ use kafka_protocol::{
 use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
-    RequestError, lost_records_tagged_field::LossReport, remote_log_tagged_field::RemoteLogReport,
-    request,
+    RequestError, lost_records_tagged_field::LossReport, newest_responses,
+    remote_log_tagged_field::RemoteLogReport, request,
 };
 use tidelog_types::{BrokerId, Offset, TopicIdPartition};
 
@@ -44,6 +44,7 @@ pub(crate) fn handle(
     broker.check_topic_items(&context, wanted.map(|topic| 1 + topic.partitions.len()).sum())?;
     let topics = broker.replicas.topics();
     let image = broker.image.load();
+    let is_cordoned = !image.is_open(broker.identity.node_id);
     let image =
         (context.version() >= TAGGED_FIELDS_FROM).then_some((&**image, broker.identity.node_id));
     let described = match &request.topics {
@@ -70,7 +71,8 @@ pub(crate) fn handle(
         true => response.with_unknown_tagged_fields(loss.to_tagged_fields()),
         false => response,
     };
-    Ok(context.respond(&broker.metrics, &response))
+    let encoded = newest_responses::describe_log_dirs(&context.header, &response, is_cordoned);
+    Ok(context.respond_encoded(&broker.metrics, encoded))
 }
 
 /// Describes the requested partitions, each once. Partitions that this broker doesn't host are

@@ -45,7 +45,7 @@ pub(crate) fn handle(
     context.check_items(request.topics.iter().map(|topic| 1 + topic.partitions.len()).sum())?;
     // Reading in this order ensures that no follower appears to be ahead of the leader.
     let (group, status) = (broker.raft.group(), broker.raft.status());
-    let mut response = DescribeQuorumResponse::default().with_error_message(None);
+    let mut response = DescribeQuorumResponse::default();
     if status.role != Role::Leader {
         let code = ErrorCode::NotLeaderOrFollower;
         response = response.with_error_code(context.error(&broker.metrics, code));
@@ -150,7 +150,6 @@ impl Quorum<'_> {
         // only until it has handed over.
         let voters = [&[leader][..], &others(&self.group.voters)].concat();
         PartitionData::default()
-            .with_error_message(None)
             .with_leader_id(WireBrokerId(self.me.node_id.0))
             .with_leader_epoch(i32::try_from(self.status.term).unwrap_or(i32::MAX))
             .with_high_watermark(end_offset(self.status.commit_index))

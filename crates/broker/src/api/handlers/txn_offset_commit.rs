@@ -11,7 +11,11 @@ use kafka_protocol::messages::{
 use tidelog_coordinator::request::{CommitOffsets, OffsetToCommit};
 use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::{RequestError, request};
+use tidelog_protocol::{
+    RequestError,
+    newest_requests::{TXN_TOPIC_IDS_FROM, TxnOffsetCommitWithIds},
+    newest_responses,
+};
 use tidelog_types::{
     ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
     acl::{AclOperation, Resource},
@@ -23,7 +27,7 @@ use crate::{
     api::{
         broker::Broker,
         group_shard_routing::COMMIT_TIMEOUT,
-        handlers::group_api_helpers::{optional, string},
+        handlers::group_api_helpers::{optional, string, topic_id},
         request_context::RequestContext,
     },
     mirror::Mirrors,
@@ -36,20 +40,23 @@ const LOAD_IN_PROGRESS_FROM: i16 = 2;
 const ABORTABLE_FROM: i16 = 4;
 /// The first version that adds the group's partition to the transaction (KIP-890).
 const ADDS_PARTITION_FROM: i16 = 5;
+/// The first version whose clients know `GROUP_ID_NOT_FOUND` and `STALE_MEMBER_EPOCH` (KIP-1319).
+const GROUP_ERRORS_FROM: i16 = TXN_TOPIC_IDS_FROM;
 
 pub(crate) fn handle(
     broker: &Arc<Broker>,
     context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
-    let request: TxnOffsetCommitRequest = request::decode(context.version(), body)?;
+    let decoded = TxnOffsetCommitWithIds::decode(context.version(), body)?;
+    let request = &decoded.request;
     context.check_items(request.topics.iter().map(|topic| 1 + topic.partitions.len()).sum())?;
-    let (errors, offsets) = check(broker, &context, &request);
+    let (errors, offsets) = check(broker, &context, &decoded);
     if offsets.is_empty() {
-        return Ok(respond(broker, &context, request, errors, Vec::new()));
+        return Ok(respond(broker, &context, decoded, errors, Vec::new()));
     }
     let (broker, count) = (Arc::clone(broker), offsets.len());
-    let mut commit = commit(context.version(), &request, offsets);
+    let mut commit = commit(context.version(), request, offsets);
     // The connection waits, so that a later commit can't overtake this one's verification.
     Ok(Handled::Wait(Box::pin(async move {
         let codes = async {
@@ -65,7 +72,7 @@ pub(crate) fn handle(
         let codes = codes.unwrap_or_else(|_| vec![ErrorCode::CoordinatorNotAvailable; count]);
         let committed = codes.iter().filter(|code| **code == ErrorCode::None).count();
         broker.metrics.coordinator.offset_commits.inc_by(committed as u64);
-        respond(&broker, &context, request, errors, codes)
+        respond(&broker, &context, decoded, errors, codes)
     })))
 }
 
@@ -74,7 +81,7 @@ pub(crate) fn handle(
 fn check(
     broker: &Broker,
     context: &RequestContext,
-    request: &TxnOffsetCommitRequest,
+    TxnOffsetCommitWithIds { request, topic_ids }: &TxnOffsetCommitWithIds,
 ) -> (Vec<Option<ErrorCode>>, Vec<OffsetToCommit>) {
     let image = broker.image.load();
     let may_read = |resource| broker.require(context, AclOperation::Read, resource);
@@ -86,10 +93,15 @@ fn check(
         )
         .and_then(|()| may_read(Resource::group(&request.group_id)));
     let (mut errors, mut offsets) = (Vec::new(), Vec::new());
-    for topic in &request.topics {
-        let allowed = allowed.and_then(|()| may_read(Resource::topic(&topic.name)));
+    for (index, topic) in request.topics.iter().enumerate() {
+        let name = match topic_ids.get(index) {
+            Some(id) => image.topics().get_by_id(topic_id(*id)).map(|topic| topic.name()),
+            None => Some(topic.name.as_str()),
+        };
+        let name = allowed.and(name.ok_or(ErrorCode::UnknownTopicId));
+        let name = name.and_then(|name| may_read(Resource::topic(name)).map(|()| name));
         for partition in &topic.partitions {
-            let checked = allowed.and_then(|()| offset(&image, &topic.name, partition));
+            let checked = name.and_then(|name| offset(&image, name, partition));
             errors.push(checked.as_ref().err().copied());
             offsets.extend(checked);
         }
@@ -136,7 +148,10 @@ fn commit(
             member_id: string(&request.member_id),
             group_instance_id: optional(request.group_instance_id.as_ref()),
             retention: None,
-            unknown_group: ErrorCode::IllegalGeneration,
+            unknown_group: match version {
+                GROUP_ERRORS_FROM.. => ErrorCode::GroupIdNotFound,
+                _ => ErrorCode::IllegalGeneration,
+            },
             allows_member_epoch: true,
             offsets,
         },
@@ -147,7 +162,7 @@ fn commit(
 fn respond(
     broker: &Broker,
     context: &RequestContext,
-    request: TxnOffsetCommitRequest,
+    TxnOffsetCommitWithIds { request, topic_ids }: TxnOffsetCommitWithIds,
     errors: Vec<Option<ErrorCode>>,
     codes: Vec<ErrorCode>,
 ) -> Handled {
@@ -165,7 +180,8 @@ fn respond(
         TxnOffsetCommitResponseTopic::default().with_name(topic.name).with_partitions(partitions)
     });
     let response = TxnOffsetCommitResponse::default().with_topics(topics.collect());
-    context.respond(&broker.metrics, &response)
+    let encoded = newest_responses::txn_offset_commit(&context.header, &response, &topic_ids);
+    context.respond_encoded(&broker.metrics, encoded)
 }
 
 /// Replaces an error code that the clients of this version don't expect.
@@ -174,6 +190,7 @@ fn for_version(code: ErrorCode, version: i16) -> ErrorCode {
         ErrorCode::CoordinatorLoadInProgress if version < LOAD_IN_PROGRESS_FROM => {
             ErrorCode::CoordinatorNotAvailable
         }
+        ErrorCode::StaleMemberEpoch if version < GROUP_ERRORS_FROM => ErrorCode::IllegalGeneration,
         code => client_error(code, version >= ABORTABLE_FROM),
     }
 }

@@ -8,7 +8,7 @@ use std::{
         Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use tidelog_base::lock;
@@ -126,6 +126,15 @@ pub(crate) fn is_omitted(
     rules::omits_at_once(fence, context.connection().state.hints.has_fetched.load(Relaxed))
         && broker.replicas.gives_silence_hints()
         && broker.cluster.as_ref().is_some_and(|cluster| !cluster.peers.dead().contains(&id))
+}
+
+/// Returns whether a hint may have told a client that broker `id` has this broker's address. Such a
+/// client must not bootstrap again, because it could choose the silent broker for that.
+pub(crate) fn stands_in_for(broker: &Broker, id: BrokerId, client_software: &str) -> bool {
+    let Some(cluster) = &broker.cluster else { return false };
+    let fences = cluster.recently_fenced.within(Duration::MAX);
+    is_librdkafka(client_software)
+        && fences.iter().any(|(fenced, fence)| *fenced == id && fence.is_silent)
 }
 
 /// Calls `add` if the request's connection needs a hint about some silent brokers. If that returns

@@ -32,9 +32,11 @@ impl ModernGroup {
     }
 
     /// Accepts earlier epochs too, unlike Kafka. Some clients take the error for a missing
-    /// offset, and skip records.
+    /// offset, and skip records. A share group has no offsets, but monitoring tools fetch them.
     pub(crate) fn check_fetch(&self, request: &FetchOffsets) -> Result<(), ErrorCode> {
-        self.check_has_offsets()?;
+        if self.kind == GroupKind::Share {
+            return Ok(());
+        }
         let Some(member_id) = request.member_id.as_ref().filter(|_| request.member_epoch >= 0)
         else {
             return Ok(());

@@ -107,6 +107,14 @@ fn an_id_belongs_to_one_kind_of_group_until_it_is_deleted() {
 }
 
 #[test]
+fn fetching_its_offsets_finds_none_and_is_no_error() {
+    let mut test = with_partitions(1);
+    test.reset(0).unwrap();
+    let response = test.call(GroupRequest::FetchOffsets(fetch_all(GROUP)));
+    assert_eq!(response, GroupResponse::FetchOffsets(Ok(Vec::new())));
+}
+
+#[test]
 fn the_state_outlasts_the_retention_of_offsets_but_not_its_topic() {
     let mut test = with_partitions(1);
     test.reset(4).unwrap();

@@ -36,6 +36,7 @@ use kafka_protocol::messages::{
 
 use super::{
     Random,
+    random_group_requests::encode_with_topic_ids,
     random_requests::{Sample, tags, text, topic_name, uuid},
 };
 
@@ -487,7 +488,7 @@ impl Sample for TxnOffsetCommitRequest {
             .with_producer_epoch(random.int16())
             .with_topics(random.list(|random| {
                 TxnOffsetCommitRequestTopic::default()
-                    .with_name(topic_name(random))
+                    .with_name(if version < 6 { topic_name(random) } else { Default::default() })
                     .with_partitions(random.list(|random| {
                         TxnOffsetCommitRequestPartition::default()
                             .with_partition_index(random.int32())
@@ -509,6 +510,13 @@ impl Sample for TxnOffsetCommitRequest {
             request.group_instance_id = random.maybe(text);
         }
         request
+    }
+
+    fn encode_in(&self, version: i16) -> Vec<u8> {
+        let ids = vec![uuid::Uuid::from_u128(7); self.topics.len()];
+        encode_with_topic_ids(self.clone(), version, ids, |request, names| {
+            request.topics.iter_mut().zip(names).for_each(|(topic, name)| topic.name = name);
+        })
     }
 }
 

@@ -13,7 +13,7 @@ use kafka_protocol::messages::{
     },
     sync_group_request::SyncGroupRequestAssignment,
 };
-use kafka_protocol::protocol::{Encodable, StrBytes};
+use kafka_protocol::protocol::{Encodable, Message, StrBytes};
 
 use super::{
     Random,
@@ -230,21 +230,21 @@ impl Sample for OffsetFetchRequest {
 
 /// Encodes a request with topic ids: encodes the previous version with unique placeholder names,
 /// then replaces each name with the topic's id.
-fn encode_with_topic_ids<R: Encodable>(
+pub fn encode_with_topic_ids<R: Encodable + Message>(
     mut request: R,
     version: i16,
     ids: Vec<uuid::Uuid>,
     name: impl FnOnce(&mut R, Vec<kafka_protocol::messages::TopicName>),
 ) -> Vec<u8> {
     let mut body = Vec::new();
-    if version < IDS_FROM {
+    if version <= R::VERSIONS.max {
         request.encode(&mut body, version).expect("a sample fits its version");
         return body;
     }
     let names: Vec<String> = (0..ids.len()).map(|index| format!("<<topic {index}>>")).collect();
     let own = |name: &String| StrBytes::from_string(name.clone()).into();
     name(&mut request, names.iter().map(own).collect());
-    request.encode(&mut body, IDS_FROM - 1).expect("a sample fits its version");
+    request.encode(&mut body, R::VERSIONS.max).expect("a sample fits its version");
     for (name, id) in names.iter().zip(ids) {
         let found = body.windows(name.len()).position(|bytes| bytes == name.as_bytes());
         let start = found.expect("the name was written");

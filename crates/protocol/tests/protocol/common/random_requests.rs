@@ -38,6 +38,8 @@ pub trait Sample: CodecRequest + Encodable + Debug + PartialEq {
         let mut body = Vec::new();
         let version = match Self::API {
             ApiKey::ListOffsets => version.min(10),
+            ApiKey::DeleteGroups => version.min(2),
+            ApiKey::DescribeLogDirs => version.min(4),
             ApiKey::DescribeShareGroupOffsets => 0,
             _ => version,
         };
@@ -158,6 +160,17 @@ impl Sample for ApiVersionsRequest {
             .with_client_software_name(text(random))
             .with_client_software_version(text(random))
             .with_unknown_tagged_fields(tags(true, random))
+    }
+
+    fn encode_in(&self, version: i16) -> Vec<u8> {
+        let mut body = Vec::new();
+        self.encode(&mut body, version.min(4)).expect("a sample fits its version");
+        if version >= 5 {
+            let untagged = self.clone().with_unknown_tagged_fields(BTreeMap::new());
+            let tags_at = untagged.compute_size(4).expect("a size") - 1;
+            body.splice(tags_at..tags_at, *b"\x03id\0\0\0\x07"); // a cluster id and a node id
+        }
+        body
     }
 }
 

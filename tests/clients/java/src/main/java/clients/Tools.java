@@ -13,7 +13,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.LockSupport;
-import org.apache.kafka.common.utils.Exit;
+import org.apache.kafka.common.utils.internals.Exit;
 
 /**
  * Runs Kafka's own command line tools, several in one JVM, because starting a JVM is the slow part.
@@ -26,7 +26,7 @@ public final class Tools {
     private static final int TIMEOUT_SECONDS = 200;
     private static final Map<String, String> MAIN_CLASSES = Map.ofEntries(
             Map.entry("kafka-topics", "org.apache.kafka.tools.TopicCommand"),
-            Map.entry("kafka-configs", "kafka.admin.ConfigCommand"),
+            Map.entry("kafka-configs", "org.apache.kafka.tools.ConfigCommand"),
             Map.entry("kafka-acls", "org.apache.kafka.tools.AclCommand"),
             Map.entry("kafka-console-producer", "org.apache.kafka.tools.ConsoleProducer"),
             Map.entry("kafka-console-consumer", "org.apache.kafka.tools.consumer.ConsoleConsumer"),
@@ -46,7 +46,7 @@ public final class Tools {
             Map.entry("kafka-transactions", "org.apache.kafka.tools.TransactionsCommand"),
             Map.entry("kafka-broker-api-versions",
                     "org.apache.kafka.tools.BrokerApiVersionsCommand"),
-            Map.entry("kafka-dump-log", "kafka.tools.DumpLogSegments"),
+            Map.entry("kafka-dump-log", "org.apache.kafka.tools.DumpLogSegments"),
             Map.entry("kafka-leader-election",
                     "org.apache.kafka.tools.LeaderElectionCommand"),
             Map.entry("kafka-reassign-partitions",

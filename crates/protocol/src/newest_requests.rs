@@ -1,5 +1,5 @@
-//! Decodes version 10 of OffsetCommit and OffsetFetch (topic ids), which the kafka-protocol crate
-//! lacks.
+//! Decodes request versions that the kafka-protocol crate lacks: OffsetCommit 10, OffsetFetch 10
+//! and TxnOffsetCommit 6, which have topic ids, and ApiVersions 5.
 //!
 //! The result uses that crate's types, so handlers see the same request type for every version.
 
@@ -8,17 +8,105 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kafka_protocol::{
     messages::{
-        GroupId, OffsetCommitRequest, OffsetFetchRequest,
+        ApiVersionsRequest, GroupId, OffsetCommitRequest, OffsetFetchRequest,
+        TxnOffsetCommitRequest,
         offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
         offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopics},
+        txn_offset_commit_request::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
     },
     protocol::{Decodable, StrBytes},
 };
 
-use crate::{error::Malformed, header::text, primitive_types::Reader};
+use crate::{
+    ApiKey,
+    error::{Malformed, RequestError},
+    header::text,
+    primitive_types::Reader,
+    request_schema_check,
+};
 
-/// First version that names topics by id alone.
+/// First version of OffsetCommit and OffsetFetch that names topics by id alone.
 const IDS_FROM: i16 = 10;
+/// First version of TxnOffsetCommit that does so (KIP-1319).
+pub const TXN_TOPIC_IDS_FROM: i16 = 6;
+/// First version of ApiVersions that names the cluster and the node (KIP-1242).
+const INTENDED_NODE_FROM: i16 = 5;
+
+/// A TxnOffsetCommit request of any version.
+#[derive(Debug)]
+pub struct TxnOffsetCommitWithIds {
+    /// Its topics have no names if they have ids.
+    pub request: TxnOffsetCommitRequest,
+    /// The id of each topic; empty before [`TXN_TOPIC_IDS_FROM`].
+    pub topic_ids: Vec<uuid::Uuid>,
+}
+
+impl TxnOffsetCommitWithIds {
+    /// Checks a request against its schema, then decodes it.
+    ///
+    /// # Errors
+    /// If the request is malformed or too large. The caller must close the connection.
+    pub fn decode(version: i16, body: Bytes) -> Result<Self, RequestError> {
+        request_schema_check::check(ApiKey::TxnOffsetCommit, version, &body)?;
+        let mut topic_ids = Vec::new();
+        let request = decode_txn_offset_commit(version, body, |id| topic_ids.push(id))?;
+        Ok(TxnOffsetCommitWithIds { request, topic_ids })
+    }
+}
+
+/// An ApiVersions request of any version, with the ids that its client expects of the node.
+pub(crate) struct ApiVersionsWithIds {
+    pub request: ApiVersionsRequest,
+    pub cluster_id: Option<StrBytes>,
+    pub node_id: Option<i32>,
+}
+
+/// Decodes an ApiVersions request that has passed the schema check.
+pub(crate) fn decode_api_versions(
+    version: i16,
+    body: Bytes,
+) -> Result<ApiVersionsWithIds, Malformed> {
+    if version < INTENDED_NODE_FROM {
+        let request = by_codec(version, body)?;
+        return Ok(ApiVersionsWithIds { request, cluster_id: None, node_id: None });
+    }
+    let mut fields = FieldReader::new(&body);
+    let request = ApiVersionsRequest::default()
+        .with_client_software_name(fields.text()?)
+        .with_client_software_version(fields.text()?);
+    let cluster_id = fields.text_or_null()?;
+    let node_id = Some(fields.reader.int32()?).filter(|id| *id != -1);
+    let request = request.with_unknown_tagged_fields(fields.tags()?);
+    Ok(ApiVersionsWithIds { request, cluster_id, node_id })
+}
+
+/// Decodes a TxnOffsetCommit request that has passed the schema check. The crate's type has no
+/// field for topic ids, so `on_topic_id` gets them.
+pub(crate) fn decode_txn_offset_commit(
+    version: i16,
+    body: Bytes,
+    mut on_topic_id: impl FnMut(uuid::Uuid),
+) -> Result<TxnOffsetCommitRequest, Malformed> {
+    if version < TXN_TOPIC_IDS_FROM {
+        return by_codec(version, body);
+    }
+    let mut fields = FieldReader::new(&body);
+    Ok(TxnOffsetCommitRequest::default()
+        .with_transactional_id(fields.text()?.into())
+        .with_group_id(GroupId(fields.text()?))
+        .with_producer_id(fields.reader.int64()?.into())
+        .with_producer_epoch(fields.reader.int16()?)
+        .with_generation_id(fields.reader.int32()?)
+        .with_member_id(fields.text()?)
+        .with_group_instance_id(fields.text_or_null()?)
+        .with_topics(fields.list(|fields| {
+            on_topic_id(fields.uuid()?);
+            Ok(TxnOffsetCommitRequestTopic::default()
+                .with_partitions(fields.list(committed_in_transaction)?)
+                .with_unknown_tagged_fields(fields.tags()?))
+        })?)
+        .with_unknown_tagged_fields(fields.tags()?))
+}
 
 /// Decodes an OffsetCommit request that has passed the schema check.
 pub(crate) fn decode_offset_commit(
@@ -71,6 +159,18 @@ fn committed(fields: &mut FieldReader<'_>) -> Result<OffsetCommitRequestPartitio
         .with_unknown_tagged_fields(fields.tags()?))
 }
 
+fn committed_in_transaction(
+    fields: &mut FieldReader<'_>,
+) -> Result<TxnOffsetCommitRequestPartition, Malformed> {
+    let partition = committed(fields)?;
+    Ok(TxnOffsetCommitRequestPartition::default()
+        .with_partition_index(partition.partition_index)
+        .with_committed_offset(partition.committed_offset)
+        .with_committed_leader_epoch(partition.committed_leader_epoch)
+        .with_committed_metadata(partition.committed_metadata)
+        .with_unknown_tagged_fields(partition.unknown_tagged_fields))
+}
+
 fn offset_fetch(fields: &mut FieldReader<'_>) -> Result<OffsetFetchRequest, Malformed> {
     Ok(OffsetFetchRequest::default()
         .with_groups(fields.list(|fields| {
@@ -117,7 +217,7 @@ impl<'a> FieldReader<'a> {
 
     fn list<T>(
         &mut self,
-        item: impl Fn(&mut Self) -> Result<T, Malformed>,
+        item: impl FnMut(&mut Self) -> Result<T, Malformed>,
     ) -> Result<Vec<T>, Malformed> {
         let list = self.list_or_null(item)?;
         list.ok_or_else(|| self.reader.malformed("a non-nullable array is null"))
@@ -125,7 +225,7 @@ impl<'a> FieldReader<'a> {
 
     fn list_or_null<T>(
         &mut self,
-        item: impl Fn(&mut Self) -> Result<T, Malformed>,
+        mut item: impl FnMut(&mut Self) -> Result<T, Malformed>,
     ) -> Result<Option<Vec<T>>, Malformed> {
         let Some(count) = self.reader.count_of(true, 1)? else { return Ok(None) };
         let mut items = Vec::with_capacity(count);
