@@ -13,6 +13,7 @@ import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 from compare import ENDING, check_disk, end, rotated, say
@@ -20,8 +21,10 @@ from compare_brokers import PARTITIONS, TOPIC, Broker, call, free_port, string, 
 from compare_builds import Figures, add_turn_flags, loaded, measure_turns, table
 from compare_loads import HISTORY, Load, short_records
 from compare_runs import bench
+from token_logins import AUTHORIZER, GROUPS_KEY, TOKENS, client_file
 
 ACLS, ACLS_PER_REQUEST = 10_000, 1000
+GROUPS = 256
 LOADS = {"32x100": short_records(32, 100),
          "fetch": Load("catch-up, 4 MiB a fetch", ["--mode", "consume", "--repeat"])}
 WITHOUT, WITH = "without", "with"
@@ -37,12 +40,17 @@ def main() -> None:
     for ending in [*ENDING, signal.SIGQUIT]:
         signal.signal(ending, end)
     figures: Figures = defaultdict(lambda: defaultdict(list))
+    comparisons: list[tuple[str, Start, Start, str]] = [
+        ("TLS", plain, with_tls, "32x100"), ("TLS", plain, with_tls, "fetch"),
+        (f"{ACLS:,} ACLs", plain, with_acls, "32x100")]
+    if arguments.groups:
+        comparisons = [(f"{GROUPS} groups", partial(with_token, "User"),
+                        partial(with_token, "Group"), "32x100")]
     for number in range(arguments.rounds):
-        for feature, start, what in [("TLS", with_tls, "32x100"), ("TLS", with_tls, "fetch"),
-                                     (f"{ACLS:,} ACLs", with_acls, "32x100")]:
+        for feature, without, start, what in comparisons:
             title = f"{feature}, {LOADS[what].title}"
             say(f"round {number + 1}, {title}")
-            starts: dict[str, Start] = dict(rotated([(WITHOUT, plain), (WITH, start)], number))
+            starts: dict[str, Start] = dict(rotated([(WITHOUT, without), (WITH, start)], number))
             measure(arguments, starts, what, title, figures)
     print(table(figures, WITHOUT, WITH))
 
@@ -52,6 +60,8 @@ def parse_arguments() -> argparse.Namespace:
         prog="scripts/compare security", description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter)
     add_turn_flags(parser)
+    parser.add_argument("--groups", action="store_true",
+                        help="compare group ACLs with the same user ACLs instead")
     arguments = parser.parse_args()
     if arguments.rounds < 1 or arguments.duration < 1 or arguments.warmup < 0:
         parser.error("--rounds and --duration must be at least 1, --warmup at least 0")
@@ -95,26 +105,46 @@ def with_tls(arguments: argparse.Namespace, home: Path) -> Iterator[Target]:
 @contextmanager
 def with_acls(arguments: argparse.Namespace, home: Path) -> Iterator[Target]:
     """The load is no super user. Half of the ACLs are prefixed, and 100 cover its topic."""
-    acls = [acl("bench", False, "ANONYMOUS")]
-    acls += [acl("bench"[:1 + number % 5], True, f"user-{number}") for number in range(99)]
-    acls += [acl(f"bench-{number}", number % 2 == 0, f"user-{number % 1000}")
+    acls = [acl("bench", False, "User:ANONYMOUS")]
+    acls += [acl("bench"[:1 + number % 5], True, f"User:user-{number}") for number in range(99)]
+    acls += [acl(f"bench-{number}", number % 2 == 0, f"User:user-{number % 1000}")
              for number in range(ACLS - len(acls))]
     with tidelog(arguments, home, *SETTINGS, "admin.metrics.anonymous=true",
                  "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",
                  "allow.everyone.if.no.acl.found=true") as node:
-        for first in range(0, ACLS, ACLS_PER_REQUEST):
-            body = b"".join(acls[first:first + ACLS_PER_REQUEST])
-            response = call(node.address, 30, 1, struct.pack(">i", ACLS_PER_REQUEST) + body)
-            # After the throttle time and the count, each result has a code and a message.
-            if set(struct.iter_unpack(">hh", response[8:])) - {(0, -1), (0, 0)}:
-                raise SystemExit(f"the node refuses ACLs: {response[:200]!r}")
+        create_acls(node, acls)
         yield node, ["-b", node.address]
 
 
-def acl(topic: str, is_prefixed: bool, user: str) -> bytes:
-    """An entry of CreateAcls that allows a user everything with a topic, from any host."""
+@contextmanager
+def with_token(kind: str, arguments: argparse.Namespace, home: Path) -> Iterator[Target]:
+    """1,000 teams have ACLs on the topic. The load is one of them, or a member of 256."""
+    teams = [f"team-{number}" for number in range(1000)]
+    acls = [acl("bench"[:1 + number % 5], True, f"{kind}:{team}")
+            for number, team in enumerate(teams)]
+    acls += [acl(f"bench-{number}", number % 2 == 0, f"{kind}:{teams[number % len(teams)]}")
+             for number in range(ACLS - len(acls))]
+    client = client_file(home, teams[0], teams[::3][:GROUPS] if kind == "Group" else [])
+    address = f"127.0.0.1:{free_port()}"
+    with tidelog(arguments, home, *SETTINGS, *AUTHORIZER, *TOKENS, f"{GROUPS_KEY}=groups",
+                 listener=f"SASL_PLAINTEXT://{address}") as node:
+        create_acls(node, acls)
+        yield node, ["-b", address, "--command-config", client]
+
+
+def create_acls(node: Broker, acls: list[bytes]) -> None:
+    for first in range(0, ACLS, ACLS_PER_REQUEST):
+        body = b"".join(acls[first:first + ACLS_PER_REQUEST])
+        response = call(node.address, 30, 1, struct.pack(">i", ACLS_PER_REQUEST) + body)
+        # After the throttle time and the count, each result has a code and a message.
+        if set(struct.iter_unpack(">hh", response[8:])) - {(0, -1), (0, 0)}:
+            raise SystemExit(f"the node refuses ACLs: {response[:200]!r}")
+
+
+def acl(topic: str, is_prefixed: bool, principal: str) -> bytes:
+    """An entry of CreateAcls that allows everything with a topic, from any host."""
     topic_type, pattern, everything, allow = 2, 4 if is_prefixed else 3, 2, 3
-    return b"".join([bytes([topic_type]), string(topic), bytes([pattern]), string(f"User:{user}"),
+    return b"".join([bytes([topic_type]), string(topic), bytes([pattern]), string(principal),
                      string("*"), bytes([everything, allow])])
 
 

@@ -1,7 +1,11 @@
 //! Compares the authorizer's decisions with those of Kafka's `StandardAuthorizer`, which runs from
-//! its published jar.
+//! its published jar. Kafka has no groups, so it gets their ACLs as ACLs of each member.
 
-use std::{collections::BTreeSet, fmt::Write as _, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+    net::IpAddr,
+};
 
 use tidelog_metadata::{
     Controller, MetadataImage, MetadataRecord,
@@ -13,7 +17,7 @@ use tidelog_tests::{
     seeded_random::Random,
 };
 use tidelog_types::{
-    Principal, Uuid,
+    Groups, Principal, Uuid,
     acl::{Acl, AclOperation, AclPermission, PatternType, Resource, ResourceType},
 };
 
@@ -26,6 +30,9 @@ const SPECIAL_NAMES: &[&str] = &["*", "*", "*", "hardcode", "hard"];
 /// The last appears only in ACLs: Kafka throws an exception for a user named `*`.
 const PRINCIPALS: &[&str] =
     &["User:a", "User:a", "User:A", "User:a:b", "Team:a", "Team:*", "User:*"];
+/// They resemble users, the wildcard and each other.
+const GROUPS: &[&str] = &["a", "A", "a:b", "ab", "*", "é", "z"];
+const CLIENTS: &[&str] = PRINCIPALS.split_at(PRINCIPALS.len() - 1).0;
 const ADDRESSES: &[&str] = &["10.0.0.1", "10.0.0.10", "::ffff:10.0.0.1", "::1", "2001:db8::a0"];
 const HOSTS: &[&str] = &["10.0.0.1", "::1", "0:0:0:0:0:0:0:1", "2001:db8:0:0:0:0:0:a0", ""];
 
@@ -70,7 +77,8 @@ impl Comparison {
         (operations[0], operations[1]) = (AclOperation::All, implied);
         let count = pick(random, &[0, 5, 20, 50, 100, 200]);
         let acls: BTreeSet<Acl> = (0..count).map(|_| acl(random, &types, &operations)).collect();
-        for it in &acls {
+        let groups = BTreeMap::from_iter(CLIENTS.iter().map(|it| (*it, groups(random))));
+        for it in &with_user_acls(&acls, &groups) {
             let (operation, kind) = (it.operation.code(), it.resource_type.code());
             let (pattern, permission) = (it.pattern_type.code(), it.permission.code());
             let (user, name) = (&it.principal, &it.resource_name);
@@ -81,7 +89,9 @@ impl Comparison {
         for _ in 0..QUESTIONS_PER_ACL_SET {
             let (operation, resource_type) = (pick(random, &operations[1..]), pick(random, &types));
             let (user, address) = (client(random), pick(random, ADDRESSES));
-            let requester = Requester::new(&user, address.parse::<IpAddr>().expect("an address"));
+            let groups = &groups[user.as_str()];
+            let requester =
+                Requester::new(&user, groups, address.parse::<IpAddr>().expect("an address"));
             let name = if random.below(50) == 0 { String::new() } else { name(random, 4) };
             let (verb, rule) = match random.below(5) {
                 0 => {
@@ -96,13 +106,36 @@ impl Comparison {
             };
             self.write(&[&verb, &user, &address, &operation.code(), &resource_type.code(), &name]);
             let question = format!("{verb} {user} {address} {operation} {resource_type} {name:?}");
-            self.decisions.push((rule.allows(), format!("{question}: {rule:?}")));
+            self.decisions.push((rule.allows(), format!("{question} {groups:?}: {rule:?}")));
         }
     }
 
     fn write(&mut self, fields: &[&dyn ToString]) {
         let fields: Vec<String> = fields.iter().map(|field| field.to_string()).collect();
         writeln!(self.input, "{}", fields.join("\t")).expect("a string can grow");
+    }
+}
+
+/// Adds a copy of each group ACL for each client to which it applies. The original matches no
+/// client in Kafka, but still covers its resources.
+fn with_user_acls(acls: &BTreeSet<Acl>, clients: &BTreeMap<&str, Groups>) -> BTreeSet<Acl> {
+    let mut all = acls.clone();
+    for (client, groups) in clients {
+        let applies = |acl: &&Acl| match groups.is_unknown() {
+            true => acl.principal.is_group() && acl.permission == AclPermission::Deny,
+            false => groups.principals().contains(&acl.principal),
+        };
+        let principal = Principal::parse(client).expect("a type and a name");
+        let copy = |acl: &Acl| Acl { principal: principal.clone(), ..acl.clone() };
+        all.extend(acls.iter().filter(applies).map(copy));
+    }
+    all
+}
+
+fn groups(random: &mut Random) -> Groups {
+    match random.below(8) {
+        7 => Groups::UNKNOWN,
+        count => Groups::named((0..count).map(|_| pick(random, GROUPS))).expect("few groups"),
     }
 }
 
@@ -123,7 +156,10 @@ fn acl(random: &mut Random, types: &[ResourceType], operations: &[AclOperation])
         resource_type: pick(random, types),
         pattern_type: pick(random, PatternType::ALL),
         resource_name: name(random, 3),
-        principal: Principal::parse(pick(random, PRINCIPALS)).expect("a type and a name"),
+        principal: match random.below(3) {
+            0 => Principal::group(pick(random, GROUPS)),
+            _ => Principal::parse(pick(random, PRINCIPALS)).expect("a type and a name"),
+        },
         host: if random.below(3) == 0 { pick(random, HOSTS) } else { "*" }.to_owned(),
         operation: pick(random, operations),
         permission: if random.below(4) == 0 { AclPermission::Deny } else { AclPermission::Allow },
@@ -138,7 +174,7 @@ fn name(random: &mut Random, letters_max: u64) -> String {
 }
 
 fn client(random: &mut Random) -> Principal {
-    Principal::parse(pick(random, &PRINCIPALS[..PRINCIPALS.len() - 1])).expect("a type and a name")
+    Principal::parse(pick(random, CLIENTS)).expect("a type and a name")
 }
 
 fn pick<T: Copy>(random: &mut Random, values: &[T]) -> T {

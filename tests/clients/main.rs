@@ -14,6 +14,8 @@ mod client_edge_cases;
 mod connect;
 mod exactly_once;
 mod go;
+mod group_positions;
+mod imported_users;
 mod java;
 mod kafkajs;
 mod kcat;
@@ -28,7 +30,9 @@ mod registry;
 mod running;
 mod rust;
 mod security;
+mod streams_groups;
 mod tiered_storage;
+mod token_oracle;
 mod transactions;
 
 use std::process::Command;

@@ -7,8 +7,9 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use bytes::Bytes;
 use tidelog_types::{
-    BrokerId, Principal,
+    BrokerId, Groups, Principal,
     acl::{Acl, AclOperation, AclPermission, PatternType, ResourceType, Rule},
+    identity::GROUPS_MAX,
 };
 
 use crate::{
@@ -19,6 +20,8 @@ use crate::{
 /// The tag of both fields, chosen far above the tags that Kafka assigns. A new layout needs a new
 /// tag.
 const TAG: i32 = 10_000;
+/// The tag of a further field, with the groups of each question. Release 0.3.0 lacks it.
+const GROUPS_TAG: i32 = 10_001;
 
 /// What a client requests from the authorizer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,6 +37,8 @@ pub enum AuthorizerQuery {
 pub struct Question {
     /// The client's principal.
     pub principal: Principal,
+    /// The client's groups.
+    pub groups: Groups,
     /// The client's address.
     pub address: IpAddr,
     /// The operation.
@@ -94,15 +99,16 @@ impl AuthorizerQuery {
     /// Encodes the query as a request's tagged fields.
     #[must_use]
     pub fn to_tagged_fields(&self) -> BTreeMap<i32, Bytes> {
-        let mut out = Vec::new();
+        let (mut out, mut groups) = (Vec::new(), Vec::new());
         match self {
             AuthorizerQuery::Recent => out.push(0),
             AuthorizerQuery::Explain(question) => {
                 out.push(1);
                 put_question(&mut out, question);
+                put_groups(&mut groups, &question.groups);
             }
         }
-        BTreeMap::from([(TAG, out.into())])
+        BTreeMap::from([(TAG, out.into()), (GROUPS_TAG, groups.into())])
     }
 
     /// Decodes the query of a request, if it has one.
@@ -112,7 +118,11 @@ impl AuthorizerQuery {
     pub fn from_tagged_fields(fields: &BTreeMap<i32, Bytes>) -> Result<Option<AuthorizerQuery>> {
         decode(fields, |reader| match reader.int8()? {
             0 => Ok(AuthorizerQuery::Recent),
-            1 => question(reader).map(AuthorizerQuery::Explain),
+            1 => {
+                let mut question = question(reader)?;
+                read_groups(fields, [&mut question])?;
+                Ok(AuthorizerQuery::Explain(question))
+            }
             _ => Err(reader.malformed("a request of `tidelog acl` has an unknown type")),
         })
     }
@@ -122,12 +132,13 @@ impl AuthorizerReport {
     /// Encodes the report as a response's tagged fields.
     #[must_use]
     pub fn to_tagged_fields(&self) -> BTreeMap<i32, Bytes> {
-        let mut out = Vec::new();
+        let (mut out, mut groups) = (Vec::new(), Vec::new());
         out.put_int32(self.broker_id.0);
         out.push(self.is_observing.into());
         out.put_count(true, Some(self.decisions.len()));
         for Decision { question, rule, refused } in &self.decisions {
             put_question(&mut out, question);
+            put_groups(&mut groups, &question.groups);
             put_rule(&mut out, rule);
             out.push(refused.is_some().into());
             if let Some(RefusedRequest { api, age, was_enforced }) = refused {
@@ -143,7 +154,7 @@ impl AuthorizerReport {
             }
             put_age(&mut out, *age);
         }
-        BTreeMap::from([(TAG, out.into())])
+        BTreeMap::from([(TAG, out.into()), (GROUPS_TAG, groups.into())])
     }
 
     /// Decodes the report of a response, if it has one.
@@ -152,7 +163,7 @@ impl AuthorizerReport {
     /// If the field is malformed.
     pub fn from_tagged_fields(fields: &BTreeMap<i32, Bytes>) -> Result<Option<AuthorizerReport>> {
         decode(fields, |reader| {
-            Ok(AuthorizerReport {
+            let mut report = AuthorizerReport {
                 broker_id: BrokerId(reader.int32()?),
                 is_observing: reader.int8()? != 0,
                 decisions: reader.list(decision)?,
@@ -162,7 +173,9 @@ impl AuthorizerReport {
                         AnonymousClient { address, listener, client_id: reader.owned_text()? };
                     Ok((client, reader.seconds()?))
                 })?,
-            })
+            };
+            read_groups(fields, report.decisions.iter_mut().map(|it| &mut it.question))?;
+            Ok(report)
         })
     }
 }
@@ -174,6 +187,12 @@ fn put_question(out: &mut Vec<u8>, question: &Question) {
     out.put_string(true, Some(&question.address.to_string()));
     out.extend([question.operation.code(), question.resource_type.code()].map(i8::cast_unsigned));
     out.put_string(true, question.resource_name.as_deref());
+}
+
+fn put_groups(out: &mut Vec<u8>, groups: &Groups) {
+    out.push(groups.is_unknown().into());
+    out.put_count(true, Some(groups.principals().len()));
+    groups.principals().iter().for_each(|group| out.put_string(true, Some(group.name())));
 }
 
 fn put_rule(out: &mut Vec<u8>, rule: &Rule) {
@@ -198,9 +217,28 @@ fn put_age(out: &mut Vec<u8>, age: Duration) {
 
 fn decode<T>(
     fields: &BTreeMap<i32, Bytes>,
-    read: fn(&mut Reader<'_>) -> Result<T>,
+    read: impl FnOnce(&mut Reader<'_>) -> Result<T>,
 ) -> Result<Option<T>> {
     fields.get(&TAG).map(|bytes| read(&mut Reader::new(bytes))).transpose()
+}
+
+fn read_groups<'a>(
+    fields: &BTreeMap<i32, Bytes>,
+    questions: impl IntoIterator<Item = &'a mut Question>,
+) -> Result<()> {
+    let Some(bytes) = fields.get(&GROUPS_TAG) else { return Ok(()) };
+    let mut reader = Reader::new(bytes);
+    for question in questions {
+        let is_unknown = reader.int8()? != 0;
+        let count = reader.required_count(true)?;
+        if count > GROUPS_MAX {
+            return Err(reader.malformed("a question has too many groups"));
+        }
+        let names = (0..count).map(|_| reader.owned_text()).collect::<Result<Vec<_>>>()?;
+        let named = Groups::named(names).map_err(|problem| reader.malformed(problem))?;
+        question.groups = if is_unknown { Groups::UNKNOWN } else { named };
+    }
+    Ok(())
 }
 
 fn decision(reader: &mut Reader<'_>) -> Result<Decision> {
@@ -218,6 +256,7 @@ fn decision(reader: &mut Reader<'_>) -> Result<Decision> {
 fn question(reader: &mut Reader<'_>) -> Result<Question> {
     Ok(Question {
         principal: principal(reader)?,
+        groups: Groups::NONE,
         address: address(reader)?,
         operation: code(reader, AclOperation::from_code)?,
         resource_type: code(reader, ResourceType::from_code)?,
@@ -263,6 +302,7 @@ mod tests {
     fn question() -> Question {
         Question {
             principal: Principal::user("ann"),
+            groups: Groups::named(["a", "é"]).expect("valid names"),
             address: [10, 0, 0, 7].into(),
             operation: AclOperation::Write,
             resource_type: ResourceType::Topic,
@@ -286,7 +326,10 @@ mod tests {
 
     #[test]
     fn a_query_reads_back_unless_it_is_truncated() {
-        let named = Question { resource_name: Some("é".to_owned()), ..question() };
+        let named =
+            Question {
+                resource_name: Some("é".to_owned()), groups: Groups::UNKNOWN, ..question()
+            };
         for query in [AuthorizerQuery::Recent, AuthorizerQuery::Explain(named)] {
             let decode = AuthorizerQuery::from_tagged_fields;
             assert_reads_back(query, AuthorizerQuery::to_tagged_fields, decode);

@@ -1,4 +1,4 @@
-//! Replays the corpora of the fuzz targets `jaas` and `scram`, without a fuzzer.
+//! Replays the corpora of the fuzz targets `jaas`, `scram` and `token`, without a fuzzer.
 
 #[path = "../../../tests/fuzz/bodies/corpus.rs"]
 mod corpus;
@@ -6,6 +6,8 @@ mod corpus;
 mod jaas;
 #[path = "../../../tests/fuzz/bodies/scram.rs"]
 mod scram;
+#[path = "../../../tests/fuzz/bodies/token.rs"]
+mod token;
 
 use corpus::replay;
 
@@ -17,4 +19,9 @@ fn the_jaas_corpus_passes() {
 #[test]
 fn the_scram_corpus_passes() {
     replay("scram", scram::run);
+}
+
+#[test]
+fn the_token_corpus_passes() {
+    replay("token", token::run);
 }

@@ -1,4 +1,4 @@
-//! The identity under which a request is authorized.
+//! The name of a user or a group, as ACLs have it.
 
 use std::{
     fmt,
@@ -8,6 +8,8 @@ use std::{
 /// The file name of the operator socket in the data directory, and the name of its listener.
 pub const OPERATOR_SOCKET: &str = "operator.sock";
 
+/// The start of every group's principal.
+pub const GROUP: &str = "Group:";
 const USER: &str = "User:";
 const ANONYMOUS: &str = "User:ANONYMOUS";
 /// No login produces this principal, because its type is not `User`.
@@ -24,6 +26,12 @@ impl Principal {
     #[must_use]
     pub fn user(name: &str) -> Principal {
         Principal(format!("{USER}{name}").into())
+    }
+
+    /// Returns `Group:NAME`.
+    #[must_use]
+    pub fn group(name: &str) -> Principal {
+        Principal(format!("{GROUP}{name}").into())
     }
 
     /// Returns the principal of clients that have not authenticated.
@@ -55,6 +63,12 @@ impl Principal {
     #[must_use]
     pub fn name(&self) -> &str {
         self.0.split_once(':').expect("a principal must have the form TYPE:NAME").1
+    }
+
+    /// Returns whether this is a [`Principal::group`].
+    #[must_use]
+    pub fn is_group(&self) -> bool {
+        self.0.starts_with(GROUP)
     }
 
     /// Returns whether this is [`Principal::anonymous`].

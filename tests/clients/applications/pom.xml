@@ -1,6 +1,7 @@
 <?xml version="1.0" encoding="UTF-8"?>
 <!--
-  Applications that promise exactly-once processing. Each has a profile and a folder of that name.
+  Applications that promise exactly-once processing, and Strimzi's OAuth handler.
+  Each has a profile and a folder of that name.
   scripts/setup sets kafka.version, tidelog.application, and tidelog.build, the output folder.
 -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
@@ -81,6 +82,26 @@
           <groupId>org.springframework.kafka</groupId>
           <artifactId>spring-kafka</artifactId>
           <version>4.1.3</version>
+        </dependency>
+      </dependencies>
+    </profile>
+    <profile>
+      <id>strimzi</id>
+      <dependencies>
+        <dependency>
+          <groupId>org.apache.kafka</groupId>
+          <artifactId>kafka-clients</artifactId>
+          <version>${kafka.version}</version>
+        </dependency>
+        <dependency>
+          <groupId>org.bitbucket.b_c</groupId>
+          <artifactId>jose4j</artifactId>
+          <version>0.9.6</version>
+        </dependency>
+        <dependency>
+          <groupId>io.strimzi</groupId>
+          <artifactId>kafka-oauth-server</artifactId>
+          <version>0.18.1</version>
         </dependency>
       </dependencies>
     </profile>

@@ -5,11 +5,14 @@ use std::net::IpAddr;
 
 use tidelog_metadata::is_internal_topic;
 use tidelog_types::{
-    ErrorCode, Principal,
+    ErrorCode, Groups, Identity,
     acl::{AclOperation, Resource, ResourceType},
 };
 
-use super::{broker::Broker, request_context::RequestContext};
+use super::{
+    broker::Broker,
+    request_context::{Origin, RequestContext},
+};
 use crate::{
     config::listener_settings::REGISTRY_LISTENER,
     security::authorizer::{Action, RequestSource},
@@ -19,12 +22,13 @@ use crate::{
 const REGISTRY_API: &str = "SchemaRegistry";
 
 impl Broker {
-    /// Returns whether this principal may describe the cluster. It records no refusal.
+    /// Returns whether this user may describe the cluster. It records no refusal.
     #[must_use]
-    pub fn may_describe_cluster(&self, principal: &Principal, address: IpAddr) -> bool {
+    pub fn may_describe_cluster(&self, user: &Identity, address: IpAddr) -> bool {
+        let Identity { principal, groups } = user;
         let Resource { resource_type, name } = Resource::CLUSTER;
         let (operation, resource_name) = (AclOperation::Describe, Some(name));
-        let action = Action { principal, address, operation, resource_type, resource_name };
+        let action = Action { principal, groups, address, operation, resource_type, resource_name };
         self.authorizer.as_ref().is_none_or(|authorizer| authorizer.is_authorized(action))
     }
 
@@ -33,14 +37,20 @@ impl Broker {
     #[must_use]
     pub fn authorize_for_registry(
         &self,
-        (principal, address): (&Principal, IpAddr),
+        (Identity { principal, groups }, address): (&Identity, IpAddr),
         operation: AclOperation,
         Resource { resource_type, name }: Resource<'_>,
         is_required: bool,
     ) -> bool {
         let Some(authorizer) = &self.authorizer else { return true };
-        let action =
-            Action { principal, address, operation, resource_type, resource_name: Some(name) };
+        let action = Action {
+            principal,
+            groups,
+            address,
+            operation,
+            resource_type,
+            resource_name: Some(name),
+        };
         let source =
             RequestSource { api: REGISTRY_API, listener: REGISTRY_LISTENER, client_id: "" };
         if is_required {
@@ -51,7 +61,7 @@ impl Broker {
     }
 
     /// Audits a change that the schema registry has stored, or may have.
-    pub fn audit_for_registry(&self, user: (&Principal, IpAddr), change: &str, is_certain: bool) {
+    pub fn audit_for_registry(&self, user: (&Identity, IpAddr), change: &str, is_certain: bool) {
         let result = is_certain.then_some(ErrorCode::None);
         self.audit.change(user.0, user.1, REGISTRY_API, change, result);
     }
@@ -73,7 +83,14 @@ impl Broker {
         if context.is_from_console() && is_optional_detail(operation, resource) {
             return authorizer.is_authorized(action(context, operation, resource));
         }
-        authorizer.authorize(action(context, operation, resource), source(context))
+        let action = action(context, operation, resource);
+        if let Origin::Connection(connection) = &context.origin
+            && context.groups != Groups::NONE
+            && authorizer.is_granted_cached(action, &connection.state.grants)
+        {
+            return true;
+        }
+        authorizer.authorize(action, source(context))
     }
 
     /// As [`Broker::authorize`], if the right on any one resource of the type is enough.
@@ -84,8 +101,8 @@ impl Broker {
         resource_type: ResourceType,
     ) -> bool {
         let Some(authorizer) = &self.authorizer else { return true };
-        let (principal, address) = (&context.principal, context.client_address().ip());
-        let action = Action { principal, address, operation, resource_type, resource_name: None };
+        let any = Resource { resource_type, name: "" };
+        let action = Action { resource_name: None, ..action(context, operation, any) };
         authorizer.authorize(action, source(context))
     }
 
@@ -149,8 +166,9 @@ fn action<'a>(
     operation: AclOperation,
     Resource { resource_type, name }: Resource<'a>,
 ) -> Action<'a> {
-    let (principal, address) = (&context.principal, context.client_address().ip());
-    Action { principal, address, operation, resource_type, resource_name: Some(name) }
+    let RequestContext { principal, groups, .. } = context;
+    let address = context.client_address().ip();
+    Action { principal, groups, address, operation, resource_type, resource_name: Some(name) }
 }
 
 fn source(context: &RequestContext) -> RequestSource<'_> {

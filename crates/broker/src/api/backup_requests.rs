@@ -175,7 +175,7 @@ async fn audited(
     change: impl Future<Output = Result<(), Rejection>> + Send + 'static,
 ) -> Result<(), Rejection> {
     let audit = Arc::clone(&broker.audit);
-    let (principal, address) = (context.principal.clone(), context.client_address().ip());
+    let (identity, address) = (context.identity(), context.client_address().ip());
     let task = tokio::spawn(async move {
         let result = change.await;
         let code = match &result {
@@ -183,7 +183,7 @@ async fn audited(
             Err((ErrorCode::KafkaStorageError, _)) => None, // it may still take effect
             Err((code, _)) => Some(*code),
         };
-        audit.change(&principal, address, "DescribeCluster", &description, code);
+        audit.change(&identity, address, "DescribeCluster", &description, code);
         result
     });
     task.await.unwrap_or_else(|_| Err(unavailable(&RemoteError::stopping())))

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use tidelog_metadata::CreateTopicResult;
 use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_protocol::{ApiKey, Outgoing, RequestError};
-use tidelog_types::{ErrorCode, Principal};
+use tidelog_types::{ErrorCode, Identity};
 use tokio::{runtime::Handle, time::timeout};
 
 use self::descriptions::{Describe, Exchange};
@@ -31,7 +31,7 @@ use crate::{
 /// An admin request in progress. Dropping it writes its changes to the audit log.
 pub(super) struct AuditedRequest {
     audit: Arc<AuditLog>,
-    principal: Principal,
+    identity: Identity,
     address: IpAddr,
     api_key: ApiKey,
     describe: Describe,
@@ -64,7 +64,7 @@ impl AuditedRequest {
         let describe = descriptions::for_api(context.header.api_key)?;
         Some(AuditedRequest {
             audit: Arc::clone(&broker.audit),
-            principal: context.principal.clone(),
+            identity: context.identity(),
             address: context.client_address().ip(),
             api_key: context.header.api_key,
             describe,
@@ -108,7 +108,7 @@ impl Drop for AuditedRequest {
             // The authorizer has audited these, and limits how often.
             if !result.is_some_and(is_refusal) {
                 let api = self.api_key.name();
-                self.audit.change(&self.principal, self.address, api, &description, result);
+                self.audit.change(&self.identity, self.address, api, &description, result);
             }
         }
     }
@@ -123,7 +123,7 @@ pub(super) fn audit_automatic_creation(
     let (address, api) = (context.client_address().ip(), context.header.api_key.name());
     for created in results.iter().filter(|it| it.result.is_ok()) {
         let description = format!("create topic {} automatically", created.name);
-        broker.audit.change(&context.principal, address, api, &description, Some(ErrorCode::None));
+        broker.audit.change(&context.identity(), address, api, &description, Some(ErrorCode::None));
     }
 }
 

@@ -21,7 +21,7 @@ use tidelog_net::{
     request_handler_trait::{ConnectionInfo, Service as _},
 };
 use tidelog_peers::{ClientRequest, Request, Response, RpcError};
-use tidelog_types::{BrokerId, Principal};
+use tidelog_types::{BrokerId, Identity};
 use tokio::{runtime::Handle, sync::Semaphore, time::timeout};
 use tracing::debug;
 
@@ -87,20 +87,20 @@ impl Broker {
     /// `Unsupported` if that node's release has no console. Another kind if it sends no response.
     pub async fn relay(
         self: Arc<Broker>,
-        (principal, client): (Principal, SocketAddr),
+        (identity, client): (Identity, SocketAddr),
         server: &str,
         frame: Bytes,
     ) -> io::Result<Bytes> {
         let node =
             self.node_at(server).ok_or_else(|| io::Error::other("no node has this address"))?;
         let request = ClientRequest { frame, listener: self.console.listener().to_owned(), client };
-        self.relay_to(node, principal, request, REQUEST_TIMEOUT).await
+        self.relay_to(node, identity, request, REQUEST_TIMEOUT).await
     }
 
     pub(super) async fn relay_to(
         self: Arc<Broker>,
         node: BrokerId,
-        principal: Principal,
+        identity: Identity,
         request: ClientRequest,
         peer_timeout: Duration,
     ) -> io::Result<Bytes> {
@@ -109,9 +109,9 @@ impl Broker {
         let task = self.console.runtime.clone().spawn(async move {
             let _permit = permit;
             match self.cluster.as_ref().filter(|_| node != self.identity.node_id) {
-                None => execute(self, principal, request).await,
+                None => execute(self, identity, request).await,
                 Some(cluster) => {
-                    let request = Request::Console { principal, request };
+                    let request = Request::Console { identity, request };
                     let deadline = Instant::now() + peer_timeout;
                     relayed_frame(cluster.peers.send(node, request, deadline).await)
                 }
@@ -135,10 +135,10 @@ impl Broker {
 /// Executes a request on this node, as the only one of a new connection.
 pub(super) async fn execute(
     broker: Arc<Broker>,
-    principal: Principal,
+    identity: Identity,
     request: ClientRequest,
 ) -> io::Result<Bytes> {
-    if principal.is_anonymous() && !broker.console.admits_anonymous {
+    if identity.principal.is_anonymous() && !broker.console.admits_anonymous {
         return Err(io::Error::other("the node doesn't accept anonymous clients: log in first"));
     }
     let connection = Arc::new(ConnectionInfo {
@@ -146,7 +146,7 @@ pub(super) async fn execute(
         listener: request.listener.into(),
         peer: request.client,
         local: request.client,
-        transport: Transport::Console(principal),
+        transport: Transport::Console(identity),
         replies: Arc::clone(&broker.console.replies),
         software: OnceLock::new(),
         control: ConnectionControl::default(),

@@ -66,7 +66,7 @@ async fn request_report(
     body.encode(&mut frame, 0).ok()?;
     let (listener, client) = (context.listener().to_string(), context.client_address());
     let request = ClientRequest { frame: frame.freeze(), listener, client };
-    let relayed = broker.relay_to(node, context.principal.clone(), request, REPORT_TIMEOUT);
+    let relayed = broker.relay_to(node, context.identity(), request, REPORT_TIMEOUT);
     let mut frame = timeout(REPORT_TIMEOUT, relayed).await.ok()?.ok()?;
     ResponseHeader::decode(&mut frame, DescribeClusterResponse::header_version(0)).ok()?;
     fields.extend(DescribeClusterResponse::decode(&mut frame, 0).ok()?.unknown_tagged_fields);

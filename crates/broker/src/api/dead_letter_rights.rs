@@ -4,12 +4,15 @@
 
 use tidelog_metadata::{Alteration, ConfigOperation, record::ConfigResource};
 use tidelog_types::{
-    ErrorCode,
+    ErrorCode, Groups,
     acl::{AclOperation, Resource},
     group_config::{DEAD_LETTER_OWNER, DEAD_LETTER_TOPIC, DeadLetterOwner, GroupConfig},
 };
 
 use super::{broker::Broker, config_resource::ResourceError, request_context::RequestContext};
+
+const GROUPS_NOTE: &str = " They are written without a token, so no Group: ACL allows them, and \
+    the Deny of any Group: principal stops them.";
 
 /// Makes the client the owner of the dead letters if it names their topic or enables copies.
 pub(super) fn authorize(
@@ -34,8 +37,16 @@ pub(super) fn authorize(
         false => requested.dead_letter_topic.0,
     };
     if let Some(topic) = topic.filter(|name| !name.is_empty()) {
-        broker.require(context, AclOperation::Write, Resource::topic(&topic)).map_err(|code| {
-            (code, format!("Sending dead letters to {topic} needs the Write permission on it."))
+        // Dead letters are written later, without the client's token.
+        let mut owner = context.clone();
+        owner.groups = Groups::UNKNOWN;
+        broker.require(&owner, AclOperation::Write, Resource::topic(&topic)).map_err(|code| {
+            let note =
+                if broker.image.load().acls().has_active_groups() { GROUPS_NOTE } else { "" };
+            (
+                code,
+                format!("Sending dead letters to {topic} needs the Write permission on it.{note}"),
+            )
         })?;
     }
     let (address, principal) = (context.client_address().ip(), context.principal.clone());

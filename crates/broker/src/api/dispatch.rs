@@ -13,7 +13,7 @@ use tidelog_net::request_handler_trait::{CloseReason, ConnectionInfo, Handled, P
 use tidelog_peers::ClientRequest;
 use tidelog_protocol::{ApiKey, RequestError, header::decode_request_header, request};
 use tidelog_types::{
-    Principal,
+    Identity,
     acl::{AclOperation, Resource},
 };
 use tracing::debug;
@@ -33,8 +33,8 @@ use super::{
         list_config_resources, list_groups, list_offsets, list_transactions, member_heartbeat,
         metadata, modern_group_describe, offset_commit, offset_delete, offset_fetch,
         offset_for_leader_epoch, produce, raft_voters, reassignments, sasl, scram_credentials,
-        share_fetch, share_group_offsets, streams_group_describe, sync_group, txn_offset_commit,
-        unregister_broker, update_features, write_txn_markers,
+        share_fetch, share_group_offsets, streams_group_describe, streams_heartbeat, sync_group,
+        txn_offset_commit, unregister_broker, update_features, write_txn_markers,
     },
     request_context::{ClientConnection, ConnectionState, Origin, RequestContext, close_reason},
     throttling,
@@ -110,13 +110,14 @@ fn dispatch(
     let (header, body) = decode_request_header(frame)?;
     let api_key = header.api_key;
     broker.metrics.api(api_key).received(bytes);
-    let Some(principal) = broker.logins.admit(&connection.info, &connection.state.login, api_key)
+    let Some(identity) = broker.logins.admit(&connection.info, &connection.state.login, api_key)
     else {
         return Ok(Handled::Close(CloseReason::Unauthorized));
     };
-    let quotas = throttling::quotas_of(broker, &header, &principal, &connection.state.quotas);
+    let quotas =
+        throttling::quotas_of(broker, &header, &identity.principal, &connection.state.quotas);
     let origin = Origin::Connection(connection);
-    let mut context = RequestContext::new(header, bytes, origin, principal, now);
+    let mut context = RequestContext::new(header, bytes, origin, identity, now);
     context.quotas = quotas;
     broker.record_if_anonymous(&context);
     context.count_for_client(&broker.metrics);
@@ -132,10 +133,10 @@ fn dispatch(
     handle(broker, context, body)
 }
 
-/// Handles a request that another broker forwarded for a client with this principal.
+/// Handles a request that another broker forwarded for a client with this identity.
 pub(crate) fn handle_forwarded(
     broker: &Arc<Broker>,
-    principal: Principal,
+    identity: Identity,
     request: &ClientRequest,
     failure_slot: &FailureSlot,
 ) -> Result<Handled, RequestError> {
@@ -147,9 +148,10 @@ pub(crate) fn handle_forwarded(
     broker.metrics.api(header.api_key).received(body.len());
     let origin =
         Origin::Forwarded { listener: request.listener.as_str().into(), client: request.client };
-    let quotas = throttling::quotas_of(broker, &header, &principal, &QuotaCache::default());
+    let quotas =
+        throttling::quotas_of(broker, &header, &identity.principal, &QuotaCache::default());
     let bytes = request.frame.len();
-    let mut context = RequestContext::new(header, bytes, origin, principal, Instant::now());
+    let mut context = RequestContext::new(header, bytes, origin, identity, Instant::now());
     context.quotas = quotas;
     context.failure_slot = Some(Arc::clone(failure_slot));
     handle(broker, context, body)
@@ -262,6 +264,7 @@ fn access_rule_for(api_key: ApiKey) -> AccessRule {
         | ApiKey::DescribeTopicPartitions
         | ApiKey::ShareGroupDescribe
         | ApiKey::StreamsGroupDescribe
+        | ApiKey::StreamsGroupHeartbeat
         | ApiKey::DescribeShareGroupOffsets
         | ApiKey::ConsumerGroupHeartbeat
         | ApiKey::ShareGroupHeartbeat
@@ -342,6 +345,7 @@ fn handler_for(api_key: ApiKey) -> Handler {
         ApiKey::DescribeShareGroupOffsets => share_group_offsets::describe,
         ApiKey::AlterShareGroupOffsets => share_group_offsets::alter,
         ApiKey::DeleteShareGroupOffsets => share_group_offsets::delete,
+        ApiKey::StreamsGroupHeartbeat => streams_heartbeat::handle,
         ApiKey::StreamsGroupDescribe => streams_group_describe::handle,
     }
 }

@@ -236,7 +236,7 @@ fn peer_request(broker: &Broker, context: &RequestContext, frame: Bytes) -> Requ
     };
     match context.principal.is_anonymous() && !broker.has_authorizer() {
         true => Request::Forward(request),
-        false => Request::ForwardAs { principal: context.principal.clone(), request },
+        false => Request::ForwardAs { identity: context.identity(), request },
     }
 }
 

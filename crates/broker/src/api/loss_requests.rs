@@ -39,6 +39,8 @@ async fn execute(
     let request = Some(&encoded[..]).filter(|it| it.len() < REQUEST_BYTES_MAX).and_then(decode);
     match request {
         Some(LossRequest::List) => Ok(encode(&list(&broker, &context, AclOperation::Describe)?)),
+        // It has only the entries whose group and topic the user may describe.
+        Some(LossRequest::OfGroup(group)) => Ok(encode(&broker.group_losses(&context, &group))),
         Some(LossRequest::Acknowledge(ids)) => {
             Ok(encode(&acknowledge(&broker, &context, ids).await?))
         }
@@ -74,13 +76,13 @@ async fn acknowledge(
     let named = ids.iter().map(find).collect::<Result<Vec<_>, _>>()?;
     let result = broker.losses.commit(Request::AcknowledgeLosses(ids.clone())).await;
     let code = result.as_ref().map_or_else(|(code, _)| *code, |()| ErrorCode::None);
-    let (principal, address) = (&context.principal, context.client_address().ip());
+    let (user, address) = (&context.identity(), context.client_address().ip());
     for (id, loss) in ids.iter().zip(&named) {
         let (kind, detail) = (&loss.kind, describe(loss));
         let change = format!("acknowledge the loss {id} ({kind}): {detail}");
-        broker.audit.change(principal, address, "DescribeCluster", &change, Some(code));
+        broker.audit.change(user, address, "DescribeCluster", &change, Some(code));
         if result.is_ok() {
-            info!(principal = principal.as_str(), kind, detail, "a loss was acknowledged");
+            info!(principal = user.principal.as_str(), kind, detail, "a loss was acknowledged");
         }
     }
     result.map(|()| named)
@@ -123,9 +125,9 @@ fn report(
 ) -> Result<Option<String>, Rejection> {
     if matches!(outcome, Ok(GiveUpOutcome::Emptied) | Err(_)) {
         let code = outcome.as_ref().map_or_else(|(code, _)| *code, |_| ErrorCode::None);
-        let (principal, address) = (&context.principal, context.client_address().ip());
+        let (user, address) = (&context.identity(), context.client_address().ip());
         let change = format!("give up the missing remote log of {name}");
-        broker.audit.change(principal, address, "DescribeCluster", &change, Some(code));
+        broker.audit.change(user, address, "DescribeCluster", &change, Some(code));
     }
     Ok(match outcome? {
         GiveUpOutcome::NotNeeded => None,

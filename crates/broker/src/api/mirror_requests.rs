@@ -99,7 +99,7 @@ fn audit(
         Err((code, _)) => Some(*code),
     };
     let address = context.client_address().ip();
-    broker.audit.change(&context.principal, address, "DescribeCluster", &description, code);
+    broker.audit.change(&context.identity(), address, "DescribeCluster", &description, code);
 }
 
 fn describe(

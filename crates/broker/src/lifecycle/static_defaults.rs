@@ -22,7 +22,7 @@ use tidelog_base::lock;
 use tidelog_metadata::image::BrokerRegistration;
 use tidelog_peers::{ClientRequest, Peers, Request, Response};
 use tidelog_protocol::ApiKey;
-use tidelog_types::{BrokerId, Principal, Uuid};
+use tidelog_types::{BrokerId, Identity, Principal, Uuid};
 
 use crate::config::{NodeSettings, topic_defaults::broker_keys};
 
@@ -56,7 +56,8 @@ impl StaticDefaults {
 }
 
 async fn query(peers: &Peers, broker: BrokerId) -> Option<NodeSettings> {
-    let request = Request::Console { principal: Principal::operator(), request: encode(broker)? };
+    let identity = Identity::without_groups(Principal::operator());
+    let request = Request::Console { identity, request: encode(broker)? };
     let response = peers.send(broker, request, Instant::now() + RESPONSE_TIMEOUT).await;
     let Ok(Response::Forwarded { mut frame, .. }) = response else { return None };
     ResponseHeader::decode(&mut frame, DescribeConfigsResponse::header_version(VERSION)).ok()?;

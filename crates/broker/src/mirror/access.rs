@@ -15,8 +15,15 @@ impl Mirrors {
         source: &SourceAccess,
         differences: &mut Differences,
     ) -> Result<(), Rejection> {
-        let changes = plan_access(&self.node.image.load(), name, source, differences);
-        for changes in changes.chunks(PLAN_ITEMS_MAX) {
+        let image = self.node.image.load_full();
+        let mut changes = plan_access(&image, name, source, differences);
+        // If the controller refuses the group ACLs, the users' rights must still be taken away.
+        let may_be_refused =
+            !image.acls().has_active_groups() && changes.iter().any(MetadataRecord::adds_group_acl);
+        let goes_first =
+            |it: &mut MetadataRecord| may_be_refused && !grants(it) && !it.adds_group_acl();
+        let first = Vec::from_iter(changes.extract_if(.., goes_first));
+        for changes in first.chunks(PLAN_ITEMS_MAX).chain(changes.chunks(PLAN_ITEMS_MAX)) {
             let (name, changes) = (name.to_owned(), changes.to_vec());
             self.commit(move |controller| controller.copy_access(&name, changes)).await?;
         }
@@ -55,6 +62,12 @@ pub(super) fn plan_access(
         !is_left_out
     });
     changes
+}
+
+/// Returns whether the source has a Deny for a group that doesn't apply in this cluster.
+pub(super) fn lacks_group_deny(image: &MetadataImage, source: &SourceAccess) -> bool {
+    let mut denials = source.acls.iter().filter(|acl| acl.permission == AclPermission::Deny);
+    denials.any(|acl| acl.principal.is_group() && !image.acls().is_active(acl))
 }
 
 /// Returns whether a change is of the kind that locks a moved application out of the source.
@@ -105,9 +118,12 @@ fn changes(image: &MetadataImage, mirror: &str, source: &SourceAccess) -> Vec<Me
         }
     }));
     // The changes that take rights away come first, because the rest may be a later plan.
-    changes.sort_by_key(|change| {
-        matches!(change, MetadataRecord::Acl { acl, is_present }
-            if *is_present == (acl.permission == AclPermission::Allow))
-    });
+    changes.sort_by_key(grants);
     changes
+}
+
+/// Returns whether a change adds an Allow or deletes a Deny.
+fn grants(change: &MetadataRecord) -> bool {
+    matches!(change, MetadataRecord::Acl { acl, is_present }
+        if *is_present == (acl.permission == AclPermission::Allow))
 }

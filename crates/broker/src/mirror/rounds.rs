@@ -23,6 +23,7 @@ use tracing::{info, warn};
 
 use super::{
     KnownGroups, Mirrors, RunningMirror, Source, SourceError,
+    access::lacks_group_deny,
     differences::Differences,
     group_comparison::{Comparison, compare, deleted_offsets},
     group_offsets::OffsetChange,
@@ -192,9 +193,15 @@ impl Rounds<'_> {
         select(&mut listing, image, name, &selection);
         // The ACLs come first, so that they protect the new topics from the start.
         if mirror.copies_acls {
-            let copied = mirrors.copy_access(name, &source.access().await?, differences).await;
-            let text = copied.err().map(|(_, text)| format!("cannot copy ACLs or quotas: {text}"));
-            problems.extend(text.map(|text| problem(MirrorProblemKind::Failing, None, text)));
+            let access = source.access().await?;
+            if let Err((_, cause)) = mirrors.copy_access(name, &access, differences).await {
+                let mut text = format!("cannot copy ACLs or quotas: {cause}");
+                if lacks_group_deny(image, &access) {
+                    listing.topics.retain(|topic, _| mirrored_by(image, name, topic).is_some());
+                    text += " A group's Deny is missing here, so no new topic is copied.";
+                }
+                problems.push(problem(MirrorProblemKind::Failing, None, text));
+            }
         }
         let (configs, found) = mirrors.copy_topics(source, (name, mirror), &listing).await?;
         problems.extend(found);

@@ -7,7 +7,9 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use tidelog_types::{Clock, ErrorCode, Principal};
+use arc_swap::ArcSwap;
+use tidelog_metadata::MetadataImage;
+use tidelog_types::{Clock, ErrorCode, Groups, Identity, Principal};
 
 use super::recent_events::RecentEvents;
 
@@ -34,6 +36,7 @@ pub trait AuditSink: Send + Sync {
 pub(crate) struct AuditLog {
     output: Option<AuditOutput>,
     clock: Arc<dyn Clock>,
+    image: Arc<ArcSwap<MetadataImage>>,
 }
 
 struct AuditOutput {
@@ -42,9 +45,13 @@ struct AuditOutput {
 }
 
 impl AuditLog {
-    pub fn new(sink: Option<Arc<dyn AuditSink>>, clock: Arc<dyn Clock>) -> AuditLog {
+    pub fn new(
+        sink: Option<Arc<dyn AuditSink>>,
+        clock: Arc<dyn Clock>,
+        image: Arc<ArcSwap<MetadataImage>>,
+    ) -> AuditLog {
         let output = sink.map(|sink| AuditOutput { sink, failed_logins: RecentEvents::new() });
-        AuditLog { output, clock }
+        AuditLog { output, clock, image }
     }
 
     pub fn is_enabled(&self) -> bool {
@@ -54,7 +61,7 @@ impl AuditLog {
     /// Records a requested change. `result` is `None` if the request ended without a response.
     pub fn change(
         &self,
-        principal: &Principal,
+        Identity { principal, groups }: &Identity,
         address: IpAddr,
         api: &str,
         description: &str,
@@ -74,7 +81,7 @@ impl AuditLog {
             ("change", description),
             ("result", &result),
         ];
-        self.write(stream, "change", address, &fields);
+        self.write(stream, "change", address, groups, &fields);
     }
 
     /// Records a failed login, once a minute for equal ones. `reason` must not contain a secret.
@@ -94,7 +101,7 @@ impl AuditLog {
             ("reason", reason),
         ];
         if output.failed_logins.record((address.ip(), fields), self.clock.elapsed(), || ((), 0)) {
-            self.write(AuditStream::Refusals, "login_failed", address.ip(), &fields);
+            self.write(AuditStream::Refusals, "login_failed", address.ip(), &Groups::NONE, &fields);
         }
     }
 
@@ -103,18 +110,31 @@ impl AuditLog {
         stream: AuditStream,
         event: &str,
         address: IpAddr,
+        groups: &Groups,
         fields: &[(&str, &str)],
     ) {
         let Some(output) = &self.output else { return };
         let now = UNIX_EPOCH + Duration::from_millis(self.clock.wall_ms().try_into().unwrap_or(0));
         let (time, address) = (humantime::format_rfc3339_millis(now), address.to_canonical());
         let mut line = format!(r#"{{"time":"{time}","event":"{event}","address":"{address}""#);
-        for (key, value) in fields {
+        let groups = self.describe_groups(groups);
+        let groups = groups.as_deref().map(|text| ("groups", text));
+        for (key, value) in fields.iter().chain(&groups) {
             line.extend([",\"", key, "\":"]);
             push_json_string(&mut line, value);
         }
         line.push_str("}\n");
         output.sink.append(stream, &line);
+    }
+
+    /// Lists only the groups that ACLs name, because a token may have hundreds of others.
+    fn describe_groups(&self, groups: &Groups) -> Option<String> {
+        let image = self.image.load();
+        if groups.is_unknown() {
+            return image.acls().has_active_groups().then(|| "unknown".to_owned());
+        }
+        let named = groups.principals().iter().filter(|group| image.acls().names(group));
+        Some(Vec::from_iter(named.map(Principal::as_str)).join(",")).filter(|it| !it.is_empty())
     }
 }
 
@@ -161,7 +181,8 @@ mod tests {
     #[test]
     fn equal_failed_logins_make_one_line_of_printable_ascii() {
         let lines = Arc::new(Mutex::new(String::new()));
-        let audit = AuditLog::new(Some(Arc::clone(&lines) as _), Arc::new(StoppedClock));
+        let audit =
+            AuditLog::new(Some(Arc::clone(&lines) as _), Arc::new(StoppedClock), Arc::default());
         for port in [1, 2] {
             let address = ([10, 0, 0, 7], port).into();
             audit.login_failed("L", address, "PLAIN", Some("\"\\\n\u{202e}😀"), "wrong password");

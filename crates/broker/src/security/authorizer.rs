@@ -1,8 +1,12 @@
 //! Applies the image's ACLs to requests, and counts, remembers and audits refusals.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::IpAddr,
+    sync::{Arc, Mutex},
+};
 
 use arc_swap::ArcSwap;
+use tidelog_base::lock;
 use tidelog_metadata::{
     MetadataImage,
     image::acls::{AuthorizerConfig, Requester},
@@ -11,12 +15,13 @@ use tidelog_protocol::authorizer_tagged_fields::{
     AnonymousClient, AuthorizerQuery, AuthorizerReport, Decision, Question, RefusedRequest,
 };
 use tidelog_types::{
-    BrokerId, Clock, Principal,
+    BrokerId, Clock, Groups, Principal,
     acl::{Acl, AclOperation, Resource, ResourceType, Rule, WILDCARD},
 };
 
 use super::{
     audit_log::{AuditLog, AuditStream},
+    grant_cache::GrantCache,
     recent_events::RecentEvents,
 };
 use crate::{
@@ -50,6 +55,7 @@ pub(crate) struct Authorizer {
 #[derive(Debug, Clone, Copy, Hash)]
 pub(crate) struct Action<'a> {
     pub principal: &'a Principal,
+    pub groups: &'a Groups,
     pub address: IpAddr,
     pub operation: AclOperation,
     pub resource_type: ResourceType,
@@ -105,11 +111,14 @@ impl Authorizer {
         is_observing
     }
 
-    /// Returns the check of the rights with which dead letters are written.
+    /// Returns the check of the rights with which dead letters are written. That happens without
+    /// their owner's token, so its groups are unknown.
     pub fn for_dead_letters(self: Arc<Self>) -> TopicAuthorizer {
         Box::new(move |principal, address, operation, topic| {
             let (resource_type, resource_name) = (ResourceType::Topic, Some(topic));
-            let action = Action { principal, address, operation, resource_type, resource_name };
+            let groups = &Groups::UNKNOWN;
+            let action =
+                Action { principal, groups, address, operation, resource_type, resource_name };
             self.authorize(
                 action,
                 RequestSource { api: "DeadLetters", listener: "", client_id: "" },
@@ -128,6 +137,18 @@ impl Authorizer {
         self.decide(&self.image.load(), action).allows()
     }
 
+    /// As [`Authorizer::is_granted`], with the cache of the action's connection. Returns false for
+    /// resources other than topics.
+    pub fn is_granted_cached(&self, action: Action<'_>, cache: &Mutex<GrantCache>) -> bool {
+        let (ResourceType::Topic, Some(topic)) = (action.resource_type, action.resource_name)
+        else {
+            return false;
+        };
+        let (image, mut cache) = (self.image.load(), lock(cache));
+        cache.validate(image.index(), action.groups);
+        cache.is_granted(action.operation, topic, || self.decide(&image, action).allows())
+    }
+
     /// Remembers a client that has not logged in, whether or not its request is allowed.
     pub fn record_anonymous(&self, address: IpAddr, source: RequestSource<'_>) {
         let RequestSource { listener, client_id, .. } = source;
@@ -142,9 +163,14 @@ impl Authorizer {
     /// applies now, so a refusal whose cause is fixed appears as allowed.
     pub fn report(&self, query: AuthorizerQuery) -> AuthorizerReport {
         let (image, now) = (self.image.load_full(), self.clock.elapsed());
-        let explain = |question: Question| {
+        let explain = |mut question: Question| {
+            // Without group ACLs, unknown groups are no cause that an operator should look into.
+            if question.groups.is_unknown() && !image.acls().has_active_groups() {
+                question.groups = Groups::NONE;
+            }
             let action = Action {
                 principal: &question.principal,
+                groups: &question.groups,
                 address: question.address,
                 operation: question.operation,
                 resource_type: question.resource_type,
@@ -168,8 +194,8 @@ impl Authorizer {
     }
 
     fn decide<'a>(&self, image: &'a MetadataImage, action: Action<'_>) -> Rule<&'a Acl> {
-        let Action { principal, address, operation, resource_type, resource_name } = action;
-        let (acls, requester) = (image.acls(), Requester::new(principal, address));
+        let Action { principal, groups, address, operation, resource_type, resource_name } = action;
+        let (acls, requester) = (image.acls(), Requester::new(principal, groups, address));
         match resource_name.map(|name| Resource { resource_type, name }) {
             Some(resource) => acls.decide(&self.config, &requester, operation, resource),
             None => acls.decide_any(&self.config, &requester, operation, resource_type),
@@ -194,11 +220,15 @@ impl Authorizer {
             false => (&self.metrics.authorizer.observed, "would_refuse"),
         };
         counter.inc();
-        let Action { principal, address, operation, resource_type, resource_name } = action;
+        let Action { principal, groups, address, operation, resource_type, resource_name } = action;
         let create = || {
-            let text_bytes = principal.as_str().len() + resource_name.map_or(0, str::len);
+            let principals = groups.principals().iter().chain([principal]);
+            let text_bytes = principals.map(|it| it.as_str().len()).sum::<usize>()
+                + resource_name.map_or(0, str::len);
             let (principal, resource_name) = (principal.clone(), resource_name.map(str::to_owned));
-            let question = Question { principal, address, operation, resource_type, resource_name };
+            let groups = groups.clone();
+            let question =
+                Question { principal, groups, address, operation, resource_type, resource_name };
             (Refusal { question, api: source.api, was_enforced }, text_bytes)
         };
         if !self.refusals.record((action, was_enforced), self.clock.elapsed(), create) {
@@ -218,6 +248,6 @@ impl Authorizer {
             ("resource", resource_name.unwrap_or(WILDCARD)),
             ("rule", &rule),
         ];
-        self.audit.write(AuditStream::Refusals, event, address, &fields);
+        self.audit.write(AuditStream::Refusals, event, address, groups, &fields);
     }
 }

@@ -7,7 +7,7 @@ use std::{mem, time::Duration};
 use tidelog_metadata::image::scram::ScramImage;
 use tidelog_protocol::ApiKey;
 use tidelog_security::sasl::{LoginError, Mechanism, SaslServer, SaslServerConfig};
-use tidelog_types::{ErrorCode, Principal, scram_credential::ScramMechanism};
+use tidelog_types::{ErrorCode, Identity, Principal, scram_credential::ScramMechanism};
 
 /// A connection's current session, and the login that it has in progress. It has both during a
 /// re-authentication (KIP-368).
@@ -20,7 +20,7 @@ pub(crate) struct ConnectionLogin {
 /// A completed login.
 #[derive(Debug)]
 pub(super) struct Session {
-    pub principal: Principal,
+    pub identity: Identity,
     pub mechanism: Mechanism,
     /// The stored credential that verified the password. The session ends when it is deleted.
     pub credential: Option<ScramMechanism>,
@@ -46,21 +46,21 @@ pub(super) enum Refusal {
 }
 
 impl ConnectionLogin {
-    /// Returns the principal under which a request of this API is handled.
+    /// Returns the identity under which a request of this API is handled.
     pub(super) fn admit(
         &self,
         api_key: ApiKey,
         now: Duration,
         credentials: &ScramImage,
-    ) -> Result<Principal, Refusal> {
+    ) -> Result<Identity, Refusal> {
         match (&self.exchange, &self.session, api_key) {
             (Exchange::None, None, ApiKey::ApiVersions)
             | (Exchange::None, _, ApiKey::SaslHandshake)
             | (Exchange::AwaitsMessage(..), _, ApiKey::SaslAuthenticate) => {
-                Ok(Principal::anonymous())
+                Ok(Identity::without_groups(Principal::anonymous()))
             }
             (Exchange::None, Some(session), _) => {
-                session.check(now, credentials).map(|()| session.principal.clone())
+                session.check(now, credentials).map(|()| session.identity.clone())
             }
             _ => Err(Refusal::NotLoggedIn),
         }
@@ -106,7 +106,8 @@ impl ConnectionLogin {
     }
 
     pub(super) fn complete(&mut self, session: Session) -> Result<(), LoginError> {
-        if self.session.as_ref().is_some_and(|earlier| earlier.principal != session.principal) {
+        let user = &session.identity.principal;
+        if self.session.as_ref().is_some_and(|earlier| earlier.identity.principal != *user) {
             return Err(LoginError::rejected("a re-authentication can't change the user"));
         }
         *self = ConnectionLogin { session: Some(session), exchange: Exchange::None };
@@ -119,7 +120,8 @@ impl Session {
         if self.expiry.is_some_and(|expiry| now >= expiry) {
             return Err(Refusal::SessionExpired);
         }
-        let is_deleted = |stored| credentials.credential(self.principal.name(), stored).is_none();
+        let user = self.identity.principal.name();
+        let is_deleted = |stored| credentials.credential(user, stored).is_none();
         if self.credential.is_some_and(is_deleted) { Err(Refusal::UserDeleted) } else { Ok(()) }
     }
 }

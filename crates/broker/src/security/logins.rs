@@ -1,4 +1,4 @@
-//! Gives each request its principal, and runs the logins of SASL listeners and the admin port.
+//! Gives each request its identity, and runs the logins of SASL listeners and the admin port.
 //!
 //! Most clients treat a rejected login as final. So if this node can't be sure that the credentials
 //! are wrong, the login is *unavailable*: the connection closes without a response.
@@ -19,7 +19,7 @@ use tidelog_security::sasl::{
     SaslConfigError, SaslServer, SaslServerConfig, Step,
 };
 use tidelog_types::{
-    ErrorCode, Principal, Secret,
+    ErrorCode, Identity, Principal, Secret,
     scram_credential::{ScramCredential, ScramMechanism},
 };
 use tokio::time::sleep;
@@ -107,10 +107,10 @@ pub(crate) struct LoginResponse {
 pub struct AdminLogin(Session);
 
 impl AdminLogin {
-    /// Returns the user's principal.
+    /// Returns the user's principal and groups.
     #[must_use]
-    pub fn principal(&self) -> &Principal {
-        &self.0.principal
+    pub fn identity(&self) -> &Identity {
+        &self.0.identity
     }
 }
 
@@ -152,22 +152,31 @@ impl Logins {
         self.listeners.configs.iter().find(|(name, _)| name == listener).map(|(_, config)| config)
     }
 
-    /// Returns the principal of a request, or `None` if the connection must be closed instead.
+    /// Returns the identity of a request, or `None` if the connection must be closed instead.
     pub fn admit(
         &self,
         info: &ConnectionInfo,
         login: &Mutex<ConnectionLogin>,
         api_key: ApiKey,
-    ) -> Option<Principal> {
-        match &info.transport {
-            Transport::Console(principal) => return Some(principal.clone()),
-            _ if self.config(&info.listener).is_some() => {}
-            Transport::Operator => return Some(Principal::operator()),
-            Transport::Tls { certificate: Some(principal) } => return Some(principal.clone()),
-            Transport::Tls { certificate: None } | Transport::Plaintext => {
-                return Some(Principal::anonymous());
+    ) -> Option<Identity> {
+        let principal = match &info.transport {
+            Transport::Console(identity) => return Some(identity.clone()),
+            _ if self.config(&info.listener).is_some() => {
+                return self.admit_session(info, login, api_key);
             }
-        }
+            Transport::Operator => Principal::operator(),
+            Transport::Tls { certificate: Some(principal) } => principal.clone(),
+            Transport::Tls { certificate: None } | Transport::Plaintext => Principal::anonymous(),
+        };
+        Some(Identity::without_groups(principal))
+    }
+
+    fn admit_session(
+        &self,
+        info: &ConnectionInfo,
+        login: &Mutex<ConnectionLogin>,
+        api_key: ApiKey,
+    ) -> Option<Identity> {
         let (now, image) = (self.node.clock.elapsed(), self.node.image.load());
         let admitted = lock(login).admit(api_key, now, image.scram());
         admitted.inspect_err(|refusal| self.report_refusal(info, api_key, *refusal)).ok()
@@ -223,7 +232,7 @@ impl Logins {
             Ok(Step::Complete(user, message)) => {
                 let session_lifetime = self.session_lifetime(config, mechanism, &user);
                 let session = Session {
-                    principal: Principal::user(&user.user),
+                    identity: user.identity(),
                     mechanism,
                     credential: user.credential,
                     expiry: session_lifetime.map(|it| it.saturating_add(self.node.clock.elapsed())),
@@ -308,7 +317,7 @@ impl Logins {
         let login = self.conclude(&attempt, outcome).await?;
         let now = self.node.clock.elapsed();
         Ok(AdminLogin(Session {
-            principal: Principal::user(&login.user),
+            identity: login.identity(),
             mechanism,
             credential: login.credential,
             expiry: self.token_lifetime(&login).map(|left| left.saturating_add(now)),

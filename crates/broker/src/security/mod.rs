@@ -3,6 +3,7 @@
 pub(crate) mod audit_log;
 pub(crate) mod authorizer;
 pub(crate) mod connection_login;
+pub(crate) mod grant_cache;
 mod login_threads;
 pub(crate) mod logins;
 pub(crate) mod quotas;

@@ -24,7 +24,7 @@ use tidelog_protocol::{
     node_report_tagged_field::NodeReport,
 };
 use tidelog_types::{
-    ErrorCode, Principal,
+    ErrorCode, Identity, Principal,
     acl::{Acl, AclOperation, AclPermission, PatternType, ResourceType},
     acl_filter::{AclFilter, PatternFilter},
 };
@@ -155,7 +155,8 @@ fn a_restarted_broker_has_its_acls_and_its_mode_before_its_first_decision() {
     let settings = [AUTHORIZER, ("authorizer.mode", "observe"), ("super.users", "User:ANONYMOUS")];
     let test = BrokerTest::with(&settings);
     let may_describe = |test: &BrokerTest, user| {
-        test.broker.may_describe_cluster(&Principal::user(user), [127, 0, 0, 1].into())
+        let user = Identity::without_groups(Principal::user(user));
+        test.broker.may_describe_cluster(&user, [127, 0, 0, 1].into())
     };
     let acl = allow("ann", AclOperation::Alter, "kafka-cluster");
     assert_eq!(test.create_acls(&[Acl { resource_type: ResourceType::Cluster, ..acl }]), [0]);

@@ -56,7 +56,7 @@ fn the_admin_port_admits_only_users_whom_a_listener_admits() {
         let client = ([127, 0, 0, 1], 1).into();
         let (password, listeners) = (Secret::new(password), ["SASL_PLAINTEXT", "PLAINTEXT"]);
         let login = test.broker.authenticate_password("alice", password, client, &listeners);
-        RUNTIME.block_on(login).map(|login| login.principal().clone())
+        RUNTIME.block_on(login).map(|login| login.identity().principal.clone())
     };
     let test = BrokerTest::with(&[ALICE, ("listeners", "SASL_PLAINTEXT://:9092")]);
     assert_eq!(log_in(&test, "a"), Ok(Principal::user("alice")));

@@ -18,6 +18,7 @@ use tidelog_protocol::{
     },
 };
 use tidelog_types::{
+    Groups,
     acl::{AclOperation, Resource, ResourceType, Rule},
     acl_filter::AclFilter,
 };
@@ -51,7 +52,8 @@ pub(super) async fn why(args: &WhyArgs) -> Result<(), Failure> {
             it.resource_type == question.resource_type
                 && question.resource_name.as_deref() == Some(it.name)
         };
-        (principals.is_empty() || principals.contains(&question.principal))
+        let mut own = question.groups.principals().iter().chain([&question.principal]);
+        (principals.is_empty() || own.any(|it| principals.contains(it)))
             && (resources.is_empty() || resources.iter().any(is_it))
     });
     match args.output {
@@ -72,13 +74,18 @@ async fn decide(args: &WhyArgs, operation: AclOperation) -> Result<(), Failure> 
     }
     let resources = args.selection.resources();
     resources.iter().try_for_each(|it| manage::check_applies(operation, it.resource_type))?;
+    let groups = match args.unknown_groups {
+        true => Groups::UNKNOWN,
+        false => Groups::named(&args.member_of).map_err(|text| Failure::new(Exit::Usage, text))?,
+    };
     let cluster = connect(&args.brokers).await?;
     let (mut decisions, mut observing) = (Vec::new(), None);
     for principal in args.selection.all_principals() {
         for Resource { resource_type, name } in resources.iter().copied() {
-            let (principal, address) = (principal.clone(), args.host);
+            let (principal, groups, address) = (principal.clone(), groups.clone(), args.host);
             let resource_name = Some(name.to_owned());
-            let question = Question { principal, address, operation, resource_type, resource_name };
+            let question =
+                Question { principal, groups, address, operation, resource_type, resource_name };
             let request = to_request(&AuthorizerQuery::Explain(question));
             let report = to_report(&cluster.send(&request, ACLS_VERSION).await?)?;
             observing = report.is_observing.then_some(report.broker_id.0);
@@ -213,10 +220,19 @@ fn note_observing(brokers: &[i32]) {
 }
 
 fn verdict(Decision { question, rule, .. }: &Decision) -> String {
-    let Question { principal, address, operation, .. } = question;
+    let Question { address, operation, .. } = question;
+    let principal = client_text(question);
     let may = if rule.allows() { "may" } else { "may not" };
     let request = format!("{principal} at {address} {may} {operation} {}", resource_text(question));
     format!("{}\n  rule: {}\n", printable(&request), printable(&rule_text(rule)))
+}
+
+fn client_text(Question { principal, groups, .. }: &Question) -> String {
+    match groups.names() {
+        None => format!("{principal} (unknown groups)"),
+        Some(names) if names.is_empty() => principal.to_string(),
+        Some(names) => format!("{principal} (in {})", shorten(names.join(", "))),
+    }
 }
 
 fn resource_text(question: &Question) -> String {
@@ -244,7 +260,7 @@ fn refusals_text(refusals: &[Decision], brokers: &BrokerArgs) -> String {
         let prefix = if rule.allows() { "now allowed: " } else { "" };
         vec![
             show_age(age_of(decision)),
-            question.principal.to_string(),
+            client_text(question),
             question.address.to_string(),
             refused.as_ref().map(|refused| refused.api.clone()).unwrap_or_default(),
             question.operation.to_string(),
@@ -271,6 +287,11 @@ fn commands_text(decisions: &[Decision], brokers: &BrokerArgs) -> String {
     if refused().any(is_first_step) {
         text += "\nA client needs Describe first, and then Read or Write. `tidelog acl add` with \
                  --producer or --consumer grants all that it needs.\n";
+    }
+    if refused().any(|it| it.groups.is_unknown()) {
+        text += "\nWith unknown groups, every group's Deny applies, and no group's Allow. The \
+                 groups are unknown if the token lacks their claim, if the listener lacks \
+                 sasl.oauthbearer.groups.claim.name, and for dead letters.\n";
     }
     if refused().any(|it| it.principal.is_anonymous()) {
         text += "\nUser:ANONYMOUS is every client without a login. Give those clients a user.\n";
@@ -304,6 +325,7 @@ fn to_json(decisions: &[Decision], brokers: &BrokerArgs) -> Value {
         let Decision { question, rule, refused } = decision;
         json!({
             "principal": question.principal.as_str(),
+            "groups": question.groups.names(),
             "host": question.address.to_string(),
             "operation": question.operation.name(),
             "resource_type": question.resource_type.name(),

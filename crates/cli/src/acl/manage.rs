@@ -12,6 +12,7 @@ use tidelog_protocol::acl_messages;
 use tidelog_types::{
     acl::{Acl, AclOperation, AclPermission, PatternType, Resource, ResourceType, WILDCARD},
     acl_filter::{AclFilter, PatternFilter},
+    principal::GROUP,
 };
 
 use super::{AclArgs, AddArgs, DeleteArgs, ListArgs, Selection};
@@ -44,6 +45,12 @@ pub(super) async fn add(args: &AddArgs) -> Result<(), Failure> {
     }
     if !added.is_empty() {
         output::text(&format!("added {}:\n{}", count(added.len() as u64, "ACL"), table(&added)))?;
+    }
+    if added.iter().any(|acl| acl.principal.is_group() && acl.permission == AclPermission::Deny) {
+        output::note(
+            "a group's Deny also stops dead letters and every token without the groups claim. It \
+             doesn't stop users with a password or a certificate, who have no groups",
+        );
     }
     outcome
 }
@@ -97,6 +104,10 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
 impl AclArgs {
     fn to_acls(&self) -> Result<Vec<Acl>, Failure> {
         self.check_operations()?;
+        if self.selection.principals.iter().any(|it| it.is_group() && it.name() == WILDCARD) {
+            let failure = Failure::new(Exit::Usage, "Group:* is not a wildcard");
+            return Err(failure.tip("name each group, or use --user '*' for all users"));
+        }
         let hosts = if self.hosts.is_empty() { &[WILDCARD.to_owned()][..] } else { &self.hosts };
         let mut acls = BTreeSet::new();
         for principal in self.selection.all_principals() {
@@ -187,6 +198,10 @@ impl Selection {
         let is_doubtful = |name: &&String| *name != WILDCARD && name.contains(['*', ',']);
         if let Some(name) = self.topics.iter().find(is_doubtful) {
             return Err(Failure::new(Exit::Usage, format!("no topic can be named {name}")).tip(TIP));
+        }
+        for name in self.users.iter().filter(|name| name.starts_with(GROUP)) {
+            let name = printable(name);
+            output::note(&format!("warning: --user {name} is a user; a group needs --principal"));
         }
         // A certificate's subject has commas.
         let users = self.users.iter().filter(|name| !name.contains('='));
@@ -279,6 +294,7 @@ mod tests {
             ("--producer -t t", "--user"),
             ("-u a --operation read", "--topic"),
             ("-u a -t t", "--operation"),
+            ("--principal Group:* --producer -t t", "not a wildcard"),
             ("-u a --consumer -t t", "--group"),
             ("-u a --producer -t t -g g", "no operation on a Group"),
             ("-u a --operation write -g g", "expected one of Read, Delete"),

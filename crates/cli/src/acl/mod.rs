@@ -11,6 +11,7 @@ use tidelog_admin::command_error::Failure;
 use tidelog_types::{
     Principal,
     acl::{AclHost, AclOperation, Network, Resource, WILDCARD},
+    principal::GROUP,
 };
 
 use crate::common_args::{BrokerArgs, Output};
@@ -19,6 +20,7 @@ const ADD_EXAMPLES: &str = "\
 Examples:
   tidelog acl add --user shop --producer --topic orders
   tidelog acl add --user billing --consumer --topic orders --group billing
+  tidelog acl add --principal Group:payments --producer --topic payments. --prefix
   tidelog acl add --user ops --operation all --topic logs. --prefix
   tidelog acl add --user '*' --deny --operation delete --topic orders";
 
@@ -36,7 +38,8 @@ With --operation, the exit code is 1 if the ACLs don't allow it.
 Examples:
   tidelog acl why                      the recent refusals of all brokers
   tidelog acl why --user shop          only those of one user
-  tidelog acl why --user shop --operation write --topic orders";
+  tidelog acl why --user shop --operation write --topic orders
+  tidelog acl why --user ann --member-of payments --operation write --topic payments.in";
 
 /// The subcommands of `tidelog acl`.
 #[derive(Debug, Subcommand)]
@@ -64,7 +67,7 @@ pub struct Selection {
     #[arg(long = "user", short, value_name = "NAME", groups = ["who", "any"])]
     #[arg(value_parser = parse_user)]
     pub users: Vec<String>,
-    /// A principal with its type, such as User:alice
+    /// A principal with its type, such as User:alice, or Group:payments for a group in tokens
     #[arg(long = "principal", value_name = "TYPE:NAME", value_parser = parse_principal)]
     #[arg(groups = ["who", "any"])]
     pub principals: Vec<Principal>,
@@ -175,6 +178,12 @@ pub struct WhyArgs {
     /// The client's IP address, for --operation
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1", requires = "operation")]
     pub host: IpAddr,
+    /// A group that the user's token names, for --operation; can be repeated
+    #[arg(long, value_name = "NAME", requires = "operation", value_parser = parse_group)]
+    pub member_of: Vec<String>,
+    /// Decide as for a token without the groups claim, or for dead letters
+    #[arg(long, requires = "operation", conflicts_with = "member_of")]
+    pub unknown_groups: bool,
     /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
@@ -225,6 +234,13 @@ impl Selection {
 fn parse_user(text: &str) -> Result<String, &'static str> {
     match text.starts_with("User:") {
         true => Err("expected the name without User:, or use --principal"),
+        false => Ok(text.to_owned()),
+    }
+}
+
+fn parse_group(text: &str) -> Result<String, &'static str> {
+    match text.starts_with(GROUP) {
+        true => Err("expected the name without Group:"),
         false => Ok(text.to_owned()),
     }
 }

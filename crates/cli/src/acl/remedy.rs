@@ -19,7 +19,10 @@ pub(super) fn commands(decision: &Decision, brokers: &BrokerArgs) -> Vec<String>
         operation,
         AclOperation::Alter | AclOperation::AlterConfigs | AclOperation::ClusterAction
     );
-    if decision.rule.allows() || (principal.is_anonymous() && is_admin_right) {
+    if decision.rule.allows()
+        || is_denied_for_unknown_groups(decision)
+        || (principal.is_anonymous() && is_admin_right)
+    {
         return commands;
     }
     if let Rule::Acl(deny) = &decision.rule
@@ -42,6 +45,13 @@ pub(super) fn commands(decision: &Decision, brokers: &BrokerArgs) -> Vec<String>
     }
     let connection = connection_flags(brokers);
     commands.iter().map(|command| format!("tidelog acl {command}{connection}")).collect()
+}
+
+/// Returns whether a group's Deny applies only because the client may be a member. Deleting it
+/// would admit the real members too.
+fn is_denied_for_unknown_groups(decision: &Decision) -> bool {
+    decision.question.groups.is_unknown()
+        && matches!(&decision.rule, Rule::Acl(acl) if acl.principal.is_group())
 }
 
 /// Repeats the flags that select the cluster, so that a pasted command reaches the same one.
@@ -76,7 +86,10 @@ fn resource_flag(resource_type: ResourceType, name: &str) -> Option<String> {
 mod tests {
     use std::time::Duration;
 
-    use tidelog_types::acl::{Acl, AclPermission};
+    use tidelog_types::{
+        Groups,
+        acl::{Acl, AclPermission},
+    };
 
     use super::*;
 
@@ -85,6 +98,7 @@ mod tests {
     fn remedy(user: &str, group: &str, rule: Rule) -> Vec<String> {
         let question = Question {
             principal: Principal::user(user),
+            groups: Groups::NONE,
             address: [10, 0, 0, 7].into(),
             operation: AclOperation::Read,
             resource_type: ResourceType::Group,

@@ -10,8 +10,10 @@ use std::{iter, sync::Arc};
 
 pub use authorizer::{AuthorizerConfig, Requester};
 use tidelog_types::{
+    Principal,
     acl::{Acl, PatternType, ResourceType},
     acl_filter::{AclFilter, PatternFilter},
+    principal::GROUP,
 };
 
 use self::chunked_list::ChunkedList;
@@ -28,6 +30,8 @@ pub struct AclsImage {
     count: usize,
     /// The number of ACLs whose host is a network.
     networks: usize,
+    /// Whether `Group:` ACLs apply. They don't while the cluster may have nodes that ignore them.
+    pub(super) applies_groups: bool,
 }
 
 /// Sorted, non-empty lists of ACLs, by key.
@@ -35,6 +39,14 @@ pub struct AclsImage {
 struct AclIndex(ChunkedList<(Arc<[u8]>, SharedAcls)>);
 
 type SharedAcls = Arc<Vec<Arc<Acl>>>;
+
+impl MetadataRecord {
+    /// Returns whether the record creates an ACL for a `Group:` principal.
+    #[must_use]
+    pub fn adds_group_acl(&self) -> bool {
+        matches!(self, MetadataRecord::Acl { acl, is_present: true } if acl.principal.is_group())
+    }
+}
 
 impl AclsImage {
     /// Returns the number of ACLs.
@@ -47,6 +59,35 @@ impl AclsImage {
     #[must_use]
     pub fn contains(&self, acl: &Acl) -> bool {
         search(self.index(acl.resource_type, acl.pattern_type).get(&acl.resource_name), acl).is_ok()
+    }
+
+    /// Returns whether this ACL exists and applies.
+    #[must_use]
+    pub fn is_active(&self, acl: &Acl) -> bool {
+        self.contains(acl) && (self.applies_groups || !acl.principal.is_group())
+    }
+
+    /// Returns whether `Group:` ACLs exist and apply.
+    #[must_use]
+    pub fn has_active_groups(&self) -> bool {
+        self.applies_groups && self.has_groups()
+    }
+
+    /// Returns whether an earlier release has stored `Group:` ACLs that don't apply yet.
+    #[must_use]
+    pub fn has_inactive_groups(&self) -> bool {
+        !self.applies_groups && self.has_groups()
+    }
+
+    fn has_groups(&self) -> bool {
+        let mut from = self.by_principal.iter_from(|acl| acl.principal.as_str() < GROUP);
+        from.next().is_some_and(|acl| acl.principal.is_group())
+    }
+
+    /// Returns whether any ACL names this principal.
+    #[must_use]
+    pub fn names(&self, principal: &Principal) -> bool {
+        self.of_principal(principal.as_str()).next().is_some()
     }
 
     /// Returns all ACLs, ordered by principal.

@@ -15,6 +15,7 @@ use tidelog_types::{
 
 use super::{MetadataImage, sparing::promoted_record};
 use crate::{
+    control::features::{SECURITY_FEATURE, SECURITY_GROUPS_LEVEL},
     delta::MetadataDelta,
     record::{ConfigResource, MetadataRecord},
 };
@@ -285,10 +286,14 @@ impl MetadataImage {
         self.configs.to_records(&mut records);
         records.retain(|record| {
             matches!(record, MetadataRecord::Config { resource, .. }
-                if !matches!(resource, ConfigResource::Broker(_)))
+                if !matches!(resource, ConfigResource::Broker(_)) || record.is_topic_policy())
         });
         self.producer_ids.to_records(&mut records);
         self.scram.to_records(&mut records);
+        if self.acls.has_active_groups() {
+            let (name, level) = (SECURITY_FEATURE.to_owned(), SECURITY_GROUPS_LEVEL);
+            records.push(MetadataRecord::FeatureLevel { name, level });
+        }
         self.acls.to_records(&mut records);
         self.client_quotas.to_records(&mut records);
         self.mirrors.topics_to_records(&mut records);

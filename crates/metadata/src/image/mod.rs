@@ -30,7 +30,9 @@ use tidelog_types::{BrokerId, topic_settings::REMOTE_STORAGE_ENABLE};
 pub use topics::{TopicImage, TopicsImage};
 
 use crate::{
-    control::features::{METADATA_FEATURE, MIRROR_FEATURE, REMOTE_FEATURE, SECURITY_FEATURE},
+    control::features::{
+        METADATA_FEATURE, MIRROR_FEATURE, REMOTE_FEATURE, SECURITY_FEATURE, SECURITY_GROUPS_LEVEL,
+    },
     delta::MetadataDelta,
     losses::{self, LossesImage},
     record::{ConfigResource, MetadataRecord, ProcessRole},
@@ -91,6 +93,10 @@ impl MetadataImage {
         match record {
             MetadataRecord::FeatureLevel { name, level } => {
                 self.features.replay(name, *level);
+                if name == SECURITY_FEATURE && *level >= SECURITY_GROUPS_LEVEL {
+                    self.acls.applies_groups = true;
+                    delta.acls = true;
+                }
                 delta.features = true;
             }
             MetadataRecord::Cluster { cluster_id } => {

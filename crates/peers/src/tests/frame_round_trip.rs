@@ -5,8 +5,8 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::StdRng};
 use tidelog_testkit::SeedGuard;
 use tidelog_types::{
-    BATCH_HEADER_LEN, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
-    Principal, ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
+    BATCH_HEADER_LEN, BrokerEpoch, BrokerId, ErrorCode, Groups, Identity, LeaderEpoch, Offset,
+    PartitionEpoch, Principal, ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
     backup::{
         CopyRequest, DamagedRange, PackRange, PeerBackupRequest, PeerBackupResponse, PointName,
         RestoreSource, RestoredOffset, RestoredOffsets,
@@ -349,12 +349,12 @@ impl MessageGenerator {
                 let client = ["127.0.0.1:5", "[::1]:65535"][self.0.random_range(0..2)];
                 let client = client.parse().expect("an address");
                 let request = ClientRequest { client, ..client_request(self.bytes()) };
+                let identity =
+                    Identity { principal: Principal::user("CN=a:ü"), groups: Groups::UNKNOWN };
                 match self.0.random() {
                     true => Request::Forward(request),
-                    false if self.0.random() => {
-                        Request::Console { principal: Principal::anonymous(), request }
-                    }
-                    false => Request::ForwardAs { principal: Principal::user("CN=a:ü"), request },
+                    false if self.0.random() => Request::Console { identity, request },
+                    false => Request::ForwardAs { identity, request },
                 }
             }
             3 => Request::ProducerIds { broker_id, broker_epoch },

@@ -6,7 +6,7 @@ use std::{
 };
 
 use tidelog_types::{
-    BrokerEpoch, BrokerId, Offset, Principal,
+    BrokerEpoch, BrokerId, Groups, Identity, Offset, Principal,
     recorded_loss::{LossChange, LossKind, LossReport},
 };
 
@@ -64,17 +64,21 @@ async fn nodes_of_different_versions_exchange_requests() {
 
 #[tokio::test]
 async fn a_principal_reaches_the_controller_or_its_request_is_not_sent() {
-    for version_max in [3, PROTOCOL_VERSION] {
+    for version_max in [3, 4, PROTOCOL_VERSION] {
         let [(one, first), (two, second)] = [listener(), listener()];
         let controller = Node::start(NodeInfo { version_max, ..member(1, &first) }, one);
         controller.group.leads.store(1, Ordering::Relaxed);
         let broker = Node::start(NodeInfo { seeds: vec![first], ..member(2, &second) }, two);
-        let principal = Principal::user("alice");
-        let request = Request::ForwardAs { principal, request: client_request("DeleteTopics") };
+        let with = |groups| Request::ForwardAs {
+            identity: Identity { principal: Principal::user("alice"), groups },
+            request: client_request("DeleteTopics"),
+        };
+        let request = with(Groups::named(["a", "ü"]).unwrap());
         let deadline = Instant::now() + Duration::from_secs(10);
         let error = broker.peers.send_to_controller(request.clone(), deadline).await.err();
         let expected = match version_max {
             3 => (Some(RpcError::Unsupported { version: 3 }), Vec::new()),
+            4 => (None, vec![(BrokerId(2), with(Groups::UNKNOWN))]),
             _ => (None, vec![(BrokerId(2), request)]),
         };
         assert_eq!((error, controller.group.requests.lock().unwrap().clone()), expected);

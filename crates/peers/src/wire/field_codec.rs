@@ -7,8 +7,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tidelog_types::{
-    BATCH_HEADER_LEN, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
-    Principal, ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
+    BATCH_HEADER_LEN, BrokerEpoch, BrokerId, ErrorCode, Groups, Identity, LeaderEpoch, Offset,
+    PartitionEpoch, Principal, ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
 };
 
 /// Byte strings below this size are copied, which is cheaper than a separate buffer: one system
@@ -183,6 +183,7 @@ structs! {
     ProducerEpoch { 0 }
     ProducerId { 0 }
     TopicIdPartition { topic_id, partition }
+    Identity { principal, groups @ 5 }
 }
 
 impl Field for () {
@@ -266,6 +267,17 @@ impl Field for Principal {
 
     fn read(from: &mut FieldReader) -> Option<Principal> {
         Principal::parse(&String::read(from)?)
+    }
+}
+
+impl Field for Groups {
+    fn write(&self, out: &mut FieldWriter) {
+        self.names().write(out);
+    }
+
+    fn read(from: &mut FieldReader) -> Option<Groups> {
+        let Some(names) = Option::<Vec<String>>::read(from)? else { return Some(Groups::UNKNOWN) };
+        Groups::named(&names).ok().filter(|groups| groups.names() == Some(names))
     }
 }
 

@@ -16,24 +16,41 @@ use serde_json::Value;
 use tidelog_base::lock;
 use tracing::{info, warn};
 
-use super::{LoginError, endpoint::Endpoint, jwt::decode_base64};
+use super::{LoginError, endpoint::Endpoint, jwt::decode_base64, settings::MechanismSettings};
 
 /// How many unknown key ids are remembered, and how long each may be.
 const UNKNOWN_IDS_MAX: usize = 256;
 const KEY_ID_BYTES_MAX: usize = 1024;
 
-/// When the keys are read.
+/// When the keys are read, and which of them count.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RefreshSchedule {
+pub(super) struct KeyRules {
     pub interval: Duration,
     pub backoff: Duration,
     pub backoff_max: Duration,
+    /// How long keys stay valid while they can't be read again.
+    pub lifetime: Duration,
+    /// Whether a key without the parameter `use` is skipped.
+    pub requires_use: bool,
+}
+
+impl KeyRules {
+    /// Returns the rules of Kafka's handler.
+    pub fn of(settings: &MechanismSettings) -> KeyRules {
+        KeyRules {
+            interval: Duration::from_millis(settings.jwks_refresh_ms),
+            backoff: Duration::from_millis(settings.jwks_backoff_ms),
+            backoff_max: Duration::from_millis(settings.jwks_backoff_ms_max),
+            lifetime: Duration::MAX,
+            requires_use: false,
+        }
+    }
 }
 
 /// The keys of one endpoint.
 pub(super) struct TokenKeys {
     endpoint: Endpoint,
-    schedule: RefreshSchedule,
+    rules: KeyRules,
     cache: Mutex<KeyCache>,
 }
 
@@ -41,6 +58,8 @@ pub(super) struct TokenKeys {
 struct KeyCache {
     /// Empty until the first successful read.
     keys: Arc<[PublicKey]>,
+    /// When `keys` become invalid, unless they are read again.
+    expiry: Option<Instant>,
     /// The number of reads that have started, and the number of the last successful one.
     reads_started: u64,
     last_good_read: u64,
@@ -54,10 +73,11 @@ struct KeyCache {
 pub struct KeyRefresher(Arc<TokenKeys>);
 
 impl KeyRefresher {
-    /// Returns whether the keys have been read at least once.
+    /// Returns whether the keys have been read and have not expired.
     #[must_use]
     pub fn has_keys(&self) -> bool {
-        !self.0.cache().keys.is_empty()
+        let cache = self.0.cache();
+        !cache.keys.is_empty() && !cache.has_expired()
     }
 }
 
@@ -68,8 +88,8 @@ impl Drop for KeyRefresher {
 }
 
 impl TokenKeys {
-    pub fn new(endpoint: Endpoint, schedule: RefreshSchedule) -> Arc<TokenKeys> {
-        Arc::new(TokenKeys { endpoint, schedule, cache: Mutex::default() })
+    pub fn new(endpoint: Endpoint, rules: KeyRules) -> Arc<TokenKeys> {
+        Arc::new(TokenKeys { endpoint, rules, cache: Mutex::default() })
     }
 
     /// Reads the keys if they are in a file, and otherwise the truststore for their server.
@@ -104,7 +124,7 @@ impl TokenKeys {
     }
 
     fn run(&self, woken: &Receiver<()>) {
-        let RefreshSchedule { interval, backoff: first_backoff, backoff_max } = self.schedule;
+        let KeyRules { interval, backoff: first_backoff, backoff_max, .. } = self.rules;
         let mut backoff = None;
         loop {
             let mut delay = match self.read() {
@@ -139,7 +159,7 @@ impl TokenKeys {
             cache.reads_started += 1;
             cache.reads_started
         };
-        let keys = parse_key_set(&self.endpoint.get()?)
+        let keys = parse_key_set(&self.endpoint.get()?, self.rules.requires_use)
             .map_err(|problem| format!("{} {problem}", self.endpoint))?;
         let mut cache = self.cache();
         if *cache.keys != *keys {
@@ -147,6 +167,7 @@ impl TokenKeys {
         }
         cache.unknown_ids.retain(|id, _| !keys.iter().any(|key| key.matches(Some(id))));
         (cache.keys, cache.last_good_read) = (keys.into(), number);
+        cache.expiry = Instant::now().checked_add(self.rules.lifetime);
         Ok(())
     }
 
@@ -156,9 +177,18 @@ impl TokenKeys {
 }
 
 impl KeyCache {
+    fn has_expired(&self) -> bool {
+        self.expiry.is_some_and(|expiry| Instant::now() >= expiry)
+    }
+
     /// Returns the keys if one has this id. The issuer may just have added the key, and clients
     /// don't retry a rejected login. So an id is rejected only if a later read still lacks it.
     fn keys_including(&mut self, key_id: Option<&str>) -> Result<Arc<[PublicKey]>, LoginError> {
+        if self.has_expired() {
+            return Err(LoginError::Unavailable(
+                "the token keys could not be read within oauth.jwks.expiry.seconds",
+            ));
+        }
         if self.keys.iter().any(|key| key.matches(key_id)) {
             return Ok(Arc::clone(&self.keys));
         }
@@ -202,14 +232,18 @@ struct PublicKey {
 }
 
 /// Returns the signing keys of supported types. A set may also have others.
-fn parse_key_set(json: &[u8]) -> Result<Vec<PublicKey>, &'static str> {
+fn parse_key_set(json: &[u8], requires_use: bool) -> Result<Vec<PublicKey>, &'static str> {
     #[derive(Deserialize)]
     struct KeySet {
         keys: Vec<Value>,
     }
     let set: KeySet = serde_json::from_slice(json).map_err(|_| "is not a JSON web key set")?;
     let keys = set.keys.into_iter().filter_map(|key| serde_json::from_value(key).ok());
-    let keys: Vec<PublicKey> = keys.filter(PublicKey::is_usable).collect();
+    let mut keys: Vec<PublicKey> = keys.filter(PublicKey::is_usable).collect();
+    keys.retain(|key| !requires_use || key.r#use.is_some());
+    if keys.is_empty() && requires_use {
+        return Err("has no supported key with \"use\": \"sig\"; see oauth.jwks.ignore.key.use");
+    }
     if keys.is_empty() { Err("has no RSA, P-256, P-384 or Ed25519 signing key") } else { Ok(keys) }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! A broker starts at [`SaslServerConfig`] and [`SaslServer`], a client at [`SaslClientConfig`].
 
+mod claims;
 mod client;
 mod endpoint;
 mod initial_users;
@@ -13,6 +14,7 @@ pub mod scram;
 mod server;
 mod server_config;
 mod settings;
+mod strimzi;
 #[cfg(test)]
 mod tests;
 mod token_source;

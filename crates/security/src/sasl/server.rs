@@ -4,7 +4,7 @@ use std::fmt;
 
 use subtle::ConstantTimeEq as _;
 use tidelog_types::{
-    Secret,
+    Groups, Identity, Principal, Secret,
     scram_credential::{ITERATIONS, ScramCredential, ScramMechanism},
 };
 
@@ -62,10 +62,24 @@ pub enum Step {
 pub struct Authenticated {
     /// The user's name.
     pub user: String,
+    /// The groups that the token names. A login with a password has none.
+    pub groups: Groups,
     /// The stored credential that verified the password, if one did.
     pub credential: Option<ScramMechanism>,
     /// When the token expires, in milliseconds since 1970.
     pub expiry_ms: Option<i64>,
+}
+
+impl Authenticated {
+    /// Returns the user's principal and groups.
+    #[must_use]
+    pub fn identity(&self) -> Identity {
+        Identity { principal: Principal::user(&self.user), groups: self.groups.clone() }
+    }
+
+    fn with_password(user: &str, credential: Option<ScramMechanism>) -> Authenticated {
+        Authenticated { user: user.to_owned(), groups: Groups::NONE, credential, expiry_ms: None }
+    }
 }
 
 /// Why a login failed.
@@ -150,7 +164,7 @@ impl SaslServer {
                 let Some(signature) = proof.verify(message).filter(|_| is_known) else {
                     return Err(LoginError::bad_credentials(&user, is_known));
                 };
-                let login = Authenticated { user, credential: Some(mechanism), expiry_ms: None };
+                let login = Authenticated::with_password(&user, Some(mechanism));
                 Ok(Step::Complete(login, signature.into_bytes()))
             }
             AwaitedMessage::First(Mechanism::Plain) => {
@@ -223,7 +237,7 @@ impl SaslServerConfig {
     ) -> Result<Authenticated, LoginError> {
         let (digest, expected) = (password_digest(password), self.jaas_users.get(user));
         match expected.is_some_and(|expected| expected.ct_eq(&digest).into()) {
-            true => Ok(Authenticated { user: user.to_owned(), credential: None, expiry_ms: None }),
+            true => Ok(Authenticated::with_password(user, None)),
             false => Err(LoginError::bad_credentials(user, expected.is_some())),
         }
     }
@@ -239,8 +253,7 @@ fn verify_stored_password(
     for mechanism in ScramMechanism::ALL {
         let (credential, is_known) = credential_or_decoy(store, user, mechanism);
         if scram::verify_password(mechanism, &credential, password) && is_known {
-            let credential = Some(mechanism);
-            return Ok(Authenticated { user: user.to_owned(), credential, expiry_ms: None });
+            return Ok(Authenticated::with_password(user, Some(mechanism)));
         }
         has_credential |= is_known;
     }

@@ -7,11 +7,13 @@ use tidelog_types::{Secret, secret::redact};
 
 use super::{
     Mechanism, SaslConfigError, SaslSettings,
+    claims::GroupsClaim,
     endpoint::Endpoint,
     jaas::{self, LoginModule},
-    jwks::{KeyRefresher, RefreshSchedule, TokenKeys},
-    jwt::{Signatures, TokenValidator},
+    jwks::{KeyRefresher, KeyRules, TokenKeys},
+    jwt::{Handler, Signatures, TokenValidator},
     settings::{JaasFile, MechanismSettings, list_items, prefixed},
+    strimzi::StrimziOptions,
 };
 use crate::tls::TlsSettings;
 
@@ -20,6 +22,8 @@ const JAAS_KEY: &str = "sasl.jaas.config";
 const JAAS_FILE_KEY: &str = "java.security.auth.login.config";
 const HANDLER_KEY: &str = "sasl.server.callback.handler.class";
 const JWKS_KEY: &str = "sasl.oauthbearer.jwks.endpoint.url";
+const GROUPS_KEY: &str = "sasl.oauthbearer.groups.claim.name";
+const ISSUER_KEY: &str = "sasl.oauthbearer.expected.issuer";
 const VALIDATOR_KEY: &str = "sasl.oauthbearer.jwt.validator.class";
 
 /// The package of the classes below.
@@ -114,7 +118,7 @@ impl SaslServerConfig {
         let Some(Signatures::Verified(keys)) = self.tokens.as_ref().map(|t| &t.signatures) else {
             return Ok(());
         };
-        keys.read_files().map_err(|problem| SaslConfigError::new(JWKS_KEY, problem))
+        keys.read_files().map_err(|problem| self.key_file_error(problem))
     }
 
     /// Starts the thread that reads the token keys, if OAUTHBEARER needs any. A file is read before
@@ -126,7 +130,14 @@ impl SaslServerConfig {
         let Some(Signatures::Verified(keys)) = self.tokens.as_ref().map(|t| &t.signatures) else {
             return Ok(None);
         };
-        keys.start_refresh().map(Some).map_err(|problem| SaslConfigError::new(JWKS_KEY, problem))
+        keys.start_refresh().map(Some).map_err(|problem| self.key_file_error(problem))
+    }
+
+    fn key_file_error(&self, problem: String) -> SaslConfigError {
+        match self.tokens.as_ref().is_some_and(TokenValidator::is_strimzi) {
+            true => SaslConfigError::new(prefixed(Mechanism::OAuthBearer, JAAS_KEY), problem),
+            false => SaslConfigError::new(JWKS_KEY, problem),
+        }
     }
 
     fn enable(&mut self, mechanism: Mechanism, all: &SaslSettings) -> Result<(), SaslConfigError> {
@@ -137,7 +148,9 @@ impl SaslServerConfig {
             Mechanism::Plain => &[PLAIN_HANDLER],
             Mechanism::OAuthBearer => &TOKEN_HANDLERS,
         };
-        check_class(&prefixed(mechanism, HANDLER_KEY), &settings.callback_handler, handlers)?;
+        if mechanism != Mechanism::OAuthBearer || !all.uses_strimzi() {
+            check_class(&prefixed(mechanism, HANDLER_KEY), &settings.callback_handler, handlers)?;
+        }
         match mechanism {
             Mechanism::Scram(_) => {}
             Mechanism::Plain => {
@@ -146,11 +159,40 @@ impl SaslServerConfig {
                 }));
             }
             Mechanism::OAuthBearer => {
-                self.tokens = Some(self.validator(&settings, &options, &all.default_truststore)?);
+                let truststore = &all.default_truststore;
+                let mut tokens = match all.uses_strimzi() {
+                    true => self
+                        .strimzi_validator(&settings, &options, truststore)
+                        .map_err(|it| SaslConfigError::new(prefixed(mechanism, JAAS_KEY), it))?,
+                    false => self.validator(&settings, &options, truststore)?,
+                };
+                let groups_claim = GroupsClaim::from_setting(&settings.groups_claim)
+                    .map_err(|problem| SaslConfigError::new(GROUPS_KEY, problem))?;
+                tokens.groups_claim = tokens.groups_claim.or(groups_claim);
+                self.tokens = Some(tokens);
             }
         }
         self.mechanisms.insert(mechanism, settings.reauth_ms_max);
         Ok(())
+    }
+
+    fn strimzi_validator(
+        &mut self,
+        settings: &MechanismSettings,
+        options: &BTreeMap<String, Secret>,
+        default_truststore: &TlsSettings,
+    ) -> Result<TokenValidator, String> {
+        let options = StrimziOptions::new(options)?;
+        let endpoint = options.endpoint(default_truststore)?;
+        self.warn_without_tls(&endpoint, "oauth.jwks.endpoint.uri");
+        if !settings.expected_issuer.is_empty() || !settings.expected_audience.is_empty() {
+            self.warnings.push(
+                "Strimzi's handler ignores sasl.oauthbearer.expected.*: only \
+                 oauth.valid.issuer.uri and oauth.check.audience apply"
+                    .to_owned(),
+            );
+        }
+        options.validator(endpoint, settings)
     }
 
     fn validator(
@@ -184,34 +226,48 @@ impl SaslServerConfig {
                 return refuse("OAUTHBEARER needs the keys that sign tokens. Set the JWKS URL");
             }
         }
-        if settings.expected_issuer.is_empty() {
-            self.warnings.push(
-                "OAUTHBEARER accepts tokens of any issuer that signs with the JWKS endpoint's \
-                 keys: set sasl.oauthbearer.expected.issuer"
-                    .to_owned(),
-            );
-        }
+        self.check_issuer(settings)?;
         let endpoint = Endpoint::parse(&settings.jwks_url, options)
             .map_err(|problem| SaslConfigError::new(JWKS_KEY, problem))?
             .or_trusting(default_truststore);
-        if endpoint.is_unprotected() {
-            self.warnings.push(format!(
-                "{JWKS_KEY} has no TLS, so anyone on the network path can supply keys and log in \
-                 as any user: use https://"
-            ));
-        }
-        let schedule = RefreshSchedule {
-            interval: Duration::from_millis(settings.jwks_refresh_ms),
-            backoff: Duration::from_millis(settings.jwks_backoff_ms),
-            backoff_max: Duration::from_millis(settings.jwks_backoff_ms_max),
-        };
+        self.warn_without_tls(&endpoint, JWKS_KEY);
+        let audiences = Vec::from_iter(list_items(&settings.expected_audience).map(str::to_owned));
         Ok(TokenValidator {
-            signatures: Signatures::Verified(TokenKeys::new(endpoint, schedule)),
+            signatures: Signatures::Verified(TokenKeys::new(endpoint, KeyRules::of(settings))),
             issuer: Some(settings.expected_issuer.clone()).filter(|issuer| !issuer.is_empty()),
-            audiences: Some(list_items(&settings.expected_audience).map(str::to_owned).collect()),
-            subject_claim: settings.subject_claim.clone(),
+            audiences: Some(audiences).filter(|it| !it.is_empty() || !settings.allows_any_audience),
+            handler: Handler::Kafka { subject_claim: settings.subject_claim.clone() },
+            groups_claim: None,
             clock_skew_ms: i64::from(settings.clock_skew_seconds) * 1000,
         })
+    }
+
+    /// The tenants of a provider may share its keys, and each of them can name its own groups.
+    fn check_issuer(&mut self, settings: &MechanismSettings) -> Result<(), SaslConfigError> {
+        if !settings.expected_issuer.is_empty() || settings.allows_any_issuer {
+            return Ok(());
+        }
+        if !settings.groups_claim.is_empty() {
+            let problem = format!(
+                "any issuer with the same keys could name groups. Set {ISSUER_KEY}, or \
+                 sasl.oauthbearer.allow.unverified.issuer=true"
+            );
+            return Err(SaslConfigError::new(GROUPS_KEY, problem));
+        }
+        self.warnings.push(format!(
+            "OAUTHBEARER accepts tokens of any issuer that signs with the JWKS endpoint's keys: \
+             set {ISSUER_KEY}"
+        ));
+        Ok(())
+    }
+
+    fn warn_without_tls(&mut self, endpoint: &Endpoint, key: &str) {
+        if endpoint.is_unprotected() {
+            self.warnings.push(format!(
+                "{key} has no TLS, so anyone on the network path can supply keys and log in as \
+                 any user: use https://"
+            ));
+        }
     }
 }
 
@@ -231,11 +287,13 @@ fn unsigned_validator(
     }
     let skew = option("unsecuredValidatorAllowableClockSkewMs").map_or(Ok(0), str::parse::<u32>);
     let problem = "write a number as unsecuredValidatorAllowableClockSkewMs";
+    let subject_claim = option("unsecuredValidatorPrincipalClaimName").unwrap_or("sub").to_owned();
     Ok(TokenValidator {
         signatures: Signatures::Absent,
         issuer: None,
         audiences: None,
-        subject_claim: option("unsecuredValidatorPrincipalClaimName").unwrap_or("sub").to_owned(),
+        handler: Handler::Kafka { subject_claim },
+        groups_claim: None,
         clock_skew_ms: skew.map_err(|_| SaslConfigError::new(key, problem))?.into(),
     })
 }

@@ -8,7 +8,7 @@ use tidelog_types::{
     settings,
 };
 
-use super::Mechanism;
+use super::{Mechanism, strimzi};
 use crate::tls::TlsSettings;
 
 const INT_MAX: i64 = i32::MAX as i64;
@@ -23,7 +23,8 @@ settings! {
         /// A JAAS line, after the prefix `listener.name.LISTENER.MECHANISM.`. For PLAIN, its
         /// options `user_NAME="PASSWORD"` list the users; without them, PLAIN admits SCRAM users.
         jaas: Secret = "sasl.jaas.config", Kind::Secret, "";
-        /// One of Kafka's own callback handlers. Other Java classes are refused.
+        /// One of Kafka's own callback handlers, or Strimzi's for OAUTHBEARER. Other
+        /// Java classes are refused.
         callback_handler: String = "sasl.server.callback.handler.class", Kind::Text, "";
         /// How long a login lasts before the client must log in again, or 0 for no limit. A login
         /// with a token also ends when the token expires.
@@ -45,11 +46,20 @@ settings! {
         /// The audiences of which a token's `aud` claim must name one. If empty, a token must not
         /// have that claim.
         expected_audience: String = "sasl.oauthbearer.expected.audience", Kind::List(&[]), "";
+        /// Without an expected issuer: accepts any issuer without a warning, also with groups.
+        allows_any_issuer: bool =
+            "sasl.oauthbearer.allow.unverified.issuer", Kind::Boolean, "false";
+        /// Without an expected audience: accepts tokens with any `aud` claim.
+        allows_any_audience: bool =
+            "sasl.oauthbearer.allow.unverified.audience", Kind::Boolean, "false";
         /// How many seconds the clocks of the token issuer and this node may differ.
         clock_skew_seconds: u32 = "sasl.oauthbearer.clock.skew.seconds",
             Kind::Int { min: 0, max: INT_MAX }, "30";
         /// The claim that has the user's name.
         subject_claim: String = "sasl.oauthbearer.sub.claim.name", Kind::Text, "sub";
+        /// The claim that lists the user's groups, for `Group:` ACLs: a name, or a path such as
+        /// `$.realm_access.roles`. Every group's Deny applies to a token without it.
+        groups_claim: String = "sasl.oauthbearer.groups.claim.name", Kind::Text, "";
         /// Kafka's `DefaultJwtValidator` or `BrokerJwtValidator`. Other Java classes are refused.
         jwt_validator: String = "sasl.oauthbearer.jwt.validator.class", Kind::Text,
             "org.apache.kafka.common.security.oauthbearer.DefaultJwtValidator";
@@ -129,6 +139,12 @@ impl SaslSettings {
     pub fn set_jaas_file(&mut self, listener: &str, text: Secret) {
         let listener_section = format!("{}.KafkaServer", listener.to_ascii_lowercase());
         self.jaas_file = Some(JaasFile { listener_section, text });
+    }
+
+    /// Returns whether OAUTHBEARER has the callback handler of Strimzi.
+    #[must_use]
+    pub fn uses_strimzi(&self) -> bool {
+        self.for_mechanism(Mechanism::OAuthBearer).callback_handler == strimzi::HANDLER
     }
 
     pub(super) fn for_mechanism(&self, mechanism: Mechanism) -> MechanismSettings {

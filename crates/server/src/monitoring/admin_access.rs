@@ -16,7 +16,7 @@ use axum::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use tidelog_broker::{AdminLogin, Broker, NodeSettings};
 use tidelog_security::sasl::LoginError;
-use tidelog_types::{Principal, Secret};
+use tidelog_types::{Identity, Principal, Secret};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use crate::{
@@ -137,29 +137,30 @@ impl AdminAccess {
     ) -> Result<(), Denial> {
         let certificate = reader.certificate()?;
         let broker = self.broker.get().and_then(Weak::upgrade);
-        let may_read = |principal: &Principal| match &broker {
+        let may_read = |user: &Identity| match &broker {
             _ if !self.has_authorizer => Ok(true),
             Some(broker) => {
-                Ok(broker.may_describe_cluster(principal, reader.address.ip().to_canonical()))
+                Ok(broker.may_describe_cluster(user, reader.address.ip().to_canonical()))
             }
             None => Err(NOT_SERVING),
         };
-        if self.is_public || (self.admits_anonymous && may_read(&Principal::anonymous())?) {
+        let anonymous = Identity::without_groups(Principal::anonymous());
+        if self.is_public || (self.admits_anonymous && may_read(&anonymous)?) {
             return Ok(());
         }
         let listeners = self.admission.listener_names();
-        let (principal, _) =
+        let (user, _) =
             authenticate(broker.as_deref(), reader, authorization, certificate, &listeners).await?;
-        if may_read(&principal)? { Ok(()) } else { Err(Denial::LacksRight(principal)) }
+        if may_read(&user)? { Ok(()) } else { Err(Denial::LacksRight(user.principal)) }
     }
 
-    /// Returns the broker, and the principal and the login of a user of the console or the schema
+    /// Returns the broker, and the identity and the login of a user of the console or the schema
     /// registry. `admin.metrics.anonymous` has no effect here.
     pub async fn identify(
         &self,
         reader: &Reader,
         authorization: Option<&HeaderValue>,
-    ) -> Result<(Arc<Broker>, Principal, Option<AdminLogin>), Denial> {
+    ) -> Result<(Arc<Broker>, Identity, Option<AdminLogin>), Denial> {
         let presented = reader.certificate()?.unwrap_or_else(Principal::anonymous);
         let accepted = self.admission.accepted(reader.local_ip, reader.chain());
         let (known, listeners) =
@@ -168,9 +169,9 @@ impl AdminAccess {
             return Err(Denial::NeedsCertificate);
         }
         let broker = self.broker.get().and_then(Weak::upgrade).ok_or(NOT_SERVING)?;
-        let (principal, login) =
+        let (identity, login) =
             authenticate(Some(&broker), reader, authorization, known, &listeners).await?;
-        Ok((broker, principal, login))
+        Ok((broker, identity, login))
     }
 }
 
@@ -181,14 +182,17 @@ async fn authenticate(
     authorization: Option<&HeaderValue>,
     known: Option<Principal>,
     listeners: &[&str],
-) -> Result<(Principal, Option<AdminLogin>), Denial> {
+) -> Result<(Identity, Option<AdminLogin>), Denial> {
     match (authorization, reader.is_private()) {
         (Some(_), false) => Err(Denial::NeedsTls),
         (Some(value), true) => {
             let login = log_in(broker.ok_or(NOT_SERVING)?, value, reader, listeners).await?;
-            Ok((login.principal().clone(), Some(login)))
+            Ok((login.identity().clone(), Some(login)))
         }
-        (None, is_private) => Ok((known.ok_or(Denial::NeedsLogin { is_private })?, None)),
+        (None, is_private) => {
+            let principal = known.ok_or(Denial::NeedsLogin { is_private })?;
+            Ok((Identity::without_groups(principal), None))
+        }
     }
 }
 

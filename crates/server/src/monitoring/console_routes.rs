@@ -18,7 +18,7 @@ use tidelog_console::{
     ConnectionSlot, Console, ConsoleConfig, HOME, LoginFailure, Relay, RelayedResponse, User,
     UserSession,
 };
-use tidelog_types::Principal;
+use tidelog_types::Identity;
 
 use crate::{
     monitoring::{
@@ -43,7 +43,7 @@ struct ConsoleState {
 /// Sends Kafka requests through this node's broker, as one user.
 struct UserRelay {
     broker: Arc<Broker>,
-    user: (Principal, SocketAddr),
+    user: (Identity, SocketAddr),
     login: Option<AdminLogin>,
 }
 
@@ -104,20 +104,21 @@ async fn serve(
         {
             return Err(waits_for_cluster(&state, &reader).await);
         }
-        let (broker, principal, login) = identified.map_err(login_failure)?;
+        let (broker, identity, login) = identified.map_err(login_failure)?;
         let client = SocketAddr::new(reader.address.ip().to_canonical(), reader.address.port());
         let registry = state.schemas.get().map(|it| RegistryUser {
             registry: Arc::clone(&it.registry),
             broker: Arc::clone(&broker),
-            principal: principal.clone(),
+            identity: identity.clone(),
             address: client.ip(),
         });
+        let principal = &identity.principal;
         Ok(User {
             registry: registry.map(|user| Arc::new(user) as _),
             name: (!principal.is_anonymous()).then(|| principal.as_str().to_owned()),
             can_log_in: state.has_logins && reader.is_private(),
             server: broker.relay_address(),
-            relay: Arc::new(UserRelay { broker, user: (principal, client), login }),
+            relay: Arc::new(UserRelay { broker, user: (identity, client), login }),
         })
     };
     state.console.respond(request, &slot, login).await

@@ -271,9 +271,9 @@ impl Server {
         {
             return Ok(Arc::clone(&login.user));
         }
-        let (broker, principal, session) = access.identify(reader, authorization).await?;
+        let (broker, identity, session) = access.identify(reader, authorization).await?;
         let (registry, address) = (Arc::clone(registry), reader.address.ip().to_canonical());
-        let user = Arc::new(RegistryUser { registry, broker, principal, address });
+        let user = Arc::new(RegistryUser { registry, broker, identity, address });
         *lock(&connection.login) = Some(VerifiedLogin {
             authorization: authorization.cloned(),
             user: Arc::clone(&user),

@@ -15,7 +15,7 @@ use tidelog_client::{Relay, RelayedResponse};
 use tidelog_records::{LocalRegistry, RegistryResponse};
 use tidelog_registry::{Caller, ClusterMetadata, HttpRequest, Registry, RegistryConfig};
 use tidelog_types::{
-    Principal, Uuid,
+    Identity, Principal, Uuid,
     acl::{AclOperation, Resource},
     recorded_loss::LossChange,
     schema_ids::{IdBound, IdHistory},
@@ -43,7 +43,7 @@ pub struct RegistryUser {
     /// Checks the ACLs.
     pub broker: Arc<Broker>,
     /// Who has logged in.
-    pub principal: Principal,
+    pub identity: Identity,
     /// The client's address, which ACLs can name.
     pub address: IpAddr,
 }
@@ -133,7 +133,8 @@ impl Relay for OperatorRelay {
     fn exchange<'a>(&'a self, server: &'a str, request: Bytes) -> RelayedResponse<'a> {
         Box::pin(async move {
             let broker = self.0.upgrade().ok_or_else(|| io::Error::other("the node stops"))?;
-            let user = (Principal::operator(), SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
+            let operator = Identity::without_groups(Principal::operator());
+            let user = (operator, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
             broker.relay(user, server, request).await
         })
     }
@@ -146,18 +147,18 @@ impl Caller for RegistryUser {
         resource: Resource<'_>,
         is_required: bool,
     ) -> bool {
-        let user = (&self.principal, self.address);
+        let user = (&self.identity, self.address);
         self.broker.authorize_for_registry(user, operation, resource, is_required)
     }
 
     fn audit(&self, change: &str, is_certain: bool) {
-        self.broker.audit_for_registry((&self.principal, self.address), change, is_certain);
+        self.broker.audit_for_registry((&self.identity, self.address), change, is_certain);
     }
 }
 
 impl LocalRegistry for RegistryUser {
     fn user(&self) -> String {
-        format!("{} {}", self.address, self.principal.as_str())
+        format!("{} {:?}", self.address, self.identity)
     }
 
     fn get<'a>(&'a self, path: &'a str) -> RegistryResponse<'a> {

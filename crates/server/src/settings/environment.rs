@@ -97,6 +97,8 @@ pub struct Environment {
     pub jaas_file: Option<PathBuf>,
     /// The truststore that `KAFKA_OPTS` names.
     pub truststore: Option<TlsSettings>,
+    /// The variables with which Strimzi's OAuth handler would override its JAAS options.
+    pub strimzi_overrides: Vec<String>,
     /// Defaults that every other source overrides.
     pub fallbacks: Vec<RawSetting>,
     /// Settings from `KAFKA_CFG_*` variables.
@@ -125,6 +127,9 @@ pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Enviro
     // A default that follows from a variable of Kafka's comes later, and so overrides Bitnami's.
     variables.sort_by_cached_key(|(name, _)| (!name.starts_with(bitnami::PREFIX), name.clone()));
     for (name, value) in variables {
+        if overrides_strimzi(&name, &value) {
+            found.strimzi_overrides.push(name.clone());
+        }
         if !name.starts_with(TIDELOG_PREFIX) && !name.starts_with(KAFKA_PREFIX) {
             let (key, value) = (key(&name), value.to_string_lossy().trim().to_owned());
             found.ignored.push(RawSetting { key, value, origin: Origin::Variable(name) });
@@ -157,6 +162,12 @@ pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Enviro
     }
     found.resolve_file_variables();
     found
+}
+
+/// Java's system properties can come from several variables.
+fn overrides_strimzi(name: &str, value: &OsStr) -> bool {
+    let is_option = name.starts_with("OAUTH_") || name.starts_with("oauth.");
+    (is_option && !is_service_link(name, value)) || value.to_string_lossy().contains("-Doauth.")
 }
 
 impl Environment {

@@ -236,6 +236,7 @@ impl LoadedSettings {
         loaded.check_remote_store(&variables);
         let other_problems = loaded.problems.len();
         loaded.check_security(environment.jaas_file.as_deref());
+        loaded.refuse_strimzi_overrides(environment.strimzi_overrides);
         loaded.has_valid_listeners = loaded.problems.len() == other_problems
             && Listeners::read(&loaded.settings.broker).is_ok()
             && loaded.settings.broker.cluster_problems().is_empty();

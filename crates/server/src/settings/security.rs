@@ -15,7 +15,7 @@ use tidelog_security::{
     sasl::{SaslConfigError, SaslServerConfig, SaslSettings, parse_initial_users},
     tls::{self, TlsSettings},
 };
-use tidelog_types::Secret;
+use tidelog_types::{Principal, Secret};
 
 use super::{
     Diagnostic, LoadedSettings, NoEffectKey, Origin, RawSetting, environment::JAVA_OPTIONS, file,
@@ -116,9 +116,27 @@ impl LoadedSettings {
         }
     }
 
+    /// Stops the start, because the JAAS options alone may check less than these variables did.
+    pub(super) fn refuse_strimzi_overrides(&mut self, variables: Vec<String>) {
+        let text = "Strimzi's handler would read OAuth options from this variable, but Tidelog \
+                    doesn't; move them into the listener's sasl.jaas.config";
+        if self.uses_strimzi() {
+            let origins = variables.into_iter().map(Origin::Variable);
+            self.problems.extend(origins.map(|origin| Diagnostic { origin, text: text.into() }));
+        }
+    }
+
+    fn uses_strimzi(&self) -> bool {
+        let listeners = Listeners::read(&self.settings.broker).map(|it| it.clients);
+        let mut with_sasl = listeners.iter().flatten().filter(|it| it.security_protocol.has_sasl());
+        with_sasl.any(|listener| self.settings.sasl_for(&listener.name).uses_strimzi())
+    }
+
     /// Trusts Java's default truststore for JWKS URLs. As in Java, a missing one is no error.
     pub(super) fn apply_java_truststore(&mut self, truststore: TlsSettings) {
-        if !self.origins.keys().any(|key| key.ends_with(".jwks.endpoint.url")) {
+        if !self.origins.keys().any(|key| key.ends_with(".jwks.endpoint.url"))
+            && !self.uses_strimzi()
+        {
             return;
         }
         let Err(error) = tls::client_config(&truststore) else {
@@ -272,6 +290,10 @@ impl LoadedSettings {
                 found
                     .push((key, format!("{key} separates principals with semicolons, not commas")));
             }
+        }
+        if broker.super_users.0.iter().any(Principal::is_group) {
+            let text = "a Group: principal in super.users has no effect; give the group ACLs";
+            found.push(("super.users", text.to_owned()));
         }
         let asks_for_certificates = settings.get(CLIENT_AUTH).is_some_and(|value| value != "none")
             && *self.origin(CLIENT_AUTH) != secure_mode::ORIGIN;

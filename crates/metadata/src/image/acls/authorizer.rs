@@ -1,13 +1,15 @@
-//! Decides requests by the rules of Kafka's `StandardAuthorizer`.
+//! Decides requests by the rules of Kafka's `StandardAuthorizer`. The ACLs of a client's groups
+//! count as its own.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{collections::BTreeSet, iter, net::IpAddr, sync::Arc};
 
 use tidelog_types::{
-    Principal,
+    Groups, Principal,
     acl::{
         Acl, AclHost, AclOperation, AclPermission, Network, PatternType, Resource, ResourceType,
         Rule, WILDCARD, WILDCARD_PRINCIPAL,
     },
+    principal::GROUP,
 };
 
 use super::AclsImage;
@@ -24,10 +26,14 @@ pub struct AuthorizerConfig {
     pub allows_if_no_acl_found: bool,
 }
 
-/// The principal and the host that a request comes from.
+/// The principal, its groups and the host that a request comes from.
 #[derive(Debug, Clone, Copy)]
 pub struct Requester<'a> {
     principal: &'a Principal,
+    /// The principal whose ACLs are the requester's own.
+    own: &'a str,
+    groups: &'a [Principal],
+    has_unknown_groups: bool,
     address: IpAddr,
     host: AclHost,
 }
@@ -35,8 +41,10 @@ pub struct Requester<'a> {
 impl<'a> Requester<'a> {
     /// Returns the requester that connects from `address`.
     #[must_use]
-    pub fn new(principal: &'a Principal, address: IpAddr) -> Requester<'a> {
-        Requester { principal, address, host: AclHost::new(address) }
+    pub fn new(principal: &'a Principal, groups: &'a Groups, address: IpAddr) -> Requester<'a> {
+        let (groups, has_unknown_groups) = (groups.principals(), groups.is_unknown());
+        let (own, host) = (principal.as_str(), AclHost::new(address));
+        Requester { principal, own, groups, has_unknown_groups, address, host }
     }
 
     /// Returns the ACLs for this requester among those of one resource pattern, which are sorted by
@@ -46,15 +54,23 @@ impl<'a> Requester<'a> {
         acls: &'b [Arc<Acl>],
         has_networks: bool,
     ) -> impl Iterator<Item = &'b Acl> {
-        let principals = [self.principal.as_str(), WILDCARD_PRINCIPAL].into_iter();
+        let principals = [self.own, WILDCARD_PRINCIPAL].into_iter();
         let by_principal =
             principals.map(|principal| equal_range(acls, principal, |acl| acl.principal.as_str()));
-        by_principal.filter(|acls| !acls.is_empty()).flat_map(move |acls| {
+        let by_principal = by_principal.chain(of_groups(acls, self.groups));
+        let certain = by_principal.filter(|acls| !acls.is_empty()).flat_map(move |acls| {
             let hosts = [self.host.as_str(), WILDCARD].into_iter();
             let networks = if has_networks { acls } else { &[] };
             let exact = hosts.flat_map(|host| equal_range(acls, host, |acl| &acl.host));
-            exact.chain(networks.iter().filter(|acl| self.is_in(&acl.host))).map(AsRef::as_ref)
-        })
+            exact.chain(networks.iter().filter(|acl| self.is_in(&acl.host)))
+        });
+        let possible = if self.has_unknown_groups { of_all_groups(acls) } else { &[] };
+        let denials = possible.iter().filter(|acl| acl.permission == AclPermission::Deny);
+        certain.chain(denials.filter(|acl| self.is_at(&acl.host))).map(AsRef::as_ref)
+    }
+
+    fn is_at(&self, host: &str) -> bool {
+        host == WILDCARD || host == self.host.as_str() || self.is_in(host)
     }
 
     fn is_in(&self, network: &str) -> bool {
@@ -76,6 +92,7 @@ impl AclsImage {
         if requester.principal.is_operator() || config.super_users.contains(requester.principal) {
             return Rule::SuperUser;
         }
+        let requester = &self.effective(requester);
         let (mut is_covered, mut allow) = (false, None);
         for acls in self.covering(resource) {
             is_covered = true;
@@ -110,6 +127,7 @@ impl AclsImage {
         if rule.allows() {
             return rule;
         }
+        let requester = &self.effective(requester);
         let is = |acl: &Acl, permission| acl.permission == permission && names(acl, operation);
         let find = |acls, permission| {
             requester.select(acls, self.networks > 0).find(|acl| is(acl, permission))
@@ -119,12 +137,12 @@ impl AclsImage {
         if let Some(acl) = on_wildcard(AclPermission::Deny).or(on_wildcard(AclPermission::Allow)) {
             return Rule::Acl(acl);
         }
-        let principals = [requester.principal.as_str(), WILDCARD_PRINCIPAL].into_iter();
+        let principals = [requester.own, WILDCARD_PRINCIPAL].into_iter();
+        let principals = principals.chain(requester.groups.iter().map(Principal::as_str));
         let allows = principals.flat_map(|it| self.of_principal(it)).filter(|acl| {
             acl.resource_type == resource_type
                 && is(acl, AclPermission::Allow)
-                && ([requester.host.as_str(), WILDCARD].contains(&acl.host.as_str())
-                    || requester.is_in(&acl.host))
+                && requester.is_at(&acl.host)
         });
         let mut refusal = Rule::DefaultDeny;
         for allow in allows {
@@ -137,6 +155,16 @@ impl AclsImage {
             }
         }
         refusal
+    }
+
+    /// Removes the requester's groups until all nodes apply them, so that all decide alike.
+    fn effective<'a>(&self, requester: &Requester<'a>) -> Requester<'a> {
+        if self.applies_groups {
+            return *requester;
+        }
+        // `tidelog acl why` may ask about a group itself.
+        let own = if requester.principal.is_group() { WILDCARD_PRINCIPAL } else { requester.own };
+        Requester { own, groups: &[], has_unknown_groups: false, ..*requester }
     }
 
     /// Returns the ACLs of each pattern that matches `resource`, the most specific first.
@@ -163,6 +191,27 @@ fn applies_to(acl: &Acl, operation: AclOperation) -> bool {
 
 fn names(acl: &Acl, operation: AclOperation) -> bool {
     acl.operation == operation || acl.operation == AclOperation::All
+}
+
+/// Returns the ACLs of each group. Both lists are sorted by principal, and each step skips ahead in
+/// both, so the shorter list bounds the number of steps.
+fn of_groups<'a>(
+    mut acls: &'a [Arc<Acl>],
+    mut groups: &[Principal],
+) -> impl Iterator<Item = &'a [Arc<Acl>]> {
+    iter::from_fn(move || {
+        let next = &acls.first()?.principal;
+        let (group, later) = groups[groups.partition_point(|it| it < next)..].split_first()?;
+        let from = &acls[acls.partition_point(|acl| acl.principal < *group)..];
+        let (own, rest) = from.split_at(from.partition_point(|acl| acl.principal == *group));
+        (acls, groups) = (rest, later);
+        Some(own)
+    })
+}
+
+fn of_all_groups(acls: &[Arc<Acl>]) -> &[Arc<Acl>] {
+    let from = &acls[acls.partition_point(|acl| acl.principal.as_str() < GROUP)..];
+    &from[..from.partition_point(|acl| acl.principal.is_group())]
 }
 
 /// Returns the ACLs whose `field` equals `value`. They must be sorted by that field.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use tidelog_types::{
-    Principal,
+    Groups, Principal,
     acl::{AclOperation, AclPermission, Resource, Rule},
 };
 
@@ -34,7 +34,7 @@ fn image(acls: &[&str]) -> AclsImage {
 }
 
 fn describe_orders(image: &AclsImage, config: &AuthorizerConfig, principal: &Principal) -> Rule {
-    let requester = Requester::new(principal, [10, 0, 0, 7].into());
+    let requester = Requester::new(principal, &Groups::NONE, [10, 0, 0, 7].into());
     image.decide(config, &requester, AclOperation::Describe, Resource::topic("orders")).cloned()
 }
 
@@ -74,7 +74,7 @@ fn no_deny_applies_to_super_users_or_to_the_operator_socket() {
 #[test]
 fn a_requester_may_write_to_some_topic_unless_every_allow_is_cancelled() {
     let (config, ann) = (AuthorizerConfig::default(), Principal::user("ann"));
-    let requester = Requester::new(&ann, [10, 0, 0, 7].into());
+    let requester = Requester::new(&ann, &Groups::NONE, [10, 0, 0, 7].into());
     for (acls, deciding) in [
         (&["Allow ann * Read a"][..], None),
         (&["Allow ann * Write a", "Deny * * All a"], Some(1)),

@@ -347,3 +347,44 @@ fn a_client_requests_one_token_with_the_keys_of_java_or_librdkafka() {
         assert!(request.ends_with("\ngrant_type=client_credentials&scope=a%20b"), "{request}");
     }
 }
+
+#[test]
+fn groups_need_an_expected_issuer_or_the_opt_out() {
+    let groups = ("sasl.oauthbearer.groups.claim.name", "groups");
+    for (extra, warnings) in [
+        (ENABLED, None),
+        (("sasl.oauthbearer.expected.issuer", "idp"), Some(0)),
+        (("sasl.oauthbearer.allow.unverified.issuer", "true"), Some(0)),
+    ] {
+        let config =
+            SaslServerConfig::new(&settings(&[ENABLED, (JWKS_URL, "file:/k"), groups, extra]));
+        assert_eq!(config.ok().map(|it| it.warnings().len()), warnings, "{extra:?}");
+    }
+}
+
+#[test]
+fn strimzis_keys_must_be_for_signatures_and_expire_unless_they_are_read_again() {
+    let issuer = Issuer::new("a");
+    let (file, url) = file_with(&issuer.key_set());
+    let with = |option: &str| {
+        let line = format!(
+            "{OAUTH_MODULE} oauth.jwks.endpoint.uri=\"{url}\" oauth.check.issuer=false {option} \
+             oauth.jwks.refresh.seconds=\"1\" oauth.jwks.expiry.seconds=\"2\";"
+        );
+        let handler = ("sasl.server.callback.handler.class", strimzi::HANDLER);
+        server(&[ENABLED, handler, ("oauthbearer.sasl.jaas.config", &line)])
+    };
+    assert!(with("").check_key_files().is_err());
+    let config = with("oauth.jwks.ignore.key.use=true");
+    let refresher = config.start_key_refresh().unwrap().unwrap();
+    let token = issuer.token(&json!({"sub": "alice", "exp": 2000, "typ": "Bearer"}));
+    fs::write(&file, "").unwrap();
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while refresher.has_keys() {
+        assert!(Instant::now() < deadline);
+        thread::sleep(Duration::from_millis(50));
+    }
+    assert!(matches!(verify(&config, &token), Err(LoginError::Unavailable(_))));
+    fs::write(&file, issuer.key_set()).unwrap();
+    assert_eq!(verify_eventually(&config, &token), Ok("alice".to_owned()));
+}

@@ -1,0 +1,184 @@
+//! Authorizes, executes and audits the requests of `tidelog group reset --running`.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use bytes::Bytes;
+use tidelog_coordinator::{
+    GroupRequest, GroupResponse,
+    record::NextCommit,
+    request::{CommitOffsets, LastReset, OffsetToCommit, ResetOffsets, ResetPartition},
+};
+use tidelog_metadata::control::features::TOPIC_SETTINGS_FEATURE;
+use tidelog_net::request_handler_trait::Handled;
+use tidelog_protocol::group_reset_tagged_field::{
+    PartitionReset, ResetReport, ResetRequest, TAG, decode, encode,
+};
+use tidelog_types::{
+    ErrorCode, LeaderEpoch, Offset,
+    acl::{AclOperation, Resource},
+};
+
+use super::{
+    broker::Broker,
+    group_shard_routing::call_group,
+    handlers::group_api_helpers::{check_group, unexpected},
+    request_context::RequestContext,
+    tagged_reply::respond_in_field,
+};
+use crate::{
+    common::{Rejection, rejection},
+    mirror::Mirrors,
+};
+
+/// The size of a request that is not decoded any more. Its offsets would not fit into a batch.
+const REQUEST_BYTES_MAX: usize = 1 << 20;
+/// The most partitions in one line of the audit log, which truncates long lines.
+const AUDITED_PER_LINE: usize = 12;
+const TOO_LARGE: &str = "its members and the new offsets don't fit into one batch. Reset fewer \
+                         partitions at a time, or stop the members";
+
+/// Responds to a DescribeCluster request that carries a [`ResetRequest`].
+pub(super) fn respond(broker: Arc<Broker>, context: RequestContext, request: Bytes) -> Handled {
+    let work = execute(Arc::clone(&broker), context.clone(), request);
+    respond_in_field(broker, context, TAG, work)
+}
+
+async fn execute(
+    broker: Arc<Broker>,
+    context: RequestContext,
+    encoded: Bytes,
+) -> Result<Bytes, Rejection> {
+    if encoded.len() > REQUEST_BYTES_MAX {
+        return Err(invalid(TOO_LARGE));
+    }
+    let request: ResetRequest = decode(&encoded)
+        .ok_or_else(|| invalid("the request needs a later release on this node"))?;
+    let group = &request.group;
+    if request.offsets.is_empty() {
+        broker
+            .require(&context, AclOperation::Describe, Resource::group(group))
+            .map_err(rejection)?;
+        let describe = GroupRequest::DescribeReset(group.clone());
+        return Ok(encode(&call(&broker, &context, group, describe).await?));
+    }
+    let mut reset = check(&broker, &context, &request)?;
+    if !broker.mirrors.lower_commits(&mut reset.commit.offsets).await.is_empty() {
+        return Err(rejection(Mirrors::UNCHECKED_COMMIT));
+    }
+    let result = call(&broker, &context, group, GroupRequest::ResetOffsets(reset)).await;
+    audit(&broker, &context, &request, &result);
+    Ok(encode(&result?))
+}
+
+/// Requires the rights of LeaveGroup and OffsetCommit.
+fn check(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &ResetRequest,
+) -> Result<ResetOffsets, Rejection> {
+    check_group(broker, context, AclOperation::Read, &request.group).map_err(rejection)?;
+    let image = broker.image.load();
+    // That feature came with the same release. An older coordinator would accept late commits.
+    if let Some(node) = image.broker_without(TOPIC_SETTINGS_FEATURE) {
+        return Err(invalid(format!(
+            "node {node} runs an older release. Upgrade it, or stop the members"
+        )));
+    }
+    let (mut offsets, mut seen) = (Vec::new(), BTreeSet::new());
+    for &PartitionReset { ref topic, partition, to, .. } in &request.offsets {
+        broker.require(context, AclOperation::Read, Resource::topic(topic)).map_err(rejection)?;
+        let known = image.topics().get(topic).filter(|it| it.partition(partition).is_some());
+        let known = known.ok_or_else(|| rejection(ErrorCode::UnknownTopicOrPartition))?;
+        if to < 0 || !seen.insert((topic, partition)) {
+            return Err(invalid(format!("{topic}-{partition} needs one offset of at least 0")));
+        }
+        offsets.push(OffsetToCommit {
+            topic: topic.clone(),
+            topic_id: known.topic_id(),
+            partition,
+            offset: Offset(to),
+            leader_epoch: LeaderEpoch::NONE,
+            metadata: String::new(),
+        });
+    }
+    let commit = CommitOffsets {
+        group_id: request.group.clone(),
+        generation_id: -1,
+        member_id: String::new(),
+        group_instance_id: None,
+        retention: None,
+        unknown_group: ErrorCode::GroupIdNotFound,
+        allows_member_epoch: true,
+        offsets,
+    };
+    let previewed = request.offsets.iter().map(|it| it.from.map(Offset)).collect();
+    Ok(ResetOffsets {
+        commit,
+        id: request.id,
+        previewed,
+        requires_unchanged: request.requires_unchanged,
+    })
+}
+
+async fn call(
+    broker: &Broker,
+    context: &RequestContext,
+    group: &str,
+    request: GroupRequest,
+) -> Result<ResetReport, Rejection> {
+    match call_group(broker, context.user(), group, request).await {
+        Ok(GroupResponse::LastReset(Ok(mut reset))) => {
+            reset.partitions.retain(|it| broker.may_list(context, Resource::topic(&it.topic)));
+            Ok(to_report(reset))
+        }
+        Ok(GroupResponse::LastReset(Err(error))) => Err((error.code, error.message)),
+        Ok(other) => Err(rejection(unexpected(&other))),
+        Err(ErrorCode::InvalidCommitOffsetSize) => Err(invalid(TOO_LARGE)),
+        Err(code) => Err(rejection(code)),
+    }
+}
+
+fn to_report(LastReset { members, is_streams, partitions }: LastReset) -> ResetReport {
+    let mut report = ResetReport { members, is_streams, ..ResetReport::default() };
+    for ResetPartition { topic, partition, mark } in partitions {
+        let (topic, from) = (topic.to_string(), mark.from.map(|from| from.0));
+        if mark.next_commit == NextCommit::NonMember {
+            report.overwritten.push((topic.clone(), partition));
+        }
+        report.reset_ms = Some(mark.reset_ms);
+        report.offsets.push(PartitionReset { topic, partition, from, to: mark.to.0 });
+    }
+    report
+}
+
+fn audit(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &ResetRequest,
+    result: &Result<ResetReport, Rejection>,
+) {
+    let (offsets, code) = match result {
+        Ok(report) if report.offsets.len() == request.offsets.len() => {
+            (&report.offsets, Some(ErrorCode::None))
+        }
+        Ok(_) => (&request.offsets, Some(ErrorCode::None)),
+        // The next coordinator may have the batch.
+        Err((ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable, _)) => {
+            (&request.offsets, None)
+        }
+        Err((code, _)) => (&request.offsets, Some(*code)),
+    };
+    let show = |PartitionReset { topic, partition, from, to }: &PartitionReset| {
+        format!("{topic}-{partition} from {} to {to}", from.unwrap_or(-1))
+    };
+    let (user, address) = (&context.identity(), context.client_address().ip());
+    for offsets in offsets.chunks(AUDITED_PER_LINE) {
+        let offsets = Vec::from_iter(offsets.iter().map(show)).join(", ");
+        let change = format!("remove the members of group {} and reset {offsets}", request.group);
+        broker.audit.change(user, address, "DescribeCluster", &change, code);
+    }
+}
+
+fn invalid(text: impl Into<String>) -> Rejection {
+    (ErrorCode::InvalidRequest, text.into())
+}
