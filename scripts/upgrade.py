@@ -8,6 +8,7 @@ import json
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -41,6 +42,12 @@ FEATURES_LEVEL = 3
 TIERED_TOPIC = ["topic", "create", "tiered", "--partitions=1", "--replication-factor=3",
                 "--config=remote.storage.enable=true", "--config=local.retention.ms=1",
                 "--config=segment.bytes=65536"]
+STREAMS_SETTING = ["group", "config", "app", "streams.num.standby.replicas=1"]
+# StreamsGroupHeartbeat: a member joins the group `app` with a topology that reads `kept`.
+STREAMS_JOIN = (b"\0\x58\0\0\0\0\0\x01\xff\xff\0\x04app\x02m" + bytes(10) + b"\0\0\xea\x60"
+                b"\x01\0\0\0\0\x02\x020\x02\x05kept\x01\x01\x01\x01\x01\0\0"
+                b"\x01\x01\x01\x02p\xff\0\0\0\0\0")
+UNSUPPORTED_VERSION = 35
 KEPT_TOPICS = {"kept": "delete", "compacted": "compact"}
 RECORDS_PER_STEP = 300
 
@@ -103,6 +110,7 @@ def upgrade(cluster: Cluster, old: Path, new: Path) -> None:
     before = cluster.level()["finalized"]
     old_has_features = before >= FEATURES_LEVEL
     old_has_tiering = "remote.storage.url" in subprocess.check_output([old, "settings"], text=True)
+    old_has_streams = "group.streams." in subprocess.check_output([old, "settings"], text=True)
     if old_has_features:
         use_features(cluster)
     for name, binary in [("new", new), ("old", old), ("new", new)]:
@@ -121,7 +129,14 @@ def upgrade(cluster: Cluster, old: Path, new: Path) -> None:
                 use_features(cluster, succeeds=old_has_features)
             if is_mixed and not old_has_tiering:
                 cluster.run(*TIERED_TOPIC, succeeds=False)
+            if is_mixed and not old_has_streams:
+                upgraded = node if name == "new" else cluster.nodes[-1]
+                if (code := join_streams_group(upgraded)) != UNSUPPORTED_VERSION:
+                    raise Failed(f"a Streams member got error code {code} beside an old node")
+        if name == "new" and old_has_features:
+            cluster.run(*STREAMS_SETTING)  # unlike a member, it doesn't rule out the downgrade
     use_features(cluster)  # the first use switches each feature on
+    wait_until("a Streams member joins", lambda: 0 in map(join_streams_group, cluster.nodes))
     with under_load(cluster, "finalize"):  # also succeeds if both releases have the same level
         cluster.run("cluster", "finalize-upgrade", "--yes")
     level = cluster.level()
@@ -138,6 +153,15 @@ def upgrade(cluster: Cluster, old: Path, new: Path) -> None:
 def use_features(cluster: Cluster, succeeds: bool = True) -> None:
     for use in (TRANSACTIONS, GROUP_SETTING, SHARE_CONSUMER):
         cluster.run(*use, succeeds=succeeds)
+
+
+def join_streams_group(node: Node) -> int:
+    """Returns the response's error code."""
+    host, port = node.address.split(":")
+    with socket.create_connection((host, int(port)), TIMEOUT_SECONDS) as connection:
+        connection.sendall(len(STREAMS_JOIN).to_bytes(4) + STREAMS_JOIN)
+        high, low = connection.makefile("rb").read(15)[13:]
+    return high << 8 | low
 
 
 def check_recorded_loss(cluster: Cluster, upgraded: Node) -> None:

@@ -34,6 +34,7 @@ pub mod short_loads;
 pub mod small_disk;
 pub mod status;
 pub mod store_server;
+pub mod streams_member;
 pub mod tiered_log;
 pub mod topics;
 pub mod wire;

@@ -3,7 +3,7 @@
 //! This module has no retries, metadata or connection pool. The caller chooses the broker.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     future::poll_fn,
     io,
     ops::RangeInclusive,
@@ -25,7 +25,11 @@ use kafka_protocol::{
     protocol::{Encodable, HeaderVersion, Request, StrBytes},
 };
 use tidelog_base::lock;
-use tidelog_protocol::{ApiKey, share_groups::with_record_limit, streams_groups};
+use tidelog_protocol::{
+    ApiKey,
+    share_groups::with_record_limit,
+    streams_groups::{self, GroupDescription},
+};
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, sleep_until, timeout},
@@ -266,12 +270,11 @@ impl Client {
         decode_response::<ShareFetchRequest>(self.exchange(frame, correlation_id).await?, 1)
     }
 
-    /// Sends StreamsGroupDescribe in version 0, which the codec lacks. Returns the topics in the
-    /// group's topology, or none if the broker doesn't show it.
+    /// Sends StreamsGroupDescribe in version 0, which the codec lacks.
     ///
     /// # Errors
     /// As [`Client::call`].
-    pub async fn streams_topics(&self, group: GroupId) -> Result<BTreeSet<String>, ClientError> {
+    pub async fn describe_streams(&self, group: GroupId) -> Result<GroupDescription, ClientError> {
         let correlation_id = self.correlation_ids.fetch_add(1, Ordering::Relaxed);
         let (api_key, version) =
             (ApiKey::StreamsGroupDescribe as i16, streams_groups::TWIN_VERSION);
@@ -279,9 +282,9 @@ impl Client {
         let mut frame =
             encode_request(&twin, version, correlation_id, &self.config.client_id)?.to_vec();
         frame[4..6].copy_from_slice(&api_key.to_be_bytes());
-        let topics =
-            streams_groups::decode_topics(&self.exchange(frame.into(), correlation_id).await?);
-        topics.map_err(|it| ClientError::Undecodable { api_key, version, reason: it.to_string() })
+        let group =
+            GroupDescription::decode_first(&self.exchange(frame.into(), correlation_id).await?);
+        group.map_err(|it| ClientError::Undecodable { api_key, version, reason: it.to_string() })
     }
 
     /// Sends a raw, length-prefixed frame whose header carries `correlation_id`. Returns the

@@ -77,7 +77,7 @@ const MAY_BE_NULL: NullableSince = NullableSince(0);
 
 /// Checks a request against its schema and computes the memory needed to decode it.
 ///
-/// Not for Produce and Fetch, whose own decoders validate as they read.
+/// Not for Produce, Fetch and Streams groups, whose own decoders validate as they read.
 ///
 /// # Errors
 /// If the request is malformed or too large. The caller must close the connection.

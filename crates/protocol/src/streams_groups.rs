@@ -1,150 +1,295 @@
-//! Minimal support for StreamsGroupDescribe (KIP-1071), which the kafka-protocol crate lacks:
-//! enough for a broker without streams groups, and for a mirror of one that has them.
+//! The messages of Streams groups (KIP-1071), which the kafka-protocol crate lacks.
+//!
+//! Warm-up tasks and topology descriptions are always absent from a response.
 
-use std::collections::BTreeSet;
+mod fields;
 
-use bytes::Bytes;
-use kafka_protocol::{
-    messages::{ConsumerGroupDescribeRequest, GroupId},
-    protocol::Decodable as _,
+use std::time::Duration;
+
+use tidelog_types::{
+    ErrorCode,
+    streams_messages::{
+        DescribedStreamsGroup, STICKY_ASSIGNOR, StreamsHeartbeat, StreamsHeartbeatResult, Tasks,
+    },
 };
-use tidelog_types::ErrorCode;
 
+pub(crate) use self::fields::memory_max;
+use self::fields::{Decoder, Write as _};
 use crate::{
-    ApiKey, RequestHeader,
+    RequestHeader,
     encoded_response::{Outgoing, begin_frame},
-    error::{Malformed, RequestError},
-    primitive_types::{Reader, Writer},
-    request_schema_check,
+    error::Malformed,
+    primitive_types::Writer as _,
 };
 
-/// The version of ConsumerGroupDescribe whose request has the same fields.
+/// The version of ConsumerGroupDescribe whose request equals that of StreamsGroupDescribe 0.
 pub const TWIN_VERSION: i16 = 0;
+/// The first version of both APIs with the fields of Kafka 4.4.
+const DESCRIPTIONS_FROM: i16 = 1;
 /// The value of `authorized_operations` that means "not requested".
 const AUTHORIZED_OPERATIONS_OMITTED: i32 = i32::MIN;
-/// The most topics in a topology. It bounds the memory of a decoded response.
-const TOPICS_MAX: usize = 100_000;
+/// The tag under which a described group says why it is not ready, for Tidelog's own commands.
+const NOT_READY_TAG: u32 = 10_000;
 
-/// The error entry for a group that cannot be described.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GroupError {
+/// A StreamsGroupHeartbeat response.
+#[derive(Debug, Default)]
+pub struct HeartbeatResponse {
+    /// The error code.
+    pub error_code: i16,
+    /// The message of the error.
+    pub error_message: Option<String>,
+    /// The member id from the request.
+    pub member_id: String,
+    /// The time until the member's next heartbeat.
+    pub interval: Duration,
+    /// The group's `streams.task.offset.interval.ms`.
+    pub task_offset_interval_ms: u32,
+    /// The group's `streams.acceptable.recovery.lag`, unless there is an error.
+    pub recovery_lag: Option<i64>,
+    /// The coordinator's result.
+    pub result: StreamsHeartbeatResult,
+}
+
+/// A StreamsGroupDescribe request.
+#[derive(Debug, PartialEq, Eq)]
+pub struct DescribeRequest {
+    /// The groups to describe.
+    pub group_ids: Vec<String>,
+    /// Whether the response lists the client's rights on each group.
+    pub with_operations: bool,
+    /// Whether the client wants the processors of each topology, which Tidelog doesn't store.
+    pub with_description: bool,
+}
+
+/// One group of a StreamsGroupDescribe response.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct GroupDescription {
+    /// The error code.
+    pub error_code: i16,
+    /// The message of the error.
+    pub error_message: Option<String>,
     /// The group id from the request.
-    pub group_id: GroupId,
-    /// The group's error code.
-    pub error_code: ErrorCode,
-    /// A human-readable error message.
-    pub error_message: String,
+    pub group_id: String,
+    /// The group, which is empty after an error.
+    pub group: DescribedStreamsGroup,
+    /// The client's rights on the group, if it has requested them.
+    pub authorized_operations: Option<i32>,
 }
 
-/// Decodes a request and returns its group ids.
+/// Decodes a StreamsGroupHeartbeat request of either version. The client's id and host stay empty.
 ///
 /// # Errors
-/// If the request is malformed or too large. The caller must close the connection.
-pub fn decode(version: i16, mut body: Bytes) -> Result<Vec<GroupId>, RequestError> {
-    request_schema_check::check(ApiKey::StreamsGroupDescribe, version, &body)?;
-    let reason = "the request passed the schema check, but cannot be decoded";
-    let request = ConsumerGroupDescribeRequest::decode(&mut body, TWIN_VERSION);
-    Ok(request.map_err(|_| Malformed { reason, position: 0 })?.group_ids)
+/// If the request is malformed. The caller must close the connection.
+pub fn decode_heartbeat(body: &[u8]) -> Result<StreamsHeartbeat, Malformed> {
+    let mut from = Decoder::new(body);
+    let heartbeat = StreamsHeartbeat {
+        group_id: from.read()?,
+        member_id: from.read()?,
+        member_epoch: from.read()?,
+        endpoint_epoch: from.read()?,
+        instance_id: from.nullable()?,
+        rack_id: from.nullable()?,
+        rebalance_timeout_ms: Some(from.read::<i32>()?).filter(|ms| *ms >= 0),
+        topology: from.nullable_struct(Decoder::read)?,
+        active_tasks: from.nullable()?,
+        standby_tasks: from.nullable()?,
+        warmup_tasks: from.nullable()?,
+        process_id: from.nullable()?,
+        endpoint: from.nullable_struct(Decoder::read)?,
+        client_tags: from.nullable()?,
+        task_offsets: from.nullable()?,
+        task_end_offsets: from.nullable()?,
+        shutdown_application: from.read()?,
+        ..StreamsHeartbeat::default()
+    };
+    from.end_struct(heartbeat)
 }
 
-/// Encodes a response with an error for each group.
-#[must_use]
-pub fn encode(request: &RequestHeader, groups: &[GroupError]) -> Outgoing {
-    let RequestHeader { api_key, api_version, correlation_id, .. } = *request;
-    let mut frame = begin_frame(api_key, api_version, correlation_id, 64 * groups.len());
-    frame.put_int32(0); // throttle time
-    frame.put_count(true, Some(groups.len()));
-    for group in groups {
-        frame.put_int16(group.error_code.code());
-        frame.put_string(true, Some(&group.error_message));
-        frame.put_string(true, Some(&group.group_id));
-        frame.put_string(true, Some("")); // group state
-        frame.put_int32(0); // group epoch
-        frame.put_int32(0); // assignment epoch
-        frame.raw(&(-1_i8).to_be_bytes()); // no topology
-        frame.put_count(true, Some(0)); // members
-        frame.put_int32(AUTHORIZED_OPERATIONS_OMITTED);
-        frame.put_no_tagged_fields(true);
-    }
-    frame.put_no_tagged_fields(true);
-    Outgoing::from_frame(frame)
-}
-
-/// Returns the topics in the topology of a response's first group, or none if it has no topology,
-/// as after an error. `frame` begins with the response header.
-///
-/// # Errors
-/// If the response is malformed.
-pub fn decode_topics(frame: &[u8]) -> Result<BTreeSet<String>, Malformed> {
-    let (reader, mut topics) = (&mut Reader::new(frame), BTreeSet::new());
-    reader.int32()?; // correlation id
-    reader.skip_tagged_fields()?;
-    reader.int32()?; // throttle time
-    reader.required_count(true)?;
-    let error_code = reader.int16()?;
-    for _ in ["error message", "group id", "group state"] {
-        reader.string(true)?;
-    }
-    reader.take(8)?; // group epoch and assignment epoch
-    if error_code != 0 || reader.int8()? < 0 {
-        return Ok(topics);
-    }
-    reader.int32()?; // topology epoch
-    for _ in 0..reader.count(true)?.unwrap_or(0) {
-        reader.string(true)?; // subtopology id
-        // Sources, repartition sinks, changelogs and repartition sources.
-        for has_settings in [false, false, true, true] {
-            for _ in 0..reader.required_count(true)? {
-                topics.insert(reader.owned_text()?);
-                if topics.len() > TOPICS_MAX {
-                    return Err(reader.malformed("a topology has too many topics"));
-                }
-                if has_settings {
-                    skip_topic_settings(reader)?;
-                }
-            }
+impl HeartbeatResponse {
+    /// Encodes the response in the request's version.
+    #[must_use]
+    pub fn encode(&self, request: &RequestHeader) -> Outgoing {
+        let (result, mut frame) = (&self.result, begin_response(request));
+        let (to, assignment) = (&mut frame, result.assignment.as_ref());
+        let is_extended = request.api_version >= DESCRIPTIONS_FROM;
+        to.put_int16(self.error_code);
+        self.error_message.write(to);
+        self.member_id.write(to);
+        to.put_int32(result.member_epoch);
+        to.put_int32(self.interval.as_millis() as i32);
+        if !is_extended {
+            to.put_int32(self.recovery_lag.unwrap_or(0).try_into().unwrap_or(i32::MAX));
         }
-        reader.skip_tagged_fields()?;
+        to.put_int32(self.task_offset_interval_ms.cast_signed());
+        if is_extended {
+            to.put_int64(self.recovery_lag.unwrap_or(-1));
+        }
+        result.statuses.write(to);
+        assignment.map(|it| &it.active).write(to);
+        assignment.map(|it| &it.standby).write(to);
+        assignment.map(|_| Tasks::new()).write(to);
+        if is_extended {
+            to.push(0); // no topology description is required
+        }
+        to.put_int32(result.endpoint_epoch);
+        result.endpoints.write(to);
+        to.put_no_tagged_fields(true);
+        Outgoing::from_frame(frame)
     }
-    Ok(topics)
 }
 
-fn skip_topic_settings(reader: &mut Reader<'_>) -> Result<(), Malformed> {
-    reader.take(6)?; // partitions and replication factor
-    for _ in 0..reader.required_count(true)? {
-        reader.string(true)?;
-        reader.string(true)?;
-        reader.skip_tagged_fields()?;
+impl DescribeRequest {
+    /// Decodes a request.
+    ///
+    /// # Errors
+    /// If the request is malformed. The caller must close the connection.
+    pub fn decode(version: i16, body: &[u8]) -> Result<DescribeRequest, Malformed> {
+        let mut from = Decoder::new(body);
+        let request = DescribeRequest {
+            group_ids: from.read()?,
+            with_operations: from.read()?,
+            with_description: version >= DESCRIPTIONS_FROM && from.read()?,
+        };
+        from.end_struct(request)
     }
-    reader.skip_tagged_fields().map(drop)
+
+    /// Encodes the response to this request.
+    #[must_use]
+    pub fn encode_response(&self, header: &RequestHeader, groups: &[GroupDescription]) -> Outgoing {
+        let mut frame = begin_response(header);
+        frame.put_count(true, Some(groups.len()));
+        for group in groups {
+            group.encode(header.api_version, self.with_description, &mut frame);
+        }
+        frame.put_no_tagged_fields(true);
+        Outgoing::from_frame(frame)
+    }
+}
+
+impl GroupDescription {
+    /// Decodes the first group of a response in version 0. `frame` begins with its header.
+    ///
+    /// # Errors
+    /// If the response is malformed.
+    pub fn decode_first(frame: &[u8]) -> Result<GroupDescription, Malformed> {
+        let mut from = Decoder::new(frame);
+        from.reader.int32()?; // correlation id
+        from.reader.skip_tagged_fields()?;
+        from.reader.int32()?; // throttle time
+        from.reader.required_count(true)?;
+        let mut first = GroupDescription {
+            error_code: from.read()?,
+            error_message: from.nullable()?,
+            group_id: from.read()?,
+            group: DescribedStreamsGroup {
+                state: from.read()?,
+                group_epoch: from.read()?,
+                assignment_epoch: from.read()?,
+                topology: from.nullable_struct(Decoder::described_topology)?.unwrap_or_default(),
+                members: from.read()?,
+                not_ready: None,
+            },
+            authorized_operations: Some(from.read::<i32>()?)
+                .filter(|it| *it != AUTHORIZED_OPERATIONS_OMITTED),
+        };
+        from.reader.tagged_fields(|tag, field| {
+            if tag == NOT_READY_TAG {
+                // A later release may have more kinds of statuses.
+                first.group.not_ready = Decoder::new(field.take(field.remaining())?).read().ok();
+            }
+            Ok(())
+        })?;
+        Ok(first)
+    }
+
+    fn encode(&self, version: i16, with_description: bool, to: &mut Vec<u8>) {
+        let (group, is_found) = (&self.group, self.error_code == ErrorCode::None.code());
+        to.put_int16(self.error_code);
+        self.error_message.write(to);
+        self.group_id.write(to);
+        group.state.write(to);
+        to.put_int32(group.group_epoch);
+        to.put_int32(group.assignment_epoch);
+        fields::write_nullable_struct(is_found.then_some(&group.topology), to);
+        group.members.write(to);
+        to.put_int32(self.authorized_operations.unwrap_or(AUTHORIZED_OPERATIONS_OMITTED));
+        if version >= DESCRIPTIONS_FROM {
+            to.push(fields::NULL_STRUCT);
+            to.push((is_found && with_description).into()); // 0: not requested, 1: not stored
+            to.put_string(true, is_found.then_some(STICKY_ASSIGNOR));
+        }
+        to.put_unsigned_varint(group.not_ready.is_some().into());
+        if let Some(status) = &group.not_ready {
+            let mut field = Vec::new();
+            status.write(&mut field);
+            to.put_unsigned_varint(NOT_READY_TAG);
+            to.put_unsigned_varint(field.len() as u32);
+            to.raw(&field);
+        }
+    }
+}
+
+fn begin_response(request: &RequestHeader) -> Vec<u8> {
+    let mut frame = begin_frame(request.api_key, request.api_version, request.correlation_id, 128);
+    frame.put_int32(0); // throttle time
+    frame
 }
 
 #[cfg(test)]
 mod tests {
-    use kafka_protocol::protocol::StrBytes;
+    use tidelog_types::streams_messages::{
+        DescribedStreamsMember, InternalTopic, StreamsStatus, StreamsStatusCode, Subtopology,
+        TaskId, UserEndpoint,
+    };
 
     use super::*;
+    use crate::ApiKey;
+
+    fn response(group: &GroupDescription) -> Vec<u8> {
+        let request = DescribeRequest::decode(0, &[2, 2, b'a', 0, 0]).unwrap();
+        assert_eq!(request.group_ids, ["a"]);
+        let api_key = ApiKey::StreamsGroupDescribe;
+        let header = RequestHeader { api_key, api_version: 0, correlation_id: 7, client_id: None };
+        request.encode_response(&header, std::slice::from_ref(group)).to_bytes().to_vec()
+    }
 
     #[test]
-    fn requests_and_responses_use_the_layout_of_kafka_4_2() {
-        let body = Bytes::from_static(&[3, 2, b'a', 1, 0, 0]); // two groups, no operations, no tags
-        let ids = ["a", ""].map(|id| GroupId(StrBytes::from_static_str(id)));
-        assert_eq!(decode(0, body), Ok(ids.to_vec()));
-        let [group_id, _] = ids;
-        let error_message = "no".to_owned();
-        let missing =
-            GroupError { group_id, error_code: ErrorCode::GroupIdNotFound, error_message };
-        let header = RequestHeader {
-            api_key: ApiKey::StreamsGroupDescribe,
-            api_version: 0,
-            correlation_id: 7,
-            client_id: None,
+    fn an_error_has_kafkas_layout() {
+        let missing = GroupDescription {
+            error_code: 69,
+            error_message: Some("no".to_owned()),
+            group_id: "a".to_owned(),
+            ..GroupDescription::default()
         };
         let group =
             [0, 69, 3, b'n', b'o', 2, b'a', 1, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 1, 0x80, 0, 0, 0, 0];
         let head = [0, 0, 0, 34, 0, 0, 0, 7, 0, 0, 0, 0, 0, 2];
-        let expected = [&head[..], &group, &[0]].concat();
-        assert_eq!(encode(&header, &[missing]).to_bytes(), expected);
-        assert_eq!(decode_topics(&expected[4..]), Ok(BTreeSet::new()));
+        assert_eq!(response(&missing), [&head[..], &group, &[0]].concat());
+    }
+
+    #[test]
+    fn a_description_is_decoded_unchanged_and_none_of_its_prefixes_is() {
+        let task = |partition| TaskId { subtopology: "0".into(), partition };
+        let mut member = DescribedStreamsMember::default();
+        member.metadata.rack_id = Some("rack".into());
+        member.metadata.endpoint = Some(UserEndpoint { host: "h".to_owned(), port: 50_000 });
+        member.assignment.active = [task(0), task(2)].into();
+        member.target.standby = [task(1)].into();
+        member.task_offsets = [(task(0), 9)].into();
+        let configs = vec![("key".to_owned(), "value".to_owned())];
+        let mut described = GroupDescription::default();
+        described.group.topology.subtopologies.push(Subtopology {
+            source_topics: vec!["in".to_owned()],
+            changelog_topics: vec![InternalTopic { configs, ..InternalTopic::default() }],
+            ..Subtopology::default()
+        });
+        described.group.members.push(member);
+        let code = StreamsStatusCode::MissingSourceTopics;
+        described.group.not_ready = Some(StreamsStatus { code, detail: "why".to_owned() });
+        let frame = response(&described);
+        assert_eq!(GroupDescription::decode_first(&frame[4..]), Ok(described));
+        for end in 4..frame.len() - 1 {
+            assert!(GroupDescription::decode_first(&frame[4..end]).is_err(), "{end}");
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! The settings that each consumer group and share group can override, with Kafka's keys.
+//! The settings that each consumer, share and Streams group can override, with Kafka's keys.
 
 use std::{fmt, net::IpAddr, time::Duration};
 
@@ -30,6 +30,11 @@ settings! {
         /// requests shorter intervals unless it is busy.
         consumer_heartbeat_interval_ms: u32 =
             "consumer.heartbeat.interval.ms", HEARTBEAT_MS, "5000";
+        /// Which partitions without a committed offset are read from their first record, whatever
+        /// `auto.offset.reset` says. With `none`, the client decides, as on Kafka. `new_topics`
+        /// includes `added_partitions`. It also applies to classic groups.
+        consumer_read_from_start: ReadFromStart =
+            "consumer.read.from.start", ReadFromStart::KIND, "added_partitions";
         /// Time without a heartbeat after which a consumer is removed, in milliseconds.
         consumer_session_timeout_ms: u32 = "consumer.session.timeout.ms", SESSION_MS, "45000";
         /// Whether a dead letter has the original key and value, besides the headers that locate
@@ -65,12 +70,47 @@ settings! {
             "share.renew.acknowledge.enable", Kind::Boolean, "true";
         /// Time without a heartbeat after which a share consumer is removed, in milliseconds.
         share_session_timeout_ms: u32 = "share.session.timeout.ms", SESSION_MS, "45000";
+        /// Lag in records up to which Kafka Streams counts a warm-up task as caught up. The value
+        /// is only passed on, because no warm-up tasks are assigned.
+        streams_acceptable_recovery_lag: i64 =
+            "streams.acceptable.recovery.lag", Kind::Long { min: 0, max: i64::MAX }, "10000";
+        /// Longest time between two assignments of a Streams group, in milliseconds.
+        streams_assignment_interval_ms: u32 =
+            "streams.assignment.interval.ms", ASSIGNMENT_MS, "1000";
+        /// The assignor of a Streams group.
+        streams_assignor_name: String =
+            "streams.assignor.name", Kind::Choice(&["sticky"]), "sticky";
+        /// Longest time between two heartbeats of a Streams thread, in milliseconds. An application
+        /// waits twice this for a missing source topic.
+        streams_heartbeat_interval_ms: u32 = "streams.heartbeat.interval.ms", HEARTBEAT_MS, "5000";
+        /// How long an empty Streams group waits for more members before it assigns tasks, in
+        /// milliseconds.
+        streams_initial_rebalance_delay_ms: u32 =
+            "streams.initial.rebalance.delay.ms", Kind::Int { min: 0, max: 1_800_000 }, "3000";
+        /// How many other instances keep a copy of each task's state.
+        streams_num_standby_replicas: u32 =
+            "streams.num.standby.replicas", Kind::Int { min: 0, max: 2 }, "0";
+        /// No effect: as in Kafka, `sticky` assigns no warm-up tasks.
+        streams_num_warmup_replicas: u32 =
+            "streams.num.warmup.replicas", Kind::Int { min: 0, max: 20 }, "2";
+        /// No effect: as in Kafka, `sticky` ignores the clients' tags.
+        streams_rack_aware_tags: TagNames = "streams.rack.aware.assignment.tags",
+            Kind::Form("nothing, or names separated by commas"), "";
+        /// Time without a heartbeat after which a Streams thread is removed, in milliseconds.
+        streams_session_timeout_ms: u32 = "streams.session.timeout.ms", SESSION_MS, "45000";
+        /// Time between a Streams thread's reports of its local state, in milliseconds.
+        streams_task_offset_interval_ms: u32 =
+            "streams.task.offset.interval.ms", Kind::Int { min: 1_000, max: 1_800_000 }, "60000";
     }
 }
 
 /// The name of a dead-letter topic, or `None` if the group has none.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeadLetterTopic(pub Option<String>);
+
+/// A comma-separated list without empty names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TagNames(String);
 
 /// The client that set up a group's dead letters. They are written with its rights.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,6 +130,39 @@ pub enum AutoOffsetReset {
     Earliest,
     /// At the first record that is at most this old.
     ByDuration(Duration),
+}
+
+/// The partitions without a committed offset that a group reads from their first record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadFromStart {
+    /// The client's `auto.offset.reset` decides.
+    None,
+    /// Those that were added after the group began to read their topic.
+    AddedPartitions,
+    /// Those, and all of a topic that was created after the group.
+    NewTopics,
+}
+
+impl ReadFromStart {
+    /// The values of the group's setting and of its default.
+    pub const KIND: Kind = Kind::Form("none, added_partitions or new_topics");
+}
+
+impl PropertyValue for ReadFromStart {
+    fn read(text: &str) -> Option<ReadFromStart> {
+        let all = [ReadFromStart::None, ReadFromStart::AddedPartitions, ReadFromStart::NewTopics];
+        all.into_iter().find(|value| value.to_string() == text)
+    }
+}
+
+impl fmt::Display for ReadFromStart {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            ReadFromStart::None => "none",
+            ReadFromStart::AddedPartitions => "added_partitions",
+            ReadFromStart::NewTopics => "new_topics",
+        })
+    }
 }
 
 impl DeadLetterOwner {
@@ -122,6 +195,19 @@ impl PropertyValue for DeadLetterTopic {
 impl fmt::Display for DeadLetterTopic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.0.as_deref().unwrap_or_default())
+    }
+}
+
+impl PropertyValue for TagNames {
+    fn read(text: &str) -> Option<TagNames> {
+        let is_valid = text.is_empty() || text.split(',').all(|name| !name.trim().is_empty());
+        is_valid.then(|| TagNames(text.to_owned()))
+    }
+}
+
+impl fmt::Display for TagNames {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
     }
 }
 

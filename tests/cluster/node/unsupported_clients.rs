@@ -86,7 +86,7 @@ fn request_header(api_key: u8, version: u8) -> Vec<u8> {
 fn a_client_that_is_too_old_is_logged_once_for_each_api_with_its_client_id() {
     let node = Node::start(Options::default());
     for _ in 0..3 {
-        for (api_key, version) in [(2, 0), (1, 2), (1, 3), (3, 77), (88, 0)] {
+        for (api_key, version) in [(2, 0), (1, 2), (1, 3), (3, 77), (72, 0)] {
             assert_eq!(send_raw(node.port(), &request_header(api_key, version)), "");
         }
     }
@@ -94,7 +94,7 @@ fn a_client_that_is_too_old_is_logged_once_for_each_api_with_its_client_id() {
         ("too old", r#"api="ListOffsets" version=0 served="1–11""#),
         ("too old", r#"api="Fetch" version=2 served="4–18""#),
         ("too new", r#"api="Metadata" version=77 served="0–13""#),
-        ("not supported yet", r#"api="StreamsGroupHeartbeat""#),
+        ("not supported yet", r#"api="PushTelemetry""#),
     ];
     for (text, details) in expected {
         node.wait_for_log(details);

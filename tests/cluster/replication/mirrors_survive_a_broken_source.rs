@@ -153,7 +153,7 @@ fn a_streams_group_without_offsets_blocks_only_the_topics_of_its_topology() {
     // One subtopology has the changelog `a` with a setting, and the other reads `b`.
     const TOPOLOGY: &[u8] = b"\x01\0\0\0\0\x03\
         \x020\x01\x01\x02\x02a\0\0\0\0\0\0\x02\x02k\x02v\0\0\x01\0\
-        \x021\x02\x02b\x01\x01\x01\0";
+        \x021\x02\x02b\x01\x01\x01\0\0\x01\x80\0\0\0\0\0";
     fn run_streams(script: &mut Script, topology: &'static [u8]) {
         script.versions.api_keys.push(ApiVersion::default().with_api_key(STREAMS_GROUP_DESCRIBE));
         script.groups.groups[0].protocol_type = text("streams");
@@ -164,7 +164,7 @@ fn a_streams_group_without_offsets_blocks_only_the_topics_of_its_topology() {
         ("unrelated", |it| run_streams(it, TOPOLOGY), "changed in the last 5 s"),
         ("a", |it| run_streams(it, TOPOLOGY), "g still reads a at the source"),
         ("b", |it| run_streams(it, TOPOLOGY), "g still reads b at the source"),
-        ("hidden", |it| run_streams(it, b"\xff"), "may read hidden"),
+        ("hidden", |it| run_streams(it, b"\xff\x01\x80\0\0\0\0\0"), "may read hidden"),
         ("cut", |it| run_streams(it, &TOPOLOGY[..20]), "unexpected end of data"),
     ];
     let (files, options) = SourceFiles::new(Options::default());

@@ -24,13 +24,16 @@ pub fn run(data: &[u8]) {
     let version = api.served_min + (i32::from(input.byte()) % versions) as i16;
     let body = Bytes::copy_from_slice(input.rest());
     match api.key {
-        ApiKey::Produce | ApiKey::Fetch => own_decoder(api.key, version, body),
+        ApiKey::Produce | ApiKey::Fetch => own_decoder(api.key, version, body, 2),
+        ApiKey::StreamsGroupHeartbeat | ApiKey::StreamsGroupDescribe => {
+            own_decoder(api.key, version, body, MEMORY_FACTOR);
+        }
         key => codec(key, version, body),
     }
 }
 
-fn own_decoder(api: ApiKey, version: i16, body: Bytes) {
-    let promised = 2 * body.len() + OWN_SLACK_BYTES;
+fn own_decoder(api: ApiKey, version: i16, body: Bytes, factor: usize) {
+    let promised = factor * body.len() + OWN_SLACK_BYTES;
     let (decoded, peak) = peak_of(|| request::decode_any(api, version, body));
     assert!(peak <= promised, "{peak} bytes for {api:?} version {version}: {decoded:?}");
 }

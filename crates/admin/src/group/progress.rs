@@ -8,15 +8,20 @@ use std::{
 use chrono::Utc;
 use serde_json::{Value, json};
 use tidelog_client::Cluster;
+use tidelog_protocol::loss_tagged_field::GroupLosses;
 
 use super::{
     lag::{self, ReportedRange},
+    losses,
     oldest_unread::{self, OldestUnread},
     queries::{self, Group, Member},
+    running_reset::{self, ResetReport},
+    streams,
 };
 use crate::{
     command_error::{Exit, Failure},
     offset_lookup::{OffsetRange, Offsets, Partition},
+    text::count,
     transaction::queries::partitions_json,
 };
 
@@ -31,7 +36,10 @@ pub struct GroupProgress {
     pub share_lags: Offsets,
     pub ranges: BTreeMap<Partition, ReportedRange>,
     pub oldest_unread: OldestUnread,
+    /// `None` if the broker has no list of losses.
+    pub losses: Option<GroupLosses>,
     pub now_ms: i64,
+    pub last_reset: ResetReport,
 }
 
 /// A group's state in one partition: one row of the output.
@@ -75,7 +83,7 @@ impl Row<'_> {
     }
 
     /// Returns whether records were deleted before the group read them.
-    pub fn has_missed_records(&self) -> bool {
+    fn has_missed_records(&self) -> bool {
         let start = self.range.known().map(|range| range.start);
         self.committed.is_some_and(|offset| start.is_some_and(|start| offset < start))
     }
@@ -101,8 +109,19 @@ impl GroupProgress {
         let offsets = committed.iter().map(|(partition, offset)| (partition, *offset));
         let ranges = queries::offset_ranges(cluster, &partitions, offsets).await?;
         let oldest_unread = oldest_unread::find(cluster, &first_unread(&committed, &ranges)).await;
+        let last_reset = running_reset::last_reset(cluster, name).await?.unwrap_or_default();
+        let losses = losses::of_group(cluster, name).await?;
         let now_ms = Utc::now().timestamp_millis();
-        Ok(GroupProgress { group, committed, share_lags, ranges, oldest_unread, now_ms })
+        Ok(GroupProgress {
+            losses,
+            last_reset,
+            group,
+            committed,
+            share_lags,
+            ranges,
+            oldest_unread,
+            now_ms,
+        })
     }
 
     pub fn rows(&self) -> Vec<Row<'_>> {
@@ -124,6 +143,17 @@ impl GroupProgress {
             row.committed.is_some() || !row.members.is_empty() || may_have_records
         };
         self.ranges.keys().map(row).filter(is_relevant).collect()
+    }
+
+    /// Describes what the group has missed, or is about to miss.
+    pub fn warnings(&self) -> Vec<String> {
+        if let Some(losses) = &self.losses {
+            return losses::sentences(losses);
+        }
+        let missed = self.rows().iter().filter(|row| row.has_missed_records()).count();
+        let partitions = count(missed as u64, "partition");
+        let text = format!("records deleted before the group read them: in {partitions}");
+        Vec::from_iter((missed > 0).then_some(text))
     }
 
     pub fn to_json(&self) -> Value {
@@ -153,17 +183,21 @@ impl GroupProgress {
         let known: i64 = rows.iter().filter_map(Row::lag).sum();
         let lag = is_complete(&rows).then_some(known);
         let has_ages = lag.is_some() && !rows.iter().any(Row::lacks_age);
-        json!({
+        let json = json!({
             "group": self.group.name,
             "state": self.group.state,
             "type": self.group.kind,
             "lag": lag,
             "lag_at_least": known,
+            "last_reset": running_reset::to_json(&self.group.name, &self.last_reset),
             "lag_seconds": rows.iter().filter_map(Row::lag_seconds).max().filter(|_| has_ages),
             "partitions_without_commit": rows.iter().filter(|row| row.lacks_commit()).count(),
+            "losses": self.losses.as_ref().map(|it| &it.recorded),
+            "warnings": self.warnings(),
             "members": self.group.members.iter().map(member).collect::<Vec<_>>(),
             "partitions": rows.iter().map(partition).collect::<Vec<_>>(),
-        })
+        });
+        streams::with_tasks(&self.group, json)
     }
 }
 

@@ -12,13 +12,14 @@ use tidelog_client::{
     Client, ClientError, Cluster, Retries, RetryPolicy, is_retriable_code,
     request_builders::{CoordinatorType, OFFSET_FETCH_VERSION, OffsetSpec, group_id},
 };
-use tidelog_types::ErrorCode;
+use tidelog_types::{ErrorCode, streams_messages::DescribedStreamsGroup};
 use tokio::task::JoinSet;
 
 use super::{
     caught_up,
     lag::{self, ReportedRange},
     share::{self, SHARE},
+    streams::{self, STREAMS},
 };
 use crate::{
     command_error::{Exit, Failure},
@@ -58,6 +59,8 @@ pub struct Group {
     pub state: String,
     pub kind: &'static str,
     pub members: Vec<Member>,
+    /// The topology and tasks of a Streams group, with its members in the same order.
+    pub streams: Option<DescribedStreamsGroup>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -139,13 +142,16 @@ async fn list_on_broker(
     Ok(groups.collect())
 }
 
-/// Describes a classic, consumer or share group. Returns `None` if the group doesn't exist.
+/// Describes a group of any type. Returns `None` if the group doesn't exist.
 pub async fn describe(cluster: &mut Cluster, name: &str) -> Result<Option<Group>, Failure> {
     let client = cluster.coordinator(CoordinatorType::Group, name).await?;
     let version = cluster.version::<ConsumerGroupDescribeRequest>(0..=0);
     match describe_at(&client, version, name, cluster.retry.start()).await? {
         Some(group) => Ok(Some(group)),
-        None => share::describe(cluster, name).await,
+        None => match share::describe(cluster, name).await? {
+            Some(group) => Ok(Some(group)),
+            None => streams::describe(cluster, name).await,
+        },
     }
 }
 
@@ -174,6 +180,7 @@ async fn describe_at(
                 state: described.group_state.to_string(),
                 kind: "consumer",
                 members: described.members.iter().map(consumer_member).collect(),
+                streams: None,
             }));
         }
         break; // the group is of another type, or doesn't exist
@@ -201,6 +208,7 @@ async fn describe_at(
         state: described.group_state.to_string(),
         kind: "classic",
         members: described.members.iter().map(|it| classic_member(it, &mut bytes_left)).collect(),
+        streams: None,
     }))
 }
 
@@ -372,8 +380,11 @@ async fn fetch_positions(
     if group.state != "Empty" {
         // Groups of other types can't be described; only their committed offsets are used.
         let once = RetryPolicy::NEVER.start();
-        let described = describe_at(client, version, &group.name, once).await.unwrap_or_default();
-        let members = described.into_iter().flat_map(|group| group.members);
+        let described = match group.kind.as_str() {
+            STREAMS => streams::describe_at(client, &group.name, once).await,
+            _ => describe_at(client, version, &group.name, once).await,
+        };
+        let members = described.into_iter().flatten().flat_map(|group| group.members);
         for partition in members.flat_map(|member| member.partitions) {
             positions.entry(partition).or_insert(None);
         }

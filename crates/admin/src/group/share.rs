@@ -54,7 +54,13 @@ pub(super) async fn describe(cluster: &mut Cluster, name: &str) -> Result<Option
         return Err(Failure::from_code(group.error_code, what, None));
     }
     let (state, members) = (group.group_state.to_string(), group.members.iter().map(member));
-    Ok(Some(Group { name: name.to_owned(), state, kind: SHARE, members: members.collect() }))
+    Ok(Some(Group {
+        name: name.to_owned(),
+        state,
+        kind: SHARE,
+        members: members.collect(),
+        streams: None,
+    }))
 }
 
 /// Fetches a share group's progress from its coordinator.

@@ -23,7 +23,11 @@ use crate::{
         topic_configs::describe_topic_configs,
     },
     command_error::{Exit, Failure},
-    group::queries::{self, ListedGroupInfo, Listing},
+    group::{
+        losses,
+        queries::{self, ListedGroupInfo, Listing},
+        streams::{self, NOT_READY},
+    },
     log_dirs::{self, BrokerLogDirs},
     metadata_level::Level,
     mirror,
@@ -58,6 +62,7 @@ pub async fn check(
     checks.storage().await;
     checks.topic_configs().await;
     checks.throttle().await;
+    checks.losses().await;
     checks.removals().await;
     let admin = checks.admin_pages(admin, bootstrap_node).await;
     // The later checks replace the cached metadata of all topics, which this one needs.
@@ -155,6 +160,15 @@ impl Checks {
         self.facts.configs = self.or_default("settings of topics", configs);
     }
 
+    async fn losses(&mut self) {
+        let kinds = [NodeProblemKind::OffsetInvalid, NodeProblemKind::IdleGroupLoss];
+        let nodes = self.facts.cluster.nodes.values();
+        if nodes.flat_map(|node| node.problems()).any(|it| kinds.contains(&it.kind)) {
+            let losses = losses::list(&self.cluster).await;
+            self.facts.losses = self.or_default("recorded losses", losses);
+        }
+    }
+
     async fn throttle(&mut self) {
         let reports = self.facts.cluster.nodes.values().filter_map(|node| node.report.as_ref());
         if reports.filter_map(|it| it.reassignment_idle).any(|it| it >= self.facts.stalled_after) {
@@ -212,11 +226,22 @@ impl Checks {
             };
             let partition = (stall.topic.clone(), stall.partition);
             let member = group.members.iter().find(|it| it.partitions.contains(&partition));
-            let is_rebalancing = !["Stable", "Empty"].contains(&group.state.as_str());
+            let is_rebalancing = !["Stable", "Empty", NOT_READY].contains(&group.state.as_str());
             if member.is_some() || is_rebalancing {
                 let member = member.map(queries::Member::show);
                 self.facts.stuck_groups.push(StuckGroup { stall, member });
             }
+        }
+    }
+
+    async fn unready_groups(&mut self, groups: &[ListedGroupInfo]) {
+        for listed in groups.iter().filter(|it| it.state == NOT_READY).take(STUCK_GROUPS_MAX) {
+            let described = streams::describe(&mut self.cluster, &listed.name).await;
+            let reason = match &described {
+                Ok(group) => group.as_ref().and_then(streams::not_ready_reason),
+                Err(_) => Some("it is not ready"),
+            };
+            self.facts.unready_groups.extend(reason.map(|it| (listed.name.clone(), it.to_owned())));
         }
     }
 
@@ -226,6 +251,7 @@ impl Checks {
             let gaps = Failure::new(Exit::Unavailable, gaps.join("; "));
             self.or_default::<()>("groups of some brokers", Err(gaps));
         }
+        self.unready_groups(&groups).await;
         // The console shows the lags that the coordinators measure, which take no request per
         // group.
         let lags = match self.cluster.is_relayed() {

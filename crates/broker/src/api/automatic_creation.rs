@@ -5,18 +5,17 @@
 
 use std::{cell::LazyCell, collections::BTreeMap};
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use kafka_protocol::{
     messages::{
         CreateTopicsRequest, CreateTopicsResponse, RequestHeader, ResponseHeader, TopicName,
-        create_topics_request::CreatableTopic,
+        create_topics_request::{CreatableTopic, CreatableTopicConfig},
     },
     protocol::{Decodable as _, Encodable as _, StrBytes},
 };
 use tidelog_metadata::{CreateTopic, CreateTopicResult, is_internal_topic};
 use tidelog_protocol::ApiKey;
 use tidelog_types::{ErrorCode, acl::Resource};
-use tracing::warn;
 
 use super::{
     broker::Broker,
@@ -29,9 +28,9 @@ use crate::{coordinator::internal_topics::admit_internal_topic, mirror};
 
 /// The maximum number of topics that one request creates automatically. The rest are reported as
 /// unknown, and are created when the client retries.
-const CREATED_MAX: usize = 100;
+pub(super) const CREATED_MAX: usize = 100;
 /// The first version of CreateTopics that a quota rejects (KIP-599).
-const CREATE_TOPICS_VERSION: i16 = 6;
+pub(super) const CREATE_TOPICS_VERSION: i16 = 6;
 
 /// The error code for each topic whose automatic creation failed.
 pub(super) type CreateErrors = BTreeMap<String, ErrorCode>;
@@ -84,11 +83,27 @@ pub(super) async fn create_on_controller(
     context: &RequestContext,
     topics: Vec<CreateTopic>,
 ) -> CreateErrors {
+    // Without a response, the topics are reported as unknown, so the client retries.
+    let response = send_for_client(broker, context, encode_request(context, topics)).await;
+    let results = response.ok().and_then(decode_response).into_iter().flat_map(|it| it.topics);
+    let errors = results.filter_map(|topic| {
+        let reason = topic.error_message.unwrap_or_default();
+        create_error(broker, &topic.name, ErrorCode::from_wire(topic.error_code)?, &reason)
+    });
+    errors.collect()
+}
+
+/// Encodes a CreateTopics request with the client's id.
+pub(super) fn encode_request(context: &RequestContext, topics: Vec<CreateTopic>) -> Bytes {
     let topics = topics.into_iter().map(|topic| {
+        let configs = topic.configs.into_iter().map(|(key, value)| {
+            CreatableTopicConfig::default().with_name(key.into()).with_value(value.map(Into::into))
+        });
         CreatableTopic::default()
             .with_name(TopicName(StrBytes::from_string(topic.name)))
             .with_num_partitions(topic.num_partitions)
             .with_replication_factor(topic.replication_factor)
+            .with_configs(configs.collect())
     });
     let request = CreateTopicsRequest::default()
         .with_topics(topics.collect())
@@ -101,39 +116,39 @@ pub(super) async fn create_on_controller(
     let encoded =
         header.encode(&mut frame, 2).and(request.encode(&mut frame, CREATE_TOPICS_VERSION));
     encoded.expect("valid topic names and a decoded client id must be encodable");
-    // Without a response, the topics are reported as unknown, so the client retries.
-    let response =
-        send_for_client(broker, context, frame.freeze()).await.ok().and_then(|mut it| {
-            ResponseHeader::decode(&mut it, 1).ok()?;
-            CreateTopicsResponse::decode(&mut it, CREATE_TOPICS_VERSION).ok()
-        });
-    let results = response.into_iter().flat_map(|response| response.topics);
-    let errors = results.filter_map(|topic| {
-        let reason = topic.error_message.unwrap_or_default();
-        create_error(&topic.name, ErrorCode::from_wire(topic.error_code)?, &reason)
-    });
-    errors.collect()
+    frame.freeze()
+}
+
+/// Decodes the response to [`encode_request`], from its header on.
+pub(super) fn decode_response(mut frame: Bytes) -> Option<CreateTopicsResponse> {
+    ResponseHeader::decode(&mut frame, 1).ok()?;
+    CreateTopicsResponse::decode(&mut frame, CREATE_TOPICS_VERSION).ok()
 }
 
 /// Returns the errors of a creation on this node. Kafka responds first and creates topics in the
 /// background, so clients must retry. Responding after the creation works for every client and
 /// saves that retry.
 pub(super) fn create_errors(
+    broker: &Broker,
     created: WaitOutcome<Result<Vec<CreateTopicResult>, ErrorCode>>,
 ) -> CreateErrors {
     let results = created.into_result().unwrap_or_default().into_iter();
     let errors = results.filter_map(|CreateTopicResult { name, result }| {
         let error = result.err()?;
-        create_error(&name, error.error_code(), &error.to_string())
+        create_error(broker, &name, error.error_code(), &error.to_string())
     });
     errors.collect()
 }
 
 /// Returns the error to report for a topic, or `None` if the client should just retry.
-fn create_error(name: &str, code: ErrorCode, reason: &str) -> Option<(String, ErrorCode)> {
+fn create_error(
+    broker: &Broker,
+    name: &str,
+    code: ErrorCode,
+    reason: &str,
+) -> Option<(String, ErrorCode)> {
     if code == ErrorCode::PolicyViolation {
-        // A Metadata response has no room for the reason.
-        warn!(topic = name, error = reason, "refused to create a topic automatically");
+        broker.unsupported.on_refused_topic(name, reason);
     }
     match code {
         ErrorCode::None

@@ -39,6 +39,7 @@ use super::{
     request_context::RequestContext,
     silent_brokers::AwaitedBrokers,
     stalls::Stalls,
+    streams_topics::StreamsTopics,
     throttling,
     timestamp_scan_thread::RecordWalker,
     unsupported_feature_logging::UnsupportedFeatureLog,
@@ -95,6 +96,7 @@ pub struct Broker {
     pub(crate) groups: GroupCoordinator,
     pub(crate) shares: Arc<ShareGroups>,
     pub(crate) heartbeat_pacer: Mutex<HeartbeatPacer>,
+    pub(crate) streams_topics: StreamsTopics,
     /// Lets one subscription pattern be resolved at a time.
     pub(crate) pattern_turn: Arc<Semaphore>,
     /// Bounds the tasks that resolve a pattern without a waiting client.
@@ -221,6 +223,9 @@ impl Broker {
             (None, Some(slot)) => Cow::Owned(self.controller.reporting_to(slot)),
             (Some(code), _) => return Cow::Owned(self.controller.failing_with(code)),
         };
+        if context.principal.is_operator() {
+            return Cow::Owned(controller.without_topic_policy());
+        }
         throttling::with_mutation_quota(&controller, context).map_or(controller, Cow::Owned)
     }
 

@@ -101,7 +101,7 @@ impl Broker {
         usage.into_iter().chain([nodes]).collect()
     }
 
-    fn group_size_limits(&self) -> [NodeLimit; 3] {
+    fn group_size_limits(&self) -> [NodeLimit; 4] {
         let row = |setting, api| {
             let is_rejecting = self.metrics.api(api).full_group.is_recent();
             NodeLimit::unmeasured(setting, "new members of a full group", is_rejecting)
@@ -110,6 +110,7 @@ impl Broker {
             row("group.max.size", ApiKey::JoinGroup),
             row("group.consumer.max.size", ApiKey::ConsumerGroupHeartbeat),
             row("group.share.max.size", ApiKey::ShareGroupHeartbeat),
+            row("group.streams.max.size", ApiKey::StreamsGroupHeartbeat),
         ]
     }
 

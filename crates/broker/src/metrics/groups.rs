@@ -1,9 +1,12 @@
 //! The group coordinator's metrics. Every child is resolved once, never per request.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+};
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
-use tidelog_base::metrics::register;
+use tidelog_base::{lock, metrics::register};
 use tidelog_coordinator::RebalanceCause;
 use tidelog_protocol::node_report_tagged_field::StalledGroup;
 
@@ -15,6 +18,18 @@ use super::{
 };
 
 const TOPIC: &str = "__consumer_offsets";
+/// The most pairs of group and topic that a node warns of.
+const AT_RISK_MAX: usize = 100;
+
+/// A partition in which retention will soon delete records that a group has not read.
+#[derive(Debug, Clone)]
+pub(crate) struct UnreadRisk {
+    pub group_id: Arc<str>,
+    pub topic: Arc<str>,
+    pub partition: i32,
+    /// Infinite if only further writes would delete the records.
+    pub seconds_left: f64,
+}
 
 /// Metrics of groups, their members and their offsets.
 #[derive(Debug)]
@@ -38,6 +53,11 @@ pub struct GroupMetrics {
     /// The groups that made no progress up to the latest lag measurement, for `tidelog status`.
     pub stalled: Mutex<Vec<StalledGroup>>,
     pub(crate) lag_history: Mutex<LagHistory>,
+    /// The most urgent partition of each group in each topic, the most urgent first.
+    pub(crate) at_risk: Mutex<Vec<UnreadRisk>>,
+    retention_left: SeriesTable<2>,
+    pub(crate) unread_checks: IntCounter,
+    pub(crate) deleted_unread: IntGauge,
     /// The number of groups in each state, in the order of [`STATES`].
     groups: Vec<IntGauge>,
     /// The number of rebalances by cause, in the order of [`RebalanceCause::ALL`].
@@ -45,7 +65,7 @@ pub struct GroupMetrics {
 }
 
 /// The states of a group.
-pub const STATES: [&str; 7] = [
+pub const STATES: [&str; 8] = [
     "Empty",
     "PreparingRebalance",
     "CompletingRebalance",
@@ -53,6 +73,7 @@ pub const STATES: [&str; 7] = [
     "Dead",
     "Assigning",
     "Reconciling",
+    "NotReady",
 ];
 
 impl GroupMetrics {
@@ -72,6 +93,22 @@ impl GroupMetrics {
             share: ShareMetrics::register(registry)?,
             stalled: Mutex::default(),
             lag_history: Mutex::default(),
+            at_risk: Mutex::default(),
+            retention_left: gauge_table(
+                registry,
+                "tidelog_group_retention_left_seconds",
+                "Time until retention may delete records that a group has not read, only for the \
+                 groups at risk; infinite if that needs further writes. At most 100 series.",
+                ["group", "topic"],
+            )?,
+            unread_checks: counter(
+                "tidelog_group_unread_checks_total",
+                "Completed checks of all groups on this node for records that they miss.",
+            )?,
+            deleted_unread: gauge(
+                "tidelog_group_deleted_unread_offsets",
+                "Offsets that were deleted unread, summed over the cluster's recorded losses.",
+            )?,
             memory_bytes: gauge(
                 "tidelog_group_memory_bytes",
                 "Memory for groups, members and offsets, in bytes, estimated every few seconds. At \
@@ -96,6 +133,17 @@ impl GroupMetrics {
     /// Sets the number of groups in each state, in the order of [`STATES`].
     pub fn set_groups(&self, counts: &[i64; STATES.len()]) {
         self.groups.iter().zip(counts).for_each(|(gauge, count)| gauge.set(*count));
+    }
+
+    /// Replaces the warnings of unread records.
+    pub(crate) fn set_at_risk(&self, mut risks: Vec<&UnreadRisk>) {
+        risks.sort_by_key(|it| (it.seconds_left as u64, &it.group_id, it.partition));
+        let mut seen = BTreeSet::new();
+        let first = risks.into_iter().filter(|it| seen.insert((&it.group_id, &it.topic)));
+        let risks = Vec::from_iter(first.take(AT_RISK_MAX).cloned());
+        let labels = |it: &UnreadRisk| [it.group_id.to_string(), it.topic.to_string()];
+        self.retention_left.replace(risks.iter().map(|it| (labels(it), it.seconds_left)));
+        *lock(&self.at_risk) = risks;
     }
 
     /// Counts the start of a rebalance.

@@ -1,4 +1,4 @@
-//! `tidelog group config`: shows and changes the settings of a consumer group or share group.
+//! `tidelog group config`: shows and changes the settings of a group.
 
 use clap::Args;
 use serde_json::json;

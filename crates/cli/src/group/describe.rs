@@ -7,7 +7,9 @@ use tidelog_admin::{
     group::{
         lag,
         progress::{GroupProgress, Row, count_unknown, is_complete},
-        queries::Member,
+        queries::{Group, Member},
+        running_reset,
+        streams::{not_ready_reason, task_names},
     },
     text::{NONE, abbreviated_list, count, format_json, printable},
     transaction::show_age,
@@ -55,7 +57,11 @@ fn to_text(progress: &GroupProgress) -> String {
     if group.kind != "classic" {
         text += &format!("type: {}\n", group.kind);
     }
+    if let Some(reason) = not_ready_reason(group) {
+        text += &format!("no tasks are assigned: {}\n", printable(reason));
+    }
     text += &age_text(progress, &rows);
+    text += &running_reset::to_text(&progress.last_reset);
     match rows.iter().filter(|row| row.lacks_commit()).count() {
         _ if rows.is_empty() => text += "nothing committed yet\n",
         0 => {}
@@ -68,10 +74,8 @@ fn to_text(progress: &GroupProgress) -> String {
         let partitions = count(unknown as u64, "partition");
         text += &format!("lag unknown in {partitions} that cannot be reached\n");
     }
-    let missed = rows.iter().filter(|row| row.has_missed_records()).count();
-    if missed > 0 {
-        let partitions = count(missed as u64, "partition");
-        text += &format!("records deleted before the group read them: in {partitions}\n");
+    for warning in progress.warnings() {
+        text += &format!("{}\n", printable(&warning));
     }
     let idle = group.members.iter().filter(|member| member.partitions.is_empty());
     let idle: Vec<String> = idle.map(Member::show).collect();
@@ -106,7 +110,24 @@ fn to_text(progress: &GroupProgress) -> String {
             },
         ]
     };
-    text + &format_table(&columns, rows.iter().map(row))
+    text + &format_table(&columns, rows.iter().map(row)) + &task_table(group)
+}
+
+/// Lists the tasks of each member of a Streams group.
+fn task_table(group: &Group) -> String {
+    let Some(streams) = group.streams.as_ref().filter(|it| !it.members.is_empty()) else {
+        return String::new();
+    };
+    let rows = group.members.iter().zip(&streams.members).map(|(member, described)| {
+        let tasks = [&described.assignment.active, &described.assignment.standby];
+        let [active, standby] = tasks.map(|tasks| match tasks.is_empty() {
+            true => NONE.to_owned(),
+            false => printable(&task_names(tasks).join(",")),
+        });
+        vec![active, standby, member.show()]
+    });
+    let columns = ["active tasks", "standby tasks", "member"].map(|name| (name, Align::Left));
+    format!("\n{}", format_table(&columns, rows))
 }
 
 /// Describes the age of the oldest unread record, and why it may be unknown.
@@ -131,9 +152,7 @@ fn age_text(progress: &GroupProgress, rows: &[Row<'_>]) -> String {
 mod tests {
     use serde_json::{Value, json};
     use tidelog_admin::{
-        group::{
-            lag::ReportedRange, oldest_unread::OldestUnread, progress::first_unread, queries::Group,
-        },
+        group::{lag::ReportedRange, oldest_unread::OldestUnread, progress::first_unread},
         offset_lookup::{OffsetRange, Offsets},
     };
 
@@ -151,7 +170,8 @@ mod tests {
         };
         let (name, state) = ("g".to_owned(), "Stable".to_owned());
         GroupProgress {
-            group: Group { name, state, kind: "classic", members: vec![member] },
+            last_reset: Default::default(),
+            group: Group { name, state, kind: "classic", members: vec![member], streams: None },
             committed: numbered()
                 .filter_map(|(key, (offset, ..))| Some((key, (*offset)?)))
                 .collect(),
@@ -162,6 +182,7 @@ mod tests {
                 .collect(),
             share_lags: Offsets::new(),
             oldest_unread: OldestUnread::default(),
+            losses: None,
             now_ms: 100_000,
         }
     }

@@ -456,6 +456,11 @@ impl Cluster {
     pub fn version<R: Request>(&self, supported: std::ops::RangeInclusive<i16>) -> Option<i16> {
         self.versions.newest(R::KEY, supported)
     }
+
+    /// Returns whether the cluster serves this version of an API that the codec lacks.
+    pub fn serves(&self, api_key: i16, version: i16) -> bool {
+        self.versions.newest(api_key, version..=version).is_some()
+    }
 }
 
 /// Tidelog lists partitions in order, so the first candidate is usually the right one.

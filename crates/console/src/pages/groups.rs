@@ -63,6 +63,18 @@ const MEMBERS: Table = Table {
     rows_per_page: 20,
     empty: "no members. A consumer that joins continues at the committed offsets",
 };
+const TASKS: Table = Table {
+    id: "tasks",
+    title: "Tasks",
+    columns: &[
+        ("client_id", "Client id", Cell::Name),
+        ("process_id", "Process id", Cell::Name),
+        ("active_tasks", "Active", Cell::Name),
+        ("standby_tasks", "Standby", Cell::Name),
+    ],
+    empty: "no instance of the application is running",
+    ..MEMBERS
+};
 const PARTITIONS: Table = Table {
     id: "partitions",
     title: "Partitions",
@@ -112,6 +124,8 @@ pub(crate) async fn group(visit: &Visit, group: &str) -> PageResult {
             data["lag_at_least"]
         ));
     }
+    gaps.extend(data["last_reset"]["problem"].as_str().map(str::to_owned));
+    gaps.extend(data["not_ready"].as_str().map(|why| format!("no tasks are assigned: {why}")));
     data["gaps"] = gaps.into();
     let history = BTreeMap::from_iter(activity.reports.into_values().flat_map(|it| it.lag_history));
     let points = history.into_iter().map(|(time_s, Lag { records, seconds })| {
@@ -125,9 +139,14 @@ pub(crate) async fn group(visit: &Visit, group: &str) -> PageResult {
         html! {
             (layout::heading(visit, group, &changes))
             (layout::warnings(&data["gaps"]))
+            @if let Some(undo) = data["last_reset"]["undo"].as_str() {
+                p.box { "The group was reset while it ran. To go back: " code { (undo) } }
+            }
+            (layout::warnings(&data["warnings"]))
             (layout::figures(data, &FIGURES))
             (charts::section(visit, "Lag", &CHARTS, &data["history"], NO_HISTORY))
             (MEMBERS.render(visit, &data["members"]))
+            @if data["type"] == "streams" { (TASKS.render(visit, &data["members"])) }
             (PARTITIONS.render(visit, &data["partitions"]))
         }
     })

@@ -44,8 +44,9 @@ const ENDS_WITH_PARENT: &str = "--ends-with-parent=";
 /// Defaults for a small directory and a quick first read. Unlike `--set`, these variables yield to
 /// all of the user's settings. A WAL file holds a batch of the default `message.max.bytes`, which
 /// a mirror needs.
-pub const DEFAULTS: [(&str, &str); 6] = [
+pub const DEFAULTS: [(&str, &str); 7] = [
     ("TIDELOG_FALLBACK_GROUP_INITIAL_REBALANCE_DELAY_MS", "0"),
+    ("TIDELOG_FALLBACK_GROUP_STREAMS_INITIAL_REBALANCE_DELAY_MS", "0"),
     ("TIDELOG_FALLBACK_NODE_DISK_RESERVE_ENABLE", "false"),
     ("TIDELOG_FALLBACK_RAFT_SEGMENT_BYTES", "262144"),
     ("TIDELOG_FALLBACK_WAL_FILE_BYTES", "2097152"),

@@ -143,8 +143,9 @@ impl Connection {
         if self.versions.newest(ApiKey::StreamsGroupDescribe as i16, 0..=0).is_none() {
             return Ok(BTreeSet::new());
         }
-        let topics = self.client.streams_topics(group).await;
-        let topics = topics.map_err(|failure| explain(&self.file, &self.server, &failure))?;
+        let found = self.client.describe_streams(group).await;
+        let found = found.map_err(|failure| explain(&self.file, &self.server, &failure))?;
+        let topics = BTreeSet::from_iter(found.group.topology.topics().map(str::to_owned));
         self.count_received(topics.iter().map(|it| size_of::<String>() + it.len()).sum())?;
         Ok(topics)
     }

@@ -15,6 +15,7 @@ use tidelog_tests::{
     cluster::CLUSTER_TIMEOUT,
     external_programs::wait_until,
     groups::group_id,
+    streams_member::StreamsMember,
     wire::{Wire, encode, produce_request, text, topic_name},
 };
 use uuid::Uuid;
@@ -273,6 +274,12 @@ fn newer_groups() -> Vec<Scenario> {
             Ok(i16::from_be_bytes([response[10], response[11]]).to_string())
         });
     (streams.api_key, streams.title) = (89, "StreamsGroupDescribe".to_owned());
+    let mut heartbeat =
+        Scenario::custom::<ConsumerGroupHeartbeatRequest>("Read G, Describe T", |_, wire, _| {
+            let member = StreamsMember::new("mine-missing", "mine-topic");
+            Ok(StreamsMember { epoch: -3, ..member }.heartbeat(wire)?.error_code.to_string())
+        });
+    (heartbeat.api_key, heartbeat.title) = (88, "StreamsGroupHeartbeat".to_owned());
     let scenarios = [
         Scenario::new("Describe G", move |_, _| describe()),
         Scenario::new("Describe G", |_, _| {
@@ -280,6 +287,7 @@ fn newer_groups() -> Vec<Scenario> {
         }),
         streams.versions(0..=0),
         // With the rights, these requests fail later, and so change nothing.
+        heartbeat.versions(0..=0),
         Scenario::new("Read G, Describe T", |_, _| {
             ConsumerGroupHeartbeatRequest::default()
                 .with_group_id(group_id("mine-missing"))

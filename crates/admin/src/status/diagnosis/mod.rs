@@ -13,8 +13,8 @@ use std::{
 };
 
 use tidelog_protocol::{
-    lost_records_tagged_field::LossReport, mirror_tagged_field::MirrorReport,
-    node_report_tagged_field::StalledGroup,
+    loss_tagged_field::ListedLoss, lost_records_tagged_field::LossReport,
+    mirror_tagged_field::MirrorReport, node_report_tagged_field::StalledGroup,
 };
 
 use super::blocking_transactions::BlockingTransaction;
@@ -49,8 +49,12 @@ pub struct StatusFacts {
     pub stalled_after: Duration,
     /// The groups that have stalled for that long, longest first.
     pub stuck_groups: Vec<StuckGroup>,
+    /// The Streams groups whose members get no tasks, each with the reason.
+    pub unready_groups: BTreeMap<String, String>,
     pub blocking_transactions: Vec<BlockingTransaction>,
     pub mirrors: Vec<MirrorReport>,
+    /// The recorded losses. Queried only if a reset may repair one.
+    pub losses: Vec<ListedLoss>,
     /// The problems on the admin pages of a node that sends no report.
     pub admin_problems: Vec<String>,
     /// The checks that failed, each with its error.
@@ -111,6 +115,8 @@ pub fn diagnose(facts: &StatusFacts) -> Vec<Finding> {
     findings.extend(abbreviated(transactions.collect(), "more blocking transaction"));
     let groups = facts.stuck_groups.iter().map(stuck_group);
     findings.extend(abbreviated(groups.collect(), "more stuck group"));
+    let groups = facts.unready_groups.iter().map(|(name, reason)| unready_group(name, reason));
+    findings.extend(abbreviated(groups.collect(), "more waiting Streams group"));
     findings.extend(facts.failed_checks.iter().map(|error| {
         Finding::problem("check_failed", error, "solve any problem above, and check again")
     }));
@@ -164,6 +170,14 @@ fn abbreviated(mut findings: Vec<Finding>, more: &str) -> Vec<Finding> {
     findings
 }
 
+fn unready_group(name: &str, reason: &str) -> Finding {
+    let text = format!("Streams group {name} gets no tasks: {reason}");
+    let remedy = "correct these topics, or the application's rights or settings";
+    Finding::problem("group_not_ready", text, remedy)
+        .warning_if(true)
+        .with_command(format!("tidelog group describe {}", shell_operand(name)))
+}
+
 fn stuck_group(StuckGroup { stall, member }: &StuckGroup) -> Finding {
     let StalledGroup { group_id, topic, partition, offset, duration } = stall;
     let (offset, duration_text) = (offset.0, show_age(*duration));
@@ -184,12 +198,12 @@ fn stuck_group(StuckGroup { stall, member }: &StuckGroup) -> Finding {
             text,
             format!(
                 "read the log of its consumer {member}, and restart that consumer. If it always \
-                 fails on this record, stop the group's consumers and skip the record"
+                 fails on this record, skip the record"
             ),
         )
         .with_command(format!(
-            "tidelog group reset --topic={topic} --partition={partition} --to={} {}",
-            offset.saturating_add(1),
+            "tidelog group reset --topic={topic} --partition={partition} --skip={offset} \
+             --running {}",
             shell_operand(group_id)
         )),
     };

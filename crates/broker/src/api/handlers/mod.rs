@@ -50,6 +50,7 @@ pub(crate) mod scram_credentials;
 pub(crate) mod share_fetch;
 pub(crate) mod share_group_offsets;
 pub(crate) mod streams_group_describe;
+pub(crate) mod streams_heartbeat;
 pub(crate) mod sync_group;
 pub(crate) mod txn_offset_commit;
 pub(crate) mod unregister_broker;

@@ -27,7 +27,7 @@ use crate::api::{
     broker::Broker,
     group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::{
-        group_api_helpers::{check_existing_group, string, text, unexpected},
+        group_api_helpers::{check_existing_group, text, unexpected},
         metadata::uuid,
     },
     request_context::{RequestContext, message},
@@ -60,19 +60,9 @@ fn describe(
     group_ids: Vec<GroupId>,
     with_operations: bool,
 ) -> Result<Handled, RequestError> {
-    context.check_items(group_ids.len())?;
-    let mut seen = BTreeSet::new();
-    let calls = group_ids.iter().map(|id| {
-        match check_existing_group(broker, &context, AclOperation::Describe, id) {
-            Err(code) => GroupCall::Failed(code),
-            // Each result may be as large as the whole group.
-            Ok(()) if !seen.insert(id) => GroupCall::Failed(ErrorCode::InvalidRequest),
-            Ok(()) => {
-                GroupCall::ForGroup(string(id), GroupRequest::DescribeModern(kind, string(id)))
-            }
-        }
-    });
-    let (calls, owner) = (calls.collect(), Arc::clone(broker));
+    let ids = group_ids.iter().map(|id| id.as_str());
+    let calls = describe_calls(broker, &context, ids, |id| GroupRequest::DescribeModern(kind, id))?;
+    let owner = Arc::clone(broker);
     Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |results| {
         let groups = group_ids.into_iter().zip(results).map(|(id, result)| {
             let operations = || owner.authorized_operations(&context, Resource::group(&id));
@@ -92,6 +82,26 @@ fn describe(
         let groups = groups.map(to_share_group).collect();
         context.encode(&owner.metrics, &ShareGroupDescribeResponse::default().with_groups(groups))
     }))
+}
+
+/// Returns a call for each group, which fails unless the client may describe the group.
+pub(super) fn describe_calls<'a>(
+    broker: &Broker,
+    context: &RequestContext,
+    group_ids: impl ExactSizeIterator<Item = &'a str>,
+    request: impl Fn(String) -> GroupRequest,
+) -> Result<Vec<GroupCall>, RequestError> {
+    context.check_items(group_ids.len())?;
+    let mut seen = BTreeSet::new();
+    let calls = group_ids.map(|id| {
+        match check_existing_group(broker, context, AclOperation::Describe, id) {
+            Err(code) => GroupCall::Failed(code),
+            // Each result may be as large as the whole group.
+            Ok(()) if !seen.insert(id) => GroupCall::Failed(ErrorCode::InvalidRequest),
+            Ok(()) => GroupCall::ForGroup(id.to_owned(), request(id.to_owned())),
+        }
+    });
+    Ok(calls.collect())
 }
 
 fn group(

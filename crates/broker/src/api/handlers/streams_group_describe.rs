@@ -1,18 +1,23 @@
-//! Handles StreamsGroupDescribe (KIP-1071). No such groups exist, so it finds none.
+//! Handles StreamsGroupDescribe (KIP-1071).
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidelog_net::request_handler_trait::{Handled, Reply};
+use tidelog_coordinator::{GroupRequest, GroupResponse, modern_request::GroupError};
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
     RequestError,
-    streams_groups::{self, GroupError},
+    streams_groups::{DescribeRequest, GroupDescription},
 };
-use tidelog_types::{ErrorCode, acl::AclOperation};
+use tidelog_types::{acl::Resource, streams_messages::DescribedStreamsGroup};
 
 use crate::api::{
     broker::Broker,
-    handlers::group_api_helpers::check_group,
+    group_shard_routing::{COMMIT_TIMEOUT, ShardResult, call_shards},
+    handlers::{
+        group_api_helpers::unexpected, modern_group_describe::describe_calls,
+        streams_heartbeat::authorize_topics,
+    },
     request_context::{RequestContext, message},
 };
 
@@ -21,19 +26,43 @@ pub(crate) fn handle(
     context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
-    let group_ids = streams_groups::decode(context.version(), body)?;
-    context.check_items(group_ids.len())?;
-    let groups = group_ids.into_iter().map(|group_id| {
-        let (error_code, text) =
-            match check_group(broker, &context, AclOperation::Describe, &group_id) {
-                Err(code) => (code, code.text().to_owned()),
-                Ok(()) => {
-                    (ErrorCode::GroupIdNotFound, format!("Streams group {} not found.", *group_id))
+    let request = DescribeRequest::decode(context.version(), &body)?;
+    let ids = request.group_ids.iter().map(String::as_str);
+    let calls = describe_calls(broker, &context, ids, GroupRequest::DescribeStreams)?;
+    let owner = Arc::clone(broker);
+    Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |results| {
+        let groups = request.group_ids.iter().zip(results).map(|(id, result)| {
+            let named = GroupDescription { group_id: id.clone(), ..GroupDescription::default() };
+            let operations = || owner.authorized_operations(&context, Resource::group(id));
+            match group(&owner, &context, id, result) {
+                Ok(group) => {
+                    let authorized_operations = request.with_operations.then(operations);
+                    GroupDescription { group, authorized_operations, ..named }
                 }
-            };
-        context.error(&broker.metrics, error_code);
-        GroupError { group_id, error_code, error_message: message(text).to_string() }
-    });
-    let outgoing = streams_groups::encode(&context.header, &groups.collect::<Vec<_>>());
-    Ok(Handled::Reply(Reply::Ready(context.finish(&broker.metrics, outgoing))))
+                Err(error) => GroupDescription {
+                    error_code: context.error(&owner.metrics, error.code),
+                    error_message: Some(message(error.message).to_string()),
+                    ..named
+                },
+            }
+        });
+        let response = request.encode_response(&context.header, &Vec::from_iter(groups));
+        Ok(context.finish(&owner.metrics, response))
+    }))
+}
+
+/// As in Kafka, a topic that the client may not describe hides the whole group.
+fn group(
+    broker: &Broker,
+    context: &RequestContext,
+    group_id: &str,
+    result: ShardResult,
+) -> Result<DescribedStreamsGroup, GroupError> {
+    let mut group = match result? {
+        GroupResponse::DescribeStreams(described) => described?,
+        other => Err(unexpected(&other))?,
+    };
+    authorize_topics(broker, context, &group.topology)?;
+    broker.streams_topics.explain(group_id, group.not_ready.as_mut_slice());
+    Ok(group)
 }

@@ -5,6 +5,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use tidelog_coordinator::{
     Event, GroupRecord, GroupRequest, GroupResponse, GroupSettings, GroupShard, Now, Planned,
     Rebalance, RequestId,
+    shard::positions::{Activity, GroupPosition},
 };
 use tidelog_types::{ErrorCode, Offset, TopicId, transaction_messages::CoordinatorPosition};
 
@@ -17,12 +18,19 @@ use crate::{
 /// The maximum size of a one-record batch without the record's value: a group id plus headers.
 const FRAME_BYTES_MAX: usize = 34 << 10;
 
+/// What a plan reports besides its responses.
+pub(crate) enum GroupNotice {
+    Rebalance(Rebalance),
+    /// See [`GroupShard::positions_before`].
+    Positions(Vec<GroupPosition>),
+}
+
 impl Shard for GroupShard {
     type Settings = GroupSettings;
     type Request = GroupRequest;
     type Response = GroupResponse;
     type Event = Event;
-    type Notice = Rebalance;
+    type Notice = GroupNotice;
     type Effect = Infallible;
 
     const TOPIC: &'static str = "__consumer_offsets";
@@ -64,11 +72,20 @@ impl Shard for GroupShard {
         now: Now,
         position: CoordinatorPosition,
     ) -> Plan<GroupShard> {
-        GroupShard::plan(self, id, request, now, position).into()
+        let planned = GroupShard::plan(self, id, request, now, position);
+        if matches!(request, GroupRequest::MirrorOffsets(_) | GroupRequest::RestoreOffsets(_)) {
+            return planned.into(); // the group has read these records elsewhere
+        }
+        let mut positions = self.positions_before(&planned);
+        positions.retain(|it| it.activity != Activity::Expires); // a client deletes them
+        with_positions(positions, planned)
     }
 
     fn plan_due(&self, now: Now, _: CoordinatorPosition) -> Plan<GroupShard> {
-        GroupShard::plan_due(self, now).into()
+        let planned = GroupShard::plan_due(self, now);
+        let mut positions = self.positions_before(&planned);
+        positions.retain(|it| it.activity == Activity::Expires);
+        with_positions(positions, planned)
     }
 
     fn replay(&mut self, event: &Event) {
@@ -104,7 +121,9 @@ impl Shard for GroupShard {
             GroupRequest::Leave(leave) => Some(&leave.group_id),
             GroupRequest::CommitOffsets(commit) => Some(&commit.group_id),
             GroupRequest::CommitTxnOffsets(request) => Some(&request.commit.group_id),
+            GroupRequest::ResetOffsets(request) => Some(&request.commit.group_id),
             GroupRequest::MemberHeartbeat(_, heartbeat) => Some(&heartbeat.group_id),
+            GroupRequest::StreamsHeartbeat(heartbeat) => Some(&heartbeat.group_id),
             GroupRequest::ShareState(request) => Some(&request.group_id),
             GroupRequest::RestoreOffsets(request) => Some(&request.group_id),
             GroupRequest::MirrorOffsets(request) => Some(&request.group.group_id),
@@ -138,6 +157,7 @@ impl Shard for GroupShard {
         let offsets = match request {
             GroupRequest::CommitOffsets(commit) => commit.offsets.as_slice(),
             GroupRequest::CommitTxnOffsets(request) => request.commit.offsets.as_slice(),
+            GroupRequest::ResetOffsets(request) => request.commit.offsets.as_slice(),
             _ => &[],
         };
         offsets.iter().map(|offset| (&*offset.topic, offset.topic_id))
@@ -145,13 +165,16 @@ impl Shard for GroupShard {
 
     fn too_large(request: &GroupRequest) -> ErrorCode {
         match request {
-            GroupRequest::CommitOffsets(_) | GroupRequest::CommitTxnOffsets(_) => {
-                ErrorCode::InvalidCommitOffsetSize
+            GroupRequest::CommitOffsets(_)
+            | GroupRequest::ResetOffsets(_)
+            | GroupRequest::CommitTxnOffsets(_) => ErrorCode::InvalidCommitOffsetSize,
+            GroupRequest::MemberHeartbeat(..) | GroupRequest::StreamsHeartbeat(_) => {
+                ErrorCode::MessageTooLarge
             }
-            GroupRequest::MemberHeartbeat(..) => ErrorCode::MessageTooLarge,
             GroupRequest::Join(_)
             | GroupRequest::UpdatePattern { .. }
             | GroupRequest::DescribeModern(..)
+            | GroupRequest::DescribeStreams(_)
             | GroupRequest::ShareState(_)
             | GroupRequest::ShareOffsets(..)
             | GroupRequest::RestoreOffsets(_)
@@ -165,10 +188,15 @@ impl Shard for GroupShard {
             | GroupRequest::AbortHanging(_)
             | GroupRequest::FetchOffsets(_)
             | GroupRequest::DeleteOffsets(_)
+            | GroupRequest::DescribeReset(_)
             | GroupRequest::List(_)
             | GroupRequest::Describe { .. }
             | GroupRequest::Delete { .. } => ErrorCode::UnknownServerError,
         }
+    }
+
+    fn needs_one_batch(request: &GroupRequest) -> bool {
+        matches!(request, GroupRequest::ResetOffsets(_))
     }
 
     fn finishes_work(request: &GroupRequest) -> bool {
@@ -183,6 +211,13 @@ impl Shard for GroupShard {
 
 impl From<Planned> for Plan<GroupShard> {
     fn from(Planned { events, replies, rebalances, growth }: Planned) -> Plan<GroupShard> {
-        Plan { events, replies, effects: Vec::new(), notices: rebalances, growth }
+        let notices = rebalances.into_iter().map(GroupNotice::Rebalance).collect();
+        Plan { events, replies, effects: Vec::new(), notices, growth }
     }
+}
+
+fn with_positions(positions: Vec<GroupPosition>, planned: Planned) -> Plan<GroupShard> {
+    let mut plan = Plan::from(planned);
+    plan.notices.extend((!positions.is_empty()).then_some(GroupNotice::Positions(positions)));
+    plan
 }
