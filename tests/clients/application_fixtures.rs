@@ -4,7 +4,7 @@ use std::{env, fs, os::unix::fs::symlink, path::Path, process::Command};
 
 use tempfile::TempDir;
 use tidelog_tests::{
-    external_programs::{bytes_on_disk, root, run, tidelog, tool, wait_until},
+    external_programs::{bytes_on_disk, page_blocks, root, run, tidelog, tool, wait_until},
     http,
     node::NODE_TIMEOUT,
     ports,
@@ -111,7 +111,5 @@ impl Project {
 }
 
 fn blocks(language: &str) -> Vec<String> {
-    let page = fs::read_to_string(root().join("docs/application-tests.md")).expect("the page");
-    let blocks = page.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
-    blocks.filter(|(tag, _)| *tag == language).map(|(_, code)| code.to_owned()).collect()
+    page_blocks("docs/application-tests.md", language)
 }

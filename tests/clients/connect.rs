@@ -12,11 +12,16 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use tidelog_tests::{
-    external_programs::{java, wait_until},
+    cluster::Cluster,
+    external_programs::{java, page_blocks, wait_until},
     http,
+    mirror::Commands,
     node::{Node, Options},
     ports,
+    status::{assert_no_group_misses_records, run_line},
 };
+
+use crate::running::Running;
 
 /// The timeout for each wait, longer than two workers take to start on a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -29,8 +34,8 @@ fn connect_copies_every_line_while_its_workers_and_its_broker_come_and_go() {
     let first = Worker::start("first", &node);
     let second = Worker::start("second", &node);
     lines.write();
-    first.create("source", &lines.source);
-    second.create("sink", &lines.sink);
+    first.create("source", "lines", &lines.source);
+    second.create("sink", "lines", &lines.sink);
     lines.wait_until_copied();
     wait_until("each worker has a task", TIMEOUT, || {
         let tasks = [second.worker_of("source"), first.worker_of("sink")];
@@ -52,7 +57,32 @@ fn connect_copies_every_line_while_its_workers_and_its_broker_come_and_go() {
     node.restart();
     lines.write();
     lines.wait_until_copied();
+    // The sink has read these records, but may commit them only when it stops.
+    let trim = format!("tidelog topic trim lines --before end --yes -b {}", node.bootstrap());
+    assert_eq!(run_line(&trim).0, 0);
     third.stop();
+    assert_no_group_misses_records(&[&node]);
+}
+
+#[test]
+#[ignore = "needs Kafka Connect"]
+fn connect_and_streams_run_under_the_topic_policy_of_the_manual() {
+    let cluster = Cluster::start(3, crate::quick_groups().expect_node_failures());
+    let (node, commands) = (&cluster[1], Commands(cluster.bootstrap()));
+    let policy = cluster.scratch_path("policy");
+    fs::write(&policy, page_blocks("docs/operations/teams.md", "ini").concat()).unwrap();
+    commands.succeed(&[&format!("tidelog topic policy set {policy:?} --yes")]);
+
+    // With Connect's default numbers of partitions and replicas.
+    let worker = Worker::start_with("worker", node, |line| !line.ends_with("=1"));
+    let mut lines = Lines::next_to(node.dir());
+    lines.write();
+    worker.create("source", "payments.in", &lines.source);
+    commands.wait_for("tidelog topic list", |topics| topics.contains("payments.in"));
+    let mut streams = java("streams", "StreamsWindows");
+    streams.arg(cluster.bootstrap());
+    Running::start(streams).wait_for_lines(lines.written);
+    commands.check("tidelog topic policy check", 0, "0 violations in the 6 topics");
 }
 
 /// The file that is copied, and the copy. Each line is its own number.
@@ -107,9 +137,16 @@ struct Worker {
 
 impl Worker {
     fn start(name: &str, node: &Node) -> Worker {
+        Worker::start_with(name, node, |_| true)
+    }
+
+    /// Starts a worker with those lines of [`settings`] that `is_kept` selects.
+    fn start_with(name: &str, node: &Node, is_kept: fn(&&str) -> bool) -> Worker {
         let port = ports::free();
         let properties = node.dir().with_file_name(format!("{name}.properties"));
-        fs::write(&properties, settings(&node.bootstrap(), port)).expect("a file of ours");
+        let settings = settings(&node.bootstrap(), port);
+        let settings = Vec::from_iter(settings.lines().filter(is_kept)).join("\n");
+        fs::write(&properties, settings).expect("a file of ours");
         let log = properties.with_extension("log");
         let output = File::create(&log).expect("a file of ours");
         let mut command = java("connect", "org.apache.kafka.connect.cli.ConnectDistributed");
@@ -119,16 +156,16 @@ impl Worker {
 
     /// Creates a connector with one task. Retries, because a worker rejects the request before its
     /// group has formed and during rebalances.
-    fn create(&self, name: &str, file: &Path) {
-        let (class, topic) = if name == "source" {
+    fn create(&self, name: &str, topic: &str, file: &Path) {
+        let (class, key) = if name == "source" {
             ("FileStreamSourceConnector", "topic")
         } else {
             ("FileStreamSinkConnector", "topics")
         };
         let config = format!(
-            r#"{{"connector.class": "{class}", "{topic}": "lines", "file": "{}",
+            r#"{{"connector.class": "{class}", "{key}": "{topic}", "file": "{}",
             "topic.creation.default.partitions": "1",
-            "topic.creation.default.replication.factor": "1",
+            "topic.creation.default.replication.factor": "-1",
             "producer.override.enable.idempotence": "true"}}"#,
             file.display()
         );

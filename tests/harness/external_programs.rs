@@ -23,6 +23,13 @@ pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a workspace above us")
 }
 
+/// Returns the code blocks of one language in a page below the root.
+pub fn page_blocks(page: &str, language: &str) -> Vec<String> {
+    let page = fs::read_to_string(root().join(page)).expect("the page");
+    let blocks = page.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
+    blocks.filter(|(tag, _)| *tag == language).map(|(_, code)| code.to_owned()).collect()
+}
+
 /// Returns cargo's target directory, derived from the test binary's path.
 pub fn target_dir() -> PathBuf {
     let test = env::current_exe().expect("a test has a path"); // <target>/<profile>/deps/<test>

@@ -12,4 +12,6 @@ mod mirror_commands;
 mod quickstart;
 mod released_formats;
 mod scram_users;
+mod teams;
+mod user_import;
 mod wrong_guesses;

@@ -45,6 +45,7 @@ mod raft_status;
 mod reassignment;
 mod schema;
 mod schema_registry;
+mod security_level;
 mod status;
 mod top;
 mod topic;

@@ -1,4 +1,7 @@
-//! `tidelog user`: lists, creates and deletes SCRAM users, and changes their passwords.
+//! `tidelog user`: lists, creates, imports and deletes SCRAM users, and changes their passwords.
+
+mod import;
+mod source;
 
 use std::{
     collections::BTreeSet,
@@ -58,6 +61,9 @@ pub enum UserCommand {
     ChangePassword(PasswordArgs),
     /// Deletes a user; its ACLs and quotas stay
     Delete(DeleteArgs),
+    /// Copies users from Apache Kafka's files, so that they keep their passwords
+    #[command(after_help = import::EXAMPLES)]
+    Import(import::ImportArgs),
 }
 
 /// Arguments of `tidelog user list`.
@@ -120,6 +126,7 @@ pub(crate) async fn run(command: &UserCommand) -> Result<(), Failure> {
         UserCommand::Create(args) => interruptible(create(args, password(args)?)).await,
         UserCommand::ChangePassword(args) => interruptible(change(args, password(args)?)).await,
         UserCommand::Delete(args) => interruptible(delete(args)).await,
+        UserCommand::Import(args) => import::run(args).await,
     }
 }
 

@@ -7,7 +7,10 @@ use tidelog_types::{setting_definition::Property, topic_settings::TopicSettings}
 
 use crate::{
     broker_connectivity::Reachability,
-    control::{configs::BrokerSetting, limits::ClusterLimits, replication::DamagedReplicas},
+    control::{
+        configs::BrokerSetting, limits::ClusterLimits, replication::DamagedReplicas,
+        topic_policy::ParsedPolicy,
+    },
     delta::MetadataDelta,
     image::MetadataImage,
     record::MetadataRecord,
@@ -25,6 +28,8 @@ pub struct Controller {
     pub(crate) config: ControllerConfig,
     pub(crate) reachability: Reachability,
     pub(crate) damaged: DamagedReplicas,
+    /// The image's policy, parsed once for each change.
+    pub(crate) topic_policy: Option<ParsedPolicy>,
 }
 
 /// The node settings that the controller uses.
@@ -115,6 +120,7 @@ impl Controller {
             config.replication_factor
         );
         Controller {
+            topic_policy: image.parse_topic_policy().map(Arc::new),
             image: Arc::unwrap_or_clone(image),
             config,
             reachability: Reachability::default(),
@@ -156,7 +162,7 @@ impl Controller {
 
     /// Applies one record to the image. This also runs at startup, so it must not fail or block.
     pub fn replay(&mut self, record: &MetadataRecord) {
-        self.image.replay(record, &mut MetadataDelta::default());
+        self.replay_all(std::slice::from_ref(record));
     }
 
     /// Applies a plan's records, in order.
@@ -164,6 +170,9 @@ impl Controller {
         let mut delta = MetadataDelta::default();
         for record in records {
             self.image.replay(record, &mut delta);
+        }
+        if records.iter().any(MetadataRecord::is_topic_policy) {
+            self.topic_policy = self.image.parse_topic_policy().map(Arc::new);
         }
     }
 

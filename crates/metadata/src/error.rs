@@ -32,7 +32,7 @@ pub enum ControllerError {
     /// A config is unknown, has an invalid value, or is not supported yet.
     #[error("{0}")]
     InvalidConfig(String),
-    /// The request exceeds a limit on one request or on the cluster.
+    /// The request exceeds a limit on one request or on the cluster, or violates `topic.policy`.
     #[error("{0}")]
     PolicyViolation(String),
     /// No topic has this name.
@@ -114,6 +114,9 @@ pub enum ControllerError {
     /// A request names one user more than once.
     #[error("A request can change only one credential of each user.")]
     CredentialAlteredTwice,
+    /// An import would overwrite a user.
+    #[error("The user exists with other credentials.")]
+    DifferentUserExists,
     /// The producer id space is exhausted.
     #[error("Producer ids are exhausted.")]
     ProducerIdsExhausted,
@@ -154,7 +157,9 @@ impl ControllerError {
             ControllerError::UnknownScramMechanism => ErrorCode::UnsupportedSaslMechanism,
             ControllerError::UnacceptableCredential(_) => ErrorCode::UnacceptableCredential,
             ControllerError::UnknownCredential => ErrorCode::ResourceNotFound,
-            ControllerError::CredentialAlteredTwice => ErrorCode::DuplicateResource,
+            ControllerError::CredentialAlteredTwice | ControllerError::DifferentUserExists => {
+                ErrorCode::DuplicateResource
+            }
             ControllerError::ProducerIdsExhausted => ErrorCode::UnknownServerError,
         }
     }

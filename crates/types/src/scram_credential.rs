@@ -1,9 +1,11 @@
 //! What a broker stores to verify a SCRAM login (RFC 5802).
 
-use std::{fmt, ops::RangeInclusive};
+use std::{collections::BTreeMap, fmt, ops::RangeInclusive};
 
 /// The iteration counts that Kafka accepts.
 pub const ITERATIONS: RangeInclusive<u32> = 4096..=16384;
+/// The longest user name and the longest salt. Both must fit into a login's messages.
+const FIELD_BYTES_MAX: usize = 1024;
 
 /// A SCRAM mechanism. The discriminant is its code in Kafka's protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -38,6 +40,13 @@ impl ScramMechanism {
             ScramMechanism::Sha512 => "SCRAM-SHA-512",
         }
     }
+
+    fn key_bytes(self) -> usize {
+        match self {
+            ScramMechanism::Sha256 => 32,
+            ScramMechanism::Sha512 => 64,
+        }
+    }
 }
 
 /// One user's credential for one mechanism. `Debug` omits the salt and the keys.
@@ -53,11 +62,63 @@ pub struct ScramCredential {
     pub iterations: u32,
 }
 
+impl ScramCredential {
+    /// Checks that a cluster may store this credential for a user.
+    ///
+    /// # Errors
+    /// The reason, in Kafka's words where Kafka has the same limit.
+    pub fn check(&self, user: &str) -> Result<(), &'static str> {
+        if self.iterations < *ITERATIONS.start() {
+            Err("Too few iterations")
+        } else if self.iterations > *ITERATIONS.end() {
+            Err("Too many iterations")
+        } else if user.len().max(self.salt.len()) > FIELD_BYTES_MAX {
+            Err("The username and the salt must have at most 1024 bytes each")
+        } else {
+            Ok(())
+        }
+    }
+}
+
 impl fmt::Debug for ScramCredential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ScramCredential")
             .field("iterations", &self.iterations)
             .finish_non_exhaustive()
+    }
+}
+
+/// All credentials of one user.
+pub type UserCredentials = BTreeMap<ScramMechanism, ScramCredential>;
+
+/// A user with the keys that another cluster has stored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ImportedUser {
+    /// The user's name.
+    pub name: String,
+    /// The user's credentials.
+    pub credentials: UserCredentials,
+    /// Whether they replace all those of an existing user.
+    pub may_replace: bool,
+}
+
+impl ImportedUser {
+    /// Checks that a cluster may store this user.
+    ///
+    /// # Errors
+    /// The reason.
+    pub fn check(&self) -> Result<(), &'static str> {
+        if self.name.is_empty() || self.credentials.is_empty() {
+            return Err("A user needs a name and a credential");
+        }
+        for (mechanism, credential) in &self.credentials {
+            credential.check(&self.name)?;
+            let keys = [&credential.stored_key, &credential.server_key];
+            if keys.iter().any(|key| key.len() != mechanism.key_bytes()) {
+                return Err("A key has the wrong length for its mechanism");
+            }
+        }
+        Ok(())
     }
 }
 

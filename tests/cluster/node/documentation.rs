@@ -43,6 +43,9 @@ const LONG: &[&str] = &[
     // `tests/clients/moving_from_kafka.rs` runs these.
     "$OLD",
     "$NEW",
+    // `tests/smoke/teams.rs` runs these.
+    "topic policy",
+    "$team",
     // `commands_move_replicas/page.rs` runs these against a cluster.
     "--replicas 3",
     "cluster remove",

@@ -114,7 +114,7 @@ fn acls_quotas_and_share_groups_arrive_and_the_rate_limit_changes_at_run_time() 
     let preview = new.check(
         &format!("{CREATE} --yes"),
         0,
-        "create these users in this cluster: admin, mirror",
+        "copy these users with `tidelog user import`: admin, mirror",
     );
     assert!(preview.contains("deny all writes are not copied"), "{preview}");
     new.wait_for_mirror("old", |it| it["round_age_ms"].is_u64());

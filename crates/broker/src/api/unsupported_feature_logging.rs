@@ -1,13 +1,16 @@
 //! Logs when clients use what the cluster doesn't support: SASL on a listener without it,
-//! transactions during an upgrade, or a transaction timeout that is out of range.
+//! transactions during an upgrade, a transaction timeout that is out of range, or a refused topic.
 
 use std::{
     net::SocketAddr,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Instant,
 };
 
-use tidelog_base::ClientLog;
+use tidelog_base::{ClientLog, LogThrottle, lock};
 use tidelog_types::BrokerId;
 use tracing::{field, info, warn};
 
@@ -20,6 +23,7 @@ pub(crate) struct UnsupportedFeatureLog {
     logins: ClientLog<()>,
     /// The refused transaction timeouts, in milliseconds.
     timeouts: ClientLog<i32>,
+    topics: Mutex<LogThrottle<10>>,
 }
 
 impl UnsupportedFeatureLog {
@@ -44,6 +48,13 @@ impl UnsupportedFeatureLog {
                  must be from 1 to this node's transaction.max.timeout.ms, {max_ms}. Change the \
                  producer's setting, or raise the limit on all nodes"
             );
+        }
+    }
+
+    /// Logs why a topic wasn't created automatically, which a Metadata response has no room for.
+    pub fn on_refused_topic(&self, topic: &str, error: &str) {
+        if let Some(suppressed) = lock(&self.topics).should_log(Instant::now()) {
+            warn!(topic, error, suppressed, "refused to create a topic automatically");
         }
     }
 

@@ -539,7 +539,8 @@ pub(super) fn settings_by_resource(
     records: &[MetadataRecord],
 ) -> BTreeMap<ConfigResource, BTreeMap<String, String>> {
     let mut settings: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
-    for record in records {
+    // The brokers' other settings in a point are defaults for topics.
+    for record in records.iter().filter(|record| !record.is_topic_policy()) {
         if let MetadataRecord::Config { resource, key, value: Some(value) } = record {
             settings.entry(resource.clone()).or_default().insert(key.clone(), value.clone());
         }

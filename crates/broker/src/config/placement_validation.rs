@@ -1,8 +1,9 @@
-//! Validates the static values of the settings that cordon and decommission a node.
+//! Validates the static values of the settings that are meant to be set at run time.
 
 use std::path;
 
 use tidelog_metadata::image::placement::{CORDONED_LOG_DIRS, DECOMMISSION};
+use tidelog_types::topic_policy::TOPIC_POLICY;
 
 use super::BrokerSettings;
 
@@ -25,6 +26,11 @@ impl BrokerSettings {
             );
             problems.push((DECOMMISSION, text));
         }
+        if !self.topic_policy.is_empty() {
+            let remedy = "remove it, and run `tidelog topic policy set FILE`";
+            let text = format!("{TOPIC_POLICY} can't be set at startup: {remedy}");
+            problems.push((TOPIC_POLICY, text));
+        }
         problems
     }
 }
@@ -44,6 +50,7 @@ mod tests {
             (CORDONED_LOG_DIRS, "*,/data", false),
             (DECOMMISSION, "false", true),
             (DECOMMISSION, "true", false),
+            (TOPIC_POLICY, "[*]", false),
         ] {
             let mut settings = NodeSettings::default();
             settings.set("log.dirs", "/data").unwrap();

@@ -12,7 +12,7 @@ use tidelog_metadata::{
 use tidelog_security::sasl::scram::generate_salt_secret;
 use tidelog_types::{
     BrokerId, ErrorCode, ProducerId, Uuid, acl::Acl, acl_filter::AclFilter,
-    remote_log::RemoteLogChange,
+    remote_log::RemoteLogChange, scram_credential::ImportedUser,
 };
 use tokio::sync::oneshot;
 
@@ -143,6 +143,7 @@ pub(crate) struct ControllerHandle {
     failure_slot: Option<FailureSlot>,
     /// Receives the number of partitions that each plan creates or deletes.
     mutation_counter: Option<Arc<dyn Fn(usize) + Send + Sync>>,
+    obeys_topic_policy: bool,
 }
 
 /// The result of a leader election for one partition.
@@ -164,6 +165,7 @@ impl ControllerHandle {
             forced_error: None,
             failure_slot: None,
             mutation_counter: None,
+            obeys_topic_policy: true,
         }
     }
 
@@ -186,15 +188,24 @@ impl ControllerHandle {
         ControllerHandle { mutation_counter: Some(Arc::new(counter)), ..self.clone() }
     }
 
+    /// Returns a handle whose requests `topic.policy` doesn't apply to.
+    pub fn without_topic_policy(&self) -> ControllerHandle {
+        ControllerHandle { obeys_topic_policy: false, ..self.clone() }
+    }
+
+    /// With `now_ms`, the ids hold that time, so that groups can recognize the topics as new.
     pub fn create_topics(
         &self,
         topics: Vec<CreateTopic>,
         validate_only: bool,
+        now_ms: Option<i64>,
     ) -> ResponseReceiver<Vec<CreateTopicResult>> {
         let items =
             topics.iter().map(|topic| 1 + topic.assignments.len() + topic.configs.len()).sum();
         self.plan(items, move |controller| {
-            controller.create_topics(&topics, validate_only, &mut random_uuid)
+            let mut new_id =
+                || now_ms.map_or_else(random_uuid, |ms| random_uuid().with_creation_time(ms));
+            controller.create_topics(&topics, validate_only, &mut new_id)
         })
     }
 
@@ -303,6 +314,10 @@ impl ControllerHandle {
         })
     }
 
+    pub fn import_scram_users(&self, users: Vec<ImportedUser>) -> ResponseReceiver<ScramResults> {
+        self.plan(users.len(), move |it| it.import_scram_users(&users, generate_salt_secret()))
+    }
+
     /// Removes the registration of a broker that is permanently gone.
     pub fn unregister_broker(
         &self,
@@ -353,9 +368,12 @@ impl ControllerHandle {
         items: usize,
         planning: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,
     ) -> ResponseReceiver<T> {
-        let counter = self.mutation_counter.clone();
+        let (counter, obeys_policy) = (self.mutation_counter.clone(), self.obeys_topic_policy);
         self.plan_as(Command::Plan, items, move |controller| {
-            let planned = planning(controller);
+            let planned = match obeys_policy {
+                true => planning(controller),
+                false => planning(&controller.without_topic_policy()),
+            };
             if let Some(counter) = counter {
                 counter(planned.records.iter().map(|it| mutated_partitions(controller, it)).sum());
             }
@@ -433,7 +451,7 @@ mod tests {
         let handle = ControllerHandle::new(commands);
         let send = |count| {
             let topics = vec![CreateTopic::with_defaults("t"); count];
-            let mut receiver = handle.create_topics(topics, true);
+            let mut receiver = handle.create_topics(topics, true, None);
             receiver.try_recv().map(|response| response.map(|_| ()))
         };
         // Each of these clients disconnects before it gets a response.

@@ -5,6 +5,7 @@ mod create_delete;
 mod describe;
 mod move_partition;
 mod patterns;
+mod policy;
 mod trim;
 
 use clap::{ArgGroup, Args, Subcommand};
@@ -95,6 +96,9 @@ pub enum TopicCommand {
     /// Brings a deleted topic back from the backups, with its offsets and those of its groups
     #[command(after_help = RESTORE_EXAMPLES)]
     Restore(RestoreArgs),
+    /// Shows, sets and checks the cluster's rules for topics
+    #[command(subcommand)]
+    Policy(policy::PolicyCommand),
 }
 
 /// Arguments of `tidelog topic list`.
@@ -277,6 +281,7 @@ pub(crate) async fn run(command: &TopicCommand) -> Result<(), Failure> {
             json_preview::run((args.output, args.change), MOVE_LISTS, move_partition::run(args))
                 .await
         }
+        TopicCommand::Policy(command) => policy::run(command).await,
         TopicCommand::Trim(args) => trim::run(args).await,
         TopicCommand::Delete(args) => create_delete::delete(args).await,
         TopicCommand::Restore(RestoreArgs { topic, new_name, from, common }) => {

@@ -20,3 +20,4 @@ pub mod reassignment_throttle;
 pub mod replication;
 pub mod scram_credentials;
 mod tiered_storage;
+pub(crate) mod topic_policy;

@@ -1,15 +1,13 @@
-//! Plans changes of SCRAM credentials (KIP-554), and a cluster's initial users.
+//! Plans changes of SCRAM credentials (KIP-554), imports, and a cluster's initial users.
 
 use std::collections::BTreeMap;
 
-use tidelog_types::scram_credential::{ITERATIONS, SaltSecret, ScramCredential, ScramMechanism};
+use tidelog_types::scram_credential::{ImportedUser, SaltSecret, ScramCredential, ScramMechanism};
 
 use crate::{Controller, ControllerError, ControllerResult, MetadataRecord};
 
 /// The most credentials that a cluster stores. Every node keeps all of them in memory.
 pub(super) const CREDENTIALS_MAX: usize = 100_000;
-/// The longest user name and the longest salt. Both must fit into a login's messages.
-const FIELD_BYTES_MAX: usize = 1024;
 
 /// A request to change one credential.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,6 +30,8 @@ pub struct ScramChange {
 /// The result for each user that a request names.
 pub type ScramResults = BTreeMap<String, Result<(), ControllerError>>;
 
+type UserPlan = Result<Vec<MetadataRecord>, ControllerError>;
+
 impl Controller {
     /// Plans each user's change on its own. As in Kafka, a request may name a user only once.
     /// `salt_secret` is stored with the cluster's first credential.
@@ -40,17 +40,37 @@ impl Controller {
         alterations: &[AlterScramCredential],
         salt_secret: SaltSecret,
     ) -> ControllerResult<ScramResults> {
+        let requests = alterations.iter().map(|it| (it.user.as_str(), it));
+        self.plan_users(requests, salt_secret, |it, room| Ok(vec![self.plan_credential(it, room)?]))
+    }
+
+    /// Plans all credentials of each user, or none. A user who is identical here succeeds.
+    pub fn import_scram_users(
+        &self,
+        users: &[ImportedUser],
+        salt_secret: SaltSecret,
+    ) -> ControllerResult<ScramResults> {
+        let requests = users.iter().map(|it| (it.name.as_str(), it));
+        self.plan_users(requests, salt_secret, |user, room| self.plan_import(user, room))
+    }
+
+    fn plan_users<'a, T>(
+        &self,
+        requests: impl Iterator<Item = (&'a str, T)>,
+        salt_secret: SaltSecret,
+        plan: impl Fn(T, &mut usize) -> UserPlan,
+    ) -> ControllerResult<ScramResults> {
         let mut room = CREDENTIALS_MAX.saturating_sub(self.image.scram().iter().count());
-        let mut planned: BTreeMap<&str, Result<MetadataRecord, ControllerError>> = BTreeMap::new();
-        for alteration in alterations {
-            let result = match planned.remove(alteration.user.as_str()) {
-                None => self.plan_credential(alteration, &mut room),
+        let mut planned: BTreeMap<&str, UserPlan> = BTreeMap::new();
+        for (user, request) in requests {
+            let result = match planned.remove(user) {
+                None => plan(request, &mut room),
                 Some(Ok(_)) => Err(ControllerError::CredentialAlteredTwice),
                 Some(failed) => failed,
             };
-            planned.insert(&alteration.user, result);
+            planned.insert(user, result);
         }
-        let records = planned.values().flatten().cloned().collect();
+        let records = planned.values().flatten().flatten().cloned().collect();
         let (records, outcome) = match self.with_salt_secret(records, salt_secret) {
             Ok(records) => (records, Ok(())),
             Err(error) => (Vec::new(), Err(error)),
@@ -86,6 +106,23 @@ impl Controller {
         self.with_salt_secret(records.collect::<Result<_, _>>()?, salt_secret)
     }
 
+    fn plan_import(&self, user: &ImportedUser, room: &mut usize) -> UserPlan {
+        user.check().map_err(ControllerError::UnacceptableCredential)?;
+        let stored = |mechanism| self.image.scram().credential(&user.name, mechanism);
+        let mut changed = ScramMechanism::ALL.to_vec();
+        changed.retain(|mechanism| stored(*mechanism) != user.credentials.get(mechanism));
+        let exists = ScramMechanism::ALL.into_iter().any(|mechanism| stored(mechanism).is_some());
+        if exists && !changed.is_empty() && !user.may_replace {
+            return Err(ControllerError::DifferentUserExists);
+        }
+        let records = changed.into_iter().map(|mechanism| {
+            let credential = user.credentials.get(&mechanism).cloned();
+            let change = Ok(ScramChange { mechanism, credential });
+            self.plan_credential(&AlterScramCredential { user: user.name.clone(), change }, room)
+        });
+        records.collect()
+    }
+
     /// `room` is the number of credentials that may still be added.
     fn plan_credential(
         &self,
@@ -98,20 +135,12 @@ impl Controller {
         }
         let ScramChange { mechanism, credential } = change.clone()?;
         let exists = self.image.scram().credential(user, mechanism).is_some();
-        match &credential {
+        match credential.as_ref().map(|new| new.check(user)) {
             None if exists => {}
             None => return Err(ControllerError::UnknownCredential),
-            Some(new) if new.iterations < *ITERATIONS.start() => {
-                return unacceptable("Too few iterations");
-            }
-            Some(new) if new.iterations > *ITERATIONS.end() => {
-                return unacceptable("Too many iterations");
-            }
-            Some(new) if user.len().max(new.salt.len()) > FIELD_BYTES_MAX => {
-                return unacceptable("The username and the salt must have at most 1024 bytes each");
-            }
-            Some(_) if exists => {}
-            Some(_) => {
+            Some(Err(reason)) => return unacceptable(reason),
+            Some(Ok(())) if exists => {}
+            Some(Ok(())) => {
                 *room = room.checked_sub(1).ok_or_else(|| {
                     let text = format!("A cluster stores at most {CREDENTIALS_MAX} credentials.");
                     ControllerError::PolicyViolation(text)
@@ -190,6 +219,34 @@ mod tests {
         let (changes, codes): (Vec<_>, Vec<_>) = cases.into_iter().unzip();
         assert_eq!(alter(&mut test, &changes.concat()), codes);
         assert_eq!(users(&test), ["c"]);
+    }
+
+    #[test]
+    fn an_import_stores_a_whole_user_and_replaces_one_only_on_request() {
+        use ScramMechanism::{Sha256, Sha512};
+        let mut test = ControllerTest::with_brokers(1);
+        let (both, one) = (&[(Sha256, 32), (Sha512, 64)][..], &[(Sha512, 64)][..]);
+        let unacceptable = Some(ErrorCode::UnacceptableCredential);
+        for (keys, may_replace, code, stored) in [
+            (&[(Sha256, 32), (Sha512, 32)][..], false, unacceptable, 0),
+            (both, false, None, 2),
+            (both, false, None, 2),
+            (one, false, Some(ErrorCode::DuplicateResource), 2),
+            (one, true, None, 1),
+            (both, false, Some(ErrorCode::DuplicateResource), 1),
+            (&[], true, unacceptable, 1),
+        ] {
+            let credentials = keys.iter().map(|&(mechanism, bytes)| {
+                let [salt, stored_key, server_key] = [1, 2, 3].map(|byte| vec![byte; bytes]);
+                (mechanism, ScramCredential { salt, stored_key, server_key, iterations: 4096 })
+            });
+            let (name, credentials) = ("a".to_owned(), credentials.collect());
+            let user = ImportedUser { name, credentials, may_replace };
+            let results = test.play(test.controller.import_scram_users(&[user], SECRET));
+            let error = results["a"].as_ref().err().map(ControllerError::error_code);
+            assert_eq!((error, users(&test).len()), (code, stored), "{keys:?} {may_replace}");
+        }
+        assert_eq!(test.image.features().level(crate::control::features::SECURITY_FEATURE), 1);
     }
 
     #[test]

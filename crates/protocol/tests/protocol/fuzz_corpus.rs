@@ -1,4 +1,4 @@
-//! Replays the corpora of the fuzz targets `batch`, `frame` and `shape` without a fuzzer.
+//! Replays the corpora of the fuzz targets for this crate and for `types`, without a fuzzer.
 
 #[path = "../../../../tests/fuzz/bodies/batch.rs"]
 mod batch;
@@ -10,6 +10,10 @@ mod frame;
 mod input;
 #[path = "../../../../tests/fuzz/bodies/shape.rs"]
 mod shape;
+#[path = "../../../../tests/fuzz/bodies/topic_policy.rs"]
+mod topic_policy;
+#[path = "../../../../tests/fuzz/bodies/user_import.rs"]
+mod user_import;
 
 use crate::common::counting_allocator;
 
@@ -26,4 +30,14 @@ fn every_input_of_the_frame_corpus_passes() {
 #[test]
 fn every_input_of_the_shape_corpus_passes() {
     corpus::replay("shape", shape::run);
+}
+
+#[test]
+fn every_input_of_the_topic_policy_corpus_passes() {
+    corpus::replay("topic_policy", topic_policy::run);
+}
+
+#[test]
+fn every_input_of_the_user_import_corpus_passes() {
+    corpus::replay("user_import", user_import::run);
 }

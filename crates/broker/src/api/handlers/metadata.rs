@@ -102,13 +102,14 @@ pub(crate) fn handle(
             finish(&broker, &context, response)
         }));
     }
-    let receiver = broker.controller_for(&context).create_topics(creatable, false);
+    let now_ms = Some(broker.clock.wall_ms());
+    let receiver = broker.controller_for(&context).create_topics(creatable, false, now_ms);
     let broker = Arc::clone(broker);
     Ok(park(receiver, Some(CREATE_TIMEOUT), move |created| {
         if let WaitOutcome::Received(Ok(results)) = &created {
             audit_automatic_creation(&broker, &context, results);
         }
-        errors.extend(create_errors(created));
+        errors.extend(create_errors(&broker, created));
         let response = respond(&broker, &context, &request, wanted.as_ref(), &errors);
         finish(&broker, &context, response)
     }))

@@ -17,7 +17,7 @@ use kafka_protocol::{
 };
 use tidelog_metadata::{AlterScramCredential, ControllerError, ScramChange};
 use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::{RequestError, request};
+use tidelog_protocol::{RequestError, request, user_import};
 use tidelog_security::sasl::scram::derive_credential;
 use tidelog_types::{ErrorCode, scram_credential::ScramMechanism};
 
@@ -80,7 +80,11 @@ pub(crate) fn alter(
     let mut users: Vec<String> = alterations.iter().map(|it| it.user.clone()).collect();
     users.sort_unstable();
     users.dedup();
-    let receiver = broker.controller_for(&context).alter_scram_credentials(alterations);
+    let controller = broker.controller_for(&context);
+    let receiver = match user_import::from_request(&request) {
+        Some(imported) => controller.import_scram_users(imported),
+        None => controller.alter_scram_credentials(alterations),
+    };
     let broker = Arc::clone(broker);
     Ok(park(receiver, Some(DEFAULT_TIMEOUT), move |outcome| {
         let planned = outcome.into_result();

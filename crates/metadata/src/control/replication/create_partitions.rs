@@ -2,7 +2,7 @@
 
 use std::{cmp::Ordering, collections::BTreeMap};
 
-use tidelog_types::BrokerId;
+use tidelog_types::{BrokerId, topic_policy::TopicFacts};
 
 use super::{
     create_topics::{check_partition_count, invalid_assignment, invalid_request},
@@ -92,6 +92,9 @@ impl Controller {
                 assignments.clone()
             }
         };
+        let before = self.topic_facts(topic, factor);
+        let after = TopicFacts { partitions: before.partitions + more, ..before };
+        self.check_policy(Some(before), after)?;
         usage.add_partitions(&replicas)?;
         let topic_id = topic.topic_id();
         for (partition, replicas) in (topic.partition_count()..).zip(replicas) {

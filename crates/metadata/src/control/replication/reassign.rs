@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tidelog_types::{BrokerId, TopicIdPartition};
+use tidelog_types::{BrokerId, TopicIdPartition, topic_policy::TopicFacts};
 
 use super::{
     create_topics::invalid_request,
@@ -43,12 +43,12 @@ impl Controller {
         self.plan_reassignments(requests, allow_factor_change, self.config.limits)
     }
 
-    /// Plans the controller's own moves. No limit applies, so that none blocks a repair.
+    /// Plans the controller's own moves. No limit or policy applies, so that none blocks a repair.
     pub(crate) fn start_automatic_moves(
         &self,
         requests: &[Reassignment],
     ) -> ControllerResult<Vec<Result<(), ControllerError>>> {
-        self.plan_reassignments(requests, true, ClusterLimits::NONE)
+        self.without_topic_policy().plan_reassignments(requests, true, ClusterLimits::NONE)
     }
 
     fn plan_reassignments(
@@ -102,6 +102,10 @@ impl Controller {
         if let Some(replicas) = &request.replicas
             && !is_internal_topic(&request.topic)
         {
+            let facts = self.topic_facts(topic, before.target_replicas().len());
+            if facts.replicas != replicas.len() {
+                self.check_policy(Some(facts), TopicFacts { replicas: replicas.len(), ..facts })?;
+            }
             usage.add_reassignment(before, replicas)?;
         }
         update_leader_and_isr(

@@ -113,8 +113,11 @@ impl Controller {
     /// Returns the record that marks a new topic for additional replicas later, if too few brokers
     /// are registered for the default replication factor.
     pub(super) fn grow_later(&self, topic_id: TopicId) -> Option<MetadataRecord> {
-        let lacks_brokers = self.remaining_brokers().count() < self.stored_replication_factor()?;
-        lacks_brokers.then_some(MetadataRecord::GrowTopic { topic_id, is_pending: true })
+        self.lacks_brokers().then_some(MetadataRecord::GrowTopic { topic_id, is_pending: true })
+    }
+
+    pub(super) fn lacks_brokers(&self) -> bool {
+        self.stored_replication_factor().is_some_and(|it| self.remaining_brokers().count() < it)
     }
 
     fn stored_replication_factor(&self) -> Option<usize> {

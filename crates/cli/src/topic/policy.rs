@@ -1,0 +1,259 @@
+//! `tidelog topic policy`: shows and changes the rules for topics, and lists their violations.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
+
+use clap::{Args, Subcommand};
+use kafka_protocol::messages::{
+    DescribeConfigsRequest, describe_configs_response::DescribeConfigsResult,
+};
+use serde_json::json;
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    config::{
+        requests::{self, Mode, Resource},
+        settings::{Change, Origin},
+    },
+    offset_lookup::Partition,
+    reassignment::{self, requests::check, snapshot::RunningMove},
+    text::count,
+    topic::{ListedTopic, listed, schemas_topic::SchemasTopic},
+};
+use tidelog_client::{
+    Cluster,
+    request_builders::{
+        BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, TOPIC_RESOURCE, config_resource,
+    },
+};
+use tidelog_security::text_file;
+use tidelog_types::{
+    ErrorCode, TopicSettings,
+    topic_policy::{TOPIC_POLICY, TopicFacts, TopicPolicy, Violation},
+};
+
+use crate::{
+    cluster_connection,
+    common_args::{BrokerArgs, Output},
+    output::{self, Align},
+    prompt::ChangeArgs,
+    security_level,
+};
+
+const TOPICS_PER_REQUEST: usize = 200;
+
+const SET_EXAMPLE: &str = r"For each key, the longest prefix that has a rule decides. Example file:
+  [*]
+  name = (payments|search)\.[a-z0-9.-]+
+  partitions = 1..50
+  replicas = 3..
+  cleanup.policy = delete|compact
+  segment.bytes = unset
+
+  [payments.]
+  partitions = any";
+
+/// The subcommands of `tidelog topic policy`.
+#[derive(Debug, Subcommand)]
+pub enum PolicyCommand {
+    /// Prints the policy
+    Show(BrokerArgs),
+    /// Replaces the policy, after a preview of the topics that violate the new one
+    #[command(after_help = SET_EXAMPLE)]
+    Set(SetArgs),
+    /// Removes the policy
+    Unset(UnsetArgs),
+    /// Lists the topics that violate the policy; exits with 5 if there are any
+    Check(CheckArgs),
+}
+
+/// Arguments of `tidelog topic policy set`.
+#[derive(Debug, Args)]
+pub struct SetArgs {
+    /// The file with the rules
+    file: PathBuf,
+    #[command(flatten)]
+    change: ChangeArgs,
+    #[command(flatten)]
+    brokers: BrokerArgs,
+}
+
+/// Arguments of `tidelog topic policy unset`.
+#[derive(Debug, Args)]
+pub struct UnsetArgs {
+    #[command(flatten)]
+    change: ChangeArgs,
+    #[command(flatten)]
+    brokers: BrokerArgs,
+}
+
+/// Arguments of `tidelog topic policy check`.
+#[derive(Debug, Args)]
+pub struct CheckArgs {
+    /// The output format
+    #[arg(long, short, value_enum, default_value_t)]
+    output: Output,
+    #[command(flatten)]
+    brokers: BrokerArgs,
+}
+
+/// The violations of each topic that was checked.
+type Findings = BTreeMap<String, BTreeSet<Violation>>;
+
+pub(super) async fn run(command: &PolicyCommand) -> Result<(), Failure> {
+    match command {
+        PolicyCommand::Show(brokers) => {
+            output::text(&stored(&connect(brokers).await?).await?.unwrap_or_default())
+        }
+        PolicyCommand::Set(args) => set(args).await,
+        PolicyCommand::Unset(args) => unset(args).await,
+        PolicyCommand::Check(args) => check_topics(args).await,
+    }
+}
+
+async fn set(args: &SetArgs) -> Result<(), Failure> {
+    let invalid = |why| Failure::new(Exit::Usage, format!("{}: {why}", args.file.display()));
+    let text = text_file::read(&args.file).map_err(invalid)?;
+    if text.trim().is_empty() {
+        let tip = "`tidelog topic policy unset` removes the policy";
+        return Err(invalid("the file is empty".to_owned()).tip(tip));
+    }
+    let policy = TopicPolicy::parse(&text).map_err(invalid)?;
+    let mut cluster = connect(&args.brokers).await?;
+    alter(&cluster, Change::set(TOPIC_POLICY, &text), Mode::ValidateOnly).await?;
+    print(&find_violations(&mut cluster, &policy).await?, Output::default())?;
+    if args.change.should_apply("Set the topic policy?")? {
+        alter(&cluster, Change::set(TOPIC_POLICY, &text), Mode::Apply).await?;
+        output::text("set the topic policy; existing topics stay as they are\n")?;
+    }
+    Ok(())
+}
+
+async fn unset(args: &UnsetArgs) -> Result<(), Failure> {
+    let cluster = connect(&args.brokers).await?;
+    let Some(text) = stored(&cluster).await? else { return Ok(()) };
+    output::text(&text)?;
+    if args.change.should_apply("Remove this topic policy?")? {
+        alter(&cluster, Change::unset(TOPIC_POLICY), Mode::Apply).await?;
+        output::text("removed the topic policy\n")?;
+    }
+    Ok(())
+}
+
+async fn check_topics(args: &CheckArgs) -> Result<(), Failure> {
+    let mut cluster = connect(&args.brokers).await?;
+    let text = stored(&cluster).await?.unwrap_or_default();
+    let policy = TopicPolicy::parse(text.trim_end()).map_err(|why| {
+        Failure::new(Exit::Failed, format!("this release can't read the topic policy: {why}"))
+    })?;
+    let findings = find_violations(&mut cluster, &policy).await?;
+    print(&findings, args.output)?;
+    match findings.values().all(BTreeSet::is_empty) {
+        true => Ok(()),
+        false => Err(Failure::Silent(Exit::Unhealthy)),
+    }
+}
+
+async fn connect(brokers: &BrokerArgs) -> Result<Cluster, Failure> {
+    let cluster = cluster_connection::connect(brokers).await?;
+    security_level::require(&cluster, "topic policies").await?;
+    Ok(cluster)
+}
+
+/// Returns the policy's lines, or notes that there is none.
+async fn stored(cluster: &Cluster) -> Result<Option<String>, Failure> {
+    let result = describe(cluster, BROKER_RESOURCE, [""]).await?.pop().unwrap_or_default();
+    check(result.error_code, "cannot read the topic policy", result.error_message.as_deref())?;
+    let config = result.configs.into_iter().find(|config| config.name.as_str() == TOPIC_POLICY);
+    let Some(text) = config.and_then(|config| config.value) else {
+        output::note("the cluster has no topic policy; `tidelog topic policy set FILE` sets one");
+        return Ok(None);
+    };
+    // The output would escape tabs and carriage returns, and `set` couldn't read it again.
+    Ok(Some(text.lines().map(|line| line.replace('\t', " ") + "\n").collect()))
+}
+
+async fn alter(cluster: &Cluster, change: Change, mode: Mode) -> Result<(), Failure> {
+    let changes = [(Resource::Cluster, vec![change])];
+    requests::alter(cluster, &cluster.bootstrap, &changes, mode).await.map_err(|failure| {
+        let is_old_controller = failure.to_string().contains("unknown setting \"topic.policy\"");
+        if is_old_controller { failure.tip(security_level::UPGRADE_TIP) } else { failure }
+    })
+}
+
+async fn describe<'a>(
+    cluster: &Cluster,
+    kind: i8,
+    names: impl IntoIterator<Item = &'a str>,
+) -> Result<Vec<DescribeConfigsResult>, Failure> {
+    let resources = names.into_iter().map(|name| config_resource(kind, name, None));
+    let request = DescribeConfigsRequest::default().with_resources(resources.collect());
+    Ok(cluster.send(&request, DESCRIBE_CONFIGS_VERSION).await?.results)
+}
+
+async fn find_violations(cluster: &mut Cluster, policy: &TopicPolicy) -> Result<Findings, Failure> {
+    let moves = reassignment::requests::list(cluster).await?;
+    let schemas = SchemasTopic::find(cluster).await?;
+    cluster.refresh(None).await?;
+    let mut topics = listed(cluster, false);
+    topics.retain(|topic| !schemas.is(topic.name));
+    let skipped = [ErrorCode::TopicAuthorizationFailed, ErrorCode::UnknownTopicOrPartition];
+    let mut findings = Findings::new();
+    for chunk in topics.chunks(TOPICS_PER_REQUEST) {
+        let results = describe(cluster, TOPIC_RESOURCE, chunk.iter().map(|it| it.name)).await?;
+        for (topic, result) in chunk.iter().zip(results) {
+            if skipped.iter().all(|error| error.code() != result.error_code) {
+                check(result.error_code, topic.name, result.error_message.as_deref())?;
+                findings.insert(topic.name.to_owned(), violations(policy, topic, &result, &moves));
+            }
+        }
+    }
+    Ok(findings)
+}
+
+fn violations(
+    policy: &TopicPolicy,
+    topic: &ListedTopic<'_>,
+    described: &DescribeConfigsResult,
+    moves: &BTreeMap<Partition, RunningMove>,
+) -> BTreeSet<Violation> {
+    let (mut values, mut overrides) = (Vec::new(), BTreeMap::new());
+    for config in &described.configs {
+        let (key, value) = (config.name.as_str(), config.value.as_deref().unwrap_or_default());
+        values.push((key, value));
+        if Origin::from_wire(config.config_source) == Origin::Topic {
+            overrides.insert(key.to_owned(), value.to_owned());
+        }
+    }
+    let settings = TopicSettings::default().with_stored(values);
+    let (name, partitions, overrides) = (topic.name, topic.partitions.len(), &overrides);
+    let counts = topic.partitions.iter().map(|partition| {
+        let running = moves.get(&(name.to_owned(), partition.partition_index));
+        running.map_or(partition.replica_nodes.len(), |it| it.target_replicas().len())
+    });
+    let found = BTreeSet::from_iter(counts).into_iter().flat_map(|replicas| {
+        policy.violations(TopicFacts { name, partitions, replicas, overrides }, &settings)
+    });
+    found.collect()
+}
+
+fn print(findings: &Findings, format: Output) -> Result<(), Failure> {
+    let columns = ["topic", "key", "value", "section", "rule"];
+    let mut rows = Vec::new();
+    for (topic, violations) in findings {
+        for Violation { key, value, section, rule } in violations.iter().cloned() {
+            rows.push(vec![topic.clone(), key.to_owned(), value, section, rule]);
+        }
+    }
+    let found = count(rows.len() as u64, "violation");
+    if format == Output::Json {
+        let object = |row: &Vec<String>| json!(BTreeMap::from_iter(columns.iter().zip(row)));
+        output::json(&rows.iter().map(object).collect())?;
+    } else if !rows.is_empty() {
+        output::table(&columns.map(|name| (name, Align::Left)), rows)?;
+    }
+    let checked = count(findings.len() as u64, "topic");
+    output::note(&format!("{found} in the {checked} whose settings this user may describe"));
+    Ok(())
+}
