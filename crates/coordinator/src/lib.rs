@@ -10,7 +10,7 @@
 //! - A plan is computed on a copy of the one group that it concerns. The copy shares the members,
 //!   so the cost of a request does not grow with the group's size. Only an assignor's does.
 //! - A partition of a consumer group has at most one owner. It gets the next one only after the
-//!   record of its release.
+//!   record of its release. The same holds for an active task of a Streams group.
 //! - Every request gets exactly one response, in some plan.
 
 pub mod modern_request;

@@ -146,6 +146,20 @@ impl GroupError {
     pub fn new(code: ErrorCode, message: impl Into<String>) -> GroupError {
         GroupError { code, message: message.into() }
     }
+
+    pub(crate) fn group_is_full(group_type: &str, size_max: usize) -> GroupError {
+        let key = format!("group.{group_type}.max.size");
+        let message = format!("The group has reached {size_max} members. Raise {key} for more.");
+        GroupError::new(ErrorCode::GroupMaxSizeReached, message)
+    }
+
+    pub(crate) fn unreleased_instance(holder: &str) -> GroupError {
+        let message = format!(
+            "Member {holder} still uses this group.instance.id. Stop it, or wait until its session \
+             has ended."
+        );
+        GroupError::new(ErrorCode::UnreleasedInstanceId, message)
+    }
 }
 
 impl From<ErrorCode> for GroupError {

@@ -19,6 +19,8 @@ pub struct GroupSettings {
     pub consumer_group_size_max: usize,
     /// The same for a share group. `group.share.max.size`
     pub share_group_size_max: usize,
+    /// The same for a Streams group. `group.streams.max.size`
+    pub streams_group_size_max: usize,
     /// The conversions of groups that have members. `group.consumer.migration.policy`
     pub migration_policy: MigrationPolicy,
     /// The maximum length of an offset's metadata, in UTF-16 code units.
@@ -44,6 +46,7 @@ impl Default for GroupSettings {
             group_size_max: 10_000,
             consumer_group_size_max: 10_000,
             share_group_size_max: 200,
+            streams_group_size_max: 10_000,
             migration_policy: MigrationPolicy::Bidirectional,
             offset_metadata_chars_max: 4096,
             offsets_retention: 7 * 24 * 60 * MINUTE,
@@ -99,6 +102,12 @@ impl RebalanceProtocols {
     #[must_use]
     pub fn has_consumer(&self) -> bool {
         self.0.contains(&"consumer")
+    }
+
+    /// Returns whether Streams groups (KIP-1071) are allowed.
+    #[must_use]
+    pub fn has_streams(&self) -> bool {
+        self.0.contains(&"streams")
     }
 }
 

@@ -8,6 +8,7 @@ use tidelog_types::{Offset, ProducerId};
 
 use crate::group::in_memory_change::GroupChange;
 use crate::group::modern::ModernChange;
+use crate::group::streams::StreamsChange;
 use crate::modern_request::GroupKind;
 use crate::record::GroupRecord;
 
@@ -55,6 +56,8 @@ pub(crate) enum ShardChange {
     },
     /// A change to a consumer group or a share group.
     Modern { kind: GroupKind, group_id: Arc<str>, change: ModernChange },
+    /// A change to a Streams group.
+    Streams { group_id: Arc<str>, change: StreamsChange },
     /// A transaction coordinator confirmed the transaction that a producer has just opened.
     Verified {
         /// The transaction's producer.

@@ -1,6 +1,7 @@
 //! The server-side assignors: functions from members, topics and the last target assignment to the
 //! next one.
 
+pub(crate) mod sticky;
 #[cfg(test)]
 mod tests;
 mod uniform;

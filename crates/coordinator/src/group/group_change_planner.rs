@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::Group;
 use super::in_memory_change::GroupChange;
+use super::subscription::CONSUMER;
 use crate::memory_estimate::MemoryGrowth;
 use crate::record::{GroupMetadataValue, GroupRecord};
 use crate::request::{GroupResponse, Now, RequestId};
@@ -43,6 +44,20 @@ impl<'a> PlanBuilder<'a> {
         Planned { growth, ..planned }
     }
 
+    /// As [`PlanBuilder::into_planned`], with the memory of another type of group of the same id.
+    pub(crate) fn into_planned_with(
+        self,
+        bytes_before: usize,
+        bytes_after: usize,
+        is_plain_heartbeat: bool,
+    ) -> Planned {
+        let mut planned = self.into_planned();
+        let bytes = planned.growth.bytes + bytes_after;
+        planned.growth.bytes = bytes.saturating_sub(bytes_before);
+        planned.growth.is_essential = is_plain_heartbeat && bytes <= 2 * bytes_before;
+        planned
+    }
+
     pub(crate) fn change(&mut self, change: GroupChange) {
         self.group.apply(&change);
         self.planned.events.push(volatile(&self.group_id, change));
@@ -52,6 +67,18 @@ impl<'a> PlanBuilder<'a> {
         self.group.replay(value.as_ref());
         let group_id = self.group_id.clone();
         self.planned.events.push(Event::Record(GroupRecord::GroupMetadata { group_id, value }));
+    }
+
+    /// Records the classic group that replaces an empty group of another type.
+    pub(crate) fn record_empty_group(&mut self, generation_id: i32, empty_since_ms: Option<i64>) {
+        self.record(Some(GroupMetadataValue {
+            protocol_type: CONSUMER.into(),
+            generation_id,
+            protocol_name: None,
+            leader: None,
+            state_timestamp_ms: empty_since_ms,
+            members: Vec::new(),
+        }));
     }
 
     /// Adds an event that doesn't concern the classic group.

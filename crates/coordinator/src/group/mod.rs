@@ -7,10 +7,12 @@ pub(crate) mod classic;
 pub(crate) mod group_change_planner;
 pub(crate) mod in_memory_change;
 pub(crate) mod member;
+pub(crate) mod member_deadlines;
 pub(crate) mod modern;
 pub(crate) mod offset_expiration;
 pub(crate) mod offsets;
 pub(crate) mod pending_offsets;
+pub(crate) mod streams;
 pub(crate) mod subscription;
 
 use std::collections::BTreeMap;

@@ -52,7 +52,7 @@ const UNREVOKED_PARTITIONS: i8 = 1;
 const UNRELEASED_PARTITIONS: i8 = 2;
 
 /// A record's value, after its version.
-trait Value: Sized {
+pub(super) trait Value: Sized {
     fn write(&self, kind: GroupKind, out: &mut Writer<'_>);
     fn read(kind: GroupKind, from: &mut Reader) -> Result<Self, RecordError>;
 }
@@ -112,13 +112,13 @@ pub(super) fn decode(
     Ok(Some(GroupRecord::Modern { kind, group_id, record }))
 }
 
-fn encode_value<V: Value>(kind: GroupKind, value: &Option<V>) -> Option<Bytes> {
+pub(super) fn encode_value<V: Value>(kind: GroupKind, value: &Option<V>) -> Option<Bytes> {
     let mut bytes = BytesMut::zeroed(2);
     value.as_ref()?.write(kind, &mut Writer::new(&mut bytes, true));
     Some(bytes.freeze())
 }
 
-fn decode_value<V: Value>(
+pub(super) fn decode_value<V: Value>(
     kind: GroupKind,
     value: Option<&Bytes>,
 ) -> Result<Option<V>, RecordError> {

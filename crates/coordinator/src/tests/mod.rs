@@ -14,6 +14,7 @@ mod offsets;
 mod randomized_invariants;
 mod reload_from_log;
 mod static_members;
+mod streams;
 mod sync;
 mod transactions;
 

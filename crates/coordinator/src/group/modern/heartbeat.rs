@@ -16,9 +16,9 @@ use crate::record::modern::{CurrentAssignment, MemberSubscription, ModernRecord}
 use crate::shard::RebalanceCause;
 
 /// How long after a change of the group its members count as waiting for partitions.
-const WAITING_MAX: Duration = Duration::from_secs(10);
+pub(crate) const WAITING_MAX: Duration = Duration::from_secs(10);
 /// The number of heartbeats that must fit into a session.
-const HEARTBEATS_PER_SESSION: u32 = 3;
+pub(crate) const HEARTBEATS_PER_SESSION: u32 = 3;
 
 /// Runs the checks that don't depend on the group's state.
 pub(crate) fn check_heartbeat(
@@ -125,11 +125,7 @@ impl ModernPlanner<'_> {
                 // A static member of the classic protocol stops without leaving.
                 let has_left = self.group.assignment_of(&holder).epoch == STATIC_LEAVE_EPOCH;
                 if !has_left && self.group.members[&holder].classic.is_none() {
-                    let message = format!(
-                        "Member {holder} still uses this group.instance.id. Stop it, or wait until \
-                         its session has ended."
-                    );
-                    return Err(GroupError::new(ErrorCode::UnreleasedInstanceId, message));
+                    return Err(GroupError::unreleased_instance(&holder));
                 }
                 self.replace_static_member(&holder, &member_id);
             }

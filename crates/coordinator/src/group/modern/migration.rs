@@ -83,14 +83,7 @@ impl ModernPlanner<'_> {
             "a group with {} members was converted as if it were empty",
             self.group.members.len()
         );
-        self.base.record(Some(GroupMetadataValue {
-            protocol_type: CONSUMER.into(),
-            generation_id: self.group.group_epoch(),
-            protocol_name: None,
-            leader: None,
-            state_timestamp_ms: self.group.empty_since_ms(),
-            members: Vec::new(),
-        }));
+        self.base.record_empty_group(self.group.group_epoch(), self.group.empty_since_ms());
         self.delete_group();
     }
 

@@ -21,7 +21,7 @@ use crate::shard::RebalanceCause;
 /// coordinator's time that a large group takes while many members join.
 const PAUSE_PER_ITEM: Duration = Duration::from_micros(10);
 /// The epoch of a new group's first assignment, as in Kafka.
-const FIRST_EPOCH: i32 = 2;
+pub(crate) const FIRST_EPOCH: i32 = 2;
 
 impl ModernPlanner<'_> {
     /// Updates the group epoch, and runs the assignor if that is needed and due.
@@ -82,7 +82,7 @@ impl ModernPlanner<'_> {
         }
         let (epoch, timestamp_ms) = (group.group_epoch(), self.base.now.wall_ms);
         self.record(ModernRecord::TargetEpoch(Some(TargetEpoch { epoch, timestamp_ms })));
-        let pause = PAUSE_PER_ITEM * u32::try_from(items).unwrap_or(u32::MAX);
+        let pause = assignment_pause(items);
         let next_assignment_at = self.base.after(pause.min(self.timing.assignment_interval));
         let schedule = AssignmentSchedule { next_assignment_at, ..group.schedule };
         self.change(ModernChange::Schedule(schedule));
@@ -144,6 +144,10 @@ impl ModernGroup {
     }
 }
 
+pub(crate) fn assignment_pause(items: usize) -> Duration {
+    PAUSE_PER_ITEM * u32::try_from(items).unwrap_or(u32::MAX)
+}
+
 /// Hashes what an assignor knows of a member. A static member's id is left out, so that its restart
 /// causes no rebalance.
 pub(super) fn member_hash(member_id: &str, member: &MemberSubscription) -> u64 {
@@ -159,7 +163,7 @@ pub(super) fn pattern_hash(pattern: &Arc<str>, resolved: &ResolvedPattern) -> u6
 
 /// FNV-1a, with a shift after each step so that high bits affect low ones. The result is stored, so
 /// the standard library's hasher, which may change, won't do.
-fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u64 {
+pub(crate) fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u64 {
     let bytes = parts.into_iter().flat_map(|part| part.iter().chain(&[0xff; 2]));
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         let hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);

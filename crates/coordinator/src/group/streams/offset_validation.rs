@@ -1,0 +1,51 @@
+//! Decides which clients may commit and fetch the offsets of a Streams group.
+
+use std::collections::BTreeMap;
+
+use tidelog_types::{ErrorCode, streams_messages::TaskId};
+
+use super::StreamsGroup;
+use crate::record::streams::CurrentTasks;
+use crate::request::{CommitOffsets, FetchOffsets};
+
+impl StreamsGroup {
+    /// Accepts a member's current epoch, and an older one for the tasks that it has owned ever
+    /// since. A non-member may commit only while the group is empty.
+    pub(crate) fn check_commit(&self, request: &CommitOffsets) -> Result<(), ErrorCode> {
+        let current = self.tasks_of(&request.member_id);
+        if request.generation_id < 0 && self.members.is_empty() {
+            Ok(())
+        } else if !self.members.contains_key(request.member_id.as_str()) {
+            Err(ErrorCode::UnknownMemberId)
+        } else if !request.allows_member_epoch {
+            Err(ErrorCode::UnsupportedVersion)
+        } else if request.generation_id == current.epoch || self.still_owns(&current, request) {
+            Ok(())
+        } else {
+            Err(ErrorCode::StaleMemberEpoch)
+        }
+    }
+
+    /// Accepts earlier epochs too, as a consumer group does.
+    pub(crate) fn check_fetch(&self, request: &FetchOffsets) -> Result<(), ErrorCode> {
+        let sent = request.member_epoch;
+        match request.member_id.as_deref().filter(|_| sent >= 0) {
+            Some(id) if !self.members.contains_key(id) => Err(ErrorCode::UnknownMemberId),
+            Some(id) if sent > self.tasks_of(id).epoch => Err(ErrorCode::StaleMemberEpoch),
+            _ => Ok(()),
+        }
+    }
+
+    fn still_owns(&self, current: &CurrentTasks, request: &CommitOffsets) -> bool {
+        let all = self.topology().subtopologies.iter();
+        let readers = all.flat_map(|it| it.inputs().map(move |name| (name, &it.id)));
+        let readers = BTreeMap::from_iter(readers);
+        request.offsets.iter().all(|offset| {
+            let since = readers.get(offset.topic.as_str()).and_then(|&id| {
+                current
+                    .active_since(&TaskId { subtopology: id.clone(), partition: offset.partition })
+            });
+            since.is_some_and(|since| (since..current.epoch).contains(&request.generation_id))
+        })
+    }
+}
