@@ -12,7 +12,11 @@ use crate::{
     acl,
     config::requests::{Resource, explain},
     connection_errors::RETRY_BACKOFF,
-    group::{self, queries::list as list_groups},
+    group::{
+        self,
+        queries::list as list_groups,
+        reset::{GroupToReset, ResetOptions},
+    },
     log_dirs, mirror,
     offset_lookup::{self, select_partitions},
     produce, quorum, reassignment, status, topic,
@@ -28,6 +32,7 @@ pub use crate::{
         recent_records::RecentRecords,
         topic_reader::{Chunk, FailedPartition, ReadLimits, Reader},
     },
+    group::reset::{OffsetChange, Target},
     offset_argument::{Position, local_time, parse as parse_position},
     offset_lookup::{Isolation, OffsetRange},
     produce::NewRecord,
@@ -239,31 +244,45 @@ impl Session {
         Ok(group::progress::GroupProgress::fetch(&mut self.cluster, name).await?.to_json())
     }
 
-    /// The partitions of `tidelog group reset --dry-run`.
+    /// The partitions and warnings of `tidelog group reset --dry-run`.
     pub async fn preview_reset(
         &mut self,
         group: &str,
         topic: &str,
         partition: Option<i32>,
-        to: Position,
+        target: &Target,
+        may_remove_members: bool,
     ) -> Result<Value, Failure> {
-        let group = group::reset::EmptyGroup::find(&mut self.cluster, group, false).await?;
+        let options = ResetOptions { may_create: false, may_remove_members };
+        let group = GroupToReset::find(&mut self.cluster, group, options).await?;
         let topics = [topic.to_owned()];
-        let changes = group.plan(&mut self.cluster, &topics, partition.as_slice(), to).await?;
-        Ok(changes.iter().map(group::reset::OffsetChange::to_json).collect())
+        let changes = group.plan(&mut self.cluster, &topics, partition.as_slice(), target).await?;
+        let warnings = group.warnings(&mut self.cluster, target, &changes).await?;
+        let partitions = Vec::from_iter(changes.iter().map(OffsetChange::to_json));
+        Ok(json!({ "partitions": partitions, "warnings": warnings }))
     }
 
-    /// Sets an empty group's offsets in the partitions of a topic.
-    pub async fn reset(
+    /// Sets an empty group's offsets.
+    pub async fn reset(&mut self, group: &str, changes: &[OffsetChange]) -> Result<(), Failure> {
+        let group = GroupToReset::find(&mut self.cluster, group, ResetOptions::default()).await?;
+        let offsets = changes.iter().map(|it| (it.partition.clone(), it.to)).collect();
+        group.commit(&mut self.cluster, &offsets).await
+    }
+
+    /// `tidelog group reset --running`.
+    pub async fn reset_running(
         &mut self,
-        group: &str,
-        topic: &str,
-        offsets: BTreeMap<i32, i64>,
+        name: &str,
+        changes: &[OffsetChange],
+        requires_unchanged: bool,
     ) -> Result<(), Failure> {
-        let group = group::reset::EmptyGroup::find(&mut self.cluster, group, false).await?;
-        let offsets =
-            offsets.into_iter().map(|(index, offset)| ((topic.to_owned(), index), offset));
-        group.commit(&mut self.cluster, &offsets.collect()).await
+        let options = ResetOptions { may_create: false, may_remove_members: true };
+        if !GroupToReset::find(&mut self.cluster, name, options).await?.is_running {
+            return self.reset(name, changes).await;
+        }
+        group::running_reset::reset(&mut self.cluster, name, changes, requires_unchanged)
+            .await
+            .map(drop)
     }
 
     /// `tidelog group delete`.

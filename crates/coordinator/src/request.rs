@@ -6,6 +6,9 @@ use bytes::Bytes;
 use tidelog_types::backup::RestoredOffsets;
 use tidelog_types::mirror::{LocalOffsets, MirroredOffsets};
 use tidelog_types::share_messages::{ShareSnapshot, ShareStateRequest};
+use tidelog_types::streams_messages::{
+    DescribedStreamsGroup, StreamsHeartbeat, StreamsHeartbeatResult,
+};
 use tidelog_types::transaction_messages::{
     CoordinatorPosition, MarkerRequest, OpenTransaction, ProducerIdAndEpoch, TransactionVersion,
 };
@@ -15,6 +18,7 @@ use crate::modern_request::{
     DescribedModernGroup, GroupError, GroupKind, HeartbeatResult, MemberHeartbeat, ShareOffset,
     ShareOffsetsRequest,
 };
+use crate::record::ResetMark;
 use crate::record::modern::ResolvedPattern;
 
 /// Identifies a request to a shard. The caller uses it to route the response to the client.
@@ -55,6 +59,11 @@ pub enum GroupRequest {
     /// Aborts a transaction that no coordinator will end. Gets [`GroupResponse::Marker`], with
     /// INVALID_TXN_STATE if that transaction is no longer open.
     AbortHanging(OpenTransaction),
+    /// Removes all members and stores offsets. Its records must be appended in one batch. Gets
+    /// [`GroupResponse::LastReset`].
+    ResetOffsets(ResetOffsets),
+    /// Gets [`GroupResponse::LastReset`] for the group with this id.
+    DescribeReset(String),
     /// OffsetFetch.
     FetchOffsets(FetchOffsets),
     /// OffsetDelete.
@@ -84,6 +93,10 @@ pub enum GroupRequest {
     },
     /// ConsumerGroupDescribe or ShareGroupDescribe for the group with this id.
     DescribeModern(GroupKind, String),
+    /// StreamsGroupHeartbeat. The caller has checked the names of its topics.
+    StreamsHeartbeat(Box<StreamsHeartbeat>),
+    /// StreamsGroupDescribe for the group with this id.
+    DescribeStreams(String),
     /// A partition leader loads or writes a share group's progress.
     ShareState(ShareStateRequest),
     /// An administrator's request for the offsets of the share group with this id.
@@ -127,6 +140,8 @@ pub enum GroupResponse {
     OffsetsMirrored(Result<bool, ErrorCode>),
     /// The groups by id, and whether none follows them.
     MirroredOffsets(Vec<LocalOffsets>, bool),
+    /// The requested reset, or else the last one.
+    LastReset(Result<LastReset, GroupError>),
     /// The OffsetFetch response.
     FetchOffsets(Result<Vec<FetchedOffset>, ErrorCode>),
     /// The OffsetDelete response: an error code per partition, in request order.
@@ -144,6 +159,10 @@ pub enum GroupResponse {
     PatternUpdated,
     /// The ConsumerGroupDescribe or ShareGroupDescribe response.
     DescribeModern(Result<DescribedModernGroup, GroupError>),
+    /// The StreamsGroupHeartbeat response.
+    StreamsHeartbeat(Result<StreamsHeartbeatResult, GroupError>),
+    /// The StreamsGroupDescribe response.
+    DescribeStreams(Result<DescribedStreamsGroup, GroupError>),
     /// The state for a load, and `None` for a write.
     ShareState(Result<Option<ShareSnapshot>, ErrorCode>),
     /// All offsets that the share group had before the request, ordered by partition.
@@ -310,6 +329,41 @@ pub struct CommitOffsets {
     pub offsets: Vec<OffsetToCommit>,
 }
 
+/// An administrator's request to move a group that may have members.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ResetOffsets {
+    /// The group and its new offsets, as a non-member's commit. It names no partition twice.
+    pub commit: CommitOffsets,
+    /// Distinguishes a retry from another reset.
+    pub id: i64,
+    /// For each new offset, the one that OffsetFetch returned for the preview.
+    pub previewed: Vec<Option<Offset>>,
+    /// Whether the reset fails if the group has committed other offsets since.
+    pub requires_unchanged: bool,
+}
+
+/// A group, and what a recent reset did.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LastReset {
+    /// The number of members now.
+    pub members: usize,
+    /// Whether the members are known to belong to Kafka Streams.
+    pub is_streams: bool,
+    /// Empty without a recent reset.
+    pub partitions: Vec<ResetPartition>,
+}
+
+/// A partition whose offset was reset.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ResetPartition {
+    /// The topic name.
+    pub topic: Arc<str>,
+    /// The partition index.
+    pub partition: i32,
+    /// What the reset did.
+    pub mark: ResetMark,
+}
+
 /// A TxnOffsetCommit request. The offsets are pending until the transaction's marker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommitTxnOffsets {
@@ -387,6 +441,9 @@ pub struct FetchedOffset {
     pub metadata: String,
     /// UNSTABLE_OFFSET_COMMIT if a transaction is open and the client requires stable offsets.
     pub error_code: ErrorCode,
+    /// Whether the partition has no offset because it is new to the group. The caller then
+    /// responds with the log start offset.
+    pub is_added: bool,
 }
 
 /// An OffsetDelete request.
@@ -414,10 +471,10 @@ pub struct ListedGroup {
     pub group_id: String,
     /// The protocol type. Empty for a group that only stores offsets.
     pub protocol_type: String,
-    /// `Empty`, `PreparingRebalance`, `CompletingRebalance`, `Assigning`, `Reconciling` or
-    /// `Stable`.
+    /// `Empty`, `PreparingRebalance`, `CompletingRebalance`, `Assigning`, `Reconciling`,
+    /// `NotReady` or `Stable`.
     pub state: &'static str,
-    /// `classic`, `consumer` or `share`.
+    /// `classic`, `consumer`, `share` or `streams`.
     pub group_type: &'static str,
 }
 

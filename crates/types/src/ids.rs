@@ -30,6 +30,22 @@ impl Uuid {
         self.0 == [0; 16]
     }
 
+    /// Turns a random id into one of version 8, whose last six bytes are a time.
+    #[must_use]
+    pub fn with_creation_time(mut self, created_ms: i64) -> Uuid {
+        self.0[6] = 0x80 | (self.0[6] & 0x0f);
+        self.0[10..].copy_from_slice(&created_ms.max(0).to_be_bytes()[2..]);
+        self
+    }
+
+    /// Returns when a client created the topic with this id, in milliseconds since 1970. Mirrored
+    /// and restored topics have no such time, nor have those of releases up to 0.3.0.
+    #[must_use]
+    pub fn created_ms(&self) -> Option<i64> {
+        let time = self.0[10..].iter().fold(0, |time, byte| (time << 8) | i64::from(*byte));
+        (self.0[6] >> 4 == 8).then_some(time)
+    }
+
     /// Parses the [`fmt::Display`] format. Returns `None` unless the text is exactly 22 URL-safe
     /// base64 characters whose padding bits are zero.
     #[must_use]

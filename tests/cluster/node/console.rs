@@ -233,9 +233,9 @@ fn the_lag_in_some_partitions_is_not_shown_as_the_total() {
     let node = Node::start(Options::default());
     run(
         &node,
-        "tidelog topic create t -p 1; seq 3 | tidelog produce t
-         tidelog group reset partial --create -t t --to start --yes
-         tidelog topic alter t -p 2 --yes; seq 4 | tidelog produce t -p 1
+        "tidelog topic create t -p 2; seq 3 | tidelog produce t -p 0
+         tidelog group reset partial --create -t t -p 0 --to start --yes
+         seq 4 | tidelog produce t -p 1
          tidelog group reset whole --create -t t --to start --yes
          tidelog topic alter t -p 3 --yes",
     );

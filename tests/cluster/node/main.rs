@@ -22,6 +22,7 @@ mod faulty_batches;
 mod file_systems;
 mod full_disk;
 mod generate_command;
+mod group_positions;
 mod housekeeping;
 mod idempotence;
 mod inspect_commands;

@@ -1,6 +1,6 @@
-//! Plans and commits new offsets for an empty group.
+//! Plans and commits new offsets for a group.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::protocol::StrBytes;
 use serde_json::{Value, json};
@@ -10,13 +10,13 @@ use tidelog_client::{
 };
 use tidelog_types::ErrorCode;
 
-use super::{queries, require_empty, share};
+use super::{queries, require_empty, running_reset, share};
 use crate::{
     command_error::{Exit, Failure},
     connection_errors::backoff_or_fail,
     offset_argument::Position,
-    offset_lookup::{self, Isolation, Offsets, Partition, select_partitions},
-    text::count,
+    offset_lookup::{self, Isolation, OffsetRange, Offsets, Partition, select_partitions},
+    text::{abbreviated_list, count},
 };
 
 /// The metadata of a commit whose leader epoch is known to belong to its offset.
@@ -51,39 +51,135 @@ impl OffsetChange {
     }
 }
 
-/// A group that had no members when it was described.
-pub struct EmptyGroup<'a> {
-    name: &'a str,
-    kind: &'static str,
+/// Where a reset moves a group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Target {
+    Position(Position),
+    /// Behind the record at this offset, in one partition.
+    Skip(i64),
+    /// To these offsets, whatever topics and partitions are selected.
+    Offsets(Offsets),
 }
 
-impl<'a> EmptyGroup<'a> {
-    /// Fails if the group has members, or if it doesn't exist and may not be created.
+/// What a reset may do besides changing offsets.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ResetOptions {
+    pub may_create: bool,
+    pub may_remove_members: bool,
+}
+
+/// A group that could be reset when it was described.
+pub struct GroupToReset<'a> {
+    name: &'a str,
+    kind: &'static str,
+    assigned: BTreeSet<Partition>,
+    /// Whether the reset must go through [`running_reset`].
+    pub is_running: bool,
+}
+
+impl<'a> GroupToReset<'a> {
+    /// Fails if the group has members or doesn't exist, unless the options allow that.
     pub async fn find(
         cluster: &mut Cluster,
         name: &'a str,
-        may_create: bool,
+        options: ResetOptions,
     ) -> Result<Self, Failure> {
-        let kind = match queries::describe(cluster, name).await? {
-            Some(group) => {
-                require_empty(&group, "reset the group's offsets").map(|()| group.kind)?
+        let is_running = options.may_remove_members;
+        let group = match queries::describe(cluster, name).await? {
+            Some(group) => group,
+            None if options.may_create => {
+                return Ok(GroupToReset {
+                    name,
+                    kind: "classic",
+                    assigned: BTreeSet::new(),
+                    is_running,
+                });
             }
-            None if may_create => "classic",
             None => return Err(queries::unknown_group(cluster, name).await),
         };
-        Ok(EmptyGroup { name, kind })
+        let is_share = group.kind == share::SHARE;
+        if is_share {
+            require_empty(&group, "reset a share group's offsets")?;
+        } else if !is_running {
+            let flag =
+                if cluster.is_relayed() { "choose \"While it runs\"" } else { "add --running" };
+            require_empty(&group, &format!("reset the group's offsets, or {flag}"))?;
+        }
+        let assigned = group.members.into_iter().flat_map(|member| member.partitions).collect();
+        Ok(GroupToReset { name, kind: group.kind, assigned, is_running: is_running && !is_share })
     }
 
-    /// Resolves `to` in the `requested` partitions of each topic, or in all of them. Without
+    /// Resolves the target in the `requested` partitions of each topic, or in all of them. Without
     /// `topics`, it takes those in which the group has offsets.
     pub async fn plan(
         &self,
         cluster: &mut Cluster,
         topics: &[String],
         requested: &[i32],
-        to: Position,
+        target: &Target,
     ) -> Result<Vec<OffsetChange>, Failure> {
         let (committed, _) = queries::progress(cluster, self.name, self.kind).await?;
+        let partitions = match target {
+            Target::Offsets(offsets) => existing_partitions(cluster, offsets).await?,
+            _ => self.select(cluster, &committed, topics, requested).await?,
+        };
+        let ranges =
+            offset_lookup::offset_ranges(cluster, &partitions, Isolation::ReadUncommitted).await?;
+        let targets = match target {
+            Target::Position(to) => offset_lookup::resolve(cluster, &ranges, *to).await?,
+            Target::Skip(offset) => behind_record(*offset, &ranges, &committed)?,
+            Target::Offsets(offsets) => (ranges.into_iter())
+                .map(|(it, range)| (it.clone(), offsets[&it].clamp(range.start, range.end)))
+                .collect(),
+        };
+        let change = |(partition, to)| OffsetChange {
+            from: committed.get(&partition).copied(),
+            partition,
+            to,
+        };
+        Ok(targets.into_iter().map(change).collect())
+    }
+
+    /// Returns what the changes of a running group do besides moving its offsets.
+    pub async fn warnings(
+        &self,
+        cluster: &mut Cluster,
+        target: &Target,
+        changes: &[OffsetChange],
+    ) -> Result<Vec<String>, Failure> {
+        if !self.is_running {
+            return Ok(Vec::new());
+        }
+        let mut warnings =
+            running_reset::warnings(&running_reset::describe(cluster, self.name).await?);
+        if let (Target::Skip(offset), [OffsetChange { from, .. }]) = (target, changes) {
+            let earlier =
+                from.map_or("all records".to_owned(), |from| count(offset - from, "record"));
+            warnings.extend((*from != Some(*offset)).then(|| {
+                format!("this also skips {earlier} before offset {offset}, not yet committed")
+            }));
+        }
+        let mut offsets = queries::committed(cluster, self.name).await?;
+        offsets.extend(changes.iter().map(|it| (it.partition.clone(), it.to)));
+        let uncommitted = self.assigned.iter().filter(|it| !offsets.contains_key(it));
+        let names = Vec::from_iter(uncommitted.map(|(topic, index)| format!("{topic}-{index}")));
+        if !names.is_empty() {
+            warnings.push(format!(
+                "nothing is committed in {}. With auto.offset.reset=latest, the members skip the \
+                 records there that they have not read",
+                abbreviated_list(&names)
+            ));
+        }
+        Ok(warnings)
+    }
+
+    async fn select(
+        &self,
+        cluster: &mut Cluster,
+        committed: &Offsets,
+        topics: &[String],
+        requested: &[i32],
+    ) -> Result<Vec<Partition>, Failure> {
         let mut topics = topics.to_vec();
         if topics.is_empty() {
             topics.extend(committed.keys().map(|(topic, _)| topic.clone()));
@@ -98,24 +194,57 @@ impl<'a> EmptyGroup<'a> {
         for topic in &topics {
             partitions.extend(select_partitions(cluster, topic, requested)?);
         }
-        let ranges =
-            offset_lookup::offset_ranges(cluster, &partitions, Isolation::ReadUncommitted).await?;
-        let targets = offset_lookup::resolve(cluster, &ranges, to).await?;
-        Ok(targets
-            .into_iter()
-            .map(|(partition, to)| {
-                let from = committed.get(&partition).copied();
-                OffsetChange { partition, from, to }
-            })
-            .collect())
+        Ok(partitions)
     }
 
+    /// Stores the offsets of a group that is not running.
     pub async fn commit(&self, cluster: &mut Cluster, offsets: &Offsets) -> Result<(), Failure> {
         match self.kind {
             share::SHARE => share::reset(cluster, self.name, offsets).await,
             _ => commit_offsets(cluster, self.name, offsets, |_| -1).await,
         }
     }
+}
+
+async fn existing_partitions(
+    cluster: &mut Cluster,
+    offsets: &Offsets,
+) -> Result<Vec<Partition>, Failure> {
+    let mut topics: BTreeMap<String, Vec<i32>> = BTreeMap::new();
+    offsets.keys().for_each(|(topic, index)| topics.entry(topic.clone()).or_default().push(*index));
+    cluster.find_topics(&Vec::from_iter(topics.keys().cloned())).await?;
+    for (topic, indexes) in &topics {
+        select_partitions(cluster, topic, indexes)?;
+    }
+    Ok(offsets.keys().cloned().collect())
+}
+
+/// Returns the offset that skips a record which the group has still to commit.
+fn behind_record(
+    offset: i64,
+    ranges: &BTreeMap<Partition, OffsetRange>,
+    committed: &Offsets,
+) -> Result<Offsets, Failure> {
+    let Some((partition, range)) = ranges.first_key_value().filter(|_| ranges.len() == 1) else {
+        return Err(Failure::new(
+            Exit::Usage,
+            "to skip a record, name one topic and one partition",
+        ));
+    };
+    let name = format!("{}-{}", partition.0, partition.1);
+    if !(range.start..range.end).contains(&offset) {
+        let why = format!(
+            "{name} has no offset {offset}: it starts at {} and ends before {}",
+            range.start, range.end
+        );
+        return Err(Failure::new(Exit::NotFound, why));
+    }
+    if let Some(next) = committed.get(partition).filter(|next| **next > offset) {
+        let why =
+            format!("the group has already passed offset {offset} of {name}: it is at {next}");
+        return Err(Failure::new(Exit::Failed, why));
+    }
+    Ok([(partition.clone(), offset + 1)].into())
 }
 
 /// Commits offsets without a member id, which brokers accept only for an empty group.

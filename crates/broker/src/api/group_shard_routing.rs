@@ -3,15 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use tidelog_coordinator::{GroupRequest, GroupResponse};
-use tidelog_net::request_handler_trait::{CloseReason, Handled};
-use tidelog_protocol::Outgoing;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_types::{ErrorCode, Principal, TopicIdPartition};
 use tokio::time::timeout;
 
 use super::{
     broker::Broker,
     offsets_topic::{self, partition_of},
-    shard_routing::call_coordinator,
+    shard_routing::{Finished, call_coordinator},
 };
 
 /// The timeout for a request's records to be committed. JoinGroup and SyncGroup also wait for other
@@ -33,7 +32,7 @@ pub(crate) enum GroupCall {
 
 /// Sends the calls to their shards, and passes the results to `finish` in the same order. With a
 /// `timeout` of `None`, only the shards' own timers apply.
-pub(crate) fn call_shards<F>(
+pub(crate) fn call_shards<F, R: Into<Finished>>(
     broker: &Arc<Broker>,
     user: Option<Principal>,
     calls: Vec<GroupCall>,
@@ -41,7 +40,7 @@ pub(crate) fn call_shards<F>(
     finish: F,
 ) -> Handled
 where
-    F: FnOnce(Vec<ShardResult>) -> Result<Outgoing, CloseReason> + Send + Unpin + 'static,
+    F: FnOnce(Vec<ShardResult>) -> R + Send + Unpin + 'static,
 {
     // This image is at least as new as the one that FindCoordinator responded from.
     let image = broker.image.load();

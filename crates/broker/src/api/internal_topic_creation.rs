@@ -26,5 +26,5 @@ pub(crate) async fn create(broker: &Broker, controller: &ControllerHandle, kind:
     let image = broker.image.load_full();
     let topics =
         kind.missing(&image).map(|it| it.topic_to_create(&broker.settings, &image)).collect();
-    let _ = controller.create_topics(topics, false).await;
+    let _ = controller.create_topics(topics, false, None).await;
 }

@@ -2,7 +2,6 @@
 //! their results.
 
 use std::{
-    future::Future as _,
     iter,
     pin::Pin,
     task::{Context, Poll},
@@ -19,9 +18,24 @@ use crate::coordinator::runtime::command_queue::{
     CoordinatorHandle, ReplyTo, ResponseReceiver, ShardRequest,
 };
 
+/// What a handler makes of the shards' results.
+pub(crate) enum Finished {
+    Now(Result<Outgoing, CloseReason>),
+    /// The response needs more than the shards know. The future must end by itself.
+    Later(LaterResponse),
+}
+
+type LaterResponse = Pin<Box<dyn Future<Output = Result<Outgoing, CloseReason>> + Send>>;
+
+impl From<Result<Outgoing, CloseReason>> for Finished {
+    fn from(response: Result<Outgoing, CloseReason>) -> Finished {
+        Finished::Now(response)
+    }
+}
+
 /// Sends each call to its shard, unless it has already failed, and passes the results to `finish`
 /// in the same order. With a `timeout` of `None`, only the shards' own timers apply.
-pub(crate) fn call_coordinator<Request, Response, F>(
+pub(crate) fn call_coordinator<Request, Response, F, R: Into<Finished>>(
     broker: &Broker,
     user: Option<Principal>,
     handle: &CoordinatorHandle<Request, Response>,
@@ -32,7 +46,7 @@ pub(crate) fn call_coordinator<Request, Response, F>(
 where
     Request: Send + 'static,
     Response: Send + 'static,
-    F: FnOnce(Vec<Result<Response, ErrorCode>>) -> Result<Outgoing, CloseReason>,
+    F: FnOnce(Vec<Result<Response, ErrorCode>>) -> R,
     F: Send + Unpin + 'static,
 {
     let mut requests = Vec::with_capacity(calls.len());
@@ -51,7 +65,8 @@ where
     });
     let results = results.collect();
     let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-    let reply = ShardReply { results, ready_count: 0, deadline, finish: Some(finish) };
+    let finish = Some(move |results| -> Finished { finish(results).into() });
+    let reply = ShardReply { results, ready_count: 0, deadline, finish, later: None };
     let pending = |reply| Handled::Reply(Reply::Pending(Box::new(reply)));
     if requests.is_empty() {
         return pending(reply);
@@ -79,29 +94,33 @@ struct ShardReply<Response, F> {
     ready_count: usize,
     deadline: Option<Instant>,
     finish: Option<F>,
+    later: Option<LaterResponse>,
 }
 
 impl<Response, F> ShardReply<Response, F>
 where
-    F: FnOnce(Vec<Result<Response, ErrorCode>>) -> Result<Outgoing, CloseReason>,
+    F: FnOnce(Vec<Result<Response, ErrorCode>>) -> Finished,
 {
     /// Builds the response. Results that are still pending get the error code `pending_code`.
-    fn finish(&mut self, pending_code: ErrorCode) -> Poll<Result<Outgoing, CloseReason>> {
+    fn finish(&mut self, pending_code: ErrorCode) -> Finished {
         let result = self.results.drain(..).map(|slot| match slot {
             PendingResult::Ready(result) => result,
             PendingResult::Waiting(_) => Err(pending_code),
         });
         let finish = self.finish.take().expect("a completed response must not be polled again");
-        Poll::Ready(finish(result.collect()))
+        finish(result.collect())
     }
 }
 
 impl<Response, F> PendingReply for ShardReply<Response, F>
 where
     Response: Send,
-    F: FnOnce(Vec<Result<Response, ErrorCode>>) -> Result<Outgoing, CloseReason> + Send + Unpin,
+    F: FnOnce(Vec<Result<Response, ErrorCode>>) -> Finished + Send + Unpin,
 {
     fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<Result<Outgoing, CloseReason>> {
+        if let Some(later) = &mut self.later {
+            return later.as_mut().poll(context);
+        }
         while let Some(slot) = self.results.get_mut(self.ready_count) {
             if let PendingResult::Waiting(receiver) = slot {
                 let Poll::Ready(result) = Pin::new(receiver).poll(context) else {
@@ -112,7 +131,10 @@ where
             }
             self.ready_count += 1;
         }
-        self.finish(ErrorCode::NotCoordinator)
+        match self.finish(ErrorCode::NotCoordinator) {
+            Finished::Now(response) => Poll::Ready(response),
+            Finished::Later(later) => self.later.insert(later).as_mut().poll(context),
+        }
     }
 
     fn deadline(&self) -> Option<Instant> {
@@ -120,7 +142,11 @@ where
     }
 
     fn expire(&mut self) -> Poll<Result<Outgoing, CloseReason>> {
-        self.finish(ErrorCode::CoordinatorNotAvailable)
+        match self.later.is_none().then(|| self.finish(ErrorCode::CoordinatorNotAvailable)) {
+            Some(Finished::Now(response)) => Poll::Ready(response),
+            // No time is left for the second step. The client retries on a new connection.
+            Some(Finished::Later(_)) | None => Poll::Ready(Err(CloseReason::Shutdown)),
+        }
     }
 
     /// A member that is waiting for a rebalance must not delay shutdown.

@@ -2,11 +2,12 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tidelog_coordinator::{GroupRequest, GroupResponse, GroupShard};
+use tidelog_coordinator::{ClusterMetadata, GroupRequest, GroupResponse, GroupShard};
 use tidelog_metadata::{ControllerResult, MetadataImage, image::backup::Restore};
 use tidelog_types::{
     ErrorCode, TopicId, TopicIdPartition,
     backup::{PeerBackupRequest, RestoredOffset, RestoredOffsets},
+    group_config::GroupConfig,
 };
 use tokio::time::{Instant, sleep};
 use tracing::warn;
@@ -14,6 +15,7 @@ use tracing::warn;
 use super::{Backups, RESPONSE_TIMEOUT, Rejection, StepError, rejection, restore::HeldPoint};
 use crate::{
     common::{RETRY_BACKOFF, concurrently::concurrently},
+    config::group_config::{group_config, group_defaults},
     coordinator::{
         internal_topics::{group_shard_of, plan_offsets_topic},
         runtime::shard_trait::Shard as _,
@@ -40,7 +42,8 @@ impl Backups {
             let left_out = restore.left_out_of(TopicIdPartition { topic_id, partition: index });
             let shard =
                 self.group_shard(held, (index, &partition.copy), left_out, &commits).await?;
-            let requests = to_requests(&shard, held, &self.node.image.load());
+            let defaults = group_defaults(&self.node.settings.broker);
+            let requests = to_requests(&shard, held, &self.node.image.load(), defaults);
             if !requests.is_empty() {
                 self.create_offsets_topic().await?;
             }
@@ -101,17 +104,49 @@ impl Backups {
     }
 }
 
+/// The topics of a restore point, with this cluster's settings of groups.
+struct PointMetadata<'a> {
+    topics: BTreeMap<&'a str, (TopicId, i32)>,
+    image: &'a MetadataImage,
+    defaults: GroupConfig,
+}
+
+impl ClusterMetadata for PointMetadata<'_> {
+    fn version(&self) -> u64 {
+        self.image.index()
+    }
+
+    fn topic(&self, name: &str) -> Option<(TopicId, i32)> {
+        self.topics.get(name).copied()
+    }
+
+    fn topic_name(&self, topic_id: TopicId) -> Option<&str> {
+        self.topics.iter().find(|(_, (id, _))| *id == topic_id).map(|(name, _)| *name)
+    }
+
+    fn group_config(&self, group_id: &str) -> GroupConfig {
+        group_config(&self.defaults, self.image, group_id)
+    }
+}
+
 /// Returns the shard's offsets in the restored topics. None stays above its partition's cut, or
-/// the group would skip new records.
+/// the group would skip new records. An added partition without a commit gets its start.
 fn to_requests(
     shard: &GroupShard,
     held: &HeldPoint,
     image: &MetadataImage,
+    defaults: GroupConfig,
 ) -> Vec<RestoredOffsets> {
+    let topics = held
+        .point
+        .topics
+        .iter()
+        .map(|(id, it)| (it.name.as_str(), (*id, it.partitions.len() as i32)));
+    let metadata = PointMetadata { topics: topics.collect(), image, defaults };
     let loading = image.backup().loading_topics();
     let new_ids: BTreeMap<TopicId, TopicId> = loading.map(|(id, it)| (it.source_id, id)).collect();
     let mut requests: Vec<RestoredOffsets> = Vec::new();
-    for stored in shard.stored_offsets() {
+    for stored in shard.stored_offsets(&metadata) {
         let mut source = stored.id;
         if source.topic_id.is_zero() {
             source.topic_id = held.point.topic_named(stored.topic).map_or(TopicId::ZERO, |it| it.0);
@@ -121,9 +156,10 @@ fn to_requests(
         else {
             continue;
         };
+        let start = backup.copy.remote.as_ref().map_or(backup.copy.start, |log| log.start);
         let offset = RestoredOffset {
             id: TopicIdPartition { topic_id, ..source },
-            offset: stored.offset.min(backup.copy.end),
+            offset: stored.offset.unwrap_or(start).min(backup.copy.end),
             metadata: stored.metadata.to_owned(),
         };
         match requests.last_mut().filter(|last| {

@@ -200,7 +200,7 @@ impl SteppedBroker {
         &self,
         topics: Vec<CreateTopic>,
     ) -> oneshot::Receiver<Result<Vec<CreateTopicResult>, ErrorCode>> {
-        self.controller.create_topics(topics, false)
+        self.controller.create_topics(topics, false, None)
     }
 
     /// Deletes a topic if this broker is the controller. Only the metadata shows the result.

@@ -12,6 +12,7 @@ use tidelog_admin::{
     command_error::{Exit, Failure},
     group::{lag::GroupLag, queries, to_json},
     offset_argument::{self, Position},
+    offset_lookup::Offsets,
     text::NONE,
 };
 
@@ -29,13 +30,15 @@ by its timestamp and this machine's clock. For a share group, the offset is that
 unfinished record, and LAG counts only the unfinished ones.";
 
 const RESET_EXAMPLES: &str = "\
-Stop the group's members first. Without --yes, the command shows what would change and asks for
-confirmation.
+Stop the group's members first, or add --running.
+Without --yes, the command shows the changes and asks for confirmation.
 
 Examples:
   tidelog group reset billing --to start
   tidelog group reset billing --topic orders --to \"yesterday 12:00\"
-  tidelog group reset billing --topic orders --partition 3 --to 1200 --yes";
+  tidelog group reset billing --topic orders --partition 3 --to 1200 --yes
+  tidelog group reset billing --running --to -1h
+  tidelog group reset billing --running -t orders -p 3 --skip 1207";
 
 const DELETE_OFFSETS_EXAMPLES: &str = "\
 The group may keep running, unless it is subscribed to the topic. A share group must be empty.
@@ -109,8 +112,19 @@ pub struct ResetArgs {
     /// "yesterday 12:00", 2026-12-22T12:00, 2026-12-22T12:00+01:00. Times without a zone are
     /// local
     #[arg(long, value_name = "POSITION", value_parser = offset_argument::parse,
-        allow_hyphen_values = true)]
-    pub to: Position,
+        allow_hyphen_values = true, required_unless_present_any = ["skip", "offsets"])]
+    pub to: Option<Position>,
+    /// Continue behind the record at this offset, in one partition. Fails if the group commits
+    /// there after the preview
+    #[arg(long, value_name = "OFFSET", requires = "running", conflicts_with = "to")]
+    pub skip: Option<i64>,
+    /// The offsets of one topic, as in orders:0=120,1=98; can be repeated
+    #[arg(long, value_name = "OFFSETS", value_parser = reset::parse_offsets,
+        conflicts_with_all = ["to", "skip", "topic", "partition"])]
+    pub offsets: Vec<Offsets>,
+    /// Allow the group to have members. They rejoin, and continue at the new offsets
+    #[arg(long)]
+    pub running: bool,
     /// Don't ask for confirmation
     #[arg(long, short)]
     pub yes: bool,

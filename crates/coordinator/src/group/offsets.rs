@@ -10,8 +10,8 @@ use tidelog_types::{ErrorCode, LeaderEpoch, ProducerId, TopicId};
 use super::pending_offsets::PendingOffsets;
 use super::subscription::Subscription;
 use super::{Group, GroupState};
-use crate::memory_estimate::{OFFSET_BYTES, TOPIC_BYTES};
-use crate::record::{GroupRecord, OffsetCommitValue, STRING_BYTES_MAX};
+use crate::memory_estimate::{OFFSET_BYTES, RESET_MARK_BYTES, TOPIC_BYTES};
+use crate::record::{GroupRecord, OffsetCommitValue, OffsetNotes, ResetMark, STRING_BYTES_MAX};
 use crate::request::{
     CommitOffsets, DeleteOffsets, FetchOffsets, FetchedOffset, Now, OffsetToCommit,
 };
@@ -20,7 +20,7 @@ use crate::settings::GroupSettings;
 /// A group's offsets, by topic and partition.
 #[derive(Debug, Clone, Default, Eq)]
 pub(crate) struct Offsets {
-    committed: BTreeMap<Arc<str>, BTreeMap<i32, OffsetCommitValue>>,
+    committed: BTreeMap<Arc<str>, TopicOffsets>,
     pub(crate) pending: PendingOffsets,
     /// The estimated memory of the committed offsets.
     memory_bytes: usize,
@@ -28,6 +28,52 @@ pub(crate) struct Offsets {
     pub(crate) last_commit_ms: i64,
     /// Whether a replayed commit has replaced another.
     pub(crate) has_recommitted: bool,
+}
+
+/// A group's committed offsets in one topic. There is at least one.
+#[derive(Debug, Clone, Default, Eq)]
+struct TopicOffsets {
+    partitions: BTreeMap<i32, OffsetCommitValue>,
+    /// The notes for the next commit, without a reset. Their `first_added` never falls.
+    notes: Option<Arc<OffsetNotes>>,
+}
+
+impl TopicOffsets {
+    fn insert(
+        &mut self,
+        partition: i32,
+        mut value: OffsetCommitValue,
+    ) -> Option<OffsetCommitValue> {
+        if let Some(notes) = &value.notes {
+            self.raise_notes(**notes);
+        }
+        if value.notes == self.notes {
+            value.notes.clone_from(&self.notes); // one allocation for the topic
+        }
+        self.partitions.insert(partition, value)
+    }
+
+    /// The group has read this partition, so it must never count as added again.
+    fn remove(&mut self, partition: i32) -> Option<OffsetCommitValue> {
+        let removed = self.partitions.remove(&partition)?;
+        if let Some(notes) = self.notes.as_deref().copied() {
+            self.raise_notes(OffsetNotes { first_added: partition.saturating_add(1), ..notes });
+        }
+        Some(removed)
+    }
+
+    fn raise_notes(&mut self, notes: OffsetNotes) {
+        if self.notes.as_ref().is_none_or(|known| known.first_added < notes.first_added) {
+            self.notes = Some(Arc::new(OffsetNotes { reset: None, ..notes }));
+        }
+    }
+}
+
+/// Ignores the notes, which are derived from the history of commits.
+impl PartialEq for TopicOffsets {
+    fn eq(&self, other: &TopicOffsets) -> bool {
+        self.partitions == other.partitions
+    }
 }
 
 /// Ignores the history of commits, which compaction removes.
@@ -88,13 +134,16 @@ impl Offsets {
             };
             let before = partitions.insert(partition, value.clone());
             self.last_commit_ms = self.last_commit_ms.max(value.commit_timestamp_ms);
-            self.has_recommitted |= before.is_some();
+            // The coordinator itself rewrites an offset to change its notes.
+            self.has_recommitted |= before.as_ref().is_some_and(|it| {
+                it.notes == value.notes || it.commit_timestamp_ms != value.commit_timestamp_ms
+            });
             self.memory_bytes += offset_bytes(value);
             self.memory_bytes -= before.as_ref().map_or(0, offset_bytes);
-        } else if let Some(partitions) = self.committed.get_mut(topic) {
-            let before = partitions.remove(&partition);
+        } else if let Some(offsets) = self.committed.get_mut(topic) {
+            let before = offsets.remove(partition);
             self.memory_bytes -= before.as_ref().map_or(0, offset_bytes);
-            if partitions.is_empty() {
+            if offsets.partitions.is_empty() {
                 self.committed.remove(topic);
                 self.memory_bytes -= TOPIC_BYTES + topic.len();
             }
@@ -108,7 +157,7 @@ impl Offsets {
 
     /// Returns the additional memory needed to store or replace one offset.
     fn growth_of(&self, topic: &str, partition: i32, value: &OffsetCommitValue) -> usize {
-        let Some(partitions) = self.committed.get(topic) else {
+        let Some(TopicOffsets { partitions, .. }) = self.committed.get(topic) else {
             return TOPIC_BYTES + topic.len() + offset_bytes(value);
         };
         let before = partitions.get(&partition).map_or(0, offset_bytes);
@@ -122,16 +171,40 @@ impl Offsets {
 
     /// Returns the number of committed offsets.
     pub(crate) fn len(&self) -> usize {
-        self.committed.values().map(BTreeMap::len).sum()
+        self.committed.values().map(|topic| topic.partitions.len()).sum()
     }
 
     pub(crate) fn get(&self, topic: &str, partition: i32) -> Option<&OffsetCommitValue> {
-        self.committed.get(topic)?.get(&partition)
+        self.committed.get(topic)?.partitions.get(&partition)
+    }
+
+    /// Returns a topic's notes, unless all its offsets are from an earlier release.
+    pub(crate) fn notes(&self, topic: &str) -> Option<&Arc<OffsetNotes>> {
+        self.committed.get(topic)?.notes.as_ref()
+    }
+
+    pub(crate) fn reset_mark(&self, topic: &str, partition: i32) -> Option<ResetMark> {
+        self.get(topic, partition)?.notes.as_ref()?.reset
+    }
+
+    /// Iterates over the topics with committed offsets.
+    pub(crate) fn topics(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.committed.keys()
+    }
+
+    /// Iterates over the committed offsets in the topic with this name and id.
+    pub(crate) fn of_topic(
+        &self,
+        topic: &str,
+        topic_id: TopicId,
+    ) -> impl Iterator<Item = (i32, &OffsetCommitValue)> {
+        let all = self.committed.get(topic).into_iter().flat_map(|it| &it.partitions);
+        all.filter(move |(_, it)| it.topic_id == topic_id).map(|(index, it)| (*index, it))
     }
 
     /// Iterates over the committed offsets, ordered by topic and partition.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Arc<str>, i32, &OffsetCommitValue)> {
-        self.committed.iter().flat_map(|(topic, partitions)| {
+        self.committed.iter().flat_map(|(topic, TopicOffsets { partitions, .. })| {
             partitions.iter().map(move |(partition, value)| (topic, *partition, value))
         })
     }
@@ -154,7 +227,7 @@ impl Offsets {
         topic_id_of: impl Fn(&str) -> Option<TopicId>,
     ) -> Vec<GroupRecord> {
         let mut records = Vec::new();
-        for (topic, partitions) in &self.committed {
+        for (topic, TopicOffsets { partitions, .. }) in &self.committed {
             let current = topic_id_of(topic);
             let differing = partitions.iter().filter(|(_, value)| Some(value.topic_id) != current);
             records.extend(differing.map(|(partition, value)| {
@@ -178,7 +251,8 @@ impl Offsets {
 }
 
 fn offset_bytes(value: &OffsetCommitValue) -> usize {
-    OFFSET_BYTES + value.metadata.len()
+    let mark = value.notes.as_ref().and_then(|notes| notes.reset);
+    OFFSET_BYTES + value.metadata.len() + mark.map_or(0, |_| RESET_MARK_BYTES)
 }
 
 /// Builds the tombstone for a group's offset in one partition.
@@ -277,27 +351,22 @@ fn to_record(request: &CommitOffsets, offset: &OffsetToCommit, now: Now) -> Offs
         expire_timestamp_ms: expire,
         topic_id: offset.topic_id,
         origin: OffsetOrigin::Client,
+        notes: None,
     }
 }
 
-/// Returns a group's committed offsets. An unknown group has none.
-pub(crate) fn fetch(offsets: Option<&Offsets>, request: &FetchOffsets) -> Vec<FetchedOffset> {
-    let fetched = |topic: &str, partition| {
-        let is_pending = |offsets: &Offsets| offsets.pending.contains(topic, partition);
-        if request.require_stable && offsets.is_some_and(is_pending) {
-            let error_code = ErrorCode::UnstableOffsetCommit;
-            return FetchedOffset { error_code, ..fetched(topic, partition, None) };
-        }
-        let value = offsets.and_then(|offsets| offsets.get(topic, partition));
-        fetched(topic, partition, value)
-    };
-    match &request.partitions {
-        Some(named) => named.iter().map(|(topic, partition)| fetched(topic, *partition)).collect(),
-        None => {
-            let all = offsets.into_iter().flat_map(Offsets::iter);
-            all.map(|(topic, partition, _)| fetched(topic, partition)).collect()
-        }
+/// Returns a group's committed offset in one partition. An unknown group has none.
+pub(crate) fn fetch(
+    offsets: Option<&Offsets>,
+    request: &FetchOffsets,
+    topic: &str,
+    partition: i32,
+) -> FetchedOffset {
+    if request.require_stable && offsets.is_some_and(|it| it.pending.contains(topic, partition)) {
+        let error_code = ErrorCode::UnstableOffsetCommit;
+        return FetchedOffset { error_code, ..fetched(topic, partition, None) };
     }
+    fetched(topic, partition, offsets.and_then(|offsets| offsets.get(topic, partition)))
 }
 
 fn fetched(topic: &str, partition: i32, value: Option<&OffsetCommitValue>) -> FetchedOffset {
@@ -309,6 +378,7 @@ fn fetched(topic: &str, partition: i32, value: Option<&OffsetCommitValue>) -> Fe
         leader_epoch: value.map_or(LeaderEpoch::NONE, |value| value.leader_epoch),
         metadata: value.map(|value| value.metadata.clone()).unwrap_or_default(),
         error_code: ErrorCode::None,
+        is_added: false,
     }
 }
 
@@ -326,7 +396,12 @@ pub(crate) fn delete(
             codes.push(ErrorCode::GroupSubscribedToTopic);
             continue;
         }
-        if offsets.get(topic, *partition).is_some() || offsets.pending.contains(topic, *partition) {
+        // OffsetFetch shows an offset for an added partition too.
+        let is_added = offsets.notes(topic).is_some_and(|notes| *partition >= notes.first_added);
+        if is_added
+            || offsets.get(topic, *partition).is_some()
+            || offsets.pending.contains(topic, *partition)
+        {
             records.push(tombstone(group_id, &topic.as_str().into(), *partition));
         }
         codes.push(ErrorCode::None);

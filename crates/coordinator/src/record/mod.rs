@@ -2,11 +2,15 @@
 //!
 //! Every record has a key and, unless it is a tombstone, a value. Both begin with a version. Key
 //! versions 0 and 1 are offset commits, and 2 is classic group metadata. `modern_codec.rs` lists
-//! those of consumer groups and share groups. All others are preserved but not interpreted.
+//! those of consumer groups and share groups, and `streams_codec.rs` those of Streams groups. All
+//! others are preserved but not interpreted.
 
 pub mod modern;
 mod modern_codec;
+mod offset_notes;
 pub(crate) mod reader;
+pub mod streams;
+pub(crate) mod streams_codec;
 #[cfg(test)]
 mod tests;
 pub(crate) mod writer;
@@ -20,7 +24,9 @@ use tidelog_types::{LeaderEpoch, Offset, TopicId};
 
 use crate::modern_request::GroupKind;
 use modern::ModernRecord;
+pub use offset_notes::{NextCommit, OffsetNotes, ResetMark};
 use reader::Reader;
+use streams::StreamsRecord;
 use writer::Writer;
 
 /// Longest string that a record's layout can carry, in bytes: its length is an `i16`.
@@ -41,6 +47,8 @@ const COPIED_TAG: u64 = 10_000;
 const EARLY_TAG: u64 = 10_001;
 /// The same for a commit after the promotion.
 const LATE_TAG: u64 = 10_002;
+/// Tag of an offset's [`OffsetNotes`].
+const NOTES_TAG: u64 = 10_003;
 
 /// A record of the offsets topic. A later record replaces an earlier one with the same key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,6 +80,13 @@ pub enum GroupRecord {
         /// The rest of the key, and the value.
         record: ModernRecord,
     },
+    /// A record of a Streams group.
+    Streams {
+        /// The group id.
+        group_id: Arc<str>,
+        /// The rest of the key, and the value.
+        record: StreamsRecord,
+    },
     /// A record with an unknown key version, from another group type or a newer release.
     Unknown {
         /// The raw key, including its version.
@@ -100,6 +115,8 @@ pub struct OffsetCommitValue {
     pub topic_id: TopicId,
     /// What has written it. Only the value version with tagged fields can store that.
     pub origin: OffsetOrigin,
+    /// `None` in records of earlier releases. A topic's offsets share them, except after a reset.
+    pub notes: Option<Arc<OffsetNotes>>,
 }
 
 /// The value of a classic group's metadata record.
@@ -181,6 +198,7 @@ impl GroupRecord {
             GroupRecord::Modern { kind, group_id, record } => {
                 modern_codec::encode(*kind, group_id, record)
             }
+            GroupRecord::Streams { group_id, record } => streams_codec::encode(group_id, record),
             GroupRecord::Unknown { key, value } => (key.clone(), value.clone()),
         }
     }
@@ -203,6 +221,9 @@ impl GroupRecord {
                 group_id: reader.string("a group id")?.into(),
                 value: value.map(GroupMetadataValue::decode).transpose()?,
             }),
+            version if streams_codec::is_key(version) => {
+                streams_codec::decode(version, &mut reader, value)
+            }
             version if version > GROUP_METADATA_KEY => {
                 let unknown = || GroupRecord::Unknown { key: key.clone(), value: value.cloned() };
                 Ok(modern_codec::decode(version, &mut reader, value)?.unwrap_or_else(unknown))
@@ -242,7 +263,7 @@ impl OffsetCommitValue {
 
     fn encode(&self) -> Bytes {
         let version = self.version();
-        let mut value = BytesMut::with_capacity(64 + self.metadata.len());
+        let mut value = BytesMut::with_capacity(80 + self.metadata.len());
         value.put_i16(version);
         value.put_i64(self.offset.0);
         if version >= 3 {
@@ -257,12 +278,17 @@ impl OffsetCommitValue {
                 if let Some((tag, Some(copied))) = self.origin_field() {
                     value.put_u64(tag);
                     value.put_i64(copied);
+                } else if let Some(notes) = &self.notes {
+                    // Release 0.3.0 finds the topic id only if 0 or 16 bytes follow it.
+                    value.put_u32(NOTES_TAG as u32);
+                    OffsetNotes { reset: None, ..**notes }.encode(&mut value);
                 }
             }
         }
         if version >= FLEXIBLE_VALUE {
             let mut writer = Writer::new(&mut value, true);
-            writer.uvarint(1 + u64::from(self.origin != OffsetOrigin::Client));
+            let has_origin = self.origin != OffsetOrigin::Client;
+            writer.uvarint(1 + u64::from(has_origin) + u64::from(self.notes.is_some()));
             writer.uvarint(TOPIC_ID_TAG);
             writer.uvarint(self.topic_id.0.len() as u64);
             value.put_slice(&self.topic_id.0);
@@ -271,6 +297,12 @@ impl OffsetCommitValue {
                 writer.uvarint(tag);
                 writer.uvarint(copied.map_or(0, |_| 8));
                 copied.into_iter().for_each(|copied| value.put_i64(copied));
+            }
+            if let Some(notes) = &self.notes {
+                let mut writer = Writer::new(&mut value, true);
+                writer.uvarint(NOTES_TAG);
+                writer.uvarint(notes.encoded_len() as u64);
+                notes.encode(&mut value);
             }
         }
         value.freeze()
@@ -296,7 +328,7 @@ impl OffsetCommitValue {
         let metadata = reader.string("an offset's metadata")?;
         let commit_timestamp_ms = reader.i64("a timestamp")?;
         let expire_timestamp_ms = if version == 1 { reader.i64("a timestamp")? } else { -1 };
-        let (mut topic_id, mut origin) = (TopicId::ZERO, OffsetOrigin::Client);
+        let (mut topic_id, mut origin, mut notes) = (TopicId::ZERO, OffsetOrigin::Client, None);
         let client_origin = |tag, copied: i64| match (tag, Offset(copied)) {
             (EARLY_TAG, it) => OffsetOrigin::EarlyClient { copied: (copied >= 0).then_some(it) },
             (LATE_TAG, copied) => OffsetOrigin::LateClient { copied },
@@ -305,12 +337,15 @@ impl OffsetCommitValue {
         let mut rest: &[u8] = reader.rest();
         if version == 1 && matches!(rest.len(), 16 | 32) {
             rest.copy_to_slice(&mut topic_id.0);
-            if !rest.is_empty() {
+            if let Some(field) = rest.strip_prefix(&(NOTES_TAG as u32).to_be_bytes()) {
+                notes = OffsetNotes::decode(field);
+            } else if !rest.is_empty() {
                 origin = client_origin(rest.get_u64(), rest.get_i64());
             }
         }
         reader.tagged_fields(|tag, mut field| match (tag, field.len()) {
             (TOPIC_ID_TAG, 16) => field.copy_to_slice(&mut topic_id.0),
+            (NOTES_TAG, _) => notes = OffsetNotes::decode(&field),
             (COPIED_TAG, _) => origin = OffsetOrigin::Mirror,
             (EARLY_TAG | LATE_TAG, 8) => origin = client_origin(tag, field.get_i64()),
             _ => {}
@@ -323,6 +358,7 @@ impl OffsetCommitValue {
             expire_timestamp_ms: (expire_timestamp_ms != -1).then_some(expire_timestamp_ms),
             topic_id,
             origin,
+            notes: notes.map(Arc::new),
         })
     }
 }

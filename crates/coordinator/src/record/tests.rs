@@ -22,6 +22,7 @@ fn unhex(hex: &str) -> Bytes {
 
 fn offset_value() -> OffsetCommitValue {
     OffsetCommitValue {
+        notes: None,
         origin: Default::default(),
         offset: Offset(258),
         leader_epoch: LeaderEpoch::NONE,
@@ -202,8 +203,25 @@ fn the_key_of_a_consumer_group_member_is_that_of_kafka() {
 }
 
 #[test]
+fn the_records_of_a_streams_group_are_those_of_kafka() {
+    for (name, excerpt) in [
+        ("epoch", "epoch: 3, inputs_hash: 77"),
+        ("target-epoch", "epoch: 3, timestamp_ms: 99"),
+        ("member", r#"host: "e", port: 50000"#),
+        ("target", r#"standby: {TaskId { subtopology: "1", partition: 2 }}"#),
+        ("assignment", r#"TaskId { subtopology: "1", partition: 0 }: 1"#),
+        ("topology", r#"repartition_sources: [InternalTopic { name: "r", partitions: 4"#),
+    ] {
+        let part = |part: &str| kafka().remove(&*format!("streams-{name}-{part}")).unwrap();
+        let record = GroupRecord::decode(&part("key"), Some(&part("value"))).unwrap();
+        assert!(format!("{record:?}").contains(excerpt), "{record:?}");
+        assert_eq!(record.encode(), (part("key"), Some(part("value"))));
+    }
+}
+
+#[test]
 fn unknown_record_types_are_preserved() {
-    let key = Bytes::from_static(b"\0\x11\0\x01g"); // a Streams group
+    let key = Bytes::from_static(b"\0\x63\0\x01g");
     for value in [None, Some(Bytes::from_static(b"whatever"))] {
         let record = GroupRecord::decode(&key, value.as_ref()).unwrap();
         assert_eq!(record, GroupRecord::Unknown { key: key.clone(), value: value.clone() });

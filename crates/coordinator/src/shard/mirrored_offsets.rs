@@ -106,7 +106,7 @@ impl GroupShard {
         let is_deleted = |topic_id| group.offsets.iter().any(|it| it.id.topic_id == topic_id);
         let states = entry.modern.iter().flat_map(|group| group.share_tombstones(is_deleted));
         records.extend(records_of(GroupKind::Share, group_id, states));
-        respond(false).with_records(records)
+        respond(false).with_records(self.with_new_counts(group_id, records))
     }
 
     pub(super) fn list_mirrored(&self, id: RequestId, after: Option<&str>) -> Planned {
@@ -162,6 +162,8 @@ impl GroupShard {
                 };
             }
         }
+        self.add_notes(&mut records);
+        self.inherit_reset_marks(request, &mut records, now);
         (records, codes)
     }
 
@@ -211,6 +213,7 @@ impl GroupShard {
         };
         // A consumer of an idle topic commits nothing. A share group's first fetch is stored.
         let has_had_members = entry.group.generation_id > 0
+            || entry.streams().is_some()
             || entry.modern().is_some_and(|group| group.kind != GroupKind::Share);
         let has_moved = entry.member_count() > 0
             || has_had_members

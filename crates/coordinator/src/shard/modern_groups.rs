@@ -51,6 +51,10 @@ impl GroupShard {
                 let refused = join_error(ErrorCode::InconsistentGroupProtocol, &join.member_id);
                 return Some(self.respond(id, GroupResponse::Join(refused)));
             }
+            GroupRequest::Join(join) if self.has_missed_reset(join, now) => {
+                let refused = join_error(ErrorCode::UnknownMemberId, &join.member_id);
+                return Some(self.respond(id, GroupResponse::Join(refused)));
+            }
             GroupRequest::Join(join) => {
                 let mut planner = planner_of(&join.group_id)?;
                 check_join(&self.settings, join).ok()?;
@@ -148,18 +152,17 @@ impl GroupShard {
 
     /// Returns a copy of the group, if it exists and is of this kind.
     pub(super) fn existing(&self, kind: GroupKind, id: &str) -> Result<ModernGroup, GroupError> {
-        let message = match self.groups.get(id).map(|entry| (entry, entry.modern())) {
-            Some((_, Some(group))) if group.kind == kind => return Ok(group.clone()),
-            Some((entry, _)) => {
-                format!(
-                    "Group {id} is not a {} group, but a {} group.",
-                    kind.name(),
-                    entry.group_type()
-                )
-            }
+        let group = self.groups.get(id).and_then(GroupEntry::modern).filter(|it| it.kind == kind);
+        group.cloned().ok_or_else(|| self.group_not_found(kind.name(), id))
+    }
+
+    /// Returns the error for an id that has no group of the `wanted` type.
+    pub(super) fn group_not_found(&self, wanted: &str, id: &str) -> GroupError {
+        let message = match self.groups.get(id).map(GroupEntry::group_type) {
+            Some(found) => format!("Group {id} is not a {wanted} group, but a {found} group."),
             None => format!("Group {id} not found."),
         };
-        Err(GroupError::new(ErrorCode::GroupIdNotFound, message))
+        GroupError::new(ErrorCode::GroupIdNotFound, message)
     }
 
     /// As [`GroupShard::existing`], but a free id gets a new group. So does the id of a classic
@@ -171,7 +174,7 @@ impl GroupShard {
     ) -> Result<ModernGroup, GroupError> {
         check_group_id(id)?;
         match self.groups.get(id) {
-            Some(entry) if entry.modern().is_some() || kind == GroupKind::Share => {
+            Some(entry) if !entry.is_classic() || kind == GroupKind::Share => {
                 self.existing(kind, id)
             }
             _ => Ok(ModernGroup::new(kind)),

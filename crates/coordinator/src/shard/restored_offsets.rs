@@ -7,6 +7,7 @@ use tidelog_types::mirror::OffsetOrigin;
 use tidelog_types::{LeaderEpoch, Offset, TopicIdPartition};
 
 use super::{GroupShard, Planned};
+use crate::ClusterMetadata;
 use crate::group::offsets;
 use crate::modern_request::GroupKind;
 use crate::record::{GroupRecord, OffsetCommitValue};
@@ -23,27 +24,37 @@ pub struct StoredOffset<'a> {
     pub id: TopicIdPartition,
     /// The topic's name, which a share group doesn't store.
     pub topic: &'a str,
-    /// The offset of the next record to consume.
-    pub offset: Offset,
+    /// The offset of the next record to consume, or `None` for the start of an added partition.
+    pub offset: Option<Offset>,
     /// The string that the client committed with it.
     pub metadata: &'a str,
 }
 
 impl GroupShard {
-    /// Returns the offsets of all groups, ordered by group id.
-    pub fn stored_offsets(&self) -> impl Iterator<Item = StoredOffset<'_>> {
-        self.groups.iter().flat_map(|(group_id, entry)| {
+    /// Returns the offsets of all groups, ordered by group id. `metadata` describes the topics as
+    /// they were when the shard was stored.
+    pub fn stored_offsets<'a>(
+        &'a self,
+        metadata: &'a dyn ClusterMetadata,
+    ) -> impl Iterator<Item = StoredOffset<'a>> {
+        self.groups.iter().flat_map(move |(group_id, entry)| {
+            let added = entry.added_partitions(group_id, metadata);
+            let added = added.filter_map(move |(topic, partition)| {
+                let id = TopicIdPartition { topic_id: metadata.topic(topic)?.0, partition };
+                let (offset, is_share_group) = (None, false);
+                Some(StoredOffset { group_id, is_share_group, id, topic, offset, metadata: "" })
+            });
             let committed = entry.offsets.iter().map(|(topic, partition, value)| StoredOffset {
                 group_id,
                 is_share_group: false,
                 id: TopicIdPartition { topic_id: value.topic_id, partition },
                 topic,
-                offset: value.offset,
+                offset: Some(value.offset),
                 metadata: &value.metadata,
             });
             let shared = entry.modern.iter().flat_map(|group| group.share_offsets());
-            committed.chain(shared.filter_map(|(id, state)| {
-                let (offset, is_share_group) = (state.start_offset?, true);
+            committed.chain(added).chain(shared.filter_map(|(id, state)| {
+                let (offset, is_share_group) = (Some(state.start_offset?), true);
                 Some(StoredOffset { group_id, is_share_group, id, topic: "", offset, metadata: "" })
             }))
         })
@@ -89,7 +100,8 @@ impl GroupShard {
             return (Planned::default(), false);
         }
         let interned = self.intern_group_id(group_id);
-        let records = Vec::from_iter(named.map(|it| to_record(&interned, it, origin, now)));
+        let mut records = Vec::from_iter(named.map(|it| to_record(&interned, it, origin, now)));
+        self.add_notes(&mut records);
         let present = self.groups.get(group_id.as_str()).map(|entry| &entry.offsets);
         let bytes = offsets::growth_of(present, &records);
         let mut planned = Planned::default().with_records(records);
@@ -113,6 +125,7 @@ fn to_record(
         expire_timestamp_ms: None,
         topic_id: restored.id.topic_id,
         origin,
+        notes: None,
     };
     GroupRecord::OffsetCommit {
         group_id: Arc::clone(group_id),

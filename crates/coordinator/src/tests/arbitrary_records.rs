@@ -58,6 +58,7 @@ fn group_value() -> impl Strategy<Value = GroupMetadataValue> {
 fn offset_value() -> impl Strategy<Value = OffsetCommitValue> {
     (any::<i64>(), any::<i64>(), prop::option::of(any::<i64>())).prop_map(
         |(offset, commit_timestamp_ms, expire_timestamp_ms)| OffsetCommitValue {
+            notes: None,
             origin: Default::default(),
             offset: Offset(offset),
             leader_epoch: LeaderEpoch::NONE,

@@ -152,6 +152,7 @@ fn an_unmarked_offset_with_the_epoch_of_copies_was_copied_by_an_earlier_release(
         (early, 999, (4, early)),
     ] {
         let value = OffsetCommitValue {
+            notes: None,
             offset: Offset(4),
             leader_epoch: LeaderEpoch(leader_epoch),
             metadata: String::new(),

@@ -13,8 +13,8 @@ use kafka_protocol::{
 use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
-    RequestError, activity_tagged_field as activity, backup_tagged_field, loss_tagged_field,
-    mirror_tagged_field,
+    RequestError, activity_tagged_field as activity, backup_tagged_field, group_reset_tagged_field,
+    loss_tagged_field, mirror_tagged_field,
     node_report_tagged_field::NodeReport,
     registry_tagged_field::{self, RegistryReport},
     request,
@@ -23,8 +23,8 @@ use tidelog_types::{ErrorCode, acl::Resource, recorded_loss::LossKind};
 
 use crate::{
     api::{
-        backup_requests, broker::Broker, controller_reports, loss_requests, mirror_requests,
-        reachable_brokers::ReachableBrokers, request_context::RequestContext,
+        backup_requests, broker::Broker, controller_reports, group_reset_requests, loss_requests,
+        mirror_requests, reachable_brokers::ReachableBrokers, request_context::RequestContext,
     },
     config::Endpoint,
 };
@@ -50,6 +50,9 @@ pub(crate) fn handle(
     }
     if let Some(loss) = request.unknown_tagged_fields.get(&loss_tagged_field::TAG) {
         return Ok(loss_requests::respond(Arc::clone(broker), context, loss.clone()));
+    }
+    if let Some(reset) = request.unknown_tagged_fields.get(&group_reset_tagged_field::TAG) {
+        return Ok(group_reset_requests::respond(Arc::clone(broker), context, reset.clone()));
     }
     let wants_report = NodeReport::is_requested(&request.unknown_tagged_fields)
         && broker.may_list(&context, Resource::CLUSTER);

@@ -1,6 +1,6 @@
 //! Handles OffsetFetch, which returns the committed offsets of groups.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kafka_protocol::messages::{
@@ -15,12 +15,14 @@ use tidelog_coordinator::{
     GroupRequest, GroupResponse,
     request::{FetchOffsets, FetchedOffset},
 };
-use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::{RequestError, request};
+use tidelog_net::request_handler_trait::{CloseReason, Handled};
+use tidelog_peers::OffsetsQuery;
+use tidelog_protocol::{Outgoing, RequestError, request};
 use tidelog_types::{
-    ErrorCode, LeaderEpoch, TopicId,
+    ErrorCode, LeaderEpoch, Offset, TopicId, TopicIdPartition,
     acl::{AclOperation, Resource},
 };
+use tokio::time::{Instant, sleep};
 
 use crate::{
     api::{
@@ -31,7 +33,10 @@ use crate::{
             metadata::uuid,
         },
         request_context::RequestContext,
+        shard_routing::Finished,
     },
+    common::RETRY_BACKOFF,
+    coordinator::group::lag_offset_lookup::query_only_leaders,
     partition::replica_manager::Topics,
 };
 
@@ -43,6 +48,8 @@ const LEADER_EPOCH_FROM: i16 = 5;
 const BATCHED_FROM: i16 = 8;
 /// First version that names topics by id (KIP-848).
 const TOPIC_IDS_FROM: i16 = 10;
+/// How long a request waits for the leader of an added partition. Some clients retry only briefly.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One group in a request, with its topic names resolved.
 struct RequestedGroup {
@@ -79,16 +86,69 @@ pub(crate) fn handle(
     });
     let calls = calls.collect();
     let owner = Arc::clone(broker);
-    Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |result| {
-        // These topics are at least as new as the metadata that the coordinator validated any
-        // offset with.
-        let topics = owner.replicas.topics();
-        let groups = wanted.into_iter().zip(result);
-        let groups = groups
-            .map(|(wanted, result)| group_result(&owner, &topics, &context, wanted, result))
-            .collect();
-        context.encode(&owner.metrics, &respond(&owner, &context, groups))
+    Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |mut results| {
+        if !results.iter_mut().any(|result| unknown_starts(result).next().is_some()) {
+            return Finished::Now(encode(&owner, &context, wanted, results));
+        }
+        Finished::Later(Box::pin(async move {
+            find_log_starts(&owner, &wanted, &mut results).await;
+            encode(&owner, &context, wanted, results)
+        }))
     }))
+}
+
+/// Gives each added partition its log start offset. While that is unknown, a consumer must retry.
+/// A listing of all offsets gets 0, so that one offline partition doesn't hide the others.
+async fn find_log_starts(broker: &Broker, wanted: &[RequestedGroup], results: &mut [ShardResult]) {
+    let (mut backoff, deadline) = (RETRY_BACKOFF, Instant::now() + LEADER_TIMEOUT);
+    let names_partitions = wanted.iter().any(|it| it.group.topics.is_some());
+    while !query_log_starts(broker, results).await && names_partitions && Instant::now() < deadline
+    {
+        sleep(backoff.delay()).await;
+    }
+    for (wanted, result) in wanted.iter().zip(results) {
+        if wanted.group.topics.is_none() {
+            unknown_starts(result).for_each(|fetched| fetched.offset = Some(Offset::ZERO));
+        } else if unknown_starts(result).next().is_some() {
+            *result = Err(ErrorCode::CoordinatorLoadInProgress);
+        }
+    }
+}
+
+/// Returns whether all leaders have responded.
+async fn query_log_starts(broker: &Broker, results: &mut [ShardResult]) -> bool {
+    let added = Vec::from_iter(results.iter_mut().flat_map(unknown_starts));
+    let ids =
+        added.iter().map(|it| TopicIdPartition { topic_id: it.topic_id, partition: it.partition });
+    let queries = Vec::from_iter(ids.map(|id| OffsetsQuery { id, search_from: None }));
+    let logs = query_only_leaders(&broker.replicas, broker.cluster.as_ref(), &queries).await;
+    for (fetched, log) in added.into_iter().zip(&logs) {
+        fetched.offset = log.as_ref().map(|log| log.log_start_offset);
+    }
+    logs.iter().all(Option::is_some)
+}
+
+fn unknown_starts(result: &mut ShardResult) -> impl Iterator<Item = &mut FetchedOffset> {
+    let fetched = match result {
+        Ok(GroupResponse::FetchOffsets(Ok(fetched))) => fetched.as_mut_slice(),
+        _ => &mut [],
+    };
+    fetched.iter_mut().filter(|it| it.is_added && it.offset.is_none())
+}
+
+fn encode(
+    broker: &Broker,
+    context: &RequestContext,
+    wanted: Vec<RequestedGroup>,
+    results: Vec<ShardResult>,
+) -> Result<Outgoing, CloseReason> {
+    // These topics are at least as new as the metadata that the coordinator validated any offset
+    // with.
+    let topics = broker.replicas.topics();
+    let groups = wanted.into_iter().zip(results);
+    let groups =
+        groups.map(|(wanted, result)| group_result(broker, &topics, context, wanted, result));
+    context.encode(&broker.metrics, &respond(broker, context, groups.collect()))
 }
 
 /// Converts a request from before version 8 into its single group.

@@ -27,7 +27,7 @@ const COLD_READS_MAX: usize = 64;
 /// The total timeout for one lookup's disk reads.
 const COLD_READS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a leader may take to respond.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of queries per request. Limited because heartbeats share the connection.
 const QUERIES_MAX: usize = 5_000;
 
@@ -46,6 +46,24 @@ pub(crate) async fn query(
     let (unresolved, slots): (Vec<OffsetsQuery>, Vec<_>) = unresolved.unzip();
     let local = look_up(replicas, &unresolved).await;
     slots.into_iter().zip(local).for_each(|(slot, result)| *slot = result);
+    results
+}
+
+/// As [`query`], but never from a follower, whose log may start at another offset.
+pub(crate) async fn query_only_leaders(
+    replicas: &ReplicaManager,
+    cluster: Option<&Arc<Cluster>>,
+    queries: &[OffsetsQuery],
+) -> Vec<Option<LogOffsets>> {
+    let Some(cluster) = cluster else { return look_up(replicas, queries).await };
+    let mut results = query_leaders(replicas, cluster, queries).await;
+    let local = look_up(replicas, queries).await;
+    let topics = replicas.topics();
+    for ((OffsetsQuery { id, .. }, result), local) in queries.iter().zip(&mut results).zip(local) {
+        if topics.with_id(id.topic_id).is_some_and(|it| it.partition(id.partition).is_ok()) {
+            *result = local;
+        }
+    }
     results
 }
 
@@ -114,7 +132,13 @@ pub(crate) async fn look_up(
             Some(from) => Some(search.next_record(partition, &view, from).await),
             None => None,
         };
-        results.push(Some(LogOffsets { log_start_offset, high_watermark, next_record }));
+        let size_bytes = partition.retained_bytes(&view);
+        results.push(Some(LogOffsets {
+            log_start_offset,
+            high_watermark,
+            next_record,
+            size_bytes,
+        }));
     }
     results
 }

@@ -111,6 +111,7 @@ mod tests {
         // Each group commits at the time of its number. Only group 0 commits twice.
         for commit_timestamp_ms in (0..=5_000).chain([0]) {
             let value = Some(OffsetCommitValue {
+                notes: None,
                 origin: Default::default(),
                 offset: Offset(0),
                 leader_epoch: LeaderEpoch::NONE,

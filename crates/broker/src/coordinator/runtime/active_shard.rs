@@ -19,7 +19,7 @@ use tidelog_types::{
 use tidelog_wal::{Reservation, ReserveTicket};
 
 use super::{
-    batch_accumulator::{BatchAccumulator, fits},
+    batch_accumulator::{BatchAccumulator, fit_one_batch, fits},
     command_queue::{ReplyTo, ShardRequest},
     memory_limit::{Charge, MemoryBudget},
     shard_context::ShardContext,
@@ -212,6 +212,9 @@ impl<S: Shard> ActiveShard<S> {
         }
         self.waiting.insert(id, reply);
         let is_charged = plan.growth.bytes > 0 && memory.needs_reserve(plan.growth.bytes);
+        if S::needs_one_batch(request) {
+            self.pending.close_batch();
+        }
         let from_bytes = is_charged.then(|| self.entry_bytes(entry_id));
         self.apply_plan(plan, now);
         if let Some(from_bytes) = from_bytes
@@ -322,7 +325,10 @@ impl<S: Shard> ActiveShard<S> {
         match append_error {
             Some(code) => records.next().map(|_| code),
             None => {
-                let too_large = records.any(|record| !fits(&record, self.batch_bytes_max));
+                let is_split = S::needs_one_batch(request)
+                    && !fit_one_batch(records.clone(), self.batch_bytes_max);
+                let too_large =
+                    is_split || records.any(|record| !fits(&record, self.batch_bytes_max));
                 too_large.then(|| S::too_large(request))
             }
         }

@@ -70,7 +70,8 @@ impl BatchAccumulator {
         batch.push(now_ms, Some(&record.key), record.value.as_deref());
     }
 
-    fn close_batch(&mut self) {
+    /// Makes the next record begin a batch.
+    pub fn close_batch(&mut self) {
         if let Some((batch, _)) = self.open.take() {
             self.push_closed(batch.entry());
         }
@@ -87,6 +88,13 @@ impl BatchAccumulator {
 pub(crate) fn fits(logged: &Logged, batch_bytes_max: usize) -> bool {
     let Logged::Record(record) = logged else { return true };
     BatchBuilder::new(0).bytes() + record_bytes_max(record) <= batch_bytes_max
+}
+
+/// Returns whether these records stay together if the first one begins a batch.
+pub(crate) fn fit_one_batch(records: impl Iterator<Item = Logged>, batch_bytes_max: usize) -> bool {
+    let mut trial = BatchAccumulator::default();
+    records.for_each(|record| trial.push(&record, 0, batch_bytes_max));
+    trial.closed.is_empty()
 }
 
 fn new_batch(producer: Option<ProducerIdAndEpoch>, now_ms: i64) -> BatchBuilder {

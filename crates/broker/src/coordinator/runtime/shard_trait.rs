@@ -106,6 +106,12 @@ pub(crate) trait Shard: Send + 'static {
     /// Returns the error code for a request whose record exceeds the maximum batch size.
     fn too_large(request: &Self::Request) -> ErrorCode;
 
+    /// Returns whether a crash must keep all of a request's records or none. If they exceed one
+    /// batch, the request is too large.
+    fn needs_one_batch(_: &Self::Request) -> bool {
+        false
+    }
+
     /// Returns whether a request finishes work that was admitted earlier, as a marker does. New
     /// work must not starve it, so the limits that reject other requests leave room for it.
     fn finishes_work(request: &Self::Request) -> bool;

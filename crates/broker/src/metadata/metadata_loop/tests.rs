@@ -211,7 +211,7 @@ fn an_unproposed_request_is_distinguished_from_one_that_may_still_commit() {
     let controller = ControllerHandle::new(commands);
     let create = |test: &mut LoopTest, name: &str| {
         let (slot, topics) = (FailureSlot::default(), vec![CreateTopic::with_defaults(name)]);
-        let _created = controller.reporting_to(&slot).create_topics(topics, false);
+        let _created = controller.reporting_to(&slot).create_topics(topics, false, None);
         test.state.on_command(queue.try_recv().expect("a command"));
         slot
     };

@@ -33,6 +33,16 @@ impl PlanBuilder<'_> {
         }
     }
 
+    /// Removes all members, static ones included, and records the empty group.
+    pub(crate) fn remove_all_members(&mut self) {
+        assert!(!self.group.members.is_empty(), "the classic group has no members to remove");
+        for member_id in self.group.members.clone().keys() {
+            self.remove_member(member_id.clone());
+        }
+        self.note_rebalance(RebalanceCause::OffsetsReset);
+        self.record_empty();
+    }
+
     /// Removes a member and fails its pending requests with UNKNOWN_MEMBER_ID.
     pub(crate) fn remove_member(&mut self, member_id: Arc<str>) {
         let member =

@@ -92,7 +92,7 @@ impl PlanBuilder<'_> {
         }
     }
 
-    fn record_empty(&mut self) {
+    pub(super) fn record_empty(&mut self) {
         let value = GroupMetadataValue {
             protocol_type: self.group.protocol_type.clone().unwrap_or_default(),
             generation_id: self.group.next_generation_id(),

@@ -60,6 +60,18 @@ pub(crate) fn classic_partitions(assignment: &Bytes, metadata: &dyn ClusterMetad
     from.i16("a version").and_then(|_| read_partitions(&mut from, metadata)).unwrap_or_default()
 }
 
+/// Returns whether a classic member's assignment has one of these partitions, which need not exist.
+pub(crate) fn is_in_classic_assignment(assignment: &Bytes, wanted: &BTreeSet<(&str, i32)>) -> bool {
+    let has_wanted = |from: &mut Reader| {
+        let topic = from.string("a topic")?;
+        let indexes: Vec<i32> = from.list("the partitions", |from| from.i32("a partition"))?;
+        Ok(indexes.into_iter().any(|index| wanted.contains(&(topic.as_str(), index))))
+    };
+    let mut from = Reader::new(assignment);
+    let topics = from.i16("a version").and_then(|_| from.list("the topics", has_wanted));
+    topics.is_ok_and(|topics: Vec<bool>| topics.contains(&true))
+}
+
 /// Writes an assignment in version 0. Later versions have the same fields.
 pub(super) fn write_assignment(
     partitions: &AssignedPartitions,

@@ -46,6 +46,11 @@ impl ModernGroup {
         assignments.flat_map(|(index, assignment)| assignment.owned().map(move |id| (*id, index)))
     }
 
+    /// Returns the partitions of the target assignment.
+    pub(crate) fn target_partitions(&self) -> impl Iterator<Item = TopicIdPartition> {
+        self.targets.values().flat_map(|target| target.iter().copied())
+    }
+
     /// Returns the union of the members' subscriptions.
     pub(crate) fn subscription(&self) -> Subscription {
         Subscription::Topics(self.index.topics.keys().map(ToString::to_string).collect())

@@ -18,13 +18,17 @@ mod target_assignment;
 use std::sync::Arc;
 use std::time::Duration;
 
-use imbl::{OrdMap, OrdSet};
+use imbl::OrdMap;
 use tidelog_types::{TopicIdPartition, share_messages::ShareSnapshot};
 
 use self::target_assignment::{member_hash, pattern_hash};
 pub(crate) use self::{
-    consumer_protocol::classic_partitions, heartbeat::check_heartbeat, planner::ModernPlanner,
+    consumer_protocol::{classic_partitions, is_in_classic_assignment},
+    heartbeat::{HEARTBEATS_PER_SESSION, WAITING_MAX, check_heartbeat},
+    planner::ModernPlanner,
+    target_assignment::{FIRST_EPOCH, assignment_pause, hash},
 };
+use super::member_deadlines::{MemberDeadlines, MemberTimeouts};
 use crate::memory_estimate::{MODERN_GROUP_BYTES, modern_record_bytes};
 use crate::modern_request::{GroupKind, Partitions};
 use crate::record::modern::{
@@ -41,11 +45,9 @@ pub(crate) struct ModernGroup {
     targets: OrdMap<Arc<str>, Arc<Partitions>>,
     assignments: OrdMap<Arc<str>, Arc<CurrentAssignment>>,
     patterns: OrdMap<Arc<str>, Arc<ResolvedPattern>>,
-    share_states: OrdMap<TopicIdPartition, Arc<ShareSnapshot>>,
+    pub(crate) share_states: OrdMap<TopicIdPartition, Arc<ShareSnapshot>>,
     index: GroupIndex,
-    timeouts: OrdMap<Arc<str>, MemberTimeouts>,
-    /// Each member's earliest timeout.
-    deadlines: OrdSet<(Duration, Arc<str>)>,
+    deadlines: MemberDeadlines,
     schedule: AssignmentSchedule,
     pattern_checks: OrdMap<Arc<str>, PatternCheck>,
 }
@@ -80,14 +82,6 @@ pub(crate) enum ModernChange {
     PatternCheck(Arc<str>, PatternCheck),
 }
 
-/// The times at which a member is removed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct MemberTimeouts {
-    session: Duration,
-    /// Set while the member must revoke partitions, or a classic member must join or sync.
-    rebalance: Option<Duration>,
-}
-
 /// When a group last changed, and when it may run its assignor again.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct AssignmentSchedule {
@@ -116,8 +110,7 @@ impl ModernGroup {
             patterns: OrdMap::new(),
             share_states: OrdMap::new(),
             index: GroupIndex::default(),
-            timeouts: OrdMap::new(),
-            deadlines: OrdSet::new(),
+            deadlines: MemberDeadlines::default(),
             schedule: AssignmentSchedule::default(),
             pattern_checks: OrdMap::new(),
         }
@@ -142,7 +135,7 @@ impl ModernGroup {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Duration> {
-        self.deadlines.get_min().map(|(deadline, _)| *deadline)
+        self.deadlines.earliest()
     }
 
     /// Returns the tombstones of all records. The first one ends the group.
@@ -174,7 +167,7 @@ impl ModernGroup {
         self.index.add(self.kind, record, 1);
         self.index.add(self.kind, &replaced, -1);
         match record {
-            R::Member(member_id, None) => self.set_timeouts(member_id, None),
+            R::Member(member_id, None) => self.deadlines.set(member_id, None),
             R::Pattern(pattern, None) => drop(self.pattern_checks.remove(pattern)),
             _ => {}
         }
@@ -187,7 +180,7 @@ impl ModernGroup {
                     self.members.contains_key(member_id),
                     "a timeout was set for the unknown group member {member_id:?}"
                 );
-                self.set_timeouts(member_id, Some(*timeouts));
+                self.deadlines.set(member_id, Some(*timeouts));
             }
             ModernChange::Schedule(schedule) => self.schedule = *schedule,
             ModernChange::PatternCheck(pattern, check) => {
@@ -198,19 +191,6 @@ impl ModernGroup {
                 self.pattern_checks.insert(pattern.clone(), *check);
             }
         }
-    }
-
-    fn set_timeouts(&mut self, member_id: &Arc<str>, timeouts: Option<MemberTimeouts>) {
-        let earliest = |it: MemberTimeouts| {
-            (it.session.min(it.rebalance.unwrap_or(Duration::MAX)), member_id.clone())
-        };
-        if let Some(before) = set(&mut self.timeouts, member_id, &timeouts) {
-            assert!(
-                self.deadlines.remove(&earliest(before)).is_some(),
-                "a group member's timeout is missing from the timeout index"
-            );
-        }
-        self.deadlines.extend(timeouts.map(earliest));
     }
 
     fn group_epoch(&self) -> i32 {
@@ -272,7 +252,11 @@ impl GroupIndex {
 }
 
 /// Inserts or removes a value, and returns the previous one.
-fn set<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, key: &K, value: &Option<V>) -> Option<V> {
+pub(super) fn set<K: Ord + Clone, V: Clone>(
+    map: &mut OrdMap<K, V>,
+    key: &K,
+    value: &Option<V>,
+) -> Option<V> {
     match value {
         Some(value) => map.insert(key.clone(), value.clone()),
         None => map.remove(key),

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use tidelog_types::ErrorCode;
 
-use super::{MemberTimeouts, ModernChange, ModernGroup};
+use super::{ModernChange, ModernGroup};
 use crate::cluster_metadata::ClusterMetadata;
 use crate::group::group_change_planner::PlanBuilder;
 use crate::group::member::from_ms;
+use crate::group::member_deadlines::MemberTimeouts;
 use crate::modern_request::{GroupError, GroupKind};
 use crate::record::GroupRecord;
 use crate::record::modern::{MemberSubscription, ModernRecord};
@@ -62,11 +63,8 @@ impl<'a> ModernPlanner<'a> {
     }
 
     pub(crate) fn into_planned(self) -> Planned {
-        let mut planned = self.base.into_planned();
-        let bytes = planned.growth.bytes + self.group.memory_bytes();
-        planned.growth.bytes = bytes.saturating_sub(self.initial_bytes);
-        planned.growth.is_essential = self.is_plain_heartbeat && bytes <= 2 * self.initial_bytes;
-        planned
+        let bytes = self.group.memory_bytes();
+        self.base.into_planned_with(self.initial_bytes, bytes, self.is_plain_heartbeat)
     }
 
     /// Removes what an interrupted plan left behind, and starts every member's timeouts.
@@ -91,16 +89,16 @@ impl<'a> ModernPlanner<'a> {
 
     /// Removes up to `members_max` members whose timeouts have expired.
     pub(crate) fn expire_members(&mut self, members_max: usize) {
-        let (now, before) = (self.base.now.elapsed, self.group.clone());
-        let expired = before.deadlines.iter().take_while(|(deadline, _)| *deadline <= now);
-        let mut cause = RebalanceCause::RevocationExpired;
-        for (_, member_id) in expired.take(members_max) {
-            if before.timeouts[member_id].session <= now {
-                cause = RebalanceCause::SessionExpired;
-            }
-            self.remove_member(member_id);
-        }
+        let (expired, cause) = self.group.deadlines.expired(self.base.now.elapsed, members_max);
+        expired.iter().for_each(|member_id| self.remove_member(member_id));
         self.after_removals(cause);
+    }
+
+    /// Removes all members, static ones included.
+    pub(crate) fn remove_all_members(&mut self) {
+        self.group.members.clone().keys().for_each(|member_id| self.remove_member(member_id));
+        self.after_removals(RebalanceCause::OffsetsReset);
+        assert!(self.group.assignments.is_empty(), "a partition is owned in an empty group");
     }
 
     pub(super) fn record(&mut self, record: ModernRecord) {
@@ -130,9 +128,7 @@ impl<'a> ModernPlanner<'a> {
         if self.group.member_count() < size_max || self.group.members.contains_key(member_id) {
             return Ok(());
         }
-        let key = format!("group.{}.max.size", kind.name());
-        let message = format!("The group has reached {size_max} members. Raise {key} for more.");
-        Err(GroupError::new(ErrorCode::GroupMaxSizeReached, message))
+        Err(GroupError::group_is_full(kind.name(), size_max))
     }
 
     /// Stores a member's subscription if it has changed.
@@ -182,7 +178,7 @@ impl<'a> ModernPlanner<'a> {
         let member = &self.group.members[member_id];
         let own = member.classic.as_ref().map(|classic| from_ms(classic.session_timeout_ms));
         let session = self.base.after(own.unwrap_or(self.timing.session_timeout));
-        let running = self.group.timeouts.get(member_id).and_then(|timeouts| timeouts.rebalance);
+        let running = self.group.deadlines.rebalance(member_id);
         let rebalance = running.unwrap_or(self.base.after(from_ms(member.rebalance_timeout_ms)));
         let timeouts = MemberTimeouts { session, rebalance: must_act.then_some(rebalance) };
         self.change(ModernChange::Timeouts(member_id.clone(), timeouts));

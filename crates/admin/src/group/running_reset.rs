@@ -1,0 +1,149 @@
+//! Has a coordinator reset a group that has members, and describes what became of that reset.
+
+use chrono::Utc;
+use kafka_protocol::messages::DescribeClusterRequest;
+use serde_json::{Value, json};
+use tidelog_client::{Cluster, is_retriable_code, request_builders::CoordinatorType};
+pub use tidelog_protocol::group_reset_tagged_field::ResetReport;
+use tidelog_protocol::group_reset_tagged_field::{
+    PartitionReset, ResetRequest, TAG, decode, encode,
+};
+use tidelog_types::ErrorCode;
+
+use super::reset::OffsetChange;
+use crate::{
+    command_error::{Exit, Failure},
+    offset_argument::local_time,
+    text::{abbreviated_list, count, shell_flag, shell_operand},
+};
+
+/// Removes the group's members and stores the offsets, all at once.
+pub async fn reset(
+    cluster: &mut Cluster,
+    group: &str,
+    changes: &[OffsetChange],
+    requires_unchanged: bool,
+) -> Result<ResetReport, Failure> {
+    let offsets =
+        changes.iter().cloned().map(|OffsetChange { partition: (topic, partition), from, to }| {
+            PartitionReset { topic, partition, from, to }
+        });
+    let (group, id) = (group.to_owned(), Utc::now().timestamp_micros());
+    let request = ResetRequest { group, id, offsets: offsets.collect(), requires_unchanged };
+    let sent = send(cluster, &request).await.map_err(|failure| match failure {
+        Failure::Message { exit: Exit::Retriable | Exit::Unavailable, .. } => {
+            failure.append_tip("`tidelog group describe` shows whether the reset took effect")
+        }
+        _ => failure,
+    });
+    sent?.ok_or_else(unsupported)
+}
+
+/// Describes a group and its last reset. Fails if its coordinator can't reset a running group.
+pub async fn describe(cluster: &mut Cluster, group: &str) -> Result<ResetReport, Failure> {
+    last_reset(cluster, group).await?.ok_or_else(unsupported)
+}
+
+/// As [`describe`], but returns `None` for Kafka and earlier releases.
+pub(super) async fn last_reset(
+    cluster: &mut Cluster,
+    group: &str,
+) -> Result<Option<ResetReport>, Failure> {
+    send(cluster, &ResetRequest { group: group.to_owned(), ..ResetRequest::default() }).await
+}
+
+/// Returns what a reset would do to this group's clients.
+pub(super) fn warnings(group: &ResetReport) -> Vec<String> {
+    let members = match group.members {
+        0 => "the group has no members. A consumer that assigns partitions itself, as Flink's \
+              does, ignores the reset until it restarts"
+            .to_owned(),
+        members => format!(
+            "{} will rejoin, and repeat what is not committed in any partition",
+            count(members as u64, "member")
+        ),
+    };
+    let streams = "this is a Kafka Streams application. Its state doesn't move with the offsets, \
+                   so it aggregates repeated records twice";
+    [members].into_iter().chain(group.is_streams.then(|| streams.to_owned())).collect()
+}
+
+/// Returns the command that restores the offsets from before a reset, if there were any.
+pub fn undo_command(group: &str, report: &ResetReport) -> Option<String> {
+    let flags = report.offsets.chunk_by(|a, b| a.topic == b.topic).filter_map(|topic| {
+        let offsets = topic.iter().filter_map(|it| Some(format!("{}={}", it.partition, it.from?)));
+        let offsets = Vec::from_iter(offsets).join(",");
+        (!offsets.is_empty())
+            .then(|| shell_flag("offsets", &format!("{}:{offsets}", topic[0].topic)))
+    });
+    let flags = Vec::from_iter(flags).join(" ");
+    (!flags.is_empty())
+        .then(|| format!("tidelog group reset --running {flags} {}", shell_operand(group)))
+}
+
+/// Explains why a reset didn't hold, if it didn't.
+pub fn problem(report: &ResetReport) -> Option<String> {
+    let names =
+        Vec::from_iter(report.overwritten.iter().map(|(topic, index)| format!("{topic}-{index}")));
+    (!names.is_empty()).then(|| {
+        format!(
+            "the reset didn't hold in {}: a client that is not a member has committed other \
+             offsets. Unless it started after the reset, stop it and reset again",
+            abbreviated_list(&names)
+        )
+    })
+}
+
+/// Returns the lines about a recent reset for `tidelog group describe`.
+pub fn to_text(report: &ResetReport) -> String {
+    let Some(time) = report.reset_ms.map(local_time) else { return String::new() };
+    let partitions = count(report.offsets.len() as u64, "partition");
+    let problem = problem(report).map(|it| it + "\n").unwrap_or_default();
+    format!("reset while running: {partitions}, at {time}\n{problem}")
+}
+
+/// Returns null without a recent reset.
+pub fn to_json(group: &str, report: &ResetReport) -> Value {
+    let Some(time_ms) = report.reset_ms else { return Value::Null };
+    json!({ "time_ms": time_ms, "undo": undo_command(group, report), "problem": problem(report) })
+}
+
+/// Retries also after an unknown outcome, because the coordinator recognizes the request's id.
+async fn send(
+    cluster: &mut Cluster,
+    request: &ResetRequest,
+) -> Result<Option<ResetReport>, Failure> {
+    let Some(version) = cluster.version::<DescribeClusterRequest>(0..=0) else { return Ok(None) };
+    let carrier = DescribeClusterRequest::default()
+        .with_unknown_tagged_fields([(TAG, encode(request))].into());
+    let action = if request.offsets.is_empty() { "describe" } else { "reset" };
+    let (what, retries) =
+        (format!("cannot {action} group {}", request.group), cluster.retry.start());
+    loop {
+        let client = cluster.coordinator(CoordinatorType::Group, &request.group).await?;
+        let (failure, is_retriable) = match client.call(&carrier, version).await {
+            Ok(response) if response.error_code == 0 => {
+                return Ok(response.unknown_tagged_fields.get(&TAG).and_then(|json| decode(json)));
+            }
+            Ok(response) => {
+                let (code, message) = (response.error_code, response.error_message.as_deref());
+                let awaits_transaction = code == ErrorCode::ConcurrentTransactions.code();
+                (
+                    Failure::from_code(code, &what, message),
+                    awaits_transaction || is_retriable_code(code),
+                )
+            }
+            Err(error) => (Failure::from(&error).context(&what), error.is_retriable()),
+        };
+        if !is_retriable {
+            return Err(failure);
+        }
+        retries.backoff(failure).await?;
+    }
+}
+
+fn unsupported() -> Failure {
+    Failure::new(Exit::Failed, "the group's coordinator can't reset a running group").tip(
+        "that needs a release of Tidelog after 0.3.0. Stop the members, and leave out --running",
+    )
+}

@@ -1,0 +1,79 @@
+//! What Tidelog stores with a committed offset, in a field that Kafka and release 0.3.0 ignore.
+
+use bytes::{Buf, BufMut, BytesMut};
+use tidelog_types::Offset;
+
+/// The encoded size of notes without a reset.
+const SHORT_NOTES_BYTES: usize = 12;
+const RESET_BYTES: usize = 33;
+
+/// When a group began to read an offset's topic, and the offset's last reset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OffsetNotes {
+    /// The topic's partitions from this index on were added after the group began to read it.
+    pub first_added: i32,
+    /// When the group began, in milliseconds since the epoch.
+    pub group_since_ms: i64,
+    /// The last reset that removed the group's members.
+    pub reset: Option<ResetMark>,
+}
+
+/// What a reset of a running group did in one partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ResetMark {
+    /// The id that the administrator's client chose.
+    pub id: i64,
+    /// The time of the reset, in milliseconds since the epoch.
+    pub reset_ms: i64,
+    /// The offset that it replaced.
+    pub from: Option<Offset>,
+    /// The offset that it stored.
+    pub to: Offset,
+    /// Which client committed next.
+    pub next_commit: NextCommit,
+}
+
+/// The first commit in a partition after its reset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NextCommit {
+    /// There has been none.
+    Awaited = 0,
+    /// That of a member, which has joined after the reset.
+    Member = 1,
+    /// That of another client, which may not have seen the reset.
+    NonMember = 2,
+}
+
+impl OffsetNotes {
+    pub(super) fn encoded_len(&self) -> usize {
+        SHORT_NOTES_BYTES + self.reset.map_or(0, |_| RESET_BYTES)
+    }
+
+    pub(super) fn encode(&self, value: &mut BytesMut) {
+        value.put_i32(self.first_added);
+        value.put_i64(self.group_since_ms);
+        if let Some(ResetMark { id, reset_ms, from, to, next_commit }) = self.reset {
+            for number in [id, reset_ms, from.map_or(-1, |from| from.0), to.0] {
+                value.put_i64(number);
+            }
+            value.put_u8(next_commit as u8);
+        }
+    }
+
+    pub(super) fn decode(mut field: &[u8]) -> Option<OffsetNotes> {
+        let first_added = field.try_get_i32().ok().filter(|index| *index >= 0)?;
+        let group_since_ms = field.try_get_i64().ok()?;
+        let reset = (field.len() >= RESET_BYTES).then(|| ResetMark {
+            id: field.get_i64(),
+            reset_ms: field.get_i64(),
+            from: Some(Offset(field.get_i64())).filter(|from| from.0 >= 0),
+            to: Offset(field.get_i64()),
+            next_commit: match field.get_u8() {
+                0 => NextCommit::Awaited,
+                1 => NextCommit::Member,
+                _ => NextCommit::NonMember,
+            },
+        });
+        Some(OffsetNotes { first_added, group_since_ms, reset })
+    }
+}

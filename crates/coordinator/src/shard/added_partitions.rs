@@ -1,0 +1,276 @@
+//! Decides which partitions were added after a group began to read, and answers OffsetFetch.
+//!
+//! A missing offset proves nothing, because some clients commit only partitions that had records.
+//! So each offset has the topic's partition count at the group's first commit in its
+//! [`OffsetNotes`]. Until that commit, the group's assignments provide the count.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tidelog_types::group_config::ReadFromStart;
+use tidelog_types::{ErrorCode, TopicId};
+
+use super::{GroupEntry, GroupShard};
+use crate::ClusterMetadata;
+use crate::group::modern::is_in_classic_assignment;
+use crate::group::offsets;
+use crate::group::subscription::Subscription;
+use crate::record::{GroupRecord, OffsetCommitValue, OffsetNotes};
+use crate::request::{FetchOffsets, FetchedOffset};
+
+/// What a group's assignments show about the subscribed topics in which it has never committed.
+/// It takes less memory than the members' subscriptions, whose estimate covers it.
+#[derive(Debug, Clone, Default, Eq)]
+pub(super) struct UncommittedTopics {
+    /// The time of the first known assignment, in milliseconds since the epoch.
+    since_ms: Option<i64>,
+    topics: BTreeMap<TopicId, AssignedCounts>,
+}
+
+/// How many of a topic's partitions are old or were assigned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct AssignedCounts {
+    /// Before the current assignment. A group that never commits would otherwise read an added
+    /// partition again after each rebalance.
+    previous: i32,
+    current: i32,
+}
+
+/// The log doesn't store this, so it is no difference between two shards.
+impl PartialEq for UncommittedTopics {
+    fn eq(&self, _: &UncommittedTopics) -> bool {
+        true
+    }
+}
+
+impl GroupShard {
+    pub(super) fn fetch_offsets(
+        &self,
+        request: &FetchOffsets,
+    ) -> Result<Vec<FetchedOffset>, ErrorCode> {
+        let entry = self.groups.get(request.group_id.as_str());
+        let fetch =
+            |topic: &str, index| offsets::fetch(entry.map(|it| &it.offsets), request, topic, index);
+        let named = request.partitions.iter().flatten();
+        let mut fetched = Vec::from_iter(named.map(|(topic, index)| fetch(topic, *index)));
+        let Some(entry) = entry else { return Ok(fetched) };
+        entry.check_fetch(request)?;
+        if request.partitions.is_none() {
+            let committed = entry.offsets.iter().map(|(topic, index, _)| (topic, index));
+            let added = entry.added_partitions(&request.group_id, &*self.metadata);
+            let all = BTreeSet::from_iter(committed.chain(added));
+            fetched.extend(all.into_iter().map(|(topic, index)| fetch(topic, index)));
+        }
+        let rule = self.metadata.group_config(&request.group_id).consumer_read_from_start;
+        if rule != ReadFromStart::None {
+            self.mark_added(entry, rule, &mut fetched)?;
+        }
+        Ok(fetched)
+    }
+
+    fn mark_added(
+        &self,
+        entry: &GroupEntry,
+        rule: ReadFromStart,
+        fetched: &mut [FetchedOffset],
+    ) -> Result<(), ErrorCode> {
+        let mut unknown = BTreeSet::new();
+        for it in
+            fetched.iter_mut().filter(|it| it.offset.is_none() && it.error_code == ErrorCode::None)
+        {
+            match self.metadata.topic(&it.topic) {
+                Some((topic_id, count)) if it.partition < count => {
+                    let first_added = entry.first_added(&it.topic, topic_id, rule);
+                    if first_added.is_some_and(|first| it.partition >= first) {
+                        (it.is_added, it.topic_id) = (true, topic_id);
+                    }
+                }
+                None if rule != ReadFromStart::NewTopics => {}
+                _ => drop(unknown.insert((it.topic.as_str(), it.partition))),
+            }
+        }
+        // A classic group's leader may have newer metadata than this node.
+        let mut members = entry.group.members.values();
+        let is_behind = !unknown.is_empty()
+            && members.any(|it| is_in_classic_assignment(&it.assignment, &unknown));
+        if is_behind { Err(ErrorCode::CoordinatorLoadInProgress) } else { Ok(()) }
+    }
+
+    /// Adds its topic's notes to each new offset.
+    pub(super) fn add_notes(&self, records: &mut [GroupRecord]) {
+        let unknown = GroupEntry::default();
+        for record in records {
+            let GroupRecord::OffsetCommit { group_id, topic, value: Some(value), .. } = record
+            else {
+                continue;
+            };
+            let entry = self.groups.get(group_id).unwrap_or(&unknown);
+            value.notes = entry.offsets.notes(topic).cloned().or_else(|| {
+                let (topic_id, count) =
+                    self.metadata.topic(topic).filter(|(id, _)| *id == value.topic_id)?;
+                let rule = self.metadata.group_config(group_id).consumer_read_from_start;
+                let first_added = entry.first_added(topic, topic_id, rule).unwrap_or(count);
+                Some(entry.new_notes(first_added, value))
+            });
+        }
+    }
+
+    /// Returns the records that give a count to the topics with offsets of an earlier release.
+    pub(super) fn missing_counts(
+        &self,
+        group_id: &Arc<str>,
+        entry: &GroupEntry,
+    ) -> Vec<GroupRecord> {
+        let topics = entry.offsets.topics().filter(|topic| entry.offsets.notes(topic).is_none());
+        topics.filter_map(|topic| self.recount(group_id, entry, topic, &BTreeSet::new())).collect()
+    }
+
+    /// Puts new counts before the tombstones of one group's offsets. A partition that has lost its
+    /// offset would otherwise look added, and be read again.
+    pub(super) fn with_new_counts(
+        &self,
+        group_id: &Arc<str>,
+        tombstones: Vec<GroupRecord>,
+    ) -> Vec<GroupRecord> {
+        let mut deleted: BTreeMap<&Arc<str>, BTreeSet<i32>> = BTreeMap::new();
+        for record in &tombstones {
+            if let GroupRecord::OffsetCommit { topic, partition, value, .. } = record {
+                assert_eq!(*value, None, "a deletion stores an offset");
+                deleted.entry(topic).or_default().insert(*partition);
+            }
+        }
+        let entry = &self.groups[group_id];
+        let counts =
+            deleted.iter().filter_map(|(topic, it)| self.recount(group_id, entry, topic, it));
+        let mut records = Vec::from_iter(counts);
+        records.extend(tombstones);
+        records
+    }
+
+    /// Rewrites one remaining offset of a topic, so that no existing partition counts as added.
+    fn recount(
+        &self,
+        group_id: &Arc<str>,
+        entry: &GroupEntry,
+        topic: &Arc<str>,
+        deleted: &BTreeSet<i32>,
+    ) -> Option<GroupRecord> {
+        let (topic_id, count) = self.metadata.topic(topic)?;
+        // The record would win over a pending offset.
+        let (partition, value) = entry.offsets.of_topic(topic, topic_id).find(|(index, _)| {
+            !deleted.contains(index) && !entry.offsets.pending.contains(topic, *index)
+        })?;
+        if value.notes.as_ref().is_some_and(|notes| notes.first_added >= count) {
+            return None;
+        }
+        let value =
+            Some(OffsetCommitValue { notes: Some(entry.new_notes(count, value)), ..value.clone() });
+        let (group_id, topic) = (group_id.clone(), topic.clone());
+        Some(GroupRecord::OffsetCommit { group_id, topic, partition, value })
+    }
+}
+
+impl GroupEntry {
+    /// Returns the added partitions without an offset, in the topics that have offsets.
+    pub(super) fn added_partitions<'a>(
+        &'a self,
+        group_id: &'a str,
+        metadata: &'a dyn ClusterMetadata,
+    ) -> impl Iterator<Item = (&'a Arc<str>, i32)> {
+        let of_topic = move |topic: &'a Arc<str>| {
+            let (topic_id, count) = metadata.topic(topic)?;
+            let added = self.stored_count(topic, topic_id)?..count;
+            let mut unread =
+                added.filter(move |index| self.offsets.get(topic, *index).is_none()).peekable();
+            unread.peek()?;
+            let rule = metadata.group_config(group_id).consumer_read_from_start;
+            (rule != ReadFromStart::None).then(|| unread.map(move |index| (topic, index)))
+        };
+        self.offsets.topics().filter_map(of_topic).flatten()
+    }
+
+    /// Returns whether a partition without an offset is one of [`GroupEntry::added_partitions`].
+    pub(super) fn is_added(
+        &self,
+        group_id: &str,
+        metadata: &dyn ClusterMetadata,
+        topic: &Arc<str>,
+        partition: i32,
+    ) -> bool {
+        let count = metadata.topic(topic).and_then(|(id, _)| self.stored_count(topic, id));
+        count.is_some_and(|count| partition >= count)
+            && metadata.group_config(group_id).consumer_read_from_start != ReadFromStart::None
+    }
+
+    /// Notes that the group has a new assignment, or has lost its last member.
+    pub(super) fn on_assignment(
+        &mut self,
+        group_id: &str,
+        metadata: &dyn ClusterMetadata,
+        time_ms: Option<i64>,
+    ) {
+        self.uncommitted.since_ms = self.uncommitted.since_ms.or(time_ms);
+        let before = std::mem::take(&mut self.uncommitted.topics);
+        if metadata.version() == 0 || self.member_count() == 0 {
+            return;
+        }
+        let Ok(Subscription::Topics(subscribed)) = self.protected_topics() else { return };
+        let rule = metadata.group_config(group_id).consumer_read_from_start;
+        let uncommitted = subscribed.iter().filter(|topic| self.offsets.notes(topic).is_none());
+        let counts = uncommitted.filter_map(|topic| metadata.topic(topic)).map(|(id, count)| {
+            let initial = if self.is_new_topic(id, rule) { 0 } else { count };
+            let previous = before.get(&id).map_or(initial, |counts| counts.current);
+            (id, AssignedCounts { previous, current: previous })
+        });
+        let mut topics = BTreeMap::from_iter(counts);
+        if topics.is_empty() {
+            return;
+        }
+        for id in self.assigned_partitions(metadata) {
+            if let Some(counts) = topics.get_mut(&id.topic_id) {
+                counts.current = counts.current.max(id.partition.saturating_add(1));
+            }
+        }
+        self.uncommitted.topics = topics;
+    }
+
+    /// Returns the index from which a topic's partitions are new to the group, if that is known.
+    fn first_added(&self, topic: &str, topic_id: TopicId, rule: ReadFromStart) -> Option<i32> {
+        if let Some(count) = self.stored_count(topic, topic_id) {
+            return Some(count);
+        }
+        let assigned = self.uncommitted.topics.get(&topic_id).map(|counts| counts.previous);
+        let commits = !self.offsets.is_empty();
+        match self.is_new_topic(topic_id, rule) && (commits || assigned.is_none()) {
+            true => Some(0),
+            false => assigned,
+        }
+    }
+
+    /// Ignores the offsets of a deleted topic with the same name.
+    fn stored_count(&self, topic: &str, topic_id: TopicId) -> Option<i32> {
+        self.offsets.of_topic(topic, topic_id).next()?;
+        Some(self.offsets.notes(topic)?.first_added)
+    }
+
+    fn is_new_topic(&self, topic_id: TopicId, rule: ReadFromStart) -> bool {
+        rule == ReadFromStart::NewTopics
+            && topic_id
+                .created_ms()
+                .zip(self.since_ms())
+                .is_some_and(|(topic, group)| topic > group)
+    }
+
+    /// Returns when the group began. Each topic's notes have inherited that time.
+    fn since_ms(&self) -> Option<i64> {
+        let notes = self.offsets.topics().next().and_then(|topic| self.offsets.notes(topic));
+        notes.map(|notes| notes.group_since_ms).or(self.uncommitted.since_ms)
+    }
+
+    fn new_notes(&self, first_added: i32, value: &OffsetCommitValue) -> Arc<OffsetNotes> {
+        assert!(first_added >= 0, "a topic has {first_added} partitions");
+        let group_since_ms = self.since_ms().unwrap_or(value.commit_timestamp_ms);
+        let reset = value.notes.as_ref().and_then(|notes| notes.reset);
+        Arc::new(OffsetNotes { first_added, group_since_ms, reset })
+    }
+}

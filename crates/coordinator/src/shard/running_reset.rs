@@ -1,0 +1,196 @@
+//! Resets the offsets of a group that has members, and keeps those members from undoing that.
+//!
+//! One plan removes all members and stores the offsets, so every member fetches them when it
+//! rejoins. Each offset gets a [`ResetMark`], which later commits inherit for a day.
+
+use std::sync::Arc;
+
+use tidelog_types::{ErrorCode, Offset};
+
+use super::{GroupEntry, GroupShard, Planned};
+use crate::group::classic::check_group_id;
+use crate::group::offsets;
+use crate::modern_request::GroupError;
+use crate::record::{GroupRecord, NextCommit, ResetMark};
+use crate::request::{
+    CommitOffsets, GroupResponse, JoinGroup, LastReset, Now, RequestId, ResetOffsets,
+    ResetPartition,
+};
+
+/// How long a reset is reported, and how long later commits inherit its mark.
+const REMEMBERED_MS: i64 = 24 * 60 * 60 * 1000;
+/// How long a removed member may take to notice that with a heartbeat.
+const UNNOTICED_MS: i64 = 30_000;
+/// The name of Kafka Streams' assignor in a classic group.
+const STREAMS_PROTOCOL: &str = "stream";
+
+impl GroupShard {
+    pub(super) fn plan_reset(&self, id: RequestId, request: &ResetOffsets, now: Now) -> Planned {
+        let unknown = GroupEntry::default();
+        let group_id = self.intern_group_id(&request.commit.group_id);
+        let entry = self.groups.get(&group_id).unwrap_or(&unknown);
+        // The first attempt's response was lost.
+        let repeated = entry.described_reset(Some(request.id));
+        if !repeated.partitions.is_empty() {
+            return self.respond(id, GroupResponse::LastReset(Ok(repeated)));
+        }
+        let checked = entry.check_reset(request);
+        let (records, partitions) =
+            match checked.and_then(|()| self.reset_records(&group_id, entry, request, now)) {
+                Ok(reset) => reset,
+                Err(error) => return self.respond(id, GroupResponse::LastReset(Err(error))),
+            };
+        let mut planned = self.remove_all_members(&group_id, entry, now);
+        planned.growth.bytes += offsets::growth_of(Some(&entry.offsets), &records);
+        let response =
+            GroupResponse::LastReset(Ok(LastReset { members: 0, partitions, ..repeated }));
+        self.with_new_group(planned.with_records(records), &group_id).with_reply(id, response)
+    }
+
+    pub(super) fn last_reset(&self, group_id: &str, now: Now) -> LastReset {
+        let Some(entry) = self.groups.get(group_id) else { return LastReset::default() };
+        let last = entry.reset_partitions().map(|it| it.mark).max_by_key(|it| (it.reset_ms, it.id));
+        entry.described_reset(last.filter(|mark| is_recent(mark, now)).map(|mark| mark.id))
+    }
+
+    /// Returns whether a classic member of a consumer group has missed its removal by a reset. Such
+    /// a group admits any member id, so a cooperative member would keep its old positions.
+    pub(super) fn has_missed_reset(&self, join: &JoinGroup, now: Now) -> bool {
+        let Some(entry) = self.groups.get(join.group_id.as_str()) else { return false };
+        entry.modern().is_some_and(|group| group.is_joined_by_former_owner(join, &*self.metadata))
+            && entry
+                .reset_partitions()
+                .any(|it| now.wall_ms.saturating_sub(it.mark.reset_ms) < UNNOTICED_MS)
+    }
+
+    /// Passes the marks of recent resets on to the offsets that replace them.
+    pub(super) fn inherit_reset_marks(
+        &self,
+        request: &CommitOffsets,
+        records: &mut [GroupRecord],
+        now: Now,
+    ) {
+        let Some(entry) = self.groups.get(request.group_id.as_str()) else { return };
+        let committer =
+            if request.generation_id < 0 { NextCommit::NonMember } else { NextCommit::Member };
+        for record in records {
+            if let GroupRecord::OffsetCommit { topic, partition, value: Some(value), .. } = record
+                && let Some(mut mark) = entry.offsets.reset_mark(topic, *partition)
+                && is_recent(&mark, now)
+                && let Some(notes) = &mut value.notes
+            {
+                if mark.next_commit == NextCommit::Awaited && value.offset != mark.to {
+                    mark.next_commit = committer;
+                }
+                Arc::make_mut(notes).reset = Some(mark);
+            }
+        }
+    }
+
+    fn reset_records(
+        &self,
+        group_id: &Arc<str>,
+        entry: &GroupEntry,
+        request: &ResetOffsets,
+        now: Now,
+    ) -> Result<(Vec<GroupRecord>, Vec<ResetPartition>), GroupError> {
+        let (mut records, codes) = self.commit_records(group_id, &request.commit, now);
+        if let Some(code) = codes.into_iter().find(|code| *code != ErrorCode::None) {
+            return Err(code.into());
+        }
+        assert_eq!(records.len(), request.previewed.len(), "a reset must store all its offsets");
+        let mut partitions = Vec::new();
+        for (record, previewed) in records.iter_mut().zip(&request.previewed) {
+            let GroupRecord::OffsetCommit { topic, partition, value: Some(value), .. } = record
+            else {
+                unreachable!("a commit stores only offsets")
+            };
+            // For an added partition, only the preview has the log start offset.
+            let committed = entry.offsets.get(topic, *partition).map(|it| it.offset);
+            let from = committed.or(*previewed).filter(|from| *from >= Offset::ZERO);
+            if request.requires_unchanged && from != *previewed {
+                let message = format!(
+                    "its offset in {topic}-{partition} has changed since the preview, so it may \
+                     not be stuck any more. Nothing was changed"
+                );
+                return Err(GroupError::new(ErrorCode::InvalidRequest, message));
+            }
+            let mark = ResetMark {
+                id: request.id,
+                reset_ms: now.wall_ms,
+                from,
+                to: value.offset,
+                next_commit: NextCommit::Awaited,
+            };
+            // Without notes, this shard's metadata lacks the topic so far.
+            let notes = value.notes.as_mut().ok_or(ErrorCode::CoordinatorLoadInProgress)?;
+            Arc::make_mut(notes).reset = Some(mark);
+            partitions.push(ResetPartition { topic: topic.clone(), partition: *partition, mark });
+        }
+        Ok((records, partitions))
+    }
+
+    fn remove_all_members(&self, group_id: &Arc<str>, entry: &GroupEntry, now: Now) -> Planned {
+        if entry.member_count() == 0 {
+            return Planned::default();
+        }
+        if let Some(group) = entry.modern() {
+            let mut planner = self.modern_planner(group_id, group.clone(), now);
+            planner.remove_all_members();
+            return planner.into_planned();
+        }
+        if let Some(group) = entry.streams() {
+            let mut planner = self.streams_planner(group_id, group, now);
+            planner.remove_all_members();
+            return planner.into_planned();
+        }
+        let mut builder = self.plan_builder(group_id, Some(entry), now);
+        builder.remove_all_members();
+        builder.into_planned()
+    }
+}
+
+impl GroupEntry {
+    /// Returns whether a commit is that of a member which a reset has removed. Java's consumer then
+    /// sends its member id with epoch -1, which an empty group would accept.
+    pub(super) fn is_fenced_by_reset(&self, request: &CommitOffsets) -> bool {
+        let mut offsets = request.offsets.iter();
+        request.generation_id < 0
+            && !request.member_id.is_empty()
+            && offsets.any(|it| self.offsets.reset_mark(&it.topic, it.partition).is_some())
+    }
+
+    pub(super) fn reset_partitions(&self) -> impl Iterator<Item = ResetPartition> {
+        self.offsets.iter().filter_map(|(topic, partition, value)| {
+            let mark = value.notes.as_ref()?.reset?;
+            Some(ResetPartition { topic: topic.clone(), partition, mark })
+        })
+    }
+
+    fn check_reset(&self, request: &ResetOffsets) -> Result<(), GroupError> {
+        check_group_id(&request.commit.group_id)?;
+        if self.protected_topics().is_err() {
+            let message = "its members don't commit offsets. Stop them first";
+            return Err(GroupError::new(ErrorCode::InvalidRequest, message));
+        }
+        if !self.offsets.pending.is_empty() {
+            let message = "an open transaction has offsets for it. `tidelog transaction list` \
+                           shows the open ones";
+            return Err(GroupError::new(ErrorCode::ConcurrentTransactions, message));
+        }
+        Ok(())
+    }
+
+    fn described_reset(&self, id: Option<i64>) -> LastReset {
+        LastReset {
+            members: self.member_count(),
+            is_streams: self.streams().is_some()
+                || self.group.protocol_name.as_deref() == Some(STREAMS_PROTOCOL),
+            partitions: self.reset_partitions().filter(|it| Some(it.mark.id) == id).collect(),
+        }
+    }
+}
+
+fn is_recent(mark: &ResetMark, now: Now) -> bool {
+    now.wall_ms.saturating_sub(mark.reset_ms) < REMEMBERED_MS
+}

@@ -1,0 +1,101 @@
+//! Tests which partitions without an offset a group reads from their start.
+
+use tidelog_types::transaction_messages::TransactionResult;
+
+use super::*;
+use crate::request::DeleteOffsets;
+use crate::tests::transactions::producer;
+
+#[test]
+fn only_partitions_added_after_the_first_commit_are_new_also_for_the_next_coordinator() {
+    for retention in [None, Some(Duration::from_hours(1))] {
+        let mut test = with_partitions(2);
+        test.commit(CommitOffsets { retention, ..commit_of(0, 7) });
+        assert_eq!(test.added(), Ok(vec![]));
+        test.set_partitions(4);
+        test.commit(CommitOffsets { retention, ..commit_of(0, 8) });
+        test.commit(CommitOffsets { retention, ..commit_of(3, 9) });
+        let mut next = test.successor(&compacted(&test.log));
+        assert_eq!(next.added(), Ok(vec![2]));
+        assert_eq!(Vec::from_iter(next.offsets(GROUP).iter().map(|it| it.1)), [0, 2, 3]);
+        let measured = next.shard.groups().flat_map(|it| it.offsets()).map(|it| (it.1, it.2.0));
+        assert_eq!(Vec::from_iter(measured), [(0, 8), (3, 9), (2, 0)]);
+    }
+}
+
+#[test]
+fn a_deleted_or_expired_offset_ends_the_count_and_later_growth_counts_again() {
+    for deleted in [Some(1), Some(2), None] {
+        let mut test = with_partitions(1);
+        test.commit(commit_of(0, 7));
+        test.set_partitions(3);
+        test.commit(commit_of(1, 7));
+        test.advance(Duration::from_hours(100));
+        test.commit(commit_of(0, 8));
+        match deleted.map(|index| vec![(TOPIC.to_owned(), index)]) {
+            Some(partitions) => {
+                test.call(GroupRequest::DeleteOffsets(DeleteOffsets {
+                    group_id: GROUP.into(),
+                    partitions,
+                }));
+            }
+            None => test.advance(Duration::from_hours(100)),
+        }
+        test.set_partitions(4);
+        assert_eq!(test.added(), Ok(vec![3]), "{deleted:?}");
+        assert_eq!(test.successor(&compacted(&test.log)).added(), Ok(vec![3]), "{deleted:?}");
+    }
+}
+
+#[test]
+fn offsets_of_an_earlier_release_get_a_count_without_overriding_a_transaction() {
+    let mut test = GroupTest::new();
+    test.commit(commit_of(0, 7));
+    test.commit(commit_of(1, 7));
+    assert_eq!(test.txn_commit(producer(1, 0), commit_of(0, 9)), ErrorCode::None);
+    test.set_partitions(3);
+    test.apply_plan(test.shard.plan_reconcile(|_| Some(TOPIC_ID)));
+    assert_eq!(test.shard.plan_reconcile(|_| Some(TOPIC_ID)).events, []);
+    test.end(producer(1, 0), TransactionResult::Commit);
+    test.set_partitions(4);
+    assert_eq!((test.added(), test.offsets(GROUP)[0].2), (Ok(vec![3]), 9));
+}
+
+#[test]
+fn without_a_commit_a_partition_is_new_only_in_its_first_assignment() {
+    for (commits, expected) in [(false, vec![]), (true, vec![2])] {
+        let mut test = with_partitions(2);
+        let (epoch, _) = test.beat(full("a", 0, &[])).unwrap();
+        test.set_partitions(3);
+        let (epoch, _) = test.beat(full("a", epoch, &[0, 1])).unwrap();
+        assert_eq!(test.added(), Ok(vec![2]));
+        if commits {
+            assert_eq!(test.commit_as("a", epoch, 0), ErrorCode::None);
+        }
+        test.beat(full("b", 0, &[])).unwrap();
+        assert_eq!(test.added(), Ok(expected));
+    }
+}
+
+#[test]
+fn a_member_retries_while_its_coordinator_does_not_know_its_partition() {
+    let mut test = with_partitions(2);
+    let join = test.join(classic_join("", &[]));
+    let member_id = test.joined_later(join).member_id;
+    let assignments = vec![(member_id.clone(), classic_assignment(&[0, 1, 2]))];
+    test.sync_now(SyncGroup { assignments, ..follower(&member_id, 1) });
+    assert_eq!(test.added(), Err(ErrorCode::CoordinatorLoadInProgress));
+    test.set_partitions(3);
+    assert_eq!(test.added(), Ok(vec![2]));
+}
+
+impl GroupTest {
+    /// Requests more partitions than exist, and returns those that start at their first record.
+    fn added(&mut self) -> Result<Vec<i32>, ErrorCode> {
+        let partitions = Some((0..9).map(|index| (TOPIC.to_owned(), index)).collect());
+        let response =
+            self.call(GroupRequest::FetchOffsets(FetchOffsets { partitions, ..fetch_all(GROUP) }));
+        let GroupResponse::FetchOffsets(fetched) = response else { panic!("{response:?}") };
+        Ok(fetched?.iter().filter(|it| it.is_added).map(|it| it.partition).collect())
+    }
+}

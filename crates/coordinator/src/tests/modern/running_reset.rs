@@ -1,0 +1,103 @@
+//! Tests the reset of a group that has members.
+
+use tidelog_types::transaction_messages::TransactionResult;
+
+use super::*;
+use crate::record::{NextCommit, ResetMark};
+use crate::request::ResetOffsets;
+use crate::tests::transactions::producer;
+
+#[test]
+fn no_commit_of_a_removed_member_undoes_a_reset_at_the_next_coordinator() {
+    let mut test = with_partitions(1);
+    let (epoch, _) = test.beat(of_instance("a", 0)).unwrap();
+    assert_eq!(test.commit_as("a", epoch, 0), ErrorCode::None);
+    assert_eq!(test.mark(reset(1, None)).unwrap().from, Some(Offset(7)));
+    let mut test = test.successor(&compacted(&test.log));
+    for has_rejoined in [false, true] {
+        if has_rejoined {
+            assert_eq!(test.beat(of_instance("a", 0)).unwrap().1, [0]);
+        }
+        for generation_id in [-1, epoch] {
+            let late = CommitOffsets { member_id: "a".into(), generation_id, ..commit_of(0, 9) };
+            assert_ne!(test.commit(late.clone()), [ErrorCode::None]);
+            assert_ne!(test.txn_commit(producer(1, 0), late), ErrorCode::None);
+        }
+    }
+    assert_eq!(test.offsets(GROUP), [(TOPIC.to_owned(), 0, 3)]);
+}
+
+#[test]
+fn a_classic_group_is_emptied_in_every_state_and_a_retry_changes_nothing() {
+    for state in ["PreparingRebalance", "CompletingRebalance", "Stable"] {
+        let mut test = with_partitions(1);
+        match state {
+            "Stable" => drop(test.stable(3)),
+            "CompletingRebalance" => drop(test.begin_generation(3)),
+            _ => _ = test.join(dynamic("")),
+        }
+        assert_eq!(test.state(), state);
+        let mark = test.mark(reset(1, None)).unwrap();
+        assert_eq!((test.state(), test.request_count), ("Empty", test.response_count));
+        test.begin_generation(2);
+        assert_eq!(test.plan(&reset(1, None)).events, []);
+        assert_eq!(test.mark(reset(1, None)), Ok(mark));
+    }
+}
+
+#[test]
+fn a_reset_is_refused_during_a_transaction_and_a_skip_after_progress() {
+    let mut test = with_partitions(1);
+    test.stable(1);
+    assert_eq!(test.txn_commit(producer(1, 0), commit_of(0, 2)), ErrorCode::None);
+    assert_eq!(test.mark(reset(1, None)), Err(ErrorCode::ConcurrentTransactions));
+    test.end(producer(1, 0), TransactionResult::Commit);
+    assert_eq!(test.mark(reset(1, Some(1))), Err(ErrorCode::InvalidRequest));
+    assert_eq!(test.state(), "Stable");
+    assert_eq!(test.mark(reset(1, Some(2))).map(|it| it.to), Ok(Offset(3)));
+}
+
+#[test]
+fn the_first_commit_after_a_reset_decides_whether_it_held() {
+    for expected in [NextCommit::Member, NextCommit::NonMember] {
+        let mut test = with_partitions(1);
+        test.mark(reset(1, None)).unwrap();
+        let (epoch, _) = test.beat(full("a", 0, &[])).unwrap();
+        if expected == NextCommit::Member {
+            test.commit_as("a", epoch, 0);
+        }
+        test.txn_commit(producer(1, 0), commit_of(0, 9));
+        test.end(producer(1, 0), TransactionResult::Commit);
+        test.restart();
+        let described = test.mark(GroupRequest::DescribeReset(GROUP.into()));
+        assert_eq!(described.map(|it| it.next_commit), Ok(expected));
+    }
+}
+
+#[test]
+fn a_classic_member_of_a_consumer_group_must_give_up_its_partitions_after_a_reset() {
+    let mut test = with_partitions(2);
+    test.mark(reset(1, None)).unwrap();
+    test.beat(full("a", 0, &[])).unwrap();
+    assert_eq!(test.join_now(classic_join("b", &[0])).error_code, ErrorCode::UnknownMemberId);
+    assert_eq!(test.join_now(classic_join("b", &[])).error_code, ErrorCode::None);
+}
+
+/// Builds a reset of partition 0 to offset 3.
+fn reset(id: i64, required: Option<i64>) -> GroupRequest {
+    let (previewed, requires_unchanged) = (vec![required.map(Offset)], required.is_some());
+    GroupRequest::ResetOffsets(ResetOffsets {
+        commit: commit_of(0, 3),
+        id,
+        previewed,
+        requires_unchanged,
+    })
+}
+
+impl GroupTest {
+    fn mark(&mut self, request: GroupRequest) -> Result<ResetMark, ErrorCode> {
+        let response = self.call(request);
+        let GroupResponse::LastReset(reset) = response else { panic!("{response:?}") };
+        reset.map(|it| it.partitions[0].mark).map_err(|error| error.code)
+    }
+}

@@ -1,0 +1,49 @@
+//! The requests of `tidelog group reset --running`, as JSON in a tagged field of DescribeCluster.
+
+use serde::{Deserialize, Serialize};
+
+pub use crate::mirror_tagged_field::{decode, encode};
+
+/// The tag of both the request's and the response's field.
+pub const TAG: i32 = 10_062;
+
+/// A request to a group's coordinator. The response is a [`ResetReport`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResetRequest {
+    /// The group id.
+    pub group: String,
+    /// Distinguishes a retry from another reset.
+    pub id: i64,
+    /// The new offsets. Without any, the request changes nothing, and describes the last reset.
+    pub offsets: Vec<PartitionReset>,
+    /// Whether the reset fails if a committed offset differs from its `from`.
+    pub requires_unchanged: bool,
+}
+
+/// A group's offset in one partition, before and after a reset.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartitionReset {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition index.
+    pub partition: i32,
+    /// `None` if the group had no offset.
+    pub from: Option<i64>,
+    /// The offset of the next record to consume.
+    pub to: i64,
+}
+
+/// A group, and its last reset within a day.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResetReport {
+    /// The number of members now.
+    pub members: usize,
+    /// Whether the members are known to belong to Kafka Streams.
+    pub is_streams: bool,
+    /// The time of the reset, in milliseconds since 1970.
+    pub reset_ms: Option<i64>,
+    /// What the reset changed.
+    pub offsets: Vec<PartitionReset>,
+    /// The partitions in which the next commit came from a client that is not a member.
+    pub overwritten: Vec<(String, i32)>,
+}

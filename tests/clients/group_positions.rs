@@ -1,0 +1,235 @@
+//! Tests added partitions and `group reset --running` with five libraries side by side.
+//!
+//! Each library and protocol has its own group. Its programs start at `latest`, print each value,
+//! and never get past the value `poison`.
+
+use std::{
+    collections::BTreeSet,
+    process::Command,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    thread,
+};
+
+use serde_json::Value;
+use tidelog_tests::{
+    batch::Batch,
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::{finish, java, python, run, tidelog, tool, wait_until},
+    node::Options,
+    topics::{NewTopic, leader_of},
+    wire::produce_request,
+};
+
+use crate::running::Running;
+
+const TOPIC: &str = "work";
+const CLIENTS: [(&str, &str); 8] = [
+    ("java", "classic"),
+    ("java", "consumer"),
+    ("librdkafka", "classic"),
+    ("librdkafka", "consumer"),
+    ("franz", "classic"),
+    ("franz", "consumer"),
+    ("sarama", "classic"),
+    ("kafka-python", "classic"),
+];
+
+#[test]
+#[ignore = "slow"]
+fn running_and_stopped_groups_miss_nothing_while_a_topic_grows_and_their_coordinator_dies() {
+    let mut cluster = start_cluster(2);
+    let bootstrap = cluster.bootstrap();
+    let stopped = start_groups(&cluster, "stopped", 1);
+    feed_until_committed(&cluster, &stopped, 2);
+    stop(stopped);
+    let mut running = start_groups(&cluster, "running", 1);
+    feed_until_committed(&cluster, &running, 2);
+
+    let (partitions, rounds) = (AtomicUsize::new(2), AtomicUsize::new(0));
+    let written = thread::scope(|scope| {
+        let operator = scope.spawn(|| {
+            for count in [4, 6] {
+                let coordinator = leader_of(&cluster[1], "__consumer_offsets", 0);
+                run(command(&bootstrap, &format!("topic alter work -p {count} --yes")), "");
+                if count == 6 {
+                    cluster[coordinator].kill();
+                }
+                partitions.store(count, Relaxed);
+                let until = rounds.load(Relaxed) + 3;
+                wait_until("writes go on", CLUSTER_TIMEOUT, || rounds.load(Relaxed) >= until);
+            }
+            cluster.restart();
+        });
+        let mut written = Vec::new();
+        while !operator.is_finished() {
+            for partition in 0..partitions.load(Relaxed) {
+                let values = Vec::from_iter((written.len()..).take(20).map(|it| it.to_string()));
+                run(
+                    command(&bootstrap, &format!("produce work -p {partition}")),
+                    &values.join("\n"),
+                );
+                written.extend(values);
+            }
+            rounds.fetch_add(1, Relaxed);
+        }
+        written
+    });
+    await_values(&mut running, &written);
+    drop(running);
+    await_values(&mut start_groups(&cluster, "stopped", 1), &written);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_group_that_restarts_before_all_partitions_have_a_commit_reads_no_old_record() {
+    let cluster = start_cluster(3);
+    (0..3).for_each(|partition| _ = write(&cluster, partition, "old", 0));
+    for active_partitions in [1, 3] {
+        let groups = start_groups(&cluster, "latest", 1);
+        feed_until_committed(&cluster, &groups, active_partitions);
+        groups.iter().for_each(|group| assert!(!group.has_read(&["old"]), "{}", group.name));
+        stop(groups);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn three_members_skip_a_poison_record_and_rewind_by_an_hour_without_a_restart() {
+    let cluster = start_cluster(3);
+    let recent = ["recent-0", "recent-1", "recent-2"];
+    for (partition, value) in recent.iter().enumerate() {
+        write(&cluster, partition, "old", 120);
+        write(&cluster, partition, value, 30);
+    }
+    let mut groups = start_groups(&cluster, "moved", 3);
+    await_three_owners(&cluster, &groups);
+    feed_until_committed(&cluster, &groups, 3);
+    let poison = write(&cluster, 0, "poison", 0);
+    write(&cluster, 0, "behind", 0);
+    await_values(&mut groups, &["poison"]);
+    for group in &groups {
+        group.await_described(&cluster, |it| it["partitions"][0]["committed"] == poison);
+        assert!(!group.has_read(&["behind"]) && !group.has_read(&recent), "{}", group.name);
+    }
+    for (target, expected) in
+        [(&*format!("-p 0 --skip {poison}"), &["behind"][..]), ("--to -1h", &recent[..])]
+    {
+        thread::scope(|scope| {
+            for Group { name, .. } in &groups {
+                let reset = command(
+                    &cluster.bootstrap(),
+                    &format!("group reset {name} --running {target} --yes"),
+                );
+                scope.spawn(|| run(reset, ""));
+            }
+        });
+        await_values(&mut groups, expected);
+        await_three_owners(&cluster, &groups);
+    }
+    groups.iter().for_each(|group| assert!(!group.has_read(&["old"]), "{}", group.name));
+}
+
+/// A process with all members of a group.
+struct Group {
+    name: String,
+    protocol: &'static str,
+    process: Running,
+}
+
+impl Group {
+    fn has_read(&self, values: &[impl AsRef<str>]) -> bool {
+        let output = self.process.output();
+        let read = BTreeSet::from_iter(output.lines());
+        values.iter().all(|value| read.contains(value.as_ref()))
+    }
+
+    fn await_described(&self, cluster: &Cluster, condition: impl Fn(&Value) -> bool) {
+        let describe = format!("group describe {} -o json", self.name);
+        wait_until(&describe, CLUSTER_TIMEOUT, || {
+            let output = finish(command(&cluster.bootstrap(), &describe), "");
+            let groups: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            groups[0]["type"] == self.protocol && condition(&groups[0])
+        });
+    }
+}
+
+fn start_cluster(partitions: usize) -> Cluster {
+    let options = Options::default().set("offsets.topic.num.partitions", "1").keep_leaders();
+    let cluster = Cluster::start(3, options.expect_torn_tails().expect_node_failures());
+    NewTopic::new(TOPIC, partitions, 3).create(&cluster[1]);
+    cluster
+}
+
+fn start_groups(cluster: &Cluster, label: &str, members: usize) -> [Group; CLIENTS.len()] {
+    CLIENTS.map(|(library, protocol)| {
+        let mut program = match library {
+            "java" => java("java", "clients.Latest"),
+            "franz" | "sarama" => Command::new(tool("go/latest")),
+            _ => python("tests/clients/python/latest.py"),
+        };
+        let name = format!("{label}-{library}-{protocol}");
+        program.args([&cluster.bootstrap(), library, protocol, &name, &members.to_string()]);
+        Group { name, protocol, process: Running::start(program) }
+    })
+}
+
+fn stop(groups: [Group; CLIENTS.len()]) {
+    groups.into_iter().for_each(|group| drop(group.process.finish()));
+}
+
+/// Writes to the first partitions until each group has read and committed in all of them.
+fn feed_until_committed(cluster: &Cluster, groups: &[Group], partitions: usize) {
+    let probes = Vec::from_iter((0..partitions).map(|index| format!("probe-{index}")));
+    for group in groups {
+        group.await_described(cluster, |described| {
+            probes
+                .iter()
+                .enumerate()
+                .for_each(|(index, probe)| _ = write(cluster, index, probe, 0));
+            let has_commit = |index: usize| described["partitions"][index]["committed"].is_i64();
+            group.has_read(&probes) && (0..partitions).all(has_commit)
+        });
+    }
+}
+
+fn await_three_owners(cluster: &Cluster, groups: &[Group]) {
+    for group in groups {
+        group.await_described(cluster, |described| {
+            let owners =
+                (0..3).filter_map(|index| described["partitions"][index]["member"].as_str());
+            described["state"] == "Stable" && BTreeSet::from_iter(owners).len() == 3
+        });
+    }
+}
+
+fn await_values(groups: &mut [Group], values: &[impl AsRef<str>]) {
+    for group in groups {
+        let what = format!("{} reads {} and the rest", group.name, values[0].as_ref());
+        wait_until(&what, CLUSTER_TIMEOUT, || {
+            group.process.assert_running();
+            group.has_read(values)
+        });
+    }
+}
+
+/// Writes one record, and returns its offset.
+fn write(cluster: &Cluster, partition: usize, value: &str, age_minutes: i64) -> i64 {
+    let mut batch = Batch::new(vec![value.into()]);
+    batch.timestamp_ms -= age_minutes * 60_000;
+    let mut request = produce_request(TOPIC, batch.encode().freeze(), -1);
+    request.topic_data[0].partition_data[0].index = partition as i32;
+    let mut offset = -1;
+    wait_until("the leader takes a record", CLUSTER_TIMEOUT, || {
+        let mut leader = cluster[leader_of(&cluster[1], TOPIC, partition)].wire();
+        let response = leader.call(&request, 9).expect("a response");
+        offset = response.responses[0].partition_responses[0].base_offset;
+        offset >= 0
+    });
+    offset
+}
+
+fn command(bootstrap: &str, arguments: &str) -> Command {
+    let mut command = Command::new(tidelog());
+    command.args(arguments.split(' ')).args(["-b", bootstrap]);
+    command
+}

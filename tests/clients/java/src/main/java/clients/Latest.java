@@ -1,0 +1,50 @@
+package clients;
+
+import java.time.Duration;
+import java.util.List;
+import java.util.Map;
+import org.apache.kafka.clients.consumer.KafkaConsumer;
+import org.apache.kafka.common.serialization.StringDeserializer;
+
+/**
+ * Members that print the new values in the topic "work" until their input ends. They retry the value
+ * "poison" for ever.
+ *
+ * <p>usage: Latest BOOTSTRAP java consumer|classic GROUP MEMBERS
+ */
+public final class Latest {
+    private static volatile boolean running = true;
+
+    public static void main(String[] args) throws Exception {
+        Map<String, Object> settings = Map.of("bootstrap.servers", args[0], "group.protocol", args[2],
+                "group.id", args[3], "auto.commit.interval.ms", 500, "metadata.max.age.ms", 5000);
+        for (int member = 0; member < Integer.parseInt(args[4]); member++) {
+            new Thread(() -> consume(settings)).start();
+        }
+        System.in.readAllBytes();
+        running = false;
+    }
+
+    private static void consume(Map<String, Object> settings) {
+        var text = new StringDeserializer();
+        try (var consumer = new KafkaConsumer<>(settings, text, text)) {
+            consumer.subscribe(List.of("work"));
+            while (running) {
+                var records = consumer.poll(Duration.ofMillis(200));
+                for (var partition : records.partitions()) {
+                    for (var record : records.records(partition)) {
+                        System.out.println(record.value());
+                        if (record.value().equals("poison")) {
+                            consumer.seek(partition, record.offset());
+                            Thread.sleep(200);
+                            break;
+                        }
+                    }
+                }
+            }
+        } catch (Exception error) {
+            error.printStackTrace();
+            Runtime.getRuntime().halt(1);
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Tests where a group starts in new partitions, and `group reset --running`.
+
+use kafka_protocol::messages::OffsetFetchRequest;
+use tidelog_tests::{
+    console::Console,
+    external_programs::wait_until,
+    groups::{commit, committed, group_id, join_alone},
+    node::{NODE_TIMEOUT, Node, Options},
+};
+
+use crate::everyday_commands::run;
+
+#[test]
+fn an_added_partition_starts_at_its_log_start_also_after_a_restore() {
+    let node = Node::start(Options::default());
+    run(
+        &node,
+        "tidelog topic create t -p 2; tidelog group config kafka consumer.read.from.start=none
+         for g in g kafka; do tidelog group reset $g --create -t t -p 0 --to end --yes; done
+         tidelog topic alter t -p 3 --yes; seq 9 | tidelog produce t -p 2
+         tidelog topic trim t -p 2 --before 4 --yes",
+    );
+    let offsets = |group| {
+        let request =
+            OffsetFetchRequest::default().with_group_id(group_id(group)).with_topics(None);
+        let topic = node.wire().call(&request, 7).expect("a response").topics.remove(0);
+        Vec::from_iter(topic.partitions.iter().map(|it| (it.partition_index, it.committed_offset)))
+    };
+    let expected = [vec![(0, 0), (2, 4)], vec![(0, 0)]];
+    assert_eq!(["g", "kafka"].map(offsets), expected);
+    assert!(run(&node, "tidelog group describe g").contains("5 records behind"));
+    run(&node, "tidelog config set backup.enable=true --yes; tidelog backup create");
+    run(&node, "tidelog topic delete t --yes; tidelog topic restore t --yes");
+    assert_eq!(["g", "kafka"].map(offsets), expected);
+}
+
+#[test]
+fn only_a_group_that_chose_it_starts_a_later_topic_at_its_first_record() {
+    let mut node = Node::start(Options::default());
+    run(
+        &node,
+        "tidelog topic create old; tidelog topic create t
+         for g in g usual; do tidelog group reset $g --create -t t --to end --yes; done
+         tidelog group config g consumer.read.from.start=new_topics; tidelog topic create new",
+    );
+    node.kill();
+    node.restart();
+    run(&node, "tidelog group describe g usual");
+    for (group, topic, expected) in [("g", "new", 0), ("g", "old", -1), ("usual", "new", -1)] {
+        assert_eq!(committed(&mut node.wire(), group, topic), Some(expected), "{group} {topic}");
+    }
+}
+
+#[test]
+fn a_running_group_skips_a_record_goes_back_and_reports_a_reset_that_did_not_hold() {
+    let node = Node::start(
+        Options::default()
+            .set("console.write", "true")
+            .set("group.initial.rebalance.delay.ms", "0"),
+    );
+    run(&node, "seq 9 | tidelog produce t --create; tidelog consume t -g g -n 2");
+    let (mut wire, console) = (node.wire(), Console::of(&node, &[]));
+    join_alone(&mut wire, "g", "t");
+    for (command, expected) in [
+        ("! tidelog group reset g --to end --yes", "add --running"),
+        ("! tidelog group reset g --running --skip 1 --yes", "already passed offset 1"),
+        ("! tidelog group reset g --running --skip 9 --yes", "has no offset 9"),
+        ("tidelog group reset g --running --skip 5 --dry-run", "skips 3 records before offset 5"),
+    ] {
+        let output = run(&node, command);
+        assert!(output.contains(expected), "{command}: {output}");
+    }
+    let post = |more| console.post("groups/g/reset", &format!("topic=t&running=1&skip=5{more}")).1;
+    assert!(post("").contains("skips 3 records before offset 5"));
+    assert!(post("&from=0.1&offsets=0.6&confirm=1").contains("has changed since the preview"));
+    post("&from=0.2&offsets=0.6&confirm=1");
+    assert_eq!(committed(&mut wire, "g", "t"), Some(6));
+
+    let undo = console.json("groups/g")["last_reset"]["undo"].take();
+    let output = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            wait_until("it goes back", NODE_TIMEOUT, || committed(&mut wire, "g", "t") == Some(2));
+            assert_eq!(commit(&mut wire, "g", "t", 8).expect("a response"), 0);
+        });
+        run(&node, &format!("! {} --yes", undo.as_str().expect("a command")))
+    });
+    assert!(output.contains("'t:0=6' g -b ") && output.contains("didn't hold in t-0"), "{output}");
+    assert!(run(&node, "tidelog group describe g").contains("didn't hold in t-0"));
+}
+
+#[test]
+fn a_reset_that_exceeds_one_batch_changes_nothing() {
+    let node = Node::start(Options::default());
+    let output = run(
+        &node,
+        "tidelog topic create t -p 20; seq 3 | tidelog produce t -p 0
+         tidelog group reset g --create -t t --to start --yes
+         tidelog topic alter __consumer_offsets -c max.message.bytes=1500 --yes
+         ! tidelog group reset g --running --to end --yes",
+    );
+    assert!(output.contains("don't fit into one batch"), "{output}");
+    assert_eq!(committed(&mut node.wire(), "g", "t"), Some(0));
+}
