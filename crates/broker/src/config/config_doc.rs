@@ -48,7 +48,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("TLS", &["ssl.", "cluster.node.principals", "cluster.plaintext."]),
     ("SASL", &["sasl.", "connections.max.reauth.", "connection.failed.authentication."]),
     ("ACLs and the audit log", &["authorizer.", "super.", "allow.", "audit.", "topic.policy"]),
-    ("Quotas", &["quota.", "controller.quota.", "topic.policy"]),
+    ("Quotas", &["quota.", "controller.quota."]),
     ("Console and logging", &["console.", "logging."]),
     ("Metrics", &["admin.metrics.", "topic.metrics.", "partition.metrics.", "group.lag.metrics."]),
 ];
