@@ -65,11 +65,11 @@ fn kafka_python_consumes_in_a_group() {
 }
 
 #[test]
-fn kafka_python_detects_the_broker_as_kafka_4_2() {
+fn kafka_python_detects_the_broker_as_kafka_4_3() {
     let node = Node::start(Options::default());
     let mut program = python("tests/clients/python/kafka_python_version.py");
     program.arg(node.bootstrap());
-    assert_eq!(run(program, ""), "4.2\n");
+    assert_eq!(run(program, ""), "4.3\n");
 }
 
 #[test]

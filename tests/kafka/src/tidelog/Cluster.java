@@ -87,6 +87,7 @@ public final class Cluster implements ClusterInstance {
         BASE_SETTINGS.lines().map(line -> line.split("=", -1)).forEach(pair -> settings.put(pair[0], pair[1]));
         node.home = home;
         node.needsLogin = config.brokerSecurityProtocol() == SecurityProtocol.SASL_PLAINTEXT;
+        node.needsTls = config.brokerSecurityProtocol() == SecurityProtocol.SSL;
         settings.put("node.id", "" + node.id);
         settings.put("process.roles", !node.controller ? "broker" : node.broker ? "broker,controller" : "controller");
         String clientListener = node.broker ? client + "://localhost:" + node.port + "," : "";
@@ -98,6 +99,7 @@ public final class Cluster implements ClusterInstance {
         settings.put("controller.quorum.voters", voters.collect(Collectors.joining(",")));
         if (config.numControllers() > 3) settings.put("controller.quorum.voters.max", "" + config.numControllers());
         if (node.needsLogin) configureLogins(settings, client, peer);
+        if (node.needsTls) settings.putAll(Tls.SETTINGS);
         settings.putAll(config.serverProperties());
         settings.putAll(config.perServerOverrideProperties().getOrDefault(node.id, Map.of()));
         settings.put("log.dirs", home.resolve("data" + node.id).toString());
@@ -171,9 +173,17 @@ public final class Cluster implements ClusterInstance {
     @Override public Set<GroupProtocol> supportedGroupProtocols() { return Set.of(GroupProtocol.CLASSIC, GroupProtocol.CONSUMER); }
     @Override public Optional<FaultHandlerException> firstFatalException() { return Optional.empty(); }
     @Override public Optional<FaultHandlerException> firstNonFatalException() { return Optional.empty(); }
-    @Override public Map<String, Object> setClientSslConfig(Map<String, Object> settings) { return settings; }
     @Override public boolean started() { return started; }
     @Override public boolean stopped() { return stopped; }
+
+    @Override
+    public Map<String, Object> setClientSslConfig(Map<String, Object> own) {
+        if (config.brokerSecurityProtocol() != SecurityProtocol.SSL) return own;
+        Map<String, Object> settings = new HashMap<>(Tls.SETTINGS);
+        settings.put("security.protocol", "SSL");
+        settings.putAll(own);
+        return settings;
+    }
 
     @Override
     public synchronized Map<Integer, KafkaBroker> brokers() {

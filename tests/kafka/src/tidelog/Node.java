@@ -20,7 +20,7 @@ final class Node {
     final int id, port = freePort(), peerPort = freePort();
     final boolean broker, controller;
     final Map<String, String> settings = new TreeMap<>();
-    boolean needsLogin;
+    boolean needsLogin, needsTls;
     Path home;
     private volatile Process process;
     private volatile boolean isStarted;
@@ -90,7 +90,7 @@ final class Node {
     }
 
     AbstractResponse send(AbstractRequest request) {
-        try (Socket socket = new Socket(LOOPBACK, port)) {
+        try (Socket socket = needsTls ? Tls.SOCKETS.createSocket(LOOPBACK, port) : new Socket(LOOPBACK, port)) {
             socket.setSoTimeout(30000);
             if (needsLogin) {
                 exchange(socket, new SaslHandshakeRequest(new SaslHandshakeRequestData().setMechanism("PLAIN"), (short) 1));
