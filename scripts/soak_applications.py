@@ -236,9 +236,13 @@ class TransactionalWriter(Writer):
 class Reader(Worker):
     """The only member of a group or a share group. It commits after each poll."""
 
+    # Further settings of its next client. Only librdkafka's program takes them.
+    settings: tuple[str, ...] = ()
+
     def open(self, client: Client) -> None:
         kind = "share-consumer" if isinstance(self.group, ShareGroupLedger) else "consumer"
-        client.call(kind, self.cluster.bootstrap, self.group.name, self.application.topic)
+        client.call(kind, self.cluster.bootstrap, self.group.name, self.application.topic,
+                    *self.settings)
 
     def work(self) -> None:
         super().work()

@@ -9,7 +9,7 @@ connection to that port is one client. Each line is a call, and gets the line `o
     send TOPIC PARTITION:KEY:VALUE..        returns their offsets
     offset GROUP TOPIC PARTITION OFFSET     adds the offset to the transaction
     end commit|abort
-    consumer|share-consumer BROKERS GROUP TOPIC
+    consumer|share-consumer BROKERS GROUP TOPIC [KEY=VALUE..]
     poll                                    returns PARTITION:OFFSET:KEY:VALUE..
     commit                                  commits or accepts the records of the last poll
     close

@@ -69,6 +69,7 @@ class Deployment:
         self.cluster = self.new_cluster("cluster")
         self.target: OperatedCluster | None = None
         self.applications: list[Application] = []
+        self.programs: list[Program] = []
         self.schemas = SchemaLoad(lambda: self.schemas_host.cluster, run)
 
     @property
@@ -86,7 +87,7 @@ class Deployment:
     def start(self, release: str, tools: Path, seed: int) -> None:
         """Each library writes one topic, and reads one. The seed decides which."""
         programs = [Program(library, tools, self.home, self.run) for library in LIBRARIES]
-        draw = random.Random(seed)
+        self.programs, draw = programs, random.Random(seed)
         self.cluster.form(3, release, draw.choice(KEEPING_DEFAULTS), has_controllers=seed % 2 == 0)
         self.configure_share_group(self.cluster)
         writers, readers = (draw.sample(programs, len(programs)) for _ in range(2))
@@ -127,7 +128,22 @@ class Deployment:
             check_progress([], self.problems())
 
     def problems(self) -> list[str]:
-        return [problem for cluster in self.clusters for problem in cluster.problems()]
+        problems = [problem for cluster in self.clusters for problem in cluster.problems()]
+        if any("deleted unread" in problem for problem in problems):
+            for cluster in self.clusters:
+                self.acknowledge_deleted_unread(cluster)
+        return problems
+
+    def acknowledge_deleted_unread(self, cluster: OperatedCluster) -> None:
+        """A trim or a short retention may overtake any group."""
+        for loss in cluster.losses("deleted_unread"):
+            for application in (each for each in self.applications if each.topic == loss["topic"]):
+                with application.lock:
+                    application.allow_expiry()
+                    for start, end in loss["offsets"]:
+                        application.ledger.check_reported_deletion(loss["partition"], start, end)
+            self.run.say(f"  {loss['detail']}")
+            cluster.attempt("loss", "acknowledge", loss["id"], "--yes")  # it may have grown
 
     def check(self) -> None:
         """Reads all topics and offsets, and the nodes' logs."""

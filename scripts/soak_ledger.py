@@ -4,7 +4,7 @@ Nothing here does I/O or uses code of the broker. The caller serializes the call
 """
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -193,6 +193,13 @@ class TopicLedger:
         below = (write for write in log.by_offset.values() if write.offset < offset)
         return offset <= log.last_offset + 2 and all(map(self.is_deleted, below))
 
+    def check_reported_deletion(self, partition: int, start: int, end: int) -> None:
+        """Checks offsets that the cluster calls deleted unread."""
+        for offset, write in self.logs[partition].by_offset.items():
+            if start <= offset < end and not self.is_deleted(write):
+                raise Failed(f"{self.where(partition, offset)}: reported as deleted unread, "
+                             "but nothing has allowed it to go")
+
     def is_compactable(self, write: Write) -> bool:
         log = self.logs[write.partition]
         end = math.inf if self.is_compacted else log.compacted_end
@@ -248,6 +255,20 @@ class GroupLedger:
         self.committed = {partition: min(offset, copied.get(partition, -1))
                           for partition, offset in self.committed.items()}
 
+    def on_reset(self, partition: int, offset: int) -> None:
+        """The group must read the records from this offset on again, and no earlier one."""
+        self.read = {each for each in self.read
+                     if each.partition != partition or each.offset < offset}
+        self.read_end[partition] = self.committed[partition] = offset
+        self.sent.add((partition, offset))
+
+    def check_deleted_unread(self, reported: dict[int, int]) -> None:
+        """Checks the counts that the cluster reports, once all records are deleted."""
+        unread = Counter(each.partition for each in set(self.topic.acknowledged()) - self.read)
+        if reported != dict(unread):
+            raise Failed(f"the group {self.name} has missed {dict(unread)} records of "
+                         f"{self.topic.name}, but {reported} are reported")
+
     def unread(self, required: Iterable[Write]) -> list[Write]:
         """The required writes that the group has yet to read. Fails if it has passed one."""
         unread = self.topic.missing(required, self.read)
@@ -295,6 +316,13 @@ class ShareGroupLedger(GroupLedger):
 
 def offsets_after(records: Iterable[Record]) -> dict[int, int]:
     return {record.partition: record.offset + 1 for record in records}
+
+
+def check_invalidated(offsets: dict[str, int], cut: int, reported: dict[str, list[int]]) -> None:
+    """Checks the groups and the ranges that an unclean election reports."""
+    expected = {group: [cut, offset] for group, offset in offsets.items() if offset > cut}
+    if reported != expected:
+        raise Failed(f"the election has invalidated {expected}, but {reported} is reported")
 
 
 def check_command(command: str, code: int | None, message: str) -> None:

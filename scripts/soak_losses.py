@@ -11,7 +11,7 @@ from soak_applications import Application
 from soak_checks import Failed
 from soak_clients import NONE, Client, ClientError, committed_offsets
 from soak_deployment import in_parallel
-from soak_ledger import ShareGroupLedger, Write
+from soak_ledger import ShareGroupLedger, Write, check_invalidated
 from soak_operated_cluster import OperatedCluster
 
 MIRROR_QUOTA = "mirror.max.bytes.per.second"
@@ -42,9 +42,9 @@ def elect_uncleanly(operator: Operator) -> None:
     cluster.command("cluster", "recover", topic, "--yes")
     application.allow_truncation(partition, end, aborts=False)
     cluster.expect_problem("records_lost")
-    cluster.command("loss", "acknowledge", "--all", "--yes")
     application.check_records(cluster, application.acknowledged())
     lower_offsets(application, partition, end)
+    cluster.command("loss", "acknowledge", "--all", "--yes")
     application.start()
     wait_for_writes(application)  # or the old leader would bring the lost records back
 
@@ -153,15 +153,22 @@ def preview_promotion(application: Application, target: OperatedCluster) -> list
 
 
 def lower_offsets(application: Application, partition: int, end: int) -> None:
-    """Resets the groups that have read lost records. A share group goes back by itself."""
+    """Resets the groups that the cluster names. A share group goes back by itself."""
     cluster, topic = application.cluster, application.topic
-    for group in (worker.group for worker in application.workers):
-        if isinstance(group, ShareGroupLedger):
-            continue
-        offsets = committed_offsets(cluster.bootstrap, group.name, topic, application.partitions)
-        if offsets.get(partition, 0) > end:
-            cluster.command("group", "reset", group.name, f"--topic={topic}",
-                            f"--partition={partition}", f"--to={end}", "--yes")
+    groups = [worker.group.name for worker in application.workers
+              if not isinstance(worker.group, ShareGroupLedger)]
+    offsets = {group: committed_offsets(cluster.bootstrap, group, topic, application.partitions)
+               .get(partition, 0) for group in groups}
+    beyond = sum(offset > end for offset in offsets.values())
+    application.run.eventually(lambda: len(cluster.losses("offset_invalid")) >= beyond, 1)
+    reported = {each["subject"]: each["offsets"][0] for each in cluster.losses("offset_invalid")}
+    check_invalidated(offsets, end, reported)
+    application.run.count("offsets_invalidated", beyond)
+    for group in reported:
+        cluster.command("group", "reset", group, f"--topic={topic}", f"--partition={partition}",
+                        f"--to={end}", "--yes")
+    application.run.expect("the resets end their entries",
+                           lambda: not cluster.losses("offset_invalid"), backoff_seconds=1)
 
 
 def acknowledge_late_writes(operator: Operator, cluster: OperatedCluster) -> None:

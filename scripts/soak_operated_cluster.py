@@ -170,6 +170,10 @@ class OperatedCluster:
     def problems(self) -> list[str]:
         return [f"{self.name}: {text}" for _, text in self.status()]
 
+    def losses(self, kind: str) -> list[dict[str, Any]]:
+        """The stored entries of one kind."""
+        return [each for each in self.query("loss", "list") if each["kind"] == kind and each["id"]]
+
     def expect_problem(self, kind: str) -> None:
         self.run.expect(f"`status` reports {kind} on {self.name}",
                         lambda: kind in dict(self.status()), RETRY_BACKOFF_SECONDS)

@@ -11,6 +11,7 @@ from soak_actions import NotNow, Operator
 from soak_checks import Failed
 from soak_damage import damage_chunk, damage_follower
 from soak_deployment import Deployment, in_parallel
+from soak_groups import grow_topic, reset_running_group, stop_groups
 from soak_losses import elect_uncleanly, force_promotion, split_cluster
 from soak_run import Run
 from soak_schema_losses import elect_stale_schemas, restore_schemas
@@ -24,13 +25,14 @@ ACTIONS: dict[str, Callable[[Operator], None]] = {action.__name__: action for ac
     Operator.restore_topic_as, Operator.restore_drill, Operator.delete_group,
     Operator.create_mirror, Operator.move_consumer, Operator.promote_topics, force_promotion,
     split_cluster, elect_uncleanly, damage_follower, damage_chunk, restore_schemas,
-    elect_stale_schemas)}
+    elect_stale_schemas, grow_topic, stop_groups, reset_running_group)}
 # One round has each action once. Several also tier or promote topics.
 ROUND = [name for name in ACTIONS if name != "upgrade_node"]
 # These come in about the first two thirds of a round, so that a slow machine reaches them too.
 EARLY = dict.fromkeys(["change_one_default", "force_promotion", "split_cluster", "elect_uncleanly",
                        "damage_follower", "damage_chunk", "restore_drill", "restore_schemas",
-                       "elect_stale_schemas"], 0.6)
+                       "elect_stale_schemas", "grow_topic", "stop_groups",
+                       "reset_running_group"], 0.6)
 # What runs between the upgrades of two nodes. The others would meet the old release's own faults.
 DURING_UPGRADE = ["move_replicas", "kill_node", "add_partitions", "start_tiering", "switch_backups",
                   "change_cleanup_policy", "fail_store"]

@@ -975,6 +975,26 @@ tests:
       - {alertname: NodeProblem, eval_time: 7m, exp_alerts: []}
       - {alertname: RemoteStoreFailing, eval_time: 12m, exp_alerts: []}
 
+  - name: UnreadRecordsAtRisk warns, and an abandoned group's loss pages nobody
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_group_retention_left_seconds{job="tidelog",instance="a",group="g",topic="t"}', values: '600-60x8 stale'}
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="unread_at_risk"}', values: '1x12'}
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="idle_group_loss"}', values: '1x12'}
+      - {series: 'tidelog_node_recorded_losses{job="tidelog",instance="a",kind="deleted_unread_idle"}', values: '1x12'}
+    alert_rule_test:
+      - alertname: UnreadRecordsAtRisk
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, group: g, topic: t}
+            exp_annotations:
+              summary: "Retention will soon delete records of t that the group g has not read"
+              description: "The time left is 4m 0s."
+              runbook_url: docs/operations/runbooks.md#unreadrecordsatrisk
+      - {alertname: UnreadRecordsAtRisk, eval_time: 11m, exp_alerts: []}
+      - {alertname: NodeProblem, eval_time: 11m, exp_alerts: []}
+      - {alertname: LossRecorded, eval_time: 11m, exp_alerts: []}
+
   - name: LossRecorded fires once for the cluster, until the entry ends
     interval: 1m
     input_series:

@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::{
     cluster::CLUSTER_TIMEOUT,
     external_programs::{finish, tidelog, wait_until},
+    node::Node,
 };
 
 /// A problem or a warning.
@@ -70,6 +71,20 @@ pub fn wait_for_finding(flags: &str, kind: &str) -> Finding {
 /// Waits until `tidelog status` has no finding of this kind.
 pub fn wait_until_fixed(flags: &str, kind: &str) {
     wait_for_findings(flags, |all| all.iter().all(|finding| finding.kind != kind));
+}
+
+/// Waits for the next check of these nodes' groups.
+///
+/// # Panics
+/// If a group is said to have missed records, or to be about to.
+pub fn assert_no_group_misses_records(nodes: &[&Node]) {
+    let checks = |node: &Node| node.metric("tidelog_group_unread_checks_total").expect("a metric");
+    for (node, before) in Vec::from_iter(nodes.iter().map(|node| (node, checks(node)))) {
+        wait_until("the groups are checked", CLUSTER_TIMEOUT, || checks(node) > before);
+    }
+    let kinds = ["deleted_unread", "offset_invalid", "idle_group_loss", "unread_at_risk"];
+    let findings = wait_for_findings(&format!("-b {}", nodes[0].bootstrap()), |_| true);
+    assert!(findings.iter().all(|it| !kinds.contains(&&*it.kind)), "{findings:?}");
 }
 
 impl Finding {

@@ -5,11 +5,12 @@ use kafka_protocol::messages::{BrokerId, DescribeClusterRequest};
 use serde_json::json;
 use tidelog_admin::{
     command_error::{Exit, Failure},
+    group::losses::{carrier, reset_command},
     offset_argument::local_time,
     text::{count, printable},
 };
 use tidelog_client::Cluster;
-use tidelog_protocol::loss_tagged_field::{IDS_MAX, ListedLoss, LossRequest, TAG, decode, encode};
+use tidelog_protocol::loss_tagged_field::{IDS_MAX, ListedLoss, LossRequest, TAG, decode};
 use tidelog_types::ErrorCode;
 
 use crate::{
@@ -152,10 +153,6 @@ async fn send(brokers: &BrokerArgs, request: &LossRequest) -> Result<Vec<ListedL
     }
 }
 
-fn carrier(request: &LossRequest) -> DescribeClusterRequest {
-    DescribeClusterRequest::default().with_unknown_tagged_fields([(TAG, encode(request))].into())
-}
-
 fn print(losses: &[ListedLoss]) -> Result<(), Failure> {
     if losses.is_empty() {
         output::note("no loss is recorded");
@@ -175,6 +172,7 @@ fn to_text(loss: &ListedLoss) -> String {
         ("first", loss.first_ms.map(local_time)),
         ("last", loss.last_ms.map(local_time)),
         ("detail", Some(loss.detail.clone())),
+        ("reset", reset_command(loss)),
     ];
     let line = |(name, value): (&str, Option<String>)| {
         Some(format!("{name:<11}{}\n", printable(&value.filter(|it| !it.is_empty())?)))

@@ -16,6 +16,8 @@ pub const LOST_STORE: &str = "the store is lost";
 pub enum LossRequest {
     /// Returns the open entries.
     List,
+    /// Returns the [`GroupLosses`] of a group that the node coordinates.
+    OfGroup(String),
     /// Ends and returns the entries with these ids: all of them, or none.
     Acknowledge(Vec<String>),
     /// If the remote store is missing, makes the leader of these partitions empty the remote logs
@@ -26,6 +28,15 @@ pub enum LossRequest {
         /// At most [`IDS_MAX`].
         partitions: Vec<i32>,
     },
+}
+
+/// What one group has missed, and what it is about to miss.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupLosses {
+    /// Its open entries.
+    pub recorded: Vec<ListedLoss>,
+    /// A sentence for each topic whose retention will soon delete unread records.
+    pub at_risk: Vec<String>,
 }
 
 /// An entry of the list of recorded losses, as one user may see it.

@@ -4,6 +4,10 @@ use std::ops::Range;
 
 use crate::{Offset, TopicId};
 
+/// Precedes the new leader epoch in the subject of an unclean election.
+pub const ELECTION_PREFIX: &str = "leader epoch ";
+/// The length at which a subject truncates a group id, which clients choose.
+const GROUP_BYTES_MAX: usize = 1000;
 const OVERFLOW_SUBJECT: &str = "(more)";
 
 /// What has happened to the records. The list bounds each kind separately.
@@ -23,6 +27,14 @@ pub enum LossKind {
     SchemasLost,
     /// A replica that may lack acknowledged records has become the leader.
     UncleanElection,
+    /// Records were deleted before a group read them.
+    DeletedUnread,
+    /// A group's offset lies beyond records that it has not read, and that may still exist.
+    OffsetInvalid,
+    /// [`LossKind::DeletedUnread`], until a group without members returns.
+    DeletedUnreadIdle,
+    /// A group's offset has expired before the group had read all records.
+    OffsetExpired,
     /// A kind that only a later release knows, with its code.
     Unknown(u8),
 }
@@ -82,7 +94,7 @@ pub enum LossChange {
 
 impl LossKind {
     /// Every known kind, with its stored code and its name in commands and metrics.
-    pub const ALL: [(LossKind, u8, &str); 7] = [
+    pub const ALL: [(LossKind, u8, &str); 11] = [
         (LossKind::RemoteLogDamaged, 1, "remote_log_damaged"),
         (LossKind::BackupDamaged, 2, "backup_damaged"),
         (LossKind::RestoreIncomplete, 3, "restore_incomplete"),
@@ -90,6 +102,10 @@ impl LossKind {
         (LossKind::CommitAborted, 5, "commit_aborted"),
         (LossKind::SchemasLost, 6, "schemas_lost"),
         (LossKind::UncleanElection, 7, "unclean_election"),
+        (LossKind::DeletedUnread, 8, "deleted_unread"),
+        (LossKind::OffsetInvalid, 9, "offset_invalid"),
+        (LossKind::DeletedUnreadIdle, 10, "deleted_unread_idle"),
+        (LossKind::OffsetExpired, 11, "offset_expired"),
     ];
 
     /// Returns the kind with this code.
@@ -107,6 +123,13 @@ impl LossKind {
         }
     }
 
+    /// Returns whether the subject of its entries is a group.
+    #[must_use]
+    pub fn is_of_group(self) -> bool {
+        use LossKind::{DeletedUnread, DeletedUnreadIdle, OffsetExpired, OffsetInvalid};
+        matches!(self, DeletedUnread | OffsetInvalid | DeletedUnreadIdle | OffsetExpired)
+    }
+
     /// Returns its name in commands and metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -115,6 +138,12 @@ impl LossKind {
 }
 
 impl LossKey {
+    /// Returns the subject of a group's entries.
+    #[must_use]
+    pub fn group_subject(group_id: &str) -> &str {
+        &group_id[..group_id.floor_char_boundary(GROUP_BYTES_MAX)]
+    }
+
     /// Returns whether this entry stands for the losses for which the list had no room.
     #[must_use]
     pub fn is_overflow(&self) -> bool {

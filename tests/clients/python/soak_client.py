@@ -42,9 +42,10 @@ class Session(StreamRequestHandler):
         match words:
             case ["producer", brokers, transactional_id]:
                 self.open_producer(brokers, transactional_id)
-            case ["consumer", brokers, group, topic]:
+            case ["consumer", brokers, group, topic, *settings]:
                 self.consumer = Consumer(
-                    CLIENT | CONSUMER | {"bootstrap.servers": brokers, "group.id": group})
+                    CLIENT | CONSUMER | {"bootstrap.servers": brokers, "group.id": group}
+                    | dict(setting.split("=") for setting in settings))
                 self.consumer.subscribe([topic], on_revoke=self.on_revoke)
             case ["begin"]:
                 self.producer.begin_transaction()

@@ -16,6 +16,7 @@ from soak_ledger import (
     TopicLedger,
     Write,
     check_command,
+    check_invalidated,
     check_progress,
 )
 
@@ -161,6 +162,21 @@ class Groups(unittest.TestCase):
         self.group.on_read(LOG[1])
         with self.assertRaisesRegex(Failed, "got it again"):
             self.group.on_read(LOG[0])
+
+    def test_after_a_reset_the_records_from_its_offset_on_are_due_again(self) -> None:
+        self.group.on_reset(0, 1)
+        self.group.on_read(LOG[2])
+        with self.assertRaisesRegex(Failed, "offset 1: the group group has skipped"):
+            self.group.unread(self.topic.acknowledged())
+
+    def test_the_reports_of_what_a_group_misses_are_exact(self) -> None:
+        self.group.check_deleted_unread({0: 3})
+        self.assertRaises(Failed, self.group.check_deleted_unread, {0: 4})
+        self.topic.allow_deletion(0, 3)
+        self.topic.check_reported_deletion(0, 2, 3)
+        self.assertRaises(Failed, self.topic.check_reported_deletion, 0, 2, 4)
+        check_invalidated({"a": 2, "b": 3}, 2, {"b": [2, 3]})
+        self.assertRaises(Failed, check_invalidated, {"b": 3}, 2, {})
 
     def test_no_record_is_skipped_or_late(self) -> None:
         unread = self.group.unread(self.topic.acknowledged())

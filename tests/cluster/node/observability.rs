@@ -69,7 +69,9 @@ fn the_documentation_lists_every_metric() {
     registry.get("/subjects");
     // Write to a log, so that the metric for the largest log has a sample.
     assert_eq!(node.wire().create_topic("measured", &[]).expect("a response"), 0);
-    let batch = Batch::new(vec![b"x".to_vec()]).encode().freeze();
+    let mut batch = Batch::new(vec![b"x".to_vec()]);
+    batch.timestamp_ms -= 6 * 86_400_000; // a group that hasn't read it is at risk
+    let batch = batch.encode().freeze();
     assert_eq!(node.wire().produce("measured", batch).expect("a response"), (0, 0));
     let metrics = || http::get(node.admin_port(), "/metrics").expect("a response").1;
     wait_until("logs are measured", NODE_TIMEOUT, || {
@@ -78,7 +80,8 @@ fn the_documentation_lists_every_metric() {
     // Create a group, so that the lag metrics have a sample.
     await_coordinator(&mut node.wire(), "measured");
     wait_until("lags are measured", NODE_TIMEOUT, || {
-        metrics().contains("tidelog_group_lag_seconds{")
+        metrics().contains("tidelog_group_retention_left_seconds{")
+            && metrics().contains("tidelog_group_lag_seconds{")
     });
     // Keep a connection open, so that the metric for client software has a sample.
     let mut client = node.wire();

@@ -1,10 +1,11 @@
 //! Shows the list of recorded losses to a user, and in the metrics.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, time::Duration};
 
+use tidelog_base::lock;
 use tidelog_metadata::losses::loss_id;
 use tidelog_protocol::{
-    loss_tagged_field::ListedLoss,
+    loss_tagged_field::{GroupLosses, ListedLoss},
     node_report_tagged_field::{LOSS_PREFIX, NodeProblem, NodeProblemKind},
 };
 use tidelog_types::{
@@ -13,9 +14,12 @@ use tidelog_types::{
 };
 
 use super::{broker::Broker, request_context::RequestContext};
+use crate::metrics::groups::UnreadRisk;
 
 /// The most entries of one kind that a node's report describes.
 const DESCRIBED_MAX: usize = 10;
+/// The same for the entries of groups that may be abandoned.
+const NOTES_MAX: usize = 3;
 const UNSTORED_DAMAGE: &str = "it is not repaired, and nodes of 0.3.0 may delete their copies; \
     the cluster needs an active controller of 0.4.0 or later";
 
@@ -65,18 +69,51 @@ impl Broker {
     pub(super) fn loss_problems(&self, context: &RequestContext) -> Vec<NodeProblem> {
         let mut problems = Vec::new();
         for entries in self.listed_losses(context).chunk_by(|a, b| a.0 == b.0) {
-            let (described, rest) = entries.split_at(entries.len().min(DESCRIBED_MAX));
+            let kind = NodeProblemKind::of_loss(entries[0].0);
+            let described_max = if kind.is_note() { NOTES_MAX } else { DESCRIBED_MAX };
+            let (described, rest) = entries.split_at(entries.len().min(described_max));
             let more =
                 rest.first().map(|it| format!("{} more of the kind {}", rest.len(), it.1.kind));
             let details = described.iter().map(|(_, loss)| describe(loss)).chain(more);
-            let kind = NodeProblemKind::of_loss(entries[0].0);
             problems.extend(details.map(|it| kind.with_detail(format!("{LOSS_PREFIX}{it}"))));
         }
+        let mut at_risk = self.describe_risks(context, None);
+        let rest = at_risk.split_off(at_risk.len().min(DESCRIBED_MAX));
+        at_risk.extend(rest.first().map(|_| "further groups or topics are at risk".to_owned()));
+        let kind = NodeProblemKind::UnreadAtRisk;
+        problems.extend(at_risk.into_iter().map(|it| kind.with_detail(it)));
         problems
     }
 
+    pub(super) fn group_losses(&self, context: &RequestContext, group_id: &str) -> GroupLosses {
+        let (all, subject) = (self.listed_losses(context), LossKey::group_subject(group_id));
+        let own = all.into_iter().filter(|(kind, it)| kind.is_of_group() && it.subject == subject);
+        let at_risk = self.describe_risks(context, Some(group_id));
+        GroupLosses { recorded: own.map(|(_, it)| it).collect(), at_risk }
+    }
+
+    pub(super) fn export_deleted_unread(&self) {
+        let kinds = [LossKind::DeletedUnread, LossKind::DeletedUnreadIdle];
+        let image = self.image.load();
+        let losses = image.losses().filter(|it| kinds.contains(&it.report.key.kind));
+        let counts = losses.flat_map(|it| &it.report.offsets).map(|it| it.end.0 - it.start.0);
+        self.metrics.coordinator.deleted_unread.set(counts.fold(0, i64::saturating_add));
+    }
+
+    /// Describes the warnings of one group that this node coordinates, or of all.
+    fn describe_risks(&self, context: &RequestContext, group_id: Option<&str>) -> Vec<String> {
+        let mut risks = lock(&self.metrics.coordinator.at_risk).clone();
+        risks.retain(|risk| {
+            group_id.is_none_or(|id| *id == *risk.group_id)
+                && self.may_list(context, Resource::group(&risk.group_id))
+                && self.may_list(context, Resource::topic(&risk.topic))
+        });
+        risks.iter().map(describe_risk).collect()
+    }
+
     fn may_see_loss(&self, context: &RequestContext, key: &LossKey) -> bool {
-        let may_name_group = matches!(key.kind, LossKind::Unknown(_)) && !key.subject.is_empty();
+        let is_unknown = matches!(key.kind, LossKind::Unknown(_)) && !key.subject.is_empty();
+        let may_name_group = is_unknown || (key.kind.is_of_group() && !key.is_overflow());
         (key.topic.is_empty() || self.may_list(context, Resource::topic(&key.topic)))
             && (!may_name_group || self.may_list(context, Resource::group(&key.subject)))
     }
@@ -88,6 +125,16 @@ pub(super) fn describe(loss: &ListedLoss) -> String {
         offsets if loss.detail.contains(&offsets) => loss.detail.clone(),
         offsets => format!("{} (affected offsets: {offsets})", loss.detail),
     }
+}
+
+fn describe_risk(UnreadRisk { group_id, topic, partition, seconds_left }: &UnreadRisk) -> String {
+    let when = match *seconds_left as u64 {
+        0 => "at any time".to_owned(),
+        u64::MAX => "after further writes, because they take most of retention.bytes".to_owned(),
+        seconds => format!("in {}", humantime::format_duration(Duration::from_secs(seconds))),
+    };
+    let group = LossKey::group_subject(group_id);
+    format!("group {group} in {topic}-{partition}: retention may delete unread records {when}")
 }
 
 fn to_listed(LossReport { key, offsets, count, detail }: &LossReport) -> ListedLoss {

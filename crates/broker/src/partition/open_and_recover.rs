@@ -31,6 +31,7 @@ impl Partition {
             log: OnceLock::new(),
             apply_lock: Mutex::default(),
             role_lock: Mutex::default(),
+            reads: Mutex::default(),
             is_throttling: AtomicBool::new(false),
             may_be_paused: AtomicBool::new(false),
             state: Mutex::new(LockedReplica {
@@ -43,6 +44,7 @@ impl Partition {
         let log = Arc::new(wal.open_log(id, settings, observer)?);
         assert!(shared.log.set(Arc::downgrade(&log)).is_ok(), "partition {id} was opened twice");
         replay(&mut shared.lock().replica, &log, now_ms);
+        shared.note_log_start(shared.lock().log_start_offset(&log));
         Ok(Partition { log, shared, topic_counters: Arc::default(), counters: Default::default() })
     }
 }

@@ -101,6 +101,7 @@ impl Partition {
         let (mut state, now) = (self.shared.lock(), self.shared.clock.elapsed());
         let log = log.filter(|_| state.tier.is_some());
         state.tier.iter_mut().for_each(|tier| tier.log = log);
+        self.shared.note_log_start(state.log_start_offset(&self.log));
         let wakes =
             state.replica.set_remote_start(log.map(|it| it.start), self.log.log_start_offset());
         state.request_remote_state(&self.log, now);

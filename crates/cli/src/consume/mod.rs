@@ -285,8 +285,8 @@ async fn open(
         note(&format!("warning: the group skips all of a partition that ends before {offset}"));
     }
     for (partition, start) in &mut starts {
-        let OffsetRange { start: first, end } = ranges[partition];
-        *start = committed.get(partition).map_or(*start, |offset| *offset.clamp(&first, &end));
+        // A fetch below the log start shows the user and the broker what the group has missed.
+        *start = committed.get(partition).map_or(*start, |it| ranges[partition].end.min(*it));
     }
     let ends = offset_lookup::resolve(&mut cluster, &ranges, args.until).await?;
     if !args.read_uncommitted && !args.follow && args.until == Position::End {

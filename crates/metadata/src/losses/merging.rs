@@ -56,7 +56,8 @@ pub(super) fn coarsen(mut report: LossReport) -> LossReport {
 }
 
 /// Sorts ranges, drops the empty ones, and joins those that overlap or touch.
-pub(super) fn unite(mut ranges: Vec<Range<Offset>>) -> Vec<Range<Offset>> {
+#[must_use]
+pub fn unite(mut ranges: Vec<Range<Offset>>) -> Vec<Range<Offset>> {
     ranges.retain(|range| !range.is_empty());
     ranges.sort_by_key(|range| range.start);
     ranges.dedup_by(|next, kept| {

@@ -13,7 +13,7 @@ use tidelog_types::{
     recorded_loss::{LossChange, LossKey, LossKind, LossReport, RecordedLoss},
 };
 
-pub use self::{codec::loss_id, pending::PendingLosses};
+pub use self::{codec::loss_id, merging::unite, pending::PendingLosses};
 use crate::{Controller, ControllerResult, MetadataImage, MetadataRecord, record::ConfigResource};
 
 /// No broker can register with this id, so no client can read or alter its configs.
@@ -49,6 +49,17 @@ impl MetadataImage {
     /// Returns the losses that are neither repaired nor acknowledged, ordered by key.
     pub fn losses(&self) -> impl Iterator<Item = &RecordedLoss> {
         self.losses.open.values()
+    }
+
+    /// Returns the acknowledged losses. Their `last_ms` is the time of the acknowledgement.
+    pub fn acknowledged_losses(&self) -> impl Iterator<Item = &RecordedLoss> {
+        self.losses.acknowledged.values()
+    }
+
+    /// Returns one of [`MetadataImage::acknowledged_losses`].
+    #[must_use]
+    pub fn acknowledged_loss(&self, key: &LossKey) -> Option<&RecordedLoss> {
+        self.losses.acknowledged.get(key)
     }
 
     /// Returns one of [`MetadataImage::losses`].

@@ -16,7 +16,7 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 use tidelog_types::{
     BatchHeader, BrokerId, ErrorCode, LeaderEpoch, Offset, mirror::PartitionMirror,
-    transaction_messages::EndTxnMarker,
+    read_history::MarkerRuns, transaction_messages::EndTxnMarker,
 };
 
 use self::startup_log_comparison::StartupCheck;
@@ -65,6 +65,7 @@ pub struct Replica<P, F> {
     replayed_end_offset: Offset,
     producers: ProducerState,
     transactions: Transactions,
+    marker_runs: MarkerRuns,
     verifications: Verifications,
     /// The number of open transactions at which a leader rejects new ones.
     open_transactions_max: usize,
@@ -107,6 +108,7 @@ impl<P, F> Default for Replica<P, F> {
     fn default() -> Self {
         Replica {
             role: Role::Inactive,
+            marker_runs: MarkerRuns::default(),
             log_end_offset: Offset::ZERO,
             durable_end_offset: Offset::ZERO,
             high_watermark: Offset::ZERO,
@@ -426,6 +428,12 @@ impl<P, F> Replica<P, F> {
         self.remote_start.map_or(local_start, |start| start.min(local_start))
     }
 
+    /// Returns how many consecutive markers this replica has appended since it was opened.
+    #[must_use]
+    pub fn marker_runs(&self) -> &MarkerRuns {
+        &self.marker_runs
+    }
+
     /// Advances the log end offset, the producer state and the transactions past an appended batch.
     fn track_appended_batch(
         &mut self,
@@ -437,6 +445,7 @@ impl<P, F> Replica<P, F> {
         self.replayed_end_offset = self.log_end_offset;
         self.producers.replay(batch, marker, now_ms);
         self.transactions.replay(batch, marker);
+        self.marker_runs.on_batch(batch.base_offset..self.log_end_offset, batch.is_control());
     }
 }
 

@@ -47,6 +47,7 @@ public final class FlinkCopier {
         var source = KafkaSource.<byte[][]>builder()
             .setBootstrapServers(arguments[0])
             .setTopics("input")
+            .setGroupId("flink-copier")
             .setDeserializer(new KeyAndValue())
             .build();
         var serializer = KafkaRecordSerializationSchema.<byte[][]>builder()

@@ -73,13 +73,21 @@ func (p *franzProducer) sendOffset(group, topic string, partition int32, offset 
 	if err := kerr.ErrorForCode(added.ErrorCode); err != nil {
 		return err
 	}
+	// From version 6 on, the request has only the topic's id.
+	describe := kmsg.NewPtrMetadataRequest()
+	describe.Topics = []kmsg.MetadataRequestTopic{{Topic: &topic}}
+	described, err := describe.RequestWith(ctx, p.client)
+	if err != nil {
+		return err
+	}
 	entry := kmsg.NewTxnOffsetCommitRequestTopicPartition()
 	entry.Partition, entry.Offset = partition, offset
 	commit := kmsg.NewPtrTxnOffsetCommitRequest()
 	commit.TransactionalID, commit.ProducerID, commit.ProducerEpoch = p.transactionalID, id, epoch
 	commit.Group = group
-	commit.Topics = []kmsg.TxnOffsetCommitRequestTopic{
-		{Topic: topic, Partitions: []kmsg.TxnOffsetCommitRequestTopicPartition{entry}}}
+	commit.Topics = []kmsg.TxnOffsetCommitRequestTopic{{
+		Topic: topic, TopicID: described.Topics[0].TopicID,
+		Partitions: []kmsg.TxnOffsetCommitRequestTopicPartition{entry}}}
 	committed, err := commit.RequestWith(ctx, p.client)
 	if err != nil {
 		return err

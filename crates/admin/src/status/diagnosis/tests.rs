@@ -319,7 +319,7 @@ fn a_stuck_group_is_a_problem_once_a_poll_would_have_ended() {
         (
             |it| stall_group(it, MINUTE, Some("app at host")),
             "(group_stuck)",
-            &["app at host", "$ tidelog group reset --topic=t --partition=0 --to=8 -- '-a b'\n"],
+            &["app at host", "group reset --topic=t --partition=0 --skip=7 --running -- '-a b'\n"],
         ),
         (|it| stall_group(it, 5 * MINUTE, None), "group_stuck", &["group is rebalancing"]),
         (

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, LeaderEpoch, Offset, TopicIdPartition,
-    recorded_loss::{LossChange, LossKey, LossKind, LossReport},
+    recorded_loss::{ELECTION_PREFIX, LossChange, LossKey, LossKind, LossReport},
     replication_messages::{LogConflict, LogSummary},
 };
 
@@ -54,7 +54,7 @@ impl BestLogElected {
             topic: topic.to_owned(),
             topic_id,
             partition: Some(partition),
-            subject: format!("leader epoch {}", self.leader_epoch),
+            subject: format!("{ELECTION_PREFIX}{}", self.leader_epoch),
         };
         let end = self.log_end_offset.map(|end| format!(", whose log ended at offset {end}"));
         let detail = format!(

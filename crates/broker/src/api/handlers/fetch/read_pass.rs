@@ -146,6 +146,7 @@ impl Fetch {
             return failed(ErrorCode::NotLeaderOrFollower);
         }
         if request.fetch_offset < view.log_start_offset {
+            partition.note_refused(request.fetch_offset..view.log_start_offset);
             return failed(ErrorCode::OffsetOutOfRange);
         }
         if partition.is_end_unknown() {
@@ -235,6 +236,7 @@ impl Fetch {
             if must_be_complete && end_offset != Some(upper) {
                 return PartitionRead::Deferred;
             }
+            partition.note_delivered(request.fetch_offset..end_offset.unwrap_or_default());
             let records = RecordChunks::Entries(entries);
             let mut response = partition_response(view, request, self.limits, records);
             list_aborts(&mut response, aborts.iter(), end_offset.unwrap_or_default());
@@ -294,6 +296,9 @@ impl Fetch {
             let response = partition_response(view, request, self.limits, RecordChunks::None);
             return PartitionRead::Ready(response, Some(view.leader_epoch));
         }
+        if let ReadError::OffsetOutOfRange { log_start_offset, .. } = error {
+            partition.note_refused(request.fetch_offset..*log_start_offset);
+        }
         PartitionRead::failed(request, error_codes::read(error))
     }
 
@@ -308,6 +313,7 @@ impl Fetch {
             Ok(batches) => batches,
             Err(error) => return self.unreadable(partition, &cold.view, request, &error),
         };
+        partition.note_delivered(request.fetch_offset..next_offset);
         let records = match file {
             Some(file) => RecordChunks::File(chunks, file),
             None => RecordChunks::Bytes(chunks),

@@ -1,0 +1,377 @@
+//! Runs one check: queries the leaders, and reports the verdicts and forecasts.
+
+use std::{
+    collections::{HashMap, HashSet},
+    hash::Hash,
+    ops::Range,
+    sync::Arc,
+};
+
+use arc_swap::ArcSwap;
+use tidelog_coordinator::shard::positions::{Activity, GroupPosition};
+use tidelog_metadata::MetadataImage;
+use tidelog_peers::{LogOffsets, NextRecord, OffsetsQuery};
+use tidelog_types::{
+    BrokerId, LeaderEpoch, Offset, TopicId, TopicIdPartition,
+    recorded_loss::{ELECTION_PREFIX, LossKey, LossKind},
+};
+
+use super::{
+    ChangeQueue, CheckInput, FIRST_SEEN_START, GroupPartition, Observation,
+    entries::{GroupEntries, is_named},
+    forecast::{Backlog, Trend},
+    histories::{self, PartitionHistory},
+    verdict::{Election, Evidence},
+};
+use crate::{
+    common::loss_queue::LossQueue,
+    coordinator::{group::lag_offset_lookup, transaction::TRANSACTION_STATE_TOPIC},
+    lifecycle::Cluster,
+    metrics::groups::{GroupMetrics, UnreadRisk},
+    node_context::NodeContext,
+    partition::replica_manager::{ReplicaManager, Topic},
+};
+
+/// The number of passes after which unchanged positions are judged again. The list of losses may
+/// have room for them by then.
+const REPEAT_PASSES: u64 = 60;
+
+/// The state of the check's thread.
+pub(super) struct Checker {
+    me: BrokerId,
+    replicas: Arc<ReplicaManager>,
+    cluster: Option<Arc<Cluster>>,
+    image: Arc<ArcSwap<MetadataImage>>,
+    losses: LossQueue,
+    metrics: Arc<GroupMetrics>,
+    queue: Arc<ChangeQueue>,
+    passes: u64,
+    /// The first record from each offset on. It outlasts the deletion of that offset.
+    first_unread: PassCache<(TopicIdPartition, Offset), NextRecord>,
+    high_watermarks: PassCache<TopicIdPartition, Offset>,
+    first_seen_starts: PassCache<GroupPartition, Offset>,
+    trends: PassCache<GroupPartition, (Trend, Option<UnreadRisk>)>,
+    /// The suspicions that need no further verdict.
+    judged: HashMap<GroupPartition, Suspicion>,
+}
+
+/// An observation in a partition that responds.
+struct Case<'a> {
+    observed: Observation,
+    topic: &'a Topic,
+    log: LogOffsets,
+    leader_epoch: LeaderEpoch,
+    /// The first unclean election after the commit.
+    election: Option<Election>,
+}
+
+/// What a verdict depends on, unless a consumer runs.
+#[derive(PartialEq, Eq)]
+struct Suspicion {
+    offset: Offset,
+    activity: Activity,
+    log_start: Offset,
+    election: Option<Election>,
+}
+
+/// A map that forgets the entries that two passes have not used.
+struct PassCache<K, V>(HashMap<K, (V, u8)>);
+
+impl Checker {
+    pub fn new(node: &NodeContext, queue: Arc<ChangeQueue>) -> Checker {
+        let NodeContext { me, replicas, cluster, image, losses, metrics, .. } = node.clone();
+        Checker {
+            me,
+            replicas,
+            cluster,
+            image,
+            losses,
+            metrics: Arc::clone(&metrics.coordinator),
+            queue,
+            passes: 0,
+            first_unread: PassCache(HashMap::new()),
+            high_watermarks: PassCache(HashMap::new()),
+            first_seen_starts: PassCache(HashMap::new()),
+            trends: PassCache(HashMap::new()),
+            judged: HashMap::new(),
+        }
+    }
+
+    pub async fn check(&mut self, CheckInput { mut observations, ends_pass }: CheckInput) {
+        let (image, topics) = (self.image.load_full(), Arc::clone(&self.replicas.topics()));
+        observations.retain(|it| self.is_read_here(&it.position));
+        let logs = self.query(observations.iter().map(|it| (it.position.id, None))).await;
+        let (elections, mut cases) = (elections(&image), Vec::new());
+        for observed in observations {
+            let GroupPosition { id, committed_ms, .. } = observed.position;
+            let state = image.topics().partition(id);
+            let Some((topic, state)) = topics.with_id(id.topic_id).zip(state) else { continue };
+            let later = elections.get(&id).into_iter().flatten();
+            let later = later.filter(|it| committed_ms.is_some_and(|ms| ms < it.time_ms));
+            let (election, leader_epoch) = (later.min().copied(), state.leader_epoch);
+            match logs.get(&(id, None)) {
+                Some(&log) => cases.push(Case { observed, topic, log, leader_epoch, election }),
+                None => self.retry(observed),
+            }
+        }
+        cases.iter_mut().for_each(|case| self.resolve_missing_offset(case));
+        self.search(&cases).await;
+        self.forecast(&cases, &image);
+        self.judge_all(cases, &image).await;
+        self.metrics.set_at_risk(self.trends.0.values().filter_map(|it| it.0.1.as_ref()).collect());
+        if ends_pass {
+            self.end_pass();
+        }
+    }
+
+    /// The other groups of a mirrored partition read from its source.
+    fn is_read_here(&self, position: &GroupPosition) -> bool {
+        let is_in_use = matches!(position.activity, Activity::Consuming | Activity::Commits(_));
+        position.offset >= Offset::ZERO && (is_in_use || !self.replicas.is_mirrored(position.id))
+    }
+
+    fn resolve_missing_offset(&mut self, Case { observed, log, .. }: &mut Case<'_>) {
+        if observed.position.offset == FIRST_SEEN_START && observed.position.committed_ms.is_none()
+        {
+            let start =
+                *self.first_seen_starts.get(&observed.key()).unwrap_or(&log.log_start_offset);
+            self.first_seen_starts.insert(observed.key(), start);
+            observed.position.offset = start;
+        }
+    }
+
+    fn retry(&mut self, observed: Observation) {
+        self.first_unread.get(&(observed.position.id, observed.position.offset));
+        if !observed.is_periodic {
+            self.queue.insert(observed);
+        }
+    }
+
+    /// The order of the queries is random, so that the limit on disk reads starves none.
+    async fn query(
+        &self,
+        queries: impl Iterator<Item = (TopicIdPartition, Option<Offset>)>,
+    ) -> HashMap<(TopicIdPartition, Option<Offset>), LogOffsets> {
+        let keys: HashSet<_> = queries.collect();
+        let queries = keys.iter().map(|&(id, search_from)| OffsetsQuery { id, search_from });
+        let queries = Vec::from_iter(queries);
+        let logs = lag_offset_lookup::query(&self.replicas, self.cluster.as_ref(), &queries).await;
+        let results = queries.iter().zip(logs);
+        results.filter_map(|(query, log)| Some(((query.id, query.search_from), log?))).collect()
+    }
+
+    /// Looks up the first unread records, except for the consumers that keep up.
+    async fn search(&mut self, cases: &[Case<'_>]) {
+        let mut searches = Vec::new();
+        for case in cases {
+            let GroupPosition { id, offset, activity, .. } = case.observed.position;
+            let unread = case.unread();
+            self.first_unread.get(&(id, offset));
+            let is_behind = match activity {
+                Activity::Commits(_) => false,
+                Activity::Consuming => self.high_watermarks.get(&id).is_some_and(|it| offset < *it),
+                _ => true,
+            };
+            let known = self.first_unread.get(&(id, unread.start)).copied();
+            let from = known.map_or(unread.start, |it| it.offset);
+            if is_behind && from < unread.end && !known.is_some_and(|it| it.is_stable) {
+                searches.push((id, unread.start, from));
+            }
+        }
+        let logs = self.query(searches.iter().map(|(id, _, from)| (*id, Some(*from)))).await;
+        for (id, start, from) in searches {
+            if let Some(record) = logs.get(&(id, Some(from))).and_then(|it| it.next_record) {
+                self.first_unread.insert((id, start), record);
+            }
+        }
+        for case in cases.iter().filter(|it| it.observed.position.activity == Activity::Consuming) {
+            self.high_watermarks.insert(case.observed.position.id, case.log.high_watermark);
+        }
+    }
+
+    fn forecast(&mut self, cases: &[Case<'_>], image: &MetadataImage) {
+        let spared: HashMap<TopicId, i64> = image.backup().spared().collect();
+        for case in cases.iter().filter(|it| it.observed.is_periodic) {
+            let (position, key) = (&case.observed.position, case.observed.key());
+            let before = self.trends.0.remove(&key).map(|((trend, _), _)| trend);
+            let is_stopped =
+                matches!(position.activity, Activity::Stopped | Activity::ProbablyStopped);
+            // The note takes over, or an abandoned group would be warned of forever.
+            if is_stopped && self.has_lost_first_unread(case) && !is_named(case.topic, position) {
+                continue;
+            }
+            let backlog = self.backlog(case, spared.get(&case.topic.id).copied());
+            let Some(backlog) = backlog.filter(Backlog::is_watched) else { continue };
+            let mut trend = before.unwrap_or_else(|| Trend::new(&backlog));
+            let risk = trend.observe(&backlog, is_stopped).map(|seconds_left| UnreadRisk {
+                group_id: Arc::clone(&position.group_id),
+                topic: Arc::clone(&case.topic.name),
+                partition: position.id.partition,
+                seconds_left,
+            });
+            self.trends.insert(key, (trend, risk));
+        }
+    }
+
+    fn has_lost_first_unread(&mut self, case: &Case<'_>) -> bool {
+        let GroupPosition { id, offset, .. } = case.observed.position;
+        let first = self.first_unread.get(&(id, offset)).map_or(offset, |it| it.offset);
+        first < case.log.log_start_offset
+    }
+
+    /// Returns `None` if retention can delete no unread record.
+    fn backlog(&mut self, case: &Case<'_>, spared_until_ms: Option<i64>) -> Option<Backlog> {
+        let (position, settings) = (&case.observed.position, &case.topic.settings);
+        let first = *self.first_unread.get(&(position.id, case.unread().start))?;
+        let offsets = first.offset..case.log.high_watermark;
+        if offsets.is_empty() || !settings.has_delete_policy() {
+            return None;
+        }
+        let cap = is_named(case.topic, position).then(|| settings.retention_at_cap());
+        let limit = |it: i64| if it < 0 { f64::INFINITY } else { it.max(1) as f64 };
+        let retention_ms = limit(cap.map_or(settings.retention_ms, |it| it.retention_ms));
+        let retention_bytes = limit(cap.map_or(settings.retention_bytes, |it| it.retention_bytes));
+        let now_ms = self.queue.clock.wall_ms() as f64;
+        let age_ms = first.timestamp_ms.filter(|ms| *ms >= 0).map_or(0.0, |ms| now_ms - ms as f64);
+        let spared_age_ms = spared_until_ms.map_or(age_ms, |ms| now_ms + retention_ms - ms as f64);
+        let count_from = |from: Offset| (offsets.end.0 - from.0) as f64;
+        let unread_share = count_from(offsets.start) / count_from(case.log.log_start_offset);
+        Some(Backlog {
+            time: case.observed.time,
+            retention_seconds: retention_ms / 1000.0,
+            time_share: age_ms.min(spared_age_ms) / retention_ms,
+            size_share: unread_share * case.log.size_bytes as f64 / retention_bytes,
+            offsets,
+        })
+    }
+
+    async fn judge_all(&mut self, cases: Vec<Case<'_>>, image: &MetadataImage) {
+        let are_suspect = Vec::from_iter(cases.iter().map(|case| self.is_suspect(case)));
+        let suspects = cases.iter().zip(&are_suspect).filter(|(_, is_suspect)| **is_suspect);
+        let ids = suspects.map(|(case, _)| case.observed.position.id).collect();
+        let cluster = self.cluster.as_ref();
+        let histories = histories::query(self.me, &self.replicas, cluster, image, ids).await;
+        let (losses, pending) = (self.losses.clone(), self.losses.pending());
+        let image = &*self.image.load_full();
+        let open = image.losses().map(|it| &it.report).chain(&pending);
+        let mut listed: HashSet<String> = open.map(|it| it.key.subject.clone()).collect();
+        for (case, is_suspect) in cases.into_iter().zip(are_suspect) {
+            let position = &case.observed.position;
+            let entries = GroupEntries { losses: &losses, image, topic: case.topic, position };
+            let subject = LossKey::group_subject(&position.group_id);
+            if is_suspect {
+                let Some(history) = histories.get(&position.id) else {
+                    self.retry(case.observed);
+                    continue;
+                };
+                self.judge(&case, history, &entries);
+                listed.insert(subject.to_owned());
+            }
+            if listed.contains(subject) {
+                entries.update(case.log.log_start_offset);
+            }
+        }
+    }
+
+    fn is_suspect(&self, case: &Case<'_>) -> bool {
+        let GroupPosition { offset, activity, .. } = case.observed.position;
+        let may_be_cut = case.leader_epoch.is_unclean_since(LeaderEpoch(0));
+        let is_suspect = case.election.is_some()
+            || (offset < case.log.log_start_offset && activity != Activity::Commits(offset))
+            || (offset > case.log.high_watermark && may_be_cut)
+            || (offset < case.log.high_watermark && activity == Activity::Expires);
+        is_suspect && self.judged.get(&case.observed.key()) != Some(&case.suspicion())
+    }
+
+    fn judge(&mut self, case: &Case<'_>, history: &PartitionHistory, entries: &GroupEntries<'_>) {
+        let position = &case.observed.position;
+        let evidence = Evidence {
+            position,
+            time: case.observed.time,
+            readable: case.log.log_start_offset..case.log.high_watermark,
+            first_unread: self.first_unread.get(&(position.id, position.offset)).copied(),
+            history,
+            // A restore or a mirror copies the markers of another cluster.
+            may_have_markers: entries.image.topics().get(TRANSACTION_STATE_TOPIC).is_some()
+                || case.leader_epoch.0 >= LeaderEpoch::JUMP,
+        };
+        let missed = evidence.deleted_unread();
+        let has_missed_all = missed.contains(&(position.offset..evidence.readable.start));
+        entries.add_deleted(missed);
+        if position.activity == Activity::Expires {
+            evidence.still_unread().into_iter().for_each(|unread| entries.add_expired(unread));
+        } else if !self.replicas.is_mirrored(position.id)
+            && let Some(skipped) = evidence.invalidated(case.election)
+        {
+            entries.add_invalidated(skipped, case.election);
+        }
+        let is_current = evidence.log_start_then() == evidence.readable.start;
+        let is_final = has_missed_all
+            || !evidence.has_gap()
+            || (position.activity == Activity::Stopped && is_current);
+        if case.observed.is_periodic && is_final {
+            self.judged.insert(case.observed.key(), case.suspicion());
+        }
+    }
+
+    fn end_pass(&mut self) {
+        self.first_unread.end_pass();
+        self.high_watermarks.end_pass();
+        self.first_seen_starts.end_pass();
+        self.trends.end_pass();
+        self.passes += 1;
+        self.metrics.unread_checks.inc();
+        if self.passes.is_multiple_of(REPEAT_PASSES) {
+            self.judged = HashMap::new();
+        }
+    }
+}
+
+impl Case<'_> {
+    fn unread(&self) -> Range<Offset> {
+        self.observed.position.offset.max(self.log.log_start_offset)..self.log.high_watermark
+    }
+
+    fn suspicion(&self) -> Suspicion {
+        let GroupPosition { offset, activity, .. } = self.observed.position;
+        let log_start = self.log.log_start_offset;
+        Suspicion { offset, activity, log_start, election: self.election }
+    }
+}
+
+impl<K: Eq + Hash, V> PassCache<K, V> {
+    /// Returns an entry, and keeps it for two more passes.
+    fn get(&mut self, key: &K) -> Option<&V> {
+        let (value, unused_passes) = self.0.get_mut(key)?;
+        *unused_passes = 0;
+        Some(value)
+    }
+
+    fn insert(&mut self, key: K, value: V) {
+        self.0.insert(key, (value, 0));
+    }
+
+    fn end_pass(&mut self) {
+        self.0.retain(|_, (_, unused_passes)| {
+            *unused_passes += 1;
+            *unused_passes <= 2
+        });
+    }
+}
+
+/// Returns each partition's unclean elections, also the acknowledged ones.
+fn elections(image: &MetadataImage) -> HashMap<TopicIdPartition, Vec<Election>> {
+    let mut elections: HashMap<_, Vec<_>> = HashMap::new();
+    for loss in image.losses().chain(image.acknowledged_losses()) {
+        let key = &loss.report.key;
+        if key.kind == LossKind::UncleanElection
+            && let Some(partition) = key.partition
+            && let Some(Ok(epoch)) = key.subject.strip_prefix(ELECTION_PREFIX).map(str::parse)
+        {
+            let election = Election { leader_epoch: LeaderEpoch(epoch), time_ms: loss.first_ms };
+            let id = TopicIdPartition { topic_id: key.topic_id, partition };
+            elections.entry(id).or_default().push(election);
+        }
+    }
+    elections
+}

@@ -1,0 +1,222 @@
+//! Decides which offsets a group has missed.
+//!
+//! Architecture invariant: pure.
+
+use std::{ops::Range, time::Duration};
+
+use tidelog_coordinator::shard::positions::{Activity, GroupPosition};
+use tidelog_metadata::losses::unite;
+use tidelog_peers::NextRecord;
+use tidelog_types::{LeaderEpoch, Offset};
+
+use super::histories::PartitionHistory;
+
+/// The longest range that counts as markers if no replica remembers what it had.
+const ASSUMED_MARKERS_MAX: u32 = 16;
+
+/// An unclean election, from the list of losses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Election {
+    pub leader_epoch: LeaderEpoch,
+    pub time_ms: i64,
+}
+
+/// What is known about a group in one partition.
+pub(super) struct Evidence<'a> {
+    pub position: &'a GroupPosition,
+    /// When the group had this position.
+    pub time: Duration,
+    /// The offsets that consumers can read now.
+    pub readable: Range<Offset>,
+    /// The result of a search from the position, while the log still had that offset.
+    pub first_unread: Option<NextRecord>,
+    pub history: &'a PartitionHistory,
+    /// Whether the partition may ever have had a transaction.
+    pub may_have_markers: bool,
+}
+
+impl Evidence<'_> {
+    /// Returns the offsets that were deleted before the group read them.
+    pub fn deleted_unread(&self) -> Vec<Range<Offset>> {
+        let gap = self.first_unread_offset()..self.log_start_then();
+        let unread = match self.position.activity {
+            Activity::Stopped | Activity::Expires => vec![gap],
+            Activity::ProbablyStopped | Activity::Unknown | Activity::Consuming => {
+                self.not_received(gap)
+            }
+            Activity::Commits(to) => self.not_received(gap.start..gap.end.min(to)),
+        };
+        let mut unread = subtract(unread, &self.position.finished);
+        unread.retain(|offsets| self.has_records(offsets));
+        unread
+    }
+
+    /// Returns the offsets that the group can still read, if they have records.
+    pub fn still_unread(&self) -> Option<Range<Offset>> {
+        let unread = self.first_unread_offset().max(self.readable.start)..self.readable.end;
+        self.has_records(&unread).then_some(unread)
+    }
+
+    /// Returns the offsets from where an unclean election has cut the log to the group's offset.
+    /// `election` is the first one after the commit. A share group goes back by itself.
+    pub fn invalidated(&self, election: Option<Election>) -> Option<Range<Offset>> {
+        let (leader, offset) = (self.history.leader()?, self.position.offset);
+        self.position.committed_ms?;
+        let first = election.and_then(|it| leader.cuts.iter().find(|cut| cut.0 >= it.leader_epoch));
+        // A consumer may commit its position in the lost records only after the election.
+        let is_beyond_end = Some(offset) > leader.leader_end;
+        let last = leader.cuts.last().filter(|cut| cut.0.is_unclean_since(LeaderEpoch(0)));
+        let (_, cut) = *first.or(last.filter(|_| is_beyond_end))?;
+        (cut < offset).then_some(cut..offset)
+    }
+
+    /// Returns whether the offsets up to the log start may have had a record.
+    pub fn has_gap(&self) -> bool {
+        self.has_records(&(self.first_unread_offset()..self.readable.start))
+    }
+
+    /// Returns the log start offset at the time of the position. Streams deletes records right
+    /// after their commit, and so may an operator after a reset.
+    pub fn log_start_then(&self) -> Offset {
+        if self.history.replicas.is_empty() {
+            return self.readable.start;
+        }
+        let starts = self.history.replicas.iter().flat_map(|it| &it.reads.starts);
+        let earlier = starts.filter(|it| it.since_us <= self.time.as_micros() as i64);
+        earlier.map(|it| it.offset).max().unwrap_or_default().min(self.readable.start)
+    }
+
+    fn first_unread_offset(&self) -> Offset {
+        self.first_unread.map_or(self.position.offset, |it| it.offset)
+    }
+
+    /// Returns the part of a gap that no consumer has received, or that one has requested in vain.
+    fn not_received(&self, gap: Range<Offset>) -> Vec<Range<Offset>> {
+        let reads = || self.history.replicas.iter().map(|it| &it.reads);
+        let delivered = Vec::from_iter(reads().flat_map(|it| it.delivered.iter().cloned()));
+        let mut missed = match self.history.has_old_replica {
+            true => Vec::new(),
+            false => subtract(vec![gap.clone()], &delivered),
+        };
+        // The group's own consumer doesn't fetch below its commit.
+        let refused = reads().flat_map(|it| &it.refused);
+        let own = refused.filter(|it| it.start >= self.position.offset);
+        missed.extend(own.map(|it| it.start.max(gap.start)..it.end.min(gap.end)));
+        unite(missed)
+    }
+
+    /// Returns whether these offsets are more than a run of markers.
+    fn has_records(&self, offsets: &Range<Offset>) -> bool {
+        let found = self.first_unread.filter(|it| it.timestamp_ms.is_some());
+        let mut counted = self.history.replicas.iter().map(|it| &it.markers);
+        let counted =
+            counted.find(|it| it.offsets.start <= offsets.start && offsets.end <= it.offsets.end);
+        let assumed = if self.may_have_markers { ASSUMED_MARKERS_MAX } else { 0 };
+        let markers_max = counted.map_or(assumed, |it| it.longest);
+        found.is_some_and(|it| offsets.contains(&it.offset))
+            || offsets.end.0.saturating_sub(offsets.start.0) > markers_max.into()
+    }
+}
+
+/// Returns the offsets of `ranges` that are not in `removed`.
+pub(super) fn subtract(
+    ranges: Vec<Range<Offset>>,
+    removed: &[Range<Offset>],
+) -> Vec<Range<Offset>> {
+    removed.iter().fold(unite(ranges), |rest, &Range { start, end }| {
+        let around = |it: Range<Offset>| [it.start..it.end.min(start), it.start.max(end)..it.end];
+        unite(rest.into_iter().flat_map(around).collect())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_types::{
+        TopicId, TopicIdPartition,
+        read_history::{LogStart, ReplicaHistory},
+    };
+
+    use super::*;
+
+    fn position(offset: i64, activity: Activity) -> GroupPosition {
+        let id = TopicIdPartition { topic_id: TopicId::ZERO, partition: 0 };
+        let stopped = GroupPosition::stopped(&"g".into(), id, Offset(offset));
+        GroupPosition { activity, committed_ms: Some(0), ..stopped }
+    }
+
+    /// The log has had the offsets from 90 to 100 since microsecond 5.
+    fn history(change: impl FnOnce(&mut ReplicaHistory)) -> PartitionHistory {
+        let mut leader = ReplicaHistory { leader_end: Some(Offset(100)), ..Default::default() };
+        leader.reads.on_log_start(LogStart { offset: Offset(90), since_us: 5 });
+        change(&mut leader);
+        PartitionHistory { replicas: vec![leader], has_old_replica: false }
+    }
+
+    fn evidence<'a>(position: &'a GroupPosition, history: &'a PartitionHistory) -> Evidence<'a> {
+        let (time, readable) = (Duration::from_micros(9), Offset(90)..Offset(100));
+        Evidence { position, time, readable, first_unread: None, history, may_have_markers: true }
+    }
+
+    #[test]
+    fn a_running_consumer_has_missed_only_what_it_did_not_receive() {
+        use Activity::{Commits, Consuming, Stopped, Unknown};
+        for (activity, time_us, delivered_end, refused_at, first_missed) in [
+            (Stopped, 9, 100, None, Some(10)),
+            (Consuming, 9, 100, None, None),
+            (Unknown, 9, 40, None, Some(40)),
+            (Commits(Offset(100)), 9, 100, None, None),
+            (Commits(Offset(100)), 9, 100, Some(30), Some(30)),
+            (Commits(Offset(100)), 9, 100, Some(9), None), // another consumer
+            (Commits(Offset(30)), 9, 100, Some(30), None),
+            (Commits(Offset(100)), 9, 0, None, Some(10)),
+            (Commits(Offset(100)), 4, 0, None, None), // deleted after the commit
+        ] {
+            let history = history(|it| {
+                (0..delivered_end).for_each(|n| it.reads.on_delivered(Offset(n)..Offset(n + 1)));
+                refused_at.into_iter().for_each(|n| it.reads.on_refused(Offset(n)..Offset(90)));
+            });
+            let (position, time) = (position(10, activity), Duration::from_micros(time_us));
+            let missed = Evidence { time, ..evidence(&position, &history) }.deleted_unread();
+            let expected = Vec::from_iter(first_missed.map(|it| Offset(it)..Offset(90)));
+            assert_eq!(missed, expected, "{activity:?}, {delivered_end}, {refused_at:?}");
+        }
+    }
+
+    #[test]
+    fn a_rest_of_markers_is_no_loss() {
+        let record = NextRecord { offset: Offset(88), timestamp_ms: Some(0), is_stable: true };
+        // The replica has appended from some offset on, and the last offsets were markers.
+        for (appended_from, markers, may_have_markers, first_unread, is_loss) in [
+            (0, 0, true, None, true),
+            (0, 1, true, None, true),
+            (0, 2, true, None, false),
+            (89, 0, true, None, false),
+            (89, 0, false, None, true),
+            (89, 0, true, Some(record), true),
+        ] {
+            let history = history(|it| {
+                for n in appended_from..90 {
+                    it.markers.on_batch(Offset(n)..Offset(n + 1), n >= 90 - markers);
+                }
+            });
+            let position = position(88, Activity::Stopped);
+            let it = Evidence { may_have_markers, first_unread, ..evidence(&position, &history) };
+            assert_eq!(!it.deleted_unread().is_empty(), is_loss, "{appended_from}, {markers}");
+        }
+    }
+
+    #[test]
+    fn an_offset_beyond_the_cut_is_invalid_unless_it_is_of_the_new_records() {
+        let leader_epoch = LeaderEpoch(10_002);
+        let history =
+            history(|it| it.cuts = vec![(LeaderEpoch(1), Offset(90)), (leader_epoch, Offset(95))]);
+        let later = Some(Election { leader_epoch, time_ms: 1 });
+        for (offset, election, is_invalid) in
+            [(95, later, false), (96, later, true), (100, None, false), (101, None, true)]
+        {
+            let position = position(offset, Activity::Stopped);
+            let expected = is_invalid.then_some(Offset(95)..Offset(offset));
+            assert_eq!(evidence(&position, &history).invalidated(election), expected);
+        }
+    }
+}

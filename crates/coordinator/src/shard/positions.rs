@@ -1,0 +1,199 @@
+//! Reports where groups stand and which offsets a plan replaces, for the check of missed records.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use tidelog_types::share_messages::{DeliveryState, ShareSnapshot};
+use tidelog_types::transaction_messages::TransactionResult;
+use tidelog_types::{Offset, ProducerId, TopicIdPartition};
+
+use super::group_entry::TypedGroup;
+use super::{GroupEntry, GroupShard, GroupSummary, Planned};
+use crate::record::{GroupRecord, OffsetCommitValue, modern::ModernRecord};
+use crate::state_change_events::Event;
+
+/// How long after its commit a consumer that is no member may still run. Flink commits only with
+/// its checkpoints.
+const COMMIT_INTERVAL_MAX_MS: i64 = 15 * 60_000;
+
+/// A group's offset in one partition.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GroupPosition {
+    /// The group id.
+    pub group_id: Arc<str>,
+    /// The partition.
+    pub id: TopicIdPartition,
+    /// The committed offset, or that of a share group's first unfinished record.
+    pub offset: Offset,
+    /// The time of the commit, if there was one.
+    pub committed_ms: Option<i64>,
+    /// The later offsets that a share group has finished.
+    pub finished: Vec<Range<Offset>>,
+    /// What the group does there.
+    pub activity: Activity,
+}
+
+/// What a group does at its offset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Activity {
+    /// No consumer runs, so the next one begins at the offset.
+    Stopped,
+    /// A consumer that is no member may have read beyond the offset.
+    Unknown,
+    /// As `Unknown`, after a single commit, which is more often that of an administrator.
+    ProbablyStopped,
+    /// A member owns the partition, and may have read beyond the offset.
+    Consuming,
+    /// This offset replaces it.
+    Commits(Offset),
+    /// The offset expires.
+    Expires,
+}
+
+impl GroupSummary<'_> {
+    /// Returns the group's position in each partition.
+    #[must_use]
+    pub fn positions(&self, now_ms: i64) -> Vec<GroupPosition> {
+        let (owner_of, mut positions) = (self.owners(), self.stopped_positions());
+        for position in &mut positions {
+            let TopicIdPartition { topic_id, partition } = position.id;
+            let Some(topic) = self.metadata.topic_name(topic_id) else { continue };
+            let commit = self.entry.offsets.get(topic, partition);
+            if owner_of(topic, partition).is_some() {
+                position.activity = Activity::Consuming;
+            } else if self.members > 0 && self.state != "Stable" {
+                position.activity = Activity::Unknown;
+            } else if commit.is_some_and(|commit| may_still_run(self.entry, commit, now_ms)) {
+                position.activity = if self.has_recommitted() {
+                    Activity::Unknown
+                } else {
+                    Activity::ProbablyStopped
+                };
+            }
+        }
+        positions
+    }
+
+    fn stopped_positions(&self) -> Vec<GroupPosition> {
+        let group_id: Arc<str> = self.group_id.into();
+        if let Some(group) = self.entry.modern().filter(|it| !it.share_states.is_empty()) {
+            let states = group.share_states.iter();
+            return states.filter_map(|(id, state)| shared(&group_id, *id, state)).collect();
+        }
+        let positions = self.offsets().filter_map(|(topic, partition, offset)| {
+            if let Some(commit) = self.entry.offsets.get(topic, partition) {
+                return Some(committed(&group_id, partition, commit));
+            }
+            let id = TopicIdPartition { topic_id: self.metadata.topic(topic)?.0, partition };
+            Some(GroupPosition::stopped(&group_id, id, offset))
+        });
+        positions.collect()
+    }
+}
+
+impl GroupShard {
+    /// Returns the positions that a plan replaces or deletes, and those from which a group's first
+    /// member begins. Call it before the plan is replayed.
+    #[must_use]
+    pub fn positions_before(&self, planned: &Planned) -> Vec<GroupPosition> {
+        let mut positions = Vec::new();
+        for group_id in planned.rebalances.iter().map(|it| &it.group_id) {
+            if let Some(entry) = self.groups.get(group_id).filter(|it| it.member_count() == 0) {
+                positions.extend(self.summary(group_id, entry).stopped_positions());
+            }
+        }
+        for event in &planned.events {
+            match event {
+                Event::Record(record) => positions.extend(self.replaced_by(record)),
+                Event::Marker { producer, marker, .. }
+                    if marker.result == TransactionResult::Commit =>
+                {
+                    positions.extend(self.replaced_by_transaction(producer.id));
+                }
+                _ => {}
+            }
+        }
+        positions
+    }
+
+    fn replaced_by(&self, record: &GroupRecord) -> Option<GroupPosition> {
+        match record {
+            GroupRecord::OffsetCommit { group_id, topic, partition, value: Some(new) } => {
+                self.replaced_by_commit(group_id, topic, *partition, new)
+            }
+            GroupRecord::OffsetCommit { group_id, topic, partition, value: None } => {
+                let before = self.groups.get(group_id)?.offsets.get(topic, *partition)?;
+                let activity = Activity::Expires;
+                Some(GroupPosition { activity, ..committed(group_id, *partition, before) })
+            }
+            GroupRecord::Modern { group_id, record: ModernRecord::ShareState(id, new), .. } => {
+                let before = self.groups.get(group_id)?.modern()?.share_states.get(id)?;
+                let to = new.as_ref()?.start_offset.filter(|to| Some(*to) != before.start_offset);
+                let activity = Activity::Commits(to?);
+                Some(GroupPosition { activity, ..shared(group_id, *id, before)? })
+            }
+            _ => None,
+        }
+    }
+
+    fn replaced_by_transaction(&self, id: ProducerId) -> impl Iterator<Item = GroupPosition> {
+        self.producers.open_keys(id).filter_map(move |(group_id, topic, partition)| {
+            let new = self.groups.get(group_id)?.offsets.pending.winning(id, topic, *partition)?;
+            self.replaced_by_commit(group_id, topic, *partition, new)
+        })
+    }
+
+    fn replaced_by_commit(
+        &self,
+        group_id: &Arc<str>,
+        topic: &Arc<str>,
+        partition: i32,
+        new: &OffsetCommitValue,
+    ) -> Option<GroupPosition> {
+        let (entry, activity) = (self.groups.get(group_id)?, Activity::Commits(new.offset));
+        let Some(before) = entry.offsets.get(topic, partition) else {
+            if !entry.is_added(group_id, &*self.metadata, topic, partition) {
+                return None;
+            }
+            let id = TopicIdPartition { topic_id: new.topic_id, partition };
+            let added = GroupPosition::stopped(group_id, id, Offset::ZERO);
+            return Some(GroupPosition { activity, ..added });
+        };
+        let is_rewrite =
+            (before.offset, before.commit_timestamp_ms) == (new.offset, new.commit_timestamp_ms);
+        (!is_rewrite).then(|| GroupPosition { activity, ..committed(group_id, partition, before) })
+    }
+}
+
+impl GroupPosition {
+    /// Returns the position of a stopped group without a commit.
+    #[must_use]
+    pub fn stopped(group_id: &Arc<str>, id: TopicIdPartition, offset: Offset) -> GroupPosition {
+        let (group_id, activity) = (Arc::clone(group_id), Activity::Stopped);
+        GroupPosition { group_id, id, offset, committed_ms: None, finished: Vec::new(), activity }
+    }
+}
+
+/// Returns whether a commit may be of a running consumer that assigns its partitions itself.
+fn may_still_run(entry: &GroupEntry, commit: &OffsetCommitValue, now_ms: i64) -> bool {
+    let rebalanced_ms = match entry.typed() {
+        TypedGroup::Classic(group) => group.protocol_type.as_ref().and(group.state_ms),
+        TypedGroup::Modern(group) => group.empty_since_ms(),
+        TypedGroup::Streams(group) => group.empty_since_ms(),
+    };
+    entry.streams().is_none()
+        && rebalanced_ms < Some(commit.commit_timestamp_ms)
+        && now_ms.saturating_sub(commit.commit_timestamp_ms) < COMMIT_INTERVAL_MAX_MS
+}
+
+fn committed(group_id: &Arc<str>, partition: i32, commit: &OffsetCommitValue) -> GroupPosition {
+    let id = TopicIdPartition { topic_id: commit.topic_id, partition };
+    let committed_ms = Some(commit.commit_timestamp_ms);
+    GroupPosition { committed_ms, ..GroupPosition::stopped(group_id, id, commit.offset) }
+}
+
+fn shared(group: &Arc<str>, id: TopicIdPartition, state: &ShareSnapshot) -> Option<GroupPosition> {
+    let finished = state.batches.iter().filter(|it| it.state == DeliveryState::Finished);
+    let finished = finished.map(|it| it.first_offset..it.last_offset.plus(1)).collect();
+    Some(GroupPosition { finished, ..GroupPosition::stopped(group, id, state.start_offset?) })
+}
