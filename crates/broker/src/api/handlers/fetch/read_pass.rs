@@ -30,6 +30,8 @@ use crate::{
 
 /// The memory to reserve for a response's first batch, which is sent whole whatever its size.
 const FIRST_BATCH_BYTES: u64 = 1 << 20;
+/// The most bytes per partition with which Tidelog's tools look at a group's next records.
+const PROBE_BYTES_MAX: i32 = 16 << 10;
 /// The reply memory for reads in flight at which a fetch starts no further read.
 const QUEUED_BYTES_MAX: usize = 8 << 20;
 
@@ -146,7 +148,9 @@ impl Fetch {
             return failed(ErrorCode::NotLeaderOrFollower);
         }
         if request.fetch_offset < view.log_start_offset {
-            partition.note_refused(request.fetch_offset..view.log_start_offset);
+            if !self.is_probe(request) {
+                partition.note_refused(request.fetch_offset..view.log_start_offset);
+            }
             return failed(ErrorCode::OffsetOutOfRange);
         }
         if partition.is_end_unknown() {
@@ -179,6 +183,12 @@ impl Fetch {
             return PartitionRead::Ready(response, Some(view.leader_epoch));
         }
         self.read_log(round, partition, &view, request)
+    }
+
+    /// Returns whether a tool only measures a group's lag. That must not count as the group's read.
+    fn is_probe(&self, request: &FetchPartition) -> bool {
+        request.partition_max_bytes <= PROBE_BYTES_MAX
+            && self.context.header.client_id.as_deref().is_some_and(|id| id.starts_with("tidelog-"))
     }
 
     /// Returns whether the offset may be in a remote log that only the leader knows of yet.
@@ -236,7 +246,9 @@ impl Fetch {
             if must_be_complete && end_offset != Some(upper) {
                 return PartitionRead::Deferred;
             }
-            partition.note_delivered(request.fetch_offset..end_offset.unwrap_or_default());
+            if !self.is_probe(request) {
+                partition.note_delivered(request.fetch_offset..end_offset.unwrap_or_default());
+            }
             let records = RecordChunks::Entries(entries);
             let mut response = partition_response(view, request, self.limits, records);
             list_aborts(&mut response, aborts.iter(), end_offset.unwrap_or_default());
@@ -296,7 +308,9 @@ impl Fetch {
             let response = partition_response(view, request, self.limits, RecordChunks::None);
             return PartitionRead::Ready(response, Some(view.leader_epoch));
         }
-        if let ReadError::OffsetOutOfRange { log_start_offset, .. } = error {
+        if let ReadError::OffsetOutOfRange { log_start_offset, .. } = error
+            && !self.is_probe(request)
+        {
             partition.note_refused(request.fetch_offset..*log_start_offset);
         }
         PartitionRead::failed(request, error_codes::read(error))
@@ -313,7 +327,9 @@ impl Fetch {
             Ok(batches) => batches,
             Err(error) => return self.unreadable(partition, &cold.view, request, &error),
         };
-        partition.note_delivered(request.fetch_offset..next_offset);
+        if !self.is_probe(request) {
+            partition.note_delivered(request.fetch_offset..next_offset);
+        }
         let records = match file {
             Some(file) => RecordChunks::File(chunks, file),
             None => RecordChunks::Bytes(chunks),
