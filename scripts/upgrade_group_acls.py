@@ -41,8 +41,11 @@ class Upgrade:
     def check(self) -> None:
         first, *others = self.cluster.nodes
         self.cluster.start()
-        for line in ["topic create secret", ALLOW, f"{DENY} secret"]:
+        for line in ["topic create secret", ALLOW]:
             self.run(first, line)
+        self.run(first, f"{DENY} secret", refusal="doesn't support group ACLs")
+        subprocess.run([self.old, *DENY.split(), "secret", "-b", first.address],
+                       capture_output=True, timeout=TIMEOUT_SECONDS, check=True)
         source = self.start_single(self.new)
         for line in ["topic create copied", f"{DENY} copied",
                      "acl add --user eve --deny --operation all --topic *"]:
@@ -53,6 +56,10 @@ class Upgrade:
             self.restart(node)
             self.expect_readers("secret", set(USERS))
             self.wait_for(first, "status -o json", INACTIVE)
+            # After the first restart, the controller is of the old release.
+            self.run(first, f"{DENY} other", refusal="tidelog.security.version 2")
+        self.run(first, f"{DENY} other", refusal="also activates 1 group ACL")
+        self.wait_for(first, "acl list", "ignores 1 group ACL")
         # A node that stops hands over, so the controller is now of the new release.
         self.restart(others[1], is_upgrade=False)
         self.run(first, f"{DENY} other", refusal="tidelog.security.version 2")

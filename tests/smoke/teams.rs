@@ -25,6 +25,7 @@ fn the_page_gives_two_teams_their_own_topics() {
         commands.check(&format!("set -e; cd {:?}\n{}{script}", dir.path(), blocks[0]), exit, text)
     };
     check(&blocks[1..].concat(), 0, "hello");
+    check(&format!("set +e\n{}", blocks[1]), 0, "already exists");
 
     let as_search = |line| format!("echo x | tidelog {line} --command-config search.properties");
     for line in [
@@ -37,6 +38,8 @@ fn the_page_gives_two_teams_their_own_topics() {
     ] {
         check(&as_search(line), 1, "acl why");
     }
+    check(&as_search("topic create dlq.search.jobs"), 0, "");
+    check(&as_search("topic create search.a -c segment.ms=9999999999"), 1, "topic.policy");
     check("tidelog acl add --user search --operation alter-configs --cluster", 0, "");
     check(&as_search("topic policy unset --yes"), 1, "needs the Alter permission");
     for (line, exit, text) in [
@@ -45,7 +48,7 @@ fn the_page_gives_two_teams_their_own_topics() {
         ("tidelog topic alter payments.in -c retention.ms=-1 --dry-run", 1, "topic.policy [*]"),
         ("tidelog config set topic.policy=[a] --node 1 --yes", 1, "for all brokers"),
         ("tidelog topic create other -b unix:tidelog-data", 0, ""),
-        ("tidelog topic policy check", 5, "1 violation in the 2 topics"),
+        ("tidelog topic policy check", 5, "1 violation in the 3 topics"),
         ("tidelog topic policy show > copy; tidelog topic policy set copy --dry-run", 0, "other"),
         ("tidelog topic policy unset --yes; tidelog topic create free", 0, ""),
     ] {
@@ -74,7 +77,11 @@ fn mirrors_and_restores_are_exempt_and_a_restore_brings_the_policy() {
     let restored = Node::start(options);
     let commands = Commands(restored.bootstrap());
     let restore = format!("tidelog backup restore --from={:?} --yes", prefix.file_name().unwrap());
-    let output = commands.check(&format!("{restore} && tidelog topic describe t"), 0, "");
+    let output = commands.check(
+        &format!("{restore} && tidelog topic describe t"),
+        0,
+        "gets the old topic policy",
+    );
     assert!(!output.contains("topic.policy"), "it became a topic's setting: {output}");
     commands.check("tidelog topic policy check -o json", 5, r#""topic": "t""#);
     commands.check("tidelog topic create b", 1, "name is b");

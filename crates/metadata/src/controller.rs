@@ -30,6 +30,8 @@ pub struct Controller {
     pub(crate) damaged: DamagedReplicas,
     /// The image's policy, parsed once for each change.
     pub(crate) topic_policy: Option<ParsedPolicy>,
+    /// The brokers' distinct defaults for topics. Without any, the policy judges this node's.
+    pub(crate) policy_defaults: Vec<TopicSettings>,
 }
 
 /// The node settings that the controller uses.
@@ -121,6 +123,7 @@ impl Controller {
         );
         Controller {
             topic_policy: image.parse_topic_policy().map(Arc::new),
+            policy_defaults: Vec::new(),
             image: Arc::unwrap_or_clone(image),
             config,
             reachability: Reachability::default(),

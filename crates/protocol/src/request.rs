@@ -36,6 +36,10 @@ use crate::{
     request_schema_check, share_groups, streams_groups,
 };
 
+/// With this empty tagged field, AlterPartitionReassignments changes nothing. Kafka and 0.3.0
+/// would ignore it, so it needs a finalized `tidelog.security.version` of 2.
+pub const VALIDATE_MOVES_TAG: i32 = 10_000;
+
 /// A request type of the kafka-protocol crate, linked to its API key.
 pub trait CodecRequest: Decodable {
     /// The request's API key.
@@ -73,6 +77,9 @@ macro_rules! codec_requests {
                 }
                 ApiKey::StreamsGroupDescribe => {
                     Ok(streams_groups::DescribeRequest::decode(version, &body).map(drop)?)
+                }
+                ApiKey::StreamsGroupTopologyDescriptionUpdate => {
+                    Ok(streams_groups::decode_description_group(&body).map(drop)?)
                 }
                 $(ApiKey::$api => decode::<$request>(version, body).map(drop),)*
             }
@@ -187,9 +194,11 @@ pub fn cost(frame: &Bytes) -> u64 {
     match ApiKey::from_wire(key) {
         None | Some(ApiKey::Produce) => 0,
         Some(ApiKey::Fetch) => FETCH_COST_FACTOR * frame.len() as u64,
-        Some(ApiKey::StreamsGroupHeartbeat | ApiKey::StreamsGroupDescribe) => {
-            streams_groups::memory_max(frame.len()) as u64
-        }
+        Some(
+            ApiKey::StreamsGroupHeartbeat
+            | ApiKey::StreamsGroupDescribe
+            | ApiKey::StreamsGroupTopologyDescriptionUpdate,
+        ) => streams_groups::memory_max(frame.len()) as u64,
         // Each byte can become an acknowledgement of its own.
         Some(ApiKey::ShareFetch | ApiKey::ShareAcknowledge) => {
             (codec_cost(frame.clone()).unwrap_or(0) + size_of::<Acknowledgement>() * frame.len())

@@ -19,6 +19,7 @@ const TEXT_BYTES_MAX: usize = 32_767;
 const PATTERNS_MAX: usize = 64;
 const PATTERN_BYTES_MAX: usize = 64 << 10;
 
+const MIN_INSYNC: &str = "min.insync.replicas";
 const NAME: Property =
     Property { key: "name", kind: Kind::Text, default: "", doc: "", dynamic: false };
 const PARTITIONS: Property =
@@ -50,7 +51,7 @@ pub struct TopicFacts<'a> {
 pub struct Violation {
     /// `name`, `partitions`, `replicas`, or the key of a topic setting.
     pub key: &'static str,
-    /// The effective value.
+    /// The effective value, or the topic's own for the rule `unset`.
     pub value: String,
     /// The rule's section, without brackets.
     pub section: String,
@@ -85,6 +86,10 @@ impl TopicPolicy {
         }
         let (mut policy, mut prefix) = (TopicPolicy::default(), None);
         for (number, line) in (1..).zip(text.lines()) {
+            // A comment would hide all rules after it.
+            if line.trim_end().contains('\r') {
+                return Err(format!("line {number}: expected LF or CRLF as line ends, not CR"));
+            }
             let line = line.split_once('#').map_or(line, |(code, _)| code).trim();
             let parsed = match line.strip_prefix('[') {
                 Some(header) => policy.add_section(header).map(|added| prefix = Some(added)),
@@ -106,10 +111,13 @@ impl TopicPolicy {
             deciding.extend(rules.iter().map(|(key, rule)| (*key, (section, rule))));
         }
         let violated = deciding.into_iter().filter_map(|(key, (section, rule))| {
-            let value = topic.value(key, settings);
+            let value = match rule.allowed {
+                Allowed::Unset => topic.overrides.get(key)?.clone(),
+                _ => topic.value(key, settings),
+            };
             let is_allowed = match &rule.allowed {
                 Allowed::Any => true,
-                Allowed::Unset => !topic.overrides.contains_key(key),
+                Allowed::Unset => false,
                 Allowed::Pattern(pattern) => pattern.is_match(&value),
                 Allowed::Numbers(ranges) => {
                     ranges.iter().any(|range| range.contains(&magnitude(key, &value)))
@@ -164,6 +172,7 @@ impl TopicFacts<'_> {
             "name" => self.name.to_owned(),
             "partitions" => self.partitions.to_string(),
             "replicas" => self.replicas.to_string(),
+            MIN_INSYNC => self.replicas.min(settings.min_insync_replicas as usize).to_string(),
             "local.retention.bytes" => settings.effective_local_retention_bytes().to_string(),
             "local.retention.ms" => settings.effective_local_retention_ms().to_string(),
             _ => settings.normalized(key).expect("a rule's key must be a topic setting"),
@@ -178,6 +187,7 @@ impl fmt::Display for Violation {
         write!(f, "{key} is {value}, but {TOPIC_POLICY} [{section}] ")?;
         match rule.as_str() {
             "unset" => f.write_str("doesn't allow setting it"),
+            _ if *key == MIN_INSYNC => write!(f, "allows '{rule}' (the replicas limit its value)"),
             // Quoted, because tools trim the final dots of a message.
             _ => write!(f, "allows '{rule}'"),
         }
@@ -214,6 +224,12 @@ fn parse_rule(property: &Property, text: &str) -> Result<Allowed, String> {
 }
 
 fn parse_pattern(text: &str) -> Result<Regex, String> {
+    if let Some(letter) = text.chars().find(|it| !it.is_ascii_graphic() || "\"';".contains(*it)) {
+        return Err(format!(
+            "name: no topic's name has {letter:?}. Write a pattern without quotes or spaces, and \
+             a comment after #"
+        ));
+    }
     let compile = |pattern: &str| RegexBuilder::new(pattern).size_limit(PATTERN_BYTES_MAX).build();
     // Inside the group, the unbalanced `a)|(b` would compile and escape the anchors.
     let anchored = compile(text).and_then(|_| compile(&format!("^(?:{text})$")));

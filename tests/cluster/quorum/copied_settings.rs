@@ -1,7 +1,7 @@
 //! Tests that a mirrored or restored topic keeps what its source kept, whatever the nodes' files
 //! say.
 
-use std::fs;
+use std::{fs, path::Path};
 
 use serde_json::{Value, json};
 use tidelog_metadata::{MetadataRecord, decode_records, encode_records, record::ConfigResource};
@@ -105,21 +105,49 @@ fn a_setting_of_a_later_release_is_reported_and_leaves_the_others_in_effect() {
     let node = Node::start(Options::default());
     let commands = on(&node);
     commands.succeed(&["tidelog topic create t -c max.message.bytes=100"]);
-    let folder = keys::restore_points_folder(&back_up(&commands));
-    for file in fs::read_dir(node.dir().join("remote").join(folder)).unwrap().flatten() {
-        let Some(name) = PointName::parse(&file.file_name().to_string_lossy()) else { continue };
-        let mut point = RestorePoint::decode(name.id, &fs::read(file.path()).unwrap()).unwrap();
-        let mut records = decode_records(&point.metadata).unwrap();
-        let (resource, key) = (ConfigResource::Topic("t".into()), "legal.hold".into());
-        records.push(MetadataRecord::Config { resource, key, value: Some("true".into()) });
-        point.metadata = encode_records(&records);
-        fs::write(file.path(), point.encode(name.id)).unwrap();
-    }
+    let prefix = back_up(&commands);
+    let (resource, key) = (ConfigResource::Topic("t".into()), "legal.hold".into());
+    let record = MetadataRecord::Config { resource, key, value: Some("true".into()) };
+    add_to_points(&node.dir().join("remote"), &prefix, &record);
     let preview = commands.check("tidelog topic restore t --as copy --yes", 0, "");
     commands.check("seq -s, 200 | tidelog produce copy", 1, "");
     assert!(preview.contains("legal.hold=true"), "{preview}");
     commands.check("tidelog status", 5, "legal.hold");
     commands.succeed(&["tidelog topic alter copy --unset legal.hold --yes", "tidelog status"]);
+}
+
+#[test]
+fn a_policy_of_a_later_release_is_reported_until_it_is_replaced() {
+    let store = tempfile::tempdir().unwrap();
+    let options = Options::default().store_directory(store.path());
+    let old = Node::start(options.clone());
+    on(&old).succeed(&["tidelog topic create t"]);
+    let prefix = back_up(&on(&old));
+    let (resource, key) = (ConfigResource::Broker(None), "topic.policy".into());
+    let record = MetadataRecord::Config { resource, key, value: Some("[*]\nlegal.hold=1".into()) };
+    add_to_points(store.path(), &prefix, &record);
+    let node = Node::start(options);
+    let commands = on(&node);
+    commands.succeed(&[&format!("tidelog backup restore --from {prefix} --yes")]);
+    for (line, exit) in [("status", 5), ("topic create u", 1), ("topic policy check", 1)] {
+        commands.check(&format!("tidelog {line}"), exit, "legal.hold");
+    }
+    let replace = "echo '[*]' | tidelog topic policy set /dev/stdin --yes";
+    commands.succeed(&[replace, "tidelog topic create u"]);
+    wait_until_fixed(&format!("-b {}", node.bootstrap()), "unknown_setting");
+}
+
+fn add_to_points(store: &Path, prefix: &str, record: &MetadataRecord) {
+    let folder = store.join(keys::restore_points_folder(prefix));
+    for file in fs::read_dir(folder).expect("a folder").flatten() {
+        let Some(name) = PointName::parse(&file.file_name().to_string_lossy()) else { continue };
+        let bytes = fs::read(file.path()).expect("a file");
+        let mut point = RestorePoint::decode(name.id, &bytes).expect("a point");
+        let mut records = decode_records(&point.metadata).expect("records");
+        records.push(record.clone());
+        point.metadata = encode_records(&records);
+        fs::write(file.path(), point.encode(name.id)).expect("a writable file");
+    }
 }
 
 fn on(node: &Node) -> Commands {

@@ -75,6 +75,10 @@ fn an_open_connection_loses_a_right_by_a_new_token_or_a_new_deny() {
         log_in(&mut wire, Some(groups));
         assert_eq!(produce(&mut wire, "team"), expected, "{groups}");
     }
+    for typo in ["group:team", "Group: team", "Group:"] {
+        let deny = format!("tidelog acl add --principal '{typo}' --deny --operation write -t team");
+        Commands(node.bootstrap()).check(&deny, 0, "warning: no client");
+    }
     let deny = "tidelog acl add --principal Group:team --deny --operation write -t team";
     Commands(node.bootstrap()).check(deny, 0, "who have no groups");
     assert_eq!(produce(&mut wire, "team"), REFUSED);
@@ -115,7 +119,7 @@ fn a_restored_cluster_and_a_mirror_decide_as_their_source() {
     let (files, mirroring) = SourceFiles::new(options());
     files.write("old", &format!("bootstrap.servers={}", source.bootstrap()));
     for (options, command, preview) in [
-        (options().set("remote.storage.url", &url), restore.as_str(), ""),
+        (options().set("remote.storage.url", &url), restore.as_str(), "all group ACLs"),
         (mirroring, "tidelog mirror create old --acls --yes", "Group:interns"),
     ] {
         let (node, port) = start_node(options);

@@ -23,5 +23,6 @@ mod replication_defaults;
 mod size_limits;
 mod streams_groups;
 mod systemd_notify;
+mod topic_policy;
 mod unstored_damage;
 mod voter_changes;

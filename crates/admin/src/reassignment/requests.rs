@@ -9,6 +9,7 @@ use kafka_protocol::messages::{
     elect_leaders_request::TopicPartitions,
 };
 use tidelog_client::{Cluster, is_retriable_code, request_builders::topic_name};
+use tidelog_protocol::request::VALIDATE_MOVES_TAG;
 use tidelog_types::{BrokerId, ErrorCode};
 
 use super::snapshot::RunningMove;
@@ -103,6 +104,28 @@ pub async fn alter(
         }
     }
     Ok(rejected)
+}
+
+/// Fails if a reassignment violates the topic policy or a limit. The caller must know that the
+/// cluster supports [`VALIDATE_MOVES_TAG`], or this starts them.
+pub async fn check_policy(
+    cluster: &Cluster,
+    reassignments: &[Reassignment],
+) -> Result<(), Failure> {
+    const CONTEXT: &str = "cannot change the number of replicas";
+    for batch in reassignments.chunks(BATCH_ITEMS_MAX) {
+        let request = alter_request(batch)
+            .with_timeout_ms(cluster.config.timeout_ms())
+            .with_unknown_tagged_field(VALIDATE_MOVES_TAG, Vec::new().into());
+        let response = cluster.send(&request, REASSIGNMENTS_VERSION).await?;
+        check(response.error_code, CONTEXT, response.error_message.as_deref())?;
+        for result in response.responses.iter().flat_map(|topic| &topic.partitions) {
+            if result.error_code == ErrorCode::PolicyViolation.code() {
+                return check(result.error_code, CONTEXT, result.error_message.as_deref());
+            }
+        }
+    }
+    Ok(())
 }
 
 fn alter_request(batch: &[Reassignment]) -> AlterPartitionReassignmentsRequest {

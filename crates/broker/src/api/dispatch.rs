@@ -125,6 +125,7 @@ fn dispatch(
         return super::handlers::produce::reject_over_quota(broker, context, body);
     }
     match original {
+        Some(_) if super::handlers::acls::group_refusal(broker, &context, &body).is_some() => {}
         Some(original) if forwarding::is_controller_only(api_key) => {
             return forwarding::to_controller(broker, context, original);
         }
@@ -265,6 +266,7 @@ fn access_rule_for(api_key: ApiKey) -> AccessRule {
         | ApiKey::ShareGroupDescribe
         | ApiKey::StreamsGroupDescribe
         | ApiKey::StreamsGroupHeartbeat
+        | ApiKey::StreamsGroupTopologyDescriptionUpdate
         | ApiKey::DescribeShareGroupOffsets
         | ApiKey::ConsumerGroupHeartbeat
         | ApiKey::ShareGroupHeartbeat
@@ -347,5 +349,6 @@ fn handler_for(api_key: ApiKey) -> Handler {
         ApiKey::DeleteShareGroupOffsets => share_group_offsets::delete,
         ApiKey::StreamsGroupHeartbeat => streams_heartbeat::handle,
         ApiKey::StreamsGroupDescribe => streams_group_describe::handle,
+        ApiKey::StreamsGroupTopologyDescriptionUpdate => streams_group_describe::update_description,
     }
 }

@@ -35,6 +35,7 @@ pub(crate) mod offsets_topic;
 mod partition_metadata;
 pub(crate) mod peer_service;
 mod pending_reply;
+pub(crate) mod policy_defaults;
 mod reachable_brokers;
 mod remote_store_report;
 mod replica_selector;

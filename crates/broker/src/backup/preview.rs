@@ -151,7 +151,9 @@ impl Backups {
         image: &MetadataImage,
     ) {
         let mut users = BTreeSet::new();
-        for record in decode_records(&point.metadata).unwrap_or_default() {
+        let records = decode_records(&point.metadata).unwrap_or_default();
+        summary.notes.extend(notes_on_rules(&records, image).into_iter().map(str::to_owned));
+        for record in records {
             match record {
                 MetadataRecord::ScramCredential { user, .. } => drop(users.insert(user)),
                 MetadataRecord::Acl { .. } => summary.acls += 1,
@@ -169,6 +171,25 @@ impl Backups {
             summary.obstacle.get_or_insert_with(|| text.to_owned());
         }
     }
+}
+
+/// Says what a restore of these records does to the topic policy and to group ACLs.
+fn notes_on_rules(records: &[MetadataRecord], image: &MetadataImage) -> Vec<&'static str> {
+    let has_policy = records.iter().any(MetadataRecord::is_topic_policy);
+    let policy = match image.configs().topic_policy() {
+        Some(_) => "this cluster keeps its topic policy",
+        None => "this cluster gets the old topic policy; run `tidelog topic policy check` later",
+    };
+    let mut notes = Vec::from_iter(has_policy.then_some(policy));
+    if records.iter().any(MetadataRecord::adds_group_acl)
+        || (has_policy && image.acls().has_inactive_groups())
+    {
+        notes.push(
+            "all group ACLs will apply, also those that 0.3.0 ignored; a group's Deny stops every \
+             token without the groups claim",
+        );
+    }
+    notes
 }
 
 fn prefix_or_own(prefix: Option<String>, image: &MetadataImage) -> Result<String, Rejection> {

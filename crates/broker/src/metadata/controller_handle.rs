@@ -133,6 +133,9 @@ impl Command {
     }
 }
 
+/// Takes an operation that decides topics' settings, and queues it now or later.
+type SettingsHook = Arc<dyn Fn(Box<dyn ControllerOperation>) + Send + Sync>;
+
 /// A handle for sending commands to the metadata thread.
 #[derive(Clone)]
 pub(crate) struct ControllerHandle {
@@ -144,6 +147,7 @@ pub(crate) struct ControllerHandle {
     /// Receives the number of partitions that each plan creates or deletes.
     mutation_counter: Option<Arc<dyn Fn(usize) + Send + Sync>>,
     obeys_topic_policy: bool,
+    settings_hook: Option<SettingsHook>,
 }
 
 /// The result of a leader election for one partition.
@@ -166,6 +170,7 @@ impl ControllerHandle {
             failure_slot: None,
             mutation_counter: None,
             obeys_topic_policy: true,
+            settings_hook: None,
         }
     }
 
@@ -190,7 +195,12 @@ impl ControllerHandle {
 
     /// Returns a handle whose requests `topic.policy` doesn't apply to.
     pub fn without_topic_policy(&self) -> ControllerHandle {
-        ControllerHandle { obeys_topic_policy: false, ..self.clone() }
+        ControllerHandle { obeys_topic_policy: false, settings_hook: None, ..self.clone() }
+    }
+
+    /// Returns a handle that passes its creations of topics and changes of settings to `hook`.
+    pub fn with_settings_hook(&self, hook: SettingsHook) -> ControllerHandle {
+        ControllerHandle { settings_hook: Some(hook), ..self.clone() }
     }
 
     /// With `now_ms`, the ids hold that time, so that groups can recognize the topics as new.
@@ -202,7 +212,7 @@ impl ControllerHandle {
     ) -> ResponseReceiver<Vec<CreateTopicResult>> {
         let items =
             topics.iter().map(|topic| 1 + topic.assignments.len() + topic.configs.len()).sum();
-        self.plan(items, move |controller| {
+        self.plan_as(Self::send_settings, items, move |controller| {
             let mut new_id =
                 || now_ms.map_or_else(random_uuid, |ms| random_uuid().with_creation_time(ms));
             controller.create_topics(&topics, validate_only, &mut new_id)
@@ -231,11 +241,13 @@ impl ControllerHandle {
         &self,
         reassignments: Vec<Reassignment>,
         may_change_factor: bool,
+        validate_only: bool,
     ) -> ResponseReceiver<Vec<Result<(), ControllerError>>> {
         let items =
             reassignments.iter().map(|it| 1 + it.replicas.as_ref().map_or(0, Vec::len)).sum();
         self.plan(items, move |controller| {
-            controller.alter_reassignments(&reassignments, may_change_factor)
+            let planned = controller.alter_reassignments(&reassignments, may_change_factor);
+            if validate_only { ControllerResult::unchanged(planned.response) } else { planned }
         })
     }
 
@@ -246,11 +258,11 @@ impl ControllerHandle {
         election: Election,
     ) -> ResponseReceiver<Vec<ElectionResult>> {
         let items = partitions.as_ref().map_or(1, Vec::len);
-        let command = match election {
-            Election::Preferred => Command::Plan,
-            Election::Unclean => Command::ElectBestLogs,
+        let send = match election {
+            Election::Preferred => Self::send_plan,
+            Election::Unclean => Self::send_unclean_election,
         };
-        self.plan_as(command, items, move |controller| {
+        self.plan_as(send, items, move |controller| {
             let partitions = partitions.unwrap_or_else(|| {
                 let topics = controller.image().topics().iter();
                 let all = topics.flat_map(|topic| {
@@ -276,7 +288,9 @@ impl ControllerHandle {
         validate_only: bool,
     ) -> ResponseReceiver<Vec<Result<(), ControllerError>>> {
         let items = alterations.iter().map(|alterations| 1 + alterations.alteration.len()).sum();
-        self.plan(items, move |controller| controller.alter_configs(&alterations, validate_only))
+        self.plan_as(Self::send_settings, items, move |controller| {
+            controller.alter_configs(&alterations, validate_only)
+        })
     }
 
     pub fn create_acls(&self, acls: Vec<Acl>) -> ResponseReceiver<AclResults<()>> {
@@ -368,8 +382,17 @@ impl ControllerHandle {
         items: usize,
         planning: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,
     ) -> ResponseReceiver<T> {
+        self.plan_as(Self::send_plan, items, planning)
+    }
+
+    fn plan_as<T: Send + 'static>(
+        &self,
+        send: fn(&Self, Box<dyn ControllerOperation>),
+        items: usize,
+        planning: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,
+    ) -> ResponseReceiver<T> {
         let (counter, obeys_policy) = (self.mutation_counter.clone(), self.obeys_topic_policy);
-        self.plan_as(Command::Plan, items, move |controller| {
+        let plan = move |controller: &Controller| {
             let planned = match obeys_policy {
                 true => planning(controller),
                 false => planning(&controller.without_topic_policy()),
@@ -378,24 +401,31 @@ impl ControllerHandle {
                 counter(planned.records.iter().map(|it| mutated_partitions(controller, it)).sum());
             }
             planned
-        })
-    }
-
-    fn plan_as<T: Send + 'static>(
-        &self,
-        command: fn(Box<dyn ControllerOperation>) -> Command,
-        items: usize,
-        planning: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,
-    ) -> ResponseReceiver<T> {
+        };
         let permit = self.limiter.try_acquire(items);
         let is_admitted = permit.is_some();
-        let (planning, receiver) = new_operation(planning, permit, self.failure_slot.clone());
-        let command = command(planning);
+        let (operation, receiver) = new_operation(plan, permit, self.failure_slot.clone());
         match is_admitted {
-            true => self.send(command),
-            false => command.reject(ErrorCode::RequestTimedOut),
+            true => send(self, operation),
+            false => operation.reject(ErrorCode::RequestTimedOut),
         }
         receiver
+    }
+
+    /// Queues an operation that the queue's limit has admitted.
+    pub fn send_plan(&self, operation: Box<dyn ControllerOperation>) {
+        self.send(Command::Plan(operation));
+    }
+
+    fn send_settings(&self, operation: Box<dyn ControllerOperation>) {
+        match &self.settings_hook {
+            Some(hook) if self.forced_error.is_none() => hook(operation),
+            _ => self.send_plan(operation),
+        }
+    }
+
+    fn send_unclean_election(&self, operation: Box<dyn ControllerOperation>) {
+        self.send(Command::ElectBestLogs(operation));
     }
 
     fn send(&self, command: Command) {

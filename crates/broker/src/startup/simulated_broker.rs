@@ -211,7 +211,7 @@ impl SteppedBroker {
     /// Starts or cancels a reassignment if this broker is the controller. Only the metadata shows
     /// the result.
     pub fn reassign(&self, reassignment: Reassignment) {
-        drop(self.controller.alter_reassignments(vec![reassignment], true));
+        drop(self.controller.alter_reassignments(vec![reassignment], true, false));
     }
 
     /// Begins a restore if this broker is the controller. Only the metadata shows the result.

@@ -18,7 +18,7 @@ use tidelog_protocol::{
     },
 };
 use tidelog_types::{
-    Groups,
+    Groups, Principal,
     acl::{AclOperation, Resource, ResourceType, Rule},
     acl_filter::AclFilter,
 };
@@ -28,6 +28,7 @@ use crate::{
     cluster_connection::connect,
     common_args::{BrokerArgs, Output},
     output::{self, Align, format_table},
+    security_level,
 };
 
 /// What the brokers remember, without duplicates and with the most recent first.
@@ -100,6 +101,9 @@ async fn decide(args: &WhyArgs, operation: AclOperation) -> Result<(), Failure> 
         }
     }
     note_observing(observing.as_slice());
+    if groups != Groups::NONE || args.selection.principals.iter().any(Principal::is_group) {
+        security_level::note_inactive_acls(&cluster).await?;
+    }
     let is_allowed = decisions.iter().all(|decision| decision.rule.allows());
     if is_allowed { Ok(()) } else { Err(Failure::Silent(Exit::Failed)) }
 }

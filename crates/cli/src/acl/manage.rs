@@ -10,6 +10,7 @@ use tidelog_admin::{
 };
 use tidelog_protocol::acl_messages;
 use tidelog_types::{
+    Principal,
     acl::{Acl, AclOperation, AclPermission, PatternType, Resource, ResourceType, WILDCARD},
     acl_filter::{AclFilter, PatternFilter},
     principal::GROUP,
@@ -22,6 +23,7 @@ use crate::{
     connection_flags::for_this_cluster,
     output::{self, Align, format_table},
     prompt::confirm,
+    security_level,
 };
 
 /// How many ACLs one request deletes. So many of the longest fit into a frame.
@@ -31,6 +33,15 @@ pub(super) async fn add(args: &AddArgs) -> Result<(), Failure> {
     let acls = args.acls.to_acls()?;
     args.acls.selection.check_literal_names()?;
     let cluster = connect(&args.brokers).await?;
+    if acls.iter().any(|acl| acl.principal.is_group()) {
+        security_level::announce(&cluster, "group ACLs").await?;
+    }
+    for principal in args.acls.selection.principals.iter().filter(|it| is_misspelled(it)) {
+        output::note(&format!(
+            "warning: no client of Tidelog is {:?}; write User:NAME or Group:NAME",
+            principal.as_str()
+        ));
+    }
     let creations = acls.iter().map(acl_messages::to_creation).collect();
     let request = CreateAclsRequest::default().with_creations(creations);
     let response = cluster.send(&request, ACLS_VERSION).await?;
@@ -55,10 +66,22 @@ pub(super) async fn add(args: &AddArgs) -> Result<(), Failure> {
     outcome
 }
 
+/// Kafka's plug-ins may know such a principal, so it is no error.
+fn is_misspelled(principal: &Principal) -> bool {
+    let name = principal.name();
+    match principal.is_group() {
+        true => name.is_empty() || name.trim_ascii() != name,
+        false => *principal != Principal::user(name),
+    }
+}
+
 pub(super) async fn list(args: &ListArgs) -> Result<(), Failure> {
     let cluster = connect(&args.brokers).await?;
     let filters = args.selection.to_filters(|_| PatternFilter::Match);
     let acls = describe(&cluster, &filters).await?;
+    if acls.iter().any(|acl| acl.principal.is_group()) {
+        security_level::note_inactive_acls(&cluster).await?;
+    }
     match args.output {
         Output::Json => output::json(&acls.iter().map(to_json).collect()),
         Output::Table if acls.is_empty() => {

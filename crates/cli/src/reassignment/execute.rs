@@ -16,6 +16,7 @@ use tidelog_admin::{
     },
     text::count,
 };
+use tidelog_balancer::Move;
 use tidelog_client::Cluster;
 
 use super::{
@@ -30,6 +31,7 @@ use crate::{
     json_preview,
     output::{self, note},
     prompt::ChangeArgs,
+    security_level::{self, Support},
 };
 
 /// How long elections are repeated until the metadata shows the preferred leaders.
@@ -69,6 +71,7 @@ pub(crate) async fn propose(
         proposal.check_complete()?;
         return output::text(&format!("{unchanged}\n"));
     }
+    check_policy(cluster, proposal).await?;
     show(cluster, proposal, args).await?;
     if !change.should_apply("Start the reassignment?")? {
         return Ok(());
@@ -78,6 +81,20 @@ pub(crate) async fn propose(
     }
     execute(cluster, proposal, args).await?;
     proposal.check_complete()
+}
+
+/// Has the controller check the moves that change a number of replicas.
+async fn check_policy(cluster: &Cluster, proposal: &Proposal) -> Result<(), Failure> {
+    let resized = proposal.plan.moves.iter().filter(|it| it.from.len() != it.to.len());
+    let resized = Vec::from_iter(resized.map(to_reassignment));
+    if resized.is_empty() || security_level::support(cluster).await? != Support::Finalized {
+        return Ok(());
+    }
+    requests::check_policy(cluster, &resized).await
+}
+
+fn to_reassignment(planned: &Move) -> Reassignment {
+    ((planned.topic.clone(), planned.partition), Some(planned.to.clone()))
 }
 
 /// Prints the preview, and checks that the throttle can be set.
@@ -117,9 +134,7 @@ pub(crate) async fn execute(
 ) -> Result<(), Failure> {
     let (began, mut targets) = (Instant::now(), proposal.targets());
     let has_decommission = proposal.snapshot.configs.has_decommission();
-    let planned = proposal.plan.moves.iter();
-    let planned: Vec<Reassignment> =
-        planned.map(|it| ((it.topic.clone(), it.partition), Some(it.to.clone()))).collect();
+    let planned = Vec::from_iter(proposal.plan.moves.iter().map(to_reassignment));
     let start = async |cluster: &mut Cluster| requests::alter(cluster, &planned).await;
     let rejected = throttle::start_with(cluster, proposal, args.throttle, start).await?;
     rejected.iter().for_each(|(key, _)| drop(targets.remove(key)));

@@ -7,7 +7,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use kafka_protocol::messages::{
-    DescribeConfigsRequest, describe_configs_response::DescribeConfigsResult,
+    BrokerId, DescribeConfigsRequest, describe_configs_response::DescribeConfigsResult,
 };
 use serde_json::json;
 use tidelog_admin::{
@@ -22,7 +22,7 @@ use tidelog_admin::{
     topic::{ListedTopic, listed, schemas_topic::SchemasTopic},
 };
 use tidelog_client::{
-    Cluster,
+    Client, Cluster,
     request_builders::{
         BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, TOPIC_RESOURCE, config_resource,
     },
@@ -123,6 +123,7 @@ async fn set(args: &SetArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     alter(&cluster, Change::set(TOPIC_POLICY, &text), Mode::ValidateOnly).await?;
     print(&find_violations(&mut cluster, &policy).await?, Output::default())?;
+    security_level::announce(&cluster, "topic policies").await?;
     if args.change.should_apply("Set the topic policy?")? {
         alter(&cluster, Change::set(TOPIC_POLICY, &text), Mode::Apply).await?;
         output::text("set the topic policy; existing topics stay as they are\n")?;
@@ -163,7 +164,9 @@ async fn connect(brokers: &BrokerArgs) -> Result<Cluster, Failure> {
 
 /// Returns the policy's lines, or notes that there is none.
 async fn stored(cluster: &Cluster) -> Result<Option<String>, Failure> {
-    let result = describe(cluster, BROKER_RESOURCE, [""]).await?.pop().unwrap_or_default();
+    let request = describe_request(BROKER_RESOURCE, [""]);
+    let result = cluster.send(&request, DESCRIBE_CONFIGS_VERSION).await?.results.pop();
+    let result = result.unwrap_or_default();
     check(result.error_code, "cannot read the topic policy", result.error_message.as_deref())?;
     let config = result.configs.into_iter().find(|config| config.name.as_str() == TOPIC_POLICY);
     let Some(text) = config.and_then(|config| config.value) else {
@@ -182,34 +185,61 @@ async fn alter(cluster: &Cluster, change: Change, mode: Mode) -> Result<(), Fail
     })
 }
 
-async fn describe<'a>(
-    cluster: &Cluster,
+fn describe_request<'a>(
     kind: i8,
     names: impl IntoIterator<Item = &'a str>,
-) -> Result<Vec<DescribeConfigsResult>, Failure> {
+) -> DescribeConfigsRequest {
     let resources = names.into_iter().map(|name| config_resource(kind, name, None));
-    let request = DescribeConfigsRequest::default().with_resources(resources.collect());
-    Ok(cluster.send(&request, DESCRIBE_CONFIGS_VERSION).await?.results)
+    DescribeConfigsRequest::default().with_resources(resources.collect())
 }
 
 async fn find_violations(cluster: &mut Cluster, policy: &TopicPolicy) -> Result<Findings, Failure> {
     let moves = reassignment::requests::list(cluster).await?;
     let schemas = SchemasTopic::find(cluster).await?;
     cluster.refresh(None).await?;
+    let brokers = brokers_with_distinct_defaults(cluster).await?;
     let mut topics = listed(cluster, false);
     topics.retain(|topic| !schemas.is(topic.name));
     let skipped = [ErrorCode::TopicAuthorizationFailed, ErrorCode::UnknownTopicOrPartition];
     let mut findings = Findings::new();
     for chunk in topics.chunks(TOPICS_PER_REQUEST) {
-        let results = describe(cluster, TOPIC_RESOURCE, chunk.iter().map(|it| it.name)).await?;
-        for (topic, result) in chunk.iter().zip(results) {
-            if skipped.iter().all(|error| error.code() != result.error_code) {
-                check(result.error_code, topic.name, result.error_message.as_deref())?;
-                findings.insert(topic.name.to_owned(), violations(policy, topic, &result, &moves));
+        let request = describe_request(TOPIC_RESOURCE, chunk.iter().map(|it| it.name));
+        for (id, client) in &brokers {
+            let response = client.call(&request, DESCRIBE_CONFIGS_VERSION).await;
+            let results = response.map_err(|error| cluster.request_failure(*id, &error))?.results;
+            for (topic, result) in chunk.iter().zip(results) {
+                if skipped.iter().all(|error| error.code() != result.error_code) {
+                    check(result.error_code, topic.name, result.error_message.as_deref())?;
+                    let found = violations(policy, topic, &result, &moves);
+                    findings.entry(topic.name.to_owned()).or_default().extend(found);
+                }
             }
         }
     }
     Ok(findings)
+}
+
+/// Connects to one broker for each set of defaults, because a broker describes topics with its own.
+async fn brokers_with_distinct_defaults(
+    cluster: &mut Cluster,
+) -> Result<BTreeMap<BrokerId, Client>, Failure> {
+    let (mut seen, mut brokers) = (BTreeSet::new(), BTreeMap::new());
+    for id in Vec::from_iter(cluster.metadata.brokers.iter().map(|it| it.node_id)) {
+        let Ok(settings) = requests::describe_node(cluster, id.0).await else {
+            output::note(&format!("warning: cannot check with the defaults of node {}", id.0));
+            continue;
+        };
+        // All defaults for topics are dynamic, unlike a node's id and addresses.
+        let dynamic = settings.into_iter().filter(|(_, setting)| !setting.is_static);
+        let values = dynamic.map(|(key, it)| (key, it.current.origin, it.current.value));
+        if seen.insert(Vec::from_iter(values)) {
+            brokers.insert(id, cluster.broker(id).await?);
+        }
+    }
+    if brokers.is_empty() {
+        brokers.insert(cluster.metadata.controller_id, cluster.bootstrap.clone());
+    }
+    Ok(brokers)
 }
 
 fn violations(

@@ -5,14 +5,19 @@
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
+    slice,
     sync::Arc,
 };
 
-use tidelog_types::topic_policy::{TOPIC_POLICY, TopicFacts, TopicPolicy, Violation};
+use tidelog_types::{
+    TopicSettings,
+    topic_policy::{TOPIC_POLICY, TopicFacts, TopicPolicy, Violation},
+};
 
 use super::features::{SECURITY_FEATURE, SECURITY_GROUPS_LEVEL};
 use crate::{
     Controller, ControllerError, MIN_INSYNC, MetadataImage, MetadataRecord, MinInsync,
+    broker_defaults::BrokerDefaults,
     image::{ConfigsImage, TopicImage},
     is_internal_topic,
     record::ConfigResource,
@@ -59,6 +64,19 @@ impl Controller {
             None => Cow::Borrowed(self),
             Some(_) => Cow::Owned(Controller { topic_policy: None, ..self.clone() }),
         }
+    }
+
+    /// Returns this controller for a plan that must obey the policy with the defaults of every
+    /// broker, because a replica may move to any of them.
+    #[must_use]
+    pub fn with_broker_defaults(&self, defaults: BrokerDefaults) -> Controller {
+        let mut policy_defaults = Vec::new();
+        for settings in defaults.brokers.into_values().flatten() {
+            if !policy_defaults.contains(&settings) {
+                policy_defaults.push(settings);
+            }
+        }
+        Controller { policy_defaults, ..self.clone() }
     }
 
     /// Validates a new policy among the config records of brokers, and raises its feature level.
@@ -116,9 +134,17 @@ impl Controller {
             Some(Err(unreadable)) => return refuse(unreadable),
             Some(Ok(policy)) => policy,
         };
-        let existing = before.map(|topic| self.violations(policy, topic)).unwrap_or_default();
-        let added = self.violations(policy, after).into_iter().filter(|it| !existing.contains(it));
-        let added = Vec::from_iter(added.map(|violation| violation.to_string()));
+        let all_defaults = match self.policy_defaults.as_slice() {
+            [] => slice::from_ref(&self.config.topic_defaults),
+            known => known,
+        };
+        let mut added = BTreeSet::new();
+        for defaults in all_defaults {
+            let existing = before.map_or(Vec::new(), |it| self.violations(policy, it, defaults));
+            let found = self.violations(policy, after, defaults);
+            added.extend(found.into_iter().filter(|it| !existing.contains(it)));
+        }
+        let added = Vec::from_iter(added.iter().map(Violation::to_string));
         if added.is_empty() { Ok(()) } else { refuse(&added.join("; ")) }
     }
 
@@ -140,14 +166,19 @@ impl Controller {
         defaults.map_or(replicas, |it| replicas.max(it.replication_factor as usize))
     }
 
-    fn violations(&self, policy: &TopicPolicy, topic: TopicFacts<'_>) -> Vec<Violation> {
+    fn violations(
+        &self,
+        policy: &TopicPolicy,
+        topic: TopicFacts<'_>,
+        defaults: &TopicSettings,
+    ) -> Vec<Violation> {
         assert!(topic.partitions > 0, "{} has no partition", topic.name);
         let overrides = topic.overrides.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-        let mut settings = self.config.topic_defaults.with_stored(overrides);
-        if let Some(defaults) = self.image.configs().min_insync_defaults()
+        let mut settings = defaults.with_stored(overrides);
+        if let Some(stored) = self.image.configs().min_insync_defaults()
             && !topic.overrides.contains_key(MIN_INSYNC)
         {
-            settings.min_insync_replicas = MinInsync::from(defaults).for_replicas(topic.replicas);
+            settings.min_insync_replicas = MinInsync::from(stored).for_replicas(topic.replicas);
         }
         policy.violations(topic, &settings)
     }

@@ -48,6 +48,10 @@ const DELETED_UNREAD_REMEDY: &str = "tell the group's owners. If it has jumped t
      `tidelog group reset` moves it back to the records that are left";
 const IDLE_GROUP_REMEDY: &str = "delete the group if it is no longer used. Otherwise reset it \
      before its consumers start";
+const OVERWRITTEN_REMEDY: &str = "unless that client started after the reset, stop it and reset \
+     again. The warning ends a day after the reset";
+const INVALID_OFFSET_REMEDY: &str = "reset the group, so that it reads the records; add --running \
+     if it has members. A consumer that has logged a truncation may have gone back by itself";
 const AT_RISK_REMEDY: &str = "start or add consumers, raise the topic's retention, or name the \
      group in the topic's retention.groups. Delete the group if it is no longer used";
 const UPLOAD_LAG_REMEDY: &str = "solve any problem with the remote store, or raise \
@@ -77,8 +81,8 @@ pub(super) fn name_and_remedy(kind: Kind) -> Option<(&'static str, &'static str)
         }
         Kind::UnknownSetting => (
             "unknown_setting",
-            "upgrade the node, or remove a topic's setting with `tidelog topic alter --unset`. The \
-             default retention then applies at once",
+            "upgrade the node, replace an unreadable policy, or remove a topic's setting with \
+             `tidelog topic alter --unset`. That topic's default retention then applies at once",
         ),
         Kind::HoldWithoutOffset => (
             "hold_without_offset",
@@ -156,9 +160,10 @@ pub(super) fn name_and_remedy(kind: Kind) -> Option<(&'static str, &'static str)
         Kind::MirrorSourceWritten => ("mirror_source_written", SOURCE_WRITTEN_REMEDY),
         Kind::RecordsLost => ("records_lost", "restart the partition's clients"),
         Kind::DeletedUnread => ("deleted_unread", DELETED_UNREAD_REMEDY),
-        Kind::OffsetInvalid => ("offset_invalid", "reset the group, so that it reads the records"),
+        Kind::OffsetInvalid => ("offset_invalid", INVALID_OFFSET_REMEDY),
         Kind::IdleGroupLoss => ("idle_group_loss", IDLE_GROUP_REMEDY),
         Kind::UnreadAtRisk => ("unread_at_risk", AT_RISK_REMEDY),
+        Kind::ResetOverwritten => ("reset_overwritten", OVERWRITTEN_REMEDY),
         Kind::LossRecorded => ("loss_recorded", "see the manual of the later release"),
         Kind::AclsNotEnforced => return None, // one finding covers all nodes
         Kind::Unknown => ("node_problem", "the node's log has the details"),

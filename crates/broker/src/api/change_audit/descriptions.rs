@@ -285,6 +285,9 @@ fn alter_reassignments(
     request: &codec::AlterPartitionReassignmentsRequest,
     response: Option<&codec::AlterPartitionReassignmentsResponse>,
 ) -> Changes {
+    if request.unknown_tagged_fields.contains_key(&request::VALIDATE_MOVES_TAG) {
+        return Vec::new();
+    }
     let codes = codes(response, |it| {
         it.responses.iter().flat_map(|topic| {
             topic.partitions.iter().map(|it| ((&topic.name, it.partition_index), it.error_code))

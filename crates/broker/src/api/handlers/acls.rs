@@ -11,15 +11,21 @@ use kafka_protocol::{
     },
     protocol::Encodable,
 };
-use tidelog_metadata::{ControllerError, control::acls::AclResults};
+use tidelog_metadata::{
+    ControllerError,
+    control::{
+        acls::AclResults,
+        features::{SECURITY_FEATURE, SECURITY_GROUPS_LEVEL},
+    },
+};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
-    RequestError,
+    ApiKey, RequestError,
     acl_messages::{self, InvalidAclField},
     authorizer_tagged_fields::AuthorizerQuery,
     request,
 };
-use tidelog_types::ErrorCode;
+use tidelog_types::{ErrorCode, principal::GROUP};
 
 use crate::{
     api::{
@@ -67,10 +73,11 @@ pub(crate) fn create(
     context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
+    let refusal = group_refusal(broker, &context, &body);
     let request: CreateAclsRequest = request::decode(context.version(), body)?;
     context.check_items(request.creations.len())?;
     let acls = request.creations.iter().map(acl_messages::from_creation).collect();
-    Ok(alter(broker, context, acls, ControllerHandle::create_acls, |results| {
+    Ok(alter(broker, context, acls, refusal, ControllerHandle::create_acls, |results| {
         let results = results.into_iter().map(|result| match result {
             Ok(()) => AclCreationResult::default().with_error_message(None),
             Err((code, text)) => AclCreationResult::default()
@@ -81,6 +88,26 @@ pub(crate) fn create(
     }))
 }
 
+/// Returns the error for a request that creates a group ACL while a node would ignore it. Such a
+/// request must not be forwarded, because a controller of that release would accept it.
+pub(crate) fn group_refusal(
+    broker: &Broker,
+    context: &RequestContext,
+    body: &Bytes,
+) -> Option<AclError> {
+    if context.header.api_key != ApiKey::CreateAcls {
+        return None;
+    }
+    let node = broker.image.load().broker_below(SECURITY_FEATURE, SECURITY_GROUPS_LEVEL)?;
+    let request: CreateAclsRequest = request::decode(context.version(), body.clone()).ok()?;
+    let text = format!(
+        "Group ACLs need {SECURITY_FEATURE} {SECURITY_GROUPS_LEVEL}, and node {node} would ignore \
+         them. Upgrade all nodes first."
+    );
+    let has_group = request.creations.iter().any(|it| it.principal.starts_with(GROUP));
+    has_group.then_some((ErrorCode::UnsupportedVersion, text))
+}
+
 pub(crate) fn delete(
     broker: &Arc<Broker>,
     context: RequestContext,
@@ -89,7 +116,7 @@ pub(crate) fn delete(
     let request: DeleteAclsRequest = request::decode(context.version(), body)?;
     context.check_items(request.filters.len())?;
     let filters = request.filters.iter().map(acl_messages::from_delete_filter).collect();
-    Ok(alter(broker, context, filters, ControllerHandle::delete_acls, |results| {
+    Ok(alter(broker, context, filters, None, ControllerHandle::delete_acls, |results| {
         let results = results.into_iter().map(|result| match result {
             Ok(acls) => DeleteAclsFilterResult::default()
                 .with_error_message(None)
@@ -107,6 +134,7 @@ fn alter<Item, T: Send + 'static, R: Encodable + 'static>(
     broker: &Arc<Broker>,
     context: RequestContext,
     items: Vec<Result<Item, InvalidAclField>>,
+    refusal: Option<AclError>,
     send: fn(&ControllerHandle, Vec<Item>) -> ResponseReceiver<AclResults<T>>,
     to_response: fn(Vec<Result<T, AclError>>) -> R,
 ) -> Handled {
@@ -116,8 +144,8 @@ fn alter<Item, T: Send + 'static, R: Encodable + 'static>(
         }
         to_response(results)
     };
-    if !broker.has_authorizer() {
-        let results = items.iter().map(|_| Err(security_disabled())).collect();
+    if let Some(error) = (!broker.has_authorizer()).then(security_disabled).or(refusal) {
+        let results = items.iter().map(|_| Err(error.clone())).collect();
         return context.respond(&broker.metrics, &respond(broker, &context, results));
     }
     let problems: Vec<_> = items.iter().map(|item| item.as_ref().err().map(invalid)).collect();

@@ -51,7 +51,8 @@ pub(crate) fn alter(
         .collect();
     let may_change_factor = request.allow_replication_factor_change;
     let controller = broker.controller_for(&context);
-    let receiver = controller.alter_reassignments(wanted, may_change_factor);
+    let validate_only = request.unknown_tagged_fields.contains_key(&request::VALIDATE_MOVES_TAG);
+    let receiver = controller.alter_reassignments(wanted, may_change_factor, validate_only);
     let (broker, wait) = (Arc::clone(broker), broker.controller_timeout(request.timeout_ms));
     Ok(park(receiver, Some(wait), move |planned| {
         let mut response = AlterPartitionReassignmentsResponse::default().with_error_message(None);

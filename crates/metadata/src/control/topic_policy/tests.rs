@@ -137,7 +137,8 @@ fn violations(controller: &Controller, known: &MetadataImage) -> BTreeSet<String
             let (index, replicas) = (old.map_or(0, |_| index), state.target_replicas().len());
             let minimum = controller.election_rules(name).min_insync_replicas;
             require((2..=3).contains(&replicas), format!("{index} has {replicas} replicas"));
-            require(minimum.for_replicas(replicas) >= 2, format!("minimum ISR of {index}"));
+            let copies = replicas.min(minimum.for_replicas(replicas) as usize);
+            require(copies >= 2, format!("minimum ISR of {index}"));
         }
     }
     found
