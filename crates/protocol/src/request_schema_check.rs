@@ -87,11 +87,13 @@ pub fn check(api: ApiKey, version: i16, body: &[u8]) -> Result<ShapeCost, Reques
         return Err(RequestError::TooLarge { api: api.name(), bytes: body.len(), bytes_max });
     }
     let memory_max = (MEMORY_FACTOR * body.len()).min(MEMORY_BYTES_MAX) + MEMORY_SLACK_BYTES;
+    // These are decoded from a copy without their flags.
+    let is_copied = matches!(api, ApiKey::ShareFetch | ApiKey::ShareAcknowledge);
     let mut walk = SchemaWalker {
         reader: Reader::new(body),
         version,
         flexible: api.is_flexible(version),
-        memory_bytes: 0,
+        memory_bytes: if is_copied { body.len() } else { 0 },
     };
     walk.structure(schemas::of(api))?;
     if walk.memory_bytes > memory_max {
