@@ -95,6 +95,8 @@ class OperatedCluster:
             own.append(f"registry.listener={self.registries[node]}")
             defaults = self.defaults | self.own_defaults.get(node, {})
             own += [f"{key}={value}" for key, value in defaults.items()]
+        if self.releases[node] == self.binary:  # the host's disk may be nearly full
+            own.append("log.retention.groups.min.free.percent=0")
         if self.controllers:
             own.append(f"process.roles={'broker' if node in self.brokers else 'controller'}")
         node.command = [

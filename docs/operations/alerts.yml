@@ -40,7 +40,7 @@ groups:
           runbook_url: "docs/operations/runbooks.md#nodenotserving"
       # Other alerts cover the excluded kinds.
       - alert: NodeProblem
-        expr: tidelog_node_problem{job="tidelog", kind!~"acls_not_enforced|backup_damaged|backups_lagging|catching_up|certificate_expired|certificate_reload|controller_port_open|damaged_partitions|deleted_unread|disk_full|disk_hangs|group_memory|idle_group_loss|hold_without_offset|limit_reached|loss_recorded|mirror_source_written|offset_invalid|records_lost|registry_damaged|registry_read_only|registry_unavailable|remote_log_damaged|remote_store_failing|remote_sweep_failing|remote_upload_lagging|restore_failing|restore_incomplete|stopping|transaction_memory|unread_at_risk"} == 1
+        expr: tidelog_node_problem{job="tidelog", kind!~"acls_not_enforced|backup_damaged|backups_lagging|catching_up|certificate_expired|certificate_reload|controller_port_open|damaged_partitions|deleted_unread|disk_full|disk_hangs|group_memory|idle_group_loss|hold_without_offset|limit_reached|loss_recorded|mirror_source_written|offset_invalid|records_lost|registry_damaged|registry_read_only|registry_unavailable|remote_log_damaged|remote_store_failing|remote_sweep_failing|remote_upload_lagging|reset_overwritten|restore_failing|restore_incomplete|stopping|transaction_memory|unread_at_risk"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:

@@ -444,6 +444,9 @@ pub struct FetchedOffset {
     /// Whether the partition has no offset because it is new to the group. The caller then
     /// responds with the log start offset.
     pub is_added: bool,
+    /// Whether the shard's metadata lacks the partition, which may be new to the group if it
+    /// exists. The caller must then check that it doesn't.
+    pub is_unknown: bool,
 }
 
 /// An OffsetDelete request.

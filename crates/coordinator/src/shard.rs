@@ -10,6 +10,7 @@ mod running_reset;
 mod streams_groups;
 pub(crate) mod transactional_producers;
 mod transactions;
+mod uncommitted_topics;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

@@ -171,6 +171,8 @@ pub enum NodeProblemKind {
     IdleGroupLoss = 52,
     /// Retention will soon delete records that a group has not read.
     UnreadAtRisk = 53,
+    /// A client that is no member has overwritten the reset of a running group.
+    ResetOverwritten = 54,
     /// An earlier release has stored `Group:` ACLs, which don't apply yet.
     GroupAclsInactive = 60,
     /// Retention waits for a group that has no offset in the topic, or whose coordinator is silent.
@@ -338,6 +340,7 @@ impl NodeProblemKind {
         (NodeProblemKind::OffsetInvalid, "offset_invalid"),
         (NodeProblemKind::IdleGroupLoss, "idle_group_loss"),
         (NodeProblemKind::UnreadAtRisk, "unread_at_risk"),
+        (NodeProblemKind::ResetOverwritten, "reset_overwritten"),
         (NodeProblemKind::HoldWithoutOffset, "hold_without_offset"),
         (NodeProblemKind::HoldSuspended, "hold_suspended"),
     ];
@@ -363,7 +366,7 @@ impl NodeProblemKind {
     /// unknown kind for a sign of bad health.
     #[must_use]
     pub fn is_note(self) -> bool {
-        matches!(self, NodeProblemKind::IdleGroupLoss | NodeProblemKind::UnreadAtRisk)
+        matches!(self, Self::IdleGroupLoss | Self::UnreadAtRisk | Self::ResetOverwritten)
     }
 
     /// Creates a problem of this kind.

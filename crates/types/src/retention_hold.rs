@@ -8,8 +8,6 @@ pub const RETENTION_GROUPS: &str = "retention.groups";
 pub(crate) const GROUPS_MAX: usize = 32;
 /// The longest id of such a group.
 pub(crate) const GROUP_ID_BYTES_MAX: usize = 255;
-/// The free part of a disk below which it holds no records for groups.
-pub const FREE_PERCENT_MIN: u64 = 15;
 
 /// The limits beyond which retention deletes a partition's oldest records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +55,7 @@ pub enum HoldFact {
         /// The first offset that it needs, if it has one in this partition.
         offset: Option<Offset>,
     },
-    /// A replica has less than [`FREE_PERCENT_MIN`] of its disk left.
+    /// A replica has less than `log.retention.groups.min.free.percent` of its disk left.
     DiskLow,
 }
 

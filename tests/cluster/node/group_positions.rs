@@ -5,7 +5,8 @@ use tidelog_tests::{
     console::Console,
     external_programs::wait_until,
     groups::{commit, committed, group_id, join_alone},
-    node::{NODE_TIMEOUT, Node, Options},
+    node::{NODE_TIMEOUT, Node, Options, STANDARD_AUTHORIZER},
+    status::wait_for_finding,
 };
 
 use crate::everyday_commands::run;
@@ -59,6 +60,7 @@ fn a_running_group_skips_a_record_goes_back_and_reports_a_reset_that_did_not_hol
             .set("group.initial.rebalance.delay.ms", "0"),
     );
     run(&node, "seq 9 | tidelog produce t --create; tidelog consume t -g g -n 2");
+    run(&node, "tidelog topic create u");
     let (mut wire, console) = (node.wire(), Console::of(&node, &[]));
     join_alone(&mut wire, "g", "t");
     for (command, expected) in [
@@ -66,6 +68,7 @@ fn a_running_group_skips_a_record_goes_back_and_reports_a_reset_that_did_not_hol
         ("! tidelog group reset g --running --skip 1 --yes", "already passed offset 1"),
         ("! tidelog group reset g --running --skip 9 --yes", "has no offset 9"),
         ("tidelog group reset g --running --skip 5 --dry-run", "skips 3 records before offset 5"),
+        ("tidelog group reset g --running -t u --to end --dry-run", "u-0, so it can't go back"),
     ] {
         let output = run(&node, command);
         assert!(output.contains(expected), "{command}: {output}");
@@ -86,6 +89,48 @@ fn a_running_group_skips_a_record_goes_back_and_reports_a_reset_that_did_not_hol
     });
     assert!(output.contains("'t:0=6' g -b ") && output.contains("didn't hold in t-0"), "{output}");
     assert!(run(&node, "tidelog group describe g").contains("didn't hold in t-0"));
+    let finding = wait_for_finding(&format!("-b {}", node.bootstrap()), "reset_overwritten");
+    assert!(finding.text.contains("group g didn't hold in t-0"), "{finding:?}");
+}
+
+#[test]
+fn a_running_reset_needs_read_on_the_group_and_the_topic_and_is_audited() {
+    let node = Node::start(
+        Options::default()
+            .set("authorizer.class.name", STANDARD_AUTHORIZER)
+            .set("allow.everyone.if.no.acl.found", "true")
+            .set("group.initial.rebalance.delay.ms", "0"),
+    );
+    run(
+        &node,
+        "seq 9 | tidelog produce t --create; tidelog consume t --group=-g -n 2
+         tidelog acl add -u '*' --operation read -t t
+         tidelog acl add -u '*' --operation read --group=-g",
+    );
+    let (mut wire, reset) = (node.wire(), "tidelog group reset --running --to end --yes -- -g");
+    join_alone(&mut wire, "-g", "t");
+    for (resource, error) in
+        [("--group=-g", "GROUP_AUTHORIZATION"), ("-t t", "TOPIC_AUTHORIZATION")]
+    {
+        let deny = format!("-u '*' --deny --operation read {resource}");
+        let output = run(&node, &format!("tidelog acl add {deny}; ! {reset}"));
+        assert!(output.contains(error), "{output}");
+        assert_eq!(committed(&mut wire, "-g", "t"), Some(2));
+        run(&node, &format!("tidelog acl delete {deny} --yes"));
+    }
+    run(&node, "tidelog acl add -u other --operation all --cluster");
+    let output = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            wait_until("it moves", NODE_TIMEOUT, || committed(&mut wire, "-g", "t") == Some(9));
+            join_alone(&mut wire, "-g", "t");
+        });
+        run(&node, reset)
+    });
+    assert!(output.contains(&format!("'t:0=2' -b {} -- -g\n", node.bootstrap())), "{output}");
+    wait_until("the reset is audited", NODE_TIMEOUT, || {
+        let log = std::fs::read_to_string(node.dir().join("audit/changes.log"));
+        log.is_ok_and(|log| log.contains("group -g and reset t-0 from 2 to 9"))
+    });
 }
 
 #[test]

@@ -205,6 +205,7 @@ fn retention_waits_at_the_first_unfinished_record_of_a_group_that_the_user_may_d
     let options = Options::default()
         .set("authorizer.class.name", STANDARD_AUTHORIZER)
         .set("super.users", "User:ANONYMOUS")
+        .set("log.retention.groups.min.free.percent", "0")
         .set("log.segment.bytes", "1024");
     let (node, log_in) = queue_with_users(options);
     command(&node, "acl add --user * --operation all --topic job --prefix", "");

@@ -15,6 +15,7 @@ mod requests;
 // The scenarios, each named after its claim.
 mod a_decommissioned_node_leaves_for_good;
 mod a_java_service_survives_any_node_failure;
+mod a_lagging_coordinator_skips_no_partition;
 mod a_moved_tiered_replica_copies_only_the_tail;
 mod a_node_is_replaced_under_load;
 mod a_reassignment_is_not_under_replication;

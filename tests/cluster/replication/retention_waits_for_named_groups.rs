@@ -18,6 +18,7 @@ use tidelog_tests::{
 use crate::{REPLICAS, options, requests::elect_preferred};
 
 const EARLIEST: i64 = -2;
+const MIN_FREE_PERCENT: &str = "log.retention.groups.min.free.percent";
 const MIB: u64 = 1 << 20;
 /// The size of a little under three batches of a [`TieredLog`]. Each fills one segment.
 const RETENTION_BYTES: &str = "98304";
@@ -64,6 +65,25 @@ fn a_stopped_group_reads_every_record_after_its_leader_and_its_coordinator_were_
     wait_for_start(&cluster[1], "sized", 2 * BATCH_RECORDS);
 }
 
+#[test]
+fn a_group_that_moves_back_holds_its_records_at_once() {
+    let cluster = Cluster::start(3, few_shards().set("log.retention.check.interval.ms", "100"));
+    let group = group_coordinated_by(&mut cluster[1].wire(), 2);
+    held_topic("t", &group).set("retention.bytes", RETENTION_BYTES).create(&cluster[1]);
+    NewTopic::on("timer", &[&[1, 2]]).set("retention.ms", "300").create(&cluster[1]);
+    let mut log = TieredLog::new("t");
+    log.append(&cluster[1], "read", 160);
+    commit_anywhere(&cluster, &group, "t", log.end());
+    // The next periodic report is five seconds away.
+    wait_for_start(&cluster[1], "t", 2 * BATCH_RECORDS);
+
+    commit_anywhere(&cluster, &group, "t", 2 * BATCH_RECORDS);
+    log.append(&cluster[1], "more", 96);
+    TieredLog::new("timer").append(&cluster[1], "tick", 1);
+    wait_for_start(&cluster[1], "timer", BATCH_RECORDS);
+    wait_for_start(&cluster[1], "t", 2 * BATCH_RECORDS);
+}
+
 /// Retention's own runs are five minutes apart here.
 #[test]
 #[ignore = "slow"]
@@ -92,6 +112,7 @@ fn at_the_cap_writes_go_on_and_the_loss_is_counted() {
 fn a_follower_with_a_nearly_full_disk_ends_the_hold() {
     let disk = SmallDisk::mount(1024 * MIB);
     let mut cluster = Cluster::new(3, few_shards().small_bounds().expect_log("unread"));
+    cluster[3].change(|options| options.set(MIN_FREE_PERCENT, "15"));
     fs::create_dir(disk.path().join("data")).unwrap();
     symlink(disk.path().join("data"), cluster[3].dir()).unwrap();
     cluster.restart();
@@ -129,8 +150,9 @@ fn a_misspelled_group_holds_and_shows_in_status_and_in_previews() {
     }
 }
 
+/// The host's disk may be nearly full.
 fn few_shards() -> Options {
-    options().set("offsets.topic.num.partitions", "3")
+    options().set(MIN_FREE_PERCENT, "0").set("offsets.topic.num.partitions", "3")
 }
 
 fn held_topic(name: &str, group: &str) -> NewTopic {

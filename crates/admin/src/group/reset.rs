@@ -73,6 +73,8 @@ pub struct GroupToReset<'a> {
     name: &'a str,
     kind: &'static str,
     assigned: BTreeSet<Partition>,
+    /// A Streams group fills these again from its sources, so they are reset only on request.
+    repartition_topics: BTreeSet<String>,
     /// Whether the reset must go through [`running_reset`].
     pub is_running: bool,
 }
@@ -92,6 +94,7 @@ impl<'a> GroupToReset<'a> {
                     name,
                     kind: "classic",
                     assigned: BTreeSet::new(),
+                    repartition_topics: BTreeSet::new(),
                     is_running,
                 });
             }
@@ -106,7 +109,16 @@ impl<'a> GroupToReset<'a> {
             require_empty(&group, &format!("reset the group's offsets, or {flag}"))?;
         }
         let assigned = group.members.into_iter().flat_map(|member| member.partitions).collect();
-        Ok(GroupToReset { name, kind: group.kind, assigned, is_running: is_running && !is_share })
+        let subtopologies = group.streams.into_iter().flat_map(|it| it.topology.subtopologies);
+        let repartition_topics =
+            subtopologies.flat_map(|it| it.repartition_sources).map(|it| it.name).collect();
+        Ok(GroupToReset {
+            name,
+            kind: group.kind,
+            assigned,
+            repartition_topics,
+            is_running: is_running && !is_share,
+        })
     }
 
     /// Resolves the target in the `requested` partitions of each topic, or in all of them. Without
@@ -159,6 +171,7 @@ impl<'a> GroupToReset<'a> {
                 format!("this also skips {earlier} before offset {offset}, not yet committed")
             }));
         }
+        warnings.extend(running_reset::partial_undo(changes));
         let mut offsets = queries::committed(cluster, self.name).await?;
         offsets.extend(changes.iter().map(|it| (it.partition.clone(), it.to)));
         let uncommitted = self.assigned.iter().filter(|it| !offsets.contains_key(it));
@@ -184,6 +197,7 @@ impl<'a> GroupToReset<'a> {
         if topics.is_empty() {
             topics.extend(committed.keys().map(|(topic, _)| topic.clone()));
             topics.dedup();
+            topics.retain(|topic| !self.repartition_topics.contains(topic));
         }
         if topics.is_empty() {
             let why = format!("group {} has no offset in a topic that you may see", self.name);

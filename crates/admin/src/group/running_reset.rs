@@ -68,6 +68,18 @@ pub(super) fn warnings(group: &ResetReport) -> Vec<String> {
     [members].into_iter().chain(group.is_streams.then(|| streams.to_owned())).collect()
 }
 
+/// Warns of the partitions that [`undo_command`] will leave out.
+pub(super) fn partial_undo(changes: &[OffsetChange]) -> Option<String> {
+    let new = changes.iter().filter(|it| it.from.is_none()).map(|it| &it.partition);
+    let names = Vec::from_iter(new.map(|(topic, index)| format!("{topic}-{index}")));
+    (!names.is_empty()).then(|| {
+        format!(
+            "the group has no offset in {}, so it can't go back there",
+            abbreviated_list(&names)
+        )
+    })
+}
+
 /// Returns the command that restores the offsets from before a reset, if there were any.
 pub fn undo_command(group: &str, report: &ResetReport) -> Option<String> {
     let flags = report.offsets.chunk_by(|a, b| a.topic == b.topic).filter_map(|topic| {

@@ -202,13 +202,24 @@ pub fn add_flags(command: &str, servers: &[String], command_config: Option<&Path
     if let Some(path) = command_config {
         flags += &format!(" --command-config {}", shell_word(&path.to_string_lossy()));
     }
-    // A quoted name may contain ` -- ` too, but only after the first quote.
-    let unquoted = command.split('\'').next().unwrap_or(command);
-    match unquoted.find(" -- ") {
+    match separator_position(command) {
         _ if command.starts_with("tidelog wal ") => command.to_owned(),
         Some(operands) => format!("{}{flags}{}", &command[..operands], &command[operands..]),
         None => format!("{command}{flags}"),
     }
+}
+
+/// Finds the ` -- ` that ends a command's flags. A quoted name may contain that text too.
+fn separator_position(command: &str) -> Option<usize> {
+    let mut positions = command.match_indices(" -- ").map(|(position, _)| position);
+    positions.find(|position| {
+        let (mut is_quoted, mut is_escaped) = (false, false);
+        for letter in command[..*position].chars() {
+            is_quoted ^= letter == '\'' && !is_escaped;
+            is_escaped = letter == '\\' && !is_quoted;
+        }
+        !is_quoted
+    })
 }
 
 fn mirror_json(mirror: &MirrorReport) -> Value {

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
+use tidelog_base::lock;
 use tidelog_coordinator::{
     GroupRequest, GroupResponse,
     record::NextCommit,
@@ -13,9 +14,11 @@ use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::group_reset_tagged_field::{
     PartitionReset, ResetReport, ResetRequest, TAG, decode, encode,
 };
+use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind};
 use tidelog_types::{
     ErrorCode, LeaderEpoch, Offset,
     acl::{AclOperation, Resource},
+    recorded_loss::LossKey,
 };
 
 use super::{
@@ -41,6 +44,29 @@ const TOO_LARGE: &str = "its members and the new offsets don't fit into one batc
 pub(super) fn respond(broker: Arc<Broker>, context: RequestContext, request: Bytes) -> Handled {
     let work = execute(Arc::clone(&broker), context.clone(), request);
     respond_in_field(broker, context, TAG, work)
+}
+
+impl Broker {
+    /// Returns a warning for each group of this node whose recent reset didn't hold.
+    pub(super) fn reset_problems(
+        &self,
+        is_visible: &dyn Fn(Resource<'_>) -> bool,
+    ) -> Vec<NodeProblem> {
+        let mut resets = lock(&self.metrics.coordinator.overwritten_resets).clone();
+        resets.retain(|it| {
+            is_visible(Resource::group(&it.group_id))
+                && is_visible(Resource::topic(&it.first.topic))
+        });
+        let problems = resets.iter().map(|reset| {
+            let group = LossKey::group_subject(&reset.group_id);
+            let ResetPartition { topic, partition, .. } = &reset.first;
+            NodeProblemKind::ResetOverwritten.with_detail(format!(
+                "the reset of group {group} didn't hold in {topic}-{partition}: a client that is \
+                 not a member has committed another offset"
+            ))
+        });
+        problems.collect()
+    }
 }
 
 async fn execute(

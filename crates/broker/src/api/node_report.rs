@@ -69,6 +69,7 @@ impl Broker {
         let mut problems = self.problems(&self.limits());
         let is_visible = |topic: &str| self.may_list(context, Resource::topic(topic));
         problems.extend(self.remote_store_problems(&is_visible));
+        problems.extend(self.reset_problems(&|resource| self.may_list(context, resource)));
         problems.extend(self.hold_problems(&|resource| self.may_list(context, resource)));
         let unknown = describe_unknown_topic_settings(&image, &is_visible);
         let unknown = unknown.into_iter().chain(self.unreadable_policy());
@@ -113,6 +114,7 @@ impl Broker {
         let (limits, logs) = (self.limits(), &self.metrics.logs);
         let problems = [self.problems(&limits), self.remote_store_problems(&|_| false)];
         let mut kinds = Vec::from_iter(problems.iter().flatten().map(|problem| problem.kind));
+        kinds.extend(self.reset_problems(&|_| true).iter().map(|problem| problem.kind));
         kinds.extend(self.hold_problems(&|_| true).iter().map(|problem| problem.kind));
         if logs.unavailable.get() + logs.damaged.get() > 0 {
             kinds.push(Kind::DamagedPartitions);

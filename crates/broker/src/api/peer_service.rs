@@ -171,6 +171,7 @@ async fn handle_peer_request(
             | Request::RaiseIdBound { .. }),
             _,
         ) => serve_losses(service, request).await,
+        (Request::MetadataIndex, _) => Response::MetadataIndex(*cluster.applied.borrow()),
         (Request::Forward(request), _) => {
             serve_forwarded(service, Identity::without_groups(Principal::anonymous()), request)
                 .await
@@ -348,6 +349,7 @@ async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Re
         | Request::ForwardAs { .. }
         | Request::Console { .. }
         | Request::Time
+        | Request::MetadataIndex
         | Request::LogOffsets(_)
         | Request::ReadHistories(_)
         | Request::DescribeLogs { .. }

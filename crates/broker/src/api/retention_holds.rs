@@ -8,7 +8,7 @@ use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind as
 use tidelog_types::{
     ErrorCode,
     acl::{AclOperation, Resource},
-    retention_hold::{FREE_PERCENT_MIN, RETENTION_GROUPS, group_ids},
+    retention_hold::{RETENTION_GROUPS, group_ids},
 };
 
 use super::{broker::Broker, request_context::RequestContext};
@@ -39,8 +39,9 @@ impl Broker {
     ) -> Vec<NodeProblem> {
         let (found, mut problems) = (lock(&self.replicas.hold_problems), Vec::new());
         if found.is_suspending {
+            let percent = self.settings.broker.hold_free_percent_min;
             problems.push(Kind::HoldSuspended.with_detail(format!(
-                "less than {FREE_PERCENT_MIN} % of the disk is free, so the partitions with a \
+                "less than {percent} % of the disk is free, so the partitions with a \
                  replica here no longer wait for their retention.groups"
             )));
         }

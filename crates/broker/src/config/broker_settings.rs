@@ -395,6 +395,9 @@ settings! {
         /// partition's size, in milliseconds.
         log_retention_check_interval_ms: i64 = "log.retention.check.interval.ms",
             Kind::Long { min: 1, max: i64::MAX }, "300000";
+        /// Free part of the disk below which retention no longer waits for `retention.groups`.
+        hold_free_percent_min: i32 = "log.retention.groups.min.free.percent",
+            Kind::Int { min: 0, max: 100 }, "15";
         /// Time in which the node reads and verifies all its segments in the background, in
         /// milliseconds. Damage that it finds is repaired from another replica.
         log_scrub_interval_ms: i64 = "log.scrub.interval.ms",
@@ -612,6 +615,27 @@ settings! {
         /// Default of a group's `streams.task.offset.interval.ms`.
         group_streams_task_offset_interval_ms: u32 = "group.streams.task.offset.interval.ms",
             Kind::Int { min: 1, max: INT_MAX }, "60000";
+        /// Lowest `streams.heartbeat.interval.ms` that a group can be given.
+        group_streams_min_heartbeat_interval_ms: u32 = "group.streams.min.heartbeat.interval.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "50";
+        /// Highest `streams.heartbeat.interval.ms` that a group can be given.
+        group_streams_max_heartbeat_interval_ms: u32 = "group.streams.max.heartbeat.interval.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "60000";
+        /// Lowest `streams.session.timeout.ms` that a group can be given.
+        group_streams_min_session_timeout_ms: u32 = "group.streams.min.session.timeout.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "6000";
+        /// Highest `streams.session.timeout.ms` that a group can be given.
+        group_streams_max_session_timeout_ms: u32 = "group.streams.max.session.timeout.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "1800000";
+        /// Lowest `streams.task.offset.interval.ms` that a group can be given.
+        group_streams_min_task_offset_interval_ms: u32 =
+            "group.streams.min.task.offset.interval.ms", Kind::Int { min: 1, max: INT_MAX }, "1000";
+        /// Highest `streams.num.standby.replicas` that a group can be given.
+        group_streams_max_standby_replicas: u32 = "group.streams.max.standby.replicas",
+            Kind::Int { min: 0, max: INT_MAX }, "2";
+        /// Highest `streams.num.warmup.replicas` that a group can be given.
+        group_streams_max_warmup_replicas: u32 = "group.streams.max.warmup.replicas",
+            Kind::Int { min: 0, max: INT_MAX }, "20";
         /// Maximum members of one Streams group. Each thread of an instance is a member.
         group_streams_max_size: usize = "group.streams.max.size",
             Kind::Int { min: 1, max: INT_MAX }, "10000";

@@ -15,14 +15,14 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use arc_swap::ArcSwap;
 use crossbeam::channel::{Sender, TrySendError};
 use tidelog_base::lock;
 use tidelog_metadata::{MetadataImage, MovePlan, ProducerIdBlock, RegisterBrokerRequest};
-use tidelog_peers::{Heartbeat, PeerService, Peers, Response, RpcError};
+use tidelog_peers::{Heartbeat, PeerService, Peers, Request, Response, RpcError};
 use tidelog_raft::{RaftHandle, Role};
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode,
@@ -33,6 +33,7 @@ use tokio::{
     runtime::Handle,
     sync::{Notify, oneshot, watch},
     task::JoinHandle,
+    time::timeout_at,
 };
 
 use self::{
@@ -184,6 +185,17 @@ impl Cluster {
     pub fn is_active_controller(&self) -> bool {
         let status = self.raft.status();
         status.role == Role::Leader && status.term == self.active_term.load(Ordering::Acquire)
+    }
+
+    /// Waits until handlers see all metadata that the controller has now. Returns whether they do.
+    pub async fn catch_up(&self, deadline: Instant) -> bool {
+        let index = match self.peers.send_to_controller(Request::MetadataIndex, deadline).await {
+            Ok(Response::MetadataIndex(index)) => index,
+            Err(RpcError::Unsupported { .. }) => *self.applied.borrow(), // release 0.3.0
+            Ok(_) | Err(_) => return false,
+        };
+        let mut published = self.published.subscribe();
+        timeout_at(deadline.into(), published.wait_for(|it| *it >= index)).await.is_ok()
     }
 
     /// Applies the result of one of the watchdog's checks. A node with a stuck thread hands over

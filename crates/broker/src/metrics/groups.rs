@@ -7,7 +7,7 @@ use std::{
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 use tidelog_base::{lock, metrics::register};
-use tidelog_coordinator::RebalanceCause;
+use tidelog_coordinator::{GroupSummary, RebalanceCause, request::ResetPartition};
 use tidelog_protocol::node_report_tagged_field::StalledGroup;
 
 use super::{
@@ -20,6 +20,16 @@ use super::{
 const TOPIC: &str = "__consumer_offsets";
 /// The most pairs of group and topic that a node warns of.
 const AT_RISK_MAX: usize = 100;
+/// The most groups whose overwritten resets a node warns of.
+const OVERWRITTEN_MAX: usize = 20;
+
+/// A reset of a running group that didn't hold.
+#[derive(Debug, Clone)]
+pub(crate) struct OverwrittenReset {
+    pub group_id: String,
+    /// The first of the affected partitions.
+    pub first: ResetPartition,
+}
 
 /// A partition in which retention will soon delete records that a group has not read.
 #[derive(Debug, Clone)]
@@ -55,6 +65,7 @@ pub struct GroupMetrics {
     pub(crate) lag_history: Mutex<LagHistory>,
     /// The most urgent partition of each group in each topic, the most urgent first.
     pub(crate) at_risk: Mutex<Vec<UnreadRisk>>,
+    pub(crate) overwritten_resets: Mutex<Vec<OverwrittenReset>>,
     retention_left: SeriesTable<2>,
     pub(crate) unread_checks: IntCounter,
     pub(crate) deleted_unread: IntGauge,
@@ -94,6 +105,7 @@ impl GroupMetrics {
             stalled: Mutex::default(),
             lag_history: Mutex::default(),
             at_risk: Mutex::default(),
+            overwritten_resets: Mutex::default(),
             retention_left: gauge_table(
                 registry,
                 "tidelog_group_retention_left_seconds",
@@ -144,6 +156,15 @@ impl GroupMetrics {
         let labels = |it: &UnreadRisk| [it.group_id.to_string(), it.topic.to_string()];
         self.retention_left.replace(risks.iter().map(|it| (labels(it), it.seconds_left)));
         *lock(&self.at_risk) = risks;
+    }
+
+    /// Replaces the warnings of resets that didn't hold.
+    pub(crate) fn set_overwritten_resets(&self, groups: &[GroupSummary<'_>], now_ms: i64) {
+        let resets = groups.iter().filter_map(|group| {
+            let first = group.overwritten_reset(now_ms)?;
+            Some(OverwrittenReset { group_id: group.group_id.to_owned(), first })
+        });
+        *lock(&self.overwritten_resets) = resets.take(OVERWRITTEN_MAX).collect();
     }
 
     /// Counts the start of a rebalance.

@@ -101,6 +101,7 @@ fn a_commit_before_the_next_check_hides_no_loss_and_a_late_one_is_none() {
         ("fetch trim fetch commit", lost),
         ("fetch trim check commit", &NOTHING),
         ("commit trim", &NOTHING),
+        ("fetch commit rewind trim", &["deleted_unread_idle 3 to 7"]),
         // Like sarama, this member never fetches the deleted offsets.
         ("fetch trim join", &["deleted_unread_idle 3 to 7"]),
     ] {
@@ -109,6 +110,7 @@ fn a_commit_before_the_next_check_hides_no_loss_and_a_late_one_is_none() {
         for step in steps.split(' ') {
             match step {
                 "fetch" => drop(Fetch { offset: 3, ..Fetch::default() }.call(&test)),
+                "rewind" => commit(&test, 3),
                 "trim" => trim(&test, 8),
                 "check" => assert_entries(&test, &NOTHING),
                 "join" => drop(test.call(3, &join("").with_session_timeout_ms(1_800_000))),
@@ -163,6 +165,10 @@ fn the_loss_of_a_named_group_is_a_problem_at_once_even_without_an_offset() {
     assert_entries(&test, &NOTHING);
     trim(&test, 8);
     assert_entries(&test, &["deleted_unread 0 to 7"]);
+    commit(&test, 8);
+    Fetch { offset: 8, ..Fetch::default() }.call(&test); // another group
+    trim(&test, 9);
+    assert_entries(&test, &["deleted_unread 0 to 8"]);
 }
 
 #[test]

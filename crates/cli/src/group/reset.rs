@@ -137,6 +137,9 @@ fn warn_if_out_of_range(target: &Target, moves: &[OffsetChange]) {
                 "warning: a partition that ends before offset {offset} is reset to its end"
             ))
         }
+        Target::Position(Position::Offset(offset)) if moves.iter().any(|it| it.to > offset) => {
+            output::note(&format!("warning: offset {offset} is deleted, so the start applies"));
+        }
         Target::Position(Position::Time(time)) if time > Utc::now() => {
             output::note("warning: this time is in the future");
         }

@@ -301,6 +301,7 @@ mod tests {
             ("tidelog a b", &remote, format!("tidelog a b {flags}")),
             ("tidelog a b -- -c", &remote, format!("tidelog a b {flags} -- -c")),
             ("tidelog a b 'c -- d'", &remote, format!("tidelog a b 'c -- d' {flags}")),
+            (r"tidelog 'a'\'' -- ' -- -c", &remote, format!(r"tidelog 'a'\'' -- ' {flags} -- -c")),
             ("tidelog wal verify", &remote, "tidelog wal verify".to_owned()),
         ] {
             assert_eq!(with_connection_flags(command, brokers), expected);

@@ -1,6 +1,6 @@
 //! A group's offsets, and the OffsetCommit, OffsetFetch and OffsetDelete APIs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tidelog_types::mirror::OffsetOrigin;
@@ -28,6 +28,8 @@ pub(crate) struct Offsets {
     pub(crate) last_commit_ms: i64,
     /// Whether a replayed commit has replaced another.
     pub(crate) has_recommitted: bool,
+    /// Whether a replayed offset had the mark of a reset.
+    pub(crate) was_reset: bool,
 }
 
 /// A group's committed offsets in one topic. There is at least one.
@@ -36,6 +38,8 @@ struct TopicOffsets {
     partitions: BTreeMap<i32, OffsetCommitValue>,
     /// The notes for the next commit, without a reset. Their `first_added` never falls.
     notes: Option<Arc<OffsetNotes>>,
+    /// The partitions whose offset is lower than the one that it replaced.
+    rewound: BTreeSet<i32>,
 }
 
 impl TopicOffsets {
@@ -49,6 +53,11 @@ impl TopicOffsets {
         }
         if value.notes == self.notes {
             value.notes.clone_from(&self.notes); // one allocation for the topic
+        }
+        match self.partitions.get(&partition) {
+            Some(before) if value.offset < before.offset => _ = self.rewound.insert(partition),
+            Some(before) if value.offset == before.offset => {}
+            _ => _ = self.rewound.remove(&partition),
         }
         self.partitions.insert(partition, value)
     }
@@ -69,7 +78,7 @@ impl TopicOffsets {
     }
 }
 
-/// Ignores the notes, which are derived from the history of commits.
+/// Ignores what is derived from the history of commits.
 impl PartialEq for TopicOffsets {
     fn eq(&self, other: &TopicOffsets) -> bool {
         self.partitions == other.partitions
@@ -134,6 +143,7 @@ impl Offsets {
             };
             let before = partitions.insert(partition, value.clone());
             self.last_commit_ms = self.last_commit_ms.max(value.commit_timestamp_ms);
+            self.was_reset |= value.notes.as_ref().is_some_and(|notes| notes.reset.is_some());
             // The coordinator itself rewrites an offset to change its notes.
             self.has_recommitted |= before.as_ref().is_some_and(|it| {
                 it.notes == value.notes || it.commit_timestamp_ms != value.commit_timestamp_ms
@@ -181,6 +191,11 @@ impl Offsets {
     /// Returns a topic's notes, unless all its offsets are from an earlier release.
     pub(crate) fn notes(&self, topic: &str) -> Option<&Arc<OffsetNotes>> {
         self.committed.get(topic)?.notes.as_ref()
+    }
+
+    /// Returns whether the group's last known move in a partition was backwards.
+    pub(crate) fn is_rewound(&self, topic: &str, partition: i32) -> bool {
+        self.committed.get(topic).is_some_and(|it| it.rewound.contains(&partition))
     }
 
     pub(crate) fn reset_mark(&self, topic: &str, partition: i32) -> Option<ResetMark> {
@@ -379,6 +394,7 @@ fn fetched(topic: &str, partition: i32, value: Option<&OffsetCommitValue>) -> Fe
         metadata: value.map(|value| value.metadata.clone()).unwrap_or_default(),
         error_code: ErrorCode::None,
         is_added: false,
+        is_unknown: false,
     }
 }
 

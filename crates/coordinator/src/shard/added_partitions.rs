@@ -12,36 +12,9 @@ use tidelog_types::{ErrorCode, TopicId};
 
 use super::{GroupEntry, GroupShard};
 use crate::ClusterMetadata;
-use crate::group::modern::is_in_classic_assignment;
 use crate::group::offsets;
-use crate::group::subscription::Subscription;
 use crate::record::{GroupRecord, OffsetCommitValue, OffsetNotes};
 use crate::request::{FetchOffsets, FetchedOffset};
-
-/// What a group's assignments show about the subscribed topics in which it has never committed.
-/// It takes less memory than the members' subscriptions, whose estimate covers it.
-#[derive(Debug, Clone, Default, Eq)]
-pub(super) struct UncommittedTopics {
-    /// The time of the first known assignment, in milliseconds since the epoch.
-    since_ms: Option<i64>,
-    topics: BTreeMap<TopicId, AssignedCounts>,
-}
-
-/// How many of a topic's partitions are old or were assigned.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct AssignedCounts {
-    /// Before the current assignment. A group that never commits would otherwise read an added
-    /// partition again after each rebalance.
-    previous: i32,
-    current: i32,
-}
-
-/// The log doesn't store this, so it is no difference between two shards.
-impl PartialEq for UncommittedTopics {
-    fn eq(&self, _: &UncommittedTopics) -> bool {
-        true
-    }
-}
 
 impl GroupShard {
     pub(super) fn fetch_offsets(
@@ -63,37 +36,25 @@ impl GroupShard {
         }
         let rule = self.metadata.group_config(&request.group_id).consumer_read_from_start;
         if rule != ReadFromStart::None {
-            self.mark_added(entry, rule, &mut fetched)?;
+            let missing = fetched
+                .iter_mut()
+                .filter(|it| it.offset.is_none() && it.error_code == ErrorCode::None);
+            missing.for_each(|it| self.mark_added(entry, rule, it));
         }
         Ok(fetched)
     }
 
-    fn mark_added(
-        &self,
-        entry: &GroupEntry,
-        rule: ReadFromStart,
-        fetched: &mut [FetchedOffset],
-    ) -> Result<(), ErrorCode> {
-        let mut unknown = BTreeSet::new();
-        for it in
-            fetched.iter_mut().filter(|it| it.offset.is_none() && it.error_code == ErrorCode::None)
-        {
-            match self.metadata.topic(&it.topic) {
-                Some((topic_id, count)) if it.partition < count => {
-                    let first_added = entry.first_added(&it.topic, topic_id, rule);
-                    if first_added.is_some_and(|first| it.partition >= first) {
-                        (it.is_added, it.topic_id) = (true, topic_id);
-                    }
-                }
-                None if rule != ReadFromStart::NewTopics => {}
-                _ => drop(unknown.insert((it.topic.as_str(), it.partition))),
-            }
+    fn mark_added(&self, entry: &GroupEntry, rule: ReadFromStart, fetched: &mut FetchedOffset) {
+        let Some((topic_id, count)) = self.metadata.topic(&fetched.topic) else {
+            fetched.is_unknown = rule == ReadFromStart::NewTopics;
+            return;
+        };
+        let Some(first_added) = entry.first_added(&fetched.topic, topic_id, rule) else { return };
+        if fetched.partition >= count {
+            fetched.is_unknown = true;
+        } else if fetched.partition >= first_added {
+            (fetched.is_added, fetched.topic_id) = (true, topic_id);
         }
-        // A classic group's leader may have newer metadata than this node.
-        let mut members = entry.group.members.values();
-        let is_behind = !unknown.is_empty()
-            && members.any(|it| is_in_classic_assignment(&it.assignment, &unknown));
-        if is_behind { Err(ErrorCode::CoordinatorLoadInProgress) } else { Ok(()) }
     }
 
     /// Adds its topic's notes to each new offset.
@@ -202,44 +163,12 @@ impl GroupEntry {
             && metadata.group_config(group_id).consumer_read_from_start != ReadFromStart::None
     }
 
-    /// Notes that the group has a new assignment, or has lost its last member.
-    pub(super) fn on_assignment(
-        &mut self,
-        group_id: &str,
-        metadata: &dyn ClusterMetadata,
-        time_ms: Option<i64>,
-    ) {
-        self.uncommitted.since_ms = self.uncommitted.since_ms.or(time_ms);
-        let before = std::mem::take(&mut self.uncommitted.topics);
-        if metadata.version() == 0 || self.member_count() == 0 {
-            return;
-        }
-        let Ok(Subscription::Topics(subscribed)) = self.protected_topics() else { return };
-        let rule = metadata.group_config(group_id).consumer_read_from_start;
-        let uncommitted = subscribed.iter().filter(|topic| self.offsets.notes(topic).is_none());
-        let counts = uncommitted.filter_map(|topic| metadata.topic(topic)).map(|(id, count)| {
-            let initial = if self.is_new_topic(id, rule) { 0 } else { count };
-            let previous = before.get(&id).map_or(initial, |counts| counts.current);
-            (id, AssignedCounts { previous, current: previous })
-        });
-        let mut topics = BTreeMap::from_iter(counts);
-        if topics.is_empty() {
-            return;
-        }
-        for id in self.assigned_partitions(metadata) {
-            if let Some(counts) = topics.get_mut(&id.topic_id) {
-                counts.current = counts.current.max(id.partition.saturating_add(1));
-            }
-        }
-        self.uncommitted.topics = topics;
-    }
-
     /// Returns the index from which a topic's partitions are new to the group, if that is known.
     fn first_added(&self, topic: &str, topic_id: TopicId, rule: ReadFromStart) -> Option<i32> {
         if let Some(count) = self.stored_count(topic, topic_id) {
             return Some(count);
         }
-        let assigned = self.uncommitted.topics.get(&topic_id).map(|counts| counts.previous);
+        let assigned = self.uncommitted.first_added(topic_id);
         let commits = !self.offsets.is_empty();
         match self.is_new_topic(topic_id, rule) && (commits || assigned.is_none()) {
             true => Some(0),
@@ -253,7 +182,7 @@ impl GroupEntry {
         Some(self.offsets.notes(topic)?.first_added)
     }
 
-    fn is_new_topic(&self, topic_id: TopicId, rule: ReadFromStart) -> bool {
+    pub(super) fn is_new_topic(&self, topic_id: TopicId, rule: ReadFromStart) -> bool {
         rule == ReadFromStart::NewTopics
             && topic_id
                 .created_ms()

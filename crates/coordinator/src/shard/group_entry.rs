@@ -6,7 +6,7 @@ use std::time::Duration;
 use tidelog_types::{ErrorCode, TopicIdPartition};
 
 use self::TypedGroup::{Classic, Modern, Streams};
-use super::added_partitions::UncommittedTopics;
+use super::uncommitted_topics::UncommittedTopics;
 use crate::ClusterMetadata;
 use crate::group::modern::{ModernGroup, classic_partitions};
 use crate::group::offset_expiration::{self, RetentionStart};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tidelog_types::share_messages::{DeliveryState, ShareSnapshot};
 use tidelog_types::transaction_messages::TransactionResult;
-use tidelog_types::{Offset, ProducerId, TopicIdPartition};
+use tidelog_types::{LeaderEpoch, Offset, ProducerId, TopicIdPartition};
 
 use super::group_entry::TypedGroup;
 use super::{GroupEntry, GroupShard, GroupSummary, Planned};
@@ -14,7 +14,7 @@ use crate::state_change_events::Event;
 
 /// How long after its commit a consumer that is no member may still run. Flink commits only with
 /// its checkpoints.
-const COMMIT_INTERVAL_MAX_MS: i64 = 15 * 60_000;
+pub const COMMIT_INTERVAL_MAX_MS: i64 = 15 * 60_000;
 
 /// A group's offset in one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,6 +27,8 @@ pub struct GroupPosition {
     pub offset: Offset,
     /// The time of the commit, if there was one.
     pub committed_ms: Option<i64>,
+    /// The leader epoch of the last record read, if the commit names one.
+    pub leader_epoch: Option<LeaderEpoch>,
     /// The later offsets that a share group has finished.
     pub finished: Vec<Range<Offset>>,
     /// What the group does there.
@@ -63,6 +65,9 @@ impl GroupSummary<'_> {
                 position.activity = Activity::Consuming;
             } else if self.members > 0 && self.state != "Stable" {
                 position.activity = Activity::Unknown;
+            } else if self.entry.offsets.is_rewound(topic, partition) {
+                // That was a reset, so the fetches before it don't count.
+                position.activity = Activity::Stopped;
             } else if commit.is_some_and(|commit| may_still_run(self.entry, commit, now_ms)) {
                 position.activity = if self.has_recommitted() {
                     Activity::Unknown
@@ -170,7 +175,15 @@ impl GroupPosition {
     #[must_use]
     pub fn stopped(group_id: &Arc<str>, id: TopicIdPartition, offset: Offset) -> GroupPosition {
         let (group_id, activity) = (Arc::clone(group_id), Activity::Stopped);
-        GroupPosition { group_id, id, offset, committed_ms: None, finished: Vec::new(), activity }
+        GroupPosition {
+            group_id,
+            id,
+            offset,
+            committed_ms: None,
+            leader_epoch: None,
+            finished: Vec::new(),
+            activity,
+        }
     }
 }
 
@@ -189,7 +202,12 @@ fn may_still_run(entry: &GroupEntry, commit: &OffsetCommitValue, now_ms: i64) ->
 fn committed(group_id: &Arc<str>, partition: i32, commit: &OffsetCommitValue) -> GroupPosition {
     let id = TopicIdPartition { topic_id: commit.topic_id, partition };
     let committed_ms = Some(commit.commit_timestamp_ms);
-    GroupPosition { committed_ms, ..GroupPosition::stopped(group_id, id, commit.offset) }
+    let leader_epoch = Some(commit.leader_epoch).filter(|it| it.0 >= 0);
+    GroupPosition {
+        committed_ms,
+        leader_epoch,
+        ..GroupPosition::stopped(group_id, id, commit.offset)
+    }
 }
 
 fn shared(group: &Arc<str>, id: TopicIdPartition, state: &ShareSnapshot) -> Option<GroupPosition> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tidelog_types::{ErrorCode, Offset};
 
-use super::{GroupEntry, GroupShard, Planned};
+use super::{GroupEntry, GroupShard, GroupSummary, Planned};
 use crate::group::classic::check_group_id;
 use crate::group::offsets;
 use crate::modern_request::GroupError;
@@ -50,7 +50,7 @@ impl GroupShard {
     pub(super) fn last_reset(&self, group_id: &str, now: Now) -> LastReset {
         let Some(entry) = self.groups.get(group_id) else { return LastReset::default() };
         let last = entry.reset_partitions().map(|it| it.mark).max_by_key(|it| (it.reset_ms, it.id));
-        entry.described_reset(last.filter(|mark| is_recent(mark, now)).map(|mark| mark.id))
+        entry.described_reset(last.filter(|mark| is_recent(mark, now.wall_ms)).map(|mark| mark.id))
     }
 
     /// Returns whether a classic member of a consumer group has missed its removal by a reset. Such
@@ -76,7 +76,7 @@ impl GroupShard {
         for record in records {
             if let GroupRecord::OffsetCommit { topic, partition, value: Some(value), .. } = record
                 && let Some(mut mark) = entry.offsets.reset_mark(topic, *partition)
-                && is_recent(&mark, now)
+                && is_recent(&mark, now.wall_ms)
                 && let Some(notes) = &mut value.notes
             {
                 if mark.next_commit == NextCommit::Awaited && value.offset != mark.to {
@@ -150,6 +150,16 @@ impl GroupShard {
     }
 }
 
+impl GroupSummary<'_> {
+    /// Returns a partition in which a client that is no member has overwritten a recent reset.
+    #[must_use]
+    pub fn overwritten_reset(&self, now_ms: i64) -> Option<ResetPartition> {
+        let mut partitions = self.entry.offsets.was_reset.then(|| self.entry.reset_partitions())?;
+        partitions
+            .find(|it| it.mark.next_commit == NextCommit::NonMember && is_recent(&it.mark, now_ms))
+    }
+}
+
 impl GroupEntry {
     /// Returns whether a commit is that of a member which a reset has removed. Java's consumer then
     /// sends its member id with epoch -1, which an empty group would accept.
@@ -191,6 +201,6 @@ impl GroupEntry {
     }
 }
 
-fn is_recent(mark: &ResetMark, now: Now) -> bool {
-    now.wall_ms.saturating_sub(mark.reset_ms) < REMEMBERED_MS
+fn is_recent(mark: &ResetMark, now_ms: i64) -> bool {
+    now_ms.saturating_sub(mark.reset_ms) < REMEMBERED_MS
 }

@@ -76,6 +76,7 @@ fn committed_offsets_are_fetched_even_after_a_restart() {
     let fetch = GroupRequest::FetchOffsets(FetchOffsets { partitions, ..fetch_all(GROUP) });
     let nothing = FetchedOffset {
         is_added: false,
+        is_unknown: false,
         topic: "nothing".into(),
         topic_id: TopicId::ZERO,
         partition: 0,

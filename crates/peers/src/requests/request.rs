@@ -84,6 +84,8 @@ pub enum Request {
     ReadHistories(Vec<TopicIdPartition>),
     /// A group coordinator or a follower reports what decides the holds of a leader's partitions.
     ReportHolds(Vec<HoldReport>),
+    /// A broker checks with the controller that its metadata is current.
+    MetadataIndex,
     /// The controller compares the logs of partitions that have no leader.
     DescribeLogs {
         /// The broker responds once it has applied the metadata up to this index.
@@ -278,6 +280,8 @@ pub enum Response {
     ReadHistories(Vec<Option<ReplicaHistory>>),
     /// The leader has received the reports.
     HoldsReported,
+    /// The index of the controller's newest metadata image.
+    MetadataIndex(u64),
     /// One summary for each partition, in the order of the request.
     Logs(Vec<LogSummary>),
     /// No write from before the pause waits any more.

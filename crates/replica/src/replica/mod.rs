@@ -11,7 +11,7 @@ mod startup_log_comparison;
 mod tombstone_retention;
 mod transaction_rules;
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, ops::Range, time::Duration};
 
 use bytes::Bytes;
 use tidelog_types::{
@@ -432,6 +432,14 @@ impl<P, F> Replica<P, F> {
     #[must_use]
     pub fn marker_runs(&self) -> &MarkerRuns {
         &self.marker_runs
+    }
+
+    /// Returns the offsets at the log's end that are known to be markers. They may be empty.
+    #[must_use]
+    pub fn last_markers(&self) -> Range<Offset> {
+        let (runs, end) = (&self.marker_runs, self.log_end_offset);
+        let count = if runs.offsets.end == end { runs.last } else { 0 };
+        Offset(end.0 - i64::from(count))..end
     }
 
     /// Advances the log end offset, the producer state and the transactions past an appended batch.

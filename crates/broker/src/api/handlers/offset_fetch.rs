@@ -48,8 +48,8 @@ const LEADER_EPOCH_FROM: i16 = 5;
 const BATCHED_FROM: i16 = 8;
 /// First version that names topics by id (KIP-848).
 const TOPIC_IDS_FROM: i16 = 10;
-/// How long a request waits for the leader of an added partition. Some clients retry only briefly.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a request waits for the controller and for leaders. Some clients retry only briefly.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One group in a request, with its topic names resolved.
 struct RequestedGroup {
@@ -87,20 +87,48 @@ pub(crate) fn handle(
     let calls = calls.collect();
     let owner = Arc::clone(broker);
     Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |mut results| {
-        if !results.iter_mut().any(|result| unknown_starts(result).next().is_some()) {
+        if !results.iter_mut().flat_map(offsets_of).any(|it| it.is_added || it.is_unknown) {
             return Finished::Now(encode(&owner, &context, wanted, results));
         }
         Finished::Later(Box::pin(async move {
-            find_log_starts(&owner, &wanted, &mut results).await;
+            let deadline = Instant::now() + LOOKUP_TIMEOUT;
+            check_unknown_partitions(&owner, &mut results, deadline).await;
+            find_log_starts(&owner, &wanted, &mut results, deadline).await;
             encode(&owner, &context, wanted, results)
         }))
     }))
 }
 
+/// Makes a consumer retry if it may have newer metadata than its shard. Without an offset, it would
+/// start an added partition at its end.
+async fn check_unknown_partitions(broker: &Broker, results: &mut [ShardResult], deadline: Instant) {
+    if !results.iter_mut().flat_map(offsets_of).any(|it| it.is_unknown) {
+        return;
+    }
+    let is_current = match &broker.cluster {
+        Some(cluster) => cluster.catch_up(deadline.into_std()).await,
+        None => true,
+    };
+    let image = broker.image.load();
+    let exists = |it: &FetchedOffset| {
+        image.topics().get(&it.topic).is_some_and(|topic| topic.partition(it.partition).is_some())
+    };
+    for result in results {
+        if offsets_of(result).iter().any(|it| it.is_unknown && (!is_current || exists(it))) {
+            *result = Err(ErrorCode::CoordinatorLoadInProgress);
+        }
+    }
+}
+
 /// Gives each added partition its log start offset. While that is unknown, a consumer must retry.
 /// A listing of all offsets gets 0, so that one offline partition doesn't hide the others.
-async fn find_log_starts(broker: &Broker, wanted: &[RequestedGroup], results: &mut [ShardResult]) {
-    let (mut backoff, deadline) = (RETRY_BACKOFF, Instant::now() + LEADER_TIMEOUT);
+async fn find_log_starts(
+    broker: &Broker,
+    wanted: &[RequestedGroup],
+    results: &mut [ShardResult],
+    deadline: Instant,
+) {
+    let mut backoff = RETRY_BACKOFF;
     let names_partitions = wanted.iter().any(|it| it.group.topics.is_some());
     while !query_log_starts(broker, results).await && names_partitions && Instant::now() < deadline
     {
@@ -129,11 +157,14 @@ async fn query_log_starts(broker: &Broker, results: &mut [ShardResult]) -> bool 
 }
 
 fn unknown_starts(result: &mut ShardResult) -> impl Iterator<Item = &mut FetchedOffset> {
-    let fetched = match result {
-        Ok(GroupResponse::FetchOffsets(Ok(fetched))) => fetched.as_mut_slice(),
+    offsets_of(result).iter_mut().filter(|it| it.is_added && it.offset.is_none())
+}
+
+fn offsets_of(result: &mut ShardResult) -> &mut [FetchedOffset] {
+    match result {
+        Ok(GroupResponse::FetchOffsets(Ok(fetched))) => fetched,
         _ => &mut [],
-    };
-    fetched.iter_mut().filter(|it| it.is_added && it.offset.is_none())
+    }
 }
 
 fn encode(

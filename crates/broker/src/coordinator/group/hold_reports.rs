@@ -10,18 +10,25 @@ use std::{
     time::{Duration, Instant},
 };
 
+use arc_swap::ArcSwap;
 use tidelog_base::lock;
-use tidelog_coordinator::{GroupShard, GroupSummary};
+use tidelog_coordinator::{
+    GroupShard, GroupSummary,
+    shard::positions::{Activity, GroupPosition},
+};
+use tidelog_metadata::MetadataImage;
 use tidelog_peers::Request;
 use tidelog_types::{
     BrokerId, TopicIdPartition,
-    retention_hold::{FREE_PERCENT_MIN, HoldFact, HoldReport},
+    recorded_loss::LossKind,
+    retention_hold::{HoldFact, HoldReport},
 };
 use tidelog_wal::Wal;
 
+use super::runtime_adapter::GroupNotice;
 use crate::{
-    common::timer_thread::TimerThread,
-    coordinator::runtime::event_loop::StatsReporter,
+    common::{loss_queue::LossQueue, timer_thread::TimerThread},
+    coordinator::runtime::{event_loop::StatsReporter, shard_trait::Reporter},
     lifecycle::Cluster,
     node_context::NodeContext,
     partition::{
@@ -42,6 +49,9 @@ struct HoldReporter {
     replicas: Arc<ReplicaManager>,
     /// `None` on a standalone node.
     cluster: Option<Arc<Cluster>>,
+    image: Arc<ArcSwap<MetadataImage>>,
+    losses: LossQueue,
+    free_percent_min: u64,
 }
 
 /// Makes a coordinator report the offsets of its named groups whenever it calls `next`.
@@ -57,6 +67,20 @@ pub(super) fn with_offset_reports(
     })
 }
 
+/// Makes a coordinator report at once that a named group moves back, even before that is stored.
+pub(super) fn with_rewind_reports(
+    node: &NodeContext,
+    next: Reporter<GroupShard>,
+) -> Reporter<GroupShard> {
+    let reporter = HoldReporter::of(node);
+    Arc::new(move |notice: &GroupNotice| {
+        if let GroupNotice::Positions(positions) = notice {
+            reporter.send(positions.iter().filter_map(|it| reporter.rewind_report(it)).collect());
+        }
+        next(notice);
+    })
+}
+
 /// Starts the thread that ends holds at their caps and on a low disk, without waiting for
 /// `log.retention.check.interval.ms`.
 ///
@@ -69,7 +93,13 @@ pub(crate) fn start_checks(node: &NodeContext) -> io::Result<TimerThread> {
 
 impl HoldReporter {
     fn of(node: &NodeContext) -> HoldReporter {
-        HoldReporter { replicas: Arc::clone(&node.replicas), cluster: node.cluster.clone() }
+        HoldReporter {
+            replicas: Arc::clone(&node.replicas),
+            cluster: node.cluster.clone(),
+            image: Arc::clone(&node.image),
+            losses: node.losses.clone(),
+            free_percent_min: node.settings.broker.hold_free_percent_min.unsigned_abs().into(),
+        }
     }
 
     fn report_offsets(&self, shards: &[&GroupShard]) {
@@ -87,6 +117,17 @@ impl HoldReporter {
         self.send(reports.flatten().collect());
     }
 
+    fn rewind_report(&self, position: &GroupPosition) -> Option<HoldReport> {
+        let to = match position.activity {
+            Activity::Commits(to) if to < position.offset => to,
+            _ => return None,
+        };
+        let topics = self.replicas.topics();
+        let mut named = topics.with_id(position.id.topic_id)?.settings.holding_groups();
+        let group_id = named.find(|name| **name == *position.group_id)?.to_owned();
+        Some(HoldReport { id: position.id, fact: HoldFact::Group { group_id, offset: Some(to) } })
+    }
+
     /// Checks the holds of this node's replicas. Returns the time until the next check.
     fn check(&self, wal: &Wal, expiry_ms: i64) -> Duration {
         let topics = self.held_topics();
@@ -95,7 +136,7 @@ impl HoldReporter {
             .iter()
             .filter(|it| it.settings.retention().is_limited() && !it.settings.is_uploaded());
         let ids = Vec::from_iter(on_disk.flat_map(|it| it.local_partitions()).map(|it| it.id()));
-        let is_suspending = !ids.is_empty() && wal.has_less_free_than(FREE_PERCENT_MIN);
+        let is_suspending = !ids.is_empty() && wal.has_less_free_than(self.free_percent_min);
         if is_suspending {
             self.send(ids.iter().map(|&id| HoldReport { id, fact: HoldFact::DiskLow }).collect());
         }
@@ -117,8 +158,30 @@ impl HoldReporter {
         topics.iter().filter(|it| it.settings.hold_cap().is_some()).cloned().collect()
     }
 
+    /// A group needs the records that it may have skipped, until that entry of the losses ends.
+    fn lower_invalid_offsets(&self, reports: &mut [HoldReport]) {
+        let (pending, image) = (self.losses.pending(), self.image.load());
+        let open = image.losses().map(|it| &it.report).chain(&pending);
+        let invalid = open.filter(|it| it.key.kind == LossKind::OffsetInvalid);
+        let first_skipped = BTreeMap::from_iter(invalid.filter_map(|it| {
+            let id = TopicIdPartition { topic_id: it.key.topic_id, partition: it.key.partition? };
+            Some(((id, it.key.subject.as_str()), it.offsets.first()?.start))
+        }));
+        for HoldReport { id, fact } in reports {
+            if let HoldFact::Group { group_id, offset: Some(offset) } = fact
+                && let Some(&skipped) = first_skipped.get(&(*id, group_id.as_str()))
+            {
+                *offset = skipped.min(*offset);
+            }
+        }
+    }
+
     /// Sends each report to its leader. A follower here gets it too, in case its disk fills up.
-    fn send(&self, reports: Vec<HoldReport>) {
+    fn send(&self, mut reports: Vec<HoldReport>) {
+        if reports.is_empty() {
+            return;
+        }
+        self.lower_invalid_offsets(&mut reports);
         self.replicas.apply_hold_reports(&reports);
         let Some(cluster) = &self.cluster else { return };
         let (image, deadline) = (cluster.next_image.load(), Instant::now() + REQUEST_TIMEOUT);

@@ -57,10 +57,12 @@ pub(crate) fn start(
     let unread = UnreadCheck::start(node)?;
     let queue = unread.queue();
     let (handle, mut parts) = coordinator(node, shared, stats_reporter(meter, unread)?);
-    let report_rebalance = Arc::clone(&parts.reporter);
-    parts.reporter = Arc::new(move |notice: &GroupNotice| match notice {
-        GroupNotice::Positions(positions) => queue.push(positions),
-        GroupNotice::Rebalance(_) => report_rebalance(notice),
+    let next = Arc::clone(&parts.reporter);
+    parts.reporter = Arc::new(move |notice: &GroupNotice| {
+        if let GroupNotice::Positions(positions) = notice {
+            queue.push(positions);
+        }
+        next(notice);
     });
     CoordinatorThread::start("groups", handle, parts)
 }
@@ -74,6 +76,7 @@ pub(crate) fn coordinator(
     let NodeContext { replicas, wal, clock, metrics, .. } = node.clone();
     let settings = &node.settings.broker;
     let (handle, commands) = commands();
+    let rebalances = rebalance_reporter(Arc::clone(&metrics.coordinator));
     let parts = Coordinator {
         settings: group_settings(settings),
         memory: MemoryBudget::new(settings.group_memory_max_bytes, settings.node_memory_bytes),
@@ -84,7 +87,7 @@ pub(crate) fn coordinator(
         shared: Arc::clone(shared),
         commands,
         report_stats: hold_reports::with_offset_reports(node, report),
-        reporter: rebalance_reporter(Arc::clone(&metrics.coordinator)),
+        reporter: hold_reports::with_rewind_reports(node, rebalances),
         effects: Arc::new(|_, effect| match effect {}),
     };
     (handle, parts)
@@ -126,6 +129,7 @@ fn stats_reporter(
         metrics.set_groups(&counts);
         metrics.members.set(i64::try_from(members).unwrap_or(i64::MAX));
         metrics.memory_bytes.set(i64::try_from(memory_bytes).unwrap_or(i64::MAX));
+        metrics.set_overwritten_resets(&groups, clock.wall_ms());
         unread.trigger(&groups, shard_count);
         let now = clock.elapsed();
         let input = lag_selection::select(groups, clock.wall_ms(), series_max, now >= dormant_at);

@@ -30,13 +30,8 @@ pub(super) fn read_subscription(
     bytes: &Bytes,
     metadata: &dyn ClusterMetadata,
 ) -> Result<ClassicSubscription, RecordError> {
-    let mut from = Reader::new(bytes);
-    let version = from.i16("a version")?;
-    let topics = from.list("the topics", |from| from.string("a topic").map(Arc::from))?;
-    from.nullable_bytes("the user data")?;
-    // Some clients name version 1 but write the fields of version 0.
-    let has_owned = version >= 1 && !from.rest().is_empty();
-    let owned = if has_owned { read_partitions(&mut from, metadata)? } else { Partitions::new() };
+    let (topics, owned) = read_up_to_owned(bytes)?;
+    let owned = owned.map_or(Ok(Partitions::new()), |mut it| read_partitions(&mut it, metadata))?;
     Ok(ClassicSubscription { topics, owned })
 }
 
@@ -60,16 +55,21 @@ pub(crate) fn classic_partitions(assignment: &Bytes, metadata: &dyn ClusterMetad
     from.i16("a version").and_then(|_| read_partitions(&mut from, metadata)).unwrap_or_default()
 }
 
-/// Returns whether a classic member's assignment has one of these partitions, which need not exist.
-pub(crate) fn is_in_classic_assignment(assignment: &Bytes, wanted: &BTreeSet<(&str, i32)>) -> bool {
-    let has_wanted = |from: &mut Reader| {
-        let topic = from.string("a topic")?;
-        let indexes: Vec<i32> = from.list("the partitions", |from| from.i32("a partition"))?;
-        Ok(indexes.into_iter().any(|index| wanted.contains(&(topic.as_str(), index))))
+/// Returns the partitions that a classic member gets or gives up, by topic name. They need not
+/// exist. A cooperative assignment lacks those that it is about to move.
+pub(crate) fn named_partitions(
+    subscription: &Bytes,
+    assignment: &Bytes,
+) -> Vec<(String, Vec<i32>)> {
+    let owned = read_up_to_owned(subscription).ok().and_then(|(_, owned)| owned);
+    let mut assigned = Reader::new(assignment);
+    let assigned = assigned.i16("a version").is_ok().then_some(assigned);
+    let topic = |from: &mut Reader| {
+        Ok((from.string("a topic")?, from.list("the partitions", |it| it.i32("a partition"))?))
     };
-    let mut from = Reader::new(assignment);
-    let topics = from.i16("a version").and_then(|_| from.list("the topics", has_wanted));
-    topics.is_ok_and(|topics: Vec<bool>| topics.contains(&true))
+    let topics =
+        |mut from: Reader| -> Vec<_> { from.list("the topics", topic).unwrap_or_default() };
+    owned.into_iter().chain(assigned).flat_map(topics).collect()
 }
 
 /// Writes an assignment in version 0. Later versions have the same fields.
@@ -88,6 +88,17 @@ pub(super) fn write_assignment(
     });
     out.bytes(&[]);
     bytes.freeze()
+}
+
+/// Returns a subscription's topics, and a reader at its owned partitions if it has that field.
+fn read_up_to_owned(bytes: &Bytes) -> Result<(BTreeSet<Arc<str>>, Option<Reader>), RecordError> {
+    let mut from = Reader::new(bytes);
+    let version = from.i16("a version")?;
+    let topics = from.list("the topics", |from| from.string("a topic").map(Arc::from))?;
+    from.nullable_bytes("the user data")?;
+    // Some clients name version 1 but write the fields of version 0.
+    let has_owned = version >= 1 && !from.rest().is_empty();
+    Ok((topics, has_owned.then_some(from)))
 }
 
 /// Reads partitions by topic name, and drops those that don't exist.

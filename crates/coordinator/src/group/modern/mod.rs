@@ -23,7 +23,7 @@ use tidelog_types::{TopicIdPartition, share_messages::ShareSnapshot};
 
 use self::target_assignment::{member_hash, pattern_hash};
 pub(crate) use self::{
-    consumer_protocol::{classic_partitions, is_in_classic_assignment},
+    consumer_protocol::{classic_partitions, named_partitions},
     heartbeat::{HEARTBEATS_PER_SESSION, WAITING_MAX, check_heartbeat},
     planner::ModernPlanner,
     target_assignment::{FIRST_EPOCH, assignment_pause, hash},
@@ -202,7 +202,7 @@ impl ModernGroup {
     }
 
     /// Returns whether the target assignment is older than the group's members or topics.
-    fn is_assigning(&self) -> bool {
+    pub(crate) fn is_assigning(&self) -> bool {
         self.assignment_epoch() != self.group_epoch()
     }
 

@@ -78,18 +78,60 @@ fn without_a_commit_a_partition_is_new_only_in_its_first_assignment() {
 }
 
 #[test]
-fn a_member_retries_while_its_coordinator_does_not_know_its_partition() {
-    let mut test = with_partitions(2);
-    let join = test.join(classic_join("", &[]));
-    let member_id = test.joined_later(join).member_id;
-    let assignments = vec![(member_id.clone(), classic_assignment(&[0, 1, 2]))];
-    test.sync_now(SyncGroup { assignments, ..follower(&member_id, 1) });
-    assert_eq!(test.added(), Err(ErrorCode::CoordinatorLoadInProgress));
-    test.set_partitions(3);
-    assert_eq!(test.added(), Ok(vec![2]));
+fn without_a_commit_the_next_coordinator_finds_added_partitions_in_the_assignments() {
+    for steps in ["load grow assign", "grow load assign", "grow assign load"] {
+        for is_classic in [false, true] {
+            let mut test = with_partitions(2);
+            let (mut member_id, mut epoch) = (String::new(), 0);
+            for step in ["assign"].into_iter().chain(steps.split(' ')) {
+                let all = Vec::from_iter(0..test.partitions);
+                match step {
+                    "load" => test.load_before_metadata(&test.log.clone()),
+                    "grow" => test.set_partitions(3),
+                    _ if is_classic => member_id = test.assign_alone(&member_id, &[], &all),
+                    _ => epoch = test.beat(full("a", epoch, &[])).unwrap().0,
+                }
+            }
+            assert_eq!(test.added(), Ok(vec![2]), "{steps}, classic: {is_classic}");
+        }
+    }
+}
+
+#[test]
+fn a_partition_that_is_between_two_members_is_not_new_for_the_next_coordinator() {
+    let mut classic = with_partitions(2);
+    classic.assign_alone("", &[0, 1], &[0]);
+    let modern = ["a", "b"].map(|leaving| {
+        let mut test = with_partitions(2);
+        for (member_id, epoch) in [("a", 0), ("b", 0), (leaving, LEAVE_EPOCH)] {
+            test.beat(full(member_id, epoch, &[])).unwrap();
+        }
+        test
+    });
+    for mut test in modern.into_iter().chain([classic]) {
+        test.load_before_metadata(&compacted(&test.log));
+        assert_eq!(test.added(), Ok(vec![]));
+    }
 }
 
 impl GroupTest {
+    /// Replaces the shard in the order in which a broker does.
+    fn load_before_metadata(&mut self, log: &[Event]) {
+        self.shard = GroupShard::new(self.settings.clone());
+        log.iter().for_each(|event| self.shard.replay(event));
+        self.set_partitions(self.partitions);
+        self.apply_plan(self.shard.plan_loaded(self.now));
+    }
+
+    /// Rebalances a classic group of one member, and returns that member's id.
+    fn assign_alone(&mut self, member_id: &str, owned: &[i32], assigned: &[i32]) -> String {
+        let join = self.join(classic_join(member_id, owned));
+        let JoinGroupResult { member_id, generation_id, .. } = self.joined_later(join);
+        let assignments = vec![(member_id.clone(), classic_assignment(assigned))];
+        self.sync_now(SyncGroup { assignments, ..follower(&member_id, generation_id) });
+        member_id
+    }
+
     /// Requests more partitions than exist, and returns those that start at their first record.
     fn added(&mut self) -> Result<Vec<i32>, ErrorCode> {
         let partitions = Some((0..9).map(|index| (TOPIC.to_owned(), index)).collect());

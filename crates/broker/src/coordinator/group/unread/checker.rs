@@ -61,7 +61,7 @@ struct Case<'a> {
     topic: &'a Topic,
     log: LogOffsets,
     leader_epoch: LeaderEpoch,
-    /// The first unclean election after the commit.
+    /// The first unclean election after the group read up to its offset.
     election: Option<Election>,
 }
 
@@ -103,11 +103,11 @@ impl Checker {
         let logs = self.query(observations.iter().map(|it| (it.position.id, None))).await;
         let (elections, mut cases) = (elections(&image), Vec::new());
         for observed in observations {
-            let GroupPosition { id, committed_ms, .. } = observed.position;
+            let id = observed.position.id;
             let state = image.topics().partition(id);
             let Some((topic, state)) = topics.with_id(id.topic_id).zip(state) else { continue };
             let later = elections.get(&id).into_iter().flatten();
-            let later = later.filter(|it| committed_ms.is_some_and(|ms| ms < it.time_ms));
+            let later = later.filter(|it| it.follows(&observed.position));
             let (election, leader_epoch) = (later.min().copied(), state.leader_epoch);
             match logs.get(&(id, None)) {
                 Some(&log) => cases.push(Case { observed, topic, log, leader_epoch, election }),
@@ -115,6 +115,7 @@ impl Checker {
             }
         }
         cases.iter_mut().for_each(|case| self.resolve_missing_offset(case));
+        cases.iter_mut().for_each(Case::resolve_activity);
         self.search(&cases).await;
         self.forecast(&cases, &image);
         self.judge_all(cases, &image).await;
@@ -328,6 +329,14 @@ impl Checker {
 }
 
 impl Case<'_> {
+    /// A named group's loss must show at once, even if another consumer has read the records.
+    fn resolve_activity(&mut self) {
+        let position = &mut self.observed.position;
+        if position.activity == Activity::ProbablyStopped && is_named(self.topic, position) {
+            position.activity = Activity::Stopped;
+        }
+    }
+
     fn unread(&self) -> Range<Offset> {
         self.observed.position.offset.max(self.log.log_start_offset)..self.log.high_watermark
     }

@@ -4,7 +4,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use tidelog_coordinator::shard::positions::{Activity, GroupPosition};
+use tidelog_coordinator::shard::positions::{Activity, COMMIT_INTERVAL_MAX_MS, GroupPosition};
 use tidelog_metadata::losses::unite;
 use tidelog_peers::NextRecord;
 use tidelog_types::{LeaderEpoch, Offset};
@@ -19,6 +19,16 @@ const ASSUMED_MARKERS_MAX: u32 = 16;
 pub(super) struct Election {
     pub leader_epoch: LeaderEpoch,
     pub time_ms: i64,
+}
+
+impl Election {
+    /// Returns whether the group read up to its offset before this election. A commit's epoch
+    /// counts only for a while, because sarama repeats an old one with any later offset.
+    pub fn follows(&self, position: &GroupPosition) -> bool {
+        let has_old_epoch = position.leader_epoch.is_some_and(|it| it < self.leader_epoch);
+        let delay_max_ms = if has_old_epoch { COMMIT_INTERVAL_MAX_MS } else { 0 };
+        position.committed_ms.is_some_and(|ms| ms < self.time_ms.saturating_add(delay_max_ms))
+    }
 }
 
 /// What is known about a group in one partition.
@@ -58,7 +68,7 @@ impl Evidence<'_> {
     }
 
     /// Returns the offsets from where an unclean election has cut the log to the group's offset.
-    /// `election` is the first one after the commit. A share group goes back by itself.
+    /// `election` is the first that follows it. A share group goes back by itself.
     pub fn invalidated(&self, election: Option<Election>) -> Option<Range<Offset>> {
         let (leader, offset) = (self.history.leader()?, self.position.offset);
         self.position.committed_ms?;
@@ -202,6 +212,22 @@ mod tests {
             let position = position(88, Activity::Stopped);
             let it = Evidence { may_have_markers, first_unread, ..evidence(&position, &history) };
             assert_eq!(!it.deleted_unread().is_empty(), is_loss, "{appended_from}, {markers}");
+        }
+    }
+
+    #[test]
+    fn a_late_commit_precedes_an_election_by_its_leader_epoch() {
+        for (time_ms, epoch, expected) in [
+            (1, None, true),
+            (0, None, false),
+            (0, Some(4), true),
+            (0, Some(5), false),
+            (-COMMIT_INTERVAL_MAX_MS, Some(4), false),
+        ] {
+            let leader_epoch = epoch.map(LeaderEpoch);
+            let position = GroupPosition { leader_epoch, ..position(9, Activity::Stopped) };
+            let election = Election { leader_epoch: LeaderEpoch(5), time_ms };
+            assert_eq!(election.follows(&position), expected, "{time_ms}, {epoch:?}");
         }
     }
 
