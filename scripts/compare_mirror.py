@@ -144,7 +144,7 @@ def mirror_maker(arguments: argparse.Namespace, source: Broker, node: Broker,
     file, log = home / "mirror-maker.properties", home / "mirror-maker.log"
     file.write_text(f"old.bootstrap.servers = {source.address}\n"
                     f"new.bootstrap.servers = {node.address}{MIRROR_MAKER}")
-    command = ["java", *JVM, "-cp", f"{arguments.connect}/*",
+    command = ["java", *JVM, "-cp", f"{arguments.connect}/classes:{arguments.connect}/lib/*",
                "org.apache.kafka.connect.mirror.MirrorMaker", str(file)]
     with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output) as java:
         try:

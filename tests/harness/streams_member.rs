@@ -14,6 +14,8 @@ pub struct StreamsMember<'a> {
     pub source: &'a str,
     /// The member epoch. Only 0, a join, is valid, because each heartbeat has the topology.
     pub epoch: i32,
+    /// A repartition topic that it writes and reads.
+    pub repartition: Option<&'a str>,
     /// The version of its requests.
     pub version: i16,
 }
@@ -33,7 +35,7 @@ impl<'a> StreamsMember<'a> {
     /// Returns a member that joins.
     #[must_use]
     pub fn new(group: &'a str, source: &'a str) -> StreamsMember<'a> {
-        StreamsMember { group, source, epoch: 0, version: 0 }
+        StreamsMember { group, source, epoch: 0, repartition: None, version: 0 }
     }
 
     /// Sends a heartbeat, and waits for its response.
@@ -47,6 +49,15 @@ impl<'a> StreamsMember<'a> {
         let interval_ms = (error_code == 0).then(|| response.slice(7..).get_i32());
         let text = String::from_utf8_lossy(&response).into_owned();
         Ok(HeartbeatOutcome { error_code, interval_ms, text })
+    }
+
+    /// Returns a StreamsGroupTopologyDescriptionUpdate request without its length.
+    #[must_use]
+    pub fn description_frame(&self) -> Vec<u8> {
+        let mut frame = vec![0, 93, 0, 0, 0, 0, 0, 1, 0, 1, b'c', 0];
+        put_texts(&mut frame, &[self.group, "m"]);
+        frame.extend([0, 0, 0, 0, 1, 1, 0, 0]); // the topology's epoch, an empty description
+        frame
     }
 
     /// Returns a heartbeat without its length.
@@ -63,7 +74,16 @@ impl<'a> StreamsMember<'a> {
         put_texts(&mut frame, &[&format!("{}-changelog", self.group)]);
         frame.extend([0, 0, 0, 0, 0, 0, 2]); // unset partitions and replicas, one setting
         put_texts(&mut frame, &["retention.ms", "60000"]);
-        frame.extend([0, 0, 1, 1, 1, 0, 0]); // no repartition topics or copartition groups
+        frame.extend([0, 0]);
+        // The repartition sinks, then the sources, which have unset counts and no settings.
+        for fields in [&[][..], &[0_u8, 0, 0, 0, 0, 0, 1, 0][..]] {
+            frame.push(1 + u8::from(self.repartition.is_some()));
+            if let Some(topic) = self.repartition {
+                put_texts(&mut frame, &[topic]);
+                frame.extend(fields);
+            }
+        }
+        frame.extend([1, 0, 0]); // no copartition groups
         frame.extend([1, 1, 1, 2, b'p', 0xff, 0, 0, 0, 0, 0]); // no tasks, a process id, no more
         frame
     }

@@ -30,6 +30,7 @@ mod memory_estimate;
 mod tests;
 
 pub use cluster_metadata::{ClusterMetadata, MirroredPartition};
+pub use group::streams::check_heartbeat as check_streams_heartbeat;
 pub use memory_estimate::MemoryGrowth;
 pub use partitioner::partition_for;
 pub use record::{GroupRecord, RecordError};

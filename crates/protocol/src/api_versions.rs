@@ -171,6 +171,8 @@ apis! {
     AlterShareGroupOffsets = 91, advertised 0, served 0 to 0, flexible 0, frame MIB,
         ForwardToCreate;
     DeleteShareGroupOffsets = 92, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
+    StreamsGroupTopologyDescriptionUpdate = 93, advertised 0, served 0 to 0, flexible 0, frame MIB,
+        Local;
 }
 
 impl ApiKey {
@@ -556,8 +558,8 @@ mod tests {
                 codec_range::<codec::DeleteShareGroupOffsetsRequest>(),
             ),
         ];
-        // The kafka-protocol crate doesn't support the two APIs of Streams groups.
-        assert_eq!(codec.len() + 2, TABLE.len());
+        // The kafka-protocol crate doesn't support the three APIs of Streams groups.
+        assert_eq!(codec.len() + 3, TABLE.len());
         for (key, (min, max, flexible_from)) in codec {
             let api = key.api();
             let is_behind = matches!(

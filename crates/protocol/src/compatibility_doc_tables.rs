@@ -6,7 +6,6 @@ use crate::api_versions::{Api, TABLE};
 const NOT_SERVED: &[(i16, &str, &str)] = &[
     (71, "GetTelemetrySubscriptions", "0"),
     (72, "PushTelemetry", "0"),
-    (93, "StreamsGroupTopologyDescriptionUpdate", "0"),
     (94, "UnregisterController", "0"),
 ];
 

@@ -105,6 +105,25 @@ pub fn decode_heartbeat(body: &[u8]) -> Result<StreamsHeartbeat, Malformed> {
     from.end_struct(heartbeat)
 }
 
+/// Decodes only the group id of a StreamsGroupTopologyDescriptionUpdate request.
+///
+/// # Errors
+/// If the id is malformed. The caller must close the connection.
+pub fn decode_description_group(body: &[u8]) -> Result<String, Malformed> {
+    Decoder::new(body).read()
+}
+
+/// Encodes a StreamsGroupTopologyDescriptionUpdate response. Kafka's tests match its message.
+#[must_use]
+pub fn encode_description_refusal(request: &RequestHeader, error_code: i16) -> Outgoing {
+    let message = "The broker has no streams group topology description plugin configured.";
+    let mut frame = begin_response(request);
+    frame.put_int16(error_code);
+    frame.put_string(true, (error_code == ErrorCode::UnsupportedVersion.code()).then_some(message));
+    frame.put_no_tagged_fields(true);
+    Outgoing::from_frame(frame)
+}
+
 impl HeartbeatResponse {
     /// Encodes the response in the request's version.
     #[must_use]

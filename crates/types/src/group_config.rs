@@ -11,6 +11,9 @@ use crate::{
 const SESSION_MS: Kind = Kind::Int { min: 6_000, max: 1_800_000 };
 const HEARTBEAT_MS: Kind = Kind::Int { min: 50, max: 60_000 };
 const ASSIGNMENT_MS: Kind = Kind::Int { min: 0, max: 15_000 };
+/// The broker's settings narrow this range.
+const POSITIVE: Kind = Kind::Int { min: 1, max: i32::MAX as i64 };
+const COUNT: Kind = Kind::Int { min: 0, max: i32::MAX as i64 };
 
 /// The prefix of every dead-letter topic.
 pub const DEAD_LETTER_PREFIX: &str = "dlq.";
@@ -82,25 +85,22 @@ settings! {
             "streams.assignor.name", Kind::Choice(&["sticky"]), "sticky";
         /// Longest time between two heartbeats of a Streams thread, in milliseconds. An application
         /// waits twice this for a missing source topic.
-        streams_heartbeat_interval_ms: u32 = "streams.heartbeat.interval.ms", HEARTBEAT_MS, "5000";
+        streams_heartbeat_interval_ms: u32 = "streams.heartbeat.interval.ms", POSITIVE, "5000";
         /// How long an empty Streams group waits for more members before it assigns tasks, in
         /// milliseconds.
         streams_initial_rebalance_delay_ms: u32 =
             "streams.initial.rebalance.delay.ms", Kind::Int { min: 0, max: 1_800_000 }, "3000";
         /// How many other instances keep a copy of each task's state.
-        streams_num_standby_replicas: u32 =
-            "streams.num.standby.replicas", Kind::Int { min: 0, max: 2 }, "0";
+        streams_num_standby_replicas: u32 = "streams.num.standby.replicas", COUNT, "0";
         /// No effect: as in Kafka, `sticky` assigns no warm-up tasks.
-        streams_num_warmup_replicas: u32 =
-            "streams.num.warmup.replicas", Kind::Int { min: 0, max: 20 }, "2";
+        streams_num_warmup_replicas: u32 = "streams.num.warmup.replicas", COUNT, "2";
         /// No effect: as in Kafka, `sticky` ignores the clients' tags.
         streams_rack_aware_tags: TagNames = "streams.rack.aware.assignment.tags",
             Kind::Form("nothing, or names separated by commas"), "";
         /// Time without a heartbeat after which a Streams thread is removed, in milliseconds.
-        streams_session_timeout_ms: u32 = "streams.session.timeout.ms", SESSION_MS, "45000";
+        streams_session_timeout_ms: u32 = "streams.session.timeout.ms", POSITIVE, "45000";
         /// Time between a Streams thread's reports of its local state, in milliseconds.
-        streams_task_offset_interval_ms: u32 =
-            "streams.task.offset.interval.ms", Kind::Int { min: 1_000, max: 1_800_000 }, "60000";
+        streams_task_offset_interval_ms: u32 = "streams.task.offset.interval.ms", POSITIVE, "60000";
     }
 }
 

@@ -37,6 +37,10 @@
     </profile>
     <profile>
       <id>connect</id>
+      <properties>
+        <!-- The newest connectors that Maven could download. -->
+        <connectors.version>4.3.1</connectors.version>
+      </properties>
       <dependencies>
         <dependency>
           <groupId>org.apache.kafka</groupId>
@@ -46,12 +50,12 @@
         <dependency>
           <groupId>org.apache.kafka</groupId>
           <artifactId>connect-file</artifactId>
-          <version>${kafka.version}</version>
+          <version>${connectors.version}</version>
         </dependency>
         <dependency>
           <groupId>org.apache.kafka</groupId>
           <artifactId>connect-mirror</artifactId>
-          <version>${kafka.version}</version>
+          <version>${connectors.version}</version>
         </dependency>
       </dependencies>
     </profile>

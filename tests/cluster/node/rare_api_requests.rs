@@ -221,6 +221,7 @@ pub fn unknown_frame(key: i16, version: i16) -> Vec<u8> {
         88 => StreamsMember { version, ..StreamsMember::new("streams", "input") }.heartbeat_frame(),
         // StreamsGroupDescribe: no client id, one group of one letter, no flags.
         89 => vec![0, 89, 0, version as u8, 0, 0, 0, 1, 255, 255, 0, 2, 2, b'a', 0, 0, 0],
+        93 => StreamsMember::new("streams", "input").description_frame(),
         _ => panic!("give API {key} an honest request here"),
     }
 }

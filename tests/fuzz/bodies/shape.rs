@@ -25,7 +25,9 @@ pub fn run(data: &[u8]) {
     let body = Bytes::copy_from_slice(input.rest());
     match api.key {
         ApiKey::Produce | ApiKey::Fetch => own_decoder(api.key, version, body, 2),
-        ApiKey::StreamsGroupHeartbeat | ApiKey::StreamsGroupDescribe => {
+        ApiKey::StreamsGroupHeartbeat
+        | ApiKey::StreamsGroupDescribe
+        | ApiKey::StreamsGroupTopologyDescriptionUpdate => {
             own_decoder(api.key, version, body, MEMORY_FACTOR);
         }
         key => codec(key, version, body),

@@ -25,7 +25,9 @@ use super::{
 use crate::config::{
     authorizer_settings::AUTHORIZER_MODE,
     dynamic_config::{check_value, dynamic_value},
+    group_config::{group_config, group_defaults},
     node_authentication::PLAINTEXT_ALLOWED,
+    streams_limits,
 };
 
 /// The resource type of a topic's settings.
@@ -215,6 +217,10 @@ fn check(
     }
     if kind == GROUP {
         dead_letter_rights::authorize(broker, context, &resource, &mut alteration)?;
+        let settings = &broker.settings.broker;
+        let current = group_config(&group_defaults(settings), &broker.image.load(), name);
+        streams_limits::check(settings, current, &alteration)
+            .map_err(|text| (ErrorCode::InvalidConfig, text))?;
     }
     Ok(AlterConfigs { resource, alteration })
 }

@@ -100,6 +100,8 @@ pub struct ConnectionState {
     pub(crate) counted: Mutex<Option<CountedConnection>>,
     /// Set by the first request after the login.
     listed: OnceLock<ListedConnection>,
+    /// How many TxnOffsetCommit requests in a row have named an unknown topic id.
+    pub(crate) unknown_topic_commits: Mutex<u32>,
 }
 
 impl RequestContext {

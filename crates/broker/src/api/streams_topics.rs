@@ -28,7 +28,7 @@ use super::{
 
 /// The time from a group's failed attempt to its next one.
 const RETRY_BACKOFF: Duration = Duration::from_secs(2);
-/// How long a failure is kept after the last attempt. No heartbeat interval of a group is longer.
+/// How long a failure is kept after the last attempt. It covers the usual heartbeat intervals.
 const FAILURE_LIFETIME: Duration = Duration::from_mins(1);
 /// The maximum number of groups whose attempt is in flight or has failed.
 const GROUPS_MAX: usize = 256;

@@ -21,6 +21,7 @@ pub mod node_login;
 mod placement_validation;
 mod process_roles;
 pub mod seeds;
+pub(crate) mod streams_limits;
 pub mod topic_defaults;
 
 use std::collections::{BTreeMap, BTreeSet};

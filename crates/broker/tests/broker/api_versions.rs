@@ -153,6 +153,7 @@ fn check_api(test: &BrokerTest, key: ApiKey, version: i16, id: uuid::Uuid) {
         | ApiKey::SaslHandshake
         | ApiKey::StreamsGroupDescribe
         | ApiKey::StreamsGroupHeartbeat
+        | ApiKey::StreamsGroupTopologyDescriptionUpdate
         | ApiKey::UnregisterBroker => {
             unsupported_apis::check_api(test, key, version);
         }

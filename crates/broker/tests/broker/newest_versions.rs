@@ -92,14 +92,17 @@ fn a_transaction_commits_offsets_by_topic_id_and_gets_the_groups_own_errors() {
         (joined.error_code, joined.member_epoch)
     });
     let name = compact("topic");
-    for (version, topic, group_id, epoch, expected) in [
+    let deleted = |expected| (6, &[7_u8; 16][..], "group", epoch, expected);
+    let retries = [deleted(ErrorCode::UnknownTopicId); 20];
+    for (version, topic, group_id, epoch, expected) in retries.into_iter().chain([
+        deleted(ErrorCode::IllegalGeneration),
         (6, &id[..], "group", epoch, ErrorCode::None),
-        (6, &[7; 16][..], "group", epoch, ErrorCode::UnknownTopicId),
+        deleted(ErrorCode::UnknownTopicId),
         (6, &id[..], "group", epoch + 1, ErrorCode::StaleMemberEpoch),
         (5, &name[..], "group", epoch + 1, ErrorCode::IllegalGeneration),
         (6, &id[..], "unknown", epoch, ErrorCode::GroupIdNotFound),
         (5, &name[..], "unknown", epoch, ErrorCode::IllegalGeneration),
-    ] {
+    ]) {
         let ids = [compact(&transactional_id()), compact(group_id)].concat();
         let sender = [&producer.id.to_be_bytes()[..], &producer.epoch.to_be_bytes()].concat();
         let member = [&epoch.to_be_bytes()[..], &compact("member"), NULL].concat();

@@ -34,6 +34,7 @@ use crate::three_broker_cluster::{start_three_nodes, wait_until};
 const NONE: i16 = 0;
 const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
 const ILLEGAL_SASL_STATE: i16 = 34;
+const UNSUPPORTED_VERSION: i16 = 35;
 const INVALID_REPLICA_ASSIGNMENT: i16 = 39;
 const INVALID_REQUEST: i16 = 42;
 const SECURITY_DISABLED: i16 = 54;
@@ -126,10 +127,15 @@ pub fn check_api(test: &BrokerTest, key: ApiKey, version: i16) {
             let request = RemoveRaftVoterRequest::default().with_cluster_id(None).with_voter_id(7);
             (test.call(version, &request).error_code, VOTER_NOT_FOUND)
         }
-        // The codec lacks these APIs. Both requests name the missing group `a`.
-        ApiKey::StreamsGroupDescribe | ApiKey::StreamsGroupHeartbeat => {
+        // The codec lacks these APIs. The requests name the missing group `a`.
+        ApiKey::StreamsGroupDescribe
+        | ApiKey::StreamsGroupHeartbeat
+        | ApiKey::StreamsGroupTopologyDescriptionUpdate => {
             let (body, code_position, expected): (&[u8], _, _) = match key {
                 ApiKey::StreamsGroupDescribe => (b"\x02\x02a\0\0\0", 14, GROUP_ID_NOT_FOUND),
+                ApiKey::StreamsGroupTopologyDescriptionUpdate => {
+                    (b"\x02a\x02m\0\0\0\0\x01\x01\0\0", 13, UNSUPPORTED_VERSION)
+                }
                 _ => (
                     b"\x02a\x02m\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\xff\0\0\0\0\xff\0\0\0\0\0",
                     13,

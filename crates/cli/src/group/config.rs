@@ -6,11 +6,12 @@ use tidelog_admin::{
     command_error::Failure,
     config::{
         requests::{self, Mode, Resource},
-        settings::{Change, Origin, check_distinct},
+        settings::{Change, Level, Origin, Setting, check_distinct},
         units::parse_setting,
     },
     name_suggestions,
 };
+use tidelog_types::group_config::GroupConfig;
 
 use crate::{
     cluster_connection::connect,
@@ -55,6 +56,13 @@ pub(super) async fn run(args: &ConfigArgs) -> Result<(), Failure> {
     cluster.refresh(Some(&[])).await?;
     let mut settings = requests::describe_group(&cluster, &args.group).await?;
     for change in &changes {
+        // Brokers describe some settings only once they are set.
+        if GroupConfig::PROPERTIES.iter().any(|property| property.key == change.key) {
+            let current = Level { origin: Origin::Default, value: None };
+            let hidden =
+                Setting { current, levels: Vec::new(), is_secret: false, is_static: false };
+            settings.entry(change.key.clone()).or_insert(hidden);
+        }
         let Some(setting) = settings.get_mut(&change.key) else {
             return Err(name_suggestions::unknown(
                 "setting",

@@ -15,6 +15,11 @@ use crate::output::{Align, Column, format_table};
 
 /// How many moves the preview lists, from the largest on.
 const MOVES_SHOWN_MAX: usize = 10;
+/// The topics whose replicas the controller keeps at a setting.
+const REGROWING_TOPICS: [(&str, &str); 2] = [
+    ("__consumer_offsets", "offsets.topic.replication.factor"),
+    ("__transaction_state", "transaction.state.log.replication.factor"),
+];
 const NODE_COLUMNS: [Column; 7] = [
     ("node", Align::Left),
     ("rack", Align::Left),
@@ -181,6 +186,11 @@ fn remarks(proposal: &Proposal) -> Vec<String> {
             (count(shrinking.len() as u64, "partition"), partition_names(&shrinking));
         lines.push(format!("warning: {all} will have fewer replicas than now: {names}"));
     }
+    for (topic, key) in REGROWING_TOPICS {
+        if shrinking.iter().any(|(name, _)| name == topic) {
+            lines.push(format!("warning: Tidelog grows {topic} back to {key}; lower that first"));
+        }
+    }
     if !snapshot.running.is_empty() {
         let running = count(snapshot.running.len() as u64, "running move");
         lines.push(format!("this preview assumes that {running} will finish"));
@@ -229,6 +239,13 @@ mod tests {
 
     fn offline(partition: i32) -> Skipped {
         Skipped { topic: "t".to_owned(), partition, reason: SkipReason::NoLeader }
+    }
+
+    #[test]
+    fn the_preview_names_the_setting_that_undoes_a_move() {
+        let shrink = Move { topic: "__consumer_offsets".to_owned(), ..moved(0, &[1, 2], &[1]) };
+        let lines = remarks(&proposal(snapshot(2, &[&[1, 2]]), vec![shrink], Vec::new()));
+        assert!(lines[1].contains("offsets.topic.replication.factor"), "{lines:?}");
     }
 
     #[test]

@@ -89,6 +89,10 @@ pub const STREAMS_FEATURE: &str = "streams.version";
 /// The level of [`STREAMS_FEATURE`] with Streams groups.
 pub const STREAMS_LEVEL: i16 = 1;
 
+/// The feature that rises when an operator lowers [`STREAMS_FEATURE`]. It keeps older releases away
+/// from the stored groups, and clients from switching Streams groups on again.
+pub const STREAMS_LOWERED_FEATURE: &str = "tidelog.streams.version";
+
 /// All features that this release supports.
 pub const FEATURES: &[Feature] = &[
     Feature {
@@ -130,11 +134,12 @@ pub const FEATURES: &[Feature] = &[
     },
     Feature { name: MIRROR_FEATURE, min_level: 0, max_level: MIRROR_LEVEL, bootstrap_level: 0 },
     Feature { name: STREAMS_FEATURE, min_level: 0, max_level: STREAMS_LEVEL, bootstrap_level: 0 },
+    Feature { name: STREAMS_LOWERED_FEATURE, min_level: 0, max_level: 1, bootstrap_level: 0 },
     Feature { name: TOPIC_SETTINGS_FEATURE, min_level: 0, max_level: 1, bootstrap_level: 0 },
 ];
 
 /// Kafka's features that tools look for, each with its only level. They are not stored. Level 29 of
-/// `metadata.version` stands for Kafka 4.2, whose protocol Tidelog speaks.
+/// `metadata.version` stands for Kafka 4.2.
 pub const FIXED_FEATURES: [(&str, i16); 2] =
     [("metadata.version", 29), ("eligible.leader.replicas.version", 1)];
 
@@ -226,6 +231,10 @@ impl Controller {
                 fixed_level(&update.name).unwrap_or(self.image.features().level(&update.name));
             if update.level != current && !validate_only {
                 let FeatureUpdate { name, level, .. } = update.clone();
+                if name == STREAMS_FEATURE && level == 0 {
+                    let name = STREAMS_LOWERED_FEATURE.to_owned();
+                    records.push(MetadataRecord::FeatureLevel { name, level: 1 });
+                }
                 records.push(MetadataRecord::FeatureLevel { name, level });
             }
         }
@@ -334,6 +343,7 @@ impl Controller {
             (Ordering::Greater, UpgradeType::SafeDowngrade | UpgradeType::UnsafeDowngrade) => {
                 Err("Can't downgrade to a newer version.".to_owned())
             }
+            (Ordering::Less, _) if name == STREAMS_FEATURE => Ok(()),
             (Ordering::Less, _) if guards_formats || *level == 0 => Err(format!(
                 "Level {current} can't be lowered: nodes may have stored data in formats that need \
                  this feature level."
@@ -395,6 +405,28 @@ mod tests {
             let planned = test.controller.update_features(&[update], false);
             assert_eq!(test.play(planned).is_ok(), level == after, "to {level}");
             assert_eq!(test.image.features().level(TRANSACTION_FEATURE), after);
+        }
+    }
+
+    #[test]
+    fn streams_groups_can_be_switched_off_but_older_releases_stay_excluded() {
+        let mut test = ControllerTest::at_level_1(1);
+        let mut old = registration(2, 1);
+        old.features.retain(|feature| !feature.name.contains("streams"));
+        use UpgradeType::{SafeDowngrade, Upgrade};
+        for (name, level, upgrade_type, is_off, admits_old) in [
+            (STREAMS_FEATURE, 0, SafeDowngrade, false, true),
+            (STREAMS_FEATURE, 1, Upgrade, false, false),
+            (STREAMS_FEATURE, 0, SafeDowngrade, true, false),
+            (STREAMS_LOWERED_FEATURE, 0, SafeDowngrade, true, false),
+            (STREAMS_FEATURE, 1, Upgrade, false, false),
+        ] {
+            let update = FeatureUpdate { name: name.into(), level, upgrade_type };
+            let planned = test.controller.update_features(&[update], false);
+            assert_eq!(test.play(planned).is_ok(), name == STREAMS_FEATURE);
+            assert_eq!(test.image.features().are_streams_groups_off(), is_off, "{name} {level}");
+            let registered = test.controller.register_broker(&old, &test.own).response;
+            assert_eq!(registered.is_ok(), admits_old, "{name} {level}");
         }
     }
 

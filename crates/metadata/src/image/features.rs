@@ -2,7 +2,10 @@
 
 use imbl::OrdMap;
 
-use crate::{control::features::METADATA_FEATURE, record::MetadataRecord};
+use crate::{
+    control::features::{METADATA_FEATURE, STREAMS_FEATURE, STREAMS_LOWERED_FEATURE},
+    record::MetadataRecord,
+};
 
 /// Finalized feature levels. A feature that is not here has level 0.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -23,6 +26,12 @@ impl FeaturesImage {
     #[must_use]
     pub fn has_level(&self, level: i16) -> bool {
         self.level(METADATA_FEATURE) >= level
+    }
+
+    /// Whether an operator has switched Streams groups off. Before their first use they aren't.
+    #[must_use]
+    pub fn are_streams_groups_off(&self) -> bool {
+        self.level(STREAMS_FEATURE) == 0 && self.level(STREAMS_LOWERED_FEATURE) > 0
     }
 
     /// All finalized features, by name.

@@ -115,7 +115,8 @@ pub(super) fn of(api: ApiKey) -> &'static [Field] {
         ApiKey::Produce
         | ApiKey::Fetch
         | ApiKey::StreamsGroupHeartbeat
-        | ApiKey::StreamsGroupDescribe => {
+        | ApiKey::StreamsGroupDescribe
+        | ApiKey::StreamsGroupTopologyDescriptionUpdate => {
             unreachable!("{api:?} must not use the generic request decoder")
         }
     }

@@ -221,7 +221,7 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("group.share.*", NoEffect(FIXED_BOUNDS)),
     (
         "group.streams.*",
-        NoEffect("Tidelog has only the sticky assignor, no warm-up tasks, and fixed bounds"),
+        NoEffect("Tidelog has only the sticky assignor, paces it itself, and has no warm-up tasks"),
     ),
     ("offsets.commit.*", NoEffect(LIKE_RECORDS)),
     ("offsets.load.buffer.size", NoEffect(LIKE_RECORDS)),

@@ -288,6 +288,7 @@ fn newer_groups() -> Vec<Scenario> {
         streams.versions(0..=0),
         // With the rights, these requests fail later, and so change nothing.
         heartbeat.versions(0..=0),
+        topology_description(),
         Scenario::new("Read G, Describe T", |_, _| {
             ConsumerGroupHeartbeatRequest::default()
                 .with_group_id(group_id("mine-missing"))
@@ -796,4 +797,14 @@ fn offset_fetch(topics: Vec<TopicName>, version: i16) -> OffsetFetchRequest {
             .with_topics(Some(topics.clone()))
     };
     OffsetFetchRequest::default().with_groups(["mine-group", "other-group"].map(group).into())
+}
+
+fn topology_description() -> Scenario {
+    let mut scenario = Scenario::custom::<ConsumerGroupHeartbeatRequest>("Read G", |_, wire, _| {
+        wire.send_frame(&StreamsMember::new("mine-missing", "mine-topic").description_frame())?;
+        let response = wire.receive_frame()?;
+        Ok(i16::from_be_bytes([response[9], response[10]]).to_string())
+    });
+    (scenario.api_key, scenario.title) = (93, "StreamsGroupTopologyDescriptionUpdate".to_owned());
+    scenario.versions(0..=0)
 }

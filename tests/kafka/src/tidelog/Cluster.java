@@ -11,6 +11,7 @@ import kafka.server.ControllerServer;
 import kafka.server.KafkaBroker;
 import org.apache.kafka.clients.admin.Admin;
 import org.apache.kafka.clients.admin.FeatureUpdate;
+import org.apache.kafka.clients.admin.FeatureUpdate.UpgradeType;
 import org.apache.kafka.clients.consumer.GroupProtocol;
 import org.apache.kafka.common.acl.*;
 import org.apache.kafka.common.network.ListenerName;
@@ -38,6 +39,10 @@ public final class Cluster implements ClusterInstance {
         replica.lag.time.max.ms=30000
         broker.session.timeout.ms=9000
         leader.imbalance.check.interval.seconds=300
+        group.streams.min.heartbeat.interval.ms=5000
+        group.streams.min.session.timeout.ms=45000
+        group.streams.max.session.timeout.ms=60000
+        group.streams.min.task.offset.interval.ms=15000
         raft.sync.timeout.ms=20000
         raft.tick.ms=50
         connection.first.request.timeout.ms=-1""";
@@ -206,7 +211,12 @@ public final class Cluster implements ClusterInstance {
         clusterId = anyBroker().metadata().clusterId();
         if (config.numControllers() > 1) await("the controllers", () -> quorumSize() == nodes.size());
         if (config.features().getOrDefault(Feature.TRANSACTION_VERSION, (short) 2) == 1)
-            await("transaction version 1", () -> lowerFeature(Feature.TRANSACTION_VERSION.featureName(), (short) 1));
+            await("transaction version 1", () -> setFeature(Feature.TRANSACTION_VERSION, 1, UpgradeType.SAFE_DOWNGRADE));
+        // At the initial level 0, the first member would switch Streams groups on.
+        if (config.features().getOrDefault(Feature.STREAMS_VERSION, (short) 1) == 0) {
+            await("Streams version 1", () -> setFeature(Feature.STREAMS_VERSION, 1, UpgradeType.UPGRADE));
+            await("Streams version 0", () -> setFeature(Feature.STREAMS_VERSION, 0, UpgradeType.SAFE_DOWNGRADE));
+        }
     }
 
     private int quorumSize() throws Exception {
@@ -216,10 +226,11 @@ public final class Cluster implements ClusterInstance {
         }
     }
 
-    private boolean lowerFeature(String name, short level) throws Exception {
+    private boolean setFeature(Feature feature, int level, UpgradeType type) throws Exception {
         try (Admin admin = admin()) {
-            admin.updateFeatures(Map.of(name, new FeatureUpdate(level, FeatureUpdate.UpgradeType.SAFE_DOWNGRADE))).all().get();
-            return admin.describeFeatures().featureMetadata().get().finalizedFeatures().get(name).maxVersionLevel() == level;
+            admin.updateFeatures(Map.of(feature.featureName(), new FeatureUpdate((short) level, type))).all().get();
+            var range = admin.describeFeatures().featureMetadata().get().finalizedFeatures().get(feature.featureName());
+            return (range == null ? 0 : range.maxVersionLevel()) == level;
         }
     }
 

@@ -211,16 +211,25 @@ fn describe(
 
 /// Describes a group's settings. Some fall back to the broker's key with the prefix `group.`
 fn group(broker: &Broker, image: &MetadataImage, group: &ConfigResource) -> Vec<DescribedConfig> {
+    /// As in Kafka, these are described only once the group has set them.
+    const WARM_UP_KEYS: [&str; 3] = [
+        "streams.acceptable.recovery.lag",
+        "streams.num.warmup.replicas",
+        "streams.task.offset.interval.ms",
+    ];
     let describe = |property: &'static Property| {
         let own = image.configs().get(group).and_then(|overrides| overrides.get(property.key));
         let own = own.map(|value| (property.key, value.to_owned(), ConfigSource::Group));
+        if own.is_none() && WARM_UP_KEYS.contains(&property.key) {
+            return None;
+        }
         let inherited = match NodeSettings::property(&format!("group.{}", property.key)) {
             Some(of_broker) => broker_synonyms(broker, image, of_broker.key, of_broker),
             None => vec![(property.key, property.default.to_owned(), ConfigSource::Default)],
         };
-        DescribedConfig::of(property, false, own.into_iter().chain(inherited).collect())
+        Some(DescribedConfig::of(property, false, own.into_iter().chain(inherited).collect()))
     };
-    GroupConfig::PROPERTIES.iter().map(describe).collect()
+    GroupConfig::PROPERTIES.iter().filter_map(describe).collect()
 }
 
 /// Returns the broker of a request that names only [`PLACEMENT_KEYS`].

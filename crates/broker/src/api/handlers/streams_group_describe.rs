@@ -1,4 +1,4 @@
-//! Handles StreamsGroupDescribe (KIP-1071).
+//! Handles StreamsGroupDescribe and StreamsGroupTopologyDescriptionUpdate (KIP-1071).
 
 use std::sync::Arc;
 
@@ -7,9 +7,15 @@ use tidelog_coordinator::{GroupRequest, GroupResponse, modern_request::GroupErro
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
     RequestError,
-    streams_groups::{DescribeRequest, GroupDescription},
+    streams_groups::{
+        DescribeRequest, GroupDescription, decode_description_group, encode_description_refusal,
+    },
 };
-use tidelog_types::{acl::Resource, streams_messages::DescribedStreamsGroup};
+use tidelog_types::{
+    ErrorCode,
+    acl::{AclOperation, Resource},
+    streams_messages::DescribedStreamsGroup,
+};
 
 use crate::api::{
     broker::Broker,
@@ -29,6 +35,9 @@ pub(crate) fn handle(
     let request = DescribeRequest::decode(context.version(), &body)?;
     let ids = request.group_ids.iter().map(String::as_str);
     let calls = describe_calls(broker, &context, ids, GroupRequest::DescribeStreams)?;
+    if broker.image.load().features().are_streams_groups_off() {
+        return Ok(refuse(broker, &context, &request));
+    }
     let owner = Arc::clone(broker);
     Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |results| {
         let groups = request.group_ids.iter().zip(results).map(|(id, result)| {
@@ -49,6 +58,28 @@ pub(crate) fn handle(
         let response = request.encode_response(&context.header, &Vec::from_iter(groups));
         Ok(context.finish(&owner.metrics, response))
     }))
+}
+
+/// Responds as Kafka does without a plug-in. No heartbeat response asks a client for this request.
+pub(crate) fn update_description(
+    broker: &Arc<Broker>,
+    context: RequestContext,
+    body: Bytes,
+) -> Result<Handled, RequestError> {
+    let group_id = decode_description_group(&body)?;
+    let denial = broker.require(&context, AclOperation::Read, Resource::group(&group_id)).err();
+    let code = context.error(&broker.metrics, denial.unwrap_or(ErrorCode::UnsupportedVersion));
+    let response = encode_description_refusal(&context.header, code);
+    Ok(context.respond_encoded(&broker.metrics, Ok(response)))
+}
+
+fn refuse(broker: &Broker, context: &RequestContext, request: &DescribeRequest) -> Handled {
+    let groups = Vec::from_iter(request.group_ids.iter().map(|id| GroupDescription {
+        error_code: context.error(&broker.metrics, ErrorCode::UnsupportedVersion),
+        group_id: id.clone(),
+        ..GroupDescription::default()
+    }));
+    context.respond_encoded(&broker.metrics, Ok(request.encode_response(&context.header, &groups)))
 }
 
 /// As in Kafka, a topic that the client may not describe hides the whole group.

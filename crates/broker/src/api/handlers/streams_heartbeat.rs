@@ -5,7 +5,7 @@ use std::{mem, sync::Arc};
 use bytes::Bytes;
 use tidelog_base::lock;
 use tidelog_coordinator::{
-    GroupRequest, GroupResponse,
+    GroupRequest, GroupResponse, check_streams_heartbeat,
     modern_request::{GroupError, JOIN_EPOCH},
 };
 use tidelog_metadata::is_internal_topic;
@@ -54,10 +54,13 @@ pub(crate) fn handle(
     if let Err(error) = authorize(broker, &context, &heartbeat) {
         return Ok(ready(fail(broker, &context, error)));
     }
-    // Only a join creates a group, so only a join rules out a downgrade.
+    // Only a join creates a group, so only a valid join rules out a downgrade.
     if heartbeat.member_epoch != JOIN_EPOCH || group_features::is_enabled(broker, &context, STREAMS)
     {
         return Ok(send(broker, context, heartbeat));
+    }
+    if let Err(error) = check_streams_heartbeat(&heartbeat) {
+        return Ok(ready(fail(broker, &context, error)));
     }
     let enabling = group_features::enable(broker, context.clone(), STREAMS, fail);
     let broker = Arc::clone(broker);
@@ -71,7 +74,9 @@ pub(crate) fn handle(
 }
 
 fn admit(broker: &Broker, request_bytes: usize) -> Result<(), GroupError> {
-    if !broker.settings.broker.group_rebalance_protocols.has_streams() {
+    if !broker.settings.broker.group_rebalance_protocols.has_streams()
+        || broker.image.load().features().are_streams_groups_off()
+    {
         return Err(ErrorCode::UnsupportedVersion.into()); // the client has its own message
     }
     if request_bytes > REQUEST_BYTES_MAX {

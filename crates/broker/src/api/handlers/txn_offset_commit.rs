@@ -8,6 +8,7 @@ use kafka_protocol::messages::{
     txn_offset_commit_request::TxnOffsetCommitRequestPartition,
     txn_offset_commit_response::{TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic},
 };
+use tidelog_base::lock;
 use tidelog_coordinator::request::{CommitOffsets, OffsetToCommit};
 use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
@@ -42,6 +43,8 @@ const ABORTABLE_FROM: i16 = 4;
 const ADDS_PARTITION_FROM: i16 = 5;
 /// The first version whose clients know `GROUP_ID_NOT_FOUND` and `STALE_MEMBER_EPOCH` (KIP-1319).
 const GROUP_ERRORS_FROM: i16 = TXN_TOPIC_IDS_FROM;
+/// How often in a row a connection gets `UNKNOWN_TOPIC_ID`: for 2 s at Java's default backoff.
+const UNKNOWN_TOPIC_COMMITS_MAX: u32 = 20;
 
 pub(crate) fn handle(
     broker: &Arc<Broker>,
@@ -51,7 +54,8 @@ pub(crate) fn handle(
     let decoded = TxnOffsetCommitWithIds::decode(context.version(), body)?;
     let request = &decoded.request;
     context.check_items(request.topics.iter().map(|topic| 1 + topic.partitions.len()).sum())?;
-    let (errors, offsets) = check(broker, &context, &decoded);
+    let (mut errors, offsets) = check(broker, &context, &decoded);
+    end_futile_retries(&context, &mut errors);
     if offsets.is_empty() {
         return Ok(respond(broker, &context, decoded, errors, Vec::new()));
     }
@@ -182,6 +186,20 @@ fn respond(
     let response = TxnOffsetCommitResponse::default().with_topics(topics.collect());
     let encoded = newest_responses::txn_offset_commit(&context.header, &response, &topic_ids);
     context.respond_encoded(&broker.metrics, encoded)
+}
+
+/// Java's producer repeats a commit with a deleted topic's id forever. After `ILLEGAL_GENERATION`
+/// applications abort the transaction and continue, as they do after a rebalance.
+fn end_futile_retries(context: &RequestContext, errors: &mut [Option<ErrorCode>]) {
+    let unknown = Some(ErrorCode::UnknownTopicId);
+    let mut count = lock(&context.connection().state.unknown_topic_commits);
+    *count = if errors.contains(&unknown) { *count + 1 } else { 0 };
+    if *count > UNKNOWN_TOPIC_COMMITS_MAX {
+        *count = 0;
+        for error in errors.iter_mut().filter(|error| **error == unknown) {
+            *error = Some(ErrorCode::IllegalGeneration);
+        }
+    }
 }
 
 /// Replaces an error code that the clients of this version don't expect.

@@ -10,6 +10,7 @@ use tidelog_types::streams_messages::{
 
 use super::planner::millis;
 use super::request_validation::{invalid_request, invalid_topology};
+use super::topic_resolution::ResolvedTopics;
 use super::{StreamsChange, StreamsGroup, StreamsPlanner, StreamsSchedule};
 use crate::group::modern::{HEARTBEATS_PER_SESSION, WAITING_MAX};
 use crate::modern_request::{GroupError, JOIN_EPOCH, LEAVE_EPOCH, STATIC_LEAVE_EPOCH};
@@ -72,7 +73,7 @@ impl StreamsPlanner<'_> {
         Ok(member_id)
     }
 
-    /// Stores the first member's topology, and compares those of the others with it.
+    /// Stores the first running member's topology, and compares those of the others with it.
     fn store_topology(&mut self, topology: &Topology) -> Result<(), GroupError> {
         let mut topology = topology.clone();
         topology.subtopologies.sort_by(|a, b| a.id.cmp(&b.id));
@@ -80,11 +81,14 @@ impl StreamsPlanner<'_> {
             if topology.epoch < stored.epoch || topology == **stored {
                 return Ok(());
             }
-            return Err(invalid_request(
-                "The topology or its topics' settings differ from the group's, which can't be \
-                 updated. Stop all instances. Then delete the group, or keep its offsets by \
-                 starting once with group.protocol=classic.",
-            ));
+            if !self.group.is_stopped() {
+                return Err(invalid_request(
+                    "The topology or its topics' settings differ from those of the group's running \
+                     members. Stop all instances, wait until the group is empty, and start again.",
+                ));
+            }
+            self.remove_members(self.group.members.clone().keys(), RebalanceCause::TopicsChanged);
+            assert!(self.group.holders.is_empty(), "a task of a replaced topology is still held");
         }
         let record = StreamsRecord::Topology(Some(Arc::new(topology)));
         let (key, value) = streams_codec::encode(&self.base.group_id, &record);
@@ -97,14 +101,15 @@ impl StreamsPlanner<'_> {
             )));
         }
         self.record(record);
+        // The topics' hash can't tell two topologies with the same topics apart.
+        let topics = ResolvedTopics::new(self.group.topology(), self.metadata);
+        self.change(StreamsChange::Topics(Arc::new(topics)));
         Ok(())
     }
 
     /// Starts an empty group's initial delay, and ends a shutdown that all members have obeyed.
     fn note_application_start(&mut self) {
-        let group = &self.group;
-        if group.shutdown_requester.is_some() && group.members.keys().all(|id| group.is_paused(id))
-        {
+        if self.group.shutdown_requester.is_some() && self.group.is_stopped() {
             self.change(StreamsChange::ShutdownRequester(None));
         }
         if self.group.members.is_empty() {
@@ -223,6 +228,11 @@ impl StreamsPlanner<'_> {
 }
 
 impl StreamsGroup {
+    /// Returns whether the group has no members but static ones that have left.
+    fn is_stopped(&self) -> bool {
+        self.members.keys().all(|id| self.is_paused(id))
+    }
+
     fn is_paused(&self, member_id: &str) -> bool {
         self.tasks_of(member_id).epoch == STATIC_LEAVE_EPOCH
     }

@@ -21,7 +21,8 @@ use tidelog_types::streams_messages::{
     StreamsMember, Subtopology, TaskAssignment, TaskId, TaskOffsets, Topology,
 };
 
-pub(crate) use self::{planner::StreamsPlanner, request_validation::check_heartbeat};
+pub(crate) use self::planner::StreamsPlanner;
+pub use self::request_validation::check_heartbeat;
 use self::{target_assignment::member_hash, topic_resolution::ResolvedTopics};
 use super::member_deadlines::{MemberDeadlines, MemberTimeouts};
 use super::modern::set;

@@ -18,7 +18,11 @@ const SUBTOPOLOGY_ID_BYTES_MAX: usize = 100;
 const TOPIC_REFERENCES_MAX: usize = 10_000;
 const CLIENT_TAGS_MAX: usize = 100;
 
-pub(crate) fn check_heartbeat(request: &StreamsHeartbeat) -> Result<(), GroupError> {
+/// Checks a Streams heartbeat by itself.
+///
+/// # Errors
+/// If every group would reject it.
+pub fn check_heartbeat(request: &StreamsHeartbeat) -> Result<(), GroupError> {
     let joins = request.member_epoch == JOIN_EPOCH;
     let least_epoch = if request.instance_id.is_some() { STATIC_LEAVE_EPOCH } else { LEAVE_EPOCH };
     let lists = [&request.active_tasks, &request.standby_tasks, &request.warmup_tasks];

@@ -119,3 +119,14 @@ fn endpoints_are_sent_when_they_change_also_across_a_failover() {
         assert_eq!(result.unwrap().endpoints, expected);
     }
 }
+
+#[test]
+fn a_rebalance_continues_at_the_memory_limit_but_a_join_does_not() {
+    let mut test = StreamsTest::running();
+    test.expect_steps(&[("b", 0, "", 3, Some("")), ("a", 2, "0", 3, Some("0"))]);
+    for (member_id, epoch, is_essential) in [("b", 3, true), ("c", 0, false)] {
+        let request = GroupRequest::StreamsHeartbeat(Box::new(test.request(member_id, epoch, "")));
+        let growth = test.group.plan(&request).growth;
+        assert_eq!((growth.bytes > 0, growth.is_essential), (true, is_essential));
+    }
+}

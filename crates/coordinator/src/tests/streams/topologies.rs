@@ -114,12 +114,37 @@ fn expect_rejection(text: &str, change: Change, code: ErrorCode, message: &str) 
 }
 
 #[test]
-fn another_topology_is_accepted_only_as_stale() {
+fn a_running_group_accepts_another_topology_only_as_stale() {
     let refused = Err(ErrorCode::InvalidRequest);
     for (epoch, expected) in [(0, Ok(vec![StaleTopology])), (1, refused.clone()), (2, refused)] {
         let mut test = StreamsTest::running();
         test.topology = Topology { epoch, ..topology("in") };
         assert_eq!(test.beat("b", 0, "").map(|it| codes(&it)), expected);
         assert_eq!(test.describe().topology, topology("in +log=2"));
+    }
+}
+
+#[test]
+fn a_stopped_group_takes_another_topology_and_every_prefix_keeps_the_offsets() {
+    for leave_epoch in [LEAVE_EPOCH, STATIC_LEAVE_EPOCH] {
+        let mut test = StreamsTest::new("in=2 x=1", "in; x");
+        let send = |test: &mut StreamsTest, member_id: &str, epoch: i32| {
+            let instance_id = Some("i".to_owned());
+            let request = StreamsHeartbeat { instance_id, ..test.request(member_id, epoch, "") };
+            test.send(request).unwrap().assignment
+        };
+        send(&mut test, "a1", 0);
+        test.group.commit(input_commit("a1", 2, 0));
+        send(&mut test, "a1", leave_epoch);
+        let stopped = test.group.log.len();
+        test.topology = topology("in x");
+        assert_eq!(send(&mut test, "a2", 0), Some(tasks("01")));
+        let log = test.group.log.clone();
+        for end in stopped..=log.len() {
+            test.group.log = log[..end].to_vec();
+            test.fail_over();
+            assert_eq!(send(&mut test, "a2", 0), Some(tasks("01")), "after {end} records");
+            assert_eq!(test.group.offsets(GROUP), [("in".to_owned(), 0, 7)]);
+        }
     }
 }
