@@ -84,12 +84,19 @@ fn a_group_that_moves_back_holds_its_records_at_once() {
     wait_for_start(&cluster[1], "t", 2 * BATCH_RECORDS);
 }
 
-/// Retention's own runs are five minutes apart here.
 #[test]
 #[ignore = "slow"]
 fn at_the_cap_writes_go_on_and_the_loss_is_counted() {
-    let store = tempfile::tempdir().unwrap();
-    let options = few_shards().quick_tiering().set("log.retention.check.interval.ms", "300000");
+    exceed_caps("300000", &[("sized", 20, 12), ("timed", 3, 0)]);
+    // Only retention's own runs start the upload of less than a chunk.
+    exceed_caps("100", &[("tiered", 5, 0)]);
+}
+
+/// Each case has a topic, and the numbers of batches that are written and that remain.
+fn exceed_caps(check_interval_ms: &str, cases: &[(&str, i64, i64)]) {
+    let store = tempfile::tempdir().expect("a temporary directory");
+    let options =
+        few_shards().quick_tiering().set("log.retention.check.interval.ms", check_interval_ms);
     let cluster = Cluster::start(3, options.store_directory(store.path()).expect_log("unread"));
     let group = group_coordinated_by(&mut cluster[1].wire(), 2);
     let timed = |name| {
@@ -98,7 +105,7 @@ fn at_the_cap_writes_go_on_and_the_loss_is_counted() {
     timed("timed").create(&cluster[1]);
     timed("tiered").tiered().create(&cluster[1]);
     held_topic("sized", &group).set("retention.bytes", RETENTION_BYTES).create(&cluster[1]);
-    for (topic, batches, kept) in [("sized", 20, 12), ("timed", 3, 0), ("tiered", 5, 0)] {
+    for &(topic, batches, kept) in cases {
         commit_anywhere(&cluster, &group, topic, 0);
         TieredLog::new(topic).append(&cluster[1], "a", (batches * BATCH_RECORDS) as usize);
         let lost = (batches - kept) * BATCH_RECORDS;
