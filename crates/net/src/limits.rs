@@ -427,10 +427,12 @@ impl MemoryAccount {
         !self.waits
     }
 
-    /// Leaves the queue of connections waiting for memory.
+    /// Leaves the queue of connections waiting for memory. The wait is no stall of the client.
     pub fn stop_waiting(&mut self) {
-        if std::mem::take(&mut self.waits) {
-            lock(&self.limits.waiting).remove(&self.handle.id);
+        if std::mem::take(&mut self.waits)
+            && let Some(handle) = lock(&self.limits.waiting).remove(&self.handle.id)
+        {
+            handle.resume(self.limits.clock(Instant::now()));
         }
     }
 

@@ -30,6 +30,8 @@ pub(crate) struct Socket {
     stream: Stream,
     /// The TLS session, which the handshake creates. It encrypts all writes.
     pub tls: Option<Box<TlsSession>>,
+    /// Whether the last read filled its buffer, and so may have left bytes behind.
+    pub was_last_read_full: bool,
 }
 
 enum Stream {
@@ -39,11 +41,11 @@ enum Stream {
 
 impl Socket {
     pub fn tcp(stream: TcpStream) -> Socket {
-        Socket { stream: Stream::Tcp(stream), tls: None }
+        Socket { stream: Stream::Tcp(stream), tls: None, was_last_read_full: false }
     }
 
     pub fn unix(stream: UnixStream) -> Socket {
-        Socket { stream: Stream::Unix(stream), tls: None }
+        Socket { stream: Stream::Unix(stream), tls: None, was_last_read_full: false }
     }
 
     pub fn poll_read_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -67,18 +69,17 @@ impl Socket {
         if self.has_tls_ended() {
             return Ok(0);
         }
-        try_read(&self.stream, buffer.len(), || {
-            Ok(recv(&self.stream, buffer, RecvFlags::empty())?.0)
-        })
+        self.try_read(buffer.len(), |stream| Ok(recv(stream, buffer, RecvFlags::empty())?.0))
     }
 
     /// Reads once into the spare capacity of `body`, where the caller expects `wanted` bytes.
     pub fn read_spare(&mut self, body: &mut Vec<u8>, wanted: usize) -> io::Result<usize> {
         assert!(self.tls.is_none(), "a TLS connection was read without decryption");
         assert_eq!(body.capacity() - body.len(), wanted, "a read would pass its request's end");
-        try_read(&self.stream, wanted, || {
-            Ok(recv(&self.stream, spare_capacity(body), RecvFlags::empty())?.0)
-        })
+        self.try_read(
+            wanted,
+            |stream| Ok(recv(stream, spare_capacity(body), RecvFlags::empty())?.0),
+        )
     }
 
     /// As [`Socket::read`], and then passes all plaintext that can be decrypted to `on_plaintext`.
@@ -182,6 +183,28 @@ impl Socket {
         self.tls.as_ref().is_some_and(|session| session.is_peer_closed())
     }
 
+    /// Reads once. A short read has drained the socket, so it clears tokio's readiness to save a
+    /// syscall.
+    fn try_read(
+        &mut self,
+        requested: usize,
+        read: impl FnOnce(&Stream) -> io::Result<usize>,
+    ) -> io::Result<usize> {
+        let mut outcome = Err(io::ErrorKind::WouldBlock.into());
+        let result = self.stream.try_io(Interest::READABLE, || {
+            outcome = read(&self.stream);
+            match outcome {
+                Ok(count) if count == 0 || count == requested => Ok(()),
+                Ok(_) => Err(io::ErrorKind::WouldBlock.into()),
+                Err(ref error) => Err(error.kind().into()),
+            }
+        });
+        self.was_last_read_full = outcome.as_ref().is_ok_and(|count| *count == requested);
+        match result {
+            Ok(()) | Err(_) => outcome,
+        }
+    }
+
     /// Returns whether one of the events or a reset has occurred. `poll` always reports a reset.
     fn has_event(&self, events: PollFlags) -> bool {
         let mut polled = [PollFd::new(&self.stream, events)];
@@ -231,26 +254,5 @@ impl Write for Stream {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
-    }
-}
-
-/// Reads once. A short read has drained the socket, so it clears tokio's readiness to save a
-/// syscall.
-fn try_read(
-    socket: &Stream,
-    requested: usize,
-    read: impl FnOnce() -> io::Result<usize>,
-) -> io::Result<usize> {
-    let mut outcome = Err(io::ErrorKind::WouldBlock.into());
-    let result = socket.try_io(Interest::READABLE, || {
-        outcome = read();
-        match outcome {
-            Ok(count) if count == 0 || count == requested => Ok(()),
-            Ok(_) => Err(io::ErrorKind::WouldBlock.into()),
-            Err(ref error) => Err(error.kind().into()),
-        }
-    });
-    match result {
-        Ok(()) | Err(_) => outcome,
     }
 }
