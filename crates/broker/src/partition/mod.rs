@@ -128,8 +128,8 @@ struct PartitionInner {
     /// lock.
     may_be_paused: AtomicBool,
     state: Mutex<LockedReplica>,
-    /// No other lock is taken under this one.
-    reads: Mutex<ReadHistory>,
+    /// `None` until the first read or deletion. No other lock is taken under this one.
+    reads: Mutex<Option<Box<ReadHistory>>>,
 }
 
 /// A callback that receives a follower's durable offsets, to be reported to its leader.

@@ -13,12 +13,12 @@ use super::{OffsetSnapshot, Partition, PartitionInner};
 impl Partition {
     /// Notes that a consumer receives these offsets.
     pub(crate) fn note_delivered(&self, offsets: Range<Offset>) {
-        lock(&self.shared.reads).on_delivered(offsets);
+        lock(&self.shared.reads).get_or_insert_default().on_delivered(offsets);
     }
 
     /// Notes that a consumer has requested these offsets, which end at the log start.
     pub(crate) fn note_refused(&self, offsets: Range<Offset>) {
-        lock(&self.shared.reads).on_refused(offsets);
+        lock(&self.shared.reads).get_or_insert_default().on_refused(offsets);
     }
 
     /// Returns `None` unless this replica leads or follows.
@@ -32,7 +32,7 @@ impl Partition {
             epochs.windows(2).filter(|it| it[1].leader_epoch.is_unclean_since(it[0].leader_epoch));
         let cuts = epochs.first().into_iter().chain(jumps.map(|it| &it[1]));
         Some(ReplicaHistory {
-            reads: lock(&self.shared.reads).clone(),
+            reads: lock(&self.shared.reads).as_deref().cloned().unwrap_or_default(),
             now_us: self.shared.clock.elapsed().as_micros() as i64,
             markers: replica.marker_runs().clone(),
             leader_end: replica.leader().map(|_| replica.log_end_offset()),
@@ -55,6 +55,10 @@ impl PartitionInner {
     /// Call it under the lock of the replica state, so that the starts arrive in order.
     pub(super) fn note_log_start(&self, offset: Offset) {
         let since_us = self.clock.elapsed().as_micros() as i64;
-        lock(&self.reads).on_log_start(LogStart { offset, since_us });
+        let mut reads = lock(&self.reads);
+        // A history without a start means offset 0.
+        if offset > Offset::ZERO || reads.is_some() {
+            reads.get_or_insert_default().on_log_start(LogStart { offset, since_us });
+        }
     }
 }
