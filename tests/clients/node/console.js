@@ -361,7 +361,8 @@ const steps = {
   async deleteGroup() {
     await open("groups/billing");
     await follow("link", "Delete");
-    assert.deepEqual(await texts("td"), ["orders", "3"]);
+    // The added partitions have their log start as the group's offset.
+    assert.deepEqual(await texts("td"), ["orders", "52"]);
     await inspect("delete-group");
     await follow("button", "Delete the group");
     await see(".box", "The group was deleted");
