@@ -18,6 +18,8 @@ pub(crate) struct SegmentAge {
     /// The timestamp of the segment's newest record in milliseconds since 1970, or the file's
     /// modification time if its records have no timestamps. `None` if unknown or not requested.
     pub(crate) newest_ms: Option<i64>,
+    /// The latest time at which its records may have arrived, if that is known and requested.
+    pub(crate) arrived_ms: Option<i64>,
 }
 
 impl SegmentAge {
@@ -30,7 +32,21 @@ impl SegmentAge {
             self.end
         );
         let newest_ms = self.newest_ms.zip(more.newest_ms).map(|(a, b)| a.max(b));
-        SegmentAge { end: more.end, bytes: self.bytes + more.bytes, newest_ms }
+        let arrived_ms = self.arrived_ms.max(more.arrived_ms);
+        SegmentAge { end: more.end, bytes: self.bytes + more.bytes, newest_ms, arrived_ms }
+    }
+
+    pub(crate) fn is_expired(self, limits: RetentionLimits, now_ms: i64) -> bool {
+        limits.retention_ms >= 0
+            && self.newest_ms.is_some_and(|newest_ms| {
+                i128::from(now_ms) - i128::from(newest_ms) > i128::from(limits.retention_ms)
+            })
+    }
+
+    /// Returns whether it is held, and has been here for less than the time of the cap.
+    fn is_newly_held(self, Hold { from, cap }: Hold, now_ms: i64) -> bool {
+        assert!(cap.extra_ms >= 0, "{cap:?} would end before a record arrives");
+        self.end > from && self.arrived_ms > Some(now_ms.saturating_sub(cap.extra_ms))
     }
 }
 
@@ -47,7 +63,8 @@ pub(crate) struct RetentionCheck {
 /// As in Kafka, a segment is deleted if the log still has `retention.bytes` without it, or if its
 /// newest record is older than `retention.ms`. A segment that extends above the high watermark is
 /// never deleted. A segment with future timestamps does not expire until they have passed. One
-/// with a record of the `hold` has the limits of its cap.
+/// with a record of the `hold` has the limits of its cap, whose time counts from the later of its
+/// expiry and its arrival.
 ///
 /// # Errors
 /// The first error from `segments`, which is consumed lazily and only as far as needed.
@@ -66,10 +83,8 @@ pub(crate) fn removable_below<E>(
         let limits = limits.up_to(segment.end, hold);
         left_bytes -= i128::from(segment.bytes);
         let is_excess = (0..=left_bytes).contains(&limits.retention_bytes.into());
-        let is_old = limits.retention_ms >= 0
-            && segment.newest_ms.is_some_and(|newest_ms| {
-                i128::from(now_ms) - i128::from(newest_ms) > i128::from(limits.retention_ms)
-            });
+        let is_old = segment.is_expired(limits, now_ms)
+            && !hold.is_some_and(|hold| segment.is_newly_held(hold, now_ms));
         if segment.end <= high_watermark && segment.bytes == 0 {
             continue; // missing or empty: deleted with the next one
         }
@@ -102,6 +117,7 @@ mod tests {
             end: Offset(10 * n),
             bytes: 100,
             newest_ms: *newest_ms,
+            arrived_ms: None,
         };
         (1..).zip(newest).map(segment).collect()
     }

@@ -1,7 +1,7 @@
 //! Tests that retention keeps what a group of `retention.groups` has not read, until a cap or a low
 //! disk ends that.
 
-use std::{fs, os::unix::fs::symlink};
+use std::{fs, os::unix::fs::symlink, time::Instant};
 
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
@@ -85,6 +85,22 @@ fn a_group_that_moves_back_holds_its_records_at_once() {
 }
 
 #[test]
+fn a_backfill_waits_from_its_arrival_until_the_cap() {
+    let store = tempfile::tempdir().unwrap();
+    let options = few_shards().quick_tiering().store_directory(store.path());
+    let node = Node::start(options.expect_log("unread"));
+    let commands = Commands(node.bootstrap());
+    let held = "--partitions 1 -c retention.groups=g -c retention.groups.max.ms=3100";
+    for (topic, flags) in [("local", ""), ("tiered", "-c remote.storage.enable=true")] {
+        commands.succeed(&[&format!("tidelog topic create {topic} {held} {flags}")]);
+        let (began, record) = (Instant::now(), r#"{"value":"old","timestamp":1}"#);
+        commands.succeed(&[&format!("echo '{record}' | tidelog produce {topic} --input json")]);
+        wait_for_start(&node, topic, 1);
+        assert!(began.elapsed().as_secs() >= 3, "{topic} has waited {:?}", began.elapsed());
+    }
+}
+
+#[test]
 #[ignore = "slow"]
 fn at_the_cap_writes_go_on_and_the_loss_is_counted() {
     exceed_caps("300000", &[("sized", 20, 12), ("timed", 3, 0)]);
@@ -93,7 +109,7 @@ fn at_the_cap_writes_go_on_and_the_loss_is_counted() {
 }
 
 /// Each case has a topic, and the numbers of batches that are written and that remain.
-fn exceed_caps(check_interval_ms: &str, cases: &[(&str, i64, i64)]) {
+fn exceed_caps(check_interval_ms: &str, cases: &[(&'static str, i64, i64)]) {
     let store = tempfile::tempdir().expect("a temporary directory");
     let options =
         few_shards().quick_tiering().set("log.retention.check.interval.ms", check_interval_ms);

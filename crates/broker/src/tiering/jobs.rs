@@ -100,6 +100,16 @@ impl<'a> LedPartition<'a> {
         self.tiering.commits.commit(change).await
     }
 
+    /// Returns the time by which retention judges a new chunk. In a topic that names groups, it
+    /// expires no earlier than now, so that a backfill waits for them too.
+    pub fn retention_time_ms(&self, newest_ms: i64, now_ms: i64) -> i64 {
+        let settings = &self.topic.settings;
+        match settings.hold_cap().is_some() && settings.retention_ms >= 0 {
+            true => newest_ms.max(now_ms.saturating_sub(settings.retention_ms)),
+            false => newest_ms,
+        }
+    }
+
     /// Commits the start that retention allows, and the summary of the chunks that remain.
     async fn apply_retention(&self) -> Result<(), JobError> {
         let (log, retention) =

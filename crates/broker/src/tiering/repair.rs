@@ -155,7 +155,8 @@ impl RepairRound<'_> {
         if start == old.start && chunk.batch_bytes() != old.bytes {
             return Err(differs().into());
         }
-        let (new, pieces) = chunk.finish(self.new_id()?, old.newest_ms);
+        let (mut new, pieces) = chunk.finish(self.new_id()?, old.newest_ms);
+        new.newest_ms = new.newest_ms.max(old.newest_ms); // a backfill keeps its wait for groups
         store.transfers.upload_quota.admit(new.bytes).await;
         self.put(new.kind, new.id, pieces).await?;
         Ok(new)

@@ -123,7 +123,9 @@ impl Round<'_> {
             if chunk.batch_bytes() == 0 {
                 break;
             }
-            let (extent, pieces) = chunk.finish(self.new_id(), tiering.node.clock.wall_ms());
+            let now_ms = tiering.node.clock.wall_ms();
+            let (mut extent, pieces) = chunk.finish(self.new_id(), now_ms);
+            extent.newest_ms = self.led.retention_time_ms(extent.newest_ms, now_ms);
             (from, bytes) = (extent.end, bytes + extent.bytes);
             tiering.store.transfers.upload_quota.admit(extent.bytes).await;
             let (store, key) = (Arc::clone(&tiering.store), self.key(extent.kind, extent.id));

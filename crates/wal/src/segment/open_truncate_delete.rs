@@ -286,10 +286,11 @@ impl Segments {
 
     /// Returns each segment's end offset, size and age, oldest first. Reads the disk lazily, and
     /// reads timestamps only if `with_times`. A segment with one above `timestamp_max_ms` has the
-    /// age of its file.
+    /// age of its file. Arrival times also need `is_held`.
     pub(crate) fn ages(
         &self,
         with_times: bool,
+        is_held: bool,
         timestamp_max_ms: i64,
     ) -> impl ExactSizeIterator<Item = io::Result<SegmentAge>> + '_ {
         let segments = self.reader.view().segments.clone();
@@ -306,7 +307,11 @@ impl Segments {
                 },
                 false => None,
             };
-            Ok(SegmentAge { end, bytes, newest_ms })
+            let arrived_ms = match with_times && is_held {
+                true => segments[index].modified_ms(&self.files)?,
+                false => None,
+            };
+            Ok(SegmentAge { end, bytes, newest_ms, arrived_ms })
         })
     }
 

@@ -109,6 +109,9 @@ impl Spill {
             let hold = settings
                 .hold_cap
                 .and_then(|cap| Some(Hold { from: log.observer()?.held_from()?, cap }));
+            if hold.is_some_and(|hold| log_end.unspilled.has_expired(hold.from, limits, now_ms)) {
+                self.shared.request_spill_of(log); // the cap counts from the time of their file
+            }
             let check = |limits| removable(segments, &log_end, limits, hold, &settings, now_ms);
             let spared = settings.restored_ms.map(|restored_ms| {
                 let end_offset = log.observer().and_then(|it| it.restored_end_offset());
@@ -365,6 +368,8 @@ impl UnspilledSegments {
                 bytes: batch.batch_bytes() as u64,
                 // The age of an unspilled batch without a timestamp is unknown.
                 newest_ms: Some(batch.latest_timestamp()).filter(|newest_ms| *newest_ms >= 0),
+                // Only a file has an arrival time.
+                arrived_ms: Some(i64::MAX),
             };
             let rolls = roll_tracker.add(&batch).is_some();
             match unspilled.rest.last_mut() {
@@ -377,6 +382,11 @@ impl UnspilledSegments {
             }
         }
         unspilled
+    }
+
+    /// Returns whether a segment with offsets from `from` on has expired.
+    fn has_expired(&self, from: Offset, limits: RetentionLimits, now_ms: i64) -> bool {
+        self.first.iter().chain(&self.rest).any(|it| it.end > from && it.is_expired(limits, now_ms))
     }
 
     fn bytes(&self) -> u64 {
@@ -401,7 +411,8 @@ fn removable(
     };
     // As in Kafka, a future timestamp doesn't keep uploaded records on the disk (KAFKA-20609).
     let timestamp_max_ms = if settings.is_uploaded { now_ms } else { i64::MAX };
-    let ages = segments.map(|segments| segments.ages(limits.retention_ms >= 0, timestamp_max_ms));
+    let ages =
+        segments.map(|it| it.ages(limits.retention_ms >= 0, hold.is_some(), timestamp_max_ms));
     let on_disk = ages.as_ref().map_or(0, ExactSizeIterator::len);
     let candidates = (1..).zip(ages.into_iter().flatten()).map(|(number, age)| {
         let segment = age?;
