@@ -97,8 +97,15 @@ impl Checker {
         }
     }
 
-    pub async fn check(&mut self, CheckInput { mut observations, ends_pass }: CheckInput) {
+    pub async fn check(
+        &mut self,
+        CheckInput { mut observations, returned, ends_pass }: CheckInput,
+    ) {
         let (image, topics) = (self.image.load_full(), Arc::clone(&self.replicas.topics()));
+        for position in &returned {
+            let Some(topic) = topics.with_id(position.id.topic_id) else { continue };
+            GroupEntries { losses: &self.losses, image: &image, topic, position }.add_returned();
+        }
         observations.retain(|it| self.is_read_here(&it.position));
         let logs = self.query(observations.iter().map(|it| (it.position.id, None))).await;
         let (elections, mut cases) = (elections(&image), Vec::new());

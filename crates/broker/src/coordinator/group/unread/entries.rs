@@ -48,6 +48,20 @@ impl GroupEntries<'_> {
         self.losses.push(LossChange::Found(report));
     }
 
+    /// Reports the return of a group whose offset has expired. The note stays until its first
+    /// commit, which may show that it has skipped nothing.
+    pub fn add_returned(&self) {
+        let expired = self.open(OffsetExpired);
+        if !expired.is_empty() {
+            self.losses.push(LossChange::Found(self.report(OffsetInvalid, expired, |count| {
+                format!(
+                    "its offset had expired, and it has returned; with auto.offset.reset=latest \
+                     it has skipped {count} or more"
+                )
+            })));
+        }
+    }
+
     pub fn add_invalidated(&self, skipped: Range<Offset>, election: Option<Election>) {
         let Range { start: cut, end: offset } = skipped;
         let report = self.report(OffsetInvalid, vec![skipped], |count| {
@@ -78,12 +92,9 @@ impl GroupEntries<'_> {
         }
         let expired = self.open(OffsetExpired);
         if expired.last().is_some_and(|last| offset >= last.end) {
-            self.losses.push(LossChange::Found(self.report(OffsetInvalid, expired, |count| {
-                format!(
-                    "its offset had expired, and it has returned at offset {offset}; with \
-                     auto.offset.reset=latest it has skipped {count} or more"
-                )
-            })));
+            self.add_returned();
+        } else if !self.open(OffsetInvalid).is_empty() {
+            self.repair(OffsetInvalid, expired); // it has not jumped to the end
         }
         self.end(OffsetExpired);
         let invalid = self.open(OffsetInvalid);
@@ -122,7 +133,11 @@ impl GroupEntries<'_> {
     }
 
     fn end(&self, kind: LossKind) {
-        for offsets in self.open(kind).into_iter().map(Some) {
+        self.repair(kind, self.open(kind));
+    }
+
+    fn repair(&self, kind: LossKind, ranges: Vec<Range<Offset>>) {
+        for offsets in ranges.into_iter().map(Some) {
             self.losses.push(LossChange::Repaired { key: self.key(kind), offsets });
         }
     }

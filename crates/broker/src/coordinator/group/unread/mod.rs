@@ -17,13 +17,18 @@ use std::{
     time::Duration,
 };
 
+use arc_swap::ArcSwap;
 use crossbeam::channel::{Sender, bounded};
 use tidelog_base::lock;
 use tidelog_coordinator::{
     GroupShard, GroupSummary, partition_for,
     shard::positions::{Activity, GroupPosition},
 };
-use tidelog_types::{Clock, Offset, TopicIdPartition};
+use tidelog_metadata::MetadataImage;
+use tidelog_types::{
+    Clock, Offset, TopicIdPartition,
+    recorded_loss::{LossKey, LossKind},
+};
 use tokio::runtime::Builder;
 
 use self::checker::Checker;
@@ -46,6 +51,7 @@ type GroupPartition = (Arc<str>, TopicIdPartition);
 pub(super) struct UnreadCheck {
     inputs: Sender<CheckInput>,
     replicas: Arc<ReplicaManager>,
+    image: Arc<ArcSwap<MetadataImage>>,
     queue: Arc<ChangeQueue>,
     /// The index of the group with which the next slice begins.
     next_group: usize,
@@ -69,6 +75,8 @@ struct Observation {
 struct CheckInput {
     /// Those of one group and partition are in order.
     observations: Vec<Observation>,
+    /// The expired positions in partitions that a member owns again.
+    returned: Vec<GroupPosition>,
     /// Whether this slice completes a pass over all groups.
     ends_pass: bool,
 }
@@ -83,7 +91,8 @@ impl UnreadCheck {
         let runtime = Builder::new_current_thread().enable_time().build()?;
         let run = move || received.iter().for_each(|input| runtime.block_on(checker.check(input)));
         thread::Builder::new().name("group-unread".to_owned()).spawn(run)?;
-        Ok(UnreadCheck { inputs, replicas: Arc::clone(&node.replicas), queue, next_group: 0 })
+        let (replicas, image) = (Arc::clone(&node.replicas), Arc::clone(&node.image));
+        Ok(UnreadCheck { inputs, replicas, image, queue, next_group: 0 })
     }
 
     pub fn queue(&self) -> Arc<ChangeQueue> {
@@ -111,8 +120,31 @@ impl UnreadCheck {
         let changes = mem::take(&mut *lock(&self.queue.changes)).into_values().flatten();
         let periodic = |position| Observation { position, time, is_periodic: true };
         let observations = changes.chain(slice.into_iter().map(periodic)).collect();
-        let sent = self.inputs.try_send(CheckInput { observations, ends_pass });
+        let returned = self.returned_without_offset(groups);
+        let sent = self.inputs.try_send(CheckInput { observations, returned, ends_pass });
         assert!(sent.is_ok(), "the only sender has found room in the queue");
+    }
+
+    /// Returns the expired positions to which groups have returned, and have not committed since.
+    fn returned_without_offset(&self, groups: &[GroupSummary<'_>]) -> Vec<GroupPosition> {
+        let (image, mut positions) = (self.image.load(), Vec::new());
+        let mut notes: HashMap<&str, Vec<_>> = HashMap::new();
+        for loss in image.losses().filter(|it| it.report.key.kind == LossKind::OffsetExpired) {
+            notes.entry(loss.report.key.subject.as_str()).or_default().push(&loss.report);
+        }
+        for group in groups.iter().filter(|it| it.members > 0) {
+            let Some(notes) = notes.get(LossKey::group_subject(group.group_id)) else { continue };
+            let owner_of = group.owners();
+            let known: HashSet<_> = group.offsets().map(|it| (it.0, it.1)).collect();
+            positions.extend(notes.iter().filter_map(|note| {
+                let (topic, partition) = (note.key.topic.as_str(), note.key.partition?);
+                owner_of(topic, partition).filter(|_| !known.contains(&(topic, partition)))?;
+                let id = TopicIdPartition { topic_id: note.key.topic_id, partition };
+                let offset = note.offsets.first()?.start;
+                Some(GroupPosition::stopped(&group.group_id.into(), id, offset))
+            }));
+        }
+        positions
     }
 
     /// Returns the positions of this node's groups that a topic names, and that have no offset.
