@@ -160,6 +160,26 @@ fn an_offset_that_expires_before_its_records_is_noted_until_a_reset() {
 }
 
 #[test]
+fn an_expired_group_is_a_problem_from_its_return_unless_it_then_commits_an_unread_offset() {
+    for (offset, expected) in [(5, &NOTHING[..]), (10, &["offset_invalid 3 to 9"][..])] {
+        let test = start(&[("retention.ms", "-1")]);
+        commit(&test, 3);
+        test.advance_ms(8 * 24 * HOUR_MS);
+        assert_entries(&test, &["offset_expired 3 to 9"]);
+        let joined = test.call(3, &join("").with_session_timeout_ms(1_800_000));
+        let mut sync = groups::sync(&joined);
+        let partition_0 = b"\0\0\0\0\0\x01\0\x05topic\0\0\0\x01\0\0\0\0\0\0\0\0";
+        sync.assignments[0].assignment = partition_0.to_vec().into();
+        assert_eq!(test.call(5, &sync).error_code, 0);
+        let recorded = check(&test).recorded;
+        assert!(recorded.iter().any(|it| it.kind == "offset_invalid"), "{recorded:?}");
+        let request = groups::commit(joined.generation_id, &joined.member_id, &[("topic", offset)]);
+        assert_eq!(commit_codes(&test, &request), [0]);
+        assert_entries(&test, expected);
+    }
+}
+
+#[test]
 fn the_loss_of_a_named_group_is_a_problem_at_once_even_without_an_offset() {
     let test = start(&[("retention.groups", "group")]);
     assert_entries(&test, &NOTHING);
