@@ -16,16 +16,19 @@ public final class Latest {
     private static volatile boolean running = true;
 
     public static void main(String[] args) throws Exception {
+        // With KIP-848, a background thread commits, and may do so between a poll and its seek.
+        boolean autoCommits = args[2].equals("classic");
         Map<String, Object> settings = Map.of("bootstrap.servers", args[0], "group.protocol", args[2],
-                "group.id", args[3], "auto.commit.interval.ms", 500, "metadata.max.age.ms", 5000);
+                "group.id", args[3], "auto.commit.interval.ms", 500, "metadata.max.age.ms", 5000,
+                "enable.auto.commit", autoCommits);
         for (int member = 0; member < Integer.parseInt(args[4]); member++) {
-            new Thread(() -> consume(settings)).start();
+            new Thread(() -> consume(settings, autoCommits)).start();
         }
         System.in.readAllBytes();
         running = false;
     }
 
-    private static void consume(Map<String, Object> settings) {
+    private static void consume(Map<String, Object> settings, boolean autoCommits) {
         var text = new StringDeserializer();
         try (var consumer = new KafkaConsumer<>(settings, text, text)) {
             consumer.subscribe(List.of("work"));
@@ -40,6 +43,9 @@ public final class Latest {
                             break;
                         }
                     }
+                }
+                if (!autoCommits) {
+                    consumer.commitAsync();
                 }
             }
         } catch (Exception error) {
