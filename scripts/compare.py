@@ -4,7 +4,7 @@
     scripts/compare                      one round on one node: about ten minutes
     scripts/compare --nodes 3            the same on three nodes, with fewer loads
     scripts/compare --loads p100,32x1 --rounds 5 --duration 20
-    scripts/compare --into docs/performance.md        three rounds, then publishes
+    scripts/compare --into docs/internals/measurements.md    three rounds, then publishes
     scripts/with-volume --at /mnt/data scripts/compare --dir /mnt/data    a simulated cloud volume
     scripts/compare --broker Other=127.0.0.1:9092     a third one, which runs already
     scripts/compare --show DIRECTORY     prints the tables of an earlier comparison again

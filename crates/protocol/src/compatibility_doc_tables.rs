@@ -1,4 +1,4 @@
-//! Generates the API tables of `docs/compatibility.md`, and lists the unsupported APIs.
+//! Generates the API tables of `docs/apis.md`, and lists the unsupported APIs.
 
 use crate::api_versions::{Api, TABLE};
 

@@ -111,9 +111,7 @@ class Documents(unittest.TestCase):
 class Summary(unittest.TestCase):
     def test_each_figure_of_the_readme_stands_in_the_tables(self) -> None:
         headlines = (ROOT / "README.md").read_text().split("## Performance\n")[1].split("\n## ")[0]
-        page = ROOT / "docs/performance.md"
-        ordinary = page.read_text().split("## An ordinary node\n")[1].split("\n## ")[0]
-        tables = ordinary + part_in(page, "generated") + part_in(page, "volume")
+        tables = (ROOT / "docs/performance.md").read_text()
         self.assertEqual(unknown_figures(headlines, tables), set())
         self.assertEqual(unknown_figures("1,234.5 of 99", tables), {"1,234.5"})
 

@@ -1,4 +1,4 @@
-//! Checks that `docs/compatibility.md` matches the broker's API table.
+//! Checks that `docs/apis.md` matches the broker's API table.
 
 use std::{env, fs, path::Path};
 
@@ -11,15 +11,15 @@ const REGENERATE: &str =
 
 #[test]
 fn the_documentation_lists_what_is_served() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/compatibility.md");
-    let document = fs::read_to_string(&path).expect("docs/compatibility.md is readable");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/apis.md");
+    let document = fs::read_to_string(&path).expect("docs/apis.md is readable");
     let (head, rest) = document.split_once(BEGIN).expect("the generated part begins");
     let (tables, tail) = rest.split_once(END).expect("the generated part ends");
     let expected = compatibility_doc_tables::tables();
     if env::var_os("TIDELOG_REGENERATE").is_some() {
         let document = [head, BEGIN, &expected, END, tail].concat();
-        fs::write(&path, document).expect("docs/compatibility.md is writable");
+        fs::write(&path, document).expect("docs/apis.md is writable");
         return;
     }
-    assert_eq!(tables, expected, "docs/compatibility.md is stale; run\n    {REGENERATE}");
+    assert_eq!(tables, expected, "docs/apis.md is stale; run\n    {REGENERATE}");
 }
