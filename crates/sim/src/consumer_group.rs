@@ -21,6 +21,7 @@ use tracing::debug;
 use crate::{
     consumer::node_of_process,
     node::Node,
+    planted_bugs::{self, PlantedBug},
     scenario_config::TOPIC,
     violation::{Check, ensure},
 };
@@ -314,7 +315,7 @@ fn offset(offset: i64, metadata: &MetadataImage) -> OffsetToCommit {
         topic: TOPIC.to_owned(),
         topic_id: metadata.topics().get(TOPIC).map(|topic| topic.topic_id()).unwrap_or_default(),
         partition: 0,
-        offset: Offset(offset),
+        offset: planted_bugs::committed_offset(PlantedBug::OffsetCommitLost, Offset(offset)),
         leader_epoch: LeaderEpoch::NONE,
         metadata: String::new(),
     }

@@ -379,6 +379,7 @@ impl Network {
         if !is_awaited && is_replication_request(&request) {
             return;
         }
+        planted_bugs::leak_task(&endpoint.runtime);
         let early_response = planted_bugs::transactions::early_marker_response(&request);
         let (peers, runtime) = (endpoint.peers.clone(), endpoint.runtime.clone());
         let (answer, network) = (state.handle(peers, from, request), Arc::clone(self));

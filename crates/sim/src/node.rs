@@ -535,7 +535,7 @@ impl Running {
         while self.raft.step_cold()? {}
         while self.raft.step_raft(Instant::now()) {}
         let events = self.events.0.try_iter().filter(|event| !planted_bugs::skips(id, event));
-        events.for_each(|event| {
+        events.map(planted_bugs::tamper_entry).for_each(|event| {
             self.events.1.send(event).expect("the broker's event queue must be open")
         });
         while self.broker.step_metadata()? {}
@@ -547,7 +547,7 @@ impl Running {
         while self.broker.publish()? {
             scenario.transactions.iter().for_each(|plan| exhausted_epochs::seed(self, plan));
         }
-        planted_bugs::mirrors::tamper_phases(self);
+        planted_bugs::mirrors::tamper_partitions(self);
         self.run_tasks();
         Ok(())
     }

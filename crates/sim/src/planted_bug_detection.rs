@@ -19,8 +19,13 @@ const SEEDS_MAX: usize = 20;
 /// now and then, because the seed decides the delays and which unsynced writes survive.
 const WRITTEN_PASSES_MAX: usize = 5;
 
-/// Prints how each bug was detected, on all processors. Fails if one was not.
+/// Prints how each bug was detected, on all processors. Fails if one was not, or if a check has no
+/// planted bug.
 pub fn detect_all() -> ExitCode {
+    if let Some(check) = check_without_bug() {
+        eprintln!("no planted bug expects [{check}]: add one to planted_bugs.rs");
+        return ExitCode::FAILURE;
+    }
     let bugs = Mutex::new(PlantedBug::value_variants().iter());
     let next = || lock(&bugs).next();
     let work = || {
@@ -44,18 +49,24 @@ pub fn detect_all() -> ExitCode {
     if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
+fn check_without_bug() -> Option<Check> {
+    // These two name a kind of failure, and no rule of the broker.
+    let mut covered = vec![Check::Assertion, Check::ScenarioSteps];
+    covered.extend(PlantedBug::value_variants().iter().map(|bug| bug.expected().check));
+    Check::value_variants().iter().copied().find(|check| !covered.contains(check))
+}
+
 /// Returns the first violation of the bug's expected check.
 fn detect(bug: PlantedBug) -> Result<String, String> {
     let (expected, written) = (bug.expected(), WrittenScenario::detecting(bug));
-    let template =
-        RunSpec { written, mode: expected.mode, planted_bug: Some(bug), ..RunSpec::default() };
+    let template = RunSpec { written, planted_bug: Some(bug), ..RunSpec::default() };
     let fits = |history: &RunSpec| {
         let scenario = history.scenario();
         written.is_some()
             || !scenario.loses_records
                 && !scenario.has_automatic_moves()
                 && !scenario.has_modern_groups
-                && scenario.transactions.is_some() == expected.has_transactions
+                && scenario.transactions.is_none()
     };
     let seeds = (0..).map(|seed| RunSpec { seed, ..template.clone() }).filter(fits);
     let mut passes = 0;

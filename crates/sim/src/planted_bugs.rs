@@ -2,9 +2,9 @@
 //! check.
 //!
 //! Production code has no switch for them. A bug is injected between components: in a node's file
-//! system, in its recovered state, in the store, in the responses to clients, or in the messages
-//! between nodes. The exceptions are compaction beyond a cut, which `SteppedBroker` has a method
-//! for, and two bugs of mirrors, which give a partition the wrong phase.
+//! system, in its recovered state, in the store, or in its messages to and from clients, peers and
+//! a mirror's source. A few bugs call a node's own methods at the wrong time instead, for example
+//! to compact beyond a cut, or to give a mirrored partition the wrong phase.
 
 pub mod backups;
 pub mod mirrors;
@@ -23,7 +23,7 @@ use tidelog_journal::env::{
     fault_injection::{Call, Fault, FaultFileSystem},
     mem::MemFileSystem,
 };
-use tidelog_metadata::MetadataImage;
+use tidelog_metadata::{MetadataImage, MetadataRecord, decode_records, encode_records};
 use tidelog_peers::{Request, Response};
 use tidelog_raft::{
     RaftEvent,
@@ -38,16 +38,16 @@ use tidelog_types::{
     share_messages::ShareStateOperation,
 };
 use tidelog_wal::{BatchRewriter, DecompressedBatch, RecoveredPartition, Snapshot};
+use tokio::runtime::Handle;
 
 use crate::{
     disk_damage::TOPICS_DIRECTORY,
     node::{Node, Running},
-    scenario_config::Mode,
     violation::Check,
 };
 
-/// A planted bug that disables one rule of the broker. Those of transactions come last.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+/// A planted bug that disables one rule of the broker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum PlantedBug {
     /// Records are not synced.
     UnsyncedRecords,
@@ -117,10 +117,16 @@ pub enum PlantedBug {
     SilenceIgnored,
     /// The controller fences a broker after a short pause.
     FencedTooSoon,
+    /// The controller leaves a fenced follower in the ISR.
+    FencedBrokerKeptInIsr,
+    /// Each request from a peer leaves a task behind.
+    TasksLeaked,
     /// Brokers don't register their racks.
     RacksIgnored,
     /// Brokers report no free disk space to the balancer.
     FreeSpaceHidden,
+    /// A coordinator confirms a member's commit, and stores offset 0.
+    OffsetCommitLost,
     /// A coordinator takes a partition for released as soon as its owner knows of the revocation.
     RevocationNotAwaited,
     /// A coordinator confirms a share group's snapshot, but stores only its start offset.
@@ -133,6 +139,14 @@ pub enum PlantedBug {
     SweepIgnoresEpochs,
     /// The sweep doesn't look for holds.
     SweepIgnoresHolds,
+    /// The sweep deletes no manifest.
+    SweepSkipsManifests,
+    /// A node reads a chunk's index and blocks from the wrong position.
+    WrongRangeRead,
+    /// The controller claims an epoch with a token that it then takes for another cluster's.
+    WrongTokenClaimed,
+    /// The sweep deletes the packs of an expired restore point that still exists.
+    PacksDeletedBeforePoint,
     /// Leaders resume as soon as they have taken their cuts.
     CutsWithoutPause,
     /// Compaction passes a cut that is not copied yet.
@@ -149,12 +163,32 @@ pub enum PlantedBug {
     LateFetchAppended,
     /// A planned promotion doesn't wait for the source's last records.
     PromotedWithoutSource,
+    /// A round stores a group's offsets before the application's output is copied.
+    OutputNotAwaited,
+    /// A replica deletes mirrored records that the source still has.
+    CopyDeletedEarly,
+    /// A leader fetches copied batches again, and concludes that the source has replaced them.
+    OldBatchTakenForTruncation,
+    /// A leader doesn't report where the copy of a promoted partition ends.
+    CutOverNotReported,
+    /// A replica still rejects writes after the promotion.
+    CutOverNotApplied,
+    /// A group that has moved early keeps the source's offset in place of its own.
+    EarlyCommitOverwritten,
     /// A coordinator confirms every transactional write.
     VerificationAlwaysAgrees,
     /// EndTxn succeeds before the Prepare record is committed.
     EndTxnAnsweredEarly,
     /// A leader acknowledges a marker before it is committed.
     MarkerAcknowledgedEarly,
+    /// A coordinator takes every response to its markers for a failure.
+    MarkersRetriedForEver,
+    /// InitProducerId responds with epoch 0 to every new process.
+    ProducerEpochReused,
+    /// OffsetFetch ignores `require_stable`.
+    PendingOffsetsIgnored,
+    /// A coordinator stores only the first offset of a TxnOffsetCommit.
+    TransactionalOffsetsDropped,
     /// One partition of a transaction gets the opposite marker.
     OppositeMarker,
     /// A leader takes a late copy of a marker for a new one.
@@ -177,10 +211,6 @@ pub enum PlantedBug {
 
 /// The way in which the checks must detect a planted bug.
 pub struct Expected {
-    /// The mode of the seeds in which a bug without a written scenario is sought.
-    pub mode: Mode,
-    /// Whether those seeds have transactions.
-    pub has_transactions: bool,
     /// The check that must fail for at least one seed.
     pub check: Check,
     /// Other checks that the planted bug may fail. A run that ends with one of them proves nothing.
@@ -225,14 +255,21 @@ impl PlantedBug {
             PlantedBug::LeaseIgnored => (Lease, &[]),
             PlantedBug::SilenceIgnored => (Availability, &[Lease]),
             PlantedBug::FencedTooSoon => (StableLeaders, &[Availability]),
+            PlantedBug::FencedBrokerKeptInIsr => (PartitionState, &[]),
+            PlantedBug::TasksLeaked => (Bounds, &[]),
             PlantedBug::RacksIgnored => (VoterRacks, &[]),
             PlantedBug::FreeSpaceHidden => (Balance, &[]),
+            PlantedBug::OffsetCommitLost => (GroupOffsets, &[]),
             PlantedBug::RevocationNotAwaited => (OneOwner, &[]),
             PlantedBug::AcknowledgementsNotStored => (FinalAcknowledgement, &[]),
             PlantedBug::DeletedBeforeCommit => (LocalDeletion, &[Retention]),
             PlantedBug::CommitNotFenced => (RemoteRecords, &[]),
             PlantedBug::SweepIgnoresEpochs => (RemoteObjects, &[]),
             PlantedBug::SweepIgnoresHolds => (Holds, &[Forks]),
+            PlantedBug::SweepSkipsManifests => (Sweep, &[]),
+            PlantedBug::WrongRangeRead => (RemoteReads, &[]),
+            PlantedBug::WrongTokenClaimed => (Forks, &[]),
+            PlantedBug::PacksDeletedBeforePoint => (PointObjects, &[]),
             PlantedBug::CutsWithoutPause => (PointTransactions, &[]),
             PlantedBug::CompactedBeyondCut => (PointKeys, &[PointRecords]),
             PlantedBug::ChangesNotBackedUp => (PointRecords, &[]),
@@ -241,11 +278,21 @@ impl PlantedBug {
             PlantedBug::SourceGapTakenForTombstone => (InSyncCopy, &[MirrorProgress]),
             PlantedBug::CopiedTransactionAborted => (CopiedRecords, &[SourceChanges]),
             PlantedBug::LateFetchAppended => (CopyAfterPromotion, &[]),
+            PlantedBug::OutputNotAwaited => (SkippedInput, &[]),
+            PlantedBug::CopyDeletedEarly => (CopiedStart, &[]),
+            PlantedBug::OldBatchTakenForTruncation => (SourceChanges, &[]),
+            PlantedBug::CutOverNotReported => (MirrorProgress, &[]),
+            PlantedBug::CutOverNotApplied => (FirstWrite, &[]),
+            PlantedBug::EarlyCommitOverwritten => (GroupRewound, &[]),
             PlantedBug::VerificationAlwaysAgrees => {
                 (Verification, &[TransactionTimeout, Convergence])
             }
             PlantedBug::EndTxnAnsweredEarly => (DurableOutcome, &[]),
             PlantedBug::MarkerAcknowledgedEarly => (DurableMarkers, &[Verification]),
+            PlantedBug::MarkersRetriedForEver => (TransactionTimeout, &[]),
+            PlantedBug::ProducerEpochReused => (Fencing, &[]),
+            PlantedBug::PendingOffsetsIgnored => (TransactionalOffsets, &[]),
+            PlantedBug::TransactionalOffsetsDropped => (ExactlyOnce, &[]),
             PlantedBug::OppositeMarker => (OneOutcome, &[PreparedMarkers]),
             PlantedBug::LateMarkerAccepted => (PreparedMarkers, &[OneOutcome]),
             PlantedBug::ForgottenTransactions => (LastStableOffset, &[Aborts, Compaction]),
@@ -257,12 +304,7 @@ impl PlantedBug {
             PlantedBug::CommittedAfterLoss => (ReadCommitted, &[]),
             PlantedBug::ShareEpochIgnored => (ShareDelivery, &[]),
         };
-        let mode = match check {
-            Lease | Availability => Mode::Liveness,
-            _ => Mode::Safety,
-        };
-        let has_transactions = self >= PlantedBug::VerificationAlwaysAgrees;
-        Expected { mode, has_transactions, check, side_effects }
+        Expected { check, side_effects }
     }
 }
 
@@ -455,6 +497,37 @@ pub fn skips(id: BrokerId, event: &RaftEvent) -> bool {
         && matches!(event, RaftEvent::Committed { index, .. } if is_one(*index))
 }
 
+/// Removes the ISR changes that keep the leader from a committed entry, under
+/// [`PlantedBug::FencedBrokerKeptInIsr`].
+pub fn tamper_entry(mut event: RaftEvent) -> RaftEvent {
+    if let RaftEvent::Committed { data, .. } = &mut event
+        && is_enabled(PlantedBug::FencedBrokerKeptInIsr)
+    {
+        let mut records = decode_records(data).expect("a committed entry must decode");
+        for record in &mut records {
+            if let MetadataRecord::PartitionChange(change) = record
+                && change.leader.is_none()
+            {
+                change.isr = None;
+            }
+        }
+        *data = encode_records(&records);
+    }
+    event
+}
+
+/// Starts a task that never ends, under [`PlantedBug::TasksLeaked`].
+pub fn leak_task(runtime: &Handle) {
+    if is_enabled(PlantedBug::TasksLeaked) {
+        runtime.spawn(std::future::pending::<()>());
+    }
+}
+
+/// Returns the offset that a coordinator gets for a client's commit: 0 if `bug` is enabled.
+pub fn committed_offset(bug: PlantedBug, offset: Offset) -> Offset {
+    if is_enabled(bug) { Offset::ZERO } else { offset }
+}
+
 /// Records a node's metadata and log end offsets for the planted bugs that need them.
 pub fn note_received(raft_id: u64, running: &Running) {
     if ENABLED.get().is_some() {
@@ -492,6 +565,7 @@ pub fn forged_response(request: &Request) -> Option<Response> {
 pub fn tamper_request(from: u64, mut request: Request) -> Request {
     transactions::tamper_request(&mut request);
     backups::tamper_request(&mut request);
+    mirrors::tamper_request(&mut request);
     match (ENABLED.get(), &mut request) {
         (Some(PlantedBug::AcknowledgementsNotStored), Request::ShareState(request)) => {
             if let ShareStateOperation::Write(snapshot) = &mut request.operation {

@@ -392,6 +392,16 @@ impl Scenario {
         Scenario { topics: vec![TopicPlan { name: TOPIC, partitions, cleanup }], ..self }
     }
 
+    /// Adds the topic that an operator may delete.
+    pub fn with_temporary_topic(mut self) -> Scenario {
+        self.topics.push(TopicPlan {
+            name: TEMPORARY_TOPIC,
+            partitions: 1,
+            cleanup: Cleanup::Keep,
+        });
+        self
+    }
+
     pub fn placed_on(
         self,
         client_topics: &'static [i32],

@@ -2,25 +2,30 @@
 
 use std::{
     collections::BTreeSet,
+    ops::Range,
     process::{Command, Output},
 };
 
 use tidelog_testkit::{is_full, sized};
 
-/// Situations that few histories with transactions, tiered storage, backups or a mirror reach, so
-/// the default sample may miss them.
-const RARE_SITUATIONS: [&str; 10] = [
-    "retention-passed-transaction",
-    "late-end-txn-rejected",
-    "marker-removed",
-    "store-won",
-    "object-held",
-    "deleted-topic-restored",
-    "restore-begun-again",
-    "stopped-by-recreation",
-    "mirror-verified",
-    "mirror-differs",
+/// One kind of random history.
+struct Sample {
+    options: &'static [&'static str],
+    seeds_per_round: u64,
+}
+
+const SAMPLES: [Sample; 8] = [
+    Sample { options: &["--mirror"], seeds_per_round: 6 },
+    Sample { options: &["--tiering"], seeds_per_round: 3 },
+    Sample { options: &["--backups"], seeds_per_round: 2 },
+    Sample { options: &[], seeds_per_round: 12 },
+    Sample { options: &["--mode=liveness"], seeds_per_round: 8 },
+    Sample { options: &["--mode=liveness", "--mirror"], seeds_per_round: 1 },
+    Sample { options: &["--mode=liveness", "--tiering"], seeds_per_round: 1 },
+    Sample { options: &["--mode=liveness", "--backups"], seeds_per_round: 1 },
 ];
+/// The number of rounds of [`SAMPLES`] after which a situation counts as unreachable.
+const ROUNDS_MAX: u64 = 10;
 
 /// Runs the simulator with these arguments.
 fn simulate(arguments: &[&str]) -> Output {
@@ -33,38 +38,34 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Runs these seeds, and returns the situations that none of them reached.
-fn unreached(mode: &str, seeds: &str, options: &[&str]) -> BTreeSet<String> {
-    unreached_by(&[&["--mode", mode, "--seeds", seeds], options].concat())
-}
-
-fn unreached_by(arguments: &[&str]) -> BTreeSet<String> {
-    let output = simulate(arguments);
+fn unreached(seeds: Range<u64>, options: &[&str]) -> BTreeSet<String> {
+    let output = simulate(&[&["--seeds", &format!("{seeds:?}")], options].concat());
     let report = text(&output.stderr);
     assert!(output.status.success(), "{report}");
     let unreached = report.lines().filter_map(|line| line.trim_start().strip_prefix("0 "));
     unreached.map(str::to_owned).collect()
 }
 
+/// Any change of the broker changes the random histories. So the sample grows for as long as a
+/// situation is missing, and no seed has to be lucky.
 #[test]
 fn the_written_scenarios_and_a_sample_of_both_modes_pass_and_reach_every_situation() {
-    let mut never = unreached_by(&["--every-scenario", "--seeds", sized("0..1", "0..5")]);
-    never = &never & &unreached("safety", "0..100", &[]);
-    never = &never & &unreached("liveness", "0..80", &[]);
-    never = &never & &unreached("safety", "0..26", &["--tiering"]);
-    never = &never & &unreached("liveness", "0..8", &["--tiering"]);
-    never = &never & &unreached("safety", "0..14", &["--backups"]);
-    never = &never & &unreached("liveness", "0..4", &["--backups"]);
-    never = &never & &unreached("safety", "0..24", &["--mirror"]);
-    never = &never & &unreached("liveness", "0..4", &["--mirror"]);
-    if is_full() {
-        never = &never & &unreached("safety", "100..900", &["--only-transactions"]);
-        never = &never & &unreached("safety", "26..200", &["--tiering"]);
-        never = &never & &unreached("safety", "14..150", &["--backups"]);
-        never = &never & &unreached("safety", "24..160", &["--mirror"]);
-    } else {
-        never.retain(|situation| !RARE_SITUATIONS.contains(&situation.as_str()));
+    let mut never = unreached(0..sized(1, 5), &["--every-scenario"]);
+    for round in 0..ROUNDS_MAX {
+        for Sample { options, seeds_per_round } in SAMPLES {
+            if round < sized(2, ROUNDS_MAX) || !never.is_empty() {
+                let first = round * seeds_per_round;
+                never = &never & &unreached(first..first + seeds_per_round, options);
+            }
+        }
     }
-    assert_eq!(never, BTreeSet::new());
+    assert_eq!(never, BTreeSet::new(), "write scenarios that reach these situations");
+    if is_full() {
+        unreached(120..900, &["--only-transactions"]);
+        unreached(30..200, &["--tiering"]);
+        unreached(20..150, &["--backups"]);
+        unreached(60..160, &["--mirror"]);
+    }
 }
 
 #[test]

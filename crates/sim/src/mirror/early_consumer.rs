@@ -13,6 +13,7 @@ use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 use super::copied_log::CopiedLog;
 use crate::{
     node::Node,
+    planted_bugs::{self, PlantedBug},
     violation::{Check, ensure},
 };
 
@@ -78,7 +79,7 @@ impl EarlyConsumer {
             topic: log.topic.clone(),
             topic_id: log.id.topic_id,
             partition: log.id.partition,
-            offset: log.end,
+            offset: planted_bugs::committed_offset(PlantedBug::EarlyCommitOverwritten, log.end),
             leader_epoch: fetched.leader_epoch,
             metadata: String::new(),
         };

@@ -32,11 +32,15 @@ use self::{
 };
 pub use self::{
     early_consumer::fetch_offsets,
-    source_cluster::{GROUP, KEYED},
+    source_cluster::{GROUP, KEYED, OUTPUT, SourceEvent},
+    source_log::DELETE_RETENTION_MS,
     source_session::SourceSession,
 };
 use crate::{
-    backups::replica_reads::{ExpectedLog, ReplicaReads},
+    backups::{
+        contents::latest_values,
+        replica_reads::{ExpectedLog, ReplicaReads},
+    },
     consumer::leader_partition,
     consumer_group::OFFSETS_TOPIC,
     fault_plan::FAULT_PERIOD,
@@ -96,9 +100,38 @@ impl MirrorModel {
         self.dies_at = None;
     }
 
-    /// Replaces the seed's events and failures at the source by compaction.
-    pub fn only_compact_source(&self) {
-        lock(&self.source.0).only_compact();
+    /// Replaces the seed's events and failures at the source by these events.
+    pub fn set_source_events(&self, events: &[SourceEvent]) {
+        lock(&self.source.0).set_events(events);
+    }
+
+    pub fn compact_source(&self, now: Duration) {
+        lock(&self.source.0).compact(now);
+    }
+
+    /// Deletes all records of a topic's first partition at the source.
+    pub fn delete_source_records(&self, name: &str) {
+        let mut source = lock(&self.source.0);
+        let (topic_id, _) = source.topics[name];
+        let log = source.log((topic_id, 0));
+        log.trim(log.end);
+    }
+
+    /// Fails all fetches of one of the source's topics from now on.
+    pub fn fail_fetches_of(&self, name: &'static str) {
+        lock(&self.source.0).unreadable_topic = Some(name);
+    }
+
+    /// Returns whether the copy has a value for a key that the source has deleted since.
+    pub fn lacks_a_tombstone(&self) -> bool {
+        let source = lock(&self.source.0);
+        self.logs.values().filter(|log| log.topic == KEYED).any(|log| {
+            let history = source.logs[&log.source].history.iter();
+            let decided = history.filter_map(|it| Some((it.versions[0].clone(), it.result?)));
+            let theirs = latest_values(&Vec::from_iter(decided));
+            let ours = latest_values(&log.contents(log.end).batches);
+            ours.keys().any(|key| !theirs.contains_key(key))
+        })
     }
 
     pub fn delete_source_topic(&self, name: &str) {
@@ -174,7 +207,6 @@ impl MirrorModel {
             let mut logs = source.logs.values();
             let has_cause = logs.any(|it| it.has_removed_uncopied || it.lost_below > Offset::ZERO);
             ensure!(Check::CopiedRecords, has_cause, "a comparison has found that {difference}");
-            reach(Situation::MirrorDiffers);
             is_impossible = true;
         }
         if has_deleted_topic && !is_impossible {

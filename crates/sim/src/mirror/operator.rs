@@ -39,6 +39,8 @@ pub struct Operator {
     response: Option<oneshot::Receiver<MirrorResponse>>,
     /// The id of the current comparison.
     run: u64,
+    /// Whether that comparison has begun. The operator awaits its result, as the command does.
+    is_comparing: bool,
 }
 
 impl Operator {
@@ -108,7 +110,7 @@ impl Operator {
         let is_forced = self.forces || planted_bugs::is_enabled(PlantedBug::PromotedWithoutSource);
         let force = is_forced && !validate_only;
         // Only the requests for a promotion start cycles, so they continue between comparisons.
-        let verifies = is_unverified && !force && self.run % 2 == 1;
+        let verifies = (is_unverified || self.is_comparing) && !force && self.run % 2 == 1;
         (!mirror.is_promoted).then_some(match verifies {
             true => MirrorRequest::Verify { name, run: self.run },
             false => MirrorRequest::Promote {
@@ -126,10 +128,14 @@ impl Operator {
             self.waits_for = promotion.waits_for;
             self.run |= 1;
         }
+        self.is_comparing = verification.as_ref().is_some_and(|it| !it.is_finished);
         let Some(verification) = verification.filter(|it| it.is_finished) else { return };
         info!(?verification, "the operator has verified the mirror");
         if verification.equal == verification.partitions {
             reach(Situation::MirrorVerified);
+        }
+        if !verification.differences.is_empty() {
+            reach(Situation::MirrorDiffers);
         }
         self.difference = self.difference.take().or(verification.differences.into_iter().next());
         self.run += 1;

@@ -57,6 +57,8 @@ pub struct SourceCluster {
     pub failure_percent: u32,
     /// The time until which all calls fail.
     pub down_until: Duration,
+    /// The topic whose fetches fail.
+    pub unreadable_topic: Option<&'static str>,
 }
 
 #[derive(Default)]
@@ -70,8 +72,9 @@ struct SourceProducer {
     stalls_until: Duration,
 }
 
+/// What happens at the source beside the writes of its clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SourceEvent {
+pub enum SourceEvent {
     Elect,
     Compact,
     Trim,
@@ -104,6 +107,7 @@ impl SourceCluster {
             processed: Vec::new(),
             producers: Default::default(),
             down_until: Duration::ZERO,
+            unreadable_topic: None,
         };
         for (index, producer) in source.producers.iter_mut().enumerate() {
             producer.is_transactional =
@@ -113,10 +117,18 @@ impl SourceCluster {
         source
     }
 
-    /// Makes compaction the only event, and ends the failures of calls.
-    pub fn only_compact(&mut self) {
-        (self.events, self.failure_percent) = (vec![SourceEvent::Compact], 0);
+    /// Replaces the events that may happen, and ends the failures of calls.
+    pub fn set_events(&mut self, events: &[SourceEvent]) {
+        self.events = events.to_vec();
+        self.failure_percent = 0;
         self.down_until = Duration::ZERO;
+    }
+
+    /// Compacts the first partition of the compacted topic.
+    pub fn compact(&mut self, now: Duration) {
+        let (topic_id, _) = self.topics[KEYED];
+        let log = self.logs.get_mut(&(topic_id, 0)).expect("the source must have the partition");
+        log.compact(date_ms(now), &mut self.random);
     }
 
     /// Lets one producer act, and sometimes causes an event. Unless `is_active` is set, the

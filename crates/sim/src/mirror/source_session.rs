@@ -24,6 +24,7 @@ use super::{
 };
 use crate::{
     logging,
+    planted_bugs::mirrors::{tamper_fetch_offset, tamper_listed_offset},
     situation_coverage::{Situation, reach},
 };
 
@@ -115,7 +116,12 @@ impl Source for SourceSession {
             SourceOffsetKind::Stable => Ok(log.stable_end()),
             SourceOffsetKind::End => Ok(log.end),
         };
-        self.call(move |source| partitions.iter().map(|it| look_up(led(source, it)?)).collect())
+        self.call(move |source| {
+            let offset_of = |it: &SourcePartition| {
+                look_up(led(source, it)?).map(|offset| tamper_listed_offset(&it.topic, offset))
+            };
+            partitions.iter().map(offset_of).collect()
+        })
     }
 
     fn fetch(&mut self, request: SourceFetch) -> SourceFuture<'_, Vec<SourceFetchResult>> {
@@ -201,11 +207,15 @@ fn fetch(source: &mut SourceCluster, request: &SourceFetch) -> Vec<SourceFetchRe
         let is_omitted = source.random.random_ratio(source.failure_percent, 100);
         let log = match led(source, partition) {
             _ if is_omitted => return SourceFetchResult::Omitted,
+            _ if source.unreadable_topic == Some(&*partition.topic) => {
+                return SourceFetchResult::Failed(SourceError("the disk has failed".to_owned()));
+            }
             Err(error) => return SourceFetchResult::Failed(error),
             Ok(log) if (log.start..=log.end).contains(from) => log,
             Ok(_) => return SourceFetchResult::OutOfRange,
         };
-        let records = log.read(*from, (room, is_first), request.is_read_committed, logging::now());
+        let from = tamper_fetch_offset(*from);
+        let records = log.read(from, (room, is_first), request.is_read_committed, logging::now());
         let whole: usize =
             batch_validation::split(records.batches.clone()).map(|it| it.len()).sum();
         if whole < records.batches.len() {

@@ -4,19 +4,38 @@ use tidelog_broker::partition::{
     Partition,
     purgatory::{ProduceWait, ProduceWaiter},
 };
-use tidelog_peers::Response;
+use tidelog_peers::{Request, Response};
 use tidelog_protocol::batch_validation;
 use tidelog_types::{
     LeaderEpoch, Offset,
-    mirror::{CutOver, MirrorPhase, PartitionMirror},
+    mirror::{CopyEvent, CutOver, MirrorPhase, PartitionMirror, PeerMirrorRequest},
     replication_messages::{FetchOutcome, FetchedPartition},
 };
 
 use super::{ENABLED, PlantedBug, is_enabled};
-use crate::{libc_overrides, logging, node::Running};
+use crate::{libc_overrides, logging, mirror::OUTPUT, node::Running};
 
 /// How long a leader accepts the source's batches under [`PlantedBug::LateFetchAppended`].
 const LATE_FETCH_MS: i64 = 300;
+
+/// Removes the cut-over offsets from a report, under [`PlantedBug::CutOverNotReported`].
+pub(super) fn tamper_request(request: &mut Request) {
+    if let Request::Mirror(PeerMirrorRequest::Report(reports)) = request
+        && is_enabled(PlantedBug::CutOverNotReported)
+    {
+        reports.retain(|report| !matches!(report.event, CopyEvent::Ended(_)));
+    }
+}
+
+/// Makes the source's output seem empty to a round, under [`PlantedBug::OutputNotAwaited`].
+pub fn tamper_listed_offset(topic: &str, offset: Offset) -> Offset {
+    if is_enabled(PlantedBug::OutputNotAwaited) && topic == OUTPUT { Offset::ZERO } else { offset }
+}
+
+/// Fetches from the start of the source's log, under [`PlantedBug::OldBatchTakenForTruncation`].
+pub fn tamper_fetch_offset(offset: Offset) -> Offset {
+    if is_enabled(PlantedBug::OldBatchTakenForTruncation) { Offset::ZERO } else { offset }
+}
 
 /// Makes a follower discard its log if the leader's uncommitted batches lack records, under
 /// [`PlantedBug::SourceGapTakenForTombstone`]. Only a mirror appends such batches.
@@ -37,10 +56,13 @@ pub(super) fn tamper_response(response: &mut Response) {
     }
 }
 
-/// Gives a node's mirrored partitions the wrong phase, if a planted bug does.
-pub fn tamper_phases(running: &Running) {
-    use PlantedBug::{CopiedTransactionAborted, LateFetchAppended};
-    let Some(bug @ (CopiedTransactionAborted | LateFetchAppended)) = ENABLED.get() else { return };
+/// Gives a node's mirrored partitions the wrong phase or log start, if a planted bug does.
+pub fn tamper_partitions(running: &Running) {
+    use PlantedBug::{
+        CopiedTransactionAborted, CopyDeletedEarly, CutOverNotApplied, LateFetchAppended,
+    };
+    let bugs = [CopiedTransactionAborted, CopyDeletedEarly, CutOverNotApplied, LateFetchAppended];
+    let Some(bug) = ENABLED.get().filter(|bug| bugs.contains(bug)) else { return };
     let (image, topics) = (running.broker.published(), running.broker.replicas().topics());
     for partition in topics.iter().flat_map(|topic| topic.local_partitions()) {
         let Some(mirror) = image.mirrors().phase(partition.id()) else { continue };
@@ -52,6 +74,14 @@ pub fn tamper_phases(running: &Running) {
             (CopiedTransactionAborted, None) => abort_as_hanging(running, partition, mirror),
             (LateFetchAppended, Some(ms)) if (ms..ms + LATE_FETCH_MS).contains(&now_ms) => {
                 partition.set_mirror(PartitionMirror { phase: MirrorPhase::Copying, ..mirror });
+            }
+            (CutOverNotApplied, Some(_)) => {
+                partition.set_mirror(PartitionMirror { phase: MirrorPhase::Promoting, ..mirror });
+            }
+            (CopyDeletedEarly, None) => {
+                if let Ok(view) = partition.local_offsets(LeaderEpoch::NONE) {
+                    partition.log().advance_log_start(view.high_watermark, Box::new(|| {}));
+                }
             }
             _ => {}
         }

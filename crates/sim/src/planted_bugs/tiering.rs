@@ -2,19 +2,21 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     sync::Mutex,
 };
 
+use bytes::Bytes;
 use tidelog_base::lock;
 use tidelog_broker::remote_store::Listing;
 use tidelog_peers::{NodeInfo, Request};
-use tidelog_remote::{Manifest, ObjectKind, keys};
+use tidelog_remote::{Manifest, ObjectKind, keys, sweep::encode_claim};
 use tidelog_types::{
-    BrokerId, Offset,
+    BrokerId, Offset, Uuid,
     remote_log::{ObjectId, SweepEpoch},
 };
 
-use super::{PlantedBug, is_enabled, memory};
+use super::{ENABLED, PlantedBug, is_enabled, memory};
 use crate::node::Running;
 
 /// The keys and end offsets of the manifests that a node has just begun to write.
@@ -87,7 +89,37 @@ pub fn tamper_listing(folder: &str, mut listing: Listing) -> Listing {
     listing
 }
 
-/// Undoes the renaming of [`tamper_listing`].
-pub fn true_key(key: String) -> String {
-    lock(&TRUE_KEYS).get(&key).cloned().unwrap_or(key)
+/// Returns the key that a deletion removes, unless a planted bug skips it. Undoes the renaming of
+/// [`tamper_listing`].
+pub fn key_to_delete(key: String) -> Option<String> {
+    match ENABLED.get() {
+        Some(PlantedBug::SweepSkipsManifests) if kind_of(&key) == Some(ObjectKind::Manifest) => {
+            None
+        }
+        Some(PlantedBug::PacksDeletedBeforePoint)
+            if key.contains(&keys::restore_points_folder("")) =>
+        {
+            None
+        }
+        _ => Some(lock(&TRUE_KEYS).get(&key).cloned().unwrap_or(key)),
+    }
+}
+
+/// Moves a read to the start of its chunk, under [`PlantedBug::WrongRangeRead`].
+pub fn tamper_range(key: &str, range: Range<u64>) -> Range<u64> {
+    let is_wrong =
+        is_enabled(PlantedBug::WrongRangeRead) && kind_of(key) == Some(ObjectKind::Chunk);
+    if is_wrong { 0..range.end - range.start } else { range }
+}
+
+/// Replaces the token in the claim of one epoch, under [`PlantedBug::WrongTokenClaimed`].
+pub fn tamper_claim(key: &str, bytes: Bytes) -> Bytes {
+    let epoch = SweepEpoch(3);
+    let is_wrong =
+        is_enabled(PlantedBug::WrongTokenClaimed) && key.ends_with(&keys::claim("", epoch));
+    if is_wrong { encode_claim(epoch, Uuid([1; 16])) } else { bytes }
+}
+
+fn kind_of(key: &str) -> Option<ObjectKind> {
+    keys::parse_name(key.rsplit('/').next()?).map(|(kind, _)| kind)
 }

@@ -1,13 +1,13 @@
 //! The planted bugs of transactions.
 
 use bytes::Bytes;
-use tidelog_broker::partition::OffsetSnapshot;
-use tidelog_coordinator::transaction::TransactionResponse;
+use tidelog_broker::{TxnOffsetCommit, partition::OffsetSnapshot};
+use tidelog_coordinator::{GroupRequest, transaction::TransactionResponse};
 use tidelog_peers::{Request, Response};
 use tidelog_protocol::batch_validation;
 use tidelog_replica::{PartitionSnapshot, StableRange};
 use tidelog_types::{
-    Entry, ErrorCode, LeaderEpoch, Offset,
+    Entry, ErrorCode, LeaderEpoch, Offset, ProducerEpoch,
     replication_messages::{FetchOutcome, FetchedPartition},
     transaction_messages::{
         CoordinatorPosition, EndTxnMarker, ProducerIdAndEpoch, TransactionResult,
@@ -65,6 +65,34 @@ pub fn early_end_txn_response(
         .then_some(TransactionResponse::Producer(Ok(producer)))
 }
 
+/// Resets the epoch that a new process gets, under [`PlantedBug::ProducerEpochReused`].
+pub fn tamper_first_epoch(mut response: TransactionResponse) -> TransactionResponse {
+    if let TransactionResponse::Producer(Ok(producer)) = &mut response
+        && is_enabled(PlantedBug::ProducerEpochReused)
+    {
+        producer.epoch = ProducerEpoch(0);
+    }
+    response
+}
+
+/// Removes all offsets but the first, under [`PlantedBug::TransactionalOffsetsDropped`].
+pub fn tamper_offset_commit(mut request: TxnOffsetCommit) -> TxnOffsetCommit {
+    if is_enabled(PlantedBug::TransactionalOffsetsDropped) {
+        request.commit.offsets.truncate(1);
+    }
+    request
+}
+
+/// Clears `require_stable`, under [`PlantedBug::PendingOffsetsIgnored`].
+pub fn tamper_offset_fetch(mut request: GroupRequest) -> GroupRequest {
+    if let GroupRequest::FetchOffsets(fetch) = &mut request
+        && is_enabled(PlantedBug::PendingOffsetsIgnored)
+    {
+        fetch.require_stable = false;
+    }
+    request
+}
+
 /// Applies the enabled planted bug to a response from a peer.
 pub(super) fn tamper_response(response: &mut Response) {
     match (ENABLED.get(), response) {
@@ -73,6 +101,9 @@ pub(super) fn tamper_response(response: &mut Response) {
             for verdict in verdicts.iter_mut().filter(|verdict| verdict.is_err()) {
                 *verdict = Ok(CoordinatorPosition { coordinator_epoch, offset: Offset::ZERO });
             }
+        }
+        (Some(PlantedBug::MarkersRetriedForEver), Response::MarkersWritten(codes)) => {
+            codes.fill(ErrorCode::NotLeaderOrFollower);
         }
         (Some(PlantedBug::DeposedCoordinatorTrusted), Response::TransactionsFound(found)) => {
             found.fill(false);

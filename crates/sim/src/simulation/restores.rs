@@ -319,7 +319,7 @@ impl Simulation {
         self.backups.as_mut().expect("the scenario must have backups")
     }
 
-    fn store(&self) -> &Arc<Store> {
+    pub(super) fn store(&self) -> &Arc<Store> {
         self.model.tiering.as_ref().expect("a restore needs a store").store()
     }
 }

@@ -213,11 +213,13 @@ impl ObjectStore for StoreClient {
 
     fn create(&self, key: &str, bytes: Bytes) -> StoreFuture<()> {
         let key = key.to_owned();
+        let bytes = planted_bugs::tiering::tamper_claim(&key, bytes);
         self.request(move |state, _| state.create(&key, bytes.clone()))
     }
 
     fn get(&self, key: &str, range: Option<Range<u64>>) -> StoreFuture<Bytes> {
         let key = key.to_owned();
+        let range = range.map(|range| planted_bugs::tiering::tamper_range(&key, range));
         self.transfer((0, Bytes::len), move |state, fault| {
             let object = state.objects.get(&key).ok_or(StoreError::NotFound)?;
             let Range { start, end } = range.clone().unwrap_or(0..u64::MAX);
@@ -245,7 +247,8 @@ impl ObjectStore for StoreClient {
     }
 
     fn delete(&self, keys: Vec<String>) -> StoreFuture<()> {
-        let keys: Vec<String> = keys.into_iter().map(planted_bugs::tiering::true_key).collect();
+        let keys: Vec<String> =
+            keys.into_iter().filter_map(planted_bugs::tiering::key_to_delete).collect();
         self.request(move |state, _| {
             for key in &keys {
                 if state.objects.remove(key).is_some() {

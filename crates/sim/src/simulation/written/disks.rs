@@ -38,7 +38,7 @@ pub const SCENARIOS: &[WrittenScenario] = &[
     },
     WrittenScenario {
         name: "power-loss-of-all-nodes",
-        planted_bugs: &[UnsyncedRecords, UnsyncedNames],
+        planted_bugs: &[UnsyncedRecords, UnsyncedNames, UnsyncedMetadata, PutBackUnnoticed],
         cluster: single_replica,
         steps: |world| {
             for _ in 0..3 {
@@ -119,6 +119,15 @@ pub const SCENARIOS: &[WrittenScenario] = &[
         planted_bugs: &[],
         cluster: |plain| plain.with_topic(1, Cleanup::Size).placed_on(&[2, 3], &[1, 2]),
         steps: commit_damaged_batches,
+    },
+    WrittenScenario {
+        name: "power-loss-after-a-checkpoint",
+        planted_bugs: &[UnsyncedSegments, SegmentsDamaged, SnapshotGarbled],
+        cluster: |plain| Scenario { tail_bytes_max: 64 << 10, ..single_replica(plain) },
+        steps: |world| {
+            world.run_for(ms(3000));
+            world.inject(PowerLoss { node: world.leader(), down: ms(50) });
+        },
     },
 ];
 

@@ -73,6 +73,15 @@ pub const SCENARIOS: &[WrittenScenario] = &[
             }
         },
     },
+    WrittenScenario {
+        name: "replicas-of-a-dead-node-are-rebuilt",
+        planted_bugs: &[],
+        cluster: |plain| Scenario { nodes: 4, auto_balances: true, ..plain },
+        steps: |world| {
+            world.inject(Kill { node: world.follower(), down: FOR_EVER });
+            world.wait_for(Situation::ReplicaRebuilt);
+        },
+    },
 ];
 
 /// A voter acknowledges one entry after the next has been sent to it, and lost. That next entry

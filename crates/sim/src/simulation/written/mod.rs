@@ -4,12 +4,14 @@
 //! A scenario runs between the start of the clients and the final checks of any other history. It
 //! must pass, and it must fail with each of its planted bugs.
 
+mod availability;
 mod disks;
 mod handovers;
 mod metadata;
 mod mirrors;
 mod remote_store;
 mod replication;
+mod retention;
 mod steps;
 mod transactions;
 
@@ -32,6 +34,8 @@ impl WrittenScenario {
         let lists = [
             disks::SCENARIOS,
             replication::SCENARIOS,
+            availability::SCENARIOS,
+            retention::SCENARIOS,
             handovers::SCENARIOS,
             metadata::SCENARIOS,
             transactions::SCENARIOS,

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use tidelog_metadata::Reassignment;
+use tidelog_remote::keys;
 
 use super::{WrittenScenario, steps::ms};
 use crate::{
+    backups::BackupModel,
     fault_plan::{FOR_EVER, FaultKind::*},
     planted_bugs::PlantedBug::*,
-    scenario_config::{Cleanup, Scenario, TOPIC},
+    scenario_config::{Cleanup, Scenario, TEMPORARY_TOPIC, TOPIC},
     simulation::Simulation,
     situation_coverage::Situation,
     tiering::{
@@ -46,12 +48,18 @@ pub const SCENARIOS: &[WrittenScenario] = &[
     },
     WrittenScenario {
         name: "another-cluster-holds-the-prefix",
-        planted_bugs: &[SweepIgnoresHolds, DeletedBeforeCommit],
+        planted_bugs: &[
+            SweepIgnoresHolds,
+            DeletedBeforeCommit,
+            SweepSkipsManifests,
+            WrongRangeRead,
+            WrongTokenClaimed,
+        ],
         cluster: |plain| plain.with_tiering(ms(1000)),
         steps: |world| {
             wait_for_upload(world);
             world.inject(ForeignHold { lasts: ms(3000) });
-            world.run_for(ms(3000));
+            world.wait_for(Situation::ObjectHeld);
         },
     },
     WrittenScenario {
@@ -71,6 +79,71 @@ pub const SCENARIOS: &[WrittenScenario] = &[
             world.wait_for(Situation::StartedAtRemoteEnd);
             world.scenario.tiering.iter_mut().for_each(|it| it.disabled_at = Some(world.now));
             world.wait_for(Situation::TieringDisabled);
+        },
+    },
+    WrittenScenario {
+        name: "elected-replica-lacks-uploaded-records",
+        planted_bugs: &[],
+        cluster: |plain| plain.with_losses().with_tiering(ms(1000)),
+        steps: |world| {
+            wait_for_upload(world);
+            let follower = world.leave_follower_behind();
+            world.wait_until("the store has records that the follower lacks", |world| {
+                let log = world.model.metadata().remote().log(world.first_partition(TOPIC));
+                log.is_some_and(|log| log.end() > world.replica(follower).log().log_end_offset())
+            });
+            world.inject(Kill { node: world.leader(), down: FOR_EVER });
+            world.wait_for(Situation::StoreWon);
+        },
+    },
+    WrittenScenario {
+        name: "consumer-starts-during-a-store-outage",
+        planted_bugs: &[],
+        cluster: |plain| plain.with_tiering(ms(1000)),
+        steps: |world| {
+            world.has_consumers = false;
+            world.wait_until("the first records are only in the store", |world| {
+                (0..world.nodes.len()).all(|it| world.replica(it).log().log_start_offset().0 > 0)
+            });
+            let fault = StoreFault { kind: StoreFaultKind::Fails, percent: 100, node: None };
+            world.inject(Store { fault, lasts: FOR_EVER });
+            world.has_consumers = true;
+            world.wait_for(Situation::RemoteReadFailed);
+        },
+    },
+    WrittenScenario {
+        name: "aborted-records-in-the-store",
+        planted_bugs: &[],
+        cluster: |plain| plain.with_transactions().with_tiering(ms(1000)),
+        steps: |world| world.wait_for(Situation::AbortsReadFromStore),
+    },
+    WrittenScenario {
+        name: "fork-over-a-slow-link-that-flips-bits",
+        planted_bugs: &[],
+        cluster: |plain| plain.with_topic(2, Cleanup::Keep).with_tiering(ms(1000)),
+        steps: |world| {
+            world.inject(SlowStoreLink { bytes_per_second: 2 << 20 });
+            wait_for_upload(world);
+            break_store_for_leader(world, StoreFaultKind::FlipsBit, 30, FOR_EVER);
+            break_store_for_leader(world, StoreFaultKind::Fails, 10, FOR_EVER);
+            world.inject(ForeignClaim);
+            world.wait_for(Situation::ForkFinished);
+            world.wait_for(Situation::StoreResponseFlipped);
+        },
+    },
+    WrittenScenario {
+        name: "records-are-deleted-after-tiering-is-enabled",
+        planted_bugs: &[],
+        cluster: |plain| {
+            let mut cluster = plain.with_topic(1, Cleanup::Age).with_tiering(ms(1000));
+            let plan = cluster.tiering.as_mut().expect("the topic must be tiered");
+            plan.enabled_at = Some(ms(500));
+            cluster
+        },
+        steps: |world| {
+            world.wait_for(Situation::RemoteRetention);
+            world.inject(DeleteRecords { choice: world.scenario.seed });
+            world.wait_for(Situation::RecordsDeleted);
         },
     },
     WrittenScenario {
@@ -97,7 +170,7 @@ pub const SCENARIOS: &[WrittenScenario] = &[
     },
     WrittenScenario {
         name: "topic-restore",
-        planted_bugs: &[ChangesNotBackedUp, OffsetsNotRestored],
+        planted_bugs: &[ChangesNotBackedUp, OffsetsNotRestored, PacksDeletedBeforePoint],
         // The controller sends the group's offsets to another node.
         cluster: |plain| plain.placed_on(&[2, 3, 1], &[3, 2, 1]).with_points(ms(1500)),
         steps: |world| {
@@ -106,7 +179,55 @@ pub const SCENARIOS: &[WrittenScenario] = &[
             world.wait_until("the restore has ended", Simulation::is_restored);
         },
     },
+    WrittenScenario {
+        name: "restore-of-a-deleted-tiered-topic",
+        planted_bugs: &[],
+        cluster: |plain| plain.with_temporary_topic().with_points(ms(1500)).with_tiering(ms(1500)),
+        steps: restore_a_deleted_topic,
+    },
+    WrittenScenario {
+        name: "restore-of-an-expired-point",
+        planted_bugs: &[],
+        cluster: |plain| plain.with_points(ms(1500)),
+        steps: restore_an_expired_point,
+    },
 ];
+
+fn restore_a_deleted_topic(world: &mut Simulation) {
+    let id = world.first_partition(TEMPORARY_TOPIC);
+    world.wait_until("a point has the topic's remote log", |world| {
+        let contents = world.backups.as_ref().and_then(BackupModel::last_complete);
+        contents.and_then(|it| it.point.partition(id)?.copy.remote?.records).is_some()
+    });
+    world.inject(DeleteTopic);
+    world.wait_for(Situation::TopicDeleted);
+    world.inject(RestoreTopic);
+    world.wait_until("the deleted topic is restored", |world| {
+        let restore = world.model.metadata().backup().last_restore();
+        let topic = restore.and_then(|it| it.source.topic.as_ref());
+        world.is_restored() && topic.is_some_and(|(topic_id, _)| *topic_id == id.topic_id)
+    });
+}
+
+/// The point expires after the operator has chosen it, so the first restore must give up.
+fn restore_an_expired_point(world: &mut Simulation) {
+    let id = world.first_partition(TOPIC);
+    world.wait_until("a point has the topic", |world| {
+        let contents = world.backups.as_ref().and_then(BackupModel::last_complete);
+        contents.is_some_and(|it| it.point.partition(id).is_some())
+    });
+    let planned =
+        world.backups.as_mut().and_then(|it| it.plan_topic_restore(world.model.metadata()));
+    let (source, _) = planned.expect("a complete point must exist");
+    let key = keys::restore_point(&source.prefix, source.point);
+    world.wait_until("the point has expired", |world| world.store().object(&key).is_none());
+    world.controllers().for_each(|it| it.broker.begin_restore(source.clone()));
+    world.wait_until("the restore has begun", |world| {
+        world.model.metadata().backup().last_restore().is_some()
+    });
+    world.inject(RestoreTopic);
+    world.wait_for(Situation::RestoreBegunAgain);
+}
 
 fn wait_for_upload(world: &mut Simulation) {
     world.wait_until("the partition has a remote log", |world| {

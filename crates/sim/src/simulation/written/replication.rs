@@ -14,7 +14,13 @@ use crate::{
 pub const SCENARIOS: &[WrittenScenario] = &[
     WrittenScenario {
         name: "follower-with-a-slow-disk",
-        planted_bugs: &[ReceivedIsHeld],
+        planted_bugs: &[
+            ReceivedIsHeld,
+            AcknowledgedByLeader,
+            AcknowledgedAtOnce,
+            ReadTooEarly,
+            HighWatermarkTooHigh,
+        ],
         cluster: identity,
         steps: |world| {
             let (node, lasts) = (world.follower(), ms(1000));
@@ -103,6 +109,19 @@ pub const SCENARIOS: &[WrittenScenario] = &[
             for _ in 0..20 {
                 world.restart(world.follower());
             }
+        },
+    },
+    WrittenScenario {
+        name: "leader-restarts-before-it-acknowledges",
+        planted_bugs: &[ForgottenProducers],
+        cluster: |plain| plain.placed_on(&[2, 3], &[1, 3]),
+        steps: |world| {
+            world.run_for(ms(200));
+            // The leader stores batches that the producers will send again.
+            let nodes = world.in_sync(TOPIC);
+            world.inject(HangingDisk { node: world.follower(), lasts: ms(200) });
+            world.run_for(ms(100));
+            nodes.into_iter().for_each(|node| world.inject(Kill { node, down: ms(50) }));
         },
     },
 ];

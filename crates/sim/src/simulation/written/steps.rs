@@ -64,16 +64,26 @@ impl Simulation {
 
     /// Steps the simulation until a condition holds.
     pub(super) fn wait_until(&mut self, what: &str, holds: impl Fn(&Simulation) -> bool) {
-        info!("the scenario waits until {what}");
-        let end = self.now + CONVERGENCE_TIMEOUT;
-        while !holds(self) {
-            ensure!(Check::ScenarioSteps, self.now < end, "timed out waiting until {what}");
-            self.step();
-        }
+        self.repeat_until(what, holds, Simulation::step);
     }
 
     pub(super) fn wait_for(&mut self, situation: Situation) {
         self.wait_until(&format!("it reaches {}", name(&situation)), |_| has_reached(situation));
+    }
+
+    /// Repeats some steps, which must let time pass, until a condition holds.
+    pub(super) fn repeat_until(
+        &mut self,
+        what: &str,
+        holds: impl Fn(&Simulation) -> bool,
+        steps: impl Fn(&mut Simulation),
+    ) {
+        info!("the scenario waits until {what}");
+        let end = self.now + CONVERGENCE_TIMEOUT;
+        while !holds(self) {
+            ensure!(Check::ScenarioSteps, self.now < end, "timed out waiting until {what}");
+            steps(self);
+        }
     }
 
     pub(super) fn wait_until_in_sync(&mut self) {

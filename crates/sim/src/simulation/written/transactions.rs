@@ -13,7 +13,7 @@ use crate::{
     planted_bugs::PlantedBug::*,
     scenario_config::{COMPACTED, Cleanup, Scenario, TOPIC},
     simulation::Simulation,
-    situation_coverage::Situation,
+    situation_coverage::{Situation, has_reached},
     violation::{Check, ensure},
 };
 
@@ -33,7 +33,15 @@ pub const SCENARIOS: &[WrittenScenario] = &[
     },
     WrittenScenario {
         name: "markers-arrive-twice",
-        planted_bugs: &[LateMarkerAccepted],
+        planted_bugs: &[
+            LateMarkerAccepted,
+            EndTxnAnsweredEarly,
+            MarkerAcknowledgedEarly,
+            MarkersRetriedForEver,
+            UnstableRecordsRead,
+            PendingOffsetsIgnored,
+            TransactionalOffsetsDropped,
+        ],
         cluster: Scenario::with_transactions,
         steps: |world| {
             let weather = NetworkConditions { late_copies: 1000, ..HEALTHY };
@@ -84,6 +92,7 @@ pub const SCENARIOS: &[WrittenScenario] = &[
                 world.run_for(ms(400));
                 world.wait_until_in_sync();
             }
+            world.wait_for(Situation::MarkerRemoved);
         },
     },
     WrittenScenario {
@@ -110,6 +119,60 @@ pub const SCENARIOS: &[WrittenScenario] = &[
         planted_bugs: &[],
         cluster: |plain| Scenario { tail_bytes_max: 64 << 10, ..plain.with_losses() },
         steps: truncate_during_a_disk_read,
+    },
+    WrittenScenario {
+        name: "copiers-crash-and-run-out-of-epochs",
+        planted_bugs: &[ProducerEpochReused],
+        cluster: |plain| {
+            let mut cluster = plain.with_transactions();
+            let plan = cluster.transactions.as_mut().expect("the cluster must have transactions");
+            plan.has_steady_clients = false;
+            plan.starts_exhausted.fill(true);
+            cluster
+        },
+        steps: |world| {
+            world.is_producing = false;
+            world.wait_for(Situation::ZombieFenced);
+            world.wait_for(Situation::ProducerIdRotated);
+            world.wait_for(Situation::LateBatchRejected);
+        },
+    },
+    WrittenScenario {
+        name: "end-txn-arrives-in-the-next-transaction",
+        planted_bugs: &[],
+        cluster: Scenario::with_transactions,
+        steps: |world| {
+            let is_rejected = |_: &Simulation| has_reached(Situation::LateEndTxnRejected);
+            world.repeat_until("a late EndTxn is rejected", is_rejected, |world| {
+                world.transaction_clients.iter_mut().for_each(|it| it.delay_next_end_txn());
+                world.run_for(ms(100));
+            });
+        },
+    },
+    WrittenScenario {
+        name: "transaction-outlasts-the-retention",
+        planted_bugs: &[],
+        cluster: |plain| Scenario {
+            tail_bytes_max: 64 << 10,
+            ..plain.with_topic(1, Cleanup::Age).with_transactions()
+        },
+        steps: |world| {
+            stall_in_a_transaction(world, FOR_EVER);
+            world.wait_for(Situation::RetentionPassedTransaction);
+        },
+    },
+    WrittenScenario {
+        name: "coordinators-lose-records",
+        planted_bugs: &[],
+        cluster: |plain| {
+            plain.with_topic(3, Cleanup::Keep).with_losses().placed_on(&[2, 3], &[2, 3])
+        },
+        steps: |world| {
+            world.wait_for(Situation::AcknowledgementConfirmed);
+            world.inject(LoseRecords { choice: 0, lag: ms(1000), down: FOR_EVER });
+            world.wait_for(Situation::TransactionStateLost);
+            world.wait_for(Situation::OffsetsLost);
+        },
     },
 ];
 

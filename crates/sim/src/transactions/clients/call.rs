@@ -30,6 +30,7 @@ use tokio::{sync::oneshot::Receiver, time::timeout};
 use crate::{
     consumer::{leader_partition, node_of_process},
     node::{Node, Running},
+    planted_bugs::transactions::{tamper_first_epoch, tamper_offset_commit, tamper_offset_fetch},
     transactions::{CopierId, GROUP, model::transaction_index::producer_of},
 };
 
@@ -112,8 +113,13 @@ fn deliver(node: &Node, request: &Request) -> PendingResponse {
     let (broker, transactions) = (&running.broker, Arc::clone(running.broker.transactions()));
     match request.clone() {
         Request::Coordinator(copier, request) => {
+            let is_new_process =
+                matches!(&request, TransactionRequest::InitProducerId(it) if it.expected.is_none());
             let sent = broker.send_transaction_request(&copier.transactional_id(), request);
-            receive(sent, Response::Coordinator)
+            match is_new_process {
+                true => receive(sent, |it| Response::Coordinator(tamper_first_epoch(it))),
+                false => receive(sent, Response::Coordinator),
+            }
         }
         Request::Produce(copier, version, id, entry) => {
             let Some(partition) = leader_partition(node, id) else {
@@ -129,11 +135,11 @@ fn deliver(node: &Node, request: &Request) -> PendingResponse {
             })
         }
         Request::TxnOffsetCommit(request) => spawn(running, async move {
-            let codes = transactions.commit_offsets(None, request).await;
+            let codes = transactions.commit_offsets(None, tamper_offset_commit(request)).await;
             Ok(Response::Group(GroupResponse::CommitOffsets(codes)))
         }),
         Request::Group(request) => {
-            receive(broker.send_group_request(GROUP, request), Response::Group)
+            receive(broker.send_group_request(GROUP, tamper_offset_fetch(request)), Response::Group)
         }
     }
 }

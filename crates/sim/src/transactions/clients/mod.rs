@@ -44,6 +44,8 @@ struct SharedState {
     idle_max: Duration,
     /// See [`TransactionPlan::has_steady_clients`].
     is_steady: bool,
+    /// Whether the next EndTxn of version 1 arrives late, even if the clients are steady.
+    delays_end_txn: bool,
 }
 
 /// What a client needs during one step.
@@ -100,6 +102,11 @@ impl TransactionClients {
     /// Makes the copiers send nothing before this time.
     pub fn stall(&mut self, until: Duration) {
         self.copiers.iter_mut().for_each(|copier| copier.stall(until));
+    }
+
+    /// Breaks the connection of the next EndTxn of version 1, which then arrives late.
+    pub fn delay_next_end_txn(&mut self) {
+        self.shared.delays_end_txn = true;
     }
 
     /// Checks that all copiers have stopped, and that none of their requests is left.

@@ -211,7 +211,10 @@ impl TransactionalProducer {
         };
         let Some(process) = context.leader_of(destination) else { return false };
         let request = self.request(process, context);
-        let is_late = context.has_faults && context.random.random_bool(LATE_SHARE);
+        let ends_in_v1 =
+            self.version == TransactionVersion::V1 && matches!(self.steps[0], Step::EndTxn(_));
+        let is_delayed = ends_in_v1 && std::mem::take(&mut context.shared.delays_end_txn);
+        let is_late = is_delayed || context.has_faults && context.random.random_bool(LATE_SHARE);
         let delay = context.delay_up_to(if is_late { LATE_DELAY_MAX } else { LATENCY_MAX });
         self.call = Some(Call::new(process, request, context.model.time.now + delay));
         if is_late {
