@@ -402,14 +402,22 @@ impl GroupShard {
             }
             GroupRecord::Modern { kind, group_id, record } => {
                 self.with_group(group_id, |entry| entry.with_modern(*kind, |it| it.replay(record)));
-                if let ModernRecord::TargetEpoch(Some(target)) = record {
-                    self.on_assignment(group_id, Some(target.timestamp_ms));
+                match record {
+                    ModernRecord::TargetEpoch(Some(target)) => {
+                        self.on_assignment(group_id, Some(target.timestamp_ms));
+                    }
+                    ModernRecord::Target(_, Some(_)) => self.on_target(group_id),
+                    _ => {}
                 }
             }
             GroupRecord::Streams { group_id, record } => {
                 self.with_group(group_id, |entry| entry.with_streams(|it| it.replay(record)));
-                if let StreamsRecord::TargetEpoch(Some(target)) = record {
-                    self.on_assignment(group_id, Some(target.timestamp_ms));
+                match record {
+                    StreamsRecord::TargetEpoch(Some(target)) => {
+                        self.on_assignment(group_id, Some(target.timestamp_ms));
+                    }
+                    StreamsRecord::Target(_, Some(_)) => self.on_target(group_id),
+                    _ => {}
                 }
             }
             GroupRecord::Unknown { .. } => {}
@@ -639,6 +647,12 @@ impl GroupShard {
         let mut planned = Planned::default().with_records(records);
         planned.events.push(swept);
         planned
+    }
+
+    fn on_target(&mut self, group_id: &Arc<str>) {
+        if self.metadata.version() == 0 {
+            self.with_group(group_id, GroupEntry::on_loaded_target);
+        }
     }
 
     fn on_assignment(&mut self, group_id: &str, time_ms: Option<i64>) {

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use tidelog_types::TopicId;
 
-use super::GroupEntry;
+use super::group_entry::{GroupEntry, TypedGroup};
 use crate::ClusterMetadata;
 use crate::group::modern::named_partitions;
 use crate::group::subscription::Subscription;
 
-/// It takes less memory than the members' subscriptions, whose estimate covers it.
+/// A group's counts. The memory estimate of its members' subscriptions covers them.
 #[derive(Debug, Clone, Default, Eq)]
 pub(super) struct UncommittedTopics {
     /// The time of the first known assignment, in milliseconds since the epoch.
@@ -22,8 +22,8 @@ pub(super) struct UncommittedTopics {
 /// How many of a topic's partitions are old or were assigned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct AssignedCounts {
-    /// Before the current assignment. A group that never commits would otherwise read an added
-    /// partition again after each rebalance.
+    /// The count before the current assignment. It follows `current`, or a group that never commits
+    /// would read an added partition again after each rebalance.
     previous: i32,
     current: i32,
 }
@@ -35,7 +35,7 @@ enum AssignedTopic {
     Id(TopicId),
 }
 
-/// Compaction removes earlier assignments, so this is no difference between two shards.
+/// Compaction removes earlier assignments, so the comparison of shards ignores the counts.
 impl PartialEq for UncommittedTopics {
     fn eq(&self, _: &UncommittedTopics) -> bool {
         true
@@ -48,9 +48,11 @@ impl UncommittedTopics {
         self.topics.get(&topic_id).map(|counts| counts.previous)
     }
 
-    fn loaded_counts(&self, name: &str, id: TopicId) -> Option<AssignedCounts> {
+    /// A Streams group may have more tasks than one of its topics has partitions (`count`).
+    fn loaded_counts(&self, name: &str, id: TopicId, count: i32) -> Option<AssignedCounts> {
         let by_name = || self.loaded.get(&AssignedTopic::Name(name.to_owned()));
-        self.loaded.get(&AssignedTopic::Id(id)).or_else(by_name).copied()
+        let it = self.loaded.get(&AssignedTopic::Id(id)).or_else(by_name)?;
+        Some(AssignedCounts { previous: it.previous.min(count), current: it.current.min(count) })
     }
 }
 
@@ -72,6 +74,19 @@ impl GroupEntry {
         }
     }
 
+    /// Counts a member's target during loading. A static member's restart stores it again, so after
+    /// compaction it follows its assignment. Its partitions must not look added.
+    pub(super) fn on_loaded_target(&mut self) {
+        if self.is_classic() {
+            return;
+        }
+        for (topic, count) in self.stored_counts() {
+            if count > self.uncommitted.loaded.get(&topic).map_or(0, |counts| counts.current) {
+                self.uncommitted.loaded.insert(topic, unchanged(count));
+            }
+        }
+    }
+
     fn counts(
         &self,
         before: &UncommittedTopics,
@@ -81,13 +96,12 @@ impl GroupEntry {
         let mut topics = BTreeMap::new();
         let Ok(Subscription::Topics(subscribed)) = self.protected_topics() else { return topics };
         let rule = metadata.group_config(group_id).consumer_read_from_start;
-        let unchanged = |count| AssignedCounts { previous: count, current: count };
         for name in subscribed.iter().filter(|name| self.offsets.notes(name).is_none()) {
             let Some((id, count)) = metadata.topic(name) else { continue };
             let counts = match before.topics.get(&id) {
                 Some(counts) => unchanged(counts.current),
                 None if self.is_new_topic(id, rule) => unchanged(0),
-                None => before.loaded_counts(name, id).unwrap_or(unchanged(count)),
+                None => before.loaded_counts(name, id, count).unwrap_or(unchanged(count)),
             };
             topics.insert(id, counts);
         }
@@ -107,31 +121,47 @@ impl GroupEntry {
         &self,
         before: &UncommittedTopics,
     ) -> BTreeMap<AssignedTopic, AssignedCounts> {
-        let mut assigned: BTreeMap<AssignedTopic, i32> = BTreeMap::new();
-        for (topic, index) in self.stored_indexes() {
-            let count = assigned.entry(topic).or_default();
-            *count = index.saturating_add(1).max(*count);
-        }
-        let counts = assigned.into_iter().map(|(topic, count)| {
+        let counts = self.stored_counts().into_iter().filter_map(|(topic, count)| {
             let previous = before.loaded.get(&topic).map_or(count, |counts| counts.current);
-            (topic, AssignedCounts { previous, current: previous.max(count) })
+            let counts = AssignedCounts { previous, current: previous.max(count) };
+            (previous > 0).then_some((topic, counts))
         });
         counts.collect()
     }
 
-    /// Returns assigned partitions, among which is the highest of each topic.
-    fn stored_indexes(&self) -> Vec<(AssignedTopic, i32)> {
-        if let Some(group) = self.modern() {
-            // Compaction may have removed a part of an outdated target.
-            let targets = group.target_partitions().filter(|_| !group.is_assigning());
-            return targets.map(|id| (AssignedTopic::Id(id.topic_id), id.partition)).collect();
+    /// Returns each topic's count in the stored assignment, or 0 if a Streams group isn't ready.
+    fn stored_counts(&self) -> BTreeMap<AssignedTopic, i32> {
+        let mut counts = BTreeMap::new();
+        let mut add = |topic, index: i32| {
+            let count = counts.entry(topic).or_default();
+            *count = index.saturating_add(1).max(*count);
+        };
+        // Compaction may have removed a part of an outdated target.
+        match self.typed() {
+            TypedGroup::Modern(group) if !group.is_assigning() => {
+                for id in group.target_partitions() {
+                    add(AssignedTopic::Id(id.topic_id), id.partition);
+                }
+            }
+            TypedGroup::Streams(group) if !group.is_assigning() => {
+                for (name, task) in group.highest_tasks() {
+                    add(AssignedTopic::Name(name.to_owned()), task.unwrap_or(-1));
+                }
+            }
+            TypedGroup::Classic(group) if group.uses_consumer_protocol() => {
+                let protocol = group.protocol_name.as_deref().unwrap_or_default();
+                (group.members.values())
+                    .flat_map(|it| named_partitions(&it.metadata(protocol), &it.assignment))
+                    .filter(|(name, _)| self.offsets.notes(name).is_none())
+                    .filter_map(|(name, indexes)| Some((name, *indexes.iter().max()?)))
+                    .for_each(|(name, index)| add(AssignedTopic::Name(name), index));
+            }
+            _ => {}
         }
-        let protocol = self.group.protocol_name.as_deref().unwrap_or_default();
-        let members = self.group.members.values().filter(|_| self.group.uses_consumer_protocol());
-        members
-            .flat_map(|it| named_partitions(&it.metadata(protocol), &it.assignment))
-            .filter(|(name, _)| self.offsets.notes(name).is_none())
-            .filter_map(|(name, indexes)| Some((AssignedTopic::Name(name), *indexes.iter().max()?)))
-            .collect()
+        counts
     }
+}
+
+fn unchanged(count: i32) -> AssignedCounts {
+    AssignedCounts { previous: count, current: count }
 }

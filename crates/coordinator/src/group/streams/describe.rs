@@ -1,6 +1,6 @@
 //! What administrators, metrics and the expiration of offsets see of a Streams group.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, iter::repeat, sync::Arc};
 
 use tidelog_types::TopicIdPartition;
 use tidelog_types::streams_messages::{
@@ -74,6 +74,17 @@ impl StreamsGroup {
         self.input_ids(self.targets.values().flat_map(|target| &target.active), metadata)
     }
 
+    /// Returns each input topic with its highest task in the target assignment, if it has one.
+    pub(crate) fn highest_tasks(&self) -> impl Iterator<Item = (&str, Option<i32>)> {
+        let mut highest = BTreeMap::new();
+        for task in self.targets.values().flat_map(|target| &target.active) {
+            let partition = highest.entry(&task.subtopology).or_insert(0);
+            *partition = task.partition.max(*partition);
+        }
+        let running = self.topology().subtopologies.iter().filter(|_| !self.members.is_empty());
+        running.flat_map(move |it| it.inputs().zip(repeat(highest.get(&it.id).copied())))
+    }
+
     /// Returns the source and repartition topics, while the group has members.
     pub(crate) fn subscription(&self) -> Subscription {
         let running = self.topology().subtopologies.iter().filter(|_| !self.members.is_empty());
@@ -98,7 +109,8 @@ impl StreamsGroup {
     }
 
     fn described_member(&self, id: &Arc<str>, member: &StreamsMember) -> DescribedStreamsMember {
-        let (current, session) = (self.tasks_of(id), self.session_of(id));
+        let current = self.tasks_of(id);
+        let session = self.session_of(id);
         DescribedStreamsMember {
             member_id: id.clone(),
             member_epoch: current.epoch,

@@ -210,7 +210,7 @@ impl StreamsGroup {
     }
 
     /// Returns whether the target assignment is older than the assignor's inputs.
-    fn is_assigning(&self) -> bool {
+    pub(crate) fn is_assigning(&self) -> bool {
         self.assignment_epoch() != self.group_epoch()
     }
 

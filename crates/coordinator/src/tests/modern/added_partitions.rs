@@ -114,6 +114,17 @@ fn a_partition_that_is_between_two_members_is_not_new_for_the_next_coordinator()
     }
 }
 
+#[test]
+fn a_restarted_static_members_partition_is_not_new_after_compaction() {
+    let mut test = with_partitions(2);
+    test.beat(full("a", 0, &[])).unwrap();
+    for (member_id, epoch) in [("b", 0), ("b", STATIC_LEAVE_EPOCH), ("c", 0)] {
+        test.beat(of_instance(member_id, epoch)).unwrap();
+    }
+    test.load_before_metadata(&compacted(&test.log));
+    assert_eq!(test.added(), Ok(vec![]));
+}
+
 impl GroupTest {
     /// Replaces the shard in the order in which a broker does.
     fn load_before_metadata(&mut self, log: &[Event]) {

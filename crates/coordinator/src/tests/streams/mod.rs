@@ -1,5 +1,6 @@
 //! The test harness for Streams groups: a cluster with any topics, and topologies written as text.
 
+mod added_partitions;
 mod membership;
 mod offsets_and_migration;
 mod random_histories;
