@@ -142,7 +142,7 @@ pub enum CloseReason {
     Oversized,
     /// An API key or version that is not served.
     Unsupported,
-    /// A produce request with `acks=0` failed. Closing is the only way to notify the client.
+    /// A write with `acks=0` failed, or a producer's topic id is stale. Only closing notifies it.
     ProduceFailed,
     /// The client is not authorized or has not authenticated.
     Unauthorized,

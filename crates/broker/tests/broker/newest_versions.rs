@@ -1,6 +1,7 @@
 //! Tests the request versions of Kafka 4.4 that the codec lacks, byte by byte.
 
 use bytes::Bytes;
+use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
     ApiKey,
     kafka_protocol::messages::{ConsumerGroupHeartbeatRequest, FindCoordinatorRequest},
@@ -111,7 +112,13 @@ fn a_transaction_commits_offsets_by_topic_id_and_gets_the_groups_own_errors() {
         let fields = [&ids[..], &sender, &member, &partition, &offset];
         let mut response = Bytes::new();
         wait_until("the coordinators respond", || {
-            response = call(&test, ApiKey::TxnOffsetCommit, version, &fields);
+            let handled = send(&test, ApiKey::TxnOffsetCommit, version, &fields);
+            let closes = version == 6 && expected == ErrorCode::IllegalGeneration;
+            assert_eq!(matches!(handled, Handled::ReplyAndClose(..)), closes);
+            response = match handled {
+                Handled::ReplyAndClose(outgoing, _) => outgoing.to_bytes().slice(9..),
+                handled => resolve(handled).unwrap().expect("a response").slice(9..),
+            };
             code_at(&response, 4 + partition.len()) != ErrorCode::CoordinatorLoadInProgress
         });
         let code = expected.code().to_be_bytes();
@@ -123,11 +130,14 @@ fn a_transaction_commits_offsets_by_topic_id_and_gets_the_groups_own_errors() {
 
 /// Sends a flexible request with these fields, and returns the body of its response.
 fn call(test: &BrokerTest, api: ApiKey, version: i16, fields: &[&[u8]]) -> Bytes {
-    let header = [api.code(), version, 0, 42, -1].map(i16::to_be_bytes).concat();
-    let frame = [&header[..], NO_TAGS, &fields.concat(), NO_TAGS].concat();
-    let response = resolve(test.send_frame(frame.into())).expect("the connection stays");
+    let response = resolve(send(test, api, version, fields)).expect("the connection stays");
     let header_bytes = if api == ApiKey::ApiVersions { 8 } else { 9 };
     response.expect("a response").slice(header_bytes..)
+}
+
+fn send(test: &BrokerTest, api: ApiKey, version: i16, fields: &[&[u8]]) -> Handled {
+    let header = [api.code(), version, 0, 42, -1].map(i16::to_be_bytes).concat();
+    test.send_frame([&header[..], NO_TAGS, &fields.concat(), NO_TAGS].concat().into())
 }
 
 fn compact(text: &str) -> Vec<u8> {

@@ -11,7 +11,7 @@ use kafka_protocol::messages::{
 use tidelog_base::lock;
 use tidelog_coordinator::request::{CommitOffsets, OffsetToCommit};
 use tidelog_metadata::MetadataImage;
-use tidelog_net::request_handler_trait::Handled;
+use tidelog_net::request_handler_trait::{CloseReason, Handled, Reply};
 use tidelog_protocol::{
     RequestError,
     newest_requests::{TXN_TOPIC_IDS_FROM, TxnOffsetCommitWithIds},
@@ -55,7 +55,15 @@ pub(crate) fn handle(
     let request = &decoded.request;
     context.check_items(request.topics.iter().map(|topic| 1 + topic.partitions.len()).sum())?;
     let (mut errors, offsets) = check(broker, &context, &decoded);
-    end_futile_retries(&context, &mut errors);
+    if is_futile_retry(&context, &errors) {
+        errors.fill(Some(ErrorCode::IllegalGeneration));
+        return Ok(match respond(broker, &context, decoded, errors, Vec::new()) {
+            Handled::Reply(Reply::Ready(it)) => {
+                Handled::ReplyAndClose(it, CloseReason::ProduceFailed)
+            }
+            closed => closed,
+        });
+    }
     if offsets.is_empty() {
         return Ok(respond(broker, &context, decoded, errors, Vec::new()));
     }
@@ -189,17 +197,11 @@ fn respond(
 }
 
 /// Java's producer repeats a commit with a deleted topic's id forever. After `ILLEGAL_GENERATION`
-/// applications abort the transaction and continue, as they do after a rebalance.
-fn end_futile_retries(context: &RequestContext, errors: &mut [Option<ErrorCode>]) {
-    let unknown = Some(ErrorCode::UnknownTopicId);
+/// the application aborts, and after a closed connection the producer refreshes its topic ids.
+fn is_futile_retry(context: &RequestContext, errors: &[Option<ErrorCode>]) -> bool {
     let mut count = lock(&context.connection().state.unknown_topic_commits);
-    *count = if errors.contains(&unknown) { *count + 1 } else { 0 };
-    if *count > UNKNOWN_TOPIC_COMMITS_MAX {
-        *count = 0;
-        for error in errors.iter_mut().filter(|error| **error == unknown) {
-            *error = Some(ErrorCode::IllegalGeneration);
-        }
-    }
+    *count = if errors.contains(&Some(ErrorCode::UnknownTopicId)) { *count + 1 } else { 0 };
+    *count > UNKNOWN_TOPIC_COMMITS_MAX
 }
 
 /// Replaces an error code that the clients of this version don't expect.
