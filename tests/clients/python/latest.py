@@ -51,6 +51,9 @@ def kafka_python() -> None:
         auto_commit_interval_ms=500, metadata_max_age_ms=5000,
     )
     while not stopped.is_set():
+        # kafka-python 3.0 forgets a rejoin for added partitions that outlasts one poll, and stalls.
+        if consumer._coordinator.rejoining:
+            consumer._coordinator.request_rejoin()
         for partition, records in consumer.poll(200).items():
             for record in records:
                 if not process(record.value):

@@ -30,7 +30,7 @@ fn internal_topics_are_created_with_the_members_rights_and_each_obstacle_is_show
     let expect_obstacle = |text: &str| {
         let outcome = join_until(&member, node, |it| it.text.contains(text));
         commands.check(&describe, 0, text);
-        commands.check("tidelog status -o json; true", 0, text);
+        commands.wait_for("tidelog status -o json", |it| it.contains(text));
         assert!(Console::of(node, &[]).get(&format!("groups/{group}")).1.contains(text));
         outcome
     };
@@ -51,7 +51,8 @@ fn internal_topics_are_created_with_the_members_rights_and_each_obstacle_is_show
     commands.succeed(&["tidelog config unset topic.policy -y"]);
     join_until(&member, node, |it| !it.text.contains("-changelog"));
 
-    commands.check(&format!("tidelog topic describe {group}-changelog"), 0, "retention.ms");
+    let describe_changelog = format!("tidelog topic describe {group}-changelog");
+    commands.wait_for(&describe_changelog, |it| it.contains("retention.ms"));
     join_until(&member, node, |_| commands.check(&describe, 0, "").contains("0_0,0_1"));
     commands.check("tidelog group list", 0, "streams");
     commands.check(&format!("tidelog group delete {group} -y"), 1, "has 1 member");
