@@ -12,9 +12,9 @@ use crate::{MetadataImage, MetadataRecord, record::ConfigResource};
 /// The defaults for topics on a cluster's nodes. Each node has its own file, so they may differ.
 #[derive(Debug, Clone, Default)]
 pub struct BrokerDefaults {
-    /// Those of the active controller. It validates a topic's settings together with them.
+    /// The active controller's defaults, with which it validates a topic's settings.
     pub controller: TopicSettings,
-    /// Those of each node that may have replicas, or `None` if it has not responded.
+    /// The defaults of each node that may have replicas, or `None` if it has not responded.
     pub brokers: BTreeMap<BrokerId, Option<TopicSettings>>,
 }
 

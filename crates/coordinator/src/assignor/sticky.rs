@@ -194,7 +194,8 @@ impl Placement {
     fn place(&mut self, task: usize, thread: usize) {
         assert!(!self.is_in_process(task, thread), "a process got task {task} twice");
         self.holders[task].push(thread);
-        let (load, index) = (self.loads[thread], self.process_of[thread]);
+        let load = self.loads[thread];
+        let index = self.process_of[thread];
         self.loads[thread] += 1;
         self.spare = self.spare.saturating_sub(usize::from(load == self.quota));
         let process = &mut self.processes[index];

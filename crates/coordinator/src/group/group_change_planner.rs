@@ -20,6 +20,8 @@ pub(crate) struct PlanBuilder<'a> {
     pub(crate) now: Now,
     pub(crate) group_id: Arc<str>,
     pub(crate) group: Group,
+    /// Whether the request is a heartbeat that adds no member data. A full shard still accepts it.
+    pub(crate) is_plain_heartbeat: bool,
     /// The memory of the group before planning.
     initial_bytes: usize,
     planned: Planned,
@@ -33,7 +35,8 @@ impl<'a> PlanBuilder<'a> {
         group: Group,
     ) -> PlanBuilder<'a> {
         let initial_bytes = group.memory_bytes();
-        PlanBuilder { settings, now, group_id, group, initial_bytes, planned: Planned::default() }
+        let planned = Planned::default();
+        Self { settings, now, group_id, group, is_plain_heartbeat: false, initial_bytes, planned }
     }
 
     /// Returns the finished plan, to be replayed on the real group.
@@ -45,12 +48,8 @@ impl<'a> PlanBuilder<'a> {
     }
 
     /// As [`PlanBuilder::into_planned`], with the memory of another type of group of the same id.
-    pub(crate) fn into_planned_with(
-        self,
-        bytes_before: usize,
-        bytes_after: usize,
-        is_plain_heartbeat: bool,
-    ) -> Planned {
+    pub(crate) fn into_planned_with(self, bytes_before: usize, bytes_after: usize) -> Planned {
+        let is_plain_heartbeat = self.is_plain_heartbeat;
         let mut planned = self.into_planned();
         let bytes = planned.growth.bytes + bytes_after;
         planned.growth.bytes = bytes.saturating_sub(bytes_before);

@@ -61,3 +61,7 @@ impl MemberDeadlines {
         self.ordered.extend(timeouts.map(earliest));
     }
 }
+
+pub(super) fn millis(setting_ms: u32) -> Duration {
+    Duration::from_millis(setting_ms.into())
+}

@@ -328,7 +328,9 @@ impl OffsetCommitValue {
         let metadata = reader.string("an offset's metadata")?;
         let commit_timestamp_ms = reader.i64("a timestamp")?;
         let expire_timestamp_ms = if version == 1 { reader.i64("a timestamp")? } else { -1 };
-        let (mut topic_id, mut origin, mut notes) = (TopicId::ZERO, OffsetOrigin::Client, None);
+        let mut topic_id = TopicId::ZERO;
+        let mut origin = OffsetOrigin::Client;
+        let mut notes = None;
         let client_origin = |tag, copied: i64| match (tag, Offset(copied)) {
             (EARLY_TAG, it) => OffsetOrigin::EarlyClient { copied: (copied >= 0).then_some(it) },
             (LATE_TAG, copied) => OffsetOrigin::LateClient { copied },

@@ -36,11 +36,11 @@ pub struct ResetMark {
 /// The first commit in a partition after its reset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NextCommit {
-    /// There has been none.
+    /// No client has committed yet.
     Awaited = 0,
-    /// That of a member, which has joined after the reset.
+    /// A member that joined after the reset has committed.
     Member = 1,
-    /// That of another client, which may not have seen the reset.
+    /// A non-member has committed, and may not have seen the reset.
     NonMember = 2,
 }
 

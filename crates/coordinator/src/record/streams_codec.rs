@@ -171,7 +171,8 @@ impl Value for StreamsMember {
 }
 
 fn read_endpoint(from: &mut Reader) -> Result<UserEndpoint, RecordError> {
-    let (host, port) = (from.string("a host")?, from.i16("a port")?.cast_unsigned());
+    let host = from.string("a host")?;
+    let port = from.i16("a port")?.cast_unsigned();
     from.tagged_fields(|_, _| ()).map(|()| UserEndpoint { host, port })
 }
 

@@ -53,7 +53,8 @@ impl GroupShard {
         if fetched.partition >= count {
             fetched.is_unknown = true;
         } else if fetched.partition >= first_added {
-            (fetched.is_added, fetched.topic_id) = (true, topic_id);
+            fetched.is_added = true;
+            fetched.topic_id = topic_id;
         }
     }
 
@@ -117,7 +118,7 @@ impl GroupShard {
         deleted: &BTreeSet<i32>,
     ) -> Option<GroupRecord> {
         let (topic_id, count) = self.metadata.topic(topic)?;
-        // The record would win over a pending offset.
+        // A rewrite would supersede a transaction's pending offset in the same partition.
         let (partition, value) = entry.offsets.of_topic(topic, topic_id).find(|(index, _)| {
             !deleted.contains(index) && !entry.offsets.pending.contains(topic, *index)
         })?;
@@ -126,8 +127,8 @@ impl GroupShard {
         }
         let value =
             Some(OffsetCommitValue { notes: Some(entry.new_notes(count, value)), ..value.clone() });
-        let (group_id, topic) = (group_id.clone(), topic.clone());
-        Some(GroupRecord::OffsetCommit { group_id, topic, partition, value })
+        let group_id = group_id.clone();
+        Some(GroupRecord::OffsetCommit { group_id, topic: topic.clone(), partition, value })
     }
 }
 

@@ -148,13 +148,16 @@ impl GroupEntry {
         }
     }
 
-    /// Checks whether a client may fetch the group's offsets. A member that a reset has removed
-    /// may, because Java's consumer would pass the error to the application.
+    /// Checks a member's OffsetFetch. Unlike in Kafka, an earlier epoch passes, because some
+    /// clients take the error for a missing offset and skip records. So does a member that a reset
+    /// has removed, because Java's consumer would pass the error to the application.
     pub(super) fn check_fetch(&self, request: &FetchOffsets) -> Result<(), ErrorCode> {
+        let epoch = request.member_epoch;
+        let Some(id) = request.member_id.as_deref().filter(|_| epoch >= 0) else { return Ok(()) };
         let checked = match self.typed() {
-            Classic(_) => Ok(()),
-            Modern(group) => group.check_fetch(request),
-            Streams(group) => group.check_fetch(request),
+            Modern(group) if group.kind == GroupKind::Consumer => group.check_fetch(id, epoch),
+            Streams(group) => group.check_fetch(id, epoch),
+            Classic(_) | Modern(_) => Ok(()), // monitoring tools also fetch for share groups
         };
         match checked {
             Err(ErrorCode::UnknownMemberId) if self.reset_partitions().next().is_some() => Ok(()),

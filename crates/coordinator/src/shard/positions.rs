@@ -46,7 +46,7 @@ pub enum Activity {
     ProbablyStopped,
     /// A member owns the partition, and may have read beyond the offset.
     Consuming,
-    /// This offset replaces it.
+    /// A commit replaces the offset with this one.
     Commits(Offset),
     /// The offset expires.
     Expires,
@@ -56,7 +56,8 @@ impl GroupSummary<'_> {
     /// Returns the group's position in each partition.
     #[must_use]
     pub fn positions(&self, now_ms: i64) -> Vec<GroupPosition> {
-        let (owner_of, mut positions) = (self.owners(), self.stopped_positions());
+        let owner_of = self.owners();
+        let mut positions = self.stopped_positions();
         for position in &mut positions {
             let TopicIdPartition { topic_id, partition } = position.id;
             let Some(topic) = self.metadata.topic_name(topic_id) else { continue };
@@ -66,7 +67,7 @@ impl GroupSummary<'_> {
             } else if self.members > 0 && self.state != "Stable" {
                 position.activity = Activity::Unknown;
             } else if self.entry.offsets.is_rewound(topic, partition) {
-                // That was a reset, so the fetches before it don't count.
+                // A reset has lowered the offset, so earlier fetches don't count.
                 position.activity = Activity::Stopped;
             } else if commit.is_some_and(|commit| may_still_run(self.entry, commit, now_ms)) {
                 position.activity = if self.has_recommitted() {
@@ -97,6 +98,12 @@ impl GroupSummary<'_> {
 }
 
 impl GroupShard {
+    /// Returns the version of the metadata on which the groups' positions depend.
+    #[must_use]
+    pub fn metadata_version(&self) -> u64 {
+        self.metadata.version()
+    }
+
     /// Returns the positions that a plan replaces or deletes, and those from which a group's first
     /// member begins. Call it before the plan is replayed.
     #[must_use]
@@ -155,7 +162,8 @@ impl GroupShard {
         partition: i32,
         new: &OffsetCommitValue,
     ) -> Option<GroupPosition> {
-        let (entry, activity) = (self.groups.get(group_id)?, Activity::Commits(new.offset));
+        let entry = self.groups.get(group_id)?;
+        let activity = Activity::Commits(new.offset);
         let Some(before) = entry.offsets.get(topic, partition) else {
             if !entry.is_added(group_id, &*self.metadata, topic, partition) {
                 return None;
@@ -174,15 +182,14 @@ impl GroupPosition {
     /// Returns the position of a stopped group without a commit.
     #[must_use]
     pub fn stopped(group_id: &Arc<str>, id: TopicIdPartition, offset: Offset) -> GroupPosition {
-        let (group_id, activity) = (Arc::clone(group_id), Activity::Stopped);
         GroupPosition {
-            group_id,
+            group_id: Arc::clone(group_id),
             id,
             offset,
             committed_ms: None,
             leader_epoch: None,
             finished: Vec::new(),
-            activity,
+            activity: Activity::Stopped,
         }
     }
 }
@@ -192,10 +199,9 @@ fn may_still_run(entry: &GroupEntry, commit: &OffsetCommitValue, now_ms: i64) ->
     let rebalanced_ms = match entry.typed() {
         TypedGroup::Classic(group) => group.protocol_type.as_ref().and(group.state_ms),
         TypedGroup::Modern(group) => group.empty_since_ms(),
-        TypedGroup::Streams(group) => group.empty_since_ms(),
+        TypedGroup::Streams(_) => return false,
     };
-    entry.streams().is_none()
-        && rebalanced_ms < Some(commit.commit_timestamp_ms)
+    rebalanced_ms < Some(commit.commit_timestamp_ms)
         && now_ms.saturating_sub(commit.commit_timestamp_ms) < COMMIT_INTERVAL_MAX_MS
 }
 
@@ -203,11 +209,8 @@ fn committed(group_id: &Arc<str>, partition: i32, commit: &OffsetCommitValue) ->
     let id = TopicIdPartition { topic_id: commit.topic_id, partition };
     let committed_ms = Some(commit.commit_timestamp_ms);
     let leader_epoch = Some(commit.leader_epoch).filter(|it| it.0 >= 0);
-    GroupPosition {
-        committed_ms,
-        leader_epoch,
-        ..GroupPosition::stopped(group_id, id, commit.offset)
-    }
+    let stopped = GroupPosition::stopped(group_id, id, commit.offset);
+    GroupPosition { committed_ms, leader_epoch, ..stopped }
 }
 
 fn shared(group: &Arc<str>, id: TopicIdPartition, state: &ShareSnapshot) -> Option<GroupPosition> {

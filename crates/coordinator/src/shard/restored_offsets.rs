@@ -41,7 +41,8 @@ impl GroupShard {
             let added = entry.added_partitions(group_id, metadata);
             let added = added.filter_map(move |(topic, partition)| {
                 let id = TopicIdPartition { topic_id: metadata.topic(topic)?.0, partition };
-                let (offset, is_share_group) = (None, false);
+                let offset = None;
+                let is_share_group = false;
                 Some(StoredOffset { group_id, is_share_group, id, topic, offset, metadata: "" })
             });
             let committed = entry.offsets.iter().map(|(topic, partition, value)| StoredOffset {
@@ -54,7 +55,8 @@ impl GroupShard {
             });
             let shared = entry.modern.iter().flat_map(|group| group.share_offsets());
             committed.chain(added).chain(shared.filter_map(|(id, state)| {
-                let (offset, is_share_group) = (Some(state.start_offset?), true);
+                let offset = Some(state.start_offset?);
+                let is_share_group = true;
                 Some(StoredOffset { group_id, is_share_group, id, topic: "", offset, metadata: "" })
             }))
         })

@@ -18,9 +18,9 @@ use crate::request::{
 };
 
 /// How long a reset is reported, and how long later commits inherit its mark.
-const REMEMBERED_MS: i64 = 24 * 60 * 60 * 1000;
-/// How long a removed member may take to notice that with a heartbeat.
-const UNNOTICED_MS: i64 = 30_000;
+const MARK_RETENTION_MS: i64 = 24 * 60 * 60 * 1000;
+/// How long a removed member may take to learn of its removal from a heartbeat.
+const REJOIN_TIMEOUT_MS: i64 = 30_000;
 /// The name of Kafka Streams' assignor in a classic group.
 const STREAMS_PROTOCOL: &str = "stream";
 
@@ -60,7 +60,7 @@ impl GroupShard {
         entry.modern().is_some_and(|group| group.is_joined_by_former_owner(join, &*self.metadata))
             && entry
                 .reset_partitions()
-                .any(|it| now.wall_ms.saturating_sub(it.mark.reset_ms) < UNNOTICED_MS)
+                .any(|it| now.wall_ms.saturating_sub(it.mark.reset_ms) < REJOIN_TIMEOUT_MS)
     }
 
     /// Passes the marks of recent resets on to the offsets that replace them.
@@ -122,7 +122,7 @@ impl GroupShard {
                 to: value.offset,
                 next_commit: NextCommit::Awaited,
             };
-            // Without notes, this shard's metadata lacks the topic so far.
+            // The notes are missing until this shard's metadata has the topic.
             let notes = value.notes.as_mut().ok_or(ErrorCode::CoordinatorLoadInProgress)?;
             Arc::make_mut(notes).reset = Some(mark);
             partitions.push(ResetPartition { topic: topic.clone(), partition: *partition, mark });
@@ -202,5 +202,5 @@ impl GroupEntry {
 }
 
 fn is_recent(mark: &ResetMark, now_ms: i64) -> bool {
-    now_ms.saturating_sub(mark.reset_ms) < REMEMBERED_MS
+    now_ms.saturating_sub(mark.reset_ms) < MARK_RETENTION_MS
 }

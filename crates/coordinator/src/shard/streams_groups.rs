@@ -1,7 +1,7 @@
 //! Finds the Streams group that a request addresses, and plans the request on it.
 
 use tidelog_types::ErrorCode;
-use tidelog_types::streams_messages::{StreamsHeartbeat, StreamsHeartbeatResult};
+use tidelog_types::streams_messages::StreamsHeartbeat;
 
 use super::{GroupEntry, GroupShard, Planned};
 use crate::group::classic::join_error;
@@ -16,11 +16,8 @@ impl GroupShard {
         request: &StreamsHeartbeat,
         now: Now,
     ) -> Planned {
-        let (planned, result) = match self.try_streams_heartbeat(request, now) {
-            Ok((planned, result)) => (planned, Ok(result)),
-            Err(error) => (Planned::default(), Err(error)),
-        };
-        planned.with_reply(id, GroupResponse::StreamsHeartbeat(result))
+        let planned = self.try_streams_heartbeat(id, request, now);
+        planned.unwrap_or_else(|it| self.respond(id, GroupResponse::StreamsHeartbeat(Err(it))))
     }
 
     /// Plans a JoinGroup that has passed `check_join`. It replaces a Streams group that is empty.
@@ -64,9 +61,10 @@ impl GroupShard {
     /// group has expired or was restored gets UNKNOWN_MEMBER_ID, and rejoins.
     fn try_streams_heartbeat(
         &self,
+        id: RequestId,
         request: &StreamsHeartbeat,
         now: Now,
-    ) -> Result<(Planned, StreamsHeartbeatResult), GroupError> {
+    ) -> Result<Planned, GroupError> {
         check_heartbeat(request)?;
         let group_id = request.group_id.as_str();
         let group = match self.groups.get(group_id) {
@@ -79,7 +77,7 @@ impl GroupShard {
             _ => &StreamsGroup::default(),
         };
         let mut planner = self.streams_planner(group_id, group, now);
-        let result = planner.heartbeat(request)?;
-        Ok((self.with_new_group(planner.into_planned(), group_id), result))
+        let response = GroupResponse::StreamsHeartbeat(Ok(planner.heartbeat(request)?));
+        Ok(self.with_new_group(planner.into_planned(), group_id).with_reply(id, response))
     }
 }

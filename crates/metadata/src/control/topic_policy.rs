@@ -155,7 +155,8 @@ impl Controller {
         replicas: usize,
     ) -> TopicFacts<'a> {
         static NONE: BTreeMap<String, String> = BTreeMap::new();
-        let (name, partitions) = (topic.name(), topic.partitions().len());
+        let name = topic.name();
+        let partitions = topic.partitions().len();
         let overrides = self.image.configs().get(&ConfigResource::Topic(name.to_owned()));
         TopicFacts { name, partitions, replicas, overrides: overrides.map_or(&NONE, AsRef::as_ref) }
     }

@@ -291,8 +291,8 @@ impl MetadataImage {
         self.producer_ids.to_records(&mut records);
         self.scram.to_records(&mut records);
         if self.acls.has_active_groups() {
-            let (name, level) = (SECURITY_FEATURE.to_owned(), SECURITY_GROUPS_LEVEL);
-            records.push(MetadataRecord::FeatureLevel { name, level });
+            let name = SECURITY_FEATURE.to_owned();
+            records.push(MetadataRecord::FeatureLevel { name, level: SECURITY_GROUPS_LEVEL });
         }
         self.acls.to_records(&mut records);
         self.client_quotas.to_records(&mut records);

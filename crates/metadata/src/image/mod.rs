@@ -26,7 +26,7 @@ pub use mirrors::MirrorsImage;
 pub use producer_ids::ProducerIdsImage;
 pub use remote::{RemoteImage, StoreState};
 pub use scram::ScramImage;
-use tidelog_types::{BrokerId, topic_settings::REMOTE_STORAGE_ENABLE};
+use tidelog_types::{BrokerId, TopicId, topic_settings::REMOTE_STORAGE_ENABLE};
 pub use topics::{TopicImage, TopicsImage};
 
 use crate::{
@@ -79,16 +79,7 @@ impl MetadataImage {
 
     /// Applies one record and adds its changes to `delta`. It must not fail or block.
     pub(crate) fn replay(&mut self, record: &MetadataRecord, delta: &mut MetadataDelta) {
-        let is_readable = match record.is_security_record() {
-            true => self.features.level(SECURITY_FEATURE) > 0,
-            false if record.is_remote_record() => {
-                self.features.level(REMOTE_FEATURE) >= record.remote_level()
-            }
-            false if record.is_mirror_record() => {
-                self.features.level(MIRROR_FEATURE) >= record.mirror_level()
-            }
-            false => record.level() == 1 || record.level() <= self.features.level(METADATA_FEATURE),
-        };
+        let is_readable = self.features_allow(record);
         assert!(is_readable, "the finalized metadata level doesn't allow this record: {record:?}");
         match record {
             MetadataRecord::FeatureLevel { name, level } => {
@@ -127,42 +118,9 @@ impl MetadataImage {
                 self.topics.replay_change(change);
                 delta.changed(change.topic_id, change.partition);
             }
-            MetadataRecord::RemoveTopic { topic_id } => {
-                let topic = self.topics.replay_remove(*topic_id);
-                self.configs.replay_grow_topic(*topic_id, false);
-                let resource = ConfigResource::Topic(topic.name().to_owned());
-                if self.configs.replay_remove_all(&resource) {
-                    delta.configs.insert(resource);
-                }
-                self.remote.replay_remove_logs(*topic_id, delta);
-                self.backup.replay_topic(*topic_id, None, delta);
-                self.backup.replay_promoted(*topic_id, None, delta);
-                self.mirrors.replay_remove_topic(*topic_id);
-                delta.removed(topic);
-            }
-            MetadataRecord::Config { resource, key, value } if *resource == losses::RESOURCE => {
-                if key.starts_with(crate::schema_ids::KEY_PREFIX) {
-                    return self.configs.replay(resource, key, value.as_deref());
-                }
-                let unreadable = self.losses.replay(key, value.as_deref());
-                if unreadable.is_some() || self.configs.get(resource).is_some() {
-                    self.configs.replay(resource, key, unreadable);
-                    delta.configs.insert(resource.clone());
-                }
-            }
+            MetadataRecord::RemoveTopic { topic_id } => self.replay_remove_topic(*topic_id, delta),
             MetadataRecord::Config { resource, key, value } => {
-                if let Some(id) = sparing::promoted_topic(resource) {
-                    return self.backup.replay_promoted(id, value.as_deref(), delta);
-                }
-                self.configs.replay(resource, key, value.as_deref());
-                delta.configs.insert(resource.clone());
-                if let ConfigResource::Topic(name) = resource
-                    && key == REMOTE_STORAGE_ENABLE
-                    && !self.is_tiered(name)
-                    && let Some(topic) = self.topics.get(name)
-                {
-                    self.remote.replay_remove_logs(topic.topic_id(), delta);
-                }
+                self.replay_config(resource, key, value.as_deref(), delta);
             }
             MetadataRecord::ClusterDefaults(defaults) => {
                 self.configs.replay_cluster_defaults(*defaults);
@@ -231,6 +189,63 @@ impl MetadataImage {
             MetadataRecord::MirroredAccess { mirror, item, is_copied } => {
                 self.mirrors.replay_access(mirror, item, *is_copied);
             }
+        }
+    }
+
+    fn features_allow(&self, record: &MetadataRecord) -> bool {
+        if record.is_security_record() {
+            self.features.level(SECURITY_FEATURE) > 0
+        } else if record.is_remote_record() {
+            self.features.level(REMOTE_FEATURE) >= record.remote_level()
+        } else if record.is_mirror_record() {
+            self.features.level(MIRROR_FEATURE) >= record.mirror_level()
+        } else {
+            record.level() == 1 || record.level() <= self.features.level(METADATA_FEATURE)
+        }
+    }
+
+    fn replay_remove_topic(&mut self, topic_id: TopicId, delta: &mut MetadataDelta) {
+        let topic = self.topics.replay_remove(topic_id);
+        self.configs.replay_grow_topic(topic_id, false);
+        let resource = ConfigResource::Topic(topic.name().to_owned());
+        if self.configs.replay_remove_all(&resource) {
+            delta.configs.insert(resource);
+        }
+        self.remote.replay_remove_logs(topic_id, delta);
+        self.backup.replay_topic(topic_id, None, delta);
+        self.backup.replay_promoted(topic_id, None, delta);
+        self.mirrors.replay_remove_topic(topic_id);
+        delta.removed(topic);
+    }
+
+    /// Config records also store promoted topics, schema ids and losses, which 0.3.0 ignores.
+    fn replay_config(
+        &mut self,
+        resource: &ConfigResource,
+        key: &str,
+        mut value: Option<&str>,
+        delta: &mut MetadataDelta,
+    ) {
+        if let Some(id) = sparing::promoted_topic(resource) {
+            return self.backup.replay_promoted(id, value, delta);
+        }
+        if *resource == losses::RESOURCE {
+            if key.starts_with(crate::schema_ids::KEY_PREFIX) {
+                return self.configs.replay(resource, key, value);
+            }
+            value = self.losses.replay(key, value); // only an unreadable loss remains a config
+            if value.is_none() && self.configs.get(resource).is_none() {
+                return;
+            }
+        }
+        self.configs.replay(resource, key, value);
+        delta.configs.insert(resource.clone());
+        if let ConfigResource::Topic(name) = resource
+            && key == REMOTE_STORAGE_ENABLE
+            && !self.is_tiered(name)
+            && let Some(topic) = self.topics.get(name)
+        {
+            self.remote.replay_remove_logs(topic.topic_id(), delta);
         }
     }
 

@@ -18,7 +18,7 @@ use crate::{Controller, ControllerResult, MetadataImage, MetadataRecord, record:
 
 /// No broker can register with this id, so no client can read or alter its configs.
 pub(crate) const RESOURCE: ConfigResource = ConfigResource::Broker(Some(BrokerId(-2)));
-/// The most open entries of one kind. One more then stands for the rest.
+/// The maximum number of open entries of one kind. An overflow entry represents further losses.
 const OPEN_MAX: usize = 250;
 /// The most acknowledged entries of one kind. The oldest is forgotten, and may be reported again.
 const ACKNOWLEDGED_MAX: usize = 1000;
@@ -70,7 +70,7 @@ impl MetadataImage {
 }
 
 impl Controller {
-    /// Plans changes of the list, in order. What the list has already needs no record.
+    /// Plans changes of the list, in order. A repeated change needs no record.
     #[must_use]
     pub fn change_losses(&self, changes: &[LossChange], now_ms: i64) -> Vec<MetadataRecord> {
         let mut plan = LossPlan::new(&self.image, now_ms);
@@ -120,20 +120,23 @@ impl LossPlan {
     }
 
     fn add(&mut self, found: LossReport) {
-        let (key, now_ms) = (found.key.clone(), self.now_ms);
-        let (open, acknowledged) = (self.list.open.get(&key), self.list.acknowledged.get(&key));
+        let key = found.key.clone();
+        let open = self.list.open.get(&key);
+        let acknowledged = self.list.acknowledged.get(&key);
         if open.into_iter().chain(acknowledged).any(|it| merging::covers(&it.report, &found)) {
             return;
         }
-        let (report, first_ms) = match open {
-            Some(open) => (merging::merge(&open.report, &found), open.first_ms),
-            None if key.is_overflow() || of_kind(&self.list.open, key.kind).count() < OPEN_MAX => {
-                (found, now_ms)
-            }
-            None => return self.add(LossReport::overflow(key.kind)),
-        };
-        let (report, last_ms) = (merging::coarsen(report), now_ms.max(first_ms));
-        self.store(EntryState::Open, &key, Some(RecordedLoss { report, first_ms, last_ms }));
+        if open.is_none()
+            && !key.is_overflow()
+            && of_kind(&self.list.open, key.kind).count() >= OPEN_MAX
+        {
+            return self.add(LossReport::overflow(key.kind));
+        }
+        let first_ms = open.map_or(self.now_ms, |open| open.first_ms);
+        let merged = open.map(|open| merging::merge(&open.report, &found));
+        let report = merging::coarsen(merged.unwrap_or(found));
+        let entry = RecordedLoss { report, first_ms, last_ms: self.now_ms.max(first_ms) };
+        self.store(EntryState::Open, &key, Some(entry));
     }
 
     fn acknowledge(&mut self, loss: &RecordedLoss) {
@@ -158,8 +161,8 @@ impl LossPlan {
     }
 
     fn store(&mut self, state: EntryState, key: &LossKey, entry: Option<RecordedLoss>) {
-        let (name, value) =
-            (codec::encode_key(state, key), entry.as_ref().map(codec::encode_value));
+        let name = codec::encode_key(state, key);
+        let value = entry.as_ref().map(codec::encode_value);
         self.list.replay(&name, value.as_deref());
         assert_eq!(self.list.entries_mut(state).get(key), entry.as_ref(), "a loss must read back");
         self.records.push(MetadataRecord::Config { resource: RESOURCE, key: name, value });

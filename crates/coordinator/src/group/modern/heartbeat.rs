@@ -89,7 +89,7 @@ impl ModernPlanner<'_> {
             self.store_pattern(pattern.as_str().into(), resolved);
         }
         let member = self.group.updated_member(request);
-        self.is_plain_heartbeat =
+        self.base.is_plain_heartbeat =
             self.group.members.get(&member_id).is_some_and(|known| **known == member);
         self.set_member(&member_id, member);
         self.update_target(cause);

@@ -4,7 +4,7 @@ use tidelog_types::{ErrorCode, TopicIdPartition};
 
 use super::ModernGroup;
 use crate::modern_request::GroupKind;
-use crate::request::{CommitOffsets, FetchOffsets, OffsetToCommit};
+use crate::request::{CommitOffsets, OffsetToCommit};
 
 impl ModernGroup {
     /// Accepts a member's current epoch. An older epoch may commit the partitions that the member
@@ -31,21 +31,9 @@ impl ModernGroup {
         Err(self.stale_epoch_error(&request.member_id))
     }
 
-    /// Accepts earlier epochs too, unlike Kafka. Some clients take the error for a missing
-    /// offset, and skip records. A share group has no offsets, but monitoring tools fetch them.
-    pub(crate) fn check_fetch(&self, request: &FetchOffsets) -> Result<(), ErrorCode> {
-        if self.kind == GroupKind::Share {
-            return Ok(());
-        }
-        let Some(member_id) = request.member_id.as_ref().filter(|_| request.member_epoch >= 0)
-        else {
-            return Ok(());
-        };
+    pub(crate) fn check_fetch(&self, member_id: &str, epoch: i32) -> Result<(), ErrorCode> {
         let current = self.assignment_of(&self.find_member(member_id, None)?);
-        if request.member_epoch <= current.epoch {
-            return Ok(());
-        }
-        Err(self.stale_epoch_error(member_id))
+        if epoch <= current.epoch { Ok(()) } else { Err(self.stale_epoch_error(member_id)) }
     }
 
     /// Rejects a share group, which has no committed offsets.

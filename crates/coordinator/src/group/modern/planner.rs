@@ -10,7 +10,7 @@ use super::{ModernChange, ModernGroup};
 use crate::cluster_metadata::ClusterMetadata;
 use crate::group::group_change_planner::PlanBuilder;
 use crate::group::member::from_ms;
-use crate::group::member_deadlines::MemberTimeouts;
+use crate::group::member_deadlines::{MemberTimeouts, millis};
 use crate::modern_request::{GroupError, GroupKind};
 use crate::record::GroupRecord;
 use crate::record::modern::{MemberSubscription, ModernRecord};
@@ -24,8 +24,6 @@ pub(crate) struct ModernPlanner<'a> {
     pub(super) metadata: &'a dyn ClusterMetadata,
     pub(super) group: ModernGroup,
     pub(super) timing: GroupTiming,
-    /// Whether the request is the heartbeat of a member whose subscription is unchanged.
-    pub(super) is_plain_heartbeat: bool,
     initial_bytes: usize,
 }
 
@@ -55,16 +53,13 @@ impl<'a> ModernPlanner<'a> {
                 config.share_assignment_interval_ms,
             ],
         };
-        let [session_timeout, heartbeat_interval, assignment_interval] =
-            milliseconds.map(|ms| Duration::from_millis(ms.into()));
+        let [session_timeout, heartbeat_interval, assignment_interval] = milliseconds.map(millis);
         let timing = GroupTiming { session_timeout, heartbeat_interval, assignment_interval };
-        let initial_bytes = group.memory_bytes();
-        ModernPlanner { base, metadata, group, timing, is_plain_heartbeat: false, initial_bytes }
+        ModernPlanner { base, metadata, timing, initial_bytes: group.memory_bytes(), group }
     }
 
     pub(crate) fn into_planned(self) -> Planned {
-        let bytes = self.group.memory_bytes();
-        self.base.into_planned_with(self.initial_bytes, bytes, self.is_plain_heartbeat)
+        self.base.into_planned_with(self.initial_bytes, self.group.memory_bytes())
     }
 
     /// Removes what an interrupted plan left behind, and starts every member's timeouts.

@@ -26,7 +26,8 @@ impl StreamsPlanner<'_> {
         result: &mut StreamsHeartbeatResult,
     ) {
         result.endpoint_epoch = known_epoch;
-        let (epoch, session) = (self.group.endpoint_epoch(), self.group.session_of(member_id));
+        let epoch = self.group.endpoint_epoch();
+        let session = self.group.session_of(member_id);
         let is_due =
             result.assignment.is_some() || self.base.now.elapsed >= session.next_endpoints_at;
         if epoch == known_epoch || !is_due {

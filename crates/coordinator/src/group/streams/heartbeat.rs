@@ -8,10 +8,10 @@ use tidelog_types::streams_messages::{
     TaskAssignment, TaskId, TaskOffsets, Topology,
 };
 
-use super::planner::millis;
 use super::request_validation::{invalid_request, invalid_topology};
 use super::topic_resolution::ResolvedTopics;
 use super::{StreamsChange, StreamsGroup, StreamsPlanner, StreamsSchedule};
+use crate::group::member_deadlines::millis;
 use crate::group::modern::{HEARTBEATS_PER_SESSION, WAITING_MAX};
 use crate::modern_request::{GroupError, JOIN_EPOCH, LEAVE_EPOCH, STATIC_LEAVE_EPOCH};
 use crate::record::streams::{CurrentTasks, StreamsRecord};
@@ -132,7 +132,8 @@ impl StreamsPlanner<'_> {
     }
 
     fn leave(&mut self, request: &StreamsHeartbeat) -> Result<StreamsHeartbeatResult, GroupError> {
-        let (member_id, epoch) = (self.group.find_member(request)?, request.member_epoch);
+        let member_id = self.group.find_member(request)?;
+        let epoch = request.member_epoch;
         self.note_shutdown(&member_id, request);
         if epoch == LEAVE_EPOCH {
             self.remove_members([&member_id], RebalanceCause::MemberLeft);
@@ -157,8 +158,8 @@ impl StreamsPlanner<'_> {
         if known.is_some_and(|known| known.process_id != member.process_id) {
             return Err(invalid_request("Only a joining member can change its ProcessId."));
         }
-        self.is_plain_heartbeat = stored == Some(&member);
-        if !self.is_plain_heartbeat {
+        self.base.is_plain_heartbeat = stored == Some(&member);
+        if !self.base.is_plain_heartbeat {
             self.record(StreamsRecord::Member(id.clone(), Some(Arc::new(member))));
         }
         Ok(())
@@ -179,7 +180,7 @@ impl StreamsPlanner<'_> {
             session.task_end_offsets = end_offsets.unwrap_or(session.task_end_offsets);
             // Offsets beyond the member's own tasks could grow with members times tasks.
             let count = session.task_offsets.len().max(session.task_end_offsets.len());
-            self.is_plain_heartbeat &= count <= self.group.tasks_of(member_id).held().count();
+            self.base.is_plain_heartbeat &= count <= self.group.tasks_of(member_id).held().count();
             self.change(StreamsChange::Session(member_id.clone(), session));
         }
     }
@@ -208,7 +209,8 @@ impl StreamsPlanner<'_> {
     }
 
     fn statuses(&self, member: &StreamsMember) -> Vec<StreamsStatus> {
-        let (own, current) = (member.topology_epoch, self.group.topology().epoch);
+        let own = member.topology_epoch;
+        let current = self.group.topology().epoch;
         let stale = (own < current).then(|| StreamsStatus {
             code: StreamsStatusCode::StaleTopology,
             detail: format!("The member has topology epoch {own}, but the group has {current}."),
@@ -265,7 +267,8 @@ impl StreamsGroup {
         owned: Option<&TaskAssignment>,
     ) -> Result<Arc<str>, GroupError> {
         let member_id = self.find_member(request)?;
-        let (current, sent) = (self.tasks_of(&member_id), request.member_epoch);
+        let current = self.tasks_of(&member_id);
+        let sent = request.member_epoch;
         let is_assigned = |owned: &TaskAssignment| {
             owned.active.iter().all(|task| current.assigned.active.contains_key(task))
                 && owned.standby.iter().all(|task| current.assigned.contains(task))

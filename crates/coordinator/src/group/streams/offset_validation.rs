@@ -6,7 +6,7 @@ use tidelog_types::{ErrorCode, streams_messages::TaskId};
 
 use super::StreamsGroup;
 use crate::record::streams::CurrentTasks;
-use crate::request::{CommitOffsets, FetchOffsets};
+use crate::request::CommitOffsets;
 
 impl StreamsGroup {
     /// Accepts a member's current epoch, and an older one for the tasks that it has owned ever
@@ -26,14 +26,10 @@ impl StreamsGroup {
         }
     }
 
-    /// Accepts earlier epochs too, as a consumer group does.
-    pub(crate) fn check_fetch(&self, request: &FetchOffsets) -> Result<(), ErrorCode> {
-        let sent = request.member_epoch;
-        match request.member_id.as_deref().filter(|_| sent >= 0) {
-            Some(id) if !self.members.contains_key(id) => Err(ErrorCode::UnknownMemberId),
-            Some(id) if sent > self.tasks_of(id).epoch => Err(ErrorCode::StaleMemberEpoch),
-            _ => Ok(()),
-        }
+    pub(crate) fn check_fetch(&self, member_id: &str, epoch: i32) -> Result<(), ErrorCode> {
+        self.members.get(member_id).ok_or(ErrorCode::UnknownMemberId)?;
+        let current = self.tasks_of(member_id);
+        if epoch <= current.epoch { Ok(()) } else { Err(ErrorCode::StaleMemberEpoch) }
     }
 
     fn still_owns(&self, current: &CurrentTasks, request: &CommitOffsets) -> bool {

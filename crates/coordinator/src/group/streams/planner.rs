@@ -9,7 +9,7 @@ use super::{StreamsChange, StreamsGroup};
 use crate::cluster_metadata::ClusterMetadata;
 use crate::group::group_change_planner::PlanBuilder;
 use crate::group::member::from_ms;
-use crate::group::member_deadlines::MemberTimeouts;
+use crate::group::member_deadlines::{MemberTimeouts, millis};
 use crate::record::{GroupRecord, streams::StreamsRecord};
 use crate::shard::{Planned, RebalanceCause};
 use crate::state_change_events::{Event, ShardChange, Volatile};
@@ -21,8 +21,6 @@ pub(crate) struct StreamsPlanner<'a> {
     pub(super) metadata: &'a dyn ClusterMetadata,
     pub(super) config: GroupConfig,
     pub(super) group: StreamsGroup,
-    /// Whether the request is a member's heartbeat that adds no data of its own.
-    pub(super) is_plain_heartbeat: bool,
     initial_bytes: usize,
 }
 
@@ -32,13 +30,12 @@ impl<'a> StreamsPlanner<'a> {
         metadata: &'a dyn ClusterMetadata,
         group: StreamsGroup,
     ) -> StreamsPlanner<'a> {
-        let (config, initial_bytes) = (metadata.group_config(&base.group_id), group.memory_bytes());
-        StreamsPlanner { base, metadata, config, group, is_plain_heartbeat: false, initial_bytes }
+        let config = metadata.group_config(&base.group_id);
+        StreamsPlanner { base, metadata, config, initial_bytes: group.memory_bytes(), group }
     }
 
     pub(crate) fn into_planned(self) -> Planned {
-        let bytes = self.group.memory_bytes();
-        self.base.into_planned_with(self.initial_bytes, bytes, self.is_plain_heartbeat)
+        self.base.into_planned_with(self.initial_bytes, self.group.memory_bytes())
     }
 
     /// Removes what an interrupted plan left behind, and starts every member's timeouts.
@@ -131,8 +128,4 @@ impl<'a> StreamsPlanner<'a> {
         self.group.tombstones().into_iter().for_each(|tombstone| self.record(tombstone));
         assert!(!self.group.has_records(), "a deleted Streams group has records left");
     }
-}
-
-pub(super) fn millis(setting_ms: u32) -> Duration {
-    Duration::from_millis(setting_ms.into())
 }

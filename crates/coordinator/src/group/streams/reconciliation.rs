@@ -53,7 +53,8 @@ impl StreamsGroup {
 
     /// Moves a member that has finished revoking into the target's epoch, with the free tasks.
     fn grant(&self, member_id: &str, kept: CurrentTasks, target: &TaskAssignment) -> CurrentTasks {
-        let (epoch, mut assigned) = (self.assignment_epoch(), kept.assigned);
+        let epoch = self.assignment_epoch();
+        let mut assigned = kept.assigned;
         let process_id = &self.members[member_id].process_id;
         let is_neighbour = |other: &Arc<str>| self.members[other].process_id == *process_id;
         let other_holders = |task: &TaskId| {
@@ -90,12 +91,12 @@ impl StreamsGroup {
 /// Marks the tasks outside the target as revoking. A demoted task becomes a standby at once, and a
 /// standby that awaits its promotion stays.
 fn revoke(current: &CurrentTasks, target: &TaskAssignment) -> CurrentTasks {
-    let HeldTasks { active, standby } = current.assigned.clone();
-    let (mut assigned, mut revoking) = (HeldTasks::default(), HeldTasks::default());
+    let mut assigned = current.assigned.clone();
     let is_targeted = |task: &TaskId| target.standby.contains(task) || target.active.contains(task);
-    (assigned.active, revoking.active) =
-        active.into_iter().partition(|(task, _)| target.active.contains(task));
-    (assigned.standby, revoking.standby) = standby.into_iter().partition(is_targeted);
+    let revoking = HeldTasks {
+        active: assigned.active.extract_if(.., |task, _| !target.active.contains(task)).collect(),
+        standby: assigned.standby.extract_if(.., |task| !is_targeted(task)).collect(),
+    };
     assigned.standby.extend(revoking.active.keys().filter(|task| is_targeted(task)).cloned());
     CurrentTasks { assigned, revoking, awaits_release: false, ..*current }
 }

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use tidelog_types::streams_messages::{StreamsMember, TaskId};
 
-use super::planner::millis;
 use super::topic_resolution::{ResolvedTopics, topics_hash};
 use super::{StreamsChange, StreamsGroup, StreamsPlanner, StreamsSchedule};
 use crate::assignor::sticky::{self, TaskSpec, ThreadSpec};
+use crate::group::member_deadlines::millis;
 use crate::group::modern::{FIRST_EPOCH, assignment_pause, hash};
 use crate::record::modern::{GroupEpoch, TargetEpoch};
 use crate::record::streams::StreamsRecord;
@@ -68,15 +68,14 @@ impl StreamsPlanner<'_> {
         let pause = assignment_pause(reported + tasks.len() * (1 + standbys));
         let pause = pause.min(millis(self.config.streams_assignment_interval_ms));
         let next_assignment_at = self.base.after(pause);
-        self.change(StreamsChange::Schedule(StreamsSchedule {
-            next_assignment_at,
-            ..group.schedule
-        }));
+        let schedule = StreamsSchedule { next_assignment_at, ..group.schedule };
+        self.change(StreamsChange::Schedule(schedule));
     }
 
     /// Resolves the topology again if one of its topics has changed.
     fn resolve_topics(&mut self) {
-        let (schedule, metadata_version) = (self.group.schedule, Some(self.metadata.version()));
+        let schedule = self.group.schedule;
+        let metadata_version = Some(self.metadata.version());
         if schedule.metadata_version == metadata_version {
             return;
         }

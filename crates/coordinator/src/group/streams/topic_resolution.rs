@@ -121,7 +121,9 @@ impl<'a> PartitionCounts<'a> {
     /// goes round the subtopologies, and visits each once, as soon as one of its inputs is known.
     fn derive_repartition_topics(&mut self) -> Result<(), String> {
         let mut readers: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-        let (mut ready, mut visited, mut next) = (BTreeSet::new(), BTreeSet::new(), 0);
+        let mut ready = BTreeSet::new();
+        let mut visited = BTreeSet::new();
+        let mut next = 0;
         for (index, &it) in self.subtopologies.iter().enumerate() {
             ready.extend(self.largest_known_input(it).map(|_| index));
             for topic in &it.repartition_sources {

@@ -27,7 +27,8 @@ impl MetadataImage {
     /// Returns when to propose `records`, which were planned against this image.
     #[must_use]
     pub fn plan_timing(&self, records: &[MetadataRecord]) -> PlanTiming {
-        let (mut stopping, mut restarted) = (BTreeSet::new(), BTreeSet::new());
+        let mut stopping = BTreeSet::new();
+        let mut restarted = BTreeSet::new();
         for record in records {
             match record {
                 MetadataRecord::BrokerChange {

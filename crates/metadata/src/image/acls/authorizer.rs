@@ -42,9 +42,10 @@ impl<'a> Requester<'a> {
     /// Returns the requester that connects from `address`.
     #[must_use]
     pub fn new(principal: &'a Principal, groups: &'a Groups, address: IpAddr) -> Requester<'a> {
-        let (groups, has_unknown_groups) = (groups.principals(), groups.is_unknown());
-        let (own, host) = (principal.as_str(), AclHost::new(address));
-        Requester { principal, own, groups, has_unknown_groups, address, host }
+        let has_unknown_groups = groups.is_unknown();
+        let groups = groups.principals();
+        let host = AclHost::new(address);
+        Requester { principal, own: principal.as_str(), groups, has_unknown_groups, address, host }
     }
 
     /// Returns the ACLs for this requester among those of one resource pattern, which are sorted by
@@ -204,7 +205,8 @@ fn of_groups<'a>(
         let (group, later) = groups[groups.partition_point(|it| it < next)..].split_first()?;
         let from = &acls[acls.partition_point(|acl| acl.principal < *group)..];
         let (own, rest) = from.split_at(from.partition_point(|acl| acl.principal == *group));
-        (acls, groups) = (rest, later);
+        acls = rest;
+        groups = later;
         Some(own)
     })
 }
