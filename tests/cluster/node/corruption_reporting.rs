@@ -94,11 +94,31 @@ fn assert_reported(node: &Node, text: &str) {
 
 #[test]
 fn a_damaged_record_is_counted_and_named_once_it_was_read_and_after_a_restart() {
-    // Recovery reads the batches after the last producer snapshot, and the damage may be among
-    // them.
+    let (mut node, file) = stopped_with_damaged_record(Options::default());
+    node.restart();
+    assert_eq!(damage_metrics(&node), (0.0, 0.0), "the producer snapshot covers the record");
+    assert_record_stays_reported(node, &file);
+}
+
+#[test]
+fn a_damaged_record_is_counted_at_once_by_a_start_without_a_producer_snapshot() {
     let options = Options::default()
+        .expect_log("from the partitions' own snapshots and logs")
+        .expect_log("idempotent producers must start over");
+    let (mut node, file) = stopped_with_damaged_record(options);
+    let mut snapshots = files_below(node.dir());
+    snapshots.retain(|path| path.extension().is_some_and(|it| it == "snapshots"));
+    assert_eq!(snapshots.len(), 1, "{snapshots:?}");
+    fs::remove_file(&snapshots[0]).expect("a file");
+    node.restart();
+    assert_eq!(damage_metrics(&node), (0.0, 1.0), "the replay has read the record");
+    assert_record_stays_reported(node, &file);
+}
+
+/// A stopped node with one damaged record in `orders`, and the segment file of that record.
+fn stopped_with_damaged_record(options: Options) -> (Node, PathBuf) {
+    let options = options
         .small_bounds()
-        .expect_log("idempotent producers must start over")
         .expect_log("a segment is damaged: reads of these offsets are refused")
         .expect_log("a partition refuses reads of damaged records");
     let mut node = Node::start(options);
@@ -116,11 +136,11 @@ fn a_damaged_record_is_counted_and_named_once_it_was_read_and_after_a_restart() 
     let mut bytes = fs::read(file).expect("a file");
     bytes[first] ^= 1;
     fs::write(file, bytes).expect("a file");
+    (node, file.clone())
+}
 
-    node.restart();
-    if damage_metrics(&node) != (0.0, 0.0) {
-        assert!(node.log_text().contains("producer state was lost"), "nobody has read it");
-    }
+/// Reads all of `orders`, and checks the reports of its damaged record before and after a restart.
+fn assert_record_stays_reported(mut node: Node, file: &Path) {
     let refused = (0..30).filter(|offset| {
         let fetched = node.wire().fetch("orders", *offset, 1).expect("a response");
         assert!([0, KAFKA_STORAGE_ERROR].contains(&fetched.error_code), "{fetched:?}");

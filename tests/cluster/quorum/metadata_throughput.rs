@@ -31,7 +31,7 @@ struct Measurement {
 /// `scripts/test --full measurements` runs it alone, with a release build.
 #[test]
 #[ignore = "a measurement, for a machine that does nothing else"]
-fn a_sync_carries_many_changes_of_metadata_and_three_nodes_are_half_as_fast_as_one() {
+fn a_sync_carries_many_metadata_changes_and_three_nodes_1_ms_apart_are_half_as_fast_as_one() {
     let alone = Node::start(Options::default());
     let cluster = Cluster::start_linked(3, Options::default());
     cluster.numbers().for_each(|node| cluster.links().set_links_of(node, LinkState::Slow(LATENCY)));

@@ -1,7 +1,7 @@
 //! Tests of sources that lose, replace or damage their records.
 
 use super::*;
-use crate::topics::delete;
+use crate::{record_helpers::partition_of, topics::delete};
 
 /// Starts a mirror that has copied five records of `topic`, and the offset 1 of `group` in `other`.
 fn after_a_round() -> (BrokerTest, MemorySource) {
@@ -189,6 +189,13 @@ fn a_transaction_below_the_log_start_does_not_hold_the_stable_offset() {
     await_copy(&test, &source, "topic");
     assert_eq!(promote_planned(&test, None, false), None);
     assert_eq!(report(&test, "topic").partitions[0].cut_over_offset, Some(5));
+
+    let test = restart(test, &source);
+    await_end(&test, "topic", 5);
+    // A fetch below the log start has no watermarks. An open transaction would hold the first at 3.
+    let fetch = Fetch { topic: "topic", offset: 3, ..Fetch::default() };
+    let fetched = partition_of(test.call(12, &fetch.request().with_isolation_level(1)));
+    assert_eq!((open(&test), fetched.last_stable_offset, fetched.high_watermark), (0, 5, 5));
 }
 
 #[test]

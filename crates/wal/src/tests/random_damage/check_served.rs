@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     Log, LogSettings, ReadError, ReadOutcome, Recovered, SteppedWal, WalConfig,
-    index::{ENTRY_BYTES, entries_in},
+    index::{ENTRY_BYTES, IndexInterval, entries_in},
     inspect,
     segment::base_of,
     tests::{
@@ -143,21 +143,19 @@ impl AllowedLoss<'_> {
         let in_early_files: Vec<i64> =
             damaged.iter().flat_map(|path| image.frames.in_early_file(path, partition)).collect();
         let damaged = damaged.into_iter().filter(|path| is_here(path));
-        let lacks_entries = |site: &&DamageSite| {
-            site.cut_to
-                .is_some_and(|it| entries_in(it) > 0 && it.is_multiple_of(ENTRY_BYTES as u64))
-                && site.path.extension().is_some_and(|it| it == "seek")
-                && is_here(&site.path)
-                && files.contains(&site.path.with_extension("long"))
-        };
-        let marked = damage.sites.iter().filter(lacks_entries);
-        let marked = marked.filter_map(|site| base_of(&site.path.with_extension("log")));
+        let marked = damage.sites.iter().filter(|site| {
+            is_here(&site.path) && files.contains(&site.path.with_extension("long"))
+        });
+        let unindexed = marked.filter_map(|site| {
+            let base = base_of(&site.path.with_extension("log"))?;
+            Some(last_remaining_entry(image, site, base)?.next.0..range(base).end)
+        });
         let in_wal = damage.sites.iter().find(|site| is_wal(&site.path));
         let in_wal = in_wal.map(|site| image.frames.possible_loss(site, partition));
         AllowedLoss {
             image,
             partition,
-            in_segments: damaged.filter_map(base_of).chain(marked).map(range).collect(),
+            in_segments: damaged.filter_map(base_of).map(range).chain(unindexed).collect(),
             is_in_wal: in_wal.is_some() || !in_early_files.is_empty(),
             in_early_files,
             in_wal: in_wal.unwrap_or_default(),
@@ -210,6 +208,19 @@ impl AllowedLoss<'_> {
             false => Err(format!("is {:?}, not {:?}", found.bounds, undamaged.bounds)),
         }
     }
+}
+
+/// Returns the entry at whose end the damage has cut an index, if it has.
+fn last_remaining_entry(
+    image: &DataDirImage,
+    site: &DamageSite,
+    base: Offset,
+) -> Option<IndexInterval> {
+    site.path.extension().filter(|it| *it == "seek")?;
+    let size = site.cut_to.filter(|it| it.is_multiple_of(ENTRY_BYTES as u64))?;
+    let index = image.mem.contents(&site.path).expect("it was there before");
+    let entry = index.get(..size as usize)?.last_chunk()?;
+    IndexInterval::decode(entry, base, entries_in(size).checked_sub(1)?)
 }
 
 /// Checks that the node stays usable: every partition accepts and spills records, a restart finds
