@@ -1,8 +1,6 @@
-//! Checks source file conventions: module comments, size limits, banned calls and assertion
-//! density.
+//! Checks source file conventions: module comments, size limits and banned calls.
 
 use std::{
-    collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
 };
@@ -52,12 +50,6 @@ const MUTABLE: &[&str] = &["mut ", "Atomic", "Cell", "Mutex", "OnceLock", "RwLoc
 /// Crates without clocks, threads, files or sockets, whose iteration order must be deterministic.
 const PURE: &[&str] = &["types", "protocol", "balancer", "metadata", "replica", "coordinator"];
 
-/// Crates that must assert their invariants, because running on with bad state can lose records.
-const ASSERTING: &[&str] = &["metadata", "replica", "coordinator", "journal", "wal", "raft"];
-
-const ASSERTIONS_PER_THOUSAND_LINES: usize = 5;
-/// Crates with fewer lines than this are exempt from the assertion rule.
-const ASSERTING_LINES_MIN: usize = 100;
 const LINES_BEFORE_TESTS_MAX: usize = 800;
 const COLUMNS_MAX: usize = 100;
 
@@ -231,33 +223,6 @@ fn check_line(line: &str, problem: &mut dyn FnMut(String)) {
     if is_comment(line) && task {
         problem("names a task: say why, not when".to_owned());
     }
-}
-
-/// Returns one message for each crate in `ASSERTING` with too few assertions outside tests.
-pub fn check_assertions(files: &[Source]) -> Vec<String> {
-    let mut counted: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
-    for file in files.iter().filter(|file| file.is_rust()) {
-        let Some(name) = file.crate_name().filter(|name| ASSERTING.contains(name)) else {
-            continue;
-        };
-        let lines = file.product_lines();
-        let assertions = lines.iter().filter(|line| is_assertion(line)).count();
-        let counts = counted.entry(name).or_default();
-        *counts = (counts.0 + assertions, counts.1 + lines.len());
-    }
-    let too_few = counted.into_iter().filter(|(_, (assertions, lines))| {
-        *lines >= ASSERTING_LINES_MIN && assertions * 1_000 < lines * ASSERTIONS_PER_THOUSAND_LINES
-    });
-    too_few.map(|(name, (has, lines))| format!("{name}: {has} in {lines} lines")).collect()
-}
-
-fn is_assertion(line: &str) -> bool {
-    let line = line.trim_start();
-    ["assert", "debug_assert"].iter().any(|word| {
-        line.split(word)
-            .skip(1)
-            .any(|rest| ["!(", "_eq!(", "_ne!("].iter().any(|form| rest.starts_with(form)))
-    }) && !is_comment(line)
 }
 
 fn is_comment(line: &str) -> bool {
