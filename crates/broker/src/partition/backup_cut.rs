@@ -11,20 +11,17 @@ use std::{
 
 use tidelog_base::lock;
 use tidelog_remote::{log_copy::LogAtCut, restore_point::CopyFailure};
-use tidelog_replica::Leadership;
-use tidelog_types::{BrokerId, LeaderEpoch, Offset};
+use tidelog_types::{LeaderEpoch, Offset};
 use tidelog_wal::{Log, LogObserver as _};
 
 use super::{LockedReplica, Partition, PartitionInner};
 
-/// What backups and restores need of one leader. It ends with the leader epoch.
+/// What backups need of one leader. It ends with the leader epoch.
 #[derive(Default)]
 pub(super) struct BackupState {
     pin: Option<Pin>,
     /// The offset from which the backup lacks tombstones, and until when they wait for it.
     tombstone_hold: Option<(Offset, Duration)>,
-    /// The leadership that begins once the log is restored.
-    pub awaited_leadership: Option<(BrokerId, Leadership)>,
 }
 
 struct Pin {

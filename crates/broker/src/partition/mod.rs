@@ -156,7 +156,7 @@ struct LockedReplica {
     was_tiered: bool,
     /// Set while the topic names groups for which retention waits.
     hold: Option<Box<RetentionHold>>,
-    /// Set while a backup or a restore needs something of this leader.
+    /// Set while a backup needs something of this leader.
     backup: Option<Box<backup_cut::BackupState>>,
 }
 

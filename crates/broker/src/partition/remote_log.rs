@@ -6,7 +6,7 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use tidelog_remote::damage::first_damaged;
-use tidelog_replica::{Leadership, PartitionSnapshot};
+use tidelog_replica::{Leadership, PartitionSnapshot, replica::LeaderWait};
 use tidelog_types::{BrokerId, LeaderEpoch, Offset, remote_log::RemoteLog};
 use tidelog_wal::{Log, LogSettings, StorageError};
 use tokio::sync::Notify;
@@ -42,8 +42,6 @@ pub(super) struct Tier {
     damage: Vec<Range<Offset>>,
     /// Whether this follower's empty log waits to restart at the remote end.
     awaits_restart: bool,
-    /// The leadership that begins once the log has restarted at the remote end.
-    deferred_leadership: Option<(BrokerId, Leadership)>,
     /// The log's truncation count when it last got the state of a manifest.
     merged_at: Option<u64>,
     /// Until when appends wait for the state of a manifest.
@@ -86,7 +84,10 @@ impl Partition {
         state.was_tiered = was_tiered;
         match &mut state.tier {
             None if !settings.is_tiered => return,
-            tier if !settings.is_tiered => *tier = None,
+            tier if !settings.is_tiered => {
+                *tier = None;
+                state.replica.end_wait(LeaderWait::RemoteState);
+            }
             tier @ None => *tier = Some(Box::new(Tier::new(link, *settings))),
             Some(tier) if tier.settings == *settings => {}
             Some(tier) => (tier.settings, tier.deletable_below) = (*settings, Offset::ZERO),
@@ -130,11 +131,10 @@ impl Partition {
         }
         state.end_role();
         let is_deferred = state.conflicts_with_remote(&self.log);
-        let Some(tier) = state.tier.as_mut().filter(|_| is_deferred) else { return false };
-        tier.deferred_leadership = Some((me, leadership.clone()));
+        let Some(tier) = state.tier.as_ref().filter(|_| is_deferred) else { return false };
         tier.link.urgent.notify_one();
         state.on_durable = None;
-        let failed = state.replica.resign();
+        let failed = state.replica.wait_to_lead(me, leadership.clone(), LeaderWait::RemoteState);
         drop(state);
         wake_all(failed);
         true
@@ -209,7 +209,7 @@ impl Partition {
             deletable_below: tier.deletable_below,
             requested_start: tier.requested_start,
             restored_end: replica.copied_end_offset(),
-            needs_manifest: tier.must_restart()
+            needs_manifest: state.must_restart()
                 || state.lacks_remote_state(&self.log)
                 || state.deletable_end(&self.log) > local_start,
         })
@@ -237,7 +237,7 @@ impl Partition {
         log: RemoteLog,
         snapshot: PartitionSnapshot,
     ) -> Result<(), StorageError> {
-        let must_restart = self.shared.lock().tier.as_ref().is_some_and(|it| it.must_restart());
+        let must_restart = self.shared.lock().must_restart();
         if must_restart {
             return self.restart_at_remote_end(log, snapshot);
         }
@@ -266,7 +266,7 @@ impl Partition {
         snapshot: PartitionSnapshot,
     ) -> Result<(), StorageError> {
         let (_apply, end) = (self.shared.lock_apply(), log.end());
-        let is_wanted = || self.shared.lock().tier.as_ref().is_some_and(|it| it.must_restart());
+        let is_wanted = || self.shared.lock().must_restart();
         let (local_start, log_end) = (self.log.log_start_offset(), self.log.log_end_offset());
         let diverging = self
             .shared
@@ -281,19 +281,17 @@ impl Partition {
         }
         let _role = self.shared.lock_role();
         let mut state = self.shared.lock();
-        let (own_epoch, conflicts) =
-            (state.replica.leader_epoch(), state.conflicts_with_remote(&self.log));
-        let Some(tier) = state.tier.as_mut().filter(|tier| tier.must_restart()) else {
-            return Ok(());
-        };
+        let elected_in = state.replica.awaited_epoch(LeaderWait::RemoteState);
         // A previous leader may have uploaded more before this one was elected.
-        if tier.deferred_leadership.is_some() && tier.log.is_some_and(|it| it.end() != end) {
+        let is_outdated =
+            elected_in.is_some() && state.remote_log().is_some_and(|it| it.end() != end);
+        if !state.must_restart() || is_outdated {
             return Ok(());
         }
-        let leadership = tier.deferred_leadership.take();
-        tier.awaits_restart = false;
-        if conflicts && (leadership.is_some() || log_end < end) {
-            let leader_epoch = leadership.as_ref().map_or(own_epoch, |(_, it)| it.leader_epoch);
+        let pending = state.replica.end_wait(LeaderWait::RemoteState);
+        state.tier.iter_mut().for_each(|tier| tier.awaits_restart = false);
+        if state.conflicts_with_remote(&self.log) && (pending.is_some() || log_end < end) {
+            let leader_epoch = elected_in.unwrap_or(state.replica.leader_epoch());
             assert!(
                 log_end < end || diverging.is_some(),
                 "a log that agrees with the remote log would lose offsets {end} to {log_end}"
@@ -303,7 +301,7 @@ impl Partition {
             state.replica.on_reset(end, self.log.durable_end_offset());
             state.merge_remote_state(&self.log, end, snapshot);
             let partition = self.log.name();
-            match leadership {
+            match pending {
                 Some(_) => warn!(
                     partition, old_end_offset = %log_end, start_offset = %end,
                     "the new leader lacks records that are in the remote store; its log continues \
@@ -317,7 +315,7 @@ impl Partition {
             }
         }
         let now = self.shared.clock.elapsed();
-        let wakes = leadership.map(|(me, leadership)| state.replica.lead(me, &leadership, now));
+        let wakes = pending.map(|it| state.replica.lead(it.me, &it.leadership, now));
         state.schedule_isr_check();
         drop(state);
         wakes.into_iter().for_each(wake_all);
@@ -345,6 +343,12 @@ impl LockedReplica {
             Some(deadline) if now < deadline => Err(AppendError::LoadingRemoteState),
             _ => Ok(()),
         }
+    }
+
+    /// Returns whether the log waits to restart at the remote end.
+    fn must_restart(&self) -> bool {
+        self.tier.as_ref().is_some_and(|tier| tier.awaits_restart)
+            || self.replica.awaited_epoch(LeaderWait::RemoteState).is_some()
     }
 
     fn conflicts_with_remote(&self, log: &Log) -> bool {
@@ -415,7 +419,6 @@ impl Tier {
             requested_start: Offset::ZERO,
             damage: Vec::new(),
             awaits_restart: false,
-            deferred_leadership: None,
             merged_at: None,
             merge_deadline: None,
         }
@@ -436,11 +439,7 @@ impl Tier {
 
     /// Forgets what the previous role was waiting for.
     pub fn end_role(&mut self) {
-        (self.awaits_restart, self.deferred_leadership) = (false, None);
+        self.awaits_restart = false;
         (self.deletable_below, self.requested_start) = (Offset::ZERO, Offset::ZERO);
-    }
-
-    fn must_restart(&self) -> bool {
-        self.awaits_restart || self.deferred_leadership.is_some()
     }
 }

@@ -4,7 +4,7 @@
 //! the same on every replica. So any replica that is elected can continue the load.
 
 use bytes::Bytes;
-use tidelog_replica::Leadership;
+use tidelog_replica::{Leadership, replica::LeaderWait};
 use tidelog_types::{BrokerId, Entry, LeaderEpoch, Offset, transaction_messages::EndTxnMarker};
 use tidelog_wal::{Reservation, StorageError};
 
@@ -36,8 +36,7 @@ impl Partition {
         }
         state.on_durable = None;
         state.end_role();
-        state.backup.get_or_insert_default().awaited_leadership = Some((me, leadership.clone()));
-        let failed = state.replica.resign();
+        let failed = state.replica.wait_to_lead(me, leadership.clone(), LeaderWait::Restore);
         drop(state);
         wake_all(failed);
     }
@@ -101,15 +100,15 @@ impl Partition {
         if state.awaited_epoch() != Some(epoch) {
             return;
         }
-        let awaited = state.backup.take().and_then(|backup| backup.awaited_leadership);
+        let Some(pending) = state.replica.end_wait(LeaderWait::Restore) else { return };
         drop(state);
-        awaited.iter().for_each(|(me, leadership)| self.lead_locked(*me, leadership));
+        self.lead_locked(pending.me, &pending.leadership);
         self.shared.lock().schedule_isr_check();
     }
 }
 
 impl LockedReplica {
     fn awaited_epoch(&self) -> Option<LeaderEpoch> {
-        Some(self.backup.as_ref()?.awaited_leadership.as_ref()?.1.leader_epoch)
+        self.replica.awaited_epoch(LeaderWait::Restore)
     }
 }

@@ -103,7 +103,9 @@ impl<P, F> Replica<P, F> {
             Role::Follower(follower) if follower.leader_epoch == fetched.leader_epoch => {
                 own.step(&fetched.outcome)
             }
-            Role::Inactive | Role::Leader(_) | Role::Follower(_) => FollowerStep::Ignore,
+            Role::Inactive | Role::Elected(_) | Role::Leader(_) | Role::Follower(_) => {
+                FollowerStep::Ignore
+            }
         }
     }
 
@@ -300,7 +302,7 @@ impl<P, F> Replica<P, F> {
     /// neither leader nor follower.
     #[must_use]
     pub fn serving_epoch(&self) -> Option<LeaderEpoch> {
-        (!matches!(self.role, Role::Inactive)).then(|| self.leader_epoch())
+        (!matches!(self.role, Role::Inactive | Role::Elected(_))).then(|| self.leader_epoch())
     }
 }
 

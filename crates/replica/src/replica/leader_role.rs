@@ -307,7 +307,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
             Role::Leader(leader) if request_epoch == Some(leader.leader_epoch()) => {
                 leader.on_isr_response(&response.result, log_end_offset, now);
             }
-            Role::Inactive | Role::Leader(_) | Role::Follower(_) => {}
+            Role::Inactive | Role::Elected(_) | Role::Leader(_) | Role::Follower(_) => {}
         }
         self.advance_watermarks()
     }

@@ -1,5 +1,6 @@
 //! `Replica`, which owns all replication state of one partition on one broker.
 
+mod elected_role;
 mod follower_role;
 mod leader_role;
 mod mirrored_log;
@@ -21,6 +22,7 @@ use tidelog_types::{
 
 use self::startup_log_comparison::StartupCheck;
 pub use self::{
+    elected_role::{LeaderWait, PendingLeader},
     follower_role::{FollowerAppendPlan, may_truncate},
     range_repair::{OfferVerdict, OfferedBatches},
     recovery::{RecoveredLog, ScannedBatches},
@@ -100,6 +102,7 @@ pub(crate) enum Role {
     /// Neither leader nor follower.
     #[default]
     Inactive,
+    Elected(Box<PendingLeader>),
     Leader(Leader),
     Follower(Follower),
 }
@@ -198,7 +201,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         );
         self.durable_end_offset = durable_end_offset;
         match &self.role {
-            Role::Inactive => Wakes::NONE,
+            Role::Inactive | Role::Elected(_) => Wakes::NONE,
             Role::Follower(_) => {
                 self.update_follower_high_watermark();
                 Wakes::NONE
@@ -305,7 +308,7 @@ impl<P, F> Replica<P, F> {
     pub fn leader(&self) -> Option<&Leader> {
         match &self.role {
             Role::Leader(leader) => Some(leader),
-            Role::Inactive | Role::Follower(_) => None,
+            Role::Inactive | Role::Elected(_) | Role::Follower(_) => None,
         }
     }
 
@@ -314,7 +317,7 @@ impl<P, F> Replica<P, F> {
     #[must_use]
     pub fn leader_epoch(&self) -> LeaderEpoch {
         match &self.role {
-            Role::Inactive => LeaderEpoch::NONE,
+            Role::Inactive | Role::Elected(_) => LeaderEpoch::NONE,
             Role::Leader(leader) => leader.leader_epoch(),
             Role::Follower(follower) => follower.leader_epoch,
         }

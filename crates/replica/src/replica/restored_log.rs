@@ -23,7 +23,10 @@ impl<P, F> Replica<P, F> {
 
     /// Records a restored batch that was appended with its original offsets and leader epoch.
     pub fn on_restored(&mut self, batch: &BatchHeader, marker: Option<EndTxnMarker>, now_ms: i64) {
-        assert!(matches!(self.role, Role::Inactive), "a replica that serves restored a batch");
+        assert!(
+            matches!(self.role, Role::Inactive | Role::Elected(_)),
+            "a replica that serves restored a batch"
+        );
         self.leader_epochs.truncate_from_end(self.log_end_offset);
         self.leader_epochs.assign(batch.leader_epoch, batch.base_offset);
         self.track_appended_batch(batch, marker, now_ms);

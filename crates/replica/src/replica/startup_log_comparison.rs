@@ -69,7 +69,7 @@ impl<P, F> Replica<P, F> {
         }
         match &mut self.role {
             Role::Follower(follower) => follower.accepts_loss = true,
-            Role::Leader(_) | Role::Inactive => self.mark_ahead_as_compared(),
+            Role::Leader(_) | Role::Inactive | Role::Elected(_) => self.mark_ahead_as_compared(),
         }
     }
 

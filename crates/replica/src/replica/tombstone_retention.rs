@@ -17,7 +17,7 @@ impl<P, F> Replica<P, F> {
     #[must_use]
     pub fn min_replica_offset(&self) -> Offset {
         match &self.role {
-            Role::Inactive => Offset::ZERO,
+            Role::Inactive | Role::Elected(_) => Offset::ZERO,
             Role::Follower(follower) => follower.min_replica_offset,
             Role::Leader(leader) => leader
                 .followers()
