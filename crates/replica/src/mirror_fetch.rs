@@ -5,7 +5,10 @@
 
 use std::ops::Range;
 
-use tidelog_types::{BatchHeader, Offset, mirror::StopCause};
+use tidelog_types::{
+    BatchHeader, Offset,
+    mirror::{Stop, StopCause},
+};
 
 /// The longest gap without an empty batch. A segment begins where the previous one ends, and its
 /// index has 32-bit relative offsets.
@@ -44,9 +47,57 @@ pub struct SourceResponse<'a> {
     pub is_exhaustive: bool,
 }
 
-/// The verdict on a response.
+/// The reason why a response's batches end early.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CopyVerdict {
+pub enum Unusable {
+    /// The next batch can't be stored here.
+    Unsupported(StopCause),
+    /// The response is damaged, which a retry or another leader may cure.
+    Invalid(String),
+}
+
+/// What the leader knows about a fetch, besides its log and the response.
+#[derive(Debug, Clone)]
+pub struct FetchFacts {
+    /// The offset that was requested.
+    pub fetch_offset: Offset,
+    /// What is wrong with the bytes after the response's batches.
+    pub unusable: Option<Unusable>,
+    /// The partition's stop in the metadata.
+    pub stored_stop: Option<Stop>,
+    /// Whether the copy has been behind for `delete.retention.ms`.
+    pub is_late: bool,
+}
+
+/// What the leader does with a response.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum FetchVerdict {
+    /// Append to the log.
+    Append {
+        /// What to append.
+        plan: CopyPlan,
+        /// The offset below which tombstones or markers may then be missing.
+        unverified_below: Option<Offset>,
+    },
+    /// Discard the response, and report this failure.
+    Invalid(String),
+    /// Discard the response, and stop at a batch that can't be stored.
+    Unsupported(Stop),
+    /// Stop, because the source doesn't continue the log.
+    Diverged(Stop),
+    /// Lift the stored stop.
+    Resume,
+    /// Fetch from the log end, because only the next batch can lift the stored stop.
+    FetchNext,
+    /// Fetch again, because the response proves nothing.
+    FetchAgain,
+    /// Look up whether the source's log ends below this one.
+    LookUpOffsets,
+}
+
+/// How a response compares with the log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum CopyVerdict {
     /// The source continues the log.
     Continues(CopyPlan),
     /// The source has other records from this offset on.
@@ -78,17 +129,6 @@ pub struct CopyPlan {
     pub is_last_gone: bool,
 }
 
-/// What a response that continues the log says about a stored stop.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StopVerdict {
-    /// The cause is still there.
-    Stays,
-    /// Only the next batch, which has stopped the copy, can show that.
-    Undecided,
-    /// The cause is gone.
-    Lifted,
-}
-
 impl MirroredLog {
     /// Returns the offset to fetch from, given the source's log start offset as last seen.
     #[must_use]
@@ -101,9 +141,44 @@ impl MirroredLog {
         offset.max(source_start)
     }
 
-    /// Judges the response to a fetch from [`MirroredLog::fetch_offset`].
+    /// Decides about the response to a fetch from [`MirroredLog::fetch_offset`].
     #[must_use]
-    pub fn judge(&self, response: &SourceResponse<'_>) -> CopyVerdict {
+    pub fn decide(&self, response: &SourceResponse<'_>, facts: FetchFacts) -> FetchVerdict {
+        match facts.unusable.filter(|_| self.has_all_of(response)) {
+            Some(Unusable::Invalid(reason)) => return FetchVerdict::Invalid(reason),
+            Some(Unusable::Unsupported(cause)) => {
+                let offset = facts.fetch_offset.max(self.end_offset);
+                return FetchVerdict::Unsupported(Stop { cause, offset });
+            }
+            None => {}
+        }
+        // A new leader may still have what its predecessor had deleted.
+        if facts.fetch_offset > self.fetch_offset(response.log_start_offset) {
+            return FetchVerdict::FetchAgain;
+        }
+        let plan = match self.judge(response) {
+            CopyVerdict::Continues(plan) => plan,
+            CopyVerdict::Differs(offset) => {
+                return FetchVerdict::Diverged(Stop { cause: StopCause::Truncated, offset });
+            }
+            CopyVerdict::Behind => return FetchVerdict::LookUpOffsets,
+            CopyVerdict::Inconclusive => return FetchVerdict::FetchAgain,
+        };
+        if let Some(stop) = facts.stored_stop {
+            return self.review_stop(stop, response, &plan);
+        }
+        let last_new = response.batches[plan.first_new..].last().map(|it| it.next_offset());
+        let last_filler = plan.fillers.last().map(|offsets| offsets.end);
+        let end = last_new.or(last_filler).unwrap_or(self.end_offset.plus(plan.aborts as i64));
+        let unverified_below = self.unverified_below(response, (&plan, end), facts.is_late);
+        FetchVerdict::Append { plan, unverified_below }
+    }
+
+    fn has_all_of(&self, response: &SourceResponse<'_>) -> bool {
+        response.batches.last().is_none_or(|it| it.next_offset() <= self.end_offset)
+    }
+
+    fn judge(&self, response: &SourceResponse<'_>) -> CopyVerdict {
         let first_new = response.batches.partition_point(|it| it.base_offset < self.end_offset);
         let (known, new) = response.batches.split_at(first_new);
         let last = self.unconfirmed.filter(|_| response.log_start_offset < self.end_offset);
@@ -134,31 +209,28 @@ impl MirroredLog {
     }
 
     /// Judges a stored stop by a response that has led to `plan`.
-    #[must_use]
-    pub fn review_stop(
+    fn review_stop(
         &self,
-        cause: StopCause,
+        stop: Stop,
         response: &SourceResponse<'_>,
         plan: &CopyPlan,
-    ) -> StopVerdict {
+    ) -> FetchVerdict {
         let has_next =
             (response.log_start_offset..response.high_watermark).contains(&self.end_offset);
-        let is_stuck = response.batches.last().is_none_or(|it| it.next_offset() <= self.end_offset);
-        match cause {
-            StopCause::Truncated if !plan.is_matched => StopVerdict::Stays,
+        match stop.cause {
+            StopCause::Truncated if !plan.is_matched => FetchVerdict::Diverged(stop),
             StopCause::OldFormat | StopCause::BatchTooLarge
-                if is_stuck && has_next && !plan.is_last_gone =>
+                if self.has_all_of(response) && has_next && !plan.is_last_gone =>
             {
-                StopVerdict::Undecided
+                FetchVerdict::FetchNext
             }
-            _ => StopVerdict::Lifted,
+            _ => FetchVerdict::Resume,
         }
     }
 
     /// Returns the offset below which tombstones or markers may be missing once `plan` has brought
     /// the log to `end`. `is_late` says that the copy has been behind for `delete.retention.ms`.
-    #[must_use]
-    pub fn unverified_below(
+    fn unverified_below(
         &self,
         response: &SourceResponse<'_>,
         (plan, end): (&CopyPlan, Offset),
@@ -345,19 +417,79 @@ mod tests {
         }
     }
 
+    fn stop(cause: StopCause, offset: i64) -> Stop {
+        Stop { cause, offset: Offset(offset) }
+    }
+
+    fn from(offset: i64) -> FetchFacts {
+        FetchFacts {
+            fetch_offset: Offset(offset),
+            unusable: None,
+            stored_stop: None,
+            is_late: false,
+        }
+    }
+
+    #[test]
+    fn each_response_gets_one_verdict() {
+        use {FetchVerdict::*, StopCause::*};
+        let (last, next) = (batch(8..10, 2, 7), batch(10..12, 2, 0));
+        let log = MirroredLog { unconfirmed: Some(last), is_compacted: false, ..log(10) };
+        let old = |at| FetchFacts { unusable: Some(Unusable::Unsupported(OldFormat)), ..from(at) };
+        let damaged = FetchFacts { unusable: Some(Unusable::Invalid("CRC".into())), ..from(9) };
+        let stopped = |cause| FetchFacts { stored_stop: Some(stop(cause, 4)), ..from(9) };
+        let plan = CopyPlan { is_matched: true, first_new: 1, ..CopyPlan::default() };
+        let append = Append { plan, unverified_below: None };
+        for (facts, range, batches, expected) in [
+            (from(9), 0..20, vec![last, next], append.clone()),
+            (old(9), 0..20, vec![last, next], append),
+            (old(9), 0..20, vec![last], Unsupported(stop(OldFormat, 10))),
+            (old(15), 15..20, vec![], Unsupported(stop(OldFormat, 15))),
+            (damaged, 0..20, vec![last], Invalid("CRC".into())),
+            (from(15), 14..20, vec![batch(15..20, 5, 0)], FetchAgain),
+            (from(9), 0..20, vec![], FetchAgain),
+            (from(9), 0..9, vec![], LookUpOffsets),
+            (from(9), 0..20, vec![next], Diverged(stop(Truncated, 8))),
+            (stopped(Truncated), 10..20, vec![next], Diverged(stop(Truncated, 4))),
+            (stopped(Truncated), 0..20, vec![last, next], Resume),
+            (stopped(OldFormat), 0..20, vec![last], FetchNext),
+        ] {
+            let case = format!("{facts:?} {range:?} {batches:?}");
+            assert_eq!(log.decide(&response(range, &batches), facts), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_doubtful_log_is_unverified_up_to_the_end_of_the_append() {
+        let unconfirmed = MirroredLog { unconfirmed: Some(batch(8..10, 2, 7)), ..log(10) };
+        for (log, range, batches, is_late, expected) in [
+            (log(10), 0..30, vec![batch(20..22, 2, 0)], false, None),
+            (log(10), 0..30, vec![batch(20..22, 2, 0)], true, Some(22)),
+            (log(10), 0..30, vec![], false, Some(30)),
+            (unconfirmed, 0..10, vec![], false, Some(10)),
+        ] {
+            let facts = FetchFacts { is_late, ..from(log.fetch_offset(Offset::ZERO).0) };
+            let verdict = log.decide(&response(range, &batches), facts);
+            let FetchVerdict::Append { unverified_below, .. } = verdict else {
+                panic!("{verdict:?}")
+            };
+            assert_eq!(unverified_below, expected.map(Offset), "{log:?} {batches:?}");
+        }
+    }
+
     #[test]
     fn only_the_batch_that_has_caused_a_stop_lifts_it() {
-        use {StopCause::*, StopVerdict::*};
+        use {FetchVerdict::*, StopCause::*};
         let (last, next) = (batch(8..10, 2, 7), batch(10..12, 2, 0));
         for (cause, range, batches, is_matched, expected) in [
-            (Truncated, 0..12, vec![last], true, Lifted),
-            (Truncated, 10..12, vec![next], false, Stays),
-            (BatchTooLarge, 0..12, vec![last], true, Undecided),
-            (BatchTooLarge, 0..12, vec![last, next], true, Lifted),
-            (OldFormat, 12..12, vec![], false, Lifted),
+            (Truncated, 0..12, vec![last], true, Resume),
+            (Truncated, 10..12, vec![next], false, Diverged(stop(Truncated, 10))),
+            (BatchTooLarge, 0..12, vec![last], true, FetchNext),
+            (BatchTooLarge, 0..12, vec![last, next], true, Resume),
+            (OldFormat, 12..12, vec![], false, Resume),
         ] {
             let plan = CopyPlan { is_matched, ..CopyPlan::default() };
-            let found = log(10).review_stop(cause, &response(range, &batches), &plan);
+            let found = log(10).review_stop(stop(cause, 10), &response(range, &batches), &plan);
             assert_eq!(found, expected, "{cause:?} {batches:?}");
         }
     }

@@ -331,7 +331,7 @@ impl Mirrors {
         for (position, result) in positions.iter().zip(results) {
             match result {
                 SourceFetchResult::Records(records) => {
-                    match position.judge(self, &records, (is_first, sent_ms)) {
+                    match position.on_records(self, &records, is_first, sent_ms) {
                         Step::Append(append) => appends.push((position, append)),
                         Step::Report(report) => reports.extend(report),
                         Step::LookUpOffsets => lookups.push(position),

@@ -12,6 +12,7 @@ use std::{
 
 use tidelog_metadata::MetadataImage;
 use tidelog_protocol::record_iterator::Records;
+use tidelog_replica::mirror_fetch::Unusable;
 use tidelog_types::{
     BatchHeader, Entry, LeaderEpoch, Offset,
     transaction_messages::{EndTxnMarker, TransactionResult},
@@ -23,7 +24,7 @@ use super::{
     SourcePartition, SourceRecords,
     forced_aborts::{self, ForcedAborts},
     late_writes::REMEDY,
-    source_batches::{self, Unusable},
+    source_batches,
     verify::ComparisonSlot,
 };
 use crate::{
@@ -311,7 +312,7 @@ pub(super) fn source_page(records: &SourceRecords, from: Offset) -> Result<Page,
     let stable_end = records.last_stable_offset;
     let next = entries.last().map_or(stable_end, |last| last.batch_header().next_offset());
     match unusable.filter(|_| entries.is_empty()) {
-        Some(Unusable::Invalid(error)) => return Err(error.0),
+        Some(Unusable::Invalid(error)) => return Err(error),
         None if next > from || entries.is_empty() => {}
         _ => return Err(format!("cannot read the source's records at offset {from}")),
     }

@@ -17,7 +17,7 @@ use tidelog_metadata::{
 use tidelog_protocol::batch_builder::empty_batch;
 use tidelog_replica::{
     StableRange,
-    mirror_fetch::{CopyPlan, CopyVerdict, MirroredLog, SourceResponse, StopVerdict},
+    mirror_fetch::{CopyPlan, FetchFacts, FetchVerdict, MirroredLog, SourceResponse},
 };
 use tidelog_types::{
     BatchHeader, Entry, LeaderEpoch, Offset, TopicId,
@@ -31,9 +31,7 @@ use tracing::{error, info, warn};
 
 use super::{
     Mirrors, RESPONSE_TIMEOUT, SourceError, SourcePartition, SourceRecords,
-    cut_over::abort_markers,
-    report::describe_stop,
-    source_batches::{self, Unusable},
+    cut_over::abort_markers, report::describe_stop, source_batches,
 };
 use crate::partition::{AppendError, Partition};
 
@@ -272,6 +270,13 @@ impl PartitionCopy {
         CopyReport { id: self.partition.id(), leader_epoch: self.leader_epoch, event }
     }
 
+    /// Returns when the copy last had all records, under this leader or an earlier one.
+    fn caught_up_ms(&self, image: &MetadataImage) -> i64 {
+        let topic = image.mirrors().topic(self.partition.id().topic_id);
+        let stored_ms = topic.map_or(i64::MIN, |topic| image.mirrors().caught_up_ms(topic));
+        stored_ms.max(lock(&self.state).caught_up_ms)
+    }
+
     async fn last_batch(&self, end_offset: Offset) -> Result<Option<BatchHeader>, String> {
         if end_offset <= self.partition.log_start_offset() {
             return Ok(None);
@@ -285,78 +290,66 @@ impl PartitionCopy {
 }
 
 impl Position<'_> {
-    /// `is_first` says that no earlier partition of the request had records to read.
-    pub fn judge(
+    /// Acts on the verdict about a response. `is_first` says that no earlier partition of the
+    /// request had records to read.
+    pub fn on_records(
         &self,
         mirrors: &Mirrors,
         records: &SourceRecords,
-        (is_first, sent_ms): (bool, i64),
+        is_first: bool,
+        sent_ms: i64,
     ) -> Step {
-        let (copy, image) = (self.copy, mirrors.node.image.load());
-        let stop = |cause, offset| {
-            Step::Report(copy.stop(&image, Stop { cause, offset }, self.source.leader_epoch))
-        };
+        let copy = self.copy;
+        let image = mirrors.node.image.load();
+        let now_ms = mirrors.node.clock.wall_ms();
         let batch_bytes_max = mirrors.node.settings.broker.wal_file_bytes;
         let (mut entries, unusable) = source_batches::split(records, batch_bytes_max);
-        let headers = Vec::from_iter(entries.iter().map(Entry::batch_header));
-        let is_stuck = headers.last().is_none_or(|it| it.next_offset() <= self.log.end_offset);
-        match unusable.filter(|_| is_stuck) {
-            Some(Unusable::Unsupported(cause)) => {
-                return stop(cause, self.fetch_offset.max(self.log.end_offset));
-            }
-            Some(Unusable::Invalid(error)) => {
-                copy.fail(error.0);
-                return Step::Report(None);
-            }
-            None => {}
-        }
-        let is_exhaustive = self.on_response(records, is_first);
-        // A new leader may still have what its predecessor had deleted.
-        if self.fetch_offset > self.log.fetch_offset(records.log_start_offset) {
-            return Step::Report(None);
-        }
+        let batches = &Vec::from_iter(entries.iter().map(Entry::batch_header));
+        let empty_responses = self.empty_responses_with(records, is_first);
+        let is_exhaustive = is_first && empty_responses >= EMPTY_RESPONSES_MIN;
         let SourceRecords { log_start_offset, high_watermark, .. } = *records;
-        let response =
-            SourceResponse { log_start_offset, high_watermark, batches: &headers, is_exhaustive };
-        let plan = match self.log.judge(&response) {
-            CopyVerdict::Continues(plan) => plan,
-            CopyVerdict::Differs(offset) => return stop(StopCause::Truncated, offset),
-            CopyVerdict::Behind => return Step::LookUpOffsets,
-            CopyVerdict::Inconclusive => return Step::Report(None),
+        let response = SourceResponse { log_start_offset, high_watermark, batches, is_exhaustive };
+        let facts = FetchFacts {
+            fetch_offset: self.fetch_offset,
+            unusable,
+            stored_stop: image.mirrors().partition(copy.partition.id()).stop,
+            is_late: now_ms.saturating_sub(copy.caught_up_ms(&image)) >= self.delete_retention_ms,
         };
-        let id = copy.partition.id();
-        if let Some(Stop { cause, offset }) = image.mirrors().partition(id).stop {
-            return match self.log.review_stop(cause, &response, &plan) {
-                StopVerdict::Stays => stop(cause, offset),
-                StopVerdict::Undecided => {
-                    lock(&copy.state).confirmed =
-                        Some((self.source.leader_epoch, self.log.end_offset));
-                    Step::Report(None)
-                }
-                StopVerdict::Lifted => {
-                    info!(
-                        partition = copy.partition.log().name(),
-                        "a mirror is copying a stopped partition again"
-                    );
-                    Step::Report(Some(copy.report(CopyEvent::Resumed)))
-                }
-            };
-        }
 
-        let now_ms = mirrors.node.clock.wall_ms();
-        let topic = image.mirrors().topic(id.topic_id);
-        let caught_up_ms = topic.map_or(i64::MIN, |topic| image.mirrors().caught_up_ms(topic));
-        let caught_up_ms = caught_up_ms.max(lock(&copy.state).caught_up_ms);
-        let is_late = now_ms.saturating_sub(caught_up_ms) >= self.delete_retention_ms;
-        let entries = self.with_fillers(&plan, entries.split_off(plan.first_new), now_ms);
-        let end = entries.last().map_or(self.log.end_offset, |it| it.batch_header().next_offset());
-        Step::Append(PlannedAppend {
-            entries,
-            unverified_below: self.log.unverified_below(&response, (&plan, end), is_late),
-            missed: plan.missed,
-            source_start: log_start_offset,
-            source_end: (high_watermark, sent_ms),
-        })
+        let verdict = self.log.decide(&response, facts);
+        if !matches!(verdict, FetchVerdict::Invalid(_) | FetchVerdict::Unsupported(_)) {
+            let mut state = lock(&copy.state);
+            state.source_start = log_start_offset;
+            state.source_end = Some(high_watermark);
+            state.empty_responses = empty_responses;
+        }
+        match verdict {
+            FetchVerdict::Append { plan, unverified_below } => Step::Append(PlannedAppend {
+                entries: self.with_fillers(&plan, entries.split_off(plan.first_new), now_ms),
+                unverified_below,
+                missed: plan.missed,
+                source_start: log_start_offset,
+                source_end: (high_watermark, sent_ms),
+            }),
+            FetchVerdict::Invalid(reason) => {
+                copy.fail(reason);
+                Step::Report(None)
+            }
+            FetchVerdict::Unsupported(stop) | FetchVerdict::Diverged(stop) => {
+                Step::Report(copy.stop(&image, stop, self.source.leader_epoch))
+            }
+            FetchVerdict::Resume => {
+                let partition = copy.partition.log().name();
+                info!(partition, "a mirror is copying a stopped partition again");
+                Step::Report(Some(copy.report(CopyEvent::Resumed)))
+            }
+            FetchVerdict::FetchNext => {
+                lock(&copy.state).confirmed = Some((self.source.leader_epoch, self.log.end_offset));
+                Step::Report(None)
+            }
+            FetchVerdict::FetchAgain => Step::Report(None),
+            FetchVerdict::LookUpOffsets => Step::LookUpOffsets,
+        }
     }
 
     /// Appends the batches, and records that the source continues the log.
@@ -428,19 +421,12 @@ impl Position<'_> {
         None
     }
 
-    /// Records the source's offsets. Returns whether it has no batch left below its high watermark.
-    fn on_response(&self, records: &SourceRecords, is_first: bool) -> bool {
-        let mut state = lock(&self.copy.state);
-        state.source_start = records.log_start_offset;
-        state.source_end = Some(records.high_watermark);
-        let lacks_batches =
-            records.batches.is_empty() && self.fetch_offset < records.high_watermark;
-        state.empty_responses = match (lacks_batches, is_first) {
-            (true, true) => state.empty_responses.saturating_add(1),
-            (true, false) => state.empty_responses,
-            (false, _) => 0,
-        };
-        is_first && state.empty_responses >= EMPTY_RESPONSES_MIN
+    /// Returns how many responses in a row, up to this one, lack batches that the source has.
+    fn empty_responses_with(&self, records: &SourceRecords, is_first: bool) -> u32 {
+        match records.batches.is_empty() && self.fetch_offset < records.high_watermark {
+            true => lock(&self.copy.state).empty_responses.saturating_add(is_first.into()),
+            false => 0,
+        }
     }
 
     fn with_fillers(&self, plan: &CopyPlan, batches: Vec<Entry>, now_ms: i64) -> Vec<Entry> {

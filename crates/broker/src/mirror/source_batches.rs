@@ -2,26 +2,17 @@
 
 use bytes::Bytes;
 use tidelog_protocol::batch_validation;
-use tidelog_replica::mirror_fetch::GAP_MAX;
+use tidelog_replica::mirror_fetch::{GAP_MAX, Unusable};
 use tidelog_types::{
     BATCH_HEADER_LEN, BatchHeader, Entry, Offset,
     batch_header::{BATCH_OVERHEAD_LEN, field},
     mirror::StopCause,
 };
 
-use super::{SourceError, SourceRecords};
+use super::SourceRecords;
 
 /// The highest offset. It bounds the empty batches and the segments that bridge a gap.
 const OFFSET_MAX: i64 = 1 << 46;
-
-/// The reason why the batches end early.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Unusable {
-    /// The next batch can't be stored here.
-    Unsupported(StopCause),
-    /// The response is damaged, which a retry or another leader may cure.
-    Invalid(SourceError),
-}
 
 /// Returns the leading batches that are complete and valid, and what is wrong with the next one.
 pub(super) fn split(
@@ -84,5 +75,5 @@ fn take_batch(
 }
 
 fn invalid(what: String) -> Unusable {
-    Unusable::Invalid(SourceError(format!("the source has sent {what}; check its leader's log")))
+    Unusable::Invalid(format!("the source has sent {what}; check its leader's log"))
 }
