@@ -179,8 +179,9 @@ impl Rounds<'_> {
         &mut self,
         source: &mut dyn Source,
         (image, mirror): (&MetadataImage, &Mirror),
-        RoundStatus { problems, differences, left_at_source, .. }: &mut RoundStatus,
+        status: &mut RoundStatus,
     ) -> Result<Snapshot, SourceError> {
+        let RoundStatus { problems, differences, left_at_source, .. } = status;
         let (mirrors, name) = (self.mirrors, self.name);
         let (began_ms, rounds) = (mirrors.node.clock.wall_ms(), mirror.rounds);
         let selection = TopicSelection::of(mirror).map_err(|(_, text)| SourceError(text))?;
@@ -207,31 +208,12 @@ impl Rounds<'_> {
         problems.extend(found);
         let (image, known) = (&*mirrors.node.image.load_full(), self.known_groups());
         let state = SourceState::read(source, (image, name, &selection), listing, known).await?;
-        self.late_aborts.update(mirrors, (image, name), &state).await;
-        let late =
-            left_at_source.add_promoted((image, name), &state, &self.late_aborts, differences);
-        late.into_iter().for_each(|change| mirrors.node.losses.push(change));
-        match &state.groups {
-            Ok(groups) => {
-                if let Some(local) = &self.local {
-                    for late in self.late_commits.update((image, name), groups, local) {
-                        left_at_source.add(late.topic.as_deref(), late.detail.clone());
-                        problems.push(late);
-                    }
-                } else {
-                    let cause = "a group coordinator in this cluster has not listed its offsets";
-                    left_at_source.add_unchecked(None, cause);
-                }
-                if !mirror.is_promoted {
-                    differences.compare_groups(
-                        image,
-                        groups,
-                        &configs.keys().map(AsRef::as_ref).collect(),
-                    );
-                }
-            }
-            Err(error) if mirror.is_promoted => return Err(error.clone()),
-            Err(error) => left_at_source.add_unchecked(None, &error.0),
+        self.find_left_at_source(image, mirror, &state, status).await?;
+        let RoundStatus { problems, differences, .. } = status;
+        if let Ok(groups) = &state.groups
+            && !mirror.is_promoted
+        {
+            differences.compare_groups(image, groups, &configs.keys().map(AsRef::as_ref).collect());
         }
         mirrors
             .compare_topics((image, mirror), (&state.listing, &configs), None, differences)
@@ -240,6 +222,35 @@ impl Rounds<'_> {
         snapshot.fill((image, name), &state, &configs);
         problems.append(&mut snapshot.problems);
         Ok(snapshot)
+    }
+
+    /// Reports the records and the commits that the source has received since a promotion.
+    async fn find_left_at_source(
+        &mut self,
+        image: &MetadataImage,
+        mirror: &Mirror,
+        state: &SourceState,
+        RoundStatus { problems, differences, left_at_source, .. }: &mut RoundStatus,
+    ) -> Result<(), SourceError> {
+        self.late_aborts.update(self.mirrors, (image, self.name), state).await;
+        let late =
+            left_at_source.add_promoted((image, self.name), state, &self.late_aborts, differences);
+        late.into_iter().for_each(|change| self.mirrors.node.losses.push(change));
+        match (&state.groups, &self.local) {
+            (Ok(groups), Some(local)) => {
+                for late in self.late_commits.update((image, self.name), groups, local) {
+                    left_at_source.add(late.topic.as_deref(), late.detail.clone());
+                    problems.push(late);
+                }
+            }
+            (Ok(_), None) => {
+                let cause = "a group coordinator in this cluster has not listed its offsets";
+                left_at_source.add_unchecked(None, cause);
+            }
+            (Err(error), _) if mirror.is_promoted => return Err(error.clone()),
+            (Err(error), _) => left_at_source.add_unchecked(None, &error.0),
+        }
+        Ok(())
     }
 
     /// Applies the waiting snapshot and then the new one, as far as the copy has reached them.

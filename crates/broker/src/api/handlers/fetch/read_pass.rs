@@ -80,6 +80,27 @@ enum PartitionRead {
     Deferred,
 }
 
+/// What a partition may add to the response.
+enum ReadBudget {
+    Bytes(usize),
+    Spent,
+    /// See [`PartitionRead::Deferred`].
+    Deferred,
+}
+
+/// A read of one partition's log, for which reply memory is reserved.
+struct LogRead<'a> {
+    partition: &'a Partition,
+    view: &'a OffsetSnapshot,
+    request: &'a FetchPartition,
+    range: StableRange,
+    budget: usize,
+    /// Whether the budget is less than the client's limit for the partition.
+    is_limited: bool,
+    /// Whether a partial read must wait, because the queued reads may leave it more space.
+    must_be_complete: bool,
+}
+
 impl Fetch {
     /// Continues the round from where it stopped. Returns `Pending` while it waits for the disk or
     /// for reply memory.
@@ -208,89 +229,116 @@ impl Fetch {
             Ok(range) => range,
             Err(code) => return PartitionRead::failed(request, code),
         };
-        let upper = range.end_offset;
+        if request.fetch_offset >= range.end_offset || self.limits.is_throttled {
+            return self.no_records(view, request);
+        }
+        let partition_max_bytes = usize::try_from(request.partition_max_bytes).unwrap_or(0);
+        let budget = match self.reserve_budget(round, partition_max_bytes) {
+            ReadBudget::Bytes(budget) => budget,
+            ReadBudget::Spent => return self.no_records(view, request),
+            ReadBudget::Deferred => return PartitionRead::Deferred,
+        };
+        let is_limited = budget < partition_max_bytes;
+        let must_be_complete = is_limited && !round.queued.is_empty();
+        let read =
+            LogRead { partition, view, request, range, budget, is_limited, must_be_complete };
+        match request.fetch_offset < view.local_start_offset {
+            true => self.read_remote(round, &read),
+            false => self.read_local(round, read),
+        }
+    }
+
+    fn reserve_budget(&self, round: &mut ReadRound, partition_max_bytes: usize) -> ReadBudget {
         let is_first = round.bytes == 0;
         let is_overlapping = !round.queued.is_empty();
-        let partition_max_bytes = usize::try_from(request.partition_max_bytes).unwrap_or(0);
         let budget = self.limits.max_bytes.saturating_sub(round.bytes + round.queued_bytes);
         let budget = budget.min(partition_max_bytes);
-        let nothing = || {
-            let response = partition_response(view, request, self.limits, RecordChunks::None);
-            PartitionRead::Ready(response, Some(view.leader_epoch))
-        };
-        if request.fetch_offset >= upper || self.limits.is_throttled {
-            return nothing();
-        }
         // The size of the response's first batch is unknown until it has been read.
         if is_overlapping && (is_first || budget == 0 || round.queued_bytes >= QUEUED_BYTES_MAX) {
-            return PartitionRead::Deferred;
+            return ReadBudget::Deferred;
         }
         if budget == 0 && !is_first {
-            return nothing();
+            return ReadBudget::Spent;
         }
-        let Some(budget) = round.reserve(budget) else {
-            // A fetch that already holds reply memory must not wait for more, or fetches could
-            // deadlock. A fetch past its deadline returns nothing, and the client retries.
-            let may_wait = self.deadline.or(self.memory_deadline).is_some();
-            return if is_overlapping || (is_first && may_wait) {
-                PartitionRead::Deferred
-            } else {
-                nothing()
-            };
+        // A fetch that already holds reply memory must not wait for more, or fetches could
+        // deadlock. A fetch past its deadline returns nothing, and the client retries.
+        let may_wait = is_first && self.deadline.or(self.memory_deadline).is_some();
+        match round.reserve(budget) {
+            Some(budget) => ReadBudget::Bytes(budget),
+            None if is_overlapping || may_wait => ReadBudget::Deferred,
+            None => ReadBudget::Spent,
+        }
+    }
+
+    fn read_remote(&self, round: &mut ReadRound, read: &LogRead<'_>) -> PartitionRead {
+        let from = read.request.fetch_offset;
+        let is_first = round.bytes == 0;
+        match read.partition.try_read_remote(from, round.remote_loads.get_or_insert_default()) {
+            Some(RemoteRead::Ready(Ok(block))) => {
+                let aborts: Vec<_> = block.aborts_from(from).collect();
+                let entries = block.read(from..read.range.end_offset, read.budget, is_first);
+                self.deliver(read, entries, &aborts)
+            }
+            Some(RemoteRead::Loading) => self.no_records(read.view, read.request),
+            // Never OFFSET_OUT_OF_RANGE, which would reset the consumer.
+            Some(RemoteRead::Ready(Err(_))) | None => {
+                PartitionRead::failed(read.request, ErrorCode::KafkaStorageError)
+            }
+        }
+    }
+
+    fn read_local(&self, round: &ReadRound, read: LogRead<'_>) -> PartitionRead {
+        let LogRead { partition, view, request, budget, .. } = read;
+        let log = partition.log();
+        let is_first = round.bytes == 0;
+        let offsets = request.fetch_offset..read.range.end_offset;
+        let cold = match log.read_with_aborts(offsets, budget, is_first, &read.range.abort_files) {
+            Ok(ReadOutcome::Entries(entries)) => {
+                return self.deliver(&read, entries, &read.range.aborts);
+            }
+            Ok(ReadOutcome::Cold(_)) if !self.is_next => return PartitionRead::Deferred,
+            Ok(ReadOutcome::Cold(cold)) => cold,
+            Err(error) => return self.unreadable(partition, view, request, &error),
         };
-        let (offsets, is_limited) = (request.fetch_offset..upper, budget < partition_max_bytes);
-        // The queued reads may leave more space than they have reserved.
-        let must_be_complete = is_overlapping && is_limited;
-        let respond = |entries: Vec<Entry>, aborts: &[transaction_messages::AbortedTransaction]| {
-            let end_offset = entries.last().map(|last| last.batch_header().next_offset());
-            if must_be_complete && end_offset != Some(upper) {
-                return PartitionRead::Deferred;
-            }
-            if !self.is_probe(request) {
-                partition.note_delivered(request.fetch_offset..end_offset.unwrap_or_default());
-            }
-            let records = RecordChunks::Entries(entries);
-            let mut response = partition_response(view, request, self.limits, records);
-            list_aborts(&mut response, aborts.iter(), end_offset.unwrap_or_default());
-            PartitionRead::Ready(response, Some(view.leader_epoch))
+        if round.is_full && !is_first && round.bytes >= self.limits.min_bytes {
+            return self.no_records(view, request);
+        }
+        if (read.must_be_complete && cold.max_bytes() == budget)
+            || (!round.queued.is_empty() && log.is_reader_saturated())
+        {
+            return PartitionRead::Deferred;
+        }
+        let cold = match self.context.connection().info.transport {
+            Transport::Tls { .. } | Transport::Console(_) => cold.without_sendfile(),
+            Transport::Plaintext | Transport::Operator => cold,
         };
-        if offsets.start < view.local_start_offset {
-            let loads = round.remote_loads.get_or_insert_default();
-            return match partition.try_read_remote(offsets.start, loads) {
-                Some(RemoteRead::Ready(Ok(block))) => {
-                    let aborts: Vec<_> = block.aborts_from(offsets.start).collect();
-                    respond(block.read(offsets, budget, is_first), &aborts)
-                }
-                Some(RemoteRead::Loading) => nothing(),
-                // Never OFFSET_OUT_OF_RANGE, which would reset the consumer.
-                Some(RemoteRead::Ready(Err(_))) | None => {
-                    PartitionRead::failed(request, ErrorCode::KafkaStorageError)
-                }
-            };
+        start_disk_read(read, cold)
+    }
+
+    /// Responds with batches that were in memory.
+    fn deliver(
+        &self,
+        read: &LogRead<'_>,
+        entries: Vec<Entry>,
+        aborts: &[transaction_messages::AbortedTransaction],
+    ) -> PartitionRead {
+        let LogRead { partition, view, request, .. } = *read;
+        let end_offset = entries.last().map(|last| last.batch_header().next_offset());
+        if read.must_be_complete && end_offset != Some(read.range.end_offset) {
+            return PartitionRead::Deferred;
         }
-        match partition.log().read_with_aborts(offsets, budget, is_first, &range.abort_files) {
-            Ok(ReadOutcome::Entries(entries)) => respond(entries, &range.aborts),
-            Ok(ReadOutcome::Cold(_)) if !self.is_next => PartitionRead::Deferred,
-            Ok(ReadOutcome::Cold(_))
-                if round.is_full && !is_first && round.bytes >= self.limits.min_bytes =>
-            {
-                nothing()
-            }
-            Ok(ReadOutcome::Cold(read))
-                if (must_be_complete && read.max_bytes() == budget)
-                    || (is_overlapping && partition.log().is_reader_saturated()) =>
-            {
-                PartitionRead::Deferred
-            }
-            Ok(ReadOutcome::Cold(read)) => {
-                let read = match self.context.connection().info.transport {
-                    Transport::Tls { .. } | Transport::Console(_) => read.without_sendfile(),
-                    Transport::Plaintext | Transport::Operator => read,
-                };
-                start_disk_read(partition, *view, range, read, is_limited, request)
-            }
-            Err(error) => self.unreadable(partition, view, request, &error),
+        if !self.is_probe(request) {
+            partition.note_delivered(request.fetch_offset..end_offset.unwrap_or_default());
         }
+        let records = RecordChunks::Entries(entries);
+        let mut response = partition_response(view, request, self.limits, records);
+        list_aborts(&mut response, aborts.iter(), end_offset.unwrap_or_default());
+        PartitionRead::Ready(response, Some(view.leader_epoch))
+    }
+
+    fn no_records(&self, view: &OffsetSnapshot, request: &FetchPartition) -> PartitionRead {
+        let response = partition_response(view, request, self.limits, RecordChunks::None);
+        PartitionRead::Ready(response, Some(view.leader_epoch))
     }
 
     /// Returns the result of a failed local read. In a tiered partition, records that were deleted
@@ -305,8 +353,7 @@ impl Fetch {
         let may_be_remote =
             view.remote_end_offset.is_some() || self.defers_to_leader(partition, request);
         if may_be_remote && matches!(error, ReadError::OffsetOutOfRange { .. }) {
-            let response = partition_response(view, request, self.limits, RecordChunks::None);
-            return PartitionRead::Ready(response, Some(view.leader_epoch));
+            return self.no_records(view, request);
         }
         if let ReadError::OffsetOutOfRange { log_start_offset, .. } = error
             && !self.is_probe(request)
@@ -493,18 +540,12 @@ fn diverging(
     Ok(diverges.then_some(EpochEndOffset { epoch, end_offset }))
 }
 
-fn start_disk_read(
-    partition: &Partition,
-    view: OffsetSnapshot,
-    range: StableRange,
-    read: ColdRead,
-    is_limited: bool,
-    request: &FetchPartition,
-) -> PartitionRead {
+fn start_disk_read(read: LogRead<'_>, cold: ColdRead) -> PartitionRead {
+    let LogRead { partition, view, request, range, is_limited, .. } = read;
     let (sender, receiver) = oneshot::channel();
     let pending =
-        PendingDiskRead { view, range, max_bytes: read.max_bytes(), is_limited, receiver };
-    match partition.log().send_cold(read, Box::new(ColdReadReply(sender))) {
+        PendingDiskRead { view: *view, range, max_bytes: cold.max_bytes(), is_limited, receiver };
+    match partition.log().send_cold(cold, Box::new(ColdReadReply(sender))) {
         Ok(()) => PartitionRead::Cold(pending),
         Err(error) => PartitionRead::failed(request, error_codes::read(&error)),
     }
