@@ -160,7 +160,11 @@ impl CopyJob {
         let result = match extended {
             Ok(true) => {
                 let more = Unfinished { cut, compaction_lag_max_ms, copy, replacement };
-                if self.has_work(&more) { Err(Box::new(more)) } else { Ok(complete(more.copy)) }
+                if self.has_work(&more) {
+                    Err(Box::new(more))
+                } else {
+                    Ok(complete(more.copy, &more.cut))
+                }
             }
             Ok(false) => {
                 let unfinished = Some(Box::new(copy));
@@ -177,16 +181,16 @@ impl CopyJob {
         let must_replace = more.replacement.is_some() || self.is_outdated(&more).await;
         let Unfinished { cut, mut copy, replacement, .. } = more;
         if !must_replace && self.rewrite(&cut, &mut copy).await {
-            return (id, complete(copy));
+            return (id, complete(copy, &cut));
         }
         cut.hold_tombstones(Offset::ZERO, self.tombstone_wait);
         let mut replacement = replacement.unwrap_or_else(|| begin(&cut));
         let backup = match self.extend(&cut, &mut replacement, self.rewrite_deadline).await {
-            Ok(true) => complete(replacement),
+            Ok(true) => complete(replacement, &cut),
             Ok(false) if !replacement.pieces.is_empty() => {
-                PartitionBackup { copy, failure: None, unfinished: Some(Box::new(replacement)) }
+                PartitionBackup { unfinished: Some(Box::new(replacement)), ..complete(copy, &cut) }
             }
-            Ok(false) | Err(_) => complete(copy),
+            Ok(false) | Err(_) => complete(copy, &cut),
         };
         let end = backup.unfinished.as_deref().unwrap_or(&backup.copy).end;
         cut.hold_tombstones(end, self.tombstone_wait);
@@ -298,6 +302,8 @@ fn begin(cut: &Cut) -> LogCopy {
     LogCopy::begin(&cut.log, cut.partition.log().tombstones_removed_below())
 }
 
-fn complete(copy: LogCopy) -> PartitionBackup {
+fn complete(copy: LogCopy, Cut { partition, log, .. }: &Cut) -> PartitionBackup {
+    let id = partition.id();
+    assert!(copy.end >= log.cut, "{id}: the copy ends at {}, below its cut {}", copy.end, log.cut);
     PartitionBackup { copy, failure: None, unfinished: None }
 }

@@ -153,8 +153,8 @@ impl Backups {
         if failure.is_some() {
             return (id, Instant::now() + FAILURE_BACKOFF);
         }
-        if result.is_ok() {
-            let _ = spawn_blocking(move || partition.finish_load(leader_epoch)).await;
+        if let Ok(copy_end) = result {
+            let _ = spawn_blocking(move || partition.finish_load(leader_epoch, copy_end)).await;
         }
         (id, Instant::now())
     }
@@ -168,13 +168,14 @@ impl Backups {
 }
 
 impl Load<'_> {
-    async fn run(&self) -> Result<(), RemoteError> {
+    /// Returns the end of the copy, which the log has then reached.
+    async fn run(&self) -> Result<Offset, RemoteError> {
         let (image, id) = (self.backups.node.image.load_full(), self.partition.id());
         let is_held = loading_source(&image).as_ref() == Some(&self.held.source);
         let state = image.backup().loading_topic(id.topic_id).filter(|_| is_held);
         let state = state.ok_or(LoadError::Deposed)?;
         // A partition that was added since has nothing to load.
-        let Some((topic, copy)) = find(self.held, &image, id) else { return Ok(()) };
+        let Some((topic, copy)) = find(self.held, &image, id) else { return Ok(Offset::ZERO) };
         let restore = image.backup().restore().ok_or(LoadError::Deposed)?;
         let left_out = restore.left_out_of(TopicIdPartition { topic_id: state.source_id, ..id });
         self.load_records(copy, left_out).await?;
@@ -194,7 +195,8 @@ impl Load<'_> {
             entry
         });
         let markers = Vec::from_iter(markers);
-        self.append(&markers).await
+        self.append(&markers).await?;
+        Ok(copy.end)
     }
 
     /// Continues the log up to the end of the copy.

@@ -241,6 +241,7 @@ impl Backups {
             Some(_) if is_complete => BackupChain { current_ms: Some(time_ms), ..chain },
             Some(_) => chain,
             None => {
+                assert_completeness(name, &point);
                 self.store.put(&keys::restore_point(&state.prefix, name), vec![bytes]).await?;
                 log_point(name, &point, chain);
                 chain.with_point(name)
@@ -435,6 +436,13 @@ impl PointBasis {
         };
         point.note_deleted(earlier, name, self.expired_below);
     }
+}
+
+/// A complete point lets older ones expire, so it may only lack topics that are being restored.
+fn assert_completeness(name: PointName, point: &RestorePoint) {
+    let mut failed = point.partitions().filter_map(|(id, backup)| Some((id, backup.failure?)));
+    let lacking = failed.find(|(_, failure)| *failure != CopyFailure::Loading);
+    assert!(!name.is_complete || lacking.is_none(), "the restore point {name} lacks {lacking:?}");
 }
 
 fn lost_pack(key: String, is_damaged: bool) -> RemoteError {

@@ -125,8 +125,9 @@ impl Mirrors {
         &self,
         mirror: &str,
         (selection, checked): (TopicPattern, Vec<TopicId>),
-        PromoteOptions { topics, force: is_forced, .. }: PromoteOptions,
+        PromoteOptions { topics, force: is_forced, validate_only, .. }: PromoteOptions,
     ) -> Result<(), Rejection> {
+        assert!(!validate_only, "a preview would promote {checked:?} of the mirror {mirror}");
         let (mirror, now_ms) = (mirror.to_owned(), self.node.clock.wall_ms());
         self.commit(move |controller: &Controller| {
             let (image, pattern) = (controller.image(), topics.as_deref());

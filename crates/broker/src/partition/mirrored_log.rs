@@ -91,6 +91,11 @@ impl Partition {
         if end != end_offset {
             return Err(StorageError::OutOfOrder { base: end_offset, end }.into());
         }
+        assert!(
+            phase == MirrorPhase::Copying || batches.iter().all(|(batch, ..)| batch.is_control()),
+            "{}: a mirror would append records at offset {end} in the phase {phase:?}",
+            self.id()
+        );
         self.log.append_as_follower(entries, reservation)?;
         let mut followers = Vec::new();
         for (header, marker, bytes) in &batches {

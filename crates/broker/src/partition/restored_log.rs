@@ -94,12 +94,14 @@ impl Partition {
 
     /// Begins the leader epoch that has waited for the load, if it still does. May block on the
     /// disk.
-    pub(crate) fn finish_load(&self, epoch: LeaderEpoch) {
+    pub(crate) fn finish_load(&self, epoch: LeaderEpoch, copy_end: Offset) {
         let _guards = (self.shared.lock_apply(), self.shared.lock_role());
         let mut state = self.shared.lock();
         if state.awaited_epoch() != Some(epoch) {
             return;
         }
+        let end = self.log.log_end_offset();
+        assert!(end >= copy_end, "{}: the restored log ends at {end}, below {copy_end}", self.id());
         let Some(pending) = state.replica.end_wait(LeaderWait::Restore) else { return };
         drop(state);
         self.lead_locked(pending.me, &pending.leadership);
