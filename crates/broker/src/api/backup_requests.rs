@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     backup::{Backups, to_ranges, to_source, unavailable},
-    common::Rejection,
+    common::{Rejection, rejection},
     remote_store::{RemoteError, RemoteStore},
 };
 
@@ -41,7 +41,7 @@ pub(super) fn respond(
         let mut response = DescribeClusterResponse::default();
         match Box::pin(execute(&broker, &context, request)).await {
             Ok(report) => response.unknown_tagged_fields = to_tagged_fields(&report),
-            Err((code, text)) => {
+            Err(Rejection { code, message: text }) => {
                 response.error_code = context.error(&broker.metrics, code);
                 response.error_message = Some(message(text));
             }
@@ -56,16 +56,15 @@ async fn execute(
     request: BackupRequest,
 ) -> Result<BackupReport, Rejection> {
     if !broker.authorize(context, AclOperation::Alter, Resource::CLUSTER) {
-        let code = ErrorCode::ClusterAuthorizationFailed;
-        return Err((code, code.text().to_owned()));
+        return Err(rejection(ErrorCode::ClusterAuthorizationFailed));
     }
     let Some((store, backups)) = broker.remote.as_ref().zip(broker.backups.as_ref()) else {
         let text = "this node has no remote store; set remote.storage.url on every node";
-        return Err((ErrorCode::InvalidRequest, text.to_owned()));
+        return Err(Rejection::invalid(text));
     };
     // The controller may be of a release that lacks the requests.
     if let Some(node) = broker.image.load().broker_without(REMOTE_FEATURE) {
-        return Err((ErrorCode::InvalidRequest, format!("node {node} must be upgraded first")));
+        return Err(Rejection::invalid(format!("node {node} must be upgraded first")));
     }
     let (state, mut report) =
         (broker.image.load().remote().store().cloned(), BackupReport::default());
@@ -124,7 +123,7 @@ async fn create(
 ) -> Result<BackupReport, Rejection> {
     let response = backups.send_to_controller(PeerBackupRequest::CreatePoint { after }).await?;
     let PeerBackupResponse::PointCreated { after, point } = response else {
-        return Err((
+        return Err(Rejection::new(
             ErrorCode::UnknownServerError,
             "the controller has taken no restore point (backup); see its log, and try again"
                 .to_owned(),
@@ -146,7 +145,7 @@ async fn restore(
     left_out: Vec<DamagedRange>,
 ) -> Result<(), Rejection> {
     if let Some(obstacle) = backups.describe(&source).await?.obstacle {
-        return Err((ErrorCode::InvalidRequest, obstacle));
+        return Err(Rejection::invalid(obstacle));
     }
     let change = format!("restore {}", describe_source(&source));
     let (change, request) = match left_out.is_empty() {
@@ -180,8 +179,9 @@ async fn audited(
         let result = change.await;
         let code = match &result {
             Ok(()) => Some(ErrorCode::None),
-            Err((ErrorCode::KafkaStorageError, _)) => None, // it may still take effect
-            Err((code, _)) => Some(*code),
+            // The change may still take effect.
+            Err(Rejection { code: ErrorCode::KafkaStorageError, .. }) => None,
+            Err(rejected) => Some(rejected.code),
         };
         audit.change(&identity, address, "DescribeCluster", &description, code);
         result
@@ -197,7 +197,7 @@ async fn find_hold(
 ) -> Result<String, Rejection> {
     let image = broker.image.load_full();
     let missing = || {
-        (
+        Rejection::new(
             ErrorCode::ResourceNotFound,
             "this cluster's prefix in the remote store has no such hold (a marker that blocks \
              deletions); see `tidelog backup list`"
@@ -213,7 +213,7 @@ async fn find_hold(
     }) {
         let text = "this cluster's own restore needs the hold, which blocks the deletion of the \
             backup being restored; `tidelog backup cancel` ends the restore";
-        return Err((ErrorCode::InvalidRequest, text.to_owned()));
+        return Err(Rejection::invalid(text));
     }
     Ok(key)
 }

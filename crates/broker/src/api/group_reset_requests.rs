@@ -75,10 +75,10 @@ async fn execute(
     encoded: Bytes,
 ) -> Result<Bytes, Rejection> {
     if encoded.len() > REQUEST_BYTES_MAX {
-        return Err(invalid(TOO_LARGE));
+        return Err(Rejection::invalid(TOO_LARGE));
     }
     let request: ResetRequest = decode(&encoded)
-        .ok_or_else(|| invalid("the request needs a later release on this node"))?;
+        .ok_or_else(|| Rejection::invalid("the request needs a later release on this node"))?;
     let group = &request.group;
     if request.offsets.is_empty() {
         broker
@@ -106,7 +106,7 @@ fn check(
     let image = broker.image.load();
     // That feature came with the same release. An older coordinator would accept late commits.
     if let Some(node) = image.broker_without(TOPIC_SETTINGS_FEATURE) {
-        return Err(invalid(format!(
+        return Err(Rejection::invalid(format!(
             "node {node} runs an older release. Upgrade it, or stop the members"
         )));
     }
@@ -116,7 +116,9 @@ fn check(
         let known = image.topics().get(topic).filter(|it| it.partition(partition).is_some());
         let known = known.ok_or_else(|| rejection(ErrorCode::UnknownTopicOrPartition))?;
         if to < 0 || !seen.insert((topic, partition)) {
-            return Err(invalid(format!("{topic}-{partition} needs one offset of at least 0")));
+            return Err(Rejection::invalid(format!(
+                "{topic}-{partition} needs one offset of at least 0"
+            )));
         }
         offsets.push(OffsetToCommit {
             topic: topic.clone(),
@@ -157,9 +159,9 @@ async fn call(
             reset.partitions.retain(|it| broker.may_list(context, Resource::topic(&it.topic)));
             Ok(to_report(reset))
         }
-        Ok(GroupResponse::LastReset(Err(error))) => Err((error.code, error.message)),
+        Ok(GroupResponse::LastReset(Err(error))) => Err(Rejection::new(error.code, error.message)),
         Ok(other) => Err(rejection(unexpected(&other))),
-        Err(ErrorCode::InvalidCommitOffsetSize) => Err(invalid(TOO_LARGE)),
+        Err(ErrorCode::InvalidCommitOffsetSize) => Err(Rejection::invalid(TOO_LARGE)),
         Err(code) => Err(rejection(code)),
     }
 }
@@ -189,10 +191,11 @@ fn audit(
         }
         Ok(_) => (&request.offsets, Some(ErrorCode::None)),
         // The next coordinator may have the batch.
-        Err((ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable, _)) => {
-            (&request.offsets, None)
-        }
-        Err((code, _)) => (&request.offsets, Some(*code)),
+        Err(Rejection {
+            code: ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable,
+            ..
+        }) => (&request.offsets, None),
+        Err(rejected) => (&request.offsets, Some(rejected.code)),
     };
     let show = |PartitionReset { topic, partition, from, to }: &PartitionReset| {
         format!("{topic}-{partition} from {} to {to}", from.unwrap_or(-1))
@@ -203,8 +206,4 @@ fn audit(
         let change = format!("remove the members of group {} and reset {offsets}", request.group);
         broker.audit.change(user, address, "DescribeCluster", &change, code);
     }
-}
-
-fn invalid(text: impl Into<String>) -> Rejection {
-    (ErrorCode::InvalidRequest, text.into())
 }

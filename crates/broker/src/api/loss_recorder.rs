@@ -55,10 +55,10 @@ impl LossRecorder {
                     let mut published = cluster.published.subscribe();
                     published.wait_for(|it| *it >= index).await.map(drop).map_err(|_| timed_out())
                 }
-                Ok(Response::Rejected { code, message }) => Err((code, message)),
+                Ok(Response::Rejected { code, message }) => Err(Rejection { code, message }),
                 Err(RpcError::Unsupported { .. }) => {
                     let text = "the active controller runs an earlier release; finish the upgrade";
-                    Err((ErrorCode::InvalidRequest, text.to_owned()))
+                    Err(Rejection::invalid(text))
                 }
                 Ok(_) | Err(_) => Err(timed_out()),
             }
@@ -101,8 +101,8 @@ impl LossRecorder {
                     self.queue().on_stored(&batch);
                     backoff.reset();
                 }
-                Err((_, error)) => {
-                    debug!(error, "cannot change the list of recorded losses yet");
+                Err(error) => {
+                    debug!(%error, "cannot change the list of recorded losses yet");
                     self.share_damage().await;
                     sleep(backoff.delay()).await;
                 }
@@ -136,5 +136,8 @@ fn holds_retention(change: &LossChange) -> bool {
 
 pub(super) fn unknown_id(id: &str) -> Rejection {
     let id = &id[..id.floor_char_boundary(64)];
-    (ErrorCode::ResourceNotFound, format!("no entry has the id {id}; it may have changed or ended"))
+    Rejection::new(
+        ErrorCode::ResourceNotFound,
+        format!("no entry has the id {id}; it may have changed or ended"),
+    )
 }

@@ -49,7 +49,7 @@ async fn execute(
         }
         Some(LossRequest::GiveUpStore { .. }) | None => {
             let text = "the request is too large, or needs a later release on this node";
-            Err((ErrorCode::InvalidRequest, text.to_owned()))
+            Err(Rejection::invalid(text))
         }
     }
 }
@@ -75,7 +75,7 @@ async fn acknowledge(
     };
     let named = ids.iter().map(find).collect::<Result<Vec<_>, _>>()?;
     let result = broker.losses.commit(Request::AcknowledgeLosses(ids.clone())).await;
-    let code = result.as_ref().map_or_else(|(code, _)| *code, |()| ErrorCode::None);
+    let code = result.as_ref().map_or_else(|it| it.code, |()| ErrorCode::None);
     let (user, address) = (&context.identity(), context.client_address().ip());
     for (id, loss) in ids.iter().zip(&named) {
         let (kind, detail) = (&loss.kind, describe(loss));
@@ -124,7 +124,7 @@ fn report(
     outcome: Result<GiveUpOutcome, Rejection>,
 ) -> Result<Option<String>, Rejection> {
     if matches!(outcome, Ok(GiveUpOutcome::Emptied) | Err(_)) {
-        let code = outcome.as_ref().map_or_else(|(code, _)| *code, |_| ErrorCode::None);
+        let code = outcome.as_ref().map_or_else(|it| it.code, |_| ErrorCode::None);
         let (user, address) = (&context.identity(), context.client_address().ip());
         let change = format!("give up the missing remote log of {name}");
         broker.audit.change(user, address, "DescribeCluster", &change, Some(code));

@@ -34,12 +34,8 @@ async fn execute(
     context: RequestContext,
     encoded: Bytes,
 ) -> Result<MirrorResponse, Rejection> {
-    let unknown = || {
-        (
-            ErrorCode::InvalidRequest,
-            "this node doesn't support that mirror request; upgrade the node".to_owned(),
-        )
-    };
+    let unknown =
+        || Rejection::invalid("this node doesn't support that mirror request; upgrade the node");
     let request: MirrorRequest = decode(&encoded).ok_or_else(unknown)?;
     let (operation, limit) = match request {
         MirrorRequest::Describe { .. } => (AclOperation::Describe, DESCRIBE_TIMEOUT),
@@ -55,7 +51,7 @@ async fn execute(
     }
     // The controller may be of a release that lacks the requests.
     if let Some(node) = image.broker_without(MIRROR_FEATURE) {
-        return Err((ErrorCode::InvalidRequest, format!("node {node} must be upgraded first")));
+        return Err(Rejection::invalid(format!("node {node} must be upgraded first")));
     }
     let sent = broker.mirrors.send_to_controller(PeerMirrorRequest::Operator(encoded), limit).await;
     let mut result = sent.and_then(|response| match response {
@@ -95,8 +91,9 @@ fn audit(
     };
     let code = match result {
         Ok(_) => Some(ErrorCode::None),
-        Err((ErrorCode::RequestTimedOut, _)) => None, // it may still take effect
-        Err((code, _)) => Some(*code),
+        // The change may still take effect.
+        Err(Rejection { code: ErrorCode::RequestTimedOut, .. }) => None,
+        Err(rejected) => Some(rejected.code),
     };
     let address = context.client_address().ip();
     broker.audit.change(&context.identity(), address, "DescribeCluster", &description, code);

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     backup::Backups,
-    common::spawn_blocking::spawn_blocking,
+    common::{Rejection, spawn_blocking::spawn_blocking},
     coordinator::group::{lag_offset_lookup::look_up, unread::histories},
     lifecycle::{BrokerRequest, Cluster, LifecycleManager},
     metadata::controller_handle::FailureSlot,
@@ -266,8 +266,8 @@ async fn serve_backups(service: &ClusterService, request: PeerBackupRequest) -> 
     };
     match cluster.runtime.spawn(async move { backups.serve(request).await }).await {
         Ok(Ok(response)) => Response::Backup(response),
-        Ok(Err((ErrorCode::NotController, _))) | Err(_) => cluster.not_leader(),
-        Ok(Err((code, message))) => rejection(code, message),
+        Ok(Err(Rejection { code: ErrorCode::NotController, .. })) | Err(_) => cluster.not_leader(),
+        Ok(Err(Rejection { code, message })) => rejection(code, message),
     }
 }
 
@@ -284,8 +284,8 @@ async fn serve_mirrors(service: &ClusterService, request: PeerMirrorRequest) -> 
     };
     match cluster.runtime.spawn(async move { mirrors.serve(request).await }).await {
         Ok(Ok(response)) => Response::Mirror(response),
-        Ok(Err((ErrorCode::NotController, _))) | Err(_) => cluster.not_leader(),
-        Ok(Err((code, message))) => rejection(code, message),
+        Ok(Err(Rejection { code: ErrorCode::NotController, .. })) | Err(_) => cluster.not_leader(),
+        Ok(Err(Rejection { code, message })) => rejection(code, message),
     }
 }
 
@@ -293,7 +293,7 @@ async fn serve_losses(service: &ClusterService, request: Request) -> Response {
     let Some(losses) = service.services.get().and_then(|it| it.losses.upgrade()) else {
         return service.cluster.not_leader(); // the broker is still starting
     };
-    losses.serve(request).await.unwrap_or_else(|(code, message)| rejection(code, message))
+    losses.serve(request).await.unwrap_or_else(|it| rejection(it.code, it.message))
 }
 
 /// Serves a request of another node's console, also on the client runtime.

@@ -28,8 +28,8 @@ impl Broker {
     /// Makes one attempt to store the bound. [`Broker::id_history`] shows the result.
     pub async fn raise_id_bound(&self, bound: IdBound) {
         let topic = self.settings.broker.registry_topic.clone();
-        if let Err((_, error)) = self.losses.commit(Request::RaiseIdBound { topic, bound }).await {
-            debug!(error, "cannot store the bound of the schema ids yet");
+        if let Err(error) = self.losses.commit(Request::RaiseIdBound { topic, bound }).await {
+            debug!(%error, "cannot store the bound of the schema ids yet");
         }
     }
 }

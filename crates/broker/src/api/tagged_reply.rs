@@ -30,7 +30,7 @@ pub(super) fn respond_in_field(
             .unwrap_or_else(|_| Err(rejection(ErrorCode::RequestTimedOut)))
         {
             Ok(field) => response.unknown_tagged_fields = [(tag, field)].into(),
-            Err((code, text)) => {
+            Err(Rejection { code, message: text }) => {
                 response.error_code = context.error(&broker.metrics, code);
                 response.error_message = Some(message(text));
             }

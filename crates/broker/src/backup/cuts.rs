@@ -178,5 +178,5 @@ fn compaction_lag_max_ms(settings: &TopicSettings) -> Option<i64> {
 }
 
 fn void() -> Rejection {
-    (ErrorCode::RequestTimedOut, "the node has abandoned this restore point".to_owned())
+    Rejection::new(ErrorCode::RequestTimedOut, "the node has abandoned this restore point")
 }

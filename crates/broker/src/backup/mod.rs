@@ -204,7 +204,9 @@ impl Backups {
     ) -> Result<PeerBackupResponse, Rejection> {
         match self.commit(plan).await {
             Ok(()) => Ok(PeerBackupResponse::Done),
-            Err(StepError::Refused(error)) => Err((error.error_code(), error.to_string())),
+            Err(StepError::Refused(error)) => {
+                Err(Rejection::new(error.error_code(), error.to_string()))
+            }
             Err(StepError::Failed(error)) => Err(unavailable(&error)),
             Err(StepError::Outdated) => Err(rejection(ErrorCode::NotController)),
         }
@@ -213,9 +215,7 @@ impl Backups {
     /// Checks that every possible controller knows the requests of the feature's level 2.
     pub fn check_damage_level(&self) -> Result<(), Rejection> {
         match self.node.image.load().broker_below(REMOTE_FEATURE, REMOTE_DAMAGE_LEVEL) {
-            Some(node) => {
-                Err((ErrorCode::InvalidRequest, format!("node {node} must be upgraded first")))
-            }
+            Some(node) => Err(Rejection::invalid(format!("node {node} must be upgraded first"))),
             None => Ok(()),
         }
     }
@@ -270,7 +270,7 @@ pub(crate) fn subscriber(node: &NodeContext) -> Subscriber {
 
 /// Returns the rejection for a failure of the store.
 pub(crate) fn unavailable(error: &RemoteError) -> Rejection {
-    (ErrorCode::KafkaStorageError, error.to_string())
+    Rejection::new(ErrorCode::KafkaStorageError, error.to_string())
 }
 
 fn to_result(
@@ -278,8 +278,8 @@ fn to_result(
 ) -> Result<PeerBackupResponse, Rejection> {
     match response {
         Ok(Response::Backup(response)) => Ok(response),
-        Ok(Response::Rejected { code, message }) => Err((code, message)),
+        Ok(Response::Rejected { code, message }) => Err(Rejection { code, message }),
         Ok(_) => Err(rejection(ErrorCode::UnknownServerError)),
-        Err(error) => Err((ErrorCode::RequestTimedOut, error.to_string())),
+        Err(error) => Err(Rejection::new(ErrorCode::RequestTimedOut, error.to_string())),
     }
 }

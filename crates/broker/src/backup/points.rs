@@ -175,7 +175,7 @@ impl Backups {
         }
         if !self.settings().is_enabled {
             let text = "backups are off; turn them on with `tidelog config set backup.enable=true`";
-            return Err((ErrorCode::InvalidRequest, text.to_owned()));
+            return Err(Rejection::invalid(text));
         }
         let requests = &self.requests;
         let begun = requests.begun.load(Ordering::SeqCst);
@@ -192,7 +192,7 @@ impl Backups {
         drop(timeout(CREATE_TIMEOUT, settled).await);
         let ended = requests.ended.borrow().clone().filter(|(number, _)| *number > after);
         let point = ended.map(|(_, taken)| taken.map(|it| it.name)).transpose();
-        let point = point.map_err(|text| (ErrorCode::KafkaStorageError, text))?;
+        let point = point.map_err(|text| Rejection::new(ErrorCode::KafkaStorageError, text))?;
         Ok(PeerBackupResponse::PointCreated { after, point })
     }
 

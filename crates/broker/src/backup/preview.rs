@@ -83,7 +83,7 @@ impl Backups {
         name: PointName,
     ) -> Result<RestorePoint, Rejection> {
         self.store.restore_point(prefix, name).await.map_err(|error| match error.is_damage() {
-            true => (
+            true => Rejection::new(
                 ErrorCode::CorruptMessage,
                 format!("{error}; choose another restore point with --at"),
             ),
@@ -319,8 +319,7 @@ pub(crate) fn to_reference(source: &RestoreSource) -> PointReference {
 pub(crate) fn to_source(reference: PointReference) -> Result<RestoreSource, Rejection> {
     let PointReference { prefix, name, topic } = reference;
     check_prefix(&prefix)?;
-    let invalid =
-        |what: &str| (ErrorCode::InvalidRequest, format!("the request has an invalid {what}"));
+    let invalid = |what: &str| Rejection::invalid(format!("the request has an invalid {what}"));
     let topic = topic.map(|(id, name)| Some((Uuid::parse(&id)?, name)));
     let topic = topic.map(|topic| topic.ok_or_else(|| invalid("topic id"))).transpose()?;
     let point = PointName::parse(&name).ok_or_else(|| invalid("name of a restore point"))?;
@@ -346,5 +345,5 @@ fn check_prefix(prefix: &str) -> Result<(), Rejection> {
 }
 
 fn not_found(text: String) -> Rejection {
-    (ErrorCode::ResourceNotFound, text)
+    Rejection::new(ErrorCode::ResourceNotFound, text)
 }

@@ -431,7 +431,7 @@ impl Backups {
                     all.ready.extend(ready);
                     (remaining_bytes, error)
                 }
-                other => (None, other.err().map(|(_, text)| text)),
+                other => (None, other.err().map(|it| it.message)),
             };
             all.remaining_bytes = all.remaining_bytes.zip(bytes).map(|(a, b)| a.saturating_add(b));
             all.error = all.error.or(error.map(|text| format!("node {node}: {text}")));

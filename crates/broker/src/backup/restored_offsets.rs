@@ -95,8 +95,8 @@ impl Backups {
                 Ok(_) => return Ok(()),
                 Err(_) if !self.is_active_controller() => return Err(StepError::Outdated),
                 Err(_) if Instant::now() < deadline => sleep(backoff.delay()).await,
-                Err((_, text)) => {
-                    let text = format!("cannot commit the restored group offsets: {text}");
+                Err(error) => {
+                    let text = format!("cannot commit the restored group offsets: {error}");
                     return Err(RemoteError::Other(text).into());
                 }
             }

@@ -2,14 +2,14 @@
 //!
 //! Each request reads for a few seconds. The client passes the cursor on, so no node keeps state.
 
-use std::{collections::BTreeSet, iter::repeat, ops::Range, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tidelog_metadata::is_internal_topic;
 use tidelog_protocol::backup_tagged_field::{DamagedOffsets, Verified, VerifyCursor};
 use tidelog_remote::{keys, log_copy::LogCopy, manifest::extents_from};
 use tidelog_types::{
-    ErrorCode, Offset, TopicIdPartition, Uuid,
+    Offset, TopicIdPartition, Uuid,
     backup::{DamagedRange, PeerBackupRequest, RestoreSource},
     recorded_loss::LossChange,
     remote_log::{ObjectId, RemoteLog},
@@ -241,22 +241,20 @@ impl Damage {
 impl PartitionCheck<'_> {
     /// Returns the damaged offsets. Those of consecutive objects in one tier are one range.
     fn damaged_offsets(&self, topic: &str) -> Vec<DamagedOffsets> {
-        let ranges =
-            self.damage.iter().flat_map(|it| it.lost.iter().zip(repeat(it.pack.is_none())));
-        let ranges = Vec::from_iter(ranges);
         let remote_start = self.copy.remote.unwrap_or_default().start;
-        let runs = ranges.chunk_by(|a, b| (a.0.end, a.1) == (b.0.start, b.1));
-        Vec::from_iter(runs.map(|run| {
-            let (Range { start, .. }, is_tiered) = run[0];
-            DamagedOffsets {
+        let mut all = Vec::new();
+        for tier in self.damage.chunk_by(|a, b| a.pack.is_none() == b.pack.is_none()) {
+            let lost = Vec::from_iter(tier.iter().flat_map(|damage| &damage.lost));
+            all.extend(lost.chunk_by(|a, b| a.end == b.start).map(|run| DamagedOffsets {
                 topic: topic.to_owned(),
                 topic_id: self.id.topic_id.to_string(),
                 partition: self.id.partition,
-                start: start.0,
-                end: run[run.len() - 1].0.end.0,
-                blocks_consumers: is_tiered && *start > remote_start,
-            }
-        }))
+                start: run[0].start.0,
+                end: run[run.len() - 1].end.0,
+                blocks_consumers: tier[0].pack.is_none() && run[0].start > remote_start,
+            }));
+        }
+        all
     }
 }
 
@@ -267,7 +265,7 @@ pub(crate) fn to_ranges(damage: &[DamagedOffsets]) -> Result<Vec<DamagedRange>, 
         let range = DamagedRange { id, start: Offset(it.start), end: Offset(it.end) };
         (0..it.end).contains(&it.start).then_some(range)
     };
-    let invalid = || (ErrorCode::InvalidRequest, "the request has an invalid range".to_owned());
+    let invalid = || Rejection::invalid("the request has an invalid range");
     damage.iter().map(|it| parse(it).ok_or_else(invalid)).collect()
 }
 

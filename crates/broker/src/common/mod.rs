@@ -21,11 +21,26 @@ pub(crate) const RETRY_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
 
 /// The error code and the message of a failed request.
-pub(crate) type Rejection = (ErrorCode, String);
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct Rejection {
+    pub code: ErrorCode,
+    pub message: String,
+}
+
+impl Rejection {
+    pub fn new(code: ErrorCode, message: impl Into<String>) -> Rejection {
+        Rejection { code, message: message.into() }
+    }
+
+    pub fn invalid(message: impl Into<String>) -> Rejection {
+        Rejection::new(ErrorCode::InvalidRequest, message)
+    }
+}
 
 /// Returns the rejection with the standard message of its code.
 pub(crate) fn rejection(code: ErrorCode) -> Rejection {
-    (code, code.text().to_owned())
+    Rejection::new(code, code.text())
 }
 
 /// Returns a random version 4 UUID whose text form doesn't start with `-`, like a command-line

@@ -19,7 +19,7 @@ use crate::common::Rejection;
 pub(super) const SOURCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) fn find<'a>(image: &'a MetadataImage, name: &str) -> Result<&'a Mirror, Rejection> {
-    let unknown = || (ErrorCode::ResourceNotFound, unknown_mirror(name).to_string());
+    let unknown = || Rejection::new(ErrorCode::ResourceNotFound, unknown_mirror(name).to_string());
     image.mirrors().get(name).ok_or_else(unknown)
 }
 
@@ -27,7 +27,7 @@ impl Mirrors {
     pub(super) async fn execute(&self, request: &[u8]) -> Result<Bytes, Rejection> {
         let mut response = MirrorResponse::default();
         match decode(request).ok_or_else(|| {
-            invalid(
+            Rejection::invalid(
                 "the active controller doesn't support this mirror request; upgrade the \
                  controller",
             )
@@ -82,10 +82,6 @@ impl Mirrors {
 
 impl From<SourceError> for Rejection {
     fn from(error: SourceError) -> Rejection {
-        (ErrorCode::InvalidRequest, error.0)
+        Rejection::invalid(error.0)
     }
-}
-
-pub(super) fn invalid(text: &str) -> Rejection {
-    (ErrorCode::InvalidRequest, text.to_owned())
 }

@@ -17,7 +17,7 @@ use tracing::info;
 use super::{
     Mirrors, Source, SourceConfigs, SourceError, SourceListing,
     access::{is_fence, plan_access},
-    commands::{SOURCE_TIMEOUT, find, invalid},
+    commands::{SOURCE_TIMEOUT, find},
     differences::{Differences, OwnTopic, reads_any},
     snapshot::select,
     topics::{TopicSelection, mirrored_by},
@@ -33,7 +33,8 @@ impl Mirrors {
         definition: MirrorDefinition,
         validate_only: bool,
     ) -> Result<CreatePreview, Rejection> {
-        check_mirror_name(&definition.name).map_err(|it| (it.error_code(), it.to_string()))?;
+        check_mirror_name(&definition.name)
+            .map_err(|it| Rejection::new(it.error_code(), it.to_string()))?;
         let new = Mirror { created_ms: self.node.clock.wall_ms(), ..Mirror::default() };
         let (name, mirror) = defined(definition, new);
         let preview = self.preview(&name, &mirror).await?;
@@ -56,7 +57,7 @@ impl Mirrors {
         let (name, mirror) = defined(definition, old);
         let (preview, altered) = (self.preview(&name, &mirror).await?, name.clone());
         if preview.source_cluster_id != mirror.source_cluster_id {
-            return Err(invalid(&format!(
+            return Err(Rejection::invalid(format!(
                 "{name}.properties names another cluster than the mirror's source; correct \
                  bootstrap.servers"
             )));
@@ -104,7 +105,7 @@ impl Mirrors {
         let mut source = self.sources.open(name);
         let previewed =
             timeout(SOURCE_TIMEOUT, self.read_preview(&mut *source, (name, mirror))).await;
-        previewed.map_err(|_| invalid("the source has not responded in 15 s"))?
+        previewed.map_err(|_| Rejection::invalid("the source has not responded in 15 s"))?
     }
 
     async fn read_preview(
@@ -115,7 +116,9 @@ impl Mirrors {
         let (selection, image) = (TopicSelection::of(mirror)?, &*self.node.image.load_full());
         let mut listing = source.topics(None).await?;
         if image.cluster().cluster_id().is_some_and(|own| own.to_string() == listing.cluster_id) {
-            return Err(invalid("the source is this cluster; correct bootstrap.servers"));
+            return Err(Rejection::invalid(
+                "the source is this cluster; correct bootstrap.servers",
+            ));
         }
         select(&mut listing, image, name, &selection);
         listing
@@ -223,9 +226,9 @@ fn check_names(
         }
     }
     match taken.into_vec().first() {
-        Some(taken) => {
-            Err(invalid(&format!("{taken}; delete them, or leave them out with --exclude")))
-        }
+        Some(taken) => Err(Rejection::invalid(format!(
+            "{taken}; delete them, or leave them out with --exclude"
+        ))),
         None => Ok(differences),
     }
 }

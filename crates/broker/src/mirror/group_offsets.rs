@@ -52,7 +52,7 @@ impl Mirrors {
         if !requests.is_empty()
             && let Some(plan) = plan_offsets_topic(&self.node.settings, &image)
         {
-            self.commit(|controller| Ok(plan(controller))).await.map_err(|(_, text)| text)?;
+            self.commit(|controller| Ok(plan(controller))).await.map_err(|it| it.message)?;
         }
         let retry_until = Instant::now() + RESPONSE_TIMEOUT;
         let send = |offsets: MirroredOffsets| {
@@ -143,9 +143,9 @@ impl Mirrors {
             match sent {
                 Ok(response) => return Ok(response),
                 Err(_) if Instant::now() < retry_until => sleep(backoff.delay()).await,
-                Err((_, text)) => {
+                Err(error) => {
                     return Err(format!(
-                        "cannot commit the copied group offsets in this cluster: {text}"
+                        "cannot commit the copied group offsets in this cluster: {error}"
                     ));
                 }
             }

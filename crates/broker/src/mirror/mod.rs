@@ -271,7 +271,7 @@ impl Mirrors {
             Err(error) => ControllerResult::unchanged(Err(error)),
         });
         let response = planned.await.unwrap_or(Err(ErrorCode::NotController)).map_err(rejection)?;
-        response.map_err(|error| (error.error_code(), error.to_string()))
+        response.map_err(|error| Rejection::new(error.error_code(), error.to_string()))
     }
 
     /// Waits until the WAL has memory for these batches.
@@ -310,8 +310,8 @@ fn name_of(image: &MetadataImage, id: TopicIdPartition) -> String {
 fn to_result(response: Result<Response, RpcError>) -> Result<PeerMirrorResponse, Rejection> {
     match response {
         Ok(Response::Mirror(response)) => Ok(response),
-        Ok(Response::Rejected { code, message }) => Err((code, message)),
+        Ok(Response::Rejected { code, message }) => Err(Rejection { code, message }),
         Ok(_) => Err(rejection(ErrorCode::UnknownServerError)),
-        Err(error) => Err((ErrorCode::RequestTimedOut, error.to_string())),
+        Err(error) => Err(Rejection::new(ErrorCode::RequestTimedOut, error.to_string())),
     }
 }

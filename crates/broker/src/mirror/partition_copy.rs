@@ -77,8 +77,9 @@ struct CopyState {
     served_at: Option<Instant>,
     retry_at: Option<Instant>,
     backoff: Backoff,
-    /// The number of failures in a row, and the last one's reason.
-    failures: (u32, String),
+    /// The number of failures in a row.
+    failures: u32,
+    last_failure: String,
 }
 
 /// A partition in one fetch request.
@@ -132,7 +133,8 @@ impl PartitionCopy {
             served_at: None,
             retry_at: None,
             backoff: FAILURE_BACKOFF,
-            failures: (0, String::new()),
+            failures: 0,
+            last_failure: String::new(),
         });
         PartitionCopy { partition, leader_epoch, topic, source_id, state }
     }
@@ -155,8 +157,8 @@ impl PartitionCopy {
             source_end_offset: state.source_end,
             confirmed_epoch: state.confirmed_epoch,
             caught_up_ms: state.caught_up_ms,
-            error: (state.failures.0 >= FAILURES_SHOWN_FROM)
-                .then(|| state.failures.1.clone())
+            error: (state.failures >= FAILURES_SHOWN_FROM)
+                .then(|| state.last_failure.clone())
                 .or(slow),
         })
     }
@@ -212,7 +214,8 @@ impl PartitionCopy {
     /// Records a failure, which delays the next fetch and puts the last batch in doubt.
     pub fn fail(&self, reason: String) {
         let mut state = lock(&self.state);
-        state.failures = (state.failures.0.saturating_add(1), reason);
+        state.failures = state.failures.saturating_add(1);
+        state.last_failure = reason;
         state.retry_at = state.retry_at.max(Some(Instant::now() + state.backoff.delay()));
         (state.confirmed, state.empty_responses) = (None, 0);
     }
@@ -380,7 +383,7 @@ impl Position<'_> {
         let mut state = lock(&copy.state);
         state.confirmed = Some((self.source.leader_epoch, end));
         state.confirmed_epoch = self.source.leader_epoch;
-        (state.failures.0, state.backoff) = (0, FAILURE_BACKOFF);
+        (state.failures, state.backoff) = (0, FAILURE_BACKOFF);
         if has_records {
             state.served_at = Some(Instant::now());
         }

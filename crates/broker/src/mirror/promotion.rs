@@ -16,7 +16,7 @@ use tracing::info;
 
 use super::{
     Mirrors, RunningMirror,
-    commands::{SOURCE_TIMEOUT, find, invalid},
+    commands::{SOURCE_TIMEOUT, find},
     name_of,
     rounds::RoundStatus,
     topics::{TopicPattern, mirrored_by},
@@ -56,7 +56,9 @@ impl Mirrors {
         }
         let topics = Vec::from_iter(topics.into_iter().map(|topic| topic.name.clone()));
         if topics.is_empty() && !is_complete {
-            return Err(invalid(&format!("no topic of the mirror {name} matches --topics")));
+            return Err(Rejection::invalid(format!(
+                "no topic of the mirror {name} matches --topics"
+            )));
         }
         if waits_for.is_none() && !options.validate_only {
             let force = options.force;

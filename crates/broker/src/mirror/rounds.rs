@@ -184,7 +184,7 @@ impl Rounds<'_> {
         let RoundStatus { problems, differences, left_at_source, .. } = status;
         let (mirrors, name) = (self.mirrors, self.name);
         let (began_ms, rounds) = (mirrors.node.clock.wall_ms(), mirror.rounds);
-        let selection = TopicSelection::of(mirror).map_err(|(_, text)| SourceError(text))?;
+        let selection = TopicSelection::of(mirror).map_err(|it| SourceError(it.message))?;
         let mut listing = list(source, image, name, None).await?;
         for topic in listing.topics.keys().filter(|it| mirrored_by(image, name, it).is_none()) {
             if selection.is_defined_for(topic) && !selection.matches(topic) {
@@ -195,7 +195,7 @@ impl Rounds<'_> {
         // The ACLs come first, so that they protect the new topics from the start.
         if mirror.copies_acls {
             let access = source.access().await?;
-            if let Err((_, cause)) = mirrors.copy_access(name, &access, differences).await {
+            if let Err(cause) = mirrors.copy_access(name, &access, differences).await {
                 let mut text = format!("cannot copy ACLs or quotas: {cause}");
                 if lacks_group_deny(image, &access) {
                     listing.topics.retain(|topic, _| mirrored_by(image, name, topic).is_some());
@@ -384,8 +384,8 @@ impl Rounds<'_> {
         let name = self.name.to_owned();
         let completed =
             self.mirrors.commit(move |controller| controller.complete_round(&name, began_ms));
-        completed.await.map_err(|(_, text)| {
-            format!("cannot record the mirror's progress in the cluster's metadata: {text}")
+        completed.await.map_err(|error| {
+            format!("cannot record the mirror's progress in the cluster's metadata: {error}")
         })
     }
 

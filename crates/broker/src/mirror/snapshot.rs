@@ -81,7 +81,7 @@ pub(super) async fn list(
     name: &str,
     topics: Option<Vec<Arc<str>>>,
 ) -> Result<SourceListing, SourceError> {
-    let mirror = super::commands::find(image, name).map_err(|(_, text)| SourceError(text))?;
+    let mirror = super::commands::find(image, name).map_err(|it| SourceError(it.message))?;
     let listing = source.topics(topics).await?;
     if listing.cluster_id != mirror.source_cluster_id {
         return Err(SourceError(format!(

@@ -11,7 +11,7 @@ use tidelog_metadata::{
 };
 use tidelog_protocol::mirror_tagged_field::{MirrorProblem, MirrorProblemKind};
 use tidelog_types::{
-    ErrorCode, LeaderEpoch, TopicSettings,
+    LeaderEpoch, TopicSettings,
     deletion_settings::{keeps_all, keeps_most},
 };
 
@@ -56,9 +56,7 @@ pub(crate) fn reserved_names(image: &MetadataImage) -> Vec<TopicSelection> {
 
 impl TopicPattern {
     pub fn new(pattern: &str) -> Result<TopicPattern, Rejection> {
-        topic_pattern::compile(pattern)
-            .map(TopicPattern)
-            .map_err(|it| (ErrorCode::InvalidRequest, it))
+        topic_pattern::compile(pattern).map(TopicPattern).map_err(Rejection::invalid)
     }
 
     pub fn matches(&self, name: &str) -> bool {
@@ -166,7 +164,7 @@ impl Mirrors {
                 self.commit(|it| it.create_mirrored_topic(request, topic, &mut random_uuid));
             return created
                 .await
-                .map_err(|(_, text)| format!("cannot create the topic in this cluster: {text}"));
+                .map_err(|error| format!("cannot create the topic in this cluster: {error}"));
         };
         let mirrored = mirrored_by(image, mirror, name).ok_or(
             "this cluster has another topic of that name; delete it in one of the clusters",
@@ -176,13 +174,13 @@ impl Mirrors {
         }
         if count > mirrored.partitions {
             let grown = self.commit(move |it| it.grow_mirrored_topic(topic_id, count)).await;
-            grown.map_err(|(_, text)| format!("cannot add partitions in this cluster: {text}"))?;
+            grown.map_err(|error| format!("cannot add partitions in this cluster: {error}"))?;
         }
         if !changes.is_empty() {
             let changes = Vec::from_iter(changes);
             let altered =
                 self.commit(move |it| it.configure_mirrored_topic(topic_id, changes)).await;
-            altered.map_err(|(_, text)| format!("cannot copy the topic's settings: {text}"))?;
+            altered.map_err(|error| format!("cannot copy the topic's settings: {error}"))?;
         }
         match is_misfit {
             true => {

@@ -22,7 +22,7 @@ use tokio::{
 
 use super::{
     Mirrors, RunningMirror, Source, SourceListing,
-    commands::{find, invalid},
+    commands::find,
     log_comparison::{ATTEMPTS, Logs, RETRY_DELAY},
     name_of,
     snapshot::list,
@@ -72,7 +72,7 @@ impl ComparisonSlot {
             {
                 let text = "another verification is running; try again when it has finished, \
                             or 10 s after its command was interrupted";
-                return Err((ErrorCode::InvalidRequest, text.to_owned()));
+                return Err(Rejection::invalid(text));
             }
             Some(_) | None => {}
         }
@@ -162,10 +162,12 @@ impl Mirrors {
         let mirror = name.to_owned();
         let Some(topics) = selected else { return Ok(PeerMirrorRequest::Verify { mirror, run }) };
         if let Some(node) = self.node_to_upgrade() {
-            return Err(invalid(&format!("node {node} must be upgraded first")));
+            return Err(Rejection::invalid(format!("node {node} must be upgraded first")));
         }
         if topics.is_empty() {
-            return Err(invalid(&format!("no topic of the mirror {name} matches --topics")));
+            return Err(Rejection::invalid(format!(
+                "no topic of the mirror {name} matches --topics"
+            )));
         }
         Ok(PeerMirrorRequest::VerifyTopics { mirror, run, topics })
     }
@@ -192,8 +194,10 @@ impl Mirrors {
                     all.bytes += progress.bytes;
                     all.is_finished &= progress.is_finished;
                 }
-                Err(refusal @ (ErrorCode::InvalidRequest, _)) => return Err(refusal),
-                other => silent.extend(other.err().map(|(_, it)| format!("node {node}: {it}"))),
+                Err(refusal @ Rejection { code: ErrorCode::InvalidRequest, .. }) => {
+                    return Err(refusal);
+                }
+                other => silent.extend(other.err().map(|it| format!("node {node}: {it}"))),
             }
         }
         if let Some(first) = open.first().filter(|_| all.is_finished) {

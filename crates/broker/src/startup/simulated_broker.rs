@@ -265,7 +265,9 @@ impl SteppedBroker {
         limit: Duration,
     ) -> impl Future<Output = Result<PeerMirrorResponse, (ErrorCode, String)>> + use<> {
         let mirrors = Arc::clone(&self.services.mirrors);
-        async move { mirrors.send_to_controller(request, limit).await }
+        async move {
+            mirrors.send_to_controller(request, limit).await.map_err(|it| (it.code, it.message))
+        }
     }
 
     /// Starts a controlled shutdown.

@@ -65,7 +65,7 @@ pub(crate) async fn give_up_store(
     };
     result.map_err(|error| match error {
         JobError::Outdated => outdated(),
-        JobError::Failed(error) => (ErrorCode::KafkaStorageError, error.to_string()),
+        JobError::Failed(error) => Rejection::new(ErrorCode::KafkaStorageError, error.to_string()),
     })
 }
 
