@@ -36,7 +36,7 @@ pub enum RepairError {
     Busy,
     /// The batches don't join the intact ones, or several segments are missing.
     #[error("the batches at offset {0} don't fit into the segment")]
-    Misfit(Offset),
+    BatchesDoNotFit(Offset),
     /// The segment can't be read, for another reason than damage.
     #[error(transparent)]
     Read(#[from] ReadError),
@@ -200,7 +200,7 @@ impl SegmentRepair {
                 || header.last_offset().0 - self.offsets.start.0 > i32::MAX.into()
                 || writer.bytes() + batch.len() as u64 > i32::MAX as u64
             {
-                return Err(RepairError::Misfit(self.next));
+                return Err(RepairError::BatchesDoNotFit(self.next));
             }
             writer.add(batch)?;
             writer.pace(bytes_max)?;

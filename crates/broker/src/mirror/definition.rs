@@ -64,7 +64,7 @@ impl Mirrors {
         }
         self.commit_unless(validate_only, move |it| it.alter_mirror(&altered, mirror)).await?;
         if !validate_only {
-            self.running(&name)?.hurry.notify_one();
+            self.running(&name)?.start_cycle.notify_one();
             info!(mirror = name, "altered a mirror");
         }
         Ok(preview)

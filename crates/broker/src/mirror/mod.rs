@@ -103,7 +103,7 @@ struct RunningMirror {
     /// The result of the last cycle, while this node is the active controller.
     status: watch::Sender<Arc<rounds::RoundStatus>>,
     /// Starts the next cycle at once, because a promotion waits.
-    hurry: Notify,
+    start_cycle: Notify,
     /// The topics whose group offsets the next cycle must store, because their promotion waits.
     to_finalize: Mutex<BTreeSet<TopicId>>,
     /// The report behind the metrics, while this node is the active controller.

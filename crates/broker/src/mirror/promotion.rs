@@ -92,7 +92,7 @@ impl Mirrors {
     ) -> Result<(Vec<TopicId>, Option<String>), Rejection> {
         let (deadline, mut cycles) = (Instant::now() + SOURCE_TIMEOUT, running.status.subscribe());
         loop {
-            running.hurry.notify_one();
+            running.start_cycle.notify_one();
             if timeout_at(deadline, cycles.changed()).await.is_err() {
                 lock(&running.to_finalize).clear();
                 return Ok((

@@ -109,7 +109,7 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, running: Arc<RunningMirror>) {
                 [before, report].map(|it| it.map_or_else(Vec::new, |it| it.problems)),
             );
             mirrors.export_metrics();
-            let _ = timeout(CYCLE_INTERVAL, running.hurry.notified()).await;
+            let _ = timeout(CYCLE_INTERVAL, running.start_cycle.notified()).await;
         }
         running.status.send_replace(Arc::default());
         *lock(&running.exported) = None;

@@ -139,7 +139,7 @@ impl Mirrors {
         self.collect_progress(request, &image, open, &mut all).await?;
         if all.is_finished {
             if lock(&running.compared_run).replace(run) != Some(run) {
-                running.hurry.notify_one();
+                running.start_cycle.notify_one();
             }
             // Before a promotion, the command itself waits for that cycle, to compare the groups.
             if has_promoted(&image, name)? {

@@ -176,15 +176,15 @@ fn promote(test: &BrokerTest, topics: Option<&str>, force: bool, validate_only: 
 
 /// Starts the next cycle at once, and returns what a planned promotion would wait for.
 #[track_caller]
-fn hurry(test: &BrokerTest) -> String {
+fn start_cycle(test: &BrokerTest) -> String {
     promote(test, None, false, true).waits_for.unwrap_or_default()
 }
 
 /// Returns after a cycle that has begun after the call. The first one may be running already.
 #[track_caller]
 fn run_cycle(test: &BrokerTest) -> String {
-    hurry(test);
-    hurry(test)
+    start_cycle(test);
+    start_cycle(test)
 }
 
 /// Runs cycles until the condition holds.
@@ -193,7 +193,7 @@ fn cycle_until(test: &BrokerTest, what: &str, mut condition: impl FnMut() -> boo
     wait_until(what, || {
         let holds = condition();
         if !holds {
-            hurry(test);
+            start_cycle(test);
         }
         holds
     });

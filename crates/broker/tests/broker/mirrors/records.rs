@@ -62,7 +62,7 @@ fn the_rate_limit_holds_the_copy_back_until_it_is_raised() {
     let test = start(&source, &[(RATE, "10")]);
     create(&test, definition(&[]));
     wait_until("one fetch is copied", || offset(&test, "topic", LATEST) > 0);
-    hurry(&test); // waits a second for the copy
+    start_cycle(&test); // waits a second for the copy
     assert!(report(&test, "topic").lag_records > 800);
     assert_eq!(test.set_on_all_brokers(RATE, "100000000"), 0);
     await_copy(&test, &source, "topic");

@@ -94,7 +94,7 @@ fn a_failed_or_partial_listing_deletes_no_acl_and_completes_no_round() {
             cluster.failing = Some(failing);
             cluster.topic("other").is_hidden = failing == "nothing";
         });
-        hurry(&test); // the running cycle may be past the failing call
+        start_cycle(&test); // the running cycle may be past the failing call
         source.change(|cluster| cluster.commit("group", "topic", 3));
         let cause = if failing == "nothing" { "no such topic" } else { failing };
         let waits_for = run_cycle(&test);

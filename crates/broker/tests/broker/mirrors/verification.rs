@@ -51,13 +51,13 @@ fn a_planned_promotion_needs_a_quiet_source_and_after_a_late_gap_a_verification(
     assert_eq!((verify(&test, 1).equal, problems(&test)), (1, vec![]));
 
     source.log("topic", |log| log.append(&transactional(7, 0, "a")));
-    hurry(&test);
+    start_cycle(&test);
     assert_eq!(waits_for(), "at the source, topic-0 has an open transaction");
     source.change(|cluster| {
         cluster.log("topic").end_transaction(7, Abort);
         cluster.log("topic").is_below_min_isr = true;
     });
-    hurry(&test);
+    start_cycle(&test);
     assert_eq!(waits_for(), "at the source, topic-0 is below its minimum ISR");
     let changed = std::time::Instant::now();
     source.change(|cluster| {
