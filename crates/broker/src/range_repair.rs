@@ -68,7 +68,8 @@ enum RewriteFailure {
 
 /// Repairs this node's replicas until it stops.
 pub(crate) async fn run_repairs(context: NodeContext) {
-    let (states, mut retries) = (&context.replicas.repairs, BTreeMap::new());
+    let states = &context.replicas.repairs;
+    let mut retries = BTreeMap::new();
     loop {
         let damaged = context.wal.damaged_logs().into_iter().map(|replica| replica.id);
         let ids: BTreeSet<_> = damaged.chain(states.ids()).collect();
@@ -103,7 +104,8 @@ async fn repair(context: &NodeContext, partition: Arc<Partition>) -> Result<(), 
             return Err(attempt.rewrite_time * REWRITE_BACKOFF_FACTOR);
         }
     }
-    let (is_intact, repaired) = (partition.log().damage().is_none(), Arc::clone(&partition));
+    let is_intact = partition.log().damage().is_none();
+    let repaired = Arc::clone(&partition);
     if !spawn_blocking(move || repaired.rebuild_after_repair()).await.unwrap_or(false) {
         return Err(Duration::ZERO);
     }
@@ -124,8 +126,8 @@ impl<'a> RepairAttempt<'a> {
         let mut sources =
             Vec::from_iter(others.map(|id| (id, state.isr_and_elr().any(|it| it == id))));
         sources.sort_by_key(|(_, is_in_sync)| !is_in_sync);
-        let (truncation_count, next) =
-            (partition.log().truncation_count(), partition.log().log_start_offset());
+        let truncation_count = partition.log().truncation_count();
+        let next = partition.log().log_start_offset();
         let rewrite_time = Duration::ZERO;
         Some(RepairAttempt {
             context,
@@ -147,7 +149,8 @@ impl<'a> RepairAttempt<'a> {
                 obstacle: None,
             });
         }
-        let (mut copies, mut obstacle) = (OtherCopies::NONE, None);
+        let mut copies = OtherCopies::NONE;
+        let mut obstacle = None;
         while let Some(range) = damage.ranges.iter().find(|range| range.end > self.next) {
             let range = range.start.max(self.next)..range.end;
             self.next = range.end;
@@ -187,9 +190,11 @@ impl<'a> RepairAttempt<'a> {
         self.partition.log().begin_repair(offset, self.truncation_count, done);
         let mut segment = begun.await?;
         self.next = segment.end_offset();
-        let (mut prefetched, mut fetched) = (Some(batches), Vec::new());
+        let mut prefetched = Some(batches);
+        let mut fetched = Vec::new();
         let failure = loop {
-            let (batches, started) = (std::mem::take(&mut fetched), Instant::now());
+            let batches = std::mem::take(&mut fetched);
+            let started = Instant::now();
             let step;
             (step, segment) =
                 on_thread(move || Ok((add_and_copy(&mut segment, batches), segment))).await?;
@@ -236,8 +241,8 @@ impl<'a> RepairAttempt<'a> {
             return None;
         }
         let request = RepairRequest { id: self.partition.id(), from: range.start, end: range.end };
-        let (peers, deadline) =
-            (&self.context.cluster.as_ref()?.peers, Instant::now() + REQUEST_TIMEOUT);
+        let peers = &self.context.cluster.as_ref()?.peers;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         match peers.send(source, Request::Repair(request), deadline).await {
             Ok(Response::Repair(response)) => {
                 self.context.metrics.replication.bytes_in.inc_by(response.batch_bytes());

@@ -89,10 +89,12 @@ impl Scrubber {
 
     /// Measures the logs and stores the cursor. Its loss only repeats work, so it is not synced.
     fn survey(&mut self, now: Duration) {
-        let (shared, cursor) = (&self.shared, self.cursor);
+        let shared = &self.shared;
+        let cursor = self.cursor;
         let sizes =
             shared.all_logs().into_iter().map(|it| it.segment_bytes.load(Ordering::Acquire));
-        (self.total_bytes, self.surveyed_at) = (sizes.sum(), now);
+        self.total_bytes = sizes.sum();
+        self.surveyed_at = now;
         let progress = cursor.verified_bytes as f64 / self.total_bytes.max(1) as f64;
         shared.metrics.scrub_progress.set(progress.min(1.0));
         if self.stored != Some(cursor) && self.total_bytes > 0 {
@@ -110,7 +112,8 @@ impl Scrubber {
         if let Some(log) = log.filter(|_| self.cursor.next < self.cursor.end) {
             return self.read(&log);
         }
-        let (cursor, later) = (&mut self.cursor, Bound::Unbounded);
+        let cursor = &mut self.cursor;
+        let later = Bound::Unbounded;
         let logs = self.shared.logs();
         let log = logs.range((Bound::Excluded(cursor.id), later)).next().map(|it| Arc::clone(it.1));
         drop(logs);
@@ -118,14 +121,17 @@ impl Scrubber {
             *cursor = ScrubCursor { paid_until: cursor.paid_until, ..ScrubCursor::default() };
             return None;
         };
-        (cursor.id, cursor.next, cursor.end) = (log.id, Offset::ZERO, log.state().spilled_end);
+        cursor.id = log.id;
+        cursor.next = Offset::ZERO;
+        cursor.end = log.state().spilled_end;
         Some(0)
     }
 
     fn read(&mut self, log: &LogInner) -> Option<u64> {
         let ScrubCursor { next, end, .. } = self.cursor;
         let state = log.state();
-        let (from, upper) = (next.max(state.log_start), end.min(state.spilled_end));
+        let from = next.max(state.log_start);
+        let upper = end.min(state.spilled_end);
         let truncation_count = state.truncation_count;
         drop(state);
         let Some(reader) = log.reader().filter(|_| from < upper && !log.is_removed_or_stray())
@@ -165,7 +171,8 @@ impl ScrubCursor {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let (verified, paid_ms) = (self.verified_bytes as i64, self.paid_until.as_millis() as i64);
+        let verified = self.verified_bytes as i64;
+        let paid_ms = self.paid_until.as_millis() as i64;
         let mut bytes = [&self.id.topic_id.0[..], &self.id.partition.to_be_bytes()].concat();
         bytes.extend([self.next.0, self.end.0, verified, paid_ms].map(i64::to_be_bytes).concat());
         assert_eq!(bytes.len(), CURSOR_BYTES, "the next start would ignore the scrub's cursor");

@@ -96,7 +96,8 @@ impl Log {
         if self.inner.is_cleaning.swap(true, Ordering::SeqCst) {
             return done(Err(RepairError::Busy));
         }
-        let (log, shared) = (Arc::clone(&self.inner), Arc::downgrade(&self.shared));
+        let log = Arc::clone(&self.inner);
+        let shared = Arc::downgrade(&self.shared);
         let claim = RepairClaim { log, truncation_count, shared };
         RepairJob::Begin(claim, offset, done).queue(&self.shared);
     }
@@ -127,7 +128,9 @@ impl SegmentRepair {
     /// # Errors
     /// See [`RepairError`]. The caller then calls [`SegmentRepair::abandon`].
     pub fn copy(&mut self) -> Result<RepairStep, RepairError> {
-        let (next, end, Log { inner, shared }) = (self.next, self.offsets.end, &self.log);
+        let next = self.next;
+        let end = self.offsets.end;
+        let Log { inner, shared } = &self.log;
         let reader = inner.reader().filter(|_| self.claim.is_valid()).ok_or(RepairError::Busy)?;
         if next == end {
             return Ok(RepairStep::Complete);
@@ -158,8 +161,8 @@ impl SegmentRepair {
     /// As [`SegmentRepair::copy`].
     pub fn add(&mut self, batches: Vec<Entry>) -> Result<(), RepairError> {
         for batch in &batches {
-            let (header, bytes) =
-                (batch.batch_header(), [&batch.header[..], &batch.records].concat());
+            let header = batch.batch_header();
+            let bytes = [&batch.header[..], &batch.records].concat();
             assert!(has_valid_crc(&bytes, &header), "a repair would store the damaged {header:?}");
         }
         let end = self.offsets.end;
@@ -185,8 +188,8 @@ impl SegmentRepair {
     }
 
     fn write(&mut self, batches: impl Iterator<Item = Entry>) -> Result<(), RepairError> {
-        let (holes_below, bytes_max) =
-            (self.log.holes_below(), self.log.shared.background_bytes_max());
+        let holes_below = self.log.holes_below();
+        let bytes_max = self.log.shared.background_bytes_max();
         for batch in batches {
             let header = batch.batch_header();
             let writer = match self.writer.take() {
@@ -215,8 +218,8 @@ impl SegmentRepair {
             self.next = self.next.min(first.base_offset); // a log may start inside a batch
             self.offsets.start = self.offsets.start.min(self.next);
         }
-        let (Range { start, end }, interval) =
-            (self.offsets.clone(), self.log.inner.settings().index_interval());
+        let Range { start, end } = self.offsets.clone();
+        let interval = self.log.inner.settings().index_interval();
         let mut writer = CompactedWriter::create(&self.files, &self.dir(), start, end, interval)?;
         for batch in empty_batches(start..self.next, first.leader_epoch) {
             writer.add(batch)?;

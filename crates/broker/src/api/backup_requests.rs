@@ -174,7 +174,8 @@ async fn audited(
     change: impl Future<Output = Result<(), Rejection>> + Send + 'static,
 ) -> Result<(), Rejection> {
     let audit = Arc::clone(&broker.audit);
-    let (identity, address) = (context.identity(), context.client_address().ip());
+    let identity = context.identity();
+    let address = context.client_address().ip();
     let task = tokio::spawn(async move {
         let result = change.await;
         let code = match &result {

@@ -110,7 +110,8 @@ fn check(
             "node {node} runs an older release. Upgrade it, or stop the members"
         )));
     }
-    let (mut offsets, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut offsets = Vec::new();
+    let mut seen = BTreeSet::new();
     for &PartitionReset { ref topic, partition, to, .. } in &request.offsets {
         broker.require(context, AclOperation::Read, Resource::topic(topic)).map_err(rejection)?;
         let known = image.topics().get(topic).filter(|it| it.partition(partition).is_some());
@@ -169,7 +170,8 @@ async fn call(
 fn to_report(LastReset { members, is_streams, partitions }: LastReset) -> ResetReport {
     let mut report = ResetReport { members, is_streams, ..ResetReport::default() };
     for ResetPartition { topic, partition, mark } in partitions {
-        let (topic, from) = (topic.to_string(), mark.from.map(|from| from.0));
+        let topic = topic.to_string();
+        let from = mark.from.map(|from| from.0);
         if mark.next_commit == NextCommit::NonMember {
             report.overwritten.push((topic.clone(), partition));
         }
@@ -200,7 +202,8 @@ fn audit(
     let show = |PartitionReset { topic, partition, from, to }: &PartitionReset| {
         format!("{topic}-{partition} from {} to {to}", from.unwrap_or(-1))
     };
-    let (user, address) = (&context.identity(), context.client_address().ip());
+    let user = &context.identity();
+    let address = context.client_address().ip();
     for offsets in offsets.chunks(AUDITED_PER_LINE) {
         let offsets = Vec::from_iter(offsets.iter().map(show)).join(", ");
         let change = format!("remove the members of group {} and reset {offsets}", request.group);

@@ -55,7 +55,9 @@ pub(super) fn create(
     if topics.is_empty() || !broker.streams_topics.begin(group_id, broker.clock.elapsed()) {
         return;
     }
-    let (broker, context, id) = (Arc::clone(broker), context.clone(), group_id.to_owned());
+    let broker = Arc::clone(broker);
+    let context = context.clone();
+    let id = group_id.to_owned();
     tokio::spawn(async move {
         let outcome = attempt(&broker, context, topics).await;
         let failure = outcome.err().map(|text| message(text).to_string());
@@ -115,7 +117,8 @@ async fn attempt(
 ) -> Result<(), String> {
     if let Some(topic) = topics.iter().find(|it| broker.require_create(&context, &it.name).is_err())
     {
-        let (user, name) = (&context.principal, &topic.name);
+        let user = &context.principal;
+        let name = &topic.name;
         return Err(format!("{user} may not create {name}. Allow Create on the internal topics."));
     }
     let topics = topics.into_iter().take(CREATED_MAX).map(to_create).collect();
@@ -151,7 +154,8 @@ async fn execute(
     context.header.api_version = CREATE_TOPICS_VERSION;
     context.raw_request = None;
     // A quota on creations must not mute the connection of the heartbeats.
-    let (listener, client) = (Arc::clone(context.listener()), context.client_address());
+    let listener = Arc::clone(context.listener());
+    let client = context.client_address();
     context.origin = Origin::Forwarded { listener, client };
     broker.metrics.api(ApiKey::CreateTopics).received(frame.len());
     let handled = match RawRequest::keep(broker, &frame) {

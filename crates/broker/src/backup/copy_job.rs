@@ -218,7 +218,8 @@ impl CopyJob {
         let (pieces, end) = self.write(cut, copy, copy.end..cut.log.cut, true, deadline).await?;
         if !pieces.is_empty() {
             copy.began_ms = if copy.pieces.is_empty() { self.now_ms } else { copy.began_ms };
-            (copy.end, copy.last_epoch) = (end, cut.partition.epoch_of(end.plus(-1)));
+            copy.end = end;
+            copy.last_epoch = cut.partition.epoch_of(end.plus(-1));
             copy.pieces.extend(pieces);
         }
         // The leader epochs were those of the cut's log only if the cut still holds.

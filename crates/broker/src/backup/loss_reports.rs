@@ -31,7 +31,8 @@ pub(super) fn backup_damage(
     error: &RemoteError,
 ) -> LossChange {
     let detail = format!("the backup is damaged for {topic}-{}: {error}", id.partition);
-    let (key, offsets) = (backup_key(topic, id), vec![offsets]);
+    let key = backup_key(topic, id);
+    let offsets = vec![offsets];
     LossChange::Found(LossReport { key, offsets, count: 0, detail })
 }
 

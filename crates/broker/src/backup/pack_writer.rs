@@ -67,7 +67,8 @@ impl PackWriter {
                     memory = Some(store.transfers.reserve(full_bytes + block_bytes).await);
                 }
                 let (block, end) = self.read_block(cut, from..offsets.end).await?;
-                (from, bytes) = (end, bytes + block.len() as u64);
+                from = end;
+                bytes += block.len() as u64;
                 blocks.push(block);
                 // Reads from memory never wait, and producers share this thread.
                 yield_now().await;

@@ -227,7 +227,8 @@ impl Backups {
         let basis = self.read_basis(&state, chain).await?;
         let previous = basis.previous_name;
         let copies = self.copy_all((&state, epoch), chain, previous, pause_timeout).await?;
-        let (time_ms, id) = (copies.time_ms, ObjectId { epoch, random: random_u64() });
+        let time_ms = copies.time_ms;
+        let id = ObjectId { epoch, random: random_u64() };
         let AssembledPoint { point, bytes, is_unchanged, failures } =
             self.assemble_point(&state.prefix, id, basis, copies, must_check).await?;
         let is_complete = failures.is_empty();
@@ -313,7 +314,8 @@ impl Backups {
         let missing =
             stored.iter().flat_map(|it| missing_packs(prefix, &basis.previous, &it.stored));
         missing.for_each(|change| self.node.losses.push(change));
-        let (newest, prefix) = (self.node.image.load_full(), prefix.to_owned());
+        let newest = self.node.image.load_full();
+        let prefix = prefix.to_owned();
         let assembled = spawn_blocking(move || {
             let mut point = assemble(&image, &newest, &basis.previous, results);
             let defaults = defaults.to_point_records(&image);
@@ -326,7 +328,8 @@ impl Backups {
                 Some(lost_pack(keys::pack(&prefix, lost), packs.damaged.contains(&lost)))
             });
             let failures = point.failures(|id| image.backup().loading_topic(id).is_some());
-            let (bytes, is_unchanged) = (point.encode(id), point == basis.previous);
+            let bytes = point.encode(id);
+            let is_unchanged = point == basis.previous;
             (AssembledPoint { point, bytes, is_unchanged, failures }, lost)
         });
         let (assembled, lost) = assembled.await.or(Err(StepError::Outdated))?;

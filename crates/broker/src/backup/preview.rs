@@ -48,14 +48,16 @@ impl Backups {
         let names = self.store.restore_points(&prefix).await.map_err(|it| unavailable(&it))?;
         let (mut name, mut notes) =
             choose_by_time(&prefix, &names, query.at_ms, self.node.clock.wall_ms())?;
-        let (mut point, mut topic) = (self.read(&prefix, name).await?, None);
+        let mut point = self.read(&prefix, name).await?;
+        let mut topic = None;
         if let Some((wanted, new_name)) = query.topic {
             if query.at_ms.is_none() {
                 let mut deleted = last_points(&wanted, (name, &point), &image);
                 deleted.retain(|it| names.contains(it));
                 notes.extend(notes_on_namesakes(&wanted, (name, &point), &deleted));
                 if let Some(last) = deleted.pop().filter(|last| *last != name) {
-                    (name, point) = (last, self.read(&prefix, last).await?);
+                    name = last;
+                    point = self.read(&prefix, last).await?;
                 }
             }
             topic = Some((find_topic(&wanted, (name, &point), query.at_ms)?, new_name));

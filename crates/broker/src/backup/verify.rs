@@ -71,14 +71,17 @@ impl Backups {
             source.topic.as_ref().is_none_or(|(wanted, _)| *wanted == id.topic_id)
                 || is_internal_topic(topic_of(*id))
         }));
-        let (deadline, count) = (Instant::now() + READ_TIME, partitions.len());
-        let (mut begun, mut next) = (cursor.begun, cursor.next.min(count));
+        let deadline = Instant::now() + READ_TIME;
+        let count = partitions.len();
+        let mut begun = cursor.begun;
+        let mut next = cursor.next.min(count);
         begun.retain(|(index, _)| *index < next);
         begun.truncate(PARTITIONS_IN_FLIGHT);
         let new = (next..count).take(PARTITIONS_MAX).take_while(|_| Instant::now() < deadline);
         let work = begun.into_iter().chain(new.map(|index| (index, 0)));
         let check = |(index, offset): (usize, i64)| {
-            let ((id, backup), offset) = (partitions[index], Offset(offset));
+            let (id, backup) = partitions[index];
+            let offset = Offset(offset);
             let mut check = PartitionCheck {
                 id,
                 copy: &backup.copy,
@@ -89,10 +92,12 @@ impl Backups {
             };
             async move { (index, self.check(&source.prefix, &mut check, deadline).await, check) }
         };
-        let (mut verified, mut begun, mut packs) =
-            (Verified::default(), Vec::new(), BTreeSet::new());
+        let mut verified = Verified::default();
+        let mut begun = Vec::new();
+        let mut packs = BTreeSet::new();
         for (index, result, check) in concurrently(work, PARTITIONS_IN_FLIGHT, check).await {
-            (next, verified.bytes) = (next.max(index + 1), verified.bytes + check.bytes);
+            next = next.max(index + 1);
+            verified.bytes += check.bytes;
             self.record(source, topic_of(check.id), &check, result == Ok(true));
             if !result.map_err(|error| unavailable(&error))? {
                 begun.push((index, check.offset.0));
@@ -118,10 +123,11 @@ impl Backups {
         check: &mut PartitionCheck<'_>,
         deadline: Instant,
     ) -> Result<bool, RemoteError> {
-        let (store, copy) = (&self.store, check.copy);
+        let store = &self.store;
+        let copy = check.copy;
         let is_late = |check: &PartitionCheck<'_>| check.bytes > 0 && Instant::now() >= deadline;
-        let (folder, remote) =
-            (store.folder_under(prefix, check.id), copy.remote.unwrap_or_default());
+        let folder = store.folder_under(prefix, check.id);
+        let remote = copy.remote.unwrap_or_default();
         let extents = loop {
             let rest = remote.starting_at(check.offset);
             match folder.extents(rest).await {
@@ -147,7 +153,8 @@ impl Backups {
                 let unreadable = damaged.map(|part| part.offsets).collect();
                 check.damage.push(Damage::in_remote_log(lost, unreadable, error));
             }
-            (check.offset, check.bytes) = (chunk.end, check.bytes + chunk.bytes);
+            check.offset = chunk.end;
+            check.bytes += chunk.bytes;
         }
         for piece in copy.pieces_from(check.offset) {
             if is_late(check) {
@@ -155,10 +162,12 @@ impl Backups {
             }
             let read = store.read_piece(prefix, piece.range, copy.offsets_of(piece)).await?;
             if let Some((error, lost)) = read.damage {
-                let (unreadable, pack) = (vec![copy.offsets_of(piece)], Some(piece.range.pack));
+                let unreadable = vec![copy.offsets_of(piece)];
+                let pack = Some(piece.range.pack);
                 check.damage.push(Damage { lost, unreadable, pack, error });
             }
-            (check.offset, check.bytes) = (piece.end, check.bytes + piece.range.bytes);
+            check.offset = piece.end;
+            check.bytes += piece.range.bytes;
         }
         Ok(true)
     }
@@ -172,7 +181,9 @@ impl Backups {
         check: &PartitionCheck<'_>,
         is_finished: bool,
     ) {
-        let (image, losses, id) = (self.node.image.load(), &self.node.losses, check.id);
+        let image = self.node.image.load();
+        let losses = &self.node.losses;
+        let id = check.id;
         let is_own = image.remote().store().is_some_and(|it| it.prefix == source.prefix);
         let checked = check.first_offset..if is_finished { check.copy.end } else { check.offset };
         if is_own {
@@ -274,7 +285,8 @@ async fn damaged_indexes(
     folder: &LogFolder<'_>,
     log: RemoteLog,
 ) -> Result<Vec<Range<Offset>>, RemoteError> {
-    let (all, mut damaged) = (log.start..log.end(), Vec::new());
+    let all = log.start..log.end();
+    let mut damaged = Vec::new();
     let Some(id) = log.manifest() else { return Ok(damaged) };
     let manifest = match folder.manifest(id).await {
         Err(error) if error.is_damage() => return Ok(vec![all]),

@@ -110,7 +110,8 @@ pub(crate) fn describe_other_default(
 ) -> Option<String> {
     let has_effect = matches!(TopicSettings::support(key), Some(Support::Honoured));
     let broker_key = broker_synonyms(key).first().filter(|_| has_effect)?.key;
-    let (own, value) = (here.other_than(key, value)?, value.replace(' ', ""));
+    let own = here.other_than(key, value)?;
+    let value = value.replace(' ', "");
     let command = format!("`tidelog config set {broker_key}={value}`");
     let deletes_more =
         keeps_all(key).is_some() && keeps_most(&own, &value) != keeps_most(&value, &value);

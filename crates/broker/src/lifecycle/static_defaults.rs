@@ -44,7 +44,8 @@ impl StaticDefaults {
         peers: &Peers,
         broker: &BrokerRegistration,
     ) -> Option<Arc<NodeSettings>> {
-        let (id, incarnation_id) = (broker.broker_id, broker.incarnation_id);
+        let id = broker.broker_id;
+        let incarnation_id = broker.incarnation_id;
         let known = lock(&self.0).get(&id).filter(|it| it.0 == incarnation_id).cloned();
         if known.is_some() || broker.fenced {
             return known.map(|(_, settings)| settings);

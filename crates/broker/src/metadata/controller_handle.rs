@@ -391,7 +391,8 @@ impl ControllerHandle {
         items: usize,
         planning: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,
     ) -> ResponseReceiver<T> {
-        let (counter, obeys_policy) = (self.mutation_counter.clone(), self.obeys_topic_policy);
+        let counter = self.mutation_counter.clone();
+        let obeys_policy = self.obeys_topic_policy;
         let plan = move |controller: &Controller| {
             let planned = match obeys_policy {
                 true => planning(controller),

@@ -53,7 +53,8 @@ pub(super) struct ForcedAborts {
 
 /// Records the lost commits of the partitions that this node leads. Never returns.
 pub(super) async fn run(mirrors: Arc<Mirrors>, running: Arc<RunningMirror>) {
-    let (mut changes, mut known) = (mirrors.node.mirrors_changed.subscribe(), BTreeMap::new());
+    let mut changes = mirrors.node.mirrors_changed.subscribe();
+    let mut known = BTreeMap::new();
     loop {
         match mirrors.check_forced_aborts(&running, &mut known).await {
             true => drop(changes.changed().await), // the replica manager has the sender
@@ -69,16 +70,18 @@ impl Mirrors {
         running: &RunningMirror,
         known: &mut BTreeMap<TopicIdPartition, ForcedAborts>,
     ) -> bool {
-        let (image, topics) =
-            (self.node.image.load_full(), Arc::clone(&self.node.replicas.topics()));
-        let (mirror, mut led) = (running.name.as_str(), Vec::new());
+        let image = self.node.image.load_full();
+        let topics = Arc::clone(&self.node.replicas.topics());
+        let mirror = running.name.as_str();
+        let mut led = Vec::new();
         // Release 0.2.0 didn't record whether a promotion was forced.
         for (id, _) in image.mirrors().topics_of(mirror).filter(|it| it.1.promoted_ms.is_some()) {
             let Some(topic) = topics.with_id(id) else { continue };
             led.extend(topic.leaderships().map(|(partition, _)| (topic, partition)));
         }
         let mut check = AbortCheck { mirrors: self, mirror, image: &image, session: None };
-        let (mut failed, mut is_finished) = (Vec::new(), true);
+        let mut failed = Vec::new();
+        let mut is_finished = true;
         for (topic, own) in led {
             let id = own.id();
             let Some(cut_over) = image.mirrors().partition(id).cut_over else { continue };
@@ -109,7 +112,8 @@ impl AbortCheck<'_> {
         if aborts.is_decided() {
             return Ok(());
         }
-        let (id, result) = (own.id(), self.read_source(topic, own, aborts).await);
+        let id = own.id();
+        let result = self.read_source(topic, own, aborts).await;
         if let Some(offsets) = aborts.lost.clone() {
             self.mirrors.node.losses.push(LossChange::Found(LossReport {
                 key: loss_key(LossKind::CommitAborted, self.mirror, &topic.name, id),
@@ -194,12 +198,14 @@ impl Logs<'_> {
 impl ForcedAborts {
     /// Finds the promotion's markers, which are the last batches below the cut-over offset.
     pub async fn read(own: &Partition, cut_over: Offset) -> Result<ForcedAborts, String> {
-        let (mut next, mut undecided) = (cut_over, BTreeMap::new());
+        let mut next = cut_over;
+        let mut undecided = BTreeMap::new();
         if own.offsets(LeaderEpoch::NONE).map_err(unreadable)?.last_stable_offset < cut_over {
             return Err(format!("this cluster's log ends below its cut-over offset {cut_over}"));
         }
         while next > own.log_start_offset() {
-            let (offset, mut disk_reads) = (next.plus(-1), usize::MAX);
+            let offset = next.plus(-1);
+            let mut disk_reads = usize::MAX;
             let mut range = own.stable_range(offset, next).map_err(unreadable)?;
             let read = own.read_batches(offset, &mut range, 1, &mut disk_reads).await;
             let marker = read.map_err(unreadable)?.into_iter().find(|it| {

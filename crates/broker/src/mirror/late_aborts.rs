@@ -81,7 +81,8 @@ impl LateAborts {
             let Some(topic) = image.topics().get_by_id(topic_id) else { continue };
             let name = topic.shared_name();
             unread.extend(state.logs_of(&name).filter_map(|(partition, log)| {
-                let (id, log) = (TopicIdPartition { topic_id, partition }, log.as_ref().ok()?);
+                let id = TopicIdPartition { topic_id, partition };
+                let log = log.as_ref().ok()?;
                 let first = image.mirrors().partition(id).cut_over?.offset.max(log.start);
                 let source =
                     state.listing.partition((&name, mirrored.source_id), partition).ok()?;
@@ -123,7 +124,8 @@ impl AbortScan {
         while self.must_read(log.end) {
             mirrors.await_quota().await;
             let partitions = vec![(log.source.clone(), self.aborted.end)];
-            let (bytes_max, wait) = (PAGE_BYTES, Duration::ZERO);
+            let bytes_max = PAGE_BYTES;
+            let wait = Duration::ZERO;
             let request = SourceFetch { partitions, bytes_max, wait, is_read_committed: true };
             let result = mirrors.fetch_within_quota(session, request).await.ok()?.pop();
             let Some(SourceFetchResult::Records(records)) = result else { break };
@@ -138,7 +140,8 @@ impl AbortScan {
     /// Takes the next batches, each with whether its records are committed.
     fn on_batches(&mut self, batches: &[(Entry, bool)]) {
         for (entry, is_committed) in batches {
-            let (batch, marker) = (entry.batch_header(), EndTxnMarker::in_batch(entry));
+            let batch = entry.batch_header();
+            let marker = EndTxnMarker::in_batch(entry);
             self.is_finished = *is_committed
                 || batch.base_offset > self.aborted.end
                 || marker.is_some_and(|it| it.result == TransactionResult::Commit);

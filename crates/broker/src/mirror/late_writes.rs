@@ -82,7 +82,8 @@ impl LeftAtSource {
         let promoted = mirrored_by(image, mirror, name).filter(|it| it.promoted_ms.is_some());
         let Some((mirrored, topic)) = promoted.zip(image.topics().get(name)) else { return Ok(()) };
         let listed = state.listing.topic(name).map_err(|error| format!("topic {name}: {error}"))?;
-        let (is_same, mut result) = (listed.id == mirrored.source_id, Ok(()));
+        let is_same = listed.id == mirrored.source_id;
+        let mut result = Ok(());
         // A new topic reuses the offsets, which an earlier acknowledgement must not cover.
         let subject = match is_same {
             true => mirror.to_owned(),
@@ -130,7 +131,8 @@ impl LeftAtSource {
 }
 
 pub(super) fn loss_key(kind: LossKind, mirror: &str, topic: &str, id: TopicIdPartition) -> LossKey {
-    let (topic, subject) = (topic.to_owned(), mirror.to_owned());
+    let topic = topic.to_owned();
+    let subject = mirror.to_owned();
     LossKey { kind, topic, topic_id: id.topic_id, partition: Some(id.partition), subject }
 }
 

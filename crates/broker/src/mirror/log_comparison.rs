@@ -76,7 +76,8 @@ impl<'a> Logs<'a> {
     ) -> Result<Logs<'a>, String> {
         let mirrored = image.mirrors().topic(topic.id).ok_or("the topic was deleted")?;
         let source = listing.partition((&topic.name, mirrored.source_id), own.id().partition)?;
-        let (start, end) = (Offset::ZERO, Offset(i64::MAX));
+        let start = Offset::ZERO;
+        let end = Offset(i64::MAX);
         Ok(Logs { mirrors, slot: None, session, source, own, end, start })
     }
 

@@ -217,7 +217,8 @@ impl PartitionCopy {
         state.failures = state.failures.saturating_add(1);
         state.last_failure = reason;
         state.retry_at = state.retry_at.max(Some(Instant::now() + state.backoff.delay()));
-        (state.confirmed, state.empty_responses) = (None, 0);
+        state.confirmed = None;
+        state.empty_responses = 0;
     }
 
     /// Returns whether the copy has stopped under this leader of the source.
@@ -257,7 +258,8 @@ impl PartitionCopy {
         source_epoch: LeaderEpoch,
     ) -> Option<CopyReport> {
         let mut state = lock(&self.state);
-        (state.confirmed, state.confirmed_epoch) = (None, LeaderEpoch::NONE);
+        state.confirmed = None;
+        state.confirmed_epoch = LeaderEpoch::NONE;
         state.retry_at = Some(Instant::now() + STOPPED_INTERVAL);
         state.stopped = Some((stop, source_epoch));
         drop(state);
@@ -383,7 +385,8 @@ impl Position<'_> {
         let mut state = lock(&copy.state);
         state.confirmed = Some((self.source.leader_epoch, end));
         state.confirmed_epoch = self.source.leader_epoch;
-        (state.failures, state.backoff) = (0, FAILURE_BACKOFF);
+        state.failures = 0;
+        state.backoff = FAILURE_BACKOFF;
         if has_records {
             state.served_at = Some(Instant::now());
         }
@@ -416,7 +419,8 @@ impl Position<'_> {
             }
             Ok((start, _)) if self.log.fetch_offset(start) != self.fetch_offset => {
                 let mut state = lock(&copy.state);
-                (state.source_start, state.confirmed) = (start, None);
+                state.source_start = start;
+                state.confirmed = None;
             }
             Ok(_) => copy.fail(format!("the source doesn't serve offset {}", self.fetch_offset)),
             Err(error) => copy.fail(error.0),

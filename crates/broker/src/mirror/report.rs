@@ -97,7 +97,8 @@ impl Mirrors {
 
     /// Returns the unacknowledged losses in a mirror's topics.
     fn recorded_losses(&self, name: &str) -> Vec<MirrorProblem> {
-        let (pending, image) = (self.node.losses.pending(), self.node.image.load());
+        let pending = self.node.losses.pending();
+        let image = self.node.image.load();
         let all = pending.iter().chain(image.losses().map(|loss| &loss.report));
         let own = all.filter(|LossReport { key, .. }| {
             let topic = image.mirrors().topic(key.topic_id);

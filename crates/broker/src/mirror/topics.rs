@@ -106,7 +106,8 @@ impl Mirrors {
         let names = Vec::from_iter(listing.topics.keys().filter(|it| !is_promoted(it)).cloned());
         let configs = source.configs(names.clone()).await?;
         let topics = Vec::from_iter(names.into_iter().zip(configs));
-        let (defaults, image) = (&self.node.broker_defaults().await, &*image);
+        let defaults = &self.node.broker_defaults().await;
+        let image = &*image;
         let copy = |index: usize| {
             let (topic, configs) = &topics[index];
             async move {

@@ -44,14 +44,16 @@ impl Partition {
         if !self.shared.may_be_paused.load(Ordering::Relaxed) {
             return None;
         }
-        let (now, state) = (self.shared.clock.elapsed(), self.shared.lock());
+        let now = self.shared.clock.elapsed();
+        let state = self.shared.lock();
         let remaining = state.remaining_pause(now);
         self.shared.may_be_paused.store(remaining.is_some(), Ordering::Relaxed);
         remaining.filter(|_| WritePause::applies_to(&entry.batch_header(), acks))
     }
 
     fn pause_writes(&self, last_epoch: LeaderEpoch) {
-        let (now, mut state) = (self.shared.clock.elapsed(), self.shared.lock());
+        let now = self.shared.clock.elapsed();
+        let mut state = self.shared.lock();
         let is_under_min_isr = state.replica.leader().is_some_and(Leader::is_under_min_isr);
         state.write_pause.begin(last_epoch, is_under_min_isr, now);
         self.shared.may_be_paused.store(true, Ordering::Relaxed);

@@ -24,7 +24,8 @@ impl Partition {
         &self,
         offsets: Range<Offset>,
     ) -> Result<RepairResponse, ReadError> {
-        let (Range { start, end }, truncation_count) = (offsets, self.log.truncation_count());
+        let Range { start, end } = offsets;
+        let truncation_count = self.log.truncation_count();
         let (high_watermark, end_offset, epoch_at_end) = {
             let replica = &self.shared.lock().replica;
             if replica.is_suspect() {
@@ -152,13 +153,15 @@ impl Partition {
             }
             return true;
         }
-        let (now_ms, is_tiered) = (self.shared.clock.wall_ms(), state.tier.is_some());
+        let now_ms = self.shared.clock.wall_ms();
+        let is_tiered = state.tier.is_some();
         drop(state);
         let Ok(recovered) = self.log.describe() else { return false };
         let mut rebuilt = restore(&recovered, is_tiered);
         replay(&mut rebuilt, &self.log, now_ms);
         let mut state = self.shared.lock();
-        let (from, end) = (recovered.log_end_offset, state.replica.log_end_offset());
+        let from = recovered.log_end_offset;
+        let end = state.replica.log_end_offset();
         let Ok(ReadOutcome::Entries(appended)) = self.log.read(from, end, usize::MAX, true) else {
             return false;
         };

@@ -222,7 +222,8 @@ impl Partition {
 
     /// Returns the offsets of the remote log that this replica has too.
     pub(crate) fn uploaded_offsets(&self) -> Range<Offset> {
-        let (state, start) = (self.shared.lock(), self.log.log_start_offset());
+        let state = self.shared.lock();
+        let start = self.log.log_start_offset();
         let remote = state.remote_log().filter(|it| it.end() <= state.replica.log_end_offset());
         start..remote.map_or(start, |remote| state.replica.uploaded_end(&remote, start))
     }

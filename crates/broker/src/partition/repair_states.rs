@@ -36,7 +36,8 @@ impl RepairStates {
     /// Returns whether a range repair is expected to end a partition's damage soon. Until then, the
     /// replica keeps its roles and its log.
     pub fn is_expected(&self, partition: &Partition) -> bool {
-        let (log, now) = (partition.log(), partition.shared.clock.elapsed());
+        let log = partition.log();
+        let now = partition.shared.clock.elapsed();
         let Some(LogDamage { is_suspect, ranges }) = log.damage() else { return true };
         let is_compacted = ranges
             .first()
@@ -100,7 +101,8 @@ impl ReplicaManager {
     /// Returns a sentence on the other copies of each of the first damaged partitions, and whether
     /// all damaged records of this node are known to have none.
     pub(crate) fn describe_copies(&self, image: &MetadataImage) -> (String, bool) {
-        let (topics, mut found) = (self.topics(), Vec::new());
+        let topics = self.topics();
+        let mut found = Vec::new();
         for partition in topics.iter().flat_map(|topic| topic.local_partitions()) {
             if let Some((text, is_lost)) = self.repairs.describe(partition, image) {
                 found.push((is_lost, format!(". {}: {text}", partition.log().name())));

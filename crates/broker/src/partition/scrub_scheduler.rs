@@ -19,8 +19,8 @@ pub(crate) fn steps(
     settings: &NodeSettings,
     image: Arc<ArcSwap<MetadataImage>>,
 ) -> ScrubStep {
-    let (me, static_ms) =
-        (BrokerId(settings.broker.node_id), settings.broker.log_scrub_interval_ms);
+    let me = BrokerId(settings.broker.node_id);
+    let static_ms = settings.broker.log_scrub_interval_ms;
     let mut scrubber = None;
     Box::new(move || {
         let dynamic_ms = dynamic_override(&image.load(), me, "log.scrub.interval.ms")

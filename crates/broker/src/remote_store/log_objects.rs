@@ -128,7 +128,8 @@ impl LogFolder<'_> {
         let Some(manifest) = log.manifest() else { return Ok(Vec::new()) };
         let manifest = self.manifest(manifest).await;
         let manifest = manifest.map_err(|error| error.affecting(log.start..log.end()))?;
-        let (listed, mut extents) = (manifest.extents, Vec::new());
+        let listed = manifest.extents;
+        let mut extents = Vec::new();
         for extent in extents_from(&listed, log.start) {
             if extent.is_page() {
                 extents.extend_from_slice(extents_from(&self.page(extent).await?, log.start));

@@ -144,7 +144,8 @@ impl Authorizer {
         else {
             return false;
         };
-        let (image, mut cache) = (self.image.load(), lock(cache));
+        let image = self.image.load();
+        let mut cache = lock(cache);
         cache.validate(image.index(), action.groups);
         cache.is_granted(action.operation, topic, || self.decide(&image, action).allows())
     }
@@ -195,7 +196,8 @@ impl Authorizer {
 
     fn decide<'a>(&self, image: &'a MetadataImage, action: Action<'_>) -> Rule<&'a Acl> {
         let Action { principal, groups, address, operation, resource_type, resource_name } = action;
-        let (acls, requester) = (image.acls(), Requester::new(principal, groups, address));
+        let acls = image.acls();
+        let requester = Requester::new(principal, groups, address);
         match resource_name.map(|name| Resource { resource_type, name }) {
             Some(resource) => acls.decide(&self.config, &requester, operation, resource),
             None => acls.decide_any(&self.config, &requester, operation, resource_type),

@@ -112,8 +112,8 @@ impl<'a> LedPartition<'a> {
 
     /// Commits the start that retention allows, and the summary of the chunks that remain.
     async fn apply_retention(&self) -> Result<(), JobError> {
-        let (log, retention) =
-            (self.status.log, self.tiering.retention(self.partition, &self.topic.settings));
+        let log = self.status.log;
+        let retention = self.tiering.retention(self.partition, &self.topic.settings);
         let reader = self.partition.remote_reader().filter(|it| it.log == log);
         let (reader, local) = (reader.ok_or(JobError::Outdated)?, self.partition.log().clone());
         let pending_bytes = spawn_blocking(move || local.min_bytes_from(log.end())).await;

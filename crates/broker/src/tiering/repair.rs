@@ -48,9 +48,11 @@ struct RepairRound<'a> {
 
 /// Runs one round.
 pub(super) async fn run(tiering: &Tiering, partition: &Partition) -> Result<(), JobError> {
-    let (image, id) = (tiering.node.image.load_full(), partition.id());
+    let image = tiering.node.image.load_full();
+    let id = partition.id();
     let status = partition.tier_status().ok_or(JobError::Outdated)?;
-    let (log, damage) = (status.log, recorded_damage(&image, id).to_vec());
+    let log = status.log;
+    let damage = recorded_damage(&image, id).to_vec();
     let Some(manifest) = log.manifest().filter(|_| !damage.is_empty()) else {
         return Ok(());
     };
@@ -82,7 +84,8 @@ impl RepairRound<'_> {
         manifest: Manifest,
         damage: &[Range<Offset>],
     ) -> Result<(), JobError> {
-        let (mut extents, mut checked) = (manifest.extents, 0);
+        let mut extents = manifest.extents;
+        let mut checked = 0;
         while let Some(extent) = extents.pop().filter(|_| checked < OBJECTS_MAX) {
             let start = extent.start.max(self.log.start);
             if first_damaged(damage, start).is_none_or(|offset| offset >= extent.end) {
@@ -133,7 +136,8 @@ impl RepairRound<'_> {
 
     /// Writes a chunk with the intact blocks of `old`, and this replica's batches for the others.
     async fn upload(&self, old: &Extent, parts: Vec<ChunkPart>) -> Result<Extent, JobError> {
-        let (store, start) = (&self.tiering.store, parts[0].offsets.start);
+        let store = &self.tiering.store;
+        let start = parts[0].offsets.start;
         let differs = || {
             RemoteError::Other(format!(
                 "this node's records from offset {start} on differ from those of the damaged \
@@ -197,13 +201,15 @@ impl RepairRound<'_> {
     }
 
     fn note_unrepaired(&mut self, offsets: Range<Offset>, error: RemoteError) {
-        let (name, error) = (self.partition.log().name(), error.affecting(offsets.clone()));
+        let name = self.partition.log().name();
+        let error = error.affecting(offsets.clone());
         self.tiering.store.health.log(Activity::Repair, &name, &error);
         self.unrepaired.push(offsets);
     }
 
     async fn commit(&self, previous: RemoteLog, next: RemoteLog) -> Result<(), JobError> {
-        let (id, previous_manifest) = (self.partition.id(), previous.manifest());
+        let id = self.partition.id();
+        let previous_manifest = previous.manifest();
         let state = self.image.topics().partition(id).ok_or(JobError::Outdated)?;
         let leader_epoch = state.leader_epoch;
         let change = RemoteLogChange { id, leader_epoch, previous_manifest, next };

@@ -71,7 +71,8 @@ pub(crate) async fn give_up_store(
 
 /// Returns whether this broker leads, and has all records of the remote log.
 pub(super) fn may_reset(partition: &Partition, status: &TierStatus) -> bool {
-    let (local, log) = (partition.uploaded_offsets(), status.log);
+    let local = partition.uploaded_offsets();
+    let log = status.log;
     status.leader_epoch.is_some() && local.start <= log.start && log.end() <= local.end
 }
 
@@ -83,7 +84,8 @@ pub(super) async fn reset(
     status: &TierStatus,
     cause: &str,
 ) -> Result<(), JobError> {
-    let (id, log) = (partition.id(), status.log);
+    let id = partition.id();
+    let log = status.log;
     record_durably(node, partition, log.start..log.end(), cause).await?;
     let leader_epoch = status.leader_epoch.filter(|_| may_reset(partition, status));
     let leader_epoch = leader_epoch.ok_or(JobError::Outdated)?;
@@ -105,7 +107,8 @@ async fn record_durably(
     offsets: Range<Offset>,
     cause: &str,
 ) -> Result<(), JobError> {
-    let (id, name) = (partition.id(), partition.log().name());
+    let id = partition.id();
+    let name = partition.log().name();
     let key = damage_key(&node.image.load(), id).ok_or(JobError::Outdated)?;
     let detail =
         format!("records of {name} are only on the disks until they are uploaded again: {cause}");

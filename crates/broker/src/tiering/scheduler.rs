@@ -277,7 +277,8 @@ impl Schedule {
         let clamped = damage.iter().map(|it| it.start.max(start)..it.end.min(status.log.end()));
         let damage = Vec::from_iter(clamped.filter(|range| !range.is_empty()));
         if damage != self.damage {
-            (self.damage, self.next_repair) = (damage, Some(now + delay));
+            self.damage = damage;
+            self.next_repair = Some(now + delay);
         }
         let is_due = self.next_repair.take_if(|at| *at <= now).is_some();
         if is_due && !self.damage.is_empty() {

@@ -218,7 +218,9 @@ impl Cleaner {
         self.prune_uncleanable();
         self.measure_tombstone_wait(time.expiry_ms);
         let mut due: Vec<(f64, Arc<LogInner>)> = Vec::new();
-        let (mut max_ratio, mut backlog, mut sealing) = (0.0_f64, 0_u64, Vec::new());
+        let mut max_ratio = 0.0_f64;
+        let mut backlog = 0_u64;
+        let mut sealing = Vec::new();
         for log in self.shared.all_logs() {
             let Some(limits) = self.config_if_cleanable(&log) else { continue };
             let sealed_end = sealed_end(&log);

@@ -80,7 +80,8 @@ impl FileRegion {
         segment: &Segment,
         intervals: &[IndexInterval],
     ) -> io::Result<FileRegion> {
-        let (start, end) = (intervals[0].position, intervals[intervals.len() - 1].end_position());
+        let start = intervals[0].position;
+        let end = intervals[intervals.len() - 1].end_position();
         // A cached descriptor would hide that the file is gone.
         let file = files.fs().open(&segment.log, OpenMode::Read, Caching::Buffered)?;
         let (bytes, is_cached) = match available_bytes(&*file, start, end - start)? {

@@ -295,7 +295,8 @@ impl Segments {
         delay: Duration,
     ) -> Result<bool, SegmentError> {
         assert!(self.swapping.is_none(), "another swap began during the repair of a segment");
-        let (offsets, replaced) = (repaired.offsets(), self.segments_of(repaired.range));
+        let offsets = repaired.offsets();
+        let replaced = self.segments_of(repaired.range);
         let is_gap = !self.reader.view().segments.iter().any(|it| offsets.contains(&it.base));
         let is_in_log = self.start_offset() < offsets.end && offsets.end <= self.end_offset();
         if !is_in_log || (replaced.is_empty() && !is_gap) {

@@ -139,12 +139,14 @@ impl SegmentReader {
         offsets: Range<Offset>,
         bytes: u64,
     ) -> Result<(Offset, u64), ReadError> {
-        let (view, from) = (self.open_view()?, offsets.start);
+        let view = self.open_view()?;
+        let from = offsets.start;
         let Some((segment, end)) = self.locate(&view, from)? else { return Ok((from, 0)) };
         let intervals = self.intervals(segment, end, from, bytes)?;
         let region = FileRegion::read_uncached(&self.files, segment, &intervals);
         let region = region.map_err(|error| io_error(segment, end, error))?;
-        let (upper, max_bytes) = (offsets.end.min(end), usize::MAX);
+        let upper = offsets.end.min(end);
+        let max_bytes = usize::MAX;
         let request =
             ReadRequest { from, upper, max_bytes, at_least_one: true, allows_sendfile: false };
         let picked = self.pick(&region, &intervals, &request)?;

@@ -34,7 +34,8 @@ impl Spill {
         claim: RepairClaim,
         offset: Offset,
     ) -> Result<SegmentRepair, RepairError> {
-        let (log, shared) = (Arc::clone(&claim.log), Arc::clone(&self.shared));
+        let log = Arc::clone(&claim.log);
+        let shared = Arc::clone(&self.shared);
         let recovery_point = log.state().entry.recovery_point;
         let segments = self.segments.get_mut(&log.id).filter(|_| claim.is_valid());
         let found = segments.and_then(|it| Some((it.reader().span_of(offset)?, it)));
@@ -56,7 +57,8 @@ impl Spill {
         segments.create_dir()?;
         // This also completes an interrupted swap, whose files have the names of the new ones.
         segments.sync()?;
-        let (files, start) = (Arc::clone(&self.files), segments.start_offset());
+        let files = Arc::clone(&self.files);
+        let start = segments.start_offset();
         Ok(SegmentRepair::new(Log::new(log, shared), files, claim, offsets, start))
     }
 
@@ -65,7 +67,8 @@ impl Spill {
         claim: RepairClaim,
         repaired: CompactedSegment,
     ) -> Result<(), RepairError> {
-        let (log, offsets) = (&claim.log, repaired.offsets());
+        let log = &claim.log;
+        let offsets = repaired.offsets();
         let Some(segments) = self.segments.get_mut(&log.id).filter(|_| claim.is_valid()) else {
             repaired.discard(&*self.shared.fs)?;
             return Err(RepairError::Busy);

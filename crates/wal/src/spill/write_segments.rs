@@ -66,7 +66,8 @@ impl Spill {
         let mut logs = pass.logs.values().peekable();
         let (mut unsynced, mut dirty_bytes) = (Vec::new(), 0);
         while logs.peek().is_some() {
-            let (bytes_max, threads) = (self.wave_bytes_max(), self.threads() as u64);
+            let bytes_max = self.wave_bytes_max();
+            let threads = self.threads() as u64;
             // The segment and its index each take an operation.
             let visit_bytes = 2 * self.shared.disk_cost().operation_bytes();
             let (mut wave, mut wave_bytes) = (Vec::new(), dirty_bytes);

@@ -92,7 +92,8 @@ pub(crate) fn handle(
         let field = report.map(|it| (registry_tagged_field::TAG, mirror_tagged_field::encode(&it)));
         response.unknown_tagged_fields.extend(field);
     }
-    let (tag, topic) = (registry_tagged_field::TOPIC_TAG, &broker.settings.broker.registry_topic);
+    let tag = registry_tagged_field::TOPIC_TAG;
+    let topic = &broker.settings.broker.registry_topic;
     if request.unknown_tagged_fields.contains_key(&tag)
         && broker.may_list(&context, Resource::topic(topic))
     {

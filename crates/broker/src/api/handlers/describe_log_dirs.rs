@@ -103,8 +103,8 @@ fn described(
 ) -> DescribeLogDirsTopic {
     let image = image.filter(|_| topic.settings.remote_storage_enable);
     let partitions = indexes.filter_map(|index| {
-        let (id, own) =
-            (TopicIdPartition { topic_id: topic.id, partition: index }, topic.log(index));
+        let id = TopicIdPartition { topic_id: topic.id, partition: index };
+        let own = topic.log(index);
         // On a new disk, an offline replica has no log yet, but its remote records are not lost.
         let is_offline = |(image, me): (&MetadataImage, BrokerId)| {
             let state = image.topics().partition(id);

@@ -269,7 +269,8 @@ impl ProducePlan {
             partitions: Vec::with_capacity(partitions.len()),
         });
         let count = request.topics().map(|(_, partitions)| partitions.len()).sum();
-        let (topics, partitions) = (topics.collect(), VecDeque::with_capacity(count));
+        let topics = topics.collect();
+        let partitions = VecDeque::with_capacity(count);
         ProducePlan { acks, timeout_ms: request.timeout_ms, topics, partitions }
     }
 
@@ -298,7 +299,8 @@ impl PlannedPartition {
     /// Fails the batch. An invalid batch keeps its own error.
     fn reject(&mut self, failure: BatchFailure) {
         if self.batch.is_ok() {
-            (self.batch, self.decompression) = (Err(failure), None);
+            self.batch = Err(failure);
+            self.decompression = None;
         }
     }
 

@@ -120,9 +120,11 @@ pub(super) fn authorize_topics(
 }
 
 fn send(broker: &Arc<Broker>, context: RequestContext, heartbeat: StreamsHeartbeat) -> Handled {
-    let (group_id, member_id) = (heartbeat.group_id.clone(), heartbeat.member_id.clone());
+    let group_id = heartbeat.group_id.clone();
+    let member_id = heartbeat.member_id.clone();
     let request = GroupRequest::StreamsHeartbeat(Box::new(heartbeat));
-    let (call, owner) = (GroupCall::ForGroup(group_id.clone(), request), Arc::clone(broker));
+    let call = GroupCall::ForGroup(group_id.clone(), request);
+    let owner = Arc::clone(broker);
     call_shards(broker, context.user(), vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
         let mut result = match results.pop().expect("the coordinator must return a response") {
             Ok(GroupResponse::StreamsHeartbeat(Ok(result))) => result,

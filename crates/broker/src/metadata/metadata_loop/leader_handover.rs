@@ -97,7 +97,8 @@ impl RunningLoop {
 
 /// Asks all leaders at once to finish their writes, and reports the end to the metadata thread.
 async fn hand_over(cluster: Arc<Cluster>, number: u64, ending: EndingEpochs) {
-    let (peers, deadline) = (&cluster.peers, Instant::now() + FINISH_WRITES_TIMEOUT);
+    let peers = &cluster.peers;
+    let deadline = Instant::now() + FINISH_WRITES_TIMEOUT;
     let requests = ending.into_iter().map(|(node_id, epochs)| async move {
         let why = match peers.send(node_id, Request::FinishWrites(epochs), deadline).await {
             Ok(Response::WritesFinished) | Err(RpcError::Unsupported { .. }) => return,

@@ -124,7 +124,8 @@ impl Maintenance {
                 let missing =
                     extents.into_iter().filter(|it| !found.contains_key(&(it.kind, it.id)));
                 Vec::from_iter(missing.map(|it| {
-                    let (key, cause) = (key((it.kind, it.id)), StoreError::NotFound);
+                    let key = key((it.kind, it.id));
+                    let cause = StoreError::NotFound;
                     RemoteError::Request { action: "copy", key, cause }.affecting(it.start..it.end)
                 }))
             }

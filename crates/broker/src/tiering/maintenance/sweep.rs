@@ -178,7 +178,8 @@ impl Maintenance {
         state: &StoreState,
         keys: &[String],
     ) -> Result<usize, RemoteError> {
-        let (store, mut deleted) = (&self.store, 0);
+        let store = &self.store;
+        let mut deleted = 0;
         for batch in keys.chunks(DELETIONS_MAX) {
             // A sweep can take hours, during which a copy of the cluster may start.
             check_claim(store, state).await?;

@@ -59,7 +59,8 @@ impl RoundTrip {
             }
             _ => {
                 self.samples.rotate_right(1);
-                (self.len, self.newest) = (SAMPLES.min(self.len + 1), Some((now, 1)));
+                self.len = SAMPLES.min(self.len + 1);
+                self.newest = Some((now, 1));
             }
         }
         self.samples[0] = micros;

@@ -78,13 +78,15 @@ impl AppendingRequest {
                 let Some((partitions, memory)) = slice.await else {
                     return Handled::Close(CloseReason::ProduceFailed);
                 };
-                (self.remaining, rewritten_memory) = (partitions, Some(memory));
+                self.remaining = partitions;
+                rewritten_memory = Some(memory);
             }
             if self.is_abandoned() {
                 return drop_abandoned(&broker);
             }
             if !self.try_append_ready(&broker) {
-                let (mut ticket, bytes) = (ReserveTicket::default(), self.ready_bytes());
+                let mut ticket = ReserveTicket::default();
+                let bytes = self.ready_bytes();
                 let reserved =
                     poll_fn(|cx| broker.wal.poll_reserve(&mut ticket, bytes, cx.waker())).await;
                 if self.is_abandoned() {
@@ -142,7 +144,8 @@ impl AppendingRequest {
     /// `reservation` must be set if one of the ready batches is valid.
     fn append_ready(&mut self, broker: &Broker, mut reservation: Option<&mut Reservation>) {
         while let Some(planned) = self.remaining.pop_front_if(|it| it.decompression.is_none()) {
-            let (index, slot) = (planned.index, self.next_slot);
+            let index = planned.index;
+            let slot = self.next_slot;
             let waiter = ProduceWaiter { wait: Arc::clone(&self.wait), slot };
             if planned.is_recompressed {
                 broker.metrics.produce.recompressed.inc();
@@ -208,7 +211,8 @@ fn append(
     waiter: ProduceWaiter,
     reservation: &mut Reservation,
 ) -> Result<AppendInfo, BatchFailure> {
-    let (bytes, records) = (entry.len() as u64, entry.batch_header().records_count);
+    let bytes = entry.len() as u64;
+    let records = entry.batch_header().records_count;
     let placed = partition.append(entry, acks, Some(waiter), reservation);
     let placed = placed
         .map_err(|error| BatchFailure::new(error.error_code()).with_message(error.to_string()))?;

@@ -140,7 +140,8 @@ impl DecompressionPools {
         mut partitions: PlannedPartitions,
     ) -> Option<(PlannedPartitions, ResultMemory)> {
         let work = move || {
-            let (started, mut rewritten_bytes) = (Instant::now(), 0);
+            let started = Instant::now();
+            let mut rewritten_bytes = 0;
             for planned in partitions.iter_mut().filter(|it| it.decompression.is_some()) {
                 rewritten_bytes += decompress(planned, class);
                 if planned.decompression.is_some()

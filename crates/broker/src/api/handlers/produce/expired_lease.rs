@@ -40,7 +40,8 @@ pub(super) fn must_wait(
 
 /// Returns whether this broker stays, and one of the partitions has no other in-sync replica.
 fn will_lead_again(broker: &Broker, context: &RequestContext, request: &ProduceRequest) -> bool {
-    let (image, me) = (broker.image.load(), broker.identity.node_id);
+    let image = broker.image.load();
+    let me = broker.identity.node_id;
     if image.cluster().broker(me).is_none_or(|it| it.in_controlled_shutdown) {
         return false;
     }
