@@ -147,7 +147,7 @@ impl Spill {
             segments.has_untrimmed().then_some(*id)
         };
         Spill {
-            schedule: PassSchedule::new(),
+            schedule: PassSchedule::new(shared.budget.pressure().tail_bytes),
             peaks: MemoryPeaks::default(),
             combined: CombinedFiles::new(combined_files),
             untrimmed: segments.iter().filter_map(if_untrimmed).collect(),

@@ -37,10 +37,12 @@ pub(super) struct PassSchedule {
     /// When partitions last had their turn under a light load.
     last_turn: Instant,
     idle_detector: IdleDetector,
+    /// The bytes that recovery has replayed, while they wait for their logs' settings.
+    replayed_bytes: Option<u64>,
 }
 
 impl PassSchedule {
-    pub(super) fn new() -> PassSchedule {
+    pub(super) fn new(replayed_bytes: u64) -> PassSchedule {
         PassSchedule {
             deferred_bytes: 0,
             surveyed_bytes: 0,
@@ -49,12 +51,14 @@ impl PassSchedule {
             period_start: (Instant::now(), 0),
             last_turn: Instant::now(),
             idle_detector: IdleDetector::default(),
+            replayed_bytes: (replayed_bytes > 0).then_some(replayed_bytes),
         }
     }
 
     /// Discards the last survey, which a pass outdates.
     pub(super) fn on_pass(&mut self) {
         (self.deferred_bytes, self.surveyed_bytes, self.wal_bytes_due) = (0, 0, 0);
+        self.replayed_bytes = None;
     }
 
     fn make_overdue(&mut self, sequence: u64) {
@@ -96,6 +100,9 @@ impl Spill {
         if shared.checkpoint_wanted.swap(false, Ordering::AcqRel) {
             return Ok(self.spill_everything());
         }
+        if !has_log_requests && self.awaits_settings() {
+            return Err(Step::Idle);
+        }
         self.end_period_if_due();
         if let Some(mut logs) = self.survey().or_else(|| has_log_requests.then(Vec::new)) {
             let is_requested = |log: &&Arc<LogInner>| log.is_spill_wanted.load(Ordering::Acquire);
@@ -106,6 +113,20 @@ impl Spill {
             return Err(Step::Idle);
         }
         self.due_logs_if_idle().ok_or(Step::Idle)
+    }
+
+    /// Returns whether the replayed batches wait for their logs to be opened. Until then, a spill
+    /// would ignore `segment.bytes` and `segment.ms`. Any append or shortage ends the wait.
+    fn awaits_settings(&mut self) -> bool {
+        let Some(replayed_bytes) = self.schedule.replayed_bytes else { return false };
+        let (shared, pressure) = (&self.shared, self.shared.budget.pressure());
+        let needs_file = shared.spill_wanted.load(Ordering::Acquire) && shared.pool.is_exhausted();
+        let is_short = needs_file || pressure.waits_for_tail || shared.is_disk_full();
+        let waits = !is_short
+            && pressure.tail_bytes == replayed_bytes
+            && shared.all_logs().iter().any(|log| log.observer().is_none());
+        self.schedule.replayed_bytes = waits.then_some(replayed_bytes);
+        waits
     }
 
     /// Returns the unspilled bytes at which a pass may be due for memory.

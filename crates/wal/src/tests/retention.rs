@@ -99,6 +99,21 @@ impl Test {
 }
 
 #[test]
+fn replayed_batches_are_spilled_only_when_their_segment_size_is_known() {
+    let mut test = Test::new();
+    (1..=6).for_each(|n| test.append(10 * n));
+    test.mem.crash(0);
+    test.node = Node::open(&test.fs, small_config()).unwrap();
+    let run_idle = |test: &mut Test| {
+        (0..100).for_each(|_| _ = test.node.steppers.spill.step().unwrap());
+    };
+    run_idle(&mut test);
+    (test.log, test.observer) = test.node.log(0);
+    run_idle(&mut test);
+    assert_eq!(test.segments(), ["0.log", "20.log", "40.log"]);
+}
+
+#[test]
 fn only_in_an_uploaded_log_a_segment_with_a_future_timestamp_has_the_age_of_its_file() {
     for (is_uploaded, expected) in [(false, 0), (true, 40)] {
         let mut test = Test::new();
