@@ -7,12 +7,16 @@ use std::{collections::BTreeMap, ops::Range, time::Duration};
 use tidelog_types::{Offset, retention_hold::HoldFact};
 
 /// How long a report counts. Senders repeat theirs at least every five seconds.
-const REPORT_LIFETIME: Duration = Duration::from_secs(15);
+pub const REPORT_LIFETIME: Duration = Duration::from_secs(15);
+/// How long a rewind holds. It outlasts an older report that it has overtaken.
+const REWIND_LIFETIME: Duration = REPORT_LIFETIME.saturating_mul(2);
 
 /// What a replica knows about the named groups and the other replicas' disks.
 #[derive(Debug)]
 pub struct RetentionHold {
     groups: BTreeMap<String, GroupPosition>,
+    /// The lowest offsets of recent rewinds, by the last second in which they hold.
+    rewinds: BTreeMap<u64, Offset>,
     suspended_until: Duration,
 }
 
@@ -29,7 +33,7 @@ impl RetentionHold {
         let unknown = GroupPosition { offset: None, expires_at: now + REPORT_LIFETIME };
         let groups = BTreeMap::from_iter(group_ids.map(|id| (id.to_owned(), unknown)));
         assert!(!groups.is_empty(), "a hold needs a group");
-        RetentionHold { groups, suspended_until: Duration::ZERO }
+        RetentionHold { groups, rewinds: BTreeMap::new(), suspended_until: Duration::ZERO }
     }
 
     /// Applies a report. An offset beyond the log's end refers to lost records, so it is unknown.
@@ -45,6 +49,11 @@ impl RetentionHold {
                 }
             }
             HoldFact::DiskLow => self.suspended_until = expires_at,
+            HoldFact::Rewind(to) => {
+                self.rewinds.retain(|last_second, _| *last_second >= now.as_secs());
+                let lowest = self.rewinds.entry((now + REWIND_LIFETIME).as_secs()).or_insert(*to);
+                *lowest = (*lowest).min(*to).max(Offset::ZERO);
+            }
         }
     }
 
@@ -52,7 +61,8 @@ impl RetentionHold {
     #[must_use]
     pub fn held_from(&self, now: Duration) -> Option<Offset> {
         let offsets = self.groups.values().map(|it| it.offset.filter(|_| now < it.expires_at));
-        let lowest = offsets.map(|offset| offset.unwrap_or(Offset::ZERO)).min();
+        let rewinds = self.rewinds.range(now.as_secs()..).map(|(_, offset)| *offset);
+        let lowest = offsets.map(|offset| offset.unwrap_or(Offset::ZERO)).chain(rewinds).min();
         lowest.filter(|_| now >= self.suspended_until)
     }
 
@@ -87,6 +97,14 @@ mod tests {
             (31, group("b", Some(100)), Some(60), ""),
             (32, group("a", Some(97)), Some(97), ""),
             (33, group("a", Some(98)), Some(100), ""),
+            (34, HoldFact::Rewind(Offset(10)), Some(10), ""),
+            (34, HoldFact::Rewind(Offset(20)), Some(10), ""),
+            (35, group("a", Some(90)), Some(10), ""),
+            (60, group("a", Some(90)), Some(0), "b"),
+            (61, group("b", Some(90)), Some(10), ""),
+            (64, HoldFact::Rewind(Offset(30)), Some(10), ""),
+            (65, group("b", Some(90)), Some(30), ""),
+            (66, HoldFact::Rewind(Offset(-1)), Some(0), ""),
         ] {
             let now = Duration::from_secs(second);
             hold.on_report(&fact, &(Offset(98)..Offset(100)), now);

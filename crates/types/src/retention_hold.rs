@@ -45,7 +45,7 @@ pub struct HoldReport {
     pub fact: HoldFact,
 }
 
-/// A fact that decides how much of a partition is held. Its sender repeats it while it is true.
+/// A fact that decides how much of a partition is held.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HoldFact {
     /// A named group has offsets in the topic.
@@ -57,6 +57,8 @@ pub enum HoldFact {
     },
     /// A replica has less than `log.retention.groups.min.free.percent` of its disk left.
     DiskLow,
+    /// A named group moves back to this offset. Its older reports may still be in flight.
+    Rewind(Offset),
 }
 
 /// Splits a value of [`RETENTION_GROUPS`].

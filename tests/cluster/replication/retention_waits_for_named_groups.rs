@@ -1,13 +1,19 @@
 //! Tests that retention keeps what a group of `retention.groups` has not read, until a cap or a low
 //! disk ends that.
 
-use std::{fs, os::unix::fs::symlink, time::Instant};
+use std::{
+    fs,
+    os::unix::fs::symlink,
+    time::{Duration, Instant},
+};
 
+use kafka_protocol::messages::DeleteGroupsRequest;
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::wait_until,
-    groups::{commit, group_coordinated_by},
+    groups::{commit, group_coordinated_by, group_id},
     mirror::Commands,
+    network_faults::LinkState,
     node::{Node, Options},
     small_disk::SmallDisk,
     status::{wait_for_finding, wait_until_fixed},
@@ -67,21 +73,36 @@ fn a_stopped_group_reads_every_record_after_its_leader_and_its_coordinator_were_
 
 #[test]
 fn a_group_that_moves_back_holds_its_records_at_once() {
-    let cluster = Cluster::start(3, few_shards().set("log.retention.check.interval.ms", "100"));
+    let options = few_shards().set("log.retention.check.interval.ms", "100");
+    let cluster = Cluster::start_linked(3, options);
     let group = group_coordinated_by(&mut cluster[1].wire(), 2);
-    held_topic("t", &group).set("retention.bytes", RETENTION_BYTES).create(&cluster[1]);
     NewTopic::on("timer", &[&[1, 2]]).set("retention.ms", "300").create(&cluster[1]);
-    let mut log = TieredLog::new("t");
-    log.append(&cluster[1], "read", 160);
-    commit_anywhere(&cluster, &group, "t", log.end());
-    // The next periodic report is five seconds away.
-    wait_for_start(&cluster[1], "t", 2 * BATCH_RECORDS);
+    let mut logs = ["rewound", "deleted"].map(|topic| (topic, TieredLog::new(topic)));
+    for (topic, log) in &mut logs {
+        held_topic(topic, &group).set("retention.bytes", RETENTION_BYTES).create(&cluster[1]);
+        log.append(&cluster[1], "read", 160);
+        commit_anywhere(&cluster, &group, topic, log.end());
+    }
+    let expect_starts = || {
+        wait_for_start(&cluster[1], "rewound", 2 * BATCH_RECORDS);
+        wait_for_start(&cluster[1], "deleted", 2 * BATCH_RECORDS);
+    };
+    expect_starts();
 
-    commit_anywhere(&cluster, &group, "t", 2 * BATCH_RECORDS);
-    log.append(&cluster[1], "more", 96);
+    // The coordinator's reports now take much longer than the writes and retention.
+    cluster.links().set_one_way(2, 1, LinkState::Slow(Duration::from_millis(500)));
+    cluster.links().set_replication_links_of(2, LinkState::Open);
+    for (topic, log) in &mut logs {
+        if *topic == "deleted" {
+            let request = DeleteGroupsRequest::default().with_groups_names(vec![group_id(&group)]);
+            assert_eq!(cluster[2].wire().call(&request, 2).unwrap().results[0].error_code, 0);
+        }
+        commit_anywhere(&cluster, &group, topic, 2 * BATCH_RECORDS);
+        log.append(&cluster[1], "more", 96);
+    }
     TieredLog::new("timer").append(&cluster[1], "tick", 1);
     wait_for_start(&cluster[1], "timer", BATCH_RECORDS);
-    wait_for_start(&cluster[1], "t", 2 * BATCH_RECORDS);
+    expect_starts();
 }
 
 #[test]

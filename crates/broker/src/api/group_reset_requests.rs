@@ -93,6 +93,9 @@ async fn execute(
     }
     let result = call(&broker, &context, group, GroupRequest::ResetOffsets(reset)).await;
     audit(&broker, &context, &request, &result);
+    if let Some(confirmed) = broker.replicas.rewinds.wait_for(group) {
+        confirmed.await;
+    }
     Ok(encode(&result?))
 }
 

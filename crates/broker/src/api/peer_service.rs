@@ -131,7 +131,7 @@ async fn handle_peer_request(
         },
         (Request::Time, _) => Response::Time { wall_ms: cluster.clock.machine_wall_ms() },
         (Request::LogOffsets(queries), _) => log_offsets(service, queries).await,
-        (Request::ReportHolds(reports), _) => report_holds(service, reports),
+        (Request::ReportHolds(reports), _) => report_holds(service, reports).await,
         (Request::ReadHistories(ids), _) => match service.broker() {
             Some(broker) => Response::ReadHistories(histories::look_up(&broker.replicas, &ids)),
             None => rejection(ErrorCode::NotLeaderOrFollower, "the broker is starting".to_owned()),
@@ -194,9 +194,12 @@ async fn log_offsets(service: &ClusterService, queries: Vec<OffsetsQuery>) -> Re
 }
 
 /// Applies the reports, also on the client runtime.
-fn report_holds(service: &ClusterService, reports: Vec<HoldReport>) -> Response {
+async fn report_holds(service: &ClusterService, reports: Vec<HoldReport>) -> Response {
     if let Some(replicas) = service.replication().map(|it| Arc::clone(it.replicas())) {
-        service.cluster.runtime.spawn(async move { replicas.apply_hold_reports(&reports) });
+        let apply = async move { replicas.apply_hold_reports(&reports) };
+        if service.cluster.runtime.spawn(apply).await.is_err() {
+            return rejection(ErrorCode::NotLeaderOrFollower, "the node is stopping".into());
+        }
     }
     Response::HoldsReported
 }

@@ -1,12 +1,17 @@
 //! A partition's side of `retention.groups`: it keeps the reports, for retention to read.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+};
 
+use tidelog_base::lock;
 use tidelog_replica::retention_hold::RetentionHold;
 use tidelog_types::{
     Offset, TopicSettings,
     retention_hold::{Hold, HoldReport},
 };
+use tokio::sync::watch;
 
 use super::{Partition, PartitionInner, replica_manager::ReplicaManager};
 
@@ -23,6 +28,41 @@ pub(crate) struct HoldProblems {
 pub(crate) struct NamedGroup {
     pub group_id: String,
     pub topic: String,
+}
+
+/// The rewinds that this node's coordinator is still reporting to other nodes.
+#[derive(Debug, Default)]
+pub(crate) struct UnconfirmedRewinds(Mutex<Vec<UnconfirmedRewind>>);
+
+#[derive(Debug)]
+struct UnconfirmedRewind {
+    group_id: Arc<str>,
+    /// It has a receiver until the report has ended.
+    report: watch::Sender<()>,
+}
+
+impl UnconfirmedRewinds {
+    /// Adds a group's rewind, which is unconfirmed until the result is dropped.
+    pub(crate) fn add(&self, group_id: Arc<str>) -> watch::Receiver<()> {
+        let ((report, guard), mut rewinds) = (watch::channel(()), lock(&self.0));
+        rewinds.retain(|it| !it.report.is_closed());
+        rewinds.push(UnconfirmedRewind { group_id, report });
+        guard
+    }
+
+    /// Returns a future that waits for the group's present rewinds, if it has any. They include
+    /// those of earlier requests, because the retry of a rewind doesn't move the group again.
+    pub(crate) fn wait_for(&self, group_id: &str) -> Option<impl Future<Output = ()> + use<>> {
+        let mut rewinds = lock(&self.0);
+        rewinds.retain(|it| !it.report.is_closed());
+        let own = rewinds.iter().filter(|it| *it.group_id == *group_id);
+        let reports = Vec::from_iter(own.map(|it| it.report.clone()));
+        (!reports.is_empty()).then_some(async move {
+            for report in reports {
+                report.closed().await;
+            }
+        })
+    }
 }
 
 impl ReplicaManager {

@@ -278,7 +278,7 @@ pub enum Response {
     LogOffsets(Vec<Option<LogOffsets>>),
     /// The history of each requested partition, if the node serves a replica of it.
     ReadHistories(Vec<Option<ReplicaHistory>>),
-    /// The leader has received the reports.
+    /// The leader has applied the reports.
     HoldsReported,
     /// The index of the controller's newest metadata image.
     MetadataIndex(u64),

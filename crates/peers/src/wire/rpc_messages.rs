@@ -261,6 +261,7 @@ enums! {
     HoldFact {
         1 => Group { group_id, offset },
         2 => DiskLow,
+        3 => Rewind(offset),
     }
     StopCause {
         1 => Recreated,

@@ -25,6 +25,7 @@ use crate::api::{
     group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::group_api_helpers::{optional, string, topic_id, unexpected},
     request_context::RequestContext,
+    shard_routing::Finished,
 };
 use crate::mirror::Mirrors;
 
@@ -81,7 +82,14 @@ fn store(
         let committed = codes.iter().filter(|code| **code == ErrorCode::None).count();
         owner.metrics.coordinator.offset_commits.inc_by(committed as u64);
         let response = respond(&owner, &context, &request, errors, &codes);
-        context.encode(&owner.metrics, &response)
+        let response = context.encode(&owner.metrics, &response);
+        match owner.replicas.rewinds.wait_for(&request.group_id) {
+            None => Finished::Now(response),
+            Some(confirmed) => Finished::Later(Box::pin(async move {
+                confirmed.await;
+                response
+            })),
+        }
     })
 }
 

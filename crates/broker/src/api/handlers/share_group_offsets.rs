@@ -256,6 +256,9 @@ async fn call(
     };
     if is_reset {
         broker.shares.announce_reset(group_id).await;
+        if let Some(confirmed) = broker.replicas.rewinds.wait_for(group_id) {
+            confirmed.await;
+        }
     }
     Ok(offsets.into_iter().collect())
 }

@@ -1,7 +1,8 @@
 //! Reports to partition leaders what `retention.groups` depends on: the named groups' offsets, and
 //! disks that run low.
 //!
-//! No report is retried or confirmed. Each is repeated, and a leader that gets none holds.
+//! Only rewinds are retried and confirmed. Other reports are repeated, and a leader that gets none
+//! holds.
 
 use std::{
     collections::BTreeMap,
@@ -17,13 +18,15 @@ use tidelog_coordinator::{
     shard::positions::{Activity, GroupPosition},
 };
 use tidelog_metadata::MetadataImage;
-use tidelog_peers::Request;
+use tidelog_peers::{Request, Response};
+use tidelog_replica::retention_hold::REPORT_LIFETIME;
 use tidelog_types::{
-    BrokerId, TopicIdPartition,
+    BrokerId, Offset, TopicIdPartition,
     recorded_loss::LossKind,
     retention_hold::{HoldFact, HoldReport},
 };
 use tidelog_wal::Wal;
+use tokio::time::{sleep, timeout};
 
 use super::runtime_adapter::GroupNotice;
 use crate::{
@@ -42,6 +45,9 @@ const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL_PER_PARTITION: Duration = Duration::from_millis(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+/// After this time, the reports from before a rewind have expired, so it needs no confirmation.
+const CONFIRMATION_TIMEOUT: Duration = REPORT_LIFETIME.saturating_add(REQUEST_TIMEOUT);
 /// The most reports in a request. Limited because heartbeats share the connection.
 const REPORTS_MAX: usize = 2_000;
 
@@ -74,10 +80,15 @@ pub(super) fn with_rewind_reports(
 ) -> Reporter<GroupShard> {
     let reporter = HoldReporter::of(node);
     Arc::new(move |notice: &GroupNotice| {
-        if let GroupNotice::Positions(positions) = notice {
-            reporter.send(positions.iter().filter_map(|it| reporter.rewind_report(it)).collect());
+        match notice {
+            GroupNotice::Positions(positions) => reporter.report_rewinds(positions, rewound_to),
+            // The group may return at any offset.
+            GroupNotice::Deleted(deleted) => {
+                reporter.report_rewinds(deleted, |_| Some(Offset::ZERO));
+            }
+            GroupNotice::Rebalance(_) | GroupNotice::Loaded { .. } => {}
         }
-        next(notice);
+        next(notice)
     })
 }
 
@@ -117,15 +128,38 @@ impl HoldReporter {
         self.send(reports.flatten().collect());
     }
 
-    fn rewind_report(&self, position: &GroupPosition) -> Option<HoldReport> {
-        let to = match position.activity {
-            Activity::Commits(to) if to < position.offset => to,
-            _ => return None,
-        };
+    /// Reports the positions of named groups that have a `target`. Those groups' commits and resets
+    /// wait until the leaders have confirmed that.
+    fn report_rewinds(
+        &self,
+        positions: &[GroupPosition],
+        target: fn(&GroupPosition) -> Option<Offset>,
+    ) {
+        for of_group in positions.chunk_by(|a, b| a.group_id == b.group_id) {
+            let reports = Vec::from_iter(of_group.iter().filter_map(|it| {
+                let fact = HoldFact::Rewind(target(it)?);
+                self.is_named(it).then_some(HoldReport { id: it.id, fact })
+            }));
+            if reports.is_empty() {
+                continue;
+            }
+            self.replicas.apply_hold_reports(&reports);
+            let Some(cluster) = &self.cluster else { continue };
+            for (leader, reports) in self.by_other_leader(cluster, reports) {
+                let unconfirmed = self.replicas.rewinds.add(Arc::clone(&of_group[0].group_id));
+                let send = send_until_confirmed(Arc::clone(cluster), leader, reports);
+                cluster.peers.runtime().spawn(async move {
+                    let _ = timeout(CONFIRMATION_TIMEOUT, send).await;
+                    drop(unconfirmed);
+                });
+            }
+        }
+    }
+
+    fn is_named(&self, position: &GroupPosition) -> bool {
         let topics = self.replicas.topics();
-        let mut named = topics.with_id(position.id.topic_id)?.settings.holding_groups();
-        let group_id = named.find(|name| **name == *position.group_id)?.to_owned();
-        Some(HoldReport { id: position.id, fact: HoldFact::Group { group_id, offset: Some(to) } })
+        let topic = topics.with_id(position.id.topic_id);
+        topic.is_some_and(|it| it.settings.holding_groups().any(|id| *id == *position.group_id))
     }
 
     /// Checks the holds of this node's replicas. Returns the time until the next check.
@@ -184,15 +218,8 @@ impl HoldReporter {
         self.lower_invalid_offsets(&mut reports);
         self.replicas.apply_hold_reports(&reports);
         let Some(cluster) = &self.cluster else { return };
-        let (image, deadline) = (cluster.next_image.load(), Instant::now() + REQUEST_TIMEOUT);
-        let mut by_leader: BTreeMap<BrokerId, Vec<HoldReport>> = BTreeMap::new();
-        for report in reports {
-            let leader = image.topics().partition(report.id).and_then(|state| state.leader);
-            if let Some(leader) = leader.filter(|leader| *leader != self.replicas.me) {
-                by_leader.entry(leader).or_default().push(report);
-            }
-        }
-        for (leader, reports) in by_leader {
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        for (leader, reports) in self.by_other_leader(cluster, reports) {
             let peers = cluster.peers.clone();
             cluster.peers.runtime().spawn(async move {
                 for chunk in reports.chunks(REPORTS_MAX) {
@@ -201,6 +228,43 @@ impl HoldReporter {
             });
         }
     }
+
+    fn by_other_leader(
+        &self,
+        cluster: &Cluster,
+        reports: Vec<HoldReport>,
+    ) -> BTreeMap<BrokerId, Vec<HoldReport>> {
+        let mut by_leader = BTreeMap::<_, Vec<_>>::new();
+        for report in reports {
+            if let Some(leader) = leader_of(cluster, &report).filter(|it| *it != self.replicas.me) {
+                by_leader.entry(leader).or_default().push(report);
+            }
+        }
+        by_leader
+    }
+}
+
+fn rewound_to(position: &GroupPosition) -> Option<Offset> {
+    let Activity::Commits(to) = position.activity else { return None };
+    (to < position.offset).then_some(to)
+}
+
+/// Gives up when the leader changes, because a new one holds everything until its first report.
+async fn send_until_confirmed(cluster: Arc<Cluster>, leader: BrokerId, reports: Vec<HoldReport>) {
+    for chunk in reports.chunks(REPORTS_MAX) {
+        while chunk.iter().any(|it| leader_of(&cluster, it) == Some(leader)) {
+            let request = Request::ReportHolds(chunk.into());
+            let response = cluster.peers.send(leader, request, Instant::now() + REQUEST_TIMEOUT);
+            if matches!(response.await, Ok(Response::HoldsReported)) {
+                break;
+            }
+            sleep(RETRY_BACKOFF).await;
+        }
+    }
+}
+
+fn leader_of(cluster: &Cluster, report: &HoldReport) -> Option<BrokerId> {
+    cluster.next_image.load().topics().partition(report.id)?.leader
 }
 
 /// Returns a report for every partition of those `topics` in which the group has any offset.

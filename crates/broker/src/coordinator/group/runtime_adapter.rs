@@ -5,9 +5,12 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use tidelog_coordinator::{
     Event, GroupRecord, GroupRequest, GroupResponse, GroupSettings, GroupShard, Now, Planned,
     Rebalance, RequestId,
+    record::modern::ModernRecord,
     shard::positions::{Activity, GroupPosition},
 };
-use tidelog_types::{ErrorCode, Offset, TopicId, transaction_messages::CoordinatorPosition};
+use tidelog_types::{
+    ErrorCode, Offset, TopicId, mirror::OffsetOrigin, transaction_messages::CoordinatorPosition,
+};
 
 use crate::{
     coordinator::runtime::shard_trait::{Logged, LoggedRecord, Plan, Shard},
@@ -23,6 +26,13 @@ pub(crate) enum GroupNotice {
     Rebalance(Rebalance),
     /// See [`GroupShard::positions_before`].
     Positions(Vec<GroupPosition>),
+    /// The positions that a commit has passed shortly before the shard was loaded.
+    Loaded {
+        positions: Box<[GroupPosition]>,
+        written_ms: i64,
+    },
+    /// The positions that a client deletes.
+    Deleted(Vec<GroupPosition>),
 }
 
 impl Shard for GroupShard {
@@ -42,19 +52,22 @@ impl Shard for GroupShard {
     }
 
     fn load(&mut self, logged: Logged, offset: Offset) -> Result<(), String> {
-        let event = match logged {
-            Logged::Record(LoggedRecord { key, value, producer }) => {
-                let record = GroupRecord::decode(&key, value.as_ref());
-                let record = record.map_err(|error| error.to_string())?;
-                match producer {
-                    Some(producer) => Event::TxnRecord { producer, record, offset },
-                    None => Event::Record(record),
-                }
-            }
-            Logged::Marker { producer, marker } => Event::Marker { producer, marker, offset },
-        };
-        GroupShard::replay(self, &event);
+        GroupShard::replay(self, &decode(logged, offset)?);
         Ok(())
+    }
+
+    fn load_recent(
+        &mut self,
+        logged: Logged,
+        offset: Offset,
+        written_ms: i64,
+    ) -> Result<Option<GroupNotice>, String> {
+        let planned = Planned { events: vec![decode(logged, offset)?], ..Planned::default() };
+        let (event, mut positions) = (&planned.events[0], self.positions_before(&planned));
+        GroupShard::replay(self, event);
+        positions.retain(|it| matches!(it.activity, Activity::Commits(to) if to > it.offset));
+        let needs_check = !positions.is_empty() && !may_be_copied(event);
+        Ok(needs_check.then(|| GroupNotice::Loaded { positions: positions.into(), written_ms }))
     }
 
     fn events_for_reload(&self) -> Vec<Event> {
@@ -77,8 +90,11 @@ impl Shard for GroupShard {
             return planned.into(); // the group has read these records elsewhere
         }
         let mut positions = self.positions_before(&planned);
-        positions.retain(|it| it.activity != Activity::Expires); // a client deletes them
-        with_positions(positions, planned)
+        let deleted = positions.extract_if(.., |it| it.activity == Activity::Expires);
+        let deleted = Vec::from_iter(deleted.chain(deleted_share_states(&planned)));
+        let mut plan = with_positions(positions, planned);
+        plan.notices.extend((!deleted.is_empty()).then_some(GroupNotice::Deleted(deleted)));
+        plan
     }
 
     fn plan_due(&self, now: Now, _: CoordinatorPosition) -> Plan<GroupShard> {
@@ -213,6 +229,42 @@ impl From<Planned> for Plan<GroupShard> {
     fn from(Planned { events, replies, rebalances, growth }: Planned) -> Plan<GroupShard> {
         let notices = rebalances.into_iter().map(GroupNotice::Rebalance).collect();
         Plan { events, replies, effects: Vec::new(), notices, growth }
+    }
+}
+
+fn deleted_share_states(planned: &Planned) -> impl Iterator<Item = GroupPosition> {
+    planned.events.iter().filter_map(|event| {
+        let Event::Record(GroupRecord::Modern { group_id, record, .. }) = event else {
+            return None;
+        };
+        let ModernRecord::ShareState(id, None) = record else { return None };
+        Some(GroupPosition::stopped(group_id, *id, Offset::ZERO))
+    })
+}
+
+fn decode(logged: Logged, offset: Offset) -> Result<Event, String> {
+    Ok(match logged {
+        Logged::Record(LoggedRecord { key, value, producer }) => {
+            let record = GroupRecord::decode(&key, value.as_ref());
+            let record = record.map_err(|error| error.to_string())?;
+            match producer {
+                Some(producer) => Event::TxnRecord { producer, record, offset },
+                None => Event::Record(record),
+            }
+        }
+        Logged::Marker { producer, marker } => Event::Marker { producer, marker, offset },
+    })
+}
+
+/// Returns whether a mirror may have written this offset, for a group that reads at its source.
+fn may_be_copied(event: &Event) -> bool {
+    let Event::Record(record) = event else { return false };
+    match record {
+        GroupRecord::OffsetCommit { value: Some(it), .. } => it.origin == OffsetOrigin::Mirror,
+        GroupRecord::Modern { record: ModernRecord::ShareState(_, Some(it)), .. } => {
+            it.state_epoch < 0
+        }
+        _ => false,
     }
 }
 
