@@ -241,7 +241,11 @@ fn an_acknowledgement_hides_no_damage_that_a_later_verification_or_consumer_find
         [("a", "backup verify"), ("b", "backup verify"), ("c", "consume t --timeout 1")]
     {
         fs::write(&chunk, contents).unwrap();
-        assert_ne!(shell(&node, &format!("tidelog {command}")).0, 0);
+        // The consumer may time out before its first fetch.
+        wait_until(&format!("the damage {contents} is found"), NODE_TIMEOUT, || {
+            assert_ne!(shell(&node, &format!("tidelog {command}")).0, 0);
+            command == "backup verify" || run(&node, "tidelog loss list").contains("log_damaged")
+        });
         wait_until(&format!("the damage {contents} is acknowledged"), NODE_TIMEOUT, || {
             let (exit, output) = shell(&node, "tidelog loss acknowledge --all --yes");
             exit == 0 && output.contains("remote_log_damaged")

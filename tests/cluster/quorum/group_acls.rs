@@ -63,7 +63,9 @@ fn groups_count_in_forwarded_requests_the_console_the_registry_and_the_audit_log
     for (file, groups) in [("changes", "Group:team"), ("refusals", "unknown")] {
         let path = cluster[far].dir().join(format!("audit/{file}.log"));
         let field = format!(r#""groups":"{groups}""#);
-        wait_until(&field, CLUSTER_TIMEOUT, || fs::read_to_string(&path).unwrap().contains(&field));
+        wait_until(&field, CLUSTER_TIMEOUT, || {
+            fs::read_to_string(&path).is_ok_and(|log| log.contains(&field))
+        });
     }
 }
 

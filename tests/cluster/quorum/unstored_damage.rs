@@ -24,8 +24,8 @@ fn the_other_brokers_learn_of_damage_without_a_controller() {
     cluster[1].kill();
     fs::rename(prefixes(store.path())[0].join("logs"), store.path().join("aside")).unwrap();
     let consume = format!("tidelog consume t --timeout 1 -b {}", cluster[leader].bootstrap());
-    assert_ne!(run_line(&consume).0, 0);
     wait_until("the other broker has the report", NODE_TIMEOUT, || {
+        assert_ne!(run_line(&consume).0, 0); // it may time out before its first fetch
         let name = "tidelog_node_recorded_losses{kind=\"remote_log_damaged\"}";
         cluster[other].metric(name).unwrap_or_default() > 0.0
     });

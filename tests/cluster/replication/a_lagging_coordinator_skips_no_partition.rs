@@ -33,7 +33,9 @@ fn a_consumer_retries_until_its_coordinator_knows_an_added_partition() {
         let offset = response.topics.first().map(|it| it.partitions[0].committed_offset);
         offset.ok_or(response.error_code)
     };
-    assert_eq!(fetch(), Ok(-1));
+    wait_until("the partition has no offset", CLUSTER_TIMEOUT, || {
+        fetch().inspect(|offset| assert_eq!(*offset, -1)).is_ok()
+    });
 
     let frozen = FrozenThreads::of(&cluster[coordinator], "publisher");
     let grown = CreatePartitionsTopic::default().with_name(topic_name("t")).with_count(2);

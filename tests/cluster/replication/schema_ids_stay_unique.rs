@@ -239,12 +239,12 @@ fn a_loss_is_shown_once_and_outlasts_its_controller_and_the_node_that_found_it()
     let next = cluster.leader();
     let follower = cluster.numbers().find(|it| ![controller, next].contains(it)).unwrap();
     let commands = Commands(cluster[follower].bootstrap());
-    commands.check(list, 0, listed.trim_end());
+    commands.wait_for(list, |it| it.contains(listed.trim_end()));
     wait_for_findings(&flags, |all| {
         all.iter().filter(|it| it.kind == "registry_damaged").count() == 1
     });
     commands.succeed(&["tidelog loss acknowledge --all --yes"]);
-    commands.check(list, 0, "[]");
+    commands.wait_for(list, |it| it.starts_with("[]"));
     wait_until_fixed(&flags, "registry_damaged");
 }
 

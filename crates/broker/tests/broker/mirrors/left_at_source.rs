@@ -94,7 +94,7 @@ fn a_late_transaction_counts_until_it_is_aborted_and_hides_no_later_record() {
         log.end_transaction(7, Abort);
     });
     assert!(verify(&test, 3).differences.concat().contains("from offset 3 on"));
-    assert_eq!(problems(&test), [MirrorProblemKind::SourceWritten]);
+    wait_until("it has one entry", || problems(&test) == [MirrorProblemKind::SourceWritten]);
 }
 
 #[test]
