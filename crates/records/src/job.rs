@@ -22,7 +22,7 @@ pub(crate) const FIELD_BYTES_MAX: usize = 16 << 20;
 /// The names of the schema types. A reply's tag is an index here, or one of the three below.
 pub(crate) const SCHEMA_TYPES: [&str; 3] = ["Avro", "Protobuf", "JSON Schema"];
 /// The tag with which the child asks for the path in the name.
-pub(crate) const ASKS: u8 = u8::MAX - 2;
+pub(crate) const REGISTRY_REQUEST_TAG: u8 = u8::MAX - 2;
 const ABSENT: u8 = u8::MAX - 1;
 const FAILED: u8 = u8::MAX;
 /// The length at which a reason is truncated. It may quote a schema or a record.
@@ -119,7 +119,7 @@ pub(crate) fn ask_parent(
     input: &mut impl Read,
     path: &str,
 ) -> io::Result<(u16, Vec<u8>)> {
-    write_parts(out, ASKS, [path.as_bytes(), &[]])?;
+    write_parts(out, REGISTRY_REQUEST_TAG, [path.as_bytes(), &[]])?;
     out.flush()?;
     Ok((u32::from_be_bytes(read_array(input)?) as u16, read_part(input)?))
 }

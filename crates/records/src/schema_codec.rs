@@ -19,7 +19,7 @@ use tokio::{
 use crate::{
     ChildProcess, RegistrySettings, SchemaChoice,
     child::{ARGUMENT, setup_message},
-    job::{ASKS, Action, FIELD_BYTES_MAX, Job, Reply, reply_of, write_request},
+    job::{Action, FIELD_BYTES_MAX, Job, REGISTRY_REQUEST_TAG, Reply, reply_of, write_request},
     schema_id::{RecordPart, SchemaId},
 };
 
@@ -314,7 +314,7 @@ impl DecoderProcess {
         loop {
             let tag = child.socket.read_u8().await?;
             let (name, body) = (child.read_part().await?, child.read_part().await?);
-            if tag != ASKS {
+            if tag != REGISTRY_REQUEST_TAG {
                 self.owed -= 1;
                 return Ok(reply_of(tag, &name, body));
             }

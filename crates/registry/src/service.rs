@@ -31,7 +31,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const REQUESTS_MAX: usize = 1024;
 /// The node that leads the partition would win every race. So after this many writes in a row, a
 /// node pauses for half as long as they took: the others need a few round trips.
-const WINS_IN_A_ROW_MAX: u32 = 16;
+const WRITE_STREAK_MAX: u32 = 16;
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Larger jobs have a child process of their own, because they can take seconds.
@@ -86,12 +86,12 @@ pub struct Registry {
     worker: Handle,
     requests: Arc<Semaphore>,
     /// Lets one request at a time append.
-    turn: Mutex<Wins>,
+    append_lock: Mutex<WriteStreak>,
 }
 
 /// This node's writes in a row.
 #[derive(Default)]
-struct Wins {
+struct WriteStreak {
     count: u32,
     took: Duration,
 }
@@ -131,7 +131,7 @@ impl Registry {
             metrics,
             worker: runtime.handle().clone(),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
-            turn: Mutex::default(),
+            append_lock: Mutex::default(),
         });
         let own = Arc::clone(&registry);
         let run = move || {
@@ -202,7 +202,7 @@ impl Registry {
         if let Endpoint::Constant(body) = &request.endpoint {
             return Ok(body.to_string());
         }
-        let (mut outcomes, mut turn, mut writable) = (BTreeMap::new(), None, None);
+        let (mut outcomes, mut append_guard, mut writable) = (BTreeMap::new(), None, None);
         let mut currency = self.log.catch_up().await;
         loop {
             match self.step(request, &self.facts(caller, &outcomes), &currency)? {
@@ -215,11 +215,11 @@ impl Registry {
                     }
                 }
                 Step::Append(batch, body) => {
-                    let wins = match &mut turn {
-                        Some(wins) if batch.topic_id == writable => wins,
+                    let streak = match &mut append_guard {
+                        Some(streak) if batch.topic_id == writable => streak,
                         _ => {
-                            drop(turn.take());
-                            turn = Some(self.take_turn().await);
+                            drop(append_guard.take());
+                            append_guard = Some(self.lock_appends().await);
                             writable = Some(self.log.prepare().await?);
                             currency = self.log.catch_up().await;
                             continue;
@@ -232,26 +232,29 @@ impl Registry {
                     let began = Instant::now();
                     progress.is_stored = Some(false);
                     if self.log.append(batch, &mut progress.failure).await? {
-                        **wins = Wins { count: wins.count + 1, took: wins.took + began.elapsed() };
+                        **streak = WriteStreak {
+                            count: streak.count + 1,
+                            took: streak.took + began.elapsed(),
+                        };
                         progress.is_stored = Some(true);
-                        drop(turn);
+                        drop(append_guard);
                         self.log.store_bound().await;
                         return Ok(body);
                     }
-                    (**wins, progress.is_stored) = (Wins::default(), None);
+                    (**streak, progress.is_stored) = (WriteStreak::default(), None);
                     self.metrics.lost_races.inc();
                 }
             }
         }
     }
 
-    async fn take_turn(&self) -> MutexGuard<'_, Wins> {
-        let mut wins = self.turn.lock().await;
-        if wins.count >= WINS_IN_A_ROW_MAX {
-            sleep((wins.took / 2).clamp(PAUSE_MIN, PAUSE_MAX)).await;
-            *wins = Wins::default();
+    async fn lock_appends(&self) -> MutexGuard<'_, WriteStreak> {
+        let mut streak = self.append_lock.lock().await;
+        if streak.count >= WRITE_STREAK_MAX {
+            sleep((streak.took / 2).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+            *streak = WriteStreak::default();
         }
-        wins
+        streak
     }
 
     async fn append_gap(&self, gap: PlannedBatch, failure: &mut String) -> Result<(), ApiError> {
@@ -268,7 +271,7 @@ impl Registry {
     async fn leave_gaps(&self) {
         let plan = || self.log.replayed().as_ref().filter(|it| it.topic_id.is_some())?.plan_gap();
         let write = async || {
-            let _turn = self.turn.lock().await;
+            let _append_guard = self.append_lock.lock().await;
             let writable = self.log.find_writable().await.ok()??.ok();
             self.log.catch_up().await.ok()?;
             let batch = plan().filter(|batch| batch.topic_id == writable)?;

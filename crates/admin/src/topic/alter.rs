@@ -146,18 +146,18 @@ impl Plan {
         name: &str,
         settings: &Settings,
         changes: &[Change],
-        is_spared: bool,
+        is_exempt_from_retention: bool,
     ) -> Result<bool, Failure> {
         let mut needed = Vec::new();
         for change in changes {
             let keys = settings.keys().map(String::as_str);
             let unknown = || name_suggestions::unknown("topic setting", &change.key, keys);
             let stored = settings.get(&change.key).ok_or_else(unknown)?.stored_at(Origin::Topic);
-            let ends_sparing = is_spared && change.key == RETENTION_MS;
-            if ends_sparing && change.value.as_deref() != Some("-1") {
+            let ends_exemption = is_exempt_from_retention && change.key == RETENTION_MS;
+            if ends_exemption && change.value.as_deref() != Some("-1") {
                 self.preview.warn(name, NO_LONGER_SPARED.to_owned());
             }
-            if ends_sparing || stored.and_then(|it| it.value.as_ref()) != change.value.as_ref() {
+            if ends_exemption || stored.and_then(|it| it.value.as_ref()) != change.value.as_ref() {
                 needed.push(change.clone());
             }
         }

@@ -9,7 +9,7 @@ use std::{
 use percent_encoding::percent_decode_str;
 use regex_lite::Regex;
 
-use super::json_tree::{Fit, Json, Members, Misfit, list};
+use super::json_tree::{Json, Members, SchemaMismatch, list};
 use crate::{json::DEPTH_MAX, registry::References};
 
 /// The keywords that can't be checked. Ignoring them would let a value through that doesn't fit.
@@ -35,7 +35,7 @@ struct Scope<'a> {
     document: &'a JsonSchema,
     base: &'a str,
     nesting: usize,
-    /// Why there is no verdict. It is apart from the misfits, which `not` and `anyOf` swallow.
+    /// Why there is no verdict. It is apart from the mismatches, which `not` and `anyOf` swallow.
     unchecked: &'a OnceCell<String>,
 }
 
@@ -114,14 +114,14 @@ impl JsonSchema {
 }
 
 impl Scope<'_> {
-    fn check(self, schema: &Json, value: &Json) -> Fit {
+    fn check(self, schema: &Json, value: &Json) -> Result<(), SchemaMismatch> {
         if self.nesting == NESTING_MAX || self.unchecked.get().is_some() {
             return self.give_up("a $ref that leads to itself".to_owned());
         }
         let Ok(keywords) = schema.members() else {
             let is_false = matches!(schema, Json::Bool(false));
             return if is_false {
-                Err(Misfit::new("the schema allows no value here"))
+                Err(SchemaMismatch::new("the schema allows no value here"))
             } else {
                 Ok(())
             };
@@ -160,7 +160,12 @@ impl Scope<'_> {
     }
 
     /// Applies a keyword that concerns every type of value.
-    fn check_any(self, schema: &Json, (keyword, operand): (&str, &Json), value: &Json) -> Fit {
+    fn check_any(
+        self,
+        schema: &Json,
+        (keyword, operand): (&str, &Json),
+        value: &Json,
+    ) -> Result<(), SchemaMismatch> {
         let operands = operand.items().unwrap_or(std::slice::from_ref(operand));
         match keyword {
             "type" if !operands.iter().any(|name| has_type(value, name)) => {
@@ -175,22 +180,24 @@ impl Scope<'_> {
             }
             "allOf" => operands.iter().try_for_each(|it| self.check(it, value)),
             "anyOf" | "oneOf" => {
-                let misfits =
+                let mismatches =
                     Vec::from_iter(operands.iter().filter_map(|it| self.check(it, value).err()));
-                match operands.len() - misfits.len() {
-                    // The deepest misfit is that of the alternative which the user has meant.
-                    0 => Err(misfits
+                match operands.len() - mismatches.len() {
+                    // The deepest mismatch is that of the alternative which the user has meant.
+                    0 => Err(mismatches
                         .into_iter()
-                        .max_by_key(Misfit::depth)
-                        .unwrap_or_else(|| Misfit::new("the schema's anyOf or oneOf is empty"))),
+                        .max_by_key(SchemaMismatch::depth)
+                        .unwrap_or_else(|| {
+                            SchemaMismatch::new("the schema's anyOf or oneOf is empty")
+                        })),
                     2.. if keyword == "oneOf" => {
-                        Err(Misfit::new("the value matches several schemas of a oneOf"))
+                        Err(SchemaMismatch::new("the value matches several schemas of a oneOf"))
                     }
                     _ => Ok(()),
                 }
             }
             "not" if self.check(operand, value).is_ok() => {
-                Err(Misfit::new(format!("the schema's \"not\" excludes {value}")))
+                Err(SchemaMismatch::new(format!("the schema's \"not\" excludes {value}")))
             }
             "if" => {
                 let branch = if self.check(operand, value).is_ok() { "then" } else { "else" };
@@ -203,7 +210,12 @@ impl Scope<'_> {
         }
     }
 
-    fn check_array(self, schema: &Json, (keyword, operand): (&str, &Json), items: &[Json]) -> Fit {
+    fn check_array(
+        self,
+        schema: &Json,
+        (keyword, operand): (&str, &Json),
+        items: &[Json],
+    ) -> Result<(), SchemaMismatch> {
         let check_item =
             |(index, item), schema| self.check(schema, item).map_err(|it| it.within(index));
         let check_from =
@@ -233,7 +245,8 @@ impl Scope<'_> {
             ("uniqueItems", Json::Bool(true)) => {
                 let repeated =
                     (0..items.len()).find(|index| items[..*index].contains(&items[*index]));
-                repeated.map_or(Ok(()), |it| Err(Misfit::new("it repeats an item").within(it)))
+                repeated
+                    .map_or(Ok(()), |it| Err(SchemaMismatch::new("it repeats an item").within(it)))
             }
             _ => check_count(("Items", "items"), (keyword, operand), || items.len()),
         }
@@ -244,14 +257,14 @@ impl Scope<'_> {
         schema: &Json,
         (keyword, operand): (&str, &Json),
         (value, members): (&Json, &Members),
-    ) -> Fit {
+    ) -> Result<(), SchemaMismatch> {
         let check_member = |schema, name: &String| {
             self.check(schema, &members[name]).map_err(|it| it.within(name))
         };
         let require = |names: &[Json]| {
             let missing =
                 names.iter().filter_map(|it| it.text().ok()).find(|it| !members.contains_key(*it));
-            missing.map_or(Ok(()), |name| Err(Misfit::missing(name)))
+            missing.map_or(Ok(()), |name| Err(SchemaMismatch::missing(name)))
         };
         let names_in = |keyword| {
             schema.get(keyword).and_then(|it| it.members().ok()).into_iter().flat_map(Members::keys)
@@ -272,7 +285,7 @@ impl Scope<'_> {
                     || names_in("patternProperties").any(|pattern| self.is_match(pattern, name));
                 match operand {
                     _ if is_declared => Ok(()),
-                    Json::Bool(false) => Err(Misfit::unknown(name, names_in("properties"))),
+                    Json::Bool(false) => Err(SchemaMismatch::unknown(name, names_in("properties"))),
                     _ => check_member(operand, name),
                 }
             }),
@@ -296,8 +309,8 @@ impl Scope<'_> {
         }
     }
 
-    fn give_up(self, what: String) -> Fit {
-        Err(Misfit::new(self.unchecked.get_or_init(|| what)))
+    fn give_up(self, what: String) -> Result<(), SchemaMismatch> {
+        Err(SchemaMismatch::new(self.unchecked.get_or_init(|| what)))
     }
 }
 
@@ -332,7 +345,11 @@ fn has_type(value: &Json, name: &Json) -> bool {
     }
 }
 
-fn check_number(schema: &Json, (keyword, operand): (&str, &Json), value: &Json) -> Fit {
+fn check_number(
+    schema: &Json,
+    (keyword, operand): (&str, &Json),
+    value: &Json,
+) -> Result<(), SchemaMismatch> {
     // Draft 4 has a flag beside the limit.
     let is_exclusive = |flag| schema.get(flag) == Some(&Json::Bool(true));
     let (words, accepts): (_, fn(Ordering) -> bool) = match keyword {
@@ -356,7 +373,7 @@ fn check_count(
     (suffix, unit): (&str, &str),
     (keyword, operand): (&str, &Json),
     count: impl FnOnce() -> usize,
-) -> Fit {
+) -> Result<(), SchemaMismatch> {
     let (words, refused) = match keyword.strip_suffix(suffix) {
         Some("min") => ("at least", Ordering::Less),
         Some("max") => ("at most", Ordering::Greater),
@@ -364,7 +381,9 @@ fn check_count(
     };
     let (count, limit) = (count(), operand.number().and_then(|it| it.unscaled_at(0)));
     match limit.and_then(|it| usize::try_from(it).ok()).filter(|it| count.cmp(it) == refused) {
-        Some(limit) => Err(Misfit::new(format!("expected {words} {limit} {unit}, not {count}"))),
+        Some(limit) => {
+            Err(SchemaMismatch::new(format!("expected {words} {limit} {unit}, not {count}")))
+        }
         None => Ok(()),
     }
 }

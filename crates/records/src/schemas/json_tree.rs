@@ -31,13 +31,11 @@ pub(super) type Members = BTreeMap<String, Json>;
 
 /// Why a value doesn't fit its schema, and where.
 #[derive(Debug)]
-pub(super) struct Misfit {
+pub(super) struct SchemaMismatch {
     /// The names and indexes that lead to the value, innermost first.
     path: Vec<String>,
     why: String,
 }
-
-pub(super) type Fit<T = ()> = Result<T, Misfit>;
 
 impl Json {
     /// Parses a record's JSON. A repeated member is an error, because one of its values would be
@@ -66,32 +64,36 @@ impl Json {
         self.get(name)?.text().ok()
     }
 
-    pub fn expected(&self, what: impl fmt::Display) -> Misfit {
-        Misfit::new(format!("expected {what}, not {self}"))
+    pub fn expected(&self, what: impl fmt::Display) -> SchemaMismatch {
+        SchemaMismatch::new(format!("expected {what}, not {self}"))
     }
 
-    pub fn members(&self) -> Fit<&Members> {
+    pub fn members(&self) -> Result<&Members, SchemaMismatch> {
         if let Json::Object(members) = self { Ok(members) } else { Err(self.expected("an object")) }
     }
 
-    pub fn items(&self) -> Fit<&[Json]> {
+    pub fn items(&self) -> Result<&[Json], SchemaMismatch> {
         if let Json::Array(items) = self { Ok(items) } else { Err(self.expected("an array")) }
     }
 
-    pub fn text(&self) -> Fit<&str> {
+    pub fn text(&self) -> Result<&str, SchemaMismatch> {
         if let Json::String(text) = self { Ok(text) } else { Err(self.expected("a string")) }
     }
 
-    pub fn boolean(&self) -> Fit<bool> {
+    pub fn boolean(&self) -> Result<bool, SchemaMismatch> {
         if let Json::Bool(value) = self { Ok(*value) } else { Err(self.expected("true or false")) }
     }
 
-    pub fn bytes(&self) -> Fit<Vec<u8>> {
+    pub fn bytes(&self) -> Result<Vec<u8>, SchemaMismatch> {
         self.parsed("bytes in Base64", |text| BASE64_STANDARD.decode(text).ok())
     }
 
     /// Reads a string in a format, which `what` describes.
-    pub fn parsed<T>(&self, what: &str, parse: impl FnOnce(&str) -> Option<T>) -> Fit<T> {
+    pub fn parsed<T>(
+        &self,
+        what: &str,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Result<T, SchemaMismatch> {
         self.text().ok().and_then(parse).ok_or_else(|| self.expected(what))
     }
 
@@ -100,12 +102,12 @@ impl Json {
     }
 
     /// Reads a decimal from a number or a string.
-    pub fn decimal(&self) -> Fit<Decimal> {
+    pub fn decimal(&self) -> Result<Decimal, SchemaMismatch> {
         self.number().map_or_else(|| self.parsed("a decimal such as 12.50", Decimal::parse), Ok)
     }
 
     /// Reads a number that is written without a fraction.
-    pub fn integer<T: FromStr>(&self) -> Fit<T> {
+    pub fn integer<T: FromStr>(&self) -> Result<T, SchemaMismatch> {
         let parsed = if let Json::Number(text) = self { text.parse().ok() } else { None };
         parsed.ok_or_else(|| {
             let sign = if "-1".parse::<T>().is_ok() { "an" } else { "an unsigned" };
@@ -113,7 +115,7 @@ impl Json {
         })
     }
 
-    pub fn float<T: FromStr + Copy + Into<f64>>(&self) -> Fit<T> {
+    pub fn float<T: FromStr + Copy + Into<f64>>(&self) -> Result<T, SchemaMismatch> {
         let parsed = match self {
             Json::Number(text) => text.parse().ok().filter(|it: &T| (*it).into().is_finite()),
             Json::String(text) if matches!(&**text, "NaN" | "Infinity" | "-Infinity") => {
@@ -194,33 +196,37 @@ impl fmt::Display for Json {
     }
 }
 
-impl Misfit {
-    pub fn new(why: impl Into<String>) -> Misfit {
-        Misfit { path: Vec::new(), why: why.into() }
+impl SchemaMismatch {
+    pub fn new(why: impl Into<String>) -> SchemaMismatch {
+        SchemaMismatch { path: Vec::new(), why: why.into() }
     }
 
-    pub fn missing(field: &str) -> Misfit {
-        Misfit::new("it is required, but missing").within(field)
+    pub fn missing(field: &str) -> SchemaMismatch {
+        SchemaMismatch::new("it is required, but missing").within(field)
     }
 
-    pub fn unknown(field: &str, known: impl IntoIterator<Item = impl fmt::Display>) -> Misfit {
-        Misfit::new(format!("the schema has no such field, only {}", list(known))).within(field)
+    pub fn unknown(
+        field: &str,
+        known: impl IntoIterator<Item = impl fmt::Display>,
+    ) -> SchemaMismatch {
+        SchemaMismatch::new(format!("the schema has no such field, only {}", list(known)))
+            .within(field)
     }
 
     /// Adds the name or index under which the value was found.
-    pub fn within(mut self, name: impl ToString) -> Misfit {
+    pub fn within(mut self, name: impl ToString) -> SchemaMismatch {
         self.path.push(name.to_string());
         self
     }
 
-    /// Returns how deep in the value the misfit is.
+    /// Returns how deep in the value the mismatch is.
     pub fn depth(&self) -> usize {
         self.path.len()
     }
 }
 
-impl From<Misfit> for String {
-    fn from(Misfit { mut path, why }: Misfit) -> String {
+impl From<SchemaMismatch> for String {
+    fn from(SchemaMismatch { mut path, why }: SchemaMismatch) -> String {
         path.reverse();
         if path.is_empty() { why } else { format!("field {}: {why}", path.join(".")) }
     }

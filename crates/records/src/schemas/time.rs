@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat, Utc};
 
-use super::json_tree::{Fit, Json, Misfit};
+use super::json_tree::{Json, SchemaMismatch};
 
 /// The ticks in a second.
 pub(super) const MILLIS: i64 = 1_000;
@@ -42,7 +42,7 @@ impl TimeType {
     }
 
     /// Reads the text of [`TimeType::format`]. It never rounds.
-    pub fn parse(self, json: &Json) -> Fit<i64> {
+    pub fn parse(self, json: &Json) -> Result<i64, SchemaMismatch> {
         let (time, per_second) = match self {
             TimeType::Date => {
                 let date: NaiveDate =
@@ -69,7 +69,8 @@ impl TimeType {
             let places = per_second.ilog10();
             return Err(json.expected(format_args!("seconds with at most {places} decimal places")));
         }
-        i64::try_from(nanoseconds / tick).map_err(|_| Misfit::new("the time is out of range"))
+        i64::try_from(nanoseconds / tick)
+            .map_err(|_| SchemaMismatch::new("the time is out of range"))
     }
 }
 
@@ -77,7 +78,7 @@ pub(super) fn format_instant(time: DateTime<Utc>) -> String {
     time.to_rfc3339_opts(SecondsFormat::AutoSi, true)
 }
 
-pub(super) fn parse_instant(json: &Json) -> Fit<DateTime<Utc>> {
+pub(super) fn parse_instant(json: &Json) -> Result<DateTime<Utc>, SchemaMismatch> {
     let parse = |text: &str| exactly(text).filter(|it| !is_leap_second(it));
     json.parsed("a timestamp such as 2026-12-22T12:00:00Z", parse)
 }

@@ -28,7 +28,7 @@ trait Format: Sized {
     fn parse(document: &Document) -> Result<Self, String>;
     /// Returns the first broken rule that only a new schema must obey. Other registries store
     /// such schemas.
-    fn flaw(&self) -> Option<String>;
+    fn validation_error(&self) -> Option<String>;
     /// Returns the text that the registry stores.
     fn canonical(&self) -> String;
     /// Returns the text that the registry stores with `normalize=true`.
@@ -76,7 +76,7 @@ fn run_as<F: Format>(job: &Job) -> Outcome {
             let text = if *normalize { schema.normalized() } else { schema.canonical() };
             // Later requests are compared with the stored text, so it must parse too.
             let stored = F::parse(&Document { text: text.as_str().into(), ..document.clone() })?;
-            let problems = Vec::from_iter(schema.flaw().map(abbreviate));
+            let problems = Vec::from_iter(schema.validation_error().map(abbreviate));
             let loose = if *normalize { schema.loose_identity(true) } else { None };
             Output {
                 text: text.as_str().into(),

@@ -30,11 +30,12 @@ impl Planner<'_> {
                 vec![live.find(|version| version.key.1 == number).ok_or_else(missing)?]
             }
         };
-        let candidate =
-            self.parse(subject, &sent.schema).and_then(|candidate| match &candidate.flaw {
-                Some(flaw) => Err(invalid(flaw).into()),
+        let candidate = self.parse(subject, &sent.schema).and_then(|candidate| {
+            match &candidate.validation_error {
+                Some(validation_error) => Err(invalid(validation_error).into()),
                 None => Ok(candidate),
-            });
+            }
+        });
         let is_verbose = self.query.is_on("verbose");
         let mut messages = match candidate {
             Err(Stop::Failed(error)) if is_verbose && error.code == Code::InvalidSchema as u16 => {

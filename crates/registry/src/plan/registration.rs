@@ -29,7 +29,7 @@ pub(super) struct Candidate {
     pub document: Document,
     fingerprint: Fingerprint,
     /// Why it is invalid as a new schema.
-    pub flaw: Option<String>,
+    pub validation_error: Option<String>,
 }
 
 /// The version that a submitted schema is.
@@ -47,9 +47,9 @@ impl<'a> Planner<'a> {
             self.parse(subject, &submission.schema)?;
         }
         let Some(found) = self.find(subject, &submission.schema, &versions?)? else {
-            let flaw = self.parse(subject, &submission.schema)?.flaw;
+            let validation_error = self.parse(subject, &submission.schema)?.validation_error;
             let missing = || Code::NoSchema.because(format!("{subject} doesn't have this schema"));
-            return Err(flaw.map_or_else(missing, invalid).into());
+            return Err(validation_error.map_or_else(missing, invalid).into());
         };
         respond(self.view_of(&found)?)
     }
@@ -87,7 +87,10 @@ impl<'a> Planner<'a> {
     }
 
     fn add_version(&self, subject: &str, submission: &Submission, candidate: Candidate) -> Planned {
-        candidate.flaw.as_ref().map_or(Ok(()), |flaw| Err(invalid(flaw)))?;
+        candidate
+            .validation_error
+            .as_ref()
+            .map_or(Ok(()), |validation_error| Err(invalid(validation_error)))?;
         let number = self.next_version(subject)?;
         if let Some(wanted) = submission.wanted_version().filter(|wanted| *wanted != number) {
             let why = format!("the next version of {subject} is {number}, not {wanted}");
@@ -264,7 +267,8 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn parse(&self, subject: &str, sent: &Schema) -> Planned<Candidate> {
-        let (mut schema, context, mut flaw) = (sent.clone(), subject::split(subject).0, None);
+        let (mut schema, context, mut validation_error) =
+            (sent.clone(), subject::split(subject).0, None);
         for reference in &mut schema.references {
             let (target, _) = target_of(context, reference);
             self.require(AclOperation::Describe, &target)?;
@@ -275,7 +279,7 @@ impl<'a> Planner<'a> {
             }
             let Reference { name, version, .. } = reference;
             if self.state.versions.get(&(target, *version)).is_some_and(|it| it.is_deleted) {
-                flaw = Some(format!("its reference {name} names a deleted version"));
+                validation_error = Some(format!("its reference {name} names a deleted version"));
             }
         }
         let document = self.document(context, &schema).map_err(invalid)?;
@@ -284,10 +288,10 @@ impl<'a> Planner<'a> {
         schema.text = output.text.clone();
         let document = Document { text: output.text.clone(), ..document };
         let problem = output.problems.first().filter(|_| self.validates(subject));
-        let flaw = flaw.or(problem.map(|why| {
+        let validation_error = validation_error.or(problem.map(|why| {
             format!("{why}. To allow it, send {{\"{VALIDATE}\":false}} to PUT /config/{subject}")
         }));
-        Ok(Candidate { schema, document, fingerprint: output.fingerprint, flaw })
+        Ok(Candidate { schema, document, fingerprint: output.fingerprint, validation_error })
     }
 
     /// Confluent's registry adds the time only if the texts differ, or the schema has a later id.

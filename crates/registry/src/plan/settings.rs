@@ -26,7 +26,7 @@ const LEVELS: [&str; 7] = [
 const MODES: [&str; 4] = ["READWRITE", "READONLY", "READONLY_OVERRIDE", "IMPORT"];
 /// The stored name of the level. A PUT request and its response call it `compatibility`.
 const LEVEL: &str = "compatibilityLevel";
-/// If it is false, a new schema may have the flaws that a stored one may have.
+/// If it is false, a new schema may have the validation errors that a stored one may have.
 pub(super) const VALIDATE: &str = "validateNewSchemas";
 /// The members of a config that are true or false. New rules are refused, so none is validated.
 const FLAGS: [&str; 4] = ["normalize", VALIDATE, "validateRules", "validateFields"];

@@ -30,8 +30,8 @@ pub const NODE_NAME: &str = "tidelog-node";
 pub const VALIDITY_DAYS: u16 = 730;
 
 /// The file beside the folder that marks a data directory as secure.
-pub const MARKER: &str = "secured";
-const MARKER_TEXT: &str = "This node starts only with TLS, logins and ACLs. To configure security \
+pub const SECURED_FILE: &str = "secured";
+const SECURED_TEXT: &str = "This node starts only with TLS, logins and ACLs. To configure security \
                            yourself,\ndelete this file and rename the folder security.\n";
 const FOLDER: &str = "security";
 /// The CA's certificate.
@@ -69,7 +69,7 @@ impl SecurityFiles {
 
     /// Returns whether the directory was ever set up as secure.
     pub fn is_secure(&self) -> bool {
-        self.data_dir.join(MARKER).exists() || self.path(NODE_KEYSTORE).exists()
+        self.data_dir.join(SECURED_FILE).exists() || self.path(NODE_KEYSTORE).exists()
     }
 
     /// Returns whether the folder exists.
@@ -175,7 +175,7 @@ impl SecurityFiles {
             (false, _) => {}
         }
         let _lock = lock(&StdFileSystem, dir)?;
-        write_private(&dir.join(MARKER), &Secret::new(MARKER_TEXT))?;
+        write_private(&dir.join(SECURED_FILE), &Secret::new(SECURED_TEXT))?;
         let unfinished = temporary(&folder);
         let cannot_create = || format!("cannot create {}", folder.display());
         ignore_missing(fs::remove_dir_all(&unfinished)).with_context(cannot_create)?;

@@ -18,7 +18,7 @@ use tidelog_types::{
 
 use super::{
     Result,
-    connection::{Connection, check, concurrently, malformed},
+    connection::{Connection, check, malformed, try_join_requests},
     session::Session,
 };
 
@@ -40,7 +40,7 @@ pub(super) async fn read(
     }
     let broker = session.any_broker().await?;
     let calls = Vec::from_iter(topics.chunks(TOPICS_PER_REQUEST).map(|it| describe(&broker, it)));
-    let mut all = Vec::from_iter(concurrently(calls).await?.into_iter().flatten());
+    let mut all = Vec::from_iter(try_join_requests(calls).await?.into_iter().flatten());
     let samples = Vec::from_iter(BTreeSet::from_iter(DELETION_SETTINGS.iter().filter_map(|it| {
         let inherits = |found: &SourceConfigs| found.inherited.contains(it.0);
         Some(Arc::clone(&topics[all.iter().position(|it| it.as_ref().is_ok_and(inherits))?]))
@@ -68,7 +68,7 @@ async fn read_defaults(
     let inherited = |SourceConfigs { values, inherited, .. }| {
         values.into_iter().filter(move |(key, _)| inherited.contains(key))
     };
-    let described = concurrently(calls).await?.into_iter();
+    let described = try_join_requests(calls).await?.into_iter();
     let defaults = described.map(|it| it.into_iter().flatten().flat_map(inherited).collect());
     Ok(brokers.iter().copied().zip(defaults).collect())
 }

@@ -163,7 +163,9 @@ impl Connection {
 }
 
 /// Runs a few requests at a time, until one fails. Returns the results in order.
-pub(super) async fn concurrently<T>(calls: Vec<impl Future<Output = Result<T>>>) -> Result<Vec<T>> {
+pub(super) async fn try_join_requests<T>(
+    calls: Vec<impl Future<Output = Result<T>>>,
+) -> Result<Vec<T>> {
     stream::iter(calls).buffered(REQUESTS_IN_FLIGHT).try_collect().await
 }
 

@@ -15,7 +15,7 @@ use tidelog_client::{
 
 use super::{
     Result,
-    connection::{Connection, concurrently},
+    connection::{Connection, try_join_requests},
     groups::GROUPS_PER_REQUEST,
 };
 
@@ -67,7 +67,7 @@ pub(super) async fn add_read_topics(
     let calls =
         Vec::from_iter(streams.clone().map(|it| broker.streams_topics(it.group_id.clone())));
     let streams = Vec::from_iter(streams.map(|it| it.group_id.to_string()));
-    let topologies = concurrently(calls).await?;
+    let topologies = try_join_requests(calls).await?;
     topics.extend(streams.iter().cloned().zip(topologies));
     for group in groups {
         let Some(read) = topics.remove(&group.id) else { continue };

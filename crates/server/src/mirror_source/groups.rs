@@ -14,7 +14,7 @@ use tidelog_types::{BrokerId, ErrorCode, LeaderEpoch, Offset};
 
 use super::{
     Result,
-    connection::{Connection, check, concurrently, error, malformed},
+    connection::{Connection, check, error, malformed, try_join_requests},
     group_details::{add_configs, add_read_topics},
     session::Session,
     topics,
@@ -53,7 +53,7 @@ pub(super) async fn read(
     let before = coordinators(session).await?;
     let brokers = session.brokers(&before.0).await?;
     let calls = Vec::from_iter(brokers.iter().map(|it| read_broker(it, &session.denied_settings)));
-    let (groups, denied): (Vec<_>, Vec<_>) = concurrently(calls).await?.into_iter().unzip();
+    let (groups, denied): (Vec<_>, Vec<_>) = try_join_requests(calls).await?.into_iter().unzip();
     session.denied_settings.extend(denied.into_iter().flatten());
     let mut groups = Vec::from_iter(groups.into_iter().flatten());
     // A group that has moved meanwhile may be in no list, or in two.
@@ -64,7 +64,9 @@ pub(super) async fn read(
     for group in &groups {
         known.remove(&group.id);
     }
-    for found in concurrently(Vec::from_iter(brokers.iter().map(|it| look_up(it, &known)))).await? {
+    for found in
+        try_join_requests(Vec::from_iter(brokers.iter().map(|it| look_up(it, &known)))).await?
+    {
         groups.extend(found.into_iter().filter(|group| known.remove(&group.id).is_some()));
     }
     Ok(groups)

@@ -16,7 +16,7 @@ use tidelog_types::{ErrorCode, Offset, ProducerId};
 
 use super::{
     Result,
-    connection::{Connection, check, concurrently, error, malformed},
+    connection::{Connection, check, error, malformed, try_join_requests},
     session::Session,
     topics::to_listing,
 };
@@ -78,7 +78,7 @@ pub(super) async fn offsets(
     for (leader, led) in leaders.iter().zip(by_leader.values()) {
         calls.extend(led.chunks(LOOKUPS_PER_REQUEST).map(|led| list_offsets(leader, kind, led)));
     }
-    let results = BTreeMap::from_iter(concurrently(calls).await?.into_iter().flatten());
+    let results = BTreeMap::from_iter(try_join_requests(calls).await?.into_iter().flatten());
     Ok(results.into_values().collect())
 }
 

@@ -22,7 +22,7 @@ use tokio::task::spawn_blocking;
 
 use super::{
     FileSources, Result,
-    connection::{Connection, concurrently, error, malformed},
+    connection::{Connection, error, malformed, try_join_requests},
 };
 
 /// The most brokers of a source. Each needs a connection.
@@ -124,7 +124,7 @@ impl Session {
             let address = self.addresses.get(id).ok_or_else(unknown)?;
             opening.push(Connection::open(&file, vec![address.clone()], Some(**id)));
         }
-        self.brokers.extend(missing.into_iter().copied().zip(concurrently(opening).await?));
+        self.brokers.extend(missing.into_iter().copied().zip(try_join_requests(opening).await?));
         Ok(ids.iter().map(|id| self.brokers[id].clone()).collect())
     }
 

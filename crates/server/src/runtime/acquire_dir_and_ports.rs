@@ -21,7 +21,7 @@ use crate::{
     data_dir::{
         identity::{self, Identity},
         owner::reject_root,
-        security_files::MARKER,
+        security_files::SECURED_FILE,
         wal_dir,
     },
     runtime::{listener_tls::ListenerTls, sockets::Sockets},
@@ -31,7 +31,7 @@ use crate::{
 /// accessed before the WAL opens.
 const LOCKED: &str = "raft";
 /// Entries that mark a directory as a Tidelog data directory.
-const DATA_DIR_ENTRIES: [&str; 5] = ["identity", LOCKED, MARKER, "wal", "topics"];
+const DATA_DIR_ENTRIES: [&str; 5] = ["identity", LOCKED, SECURED_FILE, "wal", "topics"];
 /// The maximum number of foreign files that an error message lists.
 const NAMED_MAX: usize = 3;
 

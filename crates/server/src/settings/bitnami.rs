@@ -16,7 +16,7 @@ use crate::{cli::ServeArgs, data_dir::identity::Identity};
 pub const PREFIX: &str = "KAFKA_CFG_";
 /// The file in a data directory whose node has started without ignoring them all. A mistake in them
 /// is then an error, because ignoring them could open a secure node or shorten its retention.
-const MARKER: &str = ".kafka-cfg";
+const BITNAMI_APPLIED_FILE: &str = ".kafka-cfg";
 /// The variables that say which node this is, without the prefix.
 const IDENTIFYING: [&str; 8] = [
     "BROKER_ID",
@@ -75,7 +75,7 @@ impl LoadedSettings {
         let mut unread = names.clone();
         unread.retain(|name| !is_same_node && IDENTIFYING.contains(&&name[PREFIX.len()..]));
         let why = format!("{} has the data of node {}", dir.display(), then.node_id);
-        if !dir.join(MARKER).exists() && earlier.problems.is_empty() {
+        if !dir.join(BITNAMI_APPLIED_FILE).exists() && earlier.problems.is_empty() {
             let mut trial = load_without(&unread, &why);
             trial.load_tls();
             let problem = trial.problems.first().map(Diagnostic::to_string);
@@ -101,7 +101,7 @@ impl LoadedSettings {
     pub fn remember_bitnami(&self, dir: &Path) {
         if !self.ignores_bitnami {
             // A full disk must not stop the start, and the next one tries again.
-            let _ = File::create_new(dir.join(MARKER));
+            let _ = File::create_new(dir.join(BITNAMI_APPLIED_FILE));
         }
     }
 }

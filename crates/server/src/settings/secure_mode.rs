@@ -7,7 +7,7 @@ use tidelog_metadata::record::SecurityProtocol;
 
 use super::{Diagnostic, Layer, LoadedSettings, Origin, RawSetting, security::AUTHORIZER};
 use crate::data_dir::security_files::{
-    ADMIN, CA_CERTIFICATE, INITIAL_USERS, MARKER, NODE_KEYSTORE, NODE_NAME, SecurityFiles,
+    ADMIN, CA_CERTIFICATE, INITIAL_USERS, NODE_KEYSTORE, NODE_NAME, SECURED_FILE, SecurityFiles,
 };
 
 /// The source of the implied settings, also when the directory implies the flag.
@@ -72,7 +72,7 @@ impl LoadedSettings {
                 found.push((key, format!("{key} must not be {open}")));
             }
         }
-        let marker = Path::new(&broker.log_dirs).join(MARKER);
+        let marker = Path::new(&broker.log_dirs).join(SECURED_FILE);
         for (key, text) in found {
             let text = format!(
                 "{text}, because this node was set up with --secure (see {})",

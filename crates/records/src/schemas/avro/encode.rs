@@ -10,7 +10,7 @@ use crate::{
     job::FIELD_BYTES_MAX,
     json::DEPTH_MAX,
     schemas::{
-        json_tree::{Fit, Json, Members, Misfit, TYPE_MEMBER, list},
+        json_tree::{Json, Members, SchemaMismatch, TYPE_MEMBER, list},
         time::TimeType,
     },
 };
@@ -41,7 +41,7 @@ impl AvroSchema {
 }
 
 impl Encoder<'_> {
-    fn write(self, avro_type: &Type, json: &Json, out: &mut Vec<u8>) -> Fit {
+    fn write(self, avro_type: &Type, json: &Json, out: &mut Vec<u8>) -> Result<(), SchemaMismatch> {
         match avro_type {
             Type::Null if matches!(json, Json::Null) => {}
             Type::Null => return Err(json.expected("null")),
@@ -80,7 +80,12 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    fn write_named(self, index: usize, json: &Json, out: &mut Vec<u8>) -> Fit {
+    fn write_named(
+        self,
+        index: usize,
+        json: &Json,
+        out: &mut Vec<u8>,
+    ) -> Result<(), SchemaMismatch> {
         let named = &self.schema.named[index];
         match &named.definition {
             Definition::Record(fields) => {
@@ -112,7 +117,7 @@ impl Encoder<'_> {
                 match self.bytes(*bytes_type, json, Some(*size))? {
                     bytes if bytes.len() == *size => out.extend(bytes),
                     bytes => {
-                        return Err(Misfit::new(format!(
+                        return Err(SchemaMismatch::new(format!(
                             "expected {size} bytes, not {}",
                             bytes.len()
                         )));
@@ -124,10 +129,15 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    fn write_record(self, fields: &[RecordField], members: &Members, out: &mut Vec<u8>) -> Fit {
+    fn write_record(
+        self,
+        fields: &[RecordField],
+        members: &Members,
+        out: &mut Vec<u8>,
+    ) -> Result<(), SchemaMismatch> {
         let is_known = |name: &str| name == TYPE_MEMBER || fields.iter().any(|it| it.name == name);
         if let Some(name) = members.keys().find(|name| !is_known(name)) {
-            return Err(Misfit::unknown(name, fields.iter().map(|it| &it.name)));
+            return Err(SchemaMismatch::unknown(name, fields.iter().map(|it| &it.name)));
         }
         for RecordField { name, field_type, default } in fields {
             let written = match (members.get(name), default) {
@@ -135,10 +145,11 @@ impl Encoder<'_> {
                 // A record's default may contain itself.
                 (None, Some(default)) if self.defaults < DEPTH_MAX => {
                     let encoder = Encoder { defaults: self.defaults + 1, ..self };
-                    let invalid = |_| Misfit::new("it is missing, and its default is invalid");
+                    let invalid =
+                        |_| SchemaMismatch::new("it is missing, and its default is invalid");
                     encoder.write(field_type, default, out).map_err(invalid)
                 }
-                (None, _) => return Err(Misfit::missing(name)),
+                (None, _) => return Err(SchemaMismatch::missing(name)),
             };
             written.map_err(|it| it.within(name))?;
         }
@@ -146,7 +157,12 @@ impl Encoder<'_> {
     }
 
     /// Writes the branch that `@type` names, or else the best one that the value fits.
-    fn write_union(self, branches: &[Type], json: &Json, out: &mut Vec<u8>) -> Fit {
+    fn write_union(
+        self,
+        branches: &[Type],
+        json: &Json,
+        out: &mut Vec<u8>,
+    ) -> Result<(), SchemaMismatch> {
         let record_name = |branch| self.schema.record(branch).map(|(name, _)| name);
         let mut candidates = Vec::from_iter(branches.iter().enumerate());
         if let Some((name, value)) = json.text_of(TYPE_MEMBER).zip(json.get("value"))
@@ -159,7 +175,7 @@ impl Encoder<'_> {
         if self.defaults == 0 {
             candidates.sort_by_key(|(_, branch)| self.rank(branch, json));
         }
-        let (mut records, mut misfits) = (Vec::new(), Vec::new());
+        let (mut records, mut mismatches) = (Vec::new(), Vec::new());
         for (index, branch) in candidates {
             let mut encoded = Vec::new();
             put_long(index as i64, &mut encoded);
@@ -170,7 +186,7 @@ impl Encoder<'_> {
                     return Ok(());
                 }
                 (Ok(()), _) => {}
-                (Err(misfit), _) => misfits.push(misfit),
+                (Err(mismatch), _) => mismatches.push(mismatch),
             }
         }
         let names = || list(branches.iter().filter_map(record_name));
@@ -182,8 +198,8 @@ impl Encoder<'_> {
                 return Err(name.expected(format_args!("one of {}", names())).within(TYPE_MEMBER));
             }
             ([], None) => {
-                let first = misfits.into_iter().next();
-                return Err(first.unwrap_or_else(|| Misfit::new("the union has no branch")));
+                let first = mismatches.into_iter().next();
+                return Err(first.unwrap_or_else(|| SchemaMismatch::new("the union has no branch")));
             }
             _ => {
                 let names = list(records.iter().map(|(name, _)| name));
@@ -191,14 +207,14 @@ impl Encoder<'_> {
                     "the value matches the union branches {names}; add \"{TYPE_MEMBER}\" with one \
                      of these names"
                 );
-                return Err(Misfit::new(why));
+                return Err(SchemaMismatch::new(why));
             }
         }
         Ok(())
     }
 
     /// Rejects text that is both a string, and the JSON of bytes, a decimal or a time.
-    fn require_one_reading(self, branches: &[Type], json: &Json) -> Fit {
+    fn require_one_reading(self, branches: &[Type], json: &Json) -> Result<(), SchemaMismatch> {
         if self.defaults > 0 || json.text().is_err() {
             return Ok(());
         }
@@ -208,7 +224,7 @@ impl Encoder<'_> {
         let names = branches.iter().filter(fits).filter_map(|it| self.scalar_name(it));
         let names = Vec::from_iter(names.filter(|it| !matches!(*it, "float" | "double")));
         match names[..] {
-            [first, _, ..] => Err(Misfit::new(format!(
+            [first, _, ..] => Err(SchemaMismatch::new(format!(
                 "the value matches the union branches {}; choose one, as in \
                  {{\"{TYPE_MEMBER}\":\"{first}\",\"value\":{json}}}",
                 list(&names)
@@ -234,7 +250,7 @@ impl Encoder<'_> {
     }
 
     /// Orders a union's branches. The first that fits is written, and if none does, the first one's
-    /// misfit is reported.
+    /// mismatch is reported.
     fn rank(self, branch: &Type, json: &Json) -> (u8, usize) {
         if let (Some((name, fields)), Ok(members)) = (self.schema.record(branch), json.members()) {
             let is_named = json.get(TYPE_MEMBER).is_some_and(|it| is_name(it, name));
@@ -260,7 +276,12 @@ impl Encoder<'_> {
     }
 
     /// Returns the content of `bytes`, or of a `fixed` of this size.
-    fn bytes(self, bytes_type: BytesType, json: &Json, size: Option<usize>) -> Fit<Vec<u8>> {
+    fn bytes(
+        self,
+        bytes_type: BytesType,
+        json: &Json,
+        size: Option<usize>,
+    ) -> Result<Vec<u8>, SchemaMismatch> {
         if self.defaults > 0 {
             let by_code_point = |it: &str| it.chars().map(|it| u8::try_from(it).ok()).collect();
             return json.parsed("bytes", by_code_point);
@@ -291,7 +312,7 @@ impl Encoder<'_> {
                 if let Some(name) =
                     members.keys().find(|it| !DURATION_FIELDS.contains(&it.as_str()))
                 {
-                    return Err(Misfit::unknown(name, DURATION_FIELDS));
+                    return Err(SchemaMismatch::unknown(name, DURATION_FIELDS));
                 }
                 for name in DURATION_FIELDS {
                     let number = members.get(name).map_or(Ok(0), Json::integer::<u32>);
@@ -309,11 +330,11 @@ fn is_name(json: &Json, full_name: &str) -> bool {
 }
 
 /// Reads a time, unless the value is a number or the type is a plain integer.
-fn time(time_type: Option<TimeType>, json: &Json) -> Option<Fit<i64>> {
+fn time(time_type: Option<TimeType>, json: &Json) -> Option<Result<i64, SchemaMismatch>> {
     time_type.filter(|_| !matches!(json, Json::Number(_))).map(|it| it.parse(json))
 }
 
-fn uuid(json: &Json) -> Fit<Uuid> {
+fn uuid(json: &Json) -> Result<Uuid, SchemaMismatch> {
     // Java reads only the form with hyphens.
     json.parsed("a UUID", |text| Uuid::try_parse(text).ok().filter(|_| text.len() == 36))
 }
@@ -330,8 +351,8 @@ fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
 fn put_block<T>(
     mut items: impl ExactSizeIterator<Item = T>,
     out: &mut Vec<u8>,
-    mut put: impl FnMut(T, &mut Vec<u8>) -> Fit,
-) -> Fit {
+    mut put: impl FnMut(T, &mut Vec<u8>) -> Result<(), SchemaMismatch>,
+) -> Result<(), SchemaMismatch> {
     if items.len() > 0 {
         put_long(items.len() as i64, out);
     }

@@ -12,7 +12,7 @@ use super::{ProtobufSchema, WellKnown};
 use crate::{
     decimal::{Decimal, precision},
     schemas::{
-        json_tree::{Fit, Json, Members, Misfit, TYPE_MEMBER, list},
+        json_tree::{Json, Members, SchemaMismatch, TYPE_MEMBER, list},
         time::{NANOS, TimeType, parse_instant},
     },
 };
@@ -33,8 +33,8 @@ impl ProtobufSchema {
                 (indexes, fields(descriptor, &members)?)
             }
             None if self.messages.iter().filter(|it| it.0.len() == 1).count() > 1 => {
-                let advise = |misfit| {
-                    let (why, name) = (String::from(misfit), first.full_name());
+                let advise = |mismatch| {
+                    let (why, name) = (String::from(mismatch), first.full_name());
                     format!("{why}. Without \"{TYPE_MEMBER}\", the message type is {name}")
                 };
                 (indexes, message(first, &json).map_err(advise)?)
@@ -51,7 +51,7 @@ impl ProtobufSchema {
     }
 
     /// Finds a message by its full name, or by a last part that only it has.
-    fn named(&self, json: &Json) -> Fit<&(Vec<usize>, MessageDescriptor)> {
+    fn named(&self, json: &Json) -> Result<&(Vec<usize>, MessageDescriptor), SchemaMismatch> {
         let (name, all) = (json.text()?, || self.messages.iter().filter(|it| !it.1.is_map_entry()));
         let short = Vec::from_iter(all().filter(|it| it.1.name() == name));
         match (all().find(|it| it.1.full_name() == name), &short[..]) {
@@ -61,7 +61,7 @@ impl ProtobufSchema {
     }
 }
 
-fn message(descriptor: &MessageDescriptor, json: &Json) -> Fit<DynamicMessage> {
+fn message(descriptor: &MessageDescriptor, json: &Json) -> Result<DynamicMessage, SchemaMismatch> {
     let Some(values) = well_known(descriptor, json)? else {
         return fields(descriptor, json.members()?);
     };
@@ -72,14 +72,17 @@ fn message(descriptor: &MessageDescriptor, json: &Json) -> Fit<DynamicMessage> {
     Ok(message)
 }
 
-fn fields(descriptor: &MessageDescriptor, members: &Members) -> Fit<DynamicMessage> {
+fn fields(
+    descriptor: &MessageDescriptor,
+    members: &Members,
+) -> Result<DynamicMessage, SchemaMismatch> {
     let (mut message, mut given) = (DynamicMessage::new(descriptor.clone()), HashMap::new());
     for (name, json) in members {
         let field = descriptor.get_field_by_name(name);
         let Some(field) = field.or_else(|| descriptor.get_field_by_json_name(name)) else {
             let known = || descriptor.fields().map(|it| it.name().to_owned());
             let extension = descriptor.get_extension_by_json_name(name);
-            let extension = extension.ok_or_else(|| Misfit::unknown(name, known()))?;
+            let extension = extension.ok_or_else(|| SchemaMismatch::unknown(name, known()))?;
             if !matches!(json, Json::Null) {
                 let value = repeated(extension.is_list(), &extension.kind(), json);
                 message.set_extension(&extension, value.map_err(|it| it.within(name))?);
@@ -92,19 +95,21 @@ fn fields(descriptor: &MessageDescriptor, members: &Members) -> Fit<DynamicMessa
         // A second value would replace the first.
         let slot = field.containing_oneof().map_or(field.name().to_owned(), |it| it.name().into());
         if let Some(other) = given.insert(slot, name) {
-            return Err(Misfit::new(format!("it can't be set together with {other}")).within(name));
+            return Err(
+                SchemaMismatch::new(format!("it can't be set together with {other}")).within(name)
+            );
         }
         let value = field_value(&field, json).map_err(|it| it.within(name))?;
         let number = value.as_f64().or(value.as_f32().map(f64::from));
         if !field.supports_presence() && number.is_some_and(|it| it == 0.0 && it.is_sign_negative())
         {
-            return Err(Misfit::new("-0 would be written as 0").within(name));
+            return Err(SchemaMismatch::new("-0 would be written as 0").within(name));
         }
         message.set_field(&field, value);
     }
     let is_required = |it: &FieldDescriptor| it.cardinality() == Cardinality::Required;
     match descriptor.fields().find(|it| is_required(it) && !message.has_field(it)) {
-        Some(field) => Err(Misfit::missing(field.name())),
+        Some(field) => Err(SchemaMismatch::missing(field.name())),
         None => Ok(message),
     }
 }
@@ -119,7 +124,7 @@ fn takes_null(field: &FieldDescriptor) -> bool {
     }
 }
 
-fn field_value(field: &FieldDescriptor, json: &Json) -> Fit<Value> {
+fn field_value(field: &FieldDescriptor, json: &Json) -> Result<Value, SchemaMismatch> {
     let kind = field.kind();
     let Some(entry) = kind.as_message().filter(|_| field.is_map()) else {
         return repeated(field.is_list(), &kind, json);
@@ -133,24 +138,26 @@ fn field_value(field: &FieldDescriptor, json: &Json) -> Fit<Value> {
         };
         Ok((key.into_map_key().ok_or_else(|| redefined(entry))?, single(&value_kind, json)?))
     };
-    let entries =
-        json.members()?.iter().map(|(key, it)| read(key, it).map_err(|it: Misfit| it.within(key)));
-    match entries.collect::<Fit<HashMap<_, _>>>()? {
+    let entries = json
+        .members()?
+        .iter()
+        .map(|(key, it)| read(key, it).map_err(|it: SchemaMismatch| it.within(key)));
+    match entries.collect::<Result<HashMap<_, _>, SchemaMismatch>>()? {
         entries if entries.len() == json.members()?.len() => Ok(Value::Map(entries)),
-        _ => Err(Misfit::new("two of its keys are the same number")),
+        _ => Err(SchemaMismatch::new("two of its keys are the same number")),
     }
 }
 
-fn repeated(is_list: bool, kind: &Kind, json: &Json) -> Fit<Value> {
+fn repeated(is_list: bool, kind: &Kind, json: &Json) -> Result<Value, SchemaMismatch> {
     if !is_list {
         return single(kind, json);
     }
     let items = json.items()?.iter().enumerate();
     let items = items.map(|(index, item)| single(kind, item).map_err(|it| it.within(index)));
-    items.collect::<Fit<_>>().map(Value::List)
+    items.collect::<Result<_, SchemaMismatch>>().map(Value::List)
 }
 
-fn single(kind: &Kind, json: &Json) -> Fit<Value> {
+fn single(kind: &Kind, json: &Json) -> Result<Value, SchemaMismatch> {
     Ok(match kind {
         Kind::Bool => Value::Bool(json.boolean()?),
         Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => Value::I32(integer(json)?),
@@ -167,11 +174,11 @@ fn single(kind: &Kind, json: &Json) -> Fit<Value> {
 }
 
 /// Protobuf's JSON has map keys and 64-bit integers in quotes.
-fn integer<T: FromStr>(json: &Json) -> Fit<T> {
+fn integer<T: FromStr>(json: &Json) -> Result<T, SchemaMismatch> {
     json.text().ok().and_then(|text| text.parse().ok()).map_or_else(|| json.integer(), Ok)
 }
 
-fn symbol(symbols: &EnumDescriptor, json: &Json) -> Fit<i32> {
+fn symbol(symbols: &EnumDescriptor, json: &Json) -> Result<i32, SchemaMismatch> {
     let is_open = symbols.parent_file().syntax() == Syntax::Proto3;
     let number = match json {
         Json::Null if symbols.full_name() == NULL_VALUE => Some(0),
@@ -183,7 +190,10 @@ fn symbol(symbols: &EnumDescriptor, json: &Json) -> Fit<i32> {
 }
 
 /// Returns the numbers and values of a well-known type's fields, if the JSON has its readable form.
-fn well_known(descriptor: &MessageDescriptor, json: &Json) -> Fit<Option<Vec<(u32, Value)>>> {
+fn well_known(
+    descriptor: &MessageDescriptor,
+    json: &Json,
+) -> Result<Option<Vec<(u32, Value)>>, SchemaMismatch> {
     let as_field = |number| {
         let field = descriptor.get_field(number).ok_or_else(|| redefined(descriptor))?;
         Ok(vec![(number, field_value(&field, json)?)])
@@ -243,7 +253,11 @@ fn is_rounded(integer: i128) -> bool {
     integer as f64 as i128 != integer
 }
 
-fn any(descriptor: &MessageDescriptor, url: &Json, json: &Json) -> Fit<Vec<(u32, Value)>> {
+fn any(
+    descriptor: &MessageDescriptor,
+    url: &Json,
+    json: &Json,
+) -> Result<Vec<(u32, Value)>, SchemaMismatch> {
     let pool = descriptor.parent_pool();
     let find = |url: &str| pool.get_message_by_name(url.rsplit('/').next()?);
     let inner = url.parsed("a type of the schema or its imports", find);
@@ -251,13 +265,16 @@ fn any(descriptor: &MessageDescriptor, url: &Json, json: &Json) -> Fit<Vec<(u32,
     if let Some(name) =
         json.members()?.keys().find(|it| !matches!(it.as_str(), TYPE_MEMBER | "value"))
     {
-        return Err(Misfit::unknown(name, [TYPE_MEMBER, "value"]));
+        return Err(SchemaMismatch::unknown(name, [TYPE_MEMBER, "value"]));
     }
-    let value = json.get("value").ok_or_else(|| Misfit::missing("value"))?;
+    let value = json.get("value").ok_or_else(|| SchemaMismatch::missing("value"))?;
     let bytes = message(&inner, value).map_err(|it| it.within("value"))?.encode_to_vec();
     Ok(vec![(1, Value::String(url.text()?.to_owned())), (2, Value::Bytes(bytes.into()))])
 }
 
-fn redefined(descriptor: &MessageDescriptor) -> Misfit {
-    Misfit::new(format!("the schema defines {} with unusual fields", descriptor.full_name()))
+fn redefined(descriptor: &MessageDescriptor) -> SchemaMismatch {
+    SchemaMismatch::new(format!(
+        "the schema defines {} with unusual fields",
+        descriptor.full_name()
+    ))
 }

@@ -24,7 +24,7 @@ pub(super) struct AvroSchema {
     root: Type,
     /// The named types of the schema and of its references.
     definitions: BTreeMap<Name, Definition>,
-    flaw: Option<String>,
+    validation_error: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,7 +79,7 @@ struct Parser {
     /// The fields that lead to the current type.
     path: Vec<String>,
     is_reference: bool,
-    flaw: Option<String>,
+    validation_error: Option<String>,
 }
 
 impl Format for AvroSchema {
@@ -88,12 +88,16 @@ impl Format for AvroSchema {
         for (name, text) in &document.references {
             parser.text(text).map_err(|why| format!("its reference {name}: {why}"))?;
         }
-        (parser.is_reference, parser.flaw) = (false, None);
+        (parser.is_reference, parser.validation_error) = (false, None);
         let root = parser.text(&document.text)?;
-        Ok(AvroSchema { root, definitions: parser.definitions, flaw: parser.flaw })
+        Ok(AvroSchema {
+            root,
+            definitions: parser.definitions,
+            validation_error: parser.validation_error,
+        })
     }
 
-    fn flaw(&self) -> Option<String> {
+    fn validation_error(&self) -> Option<String> {
         let mut own = self.definitions.iter().filter(|(_, it)| !it.is_referenced);
         let wrong_default = |(name, definition): (&Name, &Definition)| {
             let Body::Record(fields) = &definition.body else { return None };
@@ -104,7 +108,7 @@ impl Format for AvroSchema {
                 Some(format!("field {record}.{field}: its type has no value {default}"))
             })
         };
-        self.flaw.clone().or_else(|| own.find_map(wrong_default))
+        self.validation_error.clone().or_else(|| own.find_map(wrong_default))
     }
 
     fn canonical(&self) -> String {
@@ -326,8 +330,8 @@ impl Parser {
     fn check_name(&mut self, name: &str) {
         let is_valid = name.starts_with(|first: char| !first.is_ascii_digit())
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-        if !is_valid && self.flaw.is_none() {
-            self.flaw = Some(self.error(format!("{name:?} is invalid: {NAME_RULE}")));
+        if !is_valid && self.validation_error.is_none() {
+            self.validation_error = Some(self.error(format!("{name:?} is invalid: {NAME_RULE}")));
         }
     }
 

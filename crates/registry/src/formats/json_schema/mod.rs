@@ -40,7 +40,7 @@ pub(super) struct JsonSchema {
     json: Json,
     nodes: Vec<Node>,
     root: NodeId,
-    flaw: Option<String>,
+    validation_error: Option<String>,
 }
 
 /// An index in [`JsonSchema::nodes`].
@@ -99,7 +99,7 @@ struct Compiler<'a> {
     queued: Vec<(NodeId, Place<'a>)>,
     /// Whether the draft applies the keywords beside `$ref`.
     has_ref_siblings: bool,
-    flaw: Option<String>,
+    validation_error: Option<String>,
 }
 
 impl Format for JsonSchema {
@@ -118,18 +118,18 @@ impl Format for JsonSchema {
             targets: BTreeMap::new(),
             queued: Vec::new(),
             has_ref_siblings: draft.contains("/draft/20"),
-            flaw: None,
+            validation_error: None,
         };
         let root = compiler.target(Place::root(&json, ""));
         while let Some((id, place)) = compiler.queued.pop() {
             compiler.nodes[id].kind = Kind::Reference(compiler.schema(&place));
         }
-        let Compiler { nodes, flaw, .. } = compiler;
-        Ok(JsonSchema { json, nodes, root, flaw })
+        let Compiler { nodes, validation_error, .. } = compiler;
+        Ok(JsonSchema { json, nodes, root, validation_error })
     }
 
-    fn flaw(&self) -> Option<String> {
-        self.flaw.clone()
+    fn validation_error(&self) -> Option<String> {
+        self.validation_error.clone()
     }
 
     fn canonical(&self) -> String {
@@ -335,7 +335,7 @@ impl<'a> Compiler<'a> {
         self.nodes.len() - 1
     }
 
-    /// Reads the value of a keyword. One of the wrong type is a flaw, and counts as absent.
+    /// Reads the value of a keyword. One of the wrong type is invalid, and counts as absent.
     fn read<T>(
         &mut self,
         place: &Place<'a>,
@@ -351,6 +351,6 @@ impl<'a> Compiler<'a> {
     }
 
     fn reject(&mut self, place: &Place<'_>, why: &str) {
-        self.flaw.get_or_insert_with(|| format!("at {}: {why}", place.pointer));
+        self.validation_error.get_or_insert_with(|| format!("at {}: {why}", place.pointer));
     }
 }

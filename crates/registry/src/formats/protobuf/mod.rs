@@ -79,7 +79,7 @@ impl Format for ProtobufSchema {
         Ok(ProtobufSchema { text: document.text.clone(), file, references, names })
     }
 
-    fn flaw(&self) -> Option<String> {
+    fn validation_error(&self) -> Option<String> {
         self.check(&full_name("", &self.file.package), &self.file.top).err()
     }
 
