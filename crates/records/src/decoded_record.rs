@@ -8,7 +8,7 @@ use tidelog_protocol::record_iterator::KeyedRecord;
 use crate::{
     job::{Action, Job, Reply, SCHEMA_TYPES},
     json,
-    schema_codec::SchemaCodec,
+    schema_codec::{PlainParts, SchemaCodec},
     schema_id::{Framed, RecordPart, SchemaId},
 };
 
@@ -108,11 +108,11 @@ pub async fn decode_each(
     let queue = Vec::from_iter(jobs.iter().flatten().flatten());
     let (plain, mut conversation) = match schemas.filter(|_| !queue.is_empty()) {
         Some(schemas) => (schemas.plain_parts(topic).await, Some(schemas.converse(&queue).await)),
-        None => ([false; 2], None),
+        None => (PlainParts::default(), None),
     };
     for (index, (raw, jobs)) in records.iter().zip(&jobs).enumerate() {
         let mut fields = [None, None];
-        let parts = [(&raw.key, formats.key, plain[0]), (&raw.value, formats.value, plain[1])];
+        let parts = [(&raw.key, formats.key, plain.key), (&raw.value, formats.value, plain.value)];
         for ((field, job), (bytes, format, is_plain)) in fields.iter_mut().zip(jobs).zip(parts) {
             let Some(bytes) = bytes else { continue };
             let framed = job.as_ref().and_then(|job| Some((job.action, job.id?)));

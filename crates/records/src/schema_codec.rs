@@ -56,8 +56,15 @@ pub struct SchemaCodec {
     memory_bytes_max: u64,
     local: Option<Arc<dyn LocalRegistry>>,
     shared: Arc<Mutex<SharedState>>,
-    /// After [`SchemaCodec::optional`]: for keys and for values, whether no subject was found.
-    plain_parts: Option<OnceCell<[bool; 2]>>,
+    /// Is set by [`SchemaCodec::optional`].
+    plain_parts: Option<OnceCell<PlainParts>>,
+}
+
+/// The parts of a topic's records for which the registry has no subject.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct PlainParts {
+    pub key: bool,
+    pub value: bool,
 }
 
 #[derive(Debug)]
@@ -66,10 +73,22 @@ struct SharedState {
     idle: Option<DecoderProcess>,
     /// The number under which the child caches schemas.
     session: u32,
-    /// The user of a local registry for whom it does, and since when.
-    cached_for: Option<(String, Instant)>,
-    /// The schemas whose loading has ended a child, with the time and the reason.
-    fatal: LruCache<(Arc<str>, Option<SchemaId>), (Instant, String)>,
+    cached_for: Option<SessionUser>,
+    /// The schemas whose loading has ended a child, by subject and id.
+    fatal: LruCache<(Arc<str>, Option<SchemaId>), FatalLoad>,
+}
+
+/// The user of a local registry for whom the child caches schemas.
+#[derive(Debug)]
+struct SessionUser {
+    user: String,
+    since: Instant,
+}
+
+#[derive(Debug)]
+struct FatalLoad {
+    failed_at: Instant,
+    reason: String,
 }
 
 /// A running child. Dropping it ends it.
@@ -122,14 +141,18 @@ impl SchemaCodec {
         SchemaCodec { plain_parts: Some(OnceCell::new()), ..self }
     }
 
-    pub(crate) async fn plain_parts(&self, topic: &str) -> [bool; 2] {
-        let Some(known) = &self.plain_parts else { return [false; 2] };
+    pub(crate) async fn plain_parts(&self, topic: &str) -> PlainParts {
+        let Some(known) = &self.plain_parts else { return PlainParts::default() };
         let is_plain = async |part| {
             matches!(self.resolve(&SchemaChoice::Auto, topic, part).await, Ok(None))
                 && self.related_subject(topic, part).await == Ok(None)
         };
-        let find =
-            || async { [is_plain(RecordPart::Key).await, is_plain(RecordPart::Value).await] };
+        let find = || async {
+            PlainParts {
+                key: is_plain(RecordPart::Key).await,
+                value: is_plain(RecordPart::Value).await,
+            }
+        };
         *known.get_or_init(find).await
     }
 
@@ -179,10 +202,10 @@ impl SchemaCodec {
         let mut shared = self.shared.lock().await;
         if let Some(user) = self.local.as_ref().map(|local| local.user()) {
             let is_cached =
-                |it: &(String, Instant)| it.0 == user && it.1.elapsed() < SESSION_TIME_MAX;
+                |it: &SessionUser| it.user == user && it.since.elapsed() < SESSION_TIME_MAX;
             if !shared.cached_for.as_ref().is_some_and(is_cached) {
                 shared.session = shared.session.wrapping_add(1);
-                shared.cached_for = Some((user, Instant::now()));
+                shared.cached_for = Some(SessionUser { user, since: Instant::now() });
             }
         }
         Conversation {
@@ -233,7 +256,8 @@ impl Conversation<'_> {
             && let Err(ChildError::Ended(why)) = self.exchange(&[&load]).await
         {
             let why = format!("{why} while it loaded the schema");
-            self.shared.fatal.put((load.subject, load.id), (Instant::now(), why.clone()));
+            let failure = FatalLoad { failed_at: Instant::now(), reason: why.clone() };
+            self.shared.fatal.put((load.subject, load.id), failure);
             return Err(why);
         }
         match self.exchange(&[job]).await {
@@ -247,8 +271,8 @@ impl Conversation<'_> {
         if job.content.len() > FIELD_BYTES_MAX {
             return Some(format!("the record is larger than {} MiB", FIELD_BYTES_MAX >> 20));
         }
-        let (since, why) = self.shared.fatal.peek(&(Arc::clone(&job.subject), job.id))?;
-        (since.elapsed() < FATAL_SCHEMA_TIME).then(|| why.clone())
+        let failure = self.shared.fatal.peek(&(Arc::clone(&job.subject), job.id))?;
+        (failure.failed_at.elapsed() < FATAL_SCHEMA_TIME).then(|| failure.reason.clone())
     }
 
     /// Returns how many of the queued jobs go into the next request.

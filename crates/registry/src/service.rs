@@ -79,8 +79,8 @@ pub trait ClusterMetadata: Debug + Send + Sync {
 /// One node's schema registry.
 pub struct Registry {
     log: Log,
-    /// For small jobs, and for large ones.
-    parsers: [Parser; 2],
+    small_parser: Parser,
+    large_parser: Parser,
     metrics: Metrics,
     /// The thread that does all but the reads of known ids, so that nothing delays those.
     worker: Handle,
@@ -100,8 +100,22 @@ struct WriteStreak {
 struct Progress {
     /// Why it has not ended yet.
     failure: String,
-    /// `Some` once its records may be stored, and true once they are.
-    is_stored: Option<bool>,
+    append: AppendState,
+}
+
+/// Whether the request's records have reached the topic.
+#[derive(PartialEq, Eq)]
+enum AppendState {
+    /// None were sent, or they have lost a race and don't count.
+    NotStored,
+    Unknown,
+    Stored,
+}
+
+/// Whether memory has all records of the topic.
+enum CatchUp {
+    Current,
+    Behind { reason: String },
 }
 
 /// What a request needs next.
@@ -123,11 +137,13 @@ impl Registry {
     ) -> io::Result<Arc<Registry>> {
         let metrics = Metrics::register(metrics).map_err(io::Error::other)?;
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let parser = |()| Parser::new(config.parser_bytes_max, metrics.parser_failures.clone());
-        let parsers = [(); 2].map(parser);
+        let parser = || Parser::new(config.parser_bytes_max, metrics.parser_failures.clone());
+        let small_parser = parser();
+        let large_parser = parser();
         let registry = Arc::new(Registry {
             log: Log::new(Topic::new(config)),
-            parsers,
+            small_parser,
+            large_parser,
             metrics,
             worker: runtime.handle().clone(),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
@@ -159,11 +175,12 @@ impl Registry {
             (Arc::clone(&self.requests).try_acquire_owned().map_err(busy)?, Arc::clone(self));
         let task = self.worker.spawn(async move {
             let (_permit, request) = (permit, Request::parse(&http)?);
-            let mut progress = Progress { failure: "the registry is busy".into(), is_stored: None };
+            let mut progress =
+                Progress { failure: "the registry is busy".into(), append: AppendState::NotStored };
             let served =
                 timeout(REQUEST_TIMEOUT, own.serve(&request, &*caller, &mut progress)).await;
-            if let Some(is_certain) = progress.is_stored {
-                caller.audit(&http.describe(), is_certain);
+            if progress.append != AppendState::NotStored {
+                caller.audit(&http.describe(), progress.append == AppendState::Stored);
             }
             served.unwrap_or_else(|_| {
                 let (seconds, failure) = (REQUEST_TIMEOUT.as_secs(), progress.failure);
@@ -203,13 +220,14 @@ impl Registry {
             return Ok(body.to_string());
         }
         let (mut outcomes, mut append_guard, mut writable) = (BTreeMap::new(), None, None);
-        let mut currency = self.log.catch_up().await;
+        let mut catch_up = self.catch_up().await;
         loop {
-            match self.step(request, &self.facts(caller, &outcomes), &currency)? {
+            match self.step(request, &self.facts(caller, &outcomes), &catch_up)? {
                 Step::Respond(body) => return Ok(body),
                 Step::Parse(jobs) => {
                     for job in jobs {
-                        let parser = &self.parsers[usize::from(job.bytes() > SMALL_JOB_BYTES_MAX)];
+                        let is_small = job.bytes() <= SMALL_JOB_BYTES_MAX;
+                        let parser = if is_small { &self.small_parser } else { &self.large_parser };
                         let outcome = parser.run(&job).await?;
                         outcomes.insert(job, outcome);
                     }
@@ -221,7 +239,7 @@ impl Registry {
                             drop(append_guard.take());
                             append_guard = Some(self.lock_appends().await);
                             writable = Some(self.log.prepare().await?);
-                            currency = self.log.catch_up().await;
+                            catch_up = self.catch_up().await;
                             continue;
                         }
                     };
@@ -230,21 +248,27 @@ impl Registry {
                         continue;
                     };
                     let began = Instant::now();
-                    progress.is_stored = Some(false);
+                    progress.append = AppendState::Unknown;
                     if self.log.append(batch, &mut progress.failure).await? {
-                        **streak = WriteStreak {
-                            count: streak.count + 1,
-                            took: streak.took + began.elapsed(),
-                        };
-                        progress.is_stored = Some(true);
+                        streak.count += 1;
+                        streak.took += began.elapsed();
+                        progress.append = AppendState::Stored;
                         drop(append_guard);
                         self.log.store_bound().await;
                         return Ok(body);
                     }
-                    (**streak, progress.is_stored) = (WriteStreak::default(), None);
+                    **streak = WriteStreak::default();
+                    progress.append = AppendState::NotStored;
                     self.metrics.lost_races.inc();
                 }
             }
+        }
+    }
+
+    async fn catch_up(&self) -> CatchUp {
+        match self.log.catch_up().await {
+            Ok(()) => CatchUp::Current,
+            Err(reason) => CatchUp::Behind { reason },
         }
     }
 
@@ -286,14 +310,16 @@ impl Registry {
         }
     }
 
-    /// `currency` has the reason if memory may lack records.
     fn step(
         &self,
         request: &Request,
         facts: &Facts<'_>,
-        currency: &Result<(), String>,
+        catch_up: &CatchUp,
     ) -> Result<Step, ApiError> {
-        let outage = currency.as_ref().err().map(|why| Code::Unavailable.because(why));
+        let outage = match catch_up {
+            CatchUp::Current => None,
+            CatchUp::Behind { reason } => Some(Code::Unavailable.because(reason)),
+        };
         let replayed = self.log.replayed();
         let Some(replayed) = replayed.as_ref() else {
             return Err(outage.expect("a round must load the state"));

@@ -26,7 +26,11 @@ const REFERENCE_BYTES: usize = 256;
 const DELETED_ID_BYTES: usize = 64;
 
 /// A subject and a version's number.
-pub(crate) type VersionKey = (Arc<str>, i32);
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct VersionKey {
+    pub subject: Arc<str>,
+    pub number: i32,
+}
 
 #[derive(Default)]
 pub(crate) struct State {
@@ -125,8 +129,9 @@ impl State {
         &self,
         subject: &str,
     ) -> impl DoubleEndedIterator<Item = &Version> + Clone + use<'_> {
-        let subject = Arc::<str>::from(subject);
-        self.versions.range((Arc::clone(&subject), i32::MIN)..=(subject, i32::MAX)).map(|it| it.1)
+        let first = VersionKey::new(subject, i32::MIN);
+        let last = VersionKey { number: i32::MAX, ..first.clone() };
+        self.versions.range(first..=last).map(|it| it.1)
     }
 
     /// Returns the versions that have an id. The one that has changed last comes first.
@@ -212,9 +217,13 @@ impl State {
             _ => Err("its value is not a JSON object"),
         };
         match (key, value) {
-            (Key::Schema(subject, number), None) => self.remove(&(subject.into(), number)),
+            (Key::Schema(subject, number), None) => self.remove(&VersionKey::new(subject, number)),
             (Key::Schema(subject, number), Some(value)) => {
-                self.insert(Version::read((subject.into(), number), members(value)?, record)?);
+                self.insert(Version::read(
+                    VersionKey::new(subject, number),
+                    members(value)?,
+                    record,
+                )?);
             }
             (key @ (Key::Config(_) | Key::Mode(_)), value) => {
                 self.set(key, value.map(members).transpose()?);
@@ -262,7 +271,9 @@ impl State {
     /// Returns the versions of a subject or of a context.
     pub fn within<'a>(&'a self, scope: &'a str) -> Box<dyn Iterator<Item = &'a Version> + 'a> {
         match subject::split(scope).1 {
-            "" => Box::new(self.versions.values().filter(move |it| is_within(&it.key.0, scope))),
+            "" => {
+                Box::new(self.versions.values().filter(move |it| is_within(&it.key.subject, scope)))
+            }
             _ => Box::new(self.versions_of(scope)),
         }
     }
@@ -321,7 +332,8 @@ impl State {
     }
 
     fn soft_delete(&mut self, subject: &str, last: i32, offset: i64) {
-        let deleted = self.versions_of(subject).filter(|it| it.key.1 <= last && !it.is_deleted);
+        let deleted =
+            self.versions_of(subject).filter(|it| it.key.number <= last && !it.is_deleted);
         for key in Vec::from_iter(deleted.map(|version| version.key.clone())) {
             let version = self.versions.get_mut(&key).expect("the version was just found");
             let (id, before) = (version.id, version.offset);
@@ -347,13 +359,19 @@ impl State {
     }
 }
 
+impl VersionKey {
+    pub fn new(subject: impl Into<Arc<str>>, number: i32) -> VersionKey {
+        VersionKey { subject: subject.into(), number }
+    }
+}
+
 impl Version {
     fn read(
         key: VersionKey,
         mut members: Members,
         record: &StoredRecord,
     ) -> Result<Version, String> {
-        if key.0.is_empty() {
+        if key.subject.is_empty() {
             return Err("its key has no subject".to_owned());
         }
         let schema = Schema::take_from(&mut members)?;
@@ -374,7 +392,7 @@ impl Version {
     }
 
     pub fn context(&self) -> &str {
-        subject::split(&self.key.0).0
+        subject::split(&self.key.subject).0
     }
 
     fn referenced(&self) -> impl Iterator<Item = VersionKey> {
@@ -383,11 +401,11 @@ impl Version {
 
     fn own_bytes(&self) -> usize {
         let references = self.schema.references.len() * REFERENCE_BYTES;
-        ENTRY_BYTES + self.key.0.len() + references + json_bytes(&self.others)
+        ENTRY_BYTES + self.key.subject.len() + references + json_bytes(&self.others)
     }
 }
 
 /// Returns the version that a reference names, for a schema in this context.
 pub(crate) fn target_of(context: &str, reference: &Reference) -> VersionKey {
-    (subject::qualify(context, &reference.subject).into(), reference.version)
+    VersionKey::new(subject::qualify(context, &reference.subject), reference.version)
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tidelog_admin::command_error::{Exit, Failure};
 use tidelog_records::{RegistryClient, RegistrySettings, SchemaCodec, SendError, encode_subject};
@@ -70,6 +71,14 @@ impl Api {
         self.send("GET", path, None)
     }
 
+    /// Like [`Api::get`], but fails if the response has another form.
+    pub fn get_as<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
+        serde_json::from_value(self.get(path)?).map_err(|why| {
+            let text = format!("{}{path} has sent an unexpected response: {why}", self.client.url);
+            Failure::new(Exit::Failed, text).tip("check that the URL is a schema registry's")
+        })
+    }
+
     pub fn send(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value, Failure> {
         let url = &self.client.url;
         let sent = self.client.send((method, path), body, self.timeout, RESPONSE_BYTES_MAX);
@@ -117,7 +126,7 @@ impl Api {
 }
 
 /// Returns `None` in place of the error that the registry lacks something.
-pub(super) fn optional(result: Result<Value, Failure>) -> Result<Option<Value>, Failure> {
+pub(super) fn optional<T>(result: Result<T, Failure>) -> Result<Option<T>, Failure> {
     match result {
         Err(Failure::Message { exit: Exit::NotFound, .. }) => Ok(None),
         other => other.map(Some),

@@ -96,8 +96,8 @@ fn refusing_mode(
 
 pub(super) fn delete(api: &Api, args: &DeleteArgs) -> Result<(), Failure> {
     let mut versions = versions(api, &args.subject, args.version)?;
-    let has_live = versions.iter().any(|version| version["deleted"] == false);
-    versions.retain(|version| args.permanent || version["deleted"] == false);
+    let has_live = versions.iter().any(|version| !version.deleted);
+    versions.retain(|version| args.permanent || !version.deleted);
     json_preview::add(
         || json!({ "subject": args.subject, "permanent": args.permanent, "versions": versions }),
     );

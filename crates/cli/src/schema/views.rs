@@ -2,6 +2,7 @@
 
 use std::io::{self, IsTerminal as _, Write as _};
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tidelog_admin::{
     command_error::Failure,
@@ -23,6 +24,26 @@ pub(super) struct Setting {
     pub name: &'static str,
     /// Its member in a response.
     pub member: &'static str,
+}
+
+/// A version of a subject, as the commands print it.
+#[derive(Serialize)]
+pub(super) struct SchemaVersion {
+    version: i64,
+    id: i64,
+    #[serde(rename = "type")]
+    schema_type: String,
+    pub deleted: bool,
+    references: Vec<Value>,
+}
+
+/// A version as a registry sends it.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct VersionResponse {
+    id: i64,
+    schema_type: Option<String>,
+    references: Option<Vec<Value>>,
 }
 
 pub(super) const LEVEL: Setting =
@@ -77,34 +98,42 @@ pub(super) fn get(
 }
 
 /// Describes one version of a subject or all, including soft-deleted ones.
-pub(super) fn versions(api: &Api, subject: &str, only: Option<i32>) -> Result<Vec<Value>, Failure> {
+pub(super) fn versions(
+    api: &Api,
+    subject: &str,
+    only: Option<i32>,
+) -> Result<Vec<SchemaVersion>, Failure> {
     let path = format!("/subjects/{}/versions", segment(subject)?);
-    let all =
-        only.map_or_else(|| api.get(&format!("{path}?deleted=true")), |it| Ok(json!([it])))?;
-    let live = optional(api.get(&path))?.unwrap_or_default();
-    let describe = |number: &Value| {
-        let version =
-            api.get(&format!("{path}/{}?deleted=true", number.as_i64().unwrap_or_default()))?;
-        Ok(json!({
-            "version": number,
-            "id": version["id"],
-            "type": version["schemaType"].as_str().unwrap_or("AVRO"),
-            "deleted": !items(&live).contains(number),
-            "references": items(&version["references"]),
-        }))
+    let all = match only {
+        Some(number) => vec![i64::from(number)],
+        None => api.get_as(&format!("{path}?deleted=true"))?,
     };
-    items(&all).iter().map(describe).collect()
+    let live: Vec<i64> = optional(api.get_as(&path))?.unwrap_or_default();
+    let describe = |version| {
+        let response: VersionResponse = api.get_as(&format!("{path}/{version}?deleted=true"))?;
+        Ok(SchemaVersion {
+            version,
+            id: response.id,
+            schema_type: response.schema_type.unwrap_or_else(|| "AVRO".to_owned()),
+            deleted: !live.contains(&version),
+            references: response.references.unwrap_or_default(),
+        })
+    };
+    all.into_iter().map(describe).collect()
 }
 
-pub(super) fn version_table(versions: &[Value]) -> String {
+pub(super) fn version_table(versions: &[SchemaVersion]) -> String {
     let plain = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let rows = versions.iter().map(|version| {
         let reference = |it: &Value| format!("{}:{}", plain(&it["subject"]), it["version"]);
-        let references = Vec::from_iter(items(&version["references"]).iter().map(reference));
-        let mut row = ["version", "id", "type"].map(|key| plain(&version[key])).to_vec();
-        row.push(if version["deleted"] == true { "soft-deleted" } else { "live" }.to_owned());
-        row.push(if references.is_empty() { NONE.to_owned() } else { references.join(",") });
-        row
+        let references = Vec::from_iter(version.references.iter().map(reference));
+        vec![
+            version.version.to_string(),
+            version.id.to_string(),
+            version.schema_type.clone(),
+            if version.deleted { "soft-deleted" } else { "live" }.to_owned(),
+            if references.is_empty() { NONE.to_owned() } else { references.join(",") },
+        ]
     });
     let columns = ["version", "id", "type", "state", "references"].map(|it| (it, Align::Left));
     output::format_table(&columns, rows)

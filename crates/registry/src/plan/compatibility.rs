@@ -27,7 +27,7 @@ impl Planner<'_> {
             Some(Selector::Number(number)) => {
                 let missing =
                     || Code::NoVersion.because(format!("{subject} has no version {number}"));
-                vec![live.find(|version| version.key.1 == number).ok_or_else(missing)?]
+                vec![live.find(|version| version.key.number == number).ok_or_else(missing)?]
             }
         };
         let candidate = self.parse(subject, &sent.schema).and_then(|candidate| {
@@ -76,7 +76,7 @@ impl Planner<'_> {
     ) -> Planned<Vec<String>> {
         let (level, mut jobs, mut problems) = (self.level_of(subject), Vec::new(), Vec::new());
         for version in versions.iter().filter(|_| level != "NONE") {
-            let name = format!("version {}", version.key.1);
+            let name = format!("version {}", version.key.number);
             let (own, other) = (&new.schema.schema_type, &version.schema.schema_type);
             if own != other {
                 problems.push(format!(

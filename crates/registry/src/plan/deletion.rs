@@ -16,7 +16,7 @@ use crate::{
 impl Planner<'_> {
     pub(super) fn delete_version(&self, subject: &str, selector: Selector) -> Planned {
         let version = self.find_version(subject, selector, true)?;
-        let (number, is_permanent) = (version.key.1, self.query.is_on("permanent"));
+        let (number, is_permanent) = (version.key.number, self.query.is_on("permanent"));
         self.check_changeable(subject)?;
         let name = format!("version {number} of {subject}");
         let codes = [Code::VersionSoftDeleted, Code::VersionNotSoftDeleted];
@@ -44,12 +44,12 @@ impl Planner<'_> {
         let deleted = if is_permanent { &all } else { &live };
         self.check_unreferenced(deleted, is_permanent)?;
         // Compaction drops an earlier record of this key, so this one must cover its versions too.
-        let value = json!({ "subject": subject, "version": all.last().map(|it| it.key.1) });
+        let value = json!({ "subject": subject, "version": all.last().map(|it| it.key.number) });
         let records = match is_permanent {
             true => self.remove(subject, deleted),
             false => vec![(Key::DeleteSubject(subject.to_owned()), value)],
         };
-        respond_after(records, Vec::from_iter(deleted.iter().map(|version| version.key.1)))
+        respond_after(records, Vec::from_iter(deleted.iter().map(|version| version.key.number)))
     }
 
     /// Returns the tombstones of these versions. A subject's settings go with its last version.
@@ -74,14 +74,14 @@ impl Planner<'_> {
             let mut referrers =
                 self.state.referrers_of(version).filter(|it| !deleted.contains(&it.key));
             if let Some(referrer) = referrers.find(|it| is_permanent || !it.is_deleted) {
-                let name = match self.may_see(&referrer.key.0) {
-                    true => format!("version {} of {}", referrer.key.1, referrer.key.0),
+                let name = match self.may_see(&referrer.key.subject) {
+                    true => format!("version {} of {}", referrer.key.number, referrer.key.subject),
                     false => "a schema that you may not see".to_owned(),
                 };
                 let how = if is_permanent { " permanently" } else { "" };
                 return Err(Code::Referenced.because(format!(
                     "{name} refers to version {} of {}; delete that schema{how} first",
-                    version.key.1, version.key.0
+                    version.key.number, version.key.subject
                 )));
             }
         }
@@ -91,10 +91,12 @@ impl Planner<'_> {
 
 pub(super) fn tombstones(versions: &[&Version]) -> Vec<Record> {
     assert!(versions.iter().all(|it| it.is_deleted), "a soft deletion must come first");
-    let removed =
-        versions.iter().map(|it| (Key::Schema(it.key.0.to_string(), it.key.1), Value::Null));
+    let removed = versions
+        .iter()
+        .map(|it| (Key::Schema(it.key.subject.to_string(), it.key.number), Value::Null));
     let in_contexts = versions.iter().filter(|it| it.context() != DEFAULT_CONTEXT);
-    let remembered = in_contexts.map(|it| (Key::DeletedId(it.key.0.to_string(), it.id), json!({})));
+    let remembered =
+        in_contexts.map(|it| (Key::DeletedId(it.key.subject.to_string(), it.id), json!({})));
     removed.chain(remembered).collect()
 }
 

@@ -14,7 +14,7 @@ impl Planner<'_> {
         Some(json!({
             "subject": subject,
             "schemaType": latest.schema.schema_type,
-            "version": latest.key.1,
+            "version": latest.key.number,
             "id": latest.id,
             "compatibility": self.level_of(subject),
             "mode": self.mode_of(subject),

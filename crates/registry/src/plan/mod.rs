@@ -161,7 +161,7 @@ impl<'a> Planner<'a> {
                 return Err(format!(
                     "its reference {name} names version {} of {}, which doesn't exist; register \
                      that first",
-                    key.1, key.0
+                    key.number, key.subject
                 ));
             };
             if visited.insert((name.clone(), key)) {

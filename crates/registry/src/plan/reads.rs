@@ -46,8 +46,8 @@ pub(super) struct History {
 impl<'a> SchemaView<'a> {
     pub fn of(version: &'a Version) -> SchemaView<'a> {
         SchemaView {
-            subject: Some(&version.key.0),
-            version: Some(version.key.1),
+            subject: Some(&version.key.subject),
+            version: Some(version.key.number),
             id: Some(version.id),
             guid: version.guid,
             schema: Cow::Borrowed(&version.schema),
@@ -69,7 +69,7 @@ impl<'a> Planner<'a> {
             let scope = subject::qualify(name, "");
             *name == DEFAULT_CONTEXT
                 || self.may_see(&scope)
-                || self.state.within(&scope).any(|it| self.may_see(&it.key.0))
+                || self.state.within(&scope).any(|it| self.may_see(&it.key.subject))
         };
         let listed = self.state.contexts.iter().filter(|it| it.1.is_listed).map(|it| &**it.0);
         let prefix = self.query.get("contextPrefix").unwrap_or_default();
@@ -114,7 +114,7 @@ impl<'a> Planner<'a> {
             Some(prefix) => (self.query.context.as_deref(), prefix),
             None => (Some(subject::split(&qualified).0), subject::split(&qualified).1),
         };
-        let mut subjects = Vec::from_iter(self.state.versions.keys().map(|key| &*key.0));
+        let mut subjects = Vec::from_iter(self.state.versions.keys().map(|key| &*key.subject));
         subjects.dedup();
         subjects.retain(|subject| {
             let (own, name) = subject::split(subject);
@@ -129,7 +129,9 @@ impl<'a> Planner<'a> {
         let versions = self.state.versions_of(subject).filter(|it| self.is_selected(it.is_deleted));
         let is_negated = |it: &Version| it.is_deleted && self.query.is_on("deletedAsNegative");
         self.respond_page(
-            versions.map(|it| if is_negated(it) { it.key.1.saturating_neg() } else { it.key.1 }),
+            versions.map(|it| {
+                if is_negated(it) { it.key.number.saturating_neg() } else { it.key.number }
+            }),
         )
     }
 
@@ -154,7 +156,7 @@ impl<'a> Planner<'a> {
 
     pub(super) fn list_referrers(&self, subject: &str, selector: Selector) -> Planned {
         let referrers = self.state.referrers_of(self.find_version(subject, selector, true)?);
-        let referrers = referrers.filter(|it| !it.is_deleted && self.may_see(&it.key.0));
+        let referrers = referrers.filter(|it| !it.is_deleted && self.may_see(&it.key.subject));
         self.respond_page(BTreeSet::from_iter(referrers.map(|it| it.id)).into_iter())
     }
 
@@ -166,7 +168,7 @@ impl<'a> Planner<'a> {
             _ => self.state.versions_of(&scope).rfind(|version| version.id == id),
         };
         // Another node may just have deleted a soft-deleted version permanently.
-        let version = version.filter(|it| !it.is_deleted && self.may_see(&it.key.0))?;
+        let version = version.filter(|it| !it.is_deleted && self.may_see(&it.key.subject))?;
         let view = SchemaView { id: None, ..self.formatted(version).ok()? };
         Some(view.respond(shape).ok()?.body).filter(|_| !self.query.is_on("fetchMaxId"))
     }
@@ -180,8 +182,9 @@ impl<'a> Planner<'a> {
         if preferred.is_none() && context == DEFAULT_CONTEXT {
             self.check_not_deleted(id)?;
         }
-        let listed = all.filter(|it| self.is_selected(it.is_deleted) && self.may_see(&it.key.0));
-        let keys = listed.map(|version| (&*version.key.0, version.key.1));
+        let listed =
+            all.filter(|it| self.is_selected(it.is_deleted) && self.may_see(&it.key.subject));
+        let keys = listed.map(|version| (&*version.key.subject, version.key.number));
         let shape = match view {
             IdView::Schema(shape) => shape,
             IdView::Subjects => {
@@ -193,7 +196,7 @@ impl<'a> Planner<'a> {
             }
         };
         let mut view = SchemaView { id: None, ..self.formatted(version)? };
-        if !self.may_see(&version.key.0) {
+        if !self.may_see(&version.key.subject) {
             (view.subject, view.version) = (None, None);
         }
         if shape == Shape::Object && self.query.is_on("fetchMaxId") {
@@ -262,7 +265,7 @@ impl<'a> Planner<'a> {
 
     pub(super) fn list_ids(&self, guid: Uuid) -> Planned {
         let guid = self.find_guid(guid)?.guid;
-        let visible = self.state.with_guid(guid).filter(|it| self.may_see(&it.key.0));
+        let visible = self.state.with_guid(guid).filter(|it| self.may_see(&it.key.subject));
         let ids = BTreeSet::from_iter(visible.map(|it| (it.context(), it.id)));
         self.respond_page(ids.iter().map(|(context, id)| json!({ "context": context, "id": id })))
     }
@@ -281,7 +284,7 @@ impl<'a> Planner<'a> {
         mut versions: impl Iterator<Item = &'a Version> + Clone,
     ) -> Option<Result<&'a Version, ApiError>> {
         let first = versions.clone().next()?;
-        let visible = versions.clone().find(|version| self.may_see(&version.key.0));
+        let visible = versions.clone().find(|version| self.may_see(&version.key.subject));
         let visible = visible.or_else(|| versions.find(|it| self.has_visible_referrer(it)));
         Some(visible.ok_or_else(|| self.refuse_schema(first)))
     }
@@ -311,7 +314,7 @@ impl<'a> Planner<'a> {
                 (versions.iter().rfind(|it| !it.is_deleted), "latest version".into())
             }
             Selector::Number(number) => {
-                (versions.iter().find(|it| it.key.1 == number), format!("version {number}"))
+                (versions.iter().find(|it| it.key.number == number), format!("version {number}"))
             }
         };
         found.copied().ok_or_else(|| Code::NoVersion.because(format!("{subject} has no {name}")))

@@ -13,7 +13,7 @@ use crate::{
     job::{Document, Fingerprint, Job},
     record::{Key, Members, Metadata, Record, Reference, Schema},
     request::{Selector, Submission},
-    state::{Version, target_of},
+    state::{Version, VersionKey, target_of},
     subject::{self, DEFAULT_CONTEXT, GLOBAL_CONTEXT},
 };
 
@@ -115,7 +115,7 @@ impl<'a> Planner<'a> {
                 && self.state.referrers_of(it).next().is_none()
         });
         let tombstones =
-            replaced.map(|it| (Key::Schema(subject.to_owned(), it.key.1), Value::Null));
+            replaced.map(|it| (Key::Schema(subject.to_owned(), it.key.number), Value::Null));
         self.store(tombstones.collect(), (subject, number, id), schema)
     }
 
@@ -128,13 +128,14 @@ impl<'a> Planner<'a> {
         if let Some(owner) = self.state.with_id(subject::split(subject).0, id).next() {
             // Another registry may have printed the schema differently.
             if *owner.schema != schema && *owner.schema != sent.schema {
-                let why = format!("the id {id} belongs to another schema, in {}", owner.key.0);
+                let why =
+                    format!("the id {id} belongs to another schema, in {}", owner.key.subject);
                 return Err(Code::NotPermitted.because(why).into());
             }
             schema = Schema::clone(&owner.schema);
         }
         if let Some(other) =
-            self.state.versions_of(subject).find(|it| it.key.1 == number && it.id != id)
+            self.state.versions_of(subject).find(|it| it.key.number == number && it.id != id)
         {
             return Err(Stop::Failed(Code::NotPermitted.because(format!(
                 "version {number} of {subject} has the id {}; import without the member \
@@ -183,7 +184,7 @@ impl<'a> Planner<'a> {
     }
 
     fn next_version(&self, subject: &str) -> Result<i32, ApiError> {
-        let last = self.state.versions_of(subject).next_back().map_or(0, |it| it.key.1.max(0));
+        let last = self.state.versions_of(subject).next_back().map_or(0, |it| it.key.number.max(0));
         let exhausted = || format!("an import has taken the last version of {subject}");
         last.checked_add(1).ok_or_else(|| Code::NotPermitted.because(exhausted()))
     }
@@ -270,15 +271,16 @@ impl<'a> Planner<'a> {
         let (mut schema, context, mut validation_error) =
             (sent.clone(), subject::split(subject).0, None);
         for reference in &mut schema.references {
-            let (target, _) = target_of(context, reference);
+            let target = target_of(context, reference).subject;
             self.require(AclOperation::Describe, &target)?;
             if let Some(latest) =
                 self.live_versions(&target).next_back().filter(|_| reference.version == -1)
             {
-                reference.version = latest.key.1;
+                reference.version = latest.key.number;
             }
             let Reference { name, version, .. } = reference;
-            if self.state.versions.get(&(target, *version)).is_some_and(|it| it.is_deleted) {
+            let key = VersionKey::new(target, *version);
+            if self.state.versions.get(&key).is_some_and(|it| it.is_deleted) {
                 validation_error = Some(format!("its reference {name} names a deleted version"));
             }
         }
@@ -309,7 +311,7 @@ impl Submission {
     /// Returns whether a version has the id and the number that the request names, if any.
     fn allows(&self, version: &Version) -> bool {
         self.id.is_none_or(|id| id == version.id)
-            && !matches!(self.version, Some(Selector::Number(number)) if number != version.key.1)
+            && !matches!(self.version, Some(Selector::Number(it)) if it != version.key.number)
     }
 
     fn wanted_version(&self) -> Option<i32> {

@@ -8,7 +8,7 @@ use super::Planner;
 use crate::{
     error::{ApiError, Code},
     request::{Selector, SubjectAction},
-    state::Version,
+    state::{Version, VersionKey},
     subject::topic_of,
 };
 
@@ -53,7 +53,7 @@ impl Planner<'_> {
     /// Refuses a schema that the user may not see, without naming its subject.
     pub(super) fn refuse_schema(&self, version: &Version) -> ApiError {
         // The refusal is for the audit log and for `tidelog acl why`.
-        let _ = self.require(AclOperation::Describe, &version.key.0);
+        let _ = self.require(AclOperation::Describe, &version.key.subject);
         Code::Forbidden.because(
             "this schema needs Describe on the topic of a subject that has it or refers to it",
         )
@@ -69,7 +69,7 @@ impl Planner<'_> {
         let (mut queue, mut visited) = (vec![version], BTreeSet::new());
         while let Some(version) = queue.pop() {
             for referrer in self.state.referrers_of(version).filter(|it| visited.insert(&it.key)) {
-                if self.may_see(&referrer.key.0) {
+                if self.may_see(&referrer.key.subject) {
                     return true;
                 }
                 queue.push(referrer);
@@ -81,7 +81,7 @@ impl Planner<'_> {
     /// A consumer fetches the references of its records' schemas by subject and version.
     pub(super) fn is_visible_as_reference(&self, subject: &str, action: &SubjectAction) -> bool {
         let SubjectAction::Get(Selector::Number(number), _) = action else { return false };
-        let version = self.state.versions.get(&(subject.into(), *number));
+        let version = self.state.versions.get(&VersionKey::new(subject, *number));
         version.is_some_and(|version| self.has_visible_referrer(version))
     }
 }

@@ -129,8 +129,10 @@ impl<'a> Planner<'a> {
     fn clear(&self, scope: &str) -> Result<Vec<Record>, ApiError> {
         let versions = Vec::from_iter(self.state.within(scope));
         if let Some(live) = versions.iter().find(|version| !version.is_deleted) {
-            let why =
-                format!("the mode IMPORT needs force=true, because {} has versions", live.key.0);
+            let why = format!(
+                "the mode IMPORT needs force=true, because {} has versions",
+                live.key.subject
+            );
             return Err(Code::NotPermitted.because(why));
         }
         self.check_unreferenced(&versions, true)?;
