@@ -39,7 +39,8 @@ pub(crate) fn check_registry(file: &Path, urls: &str, servers: &str) -> Result<(
     if split(urls).any(|url| Some(normalized(url)) == used) {
         return Ok(());
     }
-    let (file, urls) = (file.display(), Vec::from_iter(split(urls).map(redact)).join(","));
+    let file = file.display();
+    let urls = Vec::from_iter(split(urls).map(redact)).join(",");
     let problem = format!(
         "{file} has schema.registry.url={urls}, but this command uses the registry of {servers}, \
          which may be another one"
@@ -63,7 +64,8 @@ fn check_servers(
         (Some(_), Some(_)) => ("is", true),
         _ => ("may be", is_destructive),
     };
-    let (file, named) = (file.display(), redact(&named));
+    let file = file.display();
+    let named = redact(&named);
     let problem = format!(
         "{file} has {key}={named}, but this command connects to {servers}, which \
          {verb} another cluster"

@@ -88,7 +88,8 @@ impl Invocation<'_> {
         }
         let Some(file) = self.value("command-config") else { return Ok(()) };
         let file = Path::new(&file);
-        let (servers, is_destructive) = (self.implied_servers(), self.id("yes").is_some());
+        let servers = self.implied_servers();
+        let is_destructive = self.id("yes").is_some();
         // `schema` takes an empty URL, as from an unset variable, for the brokers' registry.
         if self.id("schema-registry").is_some()
             && (registry.is_none() || self.name == "schema")

@@ -71,7 +71,8 @@ fn serve() -> io::Result<()> {
         // The parent reads no reply before it has sent the whole request.
         let (session, jobs) = read_request(&mut *input.borrow_mut())?;
         if session != cached_for {
-            (cache, cached_for) = (SchemaCache::new(), session);
+            cache = SchemaCache::new();
+            cached_for = session;
         }
         for job in jobs {
             let fetches_before = cache.fetches;

@@ -102,7 +102,8 @@ pub fn children(json: &str) -> Vec<&str> {
             found.extend((start < position).then(|| &json[start..position]));
             start = end;
         }
-        (depth, position) = (depth + nesting_change(token), end);
+        depth += nesting_change(token);
+        position = end;
     }
     found
 }

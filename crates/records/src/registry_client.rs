@@ -136,7 +136,8 @@ impl RegistryClient {
         }
         let (is_built_in, has_tls) = (settings.is_built_in, scheme == "https");
         let in_file = |path: &Path, why| format!("{}: {why}", path.display());
-        let (mut file, mut brokers) = (FileSettings::default(), ClientSecurity::default());
+        let mut file = FileSettings::default();
+        let mut brokers = ClientSecurity::default();
         match &settings.file {
             Some(path) if is_built_in => {
                 let parsed =

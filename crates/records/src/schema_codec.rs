@@ -163,7 +163,8 @@ impl SchemaCodec {
     #[must_use]
     pub fn with_local(&self, local: Arc<dyn LocalRegistry>) -> SchemaCodec {
         assert!(self.registry.url.expose().is_empty(), "the child must ask its parent");
-        let (registry, shared) = (self.registry.clone(), Arc::clone(&self.shared));
+        let registry = self.registry.clone();
+        let shared = Arc::clone(&self.shared);
         SchemaCodec { registry, local: Some(local), shared, plain_parts: None, ..*self }
     }
 
@@ -222,10 +223,12 @@ impl SchemaCodec {
 impl Conversation<'_> {
     /// Returns the reply to the queue's next job.
     pub async fn next(&mut self) -> Reply {
-        let (queue, began) = (self.queue, Instant::now());
+        let queue = self.queue;
+        let began = Instant::now();
         let job = queue.first().expect("the caller must take only the jobs that it has queued");
         let reply = self.run_first(job).await;
-        (self.queue, self.waited) = (&queue[1..], self.waited + began.elapsed());
+        self.queue = &queue[1..];
+        self.waited += began.elapsed();
         reply.map_err(|why| match job.id {
             Some(id) => format!("{id}: {why}"),
             None => format!("subject {}: {why}", job.subject),
@@ -337,7 +340,8 @@ impl DecoderProcess {
         }
         loop {
             let tag = child.socket.read_u8().await?;
-            let (name, body) = (child.read_part().await?, child.read_part().await?);
+            let name = child.read_part().await?;
+            let body = child.read_part().await?;
             if tag != REGISTRY_REQUEST_TAG {
                 self.owed -= 1;
                 return Ok(reply_of(tag, &name, body));

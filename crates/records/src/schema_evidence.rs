@@ -76,7 +76,8 @@ impl SchemaCodec {
         topic: &str,
         part: RecordPart,
     ) -> Result<Option<String>, String> {
-        let (subject, content) = (part.subject(topic), Bytes::new());
+        let subject = part.subject(topic);
+        let content = Bytes::new();
         let job = Job { action: Action::FindRelated, subject, id: None, content };
         Ok(self.run(&job).await?.map(|found| found.name))
     }

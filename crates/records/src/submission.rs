@@ -29,7 +29,8 @@ impl SchemaCodec {
             // A registry removes comments from JSON, so the decoder would get another text.
             canonical(body["schema"].as_str()?.as_bytes()).ok()?;
         }
-        let (subject, content) = (subject.into(), body.to_string().into());
+        let subject = subject.into();
+        let content = body.to_string().into();
         let job = Job { action: Action::Try, subject, id: None, content };
         let why = self.run(&job).await.err()?;
         Some(format!("`consume`, `produce` and the console cannot use this schema of {why}"))

@@ -156,8 +156,10 @@ impl Schema {
     pub fn record(&self, subject: &str, version: i32, id: i32, others: &Members) -> Record {
         let mut value = json!(self);
         others.iter().for_each(|(name, other)| value[name] = other.clone());
-        (value["subject"], value["version"]) = (subject.into(), version.into());
-        (value["id"], value["deleted"]) = (id.into(), false.into());
+        value["subject"] = subject.into();
+        value["version"] = version.into();
+        value["id"] = id.into();
+        value["deleted"] = false.into();
         (Key::Schema(subject.to_owned(), version), value)
     }
 

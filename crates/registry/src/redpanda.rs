@@ -45,7 +45,8 @@ fn a_copy_at_other_offsets_has_the_same_losers() {
     for first_offset in [0, 10, 20] {
         let mut filter = RaceFilter::default();
         let losers = (first_offset..).zip([10, 11, 11, 13]).map(|(offset, seq)| {
-            let (key, value) = (format!(r#"{{"seq":{seq}}}"#).into(), Some("{}".into()));
+            let key = format!(r#"{{"seq":{seq}}}"#).into();
+            let value = Some("{}".into());
             filter.has_lost(&StoredRecord { offset, timestamp_ms: 1, key, value })
         });
         assert_eq!(Vec::from_iter(losers), [false, false, true, false], "{first_offset}");

@@ -171,10 +171,11 @@ impl Registry {
             return Ok(body);
         }
         let busy = |_| Code::Unavailable.because("too many requests are in progress; try again");
-        let (permit, own) =
-            (Arc::clone(&self.requests).try_acquire_owned().map_err(busy)?, Arc::clone(self));
+        let permit = Arc::clone(&self.requests).try_acquire_owned().map_err(busy)?;
+        let own = Arc::clone(self);
         let task = self.worker.spawn(async move {
-            let (_permit, request) = (permit, Request::parse(&http)?);
+            let _permit = permit;
+            let request = Request::parse(&http)?;
             let mut progress =
                 Progress { failure: "the registry is busy".into(), append: AppendState::NotStored };
             let served =
@@ -183,7 +184,8 @@ impl Registry {
                 caller.audit(&http.describe(), progress.append == AppendState::Stored);
             }
             served.unwrap_or_else(|_| {
-                let (seconds, failure) = (REQUEST_TIMEOUT.as_secs(), progress.failure);
+                let seconds = REQUEST_TIMEOUT.as_secs();
+                let failure = progress.failure;
                 Err(Code::Unavailable.because(format!(
                     "the request has not ended within {seconds} s, and a change may still be \
                      stored: {failure}"
@@ -206,7 +208,8 @@ impl Registry {
 
     fn read_known_id(&self, http: &HttpRequest, caller: &dyn Caller) -> Option<String> {
         let request = (http.method == "GET").then(|| Request::parse(http).ok())??;
-        let (replayed, outcomes) = (self.log.replayed(), BTreeMap::new());
+        let replayed = self.log.replayed();
+        let outcomes = BTreeMap::new();
         plan::read_known_id(&replayed.as_ref()?.state, &request, &self.facts(caller, &outcomes))
     }
 
@@ -219,7 +222,9 @@ impl Registry {
         if let Endpoint::Constant(body) = &request.endpoint {
             return Ok(body.to_string());
         }
-        let (mut outcomes, mut append_guard, mut writable) = (BTreeMap::new(), None, None);
+        let mut outcomes = BTreeMap::new();
+        let mut append_guard = None;
+        let mut writable = None;
         let mut catch_up = self.catch_up().await;
         loop {
             match self.step(request, &self.facts(caller, &outcomes), &catch_up)? {

@@ -242,11 +242,12 @@ impl State {
             (Key::HighestId(name), Some(value)) => {
                 let id = serde_json::from_value(value).map_err(|_| "its value is not an id")?;
                 let context = self.context(&name);
-                (context.recorded_highest_id, context.highest_id) =
-                    (id, context.highest_id.max(id));
+                context.recorded_highest_id = id;
+                context.highest_id = context.highest_id.max(id);
             }
             (Key::DeletedId(subject, id), value) => {
-                let (bytes, entry) = (DELETED_ID_BYTES + subject.len(), (subject, id));
+                let bytes = DELETED_ID_BYTES + subject.len();
+                let entry = (subject, id);
                 if self.deleted_ids.remove(&entry) {
                     self.memory_bytes -= bytes;
                 }
@@ -337,7 +338,8 @@ impl State {
         for key in Vec::from_iter(deleted.map(|version| version.key.clone())) {
             let version = self.versions.get_mut(&key).expect("the version was just found");
             let (id, before) = (version.id, version.offset);
-            (version.is_deleted, version.offset) = (true, offset);
+            version.is_deleted = true;
+            version.offset = offset;
             let by_id = &mut self.context(subject::split(subject).0).by_id;
             assert!(by_id.remove(&(id, before, key.clone())), "{key:?} is not indexed");
             by_id.insert((id, offset, key));

@@ -30,7 +30,8 @@ pub async fn trim_warnings(
         });
         let unread = unread.fold(0, i64::saturating_add);
         if unread > 0 {
-            let (group, records) = (printable(group), count(unread, "unread record"));
+            let group = printable(group);
+            let records = count(unread, "unread record");
             warnings.push(format!("group {group} of retention.groups loses up to {records}"));
         }
     }

@@ -37,7 +37,9 @@ pub fn carrier(request: &LossRequest) -> DescribeClusterRequest {
 /// Returns the command that moves a group to the first offset that it would skip.
 pub fn reset_command(loss: &ListedLoss) -> Option<String> {
     [LossKind::OffsetInvalid, LossKind::OffsetExpired].iter().find(|it| it.name() == loss.kind)?;
-    let (topic, partition, to) = (loss.topic.as_ref()?, loss.partition?, loss.offsets.first()?.0);
+    let topic = loss.topic.as_ref()?;
+    let partition = loss.partition?;
+    let to = loss.offsets.first()?.0;
     let group = shell_operand(&loss.subject);
     Some(format!("tidelog group reset --topic={topic} --partition={partition} --to={to} {group}"))
 }

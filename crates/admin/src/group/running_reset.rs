@@ -28,7 +28,8 @@ pub async fn reset(
         changes.iter().cloned().map(|OffsetChange { partition: (topic, partition), from, to }| {
             PartitionReset { topic, partition, from, to }
         });
-    let (group, id) = (group.to_owned(), Utc::now().timestamp_micros());
+    let group = group.to_owned();
+    let id = Utc::now().timestamp_micros();
     let request = ResetRequest { group, id, offsets: offsets.collect(), requires_unchanged };
     let sent = send(cluster, &request).await.map_err(|failure| match failure {
         Failure::Message { exit: Exit::Retriable | Exit::Unavailable, .. } => {
@@ -129,8 +130,8 @@ async fn send(
     let carrier = DescribeClusterRequest::default()
         .with_unknown_tagged_fields([(TAG, encode(request))].into());
     let action = if request.offsets.is_empty() { "describe" } else { "reset" };
-    let (what, retries) =
-        (format!("cannot {action} group {}", request.group), cluster.retry.start());
+    let what = format!("cannot {action} group {}", request.group);
+    let retries = cluster.retry.start();
     loop {
         let client = cluster.coordinator(CoordinatorType::Group, &request.group).await?;
         let (failure, is_retriable) = match client.call(&carrier, version).await {
@@ -138,7 +139,8 @@ async fn send(
                 return Ok(response.unknown_tagged_fields.get(&TAG).and_then(|json| decode(json)));
             }
             Ok(response) => {
-                let (code, message) = (response.error_code, response.error_message.as_deref());
+                let code = response.error_code;
+                let message = response.error_message.as_deref();
                 let awaits_transaction = code == ErrorCode::ConcurrentTransactions.code();
                 (
                     Failure::from_code(code, &what, message),

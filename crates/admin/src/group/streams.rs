@@ -51,7 +51,9 @@ pub(super) async fn describe_at(
         }
     };
     let counts = partition_counts(client, &group).await.map_err(failure)?;
-    let (name, state, members) = (name.to_owned(), group.state.clone(), members(&group, &counts));
+    let name = name.to_owned();
+    let state = group.state.clone();
+    let members = members(&group, &counts);
     Ok(Some(Group { name, state, kind: STREAMS, members, streams: Some(group) }))
 }
 

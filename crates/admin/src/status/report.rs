@@ -213,7 +213,8 @@ pub fn add_flags(command: &str, servers: &[String], command_config: Option<&Path
 fn separator_position(command: &str) -> Option<usize> {
     let mut positions = command.match_indices(" -- ").map(|(position, _)| position);
     positions.find(|position| {
-        let (mut is_quoted, mut is_escaped) = (false, false);
+        let mut is_quoted = false;
+        let mut is_escaped = false;
         for letter in command[..*position].chars() {
             is_quoted ^= letter == '\'' && !is_escaped;
             is_escaped = letter == '\\' && !is_quoted;

@@ -83,7 +83,9 @@ async fn decide(args: &WhyArgs, operation: AclOperation) -> Result<(), Failure> 
     let (mut decisions, mut observing) = (Vec::new(), None);
     for principal in args.selection.all_principals() {
         for Resource { resource_type, name } in resources.iter().copied() {
-            let (principal, groups, address) = (principal.clone(), groups.clone(), args.host);
+            let principal = principal.clone();
+            let groups = groups.clone();
+            let address = args.host;
             let resource_name = Some(name.to_owned());
             let question =
                 Question { principal, groups, address, operation, resource_type, resource_name };

@@ -87,7 +87,8 @@ pub(crate) async fn run(
     let left_out = &verified.damaged_offsets;
     let unchecked = unchecked_note(&point).filter(|_| !args.skip_damaged);
     point.notes.extend(unchecked.clone());
-    let (is_json, text) = (args.output == Output::Json, preview(&point, topic, left_out));
+    let is_json = args.output == Output::Json;
+    let text = preview(&point, topic, left_out);
     match is_json {
         true if args.change.yes || args.change.dry_run => {}
         true => text.lines().for_each(output::note),
@@ -136,7 +137,8 @@ async fn restore(
     verified: &Verified,
     timeout: Duration,
 ) -> Result<(), Failure> {
-    let (reference, left_out) = (point.reference.clone(), verified.damaged_offsets.clone());
+    let reference = point.reference.clone();
+    let left_out = verified.damaged_offsets.clone();
     let request = match verified.damage.is_empty() {
         true => BackupRequest::Restore(reference),
         false => BackupRequest::RestoreIntact { point: reference, left_out },
@@ -179,7 +181,8 @@ fn print_success(
 
 /// The store copies tiered records itself, so a restore that succeeds says nothing about them.
 fn unchecked_note(point: &PointSummary) -> Option<String> {
-    let (prefix, time) = (printable(&point.reference.prefix), exact_time(point.time_ms));
+    let prefix = printable(&point.reference.prefix);
+    let time = exact_time(point.time_ms);
     (point.tiered_bytes > 0).then(|| {
         format!(
             "{} of tiered records are copied, but NOT CHECKED; check them with `tidelog backup \

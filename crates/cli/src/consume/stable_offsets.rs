@@ -90,7 +90,8 @@ async fn require_untruncated(
     for topic in &response.topics {
         for stored in topic.partitions.iter().filter(|it| it.committed_leader_epoch >= 0) {
             let (name, index) = (topic.name.to_string(), stored.partition_index);
-            let (offset, epoch) = (stored.committed_offset, stored.committed_leader_epoch);
+            let offset = stored.committed_offset;
+            let epoch = stored.committed_leader_epoch;
             let end = epoch_end(cluster, (&name, index), epoch).await?;
             let is_exact = stored.metadata.as_deref() == Some(EXACT_EPOCH);
             if !(0..offset).contains(&end)

@@ -89,7 +89,8 @@ impl<'a> Encoder<'a> {
 
     /// Refuses encoded bytes whose id means something else in this topic than in their own.
     async fn check_copies(&mut self, part: RecordPart, batch: &[NewRecord]) -> Result<(), Failure> {
-        let (name, topic) = (part.name(), &self.args.topic);
+        let name = part.name();
+        let topic = &self.args.topic;
         for NewRecord { line, key, value, headers, source_topic, .. } in batch {
             let field = if part == RecordPart::Key { key } else { value };
             if let Some(source) = source_topic.as_ref().filter(|it| *it != topic)
@@ -154,7 +155,8 @@ impl<'a> Encoder<'a> {
 
     /// Refuses to write without a schema if the topic's consumers seem to expect one.
     async fn require_plain(&mut self, part: RecordPart) -> Result<(), Failure> {
-        let (name, topic) = (part.name(), &self.args.topic);
+        let name = part.name();
+        let topic = &self.args.topic;
         let sample = match self.sample.take() {
             Some(sample) => sample,
             None => self.read_sample().await,
@@ -175,7 +177,8 @@ impl<'a> Encoder<'a> {
 
     /// A producer need not have the right to read, so a failure is only noted.
     async fn read_sample(&self) -> RecordSample {
-        let (topic, mut sample) = (&self.args.topic, RecordSample::default());
+        let topic = &self.args.topic;
+        let mut sample = RecordSample::default();
         let read = async {
             let cluster = connect(&self.args.brokers).await?;
             let mut recent = RecentRecords::open(cluster, topic, ReadLimits::COMMAND).await?;

@@ -44,7 +44,8 @@ pub(super) async fn check(api: &Api, args: &SubmissionArgs) -> Result<(), Failur
     let path = format!("/compatibility/subjects/{encoded}/versions{}", args.query());
     let verdict = api.send("POST", &(path + "&asRegistration=true"), Some(&body))?;
     let mut is_compatible = verdict["is_compatible"] == true;
-    let (mut problems, mut warnings) = (items(&verdict["messages"]).to_vec(), Vec::new());
+    let mut problems = items(&verdict["messages"]).to_vec();
+    let mut warnings = Vec::new();
     if is_compatible {
         warnings.extend(warn_if_unusable(api, args, &body).await);
         if let Some(mode) = refusing_mode(api, args, &body)? {

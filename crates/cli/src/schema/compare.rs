@@ -55,7 +55,8 @@ type Versions = BTreeMap<i64, Value>;
 
 pub(super) async fn run(args: &CompareArgs) -> Result<(), Failure> {
     let target = Api::open(&args.common).await?;
-    let (url, file) = (Secret::new(&args.source), args.source_config.clone());
+    let url = Secret::new(&args.source);
+    let file = args.source_config.clone();
     let source = target.open_source(&RegistrySettings { url, file, is_built_in: false })?;
     let mut subjects = read_subjects(&source)?;
     subjects.extend(read_subjects(&target)?);
@@ -69,7 +70,8 @@ pub(super) async fn run(args: &CompareArgs) -> Result<(), Failure> {
     }
     for subject in &subjects {
         let mut findings = compare_settings(subject)?.without(&report[context_of(subject)]);
-        let (old, new) = (read_versions(&source, subject)?, read_versions(&target, subject)?);
+        let old = read_versions(&source, subject)?;
+        let new = read_versions(&target, subject)?;
         findings.differences.extend(compare_versions(&old, &new));
         let refusal = find_refusal(&target, subject, &new)?;
         findings.warnings.extend(refusal.map(|why| format!("it takes no new version here: {why}")));
@@ -215,7 +217,9 @@ fn context_of(subject: &str) -> &str {
 }
 
 fn print(api: &Api, report: &Report, subjects: usize) -> Result<(), Failure> {
-    let (mut text, mut differences, mut warnings) = (String::new(), Vec::new(), Vec::new());
+    let mut text = String::new();
+    let mut differences = Vec::new();
+    let mut warnings = Vec::new();
     for (scope, findings) in report {
         let subject = Some(scope.as_str()).filter(|it| !it.is_empty());
         let mut add = |label: &str, finding: &String| {

@@ -56,7 +56,8 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<(), Failure> {
     }
     let first_problem = |status: &Status| status.problems().next().map(|it| it.text.clone());
     let status = args.wait.until(check, first_problem).await?;
-    let (servers, file) = (servers_to_name(&args.brokers), args.brokers.command_config.as_deref());
+    let servers = servers_to_name(&args.brokers);
+    let file = args.brokers.command_config.as_deref();
     match args.output {
         Output::Json => output::json(&status.to_json(servers, file))?,
         Output::Table => output::text(&render::to_text(&status, &args.brokers))?,

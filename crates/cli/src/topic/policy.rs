@@ -223,7 +223,8 @@ async fn find_violations(cluster: &mut Cluster, policy: &TopicPolicy) -> Result<
 async fn brokers_with_distinct_defaults(
     cluster: &mut Cluster,
 ) -> Result<BTreeMap<BrokerId, Client>, Failure> {
-    let (mut seen, mut brokers) = (BTreeSet::new(), BTreeMap::new());
+    let mut seen = BTreeSet::new();
+    let mut brokers = BTreeMap::new();
     for id in Vec::from_iter(cluster.metadata.brokers.iter().map(|it| it.node_id)) {
         let Ok(settings) = requests::describe_node(cluster, id.0).await else {
             output::note(&format!("warning: cannot check with the defaults of node {}", id.0));
@@ -248,16 +249,20 @@ fn violations(
     described: &DescribeConfigsResult,
     moves: &BTreeMap<Partition, RunningMove>,
 ) -> BTreeSet<Violation> {
-    let (mut values, mut overrides) = (Vec::new(), BTreeMap::new());
+    let mut values = Vec::new();
+    let mut overrides = BTreeMap::new();
     for config in &described.configs {
-        let (key, value) = (config.name.as_str(), config.value.as_deref().unwrap_or_default());
+        let key = config.name.as_str();
+        let value = config.value.as_deref().unwrap_or_default();
         values.push((key, value));
         if Origin::from_wire(config.config_source) == Origin::Topic {
             overrides.insert(key.to_owned(), value.to_owned());
         }
     }
     let settings = TopicSettings::default().with_stored(values);
-    let (name, partitions, overrides) = (topic.name, topic.partitions.len(), &overrides);
+    let name = topic.name;
+    let partitions = topic.partitions.len();
+    let overrides = &overrides;
     let counts = topic.partitions.iter().map(|partition| {
         let running = moves.get(&(name.to_owned(), partition.partition_index));
         running.map_or(partition.replica_nodes.len(), |it| it.target_replicas().len())

@@ -258,7 +258,8 @@ fn to_json(args: &TrimArgs, trims: &[Trim], warnings: &[String]) -> Value {
         })
     };
     let partitions: Vec<Value> = trims.iter().map(partition).collect();
-    let (topic, dry_run) = (&args.topic, args.change.dry_run);
+    let topic = &args.topic;
+    let dry_run = args.change.dry_run;
     json!({ "topic": topic, "dry_run": dry_run, "partitions": partitions, "warnings": warnings })
 }
 

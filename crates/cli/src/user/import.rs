@@ -161,7 +161,8 @@ async fn super_users(cluster: &mut Cluster) -> Option<BTreeSet<String>> {
 async fn send(cluster: &Cluster, users: &[ImportedUser]) -> Result<Rejections, Failure> {
     let mut rejections = Rejections::new();
     for result in cluster.send(&to_request(users), VERSION).await?.results {
-        let (code, message) = (result.error_code, result.error_message.as_deref());
+        let code = result.error_code;
+        let message = result.error_message.as_deref();
         match ErrorCode::from_wire(code) {
             Some(ErrorCode::DuplicateResource | ErrorCode::UnacceptableCredential) => {
                 rejections.insert(result.user.to_string(), message.unwrap_or_default().to_owned());

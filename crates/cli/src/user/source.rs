@@ -64,7 +64,8 @@ fn read_directory(directory: &Path) -> Result<Users, String> {
     if segments.is_empty() {
         return Err("it has no segment of Kafka's metadata log".to_owned());
     }
-    let (mut log, mut first) = (MetadataLog::default(), 0);
+    let mut log = MetadataLog::default();
+    let mut first = 0;
     if let Some((&end_offset, name)) = snapshots.last_key_value() {
         log = read_file(directory, name, |file| MetadataLog::from_snapshot(end_offset, file))?;
         first = segments.range(..=end_offset).next_back().copied().unwrap_or(end_offset);

@@ -74,7 +74,8 @@ pub(crate) fn run(cache: &mut SchemaCache, registry: &Registry<'_>, job: &Job) -
 
 /// Runs a job that has no schema id.
 fn run_on_subject(cache: &mut SchemaCache, registry: &Registry<'_>, job: &Job) -> Reply {
-    let (subject, now) = (&*job.subject, Instant::now());
+    let subject = &*job.subject;
+    let now = Instant::now();
     match job.action {
         Action::FindRelated => {
             let found = cache.request(now, || registry.related_subject(subject))?;

@@ -86,7 +86,8 @@ impl Log {
 
     fn report_missed_bound(&self, replayed: &mut Replayed, stored: IdBound) {
         let RegistryConfig { topic, metadata, .. } = &self.topic.config;
-        let (found, start_offset) = (replayed.state.id_bound(), replayed.start_offset);
+        let found = replayed.state.id_bound();
+        let start_offset = replayed.start_offset;
         let key = |bound| loss::key_of(topic, bound, start_offset);
         let is_back = |missed: &mut IdBound| found.sum == missed.sum && found.floor <= missed.floor;
         if let Some(missed) = replayed.missed_bound.take_if(is_back) {

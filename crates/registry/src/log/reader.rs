@@ -235,8 +235,10 @@ impl Log {
     fn find_losses(&self, before: Replayed, after: &mut Replayed) {
         let is_replaced =
             before.topic_id != after.topic_id || before.start_offset < after.start_offset;
-        let (bound, mut losses) = (before.state.kept_bound(), before.losses);
-        (after.evidence, after.missed_bound) = (before.evidence, before.missed_bound);
+        let bound = before.state.kept_bound();
+        let mut losses = before.losses;
+        after.evidence = before.evidence;
+        after.missed_bound = before.missed_bound;
         let key = loss::key_of(&self.topic.config.topic, bound, after.start_offset);
         if let Some(loss) = Loss::find(key, before.state, &mut after.state, is_replaced, wall_ms())
         {

@@ -16,7 +16,8 @@ use crate::{
 impl Planner<'_> {
     pub(super) fn delete_version(&self, subject: &str, selector: Selector) -> Planned {
         let version = self.find_version(subject, selector, true)?;
-        let (number, is_permanent) = (version.key.number, self.query.is_on("permanent"));
+        let number = version.key.number;
+        let is_permanent = self.query.is_on("permanent");
         self.check_changeable(subject)?;
         let name = format!("version {number} of {subject}");
         let codes = [Code::VersionSoftDeleted, Code::VersionNotSoftDeleted];

@@ -197,7 +197,8 @@ impl<'a> Planner<'a> {
         };
         let mut view = SchemaView { id: None, ..self.formatted(version)? };
         if !self.may_see(&version.key.subject) {
-            (view.subject, view.version) = (None, None);
+            view.subject = None;
+            view.version = None;
         }
         if shape == Shape::Object && self.query.is_on("fetchMaxId") {
             let mut view = json!(view);

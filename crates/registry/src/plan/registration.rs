@@ -268,8 +268,9 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn parse(&self, subject: &str, sent: &Schema) -> Planned<Candidate> {
-        let (mut schema, context, mut validation_error) =
-            (sent.clone(), subject::split(subject).0, None);
+        let mut schema = sent.clone();
+        let context = subject::split(subject).0;
+        let mut validation_error = None;
         for reference in &mut schema.references {
             let target = target_of(context, reference).subject;
             self.require(AclOperation::Describe, &target)?;

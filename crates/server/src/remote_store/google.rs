@@ -54,7 +54,8 @@ fn read(settings: &BrokerSettings, variables: &Variables, problems: &mut Vec<Pro
 /// The client prefers a login of `gcloud` to the machine's, and has no option against that.
 fn personal_login(variables: &Variables) -> Option<Problem> {
     let (_, home) = variables.iter().find(|(name, _)| name == "HOME")?;
-    let (path, key) = (Path::new(home).join(LOGIN_FILE), CLOUD.instance_credentials);
+    let path = Path::new(home).join(LOGIN_FILE);
+    let key = CLOUD.instance_credentials;
     let text = format!(
         "{key}: the personal login in {} would replace the machine's service account; remove the \
          file, or give the node another HOME. To use that login, name it in {FILE_VARIABLE}",

@@ -65,12 +65,14 @@ impl LoadedSettings {
             return all;
         }
         let earlier = load_without(&names, "");
-        let (now, then) = (&all.settings.broker, &earlier.settings.broker);
+        let now = &all.settings.broker;
+        let then = &earlier.settings.broker;
         let dir = Path::new(&then.log_dirs);
         let identity = Identity::read(&StdFileSystem, dir).ok();
         let Some(identity) = identity.filter(|it| it.node_id.0 == then.node_id) else { return all };
 
-        let is_same_node = (&now.log_dirs, now.node_id) == (&then.log_dirs, then.node_id)
+        let is_same_node = now.log_dirs == then.log_dirs
+            && now.node_id == then.node_id
             && (now.is_standalone() || !then.is_standalone() || identity.incarnation_id.is_some());
         let mut unread = names.clone();
         unread.retain(|name| !is_same_node && IDENTIFYING.contains(&&name[PREFIX.len()..]));

@@ -82,7 +82,8 @@ fn tip(error: &Error, line: &TypedLine<'_>) -> Option<String> {
 
 /// Names the flag that is missing before a path.
 fn path_tip(line: &TypedLine<'_>, given: &str) -> Option<String> {
-    let (path, word) = (Path::new(given), shell_word(given));
+    let path = Path::new(given);
+    let word = shell_word(given);
     if !line.has_flag("data-dir") || given.starts_with('-') {
         return None;
     }

@@ -29,7 +29,8 @@ impl<'a> TypedLine<'a> {
             command: root,
             has_misplaced_command: false,
         };
-        let (mut follows_flag, mut follows_operand) = (false, false);
+        let mut follows_flag = false;
+        let mut follows_operand = false;
         for word in arguments.iter().skip(1).map(|it| it.to_string_lossy()) {
             // Kafka's tools write a subcommand as a flag, such as `--list`.
             let name = match word.strip_prefix("--") {
@@ -40,7 +41,8 @@ impl<'a> TypedLine<'a> {
             if let Some(inner) = name.and_then(|name| line.command.find_subcommand(name)) {
                 line.has_misplaced_command |= word.starts_with('-') || !line.rest.is_empty();
                 line.path.push(inner.get_name());
-                (line.command, follows_flag) = (inner, false);
+                line.command = inner;
+                follows_flag = false;
                 continue;
             }
             let is_flag = word.starts_with('-');
@@ -63,7 +65,8 @@ impl<'a> TypedLine<'a> {
     /// It keeps all other words, because they may select the cluster or ask for a dry run.
     pub fn corrected(&self) -> Option<String> {
         let operand_flag = self.operand_flag();
-        let (mut operands, mut others) = (Vec::new(), Vec::new());
+        let mut operands = Vec::new();
+        let mut others = Vec::new();
         let mut words = self.rest.iter().map(String::as_str);
         while let Some(word) = words.next() {
             let (flag, attached) = word.split_once('=').unzip();

@@ -175,7 +175,8 @@ impl Encoder<'_> {
         if self.defaults == 0 {
             candidates.sort_by_key(|(_, branch)| self.rank(branch, json));
         }
-        let (mut records, mut mismatches) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut mismatches = Vec::new();
         for (index, branch) in candidates {
             let mut encoded = Vec::new();
             put_long(index as i64, &mut encoded);

@@ -34,7 +34,8 @@ impl ProtobufSchema {
             }
             None if self.messages.iter().filter(|it| it.0.len() == 1).count() > 1 => {
                 let advise = |mismatch| {
-                    let (why, name) = (String::from(mismatch), first.full_name());
+                    let why = String::from(mismatch);
+                    let name = first.full_name();
                     format!("{why}. Without \"{TYPE_MEMBER}\", the message type is {name}")
                 };
                 (indexes, message(first, &json).map_err(advise)?)

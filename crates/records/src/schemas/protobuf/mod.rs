@@ -119,7 +119,8 @@ fn parse(
 /// Removes what doesn't affect the encoding. The compiler would reject options and services whose
 /// definitions are missing, and registries accept them. Readers accept a list packed or not.
 fn simplify_file(file: &mut FileDescriptorProto) {
-    (file.options, file.source_code_info) = (None, None);
+    file.options = None;
+    file.source_code_info = None;
     file.service.clear();
     simplify_scope(&mut file.message_type, &mut file.enum_type, &mut file.extension);
 }
@@ -133,7 +134,8 @@ fn simplify_scope(
     extensions.iter_mut().for_each(|it| it.options = None);
     for definition in enums {
         let options = definition.options.get_or_insert_default();
-        (options.allow_alias, options.uninterpreted_option) = (Some(true), Vec::new());
+        options.allow_alias = Some(true);
+        options.uninterpreted_option = Vec::new();
         definition.value.iter_mut().for_each(|it| it.options = None);
     }
     for message in messages {

@@ -88,7 +88,8 @@ impl Format for AvroSchema {
         for (name, text) in &document.references {
             parser.text(text).map_err(|why| format!("its reference {name}: {why}"))?;
         }
-        (parser.is_reference, parser.validation_error) = (false, None);
+        parser.is_reference = false;
+        parser.validation_error = None;
         let root = parser.text(&document.text)?;
         Ok(AvroSchema {
             root,

@@ -96,7 +96,8 @@ impl Format for ProtobufSchema {
     }
 
     fn loose_identity(&self, normalize: bool) -> Option<String> {
-        let (mut file, mut definitions) = (self.file.clone(), self.references.clone());
+        let mut file = self.file.clone();
+        let mut definitions = self.references.clone();
         if !file.top.extends.is_empty() {
             // Only a second reading of a descriptor knows the options that it defines itself.
             definitions.push(("default".to_owned(), file));
@@ -211,7 +212,8 @@ impl ProtobufSchema {
             if let Some(Symbol::MapEntry([key, value])) = self.names.0.get(&field.type_name) {
                 let entry = std::mem::replace(&mut field.type_name, value.clone());
                 self.qualify(&entry, &mut field.type_name);
-                (field.label, field.key_type) = (None, Some(key.clone()));
+                field.label = None;
+                field.key_type = Some(key.clone());
             }
             if let Some(group) = &mut field.group {
                 self.normalize_message(&full_name(scope, &group.name), group);

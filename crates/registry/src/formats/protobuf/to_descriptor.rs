@@ -74,7 +74,8 @@ impl<'a> Encoder<'a> {
     /// Returns the options that the pool defines as one message of this type, and the others.
     pub fn interpret(&self, type_name: &str, options: &Options) -> (DynamicMessage, Options) {
         let descriptor = descriptor_type(self.pool, type_name);
-        let (mut known, mut unknown) = (DynamicMessage::new(descriptor.clone()), Options::new());
+        let mut known = DynamicMessage::new(descriptor.clone());
+        let mut unknown = Options::new();
         let parse =
             |text: String| DynamicMessage::parse_text_format(descriptor.clone(), &text).ok();
         for (name, value) in options {
