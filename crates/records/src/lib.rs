@@ -43,5 +43,5 @@ pub use schema_id::{RecordPart, SchemaId};
 pub use schemas::built_in_protobuf_files;
 #[cfg(any(test, feature = "test-fuzz"))]
 pub use schemas::fuzz;
-pub use submission::parse_reference;
+pub use submission::{COMPATIBILITY_LEVELS, REGISTRY_MODES, parse_reference};
 pub use writing::{SchemaChoice, WriterSchema};

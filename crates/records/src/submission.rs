@@ -1,4 +1,4 @@
-//! What `tidelog schema` and the console share for a schema that a user checks or registers.
+//! What `tidelog schema`, the console and the registry share for checking and registering schemas.
 
 use serde_json::{Value, json};
 
@@ -7,6 +7,19 @@ use crate::{
     job::{Action, Job},
     json::canonical,
 };
+
+/// The compatibility levels of a registry. The first is the default.
+pub const COMPATIBILITY_LEVELS: [&str; 7] = [
+    "BACKWARD",
+    "BACKWARD_TRANSITIVE",
+    "FORWARD",
+    "FORWARD_TRANSITIVE",
+    "FULL",
+    "FULL_TRANSITIVE",
+    "NONE",
+];
+/// The modes of a registry. The first is the default.
+pub const REGISTRY_MODES: [&str; 4] = ["READWRITE", "READONLY", "READONLY_OVERRIDE", "IMPORT"];
 
 /// Turns `NAME=SUBJECT:VERSION` into a reference of the registry's API.
 ///

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 use tidelog_admin::command_error::Failure;
-use tidelog_records::parse_reference;
+use tidelog_records::{COMPATIBILITY_LEVELS, REGISTRY_MODES, parse_reference};
 
 use self::api::Api;
 use crate::{
@@ -18,17 +18,6 @@ use crate::{
     prompt::ChangeArgs,
     schema_registry::RegistryArgs,
 };
-
-const LEVELS: [&str; 7] = [
-    "BACKWARD",
-    "BACKWARD_TRANSITIVE",
-    "FORWARD",
-    "FORWARD_TRANSITIVE",
-    "FULL",
-    "FULL_TRANSITIVE",
-    "NONE",
-];
-const MODES: [&str; 4] = ["READWRITE", "READONLY", "READONLY_OVERRIDE", "IMPORT"];
 
 /// The subcommands of `tidelog schema`.
 #[derive(Debug, Subcommand)]
@@ -76,7 +65,7 @@ pub enum SchemaCommand {
     /// Shows or sets the compatibility level.
     Config {
         /// The new level
-        #[arg(long, value_name = "LEVEL", value_parser = LEVELS, ignore_case = true)]
+        #[arg(long, value_name = "LEVEL", value_parser = COMPATIBILITY_LEVELS, ignore_case = true)]
         #[arg(conflicts_with = "reset")]
         set: Option<String>,
         /// Whose level it is.
@@ -86,7 +75,7 @@ pub enum SchemaCommand {
     /// Shows or sets the mode.
     Mode {
         /// The new mode
-        #[arg(long, value_name = "MODE", value_parser = MODES, ignore_case = true)]
+        #[arg(long, value_name = "MODE", value_parser = REGISTRY_MODES, ignore_case = true)]
         #[arg(conflicts_with = "reset")]
         set: Option<String>,
         /// Set IMPORT although there are schemas

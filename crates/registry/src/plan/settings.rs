@@ -4,6 +4,7 @@
 //! without a subject are the default context's.
 
 use serde_json::{Value, json};
+use tidelog_records::{COMPATIBILITY_LEVELS, REGISTRY_MODES};
 use tidelog_types::acl::AclOperation;
 
 use super::{Planned, Planner, deletion::tombstones, no_subject, respond, respond_after};
@@ -14,16 +15,6 @@ use crate::{
     subject::{self, GLOBAL_CONTEXT},
 };
 
-const LEVELS: [&str; 7] = [
-    "BACKWARD",
-    "BACKWARD_TRANSITIVE",
-    "FORWARD",
-    "FORWARD_TRANSITIVE",
-    "FULL",
-    "FULL_TRANSITIVE",
-    "NONE",
-];
-const MODES: [&str; 4] = ["READWRITE", "READONLY", "READONLY_OVERRIDE", "IMPORT"];
 /// The stored name of the level. A PUT request and its response call it `compatibility`.
 const LEVEL: &str = "compatibilityLevel";
 /// If it is false, a new schema may have the validation errors that a stored one may have.
@@ -85,7 +76,7 @@ impl<'a> Planner<'a> {
         if matches!(key, Key::Mode(_)) {
             return json!({ "mode": self.mode_of(scope) });
         }
-        let mut shown = Members::from_iter([(LEVEL.to_owned(), LEVELS[0].into())]);
+        let mut shown = Members::from_iter([(LEVEL.to_owned(), COMPATIBILITY_LEVELS[0].into())]);
         for config in Vec::from_iter(self.layers(scope, Key::Config)).into_iter().rev() {
             shown.extend(
                 config.clone().into_iter().filter(|it| it.0 != "subject" && !it.1.is_null()),
@@ -113,7 +104,7 @@ impl<'a> Planner<'a> {
         if name.eq_ignore_ascii_case("FORWARD") {
             return Err(Code::InvalidMode.unsupported("the mode FORWARD").into());
         }
-        let mode = one_of(name, &MODES).map_err(|why| Code::InvalidMode.because(why))?;
+        let mode = one_of(name, &REGISTRY_MODES).map_err(|why| Code::InvalidMode.because(why))?;
         let mut records = Vec::new();
         if mode == "IMPORT" {
             self.require_cluster("the mode IMPORT")?;
@@ -151,11 +142,11 @@ impl<'a> Planner<'a> {
 
     pub(super) fn mode_of(&self, scope: &str) -> &'a str {
         let modes = self.layers(scope, Key::Mode).filter_map(|it| it.get("mode")?.as_str());
-        modes.min_by_key(|mode| *mode != "READONLY_OVERRIDE").unwrap_or(MODES[0])
+        modes.min_by_key(|mode| *mode != "READONLY_OVERRIDE").unwrap_or(REGISTRY_MODES[0])
     }
 
     pub(super) fn level_of(&self, subject: &str) -> &'a str {
-        self.configured(subject, LEVEL).and_then(Value::as_str).unwrap_or(LEVELS[0])
+        self.configured(subject, LEVEL).and_then(Value::as_str).unwrap_or(COMPATIBILITY_LEVELS[0])
     }
 
     pub(super) fn normalizes(&self, subject: &str) -> bool {
@@ -222,7 +213,7 @@ fn set_member(
         (LEVEL, _) | ("compatibility" | "normalize" | "alias", Value::Null) => {}
         (_, Value::Null) => drop(config.remove(member)),
         ("compatibility", Value::String(level)) => {
-            let level = one_of(level, &LEVELS).map_err(|why| invalid(&why))?;
+            let level = one_of(level, &COMPATIBILITY_LEVELS).map_err(|why| invalid(&why))?;
             config.insert(LEVEL.to_owned(), level.into());
         }
         ("alias", Value::String(alias)) if alias.is_empty() => drop(config.remove(member)),
