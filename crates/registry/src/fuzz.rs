@@ -38,6 +38,7 @@ fn check_schemas(schema_type: SchemaType, texts: &[&str]) {
         let Ok(stored) = parse(reader) else { return };
         if stored.problems.is_empty() {
             let again = parse(&stored.text).expect("a stored schema must parse");
+            assert_eq!(again.text, stored.text, "a stored schema must print the same again");
             assert_eq!(
                 again.fingerprint.strict, stored.fingerprint.strict,
                 "{stored:?} became {again:?}"

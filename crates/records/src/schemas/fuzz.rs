@@ -4,7 +4,7 @@
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use super::Schema;
+use super::{Json, Schema};
 
 /// Runs one input: a byte that chooses the schema's type, the schema, a zero byte, and the data.
 pub fn run(input: &[u8]) {
@@ -30,10 +30,21 @@ fn compile(type_byte: u8, text: &[u8]) -> Result<Schema, String> {
     Schema::compile(registered, Vec::new(), true)
 }
 
+/// The first encoding adds defaults and chooses spellings. From then on, the value must not change.
 fn check_encoding(schema: &Schema, json: &[u8]) {
-    if let Ok(encoded) = schema.encode(json) {
-        assert_eq!(schema.decode(&encoded).err(), None, "an encoded record must decode");
-    }
+    let round_trip = |json: &[u8]| {
+        let encoded = schema.encode(json).ok()?;
+        Some(schema.decode(&encoded).expect("an encoded record must decode").body)
+    };
+    let Some(value) = round_trip(json) else { return };
+    // The encoder refuses a value that fits several branches of a union.
+    let Some(again) = round_trip(&value) else { return };
+    assert!(
+        value == again || Json::parse(&value) == Json::parse(&again),
+        "{} became {}",
+        value.escape_ascii(),
+        again.escape_ascii()
+    );
 }
 
 #[cfg(test)]
