@@ -1,5 +1,8 @@
 //! The types that Confluent's registry knows by itself, so that schemas import them without a
 //! reference. The Protobuf compiler has those of `google/protobuf/`.
+//!
+//! The `google/type` definitions are those of <https://github.com/googleapis/googleapis>, without
+//! comments and options. Copyright Google LLC, under the Apache License, Version 2.0.
 
 /// Each file's path without `.proto`, and its definitions. Its package is its directory.
 const FILES: &[(&str, &str)] = &[
