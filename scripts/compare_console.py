@@ -34,15 +34,6 @@ class Cluster:
     brokers: str
     console: str
 
-    @staticmethod
-    def of_banner(tidelog: str, banner: Iterator[str]) -> "Cluster":
-        """Reads the addresses that `tidelog dev` prints."""
-        console, brokers = (
-            next(line.split()[1] for line in banner if line.startswith(f"  {label} "))
-            for label in ["console", "brokers"]
-        )
-        return Cluster(tidelog, brokers, console)
-
     def command(self, line: str) -> list[str]:
         return [self.tidelog, *line.split(), "-b", self.brokers]
 
@@ -73,6 +64,18 @@ def running(command: list[str]) -> Iterator[Iterator[str]]:
     finally:
         process.terminate()
         process.communicate()
+
+
+@contextmanager
+def dev_cluster(tidelog: str, nodes: int, *settings: str) -> Iterator[Cluster]:
+    """Runs `tidelog dev` on free ports."""
+    flags = [f"--set={setting}" for setting in settings]
+    with running([tidelog, "dev", f"--nodes={nodes}", "--port-base=0", *flags]) as banner:
+        console, brokers = (
+            next(line.split()[1] for line in banner if line.startswith(f"  {label} "))
+            for label in ["console", "brokers"]
+        )
+        yield Cluster(tidelog, brokers, console)
 
 
 def fill(cluster: Cluster, topics: int, partitions: int, groups: int) -> None:
@@ -129,9 +132,8 @@ def main() -> None:
     if min(args.topics, args.rounds) < 2 or min(args.partitions, args.groups) < 1:
         parser.error("expected at least 2 topics, 2 rounds, 1 partition and 1 group")
     # The write-ahead log has the sizes of `serve`, because the load is measured.
-    flags = f"--port-base 0 --set wal.file.bytes={64 << 20} --set wal.max.bytes={2 << 30}"
-    with running([args.tidelog, "dev", *flags.split()]) as banner:
-        cluster = Cluster.of_banner(args.tidelog, banner)
+    settings = [f"wal.file.bytes={64 << 20}", f"wal.max.bytes={2 << 30}"]
+    with dev_cluster(args.tidelog, 3, *settings) as cluster:
         fill(cluster, args.topics, args.partitions, args.groups)
         print("milliseconds for a page: median (range)")
         for page in PAGES:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from compare_console import OPENER, Cluster, running
+from compare_console import OPENER, Cluster, dev_cluster
 
 TEXTS = {
     "status": "paid",
@@ -95,9 +95,7 @@ def main() -> None:
     server = ThreadingHTTPServer(("127.0.0.1", 0), Registry)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     registry = f"http://127.0.0.1:{server.server_port}"
-    flags = f"--nodes 1 --port-base 0 --set console.schema.registry.url={registry}"
-    with running([args.tidelog, "dev", *flags.split()]) as banner:
-        cluster = Cluster.of_banner(args.tidelog, banner)
+    with dev_cluster(args.tidelog, 1, f"console.schema.registry.url={registry}") as cluster:
         print("format     record bytes   console MB/s   consume MB/s")
         for number, ((kind, _), encoded) in enumerate(zip(SCHEMAS, encodings(), strict=True), 1):
             value = struct.pack(">bi", 0, number) + encoded

@@ -3,23 +3,14 @@
 import argparse
 import json
 import statistics
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 from urllib.parse import urljoin
 
-from compare_console import OPENER, Cluster, running
+from compare_console import OPENER, Cluster, dev_cluster
 
 CODECS = ["lz4", "snappy", "zstd", "gzip"]
 LOAD = "bench --concurrency 32 --partitions 4 --duration 4s --quiet --compression"
-
-
-@contextmanager
-def one_node(binary: str, *settings: str) -> Iterator[Cluster]:
-    flags = [f"--set={setting}" for setting in settings]
-    with running([binary, "dev", "--nodes=1", "--port-base=0", *flags]) as banner:
-        yield Cluster.of_banner(binary, banner)
 
 
 def metric(node: Cluster, name: str) -> float:
@@ -59,11 +50,11 @@ def main() -> None:
     if args.rounds < 1:
         parser.error("expected at least 1 round")
     print("| codec | records/s | processor time for a record |\n|---|--:|--:|")
-    with one_node(args.tidelog) as validating:
+    with dev_cluster(args.tidelog, 1) as validating:
         if args.before:
-            with one_node(args.before) as other:
+            with dev_cluster(args.before, 1) as other:
                 print_ratios(validating, other, "none", args.rounds)
-        with one_node(args.tidelog, "producer.compressed.validation.enable=false") as other:
+        with dev_cluster(args.tidelog, 1, "producer.compressed.validation.enable=false") as other:
             for codec in CODECS:
                 print_ratios(validating, other, codec, args.rounds)
 

@@ -1,7 +1,6 @@
 """The nodes of a soak, an upgrade or a scale test: their processes, logs and resources."""
 
 import os
-import random
 import re
 import socket
 import subprocess
@@ -14,8 +13,6 @@ from soak_checks import Failed
 
 NODES = (1, 2, 3)
 READY_SECONDS_MAX = 120
-# Below the ports of outgoing connections, or a client could take a port while its node is down.
-PORTS = range(7000, 9000)
 
 
 @dataclass(frozen=True)
@@ -36,15 +33,37 @@ class Usage:
         return self.wal_mb + self.data_mb
 
 
+class Ports:
+    """Keeps ports on loopback from all other programs, also while their nodes are down."""
+
+    def __init__(self) -> None:
+        self.holders: list[socket.socket] = []
+
+    def reserve(self) -> int:
+        holder = socket.socket()
+        holder.bind(("127.0.0.1", 0))
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a node may listen there
+        self.holders.append(holder)
+        return int(holder.getsockname()[1])
+
+    def address(self) -> str:
+        return f"127.0.0.1:{self.reserve()}"
+
+    def release(self) -> None:
+        for holder in self.holders:
+            holder.close()
+
+
 class Node:
     """One node. Its ports, directory and log stay while its process comes and goes."""
 
-    def __init__(self, number: int, command: list[str], address: str, admin_port: int,
-                 home: Path) -> None:
-        self.number, self.address, self.admin_port = number, address, admin_port
+    def __init__(self, number: int, ports: Ports, home: Path) -> None:
+        self.number = number
+        self.address = ports.address()
+        self.peer_address = ports.address()
+        self.admin_port = ports.reserve()
         self.directory, self.log = home / f"node-{number}", home / f"node-{number}.log"
-        self.command = [*command, f"--node-id={number}", f"--data-dir={self.directory}",
-                        f"--admin=127.0.0.1:{admin_port}"]
+        self.command: list[str] = []
         self.process: subprocess.Popen[bytes] | None = None
         # Patterns of the errors that it may log, because the test has caused them.
         self.expected_errors: list[str] = []
@@ -53,6 +72,13 @@ class Node:
     def pid(self) -> int:
         assert self.process, f"node {self.number} is not running"
         return self.process.pid
+
+    def configure(self, binary: str, listeners: list[str], settings: list[str]) -> None:
+        """Sets the command of the next starts."""
+        self.command = [binary, "serve", f"--listen={','.join(listeners)}",
+                        *(f"--set={setting}" for setting in settings),
+                        f"--node-id={self.number}", f"--data-dir={self.directory}",
+                        f"--admin=127.0.0.1:{self.admin_port}"]
 
     def start(self) -> None:
         with open(self.log, "ab") as log:
@@ -124,16 +150,13 @@ class Cluster:
 
     def __init__(self, binary: str, home: Path, settings: list[str],
                  count: int = len(NODES)) -> None:
-        clients, controllers, admins = (dict(enumerate(ports, 1)) for ports in free_ports(3, count))
-        self.bootstrap = ",".join(f"127.0.0.1:{port}" for port in clients.values())
-        seeds = ",".join(f"127.0.0.1:{controllers[number]}" for number in NODES)
-        flags = [f"--set={setting}" for setting in [*settings, f"cluster.seeds={seeds}"]]
-        self.nodes = []
-        for number, port in clients.items():
-            address = f"127.0.0.1:{port}"
-            listen = f"--listen=PLAINTEXT://{address},CONTROLLER://127.0.0.1:{controllers[number]}"
-            command = [binary, "serve", listen, *flags]
-            self.nodes.append(Node(number, command, address, admins[number], home))
+        self.ports = Ports()
+        self.nodes = [Node(number, self.ports, home) for number in range(1, count + 1)]
+        self.bootstrap = ",".join(node.address for node in self.nodes)
+        seeds = ",".join(node.peer_address for node in self.nodes[:len(NODES)])
+        for node in self.nodes:
+            listeners = [f"PLAINTEXT://{node.address}", f"CONTROLLER://{node.peer_address}"]
+            node.configure(binary, listeners, [*settings, f"cluster.seeds={seeds}"])
 
     def start(self) -> None:
         for node in self.nodes:
@@ -152,17 +175,3 @@ def link_target(link: Path) -> str:
         return os.readlink(link)
     except OSError:
         return ""
-
-
-def free_ports(rows: int, columns: int) -> list[list[int]]:
-    free = filter(is_free, random.SystemRandom().sample(PORTS, len(PORTS)))
-    return [[next(free) for _ in range(columns)] for _ in range(rows)]
-
-
-def is_free(port: int) -> bool:
-    with socket.socket() as listener:
-        try:
-            listener.bind(("127.0.0.1", port))
-        except OSError:
-            return False
-        return True

@@ -3,14 +3,13 @@
 import json
 import re
 import shutil
-import socket
 import subprocess
 import time
 from pathlib import Path
 from typing import Any
 
 from soak_checks import Failed
-from soak_cluster import READY_SECONDS_MAX, Node
+from soak_cluster import READY_SECONDS_MAX, Node, Ports
 from soak_ledger import check_command
 from soak_run import Run
 
@@ -33,11 +32,9 @@ class OperatedCluster:
         # The topics' defaults in the brokers' files, and what single brokers have instead.
         self.defaults: dict[str, object] = {}
         self.own_defaults: dict[Node, dict[str, object]] = {}
-        # The kinds of problem that the operator knows of, and can't end.
         self.releases: dict[Node, str] = {}
-        self.peer_addresses: dict[Node, str] = {}
         self.registries: dict[Node, str] = {}
-        self.reserved_ports: list[socket.socket] = []
+        self.ports = Ports()
         self.has_backups = False
         self.home.mkdir()
         self.sources.mkdir(exist_ok=True)
@@ -60,10 +57,9 @@ class OperatedCluster:
         self.start_all()
 
     def new_node(self, release: str) -> Node:
-        client, peer, admin = (self.reserve_port() for _ in range(3))
-        node = Node(len(self.releases) + 1, [], f"127.0.0.1:{client}", admin, self.home)
-        self.releases[node], self.peer_addresses[node] = release, f"127.0.0.1:{peer}"
-        self.registries[node] = f"127.0.0.1:{self.reserve_port()}"
+        node = Node(len(self.releases) + 1, self.ports, self.home)
+        self.releases[node] = release
+        self.registries[node] = self.ports.address()
         return node
 
     def set_brokers(self, brokers: list[Node]) -> None:
@@ -73,14 +69,6 @@ class OperatedCluster:
         draft.write_text(f"bootstrap.servers={self.bootstrap}\n")
         draft.rename(self.sources / f"{self.name}.properties")
 
-    def reserve_port(self) -> int:
-        """Keeps a port from all other programs, also while its node is down."""
-        holder = socket.socket()
-        holder.bind(("127.0.0.1", 0))
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # the node may listen there
-        self.reserved_ports.append(holder)
-        return int(holder.getsockname()[1])
-
     def start_all(self) -> None:
         for node in self.nodes:
             self.start(node)
@@ -88,8 +76,8 @@ class OperatedCluster:
             node.wait_until_ready()
 
     def start(self, node: Node) -> None:
-        seeds = ",".join(self.peer_addresses[seed] for seed in self.nodes[:SEEDS_MAX])
-        listeners, own = [f"CONTROLLER://{self.peer_addresses[node]}"], [f"cluster.seeds={seeds}"]
+        seeds = ",".join(seed.peer_address for seed in self.nodes[:SEEDS_MAX])
+        listeners, own = [f"CONTROLLER://{node.peer_address}"], [f"cluster.seeds={seeds}"]
         if node in self.brokers:
             listeners.insert(0, f"PLAINTEXT://{node.address}")
             own.append(f"registry.listener={self.registries[node]}")
@@ -99,11 +87,7 @@ class OperatedCluster:
             own.append("log.retention.groups.min.free.percent=0")
         if self.controllers:
             own.append(f"process.roles={'broker' if node in self.brokers else 'controller'}")
-        node.command = [
-            self.releases[node], "serve", f"--node-id={node.number}",
-            f"--data-dir={node.directory}", f"--admin=127.0.0.1:{node.admin_port}",
-            f"--listen={','.join(listeners)}",
-            *(f"--set={setting}" for setting in [*own, *self.settings])]
+        node.configure(self.releases[node], listeners, [*own, *self.settings])
         node.start()
         assert node.process
         self.run.adopt(node.process)
@@ -128,8 +112,7 @@ class OperatedCluster:
         self.check_logs()
         for node in self.releases:
             shutil.rmtree(node.directory)
-        for holder in self.reserved_ports:
-            holder.close()
+        self.ports.release()
 
     def check_logs(self) -> None:
         for node in self.releases:

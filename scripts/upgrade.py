@@ -20,7 +20,7 @@ from pathlib import Path
 
 import soak_cluster
 from soak_checks import Failed
-from soak_cluster import NODES, Node, free_ports
+from soak_cluster import NODES, Node
 
 # This node is killed instead of stopped, so that the other release recovers its log.
 KILLED = 2
@@ -61,7 +61,7 @@ class Cluster(soak_cluster.Cluster):
         super().__init__(str(old), home, [*SETTINGS, store])  # earlier releases ignore it
         self.home, self.client = home, new
         self.written = 0
-        self.registry = f"http://127.0.0.1:{free_ports(1, 1)[0][0]}"
+        self.registry = f"http://{self.ports.address()}"
         self.losses = ""
 
     def produce_requests(self) -> float:

@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 
 from soak_checks import Failed
-from soak_cluster import Cluster, Node, free_ports
+from soak_cluster import Cluster, Node
 from token_logins import AUTHORIZER, GROUPS_KEY, TOKENS, client_file
 from upgrade import TIMEOUT_SECONDS, wait_until
 
@@ -31,9 +31,7 @@ class Upgrade:
         (home / "store").mkdir()
         self.cluster = Cluster(old, home, [*AUTHORIZER, *TOKENS, f"mirror.sources.dir={home}",
                                            "offsets.topic.num.partitions=1"])
-        taken = " ".join(word for node in self.cluster.nodes for word in node.command)
-        ports = (port for port in free_ports(1, 12)[0] if f":{port}" not in taken)
-        self.for_tokens = {node: f"127.0.0.1:{next(ports)}" for node in self.cluster.nodes}
+        self.for_tokens = {node: self.cluster.ports.address() for node in self.cluster.nodes}
         for node, address in self.for_tokens.items():
             node.command.append(f"--listen=SASL_PLAINTEXT://{address}")
         self.singles: list[Node] = []
@@ -105,10 +103,9 @@ class Upgrade:
                     raise Failed(f"node {node.number} shows {user}: {done.stdout}")
 
     def start_single(self, binary: str) -> Node:
-        port, admin = free_ports(1, 2)[0]
         settings = [*AUTHORIZER, f"remote.storage.url=file://{self.home}/store"]
-        command = [binary, "serve", f"--listen=127.0.0.1:{port}", *(f"--set={it}" for it in settings)]
-        node = Node(10 + len(self.singles), command, f"127.0.0.1:{port}", admin, self.home)
+        node = Node(10 + len(self.singles), self.cluster.ports, self.home)
+        node.configure(binary, [node.address], settings)
         self.singles.append(node)
         node.start()
         node.wait_until_ready()
