@@ -101,16 +101,20 @@ fn a_commit_before_the_next_check_hides_no_loss_and_a_late_one_is_none() {
         ("fetch trim fetch commit", lost),
         ("fetch trim check commit", &NOTHING),
         ("commit trim", &NOTHING),
+        ("trim commit restart", lost),
+        ("fetch trim commit restart", &NOTHING),
+        ("commit trim restart", &NOTHING),
         ("fetch commit rewind trim", &["deleted_unread_idle 3 to 7"]),
         // Like sarama, this member never fetches the deleted offsets.
         ("fetch trim join", &["deleted_unread_idle 3 to 7"]),
     ] {
-        let test = start(&[]);
+        let mut test = start(&[]);
         commit(&test, 3);
         for step in steps.split(' ') {
             match step {
                 "fetch" => drop(Fetch { offset: 3, ..Fetch::default() }.call(&test)),
                 "rewind" => commit(&test, 3),
+                "restart" => test = test.restart(),
                 "trim" => trim(&test, 8),
                 "check" => assert_entries(&test, &NOTHING),
                 "join" => drop(test.call(3, &join("").with_session_timeout_ms(1_800_000))),

@@ -8,7 +8,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
+    io, mem,
     sync::Arc,
     thread,
 };
@@ -16,7 +16,7 @@ use std::{
 use crossbeam::channel::{Receiver, Sender, bounded};
 use tidelog_base::lock;
 use tidelog_peers::{LogOffsets, NextRecord, OffsetsQuery};
-use tidelog_types::{Clock, Offset, TopicIdPartition};
+use tidelog_types::{Clock, Offset, TopicId, TopicIdPartition};
 use tokio::runtime::{Builder, Runtime};
 
 use super::{
@@ -41,8 +41,8 @@ use crate::{
 const EXTRA_SEARCHES_MAX: usize = 1_000;
 
 /// The sender to the lag thread, which exits when this is dropped. Offsets that are sent while the
-/// thread is busy are dropped.
-pub(crate) type LagSender = Sender<LagInput>;
+/// thread is busy are dropped. `None` stands for the previous offsets.
+pub(crate) type LagSender = Sender<Option<LagInput>>;
 
 /// The state of the lag thread.
 pub(crate) struct LagMeter {
@@ -61,6 +61,23 @@ pub(super) type Series = (Arc<str>, String, i32);
 /// Each series' first unread record, with the offset from which it was searched. It is cached while
 /// that offset is unchanged.
 pub(crate) type UnreadCache = BTreeMap<Series, (Offset, NextRecord)>;
+
+pub(super) type LogsByTopic = BTreeMap<Arc<str>, TopicLogs>;
+
+/// The offsets of each of a topic's partitions, if its leader responds.
+#[derive(PartialEq, Eq)]
+pub(super) struct TopicLogs {
+    topic_id: TopicId,
+    pub partitions: Vec<Option<LogOffsets>>,
+}
+
+/// The lags that follow from committed offsets and log offsets. An idle node reuses it.
+#[derive(Default)]
+pub(crate) struct Measurement {
+    offsets: Vec<GroupOffset>,
+    logs: LogsByTopic,
+    pub lags: Vec<Lag>,
+}
 
 /// The measured lag of one series.
 pub(crate) struct Lag {
@@ -116,73 +133,69 @@ impl LagMeter {
         Ok(measurements)
     }
 
-    fn run(&self, runtime: &Runtime, queue: &Receiver<LagInput>) {
-        let mut cache = UnreadCache::new();
-        let mut stalls = StallDetector::default();
-        for LagInput { offsets, dormant, omitted } in queue {
-            let counts = runtime.block_on(self.needed_counts(&offsets));
-            let lags = runtime.block_on(self.lags(offsets));
+    fn run(&self, runtime: &Runtime, queue: &Receiver<Option<LagInput>>) {
+        let (mut cache, mut stalls) = (UnreadCache::new(), StallDetector::default());
+        let (mut current, mut totals, mut omitted) = (Measurement::default(), BTreeMap::new(), 0);
+        for input in queue {
+            let (has_changed, dormant) = match input {
+                Some(input) => {
+                    (current, omitted) =
+                        (runtime.block_on(self.measure(input.offsets)), input.omitted);
+                    (true, input.dormant)
+                }
+                None => (runtime.block_on(self.refresh(&mut current)), None),
+            };
+            let lags = &current.lags;
             let omitted = omitted + lags.len().saturating_sub(self.series_max);
             self.metrics.lags_omitted.set(omitted as i64);
             let may_stall = |lag: &Lag| stalls.was_at(&lag.series, lag.committed());
-            cache = runtime.block_on(self.export(&lags, &cache, may_stall));
+            let found = runtime.block_on(self.export(lags, &cache, may_stall));
+            if has_changed || found != cache {
+                (totals, cache) = (current.totals(&found), found);
+            }
             let positions = lags.iter().filter_map(|lag| lag.position(&cache)).collect();
             *lock(&self.metrics.stalled) = stalls.observe(positions, self.clock.elapsed());
             let in_use = lags.iter().filter(|lag| lag.reader != Reader::Absent);
             let in_use = in_use.map(|lag| &*lag.series.0).collect();
-            let (now_s, samples) = (activity::now_ms() / 1000, sum_by_topic(counts, &lags, &cache));
-            lock(&self.metrics.lag_history).record(now_s, samples, &in_use);
+            let now_s = activity::now_ms() / 1000;
+            lock(&self.metrics.lag_history).record(now_s, totals.clone(), &in_use);
             if let Some(offsets) = dormant {
-                let counts = runtime.block_on(self.needed_counts(&offsets));
-                let samples = sum_by_topic(counts, &runtime.block_on(self.lags(offsets)), &cache);
-                lock(&self.metrics.lag_history).record_dormant(now_s, samples);
+                let totals = runtime.block_on(self.measure(offsets)).totals(&cache);
+                lock(&self.metrics.lag_history).record_dormant(now_s, totals);
             }
         }
     }
 
-    /// Returns how many lags each total needs at least. A partition without a commit has no lag, so
-    /// a total that needs it is unknown.
-    async fn needed_counts(&self, offsets: &[GroupOffset]) -> BTreeMap<GroupTopic, usize> {
-        let mut counts = partition_counts(offsets);
-        for key in lag_coverage::partly_committed(self, offsets).await {
-            *counts.entry(key).or_default() += 1;
-        }
-        counts
+    pub(crate) async fn measure(&self, offsets: Vec<GroupOffset>) -> Measurement {
+        let mut measurement = Measurement { offsets, ..Measurement::default() };
+        self.refresh(&mut measurement).await;
+        measurement
     }
 
-    /// Returns the lags in the partitions whose leaders respond, largest first. The kinds of
-    /// [`Reader`] take turns, because abandoned groups have the largest lags.
-    pub(crate) async fn lags(&self, progress: Vec<GroupOffset>) -> Vec<Lag> {
-        let topics = Arc::clone(&self.replicas.topics());
-        let progress = progress.into_iter().filter_map(|progress| {
-            let topic_id = topics.named(&progress.topic).ok()?.id;
-            Some((TopicIdPartition { topic_id, partition: progress.partition }, progress))
+    /// Queries the logs again. Returns whether any has changed.
+    async fn refresh(&self, Measurement { offsets, logs, lags }: &mut Measurement) -> bool {
+        let before = mem::replace(logs, self.query_topics(offsets).await);
+        let has_changed = *logs != before;
+        if has_changed {
+            *lags = ranked_lags(offsets, logs);
+        }
+        has_changed
+    }
+
+    async fn query_topics(&self, offsets: &[GroupOffset]) -> LogsByTopic {
+        let all = Arc::clone(&self.replicas.topics());
+        let names = BTreeSet::from_iter(offsets.iter().map(|it| it.topic.as_str()));
+        let topics = Vec::from_iter(names.into_iter().filter_map(|name| all.named(name).ok()));
+        let ids = topics.iter().flat_map(|it| {
+            (0..it.partition_count())
+                .map(|partition| TopicIdPartition { topic_id: it.id, partition })
         });
-        let progress: Vec<_> = progress.collect();
-        let ids: BTreeSet<TopicIdPartition> = progress.iter().map(|(id, _)| *id).collect();
-        let results = self.query(ids.iter().map(|id| (*id, None))).await;
-        let offsets: BTreeMap<_, _> = ids.into_iter().zip(results).collect();
-        let lags = progress.into_iter().filter_map(|(id, progress)| {
-            let GroupOffset { group_id, topic, partition, offset, reader } = progress;
-            let LogOffsets { log_start_offset, high_watermark, .. } = offsets[&id]?;
-            let records = high_watermark.0.saturating_sub(offset.0).max(0);
-            let series = (group_id, topic, partition);
-            let next = offset.max(log_start_offset);
-            Some(Lag { series, next, records, id, high_watermark, reader })
+        let mut results = self.query(ids.map(|id| (id, None))).await.into_iter();
+        let logs = topics.iter().map(|it| {
+            let partitions = results.by_ref().take(it.partition_count() as usize).collect();
+            (Arc::clone(&it.name), TopicLogs { topic_id: it.id, partitions })
         });
-        let mut lags: Vec<Lag> = lags.collect();
-        lags.sort_by(|a, b| b.records.cmp(&a.records).then_with(|| a.series.cmp(&b.series)));
-        let mut ranks = [0; 3];
-        let ranked = lags.into_iter().map(|lag| {
-            let kind = match lag.reader {
-                Reader::Member(_) => 0,
-                Reader::Committer => 1,
-                Reader::Absent => 2,
-            };
-            ranks[kind] += 1;
-            ((lag.records == 0, ranks[kind], kind), lag)
-        });
-        ranked.collect::<BTreeMap<_, _>>().into_values().collect()
+        logs.collect()
     }
 
     /// Returns each lag's first unread record, where it can be looked up now.
@@ -253,6 +266,45 @@ impl LagMeter {
         self.metrics.lag_seconds.replace(ages);
         cache
     }
+}
+
+impl Measurement {
+    /// A partition without a commit has no lag, so a total that needs it is unknown.
+    fn totals(&self, cache: &UnreadCache) -> BTreeMap<GroupTopic, LagSample> {
+        let mut counts = partition_counts(&self.offsets);
+        for key in lag_coverage::partly_committed(&self.logs, &self.offsets) {
+            *counts.entry(key).or_default() += 1;
+        }
+        sum_by_topic(counts, &self.lags, cache)
+    }
+}
+
+/// Returns the lags in the partitions whose leaders respond, largest first. The kinds of [`Reader`]
+/// take turns, because abandoned groups have the largest lags.
+fn ranked_lags(offsets: &[GroupOffset], logs: &LogsByTopic) -> Vec<Lag> {
+    let lags = offsets.iter().cloned().filter_map(|progress| {
+        let GroupOffset { group_id, topic, partition, offset, reader } = progress;
+        let TopicLogs { topic_id, partitions } = logs.get(topic.as_str())?;
+        let LogOffsets { log_start_offset, high_watermark, .. } =
+            (*partitions.get(usize::try_from(partition).ok()?)?)?;
+        let id = TopicIdPartition { topic_id: *topic_id, partition };
+        let records = high_watermark.0.saturating_sub(offset.0).max(0);
+        let (series, next) = ((group_id, topic, partition), offset.max(log_start_offset));
+        Some(Lag { series, next, records, id, high_watermark, reader })
+    });
+    let mut lags: Vec<Lag> = lags.collect();
+    lags.sort_by(|a, b| b.records.cmp(&a.records).then_with(|| a.series.cmp(&b.series)));
+    let mut ranks = [0; 3];
+    let ranked = lags.into_iter().map(|lag| {
+        let kind = match lag.reader {
+            Reader::Member(_) => 0,
+            Reader::Committer => 1,
+            Reader::Absent => 2,
+        };
+        ranks[kind] += 1;
+        ((lag.records == 0, ranks[kind], kind), lag)
+    });
+    ranked.collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
 fn partition_counts(offsets: &[GroupOffset]) -> BTreeMap<GroupTopic, usize> {

@@ -38,10 +38,8 @@ pub(crate) async fn query(
     cluster: Option<&Arc<Cluster>>,
     queries: &[OffsetsQuery],
 ) -> Vec<Option<LogOffsets>> {
-    let mut results = match cluster {
-        Some(cluster) => query_leaders(replicas, cluster, queries).await,
-        None => vec![None; queries.len()],
-    };
+    let Some(cluster) = cluster else { return look_up(replicas, queries).await };
+    let mut results = query_leaders(replicas, cluster, queries).await;
     let unresolved = queries.iter().zip(&mut results).filter(|(_, result)| result.is_none());
     let (unresolved, slots): (Vec<OffsetsQuery>, Vec<_>) = unresolved.unzip();
     let local = look_up(replicas, &unresolved).await;

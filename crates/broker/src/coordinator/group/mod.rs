@@ -39,6 +39,19 @@ const DORMANT_INTERVAL: Duration = Duration::from_mins(5);
 /// The coordinator of all groups that this broker manages.
 pub(crate) type GroupCoordinator = CoordinatorThread<GroupShard>;
 
+/// While this stays the same, so do the offsets whose lag is measured.
+#[derive(Default, PartialEq, Eq)]
+struct GroupsVersion {
+    written_records: u64,
+    /// One for each loaded shard.
+    metadata_versions: Vec<u64>,
+    state_counts: [i64; STATES.len()],
+    members: usize,
+    /// Groups become idle with time.
+    minute: i64,
+    with_dormant: bool,
+}
+
 /// Starts the coordinator thread, which receives metadata changes through `shared`.
 ///
 /// # Errors
@@ -55,14 +68,12 @@ pub(crate) fn start(
         series_max: usize::try_from(node.settings.broker.group_lag_metrics_max).unwrap_or(0),
     };
     let unread = UnreadCheck::start(node)?;
-    let queue = unread.queue();
+    let changes = unread.sender();
     let (handle, mut parts) = coordinator(node, shared, stats_reporter(meter, unread)?);
     let next = Arc::clone(&parts.reporter);
     parts.reporter = Arc::new(move |notice: &GroupNotice| {
-        if let GroupNotice::Positions(positions) = notice {
-            queue.push(positions);
-        }
         next(notice);
+        changes.on_notice(notice)
     });
     CoordinatorThread::start("groups", handle, parts)
 }
@@ -96,12 +107,13 @@ pub(crate) fn coordinator(
 /// Counts and logs each rebalance that begins.
 fn rebalance_reporter(metrics: Arc<GroupMetrics>) -> Reporter<GroupShard> {
     Arc::new(move |notice: &GroupNotice| {
-        let GroupNotice::Rebalance(rebalance) = notice else { return };
+        let GroupNotice::Rebalance(rebalance) = notice else { return None };
         let Rebalance { group_id, generation_id, cause, reason } = rebalance;
         metrics.count_rebalance(*cause);
         let group = &group_id[..group_id.floor_char_boundary(LOGGED_ID_BYTES_MAX)];
         let (cause, reason) = (cause.name(), reason.as_deref());
         info!(group, generation = generation_id, cause, reason, "a group is rebalancing");
+        None
     })
 }
 
@@ -113,12 +125,12 @@ fn stats_reporter(
 ) -> io::Result<StatsReporter<GroupShard>> {
     let (metrics, clock) = (Arc::clone(&meter.metrics), Arc::clone(&meter.clock));
     let (series_max, measurements) = (meter.series_max, meter.start()?);
-    let mut dormant_at = Duration::ZERO;
+    let (mut dormant_at, mut measured) = (Duration::ZERO, GroupsVersion::default());
     Ok(Box::new(move |shards| {
         let (mut counts, mut members, mut memory_bytes) = ([0; STATES.len()], 0, 0);
-        let mut shard_count = 0;
+        let mut metadata_versions = Vec::new();
         let counted = shards
-            .inspect(|_| shard_count += 1)
+            .inspect(|shard| metadata_versions.push(shard.metadata_version()))
             .inspect(|shard| memory_bytes += shard.memory_bytes());
         let groups: Vec<_> = counted.flat_map(GroupShard::groups).collect();
         for group in &groups {
@@ -129,14 +141,29 @@ fn stats_reporter(
         metrics.set_groups(&counts);
         metrics.members.set(i64::try_from(members).unwrap_or(i64::MAX));
         metrics.memory_bytes.set(i64::try_from(memory_bytes).unwrap_or(i64::MAX));
-        metrics.set_overwritten_resets(&groups, clock.wall_ms());
-        unread.trigger(&groups, shard_count);
-        let now = clock.elapsed();
-        let input = lag_selection::select(groups, clock.wall_ms(), series_max, now >= dormant_at);
+        unread.trigger(&groups, metadata_versions.len());
+        let (now, now_ms) = (clock.elapsed(), clock.wall_ms());
+        let version = GroupsVersion {
+            written_records: metrics.runtime.records.get(),
+            metadata_versions,
+            state_counts: counts,
+            members,
+            minute: now_ms / 60_000,
+            with_dormant: now >= dormant_at,
+        };
+        // If the previous measurement is still running, this one is skipped.
+        if version == measured {
+            let _ = measurements.try_send(None);
+            return;
+        }
+        metrics.set_overwritten_resets(&groups, now_ms);
+        let input = lag_selection::select(groups, now_ms, series_max, version.with_dormant);
         let has_dormant = input.dormant.as_ref().is_some_and(|offsets| !offsets.is_empty());
-        // If the previous measurement is still running, skip this one.
-        if measurements.try_send(input).is_ok() && has_dormant {
-            dormant_at = now + DORMANT_INTERVAL;
+        if measurements.try_send(Some(input)).is_ok() {
+            measured = version;
+            if has_dormant {
+                dormant_at = now + DORMANT_INTERVAL;
+            }
         }
     }))
 }

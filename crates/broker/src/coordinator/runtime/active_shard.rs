@@ -19,6 +19,7 @@ use tidelog_types::{
 use tidelog_wal::{Reservation, ReserveTicket};
 
 use super::{
+    append_gate::AppendGate,
     batch_accumulator::{BatchAccumulator, fit_one_batch, fits},
     command_queue::{ReplyTo, ShardRequest},
     memory_limit::{Charge, MemoryBudget},
@@ -82,6 +83,7 @@ pub(crate) struct ActiveShard<S: Shard> {
     pending: BatchAccumulator,
     /// The responses and effects that wait for the pending records.
     pending_outputs: Outputs<S>,
+    gate: AppendGate,
     /// The appends that are not yet committed, oldest first.
     in_flight: VecDeque<InFlightAppend<S>>,
     /// The shard's position in the queue for WAL memory.
@@ -135,6 +137,7 @@ impl<S: Shard> ActiveShard<S> {
             waiting: BTreeMap::new(),
             pending: BatchAccumulator::default(),
             pending_outputs: Outputs::default(),
+            gate: AppendGate::default(),
             in_flight: VecDeque::from([loaded]),
             ticket: ReserveTicket::default(),
             retry_append_at: None,
@@ -159,7 +162,7 @@ impl<S: Shard> ActiveShard<S> {
 
     /// Returns the time of the shard's next timer, or of its next attempt to append.
     pub fn next_deadline(&self) -> Option<Duration> {
-        self.next_timer().into_iter().chain(self.retry_append_at).min()
+        self.next_timer().into_iter().chain(self.gate.deadline().or(self.retry_append_at)).min()
     }
 
     /// Returns whether the shard rejects new work until its log has caught up.
@@ -256,6 +259,9 @@ impl<S: Shard> ActiveShard<S> {
         if let Some(append) = self.in_flight.pop_front_if(|it| it.wait.poll(task).is_ready()) {
             return Poll::Ready(self.complete(append));
         }
+        if !self.gate.poll_open(now.elapsed, task) {
+            return Poll::Pending;
+        }
         let backs_off = self.retry_append_at.is_some_and(|retry_at| now.elapsed < retry_at);
         if self.pending.is_empty() || self.in_flight.len() >= APPENDS_IN_FLIGHT_MAX || backs_off {
             return Poll::Pending;
@@ -344,7 +350,9 @@ impl<S: Shard> ActiveShard<S> {
             }
             self.shard.replay(event);
         }
-        notices.iter().for_each(&*self.context.reporter);
+        for delay in notices.iter().filter_map(&*self.context.reporter) {
+            self.gate.add(delay, now.elapsed);
+        }
         let parked = match self.in_flight.back_mut() {
             _ if !self.pending.is_empty() => &mut self.pending_outputs,
             Some(newest) => &mut newest.outputs,

@@ -5,6 +5,7 @@
 //! mailbox, and runs `run_coordinator` on a thread of its own.
 
 mod active_shard;
+pub(crate) mod append_gate;
 mod batch_accumulator;
 pub(crate) mod command_queue;
 pub(crate) mod coordinator_thread;

@@ -1,6 +1,7 @@
 //! Loads a coordinator shard by replaying its partition's log in chunks, on a leader or a follower.
 
 use std::{
+    collections::VecDeque,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -27,6 +28,10 @@ use crate::partition::Partition;
 
 /// The maximum decompressed size of a batch. The coordinator's own batches are not compressed.
 const DECOMPRESSED_BYTES_MAX: usize = 64 << 20;
+/// The age up to which a record goes to [`Shard::load_recent`]. It covers a failover.
+const RECENT_MS: i64 = 60_000;
+/// The most notices that a loader keeps. The newest stay.
+const NOTICES_MAX: usize = 4_096;
 
 /// The reason why a shard's log can't be read to its end.
 #[derive(Debug, thiserror::Error)]
@@ -66,6 +71,12 @@ pub(crate) struct ShardLoader<S: Shard> {
     /// The log's removals when the shard was last known to match the log.
     removals: LogRemovals,
     reading: Option<oneshot::Receiver<Result<Vec<Bytes>, ReadError>>>,
+    notices: VecDeque<RecentNotice<S>>,
+}
+
+struct RecentNotice<S: Shard> {
+    written_ms: i64,
+    notice: S::Notice,
 }
 
 /// The removals from a log after which a replayed prefix may differ from a new replay.
@@ -95,6 +106,7 @@ impl<S: Shard> ShardLoader<S> {
             end: next,
             removals,
             reading: None,
+            notices: VecDeque::new(),
         };
         loader.end = loader.target_offset();
         loader
@@ -103,6 +115,8 @@ impl<S: Shard> ShardLoader<S> {
     /// Continues to where `target` is now. Restarts if the shard no longer matches the log.
     pub fn set_target(&mut self, target: LoadTarget) {
         self.target = target;
+        let since_ms = self.recent_since_ms();
+        while self.notices.pop_front_if(|it| it.written_ms < since_ms).is_some() {}
         if !self.restart_if_stale() {
             self.end = self.target_offset();
         }
@@ -149,7 +163,14 @@ impl<S: Shard> ShardLoader<S> {
             self.target == LoadTarget::LogEnd && self.is_complete(),
             "the coordinator has not loaded its partition up to the log end offset"
         );
+        for RecentNotice { notice, .. } in &self.notices {
+            (self.context.reporter)(notice);
+        }
         (self.shard, self.end)
+    }
+
+    fn recent_since_ms(&self) -> i64 {
+        self.context.clock.wall_ms() - RECENT_MS
     }
 
     fn target_offset(&self) -> Offset {
@@ -202,19 +223,43 @@ impl<S: Shard> ShardLoader<S> {
     }
 
     fn load_batch(&mut self, entry: &Entry) {
-        self.next = entry.batch_header().next_offset();
+        let header = entry.batch_header();
+        self.next = header.next_offset();
+        let is_recent = header.max_timestamp >= self.recent_since_ms();
         read_logged(entry, |offset, logged| {
-            if let Err(why) = logged.and_then(|logged| self.shard.load(logged, offset)) {
+            let loaded = logged.and_then(|logged| match is_recent {
+                true => self.load_recent(logged, offset, header.max_timestamp),
+                false => self.shard.load(logged, offset),
+            });
+            if let Err(why) = loaded {
                 self.skip(offset, &why);
             }
         });
+    }
+
+    fn load_recent(
+        &mut self,
+        logged: Logged,
+        offset: Offset,
+        written_ms: i64,
+    ) -> Result<(), String> {
+        if let Some(notice) = self.shard.load_recent(logged, offset, written_ms)? {
+            if self.notices.len() == NOTICES_MAX {
+                self.notices.pop_front();
+            }
+            self.notices.push_back(RecentNotice { written_ms, notice });
+        }
+        Ok(())
     }
 
     /// Skips an unreadable record, as Kafka does, so that the rest of the log can still be loaded.
     fn skip(&self, offset: Offset, why: &str) {
         self.context.metrics.unreadable_records.inc();
         let (topic, partition) = (S::TOPIC, self.partition.id().partition);
-        warn!(topic, partition, %offset, why, "skipped a record that cannot be read");
+        warn!(
+            topic, partition, %offset, why,
+            "skipped a record that cannot be read; follow the LogDamaged runbook"
+        );
     }
 }
 

@@ -9,6 +9,7 @@ use tidelog_types::{
     transaction_messages::{CoordinatorPosition, EndTxnMarker, ProducerIdAndEpoch},
 };
 
+use super::append_gate::AppendDelay;
 use crate::{
     metadata::coordinator_metadata::CoordinatorMetadata, partition::replica_manager::Topics,
 };
@@ -27,7 +28,7 @@ pub(crate) trait Shard: Send + 'static {
     /// A state change that a plan produces and `replay` applies.
     type Event;
     /// An event that a plan reports for metrics and the operator's log. It changes no state.
-    type Notice;
+    type Notice: Send;
     /// Work outside the shard that may start only once its plan is committed.
     type Effect: Send + 'static;
 
@@ -47,6 +48,17 @@ pub(crate) trait Shard: Send + 'static {
     /// # Errors
     /// Returns a description if the record can't be decoded. The shard is then unchanged.
     fn load(&mut self, logged: Logged, offset: Offset) -> Result<(), String>;
+
+    /// As [`Shard::load`], for a recent record, whose notice the previous coordinator may not have
+    /// acted on. The result goes to the [`Reporter`] if this shard begins to serve soon.
+    fn load_recent(
+        &mut self,
+        logged: Logged,
+        offset: Offset,
+        _written_ms: i64,
+    ) -> Result<Option<Self::Notice>, String> {
+        self.load(logged, offset).map(|()| None)
+    }
 
     /// Returns the in-memory state that must last as long as the leader epoch. If an append fails,
     /// these events are replayed after the reload, which may lack the newest records.
@@ -117,8 +129,9 @@ pub(crate) trait Shard: Send + 'static {
     fn finishes_work(request: &Self::Request) -> bool;
 }
 
-/// Counts and logs the notices of applied plans.
-pub(crate) type Reporter<S> = Arc<dyn Fn(&<S as Shard>::Notice) + Send + Sync>;
+/// Counts and logs the notices of applied plans. It may delay the append of their records.
+pub(crate) type Reporter<S> =
+    Arc<dyn Fn(&<S as Shard>::Notice) -> Option<AppendDelay> + Send + Sync>;
 
 /// Receives the effects of committed plans in order, each with its shard's partition. It runs on
 /// the coordinator's thread, so it must not block.

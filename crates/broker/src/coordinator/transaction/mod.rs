@@ -87,7 +87,7 @@ pub(crate) fn coordinator(
 
 /// Counts how transactions end, and logs those that their producers didn't end.
 fn outcome_reporter(metrics: Arc<TransactionCoordinatorMetrics>) -> Reporter<TransactionShard> {
-    Arc::new(move |notice| match notice {
+    let report = move |notice: &TransactionNotice| match notice {
         TransactionNotice::Committed => metrics.commits.inc(),
         TransactionNotice::Aborted => metrics.requested_aborts.inc(),
         TransactionNotice::TimedOut { transactional_id, producer, timeout } => {
@@ -115,6 +115,10 @@ fn outcome_reporter(metrics: Arc<TransactionCoordinatorMetrics>) -> Reporter<Tra
         TransactionNotice::Expired { transactional_id } => {
             debug!(transactional_id = shortened(transactional_id), "a transactional id expired");
         }
+    };
+    Arc::new(move |notice| {
+        report(notice);
+        None
     })
 }
 

@@ -2,9 +2,10 @@
 
 use std::{
     collections::{HashMap, HashSet},
-    hash::Hash,
+    hash::{BuildHasher, Hash, RandomState},
     ops::Range,
     sync::Arc,
+    time::{Duration, Instant},
 };
 
 use arc_swap::ArcSwap;
@@ -15,6 +16,7 @@ use tidelog_types::{
     BrokerId, LeaderEpoch, Offset, TopicId, TopicIdPartition,
     recorded_loss::{ELECTION_PREFIX, LossKey, LossKind},
 };
+use tokio::time::sleep;
 
 use super::{
     ChangeQueue, CheckInput, FIRST_SEEN_START, GroupPartition, Observation,
@@ -25,7 +27,10 @@ use super::{
 };
 use crate::{
     common::loss_queue::LossQueue,
-    coordinator::{group::lag_offset_lookup, transaction::TRANSACTION_STATE_TOPIC},
+    coordinator::{
+        group::lag_offset_lookup, runtime::append_gate::APPEND_DELAY_MAX,
+        transaction::TRANSACTION_STATE_TOPIC,
+    },
     lifecycle::Cluster,
     metrics::groups::{GroupMetrics, UnreadRisk},
     node_context::NodeContext,
@@ -35,6 +40,11 @@ use crate::{
 /// The number of passes after which unchanged positions are judged again. The list of losses may
 /// have room for them by then.
 const REPEAT_PASSES: u64 = 60;
+/// The most searches in one check that have found nothing before. They need the disk, and each
+/// leader reads only for a few of them.
+const REPEATED_SEARCHES_MAX: usize = 512;
+/// The interval at which a check that delays appends tests whether its entries are stored.
+const STORED_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The state of the check's thread.
 pub(super) struct Checker {
@@ -60,7 +70,8 @@ struct Case<'a> {
     observed: Observation,
     topic: &'a Topic,
     log: LogOffsets,
-    leader_epoch: LeaderEpoch,
+    /// The first unread record that the log still has.
+    next_record: Option<NextRecord>,
     /// The first unclean election after the group read up to its offset.
     election: Option<Election>,
 }
@@ -97,38 +108,48 @@ impl Checker {
         }
     }
 
-    pub async fn check(
-        &mut self,
-        CheckInput { mut observations, returned, ends_pass }: CheckInput,
-    ) {
+    pub async fn check(&mut self, input: CheckInput) {
+        let CheckInput { mut observations, returned, ends_pass, delayed, .. } = input;
         let (image, topics) = (self.image.load_full(), Arc::clone(&self.replicas.topics()));
         for position in &returned {
             let Some(topic) = topics.with_id(position.id.topic_id) else { continue };
             GroupEntries { losses: &self.losses, image: &image, topic, position }.add_returned();
         }
+        // A standalone node has checked its commits before appending them, and its clock may have
+        // gone back since.
+        observations.retain(|it| !it.is_loaded() || self.cluster.is_some());
         observations.retain(|it| self.is_read_here(&it.position));
         let logs = self.query(observations.iter().map(|it| (it.position.id, None))).await;
-        let (elections, mut cases) = (elections(&image), Vec::new());
-        for observed in observations {
+        let (elections, mut cases) = (elections(&image), Vec::with_capacity(observations.len()));
+        for (observed, log) in observations.into_iter().zip(logs) {
             let id = observed.position.id;
-            let state = image.topics().partition(id);
-            let Some((topic, state)) = topics.with_id(id.topic_id).zip(state) else { continue };
+            let Some(topic) = topics.with_id(id.topic_id) else { continue };
             let later = elections.get(&id).into_iter().flatten();
-            let later = later.filter(|it| it.follows(&observed.position));
-            let (election, leader_epoch) = (later.min().copied(), state.leader_epoch);
-            match logs.get(&(id, None)) {
-                Some(&log) => cases.push(Case { observed, topic, log, leader_epoch, election }),
+            let election = later.filter(|it| it.follows(&observed.position)).min().copied();
+            match log {
+                Some(log) => cases.push(Case { observed, topic, log, next_record: None, election }),
                 None => self.retry(observed),
             }
         }
         cases.iter_mut().for_each(|case| self.resolve_missing_offset(case));
         cases.iter_mut().for_each(Case::resolve_activity);
-        self.search(&cases).await;
+        self.search(&mut cases).await;
         self.forecast(&cases, &image);
         self.judge_all(cases, &image).await;
         self.metrics.set_at_risk(self.trends.0.values().filter_map(|it| it.0.1.as_ref()).collect());
         if ends_pass {
             self.end_pass();
+        }
+        if !delayed.is_empty() {
+            self.wait_until_stored().await;
+        }
+    }
+
+    async fn wait_until_stored(&self) {
+        let deadline = Instant::now() + 2 * APPEND_DELAY_MAX; // the shards must notice a timeout
+        let is_pending = || self.losses.pending().iter().any(|it| it.key.kind.is_of_group());
+        while is_pending() && Instant::now() < deadline {
+            sleep(STORED_POLL_INTERVAL).await;
         }
     }
 
@@ -150,46 +171,69 @@ impl Checker {
 
     fn retry(&mut self, observed: Observation) {
         self.first_unread.get(&(observed.position.id, observed.position.offset));
-        if !observed.is_periodic {
+        if !observed.is_periodic() {
             self.queue.insert(observed);
         }
     }
 
-    /// The order of the queries is random, so that the limit on disk reads starves none.
+    /// Returns one result per query. Sends equal queries once.
     async fn query(
         &self,
-        queries: impl Iterator<Item = (TopicIdPartition, Option<Offset>)>,
-    ) -> HashMap<(TopicIdPartition, Option<Offset>), LogOffsets> {
-        let keys: HashSet<_> = queries.collect();
-        let queries = keys.iter().map(|&(id, search_from)| OffsetsQuery { id, search_from });
-        let queries = Vec::from_iter(queries);
+        all: impl ExactSizeIterator<Item = (TopicIdPartition, Option<Offset>)>,
+    ) -> Vec<Option<LogOffsets>> {
+        let (mut known, mut queries) = (HashMap::with_capacity(all.len()), Vec::new());
+        let indexes = Vec::from_iter(all.map(|(id, search_from)| {
+            *known.entry((id, search_from)).or_insert_with(|| {
+                queries.push(OffsetsQuery { id, search_from });
+                queries.len() - 1
+            })
+        }));
         let logs = lag_offset_lookup::query(&self.replicas, self.cluster.as_ref(), &queries).await;
-        let results = queries.iter().zip(logs);
-        results.filter_map(|(query, log)| Some(((query.id, query.search_from), log?))).collect()
+        indexes.into_iter().map(|index| logs[index]).collect()
     }
 
     /// Looks up the first unread records, except for the consumers that keep up.
-    async fn search(&mut self, cases: &[Case<'_>]) {
-        let mut searches = Vec::new();
-        for case in cases {
+    async fn search(&mut self, cases: &mut [Case<'_>]) {
+        let (mut searches, mut repeated) = (Vec::new(), Vec::new());
+        for case in cases.iter_mut() {
             let GroupPosition { id, offset, activity, .. } = case.observed.position;
             let unread = case.unread();
-            self.first_unread.get(&(id, offset));
+            if offset < unread.start {
+                self.first_unread.get(&(id, offset));
+            }
+            if unread.is_empty() {
+                continue;
+            }
             let is_behind = match activity {
                 Activity::Commits(_) => false,
                 Activity::Consuming => self.high_watermarks.get(&id).is_some_and(|it| offset < *it),
                 _ => true,
             };
-            let known = self.first_unread.get(&(id, unread.start)).copied();
-            let from = known.map_or(unread.start, |it| it.offset);
-            if is_behind && from < unread.end && !known.is_some_and(|it| it.is_stable) {
-                searches.push((id, unread.start, from));
+            case.next_record = self.first_unread.get(&(id, unread.start)).copied();
+            match case.next_record {
+                _ if !is_behind => {}
+                Some(it) if it.is_stable || it.offset >= unread.end => {}
+                Some(it)
+                    if it.offset == unread.start
+                        && it.timestamp_ms.is_none()
+                        && case.observed.is_periodic() =>
+                {
+                    repeated.push(case)
+                }
+                _ => searches.push(case),
             }
         }
-        let logs = self.query(searches.iter().map(|(id, _, from)| (*id, Some(*from)))).await;
-        for (id, start, from) in searches {
-            if let Some(record) = logs.get(&(id, Some(from))).and_then(|it| it.next_record) {
-                self.first_unread.insert((id, start), record);
+        // The order is random, so that the limit on disk reads starves none.
+        rotate_randomly(&mut repeated);
+        searches.extend(repeated.into_iter().take(REPEATED_SEARCHES_MAX));
+        rotate_randomly(&mut searches);
+        let from = |case: &Case<'_>| case.next_record.map_or(case.unread().start, |it| it.offset);
+        let queries = searches.iter().map(|case| (case.observed.position.id, Some(from(case))));
+        let logs = self.query(queries).await;
+        for (case, log) in searches.into_iter().zip(logs) {
+            if let Some(record) = log.and_then(|it| it.next_record) {
+                case.next_record = Some(record);
+                self.first_unread.insert((case.observed.position.id, case.unread().start), record);
             }
         }
         for case in cases.iter().filter(|it| it.observed.position.activity == Activity::Consuming) {
@@ -199,7 +243,12 @@ impl Checker {
 
     fn forecast(&mut self, cases: &[Case<'_>], image: &MetadataImage) {
         let spared: HashMap<TopicId, i64> = image.backup().spared().collect();
-        for case in cases.iter().filter(|it| it.observed.is_periodic) {
+        for case in cases.iter().filter(|it| it.observed.is_periodic()) {
+            let backlog = self.backlog(case, spared.get(&case.topic.id).copied());
+            let backlog = backlog.filter(Backlog::is_watched);
+            if backlog.is_none() && self.trends.0.is_empty() {
+                continue;
+            }
             let (position, key) = (&case.observed.position, case.observed.key());
             let before = self.trends.0.remove(&key).map(|((trend, _), _)| trend);
             let is_stopped =
@@ -208,8 +257,7 @@ impl Checker {
             if is_stopped && self.has_lost_first_unread(case) && !is_named(case.topic, position) {
                 continue;
             }
-            let backlog = self.backlog(case, spared.get(&case.topic.id).copied());
-            let Some(backlog) = backlog.filter(Backlog::is_watched) else { continue };
+            let Some(backlog) = backlog else { continue };
             let mut trend = before.unwrap_or_else(|| Trend::new(&backlog));
             let risk = trend.observe(&backlog, is_stopped).map(|seconds_left| UnreadRisk {
                 group_id: Arc::clone(&position.group_id),
@@ -228,9 +276,9 @@ impl Checker {
     }
 
     /// Returns `None` if retention can delete no unread record.
-    fn backlog(&mut self, case: &Case<'_>, spared_until_ms: Option<i64>) -> Option<Backlog> {
+    fn backlog(&self, case: &Case<'_>, spared_until_ms: Option<i64>) -> Option<Backlog> {
         let (position, settings) = (&case.observed.position, &case.topic.settings);
-        let first = *self.first_unread.get(&(position.id, case.unread().start))?;
+        let first = case.next_record?;
         let offsets = first.offset..case.log.high_watermark;
         if offsets.is_empty() || !settings.has_delete_policy() {
             return None;
@@ -254,7 +302,7 @@ impl Checker {
     }
 
     async fn judge_all(&mut self, cases: Vec<Case<'_>>, image: &MetadataImage) {
-        let are_suspect = Vec::from_iter(cases.iter().map(|case| self.is_suspect(case)));
+        let are_suspect = Vec::from_iter(cases.iter().map(|case| self.is_suspect(case, image)));
         let suspects = cases.iter().zip(&are_suspect).filter(|(_, is_suspect)| **is_suspect);
         let ids = suspects.map(|(case, _)| case.observed.position.id).collect();
         let cluster = self.cluster.as_ref();
@@ -275,40 +323,46 @@ impl Checker {
                 self.judge(&case, history, &entries);
                 listed.insert(subject.to_owned());
             }
-            if listed.contains(subject) {
+            if listed.contains(subject) && !case.observed.is_loaded() {
                 entries.update(case.log.log_start_offset);
             }
         }
     }
 
-    fn is_suspect(&self, case: &Case<'_>) -> bool {
+    fn is_suspect(&self, case: &Case<'_>, image: &MetadataImage) -> bool {
         let GroupPosition { offset, activity, .. } = case.observed.position;
-        let may_be_cut = case.leader_epoch.is_unclean_since(LeaderEpoch(0));
+        let may_be_cut = || case.leader_epoch(image).is_unclean_since(LeaderEpoch(0));
         let is_suspect = case.election.is_some()
             || (offset < case.log.log_start_offset && activity != Activity::Commits(offset))
-            || (offset > case.log.high_watermark && may_be_cut)
+            || (offset > case.log.high_watermark && may_be_cut())
             || (offset < case.log.high_watermark && activity == Activity::Expires);
         is_suspect && self.judged.get(&case.observed.key()) != Some(&case.suspicion())
     }
 
     fn judge(&mut self, case: &Case<'_>, history: &PartitionHistory, entries: &GroupEntries<'_>) {
         let position = &case.observed.position;
+        let (time_us, is_loaded) = (case.observed.time_us(), case.observed.is_loaded());
+        let replicas = entries.image.topics().partition(position.id).map(|it| it.replicas.len());
         let evidence = Evidence {
             position,
-            time: case.observed.time,
+            time_us,
+            // The node that has stopped may have delivered the records of a late commit.
+            lacks_deliveries: history.has_old_replica
+                || (is_loaded && Some(history.replicas_since(time_us)) < replicas),
             readable: case.log.log_start_offset..case.log.high_watermark,
             first_unread: self.first_unread.get(&(position.id, position.offset)).copied(),
             history,
             // A restore or a mirror copies the markers of another cluster.
             may_have_markers: entries.image.topics().get(TRANSACTION_STATE_TOPIC).is_some()
-                || case.leader_epoch.0 >= LeaderEpoch::JUMP,
+                || case.leader_epoch(entries.image).0 >= LeaderEpoch::JUMP,
         };
         let missed = evidence.deleted_unread();
         let has_missed_all = missed.contains(&(position.offset..evidence.readable.start));
         entries.add_deleted(missed);
         if position.activity == Activity::Expires {
             evidence.still_unread().into_iter().for_each(|unread| entries.add_expired(unread));
-        } else if !self.replicas.is_mirrored(position.id)
+        } else if !is_loaded
+            && !self.replicas.is_mirrored(position.id)
             && let Some(skipped) = evidence.invalidated(case.election)
         {
             entries.add_invalidated(skipped, case.election);
@@ -317,7 +371,7 @@ impl Checker {
         let is_final = has_missed_all
             || !evidence.has_gap()
             || (position.activity == Activity::Stopped && is_current);
-        if case.observed.is_periodic && is_final {
+        if case.observed.is_periodic() && is_final {
             self.judged.insert(case.observed.key(), case.suspicion());
         }
     }
@@ -342,6 +396,11 @@ impl Case<'_> {
         if position.activity == Activity::ProbablyStopped && is_named(self.topic, position) {
             position.activity = Activity::Stopped;
         }
+    }
+
+    fn leader_epoch(&self, image: &MetadataImage) -> LeaderEpoch {
+        let state = image.topics().partition(self.observed.position.id);
+        state.map_or(LeaderEpoch(0), |it| it.leader_epoch)
     }
 
     fn unread(&self) -> Range<Offset> {
@@ -373,6 +432,10 @@ impl<K: Eq + Hash, V> PassCache<K, V> {
             *unused_passes <= 2
         });
     }
+}
+
+fn rotate_randomly<T>(items: &mut [T]) {
+    items.rotate_left(RandomState::new().hash_one(0) as usize % items.len().max(1));
 }
 
 /// Returns each partition's unclean elections, also the acknowledged ones.

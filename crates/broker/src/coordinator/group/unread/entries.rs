@@ -19,7 +19,8 @@ use super::verdict::{Election, subtract};
 use crate::{common::loss_queue::LossQueue, partition::replica_manager::Topic};
 
 /// What follows from a committed offset below the log start. A share group has none.
-const JUMPS_TO_END: &str = "; a consumer with auto.offset.reset=latest then jumps to the end";
+const JUMPS_TO_END: &str = ", counted from its commit even if that has moved it back; a consumer \
+     with auto.offset.reset=latest then jumps to the end";
 
 pub(super) struct GroupEntries<'a> {
     pub losses: &'a LossQueue,
@@ -67,7 +68,8 @@ impl GroupEntries<'_> {
         let report = self.report(OffsetInvalid, vec![skipped], |count| {
             format!(
                 "an unclean election has cut the log at offset {cut}, below the group's offset \
-                 {offset}, so the group may skip the new records at {count}"
+                 {offset}, so the group may skip the new records at {count}, unless its consumer \
+                 has logged the truncation and gone back"
             )
         });
         // The acknowledgement of an earlier election may cover the same offsets.

@@ -74,6 +74,12 @@ pub(super) async fn query(
 }
 
 impl PartitionHistory {
+    /// Returns the number of replicas whose history reaches back to this time.
+    pub fn replicas_since(&self, time_us: i64) -> usize {
+        let oldest = self.replicas.iter().filter_map(|it| it.reads.starts.first());
+        oldest.filter(|it| it.since_us <= time_us).count()
+    }
+
     pub fn leader(&self) -> Option<&ReplicaHistory> {
         self.replicas.iter().find(|it| it.leader_end.is_some())
     }

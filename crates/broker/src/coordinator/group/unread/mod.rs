@@ -2,6 +2,10 @@
 //!
 //! Each check takes the next slice of the groups, so an idle node's work doesn't grow with their
 //! number. It also takes the offsets that commits have replaced, so no commit hides a loss.
+//!
+//! Nor does a coordinator that stops. If a replica here shows that a commit passes deleted offsets,
+//! the check runs before the commit is appended. Replicas elsewhere outlast this node, so the next
+//! coordinator checks the latest commits again.
 
 mod checker;
 mod entries;
@@ -26,14 +30,16 @@ use tidelog_coordinator::{
 };
 use tidelog_metadata::MetadataImage;
 use tidelog_types::{
-    Clock, Offset, TopicIdPartition,
+    Clock, LeaderEpoch, Offset, TopicIdPartition,
     recorded_loss::{LossKey, LossKind},
 };
-use tokio::runtime::Builder;
+use tokio::{runtime::Builder, sync::oneshot};
 
 use self::checker::Checker;
+use super::runtime_adapter::GroupNotice;
 use crate::{
-    coordinator::runtime::shard_trait::Shard, node_context::NodeContext,
+    coordinator::runtime::{append_gate::AppendDelay, shard_trait::Shard},
+    node_context::NodeContext,
     partition::replica_manager::ReplicaManager,
 };
 
@@ -41,24 +47,33 @@ use crate::{
 const SLICE_POSITIONS: usize = 2_500;
 /// The most queued changes of one position. The commits that move it farthest stay.
 const CHANGES_MAX: usize = 8;
+/// The most plans that wait for one check.
+const DELAYED_MAX: usize = 10_000;
 /// Stands for the log start that the check first saw, where a named group has no offset.
 const FIRST_SEEN_START: Offset = Offset(i64::MAX);
 
 /// A group id and a partition.
 type GroupPartition = (Arc<str>, TopicIdPartition);
 
-/// The coordinator's end of the check. Its thread exits when this is dropped.
+/// The coordinator's end of the check.
 pub(super) struct UnreadCheck {
-    inputs: Sender<CheckInput>,
-    replicas: Arc<ReplicaManager>,
+    sender: CheckSender,
     image: Arc<ArcSwap<MetadataImage>>,
-    queue: Arc<ChangeQueue>,
     /// The index of the group with which the next slice begins.
     next_group: usize,
 }
 
+/// Passes positions to the check. Its thread exits when all of these are dropped.
+#[derive(Clone)]
+pub(super) struct CheckSender {
+    wake: Sender<()>,
+    next_input: Arc<Mutex<CheckInput>>,
+    queue: Arc<ChangeQueue>,
+    replicas: Arc<ReplicaManager>,
+}
+
 /// The positions that plans have changed, until a check has judged them.
-pub(super) struct ChangeQueue {
+struct ChangeQueue {
     clock: Arc<dyn Clock>,
     changes: Mutex<HashMap<GroupPartition, Vec<Observation>>>,
 }
@@ -68,10 +83,21 @@ struct Observation {
     position: GroupPosition,
     /// The time on this node's monotonic clock.
     time: Duration,
-    /// Whether it is part of a slice, which the next pass repeats.
-    is_periodic: bool,
+    source: Source,
 }
 
+/// Where an observation comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// A slice, which the next pass repeats.
+    Slice,
+    /// A plan of this coordinator.
+    Plan,
+    /// A loaded commit of this age, which the previous coordinator may have checked.
+    Log { age_ms: i64 },
+}
+
+#[derive(Default)]
 struct CheckInput {
     /// Those of one group and partition are in order.
     observations: Vec<Observation>,
@@ -79,33 +105,43 @@ struct CheckInput {
     returned: Vec<GroupPosition>,
     /// Whether this slice completes a pass over all groups.
     ends_pass: bool,
+    has_slice: bool,
+    /// The appends that wait until this check's entries are stored.
+    delayed: Vec<oneshot::Sender<()>>,
 }
 
 impl UnreadCheck {
     /// Starts the thread of the check.
     pub fn start(node: &NodeContext) -> io::Result<UnreadCheck> {
-        let (inputs, received) = bounded(1);
+        let (wake, woken) = bounded(1);
         let clock = Arc::clone(&node.clock);
         let queue = Arc::new(ChangeQueue { clock, changes: Mutex::default() });
         let mut checker = Checker::new(node, Arc::clone(&queue));
         let runtime = Builder::new_current_thread().enable_time().build()?;
-        let run = move || received.iter().for_each(|input| runtime.block_on(checker.check(input)));
-        thread::Builder::new().name("group-unread".to_owned()).spawn(run)?;
-        let (replicas, image) = (Arc::clone(&node.replicas), Arc::clone(&node.image));
-        Ok(UnreadCheck { inputs, replicas, image, queue, next_group: 0 })
+        let next_input = Arc::<Mutex<CheckInput>>::default();
+        let replicas = Arc::clone(&node.replicas);
+        let sender = CheckSender { wake, next_input: Arc::clone(&next_input), queue, replicas };
+        thread::Builder::new().name("group-unread".to_owned()).spawn(move || {
+            for () in woken {
+                let input = mem::take(&mut *lock(&next_input));
+                runtime.block_on(checker.check(input));
+            }
+        })?;
+        Ok(UnreadCheck { sender, image: Arc::clone(&node.image), next_group: 0 })
     }
 
-    pub fn queue(&self) -> Arc<ChangeQueue> {
-        Arc::clone(&self.queue)
+    pub fn sender(&self) -> CheckSender {
+        self.sender.clone()
     }
 
-    /// Starts a check, unless one is waiting already.
+    /// Starts the check of a slice, unless one is waiting already.
     pub fn trigger(&mut self, groups: &[GroupSummary<'_>], shard_count: usize) {
-        if self.inputs.is_full() {
+        let CheckSender { wake, next_input, queue, .. } = &self.sender;
+        if lock(next_input).has_slice {
             return;
         }
-        let (time, now_ms) = (self.queue.clock.elapsed(), self.queue.clock.wall_ms());
-        let mut slice = Vec::new();
+        let (time, now_ms) = (queue.clock.elapsed(), queue.clock.wall_ms());
+        let mut slice = Vec::with_capacity(groups.len().min(SLICE_POSITIONS));
         while slice.len() < SLICE_POSITIONS
             && let Some(group) = groups.get(self.next_group)
         {
@@ -117,12 +153,13 @@ impl UnreadCheck {
             self.next_group = 0;
             slice.extend(self.named_without_offset(groups, shard_count));
         }
-        let changes = mem::take(&mut *lock(&self.queue.changes)).into_values().flatten();
-        let periodic = |position| Observation { position, time, is_periodic: true };
-        let observations = changes.chain(slice.into_iter().map(periodic)).collect();
-        let returned = self.returned_without_offset(groups);
-        let sent = self.inputs.try_send(CheckInput { observations, returned, ends_pass });
-        assert!(sent.is_ok(), "the only sender has found room in the queue");
+        let periodic = |position| Observation { position, time, source: Source::Slice };
+        let mut input = lock(next_input);
+        input.observations.extend(mem::take(&mut *lock(&queue.changes)).into_values().flatten());
+        input.observations.extend(slice.into_iter().map(periodic));
+        input.returned = self.returned_without_offset(groups);
+        (input.has_slice, input.ends_pass) = (true, ends_pass);
+        let _ = wake.try_send(()); // one signal is enough
     }
 
     /// Returns the expired positions to which groups have returned, and have not committed since.
@@ -153,7 +190,7 @@ impl UnreadCheck {
         groups: &[GroupSummary<'_>],
         shards: usize,
     ) -> Vec<GroupPosition> {
-        let (topics, mut positions) = (self.replicas.topics(), Vec::new());
+        let (topics, mut positions) = (self.sender.replicas.topics(), Vec::new());
         let offsets_topic = topics.named(GroupShard::TOPIC).ok();
         if offsets_topic.is_some_and(|it| it.led_partitions().count() != shards) {
             return positions; // a shard that is loading may have the offsets
@@ -183,18 +220,64 @@ impl UnreadCheck {
     }
 }
 
+impl CheckSender {
+    /// Queues the positions of a notice. Returns a delay if its plan could erase a loss.
+    pub fn on_notice(&self, notice: &GroupNotice) -> Option<AppendDelay> {
+        if let GroupNotice::Loaded { positions, written_ms } = notice {
+            let age_ms = self.queue.clock.wall_ms().saturating_sub(*written_ms);
+            self.queue.push(positions, Source::Log { age_ms });
+        }
+        let GroupNotice::Positions(positions) = notice else { return None };
+        self.queue.push(positions, Source::Plan);
+        let urgent = Vec::from_iter(positions.iter().filter(|it| self.may_erase_loss(it)));
+        if urgent.is_empty() { None } else { self.check_now(&urgent) }
+    }
+
+    fn may_erase_loss(&self, position: &GroupPosition) -> bool {
+        match position.activity {
+            Activity::Commits(to) => {
+                to > position.offset && Some(position.offset) < self.local_log_start(position.id)
+            }
+            activity => activity == Activity::Expires,
+        }
+    }
+
+    fn local_log_start(&self, id: TopicIdPartition) -> Option<Offset> {
+        let topics = self.replicas.topics();
+        let partition = topics.with_id(id.topic_id)?.log(id.partition)?;
+        Some(partition.local_offsets(LeaderEpoch::NONE).ok()?.log_start_offset)
+    }
+
+    /// Starts a check of all queued changes of these positions.
+    fn check_now(&self, positions: &[&GroupPosition]) -> Option<AppendDelay> {
+        let mut input = lock(&self.next_input);
+        if input.delayed.len() >= DELAYED_MAX {
+            return None;
+        }
+        let mut changes = lock(&self.queue.changes);
+        let keys = positions.iter().map(|it| (Arc::clone(&it.group_id), it.id));
+        input.observations.extend(keys.filter_map(|key| changes.remove(&key)).flatten());
+        let (sender, delay) = oneshot::channel();
+        input.delayed.push(sender);
+        let _ = self.wake.try_send(()); // one signal is enough
+        Some(delay)
+    }
+}
+
 impl ChangeQueue {
-    pub fn push(&self, positions: &[GroupPosition]) {
+    fn push(&self, positions: &[GroupPosition], source: Source) {
         let time = self.clock.elapsed();
         for position in positions.iter().cloned() {
-            self.insert(Observation { position, time, is_periodic: false });
+            self.insert(Observation { position, time, source });
         }
     }
 
     fn insert(&self, new: Observation) {
         let mut all = lock(&self.changes);
         let changes = all.entry(new.key()).or_default();
-        changes.retain(|it| it.position != new.position || it.time > new.time);
+        changes.retain(|it| {
+            (&it.position, it.source) != (&new.position, new.source) || it.time > new.time
+        });
         changes.reserve_exact(1);
         changes.insert(changes.partition_point(|it| it.time <= new.time), new);
         if changes.len() > CHANGES_MAX {
@@ -208,6 +291,20 @@ impl ChangeQueue {
 impl Observation {
     fn key(&self) -> GroupPartition {
         (Arc::clone(&self.position.group_id), self.position.id)
+    }
+
+    fn is_periodic(&self) -> bool {
+        self.source == Source::Slice
+    }
+
+    fn is_loaded(&self) -> bool {
+        matches!(self.source, Source::Log { .. })
+    }
+
+    /// Returns when the group had the position. That may be before this node's clock began.
+    fn time_us(&self) -> i64 {
+        let age_ms = if let Source::Log { age_ms } = self.source { age_ms.max(0) } else { 0 };
+        (self.time.as_micros() as i64).saturating_sub(age_ms.saturating_mul(1000))
     }
 
     fn distance(&self) -> u64 {

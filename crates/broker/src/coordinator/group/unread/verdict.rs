@@ -2,7 +2,7 @@
 //!
 //! Architecture invariant: pure.
 
-use std::{ops::Range, time::Duration};
+use std::ops::Range;
 
 use tidelog_coordinator::shard::positions::{Activity, COMMIT_INTERVAL_MAX_MS, GroupPosition};
 use tidelog_metadata::losses::unite;
@@ -35,12 +35,14 @@ impl Election {
 pub(super) struct Evidence<'a> {
     pub position: &'a GroupPosition,
     /// When the group had this position.
-    pub time: Duration,
+    pub time_us: i64,
     /// The offsets that consumers can read now.
     pub readable: Range<Offset>,
     /// The result of a search from the position, while the log still had that offset.
     pub first_unread: Option<NextRecord>,
     pub history: &'a PartitionHistory,
+    /// Whether a consumer may have received offsets that the history lacks.
+    pub lacks_deliveries: bool,
     /// Whether the partition may ever have had a transaction.
     pub may_have_markers: bool,
 }
@@ -92,7 +94,7 @@ impl Evidence<'_> {
             return self.readable.start;
         }
         let starts = self.history.replicas.iter().flat_map(|it| &it.reads.starts);
-        let earlier = starts.filter(|it| it.since_us <= self.time.as_micros() as i64);
+        let earlier = starts.filter(|it| it.since_us <= self.time_us);
         earlier.map(|it| it.offset).max().unwrap_or_default().min(self.readable.start)
     }
 
@@ -104,7 +106,7 @@ impl Evidence<'_> {
     fn not_received(&self, gap: Range<Offset>) -> Vec<Range<Offset>> {
         let reads = || self.history.replicas.iter().map(|it| &it.reads);
         let delivered = Vec::from_iter(reads().flat_map(|it| it.delivered.iter().cloned()));
-        let mut missed = match self.history.has_old_replica {
+        let mut missed = match self.lacks_deliveries {
             true => Vec::new(),
             false => subtract(vec![gap.clone()], &delivered),
         };
@@ -163,8 +165,15 @@ mod tests {
     }
 
     fn evidence<'a>(position: &'a GroupPosition, history: &'a PartitionHistory) -> Evidence<'a> {
-        let (time, readable) = (Duration::from_micros(9), Offset(90)..Offset(100));
-        Evidence { position, time, readable, first_unread: None, history, may_have_markers: true }
+        Evidence {
+            position,
+            time_us: 9,
+            readable: Offset(90)..Offset(100),
+            lacks_deliveries: false,
+            first_unread: None,
+            history,
+            may_have_markers: true,
+        }
     }
 
     #[test]
@@ -185,8 +194,8 @@ mod tests {
                 (0..delivered_end).for_each(|n| it.reads.on_delivered(Offset(n)..Offset(n + 1)));
                 refused_at.into_iter().for_each(|n| it.reads.on_refused(Offset(n)..Offset(90)));
             });
-            let (position, time) = (position(10, activity), Duration::from_micros(time_us));
-            let missed = Evidence { time, ..evidence(&position, &history) }.deleted_unread();
+            let position = position(10, activity);
+            let missed = Evidence { time_us, ..evidence(&position, &history) }.deleted_unread();
             let expected = Vec::from_iter(first_missed.map(|it| Offset(it)..Offset(90)));
             assert_eq!(missed, expected, "{activity:?}, {delivered_end}, {refused_at:?}");
         }

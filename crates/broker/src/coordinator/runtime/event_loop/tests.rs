@@ -57,6 +57,10 @@ struct ShardsTest {
 
 impl ShardsTest {
     fn new() -> ShardsTest {
+        ShardsTest::with_reporter(Arc::new(|_| None))
+    }
+
+    fn with_reporter(reporter: Reporter<GroupShard>) -> ShardsTest {
         let registry = Registry::new();
         let metrics = WalMetrics::register(&registry).expect("new names");
         let mut config = WalConfig { aborts_per_file: 1, ..WalConfig::new("/data") };
@@ -79,7 +83,7 @@ impl ShardsTest {
             wal,
             clock,
             metrics: Arc::clone(&metrics.coordinator.runtime),
-            reporter: Arc::new(|_| {}),
+            reporter,
             effects: Arc::new(|_, _| {}),
         };
         let shards = Shards::new(Arc::new(context), MemoryBudget::new(1 << 20, -1));
@@ -226,6 +230,23 @@ fn commit_of(topic: &str, topic_id: TopicId, offset: Offset) -> CommitOffsets {
 }
 
 /// FindCoordinator responds from the image, which a client may see before the loop is notified.
+#[test]
+fn the_next_coordinator_reports_the_offsets_that_recent_commits_have_passed() {
+    type Notice = <GroupShard as Shard>::Notice;
+    let (sender, passed) = crossbeam::channel::bounded(5);
+    let mut test = ShardsTest::with_reporter(Arc::new(move |notice| {
+        if let Notice::Loaded { positions, .. } = notice {
+            sender.send(positions[0].offset.0).expect("a receiver");
+        }
+        None
+    }));
+    [3, 10, 10, 5, 7].into_iter().for_each(|offset| test.commit("topic", offset));
+    test.run_until_idle();
+    test.lead_in(1);
+    test.apply_metadata();
+    assert_eq!(Vec::from_iter(passed.try_iter()), [3, 5]);
+}
+
 #[test]
 fn a_new_shard_serves_a_client_that_arrives_before_the_loop_is_notified() {
     let mut test = ShardsTest::new();
@@ -431,12 +452,12 @@ async fn a_group_has_no_time_lag_if_all_its_unread_records_were_deleted() {
         test.metrics.lag_seconds.get(labels).expect("a series")
     };
     let cache = meter
-        .export(&meter.lags(vec![progress.clone()]).await, &UnreadCache::new(), |_| false)
+        .export(&meter.measure(vec![progress.clone()]).await.lags, &UnreadCache::new(), |_| false)
         .await;
     assert!(seconds() >= 3_600.0, "{}", seconds());
     let waiter = ProduceWaiter { wait: ProduceWait::new(1), slot: 0 };
     test.partition.delete_records(None, waiter).expect("a leader");
-    meter.export(&meter.lags(vec![progress]).await, &cache, |_| false).await;
+    meter.export(&meter.measure(vec![progress]).await.lags, &cache, |_| false).await;
     assert_eq!(seconds(), 0.0);
 }
 
@@ -462,7 +483,7 @@ async fn a_record_without_a_timestamp_has_no_age() {
     for (offset, has_age) in [(Offset(0), true), (before, false)] {
         let group_id: Arc<str> = "group".into();
         let progress = group_offset(group_id, offset);
-        cache = meter.export(&meter.lags(vec![progress]).await, &cache, |_| false).await;
+        cache = meter.export(&meter.measure(vec![progress]).await.lags, &cache, |_| false).await;
         let shown = test.metrics.lag_seconds.collect()[0].get_metric().len();
         assert_eq!(shown, usize::from(has_age), "{offset}");
     }
@@ -507,7 +528,7 @@ async fn markers_and_aborted_records_are_no_lag() {
         poll_fn(|context| wait.poll(context)).await;
         let group_id = "group".into();
         let progress = group_offset(group_id, Offset(1));
-        let lags = meter.lags(vec![progress]).await;
+        let lags = meter.measure(vec![progress]).await.lags;
         for (known, is_spilled) in
             [(UnreadCache::new(), false), (cache.clone(), false), (UnreadCache::new(), true)]
         {
@@ -536,7 +557,9 @@ async fn lag_is_reported_for_any_committed_offset() {
     let meter = LagMeter { replicas, cluster: None, clock, metrics, series_max: 3 };
     let progress = [i64::MIN, 0, i64::MAX]
         .map(|offset| group_offset(offset.to_string().into(), Offset(offset)));
-    meter.export(&meter.lags(progress.to_vec()).await, &UnreadCache::new(), |_| false).await;
+    meter
+        .export(&meter.measure(progress.to_vec()).await.lags, &UnreadCache::new(), |_| false)
+        .await;
     let records = |group: i64| {
         let labels = [&*group.to_string(), OFFSETS, "0"];
         test.metrics.lag_records.get(labels).expect("a series") as i64
