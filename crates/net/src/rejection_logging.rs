@@ -133,7 +133,10 @@ impl RejectionLog {
 
     fn log_oversized(&self, peer: SocketAddr, bytes: i64, bytes_max: usize, now: Instant) {
         let Some(suppressed) = lock(&self.oversized).should_log(now) else { return };
-        info!(%peer, bytes, bytes_max, suppressed, "refused a request that is too large");
+        info!(
+            %peer, bytes, bytes_max, suppressed,
+            "refused a request that is too large; make the client send smaller requests"
+        );
     }
 }
 

@@ -268,7 +268,11 @@ impl ColdWorker {
                 if let Err(error @ RaftError::Damaged { .. }) = &read
                     && !snapshot_file::is_replaced(&self.files, meta.index)
                 {
-                    error!(%error, "cannot send a metadata snapshot");
+                    error!(
+                        %error,
+                        "cannot send a metadata snapshot; restart this node, which then says how \
+                         to replace its raft/"
+                    );
                 }
                 self.result(ColdResult::SnapshotLoaded { meta, snapshot: read.ok() });
             }
@@ -287,11 +291,18 @@ impl ColdWorker {
             Ok(blocks) => (blocks, None),
             Err(ColdError::Gone) => (Vec::new(), None),
             Err(error @ ColdError::Io(_)) => {
-                error!(%error, from_index = low, "cannot read old Raft entries");
+                error!(
+                    %error, from_index = low,
+                    "cannot read old Raft entries; check the disk, and replace it if it is failing"
+                );
                 (Vec::new(), None)
             }
             Err(ref error @ ColdError::Damaged { ref block, .. }) => {
-                error!(%error, "old Raft entries are damaged; followers get a snapshot instead");
+                error!(
+                    %error,
+                    "old Raft entries are damaged; followers get a snapshot instead. Check the \
+                     disk"
+                );
                 (Vec::new(), Some(block.end - 1))
             }
         };

@@ -308,7 +308,7 @@ impl RaftStorage {
             low,
             high,
             "the Raft thread blocked to read old entries from disk; they should have been in \
-             memory"
+             memory. No data is damaged; report this as a bug"
         );
         let started = Instant::now();
         let blocks = self

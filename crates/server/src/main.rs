@@ -27,7 +27,7 @@ use crate::{
     cli::{
         Cli, Command, ConfigCommand, LogCommand, MetadataCommand, NodeArgs, ServeArgs, SettingsArgs,
     },
-    data_dir::{owner::access_advice, security_files::SecurityFiles},
+    data_dir::{damage::Damage, owner::access_advice, security_files::SecurityFiles},
     monitoring::{
         log_queue::{self, FLUSH_TIMEOUT, QueuedStderr},
         logging::{self, Format},
@@ -64,25 +64,27 @@ fn main() -> ExitCode {
             ConfigCommand::Check { file, output } => check(file, output),
         },
         Some(Command::Wal(LogCommand::AcceptLoss(args))) => {
-            accept_loss::run(&args).unwrap_or_else(|error| print_error(&with_causes(&error), 1))
+            accept_loss::run(&args).unwrap_or_else(|error| print_tool_error(&error))
         }
-        Some(Command::Wal(LogCommand::Truncated(args))) => truncated_records::run(&args)
-            .unwrap_or_else(|error| print_error(&with_causes(&error), 1)),
+        Some(Command::Wal(LogCommand::Truncated(args))) => {
+            truncated_records::run(&args).unwrap_or_else(|error| print_tool_error(&error))
+        }
         Some(Command::Wal(LogCommand::Dump(args))) => {
-            segment_dump::run(&args).unwrap_or_else(|error| print_error(&with_causes(&error), 1))
+            segment_dump::run(&args).unwrap_or_else(|error| print_tool_error(&error))
         }
         Some(Command::Wal(LogCommand::Look(command))) => match inspect::wal(&command) {
             Ok(true) => ExitCode::SUCCESS,
             Ok(false) => ExitCode::from(DAMAGED),
-            Err(error) => print_error(&with_causes(&error), 1),
+            Err(error) => print_tool_error(&error),
         },
-        Some(Command::Raft(MetadataCommand::LeadAlone(args))) => force_sole_voter::run(&args)
-            .unwrap_or_else(|error| print_error(&with_causes(&error), 1)),
+        Some(Command::Raft(MetadataCommand::LeadAlone(args))) => {
+            force_sole_voter::run(&args).unwrap_or_else(|error| print_tool_error(&error))
+        }
         Some(Command::Raft(MetadataCommand::Look(command))) => match command.brokers() {
             Some((brokers, output)) => tidelog_cli::show_quorum(&brokers, output),
             None => match inspect::raft(&command) {
                 Ok(()) => ExitCode::SUCCESS,
-                Err(error) => print_error(&with_causes(&error), 1),
+                Err(error) => print_tool_error(&error),
             },
         },
         Some(Command::Cert(CertCommand::New(args))) => match cert::run(&args) {
@@ -90,7 +92,7 @@ fn main() -> ExitCode {
                 let _ = io::stdout().write_all(text.as_bytes());
                 ExitCode::SUCCESS
             }
-            Err(error) => print_error(&with_causes(&error), 1),
+            Err(error) => print_tool_error(&error),
         },
         Some(Command::Generate(command)) => match generate::run(command) {
             Ok(()) => ExitCode::SUCCESS,
@@ -98,10 +100,11 @@ fn main() -> ExitCode {
         },
         Some(Command::Dev(args)) => match dev::run(&args) {
             Ok(()) => ExitCode::SUCCESS,
-            Err(error) => print_error(&with_causes(&error), 1),
+            Err(error) => print_tool_error(&error),
         },
-        Some(Command::Bench(bench)) => tidelog_bench::run(*bench.0)
-            .unwrap_or_else(|error| print_error(&with_causes(&error), 1)),
+        Some(Command::Bench(bench)) => {
+            tidelog_bench::run(*bench.0).unwrap_or_else(|error| print_tool_error(&error))
+        }
     }
 }
 
@@ -148,7 +151,11 @@ fn run(args: &NodeArgs) -> ExitCode {
     report::warn(&loaded);
     match run_server::run(&loaded, &tls, level, args.output) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(format, &with_advice(&error), 1),
+        Err(error) => {
+            let is_standalone = settings.broker.is_standalone();
+            let advice = Damage::of(&error).map(|damage| damage.node_advice(is_standalone));
+            fail(format, &(with_advice(&error) + &advice.unwrap_or_default()), 1)
+        }
     }
 }
 
@@ -202,6 +209,11 @@ fn fail(format: Format, message: &str, code: u8) -> ExitCode {
             ExitCode::from(code)
         }
     }
+}
+
+fn print_tool_error(error: &anyhow::Error) -> ExitCode {
+    let advice = Damage::of(error).map(Damage::tool_advice);
+    print_error(&(with_causes(error) + &advice.unwrap_or_default()), 1)
 }
 
 fn print_error(message: &str, code: u8) -> ExitCode {

@@ -37,7 +37,7 @@ impl WalShared {
                         partition = self.config.names.partition(log.id),
                         file = %path.display(),
                         error = %source,
-                        "cannot read a segment"
+                        "cannot read a segment; check the disk, and replace it if it is failing"
                     );
                 }
             }
@@ -77,7 +77,7 @@ pub(crate) fn log_damage(partition: &str, range: &Range<Offset>, location: &Dama
         last_offset = range.end.0 - 1,
         file = %location.file().display(),
         after_segment = location.after().map(|file| display(file.display())),
-        "a segment is {what}: reads of these offsets are refused"
+        "a segment is {what}: reads of these offsets are refused; follow the LogDamaged runbook"
     );
 }
 

@@ -14,6 +14,7 @@ mod confirmation_prompt;
 mod console;
 mod consume_with_a_group;
 mod corruption_reporting;
+mod damaged_metadata;
 mod dev_for_tests;
 mod disk_corruption;
 mod documentation;

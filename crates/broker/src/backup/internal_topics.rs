@@ -145,7 +145,8 @@ impl Backups {
                             warn!(
                                 %offset, why,
                                 "the restore has skipped an unreadable record of \
-                                 __consumer_offsets or __transaction_state"
+                                 __consumer_offsets or __transaction_state; check the offsets with \
+                                 `tidelog group list`"
                             );
                         }
                     });

@@ -94,7 +94,11 @@ pub(crate) fn run_metadata_loop(inputs: MetadataLoop, publishing: PublishMode) {
     state.publishing.finish();
     let Err(error) = ended else { return };
     if let Err(error) = startup.send(Err(error)) {
-        error!(%error, "cannot replay the metadata log; exiting");
+        error!(
+            %error,
+            "cannot replay the metadata log; exiting. Start the node again: if that fails, its \
+             error says what to do"
+        );
         process::exit(tidelog_journal::error::EXIT_CODE);
     }
 }

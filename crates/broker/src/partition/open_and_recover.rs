@@ -102,7 +102,10 @@ pub(super) fn replay<P, F>(replica: &mut Replica<P, F>, log: &Log, now_ms: i64) 
             replica.replay_all(found, from, now_ms)
         }
         Err(error) => {
-            warn!(partition = log.name(), %error, "cannot rebuild the producer state from the log");
+            warn!(
+                partition = log.name(), %error,
+                "cannot rebuild the producer state from the log; follow the LogDamaged runbook"
+            );
             replica.on_replay_failed();
             Some(log_end_offset)
         }
@@ -112,7 +115,7 @@ pub(super) fn replay<P, F>(replica: &mut Replica<P, F>, log: &Log, now_ms: i64) 
         warn!(
             partition, replayed_from_offset = %from, lost_before_offset = %below,
             "producer state was lost: idempotent producers must start over with a new producer id \
-             or epoch"
+             or epoch; restart those that fail"
         );
         replica.mark_producer_history_lost(below, now_ms);
         if !replica.transactions().is_complete() {

@@ -191,7 +191,9 @@ impl RecoveredChain {
                     path = %path.display(), headers = all.len(), "rewrote damaged log headers"
                 ),
                 Err(error) => tracing::warn!(
-                    path = %path.display(), %error, "cannot rewrite damaged headers in a log file"
+                    path = %path.display(), %error,
+                    "cannot rewrite damaged headers in a log file, so their copies stay in use; \
+                     check the disk, and replace it if it is failing"
                 ),
             }
             // Ignore the error for a missing file, which has nothing to sync.

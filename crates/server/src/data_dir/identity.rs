@@ -82,7 +82,7 @@ pub enum IdentityError {
         source: io::Error,
     },
     /// The identity file is malformed or incomplete.
-    #[error("{}: damaged ({what}); restore it from a backup of this directory", path.display())]
+    #[error("{}: damaged ({what})", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -112,7 +112,7 @@ pub enum IdentityError {
     /// The directory belongs to Apache Kafka.
     #[error(
         "{}: holds data of Apache Kafka ({KAFKA_META_FILE}), which Tidelog cannot read; choose \
-         another directory, and copy the topics over with a tool such as MirrorMaker",
+         another directory, and copy the topics with `tidelog mirror create`, which keeps offsets",
         path.display()
     )]
     KafkaDirectory {

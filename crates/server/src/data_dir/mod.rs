@@ -1,6 +1,7 @@
-//! The data directory: identity, owner, copy detection, disk reserve, topic names and `wal.dir`.
+//! The data directory: identity, owner, copies, damage, disk reserve, topic names and `wal.dir`.
 
 pub mod copy_marker;
+pub mod damage;
 pub mod disk_reserve;
 pub mod identity;
 pub mod owner;

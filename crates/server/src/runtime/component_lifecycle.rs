@@ -39,6 +39,7 @@ use crate::{
     },
     data_dir::{
         copy_marker::StandaloneMarker,
+        damage::Damage,
         disk_reserve,
         identity::{Identity, JoinMode},
         topic_names, wal_dir,
@@ -207,7 +208,8 @@ impl NodeParts<'_> {
             // replaying it.
             Some(_) => (Ok(open_wal()?), start_raft()),
         };
-        let ((wal, recovered), raft) = (opened?, raft?);
+        let (wal, recovered) = opened?;
+        let raft = raft.map_err(|error| spill_if_metadata_is_lost(&wal, error.into()))?;
         let (partitions, replayed_bytes) = (recovered.partitions.len(), recovered.replayed_bytes);
         let took_ms = started.elapsed().as_millis() as u64;
         info!(partitions, replayed_bytes, took_ms, "recovered the data directory");
@@ -237,7 +239,7 @@ fn start_broker(
         Ok(Err(_)) if is_lost.try_recv().is_ok() => {
             Err(cluster_formation::missing_seeds_error(dir))
         }
-        Ok(broker) => Ok(broker?),
+        Ok(broker) => broker.map_err(|error| spill_if_metadata_is_lost(&wal, error.into())),
         Err((stopped, broker)) => {
             raft.shutdown()?;
             broker.iter().for_each(|broker| broker.join());
@@ -245,6 +247,17 @@ fn start_broker(
             Err(stopped.into())
         }
     }
+}
+
+/// Moves the WAL's records to the segments if `error` means that the node may never start again,
+/// because `tidelog wal dump` reads only those. Returns the error to report.
+fn spill_if_metadata_is_lost(wal: &Wal, error: anyhow::Error) -> anyhow::Error {
+    if Damage::of(&error) == Some(Damage::Metadata)
+        && let Err(failure) = wal.flush_and_close()
+    {
+        return error.context(format!("the segments may lack the newest records ({failure})"));
+    }
+    error
 }
 
 /// Explains why a recovered node has not registered yet. `lead-alone` is suggested only while no

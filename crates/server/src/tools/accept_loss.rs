@@ -14,7 +14,7 @@ use clap::Args;
 use rustix::process::geteuid;
 use serde_json::{Value, json};
 use tidelog_journal::env::{FileSystem, os_file_system::StdFileSystem};
-use tidelog_metadata::{MetadataImage, decode_records, snapshot};
+use tidelog_metadata::{DecodeError, MetadataImage, decode_records, snapshot};
 use tidelog_raft::{Inspection, eraftpb::EntryType};
 use tidelog_types::{TopicId, TopicIdPartition};
 use tidelog_wal::{
@@ -256,7 +256,9 @@ pub fn image(dir: &Path) -> anyhow::Result<MetadataImage> {
 pub fn image_of(log: &Inspection) -> anyhow::Result<MetadataImage> {
     let image = match (&log.snapshot_data, log.snapshot) {
         (Some(data), _) => snapshot::decode(data)?,
-        (None, Some((index @ 1.., _))) => bail!("the snapshot at index {index} is unreadable"),
+        (None, Some((index @ 1.., _))) => {
+            bail!(DecodeError::Malformed(format!("the snapshot at index {index} is unreadable")))
+        }
         (None, _) => MetadataImage::default(),
     };
     let (mut records, mut last_index) = (Vec::new(), None);

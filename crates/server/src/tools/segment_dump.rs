@@ -42,7 +42,12 @@ fn print_files(out: &mut impl Write, files: &[PathBuf]) -> anyhow::Result<()> {
             failures.push(format!("{}: {error:#}", path.display()));
         }
     }
-    ensure!(failures.is_empty(), "cannot print all records of {}", failures.join("; "));
+    ensure!(
+        failures.is_empty(),
+        "cannot print all records of {}. For the rest of a damaged file, use another replica or a \
+         backup",
+        failures.join("; ")
+    );
     Ok(())
 }
 

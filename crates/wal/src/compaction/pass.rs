@@ -557,7 +557,11 @@ impl CleanerPass {
             if !self.has_unreadable_batch {
                 let partition = context.shared.config.names.partition(self.log.id);
                 let offset = batch_header.base_offset.0;
-                tracing::warn!(partition, offset, "compaction keeps a batch that it can't decode");
+                tracing::warn!(
+                    partition,
+                    offset,
+                    "compaction keeps a batch that it can't decode; follow the LogDamaged runbook"
+                );
             }
             self.has_unreadable_batch = true;
             metrics(context).cleaner_unread_batches.inc();

@@ -349,7 +349,7 @@ fn count_damage(
                     first_offset = header.base_offset.0,
                     last_offset = header.last_offset.0,
                     file = file(),
-                    "a batch in the WAL is damaged"
+                    "a batch in the WAL is damaged; follow the LogDamaged runbook"
                 );
             }
             WalItem::Lost { from, to } => {
@@ -358,7 +358,8 @@ fn count_damage(
                     from_sequence = from,
                     to_sequence = to,
                     file = file(),
-                    "frames of the WAL are lost: these WAL entries are missing or unreadable"
+                    "frames of the WAL are lost: these WAL entries are missing or unreadable; \
+                     follow the LogDamaged runbook"
                 );
             }
         }
@@ -590,13 +591,14 @@ fn describe(
         if state.is_suspect {
             tracing::error!(
                 partition = names.partition(*id),
-                "a partition refuses all reads and writes: records may be missing"
+                "a partition refuses all reads and writes: records may be missing; follow the \
+                 LogDamaged runbook"
             );
         } else if !damaged.is_empty() {
             tracing::error!(
                 partition = names.partition(*id),
                 offsets = damaged.join(", "),
-                "a partition refuses reads of damaged records"
+                "a partition refuses reads of damaged records; follow the LogDamaged runbook"
             );
         }
         RecoveredPartition {

@@ -345,7 +345,7 @@ fn report_unreadable_end(shared: &WalShared, log: &LogInner, lost: &UnreadableEn
             last_offset = offsets.end.0 - 1,
             %file,
             "the end of a segment cannot be read: these offsets may be damaged; rolling a new \
-             segment"
+             segment. Follow the LogDamaged runbook"
         ),
         None => tracing::warn!(
             partition, %file,

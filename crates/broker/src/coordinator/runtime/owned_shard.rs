@@ -220,7 +220,8 @@ impl<S: Shard> OwnedShard<S> {
                 topic = S::TOPIC,
                 partition = self.led.partition.id().partition,
                 %error,
-                "the coordinator cannot read this partition; trying again"
+                "the coordinator cannot read this partition; trying again. If this repeats, follow \
+                 the LogDamaged runbook"
             );
         }
         self.phase = Phase::Failed { retry_at: now.elapsed + LOAD_BACKOFF };

@@ -118,8 +118,10 @@ fn discard(partition: &Partition, own: FetchPosition) -> Option<FetchPosition> {
         // the leader has changed meanwhile
         Ok(ApplyOutcome::Appended | ApplyOutcome::Ignored) => None,
         Err(error) => {
-            warn!(partition = partition.log().name(), %error,
-                "cannot discard a damaged log in order to fetch a new copy from the leader"
+            warn!(
+                partition = partition.log().name(), %error,
+                "cannot discard a damaged log in order to fetch a new copy from the leader; follow \
+                 the LogDamaged runbook"
             );
             Some(own)
         }
