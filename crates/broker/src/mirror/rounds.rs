@@ -204,7 +204,7 @@ impl Rounds<'_> {
                 problems.push(problem(MirrorProblemKind::Failing, None, text));
             }
         }
-        let (configs, found) = mirrors.copy_topics(source, (name, mirror), &listing).await?;
+        let (configs, found) = mirrors.copy_topics(source, image, (name, mirror), &listing).await?;
         problems.extend(found);
         let (image, known) = (&*mirrors.node.image.load_full(), self.known_groups());
         let state = SourceState::read(source, (image, name, &selection), listing, known).await?;

@@ -93,21 +93,21 @@ impl TopicSelection {
 
 impl Mirrors {
     /// Brings the listed topics up to date. Returns their settings at the source, and problems.
+    /// `image` has selected them. With a newer one, a topic that was just deleted would return.
     pub(super) async fn copy_topics(
         &self,
         source: &mut dyn Source,
+        image: &MetadataImage,
         (name, mirror): (&str, &Mirror),
         listing: &SourceListing,
     ) -> Result<(BTreeMap<Arc<str>, SourceConfigs>, Vec<MirrorProblem>), SourceError> {
-        let image = self.node.image.load_full();
         let is_promoted = |topic: &str| {
-            mirrored_by(&image, name, topic).is_some_and(|it| it.promoted_ms.is_some())
+            mirrored_by(image, name, topic).is_some_and(|it| it.promoted_ms.is_some())
         };
         let names = Vec::from_iter(listing.topics.keys().filter(|it| !is_promoted(it)).cloned());
         let configs = source.configs(names.clone()).await?;
         let topics = Vec::from_iter(names.into_iter().zip(configs));
         let defaults = &self.node.broker_defaults().await;
-        let image = &*image;
         let copy = |index: usize| {
             let (topic, configs) = &topics[index];
             async move {
