@@ -48,6 +48,7 @@ fn a_standalone_node_gets_its_records_back_by_a_dump_or_with_an_earlier_copy() {
 fn a_node_of_a_cluster_fetches_the_metadata_and_keeps_its_records() {
     let options = Options::default()
         .expect_node_failures()
+        .expect_log("rejected a broker")
         .expect_log("closed a connection to the controller listener");
     let mut cluster = Cluster::start(3, options);
     create_topics(&cluster[1]);
