@@ -1,15 +1,12 @@
 //! The purgatory of one partition: delayed produce, delete and fetch requests, kept in completion
 //! order.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    time::Duration,
-};
+use std::collections::{BTreeMap, VecDeque};
 
 use tidelog_types::Offset;
 
 /// The delayed requests of one partition. `P` and `F` are the caller's opaque handles for a produce
-/// and a fetch. Times are measured from any fixed instant that the caller chooses.
+/// and a fetch. They have no deadline here, because each connection runs its own timer.
 ///
 /// A delayed request is valid for one leader epoch. When the epoch ends, [`Purgatory::take_all`]
 /// returns all requests. The caller must fail the produces with NOT_LEADER_OR_FOLLOWER before it
@@ -64,37 +61,31 @@ pub struct Ticket(u64);
 #[derive(Debug)]
 pub struct OffsetWaits<W> {
     waits: VecDeque<OffsetWait<W>>,
-    next_ticket: u64,
 }
 
 #[derive(Debug)]
 struct OffsetWait<W> {
     offset: Offset,
-    ticket: Ticket,
-    deadline: Duration,
     waiter: W,
 }
 
 impl<W> Default for OffsetWaits<W> {
     fn default() -> Self {
-        OffsetWaits { waits: VecDeque::new(), next_ticket: 0 }
+        OffsetWaits { waits: VecDeque::new() }
     }
 }
 
 impl<W> OffsetWaits<W> {
     /// Adds a waiter that completes when the watermark reaches `offset`, the offset after the
     /// request's last record.
-    pub fn add(&mut self, offset: Offset, deadline: Duration, waiter: W) -> Ticket {
-        let ticket = Ticket(self.next_ticket);
-        self.next_ticket += 1;
-        let wait = OffsetWait { offset, ticket, deadline, waiter };
+    pub fn add(&mut self, offset: Offset, waiter: W) {
+        let wait = OffsetWait { offset, waiter };
         if self.waits.back().is_none_or(|last| last.offset <= offset) {
             self.waits.push_back(wait);
         } else {
             let index = self.waits.partition_point(|other| other.offset <= offset);
             self.waits.insert(index, wait);
         }
-        ticket
     }
 
     /// Removes and returns the waiters whose offset `watermark` has reached, in offset order.
@@ -120,35 +111,9 @@ impl<W> OffsetWaits<W> {
         aborted.into_iter().map(|wait| wait.waiter).collect()
     }
 
-    /// Removes and returns the waiters whose deadline has passed. They fail with REQUEST_TIMED_OUT.
-    pub fn expire(&mut self, now: Duration) -> Vec<W> {
-        if !self.waits.iter().any(|wait| wait.deadline <= now) {
-            return Vec::new();
-        }
-        let waits = std::mem::take(&mut self.waits);
-        let (expired, waiting): (VecDeque<_>, VecDeque<_>) =
-            waits.into_iter().partition(|wait| wait.deadline <= now);
-        self.waits = waiting;
-        expired.into_iter().map(|wait| wait.waiter).collect()
-    }
-
-    /// Cancels one waiter. Returns `None` if it has already completed or expired.
-    pub fn remove(&mut self, offset: Offset, ticket: Ticket) -> Option<W> {
-        let key = (offset, ticket);
-        let index =
-            self.waits.binary_search_by_key(&key, |wait| (wait.offset, wait.ticket)).ok()?;
-        Some(self.waits.remove(index)?.waiter)
-    }
-
     /// Removes and returns all waiters.
     pub fn take_all(&mut self) -> Vec<W> {
         self.waits.drain(..).map(|wait| wait.waiter).collect()
-    }
-
-    /// Returns the number of waiters.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.waits.len()
     }
 
     /// Returns whether there are no waiters.
@@ -211,19 +176,13 @@ impl<W> Watchers<W> {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
-
-    fn secs(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
-    }
 
     #[test]
     fn produces_complete_in_offset_order() {
         let mut waits = OffsetWaits::default();
         for (offset, name) in [(5, "a"), (8, "b"), (5, "a again"), (9, "c")] {
-            waits.add(Offset(offset), secs(1), name);
+            waits.add(Offset(offset), name);
         }
         assert_eq!(waits.complete_up_to(Offset(4)), [] as [&str; 0]);
         assert_eq!(waits.complete_up_to(Offset(8)), ["a", "a again", "b"]);
@@ -234,7 +193,7 @@ mod tests {
     fn abortable_waiters_above_a_watermark_are_aborted() {
         let mut waits = OffsetWaits::default();
         for (offset, name) in [(5, "safe"), (8, "a"), (9, "patient"), (9, "b")] {
-            waits.add(Offset(offset), secs(1), name);
+            waits.add(Offset(offset), name);
         }
         assert_eq!(waits.abort_above(Offset(5), |name| *name != "patient"), ["a", "b"]);
         assert_eq!(waits.take_all(), ["safe", "patient"]);
@@ -243,13 +202,10 @@ mod tests {
     #[test]
     fn a_cancelled_waiter_is_removed_only_once() {
         let mut purgatory: Purgatory<&str, &str> = Purgatory::default();
-        let kept = purgatory.durable.add(Offset(3), secs(1), "kept");
-        let produce = purgatory.durable.add(Offset(3), secs(1), "gone");
+        purgatory.durable.add(Offset(3), "kept");
         let fetch = purgatory.fetches.add("gone too");
         let watches = purgatory.fetches.add("watches");
-        purgatory.replicated.add(Offset(3), secs(1), "replicated");
-        assert_eq!(purgatory.durable.remove(Offset(3), produce), Some("gone"));
-        assert_eq!(purgatory.durable.remove(Offset(3), produce), None);
+        purgatory.replicated.add(Offset(3), "replicated");
         assert_eq!(purgatory.fetches.remove(fetch), Some("gone too"));
         assert_eq!(purgatory.fetches.remove(fetch), None);
         assert!(purgatory.fetches.iter().eq(&["watches"]));
@@ -258,61 +214,5 @@ mod tests {
         let still_watching = [watches, leaves].map(|ticket| purgatory.fetches.contains(ticket));
         assert_eq!(still_watching, [true, false]);
         assert_eq!(purgatory.take_all(), (vec!["kept", "replicated"], vec!["watches"]));
-        assert_eq!(purgatory.durable.remove(Offset(3), kept), None);
-    }
-
-    /// A random operation on an `OffsetWaits` queue.
-    #[derive(Debug, Clone)]
-    enum Operation {
-        Add(i64, u64),
-        Complete(i64),
-        Expire(u64),
-        Remove(prop::sample::Index),
-    }
-
-    fn operation() -> impl Strategy<Value = Operation> {
-        prop_oneof![
-            5 => (0..20_i64, 0..20_u64)
-                .prop_map(|(offset, deadline)| Operation::Add(offset, deadline)),
-            1 => (0..20_i64).prop_map(Operation::Complete),
-            1 => (0..20_u64).prop_map(Operation::Expire),
-            1 => any::<prop::sample::Index>().prop_map(Operation::Remove),
-        ]
-    }
-
-    proptest! {
-        #[test]
-        fn every_waiter_completes_once_and_in_order(
-            steps in prop::collection::vec(operation(), 1..80)
-        ) {
-            let mut waits = OffsetWaits::default();
-            // Offset, age, deadline, ticket: sorted, so by offset, then by age.
-            let mut model: Vec<(i64, usize, u64, Ticket)> = Vec::new();
-            for (age, step) in steps.into_iter().enumerate() {
-                let (actual, expected): (Vec<usize>, Vec<usize>) = match step {
-                    Operation::Add(offset, deadline) => {
-                        let ticket = waits.add(Offset(offset), secs(deadline), age);
-                        model.push((offset, age, deadline, ticket));
-                        model.sort_unstable();
-                        continue;
-                    }
-                    Operation::Complete(to) => (
-                        waits.complete_up_to(Offset(to)),
-                        model.extract_if(.., |wait| wait.0 <= to).map(|wait| wait.1).collect(),
-                    ),
-                    Operation::Expire(now) => (
-                        waits.expire(secs(now)),
-                        model.extract_if(.., |wait| wait.2 <= now).map(|wait| wait.1).collect(),
-                    ),
-                    Operation::Remove(_) if model.is_empty() => continue,
-                    Operation::Remove(index) => {
-                        let wait = model.remove(index.index(model.len()));
-                        (waits.remove(Offset(wait.0), wait.3).into_iter().collect(), vec![wait.1])
-                    }
-                };
-                prop_assert_eq!(actual, expected);
-                prop_assert_eq!(waits.len(), model.len());
-            }
-        }
     }
 }

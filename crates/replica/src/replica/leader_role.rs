@@ -18,9 +18,6 @@ use crate::{
     producer_state::AppendVerdict,
 };
 
-/// Produces have no deadline in the purgatory, because each connection runs its own timer.
-const NO_DEADLINE: Duration = Duration::MAX;
-
 impl<P, F> Replica<P, F> {
     /// Checks that this replica accepts writes with these `acks`. Returns the leader epoch to write
     /// in.
@@ -122,7 +119,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         if end_offset <= reached {
             return Some(produce);
         }
-        waits.add(end_offset, NO_DEADLINE, produce);
+        waits.add(end_offset, produce);
         None
     }
 
@@ -133,7 +130,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         if log_start <= self.lowest_start(leader.low_watermark(self.durable_log_start)) {
             return Some(produce);
         }
-        self.purgatory.deleted.add(log_start, NO_DEADLINE, produce);
+        self.purgatory.deleted.add(log_start, produce);
         None
     }
 

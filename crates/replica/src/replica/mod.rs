@@ -396,12 +396,6 @@ impl<P, F> Replica<P, F> {
         self.damaged_below.is_some_and(|below| below > self.log_end_offset)
     }
 
-    /// Returns the partition's delayed requests.
-    #[must_use]
-    pub fn purgatory(&self) -> &Purgatory<P, F> {
-        &self.purgatory
-    }
-
     /// Returns the partition's delayed requests, so that the caller can add or cancel a waiter.
     pub fn purgatory_mut(&mut self) -> &mut Purgatory<P, F> {
         &mut self.purgatory
