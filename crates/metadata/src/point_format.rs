@@ -19,3 +19,20 @@ impl MetadataRecord {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_an_earlier_release_would_ignore_needs_version_2() {
+        let setting = |key: &str| MetadataRecord::Config {
+            resource: ConfigResource::Topic("t".into()),
+            key: key.into(),
+            value: Some("1".into()),
+        };
+        let level = MetadataRecord::FeatureLevel { name: "feature".into(), level: 2 };
+        let records = [setting("retention.ms"), setting("retention.groups"), level];
+        assert_eq!(records.map(|it| it.needs_point_version_2()), [false, true, true]);
+    }
+}

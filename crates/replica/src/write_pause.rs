@@ -85,4 +85,17 @@ mod tests {
             assert_eq!(remaining, remaining_ms.map(ms), "at {now_ms} ms");
         }
     }
+
+    #[test]
+    fn a_pause_applies_only_to_writes_whose_retry_would_be_a_duplicate() {
+        for (producer_id, acks, expected) in [
+            (-1, Acks::All, true),
+            (-1, Acks::Leader, true),
+            (-1, Acks::None, false),
+            (0, Acks::All, false),
+        ] {
+            let batch = crate::producer_state::tests::batch(producer_id, 0, 0, 1, 0);
+            assert_eq!(WritePause::applies_to(&batch, acks), expected, "{producer_id} {acks:?}");
+        }
+    }
 }

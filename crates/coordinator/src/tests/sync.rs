@@ -156,8 +156,8 @@ fn followers_that_do_not_sync_in_a_stable_group_are_removed_too() {
 
 #[test]
 fn an_assignment_too_large_for_a_record_is_rejected() {
-    let settings = GroupSettings { group_record_bytes_max: 1_000, ..GroupSettings::default() };
-    let mut test = GroupTest::with(settings);
+    let mut test = GroupTest::new();
+    test.shard.set_group_record_bytes_max(1_000);
     let members = test.begin_generation(2);
     let waiting = test.sync(follower(&members[1], 1));
     let mut request = leader_of(&members, 1);

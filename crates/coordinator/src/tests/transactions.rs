@@ -441,7 +441,7 @@ impl GroupTest {
         CoordinatorPosition { coordinator_epoch: COORDINATOR_EPOCH, offset }
     }
 
-    fn marker(
+    pub(super) fn marker(
         &self,
         producer: ProducerIdAndEpoch,
         result: TransactionResult,

@@ -30,3 +30,31 @@ impl Controller {
         ControllerResult { records: vec![MetadataRecord::BackupChain(next)], response: true }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tidelog_types::{Uuid, backup::PointName};
+
+    use super::*;
+    use crate::{StoreState, test_controller::ControllerTest};
+
+    #[test]
+    fn a_point_joins_only_the_present_chain_in_a_recent_epoch_and_no_fork_inherits_it() {
+        let mut test = ControllerTest::with_brokers(1);
+        test.play(test.controller.enable_backups()).expect("all nodes support them");
+        let store = StoreState { epoch: SweepEpoch(5), is_claimed: true, ..StoreState::default() };
+        assert!(test.play(test.controller.replace_store_state(None, store.clone())));
+        let empty = BackupChain::default();
+        let next = empty.with_point(PointName::default());
+        for (known, epoch, expected) in [(empty, 3, empty), (next, 5, empty), (empty, 4, next)] {
+            let planned =
+                test.controller.replace_backup_chain(known, next, Some(SweepEpoch(epoch)));
+            assert_eq!(test.play(planned), expected == next);
+            assert_eq!(test.image.backup().chain(), expected);
+        }
+        let forked = store.forked("second".into(), Uuid::ZERO);
+        assert_eq!((forked.epoch, forked.write_epoch()), (SweepEpoch(6), None));
+        assert!(test.play(test.controller.replace_store_state(Some(&store), forked)));
+        assert_eq!(test.image.backup().chain().latest, None);
+    }
+}

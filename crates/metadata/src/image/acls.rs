@@ -4,7 +4,7 @@
 mod authorizer;
 mod chunked_list;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::{iter, sync::Arc};
 

@@ -172,3 +172,17 @@ proptest! {
         prop_assert_eq!(shown(&queued), shown(&direct));
     }
 }
+
+#[test]
+fn an_acknowledged_loss_is_reopened_together_with_the_queued_ones() {
+    let (mut test, mut queue) = (ControllerTest::with_brokers(1), PendingLosses::default());
+    change(&mut test, &[found(0, 5)]);
+    acknowledge_all(&mut test, 8);
+    assert!(queue.push(&test.image, &found(7, 9)));
+    let again = test.image.acknowledged_loss(&key(0)).expect("it is kept").report.clone();
+    assert!(queue.reopen(&test.image, LossReport { detail: "x/y".into(), ..again }));
+    let batch = queue.next_batch().expect("a change");
+    change(&mut test, &batch.changes());
+    queue.on_stored(&batch);
+    assert_eq!((shown(&test).as_str(), queue.changes()), ("0/0..5,7..9", vec![]));
+}

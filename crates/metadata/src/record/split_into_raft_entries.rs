@@ -94,7 +94,7 @@ mod tests {
         };
         assert_eq!(led(&test), 300);
         let planned = test.controller.set_fenced(BrokerId(2), epoch, true);
-        assert!(play_in_pieces(&mut test, planned) > 5);
+        assert!((6..30).contains(&play_in_pieces(&mut test, planned)), "full entries");
         assert_eq!(led(&test), 0);
         let planned = test.controller.set_fenced(BrokerId(2), epoch, false);
         assert!(play_in_pieces(&mut test, planned) > 2);

@@ -3,7 +3,8 @@
 use proptest::prelude::*;
 use tidelog_remote::{ObjectKind, keys};
 use tidelog_types::{
-    TopicId, TopicIdPartition,
+    TopicId, TopicIdPartition, Uuid,
+    backup::PointName,
     remote_log::{ObjectId, SweepEpoch},
 };
 
@@ -48,5 +49,24 @@ fn a_name_that_no_node_writes_is_not_parsed() {
         "4294967296-00000000000000ab.chunk",
     ] {
         assert_eq!(keys::parse_name(name), None, "{name}");
+    }
+}
+
+#[test]
+fn points_packs_and_holds_have_their_own_folders_and_extensions() {
+    let name = PointName { sequence: 1, time_ms: 2, id: id(0xab), is_complete: true };
+    let parsers = [keys::parse_point, keys::parse_pack, keys::parse_damage_marker];
+    for (key, expected, parser) in [
+        (keys::point("p", name.id), "p/points/3-00000000000000ab.point", Some(0)),
+        (keys::pack("p", name.id), "p/packs/3-00000000000000ab.pack", Some(1)),
+        (keys::damage_marker("p", name.id), "p/packs/3-00000000000000ab.damaged", Some(2)),
+        (keys::restore_point("p", name), "p/backups/1_2_3-00000000000000ab.complete", None),
+        (keys::restore_hold("p", Uuid::ZERO), "p/holds/restore-AAAAAAAAAAAAAAAAAAAAAA", None),
+    ] {
+        assert_eq!(key, expected);
+        let (_, file) = key.rsplit_once('/').expect("a folder");
+        for (index, parse) in parsers.iter().enumerate() {
+            assert_eq!(parse(file), (parser == Some(index)).then_some(name.id), "{key}");
+        }
     }
 }

@@ -234,3 +234,15 @@ proptest! {
         prop_assert_eq!(state, replayed(&log));
     }
 }
+
+#[test]
+fn only_a_retry_or_the_next_batch_of_a_known_producer_leaves_no_sequence_gap() {
+    let state = replayed(&[batch(7, 1, 0, 2, 100)]);
+    for (id, epoch, sequence, expected) in
+        [(7, 1, 0, true), (7, 1, 2, true), (7, 1, 4, false), (7, 2, 2, false), (0, 1, 0, false)]
+    {
+        let sent = batch(id, epoch, sequence, 2, 102);
+        assert_eq!((state.has_no_sequence_gap(&sent), state.is_new(&sent)), (expected, id != 7));
+    }
+    assert_eq!(Vec::from_iter(state.last_offsets()), [Offset(101)], "compaction keeps the batch");
+}

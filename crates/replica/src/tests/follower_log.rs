@@ -225,3 +225,23 @@ pub(super) fn out_of_range(log_start: i64, log_end: i64) -> FetchOutcome {
         log_end_offset: Offset(log_end),
     }
 }
+
+#[test]
+fn a_lossy_truncation_undoes_compaction_only_below_the_end_of_the_compacted_offsets() {
+    let mut replica = follower(3, &[(0, 20, 1)]);
+    for expected in [[false; 3], [true, false, false]] {
+        let undoes = |to| replica.may_undo_compaction(Offset(to), Offset(0)..Offset(10));
+        assert_eq!([9, 10, 11].map(undoes), expected);
+        replica.accept_loss(LeaderEpoch(3));
+    }
+}
+
+#[test]
+fn a_follower_deletes_up_to_the_leaders_log_start_but_not_beyond_its_durable_end() {
+    let mut replica = follower(3, &[(0, 10, 1)]);
+    replica.on_follower_append(&batch(Offset(10), 10, LeaderEpoch(1)), None, 0);
+    for (leader_start, expected) in [(5, 5), (15, 10)] {
+        replica.on_leader_log_start(Offset(leader_start));
+        assert_eq!(replica.log_start_to_follow(), Offset(expected));
+    }
+}

@@ -2,10 +2,13 @@
 //! simulations.
 
 mod cluster;
+mod copied_logs;
 mod follower_log;
 mod isr_membership;
+mod leader_transactions;
 mod startup_log_comparison;
 mod transactions;
+mod waiting_requests;
 
 use std::collections::BTreeMap;
 

@@ -34,7 +34,10 @@ const WRITES: [Write; 9] = [
     (3, None),
 ];
 
-fn header(offset: i64, (producer_id, result): Write) -> (BatchHeader, Option<EndTxnMarker>) {
+pub(super) fn header(
+    offset: i64,
+    (producer_id, result): Write,
+) -> (BatchHeader, Option<EndTxnMarker>) {
     let header = BatchHeader {
         attributes: TRANSACTIONAL_BIT | if result.is_some() { CONTROL_BIT } else { 0 },
         producer_id: ProducerId(producer_id),
@@ -227,4 +230,44 @@ fn a_lost_marker_undoes_compaction_even_above_the_compacted_offsets() {
     {
         assert_eq!(undoes(&replica, to, compacted_end), expected, "{to} {compacted_end}");
     }
+}
+
+#[test]
+fn an_abort_is_listed_from_memory_or_its_file_until_its_marker_is_deleted() {
+    // The markers are at 2 and 4, which go to a file, and at 5.
+    for (start, end, files, aborts) in [(4, 5, 1, vec![0]), (5, 8, 0, vec![0]), (6, 8, 0, vec![])] {
+        let mut replica = recovered(RecoveredLog::default(), None);
+        assert_eq!(replica.transactions().oldest_aborts(2, Offset(4)), None);
+        let stored = replica.transactions().oldest_aborts(2, Offset(5)).unwrap();
+        replica.on_aborts_stored(&stored);
+        let range = replica.stable_range(Offset(start), Offset(9)).unwrap();
+        assert_eq!((summary(&range), range.abort_files.len()), ((end, aborts), files));
+        let _ = replica.on_durable_log_start(Offset(start));
+        let kept = replica.transactions();
+        assert_eq!(Vec::from_iter(kept.aborts()), range.aborts, "from {start}");
+        assert_eq!(Vec::from_iter(kept.abort_files()), range.abort_files, "from {start}");
+    }
+}
+
+#[test]
+fn outcomes_are_known_again_behind_the_damage() {
+    for (offset, is_known) in [(4, false), (5, true)] {
+        let mut replica = recovered(RecoveredLog::default(), Some(4));
+        assert_eq!(replica.transactions().is_known_from(Offset(offset)), is_known);
+        let _ = replica.on_durable_log_start(Offset(offset));
+        assert_eq!(replica.transactions().is_complete(), is_known);
+    }
+}
+
+#[test]
+fn only_a_complete_state_is_stored_in_a_snapshot() {
+    let intact = || recovered(RecoveredLog::default(), None);
+    let (offset, bytes) = intact().snapshot(0).expect("a snapshot");
+    let stored = PartitionSnapshot::decode(&bytes).unwrap();
+    assert_eq!((offset, stored.transactions), (Offset(9), replayed(&WRITES).transactions));
+
+    let mut incomplete = [intact(), intact(), recovered(RecoveredLog::default(), Some(4))];
+    incomplete[0].on_replay_failed();
+    incomplete[1].mark_producer_history_lost(Offset(1), 0);
+    assert_eq!(incomplete.map(|mut it| it.snapshot(0)), [None, None, None]);
 }

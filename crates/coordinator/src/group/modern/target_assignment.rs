@@ -170,3 +170,11 @@ pub(crate) fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u64 {
         hash ^ (hash >> 29)
     })
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_stored_hash_is_the_same_in_every_release() {
+        assert_eq!(super::hash([&b"orders"[..]]), 0xd91c_17b3_7aaf_05a1);
+    }
+}

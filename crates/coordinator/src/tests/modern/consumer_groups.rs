@@ -222,3 +222,28 @@ fn a_rebalance_continues_at_the_memory_limit_but_a_join_does_not() {
         assert_eq!((growth.bytes > 0, growth.is_essential), (true, is_essential));
     }
 }
+
+#[test]
+fn a_member_loses_a_topic_that_it_has_dropped_before_the_next_assignment_is_due() {
+    let mut test = with_partitions(1_000);
+    test.beat(full("a", 0, &[])).unwrap();
+    let dropped = MemberHeartbeat { topics: Some(vec!["other".into()]), ..full("a", 2, &[]) };
+    assert_eq!(test.beat(dropped), Ok((2, vec![])));
+}
+
+#[test]
+fn a_plain_heartbeat_gets_the_assignment_only_when_that_has_changed() {
+    let mut test = revoking();
+    test.beat(full("a", 2, &[0])).unwrap();
+    for expected in [Some([id(1)].into()), None] {
+        let plain = MemberHeartbeat { topics: None, owned: None, ..full("b", 3, &[]) };
+        assert_eq!(test.send_heartbeat(GroupKind::Consumer, plain).unwrap().assignment, expected);
+    }
+}
+
+#[test]
+fn an_assignment_lists_each_partition_under_its_own_topic() {
+    let other = TopicIdPartition { topic_id: Uuid([10; 16]), partition: 5 };
+    let listed = crate::modern_request::by_topic(&[id(0), id(1), other]);
+    assert_eq!(listed, [(TOPIC_ID, vec![0, 1]), (other.topic_id, vec![5])]);
+}

@@ -78,3 +78,13 @@ fn a_group_that_would_lose_something_is_not_converted() {
         assert_eq!(test.state(), "Stable");
     }
 }
+
+#[test]
+fn an_empty_consumer_group_becomes_a_classic_one_in_a_later_generation() {
+    let mut test = with_partitions(1);
+    let (epoch, _) = test.beat(full("new", 0, &[])).unwrap();
+    test.beat(full("new", LEAVE_EPOCH, &[])).unwrap();
+    let joining = test.join(classic_join("", &[]));
+    assert_eq!(test.consumer_group(), None);
+    assert!(test.joined_later(joining).generation_id > epoch);
+}

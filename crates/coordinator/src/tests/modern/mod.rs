@@ -3,6 +3,7 @@
 mod added_partitions;
 mod consumer_groups;
 mod migration;
+mod positions;
 mod random_histories;
 mod running_reset;
 mod share_groups;

@@ -6,6 +6,7 @@ use tidelog_types::share_messages::{
 
 use super::*;
 use crate::modern_request::ShareOffsetsRequest;
+use crate::shard::positions::{Activity, GroupPosition};
 
 impl GroupTest {
     fn share(&mut self, member_id: &str, epoch: i32) -> Result<Vec<i32>, ErrorCode> {
@@ -123,4 +124,33 @@ fn the_state_outlasts_the_retention_of_offsets_but_not_its_topic() {
     test.set_partitions(0);
     test.apply_plan(test.shard.plan_reconcile(|_| None));
     assert_eq!(test.load_state(0, 0), Err(ErrorCode::FencedStateEpoch));
+}
+
+#[test]
+fn a_position_has_the_finished_records_and_ends_with_a_reset_or_its_topic() {
+    let mut test = with_partitions(1);
+    test.reset(5).unwrap();
+    let batch = |at, state| StateBatch {
+        first_offset: Offset(at),
+        last_offset: Offset(at),
+        state,
+        delivery_count: 1,
+    };
+    let batches = vec![batch(5, DeliveryState::Available), batch(6, DeliveryState::Finished)];
+    let written = ShareSnapshot { snapshot_epoch: 1, batches, ..test.load_state(0, 0).unwrap() };
+    test.write_state(&written).unwrap();
+    let mut position = GroupPosition::stopped(&GROUP.into(), id(0), Offset(5));
+    position.finished.push(Offset(6)..Offset(7));
+    assert_eq!(test.shard.groups().next().unwrap().positions(START_MS), [position.clone()]);
+
+    let reset = ShareOffsetsRequest::Alter(vec![(id(0), Offset(9), LeaderEpoch(0))]);
+    let planned = test.plan(&GroupRequest::ShareOffsets(GROUP.into(), reset));
+    position.activity = Activity::Commits(Offset(9));
+    assert_eq!(test.shard.positions_before(&planned), [position]);
+
+    for partitions in [1, 0] {
+        test.set_partitions(partitions);
+        test.apply_plan(test.shard.plan_reconcile(|_| None));
+        assert_eq!(test.load_state(0, 0).is_ok(), partitions == 1);
+    }
 }

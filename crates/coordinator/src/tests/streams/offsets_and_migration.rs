@@ -119,3 +119,18 @@ fn a_streams_group_never_shares_its_id_with_a_consumer_group_or_share_group() {
         assert_eq!(compacted(&test.group.log), own);
     }
 }
+
+#[test]
+fn a_member_fetches_offsets_only_in_an_epoch_that_it_has_reached() {
+    let mut test = StreamsTest::running();
+    for (id, member_epoch, expected) in [
+        ("a", 1, Ok(vec![])),
+        ("a", 2, Ok(vec![])),
+        ("a", 3, Err(ErrorCode::StaleMemberEpoch)),
+        ("b", 2, Err(ErrorCode::UnknownMemberId)),
+    ] {
+        let request = FetchOffsets { member_id: Some(id.into()), member_epoch, ..fetch_all(GROUP) };
+        let response = test.group.call(GroupRequest::FetchOffsets(request));
+        assert_eq!(response, GroupResponse::FetchOffsets(expected), "{id} {member_epoch}");
+    }
+}

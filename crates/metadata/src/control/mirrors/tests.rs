@@ -11,6 +11,7 @@ use tidelog_types::{
 use super::*;
 use crate::{
     MetadataDelta, TopicReference,
+    image::acls::tests::acl,
     test_controller::{ControllerTest, registration, topic},
 };
 
@@ -185,4 +186,44 @@ fn a_mirror_stores_nothing_new_beside_an_older_node_and_until_its_first_use() {
     assert_eq!(level_after(&mut test, partial), 1);
     test.join(2, 2, 0).expect("the upgraded node");
     assert_eq!([ALL, partial].map(|it| level_after(&mut test, it)), [1, MIRROR_LEVEL]);
+}
+
+#[test]
+fn only_a_forced_promotion_spares_a_topic_from_retention_until_that_is_ended() {
+    for is_forced in [false, true] {
+        let mut test = with_mirrored_topic();
+        commit(&mut test, |it| it.promote_mirror(NAME, Promote { is_forced, ..ALL }));
+        let backup = test.image.backup().clone();
+        let until_ms = ALL.now_ms + RestoredTopic::RETAINED_FOR_MS;
+        assert_eq!(backup.spared().next(), is_forced.then_some((TOPIC_ID, until_ms)));
+        assert_eq!(backup.spared_since_ms(TOPIC_ID), is_forced.then_some(ALL.now_ms));
+        assert_eq!(test.deltas.last().unwrap().restored_topics.contains(&TOPIC_ID), is_forced);
+        assert_eq!(test.image.mirrors().topic(TOPIC_ID).unwrap().is_forced, is_forced);
+        commit(&mut test, |_| Ok(Vec::from_iter(backup.end_sparing(TOPIC_ID))));
+        assert_eq!(test.image.backup().spared().next(), None);
+    }
+}
+
+#[test]
+fn a_copy_follows_the_acls_and_the_retention_of_its_source() {
+    let mut test = with_mirrored_topic();
+    let acl = acl("Allow ann * Read t");
+    for is_present in [true, false] {
+        let change = MetadataRecord::Acl { acl: acl.clone(), is_present };
+        commit(&mut test, |it| it.copy_access(NAME, vec![change]));
+        assert_eq!(test.image.acls().contains(&acl), is_present);
+        assert_eq!(test.image.mirrors().access_copied_by(NAME).len(), usize::from(is_present));
+    }
+    let forever = vec![("retention.ms".into(), "-1".into())];
+    commit(&mut test, |it| it.configure_mirrored_topic(TOPIC_ID, forever));
+    assert!(test.image.configs().topic("t").any(|it| it == ("retention.ms", "-1")));
+}
+
+#[test]
+fn the_end_of_the_missed_offsets_only_rises() {
+    let mut test = with_mirrored_topic();
+    for (below, expected) in [(5, 5), (4, 5), (6, 6)] {
+        let state = report(&mut test, 0, (FIRST_EPOCH, CopyEvent::Missed(Offset(below))));
+        assert_eq!(state.missed_below, Some(Offset(expected)));
+    }
 }

@@ -12,7 +12,7 @@ use tidelog_types::{
 use super::*;
 
 /// Parses `PERMISSION USER HOST OPERATION TOPIC`. A topic that ends in `+` is a prefix.
-fn acl(text: &str) -> Acl {
+pub(crate) fn acl(text: &str) -> Acl {
     let words: Vec<&str> = text.split(' ').collect();
     let [permission, user, host, operation, topic] = words[..] else { panic!("{text}") };
     let prefix = topic.strip_suffix('+');
@@ -143,4 +143,37 @@ proptest! {
         let expected = present.keys().rev().filter(|prefix| name.starts_with(*prefix));
         prop_assert_eq!(found, expected.collect::<Vec<_>>());
     }
+}
+
+#[test]
+fn a_groups_acl_applies_to_its_members_and_its_denial_also_if_the_groups_are_unknown() {
+    let of_group =
+        |text| Acl { principal: Principal::group(acl(text).principal.name()), ..acl(text) };
+    let mut image = AclsImage { applies_groups: true, ..AclsImage::default() };
+    let texts =
+        ["Allow b * Read t", "Deny c 10.0.0.8 Read t", "Allow e * Read t", "Deny g * Read t"];
+    let acls = texts.map(of_group);
+    acls.iter().for_each(|acl| image.replay(acl, true));
+    let named = |names: &str| Groups::named(names.split(' ')).expect("valid names");
+    let (config, ann) = (AuthorizerConfig::default(), Principal::user("ann"));
+    for (groups, deciding) in [
+        (named("a c d z"), None),
+        (named("a b"), Some(0)),
+        (named("e"), Some(2)),
+        (named("b f g"), Some(3)),
+        (Groups::UNKNOWN, Some(3)),
+    ] {
+        let requester = Requester::new(&ann, &groups, [10, 0, 0, 7].into());
+        let rule = image.decide(&config, &requester, AclOperation::Read, Resource::topic("t"));
+        let expected = deciding.map_or(Rule::DefaultDeny, |index| Rule::Acl(&acls[index]));
+        assert_eq!(rule, expected, "{groups:?}");
+    }
+}
+
+#[test]
+fn a_removed_acl_of_a_network_leaves_no_trace() {
+    let texts = ["Deny ann 10.0.0.0/8 Read t", "Deny bob 10.0.0.0/8 Read t"];
+    let mut changed = image(&texts);
+    changed.replay(&acl(texts[1]), false);
+    assert_eq!(changed, image(&texts[..1]));
 }

@@ -261,3 +261,14 @@ fn a_report_from_an_earlier_leader_epoch_changes_nothing() {
     it.report(4, earlier);
     assert_eq!(*it.state(), before);
 }
+
+#[test]
+fn a_log_that_was_described_for_an_earlier_election_does_not_count() {
+    let mut it = ElectionTest::restored();
+    let mut elections = it.collect_responses(&[]);
+    it.elect_among([log(&[], 0), log(&[], 0), log(&[], 0)]);
+    it.report(2, it.state().leader_epoch);
+    elections.on_image(&it.test.image, it.test.deltas.last().expect("the report"));
+    elections.on_response(BrokerId(2), Some(vec![LogSummary::EMPTY]));
+    assert_eq!(elections.next_requests(&it.test.image), [(BrokerId(2), vec![it.id])]);
+}

@@ -130,3 +130,18 @@ fn the_elr_is_kept_while_all_replicas_are_fenced() {
     test.unfence(holder.0).expect("its present registration");
     assert_eq!(test.partition("single", 1).leader, Some(holder));
 }
+
+/// A large plan is committed in parts, and no leader may use a lower minimum while an ELR remains.
+#[test]
+fn partitions_change_before_a_lower_minimum_and_after_a_higher_one() {
+    let mut test = three();
+    set(&mut test, of_topic(), "2").expect("a valid value");
+    for (minimum, expected) in [("1", [true, false]), ("3", [false, true])] {
+        let value = Some(minimum.to_owned());
+        let mut records =
+            vec![MetadataRecord::Config { resource: of_topic(), key: MIN_INSYNC.into(), value }];
+        test.controller.add_config_effects(&mut records);
+        let is_change = records.iter().map(|it| matches!(it, MetadataRecord::PartitionChange(_)));
+        assert_eq!(Vec::from_iter(is_change), expected, "a minimum of {minimum}");
+    }
+}

@@ -1,0 +1,95 @@
+//! Tests of the offsets that a shard reports to retention, to backups and to the search for losses.
+
+use tidelog_types::backup::{RestoredOffset, RestoredOffsets};
+use tidelog_types::transaction_messages::TransactionResult::{Abort, Commit};
+use tidelog_types::transaction_messages::TransactionVersion::V1;
+
+use super::*;
+use crate::shard::positions::{Activity, COMMIT_INTERVAL_MAX_MS, GroupPosition};
+use crate::tests::transactions::producer;
+
+#[test]
+fn a_consumer_outside_the_group_may_run_until_it_is_silent_or_its_offset_is_lowered() {
+    for (commits, silent_ms, expected) in [
+        (&[5][..], COMMIT_INTERVAL_MAX_MS - 1, Activity::ProbablyStopped),
+        (&[5], COMMIT_INTERVAL_MAX_MS, Activity::Stopped),
+        (&[5, 5], 0, Activity::Unknown),
+        (&[5, 4], 0, Activity::Stopped),
+        (&[5, 4, 4], 0, Activity::Stopped),
+        (&[5, 4, 6], 0, Activity::Unknown),
+    ] {
+        let mut test = with_partitions(1);
+        for offset in commits {
+            test.commit(commit_of(0, *offset));
+        }
+        test.now.wall_ms += silent_ms;
+        assert_eq!(activities(&test), [expected], "{commits:?}");
+    }
+}
+
+#[test]
+fn a_partition_is_consumed_only_while_a_member_owns_it() {
+    let mut test = with_partitions(1);
+    test.commit(commit_of(0, 5));
+    test.beat(full("a", 0, &[])).unwrap();
+    assert_eq!(activities(&test), [Activity::Consuming]);
+    test.beat(full("a", LEAVE_EPOCH, &[])).unwrap();
+    assert_eq!(activities(&test), [Activity::Stopped]);
+    test.join(classic_join("", &[]));
+    assert_eq!(activities(&test), [Activity::Unknown]);
+}
+
+#[test]
+fn a_plan_names_the_position_that_it_replaces_or_resumes() {
+    let mut test = with_partitions(2);
+    let mut commit = commit_of(0, 5);
+    commit.offsets[0].leader_epoch = LeaderEpoch(0);
+    test.commit(commit);
+    test.set_partitions(3);
+    let stopped = |partition, at| GroupPosition::stopped(&GROUP.into(), id(partition), Offset(at));
+    let committed = |activity| GroupPosition {
+        committed_ms: Some(START_MS),
+        leader_epoch: Some(LeaderEpoch(0)),
+        activity,
+        ..stopped(0, 5)
+    };
+    let activity = Activity::Commits(Offset(9));
+    let commit = |partition| GroupRequest::CommitOffsets(commit_of(partition, 9));
+    for (request, expected) in [
+        (commit(0), vec![committed(activity)]),
+        (commit(1), vec![]),
+        (commit(2), vec![GroupPosition { activity, ..stopped(2, 0) }]),
+        (GroupRequest::Delete { group_id: GROUP.into() }, vec![committed(Activity::Expires)]),
+        (GroupRequest::Join(dynamic("")), vec![committed(Activity::Stopped), stopped(2, 0)]),
+    ] {
+        assert_eq!(test.shard.positions_before(&test.plan(&request)), expected, "{request:?}");
+    }
+    test.txn_commit(producer(1, 0), commit_of(0, 9));
+    for (result, expected) in [(Commit, vec![committed(activity)]), (Abort, vec![])] {
+        let marker = GroupRequest::WriteMarker(test.marker(producer(1, 0), result, V1));
+        assert_eq!(test.shard.positions_before(&test.plan(&marker)), expected);
+    }
+}
+
+#[test]
+fn a_restored_offset_holds_back_retention_and_is_in_the_next_backup() {
+    let mut test = with_partitions(1);
+    let offsets = vec![RestoredOffset { id: id(0), offset: Offset(5), metadata: "note".into() }];
+    let group = RestoredOffsets { group_id: GROUP.into(), is_share_group: false, offsets };
+    assert_eq!(
+        test.call(GroupRequest::RestoreOffsets(group)),
+        GroupResponse::OffsetsRestored(true)
+    );
+    let needed = test.shard.groups().flat_map(|it| it.first_needed_offsets());
+    assert_eq!(Vec::from_iter(needed), [(TOPIC, 0, Offset(5))]);
+    let stored = test.shard.stored_offsets(&OneTopic(2)).map(|it| (it.id, it.offset, it.metadata));
+    assert_eq!(Vec::from_iter(stored), [(id(0), Some(Offset(5)), "note"), (id(1), None, "")]);
+}
+
+fn activities(test: &GroupTest) -> Vec<Activity> {
+    test.shard
+        .groups()
+        .flat_map(|it| it.positions(test.now.wall_ms))
+        .map(|it| it.activity)
+        .collect()
+}
