@@ -126,7 +126,8 @@ fn read_or_rebuild(
         return Err(ReadError::Busy);
     }
     if file.last_marker >= state.log_start {
-        state.rebuilt_abort_file = Some(RebuiltAbortFile { file, aborts: Arc::clone(&aborts) });
+        let rebuilt = RebuiltAbortFile { file, aborts: Arc::clone(&aborts) };
+        state.rebuilt_abort_file = Some(Box::new(rebuilt));
         drop(state);
         shared.request_spill_of(log);
         tracing::warn!(

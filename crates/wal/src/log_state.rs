@@ -81,7 +81,7 @@ pub(crate) struct LogState {
     pub(crate) is_seal_wanted: bool,
     /// The files of aborted transactions on disk, whether or not the partition lists them.
     pub(crate) abort_files: BTreeSet<AbortFile>,
-    pub(crate) rebuilt_abort_file: Option<RebuiltAbortFile>,
+    pub(crate) rebuilt_abort_file: Option<Box<RebuiltAbortFile>>,
     pub(crate) damaged: Vec<Range<Offset>>,
     pub(crate) is_suspect: bool,
     /// The offset below which compaction may have left holes; see [`PartitionEntry::holes_below`].

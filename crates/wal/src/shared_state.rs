@@ -214,7 +214,8 @@ pub(crate) struct LogInner {
     pub(crate) id: TopicIdPartition,
     state: Mutex<LogState>,
     observer: Mutex<Option<Arc<dyn LogObserver>>>,
-    pub(crate) settings: Mutex<LogSettings>,
+    /// `None` until the log is opened.
+    pub(crate) settings: Mutex<Option<Arc<LogSettings>>>,
     reader: Mutex<Option<Arc<SegmentReader>>>,
     /// The damaged ranges that were already logged.
     reported: Mutex<Vec<Range<Offset>>>,
@@ -691,7 +692,7 @@ impl LogInner {
     }
 
     pub(crate) fn settings(&self) -> LogSettings {
-        *lock(&self.settings)
+        lock(&self.settings).as_deref().copied().unwrap_or_default()
     }
 
     pub(crate) fn publish(&self, durable_end: Offset) {

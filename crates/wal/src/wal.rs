@@ -81,6 +81,7 @@ pub struct Wal {
     shared: Arc<WalShared>,
     files: Arc<FileCache>,
     running: Arc<WalResources>,
+    latest_settings: Arc<Mutex<Arc<LogSettings>>>,
 }
 
 /// The resources that are released when the WAL closes: its threads and the directory lock.
@@ -159,7 +160,7 @@ impl Wal {
         };
         let directory = Mutex::new(Some(directory));
         let running = Arc::new(WalResources { threads: Mutex::default(), directory });
-        Ok((Wal { shared, files, running }, recovered, steppers))
+        Ok((Wal { shared, files, running, latest_settings: Arc::default() }, recovered, steppers))
     }
 
     /// Opens a partition's log, creating it if it is new.
@@ -191,7 +192,7 @@ impl Wal {
         if inner.state().is_suspect {
             lock(&self.shared.damaged).insert(id); // recovery may not have seen this partition
         }
-        *lock(&inner.settings) = settings;
+        self.apply_settings(&inner, settings);
         inner.set_observer(Some(observer));
         Ok(Log::new(inner, Arc::clone(&self.shared)))
     }
@@ -297,8 +298,17 @@ impl Wal {
     /// Changes a partition's settings, effective from its next batch and its next retention check.
     pub fn update_settings(&self, id: TopicIdPartition, settings: LogSettings) {
         if let Some(log) = self.shared.logs().get(&id) {
-            *lock(&log.settings) = settings;
+            self.apply_settings(log, settings);
         }
+    }
+
+    /// A topic's partitions get their settings one after the other, and share one copy of them.
+    fn apply_settings(&self, log: &LogInner, settings: LogSettings) {
+        let mut latest = lock(&self.latest_settings);
+        if **latest != settings {
+            *latest = Arc::new(settings);
+        }
+        *lock(&log.settings) = Some(Arc::clone(&latest));
     }
 
     /// Removes a partition's log and deletes its files in the background. The id cannot be reused
