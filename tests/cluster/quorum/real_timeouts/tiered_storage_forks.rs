@@ -32,6 +32,7 @@ fn a_restore_of_all_directories_forks_and_keeps_the_records_of_the_backup() {
     cluster.kill();
 
     cluster.numbers().for_each(|node| restore_node(&cluster, node, BackupKind::Copy));
+    cluster.forget_votes();
     cluster.restart();
     wait_until_in_sync(&cluster, TOPIC, 3);
     log.append_and_offload(leader(&cluster), "restored", 500);
