@@ -9,7 +9,7 @@ export CARGO_TERM_COLOR="${CARGO_TERM_COLOR:-never}"
 
 SCRATCH="$(mktemp -d)"
 # One line for each result: the verdict, a tab and the text. It is a file because steps run in
-# subshells. .ci/run passes one file to both scripts, so that the last summary is complete.
+# subshells. .ci/run names the file of each stage, and joins them for its own summary.
 RESULTS="${STEP_RESULTS:-$SCRATCH/results}"
 touch "$RESULTS"
 unset STEP_RESULTS

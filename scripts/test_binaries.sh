@@ -1,17 +1,32 @@
 # shellcheck shell=bash
 # The part of scripts/test that builds the test binaries, runs them and reports their failures.
 #
-# scripts/test sets `tier`, `invocation`, and `filters`, the filters of its command line.
+# scripts/test sets `tier`, `invocation`, and from its command line `only` and `filters`.
 # shellcheck disable=SC2154
 
 # The crates that the second tier tests optimised, with more random cases and their ignored tests.
-SECOND_TIER_CRATES=(benches raft replica sim wal)
+SECOND_TIER_CRATES=(benches sim wal)
 CORES="$(nproc)"
 # One line for each executable that the build produced: name, whether it is a test, folder, path.
 EXECUTABLES="$SCRATCH/executables"
 
 build_first_tier() {
     cargo_json build "${TEST_FEATURES[@]}" --bins --tests --keep-going
+}
+
+# Builds only the test binary that `only` names, with the dependencies of the first tier. Cargo takes
+# their features from the selected packages, and the three other packages enable all of them.
+build_one_binary() {
+    local package="tidelog-${only%/*}" binary="${only#*/}"
+    case "$only" in
+    */lib)
+        cargo_json test --no-run "${TEST_FEATURES[@]}" --lib \
+            --package={"$package",tidelog-{server,tests,types}}
+        ;;
+    server/tidelog) cargo_json test --no-run "${TEST_FEATURES[@]}" --bin tidelog ;;
+    tests/smoke) cargo_json build "${TEST_FEATURES[@]}" --test smoke --bin tidelog ;;
+    *) cargo_json build "${TEST_FEATURES[@]}" --test "$binary" ;;
+    esac
 }
 
 # It builds only the tests that it runs. Unit tests can be selected only for all packages of a
@@ -138,18 +153,17 @@ run_isolated() {
 
 # run_binary NAME LABEL THREADS ARGUMENT..: runs a test binary in its crate's folder, as cargo does.
 run_binary() {
-    local name="$1" label="$2" threads="$3" began=$SECONDS status=0 log passed priority=0
+    local name="$1" label="$2" threads="$3" began=$SECONDS status=0 log passed
     local arguments=(--color never "${@:4}")
     log="$(mktemp -p "$SCRATCH")"
     if [ "$tier" = full ] || { [ "$tier" = all ] && is_second_tier_crate "$name"; }; then
         arguments+=(--include-ignored)
     fi
     if is_end_to_end "$name"; then use_built_binary; fi
-    if [ "$name" = sim/histories ]; then priority=19; fi
     if [ "$threads" != 1 ]; then threads="${RUST_TEST_THREADS:-$threads}"; fi
     [ -n "$(executable "$name" true 4)" ] || return 1 # The build failed.
     cd "$(executable "$name" true 3)" || return 1
-    RUST_TEST_THREADS="$threads" nice -n $priority "$(executable "$name" true 4)" \
+    RUST_TEST_THREADS="$threads" "$(executable "$name" true 4)" \
         "${arguments[@]}" 2>&1 | tee "$log" | show_progress "$name" || status=$?
 
     local took=$((SECONDS - began))

@@ -55,6 +55,7 @@ const VICTIMS: [Victim; 7] = [
 ];
 
 #[test]
+#[ignore = "slow, or needs the applications"]
 fn java_4_copies_exactly_once() {
     on_three_nodes(|| java("java", "clients.Copier"));
 }
@@ -65,6 +66,7 @@ fn librdkafka_copies_exactly_once() {
 }
 
 #[test]
+#[ignore = "slow, or needs the applications"]
 fn franz_go_copies_exactly_once() {
     on_three_nodes(|| Command::new(tool("go/franz-copier")));
 }

@@ -45,6 +45,7 @@ fn the_load_tool_and_librdkafka_agree_on_a_rate_and_its_latency() {
 }
 
 #[test]
+#[ignore = "a measurement, for an idle machine"]
 fn the_load_tool_and_kafkas_own_agree_on_a_rate_and_its_latency() {
     // The first records wait for Java's JIT compiler, so use a warm-up.
     const THEIRS: &str =
@@ -70,6 +71,7 @@ fn the_load_tool_and_kafkas_own_agree_on_a_rate_and_its_latency() {
 }
 
 #[test]
+#[ignore = "a measurement, for an idle machine"]
 fn the_load_tool_and_librdkafkas_own_agree_on_a_rate_and_its_latency() {
     const THEIRS: &str = "-P -q -t bench -r 100 -s 100 -c 200 -a all -X linger.ms=0 -l -A";
     let node = node_with_topic();
