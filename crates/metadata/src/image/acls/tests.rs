@@ -78,6 +78,7 @@ fn a_requester_may_write_to_some_topic_unless_every_allow_is_cancelled() {
     for (acls, deciding) in [
         (&["Allow ann * Read a"][..], None),
         (&["Allow ann * Write a", "Deny * * All a"], Some(1)),
+        (&["Allow ann * Write a", "Deny * 10.0.0.0/8 All a"], Some(1)),
         (&["Allow ann * Write a+", "Deny * * All a"], Some(0)),
         (&["Allow ann * Write ab+", "Deny ann * Write a+"], Some(1)),
         (&["Allow ann * Write a", "Deny ann * Write *"], Some(1)),
