@@ -453,17 +453,18 @@ fn wire(
         let bytes = (half, store.sizes.block_bytes as u64);
         Arc::new(RemoteReader::new(Arc::clone(store), Arc::clone(&image), runtime.clone(), bytes))
     });
+    let cluster = parts.peers.clone().map(|peers| {
+        Arc::new(Cluster::new(peers, runtime.clone(), raft.clone(), Arc::clone(&clock), requests))
+    });
     let replicas =
         ReplicaManager::new(me, wal.clone(), Arc::clone(&clock) as _, Arc::clone(&metrics))
             .with_producer_budget(ProducerBudget::new(
                 usize::try_from(settings.producer_memory_max_bytes).unwrap_or(usize::MAX),
                 settings.producer_id_expiration_ms.into(),
             ))
+            .with_lease(cluster.as_ref().map(|it| Arc::clone(&it.lease)).unwrap_or_default())
             .with_tiering_link(TieringLink { reader, ..TieringLink::default() })
             .with_open_transactions_max(settings.transaction_partition_max_open as usize);
-    let cluster = parts.peers.clone().map(|peers| {
-        Arc::new(Cluster::new(peers, runtime.clone(), raft.clone(), Arc::clone(&clock), requests))
-    });
     Wiring {
         node: NodeContext {
             me,

@@ -37,11 +37,14 @@ use tokio::{
 };
 
 use self::{
-    controlled_shutdown::ForwardedRequests, lease::BrokerLease,
-    recently_fenced_brokers::RecentlyFenced, registration::keep_registered,
-    static_defaults::StaticDefaults, voter_clock_polling::poll_voter_clocks,
+    controlled_shutdown::ForwardedRequests, recently_fenced_brokers::RecentlyFenced,
+    registration::keep_registered, static_defaults::StaticDefaults,
+    voter_clock_polling::poll_voter_clocks,
 };
-pub(crate) use self::{lease::milliseconds, registration::LifecycleManager};
+pub(crate) use self::{
+    lease::{BrokerLease, milliseconds},
+    registration::LifecycleManager,
+};
 use crate::common::clock::ClusterClock;
 
 /// Capacity of the metadata thread's queue of broker requests. Further requests get a retriable
@@ -122,7 +125,7 @@ pub(crate) struct Cluster {
     /// registered, because a node that is removed later may stay in `cluster.seeds`.
     pub founding_seeds: AtomicUsize,
     /// The lease that acknowledged heartbeats grant this broker.
-    pub lease: BrokerLease,
+    pub lease: Arc<BrokerLease>,
     /// The brokers that were fenced recently.
     pub recently_fenced: RecentlyFenced,
     /// The defaults for topics in the other brokers' files.
@@ -156,7 +159,7 @@ impl Cluster {
             shutting_down: watch::Sender::new(false),
             decommissioned: watch::Sender::new(false),
             founding_seeds: AtomicUsize::new(0),
-            lease: BrokerLease::default(),
+            lease: Arc::default(),
             recently_fenced: RecentlyFenced::default(),
             static_defaults: StaticDefaults::default(),
             heartbeat_now: Notify::new(),

@@ -49,10 +49,7 @@ use std::{
 };
 
 use tidelog_base::lock;
-use tidelog_replica::{
-    ActiveProducer, EpochEnd, Replica, Wakes, retention_hold::RetentionHold,
-    write_pause::WritePause,
-};
+use tidelog_replica::{ActiveProducer, EpochEnd, Replica, Wakes, write_pause::WritePause};
 pub use tidelog_replica::{Leadership, TransactionError, VerificationGuard};
 use tidelog_types::{
     Acks, BatchHeader, BrokerId, Clock, ErrorCode, LeaderEpoch, Offset, TopicIdPartition,
@@ -155,7 +152,7 @@ struct LockedReplica {
     /// Whether the topic's tiering was turned off.
     was_tiered: bool,
     /// Set while the topic names groups for which retention waits.
-    hold: Option<Box<RetentionHold>>,
+    hold: Option<Box<retention_hold::PartitionHold>>,
     /// Set while a backup needs something of this leader.
     backup: Option<Box<backup_cut::BackupState>>,
 }

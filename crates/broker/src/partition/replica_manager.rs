@@ -33,6 +33,7 @@ use self::topic_map::HostedPartition;
 pub use self::topic_map::{LeaderAndEpoch, LookupError, Topic, Topics};
 use crate::{
     config::BrokerSettings,
+    lifecycle::BrokerLease,
     metrics::{BrokerMetrics, topics::TopicCounters},
     partition::{
         Leadership, Partition,
@@ -128,6 +129,8 @@ pub struct ReplicaManager {
     pub(crate) me: BrokerId,
     pub(crate) hold_problems: Mutex<HoldProblems>,
     pub(crate) rewinds: UnconfirmedRewinds,
+    /// On a standalone node, it never expires.
+    pub(super) lease: Arc<BrokerLease>,
     wal: Wal,
     clock: Arc<dyn Clock>,
     metrics: Arc<BrokerMetrics>,
@@ -177,6 +180,7 @@ impl ReplicaManager {
             topics,
             hold_problems: Mutex::default(),
             rewinds: UnconfirmedRewinds::default(),
+            lease: Arc::default(),
             assignments: Arc::default(),
             isr_watch: Arc::default(),
             throttles: Throttles::default(),
@@ -587,7 +591,8 @@ impl ReplicaManager {
     }
 
     fn apply_settings(&self, partition: &Partition, change: &RoleChange<'_>) {
-        partition.reset_hold(change.topic_settings); // before a shorter retention applies
+        // The hold must begin before a shorter retention applies.
+        partition.reset_hold(change.topic_settings, &self.lease);
         self.wal.update_settings(change.id, change.settings);
         let log = self.remote_logs.load().log(change.id);
         partition.set_tiering(&self.tiering_link, &change.settings, change.was_tiered, log);

@@ -14,6 +14,13 @@ use tidelog_types::{
 use tokio::sync::watch;
 
 use super::{Partition, PartitionInner, replica_manager::ReplicaManager};
+use crate::lifecycle::BrokerLease;
+
+/// The reports about a partition's named groups, and the lease without which they don't count.
+pub(super) struct PartitionHold {
+    reports: RetentionHold,
+    lease: Arc<BrokerLease>,
+}
 
 /// What is wrong with the holds on this node, as of their last check.
 #[derive(Debug, Default)]
@@ -66,6 +73,12 @@ impl UnconfirmedRewinds {
 }
 
 impl ReplicaManager {
+    /// Makes the holds depend on this broker's lease.
+    pub(crate) fn with_lease(mut self, lease: Arc<BrokerLease>) -> ReplicaManager {
+        self.lease = lease;
+        self
+    }
+
     /// Passes each report to its partition, if this node has a replica.
     pub(crate) fn apply_hold_reports(&self, reports: &[HoldReport]) {
         let topics = self.topics();
@@ -74,15 +87,18 @@ impl ReplicaManager {
             let Some(partition) = partition else { continue };
             let (mut state, now) = (partition.shared.lock(), partition.shared.clock.elapsed());
             let markers = state.replica.last_markers();
-            state.hold.iter_mut().for_each(|hold| hold.on_report(fact, &markers, now));
+            state.hold.iter_mut().for_each(|hold| hold.reports.on_report(fact, &markers, now));
         }
     }
 }
 
 impl Partition {
     /// Forgets all reports, because the groups or this replica's role may have changed.
-    pub(super) fn reset_hold(&self, settings: &TopicSettings) {
-        let new = || RetentionHold::new(settings.holding_groups(), self.shared.clock.elapsed());
+    pub(super) fn reset_hold(&self, settings: &TopicSettings, lease: &Arc<BrokerLease>) {
+        let new = || PartitionHold {
+            reports: RetentionHold::new(settings.holding_groups(), self.shared.clock.elapsed()),
+            lease: Arc::clone(lease),
+        };
         self.shared.lock().hold = settings.hold_cap().map(|_| Box::new(new()));
     }
 
@@ -94,7 +110,8 @@ impl Partition {
     /// Returns the named groups of which no coordinator reports.
     pub(crate) fn silent_groups(&self) -> Vec<String> {
         let (state, now) = (self.shared.lock(), self.shared.clock.elapsed());
-        state.hold.iter().flat_map(|hold| hold.silent_groups(now)).map(str::to_owned).collect()
+        let silent = state.hold.iter().flat_map(|hold| hold.reports.silent_groups(now));
+        silent.map(str::to_owned).collect()
     }
 }
 
@@ -103,6 +120,9 @@ impl PartitionInner {
     /// all records stay.
     pub(super) fn first_held_offset(&self) -> Option<Offset> {
         let (state, now) = (self.lock(), self.clock.elapsed());
-        state.hold.as_ref().map_or(Some(Offset::ZERO), |hold| hold.held_from(now))
+        let Some(hold) = &state.hold else { return Some(Offset::ZERO) };
+        let reported = hold.reports.held_from(now)?;
+        // Coordinators report no rewind to a leader that has been replaced.
+        Some(if hold.lease.is_expired() { Offset::ZERO } else { reported })
     }
 }
