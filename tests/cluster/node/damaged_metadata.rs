@@ -37,6 +37,7 @@ fn a_standalone_node_gets_its_records_back_by_a_dump_or_with_an_earlier_copy() {
         assert_has_records(&new);
 
         assert!(message.contains("Replace raft/ with that of an earlier copy"), "{message}");
+        assert!(message.contains("had a shorter retention"), "{message}");
         fs::remove_dir_all(&raft).expect("a directory of ours");
         copy(earlier.path(), &raft);
         node.restart();
