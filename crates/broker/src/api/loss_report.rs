@@ -127,14 +127,19 @@ pub(super) fn describe(loss: &ListedLoss) -> String {
     }
 }
 
-fn describe_risk(UnreadRisk { group_id, topic, partition, seconds_left }: &UnreadRisk) -> String {
+fn describe_risk(risk: &UnreadRisk) -> String {
+    let UnreadRisk { group_id, topic, partition, seconds_left, is_near_size_limit } = risk;
     let when = match *seconds_left as u64 {
         0 => "at any time".to_owned(),
-        u64::MAX => "after further writes, because they take most of retention.bytes".to_owned(),
-        seconds => format!("in {}", humantime::format_duration(Duration::from_secs(seconds))),
+        u64::MAX => "after further writes".to_owned(),
+        seconds => {
+            let sooner = if *is_near_size_limit { ", or sooner with more writes" } else { "" };
+            format!("in {}{sooner}", humantime::format_duration(Duration::from_secs(seconds)))
+        }
     };
+    let why = if *is_near_size_limit { ", because they take most of retention.bytes" } else { "" };
     let group = LossKey::group_subject(group_id);
-    format!("group {group} in {topic}-{partition}: retention may delete unread records {when}")
+    format!("group {group} in {topic}-{partition}: retention may delete unread records {when}{why}")
 }
 
 fn to_listed(LossReport { key, offsets, count, detail }: &LossReport) -> ListedLoss {

@@ -39,6 +39,8 @@ pub(crate) struct UnreadRisk {
     pub partition: i32,
     /// Infinite if only further writes would delete the records.
     pub seconds_left: f64,
+    /// Whether their size alone justifies the warning.
+    pub is_near_size_limit: bool,
 }
 
 /// Metrics of groups, their members and their offsets.

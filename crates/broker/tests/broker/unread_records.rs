@@ -140,7 +140,11 @@ fn a_deleted_marker_is_no_loss_even_after_a_restart() {
 
 #[test]
 fn a_warning_comes_by_time_or_by_size_and_ends_when_the_group_has_read_the_records() {
-    for (ms, bytes, expected) in [("36000000", "-1", "in 1h 59m"), ("-1", "160", "after further")] {
+    for (ms, bytes, expected) in [
+        ("36000000", "-1", "in 1h 59m"),
+        ("-1", "160", "after further"),
+        ("360000000", "160", "sooner with more writes, because they take most of retention.bytes"),
+    ] {
         let test = start(&[("retention.ms", ms), ("retention.bytes", bytes)]);
         commit(&test, 0);
         test.advance_ms(8 * HOUR_MS);

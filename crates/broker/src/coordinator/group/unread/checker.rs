@@ -264,6 +264,7 @@ impl Checker {
                 topic: Arc::clone(&case.topic.name),
                 partition: position.id.partition,
                 seconds_left,
+                is_near_size_limit: backlog.is_near_size_limit(),
             });
             self.trends.insert(key, (trend, risk));
         }

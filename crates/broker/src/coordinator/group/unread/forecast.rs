@@ -37,6 +37,10 @@ impl Backlog {
         self.used_share() >= WATCHED_SHARE
     }
 
+    pub fn is_near_size_limit(&self) -> bool {
+        self.size_share >= WARNED_SHARE
+    }
+
     fn used_share(&self) -> f64 {
         self.time_share.max(self.size_share)
     }
