@@ -202,6 +202,20 @@ mod tests {
     }
 
     #[test]
+    fn beside_a_replica_without_a_history_only_a_refused_fetch_proves_a_loss() {
+        let position = position(10, Activity::Commits(Offset(100)));
+        for refused in [None, Some(Offset(30)..Offset(90))] {
+            let history = history(|it| {
+                if let Some(offsets) = refused.clone() {
+                    it.reads.on_refused(offsets);
+                }
+            });
+            let it = Evidence { lacks_deliveries: true, ..evidence(&position, &history) };
+            assert_eq!(it.deleted_unread(), Vec::from_iter(refused));
+        }
+    }
+
+    #[test]
     fn a_rest_of_markers_is_no_loss() {
         let record = NextRecord { offset: Offset(88), timestamp_ms: Some(0), is_stable: true };
         // The replica has appended from some offset on, and the last offsets were markers.
