@@ -6,10 +6,11 @@ use chrono::Utc;
 use futures_util::future::join_all;
 use kafka_protocol::messages::{BrokerId, ListOffsetsRequest, ListOffsetsResponse};
 use tidelog_client::{
-    Cluster, is_retriable_code,
-    request_builders::{OffsetSpec, list_offsets, topic_name},
+    Client, Cluster, is_retriable_code,
+    request_builders::{METADATA_VERSION, OffsetSpec, list_offsets, metadata_of, topic_name},
 };
 use tidelog_types::ErrorCode;
+use tokio::{select, time::sleep};
 
 use crate::{
     command_error::{Exit, Failure, STORAGE_ERROR_TEXT},
@@ -21,6 +22,8 @@ use crate::{
 const LIST_OFFSETS_VERSION: i16 = 2;
 /// The timestamp that requests the first offset on the leader's disk, and its first version.
 const EARLIEST_LOCAL: (i64, i16) = (-4, 8);
+/// The interval at which a lookup without a response checks whether the leader was replaced.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Why a leader doesn't report its end offset after an election.
 const NEW_LEADER_TEXT: &str = "the new leader waits until min.insync.replicas replicas are in \
     sync; start the missing nodes, or lower min.insync.replicas";
@@ -143,15 +146,52 @@ async fn list_with_retries(
     isolation: Isolation,
 ) -> Result<Offsets, Failure> {
     let retries = cluster.retry.start();
+    let mut topics: Vec<String> = partitions.iter().map(|(topic, _)| topic.clone()).collect();
+    topics.dedup();
     loop {
-        let lookup = list_once(cluster, partitions, spec, isolation).await;
+        let (bootstrap, leaders) = (cluster.bootstrap.clone(), leaders_of(cluster, partitions));
+        let lookup = select! {
+            biased;
+            lookup = Box::pin(list_once(cluster, partitions, spec, isolation)) => lookup,
+            error = Box::pin(wait_for_new_leader(bootstrap, &topics, leaders)) => {
+                OffsetLookup { offsets: Offsets::new(), error: Some(error) }
+            }
+        };
         let Some(LookupError { failure, retry_timeout }) = lookup.error else {
             return Ok(lookup.offsets);
         };
         retries.within(retry_timeout).backoff(failure).await?;
-        let mut topics: Vec<String> = partitions.iter().map(|(topic, _)| topic.clone()).collect();
-        topics.dedup();
         cluster.refresh(Some(&topics)).await?;
+    }
+}
+
+fn leaders_of(cluster: &Cluster, partitions: &[Partition]) -> BTreeMap<Partition, BrokerId> {
+    partitions.iter().filter_map(|it| Some((it.clone(), cluster.leader(&it.0, it.1)?))).collect()
+}
+
+/// Returns once one of these leaders is replaced. A leader that hangs keeps its connections open,
+/// so a request to it would use up the whole timeout.
+async fn wait_for_new_leader(
+    bootstrap: Client,
+    topics: &[String],
+    leaders: BTreeMap<Partition, BrokerId>,
+) -> LookupError {
+    let request = metadata_of(Some(topics));
+    loop {
+        sleep(LEADER_CHECK_INTERVAL).await;
+        let Ok(metadata) = bootstrap.call(&request, METADATA_VERSION).await else { continue };
+        for topic in &metadata.topics {
+            let name = topic.name.as_ref().map_or("", |name| name.as_str());
+            for partition in &topic.partitions {
+                let (index, new) = (partition.partition_index, partition.leader_id);
+                let old = leaders.get(&(name.to_owned(), index));
+                if new.0 >= 0 && old.is_some_and(|old| *old != new) {
+                    let what = format!("the leader of {name}-{index} has changed; try again");
+                    let failure = Failure::new(Exit::Unavailable, what);
+                    return LookupError { failure, retry_timeout: Duration::MAX };
+                }
+            }
+        }
     }
 }
 
@@ -314,7 +354,6 @@ pub fn select_partitions(
 #[cfg(test)]
 mod tests {
     use kafka_protocol::messages::ApiKey;
-    use tidelog_client::request_builders::METADATA_VERSION;
 
     use super::*;
     use crate::scripted_broker::{ScriptedBroker, bind, connect_to, encoded, metadata};
@@ -332,6 +371,26 @@ mod tests {
         let partitions = [("t".to_owned(), 0)];
         let ranges = offset_ranges(&mut cluster, &partitions, Isolation::ReadUncommitted).await;
         assert!(ranges.unwrap_err().to_string().contains("omits partition 0 of topic t"));
+    }
+
+    #[tokio::test]
+    async fn a_lookup_leaves_a_silent_leader_once_it_is_replaced() {
+        let ((listener, port), (_silent, silent_port)) = (bind().await, bind().await);
+        let mut response = ListOffsetsResponse::default().with_topics(vec![<_>::default()]);
+        response.topics[0].name = topic_name("t");
+        response.topics[0].partitions.push(<_>::default());
+        response.topics[0].partitions[0].offset = 7;
+        let script = move |key| match key {
+            ApiKey::Metadata => encoded(&metadata(&[port], &[1]), METADATA_VERSION),
+            _ => encoded(&response, LIST_OFFSETS_VERSION),
+        };
+        let _broker = ScriptedBroker::start(listener, std::sync::Arc::new(script));
+        let mut cluster = connect_to(port).await;
+        cluster.metadata = metadata(&[port, silent_port], &[2]);
+        let partitions = [("t".to_owned(), 0)];
+        let lookup = offset_ranges(&mut cluster, &partitions, Isolation::ReadUncommitted);
+        let ranges = tokio::time::timeout(Duration::from_secs(60), lookup).await.unwrap().unwrap();
+        assert_eq!(ranges[&partitions[0]], OffsetRange { start: 7, end: 7 });
     }
 
     #[test]
