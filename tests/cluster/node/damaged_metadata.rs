@@ -35,6 +35,7 @@ fn a_standalone_node_gets_its_records_back_by_a_dump_or_with_an_earlier_copy() {
         create_topics(&new);
         run_against(&new, &dump.replace("OLD_DIR/topics/TOPIC_ID", &folder.to_string_lossy()));
         assert_has_records(&new);
+        assert!(message.contains("may lack records or whole topics"), "{message}");
 
         assert!(message.contains("Replace raft/ with that of an earlier copy"), "{message}");
         assert!(message.contains("had a shorter retention"), "{message}");
