@@ -7,7 +7,7 @@ use tidelog_tests::{
     cluster::CLUSTER_TIMEOUT,
     external_programs::{files_below, wait_until},
     node::{Node, Options},
-    status::run_line,
+    status::{run_line, wait_for_finding, wait_until_fixed},
 };
 
 use crate::disk_corruption::copy;
@@ -36,18 +36,24 @@ fn logs_newer_than_restored_metadata_are_set_aside_and_not_deleted() {
     let [segment] = &aside[..] else { panic!("one segment: {aside:?}") };
     let folder = segment.parent().expect("a segment lies in a directory").display().to_string();
     assert!(node.log_text().contains(&folder), "{folder} is named");
+    wait_for_finding(&format!("-b {}", node.bootstrap()), "restore_incomplete");
     for _ in 0..2 {
         assert!(node.terminate().success());
         node.restart();
     }
     let warnings = node.log().iter().filter(|line| line.contains(SET_ASIDE_WARNING)).count();
     assert_eq!((warnings, segments_with(&node, NEWER)), (1, aside), "it is left alone");
+    let flags = format!("-b {}", node.bootstrap());
+    let finding = wait_for_finding(&flags, "restore_incomplete");
+    assert!(finding.text.contains(&folder), "{finding:?}");
 
     let save =
         format!("tidelog wal dump {folder}/*.log | tidelog produce saved --create --input json");
     let line = format!("{save} -b {0} && tidelog consume saved -b {0}", node.bootstrap());
     let (code, output) = run_line(&line);
     assert!(code == 0 && output.contains(&format!("{NEWER}\n")), "{output}");
+    fs::remove_dir_all(&folder).expect("a directory of ours");
+    wait_until_fixed(&flags, "restore_incomplete");
 }
 
 #[test]

@@ -40,6 +40,12 @@ impl Broker {
         self.process.get_or_init(|| info);
     }
 
+    /// Returns whether the metadata has this partition.
+    #[must_use]
+    pub fn knows_partition(&self, id: TopicIdPartition) -> bool {
+        self.image.load().topics().partition(id).is_some()
+    }
+
     /// Returns the first reason why this broker is not ready, if any.
     #[must_use]
     pub fn unready_problem(&self) -> Option<NodeProblem> {

@@ -6,5 +6,6 @@ pub mod disk_reserve;
 pub mod identity;
 pub mod owner;
 pub mod security_files;
+pub mod stray_logs;
 pub mod topic_names;
 pub mod wal_dir;

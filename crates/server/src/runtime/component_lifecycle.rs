@@ -42,6 +42,7 @@ use crate::{
         damage::Damage,
         disk_reserve,
         identity::{Identity, JoinMode},
+        stray_logs::StrayLogs,
         topic_names, wal_dir,
     },
     mirror_source::FileSources,
@@ -71,6 +72,7 @@ pub struct Node {
     wal_metrics: WalMetrics,
     /// `wal.dir`, if it is set, and `wal.max.bytes`.
     wal_volume: Option<(PathBuf, u64)>,
+    stray_logs: StrayLogs,
     /// The disk reserve is refilled until this is dropped.
     _refilling: Option<SyncSender<()>>,
 }
@@ -136,6 +138,7 @@ impl NodeParts<'_> {
         }
         let audit = AuditFiles::start(settings, &dir, registry)?;
         let marker = peers.is_none().then(|| StandaloneMarker::read(&**fs, &dir)).transpose()?;
+        let mut unknown = Vec::from_iter(recovered.partitions.iter().map(|it| it.id));
         let parts = BrokerParts {
             settings: settings.clone(),
             identity: BrokerIdentity {
@@ -161,6 +164,7 @@ impl NodeParts<'_> {
         let broker = start_broker(parts, start, &dir)?;
         marker.iter().for_each(|marker| marker.renew(&**fs, &dir));
         broker.start_traffic_sampler(sampled)?;
+        unknown.retain(|id| !broker.knows_partition(*id));
         let foreign_cluster = peers.as_ref().map(|peers| {
             let check = ForeignClusterCheck::new(peers.clone(), identity.cluster_id, &dir);
             peers.runtime().spawn(check.clone().log_first());
@@ -175,6 +179,7 @@ impl NodeParts<'_> {
             audit,
             wal_metrics,
             wal_volume,
+            stray_logs: StrayLogs::watch(&dir, &unknown)?,
             _refilling: refilling,
         })
     }
@@ -334,7 +339,7 @@ impl Node {
             refusals.by_limit().map(row).into_iter().chain(memory).collect()
         });
         let (foreign, wal_metrics) = (self.foreign_cluster.clone(), self.wal_metrics.clone());
-        let wal_volume = self.wal_volume.clone();
+        let (wal_volume, stray_logs) = (self.wal_volume.clone(), self.stray_logs.clone());
         let problems = move || {
             let wal_space =
                 wal_volume.as_ref().and_then(|(dir, bytes)| wal_dir::missing_space(dir, *bytes));
@@ -353,6 +358,7 @@ impl Node {
                 (NodeProblemKind::UnreadableRecords, skipped_records(&wal_metrics)),
                 (NodeProblemKind::ConnectionLimit, limit),
                 (NodeProblemKind::WalDiskTooSmall, wal_space),
+                (NodeProblemKind::RestoreIncomplete, stray_logs.warning()),
             ];
             let found =
                 found.into_iter().filter_map(|(kind, detail)| Some(kind.with_detail(detail?)));
