@@ -47,6 +47,23 @@ fn a_standalone_node_gets_its_records_back_by_a_dump_or_with_an_earlier_copy() {
 }
 
 #[test]
+fn a_standalone_node_without_partitions_starts_as_new_only_if_no_start_has_completed() {
+    let mut node = Node::start(Options::default());
+    assert!(node.terminate().success());
+    delete_metadata(&node);
+    for _ in 0..2 {
+        let message = refusal(&mut node);
+        assert!(
+            message.contains("has run before") && message.contains("Replace raft/"),
+            "{message}"
+        );
+    }
+    // A crash during the first start leaves no marker.
+    fs::remove_file(node.dir().join("original")).expect("the marker");
+    node.restart();
+}
+
+#[test]
 fn a_node_of_a_cluster_fetches_the_metadata_and_keeps_its_records() {
     let options = Options::default()
         .expect_node_failures()

@@ -1,13 +1,13 @@
 //! Recognizes the errors that mean a damaged data directory, and says how to recover from each.
 
-use std::error::Error;
+use std::{error::Error, fs, io::ErrorKind, path::Path};
 
 use tidelog_broker::{MetadataLoopError, StartError};
 use tidelog_journal::error::DiskError;
 use tidelog_metadata::DecodeError;
 use tidelog_raft::RaftError;
 
-use crate::data_dir::identity::IdentityError;
+use crate::data_dir::{copy_marker, identity::IdentityError};
 
 const PROCEDURE: &str = "\"When a data directory is damaged\" in docs/operations/failures.md";
 const RUN_LATER_RELEASE: &str = "Run the later release that wrote this data.";
@@ -97,6 +97,29 @@ impl Damage {
             );
         is_damaged.then_some(Damage::Directory)
     }
+}
+
+/// Rejects the empty metadata log of a node that began standalone and has completed a start. Such a
+/// node writes its copy marker only after its first metadata, so a crash during the first start
+/// leaves none. Call this before opening either log.
+///
+/// # Errors
+/// If the log is lost. Other failures are left to the log's recovery.
+pub fn reject_lost_metadata(dir: &Path) -> Result<(), RaftError> {
+    let has_started = dir.join(copy_marker::FILE).exists() && dir.join("wal/checkpoint").exists();
+    let path = dir.join("raft/group-0/log");
+    let is_empty = match fs::read_dir(&path) {
+        Ok(mut files) => {
+            files.all(|file| file.and_then(|it| it.metadata()).is_ok_and(|it| it.len() == 0))
+        }
+        Err(error) => error.kind() == ErrorKind::NotFound,
+    };
+    if has_started && is_empty {
+        let reason = "the metadata log is empty, although this node has run before; refusing to \
+            start over as a new cluster without its topics, users and ACLs";
+        return Err(RaftError::Damaged { path, position: 0, reason: reason.to_owned() });
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ use crate::{
     },
     data_dir::{
         copy_marker::StandaloneMarker,
-        damage::Damage,
+        damage::{Damage, reject_lost_metadata},
         disk_reserve,
         identity::{Identity, JoinMode},
         stray_logs::StrayLogs,
@@ -205,7 +205,12 @@ impl NodeParts<'_> {
             raft: metrics.clone(),
         };
         let open_wal = || Wal::open(wal.clone(), Arc::clone(fs), wal_metrics.clone());
-        let start_raft = || RaftNode::start(config, Arc::clone(fs), transport, events, metrics);
+        let is_alone = peers.is_none() && identity.beginning == JoinMode::Alone;
+        let checked = if is_alone { reject_lost_metadata(&wal.dir) } else { Ok(()) };
+        let start_raft = || {
+            checked
+                .and_then(|()| RaftNode::start(config, Arc::clone(fs), transport, events, metrics))
+        };
         let started = Instant::now();
         let (opened, raft) = match peers {
             None => run_in_parallel(open_wal, start_raft),
