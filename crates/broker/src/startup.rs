@@ -456,13 +456,14 @@ fn wire(
     let cluster = parts.peers.clone().map(|peers| {
         Arc::new(Cluster::new(peers, runtime.clone(), raft.clone(), Arc::clone(&clock), requests))
     });
+    let lease = cluster.as_ref().map(|it| Arc::clone(&it.lease));
     let replicas =
         ReplicaManager::new(me, wal.clone(), Arc::clone(&clock) as _, Arc::clone(&metrics))
             .with_producer_budget(ProducerBudget::new(
                 usize::try_from(settings.producer_memory_max_bytes).unwrap_or(usize::MAX),
                 settings.producer_id_expiration_ms.into(),
             ))
-            .with_lease(cluster.as_ref().map(|it| Arc::clone(&it.lease)).unwrap_or_default())
+            .with_lease_check(move || lease.as_ref().is_some_and(|it| it.is_expired()))
             .with_tiering_link(TieringLink { reader, ..TieringLink::default() })
             .with_open_transactions_max(settings.transaction_partition_max_open as usize);
     Wiring {

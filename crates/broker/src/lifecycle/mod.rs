@@ -37,14 +37,11 @@ use tokio::{
 };
 
 use self::{
-    controlled_shutdown::ForwardedRequests, recently_fenced_brokers::RecentlyFenced,
-    registration::keep_registered, static_defaults::StaticDefaults,
-    voter_clock_polling::poll_voter_clocks,
+    controlled_shutdown::ForwardedRequests, lease::BrokerLease,
+    recently_fenced_brokers::RecentlyFenced, registration::keep_registered,
+    static_defaults::StaticDefaults, voter_clock_polling::poll_voter_clocks,
 };
-pub(crate) use self::{
-    lease::{BrokerLease, milliseconds},
-    registration::LifecycleManager,
-};
+pub(crate) use self::{lease::milliseconds, registration::LifecycleManager};
 use crate::common::clock::ClusterClock;
 
 /// Capacity of the metadata thread's queue of broker requests. Further requests get a retriable

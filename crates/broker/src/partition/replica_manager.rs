@@ -33,7 +33,6 @@ use self::topic_map::HostedPartition;
 pub use self::topic_map::{LeaderAndEpoch, LookupError, Topic, Topics};
 use crate::{
     config::BrokerSettings,
-    lifecycle::BrokerLease,
     metrics::{BrokerMetrics, topics::TopicCounters},
     partition::{
         Leadership, Partition,
@@ -45,7 +44,7 @@ use crate::{
         remote_log::TieringLink,
         repair_states::RepairStates,
         replication_throttle::Throttles,
-        retention_hold::{HoldProblems, UnconfirmedRewinds},
+        retention_hold::{HoldProblems, LeaseCheck, UnconfirmedRewinds},
         transaction_watch::TransactionWatch,
     },
 };
@@ -129,8 +128,7 @@ pub struct ReplicaManager {
     pub(crate) me: BrokerId,
     pub(crate) hold_problems: Mutex<HoldProblems>,
     pub(crate) rewinds: UnconfirmedRewinds,
-    /// On a standalone node, it never expires.
-    pub(super) lease: Arc<BrokerLease>,
+    pub(super) is_lease_expired: LeaseCheck,
     wal: Wal,
     clock: Arc<dyn Clock>,
     metrics: Arc<BrokerMetrics>,
@@ -180,7 +178,7 @@ impl ReplicaManager {
             topics,
             hold_problems: Mutex::default(),
             rewinds: UnconfirmedRewinds::default(),
-            lease: Arc::default(),
+            is_lease_expired: Arc::new(|| false),
             assignments: Arc::default(),
             isr_watch: Arc::default(),
             throttles: Throttles::default(),
@@ -592,7 +590,7 @@ impl ReplicaManager {
 
     fn apply_settings(&self, partition: &Partition, change: &RoleChange<'_>) {
         // The hold must begin before a shorter retention applies.
-        partition.reset_hold(change.topic_settings, &self.lease);
+        partition.reset_hold(change.topic_settings, &self.is_lease_expired);
         self.wal.update_settings(change.id, change.settings);
         let log = self.remote_logs.load().log(change.id);
         partition.set_tiering(&self.tiering_link, &change.settings, change.was_tiered, log);

@@ -14,12 +14,14 @@ use tidelog_types::{
 use tokio::sync::watch;
 
 use super::{Partition, PartitionInner, replica_manager::ReplicaManager};
-use crate::lifecycle::BrokerLease;
+
+/// Returns whether this broker's lease has expired, so that others may lead its partitions.
+pub(super) type LeaseCheck = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// The reports about a partition's named groups, and the lease without which they don't count.
 pub(super) struct PartitionHold {
     reports: RetentionHold,
-    lease: Arc<BrokerLease>,
+    is_lease_expired: LeaseCheck,
 }
 
 /// What is wrong with the holds on this node, as of their last check.
@@ -74,8 +76,11 @@ impl UnconfirmedRewinds {
 
 impl ReplicaManager {
     /// Makes the holds depend on this broker's lease.
-    pub(crate) fn with_lease(mut self, lease: Arc<BrokerLease>) -> ReplicaManager {
-        self.lease = lease;
+    pub(crate) fn with_lease_check(
+        mut self,
+        is_expired: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> ReplicaManager {
+        self.is_lease_expired = Arc::new(is_expired);
         self
     }
 
@@ -94,10 +99,10 @@ impl ReplicaManager {
 
 impl Partition {
     /// Forgets all reports, because the groups or this replica's role may have changed.
-    pub(super) fn reset_hold(&self, settings: &TopicSettings, lease: &Arc<BrokerLease>) {
+    pub(super) fn reset_hold(&self, settings: &TopicSettings, is_lease_expired: &LeaseCheck) {
         let new = || PartitionHold {
             reports: RetentionHold::new(settings.holding_groups(), self.shared.clock.elapsed()),
-            lease: Arc::clone(lease),
+            is_lease_expired: Arc::clone(is_lease_expired),
         };
         self.shared.lock().hold = settings.hold_cap().map(|_| Box::new(new()));
     }
@@ -123,6 +128,6 @@ impl PartitionInner {
         let Some(hold) = &state.hold else { return Some(Offset::ZERO) };
         let reported = hold.reports.held_from(now)?;
         // Coordinators report no rewind to a leader that has been replaced.
-        Some(if hold.lease.is_expired() { Offset::ZERO } else { reported })
+        Some(if (hold.is_lease_expired)() { Offset::ZERO } else { reported })
     }
 }
