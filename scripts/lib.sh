@@ -12,6 +12,9 @@ PATH="$TOOLS/go-toolchain/bin:$PATH"
 TEST_FEATURES=(--features tidelog-server/power-loss --features tidelog-tests/smoke)
 # shellcheck disable=SC2034
 LATEST_RELEASE=a1ab0e7b
+# The binaries of earlier releases, by commit. They never change, so all clones share them.
+# shellcheck disable=SC2034
+RELEASES="${XDG_CACHE_HOME:-$HOME/.cache}/tidelog/releases"
 
 say() {
     if [ -t 1 ]; then

@@ -4,8 +4,8 @@
 # scripts/test sets `tier`, `invocation`, and from its command line `only` and `filters`.
 # shellcheck disable=SC2154
 
-# The crates that the second tier tests optimised, with more random cases and their ignored tests.
-SECOND_TIER_CRATES=(benches sim wal)
+# The crates that the second tier tests optimised, with their ignored tests.
+SECOND_TIER_CRATES=(benches sim)
 CORES="$(nproc)"
 # One line for each executable that the build produced: name, whether it is a test, folder, path.
 EXECUTABLES="$SCRATCH/executables"
@@ -29,14 +29,14 @@ build_one_binary() {
     esac
 }
 
-# It builds only the tests that it runs. Unit tests can be selected only for all packages of a
-# command, and only by `cargo test`. Both commands name the same packages, for the same features.
+# It builds only the tests that it runs. Unit tests can be selected only by `cargo test`. Both
+# commands name the same packages, for the same features of the dependencies as in the first tier.
 build_second_tier() {
     local packages status=0
-    packages=(--package=tidelog-{server,tests} "${SECOND_TIER_CRATES[@]/#/--package=tidelog-}")
+    packages=(--package=tidelog-{server,tests,types} "${SECOND_TIER_CRATES[@]/#/--package=tidelog-}")
     cargo_optimised build "${packages[@]}" --keep-going --bin={tidelog,tidelog-sim} \
         --test={smoke,node,quorum,replication,clients,histories,allocations} || status=$?
-    cargo_optimised test "${packages[@]}" --no-run --lib --bin disk || status=$?
+    cargo_optimised test "${packages[@]}" --no-run --bin disk || status=$?
     return $status
 }
 

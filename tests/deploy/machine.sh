@@ -145,7 +145,7 @@ add_releases() {
 # add_release COMMIT NAME: provides its binary, its Dockerfile and its chart in /lab/NAME.
 add_release() {
     local binary
-    binary=$TARGET/releases/$(git rev-parse "$1")/tidelog
+    binary=$RELEASES/$(git rev-parse "$1")/tidelog
     [ -x "$binary" ] || TIDELOG_BIN=$TIDELOG_BIN scripts/upgrade --from "$1"
     install -D --strip "$binary" "$STATE/lab/$2/tidelog"
     git archive "$1" Dockerfile docs/operations | tar -x -C "$STATE/lab/$2"

@@ -84,8 +84,8 @@ const NEEDED: [(Rule, FaultMode, u64); 31] = [
     (Rule::EarlyPinned, FaultMode::None, 84),
 ];
 
+/// This searches for minutes if the recorded seeds are stale.
 #[test]
-#[ignore = "checks the tests, and searches for minutes if the recorded seeds are stale"]
 fn disabling_any_rule_breaks_some_history() {
     let only = std::env::var("TIDELOG_RULE").ok();
     let mut unneeded = Vec::new();

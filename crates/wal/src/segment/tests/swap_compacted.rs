@@ -250,7 +250,6 @@ fn a_crash_at_any_call_leaves_the_old_segments_or_the_new_one() {
 }
 
 #[test]
-#[ignore = "slow: searches for a crash that needs each sync"]
 fn omitting_any_sync_of_a_swap_breaks_atomicity_in_some_crash() {
     // The directory is synced four times: for each `*.swap` file, for the removal of the old
     // segments, and for the final names.
