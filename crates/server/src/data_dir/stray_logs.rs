@@ -4,7 +4,10 @@ use std::{
     collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        mpsc::{RecvTimeoutError, SyncSender, sync_channel},
+    },
     thread,
     time::Duration,
 };
@@ -16,7 +19,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The folders of the stray logs that have records. Reading this never waits for the disk.
 #[derive(Clone)]
-pub struct StrayLogs(Arc<Mutex<BTreeSet<PathBuf>>>);
+pub struct StrayLogs {
+    folders: Arc<Mutex<BTreeSet<PathBuf>>>,
+    /// The thread ends when the last clone of this is dropped.
+    _watching: SyncSender<()>,
+}
 
 impl StrayLogs {
     /// Finds the folders. Only a start sets logs aside, so a thread follows just their topics, and
@@ -31,22 +38,22 @@ impl StrayLogs {
         topics.extend(found.iter().filter_map(|it| it.parent()).map(Path::to_path_buf));
         topics.extend(unknown.iter().map(|id| root.join(id.topic_id.to_string())));
         let folders = Arc::new(Mutex::new(found));
+        let (_watching, stop) = sync_channel(0);
         if !topics.is_empty() {
-            let watched = Arc::downgrade(&folders);
+            let folders = Arc::clone(&folders);
             thread::Builder::new().name("stray-logs".to_owned()).spawn(move || {
-                while let Some(folders) = watched.upgrade() {
+                while stop.recv_timeout(CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                     let found = find(&topics);
                     *lock(&folders) = found;
-                    thread::sleep(CHECK_INTERVAL);
                 }
             })?;
         }
-        Ok(StrayLogs(folders))
+        Ok(StrayLogs { folders, _watching })
     }
 
     /// Returns the warning for `tidelog status`, if there is a folder.
     pub fn warning(&self) -> Option<String> {
-        let folders = lock(&self.0);
+        let folders = lock(&self.folders);
         let (first, count) = (folders.first()?.display(), folders.len());
         Some(format!(
             "partitions that the metadata didn't know were set aside with their records ({count} \
