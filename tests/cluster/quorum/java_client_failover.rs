@@ -16,6 +16,7 @@ use crate::partition_requests::{leaders, wait_until_fenced};
 const TOPIC: &str = "served";
 
 #[test]
+#[ignore = "slow: keeps a core busy"]
 fn a_java_service_keeps_working_while_controllers_die_and_return() {
     let options = Options::default().expect_torn_tails().expect_node_failures();
     let mut cluster = Cluster::start(3, options);

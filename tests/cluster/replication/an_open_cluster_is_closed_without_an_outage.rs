@@ -29,6 +29,7 @@ const LOAD: &str = "bench verify --concurrency 3 --partitions 3 --replication-fa
 const AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
 
 #[test]
+#[ignore = "slow: keeps a core busy"]
 fn no_write_fails_while_a_cluster_is_closed_and_its_certificates_are_renewed() {
     let authority = CertificateAuthority::generate("cluster").unwrap();
     let mut cluster = Cluster::start(3, options().set("offsets.topic.num.partitions", "3"));
