@@ -106,33 +106,6 @@ fn a_group_that_moves_back_holds_its_records_at_once() {
 }
 
 #[test]
-#[ignore = "waits for records to expire"]
-fn a_leader_that_was_paused_during_a_rewind_keeps_the_records() {
-    let options = few_shards().short_sessions().set("log.retention.check.interval.ms", "100");
-    let mut cluster = Cluster::start(3, options.expect_log("WARN"));
-    let group = group_coordinated_by(&mut cluster[1].wire(), 1);
-    let topic = |name, node, ms| NewTopic::on(name, &[&[node]]).set("retention.ms", ms);
-    topic("rewound", 3, "13000").set("retention.groups", &group).create(&cluster[3]);
-    topic("read", 3, "1").set("retention.groups", &group).create(&cluster[3]);
-    topic("unheld", 3, "13000").create(&cluster[3]);
-    topic("timer", 1, "13000").create(&cluster[1]);
-    for name in ["rewound", "read"] {
-        TieredLog::new(name).append(&cluster[3], "a", 1);
-        commit_anywhere(&cluster, &group, name, BATCH_RECORDS);
-    }
-    TieredLog::new("unheld").append(&cluster[3], "a", 1);
-    TieredLog::new("timer").append(&cluster[1], "tick", 1);
-    wait_for_start(&cluster[3], "read", BATCH_RECORDS); // the leader has both offsets
-
-    cluster[3].pause();
-    commit_anywhere(&cluster, &group, "rewound", 0);
-    wait_for_start(&cluster[1], "timer", BATCH_RECORDS);
-    cluster[3].resume();
-    wait_for_start(&cluster[3], "unheld", BATCH_RECORDS);
-    wait_for_start(&cluster[3], "rewound", 0);
-}
-
-#[test]
 fn a_backfill_waits_from_its_arrival_until_the_cap() {
     let store = tempfile::tempdir().unwrap();
     let options = few_shards().quick_tiering().store_directory(store.path());
@@ -248,4 +221,35 @@ fn wait_for_start(leader: &Node, topic: &str, expected: i64) {
 fn wait_for_loss(cluster: &Cluster, count: i64) {
     let has_count = |list: &str| list.contains(&format!("\"count\": {count},"));
     Commands(cluster.bootstrap()).wait_for("tidelog loss list -o json", has_count);
+}
+
+mod real_timeouts {
+    use super::*;
+
+    #[test]
+    #[ignore = "waits for records to expire"]
+    fn a_leader_that_was_paused_during_a_rewind_keeps_the_records() {
+        let options = few_shards().short_sessions().set("log.retention.check.interval.ms", "100");
+        let mut cluster = Cluster::start(3, options.expect_log("WARN"));
+        let group = group_coordinated_by(&mut cluster[1].wire(), 1);
+        let topic = |name, node, ms| NewTopic::on(name, &[&[node]]).set("retention.ms", ms);
+        topic("rewound", 3, "13000").set("retention.groups", &group).create(&cluster[3]);
+        topic("read", 3, "1").set("retention.groups", &group).create(&cluster[3]);
+        topic("unheld", 3, "13000").create(&cluster[3]);
+        topic("timer", 1, "13000").create(&cluster[1]);
+        for name in ["rewound", "read"] {
+            TieredLog::new(name).append(&cluster[3], "a", 1);
+            commit_anywhere(&cluster, &group, name, BATCH_RECORDS);
+        }
+        TieredLog::new("unheld").append(&cluster[3], "a", 1);
+        TieredLog::new("timer").append(&cluster[1], "tick", 1);
+        wait_for_start(&cluster[3], "read", BATCH_RECORDS); // the leader has both offsets
+
+        cluster[3].pause();
+        commit_anywhere(&cluster, &group, "rewound", 0);
+        wait_for_start(&cluster[1], "timer", BATCH_RECORDS);
+        cluster[3].resume();
+        wait_for_start(&cluster[3], "unheld", BATCH_RECORDS);
+        wait_for_start(&cluster[3], "rewound", 0);
+    }
 }
