@@ -99,7 +99,7 @@ fn a_compacted_topic_returns_with_its_values_and_its_backup_shrinks_with_it() {
     test.create_topic("topic", 1, COMPACTED);
     put(&test, "topic", "deleted", Some("value"));
     write(&test, "topic", 1..100);
-    let large = take_point(&test);
+    take_point(&test);
     put(&test, "topic", "deleted", None);
     wait_until("compaction removes the tombstone", || {
         test.advance_ms(1000);
@@ -113,7 +113,12 @@ fn a_compacted_topic_returns_with_its_values_and_its_backup_shrinks_with_it() {
         (0..100).for_each(|_| _ = put(&test, "topic", "key", Some(&"value".repeat(40))));
         take_point(&test);
     }
-    wait_until("the copy is replaced", || take_point(&test).bytes < large.bytes.max(10_000));
+    // A pass leaves an empty batch for each segment, and only new records start the pass that
+    // merges those.
+    wait_until("the copy is replaced", || {
+        put(&test, "topic", "key", Some(&"value".repeat(40)));
+        take_point(&test).bytes < 10_000
+    });
     restore(&test, topic_query("topic", "restored"));
     assert_eq!(values(&test, "restored"), expected);
 }
