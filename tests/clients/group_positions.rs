@@ -10,12 +10,14 @@ use std::{
     thread,
 };
 
+use rustix::process::Signal;
 use serde_json::Value;
 use tidelog_tests::{
     batch::Batch,
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{finish, java, python, run, tidelog, tool, wait_until},
     node::Options,
+    status::assert_no_group_misses_records,
     topics::{NewTopic, leader_of},
     wire::produce_request,
 };
@@ -127,6 +129,42 @@ fn three_members_skip_a_poison_record_and_rewind_by_an_hour_without_a_restart() 
         await_three_owners(&cluster, &groups);
     }
     groups.iter().for_each(|group| assert!(!group.has_read(&["old"]), "{}", group.name));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_streams_task_misses_nothing_when_the_smaller_of_its_topics_grows() {
+    let cluster = start_cluster(1);
+    let tidelog = |line: &str, input: &str| run(command(&cluster.bootstrap(), line), input);
+    NewTopic::new("wide", 3, 3).create(&cluster[1]);
+    write(&cluster, 0, "old", 0);
+    let mut program = java("streams", "LatestMerger");
+    program.arg(cluster.bootstrap());
+    let process = Running::start(program);
+    let mut groups = [Group { name: "merger".into(), protocol: "streams", process }];
+    wait_until("the tasks run", CLUSTER_TIMEOUT, || {
+        tidelog("produce work", "first");
+        tidelog("produce wide -p 1", "second");
+        tidelog("produce wide -p 2", "third");
+        groups[0].has_read(&["first", "second", "third"])
+    });
+
+    groups[0].process.signal(Signal::STOP); // so that it finds the partition after the write
+    tidelog("topic alter work -p 2 --yes", "");
+    wait_until("the new partition takes a record", CLUSTER_TIMEOUT, || {
+        finish(command(&cluster.bootstrap(), "produce work -p 1"), "added").status.success()
+    });
+    groups[0].process.signal(Signal::CONT);
+    await_values(&mut groups, &["added"]);
+    assert!(!groups[0].has_read(&["old"]));
+
+    // The third task still lacks its partition, and must commit the other one.
+    groups[0].await_described(&cluster, |described| {
+        let partitions = described["partitions"].as_array().into_iter().flatten();
+        partitions.filter(|it| it["committed"].as_i64() > Some(0) && it["lag"] == 0).count() == 4
+    });
+    tidelog("topic trim work --before end --yes", "");
+    assert_no_group_misses_records(&[&cluster[1], &cluster[2], &cluster[3]]);
 }
 
 /// A process with all members of a group.

@@ -60,8 +60,12 @@ impl Running {
 
     /// Sends SIGTERM, and waits until the program has ended.
     pub fn terminate(&mut self) {
-        kill_process(Pid::from_child(&self.process), Signal::TERM).expect("a child process");
+        self.signal(Signal::TERM);
         self.wait_for_exit();
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.process), signal).expect("a child process");
     }
 
     fn wait_for_exit(&mut self) -> ExitStatus {

@@ -61,7 +61,7 @@ pub struct MemoryGrowth {
 pub(crate) fn modern_record_bytes(record: &ModernRecord) -> usize {
     let variable = match record {
         ModernRecord::Epoch(value) => value.map(|_| 0),
-        ModernRecord::TargetEpoch(value) => value.map(|_| 0),
+        ModernRecord::TargetEpoch(value) => value.as_ref().map(|_| 0),
         ModernRecord::Member(id, value) => value.as_ref().map(|it| {
             let optional = [&it.instance_id, &it.rack_id, &it.pattern, &it.assignor];
             let protocols = it.classic.iter().flat_map(|classic| classic.protocols.iter());
@@ -87,7 +87,7 @@ pub(crate) fn modern_record_bytes(record: &ModernRecord) -> usize {
 pub(crate) fn streams_record_bytes(record: &StreamsRecord) -> usize {
     let variable = match record {
         StreamsRecord::Epoch(value) => value.map(|_| 0),
-        StreamsRecord::TargetEpoch(value) => value.map(|_| 0),
+        StreamsRecord::TargetEpoch(value) => value.as_ref().map(|_| 0),
         StreamsRecord::Topology(value) => {
             value.as_ref().map(|it| it.subtopologies.iter().map(subtopology_bytes).sum())
         }

@@ -194,13 +194,16 @@ impl<'a> GroupSummary<'a> {
     }
 
     /// Returns the committed offsets, or those of a share group's first unfinished records.
+    /// An open transaction's offset counts if it is lower.
     pub fn first_needed_offsets(&self) -> impl Iterator<Item = (&'a str, i32, Offset)> + use<'a> {
         let GroupSummary { entry, metadata, .. } = *self;
         let shared = entry.modern.iter().flat_map(|group| group.share_offsets());
         let shared = shared.filter_map(|(id, it)| {
             Some((metadata.topic_name(id.topic_id)?, id.partition, it.start_offset?))
         });
-        shared.chain(entry.offsets.iter().map(|(topic, index, it)| (&**topic, index, it.offset)))
+        shared.chain(entry.offsets.iter().map(|(topic, index, it)| {
+            (&**topic, index, entry.offsets.pending.lowest(topic, index, it.offset))
+        }))
     }
 
     /// Returns a function from a topic and partition to the index of the member that owns it.
@@ -262,9 +265,7 @@ impl GroupShard {
     pub fn set_metadata(&mut self, metadata: Arc<dyn ClusterMetadata>) {
         if self.metadata.version() == 0 {
             // The assignments were loaded without metadata.
-            self.groups
-                .iter_mut()
-                .for_each(|(id, entry)| entry.on_assignment(id, &*metadata, None));
+            self.groups.iter_mut().for_each(|(id, entry)| entry.on_first_metadata(id, &*metadata));
         }
         self.metadata = MetadataSnapshot(metadata);
     }
@@ -397,27 +398,19 @@ impl GroupShard {
             GroupRecord::GroupMetadata { group_id, value } => {
                 self.with_group(group_id, |entry| entry.group.replay(value.as_ref()));
                 if let Some(value) = value {
-                    self.on_assignment(group_id, value.state_timestamp_ms);
+                    self.on_assignment(group_id, value.state_timestamp_ms, value.notes.as_deref());
                 }
             }
             GroupRecord::Modern { kind, group_id, record } => {
                 self.with_group(group_id, |entry| entry.with_modern(*kind, |it| it.replay(record)));
-                match record {
-                    ModernRecord::TargetEpoch(Some(target)) => {
-                        self.on_assignment(group_id, Some(target.timestamp_ms));
-                    }
-                    ModernRecord::Target(_, Some(_)) => self.on_target(group_id),
-                    _ => {}
+                if let ModernRecord::TargetEpoch(Some(it)) = record {
+                    self.on_assignment(group_id, Some(it.timestamp_ms), it.notes.as_deref());
                 }
             }
             GroupRecord::Streams { group_id, record } => {
                 self.with_group(group_id, |entry| entry.with_streams(|it| it.replay(record)));
-                match record {
-                    StreamsRecord::TargetEpoch(Some(target)) => {
-                        self.on_assignment(group_id, Some(target.timestamp_ms));
-                    }
-                    StreamsRecord::Target(_, Some(_)) => self.on_target(group_id),
-                    _ => {}
+                if let StreamsRecord::TargetEpoch(Some(it)) = record {
+                    self.on_assignment(group_id, Some(it.timestamp_ms), it.notes.as_deref());
                 }
             }
             GroupRecord::Unknown { .. } => {}
@@ -649,18 +642,6 @@ impl GroupShard {
         planned
     }
 
-    fn on_target(&mut self, group_id: &Arc<str>) {
-        if self.metadata.version() == 0 {
-            self.with_group(group_id, GroupEntry::on_loaded_target);
-        }
-    }
-
-    fn on_assignment(&mut self, group_id: &str, time_ms: Option<i64>) {
-        if let Some(entry) = self.groups.get_mut(group_id) {
-            entry.on_assignment(group_id, &*self.metadata, time_ms);
-        }
-    }
-
     /// Returns the group if it is a classic one.
     fn group(&self, group_id: &str) -> Option<&Group> {
         self.groups.get(group_id).filter(|it| it.is_classic()).map(|entry| &entry.group)
@@ -679,7 +660,7 @@ impl GroupShard {
         now: Now,
     ) -> PlanBuilder<'_> {
         let group = entry.map(|entry| entry.group.clone()).unwrap_or_default();
-        PlanBuilder::new(&self.settings, now, group_id.clone(), group)
+        PlanBuilder::new(self, &self.settings, now, group_id.clone(), group)
     }
 
     fn respond(&self, id: RequestId, response: GroupResponse) -> Planned {

@@ -3,19 +3,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidelog_types::TopicIdPartition;
+
 use super::Group;
 use super::in_memory_change::GroupChange;
-use super::subscription::CONSUMER;
+use super::subscription::{CONSUMER, Subscription};
+use crate::ClusterMetadata;
 use crate::memory_estimate::MemoryGrowth;
-use crate::record::{GroupMetadataValue, GroupRecord};
+use crate::record::{AssignmentNotes, GroupMetadataValue, GroupRecord};
 use crate::request::{GroupResponse, Now, RequestId};
 use crate::settings::GroupSettings;
-use crate::shard::{Planned, Rebalance, RebalanceCause};
+use crate::shard::{GroupShard, Planned, Rebalance, RebalanceCause};
 use crate::state_change_events::{Event, ShardChange, Volatile};
 
 /// A plan under construction for one group. Each planned event is applied at once to a copy of the
 /// group.
 pub(crate) struct PlanBuilder<'a> {
+    /// The shard before the plan.
+    shard: &'a GroupShard,
     pub(crate) settings: &'a GroupSettings,
     pub(crate) now: Now,
     pub(crate) group_id: Arc<str>,
@@ -29,6 +34,7 @@ pub(crate) struct PlanBuilder<'a> {
 
 impl<'a> PlanBuilder<'a> {
     pub(crate) fn new(
+        shard: &'a GroupShard,
         settings: &'a GroupSettings,
         now: Now,
         group_id: Arc<str>,
@@ -36,7 +42,16 @@ impl<'a> PlanBuilder<'a> {
     ) -> PlanBuilder<'a> {
         let initial_bytes = group.memory_bytes();
         let planned = Planned::default();
-        Self { settings, now, group_id, group, is_plain_heartbeat: false, initial_bytes, planned }
+        Self {
+            shard,
+            settings,
+            now,
+            group_id,
+            group,
+            is_plain_heartbeat: false,
+            initial_bytes,
+            planned,
+        }
     }
 
     /// Returns the finished plan, to be replayed on the real group.
@@ -62,10 +77,27 @@ impl<'a> PlanBuilder<'a> {
         self.planned.events.push(volatile(&self.group_id, change));
     }
 
-    pub(crate) fn record(&mut self, value: Option<GroupMetadataValue>) {
+    pub(crate) fn record(&mut self, mut value: Option<GroupMetadataValue>) {
         self.group.replay(value.as_ref());
+        if let Some(value) = &mut value {
+            let notes =
+                self.notes(&self.group.subscription(), |it| self.group.assigned_partitions(it));
+            let room = self.settings.group_record_bytes_max.saturating_sub(value.encoded_len());
+            value.notes = notes.filter(|notes| notes.encoded_len() <= room);
+        }
         let group_id = self.group_id.clone();
         self.planned.events.push(Event::Record(GroupRecord::GroupMetadata { group_id, value }));
+    }
+
+    /// Returns the notes for a new assignment of any type of group, if a record can hold them.
+    pub(crate) fn notes(
+        &self,
+        subscription: &Subscription,
+        assigned: impl FnOnce(&dyn ClusterMetadata) -> Vec<TopicIdPartition>,
+    ) -> Option<Arc<AssignmentNotes>> {
+        let notes =
+            self.shard.assignment_notes(&self.group_id, subscription, assigned, self.now.wall_ms);
+        notes.filter(|notes| notes.encoded_len() <= self.settings.group_record_bytes_max)
     }
 
     /// Records the classic group that replaces an empty group of another type.
@@ -77,6 +109,7 @@ impl<'a> PlanBuilder<'a> {
             leader: None,
             state_timestamp_ms: empty_since_ms,
             members: Vec::new(),
+            notes: None,
         }));
     }
 

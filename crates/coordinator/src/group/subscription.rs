@@ -6,8 +6,10 @@
 use std::collections::BTreeSet;
 
 use bytes::{Buf, Bytes};
+use tidelog_types::TopicIdPartition;
 
-use super::Group;
+use super::{Group, modern::classic_partitions};
+use crate::ClusterMetadata;
 
 /// The protocol type whose subscriptions can be read.
 pub(crate) const CONSUMER: &str = "consumer";
@@ -47,6 +49,13 @@ impl Group {
             }
         }
         Subscription::Topics(topics)
+    }
+
+    pub(crate) fn assigned_partitions(
+        &self,
+        metadata: &dyn ClusterMetadata,
+    ) -> Vec<TopicIdPartition> {
+        self.members.values().flat_map(|it| classic_partitions(&it.assignment, metadata)).collect()
     }
 
     pub(crate) fn uses_consumer_protocol(&self) -> bool {

@@ -5,6 +5,7 @@
 //! those of consumer groups and share groups, and `streams_codec.rs` those of Streams groups. All
 //! others are preserved but not interpreted.
 
+mod assignment_notes;
 pub mod modern;
 mod modern_codec;
 mod offset_notes;
@@ -23,6 +24,8 @@ use tidelog_types::mirror::OffsetOrigin;
 use tidelog_types::{LeaderEpoch, Offset, TopicId};
 
 use crate::modern_request::GroupKind;
+pub(crate) use assignment_notes::AssignedCounts;
+pub use assignment_notes::AssignmentNotes;
 use modern::ModernRecord;
 pub use offset_notes::{NextCommit, OffsetNotes, ResetMark};
 use reader::Reader;
@@ -135,6 +138,8 @@ pub struct GroupMetadataValue {
     pub state_timestamp_ms: Option<i64>,
     /// The members of this generation.
     pub members: Vec<MemberMetadata>,
+    /// Where the group began in its topics without a commit.
+    pub notes: Option<Arc<AssignmentNotes>>,
 }
 
 /// A member's entry in a group metadata record.
@@ -372,7 +377,8 @@ impl GroupMetadataValue {
         let optional = |text: &Option<Arc<str>>| text.as_ref().map_or(0, |text| text.len());
         let head = 2 + 2 + self.protocol_type.len() + 4 + 2 + optional(&self.protocol_name);
         let tail = 2 + optional(&self.leader) + 8 + 4;
-        head + tail + self.members.iter().map(MemberMetadata::encoded_len).sum::<usize>()
+        let notes = self.notes.as_deref().map_or(0, AssignmentNotes::encoded_len);
+        head + tail + notes + self.members.iter().map(MemberMetadata::encoded_len).sum::<usize>()
     }
 
     fn encode(&self) -> Bytes {
@@ -387,6 +393,9 @@ impl GroupMetadataValue {
             i32::try_from(self.members.len()).expect("a group's member count must fit in i32"),
         );
         self.members.iter().for_each(|member| member.encode(&mut value));
+        if let Some(notes) = &self.notes {
+            notes.write(&mut Writer::non_flexible(&mut value));
+        }
         assert_eq!(
             value.len(),
             self.encoded_len(),
@@ -418,6 +427,7 @@ impl GroupMetadataValue {
             leader,
             state_timestamp_ms: (state_timestamp_ms != -1).then_some(state_timestamp_ms),
             members,
+            notes: AssignmentNotes::read(&mut reader)?,
         })
     }
 }

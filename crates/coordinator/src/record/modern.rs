@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidelog_types::{TopicIdPartition, share_messages::ShareSnapshot};
 
+use super::AssignmentNotes;
 use crate::modern_request::Partitions;
 
 /// One key of a modern group and its value. `None` is a tombstone.
@@ -37,12 +38,14 @@ pub struct GroupEpoch {
 }
 
 /// The epoch of a target assignment.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TargetEpoch {
     /// The group epoch for which the assignment was computed.
     pub epoch: i32,
     /// The time of that, in milliseconds since 1970.
     pub timestamp_ms: i64,
+    /// Where the group began in its topics without a commit.
+    pub notes: Option<Arc<AssignmentNotes>>,
 }
 
 /// What a member has reported about itself.

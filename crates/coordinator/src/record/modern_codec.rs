@@ -14,7 +14,7 @@ use super::modern::{
     AssignedPartitions, ClassicMember, CurrentAssignment, GroupEpoch, MemberSubscription,
     ModernRecord, ResolvedPattern, TargetEpoch,
 };
-use super::{GroupRecord, RecordError, reader::Reader, writer::Writer};
+use super::{AssignmentNotes, GroupRecord, RecordError, reader::Reader, writer::Writer};
 use crate::modern_request::GroupKind::{self, Consumer, Share};
 use crate::modern_request::{Partitions, by_topic};
 
@@ -167,12 +167,15 @@ impl Value for TargetEpoch {
     fn write(&self, _: GroupKind, out: &mut Writer<'_>) {
         out.i32(self.epoch);
         out.first_tag(|out| out.i64(self.timestamp_ms));
+        if let Some(notes) = &self.notes {
+            notes.write(out);
+        }
     }
 
     fn read(_: GroupKind, from: &mut Reader) -> Result<Self, RecordError> {
         let epoch = from.i32("an epoch")?;
         let timestamp_ms = from.first_tag(|from| from.i64("a timestamp"))?.unwrap_or(0);
-        Ok(TargetEpoch { epoch, timestamp_ms })
+        Ok(TargetEpoch { epoch, timestamp_ms, notes: AssignmentNotes::read(from)? })
     }
 }
 

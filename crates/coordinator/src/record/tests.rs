@@ -61,6 +61,7 @@ fn group_value() -> GroupMetadataValue {
         leader: Some("a-1".into()),
         state_timestamp_ms: Some(1_700_000_000_000),
         members: vec![member, other],
+        notes: None,
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tidelog_types::group_config::ReadFromStart;
-use tidelog_types::{ErrorCode, TopicId};
+use tidelog_types::{ErrorCode, Offset, TopicId};
 
 use super::{GroupEntry, GroupShard};
 use crate::ClusterMetadata;
@@ -39,12 +39,18 @@ impl GroupShard {
             let missing = fetched
                 .iter_mut()
                 .filter(|it| it.offset.is_none() && it.error_code == ErrorCode::None);
-            missing.for_each(|it| self.mark_added(entry, rule, it));
+            missing.for_each(|it| self.mark_added(entry, request, rule, it));
         }
         Ok(fetched)
     }
 
-    fn mark_added(&self, entry: &GroupEntry, rule: ReadFromStart, fetched: &mut FetchedOffset) {
+    fn mark_added(
+        &self,
+        entry: &GroupEntry,
+        request: &FetchOffsets,
+        rule: ReadFromStart,
+        fetched: &mut FetchedOffset,
+    ) {
         let Some((topic_id, count)) = self.metadata.topic(&fetched.topic) else {
             fetched.is_unknown = rule == ReadFromStart::NewTopics;
             return;
@@ -52,6 +58,12 @@ impl GroupShard {
         let Some(first_added) = entry.first_added(&fetched.topic, topic_id, rule) else { return };
         if fetched.partition >= count {
             fetched.is_unknown = true;
+            // A Streams task requests its partition of each input once, even if a smaller topic
+            // lacks it so far. That partition will start at 0.
+            if entry.streams().is_some() && request.member_id.is_some() {
+                fetched.offset = Some(Offset::ZERO);
+                fetched.topic_id = topic_id;
+            }
         } else if fetched.partition >= first_added {
             fetched.is_added = true;
             fetched.topic_id = topic_id;

@@ -8,7 +8,7 @@ use tidelog_types::{ErrorCode, TopicIdPartition};
 use self::TypedGroup::{Classic, Modern, Streams};
 use super::uncommitted_topics::UncommittedTopics;
 use crate::ClusterMetadata;
-use crate::group::modern::{ModernGroup, classic_partitions};
+use crate::group::modern::ModernGroup;
 use crate::group::offset_expiration::{self, RetentionStart};
 use crate::group::offsets::{self, Offsets, tombstone};
 use crate::group::streams::{STREAMS, StreamsGroup};
@@ -138,13 +138,10 @@ impl GroupEntry {
         &self,
         metadata: &dyn ClusterMetadata,
     ) -> Vec<TopicIdPartition> {
-        let members = self.group.members.values();
         match self.typed() {
             Modern(group) => group.target_partitions().collect(),
             Streams(group) => group.target_partitions(metadata),
-            Classic(_) => {
-                members.flat_map(|it| classic_partitions(&it.assignment, metadata)).collect()
-            }
+            Classic(group) => group.assigned_partitions(metadata),
         }
     }
 

@@ -1,13 +1,16 @@
 //! Counts a group's assigned partitions in the topics in which it has never committed.
+//!
+//! Each assignment's record has the counts, so the next coordinator needs no earlier record.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
-use tidelog_types::TopicId;
+use tidelog_types::{TopicId, TopicIdPartition, group_config::ReadFromStart};
 
-use super::group_entry::{GroupEntry, TypedGroup};
+use super::{GroupShard, group_entry::GroupEntry};
 use crate::ClusterMetadata;
 use crate::group::modern::named_partitions;
 use crate::group::subscription::Subscription;
+use crate::record::{AssignedCounts, AssignmentNotes};
 
 /// A group's counts. The memory estimate of its members' subscriptions covers them.
 #[derive(Debug, Clone, Default, Eq)]
@@ -15,27 +18,9 @@ pub(super) struct UncommittedTopics {
     /// The time of the first known assignment, in milliseconds since the epoch.
     pub(super) since_ms: Option<i64>,
     topics: BTreeMap<TopicId, AssignedCounts>,
-    /// The counts of a shard that is loading, and so has no metadata yet.
-    loaded: BTreeMap<AssignedTopic, AssignedCounts>,
 }
 
-/// How many of a topic's partitions are old or were assigned.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct AssignedCounts {
-    /// The count before the current assignment. It follows `current`, or a group that never commits
-    /// would read an added partition again after each rebalance.
-    previous: i32,
-    current: i32,
-}
-
-/// A topic in a stored assignment.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum AssignedTopic {
-    Name(String),
-    Id(TopicId),
-}
-
-/// Compaction removes earlier assignments, so the comparison of shards ignores the counts.
+/// Some assignments have no notes, so the comparison of shards ignores the counts.
 impl PartialEq for UncommittedTopics {
     fn eq(&self, _: &UncommittedTopics) -> bool {
         true
@@ -47,68 +32,81 @@ impl UncommittedTopics {
     pub(super) fn first_added(&self, topic_id: TopicId) -> Option<i32> {
         self.topics.get(&topic_id).map(|counts| counts.previous)
     }
+}
 
-    /// A Streams group may have more tasks than one of its topics has partitions (`count`).
-    fn loaded_counts(&self, name: &str, id: TopicId, count: i32) -> Option<AssignedCounts> {
-        let by_name = || self.loaded.get(&AssignedTopic::Name(name.to_owned()));
-        let it = self.loaded.get(&AssignedTopic::Id(id)).or_else(by_name)?;
-        Some(AssignedCounts { previous: it.previous.min(count), current: it.current.min(count) })
+impl GroupShard {
+    /// Returns the notes for a group's next assignment, if it needs any.
+    pub(crate) fn assignment_notes(
+        &self,
+        group_id: &str,
+        subscription: &Subscription,
+        assigned: impl FnOnce(&dyn ClusterMetadata) -> Vec<TopicIdPartition>,
+        now_ms: i64,
+    ) -> Option<Arc<AssignmentNotes>> {
+        let unknown = GroupEntry::default();
+        let entry = self.groups.get(group_id).unwrap_or(&unknown);
+        let topics = entry.next_counts(group_id, &*self.metadata, subscription, assigned);
+        let since_ms = entry.uncommitted.since_ms.unwrap_or(now_ms);
+        let rule = self.metadata.group_config(group_id).consumer_read_from_start;
+        let is_needed = !topics.is_empty() || rule == ReadFromStart::NewTopics;
+        is_needed.then(|| Arc::new(AssignmentNotes { since_ms, topics }))
+    }
+
+    /// Notes that a group has a new assignment, or has lost its last member.
+    pub(super) fn on_assignment(
+        &mut self,
+        group_id: &str,
+        time_ms: Option<i64>,
+        notes: Option<&AssignmentNotes>,
+    ) {
+        let Some(entry) = self.groups.get_mut(group_id) else { return };
+        if let Some(AssignmentNotes { since_ms, topics }) = notes.cloned() {
+            entry.uncommitted = UncommittedTopics { since_ms: Some(since_ms), topics };
+        } else {
+            entry.uncommitted.since_ms = entry.uncommitted.since_ms.or(time_ms);
+            entry.count_in_memory(group_id, &*self.metadata);
+        }
     }
 }
 
 impl GroupEntry {
-    /// Notes that the group has a new assignment, or has lost its last member.
-    pub(super) fn on_assignment(
-        &mut self,
-        group_id: &str,
-        metadata: &dyn ClusterMetadata,
-        time_ms: Option<i64>,
-    ) {
-        let since_ms = self.uncommitted.since_ms.or(time_ms);
-        let empty = UncommittedTopics { since_ms, ..UncommittedTopics::default() };
-        let before = std::mem::replace(&mut self.uncommitted, empty);
-        if metadata.version() == 0 {
-            self.uncommitted.loaded = self.counts_without_metadata(&before);
-        } else if self.member_count() > 0 {
-            self.uncommitted.topics = self.counts(&before, group_id, metadata);
+    /// Counts a loaded assignment without notes: one of release 0.3.0, or one that had no room.
+    pub(super) fn on_first_metadata(&mut self, group_id: &str, metadata: &dyn ClusterMetadata) {
+        if self.uncommitted.topics.is_empty() && self.member_count() > 0 {
+            self.uncommitted.topics = self.classic_counts(metadata);
+            self.count_in_memory(group_id, metadata);
         }
     }
 
-    /// Counts a member's target during loading. A static member's restart stores it again, so after
-    /// compaction it follows its assignment. Its partitions must not look added.
-    pub(super) fn on_loaded_target(&mut self) {
-        if self.is_classic() {
-            return;
-        }
-        for (topic, count) in self.stored_counts() {
-            if count > self.uncommitted.loaded.get(&topic).map_or(0, |counts| counts.current) {
-                self.uncommitted.loaded.insert(topic, unchanged(count));
-            }
-        }
+    fn count_in_memory(&mut self, group_id: &str, metadata: &dyn ClusterMetadata) {
+        let subscription = self.protected_topics().unwrap_or(Subscription::Unknown);
+        self.uncommitted.topics =
+            self.next_counts(group_id, metadata, &subscription, |it| self.assigned_partitions(it));
     }
 
-    fn counts(
+    fn next_counts(
         &self,
-        before: &UncommittedTopics,
         group_id: &str,
         metadata: &dyn ClusterMetadata,
+        subscription: &Subscription,
+        assigned: impl FnOnce(&dyn ClusterMetadata) -> Vec<TopicIdPartition>,
     ) -> BTreeMap<TopicId, AssignedCounts> {
         let mut topics = BTreeMap::new();
-        let Ok(Subscription::Topics(subscribed)) = self.protected_topics() else { return topics };
+        let Subscription::Topics(subscribed) = subscription else { return topics };
         let rule = metadata.group_config(group_id).consumer_read_from_start;
         for name in subscribed.iter().filter(|name| self.offsets.notes(name).is_none()) {
             let Some((id, count)) = metadata.topic(name) else { continue };
-            let counts = match before.topics.get(&id) {
-                Some(counts) => unchanged(counts.current),
-                None if self.is_new_topic(id, rule) => unchanged(0),
-                None => before.loaded_counts(name, id, count).unwrap_or(unchanged(count)),
+            let previous = match self.uncommitted.topics.get(&id) {
+                Some(counts) => counts.current,
+                None if self.is_new_topic(id, rule) => 0,
+                None => count,
             };
-            topics.insert(id, counts);
+            topics.insert(id, unchanged(previous));
         }
         if topics.is_empty() {
             return topics;
         }
-        for id in self.assigned_partitions(metadata) {
+        for id in assigned(metadata) {
             if let Some(counts) = topics.get_mut(&id.topic_id) {
                 counts.current = counts.current.max(id.partition.saturating_add(1));
             }
@@ -116,49 +114,22 @@ impl GroupEntry {
         topics
     }
 
-    /// The first assignment of a topic shows how many partitions it had then.
-    fn counts_without_metadata(
-        &self,
-        before: &UncommittedTopics,
-    ) -> BTreeMap<AssignedTopic, AssignedCounts> {
-        let counts = self.stored_counts().into_iter().filter_map(|(topic, count)| {
-            let previous = before.loaded.get(&topic).map_or(count, |counts| counts.current);
-            let counts = AssignedCounts { previous, current: previous.max(count) };
-            (previous > 0).then_some((topic, counts))
-        });
-        counts.collect()
-    }
-
-    /// Returns each topic's count in the stored assignment, or 0 if a Streams group isn't ready.
-    fn stored_counts(&self) -> BTreeMap<AssignedTopic, i32> {
-        let mut counts = BTreeMap::new();
-        let mut add = |topic, index: i32| {
-            let count = counts.entry(topic).or_default();
-            *count = index.saturating_add(1).max(*count);
-        };
-        // Compaction may have removed a part of an outdated target.
-        match self.typed() {
-            TypedGroup::Modern(group) if !group.is_assigning() => {
-                for id in group.target_partitions() {
-                    add(AssignedTopic::Id(id.topic_id), id.partition);
+    /// Returns the counts that a classic assignment shows. Those of the other types prove nothing,
+    /// because they span several records, of which some may be deleted already.
+    fn classic_counts(&self, metadata: &dyn ClusterMetadata) -> BTreeMap<TopicId, AssignedCounts> {
+        let mut topics = BTreeMap::new();
+        let protocol = self.group.protocol_name.as_deref().unwrap_or_default();
+        for member in self.group.members.values().filter(|_| self.is_classic()) {
+            let named = named_partitions(&member.metadata(protocol), &member.assignment);
+            for (name, indexes) in named {
+                let Some((id, count)) = metadata.topic(&name) else { continue };
+                for index in indexes.into_iter().filter(|index| (0..count).contains(index)) {
+                    let counts = topics.entry(id).or_insert(unchanged(0));
+                    *counts = unchanged(counts.current.max(index + 1));
                 }
             }
-            TypedGroup::Streams(group) if !group.is_assigning() => {
-                for (name, task) in group.highest_tasks() {
-                    add(AssignedTopic::Name(name.to_owned()), task.unwrap_or(-1));
-                }
-            }
-            TypedGroup::Classic(group) if group.uses_consumer_protocol() => {
-                let protocol = group.protocol_name.as_deref().unwrap_or_default();
-                (group.members.values())
-                    .flat_map(|it| named_partitions(&it.metadata(protocol), &it.assignment))
-                    .filter(|(name, _)| self.offsets.notes(name).is_none())
-                    .filter_map(|(name, indexes)| Some((name, *indexes.iter().max()?)))
-                    .for_each(|(name, index)| add(AssignedTopic::Name(name), index));
-            }
-            _ => {}
         }
-        counts
+        topics
     }
 }
 

@@ -50,6 +50,7 @@ fn group_value() -> impl Strategy<Value = GroupMetadataValue> {
                 leader: leader.as_deref().map(Into::into),
                 state_timestamp_ms,
                 members,
+                notes: None,
             }
         },
     )

@@ -157,13 +157,7 @@ impl GroupTest {
     fn loaded_from(&self, log: &[Event]) -> GroupShard {
         let mut shard = GroupShard::new(self.settings.clone());
         shard.set_metadata(Arc::new(modern::OneTopic(self.partitions)));
-        for mut event in log.iter().cloned() {
-            if let Event::Record(record) | Event::TxnRecord { record, .. } = &mut event {
-                let (key, value) = record.encode();
-                *record = GroupRecord::decode(&key, value.as_ref()).unwrap();
-            }
-            shard.replay(&event);
-        }
+        replay_encoded(&mut shard, log);
         shard
     }
 
@@ -322,6 +316,16 @@ impl GroupTest {
         let leader = leader_of(member_ids, generation_id);
         assert_eq!(self.sync_now(leader).error_code, ErrorCode::None);
         assert_eq!(self.state(), "Stable");
+    }
+}
+
+fn replay_encoded(shard: &mut GroupShard, log: &[Event]) {
+    for mut event in log.iter().cloned() {
+        if let Event::Record(record) | Event::TxnRecord { record, .. } = &mut event {
+            let (key, value) = record.encode();
+            *record = GroupRecord::decode(&key, value.as_ref()).unwrap();
+        }
+        shard.replay(&event);
     }
 }
 

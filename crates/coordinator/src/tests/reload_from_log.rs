@@ -107,6 +107,7 @@ fn inconsistent_group_records_are_tolerated() {
         leader: leader.map(Into::into),
         state_timestamp_ms: None,
         members,
+        notes: None,
     };
     let records = [
         (value(Some("gone"), vec![member("a", None), member("a", Some("i"))]), 1),

@@ -100,6 +100,7 @@ impl PlanBuilder<'_> {
             leader: None,
             state_timestamp_ms: Some(self.now.wall_ms),
             members: Vec::new(),
+            notes: None,
         };
         self.record(Some(value));
     }
@@ -158,6 +159,7 @@ impl Group {
             state_timestamp_ms,
             members: self.members.values().map(record).collect(),
             protocol_name: Some(protocol_name),
+            notes: None,
         }
     }
 

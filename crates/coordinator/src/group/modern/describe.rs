@@ -58,6 +58,6 @@ impl ModernGroup {
 
     /// Returns when the last member left, which caused the last assignment.
     pub(crate) fn empty_since_ms(&self) -> Option<i64> {
-        self.target_epoch.filter(|_| self.members.is_empty()).map(|target| target.timestamp_ms)
+        self.members.is_empty().then_some(self.target_epoch.as_ref()?.timestamp_ms)
     }
 }

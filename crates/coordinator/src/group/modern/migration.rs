@@ -160,6 +160,7 @@ impl ModernPlanner<'_> {
             leader: None,
             state_timestamp_ms: Some(self.base.now.wall_ms),
             members: members.collect::<Option<_>>()?,
+            notes: None,
         })
     }
 

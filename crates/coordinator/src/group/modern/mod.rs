@@ -141,8 +141,10 @@ impl ModernGroup {
     /// Returns the tombstones of all records. The first one ends the group.
     pub(crate) fn tombstones(&self) -> impl Iterator<Item = ModernRecord> {
         use ModernRecord as R;
-        let epochs =
-            [self.epoch.map(|_| R::Epoch(None)), self.target_epoch.map(|_| R::TargetEpoch(None))];
+        let epochs = [
+            self.epoch.map(|_| R::Epoch(None)),
+            self.target_epoch.as_ref().map(|_| R::TargetEpoch(None)),
+        ];
         (epochs.into_iter().flatten())
             .chain(self.members.keys().map(|id| R::Member(id.clone(), None)))
             .chain(self.targets.keys().map(|id| R::Target(id.clone(), None)))
@@ -155,7 +157,7 @@ impl ModernGroup {
         use {ModernRecord as R, std::mem::replace};
         let replaced = match record {
             R::Epoch(value) => R::Epoch(replace(&mut self.epoch, *value)),
-            R::TargetEpoch(value) => R::TargetEpoch(replace(&mut self.target_epoch, *value)),
+            R::TargetEpoch(value) => R::TargetEpoch(replace(&mut self.target_epoch, value.clone())),
             R::Member(id, value) => R::Member(id.clone(), set(&mut self.members, id, value)),
             R::Target(id, value) => R::Target(id.clone(), set(&mut self.targets, id, value)),
             R::Assignment(id, value) => {
@@ -198,11 +200,11 @@ impl ModernGroup {
     }
 
     fn assignment_epoch(&self) -> i32 {
-        self.target_epoch.unwrap_or_default().epoch
+        self.target_epoch.as_ref().map_or(0, |it| it.epoch)
     }
 
     /// Returns whether the target assignment is older than the group's members or topics.
-    pub(crate) fn is_assigning(&self) -> bool {
+    fn is_assigning(&self) -> bool {
         self.assignment_epoch() != self.group_epoch()
     }
 

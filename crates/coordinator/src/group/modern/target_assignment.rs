@@ -81,7 +81,13 @@ impl ModernPlanner<'_> {
             }
         }
         let (epoch, timestamp_ms) = (group.group_epoch(), self.base.now.wall_ms);
-        self.record(ModernRecord::TargetEpoch(Some(TargetEpoch { epoch, timestamp_ms })));
+        let notes = match group.kind {
+            GroupKind::Consumer => {
+                self.base.notes(&group.subscription(), |_| self.group.target_partitions().collect())
+            }
+            GroupKind::Share => None,
+        };
+        self.record(ModernRecord::TargetEpoch(Some(TargetEpoch { epoch, timestamp_ms, notes })));
         let pause = assignment_pause(items);
         let next_assignment_at = self.base.after(pause.min(self.timing.assignment_interval));
         let schedule = AssignmentSchedule { next_assignment_at, ..group.schedule };

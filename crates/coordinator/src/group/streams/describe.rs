@@ -1,6 +1,6 @@
 //! What administrators, metrics and the expiration of offsets see of a Streams group.
 
-use std::{collections::BTreeMap, iter::repeat, sync::Arc};
+use std::sync::Arc;
 
 use tidelog_types::TopicIdPartition;
 use tidelog_types::streams_messages::{
@@ -74,17 +74,6 @@ impl StreamsGroup {
         self.input_ids(self.targets.values().flat_map(|target| &target.active), metadata)
     }
 
-    /// Returns each input topic with its highest task in the target assignment, if it has one.
-    pub(crate) fn highest_tasks(&self) -> impl Iterator<Item = (&str, Option<i32>)> {
-        let mut highest = BTreeMap::new();
-        for task in self.targets.values().flat_map(|target| &target.active) {
-            let partition = highest.entry(&task.subtopology).or_insert(0);
-            *partition = task.partition.max(*partition);
-        }
-        let running = self.topology().subtopologies.iter().filter(|_| !self.members.is_empty());
-        running.flat_map(move |it| it.inputs().zip(repeat(highest.get(&it.id).copied())))
-    }
-
     /// Returns the source and repartition topics, while the group has members.
     pub(crate) fn subscription(&self) -> Subscription {
         let running = self.topology().subtopologies.iter().filter(|_| !self.members.is_empty());
@@ -93,7 +82,7 @@ impl StreamsGroup {
 
     /// Returns when the last member left, which caused the last assignment.
     pub(crate) fn empty_since_ms(&self) -> Option<i64> {
-        self.members.is_empty().then_some(self.target_epoch?.timestamp_ms)
+        self.members.is_empty().then_some(self.target_epoch.as_ref()?.timestamp_ms)
     }
 
     fn input_ids<'t>(

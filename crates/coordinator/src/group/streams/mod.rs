@@ -132,7 +132,7 @@ impl StreamsGroup {
             R::Epoch(value) => R::Epoch(replace(&mut self.epoch, *value)),
             R::Topology(value) => R::Topology(replace(&mut self.topology, value.clone())),
             R::Member(id, value) => R::Member(id.clone(), self.set_member(id, value)),
-            R::TargetEpoch(value) => R::TargetEpoch(replace(&mut self.target_epoch, *value)),
+            R::TargetEpoch(value) => R::TargetEpoch(replace(&mut self.target_epoch, value.clone())),
             R::Target(id, value) => R::Target(id.clone(), set(&mut self.targets, id, value)),
             R::Assignment(id, value) => R::Assignment(id.clone(), self.set_assignment(id, value)),
         };
@@ -206,11 +206,11 @@ impl StreamsGroup {
     }
 
     fn assignment_epoch(&self) -> i32 {
-        self.target_epoch.map_or(UNASSIGNED_EPOCH, |it| it.epoch)
+        self.target_epoch.as_ref().map_or(UNASSIGNED_EPOCH, |it| it.epoch)
     }
 
     /// Returns whether the target assignment is older than the assignor's inputs.
-    pub(crate) fn is_assigning(&self) -> bool {
+    fn is_assigning(&self) -> bool {
         self.assignment_epoch() != self.group_epoch()
     }
 

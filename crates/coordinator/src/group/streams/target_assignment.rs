@@ -62,8 +62,11 @@ impl StreamsPlanner<'_> {
                 self.record(StreamsRecord::Target(member_id.clone(), Some(Arc::new(target))));
             }
         }
-        let epoch = TargetEpoch { epoch: group.group_epoch(), timestamp_ms: self.base.now.wall_ms };
-        self.record(StreamsRecord::TargetEpoch(Some(epoch)));
+        self.record(StreamsRecord::TargetEpoch(Some(TargetEpoch {
+            epoch: group.group_epoch(),
+            timestamp_ms: self.base.now.wall_ms,
+            notes: self.base.notes(&group.subscription(), |it| self.group.target_partitions(it)),
+        })));
         let reported: usize = threads.iter().map(|thread| 1 + thread.offsets.len()).sum();
         let pause = assignment_pause(reported + tasks.len() * (1 + standbys));
         let pause = pause.min(millis(self.config.streams_assignment_interval_ms));

@@ -78,23 +78,43 @@ fn without_a_commit_a_partition_is_new_only_in_its_first_assignment() {
 }
 
 #[test]
-fn without_a_commit_the_next_coordinator_finds_added_partitions_in_the_assignments() {
-    for steps in ["load grow assign", "grow load assign", "grow assign load"] {
+fn without_a_commit_the_next_coordinator_finds_added_partitions_in_the_last_assignment() {
+    for (steps, expected) in [
+        ("load grow assign", &[2][..]),
+        ("grow load assign", &[2]),
+        ("grow assign load", &[2]),
+        ("grow assign load load", &[2]),
+        ("grow assign load grow assign load", &[3]),
+    ] {
         for is_classic in [false, true] {
             let mut test = with_partitions(2);
             let (mut member_id, mut epoch) = (String::new(), 0);
             for step in ["assign"].into_iter().chain(steps.split(' ')) {
                 let all = Vec::from_iter(0..test.partitions);
                 match step {
-                    "load" => test.load_before_metadata(&test.log.clone()),
-                    "grow" => test.set_partitions(3),
+                    "load" => test.load_before_metadata(&compacted(&test.log)),
+                    "grow" => test.set_partitions(test.partitions + 1),
                     _ if is_classic => member_id = test.assign_alone(&member_id, &[], &all),
                     _ => epoch = test.beat(full("a", epoch, &[])).unwrap().0,
                 }
             }
-            assert_eq!(test.added(), Ok(vec![2]), "{steps}, classic: {is_classic}");
+            assert_eq!(test.added(), Ok(expected.to_vec()), "{steps}, classic: {is_classic}");
         }
     }
+}
+
+#[test]
+fn a_classic_assignment_of_an_earlier_release_shows_the_count_itself() {
+    let mut test = with_partitions(2);
+    test.assign_alone("", &[0, 1], &[0]);
+    for event in &mut test.log {
+        if let Event::Record(GroupRecord::GroupMetadata { value: Some(value), .. }) = event {
+            value.notes = None;
+        }
+    }
+    test.set_partitions(3);
+    test.load_before_metadata(&compacted(&test.log));
+    assert_eq!(test.added(), Ok(vec![2]));
 }
 
 #[test]
@@ -129,7 +149,7 @@ impl GroupTest {
     /// Replaces the shard in the order in which a broker does.
     fn load_before_metadata(&mut self, log: &[Event]) {
         self.shard = GroupShard::new(self.settings.clone());
-        log.iter().for_each(|event| self.shard.replay(event));
+        replay_encoded(&mut self.shard, log);
         self.set_partitions(self.partitions);
         self.apply_plan(self.shard.plan_loaded(self.now));
     }

@@ -1,9 +1,12 @@
-//! Tests which partitions a new coordinator counts as added for a Streams group without a commit.
+//! Tests which partitions without an offset a Streams group reads from their start.
+
+use tidelog_types::group_config::ReadFromStart;
 
 use super::*;
+use crate::request::FetchedOffset;
 
 #[test]
-fn the_next_coordinator_finds_added_partitions_in_the_tasks() {
+fn the_next_coordinator_finds_added_partitions_in_the_last_assignment() {
     for (text, steps, expected) in [
         ("in", "load in=3 beat", &[2][..]),
         ("in", "in=3 load beat", &[2]),
@@ -15,26 +18,58 @@ fn the_next_coordinator_finds_added_partitions_in_the_tasks() {
         ("in", "restart compact in=3 load beat", &[2]),
         ("wide; in", "in=3 load beat", &[2]),
         ("wide in", "load in=3 beat", &[2]),
+        ("wide in", "in=3 load beat", &[2]),
+        ("wide in", "in=3 beat compact load", &[2]),
+        ("wide in", "in=3 beat wide=5 beat compact load", &[]),
         // The group has no tasks while a changelog is too small or missing.
         ("in +log", "in=3 beat load log=3 beat", &[2]),
         ("in +log", "in=3 beat log=3 beat load", &[2]),
+        ("in +log", "in=3 beat compact load log=3 beat", &[2]),
         ("in +new", "new=2 beat load", &[]),
     ] {
         let mut test = StreamsTest::new("in=2 log=2 wide=4", text);
         test.beat("a", 0, "").unwrap();
         steps.split(' ').for_each(|step| take_step(&mut test, step));
-        let partitions = Some((0..9).map(|index| ("in".into(), index)).collect());
-        let fetch = GroupRequest::FetchOffsets(FetchOffsets { partitions, ..fetch_all(GROUP) });
-        let GroupResponse::FetchOffsets(Ok(fetched)) = test.group.call(fetch) else { panic!() };
+        let fetched = fetch_input(&mut test, None);
         let added = fetched.iter().filter(|it| it.is_added).map(|it| it.partition);
         assert_eq!(Vec::from_iter(added), expected, "{text}: {steps}");
     }
+}
+
+#[test]
+fn a_task_starts_at_zero_in_a_partition_that_its_smaller_topic_lacks_so_far() {
+    for (steps, member_id, expected) in [
+        ("beat", Some("a"), [None, None, Some(0), Some(0)]),
+        ("commit compact load", Some("a"), [Some(7), None, Some(0), Some(0)]),
+        ("beat", None, [None; 4]),
+        ("opt-out", Some("a"), [None; 4]),
+    ] {
+        let mut test = StreamsTest::new("in=2 wide=4", "wide in");
+        test.beat("a", 0, "").unwrap();
+        steps.split(' ').for_each(|step| take_step(&mut test, step));
+        let fetched = fetch_input(&mut test, member_id);
+        let offsets = fetched.iter().map(|it| it.offset);
+        assert_eq!(Vec::from_iter(offsets), expected.map(|it| it.map(Offset)), "{steps}");
+        // The broker must still check that the partition doesn't exist.
+        assert_eq!(fetched[2].is_unknown, steps != "opt-out", "{steps}");
+    }
+}
+
+fn fetch_input(test: &mut StreamsTest, member_id: Option<&str>) -> Vec<FetchedOffset> {
+    let partitions = Some((0..4).map(|index| ("in".into(), index)).collect());
+    let member_id = member_id.map(str::to_owned);
+    let fetch = FetchOffsets { partitions, member_id, member_epoch: 2, ..fetch_all(GROUP) };
+    let response = test.group.call(GroupRequest::FetchOffsets(fetch));
+    let GroupResponse::FetchOffsets(Ok(fetched)) = response else { panic!("{response:?}") };
+    fetched
 }
 
 fn take_step(test: &mut StreamsTest, step: &str) {
     match step {
         "beat" => drop(test.beat("a", 0, "").unwrap()),
         "leave" => drop(test.beat("a", LEAVE_EPOCH, "").unwrap()),
+        "commit" => drop(test.group.commit(input_commit("a", 2, 0))),
+        "opt-out" => test.alter(|it| it.config.consumer_read_from_start = ReadFromStart::None),
         "compact" => test.group.log = compacted(&test.group.log),
         "restart" => {
             for (id, epoch) in [("b1", 0), ("b1", STATIC_LEAVE_EPOCH), ("b2", 0)] {
@@ -45,7 +80,7 @@ fn take_step(test: &mut StreamsTest, step: &str) {
         // A broker sets the metadata only after it has loaded the log.
         "load" => {
             test.group.shard = GroupShard::new(test.group.settings.clone());
-            test.group.log.iter().for_each(|event| test.group.shard.replay(event));
+            replay_encoded(&mut test.group.shard, &test.group.log);
             test.alter(|_| ());
             test.group.apply_plan(test.group.shard.plan_loaded(test.group.now));
         }
