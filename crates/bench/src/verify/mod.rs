@@ -13,6 +13,7 @@ mod offset_committer;
 mod producer;
 mod record_format;
 mod round;
+mod schedule;
 mod transactional_producer;
 mod verdict;
 

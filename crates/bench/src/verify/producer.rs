@@ -22,6 +22,7 @@ use super::{
     history::{RecordId, SendOutcome, SentBatch},
     record_format::{self, BatchSpec},
     round::RoundContext,
+    schedule::Schedule,
 };
 use crate::{
     request_builders::{self, PRODUCE_VERSION, topic_name},
@@ -41,7 +42,7 @@ pub(super) struct Producer {
     identity: Option<ProducerIdAndEpoch>,
     next_sequence: i32,
     next_number: i64,
-    next_due: Instant,
+    schedule: Schedule,
     /// The unacknowledged batches, in sequence order.
     pending: VecDeque<PendingBatch>,
     sends: Vec<SentBatch>,
@@ -77,7 +78,7 @@ struct LeaderConnection {
 impl Producer {
     pub fn new(load: Rc<RoundContext>, number: u32) -> Producer {
         let partition = i32::try_from(number).unwrap_or(0) % load.args.partitions;
-        let (next_due, last_progress) = (load.first_due(number), load.start);
+        let (schedule, last_progress) = (Schedule::new(&load), load.start);
         Producer {
             load,
             number,
@@ -85,7 +86,7 @@ impl Producer {
             identity: None,
             next_sequence: 0,
             next_number: 0,
-            next_due,
+            schedule,
             pending: VecDeque::new(),
             sends: Vec::new(),
             last_progress,
@@ -122,13 +123,13 @@ impl Producer {
     }
 
     fn is_done(&self) -> bool {
-        self.pending.is_empty() && self.load.is_ending()
+        self.pending.is_empty() && self.schedule.is_ending()
     }
 
     /// Returns the time since which the producer has been waiting for an acknowledgement. Idle
     /// time, which is common at a low rate, does not count.
     fn waiting_since(&self) -> Instant {
-        let oldest = self.pending.front().map_or(self.next_due, |pending| pending.start);
+        let oldest = self.pending.front().map_or(self.schedule.next_due, |pending| pending.start);
         self.last_progress.max(oldest)
     }
 
@@ -149,6 +150,9 @@ impl Producer {
         let config =
             ClientConfig { response_bytes_max: RESPONSE_BYTES_MAX, ..load.brokers.config.clone() };
         let wire = Wire::connect(&leader, &config).await.map_err(AttemptError::from)?;
+        if !self.schedule.has_started() {
+            self.schedule.start(self.number);
+        }
         let in_flight = VecDeque::new();
         let mut session =
             LeaderConnection { wire, in_flight, next_correlation_id: 0, first_error: None };
@@ -199,13 +203,13 @@ impl Producer {
         let load = Rc::clone(&self.load);
         while self.pending.len() < load.args.inflight && session.first_error.is_none() {
             let now = Instant::now();
-            if load.is_ending() {
+            if self.schedule.is_ending() {
                 return Ok(None);
             }
-            if self.next_due > now {
-                return Ok(Some(self.next_due.min(load.end)));
+            if self.schedule.next_due > now {
+                return Ok(Some(self.schedule.wake_time()));
             }
-            self.next_due = load.due_after(self.next_due);
+            self.schedule.advance();
             load.count_batch();
             let pending = self.next_batch(now);
             session.send(&load, self.partition, &pending)?;
@@ -246,7 +250,7 @@ impl Producer {
         };
         if !throttle_time.is_zero() {
             // The broker doesn't read the connection for so long (KIP-219).
-            self.next_due = self.next_due.max(Instant::now() + throttle_time);
+            self.schedule.next_due = self.schedule.next_due.max(Instant::now() + throttle_time);
             session.in_flight.iter_mut().for_each(|request| request.deadline += throttle_time);
         }
         let outcome = match code {

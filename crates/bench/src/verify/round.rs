@@ -51,8 +51,8 @@ pub(super) struct RoundContext {
     pub brokers: RetryingClient,
     pub topic: String,
     pub start: Instant,
-    /// The time after which no new batches are sent.
-    pub end: Instant,
+    /// How long each producer sends new batches.
+    pub duration: Duration,
     serves_offset_commits: bool,
     batches: Cell<u64>,
     is_over: Cell<bool>,
@@ -137,28 +137,17 @@ impl RoundContext {
         topic: String,
         duration: Duration,
     ) -> RoundContext {
-        let start = Instant::now();
         RoundContext {
             args: Rc::clone(args),
             brokers,
             topic,
-            start,
-            end: start + duration,
+            start: Instant::now(),
+            duration,
             serves_offset_commits: false,
             batches: Cell::new(0),
             is_over: Cell::new(false),
             errors: RefCell::default(),
         }
-    }
-
-    /// Returns the time at which a producer's first request is due.
-    pub fn first_due(&self, producer: u32) -> Instant {
-        self.start + self.args.rate.map_or(Duration::ZERO, |rate| interval(rate, producer))
-    }
-
-    /// Returns the time at which a producer's next request is due, given the previous due time.
-    pub fn due_after(&self, due: Instant) -> Instant {
-        due + self.args.rate.map_or(Duration::ZERO, |rate| interval(rate, self.args.concurrency))
     }
 
     /// Converts an instant to nanoseconds since the load began.
@@ -171,12 +160,9 @@ impl RoundContext {
         self.batches.update(|batches| batches + 1);
     }
 
-    /// Returns whether producers should stop sending new batches: the time is up, the history is at
-    /// its memory limit, or a stop was requested.
-    pub fn is_ending(&self) -> bool {
-        Instant::now() >= self.end
-            || self.batches.get() >= BATCHES_MAX
-            || shutdown_signal::is_requested()
+    /// Returns whether the history is at its memory limit, or a stop was requested.
+    pub fn ends_early(&self) -> bool {
+        self.batches.get() >= BATCHES_MAX || shutdown_signal::is_requested()
     }
 
     /// Returns whether all producers have finished.
@@ -303,8 +289,4 @@ async fn read_again(load: &Rc<RoundContext>, history: &mut History) -> Result<()
 fn acknowledged_end(seen: &PartitionHistory) -> i64 {
     let acknowledged = seen.sends.iter().filter_map(SentBatch::acknowledged);
     acknowledged.map(|span| span.end()).max().unwrap_or(0)
-}
-
-fn interval(rate: f64, requests: u32) -> Duration {
-    Duration::from_secs_f64(f64::from(requests) / rate)
 }

@@ -20,6 +20,7 @@ use super::{
     },
     record_format::{self, BatchSpec},
     round::RoundContext,
+    schedule::Schedule,
 };
 use crate::{
     request_builders::{self, FETCH_VERSION, topic_name},
@@ -51,7 +52,7 @@ pub(super) struct TransactionalProducer {
     session: Option<Session>,
     /// The number of the next record, which is the same in every partition.
     next_number: i64,
-    next_due: Instant,
+    schedule: Schedule,
     /// The fetch position of each partition.
     positions: Vec<i64>,
     /// Whether the last transaction did not commit.
@@ -112,7 +113,7 @@ impl TransactionalProducer {
             client: TransactionalClient::new(load.brokers.clone(), config),
             session: None,
             next_number: 0,
-            next_due: load.first_due(number),
+            schedule: Schedule::new(&load),
             positions: vec![0; partitions],
             needs_commit: false,
             seen: ProducerHistory { readings, ..ProducerHistory::default() },
@@ -123,8 +124,8 @@ impl TransactionalProducer {
     /// Runs transactions one after another until the load ends and the last one has committed.
     pub async fn run(mut self) -> ProducerHistory {
         let mut last_end = self.load.start;
-        while self.needs_commit || !self.load.is_ending() {
-            let waiting_since = last_end.max(self.next_due);
+        while self.needs_commit || !self.schedule.is_ending() {
+            let waiting_since = last_end.max(self.schedule.next_due);
             let Err(error) = self.wait_and_transact().await else {
                 last_end = Instant::now();
                 continue;
@@ -158,11 +159,15 @@ impl TransactionalProducer {
     }
 
     async fn wait_and_transact(&mut self) -> Result<()> {
+        if !self.schedule.has_started() {
+            self.session = Some(self.begin_session().await?);
+            self.schedule.start(self.number);
+        }
         select! {
-            () = tokio::time::sleep_until(self.next_due.min(self.load.end).into()) => {}
+            () = tokio::time::sleep_until(self.schedule.wake_time().into()) => {}
             () = shutdown_signal::requested() => {}
         }
-        if self.load.is_ending() && !self.needs_commit {
+        if self.schedule.is_ending() && !self.needs_commit {
             return Ok(());
         }
         let turn = self.seen.transactions.len() + self.number as usize;
@@ -173,7 +178,7 @@ impl TransactionalProducer {
             }
             Some(session) => session,
         };
-        self.next_due = self.load.due_after(self.next_due);
+        self.schedule.advance();
         let session = self.transact(session, ENDINGS[turn % ENDINGS.len()]).await?;
         self.session = session.filter(|_| !self.client.risks_late_requests());
         Ok(())

@@ -80,6 +80,17 @@ fn a_correct_broker_passes() {
 }
 
 #[test]
+fn the_duration_begins_once_a_producer_has_connected() {
+    let attempt = |scale| {
+        let (mock, address) = broker(Fault::InitializesSlowly);
+        mock.set_time_scale(scale);
+        run_for(address, &format!("--duration {}ms", 100 * scale))
+    };
+    let verdict = stretch(attempt, Verdict::is_clean);
+    assert!(verdict.is_clean() && verdict.acknowledged_records() > 0, "{verdict}");
+}
+
+#[test]
 fn every_planted_fault_is_found_and_named() {
     for (fault, expected) in [
         (Fault::DropsAcked, "lost"),

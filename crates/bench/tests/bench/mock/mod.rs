@@ -76,6 +76,8 @@ pub enum Fault {
     ServesTwice,
     /// Every fetch is delayed.
     ServesSlowly,
+    /// InitProducerId takes 100 ms.
+    InitializesSlowly,
     /// Partition 1 rejects every batch.
     RejectsOnePartition,
     /// Every fifth produce request is dropped and its connection closed.
@@ -229,7 +231,7 @@ impl Mock {
         *lock(&self.advertised_transactions) = address;
     }
 
-    /// Multiplies the time that a fetch takes under [`Fault::ServesSlowly`].
+    /// Multiplies the delays of [`Fault::ServesSlowly`] and [`Fault::InitializesSlowly`].
     pub fn set_time_scale(&self, scale: u32) {
         self.time_scale.store(scale, Ordering::SeqCst);
     }
@@ -320,6 +322,9 @@ impl Mock {
     }
 
     fn new_producer(&self) -> InitProducerIdResponse {
+        if self.config.fault == Fault::InitializesSlowly {
+            thread::sleep(Duration::from_millis(100) * self.time_scale.load(Ordering::SeqCst));
+        }
         let producer_id = self.producer_ids.fetch_add(1, Ordering::Relaxed);
         InitProducerIdResponse::default().with_producer_id(producer_id.into())
     }
