@@ -260,7 +260,7 @@ fn read_all(
         if filled == output.len() {
             let more = filled.max(FIRST_OUTPUT_BYTES).min(bytes_max - filled);
             output.reserve_exact(more);
-            output.resize(filled + more, 0);
+            append_zeros(&mut output, more);
         }
         let count = decoder.read(&mut output[filled..]).map_err(|_| malformed)?;
         if count == 0 {
@@ -279,10 +279,19 @@ fn read_all(
 fn snappy(input: &[u8], bytes_max: usize) -> Result<Bytes, DecompressError> {
     let mut output = Vec::new();
     for_each_snappy_block(input, bytes_max, |block, range| {
-        output.resize(range.end, 0);
+        append_zeros(&mut output, range.len());
         snap::raw::Decoder::new().decompress(block, &mut output[range])
     })?;
     Ok(Bytes::from(output))
+}
+
+/// In a debug build, `Vec::resize` would take several times as long as the decompression.
+fn append_zeros(output: &mut Vec<u8>, count: usize) {
+    static ZEROS: [u8; 4096] = [0; 4096];
+    output.reserve(count);
+    for appended in (0..count).step_by(ZEROS.len()) {
+        output.extend_from_slice(&ZEROS[..ZEROS.len().min(count - appended)]);
+    }
 }
 
 /// Calls `decode` with each block of raw snappy or of snappy-java's (xerial) framing, and with the

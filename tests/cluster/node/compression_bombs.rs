@@ -1,16 +1,14 @@
 //! Tests the broker's memory use on decompression bombs and on timestamp lookups that must
 //! decompress them.
 
-use std::{
-    io::{self, Read as _, Write as _},
-    thread,
-};
+use std::{io::Write, thread};
 
 use bytes::{Bytes, BytesMut};
 use tidelog_tests::{
     batch::{self, Batch},
+    external_programs::PROGRAM_TIMEOUT,
     node::{Node, Options},
-    wire::produce_request,
+    wire::{Wire, produce_request},
 };
 
 const MIB: u64 = 1024 * 1024;
@@ -40,7 +38,7 @@ fn a_small_batch_that_unpacks_to_256_mib_costs_little_memory() {
         assert_eq!(batches.map(|it| wire.produce("bomb", it).expect(name).0), codes, "{name}");
         let lookups: Vec<_> = (0..LOOKUPS_AT_ONCE)
             .map(|_| {
-                let mut wire = node.wire();
+                let mut wire = wire_with_long_timeout(&node);
                 // This timestamp lies between the batch's first and last, so the broker must read
                 // the records.
                 thread::spawn(move || wire.list_offset("bomb", START_MS + 500))
@@ -75,7 +73,7 @@ fn a_small_node_stores_requests_of_many_connections_that_expand_beyond_its_memor
     let requests = [expanding.with_timeout_ms(i32::MAX), bomb.with_timeout_ms(i32::MAX)];
     thread::scope(|scope| {
         for request in requests.iter().cycle().take(2 * CONNECTIONS) {
-            let mut wire = node.wire();
+            let mut wire = wire_with_long_timeout(&node);
             scope.spawn(move || {
                 let response = wire.call(request, 9).expect("a response");
                 let results = &response.responses[0].partition_responses;
@@ -106,6 +104,13 @@ fn a_small_node_keeps_no_memory_of_large_batches() {
     assert!(resident[2] < resident[0] + 20, "{resident:?} MiB");
 }
 
+/// The node decompresses one large batch at a time, so a response may wait for all the others.
+fn wire_with_long_timeout(node: &Node) -> Wire {
+    let mut wire = node.wire();
+    wire.stream().set_read_timeout(Some(PROGRAM_TIMEOUT)).expect("a socket");
+    wire
+}
+
 /// Builds a batch with a valid header around arbitrary compressed records.
 fn with_records(attributes: i16, count: usize, records: &[u8]) -> Bytes {
     let mut batch = Batch::new(vec![b"x".to_vec(); count]).encode();
@@ -120,28 +125,29 @@ fn with_records(attributes: i16, count: usize, records: &[u8]) -> Bytes {
     BytesMut::freeze(batch)
 }
 
-/// Returns a record whose value is [`UNPACKED_BYTES`] zeros, and an empty one a second later.
-fn unpacked() -> impl io::Read {
+/// Writes a record whose value is [`UNPACKED_BYTES`] zeros, and an empty one a second later.
+fn write_records<W: Write>(mut encoder: W) -> W {
     const HUGE_START: &[u8] = &[0x94, 0x80, 0x80, 0x80, 2, 0, 0, 0, 1, 0x80, 0x80, 0x80, 0x80, 2];
     const REST: &[u8] = &[0, 14, 0, 0xd0, 0x0f, 2, 1, 1, 0];
-    HUGE_START.chain(io::repeat(0).take(UNPACKED_BYTES)).chain(REST)
+    let zeros = vec![0; MIB as usize];
+    encoder.write_all(HUGE_START).expect("memory");
+    (0..UNPACKED_BYTES / MIB).for_each(|_| encoder.write_all(&zeros).expect("memory"));
+    encoder.write_all(REST).expect("memory");
+    encoder
 }
 
 fn gzip() -> Vec<u8> {
-    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::new(2));
-    io::copy(&mut unpacked(), &mut encoder).expect("memory");
-    encoder.finish().expect("memory")
+    let encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::new(2));
+    write_records(encoder).finish().expect("memory")
 }
 
 fn zstd() -> Vec<u8> {
-    zstd::stream::encode_all(unpacked(), 3).expect("memory")
+    let encoder = zstd::Encoder::new(Vec::new(), 3).expect("a valid level");
+    write_records(encoder).finish().expect("memory")
 }
 
 fn lz4() -> Vec<u8> {
-    let mut encoder = lz4_flex::frame::FrameEncoder::new(Vec::new());
-    io::copy(&mut unpacked(), &mut encoder).expect("memory");
-    encoder.flush().expect("memory");
-    encoder.finish().expect("memory")
+    write_records(lz4_flex::frame::FrameEncoder::new(Vec::new())).finish().expect("memory")
 }
 
 /// A block that claims 4 GB and holds nothing.
