@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::{
-    external_programs::wait_until,
+    external_programs::{wait_until, wait_with_backoff},
     network_faults::Links,
     node::{Node, Options, SLOW_PEER_WARNINGS},
     ports,
@@ -144,7 +144,7 @@ impl Cluster {
             let count = |kind| node.metric(&format!("tidelog_raft_{kind}")).ok();
             Some((count("voters")? + count("learners")?) as usize)
         };
-        wait_until("the metadata's group has lost a member", CLUSTER_TIMEOUT, || {
+        wait_with_backoff("the metadata's group has lost a member", CLUSTER_TIMEOUT, || {
             self.members().iter().all(|node| members(node) == Some(self.members().len()))
         });
         self.wait_for_full_quorum();
@@ -216,7 +216,7 @@ impl Cluster {
             let has_voters = node.metric("tidelog_raft_voters").ok()? == voters;
             node.metric("tidelog_raft_leader_id").ok().filter(|leader| has_voters && *leader != 0.0)
         };
-        wait_until("the cluster is whole", CLUSTER_TIMEOUT, || {
+        wait_with_backoff("the cluster is whole", CLUSTER_TIMEOUT, || {
             let first = leader(&self.members()[0]);
             first.is_some() && self.members().iter().all(|node| leader(node) == first)
         });

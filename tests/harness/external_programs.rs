@@ -204,6 +204,16 @@ pub fn wait_until(what: &str, timeout: Duration, mut condition: impl FnMut() -> 
     }
 }
 
+/// Like [`wait_until`], for a condition that starts a process or scrapes metrics, and so would keep
+/// a core busy. It may return a fifth later.
+pub fn wait_with_backoff(what: &str, timeout: Duration, mut condition: impl FnMut() -> bool) {
+    let began = Instant::now();
+    wait_until(what, timeout, || {
+        thread::sleep((began.elapsed() / 5).min(Duration::from_millis(250)));
+        condition()
+    });
+}
+
 /// Raises the open-file limit of this process and its children to the hard limit, and returns it.
 pub fn raise_open_files() -> u64 {
     let maximum = getrlimit(Resource::Nofile).maximum;

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::{
     cluster::CLUSTER_TIMEOUT,
-    external_programs::{finish, tidelog, wait_until},
+    external_programs::{finish, tidelog, wait_with_backoff},
     node::Node,
 };
 
@@ -46,19 +46,23 @@ pub fn unwrapped(text: &str) -> String {
 /// On timeout. Each change of the output is printed for that case.
 pub fn wait_for_findings(flags: &str, condition: impl Fn(&[Finding]) -> bool) -> Vec<Finding> {
     let (mut found, mut printed) = (Vec::new(), String::new());
-    wait_until(&format!("status {flags} has the expected findings"), CLUSTER_TIMEOUT, || {
-        let (_, output) = run_line(&format!("tidelog status -o json {flags}"));
-        let parsed = parse(&output);
-        let shown = parsed.as_ref().map_or(output, |findings| format!("{findings:?}"));
-        if shown != printed {
-            eprintln!("status: {shown}");
-            printed = shown;
-        }
-        parsed.is_some_and(|findings| {
-            found = findings;
-            condition(&found)
-        })
-    });
+    wait_with_backoff(
+        &format!("status {flags} has the expected findings"),
+        CLUSTER_TIMEOUT,
+        || {
+            let (_, output) = run_line(&format!("tidelog status -o json {flags}"));
+            let parsed = parse(&output);
+            let shown = parsed.as_ref().map_or(output, |findings| format!("{findings:?}"));
+            if shown != printed {
+                eprintln!("status: {shown}");
+                printed = shown;
+            }
+            parsed.is_some_and(|findings| {
+                found = findings;
+                condition(&found)
+            })
+        },
+    );
     found
 }
 
@@ -80,7 +84,7 @@ pub fn wait_until_fixed(flags: &str, kind: &str) {
 pub fn assert_no_group_misses_records(nodes: &[&Node]) {
     let checks = |node: &Node| node.metric("tidelog_group_unread_checks_total").expect("a metric");
     for (node, before) in Vec::from_iter(nodes.iter().map(|node| (node, checks(node)))) {
-        wait_until("the groups are checked", CLUSTER_TIMEOUT, || checks(node) > before);
+        wait_with_backoff("the groups are checked", CLUSTER_TIMEOUT, || checks(node) > before);
     }
     let kinds = ["deleted_unread", "offset_invalid", "idle_group_loss", "unread_at_risk"];
     let findings = wait_for_findings(&format!("-b {}", nodes[0].bootstrap()), |_| true);

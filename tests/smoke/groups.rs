@@ -94,12 +94,15 @@ impl Members {
 
     /// Waits for a random number of further offset commits, a few thousand at most.
     fn wait_for_more(&mut self, random: &mut Random) {
-        let wanted = self.seen + 1 + random.index(2);
+        let wanted = self.seen + 10 * (1 + random.index(2));
         let (child, dots) = (&mut self.child, &self.dots);
-        wait_until("more offset commits", TIMEOUT, || {
-            assert!(child.try_wait().expect("a child of ours").is_none(), "the members ended");
-            dots.load(Ordering::SeqCst) >= wanted
-        });
+        // Each dot has its own timeout, which only a group without progress exceeds.
+        for dot in self.seen + 1..=wanted {
+            wait_until("more offset commits", TIMEOUT, || {
+                assert!(child.try_wait().expect("a child of ours").is_none(), "the members ended");
+                dots.load(Ordering::SeqCst) >= dot
+            });
+        }
         self.seen = dots.load(Ordering::SeqCst);
     }
 

@@ -1,7 +1,7 @@
 """Twenty members of one group at work while their broker is killed: until standard input closes.
 
 What was committed is never taken back, what was produced is consumed, and no partition is assigned
-twice in one generation. Prints a line of dots, one for each thousand offset commits.
+twice in one generation. Prints a line of dots, one for each hundred offset commits.
 """
 
 import sys
@@ -45,7 +45,7 @@ class Work:
         with self.lock:
             self.committed[partition] = max(self.committed[partition], offset)
             self.commits += 1
-            if self.commits % 1000 == 0:
+            if self.commits % 100 == 0:
                 print(".", end="", flush=True)
 
     def consumed_count(self):

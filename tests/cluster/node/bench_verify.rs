@@ -3,7 +3,7 @@
 use std::{process::Command, thread, time::Duration};
 
 use tidelog_tests::{
-    external_programs::{self, wait_until},
+    external_programs::{self, PROGRAM_TIMEOUT, wait_until},
     http,
     node::{Node, Options},
     seeded_random::Random,
@@ -17,25 +17,34 @@ const LOAD: &str = "bench verify --duration 8s --round 3s --concurrency 6 --part
 fn bench_verify_finds_everything_there_after_power_losses() {
     let mut random = Random::new("bench_verify_finds_everything_there_after_power_losses");
     let mut node = Node::start(Options::default().small_bounds().power_loss().expect_torn_tails());
+    let (mut kills, mut has_retried) = (0, false);
+    // On a slow machine, one run has time for fewer kills.
+    wait_until("three kills and a retry", PROGRAM_TIMEOUT, || {
+        let verdict = verify_under_kills(&mut node, &mut random, &mut kills);
+        eprintln!("{kills} kills\n{verdict}");
+        assert!(verdict.contains("PASSED"), "{verdict}");
+        has_retried |= verdict.contains("\nretried ");
+        kills >= 3 && has_retried
+    });
+}
+
+/// Runs the load once, and returns its verdict.
+fn verify_under_kills(node: &mut Node, random: &mut Random, kills: &mut u32) -> String {
     let mut command = Command::new(external_programs::tidelog());
     command.args(LOAD.split_whitespace()).arg(node.bootstrap());
     let load = thread::spawn(move || external_programs::run(command, ""));
-    let mut kills = 0;
     while !load.is_finished() {
-        let wanted = produce_requests(&node) + random.below(800);
+        let wanted = produce_requests(node) + random.below(800);
         wait_until("more produce requests, or the end", TIMEOUT, || {
-            load.is_finished() || produce_requests(&node) >= wanted
+            load.is_finished() || produce_requests(node) >= wanted
         });
         if !load.is_finished() {
             node.kill();
             node.restart();
-            kills += 1;
+            *kills += 1;
         }
     }
-    let output_text = load.join().expect("a verdict without a fault");
-    eprintln!("{kills} kills\n{output_text}");
-    assert!(kills >= 3, "{kills} kills");
-    assert!(output_text.contains("PASSED") && output_text.contains("retried "), "{output_text}");
+    load.join().expect("a verdict without a fault")
 }
 
 /// Returns the number of produce requests that the broker has handled since it started.

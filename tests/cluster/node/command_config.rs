@@ -194,10 +194,14 @@ fn loads_run_over_tls_and_wait_for_a_quota() {
     );
     closed.operate("quota set --user alice --produce 20000 --fetch 20000");
     let load = "--mode produce-consume --partitions 1 --inflight 1 --warmup 0s";
-    let output = run_until_measured(1000, |duration| {
-        closed.run(&format!("bench --topic a {load} {duration} --report report.json"), "", "")
+    run_until_measured(1000, |duration| {
+        let line = format!("bench --topic a {load} {duration} --report report.json");
+        match closed.run(&line, "", "") {
+            // A slow machine needs a longer run to reach the quota.
+            (0, output) if !output.contains("a quota limits this load") => (1, output),
+            ended => ended,
+        }
     });
-    assert!(output.contains("a quota limits this load"), "{output}");
     let report = fs::read_to_string(closed.dir.path().join("report.json")).unwrap();
     assert!(report.contains("client.properties") && !report.contains("hunter2"), "{report}");
 }

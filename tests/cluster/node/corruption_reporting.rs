@@ -17,7 +17,7 @@ use kafka_protocol::messages::{
 use tidelog_testkit::check_speed;
 use tidelog_tests::{
     batch::Batch,
-    external_programs::{files_below, finish, tidelog, wait_until},
+    external_programs::{files_below, finish, tidelog, wait_until, wait_with_backoff},
     http,
     node::{NODE_TIMEOUT, Node, Options},
     status::{unwrapped, wait_for_finding, wait_until_fixed},
@@ -147,7 +147,9 @@ fn assert_record_stays_reported(mut node: Node, file: &Path) {
         fetched.error_code != 0
     });
     assert_eq!(refused.count(), 1);
-    wait_until("the damage is sampled", NODE_TIMEOUT, || damage_metrics(&node) != (0.0, 0.0));
+    wait_with_backoff("the damage is sampled", NODE_TIMEOUT, || {
+        damage_metrics(&node) != (0.0, 0.0)
+    });
     for _ in 0..2 {
         assert_eq!(damage_metrics(&node), (0.0, 1.0));
         assert_reported(&node, "orders-0");
@@ -206,7 +208,9 @@ fn a_truncated_segment_reports_all_lost_offsets_at_once_and_recovers_when_restor
     fs::write(&index, whole_index).expect("a file");
     node.restart();
     assert_eq!(unreadable_offsets(&node, 0..ORDERS), [0; 0]);
-    wait_until("the repair is sampled", NODE_TIMEOUT, || damage_metrics(&node) == (0.0, 0.0));
+    wait_with_backoff("the repair is sampled", NODE_TIMEOUT, || {
+        damage_metrics(&node) == (0.0, 0.0)
+    });
 }
 
 #[test]

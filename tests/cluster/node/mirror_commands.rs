@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tidelog_tests::{
     batch::Batch,
     console::{Console, column},
-    external_programs::wait_until,
+    external_programs::{wait_until, wait_with_backoff},
     groups::commit,
     http,
     mirror::SourceFiles,
@@ -85,7 +85,7 @@ fn create_with_a_moved_group(source: &Node, node: &Node) {
     expect(node, 2, create, &preview);
     expect(node, 0, &format!("{create} --dry-run -o json"), &[r#""orders": 1"#]);
     expect(node, 0, &format!("{create} --yes"), &["`tidelog mirror promote old -b "]);
-    wait_until("the group commits here", NODE_TIMEOUT, || {
+    wait_with_backoff("the group commits here", NODE_TIMEOUT, || {
         describe(node)["round_age_ms"].is_u64()
             && commit(&mut node.wire(), NAME, "orders", 2).is_ok_and(|code| code == 0)
     });
@@ -103,7 +103,7 @@ fn create_with_a_moved_group(source: &Node, node: &Node) {
 fn check_open_transaction(source: &Node, node: &Node) {
     Producer::init(node); // `status` looks for transactions only if their topic exists
     Producer::init(source).write(source, "open");
-    wait_until("the transaction is copied", NODE_TIMEOUT, || {
+    wait_with_backoff("the transaction is copied", NODE_TIMEOUT, || {
         describe(node)["topics"][0]["partitions"][0]["open_transactions"] == 1
     });
     let status = expect(node, 0, "tidelog status", &["old is 0 records and "]);

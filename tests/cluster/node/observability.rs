@@ -12,7 +12,7 @@ use tidelog_tests::{
     alter_configs::{ConfigResource, alter},
     batch::Batch,
     cluster::Cluster,
-    external_programs::{on_path, root, run, wait_until},
+    external_programs::{on_path, root, run, wait_until, wait_with_backoff},
     groups::await_coordinator,
     http,
     node::{NODE_TIMEOUT, Node, Options},
@@ -74,12 +74,12 @@ fn the_documentation_lists_every_metric() {
     let batch = batch.encode().freeze();
     assert_eq!(node.wire().produce("measured", batch).expect("a response"), (0, 0));
     let metrics = || http::get(node.admin_port(), "/metrics").expect("a response").1;
-    wait_until("logs are measured", NODE_TIMEOUT, || {
+    wait_with_backoff("logs are measured", NODE_TIMEOUT, || {
         metrics().contains("tidelog_log_largest_bytes{")
     });
     // Create a group, so that the lag metrics have a sample.
     await_coordinator(&mut node.wire(), "measured");
-    wait_until("lags are measured", NODE_TIMEOUT, || {
+    wait_with_backoff("lags are measured", NODE_TIMEOUT, || {
         metrics().contains("tidelog_group_retention_left_seconds{")
             && metrics().contains("tidelog_group_lag_seconds{")
     });
@@ -148,7 +148,7 @@ fn controller_metrics() -> String {
         "tidelog_replication_lag_records{",
     ];
     for shown in peer_metrics {
-        wait_until("the other node is measured", NODE_TIMEOUT, || metrics().contains(shown));
+        wait_with_backoff("the other node is measured", NODE_TIMEOUT, || metrics().contains(shown));
     }
     cluster[other].kill();
     let dropped = "tidelog_peer_messages_dropped_total{";

@@ -8,7 +8,7 @@ use std::{
 use serde_json::{Value, json};
 use tidelog_tests::{
     console::Console,
-    external_programs::wait_until,
+    external_programs::{wait_until, wait_with_backoff},
     node::{NODE_TIMEOUT, Node, Options},
     status::{run_line, wait_for_finding, wait_for_findings},
     tiered_log::prefixes,
@@ -46,7 +46,7 @@ fn create_tiered_topic(node: &Node) {
 /// Produces records, and waits until all up to `end` are only in the store.
 fn produce_and_offload(node: &Node, end: i64) {
     run(node, &format!("seq {} {} | tidelog produce t", end - RECORDS, end - 1));
-    wait_until("the records are only in the store", NODE_TIMEOUT, || {
+    wait_with_backoff("the records are only in the store", NODE_TIMEOUT, || {
         describe(node, "t")["partitions"][0]["local_start"] == end
     });
 }
@@ -142,7 +142,7 @@ fn with_remote_records(store: &Path) -> Node {
 fn fill_both_tiers(node: &Node) {
     run(node, "tidelog topic alter t --unset local.retention.ms --unset segment.ms --yes");
     run(node, "seq -f %0100000g 180 | tidelog produce t");
-    wait_until("a chunk is uploaded", NODE_TIMEOUT, || {
+    wait_with_backoff("a chunk is uploaded", NODE_TIMEOUT, || {
         describe(node, "t")["partitions"][0]["remote_end"].as_i64() > Some(RECORDS)
     });
 }
@@ -151,7 +151,7 @@ fn fill_both_tiers(node: &Node) {
 fn count_remote_records(node: &Node) -> String {
     wait_for_findings(&format!("-b {}", node.bootstrap()), <[_]>::is_empty);
     run(node, "tidelog topic alter t -c local.retention.ms=1 --yes");
-    wait_until("the records are only in the store", NODE_TIMEOUT, || {
+    wait_with_backoff("the records are only in the store", NODE_TIMEOUT, || {
         describe(node, "t")["partitions"][0]["local_start"] == RECORDS + 180
     });
     run(node, "tidelog consume t 2>/dev/null | wc -l")

@@ -6,7 +6,7 @@ use tidelog_tests::{
     external_programs::root,
     mirror::{Commands, SourceFiles},
     node::{Node, Options},
-    status::wait_for_finding,
+    status::{wait_for_finding, wait_for_findings},
 };
 
 use crate::lost_transaction_records::Producer;
@@ -68,6 +68,10 @@ fn a_late_write_stays_reported_without_the_source_until_it_is_acknowledged() {
     pair.promote_at(1);
     pair.old.succeed(&["echo late | tidelog produce orders"]);
     pair.new.wait_for(VERIFY, |output| output.contains(LATE));
+    wait_for_findings(&format!("-b {}", pair.new.0), |all| {
+        all.iter().any(|it| it.text.contains(LATE))
+            && all.iter().all(|it| !it.text.contains("not stored yet"))
+    });
     pair.source.kill();
     assert!(pair.destination.terminate().success());
     pair.destination.restart();

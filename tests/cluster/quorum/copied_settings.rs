@@ -11,7 +11,7 @@ use tidelog_tests::{
     mirror::{Commands, SourceFiles},
     node::{Node, Options},
     status::{wait_for_finding, wait_until_fixed},
-    topics::NewTopic,
+    topics::{NewTopic, wait_until_in_sync},
 };
 use tidelog_types::backup::PointName;
 
@@ -34,6 +34,7 @@ fn a_mirror_takes_the_default_of_the_leader_and_status_reports_brokers_that_diff
     source[2].change(|options| options.set("log.retention.ms", "-1"));
     source.restart();
     NewTopic::on("t", &[&[1], &[2]]).create(&source[1]);
+    wait_until_in_sync(&source, "t", 1);
     let (_files, options) = mirroring(&source[1]);
     let node = Node::start(options);
     create_mirror(&on(&node));
@@ -74,6 +75,7 @@ fn a_forced_promotion_announces_that_it_spares_old_records() {
 fn two_default_clusters_do_not_differ() {
     let source = Cluster::start(3, Options::default());
     on(&source[1]).succeed(&["tidelog topic create t"]);
+    wait_until_in_sync(&source, "t", 3);
     let (_files, options) = mirroring(&source[1]);
     let cluster = Cluster::start(3, options);
     let (new, line) = (on(&cluster[1]), "tidelog mirror create old --dry-run");

@@ -9,7 +9,7 @@ use tidelog_tests::{
     groups::{commit, committed, group_coordinated_by},
     producer_load::pause_limit,
     replica_comparison::CompareMode,
-    topics::partitions,
+    topics::{partitions, wait_until_all},
     wire::Wire,
 };
 
@@ -41,11 +41,12 @@ fn a_new_node_takes_the_place_of_another_under_load() {
     };
     let output_text = reassign("--execute");
     assert!(output_text.contains("Successfully started partition reassignments"), "{output_text}");
-    wait_until("node 1 is empty", CLUSTER_TIMEOUT, || {
-        let known = |topic: &&str| partitions(&scenario.cluster[new], topic).expect("a response");
-        let mut known = topics.iter().flat_map(known);
-        known.all(|it| !it.replicas.contains(&1) && it.isr.len() == 3)
-    });
+    // The tool may read any node's metadata.
+    for topic in &topics {
+        wait_until_all(&scenario.cluster, topic, "moved from node 1", |it| {
+            !it.replicas.contains(&1) && it.isr.len() == 3
+        });
+    }
     let output_text = reassign("--verify");
     assert!(
         output_text.contains("is completed") && !output_text.contains("still in progress"),

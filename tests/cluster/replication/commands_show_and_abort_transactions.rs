@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tidelog_tests::{
     batch::{Batch, update_crc},
     cluster::{CLUSTER_TIMEOUT, Cluster},
-    external_programs::{finish, tidelog, wait_until},
+    external_programs::{finish, tidelog, wait_until, wait_with_backoff},
     groups::{commit, group_coordinated_by},
     status::unwrapped,
     topics::{NewTopic, wait_until_in_sync},
@@ -63,7 +63,7 @@ fn a_transaction_that_blocks_readers_is_named_and_aborted() {
     assert_eq!((error.as_str(), exit), ("tidelog: there is no transactional id nope\n", 3));
     let named = "blocks read_committed consumers of orders-0\n    fix  if its producer is gone, \
                  abort the transaction\n    run  tidelog transaction abort 'billing $(7)' -b ";
-    wait_until("status names the transaction", CLUSTER_TIMEOUT, || {
+    wait_with_backoff("status names the transaction", CLUSTER_TIMEOUT, || {
         unwrapped(&run(&cluster, &["status"]).0).contains(named)
     });
     let usage = "tidelog_limit_usage_ratio{setting=\"transaction.partition.max.open\"}";

@@ -11,7 +11,7 @@ use std::{
 use tidelog_tests::{
     cluster::Cluster,
     cluster_under_load::{Scenario, TOPIC},
-    external_programs::{files_below, run, tidelog, wait_until},
+    external_programs::{files_below, run, tidelog, wait_until, wait_with_backoff},
     node::{NODE_TIMEOUT, Node, Options},
     replica_comparison::{CompareMode, assert_agree, segments},
     status::run_line,
@@ -211,7 +211,7 @@ fn with_old_segments(replicas: &[usize]) -> Cluster {
 
 fn wait_for_spill(node: &Node) {
     let spilled = || node.metric("tidelog_wal_spill_bytes_total").expect("a metric");
-    wait_until("the records are in segments", NODE_TIMEOUT, || spilled() > 2e6);
+    wait_with_backoff("the records are in segments", NODE_TIMEOUT, || spilled() > 2e6);
 }
 
 fn scrub_every_second(cluster: &Cluster) {
@@ -228,7 +228,7 @@ fn scrub_every_second(cluster: &Cluster) {
 }
 
 fn wait_for_status(cluster: &Cluster, holds: impl Fn(&str) -> bool) {
-    wait_until("status has the expected finding", NODE_TIMEOUT, || {
+    wait_with_backoff("status has the expected finding", NODE_TIMEOUT, || {
         let mut status = Command::new(tidelog());
         status.args(["status", "-o", "json", "-b", &cluster[1].bootstrap()]);
         holds(&String::from_utf8_lossy(&status.output().expect("tidelog runs").stdout))
