@@ -67,7 +67,15 @@ from compare_loads import all_loads
 from compare_publish import SINGLE, objections, rounds_min, tables, why_incomplete
 from compare_rounds import ROUNDS_MIN, STRANGERS_MAX, TooBusy, repeat_disturbed
 from compare_runs import Host, raft, run, stock_producers, warm_up_cluster
-from compare_setup import add_places, build_name, checksum, file_system, machine, output
+from compare_setup import (
+    add_places,
+    add_repeats,
+    build_name,
+    checksum,
+    file_system,
+    machine,
+    output,
+)
 from compare_tables import Report, Results, figures, read
 from compare_warmup import has_settled
 
@@ -211,7 +219,7 @@ class Comparison:
         taking = [subject for subject in self.subjects if load in subject["loads"]]
         measure = partial(self.attempt_round, load, number, rotated(taking, number))
         reports = repeat_disturbed(f"round {number} of {load}", measure,
-                                   self.arguments.allow_disturbed)
+                                   self.arguments.allow_disturbed, self.arguments.repeats)
         for name, report in reports.items():
             write(self.out / f"{load}.{name}.{number}.json", report)
         if load == "stock" and not self.arguments.volume:
@@ -316,6 +324,7 @@ def parse_arguments() -> argparse.Namespace:
                         help="time reads of Raft's log too, which `cargo bench` builds first")
     parser.add_argument("--python", type=Path, help=argparse.SUPPRESS)
     add_places(parser)
+    add_repeats(parser)
     arguments = parser.parse_args()
     check_directories(parser, arguments)
     arguments.volume = None if arguments.show else simulated_volume(arguments.dir)

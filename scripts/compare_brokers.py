@@ -63,8 +63,21 @@ class Broker:
         return kib / 1024
 
     def cpu_seconds(self):
-        fields = Path(f"/proc/{self.pid}/stat").read_text().rsplit(")", 1)[1].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        return cpu_seconds_in(Path(f"/proc/{self.pid}/stat").read_text())
+
+    def compiler_seconds(self) -> float:
+        """The processor time of a JVM's compiler threads, without those that have ended."""
+        seconds = 0.0
+        for file in Path(f"/proc/{self.pid}/task").glob("*/stat"):
+            with suppress(OSError):  # the thread has ended
+                if "CompilerThre" in (stat := file.read_text()):
+                    seconds += cpu_seconds_in(stat)
+        return seconds
+
+
+def cpu_seconds_in(stat: str) -> float:
+    fields = stat.rsplit(")", 1)[1].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 class Cluster:
@@ -76,6 +89,9 @@ class Cluster:
     def cpu_seconds(self):
         return sum(node.cpu_seconds() for node in self.nodes if node.pid)
 
+    def compiler_seconds(self) -> float:
+        return float(sum(node.compiler_seconds() for node in self.nodes if node.pid))
+
     def resident_mib(self):
         return sum(node.process("status", "VmRSS") for node in self.nodes) / 1024
 
@@ -85,6 +101,21 @@ class Cluster:
             if node.pid:
                 with suppress(ProcessLookupError):
                     os.kill(node.pid, number)
+
+
+class UsageMeter:
+    """Shows whether a cluster is short of processors, and whether its JVMs are warm."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster, self.started = cluster, time.monotonic()
+        self.cpu_before, self.compiler_before = cluster.cpu_seconds(), cluster.compiler_seconds()
+
+    def percentages(self) -> dict[str, float]:
+        """The processor time in % of one core, and the compilers' part of that time."""
+        used = self.cluster.cpu_seconds() - self.cpu_before
+        compiling = max(self.cluster.compiler_seconds() - self.compiler_before, 0)
+        return {"core_percent": 100 * used / (time.monotonic() - self.started),
+                "compiler_percent": 100 * compiling / used if used else 0}
 
 
 def tidelog(arguments, home, *settings, listener=None):

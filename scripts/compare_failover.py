@@ -34,7 +34,7 @@ NODES = 3
 THREE, KAFKA = "Tidelog, 3 nodes", "Kafka, 3 nodes"
 STARTS = {KAFKA: kafka_cluster, THREE: tidelog_cluster}
 # Writing goes on so long before the leader is looked at, and then before it is killed.
-SECONDS_BEFORE, SECONDS_BEFORE_KILL = 1.0, 0.1
+SECONDS_BEFORE, SECONDS_BEFORE_KILL = 0.5, 0.1
 HEAD = [["lower is better", "kills", "shortest, ms", "median, ms", "p99, ms", "longest, ms", "lost",
          "duplicated", "measured"], ["---", *["--:"] * 7, "---"]]
 
@@ -52,6 +52,7 @@ def main() -> None:
             measure = partial(one_round, arguments, cluster, stack, checks)
             gaps = [repeat_disturbed(f"kill {number} of {name}", measure, arguments.allow_disturbed)
                     for number in range(1, kills + 1)]
+            cluster.send(signal.SIGKILL)  # without a quorum, the last node stops slowly
         title = f"{name}, {arguments.partitions} partition{'s' * (arguments.partitions > 1)}"
         rows.append([title, str(kills), *summary(gaps, checks), day_and_build(arguments)])
         say(str(rows[-1]))
@@ -93,6 +94,7 @@ def one_round(arguments: argparse.Namespace, cluster: Cluster,
     topic = new_topic(servers, [leader, *others], arguments.partitions)
     meter = DisturbanceMeter(cluster.cpu_seconds())
     writer = Writer(servers, topic, arguments.partitions)
+    writer.write_on_after(time.monotonic())  # a cold cluster takes seconds for the first record
     writer.write_until(time.monotonic() + SECONDS_BEFORE + random.random())
     if wait_until_in_sync(servers, topic, NODES) != leader:
         say(f"node {leader} leads no more: once again")
@@ -108,7 +110,8 @@ def one_round(arguments: argparse.Namespace, cluster: Cluster,
     start_again(node, command, stack)
     wait_until_in_sync(servers, topic, NODES)
     checks.append(look_for(writer.acknowledged, servers, topic))
-    say(f"node {leader} died: {1000 * gap:,.0f} ms without an acknowledgement")
+    say(f"node {leader} died: {1000 * gap:,.0f} ms without an acknowledgement; "
+        f"other processes took {share:.0%}")
     return gap, share
 
 

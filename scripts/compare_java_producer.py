@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from itertools import islice, pairwise
 from pathlib import Path
 
-from compare_brokers import Cluster
+from compare_brokers import Cluster, UsageMeter
 
 RECORDS_PER_SECOND = 50_000
 PAYLOADS = 10_000
@@ -81,7 +81,7 @@ def await_steady_rate(counts: Iterator[int]) -> None:
 
 def cost_of_records(cluster: Cluster, counts: Iterator[int], seconds: int) -> dict[str, float]:
     """The rate of the next seconds, and the nodes' processor time for a record in µs."""
-    before = cluster.cpu_seconds()
+    usage = UsageMeter(cluster)
     records = sum(islice(counts, seconds))
-    return {"records": records / seconds,
-            "record_cpu": 1e6 * (cluster.cpu_seconds() - before) / records}
+    return {"records": records / seconds, **usage.percentages(),
+            "record_cpu": 1e6 * (cluster.cpu_seconds() - usage.cpu_before) / records}

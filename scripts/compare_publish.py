@@ -4,7 +4,7 @@ import shlex
 from typing import NamedTuple
 
 from compare_loads import all_loads
-from compare_rounds import ROUNDS_MIN, STRANGERS_MAX
+from compare_rounds import ROUNDS_MIN, STRANGERS_MAX, disturbance
 from compare_tables import BEHIND, DIRECTIONS, Results, table
 from compare_warmup import has_settled
 
@@ -45,6 +45,8 @@ SECTIONS = [
     Section("Processor time for a request, µs ↓", "cpu", ["p100", "p10000", "1x1", "32x1"],
             FLAT_OUT + SINGLE + STEADY),
     Section("Processor time for a record, µs ↓", "cpu", ["stock"], []),
+    Section("Processor, % of a core", "core_percent", [], FLAT_OUT + SINGLE + STEADY),
+    Section("Java's compiler, % of that", "compiler_percent", [], FLAT_OUT + SINGLE + STEADY),
     Section("Resident memory, MiB ↓", "resident_mib", ["p100", "p10000"], FLAT_OUT),
     Section("Idle memory, MiB ↓", "idle_mib", ["start"], []),
     Section("Time to the first response, ms ↓", "start_ms", ["start"], []),
@@ -155,6 +157,10 @@ def described(results: Results) -> str:
     if results.values("disk", "alone", "mb"):
         lines.append(f"* Disk: writes a new file at {results.cell('disk', 'alone', 'mb')} MB/s "
                      "without a broker, with a sync after each 64 MiB")
+    shares = [share for load, subject in results.rounds
+              for share in results.values(load, subject, "strangers").values()]
+    if shares:
+        lines.append(f"* {disturbance(shares)}")
     shortened = [f"{load} of {subject}" for load, subject in sorted(results.rounds)
                  if any(results.values(load, subject, "is_shortened").values())]
     if shortened:

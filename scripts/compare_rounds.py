@@ -1,6 +1,7 @@
 """Detects rounds that other processes disturbed, and repeats them."""
 
 import os
+import statistics
 import sys
 import time
 from collections.abc import Callable
@@ -27,13 +28,26 @@ class TooBusy(SystemExit):
     """Every attempt at a round was disturbed."""
 
 
+class Repeats:
+    """How many more disturbed rounds a comparison with --allow-disturbed repeats."""
+
+    def __init__(self, count: str) -> None:
+        self.left = int(count)
+
+    def take(self) -> bool:
+        self.left -= 1
+        return self.left >= 0
+
+
 def repeat_disturbed(name: str, measure: Callable[[], tuple[Result, float]],
-                     allow_disturbed: bool = False) -> Result:
+                     allow_disturbed: bool = False, repeats: Repeats | None = None) -> Result:
     """The first undisturbed result. `measure` also returns the share that other processes took."""
     shares = []
     for attempt in range(1, ATTEMPTS_MAX + 1):
         result, share = measure()
-        if share <= STRANGERS_MAX or allow_disturbed:
+        if share <= STRANGERS_MAX:
+            return result
+        if allow_disturbed and not (attempt == 1 and repeats and repeats.take()):
             return result
         shares.append(f"{share:.0%}")
         print(f"{name}: attempt {attempt} of {ATTEMPTS_MAX} is discarded, because other processes "
@@ -42,6 +56,11 @@ def repeat_disturbed(name: str, measure: Callable[[], tuple[Result, float]],
                   f"{', '.join(shares)} of the processors, and the limit is {STRANGERS_MAX:.0%}. "
                   "Stop other work on this machine, or use "
                   "--allow-disturbed to print figures without publishing them.")
+
+
+def disturbance(shares: list[float]) -> str:
+    return (f"Other processes and the hypervisor took {statistics.median(shares):.0%} of the "
+            f"processors in the median run, and at most {max(shares):.0%}")
 
 
 class DisturbanceMeter:

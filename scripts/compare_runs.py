@@ -21,6 +21,7 @@ from compare_brokers import (
     Broker,
     Cluster,
     DoesNotStart,
+    UsageMeter,
     kafka,
     killed_and_started_again,
     tidelog,
@@ -128,7 +129,7 @@ def measure_load(arguments: argparse.Namespace, load: Load, host: Host, cluster:
     put_on = partial(bench, arguments, cluster.nodes[0], topics.name, disk=disk)
     prepare_topics(load, cluster, topics, host, put_on)
     cpu_before, written_before = cluster.cpu_seconds(), written_bytes(host)
-    meter, started = DisturbanceMeter(cpu_before), time.monotonic()
+    meter, usage, started = DisturbanceMeter(cpu_before), UsageMeter(cluster), time.monotonic()
     is_flushed = load.counts_writes and cluster.home
     with disk.early_write_back(load.partitions) if is_flushed else nullcontext():
         report = put_on([*topics.flags(), *load.timed_flags(arguments.duration)])
@@ -136,6 +137,7 @@ def measure_load(arguments: argparse.Namespace, load: Load, host: Host, cluster:
             return report
         cpu_seconds = cluster.cpu_seconds()
         report["strangers"] = meter.share(cpu_seconds)
+        report["usage"] = usage.percentages()
         report["cost"] = {"cpu_seconds": cpu_seconds - cpu_before,
                           "resident_mib": cluster.resident_mib()}
         if load.counts_writes:

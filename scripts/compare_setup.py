@@ -11,7 +11,7 @@ from datetime import date
 from pathlib import Path
 
 from compare_documents import parts_of
-from compare_rounds import ROUNDS_MIN
+from compare_rounds import ROUNDS_MIN, Repeats
 
 
 def add_places(parser: argparse.ArgumentParser) -> None:
@@ -24,6 +24,11 @@ def add_places(parser: argparse.ArgumentParser) -> None:
                         help="keep disturbed rounds instead of repeating them; not with --into")
     for internal in ["--tidelog", "--kafka"]:
         parser.add_argument(internal, type=Path, help=argparse.SUPPRESS)
+
+
+def add_repeats(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--repeats", type=Repeats, metavar="N",
+                        help="with --allow-disturbed: repeat the first N disturbed rounds once")
 
 
 def check_publishing(parser: argparse.ArgumentParser, arguments: argparse.Namespace, part: str,

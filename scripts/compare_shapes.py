@@ -14,24 +14,33 @@ import signal
 import sys
 import tempfile
 import threading
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import cycle
 from pathlib import Path
 from typing import NamedTuple
 
 from compare import ENDING, KEPT_KAFKA, NODE_BYTES_MIN, check_disk, end, rotated, say
-from compare_brokers import PARTITIONS, Cluster, await_brokers, kafka_cluster, tidelog_cluster
+from compare_brokers import (
+    PARTITIONS,
+    Cluster,
+    UsageMeter,
+    await_brokers,
+    kafka_cluster,
+    tidelog_cluster,
+)
 from compare_clusters import create_topics, delete_topics
 from compare_disk import Disk
 from compare_java_producer import SMALL_BATCHES, await_steady_rate, cost_of_records, java_producer
 from compare_loads import LARGE, RECORD_BYTES, Flags, short_records
 from compare_rounds import ROUNDS_MIN, DisturbanceMeter, TooBusy, repeat_disturbed
 from compare_runs import LONG_SLICE_SECONDS, await_idle, bench, until_settled, write_to_all
-from compare_setup import conditions
-from compare_tables import DIRECTIONS, Report, amount, figures, table
+from compare_setup import add_repeats, conditions
+from compare_tables import DIRECTIONS, Report, amount, figures, ratio, table, with_range
 from compare_warmup import SLICE_SECONDS, has_settled
 
 # The figures of one round, by broker.
@@ -39,7 +48,11 @@ Round = dict[str, Report]
 
 TITLES = {"mb": "MB/s ↑", "cpu": "processor µs a request ↓", "p99": "p99, ms ↓",
           "neighbour_mb": "the neighbours' MB/s ↑", "records": "records/s",
-          "record_cpu": "processor µs a record ↓"}
+          "record_cpu": "processor µs a record ↓", "core_percent": "processor, % of a core",
+          "compiler_percent": "Java's compiler, % of that",
+          "others_percent": "other processes and the hypervisor, % of all cores"}
+# These show for every shape whether the comparison was fair. They have no ratio.
+CONDITIONS = ("core_percent", "compiler_percent", "others_percent")
 # What lagging consumers read from the page cache: 524 MB.
 HISTORY: Flags = [*LARGE, "--concurrency", 8, "--rate", 32_000, "--warmup", "0s", "--duration", "1s"]
 # Neighbours run until the measured load ends, but a starved one may never end beside them.
@@ -99,18 +112,19 @@ def main() -> None:
     arguments = parse_arguments()
     for ending in ENDING:
         signal.signal(ending, end)
-    rows = [["shape", "figure", "Tidelog", "Kafka", "ratio"], ["---", "---", "--:", "--:", "--:"]]
+    head = [["shape", "figure", "Tidelog", "Kafka", "ratio"], ["---", "---", "--:", "--:", "--:"]]
+    print(f"Measured beside {arguments.kafka.name} {conditions(arguments)}.\n"
+          f"Nodes: {arguments.nodes}. Medians and ranges of {arguments.rounds} rounds; "
+          f"{DIRECTIONS}.\n\n{table(head)}", end="", flush=True)
     failures = []
     with ExitStack() as stack:
         subjects = start_subjects(arguments, stack)
         for name in arguments.shapes:
             try:
-                rows += compare_shape(arguments, subjects, name)
+                print(table(compare_shape(arguments, subjects, name)), end="", flush=True)
             except (OSError, TooBusy) as error:
                 failures.append(f"{name} was not measured: {error}")
                 say(failures[-1])
-    print(f"Measured beside {arguments.kafka.name} {conditions(arguments)}.\n"
-          f"Nodes: {arguments.nodes}. A cell lists the rounds; {DIRECTIONS}.\n\n{table(rows)}")
     if failures:
         sys.exit("\n".join(failures))
 
@@ -131,25 +145,40 @@ class Subject:
             self.checked_figures(self.bench(topic, HISTORY))
             self.history_topic = topic
 
+    def warm_up_shared_code(self) -> None:
+        """Changes topic and shape often, because a JVM compiles again when it takes a new path."""
+        names = [name for name in dict.fromkeys(["lz4-5", "plain-1", *self.arguments.shapes])
+                 if "mb" in SHAPES[name].shown]
+        turns, deadline = cycle(names), time.monotonic() + self.arguments.warmup
+        while time.monotonic() < deadline:
+            name = next(turns)
+            try:
+                found = self.run_load_tool(SHAPES[name], LONG_SLICE_SECONDS)
+                say(f"warm-up, {name}: {amount(found['cpu'])} µs a request, "
+                    f"{found['compiler_percent']:.0f}% of it for Java's compiler")
+            except ConnectionError as error:  # a cold broker may not lead a new topic in time
+                say(f"warm-up, {name}: {error}")
+
     def warm_up(self, shape: Shape) -> list[float]:
         """The requests for each second of processor time, slice by slice; records with Java."""
         if not shape.flags:
-            self.warm_up_with_java(shape, SLICE_SECONDS, *SMALL_BATCHES)
-            return self.warm_up_with_java(shape, LONG_SLICE_SECONDS)
+            return self.warm_up_with_java(shape)
         at_once = shape._replace(warmup_seconds=0)
         return until_settled(lambda: 1e6 / self.run_load_tool(at_once, SLICE_SECONDS)["cpu"])
 
-    def warm_up_with_java(self, shape: Shape, seconds: int, *settings: str) -> list[float]:
-        with self.topic(shape.partitions) as topic, self.java(topic, *settings) as counts:
-            next(counts)
-            return until_settled(
-                lambda: 1e6 / cost_of_records(self.cluster, counts, seconds)["record_cpu"])
+    def warm_up_with_java(self, shape: Shape) -> list[float]:
+        with self.topic(shape.partitions) as topic, self.java(topic, *SMALL_BATCHES) as counts:
+            cost_of_records(self.cluster, counts, self.arguments.warmup)
+        with self.topic(shape.partitions) as topic, self.java(topic) as counts:
+            await_steady_rate(counts)
+            measure = partial(cost_of_records, self.cluster, counts, LONG_SLICE_SECONDS)
+            return until_settled(lambda: 1e6 / measure()["record_cpu"])
 
     def run(self, shape: Shape, seconds: int) -> Report:
         self.disk.settle()
         meter = DisturbanceMeter(self.cluster.cpu_seconds())
         found = (self.run_load_tool if shape.flags else self.run_java)(shape, seconds)
-        found["strangers"] = meter.share(self.cluster.cpu_seconds())
+        found["others_percent"] = 100 * meter.share(self.cluster.cpu_seconds())
         await_idle(self.cluster)
         return found
 
@@ -189,15 +218,18 @@ class Subject:
             write_to_all(topics, partial(bench, self.arguments, self.cluster.nodes[0], topics.name))
             yield topics.name
         finally:
-            delete_topics(self.cluster, topics)
+            # A broken cluster would delay the script's exit, which removes all data anyway.
+            if not isinstance(sys.exception(), SystemExit):
+                delete_topics(self.cluster, topics)
 
     def java(self, topic: str, *settings: str) -> AbstractContextManager[Iterator[int]]:
         return java_producer(self.arguments.kafka, self.cluster, topic, *settings)
 
     def bench(self, topic: str, flags: Flags, ended: threading.Event | None = None) -> Report:
-        cluster, before = self.cluster, self.cluster.cpu_seconds()
+        cluster, usage = self.cluster, UsageMeter(self.cluster)
         report = bench(self.arguments, cluster.nodes[0], topic, flags, self.disk, ended=ended)
-        return report | {"cost": {"cpu_seconds": cluster.cpu_seconds() - before,
+        return report | {"usage": usage.percentages(),
+                         "cost": {"cpu_seconds": cluster.cpu_seconds() - usage.cpu_before,
                                   "resident_mib": cluster.resident_mib()}}
 
     def checked_figures(self, report: Report) -> Report:
@@ -218,9 +250,7 @@ def start_subjects(arguments: argparse.Namespace, stack: ExitStack) -> list[Subj
         stack.callback(cluster.send, signal.SIGKILL)  # a shutdown can take minutes
         await_brokers(cluster)
         subjects.append(Subject(name, arguments, cluster, Disk(home)))
-    if arguments.warmup:
-        say("warming up Kafka")
-        subjects[-1].run_load_tool(SHAPES["lz4-5"], arguments.warmup)
+    subjects[-1].warm_up_shared_code()
     return subjects
 
 
@@ -234,7 +264,8 @@ def compare_shape(arguments: argparse.Namespace, subjects: list[Subject],
     if arguments.warmup:
         slices = kafka.warm_up(shape)
         is_warm = has_settled(slices)
-        say(f"{name}, Kafka's warm-up, processor µs: {listed([1e6 / each for each in slices])}")
+        costs = "; ".join(amount(1e6 / each) for each in slices)
+        say(f"{name}, Kafka's warm-up, processor µs: {costs}")
         # A new node first creates the files of its write-ahead log.
         tidelog.run_load_tool(SHAPES["plain-100"], 1)
         if shape.has_history:
@@ -244,33 +275,28 @@ def compare_shape(arguments: argparse.Namespace, subjects: list[Subject],
     for number in range(arguments.rounds):
         title = f"{name}, round {number + 1}"
         measure = partial(measure_round, rotated(subjects, number), shape, arguments.duration)
-        rounds.append(repeat_disturbed(title, measure, arguments.allow_disturbed))
+        rounds.append(repeat_disturbed(title, measure, arguments.allow_disturbed,
+                                       arguments.repeats))
         say(f"{title}: {summary(shape, rounds[-1])}")
     label = name if is_warm else f"{name} (**Kafka was not warm**)"
-    return [[label, *cells(key, rounds)] for key in shape.shown]
+    return [[label, *cells(key, rounds)] for key in shape.shown + CONDITIONS]
 
 
 def measure_round(subjects: list[Subject], shape: Shape, seconds: int) -> tuple[Round, float]:
     """One run of each broker, and the worst disturbance."""
     found = {subject.name: subject.run(shape, seconds) for subject in subjects}
-    return found, max(each["strangers"] for each in found.values())
+    return found, max(each["others_percent"] for each in found.values()) / 100
 
 
 def summary(shape: Shape, found: Round) -> str:
-    parts = ["{} {} / {} = {}".format(*cells(key, [found])) for key in shape.shown]
-    share = max(each["strangers"] for each in found.values())
-    return "; ".join([*parts, f"other processes took {share:.0%}"])
+    return "; ".join("{} {} / {}".format(*cells(key, [found])) for key in shape.shown + CONDITIONS)
 
 
 def cells(key: str, rounds: list[Round]) -> list[str]:
-    """A figure's title, then Tidelog's values, Kafka's and their ratios, round by round."""
+    """A figure's title, then the median and range of Tidelog, of Kafka and of their ratio."""
     ours, theirs = ([found[name][key] for found in rounds] for name in ["Tidelog", "Kafka"])
-    ratios = [above / below if below else None for above, below in zip(ours, theirs, strict=True)]
-    return [TITLES[key], listed(ours), listed(theirs), listed(ratios)]
-
-
-def listed(values: Sequence[float | None]) -> str:
-    return "; ".join("–" if value is None else amount(value) for value in values)
+    return [TITLES[key], with_range(ours), with_range(theirs),
+            "" if key in CONDITIONS else ratio(ours, theirs)]
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -283,15 +309,16 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=ROUNDS_MIN)
     parser.add_argument("--duration", type=int, default=3,
                         help="measured seconds of a run (default: 3); twice as many for java")
-    parser.add_argument("--warmup", type=int, default=30, metavar="SECONDS",
-                        help="Kafka's load before the first shape (default: 30); "
-                             "0 also skips the warm-up of each shape")
+    parser.add_argument("--warmup", type=int, default=90, metavar="SECONDS",
+                        help="Kafka's load before the first shape, and again before java "
+                             "(default: 90); 0 also skips the warm-up of each shape")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE",
                         help="a setting of Tidelog's nodes; may be repeated")
     parser.add_argument("--dir", type=Path, default=tempfile.gettempdir(),
                         help="where data directories go: on the disk that is to be measured")
     parser.add_argument("--allow-disturbed", action="store_true",
                         help="keep disturbed rounds instead of repeating them")
+    add_repeats(parser)
     for internal in ["--tidelog", "--kafka"]:
         parser.add_argument(internal, type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()

@@ -44,6 +44,7 @@ def figures(report: Report) -> Report:
     for prefix, operation in [("", "produce"), ("trip_", "round-trip")]:
         if timed := operations.get(operation):
             found |= percentiles(prefix, timed["latency_ms"], timed["requests"])
+    found |= report.get("usage", {})
     return found | drain(run.get("backlog")) | cost(report.get("cost"), run)
 
 

@@ -53,12 +53,12 @@ class Writer:
             raise SystemExit(f"a write failed: {error}")
         self.acknowledged[written(message)] = time.monotonic()
 
-    def write_on_after(self, kill: float) -> None:
-        """Writes until what was sent after the kill is acknowledged, and a little longer."""
+    def write_on_after(self, since: float) -> None:
+        """Writes until the next record is acknowledged, and a little longer."""
         first = self.next
         while (0, first) not in self.acknowledged:
-            if time.monotonic() > kill + PATIENCE:
-                raise SystemExit(f"nothing was acknowledged for {PATIENCE:.0f} s after a kill")
+            if time.monotonic() > since + PATIENCE:
+                raise SystemExit(f"nothing was acknowledged for {PATIENCE:.0f} s")
             self.write_until(time.monotonic() + 0.01)
         self.write_until(time.monotonic() + SECONDS_AFTER)
         self.producer.flush(PATIENCE)
@@ -66,6 +66,7 @@ class Writer:
     def longest_gap(self, since: float) -> float:
         """Between two acknowledgements of the first partition."""
         times = sorted(at for (partition, _), at in self.acknowledged.items() if partition == 0)
+        assert times[0] < since, "nothing was acknowledged before the kill, so its gap has no start"
         return max(after - before for before, after in pairwise(times) if after > since)
 
 

@@ -50,9 +50,10 @@ class WarmUp(unittest.TestCase):
 
 
 class Shapes(unittest.TestCase):
-    def test_each_round_has_its_ratio_unless_kafkas_figure_is_zero(self) -> None:
-        rounds: list[Round] = [{"Tidelog": {"p99": 2}, "Kafka": {"p99": p99}} for p99 in [4, 0]]
-        self.assertEqual(cells("p99", rounds)[1:], ["2.00; 2.00", "4.00; 0", "0.500; –"])
+    def test_a_figure_has_its_range_and_a_ratio_unless_kafkas_is_zero(self) -> None:
+        rounds: list[Round] = [{"Tidelog": {"p99": 2}, "Kafka": {"p99": p99}} for p99 in [4, 6, 0]]
+        self.assertEqual(cells("p99", rounds[:2])[2:], ["5.00 (4.00–6.00)", "0.40× (0.33–0.50)"])
+        self.assertEqual(cells("p99", rounds)[2:], ["4.00 (0–6.00)", "–"])
 
     def test_the_java_producer_is_measured_once_it_has_caught_up(self) -> None:
         counts = iter([9000, 50_000, 91_000, 50_100, 49_900, 50_001])

@@ -19,11 +19,12 @@ import compare
 import compare_failover
 import compare_transactions
 from compare_documents import markers, part_in
-from compare_rounds import ATTEMPTS_MAX
+from compare_rounds import ATTEMPTS_MAX, Repeats
 from compare_tables import Results
 
 ARGUMENTS = argparse.Namespace(nodes=1, broker=[], pairs={"X"}, loads=["p100"], rounds=2, duration=1,
-                               warmup=0, raft=False, allow_disturbed=False, wal_dir=None)
+                               warmup=0, raft=False, allow_disturbed=False, wal_dir=None,
+                               repeats=None)
 SETUP = {"day": "2026-01-02", "nodes": 1, "seconds": 5, "warmup": 90, "loads": ["start", "p100"],
          "pairs": ["X"], "brokers": [], "in_memory": False,
          "described": {"Build": "`abc`", "Machine": "a box"},
@@ -165,6 +166,10 @@ class Repeating(InDirectory):
     def test_a_round_that_stays_disturbed_is_not_kept_and_a_second_call_measures_it(self) -> None:
         self.assertEqual(self.measure([0, 0.5] * ATTEMPTS_MAX + [0, 0]), [{2: 10}, {2: 9}])
         self.assertEqual(self.measure([0, 0]), [{1: 1, 2: 10}, {1: 2, 2: 9}])
+
+    def test_disturbed_rounds_are_kept_once_the_allowed_repeats_are_used(self) -> None:
+        with mock.patch.multiple(ARGUMENTS, allow_disturbed=True, repeats=Repeats("1")):
+            self.assertEqual(self.measure([0.5] * 6), [{1: 3, 2: 6}, {1: 4, 2: 5}])
 
     def test_a_second_call_repeats_only_the_round_with_errors(self) -> None:
         self.assertEqual(self.measure([0] * 4, failing=4), [{1: 1, 2: 4}, {1: 2, 2: 3}])
