@@ -44,7 +44,7 @@ use tidelog_protocol::{
 use tidelog_raft::{
     Bootstrap, NoTransport, RaftConfig, RaftHandle, RaftMetrics, RaftNode, Transport,
 };
-use tidelog_types::{BrokerId, Clock, Uuid};
+use tidelog_types::{BrokerId, Clock, ErrorCode, Uuid};
 use tidelog_wal::{Wal, WalConfig, WalMetrics};
 use tracing_subscriber::filter::LevelFilter;
 
@@ -304,11 +304,28 @@ impl BrokerTest {
             .with_num_partitions(partitions)
             .with_replication_factor(-1)
             .with_configs(configs.iter().map(config).collect());
-        let request = CreateTopicsRequest::default().with_topics(vec![topic]);
-        let response = self.call(7, &request.with_timeout_ms(10_000));
-        let created = &response.topics[0];
-        assert_eq!(created.error_code, 0, "{:?}", created.error_message);
-        Uuid(created.topic_id.into_bytes())
+        self.create(&topic)
+    }
+
+    /// Creates a topic. A stall of the controller causes an election, which fails the request
+    /// although it may take effect. A broker that doesn't await an election uses up all attempts.
+    pub fn create(&self, topic: &CreatableTopic) -> Uuid {
+        let request = CreateTopicsRequest::default().with_topics(vec![topic.clone()]);
+        let request = request.with_timeout_ms(10_000);
+        for attempt in 1..=3 {
+            let created = self.call(7, &request).topics.remove(0);
+            match ErrorCode::from_wire(created.error_code).expect("a known code") {
+                ErrorCode::None => return Uuid(created.topic_id.into_bytes()),
+                ErrorCode::NotController | ErrorCode::RequestTimedOut => {}
+                ErrorCode::TopicAlreadyExists if attempt > 1 => {
+                    let mut topics = self.metadata(12).topics.into_iter();
+                    let found = topics.find(|it| it.name.as_ref() == Some(&topic.name));
+                    return Uuid(found.expect("the topic").topic_id.into_bytes());
+                }
+                code => panic!("{code:?}: {:?}", created.error_message),
+            }
+        }
+        panic!("no controller has created {:?}", topic.name)
     }
 
     pub fn metadata(&self, version: i16) -> MetadataResponse {

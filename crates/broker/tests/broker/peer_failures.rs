@@ -5,7 +5,7 @@ use std::{
     future::{Future, pending},
     pin::Pin,
     sync::{Arc, Mutex},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use tidelog_broker::BrokerIdentity;
@@ -19,8 +19,8 @@ use tidelog_peers::{
 };
 use tidelog_protocol::kafka_protocol::{
     messages::{
-        CreateTopicsRequest, FindCoordinatorRequest, FindCoordinatorResponse, MetadataRequest,
-        MetadataResponse, TopicName,
+        FindCoordinatorRequest, FindCoordinatorResponse, MetadataRequest, MetadataResponse,
+        TopicName,
         create_topics_request::{CreatableReplicaAssignment, CreatableTopic},
         fetch_response::PartitionData,
         metadata_request::MetadataRequestTopic,
@@ -43,6 +43,8 @@ use crate::{
 const ME: i32 = 1;
 const CLUSTER: Uuid = Uuid([9; 16]);
 const NOT_LEADER_OR_FOLLOWER: i16 = 6;
+/// How long the broker delays a response for the election of new leaders.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Long timeouts, so that no broker counts as dead or lagging until the test makes it so.
 const SETTINGS: &[(&str, &str)] = &[
     ("broker.session.timeout.ms", "600000"),
@@ -177,30 +179,34 @@ impl FakeCluster {
             .with_num_partitions(-1)
             .with_replication_factor(-1)
             .with_assignments(vec![assignment]);
-        let request = CreateTopicsRequest::default().with_topics(vec![topic]);
-        let response = self.test.call(7, &request.with_timeout_ms(10_000));
-        let created = &response.topics[0];
-        assert_eq!(created.error_code, 0, "{:?}", created.error_message);
-        Uuid(created.topic_id.into_bytes())
+        self.test.create(&topic)
     }
 
     /// Sends a request between the death of node 2 and the election of new leaders. Returns the
-    /// response, which must wait for that election.
-    fn call_while_2_dies<R: ClientRequest>(&self, version: i16, request: &R) -> R::Response {
+    /// response, which must wait for that election, or `None` if a stall has outlasted the wait.
+    fn call_while_2_dies<R: ClientRequest>(
+        &self,
+        version: i16,
+        request: &R,
+    ) -> Option<R::Response> {
         self.create("orphaned", &[2, 3]);
         self.create("led", &[3]);
         // No election happens until the controller knows whether node 3 is alive.
         self.peers.set_reachable(raft_id(2), false);
+        let sent_at = Instant::now();
         let mut pending = self.test.send(version, request);
         assert_eq!(
             leader(&self.test.call(12, &metadata_request("led"))),
             3,
             "nobody else has to wait"
         );
-        assert!(is_pending(&mut pending), "it would hear of the dead leader");
+        let has_waited = is_pending(&mut pending);
         self.live_nodes.0.lock().expect("nobody panics").insert(raft_id(3));
         let answer = resolve(pending).expect("the connection stays").expect("a response");
-        decode::<R>(version, answer)
+        (sent_at.elapsed() < ELECTION_TIMEOUT).then(|| {
+            assert!(has_waited, "it would hear of the dead leader");
+            decode::<R>(version, answer)
+        })
     }
 
     /// Returns the ISR of a topic's partition from a Metadata response.
@@ -261,29 +267,37 @@ fn clients_get_the_new_leader_and_only_librdkafka_still_gets_the_dead_broker() {
         ("confluent-kafka-python 2.12.1-rdkafka-2.12.1", &[1, 2, 3]),
         ("kafka-python 2.2.15", &[1, 3]),
     ] {
-        let cluster = FakeCluster::with_peers(&[2, 3]);
-        cluster.test.software.set(software.into()).expect("not named before");
-        let brokers = |answer: MetadataResponse| -> BTreeSet<i32> {
-            answer.brokers.iter().map(|broker| broker.node_id.0).collect()
-        };
-        let answer = cluster.call_while_2_dies(12, &metadata_request("orphaned"));
-        assert_eq!(leader(&answer), 3);
-        assert_eq!(Vec::from_iter(brokers(answer)), listed, "{software}");
-        let no_topics = MetadataRequest::default().with_topics(Some(Vec::new()));
-        assert_eq!(brokers(cluster.test.call(12, &no_topics)), [1, 3].into(), "{software}");
+        wait_until("an election ends in time", || {
+            let cluster = FakeCluster::with_peers(&[2, 3]);
+            cluster.test.software.set(software.into()).expect("not named before");
+            let brokers = |answer: MetadataResponse| -> BTreeSet<i32> {
+                answer.brokers.iter().map(|broker| broker.node_id.0).collect()
+            };
+            let Some(answer) = cluster.call_while_2_dies(12, &metadata_request("orphaned")) else {
+                return false;
+            };
+            assert_eq!(leader(&answer), 3);
+            assert_eq!(Vec::from_iter(brokers(answer)), listed, "{software}");
+            let no_topics = MetadataRequest::default().with_topics(Some(Vec::new()));
+            assert_eq!(brokers(cluster.test.call(12, &no_topics)), [1, 3].into(), "{software}");
+            true
+        });
     }
 }
 
 #[test]
 fn find_coordinator_after_a_broker_death_returns_the_next_coordinator() {
-    let cluster = FakeCluster::with_peers(&[2, 3]);
     let about =
         |group: &str| FindCoordinatorRequest::default().with_coordinator_keys(vec![text(group)]);
     let node = |found: FindCoordinatorResponse| found.coordinators[0].node_id.0;
-    let mut groups = (0..).map(|number| format!("group-{number}"));
-    let group = groups.find(|group| node(cluster.test.call(4, &about(group))) == 2);
-    let next = node(cluster.call_while_2_dies(4, &about(&group.expect("there are many"))));
-    assert!([1, 3].contains(&next), "{next}");
+    wait_until("an election ends in time", || {
+        let cluster = FakeCluster::with_peers(&[2, 3]);
+        let mut groups = (0..).map(|number| format!("group-{number}"));
+        let group = groups.find(|group| node(cluster.test.call(4, &about(group))) == 2);
+        let next = cluster.call_while_2_dies(4, &about(&group.expect("there are many"))).map(node);
+        assert!(matches!(next, None | Some(1 | 3)), "{next:?}");
+        next.is_some()
+    });
 }
 
 #[test]

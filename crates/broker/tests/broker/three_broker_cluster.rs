@@ -18,7 +18,10 @@ use tidelog_protocol::kafka_protocol::messages::{
 use tidelog_raft::{Bootstrap, Role};
 use tidelog_types::BrokerId;
 
-use crate::harness::{BrokerTest, Member, NoSources, endpoint, text};
+use crate::{
+    harness::{BrokerTest, Member, NoSources, endpoint, text},
+    transactional_producer::retry,
+};
 
 /// Long timeouts and no leader balancing, so that a stall changes no leader or ISR. A test of a
 /// timeout overrides it.
@@ -185,14 +188,16 @@ fn every_broker_accepts_every_request() {
     for (node, name) in nodes.iter().zip(["a", "b", "c"]) {
         node.test.create_topic(name, 3, &[("retention.ms", "1000")]);
         assert_eq!(node.leader(name).0, 0, "it can be used at once where it was created");
-        assert_eq!(node.test.metadata_of(&format!("{name}-by-asking")), 0);
+        // These requests wait only 2 s for the controller.
+        retry(|| (node.test.metadata_of(&format!("{name}-by-asking")), ()));
         let request = FindCoordinatorRequest::default().with_coordinator_keys(vec![text("group")]);
-        let found = node.test.call(4, &request);
-        assert_eq!(found.coordinators[0].error_code, 0, "{:?}", found.coordinators[0]);
+        retry(|| (node.test.call(4, &request).coordinators[0].error_code, ()));
         let request = InitProducerIdRequest::default().with_transactional_id(None);
-        let given = node.test.call(4, &request);
-        assert_eq!(given.error_code, 0);
-        assert!(producer_ids.insert(given.producer_id.0), "an id was given twice");
+        let producer_id = retry(|| {
+            let given = node.test.call(4, &request);
+            (given.error_code, given.producer_id.0)
+        });
+        assert!(producer_ids.insert(producer_id), "an id was given twice");
     }
     let unregister = UnregisterBrokerRequest::default().with_broker_id(7.into());
     for node in &nodes {

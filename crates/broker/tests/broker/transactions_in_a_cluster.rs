@@ -1,7 +1,7 @@
 //! Tests of verifications, markers and hanging transactions between three brokers.
 
 use tidelog_protocol::kafka_protocol::messages::{
-    CreateTopicsRequest, TopicName,
+    TopicName,
     create_topics_request::{CreatableReplicaAssignment, CreatableTopic, CreatableTopicConfig},
 };
 use tidelog_types::ErrorCode;
@@ -114,9 +114,7 @@ fn create_topic(via: &Node, name: &str, replicas: &[&Node]) {
         .with_replication_factor(-1)
         .with_assignments(vec![CreatableReplicaAssignment::default().with_broker_ids(replicas)])
         .with_configs(configs.map(config).into());
-    let request = CreateTopicsRequest::default().with_topics(vec![topic]).with_timeout_ms(10_000);
-    let created = via.test.call(7, &request).topics.remove(0);
-    assert_eq!(created.error_code, 0, "{:?}", created.error_message);
+    via.test.create(&topic);
 }
 
 /// Writes to a node until its log rejects all appends.

@@ -13,6 +13,7 @@ use crate::{
     groups::{self, commit_codes, find_coordinator, group, join, until, wait_until_loaded},
     harness::{BrokerTest, text},
     record_helpers::{Fetch, batch, produce},
+    three_broker_cluster::wait_until,
     transactional_producer::{Producer, V1, aborts_once_stable},
 };
 
@@ -46,32 +47,34 @@ fn send(test: &BrokerTest, request: &LossRequest) -> bytes::Bytes {
     test.call(1, &request).unknown_tagged_fields[&TAG].clone()
 }
 
+fn losses(test: &BrokerTest) -> GroupLosses {
+    decode(&send(test, &LossRequest::OfGroup("group".to_owned()))).expect("a valid response")
+}
+
 /// Runs two checks, since one may have begun already, and waits until their entries are stored.
 fn check(test: &BrokerTest) -> GroupLosses {
     let checks = || test.metric("tidelog_group_unread_checks_total");
-    let losses = || -> GroupLosses {
-        decode(&send(test, &LossRequest::OfGroup("group".to_owned()))).expect("a valid response")
-    };
     for _ in 0..2 {
         wait_until_loaded(test);
         let before = checks();
         test.advance_ms(5_000);
         wait_until_loaded(test);
         until("a check has run", || checks() > before);
-        until("all is stored", || losses().recorded.iter().all(|it| it.id.is_some()));
+        until("all is stored", || losses(test).recorded.iter().all(|it| it.id.is_some()));
     }
-    losses()
+    losses(test)
 }
 
-/// A repair may be stored a little later than the entry that replaces it.
+/// A queued repair shows only once it is stored, so this waits until the other entries are gone.
 #[track_caller]
 fn assert_entries(test: &BrokerTest, expected: &[&str]) {
-    let entries = || {
-        let recorded = check(test).recorded.into_iter();
+    let entries = |losses: GroupLosses| {
+        let recorded = losses.recorded.into_iter();
         Vec::from_iter(recorded.map(|it| format!("{} {}", it.kind, it.show_offsets())))
     };
-    if entries() != expected {
-        assert_eq!(entries(), expected);
+    if entries(check(test)) != expected {
+        let found = entries(check(test));
+        wait_until(&format!("{found:?} become {expected:?}"), || entries(losses(test)) == expected);
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tests of which topics a mirror selects, and of the differences that it reports.
 
+use tidelog_protocol::loss_tagged_field::{self, ListedLoss, LossRequest, decode, encode};
 use tidelog_types::{
     acl::{Acl, AclOperation, AclPermission},
     acl_filter::AclFilter,
@@ -100,6 +101,15 @@ fn fewer_replicas_are_reported_and_the_old_limit_on_timestamps_is_translated() {
     }
 }
 
+/// Reports also show a loss that is only queued, but that one doesn't outlast a restart.
+fn has_stored_loss(test: &BrokerTest) -> bool {
+    let fields = [(loss_tagged_field::TAG, encode(&LossRequest::List))].into();
+    let request = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
+    let fields = test.call(0, &request).unknown_tagged_fields;
+    let losses: Vec<ListedLoss> = decode(&fields[&loss_tagged_field::TAG]).expect("a list");
+    losses.iter().any(|loss| loss.id.is_some())
+}
+
 #[test]
 fn a_promoted_mirror_reports_added_partitions_and_a_source_that_it_cannot_read() {
     let source = MemorySource::with_topics(&["topic"], &[]);
@@ -110,7 +120,7 @@ fn a_promoted_mirror_reports_added_partitions_and_a_source_that_it_cannot_read()
         cluster.topic("topic").logs.insert(0, Default::default());
     });
     let test = restart(test, &source);
-    wait_until("the write is reported", || !problems(&test).is_empty());
+    wait_until("the write is recorded", || has_stored_loss(&test));
     assert!(describe(&test).problems[0].detail.starts_with("topic-1 has records from offset 0 on"));
     source.change(|cluster| cluster.is_down = true);
     let test = restart(test, &source);

@@ -79,11 +79,8 @@ fn a_consumer_at_the_source_blocks_only_its_topics_and_its_later_commits_are_rep
     let (test, source) = with_group();
     source.change(|cluster| cluster.running.insert("group"));
     assert_eq!(promote_planned(&test, Some("other"), false), None);
-    // A cycle that began before that promotion may still wait for the other topic.
-    wait_until("the group is the obstacle", || {
-        let obstacle = promote_planned(&test, None, false).expect("a refusal");
-        obstacle.starts_with("the group group still reads topic at the source")
-    });
+    let obstacle = promote_planned(&test, None, false).expect("a refusal");
+    assert!(obstacle.starts_with("the group group still reads topic at the source"), "{obstacle}");
     source.change(|cluster| cluster.running.clear());
     assert_eq!(promote_planned(&test, None, false), None);
     commit_as_sarama(&test, 8);
@@ -136,7 +133,6 @@ fn a_streams_group_whose_topics_are_unknown_blocks_every_topic() {
         cluster.groups.entry("streams".to_owned()).or_default();
         cluster.running.insert("streams");
     });
-    run_cycle(&test);
     let obstacle = promote_planned(&test, Some("other"), false).expect("a refusal");
     assert!(obstacle.starts_with("the Streams group streams runs at the source"), "{obstacle}");
     source.change(|cluster| cluster.commit("streams", "topic", 1));

@@ -222,6 +222,7 @@ fn promote_planned(
         keep_own_offsets,
         validate_only: false,
     };
+    start_cycle(test); // the running cycle may have found an obstacle that is gone now
     let mut promotion = Promotion::default();
     wait_until("the source stands still", || {
         promotion = execute(test, &request).promotion.expect("a promotion");

@@ -236,7 +236,9 @@ fn nothing_is_written_to_a_store_that_lacks_the_records_until_they_are_moved_the
 fn objects_that_the_wrong_store_lacks_are_not_reported_as_damage() {
     let (test, ..) = with_remote_records();
     let test = restart(test, &MemoryStore::default());
-    assert_eq!(fetch_at(0).call(&test).error_code, ErrorCode::KafkaStorageError.code());
+    wait_until("the read fails", || {
+        Fetch::default().call(&test).error_code == ErrorCode::KafkaStorageError.code()
+    });
     let [damage, unavailable] = ["damage", "unavailable"].map(|it| failures(&test, "read", it));
     assert!(damage == 0.0 && unavailable > 0.0, "{damage} and {unavailable}");
 }

@@ -334,8 +334,8 @@ fn the_quotas_delay_uploads_and_reads_until_they_are_raised() {
         fill(&test, end..end + 1);
         end += 1;
         test.metric("tidelog_remote_upload_lag_seconds") >= 1.0
+            && offset(&test, EARLIEST_PENDING_UPLOAD) < end - 2
     });
-    assert!(offset(&test, EARLIEST_PENDING_UPLOAD) < end - 2);
     set_quota("copy", "1000000000");
     await_remote_only(&test, end);
     assert_eq!(batches(&fetch_at(0).call(&test))[0], (0, 1));

@@ -99,8 +99,10 @@ fn a_follower_replaces_a_chunk_that_its_leader_has_never_had() {
         offset_of(&new.test, 11, LATEST).0 == 0
     });
     flip(&store, 0);
-    assert_ne!(fetch_at(0).call(&new.test).error_code, 0);
-    wait_until("the leader reads the new chunk", || fetch_at(0).call(&new.test).error_code == 0);
+    // The repair may end before a fetch gets the error.
+    let read = || batches(&Fetch::default().call(&new.test));
+    wait_until("the leader reads the new chunk", || !read().is_empty());
+    assert!(failures(&new.test, "read", "damage") > 0.0);
     assert_eq!(read_to_end(&new.test, 0), Vec::from_iter(0..60));
     wait_until("the repair is confirmed", || damage(&new.test).is_empty());
 }

@@ -123,9 +123,8 @@ fn no_group_reads_its_offset_before_it_is_restored_and_none_stays_above_the_cut(
     let (test, store) = with_backups(&[]);
     test.create_topic("topic", 1, &[]);
     commit_offset(&test, "topic", 500);
-    let before = store.keys(".pack");
     take_point(&test);
-    let packs = Vec::from_iter(store.keys(".pack").into_iter().filter(|it| !before.contains(it)));
+    let packs = store.keys(".pack");
     write(&test, "topic", 0..3);
     delete_topic(&test, "topic");
     assert_eq!(packs.len(), 1, "the pack with the commit");
