@@ -13,6 +13,7 @@ mod node_certificates;
 mod requests;
 
 // The scenarios, each named after its claim.
+mod a_commit_hides_no_loss;
 mod a_decommissioned_node_leaves_for_good;
 mod a_java_service_survives_any_node_failure;
 mod a_lagging_coordinator_skips_no_partition;

@@ -66,13 +66,13 @@ impl LossRecorder {
         timeout(COMMIT_TIMEOUT, committed).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
-    /// Executes a request on the active controller. Another node only queues the damage in it.
+    /// Executes a request on the active controller. Another node only queues its shared losses.
     pub async fn serve(&self, request: Request) -> Result<Response, Rejection> {
         let (controller, now_ms) = (&self.node.controller, self.node.clock.wall_ms());
         let is_active = self.node.cluster.as_ref().is_none_or(|it| it.is_active_controller());
         let planned = match request {
             Request::ChangeLosses(changes) if !is_active => {
-                changes.into_iter().filter(holds_retention).for_each(|it| self.queue().push(it));
+                changes.into_iter().filter(is_shared).for_each(|it| self.queue().push(it));
                 return Err(rejection(ErrorCode::NotController));
             }
             Request::ChangeLosses(changes) => controller.plan(changes.len(), move |it| {
@@ -103,19 +103,19 @@ impl LossRecorder {
                 }
                 Err(error) => {
                     debug!(%error, "cannot change the list of recorded losses yet");
-                    self.share_damage().await;
+                    self.share_pending().await;
                     sleep(backoff.delay()).await;
                 }
             }
         }
     }
 
-    /// Sends the damage that no controller stores to the other nodes. They then keep their copies
-    /// of those records, and the report outlasts this node's restart.
-    async fn share_damage(&self) {
+    /// Sends losses that no controller stores to the other nodes, so that they outlast this node's
+    /// restart. Those nodes then also keep their copies of damaged records.
+    async fn share_pending(&self) {
         let Some(cluster) = &self.node.cluster else { return };
         let mut changes = Vec::from_iter(self.queue().pending().into_iter().map(LossChange::Found));
-        changes.retain(holds_retention);
+        changes.retain(is_shared);
         let mut others =
             Vec::from_iter(self.node.image.load().cluster().alive().map(|it| it.broker_id));
         others.retain(|node| *node != self.node.me);
@@ -130,8 +130,9 @@ impl LossRecorder {
     }
 }
 
-fn holds_retention(change: &LossChange) -> bool {
-    matches!(change, LossChange::Found(report) if report.key.kind == LossKind::RemoteLogDamaged)
+fn is_shared(change: &LossChange) -> bool {
+    let LossChange::Found(report) = change else { return false };
+    matches!(report.key.kind, LossKind::RemoteLogDamaged | LossKind::DeletedUnread)
 }
 
 pub(super) fn unknown_id(id: &str) -> Rejection {

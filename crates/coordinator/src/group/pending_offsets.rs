@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tidelog_types::ProducerId;
+use tidelog_types::{Offset, ProducerId};
 
 use crate::memory_estimate::PENDING_OFFSET_BYTES;
 use crate::record::OffsetCommitValue;
@@ -88,6 +88,12 @@ impl PendingOffsets {
 
     pub(crate) fn contains(&self, topic: &str, partition: i32) -> bool {
         !self.is_empty() && self.partitions.contains_key(&(topic.into(), partition))
+    }
+
+    /// Returns the lowest offset that a partition can have after its open transactions.
+    pub(crate) fn lowest(&self, topic: &Arc<str>, partition: i32, committed: Offset) -> Offset {
+        let offsets = self.partitions.get(&(topic.clone(), partition)).into_iter().flatten();
+        offsets.filter(|it| !it.is_superseded).map(|it| it.value.offset).fold(committed, Ord::min)
     }
 
     pub(crate) fn is_empty(&self) -> bool {

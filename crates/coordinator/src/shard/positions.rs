@@ -128,6 +128,15 @@ impl GroupShard {
         positions
     }
 
+    /// Returns the positions that a plan's offsets move back if their transaction commits.
+    pub fn pending_rewinds(&self, planned: &Planned) -> impl Iterator<Item = GroupPosition> {
+        let replaced = planned.events.iter().filter_map(|event| match event {
+            Event::TxnRecord { record, .. } => self.replaced_by(record),
+            _ => None,
+        });
+        replaced.filter(|it| matches!(it.activity, Activity::Commits(to) if to < it.offset))
+    }
+
     fn replaced_by(&self, record: &GroupRecord) -> Option<GroupPosition> {
         match record {
             GroupRecord::OffsetCommit { group_id, topic, partition, value: Some(new) } => {

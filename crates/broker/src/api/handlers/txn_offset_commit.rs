@@ -84,6 +84,9 @@ pub(crate) fn handle(
         let codes = codes.unwrap_or_else(|_| vec![ErrorCode::CoordinatorNotAvailable; count]);
         let committed = codes.iter().filter(|code| **code == ErrorCode::None).count();
         broker.metrics.coordinator.offset_commits.inc_by(committed as u64);
+        if let Some(confirmed) = broker.replicas.rewinds.wait_for(&decoded.request.group_id) {
+            confirmed.await;
+        }
         respond(&broker, &context, decoded, errors, codes)
     })))
 }

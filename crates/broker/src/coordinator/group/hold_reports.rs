@@ -81,12 +81,12 @@ pub(super) fn with_rewind_reports(
     let reporter = HoldReporter::of(node);
     Arc::new(move |notice: &GroupNotice| {
         match notice {
-            GroupNotice::Positions(positions) => reporter.report_rewinds(positions, rewound_to),
-            // The group may return at any offset.
-            GroupNotice::Deleted(deleted) => {
-                reporter.report_rewinds(deleted, |_| Some(Offset::ZERO));
+            GroupNotice::Positions(positions) | GroupNotice::Rewinds(positions) => {
+                reporter.report_rewinds(positions);
             }
-            GroupNotice::Rebalance(_) | GroupNotice::Loaded { .. } => {}
+            // The previous coordinator may have stopped before the leaders confirmed.
+            GroupNotice::Loaded { positions, .. } => reporter.report_rewinds(positions),
+            GroupNotice::Rebalance(_) | GroupNotice::Recalled(_) => {}
         }
         next(notice)
     })
@@ -128,16 +128,12 @@ impl HoldReporter {
         self.send(reports.flatten().collect());
     }
 
-    /// Reports the positions of named groups that have a `target`. Those groups' commits and resets
+    /// Reports the positions of named groups that move back. Those groups' commits and resets
     /// wait until the leaders have confirmed that.
-    fn report_rewinds(
-        &self,
-        positions: &[GroupPosition],
-        target: fn(&GroupPosition) -> Option<Offset>,
-    ) {
+    fn report_rewinds(&self, positions: &[GroupPosition]) {
         for of_group in positions.chunk_by(|a, b| a.group_id == b.group_id) {
             let reports = Vec::from_iter(of_group.iter().filter_map(|it| {
-                let fact = HoldFact::Rewind(target(it)?);
+                let fact = HoldFact::Rewind(rewound_to(it)?);
                 self.is_named(it).then_some(HoldReport { id: it.id, fact })
             }));
             if reports.is_empty() {
@@ -245,8 +241,11 @@ impl HoldReporter {
 }
 
 fn rewound_to(position: &GroupPosition) -> Option<Offset> {
-    let Activity::Commits(to) = position.activity else { return None };
-    (to < position.offset).then_some(to)
+    match position.activity {
+        Activity::Commits(to) => (to < position.offset).then_some(to),
+        Activity::Expires => Some(Offset::ZERO), // the group may return at any offset
+        _ => None,
+    }
 }
 
 /// Gives up when the leader changes, because a new one holds everything until its first report.

@@ -107,13 +107,13 @@ pub(crate) fn coordinator(
 /// Counts and logs each rebalance that begins.
 fn rebalance_reporter(metrics: Arc<GroupMetrics>) -> Reporter<GroupShard> {
     Arc::new(move |notice: &GroupNotice| {
-        let GroupNotice::Rebalance(rebalance) = notice else { return None };
+        let GroupNotice::Rebalance(rebalance) = notice else { return Vec::new() };
         let Rebalance { group_id, generation_id, cause, reason } = rebalance;
         metrics.count_rebalance(*cause);
         let group = &group_id[..group_id.floor_char_boundary(LOGGED_ID_BYTES_MAX)];
         let (cause, reason) = (cause.name(), reason.as_deref());
         info!(group, generation = generation_id, cause, reason, "a group is rebalancing");
-        None
+        Vec::new()
     })
 }
 

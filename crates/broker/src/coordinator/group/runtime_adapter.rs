@@ -2,6 +2,7 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use tidelog_coordinator::{
     Event, GroupRecord, GroupRequest, GroupResponse, GroupSettings, GroupShard, Now, Planned,
     Rebalance, RequestId,
@@ -26,13 +27,15 @@ pub(crate) enum GroupNotice {
     Rebalance(Rebalance),
     /// See [`GroupShard::positions_before`].
     Positions(Vec<GroupPosition>),
-    /// The positions that a commit has passed shortly before the shard was loaded.
+    /// The positions that a record has moved or deleted shortly before the shard was loaded.
     Loaded {
         positions: Box<[GroupPosition]>,
         written_ms: i64,
     },
-    /// The positions that a client deletes.
-    Deleted(Vec<GroupPosition>),
+    /// The positions that a client deletes, or that an open transaction may move back.
+    Rewinds(Vec<GroupPosition>),
+    /// The value of a reminder whose check the previous coordinator has not finished.
+    Recalled(Bytes),
 }
 
 impl Shard for GroupShard {
@@ -65,9 +68,14 @@ impl Shard for GroupShard {
         let planned = Planned { events: vec![decode(logged, offset)?], ..Planned::default() };
         let (event, mut positions) = (&planned.events[0], self.positions_before(&planned));
         GroupShard::replay(self, event);
-        positions.retain(|it| matches!(it.activity, Activity::Commits(to) if to > it.offset));
+        positions.retain(|it| it.activity != Activity::Commits(it.offset));
+        positions.extend(deleted_share_states(&planned));
         let needs_check = !positions.is_empty() && !may_be_copied(event);
         Ok(needs_check.then(|| GroupNotice::Loaded { positions: positions.into(), written_ms }))
+    }
+
+    fn recall(value: Bytes) -> Option<GroupNotice> {
+        Some(GroupNotice::Recalled(value))
     }
 
     fn events_for_reload(&self) -> Vec<Event> {
@@ -91,9 +99,10 @@ impl Shard for GroupShard {
         }
         let mut positions = self.positions_before(&planned);
         let deleted = positions.extract_if(.., |it| it.activity == Activity::Expires);
-        let deleted = Vec::from_iter(deleted.chain(deleted_share_states(&planned)));
+        let mut rewinds = Vec::from_iter(deleted.chain(deleted_share_states(&planned)));
+        rewinds.extend(self.pending_rewinds(&planned));
         let mut plan = with_positions(positions, planned);
-        plan.notices.extend((!deleted.is_empty()).then_some(GroupNotice::Deleted(deleted)));
+        plan.notices.extend((!rewinds.is_empty()).then_some(GroupNotice::Rewinds(rewinds)));
         plan
     }
 
@@ -238,7 +247,8 @@ fn deleted_share_states(planned: &Planned) -> impl Iterator<Item = GroupPosition
             return None;
         };
         let ModernRecord::ShareState(id, None) = record else { return None };
-        Some(GroupPosition::stopped(group_id, *id, Offset::ZERO))
+        let activity = Activity::Expires;
+        Some(GroupPosition { activity, ..GroupPosition::stopped(group_id, *id, Offset::ZERO) })
     })
 }
 

@@ -19,11 +19,12 @@ use tidelog_types::{
 use tidelog_wal::{Reservation, ReserveTicket};
 
 use super::{
-    append_gate::AppendGate,
     batch_accumulator::{BatchAccumulator, fit_one_batch, fits},
     command_queue::{ReplyTo, ShardRequest},
     memory_limit::{Charge, MemoryBudget},
+    reminders::OpenReminders,
     shard_context::ShardContext,
+    shard_loader::LoadedShard,
     shard_trait::{Plan, Shard},
 };
 use crate::partition::{
@@ -83,7 +84,7 @@ pub(crate) struct ActiveShard<S: Shard> {
     pending: BatchAccumulator,
     /// The responses and effects that wait for the pending records.
     pending_outputs: Outputs<S>,
-    gate: AppendGate,
+    reminders: OpenReminders,
     /// The appends that are not yet committed, oldest first.
     in_flight: VecDeque<InFlightAppend<S>>,
     /// The shard's position in the queue for WAL memory.
@@ -113,11 +114,10 @@ impl<S: Shard> ActiveShard<S> {
     /// not be committed yet, so all responses and effects wait until they are.
     pub fn start(
         context: Arc<ShardContext<S>>,
-        mut shard: S,
+        LoadedShard { mut shard, end_offset, reminders }: LoadedShard<S>,
         partition: Arc<Partition>,
         leader_epoch: LeaderEpoch,
         batch_bytes_max: usize,
-        end_offset: Offset,
     ) -> ActiveShard<S> {
         shard.set_batch_bytes_max(batch_bytes_max);
         shard.set_metadata(context.metadata.load_full());
@@ -137,14 +137,14 @@ impl<S: Shard> ActiveShard<S> {
             waiting: BTreeMap::new(),
             pending: BatchAccumulator::default(),
             pending_outputs: Outputs::default(),
-            gate: AppendGate::default(),
+            reminders,
             in_flight: VecDeque::from([loaded]),
             ticket: ReserveTicket::default(),
             retry_append_at: None,
             timers_paused_until: Duration::ZERO,
             is_reconciled: false,
         };
-        active.apply_plan(active.shard.plan_loaded(now, active.position()), now);
+        active.run(|it| it.shard.plan_loaded(now, it.position()), now);
         active
     }
 
@@ -162,7 +162,7 @@ impl<S: Shard> ActiveShard<S> {
 
     /// Returns the time of the shard's next timer, or of its next attempt to append.
     pub fn next_deadline(&self) -> Option<Duration> {
-        self.next_timer().into_iter().chain(self.gate.deadline().or(self.retry_append_at)).min()
+        self.next_timer().into_iter().chain(self.retry_append_at).min()
     }
 
     /// Returns whether the shard rejects new work until its log has caught up.
@@ -199,7 +199,8 @@ impl<S: Shard> ActiveShard<S> {
         }
         let id = RequestId(self.next_request);
         self.next_request += 1;
-        let plan = self.shard.plan(id, request, now, self.position());
+        let planner = |it: &Self| it.shard.plan(id, request, now, it.position());
+        let plan = planner(self);
         if let Some(code) = self.check_writable(request, &plan, append_error) {
             // The request may have been a heartbeat, whose member must not expire for this.
             if append_error.is_some() {
@@ -214,6 +215,7 @@ impl<S: Shard> ActiveShard<S> {
             return reply.respond(Err(RETRY));
         }
         self.waiting.insert(id, reply);
+        let plan = self.report(plan, planner, now);
         let is_charged = plan.growth.bytes > 0 && memory.needs_reserve(plan.growth.bytes);
         if S::needs_one_batch(request) {
             self.pending.close_batch();
@@ -245,7 +247,7 @@ impl<S: Shard> ActiveShard<S> {
             self.timers_paused_until = now.elapsed + APPEND_BACKOFF;
             return;
         }
-        self.apply_plan(self.shard.plan_due(now, self.position()), now);
+        self.run(|it| it.shard.plan_due(now, it.position()), now);
     }
 
     /// Records that topics were deleted or promoted, so that the shard follows before it plans.
@@ -259,8 +261,10 @@ impl<S: Shard> ActiveShard<S> {
         if let Some(append) = self.in_flight.pop_front_if(|it| it.wait.poll(task).is_ready()) {
             return Poll::Ready(self.complete(append));
         }
-        if !self.gate.poll_open(now.elapsed, task) {
-            return Poll::Pending;
+        if !self.reminders.is_empty() && self.append_error().is_none() {
+            while let Some(tombstone) = self.reminders.poll_done(task) {
+                self.pending.push(&tombstone, now.wall_ms, self.batch_bytes_max);
+            }
         }
         let backs_off = self.retry_append_at.is_some_and(|retry_at| now.elapsed < retry_at);
         if self.pending.is_empty() || self.in_flight.len() >= APPENDS_IN_FLIGHT_MAX || backs_off {
@@ -291,7 +295,7 @@ impl<S: Shard> ActiveShard<S> {
     /// that made this broker the leader is newer than any with which earlier leaders wrote. If
     /// there was a later leader, the append fails on its leader epoch.
     fn reconcile(&mut self, now: Now) {
-        self.apply_plan(self.shard.plan_reconcile(&self.context.replicas.topics()), now);
+        self.run(|it| it.shard.plan_reconcile(&it.context.replicas.topics()), now);
         self.is_reconciled = true;
     }
 
@@ -340,18 +344,41 @@ impl<S: Shard> ActiveShard<S> {
         }
     }
 
+    /// Makes and applies a plan that can't be rejected.
+    fn run(&mut self, planner: impl Fn(&Self) -> Plan<S>, now: Now) {
+        let plan = self.report(planner(self), planner, now);
+        self.apply_plan(plan, now);
+    }
+
+    /// Reports a plan's notices, and writes their reminders. Those move the plan to later offsets,
+    /// so it is then made again.
+    fn report(&mut self, plan: Plan<S>, planner: impl Fn(&Self) -> Plan<S>, now: Now) -> Plan<S> {
+        let reminders = Vec::from_iter(plan.notices.iter().flat_map(&*self.context.reporter));
+        if reminders.is_empty() {
+            return plan;
+        }
+        // A pending record would make a shard with a blocked log reject even reads.
+        if self.append_error().is_some() && plan.events.iter().all(|it| S::logged(it).is_none()) {
+            return plan;
+        }
+        for reminder in reminders {
+            let record = self.reminders.open(reminder, self.position().offset);
+            if let Some(record) = record.filter(|it| fits(it, self.batch_bytes_max)) {
+                self.pending.push(&record, now.wall_ms, self.batch_bytes_max);
+            }
+        }
+        planner(self)
+    }
+
     /// Replays a plan, and parks its responses and effects until all records that it could have
     /// seen are committed.
     fn apply_plan(&mut self, plan: Plan<S>, now: Now) {
-        let Plan { events, replies, effects, notices, .. } = plan;
+        let Plan { events, replies, effects, .. } = plan;
         for event in &events {
             if let Some(logged) = S::logged(event) {
                 self.pending.push(&logged, now.wall_ms, self.batch_bytes_max);
             }
             self.shard.replay(event);
-        }
-        for delay in notices.iter().filter_map(&*self.context.reporter) {
-            self.gate.add(delay, now.elapsed);
         }
         let parked = match self.in_flight.back_mut() {
             _ if !self.pending.is_empty() => &mut self.pending_outputs,

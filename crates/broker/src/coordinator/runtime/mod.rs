@@ -5,13 +5,13 @@
 //! mailbox, and runs `run_coordinator` on a thread of its own.
 
 mod active_shard;
-pub(crate) mod append_gate;
 mod batch_accumulator;
 pub(crate) mod command_queue;
 pub(crate) mod coordinator_thread;
 pub(crate) mod event_loop;
 pub(crate) mod memory_limit;
 mod owned_shard;
+pub(crate) mod reminders;
 mod shard_context;
 pub(crate) mod shard_loader;
 pub(crate) mod shard_trait;

@@ -201,17 +201,17 @@ impl<S: Shard> OwnedShard<S> {
 
     fn start_serving(&mut self, loader: ShardLoader<S>, started_at: Duration) -> ActiveShard<S> {
         let LedPartition { partition, leader_epoch, batch_bytes_max } = &self.led;
-        let (mut shard, end_offset) = loader.finish();
-        mem::take(&mut self.retained).iter().for_each(|event| shard.replay(event));
+        let mut loaded = loader.finish();
+        mem::take(&mut self.retained).iter().for_each(|event| loaded.shard.replay(event));
         let took = self.context.clock.elapsed().saturating_sub(started_at);
         self.context.metrics.loads.inc();
         self.context.metrics.load_seconds.observe(took.as_secs_f64());
         debug!(
-            topic = S::TOPIC, partition = partition.id().partition, %end_offset,
+            topic = S::TOPIC, partition = partition.id().partition, end_offset = %loaded.end_offset,
             "the coordinator loaded a partition"
         );
         let (context, partition) = (Arc::clone(&self.context), Arc::clone(partition));
-        ActiveShard::start(context, shard, partition, *leader_epoch, *batch_bytes_max, end_offset)
+        ActiveShard::start(context, loaded, partition, *leader_epoch, *batch_bytes_max)
     }
 
     fn on_load_failed(&mut self, error: &LoadError, now: Now) {

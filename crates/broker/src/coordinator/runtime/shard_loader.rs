@@ -1,7 +1,7 @@
 //! Loads a coordinator shard by replaying its partition's log in chunks, on a leader or a follower.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -21,6 +21,7 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::{
+    reminders::{OpenReminders, is_reminder},
     shard_context::ShardContext,
     shard_trait::{Logged, LoggedRecord, Shard},
 };
@@ -72,6 +73,15 @@ pub(crate) struct ShardLoader<S: Shard> {
     removals: LogRemovals,
     reading: Option<oneshot::Receiver<Result<Vec<Bytes>, ReadError>>>,
     notices: VecDeque<RecentNotice<S>>,
+    /// The values of the open reminders by key, which is their order in the log.
+    reminders: BTreeMap<Bytes, Bytes>,
+}
+
+/// A shard that has replayed its whole log.
+pub(crate) struct LoadedShard<S> {
+    pub shard: S,
+    pub end_offset: Offset,
+    pub reminders: OpenReminders,
 }
 
 struct RecentNotice<S: Shard> {
@@ -107,6 +117,7 @@ impl<S: Shard> ShardLoader<S> {
             removals,
             reading: None,
             notices: VecDeque::new(),
+            reminders: BTreeMap::new(),
         };
         loader.end = loader.target_offset();
         loader
@@ -157,8 +168,8 @@ impl<S: Shard> ShardLoader<S> {
         self.shard.memory_bytes()
     }
 
-    /// Returns the shard and the log end offset. The whole log must have been replayed.
-    pub fn finish(self) -> (S, Offset) {
+    /// Restarts the previous coordinator's work. The whole log must have been replayed.
+    pub fn finish(self) -> LoadedShard<S> {
         assert!(
             self.target == LoadTarget::LogEnd && self.is_complete(),
             "the coordinator has not loaded its partition up to the log end offset"
@@ -166,7 +177,13 @@ impl<S: Shard> ShardLoader<S> {
         for RecentNotice { notice, .. } in &self.notices {
             (self.context.reporter)(notice);
         }
-        (self.shard, self.end)
+        let mut reminders = OpenReminders::default();
+        for (key, value) in self.reminders {
+            if let Some(work) = S::recall(value).and_then(|it| (self.context.reporter)(&it).pop()) {
+                reminders.watch(key, work.done);
+            }
+        }
+        LoadedShard { shard: self.shard, end_offset: self.end, reminders }
     }
 
     fn recent_since_ms(&self) -> i64 {
@@ -227,14 +244,26 @@ impl<S: Shard> ShardLoader<S> {
         self.next = header.next_offset();
         let is_recent = header.max_timestamp >= self.recent_since_ms();
         read_logged(entry, |offset, logged| {
-            let loaded = logged.and_then(|logged| match is_recent {
-                true => self.load_recent(logged, offset, header.max_timestamp),
-                false => self.shard.load(logged, offset),
+            let loaded = logged.and_then(|logged| match logged {
+                Logged::Record(record) if is_reminder(&record) => {
+                    self.load_reminder(&record);
+                    Ok(())
+                }
+                _ if is_recent => self.load_recent(logged, offset, header.max_timestamp),
+                _ => self.shard.load(logged, offset),
             });
             if let Err(why) = loaded {
                 self.skip(offset, &why);
             }
         });
+    }
+
+    /// Copies the bytes, which would otherwise keep their whole chunk in memory.
+    fn load_reminder(&mut self, LoggedRecord { key, value, .. }: &LoggedRecord) {
+        match value {
+            Some(value) => self.reminders.insert(key.to_vec().into(), value.to_vec().into()),
+            None => self.reminders.remove(key),
+        };
     }
 
     fn load_recent(

@@ -9,7 +9,7 @@ use tidelog_types::{
     transaction_messages::{CoordinatorPosition, EndTxnMarker, ProducerIdAndEpoch},
 };
 
-use super::append_gate::AppendDelay;
+use super::reminders::Reminder;
 use crate::{
     metadata::coordinator_metadata::CoordinatorMetadata, partition::replica_manager::Topics,
 };
@@ -58,6 +58,11 @@ pub(crate) trait Shard: Send + 'static {
         _written_ms: i64,
     ) -> Result<Option<Self::Notice>, String> {
         self.load(logged, offset).map(|()| None)
+    }
+
+    /// Returns the notice that restarts the work of a loaded [`Reminder`].
+    fn recall(_value: Bytes) -> Option<Self::Notice> {
+        None
     }
 
     /// Returns the in-memory state that must last as long as the leader epoch. If an append fails,
@@ -129,9 +134,8 @@ pub(crate) trait Shard: Send + 'static {
     fn finishes_work(request: &Self::Request) -> bool;
 }
 
-/// Counts and logs the notices of applied plans. It may delay the append of their records.
-pub(crate) type Reporter<S> =
-    Arc<dyn Fn(&<S as Shard>::Notice) -> Option<AppendDelay> + Send + Sync>;
+/// Counts and logs the notices of applied plans. Returns the work that must outlast this node.
+pub(crate) type Reporter<S> = Arc<dyn Fn(&<S as Shard>::Notice) -> Vec<Reminder> + Send + Sync>;
 
 /// Receives the effects of committed plans in order, each with its shard's partition. It runs on
 /// the coordinator's thread, so it must not block.

@@ -118,7 +118,7 @@ fn outcome_reporter(metrics: Arc<TransactionCoordinatorMetrics>) -> Reporter<Tra
     };
     Arc::new(move |notice| {
         report(notice);
-        None
+        Vec::new()
     })
 }
 

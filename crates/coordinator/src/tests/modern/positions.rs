@@ -86,6 +86,17 @@ fn a_restored_offset_holds_back_retention_and_is_in_the_next_backup() {
     assert_eq!(Vec::from_iter(stored), [(id(0), Some(Offset(5)), "note"), (id(1), None, "")]);
 }
 
+#[test]
+fn an_open_transaction_holds_back_retention_only_if_it_moves_the_group_back() {
+    for (pending, expected) in [(3, 3), (9, 5)] {
+        let mut test = with_partitions(1);
+        test.commit(commit_of(0, 5));
+        test.txn_commit(producer(1, 0), commit_of(0, pending));
+        let needed = test.shard.groups().flat_map(|it| it.first_needed_offsets());
+        assert_eq!(Vec::from_iter(needed), [(TOPIC, 0, Offset(expected))]);
+    }
+}
+
 fn activities(test: &GroupTest) -> Vec<Activity> {
     test.shard
         .groups()

@@ -5,7 +5,6 @@ use std::{
     hash::{BuildHasher, Hash, RandomState},
     ops::Range,
     sync::Arc,
-    time::{Duration, Instant},
 };
 
 use arc_swap::ArcSwap;
@@ -16,10 +15,9 @@ use tidelog_types::{
     BrokerId, LeaderEpoch, Offset, TopicId, TopicIdPartition,
     recorded_loss::{ELECTION_PREFIX, LossKey, LossKind},
 };
-use tokio::time::sleep;
 
 use super::{
-    ChangeQueue, CheckInput, FIRST_SEEN_START, GroupPartition, Observation,
+    ChangeQueue, CheckInput, FIRST_SEEN_START, GroupPartition, Observation, Source,
     entries::{GroupEntries, is_named},
     forecast::{Backlog, Trend},
     histories::{self, PartitionHistory},
@@ -28,7 +26,7 @@ use super::{
 use crate::{
     common::loss_queue::LossQueue,
     coordinator::{
-        group::lag_offset_lookup, runtime::append_gate::APPEND_DELAY_MAX,
+        group::lag_offset_lookup, internal_topics::group_shard_of,
         transaction::TRANSACTION_STATE_TOPIC,
     },
     lifecycle::Cluster,
@@ -43,8 +41,9 @@ const REPEAT_PASSES: u64 = 60;
 /// The most searches in one check that have found nothing before. They need the disk, and each
 /// leader reads only for a few of them.
 const REPEATED_SEARCHES_MAX: usize = 512;
-/// The interval at which a check that delays appends tests whether its entries are stored.
-const STORED_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The unclean elections of each partition.
+pub(super) type Elections = HashMap<TopicIdPartition, Vec<Election>>;
 
 /// The state of the check's thread.
 pub(super) struct Checker {
@@ -63,6 +62,8 @@ pub(super) struct Checker {
     trends: PassCache<GroupPartition, (Trend, Option<UnreadRisk>)>,
     /// The suspicions that need no further verdict.
     judged: HashMap<GroupPartition, Suspicion>,
+    /// The judged observations whose reminders stay until their entries are stored.
+    unstored: Vec<Observation>,
 }
 
 /// An observation in a partition that responds.
@@ -105,18 +106,19 @@ impl Checker {
             first_seen_starts: PassCache(HashMap::new()),
             trends: PassCache(HashMap::new()),
             judged: HashMap::new(),
+            unstored: Vec::new(),
         }
     }
 
     pub async fn check(&mut self, input: CheckInput) {
-        let CheckInput { mut observations, returned, ends_pass, delayed, .. } = input;
+        let CheckInput { mut observations, returned, ends_pass, .. } = input;
         let (image, topics) = (self.image.load_full(), Arc::clone(&self.replicas.topics()));
         for position in &returned {
             let Some(topic) = topics.with_id(position.id.topic_id) else { continue };
             GroupEntries { losses: &self.losses, image: &image, topic, position }.add_returned();
         }
-        // A standalone node has checked its commits before appending them, and its clock may have
-        // gone back since.
+        // A standalone node has all replicas, so its reminders are complete. And its clock may have
+        // gone back since a commit.
         observations.retain(|it| !it.is_loaded() || self.cluster.is_some());
         observations.retain(|it| self.is_read_here(&it.position));
         let logs = self.query(observations.iter().map(|it| (it.position.id, None))).await;
@@ -137,20 +139,21 @@ impl Checker {
         self.forecast(&cases, &image);
         self.judge_all(cases, &image).await;
         self.metrics.set_at_risk(self.trends.0.values().filter_map(|it| it.0.1.as_ref()).collect());
+        self.end_reminders();
         if ends_pass {
             self.end_pass();
         }
-        if !delayed.is_empty() {
-            self.wait_until_stored().await;
-        }
     }
 
-    async fn wait_until_stored(&self) {
-        let deadline = Instant::now() + 2 * APPEND_DELAY_MAX; // the shards must notice a timeout
-        let is_pending = || self.losses.pending().iter().any(|it| it.key.kind.is_of_group());
-        while is_pending() && Instant::now() < deadline {
-            sleep(STORED_POLL_INTERVAL).await;
-        }
+    fn end_reminders(&mut self) {
+        let pending = self.losses.pending();
+        let keys = pending.iter().map(|it| &it.key).filter(|it| it.kind.is_of_group());
+        let is_overflowing = keys.clone().any(LossKey::is_overflow);
+        let groups: HashSet<&str> = keys.map(|it| it.subject.as_str()).collect();
+        self.unstored.retain(|it| {
+            let group = LossKey::group_subject(&it.position.group_id);
+            it.has_reminder() && (is_overflowing || groups.contains(group))
+        });
     }
 
     /// The other groups of a mirrored partition read from its source.
@@ -327,6 +330,9 @@ impl Checker {
             if listed.contains(subject) && !case.observed.is_loaded() {
                 entries.update(case.log.log_start_offset);
             }
+            if case.observed.has_reminder() {
+                self.unstored.push(case.observed);
+            }
         }
     }
 
@@ -342,27 +348,13 @@ impl Checker {
 
     fn judge(&mut self, case: &Case<'_>, history: &PartitionHistory, entries: &GroupEntries<'_>) {
         let position = &case.observed.position;
-        let (time_us, is_loaded) = (case.observed.time_us(), case.observed.is_loaded());
-        let replicas = entries.image.topics().partition(position.id).map(|it| it.replicas.len());
-        let evidence = Evidence {
-            position,
-            time_us,
-            // The node that has stopped may have delivered the records of a late commit.
-            lacks_deliveries: history.has_old_replica
-                || (is_loaded && Some(history.replicas_since(time_us)) < replicas),
-            readable: case.log.log_start_offset..case.log.high_watermark,
-            first_unread: self.first_unread.get(&(position.id, position.offset)).copied(),
-            history,
-            // A restore or a mirror copies the markers of another cluster.
-            may_have_markers: entries.image.topics().get(TRANSACTION_STATE_TOPIC).is_some()
-                || case.leader_epoch(entries.image).0 >= LeaderEpoch::JUMP,
-        };
+        let evidence = self.evidence(case, history, entries.image);
         let missed = evidence.deleted_unread();
         let has_missed_all = missed.contains(&(position.offset..evidence.readable.start));
         entries.add_deleted(missed);
         if position.activity == Activity::Expires {
             evidence.still_unread().into_iter().for_each(|unread| entries.add_expired(unread));
-        } else if !is_loaded
+        } else if !case.observed.is_loaded()
             && !self.replicas.is_mirrored(position.id)
             && let Some(skipped) = evidence.invalidated(case.election)
         {
@@ -374,6 +366,44 @@ impl Checker {
             || (position.activity == Activity::Stopped && is_current);
         if case.observed.is_periodic() && is_final {
             self.judged.insert(case.observed.key(), case.suspicion());
+        }
+    }
+
+    fn evidence<'a>(
+        &mut self,
+        case: &'a Case<'_>,
+        history: &'a PartitionHistory,
+        image: &MetadataImage,
+    ) -> Evidence<'a> {
+        let Case { observed: observed @ Observation { position, source, .. }, log, .. } = case;
+        let current =
+            Evidence::current(position, log.log_start_offset..log.high_watermark, history);
+        if let Source::Reminder { missed: Some(missed), .. } = source {
+            return Evidence { known_gap: Some(Range::clone(missed)), ..current };
+        }
+        let replicas_of = |id| image.topics().partition(id).map_or(&[][..], |it| &it.replicas[..]);
+        let (time_us, replicas) = (observed.time_us(), replicas_of(position.id));
+        let age_us = (self.queue.clock.elapsed().as_micros() as i64).saturating_sub(time_us);
+        let is_inherited = !matches!(source, Source::Slice | Source::Plan);
+        let is_unscreened = if is_inherited {
+            let shard = group_shard_of(image, &position.group_id);
+            let mut coordinators = shard.into_iter().flat_map(replicas_of);
+            !history.has_old_replica && coordinators.any(|it| !replicas.contains(it))
+        } else {
+            history.has_old_replica || !replicas.contains(&self.me)
+        };
+        Evidence {
+            time_us,
+            // The node that has stopped may have delivered the records of a late commit.
+            lacks_deliveries: history.has_old_replica
+                || (is_inherited && history.replicas_since(time_us) < replicas.len()),
+            lacks_starts: history.replicas.iter().all(|it| it.now_us < age_us),
+            is_unscreened,
+            first_unread: self.first_unread.get(&(position.id, position.offset)).copied(),
+            // A restore or a mirror copies the markers of another cluster.
+            may_have_markers: image.topics().get(TRANSACTION_STATE_TOPIC).is_some()
+                || case.leader_epoch(image).0 >= LeaderEpoch::JUMP,
+            ..current
         }
     }
 
@@ -440,8 +470,8 @@ fn rotate_randomly<T>(items: &mut [T]) {
 }
 
 /// Returns each partition's unclean elections, also the acknowledged ones.
-fn elections(image: &MetadataImage) -> HashMap<TopicIdPartition, Vec<Election>> {
-    let mut elections: HashMap<_, Vec<_>> = HashMap::new();
+pub(super) fn elections(image: &MetadataImage) -> Elections {
+    let mut elections = Elections::new();
     for loss in image.losses().chain(image.acknowledged_losses()) {
         let key = &loss.report.key;
         if key.kind == LossKind::UncleanElection

@@ -19,7 +19,7 @@ use crate::{
 /// The most partitions in one request. Limited because heartbeats share the connection.
 const PARTITIONS_MAX: usize = 250;
 
-/// The responses for one partition. Their times are on this node's clock.
+/// The responses for one partition. The times of their log starts are on this node's clock.
 #[derive(Default)]
 pub(super) struct PartitionHistory {
     pub replicas: Vec<ReplicaHistory>,

@@ -3,19 +3,21 @@
 //! Each check takes the next slice of the groups, so an idle node's work doesn't grow with their
 //! number. It also takes the offsets that commits have replaced, so no commit hides a loss.
 //!
-//! Nor does a coordinator that stops. If a replica here shows that a commit passes deleted offsets,
-//! the check runs before the commit is appended. Replicas elsewhere outlast this node, so the next
-//! coordinator checks the latest commits again.
+//! Nor does a coordinator that stops. If this node suspects that a commit erases a loss, a reminder
+//! stays in the shard's log until the entry is stored. Replicas elsewhere may know more, so the
+//! next coordinator also checks the latest commits again.
 
 mod checker;
 mod entries;
 mod forecast;
 pub(crate) mod histories;
+mod suspect;
 mod verdict;
 
 use std::{
     collections::{HashMap, HashSet},
     io, mem,
+    ops::Range,
     sync::{Arc, Mutex},
     thread,
     time::Duration,
@@ -30,15 +32,18 @@ use tidelog_coordinator::{
 };
 use tidelog_metadata::MetadataImage;
 use tidelog_types::{
-    Clock, LeaderEpoch, Offset, TopicIdPartition,
+    Clock, Offset, TopicIdPartition,
     recorded_loss::{LossKey, LossKind},
 };
 use tokio::{runtime::Builder, sync::oneshot};
 
-use self::checker::Checker;
+use self::{
+    checker::Checker,
+    suspect::{Suspect, SuspectFinder},
+};
 use super::runtime_adapter::GroupNotice;
 use crate::{
-    coordinator::runtime::{append_gate::AppendDelay, shard_trait::Shard},
+    coordinator::runtime::{reminders::Reminder, shard_trait::Shard},
     node_context::NodeContext,
     partition::replica_manager::ReplicaManager,
 };
@@ -47,8 +52,8 @@ use crate::{
 const SLICE_POSITIONS: usize = 2_500;
 /// The most queued changes of one position. The commits that move it farthest stay.
 const CHANGES_MAX: usize = 8;
-/// The most plans that wait for one check.
-const DELAYED_MAX: usize = 10_000;
+/// The size of a check's input from which suspects wait for the next slice.
+const URGENT_MAX: usize = 10_000;
 /// Stands for the log start that the check first saw, where a named group has no offset.
 const FIRST_SEEN_START: Offset = Offset(i64::MAX);
 
@@ -70,6 +75,7 @@ pub(super) struct CheckSender {
     next_input: Arc<Mutex<CheckInput>>,
     queue: Arc<ChangeQueue>,
     replicas: Arc<ReplicaManager>,
+    suspects: Arc<SuspectFinder>,
 }
 
 /// The positions that plans have changed, until a check has judged them.
@@ -84,10 +90,12 @@ struct Observation {
     /// The time on this node's monotonic clock.
     time: Duration,
     source: Source,
+    /// Dropping it ends the reminder.
+    reminder: Option<oneshot::Sender<()>>,
 }
 
 /// Where an observation comes from.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 enum Source {
     /// A slice, which the next pass repeats.
     Slice,
@@ -95,6 +103,8 @@ enum Source {
     Plan,
     /// A loaded commit of this age, which the previous coordinator may have checked.
     Log { age_ms: i64 },
+    /// A loaded [`Suspect`] of this age.
+    Reminder { age_ms: i64, missed: Option<Box<Range<Offset>>> },
 }
 
 #[derive(Default)]
@@ -106,8 +116,6 @@ struct CheckInput {
     /// Whether this slice completes a pass over all groups.
     ends_pass: bool,
     has_slice: bool,
-    /// The appends that wait until this check's entries are stored.
-    delayed: Vec<oneshot::Sender<()>>,
 }
 
 impl UnreadCheck {
@@ -120,7 +128,9 @@ impl UnreadCheck {
         let runtime = Builder::new_current_thread().enable_time().build()?;
         let next_input = Arc::<Mutex<CheckInput>>::default();
         let replicas = Arc::clone(&node.replicas);
-        let sender = CheckSender { wake, next_input: Arc::clone(&next_input), queue, replicas };
+        let suspects = Arc::new(SuspectFinder::new(Arc::clone(&replicas), Arc::clone(&node.image)));
+        let sender =
+            CheckSender { wake, next_input: Arc::clone(&next_input), queue, replicas, suspects };
         thread::Builder::new().name("group-unread".to_owned()).spawn(move || {
             for () in woken {
                 let input = mem::take(&mut *lock(&next_input));
@@ -153,7 +163,8 @@ impl UnreadCheck {
             self.next_group = 0;
             slice.extend(self.named_without_offset(groups, shard_count));
         }
-        let periodic = |position| Observation { position, time, source: Source::Slice };
+        let periodic =
+            |position| Observation { position, time, source: Source::Slice, reminder: None };
         let mut input = lock(next_input);
         input.observations.extend(mem::take(&mut *lock(&queue.changes)).into_values().flatten());
         input.observations.extend(slice.into_iter().map(periodic));
@@ -221,68 +232,75 @@ impl UnreadCheck {
 }
 
 impl CheckSender {
-    /// Queues the positions of a notice. Returns a delay if its plan could erase a loss.
-    pub fn on_notice(&self, notice: &GroupNotice) -> Option<AppendDelay> {
-        if let GroupNotice::Loaded { positions, written_ms } = notice {
-            let age_ms = self.queue.clock.wall_ms().saturating_sub(*written_ms);
-            self.queue.push(positions, Source::Log { age_ms });
-        }
-        let GroupNotice::Positions(positions) = notice else { return None };
-        self.queue.push(positions, Source::Plan);
-        let urgent = Vec::from_iter(positions.iter().filter(|it| self.may_erase_loss(it)));
-        if urgent.is_empty() { None } else { self.check_now(&urgent) }
-    }
-
-    fn may_erase_loss(&self, position: &GroupPosition) -> bool {
-        match position.activity {
-            Activity::Commits(to) => {
-                to > position.offset && Some(position.offset) < self.local_log_start(position.id)
+    /// Queues the positions of a notice. Returns a reminder for each that could erase a loss.
+    pub fn on_notice(&self, notice: &GroupNotice) -> Vec<Reminder> {
+        let (now_ms, mut reminders) = (self.queue.clock.wall_ms(), Vec::new());
+        match notice {
+            GroupNotice::Positions(positions) => {
+                for position in positions {
+                    match self.suspects.find(position, now_ms) {
+                        Some(suspect) => reminders.push(self.check_now(&suspect, Source::Plan)),
+                        None => self.queue.push(position, Source::Plan, None),
+                    }
+                }
             }
-            activity => activity == Activity::Expires,
+            GroupNotice::Loaded { positions, written_ms } => {
+                let age_ms = now_ms.saturating_sub(*written_ms);
+                for position in positions {
+                    if matches!(position.activity, Activity::Commits(to) if to > position.offset) {
+                        self.queue.push(position, Source::Log { age_ms }, None);
+                    }
+                }
+            }
+            GroupNotice::Recalled(value) => reminders.extend(Suspect::decode(value).map(|it| {
+                let age_ms = now_ms.saturating_sub(it.time_ms);
+                let missed = it.missed.clone().map(Box::new);
+                self.check_now(&it, Source::Reminder { age_ms, missed })
+            })),
+            GroupNotice::Rebalance(_) | GroupNotice::Rewinds(_) => {}
         }
+        reminders
     }
 
-    fn local_log_start(&self, id: TopicIdPartition) -> Option<Offset> {
-        let topics = self.replicas.topics();
-        let partition = topics.with_id(id.topic_id)?.log(id.partition)?;
-        Some(partition.local_offsets(LeaderEpoch::NONE).ok()?.log_start_offset)
-    }
-
-    /// Starts a check of all queued changes of these positions.
-    fn check_now(&self, positions: &[&GroupPosition]) -> Option<AppendDelay> {
+    /// Starts a check of a suspect, and of the queued changes before it.
+    fn check_now(&self, suspect: &Suspect, source: Source) -> Reminder {
+        let ((sender, done), position) = (oneshot::channel(), &suspect.position);
+        self.queue.push(position, source, Some(sender));
         let mut input = lock(&self.next_input);
-        if input.delayed.len() >= DELAYED_MAX {
-            return None;
+        if input.observations.len() < URGENT_MAX {
+            let key = (Arc::clone(&position.group_id), position.id);
+            input.observations.extend(lock(&self.queue.changes).remove(&key).unwrap_or_default());
+            let _ = self.wake.try_send(()); // one signal is enough
         }
-        let mut changes = lock(&self.queue.changes);
-        let keys = positions.iter().map(|it| (Arc::clone(&it.group_id), it.id));
-        input.observations.extend(keys.filter_map(|key| changes.remove(&key)).flatten());
-        let (sender, delay) = oneshot::channel();
-        input.delayed.push(sender);
-        let _ = self.wake.try_send(()); // one signal is enough
-        Some(delay)
+        Reminder { value: suspect.encode(), done }
     }
 }
 
 impl ChangeQueue {
-    fn push(&self, positions: &[GroupPosition], source: Source) {
+    fn push(
+        &self,
+        position: &GroupPosition,
+        source: Source,
+        reminder: Option<oneshot::Sender<()>>,
+    ) {
         let time = self.clock.elapsed();
-        for position in positions.iter().cloned() {
-            self.insert(Observation { position, time, source });
-        }
+        self.insert(Observation { position: position.clone(), time, source, reminder });
     }
 
     fn insert(&self, new: Observation) {
         let mut all = lock(&self.changes);
         let changes = all.entry(new.key()).or_default();
         changes.retain(|it| {
-            (&it.position, it.source) != (&new.position, new.source) || it.time > new.time
+            (&it.position, &it.source) != (&new.position, &new.source)
+                || it.time > new.time
+                || it.has_reminder()
         });
         changes.reserve_exact(1);
         changes.insert(changes.partition_point(|it| it.time <= new.time), new);
-        if changes.len() > CHANGES_MAX {
-            // The first stays, because only its commit may precede an unclean election.
-            let nearest = (1..changes.len()).min_by_key(|index| changes[*index].distance());
+        // The first stays, because only its commit may precede an unclean election.
+        let spare = (1..changes.len()).filter(|index| !changes[*index].has_reminder());
+        if spare.clone().count() >= CHANGES_MAX {
+            let nearest = spare.min_by_key(|index| changes[*index].distance());
             changes.remove(nearest.expect("the queue is not empty"));
         }
     }
@@ -291,6 +309,10 @@ impl ChangeQueue {
 impl Observation {
     fn key(&self) -> GroupPartition {
         (Arc::clone(&self.position.group_id), self.position.id)
+    }
+
+    fn has_reminder(&self) -> bool {
+        self.reminder.as_ref().is_some_and(|it| !it.is_closed())
     }
 
     fn is_periodic(&self) -> bool {
@@ -303,7 +325,10 @@ impl Observation {
 
     /// Returns when the group had the position. That may be before this node's clock began.
     fn time_us(&self) -> i64 {
-        let age_ms = if let Source::Log { age_ms } = self.source { age_ms.max(0) } else { 0 };
+        let age_ms = match self.source {
+            Source::Log { age_ms } | Source::Reminder { age_ms, .. } => age_ms.max(0),
+            Source::Slice | Source::Plan => 0,
+        };
         (self.time.as_micros() as i64).saturating_sub(age_ms.saturating_mul(1000))
     }
 

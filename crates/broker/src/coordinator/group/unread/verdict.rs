@@ -43,20 +43,47 @@ pub(super) struct Evidence<'a> {
     pub history: &'a PartitionHistory,
     /// Whether a consumer may have received offsets that the history lacks.
     pub lacks_deliveries: bool,
+    /// Whether all replicas have restarted since `time_us`, and forgotten when they deleted what.
+    pub lacks_starts: bool,
+    /// Whether the coordinator may have had no history that covers the commit when it took it.
+    pub is_unscreened: bool,
+    /// The deleted offsets that the coordinator's replica had not delivered at the time.
+    pub known_gap: Option<Range<Offset>>,
     /// Whether the partition may ever have had a transaction.
     pub may_have_markers: bool,
 }
 
-impl Evidence<'_> {
+impl<'a> Evidence<'a> {
+    /// Returns the evidence for a position that is later than all of a complete history.
+    pub fn current(
+        position: &'a GroupPosition,
+        readable: Range<Offset>,
+        history: &'a PartitionHistory,
+    ) -> Evidence<'a> {
+        Evidence {
+            position,
+            time_us: i64::MAX,
+            readable,
+            first_unread: None,
+            history,
+            lacks_deliveries: false,
+            lacks_starts: false,
+            is_unscreened: false,
+            known_gap: None,
+            may_have_markers: false,
+        }
+    }
+
     /// Returns the offsets that were deleted before the group read them.
     pub fn deleted_unread(&self) -> Vec<Range<Offset>> {
         let gap = self.first_unread_offset()..self.log_start_then();
+        let gap = self.known_gap.clone().unwrap_or(gap);
         let unread = match self.position.activity {
             Activity::Stopped | Activity::Expires => vec![gap],
             Activity::ProbablyStopped | Activity::Unknown | Activity::Consuming => {
-                self.not_received(gap)
+                self.not_received(gap, self.lacks_deliveries)
             }
-            Activity::Commits(to) => self.not_received(gap.start..gap.end.min(to)),
+            Activity::Commits(to) => self.passed_unread(gap, to),
         };
         let mut unread = subtract(unread, &self.position.finished);
         unread.retain(|offsets| self.has_records(offsets));
@@ -102,11 +129,21 @@ impl Evidence<'_> {
         self.first_unread.map_or(self.position.offset, |it| it.offset)
     }
 
+    /// Missing history counts against an unscreened commit that crosses the log start. An
+    /// application that deletes what it has committed, as Streams does, makes no such commit.
+    fn passed_unread(&self, gap: Range<Offset>, to: Offset) -> Vec<Range<Offset>> {
+        let log_start = if self.lacks_starts { self.readable.start } else { gap.end };
+        match self.is_unscreened && log_start < to {
+            true => self.not_received(gap.start..log_start, false),
+            false => self.not_received(gap.start..gap.end.min(to), self.lacks_deliveries),
+        }
+    }
+
     /// Returns the part of a gap that no consumer has received, or that one has requested in vain.
-    fn not_received(&self, gap: Range<Offset>) -> Vec<Range<Offset>> {
+    fn not_received(&self, gap: Range<Offset>, only_refused: bool) -> Vec<Range<Offset>> {
         let reads = || self.history.replicas.iter().map(|it| &it.reads);
         let delivered = Vec::from_iter(reads().flat_map(|it| it.delivered.iter().cloned()));
-        let mut missed = match self.lacks_deliveries {
+        let mut missed = match only_refused {
             true => Vec::new(),
             false => subtract(vec![gap.clone()], &delivered),
         };
@@ -165,14 +202,26 @@ mod tests {
     }
 
     fn evidence<'a>(position: &'a GroupPosition, history: &'a PartitionHistory) -> Evidence<'a> {
-        Evidence {
-            position,
-            time_us: 9,
-            readable: Offset(90)..Offset(100),
-            lacks_deliveries: false,
-            first_unread: None,
-            history,
-            may_have_markers: true,
+        let current = Evidence::current(position, Offset(90)..Offset(100), history);
+        Evidence { time_us: 9, may_have_markers: true, ..current }
+    }
+
+    #[test]
+    fn missing_history_counts_against_an_unscreened_commit_across_the_log_start() {
+        for (is_unscreened, to, time_us, lacks_starts, is_loss) in [
+            (true, 91, 9, false, true),
+            (true, 91, 4, true, true),
+            (true, 91, 4, false, false), // deleted after the commit
+            (true, 90, 9, false, false), // as with Streams
+            (true, 90, 4, true, false),
+            (false, 91, 4, true, false), // a loss would have a reminder
+        ] {
+            let (position, history) =
+                (position(10, Activity::Commits(Offset(to))), history(|_| ()));
+            let it = Evidence { lacks_deliveries: true, ..evidence(&position, &history) };
+            let missed = Evidence { is_unscreened, time_us, lacks_starts, ..it }.deleted_unread();
+            let expected = Vec::from_iter(is_loss.then_some(Offset(10)..Offset(90)));
+            assert_eq!(missed, expected, "{is_unscreened}, {to}, {time_us}, {lacks_starts}");
         }
     }
 
@@ -202,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn beside_a_replica_without_a_history_only_a_refused_fetch_proves_a_loss() {
+    fn without_a_full_history_only_a_refused_fetch_counts_against_a_screened_commit() {
         let position = position(10, Activity::Commits(Offset(100)));
         for refused in [None, Some(Offset(30)..Offset(90))] {
             let history = history(|it| {

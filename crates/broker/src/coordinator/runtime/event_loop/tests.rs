@@ -30,7 +30,10 @@ use crate::{
             lag::{LagMeter, UnreadCache},
             lag_selection::{GroupOffset, Reader},
         },
-        runtime::command_queue::{ReplyTo, ResponseReceiver},
+        runtime::{
+            command_queue::{ReplyTo, ResponseReceiver},
+            reminders::Reminder,
+        },
     },
     metrics::{BrokerMetrics, groups::GroupMetrics},
     partition::{
@@ -57,7 +60,7 @@ struct ShardsTest {
 
 impl ShardsTest {
     fn new() -> ShardsTest {
-        ShardsTest::with_reporter(Arc::new(|_| None))
+        ShardsTest::with_reporter(Arc::new(|_| Vec::new()))
     }
 
     fn with_reporter(reporter: Reporter<GroupShard>) -> ShardsTest {
@@ -229,24 +232,52 @@ fn commit_of(topic: &str, topic_id: TopicId, offset: Offset) -> CommitOffsets {
     }
 }
 
-/// FindCoordinator responds from the image, which a client may see before the loop is notified.
+type Notice = <GroupShard as Shard>::Notice;
+
 #[test]
-fn the_next_coordinator_reports_the_offsets_that_recent_commits_have_passed() {
-    type Notice = <GroupShard as Shard>::Notice;
-    let (sender, passed) = crossbeam::channel::bounded(5);
+fn the_next_coordinator_reports_the_recent_moves_in_both_directions_and_deletions() {
+    let (sender, replaced) = crossbeam::channel::bounded(6);
     let mut test = ShardsTest::with_reporter(Arc::new(move |notice| {
         if let Notice::Loaded { positions, .. } = notice {
             sender.send(positions[0].offset.0).expect("a receiver");
         }
-        None
+        Vec::new()
     }));
     [3, 10, 10, 5, 7].into_iter().for_each(|offset| test.commit("topic", offset));
-    test.run_until_idle();
+    test.call(GroupRequest::Delete { group_id: "group".into() }).expect("a response");
     test.lead_in(1);
     test.apply_metadata();
-    assert_eq!(Vec::from_iter(passed.try_iter()), [3, 5]);
+    assert_eq!(Vec::from_iter(replaced.try_iter()), [3, 10, 5, 7]);
 }
 
+#[test]
+fn a_reminder_delays_no_commit_and_reaches_each_coordinator_until_its_work_is_done() {
+    let (sender, started) = crossbeam::channel::bounded(5);
+    let mut test = ShardsTest::with_reporter(Arc::new(move |notice| {
+        let value = match notice {
+            Notice::Positions(positions) => positions[0].offset.to_string().into(),
+            Notice::Recalled(value) => value.clone(),
+            _ => return Vec::new(),
+        };
+        let (work, done) = oneshot::channel();
+        sender.send((value.to_vec(), work)).expect("a receiver");
+        vec![Reminder { value, done }]
+    }));
+    [3, 5, 7].into_iter().for_each(|offset| test.commit("topic", offset));
+    test.run_until_idle();
+    for (next_epoch, expected) in [(1, "35"), (2, "3"), (3, "")] {
+        let (values, mut work): (Vec<_>, Vec<_>) = started.try_iter().unzip();
+        assert_eq!(values.concat(), expected.as_bytes());
+        work.pop();
+        test.step();
+        test.run_until_idle();
+        test.lead_in(next_epoch);
+        test.apply_metadata();
+    }
+    assert_eq!(test.offsets(), [("topic", 7)]);
+}
+
+/// FindCoordinator responds from the image, which a client may see before the loop is notified.
 #[test]
 fn a_new_shard_serves_a_client_that_arrives_before_the_loop_is_notified() {
     let mut test = ShardsTest::new();

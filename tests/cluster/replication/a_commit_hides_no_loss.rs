@@ -1,0 +1,156 @@
+//! Tests that a group's loss is recorded although nodes stop right after the commit that passes it,
+//! and that a rewind in a transaction causes none.
+
+use std::time::Duration;
+
+use kafka_protocol::messages::{
+    InitProducerIdRequest, TxnOffsetCommitRequest,
+    txn_offset_commit_request::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
+};
+use tidelog_tests::{
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::wait_until,
+    groups::{commit_request, group_coordinated_by, group_id},
+    mirror::Commands,
+    network_faults::LinkState,
+    node::Node,
+    tiered_log::{TieredLog, list_offset},
+    topics::NewTopic,
+    wire::{text, topic_name},
+};
+
+use crate::options;
+
+const EARLIEST: i64 = -2;
+
+/// Three nodes, of which only the first stores the group's offsets.
+struct GroupTest {
+    cluster: Cluster,
+    commands: Commands,
+    group: String,
+}
+
+#[test]
+#[ignore = "waits for the coordinator's checks"]
+fn deleted_records_are_reported_after_a_commit_without_a_quorum_and_a_crash_of_all_nodes() {
+    let mut test = GroupTest::start();
+    for (topic, node) in [("local", 1), ("remote", 2), ("grown", 2)] {
+        NewTopic::on(topic, &[&[node]]).create(&test.cluster[1]);
+        test.commit(topic, 1, 1);
+    }
+    test.commands.succeed(&[
+        "tidelog topic alter grown --partitions 2 --yes",
+        "tidelog topic move grown --partition=1 --to=2 --yes",
+        "seq 9 | tidelog produce grown --partition 1",
+        "seq 9 | tidelog produce local",
+        "seq 9 | tidelog produce remote",
+        "tidelog topic trim grown --partition 1 --before 5 --yes",
+        "tidelog topic trim remote --before 5 --yes",
+        "tidelog topic trim local --before 9 --yes",
+    ]);
+    test.cluster[2].kill();
+    test.cluster[3].kill();
+    for (topic, partitions) in [("local", 1), ("remote", 1), ("grown", 2)] {
+        test.commit(topic, partitions, 9);
+    }
+    test.cluster[1].kill();
+    test.cluster.restart();
+    test.wait_for_losses(&["local-0: at most 8 ", "remote-0: at most 4 ", "grown-1: at most 5 "]);
+}
+
+#[test]
+#[ignore = "waits for two failovers"]
+fn an_invalid_offset_is_reported_after_the_next_commit_and_a_crash_of_the_coordinator() {
+    let mut test = GroupTest::start();
+    NewTopic::on("t", &[&[2, 3]]).create(&test.cluster[1]);
+    test.commands.succeed(&["seq 2 | tidelog produce t"]);
+    test.cluster[3].kill();
+    test.commands.succeed(&["seq 3 | tidelog produce t"]);
+    test.commit("t", 1, 5);
+    test.cluster[2].kill();
+    test.cluster[3].spawn();
+    test.commands.wait_for("tidelog cluster recover t --yes", |it| it.contains("has a new leader"));
+    test.commands.succeed(&["seq 7 | tidelog produce t"]);
+    test.commit("t", 1, 9);
+    test.cluster[1].kill();
+    test.cluster[1].restart();
+    test.wait_for_losses(&["has cut the log at offset 2"]);
+}
+
+#[test]
+#[ignore = "waits for the coordinator's reports"]
+fn a_transaction_that_moves_a_named_group_back_holds_its_records_at_once() {
+    let test = GroupTest::start();
+    let (cluster, mut log) = (&test.cluster, TieredLog::new("t"));
+    let topic = NewTopic::on("t", &[&[2]]).set("retention.groups", &test.group);
+    topic.set("segment.bytes", "65536").set("retention.bytes", "98304").create(&cluster[2]);
+    NewTopic::on("timer", &[&[2]]).set("retention.ms", "300").create(&cluster[2]);
+    let rewind = test.transactional_commit("t", 64);
+    log.append(&cluster[2], "read", 160);
+    test.commit("t", 1, 160);
+    wait_for_start(&cluster[2], "t", 64);
+
+    cluster.links().set_one_way(1, 2, LinkState::Slow(Duration::from_millis(500)));
+    wait_until("the offset is pending", CLUSTER_TIMEOUT, || {
+        cluster[1].wire().call(&rewind, 5).unwrap().topics[0].partitions[0].error_code == 0
+    });
+    log.append(&cluster[2], "more", 96);
+    TieredLog::new("timer").append(&cluster[2], "tick", 1);
+    wait_for_start(&cluster[2], "timer", 32);
+    assert_eq!(list_offset(&cluster[2], "t", 0, EARLIEST), Some(64));
+}
+
+impl GroupTest {
+    fn start() -> GroupTest {
+        let options = options()
+            .set("min.insync.replicas", "1")
+            .set("offsets.topic.replication.factor", "1")
+            .set("transaction.state.log.replication.factor", "1")
+            .set("transaction.state.log.min.isr", "1")
+            .set("log.retention.groups.min.free.percent", "0")
+            .set("log.retention.check.interval.ms", "100");
+        let cluster = Cluster::start_linked(3, options.expect_log("WARN"));
+        NewTopic::on("__consumer_offsets", &[&[1]]).create(&cluster[1]);
+        let group = group_coordinated_by(&mut cluster[1].wire(), 1);
+        GroupTest { commands: Commands(cluster[1].bootstrap()), cluster, group }
+    }
+
+    fn commit(&self, topic: &str, partitions: i32, offset: i64) {
+        let request = commit_request(&self.group, topic, partitions, offset);
+        wait_until("the coordinator takes a commit", CLUSTER_TIMEOUT, || {
+            let response = self.cluster[1].wire().call(&request, 8).expect("a response");
+            response.topics[0].partitions.iter().all(|it| it.error_code == 0)
+        });
+    }
+
+    /// Returns a new producer's request.
+    fn transactional_commit(&self, topic: &str, offset: i64) -> TxnOffsetCommitRequest {
+        NewTopic::on("__transaction_state", &[&[1]]).create(&self.cluster[1]);
+        let init = InitProducerIdRequest::default()
+            .with_transactional_id(Some(text("id").into()))
+            .with_transaction_timeout_ms(600_000);
+        let mut request = TxnOffsetCommitRequest::default();
+        wait_until("the producer has an id", CLUSTER_TIMEOUT, || {
+            let it = self.cluster[1].wire().call(&init, 4).expect("a response");
+            (request.producer_id, request.producer_epoch) = (it.producer_id, it.producer_epoch);
+            it.error_code == 0
+        });
+        let partition = TxnOffsetCommitRequestPartition::default().with_committed_offset(offset);
+        let topic = TxnOffsetCommitRequestTopic::default().with_name(topic_name(topic));
+        request
+            .with_transactional_id(text("id").into())
+            .with_group_id(group_id(&self.group))
+            .with_topics(vec![topic.with_partitions(vec![partition])])
+    }
+
+    fn wait_for_losses(&self, details: &[&str]) {
+        let has_all = |list: &str| details.iter().all(|it| list.contains(it));
+        self.commands.wait_for("tidelog loss list -o json", has_all);
+    }
+}
+
+fn wait_for_start(leader: &Node, topic: &str, start: i64) {
+    wait_until("retention", CLUSTER_TIMEOUT, || {
+        list_offset(leader, topic, 0, EARLIEST) == Some(start)
+    });
+}
