@@ -44,6 +44,8 @@ pub(super) struct FileList {
     /// Increases with each list that is written.
     version: u64,
     pub(super) files: Vec<ListedFile>,
+    /// Whether the other copy is torn or damaged, and so may have been newer.
+    pub(super) may_be_outdated: bool,
 }
 
 /// The open file that stores the file list, for the chain's writer.
@@ -72,18 +74,23 @@ impl FileList {
             opened => opened.map_err(|error| DiskError::of("cannot open", &path, error))?,
         };
         let mut newest = (FileList::default(), 0);
+        let (mut intact, mut blank) = (0, 0);
         for copy in 0..2 {
             let mut bytes = vec![0; COPY_BYTES as usize];
             match read_exact_at(&*file, &mut bytes, copy * COPY_BYTES) {
                 Err(error) if is_unreadable(&error) => continue,
                 read => read.map_err(|error| DiskError::of("cannot read", &path, error))?,
             }
-            if let Some(list) = FileList::decode(&bytes, owner)
-                && list.version > newest.0.version
-            {
+            blank += u8::from(bytes.starts_with(&[0; HEAD_BYTES]));
+            let Some(list) = FileList::decode(&bytes, owner) else { continue };
+            intact += 1;
+            if list.version > newest.0.version {
                 newest = (list, copy);
             }
         }
+        // Only the first two versions are written to blank copies.
+        let unwritten = if newest.0.version < 2 { blank } else { 0 };
+        newest.0.may_be_outdated = intact + unwritten < 2;
         Ok(newest)
     }
 
@@ -154,7 +161,7 @@ impl FileList {
             bytes[HEAD_BYTES..end].chunks_exact(ENTRY_BYTES).map(entry).collect();
         let is_possible = |file: &ListedFile| file.header.is_valid() && file.slot < COUNT_END;
         let version = field(bytes, 16);
-        files.iter().all(is_possible).then_some(FileList { version, files })
+        files.iter().all(is_possible).then_some(FileList { version, files, may_be_outdated: false })
     }
 }
 
@@ -192,7 +199,7 @@ impl ListFile {
             "the {} log files to list are not sorted by file number",
             files.len()
         );
-        let list = FileList { version: self.version + 1, files };
+        let list = FileList { version: self.version + 1, files, may_be_outdated: false };
         let (bytes, copy) = (list.encode(owner), 1 - self.copy);
         assert!(
             bytes.len() as u64 <= COPY_BYTES,

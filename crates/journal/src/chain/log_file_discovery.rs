@@ -26,6 +26,8 @@ pub struct FoundFiles {
     pub(super) free: Vec<FreeFile>,
     /// Temporary files that an earlier process did not finish creating.
     pub(super) unfinished: Vec<PathBuf>,
+    /// The files whose header is torn or damaged, in the chain or not.
+    pub(super) bad_headers: Vec<PathBuf>,
     /// The newest file list, and which of the two copies holds it.
     pub(super) list: (FileList, u64),
     pub(super) next_slot: u64,
@@ -70,7 +72,23 @@ impl FoundFiles {
             list = FileList::reload(fs, dir, owner)?;
         }
         slots.reload_newest(&list.0, owner)?;
-        FoundFiles::build_chain(slots, list, oldest_needed, dir)
+        let found = FoundFiles::build_chain(slots, list, oldest_needed, dir)?;
+        match found.unidentified_file() {
+            None => Ok(found),
+            Some(file) => Err(DiskError::Corrupt {
+                path: file.path.clone(),
+                what: "the file's header and its copy in `files` are both damaged, and the file \
+                       may hold the newest records",
+            }),
+        }
+    }
+
+    /// Returns a file that only seems free, because both places that would add it to the chain are
+    /// damaged. A power loss tears only one of them, and the next recovery repairs that one.
+    fn unidentified_file(&self) -> Option<&FreeFile> {
+        let lacks_header =
+            |file: &&FreeFile| !file.is_stamped || self.bad_headers.contains(&file.path);
+        self.free.iter().find(lacks_header).filter(|_| self.list.0.may_be_outdated)
     }
 
     /// Returns the paths and lengths of the free files.
@@ -86,6 +104,8 @@ impl FoundFiles {
         dir: &Path,
     ) -> Result<FoundFiles, DiskError> {
         let Slots { mut files, unfinished, next_slot } = slots;
+        let bad_headers = files.values().filter(|file| file.has_bad_header);
+        let bad_headers = bad_headers.map(|file| file.path.clone()).collect();
         let mut known = BTreeMap::new();
         for (slot, file) in &files {
             let Some(header) = file.header.filter(|header| *header != FileHeader::BLANK) else {
@@ -134,7 +154,7 @@ impl FoundFiles {
             chain.len()
         );
         let free = files.into_values().map(SlotFile::into_free_file).collect();
-        Ok(FoundFiles { chain, free, unfinished, list, next_slot, highest_number })
+        Ok(FoundFiles { chain, free, unfinished, bad_headers, list, next_slot, highest_number })
     }
 }
 
@@ -174,6 +194,8 @@ struct Slots {
 struct SlotFile {
     /// The file's header, if it is readable.
     header: Option<FileHeader>,
+    /// Whether the header's sector is neither blank nor valid. `header` then comes from the stamp.
+    has_bad_header: bool,
     path: PathBuf,
     bytes: u64,
     file: Arc<dyn File>,
@@ -199,7 +221,8 @@ impl Slots {
                     // Round down, because a file that was truncated externally may end in a partial
                     // block.
                     let bytes = file.len().map_err(failed)? / BLOCK_BYTES * BLOCK_BYTES;
-                    let mut found = SlotFile { header: None, path, bytes, file };
+                    let mut found =
+                        SlotFile { header: None, has_bad_header: false, path, bytes, file };
                     found.read_header(owner)?;
                     files.insert(slot, found);
                 }
@@ -241,6 +264,8 @@ impl SlotFile {
             }
             read => read.map_err(|error| DiskError::of("cannot read", &self.path, error))?,
         }
+        self.has_bad_header =
+            block.first_chunk().is_some_and(|header| FileHeader::decode(header, owner).is_err());
         let corrupt = |what| DiskError::Corrupt { path: self.path.clone(), what };
         self.header = match FileHeader::decode_block(&block, owner) {
             Ok(header) => header,
@@ -256,7 +281,7 @@ impl SlotFile {
     }
 
     fn into_free_file(self) -> FreeFile {
-        let SlotFile { header, path, bytes, file } = self;
+        let SlotFile { header, path, bytes, file, .. } = self;
         FreeFile { path, bytes, file, is_stamped: header.is_some() }
     }
 }

@@ -8,13 +8,13 @@ use std::{
 
 use super::{
     BLOCK_BYTES, ChainConfig, ChainFile, ChainWriter, FileHeader, FilePool, FoundFiles, FreeFile,
-    GroupCopy,
+    GroupCopy, HEADER_BYTES,
     file_header::STAMP_AT,
     file_header_backup::{FileList, ListFile},
     file_pool::FULL_DISK_FILE_BYTES,
 };
 use crate::{
-    env::{File, FileSystem, write_all_at},
+    env::{Caching, File, FileSystem, OpenMode, write_all_at},
     error::{DiskError, Fatal, is_unreadable, sync_dir},
     recovery::HeaderCopies,
 };
@@ -32,6 +32,7 @@ pub struct RecoveredChain {
     /// Damaged files that hold nothing needed. They are deleted only after a file list without them
     /// is written, because a listed file that is missing would count as data loss.
     damaged: Vec<PathBuf>,
+    bad_headers: Vec<PathBuf>,
     list: (FileList, u64),
     next_slot: u64,
     highest_number: u64,
@@ -41,7 +42,8 @@ pub struct RecoveredChain {
 /// `oldest_needed`. Files outside that chain are free, whatever they hold.
 ///
 /// # Errors
-/// [`DiskError::Corrupt`] if a file belongs to another log.
+/// [`DiskError::Corrupt`] if a file belongs to another log, or if damage hides whether it belongs
+/// to the chain.
 pub fn recover(
     fs: Arc<dyn FileSystem>,
     config: ChainConfig,
@@ -50,12 +52,23 @@ pub fn recover(
     let dir = config.dir.clone();
     fs.create_dir_all(&dir).map_err(|error| DiskError::of("cannot create", &dir, error))?;
     let found = FoundFiles::recover(&*fs, &dir, config.owner, oldest_needed)?;
-    let FoundFiles { chain: files, free, unfinished, list, next_slot, highest_number } = found;
+    let FoundFiles { chain: files, free, unfinished, bad_headers, list, next_slot, highest_number } =
+        found;
     for path in unfinished {
         fs.remove_file(&path).map_err(|error| DiskError::of("cannot remove", &path, error))?;
     }
     let damaged = Vec::new();
-    Ok(RecoveredChain { files, fs, config, free, damaged, list, next_slot, highest_number })
+    Ok(RecoveredChain {
+        files,
+        fs,
+        config,
+        free,
+        damaged,
+        bad_headers,
+        list,
+        next_slot,
+        highest_number,
+    })
 }
 
 impl RecoveredChain {
@@ -132,6 +145,7 @@ impl RecoveredChain {
         headers: HeaderCopies,
     ) -> Result<(Arc<FilePool>, ChainWriter), DiskError> {
         self.stamp_free_files()?;
+        self.erase_bad_headers()?;
         self.restore_headers(&headers)?;
         let RecoveredChain { files, fs, config, free, list, next_slot, highest_number, .. } = self;
         let list = ListFile::open(&*fs, &config.dir, &list)?;
@@ -165,6 +179,21 @@ impl RecoveredChain {
                 free_file.is_stamped = true;
             }
             self.free.push(free_file);
+        }
+        Ok(())
+    }
+
+    /// Erases the bad headers outside the chain. Otherwise a later power loss that tears the file
+    /// list would leave what looks like damage in both.
+    fn erase_bad_headers(&self) -> Result<(), DiskError> {
+        let is_outside = |path: &&PathBuf| self.files.iter().all(|file| file.path != **path);
+        for path in self.bad_headers.iter().filter(is_outside) {
+            // The file may be deleted or unwritable, which must not prevent the start.
+            if let Ok(file) = self.fs.open(path, OpenMode::Write, Caching::Buffered)
+                && write_all_at(&*file, &mut [IoSlice::new(&[0; HEADER_BYTES])], 0).is_ok()
+            {
+                file.sync().map_err(|error| Fatal::new(CANNOT_SYNC, path, error))?;
+            }
         }
         Ok(())
     }
@@ -307,7 +336,7 @@ impl RecoveredChain {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::{Caching, mem::MemFileSystem};
+    use crate::env::mem::MemFileSystem;
 
     fn config() -> ChainConfig {
         ChainConfig {
@@ -358,6 +387,38 @@ mod tests {
         assert_eq!(start(2), [1]);
         mem.remove_file("/log/files".as_ref()).unwrap();
         assert_eq!(start(3), [1, 2], "a second loss must not meet the only copy");
+    }
+
+    fn start_at(mem: &MemFileSystem, sequence: u64) -> Result<(), DiskError> {
+        let chain = recover(Arc::new(mem.clone()), config(), 1)?;
+        chain.resume(sequence, HeaderCopies::default()).map(drop)
+    }
+
+    #[test]
+    fn the_newest_file_is_not_taken_for_free_when_both_its_headers_are_damaged() {
+        let (mem, newest) = (MemFileSystem::new(), Path::new("/log/00000000000000000001.wal"));
+        (1..=2).for_each(|sequence| start_at(&mem, sequence).unwrap());
+        mem.flip("/log/files", 20, 0).unwrap();
+        start_at(&mem.fork(), 3).unwrap();
+        for at in [20, STAMP_AT as u64] {
+            mem.flip(newest, at, 0).unwrap();
+            let refused = start_at(&mem, 3);
+            let is_named =
+                matches!(&refused, Err(DiskError::Corrupt { path, .. }) if path == newest);
+            assert!(is_named, "{refused:?}");
+        }
+    }
+
+    #[test]
+    fn a_torn_header_and_a_list_that_is_torn_after_the_next_start_are_no_damage() {
+        let mem = MemFileSystem::new();
+        (1..=3).for_each(|sequence| start_at(&mem, sequence).unwrap());
+        for slot in 1..=2 {
+            mem.flip(format!("/log/{slot:020}.wal"), 20, 0).unwrap();
+        }
+        start_at(&mem, 2).unwrap(); // reuses one of the two, and leaves the other free
+        mem.flip("/log/files", 4 * BLOCK_BYTES + 20, 0).unwrap();
+        start_at(&mem, 3).unwrap();
     }
 
     /// Its old header would add the file to the chain twice, and removing one entry would delete
