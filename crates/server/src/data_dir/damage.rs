@@ -23,7 +23,8 @@ const RESTORE_METADATA: &str = "Check the disk, and copy the data directory. The
     list` and `tidelog backup restore --from PREFIX`.\n  \
     3. Start a node on an empty directory, and create the topics, users and ACLs again. Copy each \
     partition with `tidelog wal dump OLD_DIR/topics/TOPIC_ID/PARTITION/*.log | tidelog produce \
-    TOPIC -p PARTITION --input json`. OLD_DIR is this directory or a copy made after this \
+    TOPIC -p PARTITION --input json`. Recognize each topic's folder by its records, and skip \
+    the internal topics. OLD_DIR is this directory or a copy made after this \
     message: an earlier copy's dump may lack records or whole topics. No dump has the records \
     that are only in the remote store.";
 const REPLACE_DIRECTORY: &str = "Check that the disk is mounted and healthy. If the files are \
