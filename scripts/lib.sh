@@ -12,9 +12,11 @@ PATH="$TOOLS/go-toolchain/bin:$PATH"
 TEST_FEATURES=(--features tidelog-server/power-loss --features tidelog-tests/smoke)
 # shellcheck disable=SC2034
 LATEST_RELEASE=a1ab0e7b
-# The binaries of earlier releases, by commit. They never change, so all clones share them.
+# What all clones share. It can be deleted at any time between runs.
+CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/tidelog"
+# The binaries of earlier releases, by commit.
 # shellcheck disable=SC2034
-RELEASES="${XDG_CACHE_HOME:-$HOME/.cache}/tidelog/releases"
+RELEASES="$CACHE/releases"
 
 say() {
     if [ -t 1 ]; then
