@@ -4,6 +4,9 @@ use bytes::Bytes;
 
 use crate::{LeaderEpoch, Offset, TopicId, TopicIdPartition, backup::RestoredOffsets};
 
+/// The client id with which a mirror reads its source.
+pub const MIRROR_CLIENT_ID: &str = "tidelog-mirror";
+
 /// What a replica knows about a partition that is or was mirrored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PartitionMirror {

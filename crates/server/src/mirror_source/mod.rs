@@ -25,7 +25,7 @@ use tidelog_broker::{
     },
 };
 use tidelog_client::{ClientConfig, ResponseMemory};
-use tidelog_types::{BrokerId, Offset};
+use tidelog_types::{BrokerId, Offset, mirror::MIRROR_CLIENT_ID};
 use tokio::time::timeout;
 
 use self::session::Session;
@@ -57,7 +57,7 @@ impl FileSources {
     pub fn new(settings: &BrokerSettings, node_id: BrokerId) -> FileSources {
         let batch_bytes = usize::try_from(settings.wal_file_bytes).unwrap_or(0);
         let config = ClientConfig {
-            client_id: "tidelog-mirror".to_owned(),
+            client_id: MIRROR_CLIENT_ID.to_owned(),
             connect_timeout: CONNECT_TIMEOUT,
             response_bytes_max: batch_bytes.max(BATCH_BYTES_MAX) + RESPONSE_SLACK_BYTES,
             response_fields_max: RESPONSE_FIELDS_MAX,

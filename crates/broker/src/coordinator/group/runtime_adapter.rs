@@ -13,6 +13,7 @@ use tidelog_types::{
     ErrorCode, Offset, TopicId, mirror::OffsetOrigin, transaction_messages::CoordinatorPosition,
 };
 
+use super::unread::suspect::Suspect;
 use crate::{
     coordinator::runtime::shard_trait::{Logged, LoggedRecord, Plan, Shard},
     metadata::coordinator_metadata::CoordinatorMetadata,
@@ -76,6 +77,20 @@ impl Shard for GroupShard {
 
     fn recall(value: Bytes) -> Option<GroupNotice> {
         Some(GroupNotice::Recalled(value))
+    }
+
+    /// A second check could only know less, because replicas forget fetches when they restart.
+    fn remove_finished<'a>(value: &[u8], notices: impl Iterator<Item = &'a mut GroupNotice>) {
+        let Some(checked) = Suspect::decode(value) else { return };
+        for notice in notices {
+            if let GroupNotice::Loaded { positions, .. } = notice
+                && positions.iter().any(|it| checked.is_same_advance(it))
+            {
+                let others = positions.iter().filter(|it| !checked.is_same_advance(it));
+                *positions = others.cloned().collect();
+                return;
+            }
+        }
     }
 
     fn events_for_reload(&self) -> Vec<Event> {

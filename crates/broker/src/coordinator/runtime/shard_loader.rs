@@ -260,10 +260,11 @@ impl<S: Shard> ShardLoader<S> {
 
     /// Copies the bytes, which would otherwise keep their whole chunk in memory.
     fn load_reminder(&mut self, LoggedRecord { key, value, .. }: &LoggedRecord) {
-        match value {
-            Some(value) => self.reminders.insert(key.to_vec().into(), value.to_vec().into()),
-            None => self.reminders.remove(key),
-        };
+        if let Some(value) = value {
+            self.reminders.insert(key.to_vec().into(), value.to_vec().into());
+        } else if let Some(finished) = self.reminders.remove(key) {
+            S::remove_finished(&finished, self.notices.iter_mut().rev().map(|it| &mut it.notice));
+        }
     }
 
     fn load_recent(

@@ -65,6 +65,10 @@ pub(crate) trait Shard: Send + 'static {
         None
     }
 
+    /// Removes the work of a finished [`Reminder`] from the notices of [`Shard::load_recent`]. The
+    /// newest notice comes first.
+    fn remove_finished<'a>(_value: &[u8], _notices: impl Iterator<Item = &'a mut Self::Notice>) {}
+
     /// Returns the in-memory state that must last as long as the leader epoch. If an append fails,
     /// these events are replayed after the reload, which may lack the newest records.
     fn events_for_reload(&self) -> Vec<Self::Event> {

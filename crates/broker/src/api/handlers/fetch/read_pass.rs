@@ -18,7 +18,9 @@ use tidelog_protocol::{
     fetch::{AbortedTransaction, EpochEndOffset, FetchPartition, FetchPartitionResponse},
 };
 use tidelog_replica::{EpochEnd, StableRange};
-use tidelog_types::{Entry, ErrorCode, LeaderEpoch, Offset, transaction_messages};
+use tidelog_types::{
+    Entry, ErrorCode, LeaderEpoch, Offset, mirror::MIRROR_CLIENT_ID, transaction_messages,
+};
 use tidelog_wal::{ColdRead, ColdReply, ReadError, ReadOutcome, SendableBatches};
 use tokio::sync::oneshot;
 
@@ -169,7 +171,7 @@ impl Fetch {
             return failed(ErrorCode::NotLeaderOrFollower);
         }
         if request.fetch_offset < view.log_start_offset {
-            if !self.is_probe(request) {
+            if self.may_read_for_group(request) {
                 partition.note_refused(request.fetch_offset..view.log_start_offset);
             }
             return failed(ErrorCode::OffsetOutOfRange);
@@ -206,10 +208,12 @@ impl Fetch {
         self.read_log(round, partition, &view, request)
     }
 
-    /// Returns whether a tool only measures a group's lag. That must not count as the group's read.
-    fn is_probe(&self, request: &FetchPartition) -> bool {
-        request.partition_max_bytes <= PROBE_BYTES_MAX
-            && self.context.header.client_id.as_deref().is_some_and(|id| id.starts_with("tidelog-"))
+    /// Returns false for a mirror, and for a tool that only measures a group's lag.
+    fn may_read_for_group(&self, request: &FetchPartition) -> bool {
+        let Some(client_id) = self.context.header.client_id.as_deref() else { return true };
+        let is_probe =
+            client_id.starts_with("tidelog-") && request.partition_max_bytes <= PROBE_BYTES_MAX;
+        !is_probe && client_id != MIRROR_CLIENT_ID
     }
 
     /// Returns whether the offset may be in a remote log that only the leader knows of yet.
@@ -327,7 +331,7 @@ impl Fetch {
         if read.must_be_complete && end_offset != Some(read.range.end_offset) {
             return PartitionRead::Deferred;
         }
-        if !self.is_probe(request) {
+        if self.may_read_for_group(request) {
             partition.note_delivered(request.fetch_offset..end_offset.unwrap_or_default());
         }
         let records = RecordChunks::Entries(entries);
@@ -356,7 +360,7 @@ impl Fetch {
             return self.no_records(view, request);
         }
         if let ReadError::OffsetOutOfRange { log_start_offset, .. } = error
-            && !self.is_probe(request)
+            && self.may_read_for_group(request)
         {
             partition.note_refused(request.fetch_offset..*log_start_offset);
         }
@@ -374,7 +378,7 @@ impl Fetch {
             Ok(batches) => batches,
             Err(error) => return self.unreadable(partition, &cold.view, request, &error),
         };
-        if !self.is_probe(request) {
+        if self.may_read_for_group(request) {
             partition.note_delivered(request.fetch_offset..next_offset);
         }
         let records = match file {

@@ -5,13 +5,13 @@
 //!
 //! Nor does a coordinator that stops. If this node suspects that a commit erases a loss, a reminder
 //! stays in the shard's log until the entry is stored. Replicas elsewhere may know more, so the
-//! next coordinator also checks the latest commits again.
+//! next coordinator also checks the latest commits again, unless their reminders have ended.
 
 mod checker;
 mod entries;
 mod forecast;
 pub(crate) mod histories;
-mod suspect;
+pub(super) mod suspect;
 mod verdict;
 
 use std::{

@@ -23,7 +23,7 @@ const VALUE_VERSION: i16 = 0;
 
 /// A position that must be checked even if this node stops.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Suspect {
+pub(crate) struct Suspect {
     pub position: GroupPosition,
     pub time_ms: i64,
     /// The offsets that the group had missed by then, according to the coordinator's replica.
@@ -57,8 +57,13 @@ impl SuspectFinder {
             Activity::Commits(_) => self.precedes_election(position),
             _ => false,
         };
+        // Without a finished reminder, the next coordinator may take such a commit for a loss.
+        let crosses_log_start = readable.as_ref().is_some_and(|it| {
+            (Offset::ZERO..it.start).contains(&position.offset)
+                && matches!(position.activity, Activity::Commits(to) if to > it.start)
+        });
         let missed = replica.zip(readable).and_then(|(it, range)| missed_at(it, range, position));
-        let is_suspect = needs_check || missed.is_some();
+        let is_suspect = needs_check || crosses_log_start || missed.is_some();
         is_suspect.then(|| Suspect { position: position.clone(), time_ms, missed })
     }
 
@@ -86,6 +91,14 @@ fn missed_at(
 }
 
 impl Suspect {
+    /// Returns whether both positions belong to the same commit, and it moves the group forward.
+    pub fn is_same_advance(&self, other: &GroupPosition) -> bool {
+        let GroupPosition { group_id, id, offset, activity, .. } = &self.position;
+        matches!(activity, Activity::Commits(to) if to > offset)
+            && (*id, *offset, *activity) == (other.id, other.offset, other.activity)
+            && *group_id == other.group_id
+    }
+
     /// Omits the offsets that a share group has finished.
     pub fn encode(&self) -> Bytes {
         let Suspect { position, time_ms, missed } = self;
