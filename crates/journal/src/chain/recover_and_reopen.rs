@@ -52,18 +52,17 @@ pub fn recover(
     let dir = config.dir.clone();
     fs.create_dir_all(&dir).map_err(|error| DiskError::of("cannot create", &dir, error))?;
     let found = FoundFiles::recover(&*fs, &dir, config.owner, oldest_needed)?;
-    let FoundFiles { chain: files, free, unfinished, bad_headers, list, next_slot, highest_number } =
+    let FoundFiles { chain, free, unfinished, bad_headers, list, next_slot, highest_number } =
         found;
     for path in unfinished {
         fs.remove_file(&path).map_err(|error| DiskError::of("cannot remove", &path, error))?;
     }
-    let damaged = Vec::new();
     Ok(RecoveredChain {
-        files,
+        files: chain,
         fs,
         config,
         free,
-        damaged,
+        damaged: Vec::new(),
         bad_headers,
         list,
         next_slot,
