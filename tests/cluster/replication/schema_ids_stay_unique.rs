@@ -274,6 +274,8 @@ fn an_unclean_election_leaves_a_gap() {
         .create(&cluster[1]);
     assert_eq!(registry.register("a", &numbered_schema(1))["id"], 1);
     assert!(cluster[2].terminate().success());
+    // Node 2 misses this change, so node 3 becomes the controller. Only node 3 sees node 1 die.
+    NewTopic::on("other", &[&[3]]).create(&cluster[3]);
     cluster[1].kill();
     cluster[2].restart();
     Commands(cluster[2].bootstrap())

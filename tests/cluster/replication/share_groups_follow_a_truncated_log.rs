@@ -40,6 +40,8 @@ fn a_share_group_gets_all_records_that_follow_an_unclean_election() {
     assert_eq!(consume("read", 10), lines(10..20));
     run(command("group reset reset --topic jobs --to 20 --yes"), "");
 
+    // Node 3 misses this change, so node 1 becomes the controller. Only node 1 sees node 2 die.
+    NewTopic::on("other", &[&[1]]).create(&cluster[1]);
     cluster[2].kill();
     cluster[3].restart();
     wait_until_all(&cluster, "jobs", "offline", |it| it.leader.is_none());
