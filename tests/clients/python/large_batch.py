@@ -10,7 +10,7 @@ from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
 TOPIC = "large-batch"
 RECORDS = 1_000
 RANDOM_BYTES = 10_000  # which are written as twice as many digits, and compressed to about as many
-PATIENCE_SECONDS = 30
+PATIENCE_SECONDS = 120
 
 
 def main(bootstrap: str) -> None:

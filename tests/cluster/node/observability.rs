@@ -232,14 +232,13 @@ fn set_broker_config(wire: &mut Wire, key: &str, value: &str) -> i16 {
 #[test]
 fn every_alert_fires_stays_quiet_and_resolves() {
     let dir = root().join("docs/operations");
-    for arguments in [["check", "rules", "alerts.yml"], ["test", "rules", "alerts_test.yml"]] {
-        let mut promtool = on_path("promtool");
-        promtool.args(arguments).current_dir(&dir);
-        run(promtool, "");
-    }
+    let mut promtool = on_path("promtool");
+    promtool.args(["check", "rules", "alerts.yml"]).current_dir(&dir);
+    run(promtool, "");
     let read = |name: &str| fs::read_to_string(dir.join(name)).expect("a readable file");
     let (rules, tests, runbooks) =
         (read("alerts.yml"), read("alerts_test.yml"), read("runbooks.md"));
+    run_alert_tests(&rules, &tests);
     let metrics = fs::read_to_string(root().join("docs/metrics.md")).expect("a readable file");
     let after = |mark: &str| -> Vec<String> {
         let words = rules.match_indices(mark).map(|(position, _)| &rules[position + mark.len()..]);
@@ -263,6 +262,34 @@ fn every_alert_fires_stays_quiet_and_resolves() {
             .unwrap_or(&name);
         assert!(metrics.contains(&format!("| `{name}` |")), "{name} is no metric of a node");
     }
+}
+
+/// Gives each test only the alerts that it names, because promtool evaluates every rule in each.
+fn run_alert_tests(rules: &str, tests: &str) {
+    const TEST_START: &str = "\n  - name: ";
+    let (dir, mut promtool) = (tempfile::tempdir().expect("a folder"), on_path("promtool"));
+    promtool.args(["test", "rules"]).current_dir(&dir);
+    let (settings, tests) = tests.split_once(TEST_START).expect("a test");
+    for (number, test) in tests.split(TEST_START).enumerate() {
+        let (rules_file, test_file) = (format!("{number}.yml"), format!("{number}_test.yml"));
+        let text = settings.replace("alerts.yml", &rules_file) + TEST_START + test;
+        fs::write(dir.path().join(&test_file), text).expect("a new file");
+        fs::write(dir.path().join(rules_file), rules_for(test, rules)).expect("a new file");
+        promtool.arg(test_file);
+    }
+    run(promtool, "");
+}
+
+/// Removes the alerts that a test doesn't name. Groups and recording rules stay.
+fn rules_for(test: &str, rules: &str) -> String {
+    let mut is_needed = true;
+    let lines = rules.split_inclusive('\n').filter(|line| {
+        if let Some(item) = line.trim().strip_prefix("- ") {
+            is_needed = item.strip_prefix("alert: ").is_none_or(|name| test.contains(name));
+        }
+        is_needed
+    });
+    lines.collect()
 }
 
 /// The type, help text and label names of one metric in `/metrics`.
