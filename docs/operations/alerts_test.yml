@@ -542,7 +542,14 @@ tests:
       - {series: 'tidelog_peer_connections{job="tidelog",instance="b",peer="5"}', values: '2x40'}
     alert_rule_test:
       - {alertname: RaftMajorityLost, eval_time: 4m, exp_alerts: []}
-      - {alertname: RaftMajorityLost, eval_time: 9m, exp_alerts: [*no_majority_at_b]}
+      - alertname: RaftMajorityLost
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog, instance: b}
+            exp_annotations:
+              summary: b reaches too few nodes for a majority
+              description: Until more nodes return, topics and settings can't change, and partitions can't get a new leader.
+              runbook_url: docs/operations/runbooks.md#raftmajoritylost
 
   - name: RaftMajorityLost stays quiet while a majority is there, and for a node that is alone
     interval: 15s
