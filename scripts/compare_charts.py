@@ -15,17 +15,18 @@ class Chart(NamedTuple):
     panels: dict[str, str]
 
 
-LATENCY = {"p99": "p99 latency, ms (lower is better)"}
+# These loads saturate the processors, so their latency would only show a queue.
+CPU_TIME = {"cpu": "CPU µs a request (lower is better)"}
 CHARTS = {
     "concurrency.svg": Chart(
         "Single records of 100 B at rising concurrency",
         {"1x1": "1 connection", "32x1": "32 connections", "256x1": "256 connections"},
-        {"rate": "Requests/s (higher is better)", **LATENCY}),
+        {"rate": "Requests/s (higher is better)", **CPU_TIME}),
     "partitions.svg": Chart(
         "Batches from 32 producers at full speed",
         {"p4": "4 partitions, 16 KB", "p100": "100 partitions, 16 KB",
          "p1000": "1,000 partitions, 1 KB", "p10000": "10,000 partitions, 1 KB"},
-        {"mb": "MB/s (higher is better)", **LATENCY}),
+        {"mb": "MB/s (higher is better)", **CPU_TIME}),
 }
 # Each subject's label and colour.
 SUBJECTS = {"tidelog": ("Tidelog, synced", "#3d8fe0"), "kafka": ("Kafka, not synced", "#e08a2e"),
@@ -43,7 +44,7 @@ def write_charts(results: Results, folder: Path) -> str:
     for name, chart in CHARTS.items():
         if set(chart.loads) & set(results.setup["loads"]):
             (folder / name).write_text("\n".join(elements(results, chart)) + "\n")
-            shown += f"![{chart.title}: rate and latency of Tidelog and Kafka]({name})\n\n"
+            shown += f"![{chart.title}: rate and CPU time of Tidelog and Kafka]({name})\n\n"
     return shown
 
 

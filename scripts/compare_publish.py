@@ -13,8 +13,9 @@ SINGLE = ["1x1", "32x1", "256x1"]
 STEADY = ["paced100", "steady16", "steady100", "steady10000"]
 # These subjects are only printed.
 UNPUBLISHED = ["tidelog-cached"]
-# The figures that are published for a simulated volume, each with all its printed rows.
-VOLUME_KEYS = ["sustained", "mb", "p99", "written"]
+# The figures that are published for a simulated volume with all their printed rows. It also gets
+# the usual rows of the p99.
+VOLUME_KEYS = ["sustained", "mb", "written"]
 
 
 class Section(NamedTuple):
@@ -33,7 +34,7 @@ SECTIONS = [
     Section("Records/s ↑", "rate", ["stock"], []),
     Section("Produce latency, median, ms ↓", "p50", ["1x1", "steady16"],
             FLAT_OUT + SINGLE + STEADY),
-    Section("Produce latency, p99, ms ↓", "p99", ["p100", "32x1"], FLAT_OUT + SINGLE + STEADY),
+    Section("Produce latency, p99, ms ↓", "p99", ["1x1", "paced100"], FLAT_OUT + SINGLE + STEADY),
     Section("Producer to consumer, median, ms ↓", "trip_p50", ["steady100"], STEADY),
     Section("Producer to consumer, p99, ms ↓", "trip_p99", ["steady100", "steady10000"], STEADY),
     Section("Catch-up, MB/s ↑", "drain_mb", ["backlog"], []),
@@ -116,7 +117,7 @@ def tables(results: Results, is_published: bool) -> str:
                           for title in [subject["title"], "ratio"][:1 + ("of" in subject)])]
     lines = [head, ["---", *["--:"] * (len(head) - 1)]]
     for title, key, published, printed in SECTIONS:
-        if is_published and results.setup.get("volume"):
+        if is_published and results.setup.get("volume") and key != "p99":
             published = (printed or published) if key in VOLUME_KEYS else []
         loads = [load for load in (published if is_published else printed or published)
                  if any(results.values(load, subject["name"], key) for subject in subjects)]

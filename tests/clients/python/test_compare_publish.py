@@ -54,7 +54,7 @@ class Publishing(InDirectory):
         for number in range(1, rounds + 1):
             for name, scale in [("tidelog", 1), ("kafka", 2)]:
                 quiet = {"errors": [], "strangers": 0.1}
-                found = {**quiet, "rate": scale, "mb": 100 * scale * number, "p99": scale,
+                found = {**quiet, "rate": scale, "mb": 100 * scale * number, "cpu": scale,
                          **(last_run if (name, number) == ("tidelog", rounds) else {})}
                 compare.write(self.out / f"p100.{name}.{number}.json", found)
                 compare.write(self.out / f"start.{name}.{number}.json",
