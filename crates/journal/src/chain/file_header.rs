@@ -81,6 +81,12 @@ impl FileHeader {
         Ok(newest)
     }
 
+    /// Returns the start of a new file. Its header is blank too, so that zeros there are damage.
+    pub(super) fn encode_unused(owner: [u8; 4]) -> Vec<u8> {
+        let blank = FileHeader::BLANK.encode(owner);
+        [&blank[..], &[0; STAMP_AT - HEADER_BYTES], &blank].concat()
+    }
+
     /// Encodes the header, with the owner tag and a checksum.
     #[must_use]
     pub fn encode(&self, owner: [u8; 4]) -> [u8; HEADER_BYTES] {

@@ -15,7 +15,6 @@ use tidelog_base::lock;
 
 use super::{
     BLOCK_BYTES, ChainConfig, ChainFile, FileHeader, FreeFile, block_align,
-    file_header::STAMP_AT,
     recover_and_reopen::remove_if_there,
     zeroing_throttle::{Zeroing, ZeroingThrottle},
 };
@@ -527,9 +526,8 @@ impl FilePool {
             .fs
             .open(temporary, OpenMode::Write, Caching::Buffered)
             .map_err(failed("cannot open"))?;
-        let stamp = FileHeader::BLANK.encode(self.config.owner);
-        write_all_at(&*file, &mut [IoSlice::new(&stamp)], STAMP_AT as u64)
-            .map_err(failed("cannot write"))?;
+        let headers = FileHeader::encode_unused(self.config.owner);
+        write_all_at(&*file, &mut [IoSlice::new(&headers)], 0).map_err(failed("cannot write"))?;
         file.sync().map_err(fatal)?;
         self.fs.rename(temporary, path).map_err(failed("cannot rename"))?;
         sync_dir(&*self.fs, &self.config.dir)?;

@@ -194,7 +194,7 @@ struct Slots {
 struct SlotFile {
     /// The file's header, if it is readable.
     header: Option<FileHeader>,
-    /// Whether the header's sector is neither blank nor valid. `header` then comes from the stamp.
+    /// Whether the header is invalid, or zeros before records. `header` then comes from the stamp.
     has_bad_header: bool,
     path: PathBuf,
     bytes: u64,
@@ -264,8 +264,13 @@ impl SlotFile {
             }
             read => read.map_err(|error| DiskError::of("cannot read", &self.path, error))?,
         }
-        self.has_bad_header =
-            block.first_chunk().is_some_and(|header| FileHeader::decode(header, owner).is_err());
+        let own = block.first_chunk().expect("a block is longer than a header");
+        self.has_bad_header = match FileHeader::decode(own, owner) {
+            Ok(Some(_)) => false,
+            // Up to release 0.3.0, an unused file has zeros here.
+            Ok(None) => self.may_have_records()?,
+            Err(_) => true,
+        };
         let corrupt = |what| DiskError::Corrupt { path: self.path.clone(), what };
         self.header = match FileHeader::decode_block(&block, owner) {
             Ok(header) => header,
@@ -278,6 +283,15 @@ impl SlotFile {
             Err(HeaderError::Owner) => return Err(corrupt("the file belongs to another log")),
         };
         Ok(())
+    }
+
+    fn may_have_records(&self) -> Result<bool, DiskError> {
+        let mut block = [0; BLOCK_BYTES as usize];
+        match read_exact_at(&*self.file, &mut block, BLOCK_BYTES) {
+            Ok(()) => Ok(block != [0; BLOCK_BYTES as usize]),
+            Err(error) if is_unreadable(&error) => Ok(true),
+            Err(error) => Err(DiskError::of("cannot read", &self.path, error)),
+        }
     }
 
     fn into_free_file(self) -> FreeFile {

@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     BLOCK_BYTES, ChainConfig, ChainFile, ChainWriter, FileHeader, FilePool, FoundFiles, FreeFile,
-    GroupCopy, HEADER_BYTES,
+    GroupCopy,
     file_header::STAMP_AT,
     file_header_backup::{FileList, ListFile},
     file_pool::FULL_DISK_FILE_BYTES,
@@ -185,11 +185,12 @@ impl RecoveredChain {
     /// Erases the bad headers outside the chain. Otherwise a later power loss that tears the file
     /// list would leave what looks like damage in both.
     fn erase_bad_headers(&self) -> Result<(), DiskError> {
+        let blank = FileHeader::BLANK.encode(self.config.owner);
         let is_outside = |path: &&PathBuf| self.files.iter().all(|file| file.path != **path);
         for path in self.bad_headers.iter().filter(is_outside) {
             // The file may be deleted or unwritable, which must not prevent the start.
             if let Ok(file) = self.fs.open(path, OpenMode::Write, Caching::Buffered)
-                && write_all_at(&*file, &mut [IoSlice::new(&[0; HEADER_BYTES])], 0).is_ok()
+                && write_all_at(&*file, &mut [IoSlice::new(&blank)], 0).is_ok()
             {
                 file.sync().map_err(|error| Fatal::new(CANNOT_SYNC, path, error))?;
             }
@@ -409,11 +410,41 @@ mod tests {
     }
 
     #[test]
+    fn a_file_with_records_is_not_taken_for_unused_when_its_header_is_zeroed() {
+        let (mem, newest) = (MemFileSystem::new(), Path::new("/log/00000000000000000001.wal"));
+        (1..=2).for_each(|sequence| start_at(&mem, sequence).unwrap());
+        mem.flip("/log/files", 20, 0).unwrap();
+        let file = mem.open(newest, OpenMode::Write, Caching::Buffered).unwrap();
+        write_back(&*file, newest, &[0; 512], 0).unwrap();
+        start_at(&mem.fork(), 3).expect("release 0.3.0 leaves its unused files like this");
+
+        write_back(&*file, newest, b"a record", BLOCK_BYTES).unwrap();
+        let refused = start_at(&mem, 3);
+        let is_named = matches!(&refused, Err(DiskError::Corrupt { path, .. }) if path == newest);
+        assert!(is_named, "{refused:?}");
+    }
+
+    /// This is how [`RecoveredChain::resume_replacing`] fills a file.
+    #[test]
+    fn records_in_a_file_that_a_torn_list_was_to_add_are_no_damage() {
+        let mem = MemFileSystem::new();
+        let chain = recover(Arc::new(mem.clone()), config(), 1).unwrap();
+        let (pool, mut writer) = chain.resume(1, HeaderCopies::default()).unwrap();
+        pool.fill_one().unwrap();
+        assert!(writer.begin_file(1, 64).unwrap());
+        writer.append(vec![IoSlice::new(&[1; 64])], 64, &[]).unwrap();
+        writer.sync().unwrap();
+        mem.flip("/log/files", 20, 0).unwrap();
+        start_at(&mem, 1).unwrap();
+    }
+
+    #[test]
     fn a_torn_header_and_a_list_that_is_torn_after_the_next_start_are_no_damage() {
         let mem = MemFileSystem::new();
         (1..=3).for_each(|sequence| start_at(&mem, sequence).unwrap());
         for slot in 1..=2 {
             mem.flip(format!("/log/{slot:020}.wal"), 20, 0).unwrap();
+            mem.flip(format!("/log/{slot:020}.wal"), BLOCK_BYTES, 0).unwrap(); // a record
         }
         start_at(&mem, 2).unwrap(); // reuses one of the two, and leaves the other free
         mem.flip("/log/files", 4 * BLOCK_BYTES + 20, 0).unwrap();
