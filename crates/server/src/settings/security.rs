@@ -227,7 +227,12 @@ impl LoadedSettings {
         let general = SaslSettings::property(setting).map_or(setting, |property| property.key);
         let keys = [&format!("{prefix}{setting}"), &format!("{prefix}{general}"), general];
         let found = keys.into_iter().find_map(|key| self.origins.get(key));
-        found.unwrap_or_else(|| self.origin("listeners")).clone()
+        let listener_key = match listener {
+            ADMIN_LISTENER => "admin.listener",
+            REGISTRY_LISTENER => "registry.listener",
+            _ => "listeners",
+        };
+        found.unwrap_or_else(|| self.origin(listener_key)).clone()
     }
 
     fn report_unused_keys(&mut self, listeners: &Listeners) {

@@ -239,6 +239,17 @@ fn a_keystore_error_names_the_line_the_listener_and_the_file() {
 }
 
 #[test]
+fn an_https_listener_without_a_keystore_is_reported_at_its_own_line() {
+    for name in ["admin", "registry"] {
+        let text = format!("listeners=PLAINTEXT://:1\n{name}.listener=https://127.0.0.1:2");
+        let (mut loaded, _) = properties(&text).load();
+        assert!(loaded.load_tls().is_none());
+        let error = report::error_message(&loaded).unwrap();
+        assert!(error.contains(&format!("server.properties:2: listener {name}: ")), "{error}");
+    }
+}
+
+#[test]
 fn no_report_shows_a_secret_however_it_was_miswritten() {
     let file = |name, text| StartupInput { file: Some((name, text)), ..StartupInput::default() };
     let flag = |set| StartupInput { set, ..StartupInput::default() };
