@@ -12,6 +12,8 @@ use tidelog_types::{
     acl::Resource,
     recorded_loss::{LossChange, LossKey, LossKind, LossReport},
 };
+use tokio::time::timeout;
+use tracing::warn;
 
 use super::{broker::Broker, request_context::RequestContext};
 use crate::metrics::groups::UnreadRisk;
@@ -20,6 +22,7 @@ use crate::metrics::groups::UnreadRisk;
 const DESCRIBED_MAX: usize = 10;
 /// The same for the entries of groups that may be abandoned.
 const NOTES_MAX: usize = 3;
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const UNSTORED_DAMAGE: &str = "it is not repaired, and nodes of 0.3.0 may delete their copies; \
     the cluster needs an active controller of 0.4.0 or later";
 
@@ -27,6 +30,22 @@ impl Broker {
     /// Reports a loss or a repair that another part of the process has found.
     pub fn change_losses(&self, change: LossChange) {
         self.losses.queue().push(change);
+    }
+
+    /// Gives the controller time to store this node's queued losses before the node stops, and logs
+    /// those that remain.
+    pub async fn flush_losses(&self) {
+        let queue = self.losses.queue();
+        let _ = timeout(FLUSH_TIMEOUT, queue.wait_until_stored()).await;
+        // The next coordinator finds a group's loss again.
+        for report in queue.pending().iter().filter(|it| !it.key.kind.is_of_group()) {
+            warn!(
+                kind = report.key.kind.name(),
+                loss = describe(&to_listed(report)),
+                "stopping before the controller has stored a loss, so `tidelog loss list` may \
+                 lack it; see docs/operations/losses.md for its remedy"
+            );
+        }
     }
 
     /// Returns the kind of each entry, including those that only this node knows.

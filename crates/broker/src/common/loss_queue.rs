@@ -14,6 +14,7 @@ pub(crate) struct LossQueue {
     image: Arc<ArcSwap<MetadataImage>>,
     pending: Arc<Mutex<PendingLosses>>,
     pushed: Arc<Notify>,
+    stored: Arc<Notify>,
 }
 
 impl LossQueue {
@@ -62,5 +63,13 @@ impl LossQueue {
 
     pub fn on_stored(&self, batch: &PendingLosses) {
         lock(&self.pending).on_stored(batch);
+        self.stored.notify_one();
+    }
+
+    /// Waits until no loss is queued. Only one task may wait.
+    pub async fn wait_until_stored(&self) {
+        while !self.pending().is_empty() {
+            self.stored.notified().await;
+        }
     }
 }

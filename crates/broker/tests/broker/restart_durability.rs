@@ -4,13 +4,16 @@ use std::{path::PathBuf, sync::Arc};
 
 use prometheus::Registry;
 use tidelog_journal::env::{FileSystem as _, mem::MemFileSystem};
+use tidelog_protocol::loss_tagged_field::{ListedLoss, LossRequest, decode};
+use tidelog_types::recorded_loss::{LossChange, LossKind, LossReport};
 use tidelog_wal::{WalMetrics, data_loss_repair::StoppedLog};
 
 use crate::{
-    harness::{BrokerTest, wal_config},
+    harness::{BrokerTest, RUNTIME, wal_config},
     record_helpers::{Fetch, batch, batches, idempotent, partition_of, produce},
     topics::delete,
     transactional_producer::{Producer, V1, V2, aborts_once_stable, watermarks},
+    unread_records,
 };
 
 #[test]
@@ -238,4 +241,20 @@ fn producer_ids_are_never_reused() {
         test = test.after_power_loss(seed);
     }
     assert!(given.is_sorted_by(|a, b| a < b), "{given:?}");
+}
+
+#[test]
+fn a_clean_stop_stores_the_queued_losses() {
+    const LOSSES: i32 = 201; // three requests to the controller
+    let test = BrokerTest::new();
+    for partition in 0..LOSSES {
+        let mut report = LossReport::overflow(LossKind::BackupDamaged);
+        report.key.subject = "point".to_owned();
+        report.key.partition = Some(partition);
+        test.broker.change_losses(LossChange::Found(report));
+    }
+    RUNTIME.block_on(test.broker.flush_losses());
+    let response = unread_records::send(&test.restart(), &LossRequest::List);
+    let listed: Vec<ListedLoss> = decode(&response).expect("a valid response");
+    assert_eq!(listed.len(), LOSSES as usize);
 }

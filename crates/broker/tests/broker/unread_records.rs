@@ -41,7 +41,7 @@ fn trim(test: &BrokerTest, offset: i64) {
     assert_eq!(delete_records(test, "topic", offset), (0, offset));
 }
 
-fn send(test: &BrokerTest, request: &LossRequest) -> bytes::Bytes {
+pub fn send(test: &BrokerTest, request: &LossRequest) -> bytes::Bytes {
     let fields = [(TAG, encode(request))].into();
     let request = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
     test.call(1, &request).unknown_tagged_fields[&TAG].clone()

@@ -167,6 +167,9 @@ fn start_and_serve(
     let watching = watchdog.start(Arc::clone(&node.broker), &runtime, settings)?;
     let served =
         runtime.block_on(serve(sockets, Arc::clone(&node.broker), signals, stage, &systemd));
+    if served.is_ok() {
+        runtime.block_on(node.broker.flush_losses());
+    }
 
     drop(watching);
     // A stuck task must not prevent the WAL from closing.
