@@ -160,8 +160,7 @@ fn a_streams_group_without_offsets_blocks_only_the_topics_of_its_topology() {
         script.committed.topics.clear();
         script.topology = topology;
     }
-    let cases: [(&str, Fault, &str); 5] = [
-        ("unrelated", |it| run_streams(it, TOPOLOGY), "changed in the last 5 s"),
+    let cases: [(&str, Fault, &str); 4] = [
         ("a", |it| run_streams(it, TOPOLOGY), "g still reads a at the source"),
         ("b", |it| run_streams(it, TOPOLOGY), "g still reads b at the source"),
         ("hidden", |it| run_streams(it, b"\xff\x01\x80\0\0\0\0\0"), "may read hidden"),
@@ -169,13 +168,17 @@ fn a_streams_group_without_offsets_blocks_only_the_topics_of_its_topology() {
     ];
     let (files, options) = SourceFiles::new(Options::default());
     let node = Node::start(options);
+    let commands = Commands(node.bootstrap());
+    files.write("unrelated", &start_source("unrelated", |it| run_streams(it, TOPOLOGY)));
+    commands.succeed(&["tidelog mirror create unrelated -y"]);
     for (name, fault, expected) in cases {
         files.write(name, &start_source(name, fault));
-        let line = format!(
-            "tidelog mirror create {name} -y; tidelog mirror promote {name} --dry-run; true"
-        );
-        Commands(node.bootstrap()).check(&line, 0, expected);
+        let line =
+            format!("tidelog mirror create {name} -y; tidelog mirror promote {name} --dry-run");
+        commands.wait_for(&line, |output| output.contains(expected));
     }
+    let is_ready = |preview: &str| preview.contains("dry run") && !preview.contains("not ready");
+    commands.wait_for("tidelog mirror promote unrelated --dry-run", is_ready);
 }
 
 /// The shortest broker in a Metadata response.
