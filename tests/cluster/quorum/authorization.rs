@@ -10,6 +10,7 @@
 
 mod beyond_kafka;
 mod fixture;
+mod requests;
 mod response_summary;
 mod rights;
 mod scenario;

@@ -98,34 +98,8 @@ impl Drop for EndOnDrop<'_> {
 fn eight_writers_on_three_nodes_never_share_an_id() {
     let options = options().power_loss().set("log.cleaner.backoff.ms", "20");
     let (mut cluster, registries) = start(Cluster::new(3, options));
-    let (acknowledged, ends) = (Acknowledged::default(), AtomicBool::new(false));
+    let acknowledged = write_during_kills(&mut cluster, registries);
     let commands = Commands(cluster.bootstrap());
-    let count = || acknowledged.lock().unwrap().len();
-    let wait_for_writes = || {
-        let wanted = count() + 3 * WRITERS;
-        wait_until("the writers go on", CLUSTER_TIMEOUT, || count() >= wanted);
-    };
-    thread::scope(|scope| {
-        let (acknowledged, ends, _guard) = (&acknowledged, &ends, EndOnDrop(&ends));
-        (0..WRITERS).for_each(|writer| {
-            _ = scope.spawn(move || write(registries, writer, acknowledged, ends))
-        });
-        wait_for_writes();
-        commands.succeed(&[&format!(
-            "tidelog topic alter {TOPIC} -c segment.ms=100 -c delete.retention.ms=1 \
-             -c min.cleanable.dirty.ratio=0 --yes"
-        )]);
-        for _ in 0..sized(2, 20) {
-            wait_until_in_sync(&cluster, TOPIC, 3);
-            let leader = leader_of(&cluster[1], TOPIC, 0);
-            cluster[leader].kill();
-            wait_for_writes();
-            cluster[leader].restart();
-        }
-        cluster.kill();
-        cluster.restart();
-        wait_for_writes();
-    });
 
     // Compaction removes every record of the highest id.
     let mut acknowledged = acknowledged.into_inner().unwrap();
@@ -157,6 +131,39 @@ fn eight_writers_on_three_nodes_never_share_an_id() {
     }
     let again = call(registries, 1, "POST /subjects/again/versions", &json!({ "schema": schema }));
     assert_eq!(again["id"], highest + 1);
+}
+
+/// Registers schemas while the topic is compacted, and its leader and then all nodes are killed.
+fn write_during_kills(cluster: &mut Cluster, registries: [Registry; 3]) -> Acknowledged {
+    let (acknowledged, ends) = (Acknowledged::default(), AtomicBool::new(false));
+    let commands = Commands(cluster.bootstrap());
+    let count = || acknowledged.lock().unwrap().len();
+    let wait_for_writes = || {
+        let wanted = count() + 3 * WRITERS;
+        wait_until("the writers go on", CLUSTER_TIMEOUT, || count() >= wanted);
+    };
+    thread::scope(|scope| {
+        let (acknowledged, ends, _guard) = (&acknowledged, &ends, EndOnDrop(&ends));
+        (0..WRITERS).for_each(|writer| {
+            _ = scope.spawn(move || write(registries, writer, acknowledged, ends))
+        });
+        wait_for_writes();
+        commands.succeed(&[&format!(
+            "tidelog topic alter {TOPIC} -c segment.ms=100 -c delete.retention.ms=1 \
+             -c min.cleanable.dirty.ratio=0 --yes"
+        )]);
+        for _ in 0..sized(2, 20) {
+            wait_until_in_sync(cluster, TOPIC, 3);
+            let leader = leader_of(&cluster[1], TOPIC, 0);
+            cluster[leader].kill();
+            wait_for_writes();
+            cluster[leader].restart();
+        }
+        cluster.kill();
+        cluster.restart();
+        wait_for_writes();
+    });
+    acknowledged
 }
 
 #[test]

@@ -45,7 +45,7 @@ use tidelog_raft::{
     Bootstrap, NoTransport, RaftConfig, RaftHandle, RaftMetrics, RaftNode, Transport,
 };
 use tidelog_types::{BrokerId, Clock, ErrorCode, Uuid};
-use tidelog_wal::{Wal, WalConfig, WalMetrics};
+use tidelog_wal::{Recovered, Wal, WalConfig, WalMetrics};
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::sync_blocking_fs::HeldSyncs;
@@ -147,14 +147,8 @@ impl BrokerTest {
         set.iter().for_each(|(key, value)| settings.set(key, value).expect("a valid setting"));
         let registry = Registry::new();
         let shared: Arc<dyn FileSystem> = Arc::new(fs.clone());
-        let mut config = wal_config();
-        if settings.is_explicit("wal.file.bytes") {
-            config.file_bytes = settings.broker.wal_file_bytes.unsigned_abs();
-        }
-        let metrics = WalMetrics::register(&registry).expect("new names");
         let syncs = HeldSyncs::new(Arc::clone(&shared));
-        let log_fs: Arc<dyn FileSystem> = Arc::new(syncs.clone());
-        let (wal, recovered) = Wal::open(config, log_fs, metrics).expect("a log");
+        let (wal, recovered) = open_wal(&settings, syncs.clone(), &registry);
         let (events, raft_events) = metadata_events();
         let config = RaftConfig::sole_voter(raft_id, "/data/raft/group-0".into());
         let config = RaftConfig { bootstrap, settings: settings.raft.clone(), ..config };
@@ -356,6 +350,15 @@ impl Drop for BrokerTest {
 
 /// The number of aborted transactions that a partition moves to one file.
 pub const ABORTS_PER_FILE: usize = 8;
+
+fn open_wal(settings: &NodeSettings, fs: HeldSyncs, registry: &Registry) -> (Wal, Recovered) {
+    let mut config = wal_config();
+    if settings.is_explicit("wal.file.bytes") {
+        config.file_bytes = settings.broker.wal_file_bytes.unsigned_abs();
+    }
+    let metrics = WalMetrics::register(registry).expect("new names");
+    Wal::open(config, Arc::new(fs), metrics).expect("a log")
+}
 
 /// Returns the WAL configuration that all tests use.
 pub fn wal_config() -> WalConfig {

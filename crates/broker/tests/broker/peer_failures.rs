@@ -204,7 +204,7 @@ impl FakeCluster {
         self.live_nodes.0.lock().expect("nobody panics").insert(raft_id(3));
         let answer = resolve(pending).expect("the connection stays").expect("a response");
         (sent_at.elapsed() < ELECTION_TIMEOUT).then(|| {
-            assert!(has_waited, "it would hear of the dead leader");
+            assert!(has_waited, "the broker responded before it had replaced the dead leader");
             decode::<R>(version, answer)
         })
     }
