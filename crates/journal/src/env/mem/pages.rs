@@ -39,7 +39,7 @@ impl Pages {
     pub(in crate::env) fn write(&mut self, position: u64, bytes: &[u8]) {
         for (page, within, part) in parts(position, bytes.len()) {
             let bytes = &bytes[part];
-            if !self.pages.contains_key(&page) && bytes.iter().all(|byte| *byte == 0) {
+            if !self.pages.contains_key(&page) && [0; PAGE].starts_with(bytes) {
                 continue;
             }
             let page = self.pages.entry(page).or_insert_with(|| Arc::new([0; PAGE]));
