@@ -44,8 +44,8 @@ pub(super) struct FileList {
     /// Increases with each list that is written.
     version: u64,
     pub(super) files: Vec<ListedFile>,
-    /// Whether the other copy is torn or damaged, and so may have been newer.
-    pub(super) may_be_outdated: bool,
+    /// How many copies were intact when it was read. `None` if there was no list file.
+    pub(super) intact_copies: Option<u8>,
 }
 
 /// The open file that stores the file list, for the chain's writer.
@@ -74,23 +74,20 @@ impl FileList {
             opened => opened.map_err(|error| DiskError::of("cannot open", &path, error))?,
         };
         let mut newest = (FileList::default(), 0);
-        let (mut intact, mut blank) = (0, 0);
+        let mut intact = 0;
         for copy in 0..2 {
             let mut bytes = vec![0; COPY_BYTES as usize];
             match read_exact_at(&*file, &mut bytes, copy * COPY_BYTES) {
                 Err(error) if is_unreadable(&error) => continue,
                 read => read.map_err(|error| DiskError::of("cannot read", &path, error))?,
             }
-            blank += u8::from(bytes.starts_with(&[0; HEAD_BYTES]));
             let Some(list) = FileList::decode(&bytes, owner) else { continue };
             intact += 1;
             if list.version > newest.0.version {
                 newest = (list, copy);
             }
         }
-        // Only the first two versions are written to blank copies.
-        let unwritten = if newest.0.version < 2 { blank } else { 0 };
-        newest.0.may_be_outdated = intact + unwritten < 2;
+        newest.0.intact_copies = Some(intact);
         Ok(newest)
     }
 
@@ -161,7 +158,7 @@ impl FileList {
             bytes[HEAD_BYTES..end].chunks_exact(ENTRY_BYTES).map(entry).collect();
         let is_possible = |file: &ListedFile| file.header.is_valid() && file.slot < COUNT_END;
         let version = field(bytes, 16);
-        files.iter().all(is_possible).then_some(FileList { version, files, may_be_outdated: false })
+        files.iter().all(is_possible).then_some(FileList { version, files, intact_copies: None })
     }
 }
 
@@ -171,6 +168,7 @@ impl ListFile {
     pub(super) fn open(
         fs: &dyn FileSystem,
         dir: &Path,
+        owner: [u8; 4],
         (newest, copy): &(FileList, u64),
     ) -> Result<ListFile, DiskError> {
         let path = dir.join(NAME);
@@ -178,8 +176,10 @@ impl ListFile {
         let file = fs.open(&path, OpenMode::CreateOrOpen, Caching::Buffered).map_err(failed)?;
         // Preallocate both copies, so that a full disk cannot fail a later write of the list.
         if file.len().map_err(failed)? < 2 * COPY_BYTES {
-            let zeros = [0; 2 * COPY_BYTES as usize];
-            write_all_at(&*file, &mut [IoSlice::new(&zeros)], 0).map_err(failed)?;
+            // With an empty list in the first copy, both are intact after the first write.
+            let mut copies = FileList::default().encode(owner);
+            copies.resize(2 * COPY_BYTES as usize, 0);
+            write_all_at(&*file, &mut [IoSlice::new(&copies)], 0).map_err(failed)?;
             file.sync().map_err(|error| Fatal::new("cannot sync", &path, error))?;
         }
         Ok(ListFile { path, file, version: newest.version, copy: *copy })
@@ -199,7 +199,7 @@ impl ListFile {
             "the {} log files to list are not sorted by file number",
             files.len()
         );
-        let list = FileList { version: self.version + 1, files, may_be_outdated: false };
+        let list = FileList { version: self.version + 1, files, intact_copies: None };
         let (bytes, copy) = (list.encode(owner), 1 - self.copy);
         assert!(
             bytes.len() as u64 <= COPY_BYTES,
@@ -244,7 +244,7 @@ mod tests {
     fn a_flipped_bit_falls_back_to_the_previous_list() {
         let (fs, dir) = (MemFileSystem::new(), Path::new("log"));
         fs.create_dir_all(dir).unwrap();
-        let mut lists = ListFile::open(&fs, dir, &Default::default()).unwrap();
+        let mut lists = ListFile::open(&fs, dir, OWNER, &Default::default()).unwrap();
         for newest in 1..=3 {
             lists.write(OWNER, (1..=newest).map(file)).unwrap();
         }
@@ -263,7 +263,7 @@ mod tests {
     fn of_too_many_files_the_newest_are_listed() {
         let (fs, dir) = (MemFileSystem::new(), Path::new("log"));
         fs.create_dir_all(dir).unwrap();
-        let mut lists = ListFile::open(&fs, dir, &Default::default()).unwrap();
+        let mut lists = ListFile::open(&fs, dir, OWNER, &Default::default()).unwrap();
         lists.write(OWNER, (1..=FILES_MAX as u64 + 2).map(file)).unwrap();
         let (found, _) = FileList::read(&fs, dir, OWNER).unwrap();
         assert_eq!(numbers(&found), (3..=FILES_MAX as u64 + 2).collect::<Vec<_>>());
@@ -274,7 +274,7 @@ mod tests {
         let (mem, dir) = (MemFileSystem::new(), Path::new("log"));
         mem.create_dir_all(dir).unwrap();
         let faults = FaultFileSystem::new(Arc::new(mem));
-        let mut lists = ListFile::open(&faults, dir, &Default::default()).unwrap();
+        let mut lists = ListFile::open(&faults, dir, OWNER, &Default::default()).unwrap();
         lists.write(OWNER, (1..=1).map(file)).unwrap();
         faults.inject(Fault::enospc(Call::Write).times(2));
         for _ in 0..2 {

@@ -26,8 +26,8 @@ pub struct FoundFiles {
     pub(super) free: Vec<FreeFile>,
     /// Temporary files that an earlier process did not finish creating.
     pub(super) unfinished: Vec<PathBuf>,
-    /// The files whose header is torn or damaged, in the chain or not.
-    pub(super) bad_headers: Vec<PathBuf>,
+    /// The files whose header is missing, torn or damaged, in the chain or not, with their stamps.
+    pub(super) bad_headers: BTreeMap<PathBuf, Option<FileHeader>>,
     /// The newest file list, and which of the two copies holds it.
     pub(super) list: (FileList, u64),
     pub(super) next_slot: u64,
@@ -73,22 +73,31 @@ impl FoundFiles {
         }
         slots.reload_newest(&list.0, owner)?;
         let found = FoundFiles::build_chain(slots, list, oldest_needed, dir)?;
-        match found.unidentified_file() {
-            None => Ok(found),
-            Some(file) => Err(DiskError::Corrupt {
-                path: file.path.clone(),
-                what: "the file's header and its copy in `files` are both damaged, and the file \
-                       may hold the newest records",
-            }),
-        }
+        found.check_free_files()?;
+        Ok(found)
     }
 
-    /// Returns a file that only seems free, because both places that would add it to the chain are
+    /// Checks that no file only seems free, because both places that would add it to the chain are
     /// damaged. A power loss tears only one of them, and the next recovery repairs that one.
-    fn unidentified_file(&self) -> Option<&FreeFile> {
-        let lacks_header =
-            |file: &&FreeFile| !file.is_stamped || self.bad_headers.contains(&file.path);
-        self.free.iter().find(lacks_header).filter(|_| self.list.0.may_be_outdated)
+    ///
+    /// # Errors
+    /// [`DiskError::Corrupt`] with such a file, or an I/O error.
+    pub fn check_free_files(&self) -> Result<(), DiskError> {
+        for file in &self.free {
+            let Some(&stamp) = self.bad_headers.get(&file.path) else { continue };
+            let may_be_newest = match self.list.0.intact_copies {
+                Some(2) => false,
+                Some(_) => stamp.is_none() || may_have_records(file)?,
+                // The first release has no list, and writes no blank stamp.
+                None => stamp == Some(FileHeader::BLANK) && may_have_records(file)?,
+            };
+            if may_be_newest {
+                let what = "the file's header and its copy in `files` are both damaged, and the \
+                            file may hold the newest records";
+                return Err(DiskError::Corrupt { path: file.path.clone(), what });
+            }
+        }
+        Ok(())
     }
 
     /// Returns the paths and lengths of the free files.
@@ -105,7 +114,7 @@ impl FoundFiles {
     ) -> Result<FoundFiles, DiskError> {
         let Slots { mut files, unfinished, next_slot } = slots;
         let bad_headers = files.values().filter(|file| file.has_bad_header);
-        let bad_headers = bad_headers.map(|file| file.path.clone()).collect();
+        let bad_headers = bad_headers.map(|file| (file.path.clone(), file.header)).collect();
         let mut known = BTreeMap::new();
         for (slot, file) in &files {
             let Some(header) = file.header.filter(|header| *header != FileHeader::BLANK) else {
@@ -158,6 +167,21 @@ impl FoundFiles {
     }
 }
 
+/// Returns `false` if the file has only zeros after its header block.
+fn may_have_records(free: &FreeFile) -> Result<bool, DiskError> {
+    let mut block = [0; BLOCK_BYTES as usize];
+    for position in (BLOCK_BYTES..free.bytes).step_by(block.len()) {
+        match read_exact_at(&*free.file, &mut block, position) {
+            Err(error) if is_unreadable(&error) => return Ok(true),
+            read => read.map_err(|error| DiskError::of("cannot read", &free.path, error))?,
+        }
+        if block != [0; BLOCK_BYTES as usize] {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 fn chain_file(dir: &Path, found: &ListedFile, file: Option<SlotFile>) -> ChainFile {
     let ListedFile { header, slot, bytes } = *found;
     match file {
@@ -194,7 +218,7 @@ struct Slots {
 struct SlotFile {
     /// The file's header, if it is readable.
     header: Option<FileHeader>,
-    /// Whether the header is invalid, or zeros before records. `header` then comes from the stamp.
+    /// Whether the first sector has no valid header. `header` then comes from the stamp.
     has_bad_header: bool,
     path: PathBuf,
     bytes: u64,
@@ -260,17 +284,13 @@ impl SlotFile {
         match read_exact_at(&*self.file, &mut block, 0) {
             Err(error) if is_unreadable(&error) => {
                 self.header = None;
+                self.has_bad_header = true;
                 return Ok(());
             }
             read => read.map_err(|error| DiskError::of("cannot read", &self.path, error))?,
         }
         let own = block.first_chunk().expect("a block is longer than a header");
-        self.has_bad_header = match FileHeader::decode(own, owner) {
-            Ok(Some(_)) => false,
-            // Up to release 0.3.0, an unused file has zeros here.
-            Ok(None) => self.may_have_records()?,
-            Err(_) => true,
-        };
+        self.has_bad_header = !matches!(FileHeader::decode(own, owner), Ok(Some(_)));
         let corrupt = |what| DiskError::Corrupt { path: self.path.clone(), what };
         self.header = match FileHeader::decode_block(&block, owner) {
             Ok(header) => header,
@@ -283,15 +303,6 @@ impl SlotFile {
             Err(HeaderError::Owner) => return Err(corrupt("the file belongs to another log")),
         };
         Ok(())
-    }
-
-    fn may_have_records(&self) -> Result<bool, DiskError> {
-        let mut block = [0; BLOCK_BYTES as usize];
-        match read_exact_at(&*self.file, &mut block, BLOCK_BYTES) {
-            Ok(()) => Ok(block != [0; BLOCK_BYTES as usize]),
-            Err(error) if is_unreadable(&error) => Ok(true),
-            Err(error) => Err(DiskError::of("cannot read", &self.path, error)),
-        }
     }
 
     fn into_free_file(self) -> FreeFile {

@@ -9,7 +9,6 @@ use std::{
 use super::{
     BLOCK_BYTES, ChainConfig, ChainFile, ChainWriter, FileHeader, FilePool, FoundFiles, FreeFile,
     GroupCopy,
-    file_header::STAMP_AT,
     file_header_backup::{FileList, ListFile},
     file_pool::FULL_DISK_FILE_BYTES,
 };
@@ -63,7 +62,7 @@ pub fn recover(
         config,
         free,
         damaged: Vec::new(),
-        bad_headers,
+        bad_headers: bad_headers.into_keys().collect(),
         list,
         next_slot,
         highest_number,
@@ -147,7 +146,7 @@ impl RecoveredChain {
         self.erase_bad_headers()?;
         self.restore_headers(&headers)?;
         let RecoveredChain { files, fs, config, free, list, next_slot, highest_number, .. } = self;
-        let list = ListFile::open(&*fs, &config.dir, &list)?;
+        let list = ListFile::open(&*fs, &config.dir, config.owner, &list)?;
         let dir = config.dir.clone();
         let pool = FilePool::new(Arc::clone(&fs), config, files, free, next_slot, highest_number);
         sync_dir(&*fs, &dir)?;
@@ -158,11 +157,10 @@ impl RecoveredChain {
     /// Stamps the free files that have no stamp, such as unused files of an earlier release. A file
     /// whose header block is unreadable cannot be stamped, and is deleted.
     fn stamp_free_files(&mut self) -> Result<(), DiskError> {
-        let stamp = FileHeader::BLANK.encode(self.config.owner);
+        let headers = FileHeader::encode_unused(self.config.owner);
         for mut free_file in std::mem::take(&mut self.free) {
             if !free_file.is_stamped {
-                let stamped =
-                    write_back(&*free_file.file, &free_file.path, &stamp, STAMP_AT as u64);
+                let stamped = write_back(&*free_file.file, &free_file.path, &headers, 0);
                 let is_unusable = match &stamped {
                     Err(DiskError::Fatal(failed)) => {
                         failed.what != CANNOT_SYNC && is_unreadable(&failed.source)
@@ -336,7 +334,7 @@ impl RecoveredChain {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::mem::MemFileSystem;
+    use crate::{chain::file_header::STAMP_AT, env::mem::MemFileSystem};
 
     fn config() -> ChainConfig {
         ChainConfig {
@@ -399,6 +397,7 @@ mod tests {
         let (mem, newest) = (MemFileSystem::new(), Path::new("/log/00000000000000000001.wal"));
         (1..=2).for_each(|sequence| start_at(&mem, sequence).unwrap());
         mem.flip("/log/files", 20, 0).unwrap();
+        mem.flip(newest, BLOCK_BYTES, 0).unwrap(); // a record
         start_at(&mem.fork(), 3).unwrap();
         for at in [20, STAMP_AT as u64] {
             mem.flip(newest, at, 0).unwrap();
@@ -409,19 +408,31 @@ mod tests {
         }
     }
 
+    fn overwrite(mem: &MemFileSystem, path: &str, bytes: &[u8], position: u64) {
+        let file = mem.open(path.as_ref(), OpenMode::Write, Caching::Buffered).unwrap();
+        write_back(&*file, path.as_ref(), bytes, position).unwrap();
+    }
+
     #[test]
     fn a_file_with_records_is_not_taken_for_unused_when_its_header_is_zeroed() {
-        let (mem, newest) = (MemFileSystem::new(), Path::new("/log/00000000000000000001.wal"));
-        (1..=2).for_each(|sequence| start_at(&mem, sequence).unwrap());
-        mem.flip("/log/files", 20, 0).unwrap();
-        let file = mem.open(newest, OpenMode::Write, Caching::Buffered).unwrap();
-        write_back(&*file, newest, &[0; 512], 0).unwrap();
-        start_at(&mem.fork(), 3).expect("release 0.3.0 leaves its unused files like this");
+        let list_damages: [fn(&MemFileSystem); 4] = [
+            |mem| mem.flip("/log/files", 20, 0).unwrap(),
+            |mem| overwrite(mem, "/log/files", &[0; 512], 0),
+            |mem| overwrite(mem, "/log/files", &vec![0; 32 << 10], 0),
+            |mem| mem.remove_file("/log/files".as_ref()).unwrap(),
+        ];
+        let newest = "/log/00000000000000000001.wal";
+        for (case, damage_list) in list_damages.into_iter().enumerate() {
+            let mem = MemFileSystem::new();
+            (1..=2).for_each(|sequence| start_at(&mem, sequence).unwrap());
+            damage_list(&mem);
+            overwrite(&mem, newest, &[0; 512], 0);
+            start_at(&mem.fork(), 3).expect("release 0.3.0 leaves its unused files like this");
 
-        write_back(&*file, newest, b"a record", BLOCK_BYTES).unwrap();
-        let refused = start_at(&mem, 3);
-        let is_named = matches!(&refused, Err(DiskError::Corrupt { path, .. }) if path == newest);
-        assert!(is_named, "{refused:?}");
+            overwrite(&mem, newest, b"a record", 2 * BLOCK_BYTES);
+            let refused = start_at(&mem, 3).map_err(|error| error.to_string());
+            assert!(refused.is_err_and(|text| text.contains(newest)), "case {case}");
+        }
     }
 
     /// This is how [`RecoveredChain::resume_replacing`] fills a file.

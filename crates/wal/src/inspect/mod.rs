@@ -300,7 +300,14 @@ fn verify_wal(
     verified: &mut VerifyReport,
 ) -> Result<(), DiskError> {
     let dir = &*wal_directory::locate(fs, data_dir)?;
-    let chain = FoundFiles::inspect(fs, dir, OWNER, checkpoint.oldest_needed)?.chain;
+    let found = FoundFiles::inspect(fs, dir, OWNER, checkpoint.oldest_needed)?;
+    match found.check_free_files() {
+        Err(DiskError::Corrupt { path, what }) => {
+            verified.report(&path, Some(0), None, what.to_owned());
+        }
+        checked => checked?,
+    }
+    let chain = found.chain;
     if chain.is_empty() && checkpoint.pairing.is_some() && checkpoint.needs_no_wal() {
         return Ok(()); // a backup without its `wal.dir`
     }

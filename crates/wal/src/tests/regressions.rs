@@ -343,6 +343,20 @@ fn search_from(log: &Log, timestamp_ms: i64, from: Offset) -> Option<Offset> {
 }
 
 #[test]
+fn verify_reports_a_wal_file_whose_header_and_list_are_both_damaged() {
+    let mem = MemFileSystem::new();
+    let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
+    drop(Node::open(&fs, small_config()).unwrap());
+    mem.flip("/data/wal/00000000000000000000.wal", 20, 0).unwrap();
+    mem.flip("/data/wal/files", (16 << 10) + 20, 0).unwrap();
+    let damage = verify(&fs, Path::new("/data")).unwrap().damage;
+    assert!(
+        damage.iter().any(|it| it.description.contains("may hold the newest records")),
+        "{damage:?}"
+    );
+}
+
+#[test]
 fn verify_reports_only_the_index_interval_of_a_corrupt_header() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
