@@ -129,7 +129,9 @@ impl Controller {
         let name = after.name;
         assert!(before.is_none_or(|it| it.name == name), "{name} is compared with another topic");
         let refuse = |why: &str| Err(ControllerError::PolicyViolation(format!("{name}: {why}")));
-        let policy = match self.topic_policy.as_deref().filter(|_| !is_internal_topic(name)) {
+        let is_exempt =
+            is_internal_topic(name) || self.image.registry_topics().any(|topic| topic == name);
+        let policy = match self.topic_policy.as_deref().filter(|_| !is_exempt) {
             None => return Ok(()),
             Some(Err(unreadable)) => return refuse(unreadable),
             Some(Ok(policy)) => policy,

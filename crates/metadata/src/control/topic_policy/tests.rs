@@ -1,7 +1,7 @@
 //! Tests which requests obey the topic policy, and how a policy is stored.
 
 use proptest::{prelude::*, sample::select, test_runner::RngSeed};
-use tidelog_types::{BrokerId, ErrorCode, Uuid};
+use tidelog_types::{BrokerId, ErrorCode, Uuid, schema_ids::IdBound};
 
 use super::*;
 use crate::{
@@ -175,6 +175,19 @@ fn a_topic_that_grows_later_counts_with_its_final_replicas() {
     let created = test.create(&[CreateTopic { configs, ..topic("a", 1, -1) }, topic("b", 1, 1)]);
     assert_eq!(Vec::from_iter(created.iter().map(|it| it.result.is_ok())), [true, false]);
     assert_eq!(test.controller.check_policy_of_settings("a", &BTreeMap::new()), Ok(()));
+}
+
+#[test]
+fn the_topic_of_the_built_in_registry_is_exempt() {
+    let mut test = cluster(3, POLICY);
+    let is_allowed = |test: &mut ControllerTest| {
+        test.plan_create(&[topic("_schemas", 1, 1)], true).response[0].result.is_ok()
+    };
+    assert!(!is_allowed(&mut test));
+    let bound = IdBound { highest: 1, ..IdBound::default() };
+    let records = Vec::from_iter(test.controller.raise_id_bound("_schemas", bound));
+    test.controller.replay_all(&records);
+    assert!(is_allowed(&mut test));
 }
 
 #[test]
