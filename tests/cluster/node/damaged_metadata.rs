@@ -46,6 +46,27 @@ fn a_standalone_node_gets_its_records_back_by_a_dump_or_with_an_earlier_copy() {
     }
 }
 
+/// With a reused producer id, the node would acknowledge a new record as a duplicate.
+#[test]
+fn new_records_are_stored_each_time_that_older_metadata_is_restored() {
+    let options = Options::default().expect_log("a later leader epoch than the metadata");
+    let mut node = Node::start(options);
+    create_topics(&node);
+    assert!(node.terminate().success());
+    let raft = node.dir().join("raft");
+    let earlier = tempfile::tempdir().expect("a temporary directory");
+    copy(&raft, earlier.path());
+    for value in 1..=3 {
+        node.restart();
+        run_against(&node, &format!("echo {value} | tidelog produce orders"));
+        assert!(node.terminate().success());
+        delete_metadata(&node);
+        copy(earlier.path(), &raft);
+    }
+    node.restart();
+    assert_has_records(&node);
+}
+
 #[test]
 fn a_standalone_node_without_partitions_starts_as_new_only_if_no_start_has_completed() {
     let mut node = Node::start(Options::default());

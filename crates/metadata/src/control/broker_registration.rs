@@ -107,8 +107,8 @@ impl Controller {
             true => self.plan_cluster_min_insync(),
             false => Vec::new(),
         };
-        if self.config.is_copy && !self.config.is_store_in_data_dir && same_process.is_none() {
-            records.extend(self.image.remote().fork_request());
+        if self.config.is_copy && same_process.is_none() {
+            records.extend(self.plan_start_of_copy(&registration));
         }
         // Apply suspects only at a process's first registration. They may have been replicated
         // again since.
@@ -118,6 +118,19 @@ impl Controller {
             records.push(MetadataRecord::RegisterBroker(registration));
         }
         Ok((records, broker_epoch))
+    }
+
+    /// Keeps a copy from the producer ids and the remote objects that its original may have used.
+    /// With a reused id, a leader would acknowledge a new batch as a duplicate.
+    fn plan_start_of_copy(&self, registration: &BrokerRegistration) -> Vec<MetadataRecord> {
+        let &BrokerRegistration { broker_id, broker_epoch, incarnation_id, .. } = registration;
+        let next_producer_id = self.image.producer_ids().next_after_restore(incarnation_id);
+        let mut records =
+            vec![MetadataRecord::ProducerIds { broker_id, broker_epoch, next_producer_id }];
+        if !self.config.is_store_in_data_dir {
+            records.extend(self.image.remote().fork_request());
+        }
+        records
     }
 
     /// A copy skips the epochs that its original may have used, as a restored cluster does.

@@ -1,8 +1,8 @@
 //! The part of the metadata image that tracks producer id allocation.
 
-use tidelog_types::{BrokerEpoch, BrokerId, ProducerId};
+use tidelog_types::{BrokerEpoch, BrokerId, ProducerId, Uuid};
 
-use crate::record::MetadataRecord;
+use crate::{PRODUCER_ID_JUMP, record::MetadataRecord};
 
 /// The state of producer id allocation: the next unallocated id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -15,6 +15,13 @@ impl ProducerIdsImage {
     #[must_use]
     pub fn next(&self) -> ProducerId {
         self.next
+    }
+
+    /// Returns the id at which restored metadata continues. The jump is random, because the same
+    /// copy may be restored again, beside logs with the ids that its first restore gave out.
+    pub(crate) fn next_after_restore(self, random: Uuid) -> ProducerId {
+        let jump = PRODUCER_ID_JUMP + (u128::from_be_bytes(random.0) % (1 << 40)) as i64;
+        ProducerId(self.next.0.saturating_add(jump))
     }
 
     pub(super) fn replay(&mut self, next: ProducerId) {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use tidelog_types::{BrokerId, LeaderEpoch, ProducerId};
+use tidelog_types::{BrokerId, LeaderEpoch, Uuid};
 
 use super::{ClusterImage, MetadataImage};
 use crate::{Controller, record::MetadataRecord};
@@ -11,23 +11,23 @@ use crate::{Controller, record::MetadataRecord};
 /// The jump in epochs after a forced recovery. It exceeds what a cluster can use up while one node
 /// is offline. It also exceeds `LeaderEpoch::UNCLEAN_GAP`, since any log may have lost records.
 pub const EPOCH_JUMP: i32 = LeaderEpoch::JUMP;
-/// The jump in producer ids after a forced recovery or a restore.
+/// The smallest jump in producer ids after a forced recovery or a restore.
 pub const PRODUCER_ID_JUMP: i64 = 1_000_000_000;
 
 impl MetadataImage {
     /// The metadata with which the broker `me` continues alone. The other brokers are fenced at
     /// once, so that they get no new partitions.
     #[must_use]
-    pub fn without_others(&self, me: BrokerId) -> MetadataImage {
-        self.with_fenced(|id| id != me).with_counters_advanced(|_| {})
+    pub fn without_others(&self, me: BrokerId, random: Uuid) -> MetadataImage {
+        self.with_fenced(|id| id != me).with_counters_advanced(random, |_| {})
     }
 
     /// Returns the metadata with which a cluster starts after all nodes were restored. `me` becomes
     /// the controller, under a new Raft id. The backups may differ in age, so no ISR is trusted:
     /// each replicated partition waits for all of its replicas, and elects the best log.
     #[must_use]
-    pub fn after_restore(&self, me: BrokerId, raft_id: u64) -> MetadataImage {
-        self.with_fenced(|_| true).with_counters_advanced(|record| match record {
+    pub fn after_restore(&self, me: BrokerId, raft_id: u64, random: Uuid) -> MetadataImage {
+        self.with_fenced(|_| true).with_counters_advanced(random, |record| match record {
             MetadataRecord::RegisterBroker(broker) => {
                 broker.in_controlled_shutdown = true;
                 if broker.broker_id == me {
@@ -64,7 +64,11 @@ impl MetadataImage {
     ///
     /// The brokers' endpoints are removed too, because the original cluster may still be running if
     /// this node is a clone. For the same reason, the cluster forks in the remote store.
-    fn with_counters_advanced(&self, change: impl Fn(&mut MetadataRecord)) -> MetadataImage {
+    fn with_counters_advanced(
+        &self,
+        random: Uuid,
+        change: impl Fn(&mut MetadataRecord),
+    ) -> MetadataImage {
         let mut records = self.to_records();
         for record in &mut records {
             if let MetadataRecord::Partition { registration, .. } = record {
@@ -81,7 +85,7 @@ impl MetadataImage {
         let features_epoch = self.features.epoch();
         let mut image =
             MetadataImage::restore(&records, self.index, features_epoch, next_broker_epoch);
-        image.producer_ids.replay(ProducerId(self.producer_ids.next().0 + PRODUCER_ID_JUMP));
+        image.producer_ids.replay(self.producer_ids.next_after_restore(random));
         image.with_fork_requested()
     }
 }
@@ -98,7 +102,7 @@ impl ClusterImage {
 
 #[cfg(test)]
 mod tests {
-    use tidelog_types::BrokerId;
+    use tidelog_types::{BrokerId, Uuid};
 
     use crate::{
         RegisterBrokerRequest,
@@ -132,7 +136,7 @@ mod tests {
     #[test]
     fn brokers_that_were_left_out_get_no_new_partitions_and_are_not_contacted() {
         let mut test = three_brokers();
-        test.image = test.image.without_others(BrokerId(2)).into();
+        test.image = test.image.without_others(BrokerId(2), Uuid::ZERO).into();
         assert!(test.image.cluster().brokers().all(|broker| broker.endpoints.is_empty()));
         assert!(!(1..=3).any(|id| test.image.cluster().is_being_restored(BrokerId(id))));
         test.restart();
@@ -147,7 +151,7 @@ mod tests {
     fn after_a_restore_only_replicated_partitions_wait_for_the_best_log() {
         let mut test = three_brokers();
         let before = counters(&test);
-        test.image = test.image.after_restore(BrokerId(1), raft_id(1, 0)).into();
+        test.image = test.image.after_restore(BrokerId(1), raft_id(1, 0), Uuid::ZERO).into();
         assert!(counters(&test).iter().zip(before).all(|(now, before)| *now > before + 100_000));
         assert!((1..=3).all(|id| test.image.cluster().is_being_restored(BrokerId(id))));
         test.restart();
@@ -164,6 +168,14 @@ mod tests {
     }
 
     #[test]
+    fn two_recoveries_from_one_copy_give_out_different_producer_ids() {
+        let copy = three_brokers().image;
+        let recover = |byte| copy.without_others(BrokerId(1), Uuid([byte; 16]));
+        let [first, second] = [1, 2].map(|byte| recover(byte).producer_ids().next().0);
+        assert!(first.abs_diff(second) > 1_000_000, "{first}, {second}");
+    }
+
+    #[test]
     fn counters_jump_past_those_that_other_nodes_may_have_used() {
         let mut test = ControllerTest::with_brokers(2);
         test.create(&[topic("one", 1, 2)]);
@@ -175,7 +187,7 @@ mod tests {
             test.play(planned).expect("its present registration");
         }
         let by_the_others = counters(&test);
-        test.image = left_behind.without_others(BrokerId(2)).into();
+        test.image = left_behind.without_others(BrokerId(2), Uuid::ZERO).into();
         test.restart();
         let (own, others) = (counters(&test), by_the_others);
         assert!(own.iter().zip(&others).all(|(own, others)| own > others), "{own:?} {others:?}");

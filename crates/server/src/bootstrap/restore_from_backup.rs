@@ -249,7 +249,7 @@ fn become_controller(
     peers: &Peers,
 ) -> anyhow::Result<Identity> {
     let identity = Identity { generation: peers.generation(), ..identity };
-    let restored = image.after_restore(identity.node_id, identity.raft_id);
+    let restored = image.after_restore(identity.node_id, identity.raft_id, random_uuid());
     let identity = force_sole_voter::become_sole_voter(
         Arc::clone(data_dir.shared_fs),
         data_dir.dir,

@@ -52,6 +52,7 @@ impl StandaloneMarker {
         Ok(StandaloneMarker(match check(files, dir)? {
             // The operator has deleted `original` to declare a restore.
             CopyStatus::Unmarked if files.exists(&dir.join(RAFT_FILE))? => CopyStatus::Copy,
+            CopyStatus::NotACopy if has_earlier_raft_mark(files, dir)? => CopyStatus::Copy,
             status => status,
         }))
     }
@@ -159,10 +160,10 @@ pub fn unmark(files: &dyn FileSystem, dir: &Path) -> io::Result<()> {
 /// Writes the marker in `raft/`. A node must start even on a full disk, so a failed write is left
 /// to a later start.
 fn mark_raft(files: &dyn FileSystem, dir: &Path) {
-    let Some(parent) = created_ns(&dir.join(FILE)) else { return };
-    if let Err(error) =
-        write_mark(files, &dir.join(RAFT_FILE), |created| Some(format!("{parent} {}", created?)))
-    {
+    // Even an empty marker shows that a missing `original` was deleted.
+    let times =
+        |created: Option<String>| Some(format!("{} {}", created_ns(&dir.join(FILE))?, created?));
+    if let Err(error) = write_mark(files, &dir.join(RAFT_FILE), times) {
         debug!(%error, "cannot write {RAFT_FILE}");
     }
 }
@@ -176,6 +177,14 @@ fn raft_mark(files: &dyn FileSystem, dir: &Path) -> io::Result<Option<String>> {
     Ok(times
         .filter(|(of, _)| Some(*of) == parent.as_deref())
         .map(|(_, created)| created.to_owned()))
+}
+
+/// Returns whether `raft/` was marked before the directory's last restore.
+fn has_earlier_raft_mark(files: &dyn FileSystem, dir: &Path) -> io::Result<bool> {
+    let path = dir.join(RAFT_FILE);
+    let is_marked = files.exists(&path)? && read_mark(files, &path)?.is_some();
+    let has_creation_times = created_ns(&path).is_some();
+    Ok(is_marked && has_creation_times && raft_mark(files, dir)?.is_none())
 }
 
 fn read_mark(files: &dyn FileSystem, path: &Path) -> io::Result<Option<String>> {
@@ -222,7 +231,7 @@ mod tests {
     #[test]
     fn without_creation_times_only_a_deleted_or_replaced_marker_shows_a_restore() {
         let (files, dir) = (MemFileSystem::new(), Path::new("/in-memory"));
-        files.create_dir_all(dir).expect("a directory");
+        files.create_dir_all(&dir.join("raft")).expect("a directory");
         let status = || check(&files, dir).expect("a directory");
         mark(&files, dir).expect("a file");
         assert_eq!(status(), CopyStatus::NotACopy);
@@ -230,6 +239,7 @@ mod tests {
         assert_eq!(status(), CopyStatus::Copy);
         unmark(&files, dir).expect("a file");
         assert_eq!(status(), CopyStatus::Unmarked);
+        assert!(StandaloneMarker::read(&files, dir).expect("a directory").is_copy());
     }
 
     #[test]

@@ -17,7 +17,8 @@ const FETCH_METADATA: &str = "Check the disk. If `tidelog status` shows a contro
 const RESTORE_METADATA: &str = "Check the disk, and copy the data directory. Then take the first \
     option that applies:\n  \
     1. Replace raft/ with that of an earlier copy of this directory: delete it, copy the other, \
-    and start the node. Newer topics and partitions are set aside. Users, ACLs and settings \
+    delete the file `original` beside raft/, and start the node. \
+    Newer topics and partitions are set aside. Users, ACLs and settings \
     revert, so skip this option if a topic had a shorter retention then: it would lose records.\n  \
     2. Start a node on an empty directory with the same remote store, and run `tidelog backup \
     list` and `tidelog backup restore --from PREFIX`.\n  \

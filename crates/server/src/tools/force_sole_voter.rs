@@ -17,6 +17,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use rustix::process::geteuid;
 use serde_json::{Value, json};
+use tidelog_broker::random_uuid;
 use tidelog_journal::{
     env::{FileSystem, os_file_system::StdFileSystem},
     error::DiskError,
@@ -95,7 +96,8 @@ pub fn run(args: &LeadAlone) -> anyhow::Result<ExitCode> {
     {
         return Ok(code);
     }
-    let goes_on = become_sole_voter(fs, dir, own, &image.without_others(own.node_id));
+    let goes_on =
+        become_sole_voter(fs, dir, own, &image.without_others(own.node_id, random_uuid()));
     goes_on.context(
         "the recovery may be incomplete; run the command again before you start the node",
     )?;

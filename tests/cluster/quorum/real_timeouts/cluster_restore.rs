@@ -22,7 +22,7 @@ use crate::{
 pub const ALL_RESTORED: &str = "all nodes were restored";
 const SET_ASIDE: &str = "this partition is not in the metadata: its log was set aside";
 const DIVERGED: &str = "this node has committed metadata that the active controller lacks";
-/// A restore makes producer ids jump by this much.
+/// A restore makes producer ids jump by at least this much.
 const PRODUCER_ID_JUMP: i64 = 1_000_000_000;
 
 pub fn expect_restore() -> Options {

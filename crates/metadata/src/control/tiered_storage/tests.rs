@@ -182,9 +182,10 @@ fn only_an_explicit_request_or_a_deletion_drops_a_remote_log() {
 #[test]
 fn a_recovery_or_a_copy_requests_a_fork_after_which_no_earlier_upload_counts() {
     let (mut test, id) = with_tiered_topic();
-    for image in
-        [test.image.without_others(LEADER), test.image.after_restore(LEADER, raft_id(1, 0))]
-    {
+    for image in [
+        test.image.without_others(LEADER, Uuid::ZERO),
+        test.image.after_restore(LEADER, raft_id(1, 0), Uuid::ZERO),
+    ] {
         assert_eq!(image.remote().store().map(StoreState::write_epoch), Some(None));
     }
     let before = store(&test);

@@ -116,7 +116,11 @@ fn an_election_with_loss_picks_the_last_leader_epoch_then_the_end_offset() {
 fn after_a_restore_an_election_waits_for_every_replica_unless_an_operator_ends_that() {
     for returns in [true, false] {
         let mut it = ElectionTest::new();
-        it.test.image = it.test.image.after_restore(BrokerId(1), raft_id(1, 0)).into();
+        it.test.image = it
+            .test
+            .image
+            .after_restore(BrokerId(1), raft_id(1, 0), tidelog_types::Uuid::ZERO)
+            .into();
         it.test.restart();
         for broker_id in [2, 3] {
             it.test.join(broker_id, 2, 0).expect("a valid registration");
