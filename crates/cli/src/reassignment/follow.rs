@@ -18,7 +18,7 @@ use tidelog_client::Cluster;
 use tidelog_types::BrokerId;
 use tokio::time::sleep;
 
-use super::proposal::partition_names;
+use super::{preview::REGROWING_TOPICS, proposal::partition_names};
 use crate::progress_display::ProgressDisplay;
 
 /// The delay between two polls. It grows with the time that a poll takes, to spare large clusters.
@@ -126,12 +126,23 @@ fn check_replicas(
     let state = match pending.iter().any(is_running) {
         true => WaitState::Running,
         false if pending.is_empty() => WaitState::Done,
-        false => WaitState::Abandoned(format!(
-            "these moves were cancelled or replaced by other moves: {}",
-            partition_names(&pending)
-        )),
+        false => WaitState::Abandoned(why_abandoned(&pending)),
     };
     (pending.into_iter().collect(), state)
+}
+
+fn why_abandoned(moves: &[PartitionKey]) -> String {
+    let names = partition_names(moves);
+    // The preview omits this topic, which grows back only if the built-in registry owns it.
+    let registry = ("_schemas", "offsets.topic.replication.factor");
+    let mut regrowing = REGROWING_TOPICS.into_iter().chain([registry]);
+    match regrowing.find(|(topic, _)| moves.iter().all(|it| it.0 == *topic)) {
+        Some((topic, key)) => format!(
+            "these moves were cancelled or undone: {names}. Tidelog grows {topic} back to {key}, \
+             so lower that first for fewer replicas"
+        ),
+        None => format!("these moves were cancelled or replaced by other moves: {names}"),
+    }
 }
 
 /// Returns the partitions that move, or that must leave a node that is being removed.
@@ -146,6 +157,14 @@ mod tests {
     use tidelog_balancer::Placement;
 
     use super::*;
+
+    #[test]
+    fn an_undone_move_of_an_internal_topic_names_the_setting() {
+        for topic in ["__consumer_offsets", "_schemas"] {
+            let reason = why_abandoned(&[(topic.to_owned(), 0)]);
+            assert!(reason.contains("offsets.topic.replication.factor"), "{reason}");
+        }
+    }
 
     #[test]
     fn a_move_is_done_only_when_the_metadata_shows_its_target() {

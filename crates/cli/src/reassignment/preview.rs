@@ -16,7 +16,7 @@ use crate::output::{Align, Column, format_table};
 /// How many moves the preview lists, from the largest on.
 const MOVES_SHOWN_MAX: usize = 10;
 /// The topics whose replicas the controller keeps at a setting.
-const REGROWING_TOPICS: [(&str, &str); 2] = [
+pub(super) const REGROWING_TOPICS: [(&str, &str); 2] = [
     ("__consumer_offsets", "offsets.topic.replication.factor"),
     ("__transaction_state", "transaction.state.log.replication.factor"),
 ];
