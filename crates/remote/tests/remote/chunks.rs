@@ -23,12 +23,14 @@ struct StoredChunk {
 impl StoredChunk {
     fn write(start: i64, blocks: &[Vec<Entry>], aborts: &[AbortedTransaction]) -> StoredChunk {
         let mut builder = ChunkBuilder::new(Offset(start));
+        assert_eq!(builder.end(), Offset(start));
         for batches in blocks {
             let bytes = batches.iter().flat_map(|it| [&it.header[..], &it.records[..]].concat());
             let end = batches[batches.len() - 1].batch_header().next_offset();
             let newest =
                 batches.iter().map(|it| it.batch_header().max_timestamp).fold(-1, i64::max);
             builder.add_block(bytes.collect(), end, newest, aborts);
+            assert_eq!(builder.end(), end, "an upload continues there");
         }
         let (extent, pieces) = builder.finish(id(1), NOW_MS);
         StoredChunk { extent, object: pieces.concat().into() }

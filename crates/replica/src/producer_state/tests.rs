@@ -246,3 +246,18 @@ fn only_a_retry_or_the_next_batch_of_a_known_producer_leaves_no_sequence_gap() {
     }
     assert_eq!(Vec::from_iter(state.last_offsets()), [Offset(101)], "compaction keeps the batch");
 }
+
+#[test]
+fn a_snapshots_batch_with_an_impossible_field_is_rejected() {
+    let valid = BatchMetadata { last_offset_delta: 1, ..BatchMetadata::default() };
+    let entry = |batch| ProducerEntry::from_parts(ProducerEpoch(0), 0, &[batch]);
+    assert!(entry(valid).is_some());
+    for batch in [
+        BatchMetadata { base_sequence: -1, ..valid },
+        BatchMetadata { last_offset_delta: -1, ..valid },
+        BatchMetadata { base_offset: Offset(-1), ..valid },
+        BatchMetadata { base_offset: Offset(i64::MAX), ..valid },
+    ] {
+        assert!(entry(batch).is_none(), "{batch:?}");
+    }
+}
