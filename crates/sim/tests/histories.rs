@@ -65,6 +65,10 @@ fn the_written_scenarios_and_a_sample_of_both_modes_pass_and_reach_every_situati
         unreached(30..200, &["--tiering"]);
         unreached(20..150, &["--backups"]);
         unreached(60..160, &["--mirror"]);
+    } else {
+        // These two kinds cost the least. With the two rounds, CI runs 200 seeds.
+        unreached(24..76, &[]);
+        unreached(16..96, &["--mode=liveness"]);
     }
 }
 
