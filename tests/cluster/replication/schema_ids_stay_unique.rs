@@ -137,7 +137,7 @@ fn eight_writers_on_three_nodes_never_share_an_id() {
 fn write_during_kills(cluster: &mut Cluster, registries: [Registry; 3]) -> Acknowledged {
     let (acknowledged, ends) = (Acknowledged::default(), AtomicBool::new(false));
     let commands = Commands(cluster.bootstrap());
-    let count = || acknowledged.lock().unwrap().len();
+    let count = || acknowledged.lock().expect("no writer panics").len();
     let wait_for_writes = || {
         let wanted = count() + 3 * WRITERS;
         wait_until("the writers go on", CLUSTER_TIMEOUT, || count() >= wanted);
