@@ -116,8 +116,12 @@ fn opens_whole(release: &str, archive: &str) {
     let stored = if is_compacted { Vec::new() } else { stored };
     let (kept, added) = records.split_at(stored.len().min(records.len()));
     assert_eq!(kept, stored, "metadata is not rewritten");
-    let is_usual =
-        |record: &&String| ADDED_BY_A_START.iter().any(|usual| record.starts_with(usual));
+    // These two releases mark their directories, so the node knows a copy, and skips producer ids.
+    let is_known_copy = [FOURTH, FIFTH].contains(&release);
+    let is_usual = |record: &&String| {
+        ADDED_BY_A_START.iter().any(|usual| record.starts_with(usual))
+            || (is_known_copy && record.starts_with("ProducerIds {"))
+    };
     assert_eq!(added.iter().find(|record| !is_usual(record)), None, "metadata is not added to");
     // The second start reads what the first start wrote.
     holds_what_was_stored(&mut node, release);
