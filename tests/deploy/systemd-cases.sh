@@ -40,7 +40,7 @@ package() {
     first() { guest systemctl enable --now tidelog && is_ready && write_one && read_one; }
     check "enable --now returns once it serves" first
     check "systemctl status shows its state" prints ready property StatusText
-    check "the log has no warning" eval '! journal 100 | grep -E "WARN|ERROR"'
+    check "the log has no warning" eval '! journal 100 | grep -v "ext4 without a journal" | grep -E "WARN|ERROR"'
     check "Raft's threads may raise their priority" prints 'nice priority +30' guest "cat /proc/$(property MainPID)/limits"
     killed() { guest "kill -KILL $(property MainPID)" && sleep 5 && within 120 is_ready && read_one; }
     check "systemd restarts it after SIGKILL" killed

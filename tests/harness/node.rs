@@ -47,6 +47,9 @@ pub(crate) const SLOW_PEER_WARNINGS: [&str; 6] = [
     "too many connections have not completed their handshake",
 ];
 
+/// The warning about the machine's own file system, which no test causes.
+pub const NO_JOURNAL_WARNING: &str = "ext4 without a journal";
+
 /// The settings, environment and expected log lines with which a broker is started.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
@@ -565,6 +568,7 @@ impl Node {
     /// Returns the warnings and errors that the test did not allow.
     pub fn unexpected_warnings(&self) -> Vec<String> {
         let mut allowed: Vec<&str> = self.options.expected.iter().map(String::as_str).collect();
+        allowed.push(NO_JOURNAL_WARNING);
         if !self.options.has_real_timeouts {
             allowed.extend(SLOW_PEER_WARNINGS);
         }

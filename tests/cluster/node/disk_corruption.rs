@@ -13,7 +13,7 @@ use tidelog_testkit::sized;
 use tidelog_tests::{
     batch::{self, Batch},
     external_programs::{files_below, run, tidelog, wait_until},
-    node::{NODE_TIMEOUT, Node, Options},
+    node::{NO_JOURNAL_WARNING, NODE_TIMEOUT, Node, Options},
     seeded_random::Random,
     wire::Wire,
 };
@@ -95,7 +95,9 @@ fn accept_loss_discards_lost_records_and_the_partition_continues() {
     let mut wire = node.wire();
     assert_eq!(consume(&node, "lossy").lines().count(), 6, "it ends, and has all that is left");
     assert_eq!(consume(&node, "whole").lines().count(), 9);
-    let (code, _) = wire.produce("lossy", batch("lossy", 0, 9)).expect("a response");
+    // The leader reports a gap only after three retries.
+    let [.., (code, _)] =
+        [(); 4].map(|()| wire.produce("lossy", batch("lossy", 0, 9)).expect("a response"));
     assert_eq!(code, OUT_OF_ORDER_SEQUENCE_NUMBER, "what it sent before is gone");
     let (code, offset) = wire.produce("lossy", batch("lossy", 1, 0)).expect("a response");
     assert!(code == 0 && offset >= 9, "the producer starts over: {code}, {offset}");
@@ -300,7 +302,8 @@ fn check_outcome(
     let harms: Vec<_> = harms.filter(|(_, harm)| *harm != Harm::default()).collect();
     node.kill(); // also drains the node's log output
     let logged = node.log()[lines..].join("\n");
-    let is_reported = logged.contains("WARN") || logged.contains("ERROR");
+    let mut reports = logged.lines().filter(|line| !line.contains(NO_JOURNAL_WARNING));
+    let is_reported = reports.any(|line| line.contains("WARN") || line.contains("ERROR"));
     let has_vanished = harms.iter().any(|(_, harm)| harm.vanished > 0);
     assert!(is_reported || !has_vanished, "{damage}: silently {harms:?}, log:\n{logged}");
     let is_contained = match (reach, harms.as_slice()) {

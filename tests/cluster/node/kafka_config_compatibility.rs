@@ -5,7 +5,7 @@ use std::{fs, path::Path, process::Command};
 use kafka_protocol::messages::{ApiVersionsRequest, DescribeClusterRequest};
 use tidelog_tests::{
     external_programs::{root, tidelog},
-    node::{NODE_TIMEOUT, Node, Options},
+    node::{NO_JOURNAL_WARNING, NODE_TIMEOUT, Node, Options},
     ports,
     wire::Wire,
 };
@@ -59,7 +59,8 @@ fn kafkas_own_file_starts_a_node() {
     node.change(|options| options.arguments(&["--config", &file]).expect_log(NO_EFFECT));
     node.restart();
     assert_serves(&node);
-    let warnings = node.log().into_iter().filter(|line| line.contains("WARN")).count();
+    let warnings = node.log().into_iter().filter(|line| line.contains("WARN"));
+    let warnings = warnings.filter(|line| !line.contains(NO_JOURNAL_WARNING)).count();
     assert_eq!(warnings, 1, "{}", node.log_text());
 }
 

@@ -11,6 +11,7 @@
 //! including the data of other files.
 //!
 //! Some mounts may never flush that cache. On those, the node logs a warning and skips no sync.
+//! It also warns of ext4 without a journal, where no sync protects a file from the next `e2fsck`.
 
 use std::{
     fs::{self, File},
@@ -41,10 +42,10 @@ pub enum SyncRisk {
          remove that option unless the cache survives a power failure"
     )]
     MountOption(&'static str),
-    /// The kernel skips the flush after an overwrite.
+    /// After a power failure, a deleted name may refer to the reused inode of a synced file.
     #[error(
-        "ext4 without a journal does not flush the disk's write cache after overwrites before \
-         Linux 6.5; add a journal (tune2fs -O has_journal) or upgrade the kernel"
+        "ext4 without a journal can lose or mix up synced files; add a journal (tune2fs -O \
+         has_journal), or use another file system"
     )]
     NoJournal,
 }
@@ -56,7 +57,7 @@ pub(super) struct SyncCapabilities {
     pub(super) is_syncfs_reliable: bool,
     /// Whether syncing one file flushes the disk's whole write cache.
     pub(super) flushes_disk_cache: bool,
-    /// The reason why no sync can be trusted, if one is known.
+    /// The reason why synced data may be lost, if one is known.
     pub(super) risk: Option<SyncRisk>,
 }
 
@@ -108,11 +109,12 @@ fn capabilities_of(
     // Only a file system with a journal has a `data=` option.
     let has_journal = options.iter().any(|option| option.starts_with("data="));
     let flushes_overwrites = has_journal || kernel >= KERNEL_MIN_WITHOUT_JOURNAL;
-    let risk = match NO_FLUSH.into_iter().find(|option| options.contains(option)) {
-        Some(option) => Some(SyncRisk::MountOption(option)),
-        None => (ext4_options.is_some() && !flushes_overwrites).then_some(SyncRisk::NoJournal),
+    let (risk, syncs_flush) = match NO_FLUSH.into_iter().find(|option| options.contains(option)) {
+        Some(option) => (Some(SyncRisk::MountOption(option)), false),
+        None if has_journal || ext4_options.is_none() => (None, true),
+        None => (Some(SyncRisk::NoJournal), flushes_overwrites),
     };
-    let is_trusted = kernel >= KERNEL_MIN && risk.is_none();
+    let is_trusted = kernel >= KERNEL_MIN && syncs_flush;
     let empties_cache = ALWAYS_FLUSHING.contains(&mount.file_system) && flushes_overwrites;
     SyncCapabilities {
         is_syncfs_reliable: is_trusted && RELIABLE_SYNCFS.contains(&mount.file_system),
@@ -181,15 +183,23 @@ mod tests {
     }
 
     #[test]
+    fn ext4_without_a_journal_is_a_risk_on_every_kernel() {
+        for release in ["4.19.0", "6.4.16", "6.5.0", "6.18.44", "unknown"] {
+            let risks = [JOURNAL, NO_JOURNAL]
+                .map(|options| syncs("ext4 /dev/vda rw", Some(options), release).risk);
+            assert_eq!(risks, [None, Some(SyncRisk::NoJournal)], "{release}");
+        }
+    }
+
+    #[test]
     fn ext4_covers_other_files_only_with_a_known_journal_or_from_linux_6_5_on() {
-        for (options, release, flushes_disk_cache) in [
-            (Some(JOURNAL), "6.1.0", true),
-            (Some(NO_JOURNAL), "6.5.0", true),
-            (None, "6.5.0", true),
-            (None, "6.4.16", false),
+        for (options, release, flushes_disk_cache, risk) in [
+            (Some(JOURNAL), "6.1.0", true, None),
+            (Some(NO_JOURNAL), "6.5.0", true, Some(SyncRisk::NoJournal)),
+            (None, "6.5.0", true, None),
+            (None, "6.4.16", false, None),
         ] {
-            let expected =
-                SyncCapabilities { is_syncfs_reliable: true, flushes_disk_cache, risk: None };
+            let expected = SyncCapabilities { is_syncfs_reliable: true, flushes_disk_cache, risk };
             let found = syncs("ext4 /dev/vda rw", options, release);
             assert_eq!(found, expected, "{options:?} on {release}");
         }
