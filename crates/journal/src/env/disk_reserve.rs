@@ -2,6 +2,9 @@
 //!
 //! The reserve is one preallocated file. When an eligible write fails for lack of space, the file
 //! is shortened by one piece and the write is retried. Partition data never uses it.
+//!
+//! Each piece is allocated by a call of its own. On btrfs, one call makes one extent, which is
+//! freed only once all of it is unused.
 
 use ::std::{
     fs,
@@ -46,8 +49,8 @@ struct Reserve {
     /// because the spill would consume the space that each one releases, until none is left.
     /// A checkpoint that lets files be deleted calls [`FileSystem::release_reserve`] instead.
     is_recovering: AtomicBool,
-    /// Held while the file changes its length.
-    resizing: Mutex<()>,
+    /// Whether this process has allocated the whole file. Locked while the file changes its length.
+    is_renewed: Mutex<bool>,
 }
 
 impl ReserveFileSystem {
@@ -55,8 +58,8 @@ impl ReserveFileSystem {
     /// reserve.
     #[must_use]
     pub fn new(inner: Arc<dyn FileSystem>, dir: &Path) -> ReserveFileSystem {
-        let (is_recovering, resizing) = (AtomicBool::new(true), Mutex::new(()));
-        let reserve = Arc::new(Reserve { dir: dir.to_owned(), is_recovering, resizing });
+        let (is_recovering, is_renewed) = (AtomicBool::new(true), Mutex::new(false));
+        let reserve = Arc::new(Reserve { dir: dir.to_owned(), is_recovering, is_renewed });
         ReserveFileSystem { inner, reserve }
     }
 
@@ -67,20 +70,31 @@ impl ReserveFileSystem {
 
     /// Grows the reserve to its full size, if at least as much space stays free as it takes.
     ///
+    /// The first call that finds enough room allocates the whole file again. That of an earlier
+    /// release is one extent, and that of a restored directory may be sparse.
+    ///
     /// # Errors
     /// Any operating system error. Some file systems cannot preallocate space.
     pub fn refill(&self) -> io::Result<()> {
-        let Reserve { dir, resizing, .. } = &*self.reserve;
-        let _resizing = lock(resizing);
+        let Reserve { dir, is_renewed, .. } = &*self.reserve;
+        let mut is_renewed = lock(is_renewed);
         let path = dir.join(FILE);
         let wanted = BYTES_MAX.min(BYTES_MIN + bytes_below(&dir.join("raft")));
         let wanted = wanted.min(self.inner.total_bytes(dir)? / DISK_SHARE);
-        let missing = wanted.saturating_sub(fs::metadata(&path).map_or(0, |file| file.len()));
-        if missing == 0 || self.inner.free_bytes(dir)? < 2 * missing + PIECE_BYTES {
+        let free = self.inner.free_bytes(dir)?;
+        let has_room = |bytes| free >= 2 * bytes + PIECE_BYTES;
+        let renews = !*is_renewed && has_room(wanted);
+        let kept = if renews { 0 } else { fs::metadata(&path).map_or(0, |file| file.len()) };
+        if kept >= wanted || !has_room(wanted - kept) {
             return Ok(());
         }
-        let file = fs::File::options().write(true).create(true).truncate(false).open(path)?;
-        Ok(fallocate(&file, FallocateFlags::empty(), 0, wanted)?)
+        let file = fs::File::options().write(true).create(true).truncate(renews).open(path)?;
+        *is_renewed |= renews;
+        for position in (kept..wanted).step_by(PIECE_BYTES as usize) {
+            let bytes = PIECE_BYTES.min(wanted - position);
+            fallocate(&file, FallocateFlags::empty(), position, bytes)?;
+        }
+        Ok(())
     }
 }
 
@@ -120,7 +134,7 @@ impl Reserve {
     /// Releases one piece of the reserve to the file system. Returns `false` if the reserve is
     /// empty.
     fn release(&self) -> io::Result<bool> {
-        let _resizing = lock(&self.resizing);
+        let _resizing = lock(&self.is_renewed);
         let file = fs::File::options().write(true).open(self.dir.join(FILE))?;
         let bytes = file.metadata()?.len();
         if bytes == 0 {
@@ -300,7 +314,7 @@ impl File for ReserveFile {
 
 #[cfg(test)]
 mod tests {
-    use ::std::cell::Cell;
+    use ::std::{cell::Cell, os::unix::fs::MetadataExt as _};
 
     use super::*;
     use crate::env::os_file_system::StdFileSystem;
@@ -318,6 +332,16 @@ mod tests {
             let bytes = fs::metadata(dir.path().join(FILE)).unwrap().len();
             assert_eq!(bytes, limit.min(reserve_mib << 20));
         }
+    }
+
+    #[test]
+    fn a_start_allocates_the_reserve_that_it_finds_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let sparse = fs::File::create(dir.path().join(FILE)).unwrap();
+        sparse.set_len(BYTES_MIN).unwrap();
+        ReserveFileSystem::new(Arc::new(StdFileSystem), dir.path()).refill().unwrap();
+        let found = sparse.metadata().unwrap();
+        assert!((1..=found.blocks() * 512).contains(&found.len()), "{found:?}");
     }
 
     #[test]
