@@ -5,6 +5,7 @@
 mod a_new_transaction_coordinator_takes_over;
 mod backup_commands;
 mod first_commands;
+mod first_start;
 mod groups;
 mod kill_under_load;
 mod kills_lose_nothing;

@@ -3,7 +3,7 @@
 
 use std::{path::Path, slice, sync::Arc};
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context as _, anyhow, bail};
 use prometheus::Registry;
 use tidelog_base::thread_priority;
 use tidelog_broker::{NodeSettings, random_uuid};
@@ -21,7 +21,7 @@ use crate::{
     },
     data_dir::{
         copy_marker,
-        identity::{Identity, IdentityError, JoinMode},
+        identity::{Identity, IdentityError, JoinMode, METADATA_LOG},
     },
     monitoring::readiness::NodeStatus,
     runtime::{
@@ -31,8 +31,6 @@ use crate::{
 };
 
 const TICK: &str = "raft.tick.ms";
-/// The metadata log's path in the data directory. It exists once the node has metadata.
-const METADATA_LOG: &str = "raft/group-0/log";
 /// The default Raft tick if Raft's threads can't get a raised priority. With the usual tick, a
 /// scheduling pause on a busy machine would end a leader's term.
 const TICK_MS: u64 = 34;
@@ -240,8 +238,11 @@ fn found_or_join(
     if let Some(known) = data_dir.known {
         known.save_as_old(data_dir.fs, data_dir.dir)?;
     }
-    copy_marker::mark(data_dir.fs, data_dir.dir)?;
     identity.create(data_dir.fs, data_dir.dir)?;
+    // After a crash here, the node still has no metadata, so its next start writes the markers.
+    copy_marker::mark(data_dir.fs, data_dir.dir).with_context(|| {
+        format!("cannot write {}", data_dir.dir.join(copy_marker::FILE).display())
+    })?;
     Ok(identity)
 }
 

@@ -86,7 +86,7 @@ impl StoredMetadata {
                 Provenance::Copy,
                 Some("the creation times of its files show that the data directory is a copy"),
             ),
-            // A directory gets its marker before its first start in a cluster, so the marker was
+            // A directory gets its marker before it has metadata of a cluster, so the marker was
             // deleted.
             copy_marker::CopyStatus::Unmarked if before.incarnation_id.is_some() => (
                 Provenance::Snapshot,

@@ -17,7 +17,8 @@ use tracing::debug;
 
 use crate::data_dir::identity::checksum;
 
-pub(super) const FILE: &str = "original";
+/// The marker of the whole directory.
+pub const FILE: &str = "original";
 /// The marker in `raft/`, which holds the creation time of [`FILE`], then its own. It is valid only
 /// while the first time matches, because an older release rewrites only `original`.
 const RAFT_FILE: &str = "raft/original";

@@ -7,7 +7,10 @@ use tidelog_journal::error::DiskError;
 use tidelog_metadata::DecodeError;
 use tidelog_raft::RaftError;
 
-use crate::data_dir::{copy_marker, identity::IdentityError};
+use crate::data_dir::{
+    copy_marker,
+    identity::{IdentityError, METADATA_LOG},
+};
 
 const PROCEDURE: &str = "\"When a data directory is damaged\" in docs/operations/failures.md";
 const RUN_LATER_RELEASE: &str = "Run the later release that wrote this data.";
@@ -109,7 +112,7 @@ impl Damage {
 /// If the log is lost. Other failures are left to the log's recovery.
 pub fn reject_lost_metadata(dir: &Path) -> Result<(), RaftError> {
     let has_started = dir.join(copy_marker::FILE).exists() && dir.join("wal/checkpoint").exists();
-    let path = dir.join("raft/group-0/log");
+    let path = dir.join(METADATA_LOG);
     let is_empty = match fs::read_dir(&path) {
         Ok(mut files) => {
             files.all(|file| file.and_then(|it| it.metadata()).is_ok_and(|it| it.len() == 0))

@@ -1,6 +1,9 @@
 //! The `identity` file of a data directory, like Kafka's `meta.properties`: written once the
 //! cluster is known, before any data.
 //!
+//! A first start makes the identity, the WAL and the metadata log durable in this order. So the
+//! next start creates what is missing at the end, and refuses a directory with a gap.
+//!
 //! A cluster member rewrites it at each start, before any peer learns of that start. A peer that
 //! remembers a later start therefore knows that the directory was restored from a copy.
 
@@ -24,12 +27,14 @@ const HEADING_ALONE: &str = "tidelog identity 1";
 const HEADING: &str = "tidelog identity 2";
 const FILE: &str = "identity";
 /// The temporary file that is renamed to `identity`. Between starts it reserves a disk block.
-const NEXT_FILE: &str = "identity.new";
+pub const NEXT_FILE: &str = "identity.new";
 const NEXT_TEXT: &str = "keeps room for the next start on a full disk\n";
 /// The previous identity, kept when a start without `raft/` replaces it.
 const OLD_FILE: &str = "identity.old";
 /// The file that identifies an Apache Kafka data directory.
 const KAFKA_META_FILE: &str = "meta.properties";
+/// The metadata log's path in the data directory. It exists once the node has metadata.
+pub const METADATA_LOG: &str = "raft/group-0/log";
 /// The largest Raft id. Metrics are `f64`, which represents integers exactly up to this value.
 const RAFT_ID_MAX: u64 = (1 << 53) - 1;
 /// The size limit of an identity file. A longer file counts as damaged.
@@ -323,8 +328,8 @@ pub fn reject_kafka_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), IdentityE
 /// Rejects a directory whose WAL is missing, for example because its disk is not mounted. Opening
 /// it would create a new WAL and hide the loss.
 ///
-/// Startup opens the WAL before the metadata, and a WAL that was ever opened has a checkpoint or at
-/// least one copy of it.
+/// The WAL is created before the metadata log, and a WAL that was ever opened has a checkpoint or
+/// at least one copy of it.
 ///
 /// # Errors
 /// If the WAL is missing, or I/O fails.
@@ -333,8 +338,7 @@ pub fn reject_missing_wal(fs: &dyn FileSystem, dir: &Path) -> Result<(), Identit
         let path = dir.join(name);
         fs.exists(&path).map_err(|source| IdentityError::Io { path, source })
     };
-    if exists("raft/group-0/log")? && !exists("wal/checkpoint")? && !exists("wal/checkpoint.copy")?
-    {
+    if exists(METADATA_LOG)? && !exists("wal/checkpoint")? && !exists("wal/checkpoint.copy")? {
         return Err(IdentityError::LogMissing { path: dir.to_owned() });
     }
     Ok(())

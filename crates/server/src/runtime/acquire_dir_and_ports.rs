@@ -32,6 +32,8 @@ use crate::{
 const LOCKED: &str = "raft";
 /// Entries that mark a directory as a Tidelog data directory.
 const DATA_DIR_ENTRIES: [&str; 5] = ["identity", LOCKED, SECURED_FILE, "wal", "topics"];
+/// What an interrupted first start may leave without any of those entries.
+const FIRST_START_FILES: [&str; 3] = [identity::NEXT_FILE, "secured.new", OPERATOR_SOCKET];
 /// The maximum number of foreign files that an error message lists.
 const NAMED_MAX: usize = 3;
 
@@ -116,10 +118,10 @@ pub fn reject_foreign_dir(fs: &dyn FileSystem, dir: &Path) -> anyhow::Result<()>
     if names.iter().any(|name| DATA_DIR_ENTRIES.contains(&&**name)) {
         return Ok(());
     }
-    // Ignore hidden files and `lost+found`, which desktops and file systems create, and the
-    // socket of a killed node.
-    let is_ignored =
-        |name: &str| name.starts_with('.') || ["lost+found", OPERATOR_SOCKET].contains(&name);
+    // Ignore hidden files and `lost+found`, which desktops and file systems create.
+    let is_ignored = |name: &str| {
+        name.starts_with('.') || name == "lost+found" || FIRST_START_FILES.contains(&name)
+    };
     let others = names.iter().filter(|name| !is_ignored(name));
     let mut others: Vec<&str> = others.map(|name| &**name).collect();
     if others.len() > NAMED_MAX {

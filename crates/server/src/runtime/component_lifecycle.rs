@@ -15,7 +15,7 @@ use tidelog_broker::{
 };
 use tidelog_journal::{
     env::{FileSystem, disk_reserve::ReserveFileSystem},
-    error::DiskError,
+    error::{DiskError, sync_dir},
 };
 use tidelog_metadata::record::Endpoint;
 use tidelog_net::limits::Limits;
@@ -41,7 +41,7 @@ use crate::{
         copy_marker::StandaloneMarker,
         damage::{Damage, reject_lost_metadata},
         disk_reserve,
-        identity::{Identity, JoinMode},
+        identity::{Identity, JoinMode, METADATA_LOG},
         stray_logs::StrayLogs,
         topic_names, wal_dir,
     },
@@ -213,6 +213,14 @@ impl NodeParts<'_> {
         };
         let started = Instant::now();
         let (opened, raft) = match peers {
+            // The WAL is durable after the identity, which a killed start may have left unsynced,
+            // and before the metadata log.
+            _ if !fs.exists(&wal.dir.join(METADATA_LOG))? => {
+                sync_dir(fs.as_ref(), &wal.dir)?;
+                let opened = open_wal()?;
+                sync_dir(fs.as_ref(), &wal.dir)?;
+                (Ok(opened), start_raft())
+            }
             None => run_in_parallel(open_wal, start_raft),
             // Recover the WAL first, so that the cluster never waits for a controller that is still
             // replaying it.
