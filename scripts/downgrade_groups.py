@@ -1,4 +1,4 @@
-"""Groups in a downgrade to 0.3.0 and back: downgrade_groups.py OLD_BINARY NEW_BINARY.
+"""Groups in a downgrade to 0.3.0 or later, and back: downgrade_groups.py OLD_BINARY NEW_BINARY.
 
 The old release must load assignments and offsets that have partition counts, and keep those.
 """
@@ -41,7 +41,8 @@ def downgrade(node: Node, old: str, new: str) -> None:
     run("topic alter grown --partitions=3 --yes")
     for protocol in ("classic", "consumer"):
         join_and_leave(node, protocol)
-    for binary, start in [(old, OFFSET_INVALID), (new, 0)]:
+    ignores_counts = "0.3.0" in subprocess.check_output([old, "--version"], text=True)
+    for binary, start in [(old, OFFSET_INVALID if ignores_counts else 0), (new, 0)]:
         restart(node, binary)
         run("group describe classic consumer")
         consumer = Consumer({"bootstrap.servers": node.address, "group.id": "stopped"})

@@ -11,7 +11,7 @@ PATH="$TOOLS/go-toolchain/bin:$PATH"
 # `power-loss` is a file system that loses unsynced writes. It is inactive until a test enables it.
 TEST_FEATURES=(--features tidelog-server/power-loss --features tidelog-tests/smoke)
 # shellcheck disable=SC2034
-LATEST_RELEASE=a1ab0e7b
+LATEST_RELEASE=0ff439ef
 # What all clones share. It can be deleted at any time between runs.
 CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/tidelog"
 # The binaries of earlier releases, by commit.

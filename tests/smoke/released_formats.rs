@@ -3,10 +3,14 @@
 
 use std::{fs, path::Path, process::Command};
 
+use kafka_protocol::messages::{
+    GroupId, OffsetFetchRequest, offset_fetch_request::OffsetFetchRequestTopic,
+};
 use tidelog_tests::{
-    external_programs::{python, root, run, tidelog, unpack},
+    external_programs::{python, root, run, tidelog, unpack, wait_until},
     node::{Node, Options},
     ports,
+    wire::{RESPONSE_TIMEOUT, text, topic_name},
 };
 
 const FIRST: &str = "tests/formats/00eec95";
@@ -14,6 +18,7 @@ const SECOND: &str = "tests/formats/9704db1";
 const THIRD: &str = "tests/formats/79e0991";
 const FOURTH: &str = "tests/formats/6f12cc8";
 const FIFTH: &str = "tests/formats/a1ab0e7";
+const SIXTH: &str = "tests/formats/0ff439e";
 
 /// The records that every start appends to the metadata log. Any other record would change the
 /// stored metadata.
@@ -71,15 +76,33 @@ fn what_the_fifth_release_stored_opens_whole_after_its_kill() {
 }
 
 #[test]
+fn what_the_sixth_release_stored_opens_whole_after_its_stop() {
+    opens_whole(SIXTH, "stopped.tar.zst");
+}
+
+#[test]
+fn what_the_sixth_release_stored_opens_whole_after_its_kill() {
+    opens_whole(SIXTH, "killed.tar.zst");
+}
+
+#[test]
+fn released_groups_holds_losses_and_policies_work_after_a_stop_and_a_kill() {
+    groups_work(SIXTH, "stopped.tar.zst");
+    groups_work(SIXTH, "killed.tar.zst");
+}
+
+#[test]
 fn released_tiered_topics_backups_and_mirrors_work_after_a_stop() {
     features_work(FOURTH, "stopped.tar.zst");
     features_work(FIFTH, "stopped.tar.zst");
+    features_work(SIXTH, "stopped.tar.zst");
 }
 
 #[test]
 fn released_tiered_topics_backups_and_mirrors_work_after_a_kill() {
     features_work(FOURTH, "killed.tar.zst");
     features_work(FIFTH, "killed.tar.zst");
+    features_work(SIXTH, "killed.tar.zst");
 }
 
 #[test]
@@ -116,8 +139,8 @@ fn opens_whole(release: &str, archive: &str) {
     let stored = if is_compacted { Vec::new() } else { stored };
     let (kept, added) = records.split_at(stored.len().min(records.len()));
     assert_eq!(kept, stored, "metadata is not rewritten");
-    // These two releases mark their directories, so the node knows a copy, and skips producer ids.
-    let is_known_copy = [FOURTH, FIFTH].contains(&release);
+    // These releases mark their directories, so the node knows a copy, and skips producer ids.
+    let is_known_copy = [FOURTH, FIFTH, SIXTH].contains(&release);
     let is_usual = |record: &&String| {
         ADDED_BY_A_START.iter().any(|usual| record.starts_with(usual))
             || (is_known_copy && record.starts_with("ProducerIds {"))
@@ -147,11 +170,7 @@ fn features_work(release: &str, archive: &str) {
     let mut node = Node::at(unpacked.path().join("data"), options);
     holds_what_was_stored(&mut node, &release);
     node.restart();
-    let command = |words: &str, input: &str| {
-        let mut command = Command::new(tidelog());
-        command.args(words.split(' ')).args(["-b", &node.bootstrap()]);
-        run(command, input)
-    };
+    let command = |words: &str, input: &str| run_against(&node, words, input);
     command("backup verify", "");
     command("topic restore invoices --yes", "");
     assert_eq!(command("consume invoices", ""), "1\n2\n3\n");
@@ -159,6 +178,56 @@ fn features_work(release: &str, archive: &str) {
     command("produce standby-orders", "after\n");
     let unread = String::from_iter((40..100).map(|number| format!("{number}\n")));
     assert_eq!(command("consume standby-orders --group standby-readers", ""), unread + "after\n");
+}
+
+/// The node has an added partition, held records, two recorded losses of which one is acknowledged,
+/// a Streams group, a topic policy and a group ACL.
+fn groups_work(release: &str, archive: &str) {
+    let unpacked = tempfile::tempdir().expect("a folder");
+    unpack(&root().join(release).join("groups").join(archive), unpacked.path());
+    let options = Options::default()
+        .set("offsets.retention.minutes", "2147483647")
+        .set("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer")
+        .set("super.users", "User:ANONYMOUS")
+        .set("log.retention.check.interval.ms", "100")
+        .set("log.retention.groups.min.free.percent", "0");
+    let mut node = Node::at(unpacked.path().join("data"), options);
+    node.restart();
+    let command = |words: &str| run_against(&node, words, "");
+    assert_eq!(committed_offsets(&node, "growing", "grown", 2), [10, 0]);
+    assert_eq!(committed_offsets(&node, "app", "in", 1), [20]);
+    for (words, expected) in [
+        ("group describe app -o json", "streams"),
+        ("loss list -o json", "trimmed"),
+        ("topic policy show", "1..50"),
+        ("acl list -o json", "group:payments"),
+    ] {
+        let output = command(words).to_lowercase();
+        assert!(output.contains(expected) && !output.contains("forgiven"), "{words}: {output}");
+    }
+    // A topic without a hold shows that retention has run.
+    command("topic create unheld --config retention.ms=1");
+    run_against(&node, "produce unheld", "expired\n");
+    wait_until("retention runs", RESPONSE_TIMEOUT, || command("consume unheld").is_empty());
+    assert_eq!(command("consume held --group billing"), "4\n5\n6\n7\n8\n9\n");
+}
+
+fn committed_offsets(node: &Node, group: &str, topic: &str, partitions: i32) -> Vec<i64> {
+    let topic = OffsetFetchRequestTopic::default()
+        .with_name(topic_name(topic))
+        .with_partition_indexes((0..partitions).collect());
+    let request = OffsetFetchRequest::default()
+        .with_group_id(GroupId(text(group)))
+        .with_topics(Some(vec![topic]));
+    let fetch = || node.wire().call(&request, 7).expect("a response");
+    wait_until("the group is loaded", RESPONSE_TIMEOUT, || fetch().error_code == 0);
+    fetch().topics[0].partitions.iter().map(|partition| partition.committed_offset).collect()
+}
+
+fn run_against(node: &Node, words: &str, input: &str) -> String {
+    let mut command = Command::new(tidelog());
+    command.args(words.split(' ')).args(["-b", &node.bootstrap()]);
+    run(command, input)
 }
 
 fn holds_what_was_stored(node: &mut Node, release: &str) {

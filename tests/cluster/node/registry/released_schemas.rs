@@ -11,20 +11,24 @@ use tidelog_tests::{
 };
 
 /// Schemas of all three formats, with references, a context, deletions, levels and a mode.
-const RELEASED: &str = "tests/formats/a1ab0e7/registry";
+const RELEASES: [&str; 2] = ["tests/formats/a1ab0e7/registry", "tests/formats/0ff439e/registry"];
 
 #[test]
 fn released_schemas_keep_their_ids_after_a_stop() {
-    schemas_keep_their_ids("stopped.tar.zst");
+    for release in RELEASES {
+        schemas_keep_their_ids(release, "stopped.tar.zst");
+    }
 }
 
 #[test]
 fn released_schemas_keep_their_ids_after_a_kill() {
-    schemas_keep_their_ids("killed.tar.zst");
+    for release in RELEASES {
+        schemas_keep_their_ids(release, "killed.tar.zst");
+    }
 }
 
-fn schemas_keep_their_ids(archive: &str) {
-    let (stored, unpacked) = (root().join(RELEASED), tempfile::tempdir().expect("a directory"));
+fn schemas_keep_their_ids(release: &str, archive: &str) {
+    let (stored, unpacked) = (root().join(release), tempfile::tempdir().expect("a directory"));
     unpack(&stored.join(archive), unpacked.path());
     let expected = fs::read(stored.join("expected.json")).expect("a file");
     let expected: Value = serde_json::from_slice(&expected).expect("JSON");

@@ -20,11 +20,12 @@ const SECOND: &str = "tests/formats/9704db1/cluster";
 const THIRD: &str = "tests/formats/79e0991/cluster";
 const FOURTH: &str = "tests/formats/6f12cc8/cluster";
 const FIFTH: &str = "tests/formats/a1ab0e7/cluster";
+const SIXTH: &str = "tests/formats/0ff439e/cluster";
 
 /// A release's archives are tested in one test, because they need the same ports.
 #[test]
 fn a_released_cluster_opens_whole_in_place_after_its_stop_and_its_kill() {
-    for release in [SECOND, THIRD, FOURTH, FIFTH] {
+    for release in [SECOND, THIRD, FOURTH, FIFTH, SIXTH] {
         cluster_opens_whole(release, "stopped.tar.zst", BackupKind::Snapshot);
         cluster_opens_whole(release, "killed.tar.zst", BackupKind::Snapshot);
     }
@@ -51,6 +52,7 @@ fn a_released_cluster_opens_whole_from_copies_after_its_kill() {
     cluster_opens_whole(THIRD, "killed.tar.zst", BackupKind::Copy);
     cluster_opens_whole(FOURTH, "killed.tar.zst", BackupKind::Copy);
     cluster_opens_whole(FIFTH, "killed.tar.zst", BackupKind::Copy);
+    cluster_opens_whole(SIXTH, "killed.tar.zst", BackupKind::Copy);
 }
 
 /// Restores a released cluster and checks its data. Snapshots taken of all nodes at the same time
