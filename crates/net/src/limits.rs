@@ -188,6 +188,12 @@ impl Limits {
         (self.connections.client_count() > limit).then_some(limit)
     }
 
+    /// Returns whether a client is connected, other than to the operator socket.
+    #[must_use]
+    pub fn has_clients(&self) -> bool {
+        self.connections.client_count() > 0
+    }
+
     /// Closes all connections immediately, so that clients fail over to another broker.
     pub fn abort_all_connections(&self) {
         self.connections.send_to_all(ConnectionCommand::Abort);

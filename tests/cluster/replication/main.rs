@@ -21,6 +21,7 @@ mod a_moved_tiered_replica_copies_only_the_tail;
 mod a_node_is_replaced_under_load;
 mod a_reassignment_is_not_under_replication;
 mod a_slow_follower_slows_producers;
+mod a_stopping_node_redirects_its_clients;
 mod a_wrong_clock_deletes_nothing;
 mod admin_calls_survive_controller_shutdown;
 mod alerts_fire_and_resolve;

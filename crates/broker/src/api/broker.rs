@@ -141,11 +141,15 @@ pub struct BrokerIdentity {
 
 impl Broker {
     /// Performs a controlled shutdown: hands Raft and partition leadership to other nodes, and
-    /// redirects clients to them. Blocks for at most twelve seconds.
-    pub fn controlled_shutdown(&self) {
-        if let Some(cluster) = &self.cluster {
-            cluster.controlled_shutdown();
-        }
+    /// redirects clients to them. Blocks for at most twelve seconds. Returns whether other brokers
+    /// have taken over.
+    pub fn controlled_shutdown(&self) -> bool {
+        let is_confirmed =
+            self.cluster.as_ref().is_some_and(|cluster| cluster.controlled_shutdown());
+        let image = self.image.load();
+        let mut others =
+            image.cluster().alive().filter(|broker| broker.broker_id != self.identity.node_id);
+        is_confirmed && others.any(|broker| broker.is_active() && image.serves_clients(broker))
     }
 
     /// Waits until the controller has removed this broker. The node must then stop.

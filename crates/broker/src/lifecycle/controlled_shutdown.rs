@@ -50,12 +50,13 @@ impl ForwardedRequests {
 
 impl Cluster {
     /// Hands Raft and partition leadership to other nodes. Blocks for at most twelve seconds, or
-    /// about two if no node responds because all are stopping together.
-    pub fn controlled_shutdown(&self) {
+    /// about two if no node responds because all are stopping together. Returns whether the
+    /// controller has confirmed the handover.
+    pub fn controlled_shutdown(&self) -> bool {
         let is_raft_leader = || self.raft.status().role == Role::Leader;
         let runtime = self.peers.runtime();
         if is_raft_leader() {
-            let Some(successor) = best_successor(&self.raft.group()) else { return };
+            let Some(successor) = best_successor(&self.raft.group()) else { return false };
             let node_id = self.peers.node_id(successor).map(|id| id.0);
             info!(to_node_id = node_id, "transferring controller leadership to another node");
             runtime.block_on(self.forwarded.drain());
@@ -70,10 +71,12 @@ impl Cluster {
         }
         self.shutting_down.send_replace(true);
         let task = lock(&self.lifecycle_task).take();
-        let Some(task) = task.filter(|_| !is_raft_leader()) else { return };
-        if runtime.block_on(async { timeout(HANDOVER_TIMEOUT, task).await }).is_err() {
+        let Some(task) = task.filter(|_| !is_raft_leader()) else { return false };
+        let handover = runtime.block_on(async { timeout(HANDOVER_TIMEOUT, task).await });
+        if handover.is_err() {
             debug!("controlled shutdown timed out before all partition leaderships moved");
         }
+        matches!(handover, Ok(Ok(true)))
     }
 }
 

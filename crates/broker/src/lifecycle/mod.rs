@@ -132,7 +132,7 @@ pub(crate) struct Cluster {
     requests: Sender<BrokerRequest>,
     pub forwarded: ForwardedRequests,
     /// The task that keeps this broker registered.
-    lifecycle_task: Mutex<Option<JoinHandle<()>>>,
+    lifecycle_task: Mutex<Option<JoinHandle<bool>>>,
 }
 
 impl Cluster {

@@ -56,20 +56,26 @@ pub(crate) struct LifecycleManager {
     pub sync_timeout: Duration,
 }
 
-/// Registers the broker and sends heartbeats until it shuts down.
-pub(crate) async fn keep_registered(manager: LifecycleManager) {
+/// Registers the broker and sends heartbeats until it shuts down. Returns whether the controller
+/// has confirmed the handover.
+pub(crate) async fn keep_registered(manager: LifecycleManager) -> bool {
     let registration = encode_registration(&manager.registration);
     while let Some(broker_epoch) = manager.register(&registration).await {
-        if manager.run_heartbeats(broker_epoch).await == SessionEnd::ShutDown {
-            return;
+        match manager.run_heartbeats(broker_epoch).await {
+            SessionEnd::HandedOver => return true,
+            SessionEnd::ShutDown => return false,
+            SessionEnd::Unregistered => {}
         }
     }
+    false
 }
 
 /// The reason why the heartbeat loop ended.
 #[derive(Debug, PartialEq, Eq)]
 enum SessionEnd {
-    /// This broker has shut down.
+    /// The controller has moved the leaderships that it could, and has fenced this broker.
+    HandedOver,
+    /// This broker shuts down without that confirmation.
     ShutDown,
     /// The controller no longer has this registration.
     Unregistered,
@@ -168,10 +174,12 @@ impl LifecycleManager {
                 continue;
             };
             // The broker may stop once no more of its leaderships can be moved.
-            if wants_shutdown
-                && !matches!(response, Ok(Response::Heartbeat { is_fenced: false, .. }))
-            {
-                return SessionEnd::ShutDown;
+            if wants_shutdown {
+                match response {
+                    Ok(Response::Heartbeat { is_fenced: false, .. }) => {}
+                    Ok(Response::Heartbeat { .. }) => return SessionEnd::HandedOver,
+                    _ => return SessionEnd::ShutDown,
+                }
             }
             let interval = self.renew_lease(&response, sent_at, hangs).await;
             if let Some(ended) = self.on_heartbeat_response(response, &mut state) {

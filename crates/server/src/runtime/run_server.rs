@@ -62,6 +62,9 @@ use crate::{
 
 /// How long the data runtime's tasks are waited for once the listeners have stopped.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long connections stay open after the handover. Some clients recover from an error that names
+/// the new leader, but not from a connection that closes at the same time.
+const CLOSE_DELAY: Duration = Duration::from_secs(1);
 /// The not-ready reason of a node that reads its data directory.
 const STARTING: &str = "starting";
 
@@ -356,11 +359,9 @@ async fn serve(
         }
         stage.set_state(LifecycleState::Stopping);
         systemd.stopping();
-        // Keep serving during the controlled shutdown, so that clients learn the new leaders.
-        let left = spawn_blocking(move || leaving.controlled_shutdown());
         tokio::select! {
             signal = signals.again() => return signal,
-            _ = left => {}
+            () = hand_over(leaving, &limits) => {}
         }
         stop.send_replace(true);
         signals.again().await
@@ -371,6 +372,15 @@ async fn serve(
         signal = second_signal => {
             bail!("received {signal} again: exiting now; the next start recovers the log")
         }
+    }
+}
+
+/// Moves this node's leaderships to others. The node keeps serving until this returns, so that its
+/// clients learn the new leaders.
+async fn hand_over(broker: Arc<Broker>, limits: &Limits) {
+    let others_took_over = spawn_blocking(move || broker.controlled_shutdown()).await;
+    if others_took_over.unwrap_or(false) && limits.has_clients() {
+        tokio::time::sleep(CLOSE_DELAY).await;
     }
 }
 
