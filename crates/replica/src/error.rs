@@ -257,6 +257,30 @@ pub enum ProducerError {
         /// The expected base sequence.
         expected: i32,
     },
+    /// The batch may have overtaken an earlier one, which the producer will send first if it
+    /// retries.
+    #[error(
+        "producer {} sent sequence {base_sequence}, but the batch before it may be missing; retry",
+        .producer_id.0
+    )]
+    MayHaveOvertaken {
+        /// The producer id in the batch.
+        producer_id: ProducerId,
+        /// The base sequence in the batch.
+        base_sequence: i32,
+    },
+    /// A transaction that has ended used the batch's first sequence. The batch is either a delayed
+    /// retry or has new records, so the leader may neither append nor acknowledge it.
+    #[error(
+        "producer {} used sequence {base_sequence} in a transaction that has ended; abort, and \
+         continue in a new producer epoch", .producer_id.0
+    )]
+    ReusedSequence {
+        /// The producer id in the batch.
+        producer_id: ProducerId,
+        /// The base sequence in the batch.
+        base_sequence: i32,
+    },
     /// The producer's earlier batches may be in an unreadable part of the log, so this batch may be
     /// a duplicate.
     #[error(
@@ -286,6 +310,9 @@ impl ProducerError {
             ProducerError::Malformed { .. } => ErrorCode::InvalidRecord,
             ProducerError::BudgetFull => ErrorCode::NotEnoughReplicas, // every client retries it
             ProducerError::InvalidEpoch { .. } => ErrorCode::InvalidProducerEpoch,
+            ProducerError::MayHaveOvertaken { .. } => ErrorCode::NotLeaderOrFollower,
+            // librdkafka aborts and bumps its epoch. A sequence error would be fatal to it.
+            ProducerError::ReusedSequence { .. } => ErrorCode::UnknownProducerId,
             // On this error a producer bumps its epoch or fails. It never retries on the assumption
             // that nothing was stored.
             ProducerError::OutOfOrderSequence { .. } | ProducerError::HistoryLost { .. } => {

@@ -33,6 +33,8 @@ pub mod write_pause;
 
 mod bytes_reader;
 mod follower_progress;
+mod overtaking;
+mod recent_aborts;
 mod verification;
 
 pub use delayed_requests::{Wakes, WatchAction};

@@ -138,13 +138,16 @@ impl ProducerState {
     }
 
     /// Returns whether all of the producer's earlier batches are in the log: either this batch is a
-    /// duplicate, or it directly follows the producer's last batch.
+    /// duplicate, or it directly follows the producer's last batch. A batch from before the last
+    /// marker proves nothing, because the client may have reused its sequence.
     #[must_use]
     pub fn has_no_sequence_gap(&self, batch: &BatchHeader) -> bool {
         self.producers.get(&batch.producer_id).is_some_and(|producer| {
             let next = producer.next_sequence();
             let is_next = producer.epoch == batch.producer_epoch && batch.base_sequence == next;
-            is_next || producer.original_of(batch).is_some()
+            let proof =
+                if is_next { producer.batches().last() } else { producer.original_of(batch) };
+            proof.map_or(is_next, |stored| !producer.precedes_last_marker(stored))
         })
     }
 
@@ -386,7 +389,7 @@ impl ProducerEntry {
         self.last_marker.map_or(LeaderEpoch::NONE, |marker| marker.coordinator_epoch)
     }
 
-    fn next_sequence(&self) -> i32 {
+    pub(crate) fn next_sequence(&self) -> i32 {
         self.batches().last().map_or(0, |last| next_sequence(last.last_sequence()))
     }
 
@@ -407,6 +410,9 @@ impl ProducerEntry {
 
     fn check(&self, batch: &BatchHeader) -> Result<AppendVerdict, ProducerError> {
         let BatchHeader { producer_id, producer_epoch: epoch, base_sequence, .. } = *batch;
+        if self.reuses_sequence(batch) {
+            return Err(ProducerError::ReusedSequence { producer_id, base_sequence });
+        }
         if let Some(original) = self.original_of(batch) {
             return Ok(original.duplicate());
         }
@@ -423,6 +429,19 @@ impl ProducerEntry {
             return Err(ProducerError::OutOfOrderSequence { producer_id, base_sequence, expected });
         }
         Ok(AppendVerdict::Append)
+    }
+
+    /// Returns whether an ended transaction has used the batch's first sequence.
+    fn reuses_sequence(&self, batch: &BatchHeader) -> bool {
+        if !batch.is_transactional() || batch.producer_epoch != self.epoch {
+            return false;
+        }
+        let last_ended = self.batches().iter().rfind(|stored| self.precedes_last_marker(stored));
+        last_ended.is_some_and(|last| !is_later_sequence(batch.base_sequence, last.last_sequence()))
+    }
+
+    fn precedes_last_marker(&self, batch: &BatchMetadata) -> bool {
+        self.last_marker.is_some_and(|marker| batch.base_offset < marker.offset)
     }
 
     fn original_of(&self, batch: &BatchHeader) -> Option<&BatchMetadata> {
@@ -512,6 +531,13 @@ impl BatchMetadata {
         let BatchMetadata { base_offset, timestamp, .. } = *self;
         AppendVerdict::Duplicate { base_offset, last_offset: self.last_offset(), timestamp }
     }
+}
+
+/// Returns whether `sequence` comes after `other`. Sequences wrap from `i32::MAX` to 0.
+#[must_use]
+pub fn is_later_sequence(sequence: i32, other: i32) -> bool {
+    let distance = sequence.wrapping_sub(other) & i32::MAX;
+    (1..=i32::MAX / 2).contains(&distance)
 }
 
 /// Returns the sequence after `last`, wrapping from `i32::MAX` to 0.

@@ -156,6 +156,12 @@ impl Transactions {
         range
     }
 
+    /// Returns whether the producer's record at this offset is aborted, or a file may say so.
+    pub(crate) fn may_be_aborted(&self, producer_id: ProducerId, offset: Offset) -> bool {
+        let StableRange { aborts, abort_files, .. } = self.stable_range(offset, offset.plus(1), 1);
+        aborts.iter().any(|abort| abort.producer_id == producer_id) || !abort_files.is_empty()
+    }
+
     /// Returns whether the transactions of all records from this offset on are known.
     #[must_use]
     pub fn is_known_from(&self, offset: Offset) -> bool {

@@ -6,6 +6,7 @@ use tidelog_tests::{
     node::{Node, Options},
 };
 
+const NOT_LEADER_OR_FOLLOWER: i16 = 6;
 const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
 const INVALID_PRODUCER_EPOCH: i16 = 47;
 
@@ -27,7 +28,9 @@ fn a_retried_batch_keeps_its_offset_and_a_gap_is_rejected_even_after_a_kill() {
                 let response = wire.produce("once", batch(0, 3 * number)).expect("a response");
                 assert_eq!(response, (0, i64::from(3 * number)), "life {life}, batch {number}");
             }
-            let (gap, _) = wire.produce("once", batch(0, 24)).expect("a response");
+            let [retries @ .., gap] =
+                [(); 4].map(|()| wire.produce("once", batch(0, 24)).expect("a response").0);
+            assert_eq!(retries, [NOT_LEADER_OR_FOLLOWER; 3], "life {life}");
             assert_eq!(gap, OUT_OF_ORDER_SEQUENCE_NUMBER, "life {life}");
             node.kill();
             node.restart();

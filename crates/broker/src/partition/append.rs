@@ -305,14 +305,17 @@ impl Appender<'_> {
             return Err(AppendError::NotLeader);
         }
         let mut checked = self.replica.check_append(batch, acks, self.expiry_ms);
-        if let Err(AppendRejection::Producer(ProducerError::OutOfOrderSequence { .. })) = checked {
+        if checked.as_ref().is_err_and(is_out_of_order) {
             self.replica.evict_outdated_producer(batch, self.log.holes_below(), self.expiry_ms);
             checked = self.replica.check_append(batch, acks, self.expiry_ms);
         }
-        let (_, verdict) = checked?;
-        if !self.has_room && self.replica.producers().is_new(batch) {
-            return Err(ProducerError::BudgetFull.into());
+        if checked.as_ref().err().is_none_or(is_out_of_order) {
+            if !self.has_room && self.replica.is_new_producer(batch) {
+                return Err(ProducerError::BudgetFull.into());
+            }
+            self.replica.check_overtaking(batch, acks, self.expiry_ms)?;
         }
+        let (_, verdict) = checked?;
         Ok(verdict)
     }
 
@@ -343,6 +346,10 @@ impl Appender<'_> {
         let entry = marker_batch(open.producer, marker, self.now_ms);
         self.write(entry, Some((marker, TransactionVersion::V1)))
     }
+}
+
+fn is_out_of_order(rejection: &AppendRejection) -> bool {
+    matches!(rejection, AppendRejection::Producer(ProducerError::OutOfOrderSequence { .. }))
 }
 
 impl AppendedBatch {

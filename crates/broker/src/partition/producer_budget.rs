@@ -99,7 +99,7 @@ impl Partition {
 impl LockedReplica {
     /// Updates the budget after the producer state has changed.
     pub(super) fn count_producers(&mut self) {
-        self.producer_account.set(self.replica.producers().len());
+        self.producer_account.set(self.replica.tracked_producers());
     }
 
     /// Updates the budget after a follower's append. A follower that copies a long log adds
@@ -117,7 +117,7 @@ impl LockedReplica {
         let account = &mut self.producer_account;
         let evicts = account.budget.is_evicting() || account.producers > PARTITION_PRODUCERS_HIGH;
         account.removed += self.replica.remove_idle_producers(evicts, expiry_ms);
-        account.set(self.replica.producers().len());
+        account.set(self.replica.tracked_producers());
         account.after_scan = account.producers;
         // A restart would replay these producers from the log, and count them as active.
         if account.removed >= (account.producers / 8).max(CHANGE_MIN) {

@@ -4,7 +4,7 @@
 //! next ones. By then this broker may be able to append. If it accepted those batches, stock
 //! librdkafka would count the rejected batch as stored. If it reported a sequence gap, librdkafka
 //! would bump the producer epoch and write all stored but unacknowledged batches again. So the
-//! batches after a rejected one are rejected too. That ends when the rejected batch is resent, or
+//! batches after a rejected one are rejected too. That ends when any of them is resent, or
 //! when the log has no gap because the client used another broker meanwhile.
 
 use std::{
@@ -19,7 +19,7 @@ use std::{
 use tidelog_base::lock;
 use tidelog_net::request_handler_trait::CloseReason;
 use tidelog_protocol::TopicRef;
-use tidelog_replica::producer_state::BATCHES_PER_PRODUCER;
+use tidelog_replica::producer_state::{BATCHES_PER_PRODUCER, is_later_sequence};
 use tidelog_types::{BatchHeader, ErrorCode, ProducerEpoch, ProducerId};
 
 /// The maximum number of batches in flight after a rejected one.
@@ -55,6 +55,8 @@ struct ProducerPartition {
 struct RejectedBatch {
     epoch: ProducerEpoch,
     sequence: i32,
+    /// The sequence of the last batch that was rejected with it, or its own.
+    latest: i32,
     code: ErrorCode,
     /// The number of rejections recorded before this one.
     number: usize,
@@ -72,7 +74,9 @@ impl RejectedBatches {
         is_independent: impl FnOnce() -> bool,
     ) -> Option<ErrorCode> {
         let before = self.by_source.get_mut(&sent.source)?;
-        if before.is_followed_by(sent) && before.successors_left > 0 && !is_independent() {
+        let is_successor = sent.follows(before.epoch, before.latest);
+        if is_successor && before.successors_left > 0 && !is_independent() {
+            before.latest = sent.sequence;
             before.successors_left -= 1;
             return Some(before.code);
         }
@@ -80,10 +84,12 @@ impl RejectedBatches {
         None
     }
 
-    /// Records a rejected batch, if `code` is retriable so that the client will resend it.
+    /// Records a rejected batch, if the client will resend it or has reused its sequence. After
+    /// any other error, its successors leave a gap that the partition reports.
     pub fn record(&mut self, sent: &BatchSequence, code: ErrorCode) {
         let before = self.by_source.get(&sent.source);
-        if !code.is_retriable() || before.is_some_and(|before| before.is_followed_by(sent)) {
+        let is_successor = before.is_some_and(|before| sent.follows(before.epoch, before.sequence));
+        if is_successor || !(code.is_retriable() || code == ErrorCode::UnknownProducerId) {
             return;
         }
         if self.by_source.len() >= REJECTED_MAX {
@@ -92,8 +98,9 @@ impl RejectedBatches {
         }
         let BatchSequence { source, epoch, sequence } = *sent;
         let (number, successors_left) = (self.recorded, SUCCESSORS_MAX);
-        self.by_source
-            .insert(source, RejectedBatch { epoch, sequence, code, number, successors_left });
+        let rejected =
+            RejectedBatch { epoch, sequence, latest: sequence, code, number, successors_left };
+        self.by_source.insert(source, rejected);
         self.recorded += 1;
     }
 }
@@ -108,13 +115,9 @@ impl BatchSequence {
         let source = ProducerPartition { partition, producer_id };
         (producer_id.0 >= 0).then_some(BatchSequence { source, epoch, sequence })
     }
-}
 
-impl RejectedBatch {
-    fn is_followed_by(&self, sent: &BatchSequence) -> bool {
-        // Sequence numbers wrap around to 0 after `i32::MAX`.
-        let distance = sent.sequence.wrapping_sub(self.sequence) & i32::MAX;
-        sent.epoch == self.epoch && (1..=i32::MAX / 2).contains(&distance)
+    fn follows(&self, epoch: ProducerEpoch, sequence: i32) -> bool {
+        self.epoch == epoch && is_later_sequence(self.sequence, sequence)
     }
 }
 
@@ -215,6 +218,15 @@ mod tests {
         rejected.record(&sent(0, 0, 10), ErrorCode::NotLeaderOrFollower);
         assert_eq!(rejected.check(&sent(0, 0, 101), || true), None);
         assert!(rejected.by_source.is_empty());
+    }
+
+    #[test]
+    fn an_old_rejection_costs_a_returning_producer_only_one_retry() {
+        let (mut rejected, code) = (RejectedBatches::default(), ErrorCode::NotLeaderOrFollower);
+        rejected.record(&sent(0, 0, 10), code);
+        assert_eq!(rejected.check(&sent(0, 0, 101), || false), Some(code));
+        rejected.record(&sent(0, 0, 101), code);
+        assert_eq!(rejected.check(&sent(0, 0, 101), || false), None);
     }
 
     #[test]

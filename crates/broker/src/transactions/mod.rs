@@ -11,6 +11,7 @@
 //!   marker may belong to a later transaction. It never commits one on its own.
 
 mod broker_requests;
+mod commit_connections;
 mod hanging_transactions;
 mod marker_appends;
 mod marker_sender;
@@ -25,8 +26,8 @@ use tidelog_metadata::MetadataImage;
 use tidelog_types::{ErrorCode, Principal, TopicIdPartition};
 use tokio::sync::oneshot;
 
-use self::broker_requests::RequestLimits;
 pub use self::offset_commit::TxnOffsetCommit;
+use self::{broker_requests::RequestLimits, commit_connections::CommitConnections};
 pub(crate) use self::{marker_sender::MarkerQueue, verification::client_error};
 use crate::{
     common::service_tasks::ServiceTasks,
@@ -47,6 +48,7 @@ pub struct Transactions {
     /// The markers that the local transaction coordinator wants written.
     markers: Arc<MarkerQueue>,
     limits: RequestLimits,
+    pub(crate) commit_connections: CommitConnections,
 }
 
 impl Transactions {
@@ -58,8 +60,14 @@ impl Transactions {
         markers: Arc<MarkerQueue>,
         tasks: &mut ServiceTasks,
     ) -> Arc<Transactions> {
-        let limits = RequestLimits::default();
-        let transactions = Arc::new(Transactions { node, coordinator, groups, markers, limits });
+        let transactions = Arc::new(Transactions {
+            node,
+            coordinator,
+            groups,
+            markers,
+            limits: RequestLimits::default(),
+            commit_connections: CommitConnections::new(),
+        });
         tasks.spawn(marker_sender::run(Arc::clone(&transactions)));
         tasks.spawn(hanging_transactions::run(Arc::clone(&transactions)));
         transactions

@@ -251,7 +251,8 @@ impl BrokerTest {
 
     /// As [`BrokerTest::call`], on a connection to the listener of this name.
     pub fn call_by<R: Request>(&self, listener: &str, version: i16, request: &R) -> R::Response {
-        let handled = self.send_frame_by(listener.into(), encode(version, request));
+        let handled =
+            self.send_frame_by(listener.into(), self.connection_id, encode(version, request));
         let answer = resolve(handled).expect("the connection stays").expect("a response");
         decode::<R>(version, answer)
     }
@@ -263,14 +264,23 @@ impl BrokerTest {
 
     /// Sends a raw request frame.
     pub fn send_frame(&self, frame: Bytes) -> Handled {
-        self.send_frame_by(Arc::clone(&self.listener), frame)
+        self.send_frame_by(Arc::clone(&self.listener), self.connection_id, frame)
     }
 
-    fn send_frame_by(&self, listener: Arc<str>, frame: Bytes) -> Handled {
+    /// As [`BrokerTest::send`], on a connection that was opened before this test's own.
+    pub fn send_on_older_connection<R: Request>(&self, version: i16, request: &R) -> Handled {
+        self.send_frame_by(
+            Arc::clone(&self.listener),
+            self.connection_id - 1,
+            encode(version, request),
+        )
+    }
+
+    fn send_frame_by(&self, listener: Arc<str>, id: u64, frame: Bytes) -> Handled {
         let address = "127.0.0.1:1".parse().expect("an address");
         let replies = Arc::clone(&self.replies);
         let software = self.software.clone();
-        let (id, peer, local) = (self.connection_id, address, address);
+        let (peer, local) = (address, address);
         let connection = Arc::new(ConnectionInfo {
             id,
             listener,

@@ -12,6 +12,7 @@ mod cluster_membership_apis;
 mod compression_and_retention;
 mod config_docs_up_to_date;
 mod disk_failures;
+mod faulty_producers;
 mod fetch;
 mod fetch_limits;
 mod fetch_sessions;

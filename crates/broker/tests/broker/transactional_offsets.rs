@@ -1,5 +1,6 @@
 //! Tests of TxnOffsetCommit, and of OffsetFetch while offsets are pending.
 
+use tidelog_net::request_handler_trait::CloseReason;
 use tidelog_protocol::kafka_protocol::messages::{
     AddOffsetsToTxnRequest, FindCoordinatorRequest, OffsetFetchRequest, TopicName,
     TxnOffsetCommitRequest,
@@ -11,7 +12,7 @@ use tidelog_types::ErrorCode;
 use crate::{
     cluster_membership_apis::disk_without_transactions,
     groups::{self, group},
-    harness::{BrokerTest, text},
+    harness::{BrokerTest, resolve, text},
     three_broker_cluster::{start_three_nodes_with, voters, wait_until},
     transactional_producer::{
         Producer, V1, V2, find_coordinator, retry, transactional_id, watermarks,
@@ -54,6 +55,21 @@ fn offsets_follow_the_outcome_of_their_transaction_in_every_version() {
             assert_eq!(offset_once_stable(&test), committed, "version {version}");
         }
     }
+}
+
+#[test]
+fn a_delayed_commit_does_not_replace_the_offsets_of_the_next_transaction() {
+    let mut test = broker_with_topic();
+    test.connection_id += 1;
+    let mut producer = Producer::init(&test, V1);
+    add_offsets(&test, &producer);
+    commit(&test, 3, &producer, 10);
+    producer.commit();
+    add_offsets(&test, &producer);
+    commit(&test, 3, &producer, 20);
+    let delayed = resolve(test.send_on_older_connection(3, &request(&producer, 10)));
+    producer.commit();
+    assert_eq!((offset_once_stable(&test), delayed), (20, Err(CloseReason::Superseded)));
 }
 
 /// Each commit is sent while the previous transaction's marker may still be in flight.

@@ -61,6 +61,11 @@ impl<'a> Producer<'a> {
         Producer { coordinator, version: self.version, id: self.id, epoch: self.epoch }
     }
 
+    /// Returns the producer that fences this one.
+    pub fn with_next_epoch(self) -> Producer<'a> {
+        Producer::init(self.coordinator, self.version)
+    }
+
     /// Writes one record as a client would, and returns its offset.
     pub fn write(&self, leader: &BrokerTest, topic: &str, sequence: i32) -> i64 {
         self.add(topic);

@@ -93,7 +93,7 @@ fn the_next_commit_does_not_commit_records_whose_abort_marker_was_lost() {
 }
 
 /// Starts three voters, and returns the transaction coordinator first.
-fn start(settings: &[(&'static str, &'static str)]) -> [Node; 3] {
+pub fn start(settings: &[(&'static str, &'static str)]) -> [Node; 3] {
     let mut nodes = start_three_nodes_with(&[SETTINGS, settings].concat());
     wait_until("three vote", || nodes.iter().all(|node| voters(node) == 3));
     let coordinator = find_coordinator(&nodes[0].test);
@@ -102,7 +102,7 @@ fn start(settings: &[(&'static str, &'static str)]) -> [Node; 3] {
 }
 
 /// Creates a topic with one partition, which survives on any one of its replicas.
-fn create_topic(via: &Node, name: &str, replicas: &[&Node]) {
+pub fn create_topic(via: &Node, name: &str, replicas: &[&Node]) {
     let config = |(key, value)| {
         CreatableTopicConfig::default().with_name(text(key)).with_value(Some(text(value)))
     };

@@ -2,7 +2,11 @@
 //! log.
 
 use proptest::prelude::*;
-use tidelog_types::{BATCH_HEADER_LEN, ErrorCode, batch_header::patch_offset_and_epoch};
+use tidelog_types::{
+    BATCH_HEADER_LEN, ErrorCode,
+    batch_header::{TRANSACTIONAL_BIT, patch_offset_and_epoch},
+    transaction_messages::TransactionResult,
+};
 
 use super::*;
 
@@ -245,6 +249,36 @@ fn only_a_retry_or_the_next_batch_of_a_known_producer_leaves_no_sequence_gap() {
         assert_eq!((state.has_no_sequence_gap(&sent), state.is_new(&sent)), (expected, id != 7));
     }
     assert_eq!(Vec::from_iter(state.last_offsets()), [Offset(101)], "compaction keeps the batch");
+}
+
+#[test]
+fn a_transaction_never_repeats_a_sequence_from_before_the_last_marker() {
+    const MAX: i32 = i32::MAX;
+    let transactional = |header| BatchHeader { attributes: TRANSACTIONAL_BIT, ..header };
+    let marker =
+        EndTxnMarker { result: TransactionResult::Abort, coordinator_epoch: LeaderEpoch(0) };
+    let mut ended = replayed(&[transactional(batch(7, 3, MAX, 3, 100))]);
+    ended.replay(&transactional(batch(7, 3, -1, 1, 103)), Some(marker), 0);
+    let mut continued = ended.clone();
+    continued.replay(&transactional(batch(7, 3, 2, 1, 104)), None, 0);
+    let (append, reused) = (Ok(AppendVerdict::Append), Err(ErrorCode::UnknownProducerId));
+    for (state, (epoch, sequence, count), expected, has_no_gap) in [
+        (&ended, (3, MAX, 3), reused, false),
+        (&ended, (3, MAX, 9), reused, false),
+        (&ended, (3, MAX - 50, 1), reused, false),
+        (&ended, (3, 1, 1), reused, false),
+        (&ended, (3, 2, 1), append, false),
+        (&ended, (3, 3, 1), Err(ErrorCode::OutOfOrderSequenceNumber), false),
+        (&ended, (4, 0, 1), append, false),
+        (&ended, (2, MAX, 3), Err(ErrorCode::InvalidProducerEpoch), false),
+        (&continued, (3, MAX, 3), reused, false),
+        (&continued, (3, 2, 1), duplicate(104, 104), true),
+        (&continued, (3, 3, 1), append, true),
+    ] {
+        let sent = transactional(batch(7, epoch, sequence, count, 0));
+        let verdict = state.check(&sent, 0).map_err(|error| error.error_code());
+        assert_eq!((verdict, state.has_no_sequence_gap(&sent)), (expected, has_no_gap), "{sent:?}");
+    }
 }
 
 #[test]

@@ -6,16 +6,19 @@ use std::time::Duration;
 use tidelog_types::{
     Acks, BatchHeader, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset,
     replication_messages::{DurableOffsets, FetchOutcome, FetchPosition, IsrRequest, IsrResponse},
-    transaction_messages::{EndTxnMarker, ProducerIdAndEpoch, TransactionVersion},
+    transaction_messages::{
+        EndTxnMarker, ProducerIdAndEpoch, TransactionResult, TransactionVersion,
+    },
 };
 
 use super::{ReadableBytes, Replica, Role, notify_readable, push_or_merge};
 use crate::{
     delayed_requests::{DelayedProduce, FetchWatcher, Wakes},
-    error::{AppendRejection, FollowerError},
+    error::{AppendRejection, FollowerError, ProducerError},
     follower_progress::{Uncommitted, UncommittedBatch},
     leader_epoch_cache::EpochEnd,
-    producer_state::AppendVerdict,
+    overtaking::Predecessor,
+    producer_state::{AppendVerdict, is_later_sequence},
 };
 
 impl<P, F> Replica<P, F> {
@@ -30,6 +33,49 @@ impl<P, F> Replica<P, F> {
             return Err(AppendRejection::NotEnoughReplicas);
         }
         Ok(leader.leader_epoch())
+    }
+
+    /// Decides whether a batch is sent back before it is appended or gets its sequence error.
+    ///
+    /// # Errors
+    /// If the batch may have overtaken another, and its producer hasn't retried often enough.
+    pub fn check_overtaking(
+        &mut self,
+        batch: &BatchHeader,
+        acks: Acks,
+        now_ms: i64,
+    ) -> Result<(), ProducerError> {
+        let BatchHeader { producer_id, base_sequence, .. } = *batch;
+        // With `acks=0` the producer would never learn of a rejection.
+        if producer_id.0 < 0 || acks == Acks::None {
+            return Ok(());
+        }
+        let predecessor = self.predecessor_of(batch, now_ms);
+        if self.requested_retries.must_retry(batch, predecessor, now_ms) {
+            return Err(ProducerError::MayHaveOvertaken { producer_id, base_sequence });
+        }
+        Ok(())
+    }
+
+    fn predecessor_of(&self, batch: &BatchHeader, now_ms: i64) -> Predecessor {
+        let BatchHeader { producer_id, producer_epoch, base_sequence, .. } = *batch;
+        let known = self.producers.get(producer_id, now_ms);
+        let known = known.filter(|producer| producer.epoch == producer_epoch);
+        let last = known.and_then(|producer| producer.batches().last());
+        let Some((producer, last)) = known.zip(last) else {
+            return if base_sequence == 0 { Predecessor::Stored } else { Predecessor::Unknown };
+        };
+        if is_later_sequence(base_sequence, producer.next_sequence()) {
+            return Predecessor::Missing;
+        }
+        // The client may have reused the aborted sequence, in a batch for the previous leader.
+        if batch.is_transactional()
+            && self.leader().is_some_and(|leader| last.base_offset < leader.start_offset())
+            && self.transactions.may_be_aborted(producer_id, last.base_offset)
+        {
+            return Predecessor::Unknown;
+        }
+        Predecessor::Stored
     }
 }
 
@@ -47,8 +93,14 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     ) -> Result<(LeaderEpoch, AppendVerdict), AppendRejection> {
         let leader_epoch = self.check_writable(acks)?;
         let verdict = self.producers.check(batch, now_ms)?;
-        if verdict == AppendVerdict::Append {
-            self.check_transaction(batch, now_ms)?;
+        match verdict {
+            AppendVerdict::Append => self.check_transaction(batch, now_ms)?,
+            AppendVerdict::Duplicate { timestamp, .. } => {
+                if self.recent_aborts.is_false_duplicate(batch, timestamp) {
+                    let BatchHeader { producer_id, base_sequence, .. } = *batch;
+                    return Err(ProducerError::ReusedSequence { producer_id, base_sequence }.into());
+                }
+            }
         }
         Ok((leader_epoch, verdict))
     }
@@ -69,6 +121,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
             "the control batch at offset {} was appended as a data batch",
             batch.base_offset
         );
+        self.requested_retries.on_append(batch.producer_id);
         self.track_leader_append(batch, None, bytes, (now_ms, now))
     }
 
@@ -84,6 +137,9 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     ) -> Vec<F> {
         let producer = ProducerIdAndEpoch { id: batch.producer_id, epoch: batch.producer_epoch };
         self.verifications.on_marker(producer, version);
+        if (marker.result, version) == (TransactionResult::Abort, TransactionVersion::V1) {
+            self.recent_aborts.on_marker(batch);
+        }
         self.track_leader_append(batch, Some(marker), bytes, (now_ms, now))
     }
 

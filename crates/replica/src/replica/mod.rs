@@ -34,9 +34,11 @@ use crate::{
     follower_progress::UncommittedBatch,
     leader_epoch_cache::LeaderEpochCache,
     leader_isr_tracking::{Leader, Leadership},
+    overtaking::RequestedRetries,
     producer_epoch_snapshot,
     producer_state::ProducerState,
     purgatory::Purgatory,
+    recent_aborts::RecentAborts,
     transactions::Transactions,
     verification::Verifications,
 };
@@ -66,6 +68,8 @@ pub struct Replica<P, F> {
     /// Equals the log end offset, except during recovery.
     replayed_end_offset: Offset,
     producers: ProducerState,
+    requested_retries: RequestedRetries,
+    recent_aborts: RecentAborts,
     transactions: Transactions,
     marker_runs: MarkerRuns,
     verifications: Verifications,
@@ -119,6 +123,8 @@ impl<P, F> Default for Replica<P, F> {
             remote_start: None,
             replayed_end_offset: Offset::ZERO,
             producers: ProducerState::default(),
+            requested_retries: RequestedRetries::default(),
+            recent_aborts: RecentAborts::default(),
             transactions: Transactions::default(),
             verifications: Verifications::default(),
             open_transactions_max: OPEN_TRANSACTIONS_MAX,
@@ -185,6 +191,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         self.uncommitted.clear();
         self.unstable.clear();
         self.verifications.clear();
+        self.requested_retries = RequestedRetries::default();
         let (produces, fetches) = self.purgatory.take_all();
         fetches.iter().for_each(F::on_change);
         Wakes { outcome: ErrorCode::NotLeaderOrFollower, produces, fetches }
@@ -362,6 +369,18 @@ impl<P, F> Replica<P, F> {
         &self.producers
     }
 
+    /// Returns how many producers take memory. One that must retry a batch counts once more.
+    #[must_use]
+    pub fn tracked_producers(&self) -> usize {
+        self.producers.len() + self.requested_retries.len()
+    }
+
+    /// Returns whether the batch's producer takes no memory yet.
+    #[must_use]
+    pub fn is_new_producer(&self, batch: &BatchHeader) -> bool {
+        self.producers.is_new(batch) && !self.requested_retries.contains(batch.producer_id)
+    }
+
     /// Sets `producer.id.expiration.ms`.
     pub fn set_producer_expiration(&mut self, expiration_ms: i64) {
         self.producers.expiration_ms = expiration_ms;
@@ -369,6 +388,7 @@ impl<P, F> Replica<P, F> {
 
     /// Removes the expired producers, and the evictable ones too if `evicts`. Returns how many.
     pub fn remove_idle_producers(&mut self, evicts: bool, now_ms: i64) -> usize {
+        self.requested_retries.expire(now_ms);
         if evicts { self.producers.evict(now_ms) } else { self.producers.expire(now_ms) }
     }
 

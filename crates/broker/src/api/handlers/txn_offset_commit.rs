@@ -30,6 +30,7 @@ use crate::{
         group_shard_routing::COMMIT_TIMEOUT,
         handlers::group_api_helpers::{optional, string, topic_id},
         request_context::RequestContext,
+        transaction_shard_routing::connection_number,
     },
     mirror::Mirrors,
     transactions::{TxnOffsetCommit, client_error},
@@ -69,6 +70,10 @@ pub(crate) fn handle(
     }
     let (broker, count) = (Arc::clone(broker), offsets.len());
     let mut commit = commit(context.version(), request, offsets);
+    if !broker.transactions.commit_connections.admit(&commit, connection_number(&context)) {
+        // A client that still uses this connection retries on a new one.
+        return Ok(Handled::Close(CloseReason::Superseded));
+    }
     // The connection waits, so that a later commit can't overtake this one's verification.
     Ok(Handled::Wait(Box::pin(async move {
         let codes = async {
