@@ -6,7 +6,7 @@ use std::{collections::VecDeque, iter, sync::Arc, time::Duration};
 
 use rand::{Rng as _, rngs::StdRng};
 use tidelog_broker::partition::{
-    AppendError,
+    AppendError, ClientRetries,
     purgatory::{ProduceWait, ProduceWaiter},
     rejected_batches::{BatchSequence, RejectedBatches},
 };
@@ -461,8 +461,14 @@ impl Request {
         let wait = ProduceWait::new(1);
         let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot: 0 };
         let entry = self.entry.clone();
+        // The planted bug needs both of the broker's protections to be off.
+        let retries = match planted_bugs::is_enabled(PlantedBug::Overtaken) {
+            true => ClientRetries::Unreliable,
+            false => ClientRetries::InOrder,
+        };
+        let acks = planted_bugs::acks();
         let placed =
-            partition.append(entry, planted_bugs::acks(), Some(waiter), &mut reservation)?;
+            partition.append_from_client(entry, acks, retries, Some(waiter), &mut reservation)?;
         Ok(Some(RequestStatus::Appended(wait, placed.base_offset)))
     }
 }

@@ -38,6 +38,15 @@ pub struct AppendInfo {
     pub duplicate: bool,
 }
 
+/// What a client does with a batch that gets a retriable error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClientRetries {
+    /// It sends its unacknowledged batches again, in order.
+    InOrder,
+    /// It may drop or reorder the batch, so the leader sends none back as a precaution.
+    Unreliable,
+}
+
 /// A leader's log and replica state, while it holds the partition's lock for one append.
 struct Appender<'a> {
     log: &'a Log,
@@ -76,10 +85,25 @@ impl Partition {
         waiter: Option<ProduceWaiter>,
         reservation: &mut Reservation,
     ) -> Result<AppendInfo, AppendError> {
+        self.append_from_client(entry, acks, ClientRetries::InOrder, waiter, reservation)
+    }
+
+    /// As [`Partition::append`], for a client that may not retry in order.
+    ///
+    /// # Errors
+    /// See [`AppendError`]. The batch is then not appended.
+    pub fn append_from_client(
+        &self,
+        entry: Entry,
+        acks: Acks,
+        retries: ClientRetries,
+        waiter: Option<ProduceWaiter>,
+        reservation: &mut Reservation,
+    ) -> Result<AppendInfo, AppendError> {
         let batch = entry.batch_header();
         let mut superseded = None;
         let appended = self.append_with(LeaderEpoch::NONE, acks, waiter, reservation, |appender| {
-            let verdict = appender.check(&batch, acks)?;
+            let verdict = appender.check(&batch, acks, retries)?;
             if let AppendVerdict::Duplicate { base_offset, timestamp, .. } = verdict {
                 let header = BatchHeader { base_offset, max_timestamp: timestamp, ..batch };
                 return Ok(AppendedBatch { header, is_duplicate: true });
@@ -300,7 +324,12 @@ impl Partition {
 impl Appender<'_> {
     /// Validates a client's batch against its producer's state, and a new producer against the
     /// budget.
-    fn check(&mut self, batch: &BatchHeader, acks: Acks) -> Result<AppendVerdict, AppendError> {
+    fn check(
+        &mut self,
+        batch: &BatchHeader,
+        acks: Acks,
+        retries: ClientRetries,
+    ) -> Result<AppendVerdict, AppendError> {
         if self.is_paused && WritePause::applies_to(batch, acks) {
             return Err(AppendError::NotLeader);
         }
@@ -313,7 +342,9 @@ impl Appender<'_> {
             if !self.has_room && self.replica.is_new_producer(batch) {
                 return Err(ProducerError::BudgetFull.into());
             }
-            self.replica.check_overtaking(batch, acks, self.expiry_ms)?;
+            if retries == ClientRetries::InOrder {
+                self.replica.check_overtaking(batch, self.expiry_ms)?;
+            }
         }
         let (_, verdict) = checked?;
         Ok(verdict)

@@ -60,7 +60,7 @@ use tidelog_wal::{Log, ReadError, ReadOutcome};
 
 pub(crate) use self::restored_log::LoadError;
 pub use self::{
-    append::AppendInfo,
+    append::{AppendInfo, ClientRetries},
     error::{AppendError, ApplyError, DeleteRecordsError, LeaderError},
     fetch_watch::Watch,
     follower::ApplyOutcome,

@@ -121,6 +121,18 @@ fn a_producer_that_reads_no_response_is_never_asked_to_retry() {
 }
 
 #[test]
+fn a_client_that_may_be_kafkajs_is_never_asked_to_retry() {
+    let test = with_topic(&[]);
+    let code = |version, producer_id| {
+        let batch = idempotent(producer_id, 0, 5, &["value"]);
+        first(&test.call(version, &produce_request("topic", -1, &[(0, batch)]))).error_code
+    };
+    assert_eq!([code(7, 1000), code(8, 2000)], [0, 6]);
+    test.software.set("librdkafka 1.9.2".into()).expect("not named before");
+    assert_eq!(code(7, 3000), 6);
+}
+
+#[test]
 fn producers_that_must_retry_count_against_the_budget_and_keep_their_places() {
     let test = with_topic(&[("producer.memory.max.bytes", "65536")]);
     let refused = (1000..2000).map(|id| send(&test, id, 5)).find(|result| *result != SENT_BACK);

@@ -42,12 +42,10 @@ impl<P, F> Replica<P, F> {
     pub fn check_overtaking(
         &mut self,
         batch: &BatchHeader,
-        acks: Acks,
         now_ms: i64,
     ) -> Result<(), ProducerError> {
         let BatchHeader { producer_id, base_sequence, .. } = *batch;
-        // With `acks=0` the producer would never learn of a rejection.
-        if producer_id.0 < 0 || acks == Acks::None {
+        if producer_id.0 < 0 {
             return Ok(());
         }
         let predecessor = self.predecessor_of(batch, now_ms);

@@ -9,6 +9,7 @@ use std::{
 
 use tidelog_journal::env::mem::MemFileSystem;
 use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_replica::ProducerError;
 use tidelog_types::{
     LeaderEpoch, Offset,
     replication_messages::FetchOutcome,
@@ -17,7 +18,7 @@ use tidelog_types::{
 use tidelog_wal::ReadOutcome;
 
 use super::{
-    ONE, REGISTERED, TWO, TestBroker, bytes_of,
+    AppendError, ONE, REGISTERED, TWO, TestBroker, bytes_of,
     transactions::{position, producer, waiter},
 };
 
@@ -145,11 +146,11 @@ impl History {
         } else {
             let known = leader.partition.producers().into_iter().find(|it| it.producer_id.0 == id);
             let sequence = known.map_or(0, |known| known.last_sequence + 1);
-            assert_eq!(
-                leader.write(sender, sequence, at),
-                Ok(self.log.len() as i64),
-                "seed {seed}"
-            );
+            let mut written = leader.write(sender, sequence, at);
+            if let Err(AppendError::Producer(ProducerError::MayHaveOvertaken { .. })) = written {
+                written = leader.write(sender, sequence, at);
+            }
+            assert_eq!(written, Ok(self.log.len() as i64), "seed {seed}");
             Batch::Transactional { id }
         };
         self.log.push(batch);

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     api::{broker::Broker, pending_reply::timeout, request_context::RequestContext},
     partition::{
-        AppendInfo, Partition, error_codes,
+        AppendInfo, ClientRetries, Partition, error_codes,
         purgatory::{OrderedBatches, ProduceWait, ProduceWaiter},
         rejected_batches::Rejections,
     },
@@ -27,6 +27,8 @@ use crate::{
 /// The least time for decompressing a request, whatever its timeout: the time that clients wait for
 /// a response by default.
 const DECOMPRESSION_TIMEOUT_MIN: Duration = Duration::from_secs(30);
+/// The newest version of Produce that kafkajs sends.
+const KAFKAJS_VERSION_MAX: i16 = 7;
 
 /// A request whose batches are being appended.
 struct AppendingRequest {
@@ -106,6 +108,18 @@ impl AppendingRequest {
         self.acks != Acks::None && self.context.connection().info.is_abandoned()
     }
 
+    /// With `acks=0` a client sees no error. kafkajs gives a rejected batch's sequence to the
+    /// application's next records; it doesn't name its software.
+    fn client_retries(&self) -> ClientRetries {
+        let may_be_kafkajs = self.context.version() <= KAFKAJS_VERSION_MAX
+            && self.context.client_software().is_none();
+        if self.acks == Acks::None || may_be_kafkajs {
+            ClientRetries::Unreliable
+        } else {
+            ClientRetries::InOrder
+        }
+    }
+
     /// Returns the class of the first batch that must still be decompressed.
     fn next_pool(&self) -> Option<SizeClass> {
         self.remaining.iter().find_map(|planned| Some(planned.decompression?.class))
@@ -153,7 +167,15 @@ impl AppendingRequest {
             let placed = planned.batch.and_then(|(partition, entry)| {
                 let reservation =
                     reservation.as_mut().expect("an append must have reserved WAL space");
-                append(broker, &partition, entry, self.acks, waiter, reservation)
+                append(
+                    broker,
+                    &partition,
+                    entry,
+                    self.acks,
+                    self.client_retries(),
+                    waiter,
+                    reservation,
+                )
             });
             self.response.topics[planned.topic_position].partitions.push(match placed {
                 Ok(placed) => appended(index, placed),
@@ -208,12 +230,13 @@ fn append(
     partition: &Partition,
     entry: Entry,
     acks: Acks,
+    retries: ClientRetries,
     waiter: ProduceWaiter,
     reservation: &mut Reservation,
 ) -> Result<AppendInfo, BatchFailure> {
     let bytes = entry.len() as u64;
     let records = entry.batch_header().records_count;
-    let placed = partition.append(entry, acks, Some(waiter), reservation);
+    let placed = partition.append_from_client(entry, acks, retries, Some(waiter), reservation);
     let placed = placed
         .map_err(|error| BatchFailure::new(error.error_code()).with_message(error.to_string()))?;
     if placed.duplicate {
