@@ -13,6 +13,7 @@ mod browser;
 mod client_edge_cases;
 mod connect;
 mod exactly_once;
+mod fault_enumeration;
 mod go;
 mod group_positions;
 mod imported_users;
