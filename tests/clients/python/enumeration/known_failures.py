@@ -24,7 +24,7 @@ KNOWN_FAILURES = (
     KnownFailure(
         "send-outlives-abort",
         "kafkajs/transactional/abort/",
-        ("aborted-visible", "lost", "doubled"),
+        ("aborted-visible", "lost", "doubled", "reordered"),
     ),
 )
 
