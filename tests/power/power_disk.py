@@ -17,7 +17,8 @@ EXT4 = "mkfs.ext4 -q -b 4096 -m 0 -E nodiscard,assume_storage_prezeroed=1"
 MKFS = {"ext4": EXT4, "ext4-without-journal": f"{EXT4} -O ^has_journal", "xfs": "mkfs.xfs -qK",
         "btrfs": "mkfs.btrfs -qK"}
 # What a cut leaves of the cache: pieces of so many bytes (0: whole writes), and their percentage.
-SURVIVORS = [(0, 0), (0, 0), (0, 50), (4096, 50), (4096, 90), (512, 10), (512, 90), (512, 99)]
+WHOLE_BLOCKS = [(0, 0), (0, 0), (0, 50), (4096, 10), (4096, 50), (4096, 90)]
+TORN_BLOCKS = [(512, 10), (512, 90), (512, 99)]
 
 
 class Disk:
@@ -26,6 +27,8 @@ class Disk:
     def __init__(self, program: Path, path: Path, file_system: str, latency_us: int,
                  cleanup: ExitStack) -> None:
         self.path, file = path, path.with_suffix(".disk")
+        # XFS can't mount with a torn block of its own metadata.
+        self.survivors = WHOLE_BLOCKS if file_system == "xfs" else WHOLE_BLOCKS + TORN_BLOCKS
         path.mkdir()
         file.touch()
         # In a session of its own, so that Ctrl-C doesn't end it while the file system is mounted.
@@ -65,7 +68,7 @@ class Disk:
             if self.is_unused():
                 break
         run("blockdev", "--flushbufs", self.device)
-        dropped_bytes = self.request("on", random.getrandbits(31), *random.choice(SURVIVORS))
+        dropped_bytes = self.request("on", random.getrandbits(31), *random.choice(self.survivors))
         self.mount()
         return dropped_bytes
 
