@@ -113,6 +113,9 @@ def with_faults(clean: Case, steps: list[Step]) -> Iterator[Case]:
     for step in steps:
         if step.round == len(SCRIPTS[clean.script]):
             continue
+        # librdkafka repeats FindCoordinator on a timer, so another run may lack this step.
+        if clean.library == "librdkafka" and step.detail == "transaction" and step.round > 1:
+            continue
         behaviours = [Behaviour.RETRY]
         # During the other requests, the application is blocked in a call.
         if clean.is_transactional and step.api in ("Produce", "AddPartitionsToTxn"):
