@@ -121,15 +121,20 @@ fn a_producer_that_reads_no_response_is_never_asked_to_retry() {
 }
 
 #[test]
-fn a_client_that_may_be_kafkajs_is_never_asked_to_retry() {
-    let test = with_topic(&[]);
-    let code = |version, producer_id| {
-        let batch = idempotent(producer_id, 0, 5, &["value"]);
-        first(&test.call(version, &produce_request("topic", -1, &[(0, batch)]))).error_code
-    };
-    assert_eq!([code(7, 1000), code(8, 2000)], [0, 6]);
-    test.software.set("librdkafka 1.9.2".into()).expect("not named before");
-    assert_eq!(code(7, 3000), 6);
+fn of_the_clients_with_old_requests_only_librdkafka_is_asked_to_retry() {
+    for (software, version, expected) in [
+        (None, 7, 0),
+        (Some("sarama v1.45.2"), 7, 0),
+        (Some("librdkafka 1.9.2"), 7, 6),
+        (None, 8, 6),
+    ] {
+        let test = with_topic(&[]);
+        if let Some(software) = software {
+            test.software.set(software.into()).expect("not named before");
+        }
+        let request = produce_request("topic", -1, &[(0, idempotent(1000, 0, 5, &["value"]))]);
+        assert_eq!(first(&test.call(version, &request)).error_code, expected, "{software:?}");
+    }
 }
 
 #[test]

@@ -16,7 +16,10 @@ use super::{
     reply::ProduceReply,
 };
 use crate::{
-    api::{broker::Broker, pending_reply::timeout, request_context::RequestContext},
+    api::{
+        broker::Broker, pending_reply::timeout, request_context::RequestContext,
+        silent_brokers::is_librdkafka,
+    },
     partition::{
         AppendInfo, ClientRetries, Partition, error_codes,
         purgatory::{OrderedBatches, ProduceWait, ProduceWaiter},
@@ -27,8 +30,9 @@ use crate::{
 /// The least time for decompressing a request, whatever its timeout: the time that clients wait for
 /// a response by default.
 const DECOMPRESSION_TIMEOUT_MIN: Duration = Duration::from_secs(30);
-/// The newest version of Produce that kafkajs sends.
-const KAFKAJS_VERSION_MAX: i16 = 7;
+/// The first version of Produce whose clients retry in order. kafkajs and older versions of sarama
+/// can reorder or lose records in a retry.
+const ORDERED_RETRIES_FROM: i16 = 8;
 
 /// A request whose batches are being appended.
 struct AppendingRequest {
@@ -108,15 +112,14 @@ impl AppendingRequest {
         self.acks != Acks::None && self.context.connection().info.is_abandoned()
     }
 
-    /// With `acks=0` a client sees no error. kafkajs gives a rejected batch's sequence to the
-    /// application's next records; it doesn't name its software.
+    /// With `acks=0` a client sees no error, so it can't retry.
     fn client_retries(&self) -> ClientRetries {
-        let may_be_kafkajs = self.context.version() <= KAFKAJS_VERSION_MAX
-            && self.context.client_software().is_none();
-        if self.acks == Acks::None || may_be_kafkajs {
-            ClientRetries::Unreliable
-        } else {
+        let keeps_order = self.context.version() >= ORDERED_RETRIES_FROM
+            || self.context.client_software().is_some_and(is_librdkafka);
+        if keeps_order && self.acks != Acks::None {
             ClientRetries::InOrder
+        } else {
+            ClientRetries::Unreliable
         }
     }
 
