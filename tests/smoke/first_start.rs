@@ -39,6 +39,18 @@ fn a_founder_and_a_joiner_complete_a_first_start_that_could_not_create_a_file() 
     }
 }
 
+#[test]
+fn a_standalone_node_that_has_lost_both_logs_does_not_start_over() {
+    let mut node = Node::start(Options::default());
+    node.kill();
+    for name in ["raft", "wal"] {
+        fs::remove_dir_all(node.dir().join(name)).expect("the node has created it");
+    }
+    for _attempt in 0..2 {
+        expect_refusal(&mut node, "wal/checkpoint is missing");
+    }
+}
+
 /// After a power cut, btrfs may keep a synced file without the folder that was created before it.
 #[test]
 fn a_directory_with_only_an_unfinished_first_file_is_new() {

@@ -104,9 +104,9 @@ pub enum IdentityError {
         /// The directory.
         path: PathBuf,
     },
-    /// The directory holds metadata but no WAL, although the WAL is always created first.
+    /// The directory has no WAL, but has files that are created after it.
     #[error(
-        "{}: holds metadata, but wal/checkpoint is missing; refusing to start with empty \
+        "{}: was used before, but wal/checkpoint is missing; refusing to start with empty \
          partitions: is the disk of wal/ mounted?",
         path.display()
     )]
@@ -334,11 +334,23 @@ pub fn reject_kafka_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), IdentityE
 /// # Errors
 /// If the WAL is missing, or I/O fails.
 pub fn reject_missing_wal(fs: &dyn FileSystem, dir: &Path) -> Result<(), IdentityError> {
+    require_wal_beside(fs, dir, METADATA_LOG)
+}
+
+/// Rejects a directory that has no WAL, but has an entry which the node creates after the WAL.
+///
+/// # Errors
+/// If the WAL is missing, or I/O fails.
+pub fn require_wal_beside(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    entry: &str,
+) -> Result<(), IdentityError> {
     let exists = |name: &str| {
         let path = dir.join(name);
         fs.exists(&path).map_err(|source| IdentityError::Io { path, source })
     };
-    if exists(METADATA_LOG)? && !exists("wal/checkpoint")? && !exists("wal/checkpoint.copy")? {
+    if exists(entry)? && !exists("wal/checkpoint")? && !exists("wal/checkpoint.copy")? {
         return Err(IdentityError::LogMissing { path: dir.to_owned() });
     }
     Ok(())

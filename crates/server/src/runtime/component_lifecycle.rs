@@ -38,10 +38,10 @@ use crate::{
         foreign_cluster::ForeignClusterCheck,
     },
     data_dir::{
-        copy_marker::StandaloneMarker,
+        copy_marker::{self, StandaloneMarker},
         damage::{Damage, reject_lost_metadata},
         disk_reserve,
-        identity::{Identity, JoinMode, METADATA_LOG},
+        identity::{Identity, JoinMode, METADATA_LOG, require_wal_beside},
         stray_logs::StrayLogs,
         topic_names, wal_dir,
     },
@@ -206,6 +206,10 @@ impl NodeParts<'_> {
         };
         let open_wal = || Wal::open(wal.clone(), Arc::clone(fs), wal_metrics.clone());
         let is_alone = peers.is_none() && identity.beginning == JoinMode::Alone;
+        if is_alone {
+            // The marker shows a completed start even if both logs are lost.
+            require_wal_beside(fs.as_ref(), &wal.dir, copy_marker::FILE)?;
+        }
         let checked = if is_alone { reject_lost_metadata(&wal.dir) } else { Ok(()) };
         let start_raft = || {
             checked
