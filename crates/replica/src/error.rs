@@ -268,6 +268,8 @@ pub enum ProducerError {
         producer_id: ProducerId,
         /// The base sequence in the batch.
         base_sequence: i32,
+        /// The epoch in which this broker leads.
+        leader_epoch: LeaderEpoch,
     },
     /// A transaction that has ended used the batch's first sequence. The batch is either a delayed
     /// retry or has new records, so the leader may neither append nor acknowledge it.

@@ -1,7 +1,7 @@
 //! Detects a batch that was delayed from an aborted transaction into its producer's next one.
 //!
-//! In transaction version 1, the leader can't reject such a batch when it arrives. But if the client
-//! then sends other records with the same sequence, the leader must not take them for a duplicate.
+//! In transaction version 1, the leader can't reject such a batch when it arrives. But if the
+//! client then sends other records with the same sequence, they must not count as a duplicate.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! Tests that a stopping node keeps its clients' connections after it has handed its partitions over.
+//! Tests that a stopping node keeps its clients' connections after the handover.
 
 use std::time::{Duration, Instant};
 

@@ -34,7 +34,9 @@ pub(crate) fn hint_produce(
         for partition in &mut topic.partitions {
             if is_misdirected(partition.error_code) {
                 let leader = hints.leader(broker, context, &topic.topic, partition.index);
-                partition.current_leader = leader;
+                // A leader that sends a batch back has named itself.
+                partition.current_leader = leader.or(partition.current_leader);
+                hints.leaders.extend(partition.current_leader.map(|leader| leader.leader_id));
             }
         }
     }

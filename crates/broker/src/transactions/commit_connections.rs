@@ -5,6 +5,7 @@
 
 use std::{
     hash::{BuildHasher as _, RandomState},
+    num::NonZeroUsize,
     sync::Mutex,
 };
 
@@ -16,7 +17,7 @@ use tidelog_types::transaction_messages::TransactionVersion;
 use super::TxnOffsetCommit;
 
 /// The most producers to track, which takes less than a megabyte.
-const PRODUCERS_MAX: usize = 10_000;
+const PRODUCERS_MAX: NonZeroUsize = NonZeroUsize::new(10_000).expect("it is positive");
 
 /// The newest connection on which each producer has committed offsets to this broker.
 pub(crate) struct CommitConnections {
@@ -28,7 +29,10 @@ pub(crate) struct CommitConnections {
 
 impl CommitConnections {
     pub fn new() -> CommitConnections {
-        CommitConnections { newest: Mutex::new(LruCache::unbounded()), keys: RandomState::new() }
+        CommitConnections {
+            newest: Mutex::new(LruCache::new(PRODUCERS_MAX)),
+            keys: RandomState::new(),
+        }
     }
 
     /// Records a request. Returns false if its producer has already used a newer connection.
@@ -44,9 +48,6 @@ impl CommitConnections {
             return false;
         }
         newest.put(key, connection);
-        if newest.len() > PRODUCERS_MAX {
-            newest.pop_lru();
-        }
         true
     }
 }

@@ -113,6 +113,16 @@ fn a_forgotten_producer_continues_in_order_after_one_retry_on_any_connection() {
 }
 
 #[test]
+fn a_leader_that_sends_a_batch_back_names_itself_for_the_retry() {
+    let test = with_topic(&[]);
+    let request = produce_request("topic", -1, &[(0, idempotent(1000, 0, 5, &["value"]))]);
+    let response = test.call(10, &request);
+    let (leader, me) = (&first(&response).current_leader, test.metadata(12).brokers[0].node_id);
+    assert_eq!((leader.leader_id, leader.leader_epoch), (me, test.leader_epoch("topic")));
+    assert_eq!(Vec::from_iter(response.node_endpoints.iter().map(|node| node.node_id)), [me]);
+}
+
+#[test]
 fn a_producer_that_reads_no_response_is_never_asked_to_retry() {
     let test = with_topic(&[]);
     let request = produce_request("topic", 0, &[(0, idempotent(1000, 0, 5, &["value"]))]);

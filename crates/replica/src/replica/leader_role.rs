@@ -50,7 +50,12 @@ impl<P, F> Replica<P, F> {
         }
         let predecessor = self.predecessor_of(batch, now_ms);
         if self.requested_retries.must_retry(batch, predecessor, now_ms) {
-            return Err(ProducerError::MayHaveOvertaken { producer_id, base_sequence });
+            let leader_epoch = self.leader_epoch();
+            return Err(ProducerError::MayHaveOvertaken {
+                producer_id,
+                base_sequence,
+                leader_epoch,
+            });
         }
         Ok(())
     }

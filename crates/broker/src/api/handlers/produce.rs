@@ -24,6 +24,7 @@ use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
     RequestError, TopicRef,
     batch_validation::{self, BatchError},
+    leader_hint::CurrentLeader,
     produce::{PartitionRecords, ProduceRequest, ProduceTopicResponse, RecordError},
 };
 use tidelog_types::{Acks, BatchHeader, Entry, ErrorCode, acl::AclOperation};
@@ -82,6 +83,8 @@ struct BatchFailure {
     code: ErrorCode,
     message: Option<Cow<'static, str>>,
     record_errors: Vec<RecordError>,
+    /// Set if the client should retry at this broker.
+    current_leader: Option<CurrentLeader>,
 }
 
 pub(crate) fn handle(
@@ -311,7 +314,7 @@ impl PlannedPartition {
 
 impl BatchFailure {
     fn new(code: ErrorCode) -> BatchFailure {
-        BatchFailure { code, message: None, record_errors: Vec::new() }
+        BatchFailure { code, message: None, record_errors: Vec::new(), current_leader: None }
     }
 
     fn with_message(self, message: String) -> BatchFailure {

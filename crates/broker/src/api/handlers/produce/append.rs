@@ -6,7 +6,11 @@
 use std::{future::poll_fn, mem, sync::Arc, time::Duration};
 
 use tidelog_net::request_handler_trait::{CloseReason, Handled};
-use tidelog_protocol::produce::{ProducePartitionResponse, ProduceResponse};
+use tidelog_protocol::{
+    leader_hint::CurrentLeader,
+    produce::{ProducePartitionResponse, ProduceResponse},
+};
+use tidelog_replica::ProducerError;
 use tidelog_types::{Acks, Entry, ErrorCode};
 use tidelog_wal::{Reservation, ReserveTicket, StorageError};
 
@@ -21,7 +25,7 @@ use crate::{
         silent_brokers::is_librdkafka,
     },
     partition::{
-        AppendInfo, ClientRetries, Partition, error_codes,
+        AppendError, AppendInfo, ClientRetries, Partition, error_codes,
         purgatory::{OrderedBatches, ProduceWait, ProduceWaiter},
         rejected_batches::Rejections,
     },
@@ -240,8 +244,7 @@ fn append(
     let bytes = entry.len() as u64;
     let records = entry.batch_header().records_count;
     let placed = partition.append_from_client(entry, acks, retries, Some(waiter), reservation);
-    let placed = placed
-        .map_err(|error| BatchFailure::new(error.error_code()).with_message(error.to_string()))?;
+    let placed = placed.map_err(|error| append_failure(broker, &error))?;
     if placed.duplicate {
         broker.metrics.produce.duplicates.inc();
     } else {
@@ -251,6 +254,16 @@ fn append(
         partition.count_produced(bytes, records);
     }
     Ok(placed)
+}
+
+fn append_failure(broker: &Broker, error: &AppendError) -> BatchFailure {
+    let mut failure = BatchFailure::new(error.error_code()).with_message(error.to_string());
+    // Without this hint, franz-go waits up to five seconds for new metadata before it retries.
+    if let AppendError::Producer(ProducerError::MayHaveOvertaken { leader_epoch, .. }) = *error {
+        let leader_id = broker.identity.node_id;
+        failure.current_leader = Some(CurrentLeader { leader_id, leader_epoch });
+    }
+    failure
 }
 
 fn appended(index: i32, placed: AppendInfo) -> ProducePartitionResponse {
@@ -270,6 +283,6 @@ fn failed(
 ) -> ProducePartitionResponse {
     ProduceWaiter { wait: Arc::clone(wait), slot }.complete(failure.code);
     let response = ProducePartitionResponse::failed(index, failure.code);
-    let BatchFailure { message, record_errors, .. } = failure;
-    ProducePartitionResponse { error_message: message, record_errors, ..response }
+    let BatchFailure { message, record_errors, current_leader, .. } = failure;
+    ProducePartitionResponse { error_message: message, record_errors, current_leader, ..response }
 }
