@@ -539,7 +539,7 @@ mod tests {
         let made = load(dir.path(), 1).expect("made");
         std::fs::create_dir_all(dir.path().join("raft/group-0/log")).expect("metadata");
         let refused = load(dir.path(), 1).expect_err("no log");
-        assert!(refused.starts_with("DIR: holds metadata, but wal/checkpoint"), "{refused}");
+        assert!(refused.starts_with("DIR: was used before, but wal/checkpoint"), "{refused}");
         std::fs::create_dir_all(dir.path().join("wal")).expect("a log");
         for name in ["wal/checkpoint", "wal/checkpoint.copy"] {
             let path = dir.path().join(name);
