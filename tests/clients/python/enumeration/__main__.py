@@ -15,6 +15,9 @@ from .drivers import LIBRARIES, start_driver
 from .known_failures import KNOWN_FAILURES, known_failure
 from .runner import Result, Runner
 
+# If all drivers start at once, Java's first round can time out on a busy machine.
+DRIVER_SLOTS = asyncio.Semaphore(3)
+
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m enumeration", description=__doc__)
@@ -49,7 +52,7 @@ async def main(arguments: argparse.Namespace) -> bool:
 
 
 async def run_library(library: str, runner: Runner, arguments: argparse.Namespace) -> Counter[str]:
-    async with start_driver(library, arguments.tools, arguments.verbose) as port:
+    async with DRIVER_SLOTS, start_driver(library, arguments.tools, arguments.verbose) as port:
         if arguments.idle:
             cases = [Case(library, script, Behaviour.IDLE) for script in SCRIPTS]
         else:
