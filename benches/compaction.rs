@@ -11,7 +11,7 @@ use prometheus::Registry;
 use tempfile::TempDir;
 use tidelog_broker::partition::compaction_scheduler::Rewriter;
 use tidelog_journal::env::os_file_system::StdFileSystem;
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::{Compression, LeaderEpoch, Offset, TopicIdPartition, Uuid};
 use tidelog_wal::{
     CleanerConfig, CompactionConfig, CompactionTime, Log, LogObserver, LogSettings, Snapshot,

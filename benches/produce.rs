@@ -6,7 +6,7 @@ use bytes::Bytes;
 use criterion::{Criterion, criterion_group, criterion_main};
 use tidelog_protocol::{
     TopicRef,
-    batch_builder::BatchBuilder,
+    batch::builder::BatchBuilder,
     header::decode_request_header,
     kafka_protocol::protocol::StrBytes,
     produce::{ProducePartitionResponse, ProduceRequest, ProduceResponse, ProduceTopicResponse},

@@ -3,10 +3,10 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use tidelog_protocol::{
-    batch_builder::BatchBuilder,
-    batch_validation::{BatchRules, TimestampType, validate},
+use tidelog_protocol::batch::{
+    builder::BatchBuilder,
     record_iterator::first_at_or_after,
+    validation::{BatchRules, TimestampType, validate},
 };
 use tidelog_types::Offset;
 

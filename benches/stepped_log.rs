@@ -8,7 +8,7 @@ use std::sync::{
 use prometheus::Registry;
 use tempfile::TempDir;
 use tidelog_journal::env::os_file_system::StdFileSystem;
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::{Entry, LeaderEpoch, Offset, TopicIdPartition, Uuid};
 use tidelog_wal::{Log, LogObserver, LogSettings, Snapshot, SteppedWal, WalConfig, WalMetrics};
 

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use kafka_protocol::messages::DescribeClusterRequest;
 use serde_json::{Value, json};
 use tidelog_client::Cluster;
-use tidelog_protocol::activity_tagged_field::{
+use tidelog_protocol::extensions::activity::{
     ActivityQuery, ActivityReport, ClientRate, PartitionRate, TopicRate, from_tagged_fields,
     to_tagged_fields,
 };

@@ -10,7 +10,7 @@ use kafka_protocol::messages::{
     metadata_response::MetadataResponsePartition,
 };
 use tidelog_client::{Cluster, is_authorization_code, request_builders::topic_name};
-use tidelog_protocol::remote_log_tagged_field::RemoteLogReport;
+use tidelog_protocol::extensions::remote_log::RemoteLogReport;
 use tokio::time::timeout;
 
 use crate::offset_lookup::Partition;

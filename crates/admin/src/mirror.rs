@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kafka_protocol::messages::DescribeClusterRequest;
 use tidelog_client::Cluster;
-use tidelog_protocol::mirror_tagged_field::{
+use tidelog_protocol::extensions::mirror::{
     MirrorReport, MirrorRequest, MirrorResponse, TAG, TopicReport, TopicState, decode, encode,
 };
 use tidelog_types::ErrorCode;

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use serde_json::{Value, json};
 use tidelog_client::{ClientConfig, Cluster, Relay, RetryPolicy, request_builders::NewTopic};
-use tidelog_protocol::activity_tagged_field::ActivityQuery;
+use tidelog_protocol::extensions::activity::ActivityQuery;
 
 use crate::{
     acl,

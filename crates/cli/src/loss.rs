@@ -10,7 +10,7 @@ use tidelog_admin::{
     text::{count, printable},
 };
 use tidelog_client::Cluster;
-use tidelog_protocol::loss_tagged_field::{IDS_MAX, ListedLoss, LossRequest, TAG, decode};
+use tidelog_protocol::extensions::loss::{IDS_MAX, ListedLoss, LossRequest, TAG, decode};
 use tidelog_types::ErrorCode;
 
 use crate::{

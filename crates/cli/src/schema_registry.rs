@@ -7,9 +7,9 @@ use tidelog_admin::{
     topic::schemas_topic::SchemasTopic,
 };
 use tidelog_client::Cluster;
-use tidelog_protocol::{
-    mirror_tagged_field::decode,
-    registry_tagged_field::{RegistryReport, TAG},
+use tidelog_protocol::extensions::{
+    mirror::decode,
+    registry::{RegistryReport, TAG},
 };
 use tidelog_records::{RegistrySettings, SchemaCodec};
 use tidelog_types::Secret;

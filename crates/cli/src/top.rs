@@ -14,7 +14,7 @@ use tidelog_admin::{
     text::{NONE, abbreviated_list, bytes},
 };
 use tidelog_client::Cluster;
-use tidelog_protocol::activity_tagged_field::ActivityQuery;
+use tidelog_protocol::extensions::activity::ActivityQuery;
 
 use crate::{
     cluster_connection::connect,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use chrono::Utc;
 use serde_json::{Value, json};
 use tidelog_admin::session::ClusterActivity;
-use tidelog_protocol::activity_tagged_field::{Buckets, Lag, TopicRate, Traffic, Window};
+use tidelog_protocol::extensions::activity::{Buckets, Lag, TopicRate, Traffic, Window};
 
 use crate::{page::PageError, visit::Visit};
 
@@ -130,7 +130,7 @@ pub(crate) fn add_group_lags(groups: &mut Value, activity: &ClusterActivity) {
 
 #[cfg(test)]
 mod tests {
-    use tidelog_protocol::activity_tagged_field::ActivityReport;
+    use tidelog_protocol::extensions::activity::ActivityReport;
 
     use super::*;
 

@@ -11,34 +11,20 @@
 //! - Served and advertised versions come from one table, [`api_versions::TABLE`].
 
 pub mod acl_messages;
-pub mod activity_tagged_field;
 pub mod api_versions;
-pub mod authorizer_tagged_fields;
-pub mod backup_tagged_field;
-pub mod batch_builder;
-pub mod batch_validation;
-pub mod compaction_batch_rewrite;
+pub mod batch;
 pub mod compatibility_doc_tables;
-pub mod compression;
 pub mod encoded_response;
 pub mod error;
+pub mod extensions;
 pub mod fetch;
 pub mod frame;
-pub mod group_reset_tagged_field;
 pub mod header;
 pub mod leader_hint;
-pub mod loss_tagged_field;
-pub mod lost_records_tagged_field;
-pub mod mirror_tagged_field;
 pub mod newest_requests;
 pub mod newest_responses;
-pub mod node_report_tagged_field;
 mod primitive_types;
 pub mod produce;
-pub mod recompression;
-pub mod record_iterator;
-pub mod registry_tagged_field;
-pub mod remote_log_tagged_field;
 pub mod request;
 pub mod request_schema_check;
 mod request_topic_arrays;

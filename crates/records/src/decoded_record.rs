@@ -3,7 +3,7 @@
 use std::{borrow::Cow, fmt::Write as _, str::FromStr, sync::Arc};
 
 use serde::Serialize;
-use tidelog_protocol::record_iterator::KeyedRecord;
+use tidelog_protocol::batch::record_iterator::KeyedRecord;
 
 use crate::{
     job::{Action, Job, Reply, SCHEMA_TYPES},

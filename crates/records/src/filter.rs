@@ -137,7 +137,7 @@ pub(crate) fn parse_hex(text: &str) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use tidelog_protocol::{batch_builder::BatchBuilder, record_iterator::Records};
+    use tidelog_protocol::batch::{builder::BatchBuilder, record_iterator::Records};
 
     use super::*;
     use crate::{Formats, decode_each};

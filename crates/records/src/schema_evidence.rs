@@ -1,7 +1,7 @@
 //! Finds out whether a topic's consumers expect a schema, although it lacks the usual subject.
 
 use bytes::Bytes;
-use tidelog_protocol::record_iterator::KeyedRecord;
+use tidelog_protocol::batch::record_iterator::KeyedRecord;
 
 use crate::{
     Formats, RecordPart, SchemaCodec, SchemaId, decode_each,

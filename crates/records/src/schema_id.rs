@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
 use serde::Serialize;
-use tidelog_protocol::record_iterator::KeyedRecord;
+use tidelog_protocol::batch::record_iterator::KeyedRecord;
 use uuid::Uuid;
 
 /// The first byte of a numeric id, and of a GUID.

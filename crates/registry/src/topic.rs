@@ -12,7 +12,7 @@ use kafka_protocol::{
     protocol::Request,
 };
 use tidelog_client::{Client, ClientConfig, request_builders as build};
-use tidelog_protocol::mirror_tagged_field::{self as mirror, MirrorRequest, MirrorResponse};
+use tidelog_protocol::extensions::mirror::{self, MirrorRequest, MirrorResponse};
 use tidelog_types::ErrorCode;
 use tokio::time::timeout;
 use uuid::Uuid;

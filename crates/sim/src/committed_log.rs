@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use tidelog_protocol::{batch_validation, compaction_batch_rewrite};
+use tidelog_protocol::batch::{compaction_rewrite, validation};
 use tidelog_types::{
     BatchHeader, BrokerId, Entry, Offset, ProducerEpoch, ProducerId,
     transaction_messages::{EndTxnMarker, OpenTransaction, TransactionResult},
@@ -245,7 +245,7 @@ impl CommittedLog {
     pub fn check_uploaded(&self, entry: &Entry) {
         let found = entry.batch_header();
         let expected = self.committed.get(&found.base_offset).map(|batch| batch.header);
-        let crc = batch_validation::crc(&entry.header, &entry.records);
+        let crc = validation::crc(&entry.header, &entry.records);
         ensure!(
             Check::RemoteRecords,
             expected == Some(found) && found.crc == crc,
@@ -304,7 +304,7 @@ impl CommittedLog {
     ) -> Vec<(Offset, Record)> {
         let header = entry.batch_header();
         let (base, end) = (header.base_offset, header.next_offset());
-        let is_intact = header.crc == batch_validation::crc(&entry.header, &entry.records);
+        let is_intact = header.crc == validation::crc(&entry.header, &entry.records);
         ensure!(Check::Readable, is_intact, "{self}: node {node} served a damaged batch at {base}");
         ensure!(
             Check::HighWatermark,
@@ -383,7 +383,7 @@ impl CommittedLog {
             return (0..batch_id.count).map(record).collect();
         }
         let mut locations = Vec::new();
-        let decompressed = compaction_batch_rewrite::scan_records(entry, usize::MAX, |location| {
+        let decompressed = compaction_rewrite::scan_records(entry, usize::MAX, |location| {
             locations.push(location)
         });
         ensure!(

@@ -7,7 +7,7 @@ use std::{
 
 use rand::{Rng as _, rngs::StdRng};
 use tidelog_broker::partition::Partition;
-use tidelog_protocol::batch_validation;
+use tidelog_protocol::batch::validation;
 use tidelog_types::{Entry, LeaderEpoch, Offset, TopicIdPartition, Uuid};
 use tidelog_wal::{ReadError, ReadOutcome};
 
@@ -120,7 +120,7 @@ pub fn read(partition: &Partition, from: Offset, to: Offset) -> PendingRead {
         Ok(ReadOutcome::Cold(cold)) => {
             let sender = sender.clone();
             let done = move |pieces: Result<Vec<_>, _>| {
-                let split = |pieces: Vec<_>| pieces.into_iter().flat_map(batch_validation::split);
+                let split = |pieces: Vec<_>| pieces.into_iter().flat_map(validation::split);
                 // The consumer's topic may have been deleted.
                 let _ = sender.send(pieces.map(|pieces| split(pieces).collect()));
             };

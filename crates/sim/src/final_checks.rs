@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use tidelog_protocol::batch_validation;
+use tidelog_protocol::batch::validation;
 use tidelog_types::TopicIdPartition;
 use tidelog_wal::ReadError;
 
@@ -132,8 +132,7 @@ pub fn has_reused_segment(node: &Node) -> bool {
     let segments =
         files.iter().filter(|file| file.starts_with(TOPICS_DIRECTORY) && is_segment(file));
     segments.filter_map(|file| node.disk.contents(file).ok()).any(|bytes| {
-        let own: usize =
-            batch_validation::split(bytes.clone().into()).map(|entry| entry.len()).sum();
+        let own: usize = validation::split(bytes.clone().into()).map(|entry| entry.len()).sum();
         bytes[own..].iter().any(|byte| *byte != 0)
     })
 }

@@ -1,7 +1,7 @@
 //! The records that producers write. A producer and a record number decide key and value, so the
 //! checks need no copy of them.
 
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::{Entry, ProducerEpoch, ProducerId, transaction_messages::ProducerIdAndEpoch};
 
 /// Records between a key's value and its tombstone. An outage often separates the two.

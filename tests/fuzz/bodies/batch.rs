@@ -1,10 +1,10 @@
 //! Fuzzes one partition's produced records: header validation, decompression and record iteration.
 
 use bytes::Bytes;
-use tidelog_protocol::{
-    batch_validation::{self, BatchRules, TimestampType, validate},
+use tidelog_protocol::batch::{
     compression::Decompressor,
     record_iterator::{Records, first_at_or_after, with_max_timestamp},
+    validation::{self, BatchRules, TimestampType, validate},
 };
 use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset};
 
@@ -51,7 +51,7 @@ pub fn run(data: &[u8]) {
     if let Ok(entry) = judged {
         let facts = entry.batch_header();
         assert_eq!(entry.len() as i64, facts.batch_bytes());
-        assert_eq!(batch_validation::crc(&entry.header, &entry.records), facts.crc);
+        assert_eq!(validation::crc(&entry.header, &entry.records), facts.crc);
         walk(&entry);
     }
 }
@@ -64,7 +64,7 @@ fn mend(batch: &mut [u8], flags: u8) {
     if flags & 8 != 0 {
         let Entry { header, records } = entry(batch);
         batch[CRC_AT..CRC_AT + 4]
-            .copy_from_slice(&batch_validation::crc(&header, &records).to_be_bytes());
+            .copy_from_slice(&validation::crc(&header, &records).to_be_bytes());
     }
 }
 

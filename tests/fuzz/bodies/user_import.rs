@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use tidelog_protocol::{
-    batch_validation::{crc, split},
+    batch::validation::{crc, split},
     user_import::{MetadataLog, Users, from_request, parse_zookeeper_users, to_request},
 };
 use tidelog_types::{BatchHeader, Offset, scram_credential::ImportedUser};

@@ -8,7 +8,7 @@ use kafka_protocol::messages::{
     MetadataResponse,
 };
 use tidelog_client::{Client, Cluster, is_retriable_code};
-use tidelog_protocol::node_report_tagged_field::NodeProblemKind;
+use tidelog_protocol::extensions::node_report::NodeProblemKind;
 use tidelog_types::acl::AclOperation;
 use tokio::time::{sleep, timeout};
 

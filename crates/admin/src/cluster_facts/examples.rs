@@ -1,6 +1,6 @@
 //! Builds the facts of a healthy cluster, which table tests then change.
 
-use tidelog_protocol::node_report_tagged_field::{NodeProblemKind, NodeReport};
+use tidelog_protocol::extensions::node_report::{NodeProblemKind, NodeReport};
 use tidelog_types::BrokerId;
 
 use super::{ClusterFacts, Contact, NodeFacts, PartitionFacts, QuorumFacts};

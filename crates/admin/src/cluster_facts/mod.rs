@@ -11,7 +11,7 @@ pub mod topic_configs;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind, NodeReport};
+use tidelog_protocol::extensions::node_report::{NodeProblem, NodeProblemKind, NodeReport};
 
 use self::topic_configs::TopicConfig;
 use crate::text::{abbreviated_list, count};

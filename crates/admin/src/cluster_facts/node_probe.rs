@@ -12,7 +12,7 @@ use tidelog_client::{
     Client, ClientError, Cluster, ConnectError,
     request_builders::{METADATA_VERSION, metadata_of},
 };
-use tidelog_protocol::node_report_tagged_field::NodeReport;
+use tidelog_protocol::extensions::node_report::NodeReport;
 use tokio::time::timeout;
 
 use super::{Contact, NodeFacts, collect::FENCED_BROKERS_VERSION};

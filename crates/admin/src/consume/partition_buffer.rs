@@ -6,9 +6,9 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
-use tidelog_protocol::{
-    batch_validation::crc,
+use tidelog_protocol::batch::{
     record_iterator::{KeyedRecord, Records, RecordsError},
+    validation::crc,
 };
 use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Entry, batch_header::BATCH_OVERHEAD_LEN};
 
@@ -296,7 +296,7 @@ fn marks_abort(header: &BatchHeader, entry: &Entry) -> Result<bool, DecodeError>
 
 #[cfg(test)]
 mod tests {
-    use tidelog_protocol::batch_builder::BatchBuilder;
+    use tidelog_protocol::batch::builder::BatchBuilder;
     use tidelog_types::{
         Compression, LeaderEpoch, Offset, ProducerEpoch, ProducerId, batch_header::field,
     };

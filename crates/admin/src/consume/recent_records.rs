@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, time::Duration};
 
 use tidelog_client::Cluster;
-use tidelog_protocol::record_iterator::KeyedRecord;
+use tidelog_protocol::batch::record_iterator::KeyedRecord;
 use tokio::time::{Instant, timeout_at};
 
 use super::{

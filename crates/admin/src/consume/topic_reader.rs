@@ -11,7 +11,7 @@ use tidelog_client::{
     ClientError, Cluster, Retries, is_retriable_code,
     request_builders::{FETCH_VERSION, fetch, topic_name},
 };
-use tidelog_protocol::record_iterator::KeyedRecord;
+use tidelog_protocol::batch::record_iterator::KeyedRecord;
 use tidelog_types::{ErrorCode, Uuid};
 use tokio::task::JoinSet;
 

@@ -2,7 +2,7 @@
 
 use kafka_protocol::messages::{DescribeClusterRequest, DescribeClusterResponse};
 use tidelog_client::{Cluster, request_builders::CoordinatorType};
-use tidelog_protocol::loss_tagged_field::{
+use tidelog_protocol::extensions::loss::{
     GroupLosses, ListedLoss, LossRequest, TAG, decode, encode,
 };
 use tidelog_types::recorded_loss::LossKind;

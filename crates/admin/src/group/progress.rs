@@ -8,7 +8,7 @@ use std::{
 use chrono::Utc;
 use serde_json::{Value, json};
 use tidelog_client::Cluster;
-use tidelog_protocol::loss_tagged_field::GroupLosses;
+use tidelog_protocol::extensions::loss::GroupLosses;
 
 use super::{
     lag::{self, ReportedRange},

@@ -4,8 +4,8 @@ use chrono::Utc;
 use kafka_protocol::messages::DescribeClusterRequest;
 use serde_json::{Value, json};
 use tidelog_client::{Cluster, is_retriable_code, request_builders::CoordinatorType};
-pub use tidelog_protocol::group_reset_tagged_field::ResetReport;
-use tidelog_protocol::group_reset_tagged_field::{
+pub use tidelog_protocol::extensions::group_reset::ResetReport;
+use tidelog_protocol::extensions::group_reset::{
     PartitionReset, ResetRequest, TAG, decode, encode,
 };
 use tidelog_types::ErrorCode;

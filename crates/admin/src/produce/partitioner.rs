@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use tidelog_client::partition_of_key;
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::{Compression, transaction_messages::ProducerIdAndEpoch};
 
 use super::NewRecord;

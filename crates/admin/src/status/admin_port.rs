@@ -7,7 +7,7 @@ use tidelog_client::{
     ClientSecurity, Cluster, PageClient, PageError,
     request_builders::{BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, config_resource},
 };
-use tidelog_protocol::node_report_tagged_field::NodeProblemKind;
+use tidelog_protocol::extensions::node_report::NodeProblemKind;
 
 use crate::{cluster_facts::ClusterFacts, log_dirs::DiskSpace};
 

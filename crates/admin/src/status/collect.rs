@@ -7,9 +7,7 @@ use std::{
 
 use kafka_protocol::messages::BrokerId;
 use tidelog_client::{Cluster, PageError};
-use tidelog_protocol::{
-    lost_records_tagged_field::LossReport, node_report_tagged_field::NodeProblemKind,
-};
+use tidelog_protocol::extensions::{lost_records::LossReport, node_report::NodeProblemKind};
 
 use super::{
     Status,

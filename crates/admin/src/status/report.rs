@@ -3,9 +3,9 @@
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use serde_json::{Value, json};
-use tidelog_protocol::{
-    mirror_tagged_field::{MirrorProblemKind, MirrorReport},
-    node_report_tagged_field::{BackupStatus, PeerAuthentication, PeerTlsState},
+use tidelog_protocol::extensions::{
+    mirror::{MirrorProblemKind, MirrorReport},
+    node_report::{BackupStatus, PeerAuthentication, PeerTlsState},
 };
 
 use super::{

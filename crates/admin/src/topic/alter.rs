@@ -321,7 +321,7 @@ fn min_insync_warning(
 #[cfg(test)]
 mod tests {
     use kafka_protocol::messages::{BrokerId, metadata_response::MetadataResponsePartition};
-    use tidelog_protocol::remote_log_tagged_field::RemoteLogReport;
+    use tidelog_protocol::extensions::remote_log::RemoteLogReport;
     use tidelog_types::Offset;
 
     use super::*;

@@ -7,7 +7,7 @@ use kafka_protocol::messages::{
 };
 use serde_json::{Value, json};
 use tidelog_client::{Cluster, request_builders::DESCRIBE_CONFIGS_VERSION};
-use tidelog_protocol::remote_log_tagged_field::RemoteLogReport;
+use tidelog_protocol::extensions::remote_log::RemoteLogReport;
 
 use crate::{
     cluster_facts::node_probe::spared_topics,

@@ -2,7 +2,7 @@
 
 use kafka_protocol::messages::DescribeClusterRequest;
 use tidelog_client::Cluster;
-use tidelog_protocol::{mirror_tagged_field::decode, registry_tagged_field::TOPIC_TAG};
+use tidelog_protocol::extensions::{mirror::decode, registry::TOPIC_TAG};
 
 use crate::command_error::{Exit, Failure};
 

@@ -1,6 +1,6 @@
 //! Computes a batch's CRC-32C for a new header without reading its records again.
 
-use tidelog_protocol::batch_validation::crc;
+use tidelog_protocol::batch::validation::crc;
 use tidelog_types::BATCH_HEADER_LEN;
 
 /// The polynomial of CRC-32C. As in a CRC, the highest bit is the coefficient of x^0.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tidelog_client::partition_of_key;
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::{BATCH_HEADER_LEN, ProducerEpoch, ProducerId, batch_header::field};
 
 use super::{
@@ -197,7 +197,7 @@ pub(crate) mod tests {
 
     use clap::{Parser, ValueEnum};
     use kafka_protocol::records::RecordBatchDecoder;
-    use tidelog_protocol::compression::decompress;
+    use tidelog_protocol::batch::compression::decompress;
 
     use super::*;
     use crate::args::CompressionArg;

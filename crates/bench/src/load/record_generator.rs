@@ -109,7 +109,7 @@ impl KeyGenerator {
 
 #[cfg(test)]
 mod tests {
-    use tidelog_protocol::compression::compress;
+    use tidelog_protocol::batch::compression::compress;
     use tidelog_types::Compression;
 
     use super::*;

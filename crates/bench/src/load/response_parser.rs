@@ -2,7 +2,7 @@
 //! than the broker.
 
 use anyhow::{Context, Result, bail, ensure};
-use tidelog_protocol::batch_validation::crc;
+use tidelog_protocol::batch::validation::crc;
 use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, batch_header::BATCH_OVERHEAD_LEN};
 
 use crate::measure::thread_stats::Volume;
@@ -224,7 +224,7 @@ mod tests {
         },
         protocol::{Encodable, StrBytes},
     };
-    use tidelog_protocol::batch_builder::BatchBuilder;
+    use tidelog_protocol::batch::builder::BatchBuilder;
     use tidelog_types::{LeaderEpoch, Offset, batch_header::patch_offset_and_epoch};
 
     use super::*;

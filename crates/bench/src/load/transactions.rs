@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use tidelog_client::{ClientConfig, RetryingClient};
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::transaction_messages::{
     ProducerIdAndEpoch, TransactionResult, TransactionVersion,
 };

@@ -3,9 +3,9 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use kafka_protocol::messages::fetch_response::{AbortedTransaction, PartitionData};
-use tidelog_protocol::{
-    batch_validation::{crc, split},
+use tidelog_protocol::batch::{
     record_iterator::Records,
+    validation::{crc, split},
 };
 use tidelog_types::{BatchHeader, Entry};
 

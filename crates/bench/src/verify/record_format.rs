@@ -4,7 +4,7 @@
 use std::io::Write as _;
 
 use bytes::Bytes;
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::transaction_messages::ProducerIdAndEpoch;
 
 use super::history::{KEYS, RecordId};
@@ -69,7 +69,7 @@ fn put_value(text: &mut Vec<u8>, partition: i32, value: RecordId) {
 
 #[cfg(test)]
 mod tests {
-    use tidelog_protocol::{batch_validation::split, record_iterator::Records};
+    use tidelog_protocol::batch::{record_iterator::Records, validation::split};
     use tidelog_types::{ProducerEpoch, ProducerId};
 
     use super::*;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use tidelog_base::lock;
-use tidelog_protocol::activity_tagged_field::{ActivityQuery, ActivityReport, Lag, Window};
+use tidelog_protocol::extensions::activity::{ActivityQuery, ActivityReport, Lag, Window};
 use tidelog_types::acl::{AclOperation, Resource};
 
 use super::{broker::Broker, request_context::RequestContext};

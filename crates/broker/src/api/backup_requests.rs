@@ -6,7 +6,7 @@ use futures_util::future::try_join_all;
 use kafka_protocol::messages::DescribeClusterResponse;
 use tidelog_metadata::{StoreState, control::features::REMOTE_FEATURE};
 use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::backup_tagged_field::{
+use tidelog_protocol::extensions::backup::{
     BackupReport, BackupRequest, PointReport, PrefixReport, PrefixRole, to_tagged_fields,
 };
 use tidelog_remote::keys;

@@ -13,7 +13,7 @@ use kafka_protocol::{
 use tidelog_metadata::image::BrokerRegistration;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_peers::ClientRequest;
-use tidelog_protocol::{ApiKey, node_report_tagged_field::NodeReport};
+use tidelog_protocol::{ApiKey, extensions::node_report::NodeReport};
 use tidelog_types::BrokerId;
 use tokio::{task::JoinSet, time::timeout};
 

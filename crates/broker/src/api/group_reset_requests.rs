@@ -11,10 +11,10 @@ use tidelog_coordinator::{
 };
 use tidelog_metadata::control::features::TOPIC_SETTINGS_FEATURE;
 use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::group_reset_tagged_field::{
-    PartitionReset, ResetReport, ResetRequest, TAG, decode, encode,
+use tidelog_protocol::extensions::{
+    group_reset::{PartitionReset, ResetReport, ResetRequest, TAG, decode, encode},
+    node_report::{NodeProblem, NodeProblemKind},
 };
-use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind};
 use tidelog_types::{
     ErrorCode, LeaderEpoch, Offset,
     acl::{AclOperation, Resource},

@@ -4,9 +4,9 @@ use std::{cmp::Reverse, time::Duration};
 
 use tidelog_base::lock;
 use tidelog_metadata::losses::loss_id;
-use tidelog_protocol::{
-    loss_tagged_field::{GroupLosses, ListedLoss},
-    node_report_tagged_field::{LOSS_PREFIX, NodeProblem, NodeProblemKind},
+use tidelog_protocol::extensions::{
+    loss::{GroupLosses, ListedLoss},
+    node_report::{LOSS_PREFIX, NodeProblem, NodeProblemKind},
 };
 use tidelog_types::{
     acl::Resource,

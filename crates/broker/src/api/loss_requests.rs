@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_peers::Request;
-use tidelog_protocol::loss_tagged_field::{IDS_MAX, ListedLoss, LossRequest, TAG, decode, encode};
+use tidelog_protocol::extensions::loss::{IDS_MAX, ListedLoss, LossRequest, TAG, decode, encode};
 use tidelog_types::{
     ErrorCode,
     acl::{AclOperation, Resource},

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use tidelog_metadata::control::features::MIRROR_FEATURE;
 use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::mirror_tagged_field::{
+use tidelog_protocol::extensions::mirror::{
     MirrorDefinition, MirrorReport, MirrorRequest, MirrorResponse, TAG, decode, encode,
 };
 use tidelog_types::{

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use tidelog_protocol::{
     ApiKey,
-    node_report_tagged_field::{NodeProblem, NodeProblemKind as Kind},
+    extensions::node_report::{NodeProblem, NodeProblemKind as Kind},
 };
 
 use super::broker::Broker;

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::atomic::Ordering, time::Duration};
 
 use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
-use tidelog_protocol::node_report_tagged_field::{
+use tidelog_protocol::extensions::node_report::{
     NodeProblem, NodeProblemKind as Kind, NodeReport, OfflineLog, PeerAuthentication, PeerTlsState,
 };
 use tidelog_types::{BrokerId, TopicIdPartition, acl::Resource, recorded_loss::LossKind};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidelog_protocol::node_report_tagged_field::{
+use tidelog_protocol::extensions::node_report::{
     BackupStatus, NodeProblem, NodeProblemKind as Kind,
 };
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidelog_base::lock;
-use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind as Kind};
+use tidelog_protocol::extensions::node_report::{NodeProblem, NodeProblemKind as Kind};
 use tracing::{error, info};
 
 use super::broker::Broker;

@@ -12,7 +12,7 @@ use tidelog_metadata::{
     EPOCH_JUMP, MetadataImage,
     image::backup::{LeftOut, PreparedCommit, RestorePhase},
 };
-use tidelog_protocol::batch_builder::{empty_batch, marker_batch};
+use tidelog_protocol::batch::builder::{empty_batch, marker_batch};
 use tidelog_remote::{
     log_copy::{LogCopy, Piece},
     restore_point::TopicBackup,

@@ -11,7 +11,7 @@ use tidelog_metadata::{
     is_internal_topic,
     record::ConfigResource,
 };
-use tidelog_protocol::backup_tagged_field::{PointQuery, PointReference, PointSummary};
+use tidelog_protocol::extensions::backup::{PointQuery, PointReference, PointSummary};
 use tidelog_remote::{
     keys,
     point_choice::{Choice, choose},

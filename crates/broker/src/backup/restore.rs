@@ -16,7 +16,7 @@ use tidelog_metadata::{
     is_internal_topic,
     record::ConfigResource,
 };
-use tidelog_protocol::backup_tagged_field::RestoreProgress;
+use tidelog_protocol::extensions::backup::RestoreProgress;
 use tidelog_remote::{
     FormatError, ObjectKind, keys,
     restore_point::{RestorePoint, TopicBackup},

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tidelog_metadata::is_internal_topic;
-use tidelog_protocol::backup_tagged_field::{DamagedOffsets, Verified, VerifyCursor};
+use tidelog_protocol::extensions::backup::{DamagedOffsets, Verified, VerifyCursor};
 use tidelog_remote::{keys, log_copy::LogCopy, manifest::extents_from};
 use tidelog_types::{
     Offset, TopicIdPartition, Uuid,

@@ -8,7 +8,7 @@ use std::{
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 use tidelog_base::{lock, metrics::register};
 use tidelog_coordinator::{GroupSummary, RebalanceCause, request::ResetPartition};
-use tidelog_protocol::node_report_tagged_field::StalledGroup;
+use tidelog_protocol::extensions::node_report::StalledGroup;
 
 use super::{
     activity::lag_history::LagHistory,

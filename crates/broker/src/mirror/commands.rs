@@ -8,7 +8,7 @@ use tidelog_metadata::{
     control::mirrors::{MirrorPlan, unknown_mirror},
     image::mirrors::Mirror,
 };
-use tidelog_protocol::mirror_tagged_field::{MirrorRequest, MirrorResponse, decode, encode};
+use tidelog_protocol::extensions::mirror::{MirrorRequest, MirrorResponse, decode, encode};
 use tidelog_types::ErrorCode;
 use tracing::info;
 

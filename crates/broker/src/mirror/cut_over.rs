@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tidelog_base::Backoff;
-use tidelog_protocol::batch_builder::marker_batch;
+use tidelog_protocol::batch::builder::marker_batch;
 use tidelog_types::{
     Entry, LeaderEpoch, Offset,
     mirror::{CopyEvent, CopyReport, MirrorPhase},

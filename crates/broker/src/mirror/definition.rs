@@ -9,7 +9,7 @@ use tidelog_metadata::{
     ControllerResult, CreateTopic, MIN_INSYNC, MetadataImage, control::mirrors::check_mirror_name,
     image::mirrors::Mirror,
 };
-use tidelog_protocol::mirror_tagged_field::{CreatePreview, MirrorDefinition};
+use tidelog_protocol::extensions::mirror::{CreatePreview, MirrorDefinition};
 use tidelog_types::TopicId;
 use tokio::time::timeout;
 use tracing::info;

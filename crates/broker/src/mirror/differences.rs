@@ -6,7 +6,7 @@ use std::{
 };
 
 use tidelog_metadata::{MetadataImage, broker_defaults::BrokerDefaults, record::ConfigResource};
-use tidelog_protocol::mirror_tagged_field::Difference;
+use tidelog_protocol::extensions::mirror::Difference;
 use tidelog_types::TopicSettings;
 
 use super::{

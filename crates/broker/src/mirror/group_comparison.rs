@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidelog_protocol::mirror_tagged_field::GroupState;
+use tidelog_protocol::extensions::mirror::GroupState;
 use tidelog_types::{
     Offset, TopicId, TopicIdPartition,
     backup::{RestoredOffset, RestoredOffsets},

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidelog_metadata::MetadataImage;
-use tidelog_protocol::mirror_tagged_field::{MirrorProblem, MirrorProblemKind};
+use tidelog_protocol::extensions::mirror::{MirrorProblem, MirrorProblemKind};
 use tidelog_types::{
     Offset, TopicId, TopicIdPartition,
     mirror::{LocalOffsets, OffsetOrigin},

@@ -11,7 +11,7 @@ use std::{
 };
 
 use tidelog_metadata::MetadataImage;
-use tidelog_protocol::record_iterator::Records;
+use tidelog_protocol::batch::record_iterator::Records;
 use tidelog_replica::mirror_fetch::Unusable;
 use tidelog_types::{
     BatchHeader, Entry, LeaderEpoch, Offset,

@@ -54,7 +54,7 @@ use tidelog_metadata::{
     },
 };
 use tidelog_peers::{Request, Response, RpcError};
-use tidelog_protocol::mirror_tagged_field::MirrorReport;
+use tidelog_protocol::extensions::mirror::MirrorReport;
 use tidelog_types::{
     BrokerId, Entry, ErrorCode, TopicId, TopicIdPartition,
     mirror::{CopyProgress, CopyReport, PeerMirrorRequest, PeerMirrorResponse},

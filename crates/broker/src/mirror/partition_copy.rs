@@ -14,7 +14,7 @@ use tidelog_metadata::{
     MetadataImage,
     control::features::{MIRROR_FEATURE, MIRROR_LEVEL},
 };
-use tidelog_protocol::batch_builder::empty_batch;
+use tidelog_protocol::batch::builder::empty_batch;
 use tidelog_replica::{
     StableRange,
     mirror_fetch::{CopyPlan, FetchFacts, FetchVerdict, MirroredLog, SourceResponse},

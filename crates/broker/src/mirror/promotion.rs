@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use tidelog_base::lock;
 use tidelog_metadata::{Controller, MetadataImage, control::mirrors::Promote};
-use tidelog_protocol::mirror_tagged_field::{
+use tidelog_protocol::extensions::mirror::{
     GroupReport, GroupState, MirrorProblemKind, MirrorReport, Promotion, TopicState,
 };
 use tidelog_types::TopicId;

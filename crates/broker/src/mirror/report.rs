@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidelog_base::lock;
 use tidelog_metadata::{MetadataImage, image::mirrors::MirroredTopic};
-use tidelog_protocol::mirror_tagged_field::{
+use tidelog_protocol::extensions::mirror::{
     GroupReport, GroupState, MirrorDefinition, MirrorProblem, MirrorProblemKind, MirrorReport,
     PartitionReport, TopicReport, TopicState,
 };

@@ -13,7 +13,7 @@ use std::{
 use futures_util::future::join_all;
 use tidelog_base::{Backoff, lock};
 use tidelog_metadata::{MetadataImage, image::mirrors::Mirror};
-use tidelog_protocol::mirror_tagged_field::{MirrorProblem, MirrorProblemKind};
+use tidelog_protocol::extensions::mirror::{MirrorProblem, MirrorProblemKind};
 use tidelog_types::{
     Offset, TopicId, TopicIdPartition,
     mirror::{CopyProgress, LocalOffsets, OffsetOrigin, PeerMirrorRequest},

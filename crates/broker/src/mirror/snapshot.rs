@@ -13,7 +13,7 @@ use std::{
 };
 
 use tidelog_metadata::{MetadataImage, image::mirrors::MirroredTopic};
-use tidelog_protocol::mirror_tagged_field::{MirrorProblem, MirrorProblemKind};
+use tidelog_protocol::extensions::mirror::{MirrorProblem, MirrorProblemKind};
 use tidelog_types::{
     LeaderEpoch, Offset, TopicId, TopicIdPartition,
     backup::{RestoredOffset, RestoredOffsets},

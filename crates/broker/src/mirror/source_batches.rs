@@ -1,7 +1,7 @@
 //! Splits the bytes that a source has sent into batches, and validates them.
 
 use bytes::Bytes;
-use tidelog_protocol::batch_validation;
+use tidelog_protocol::batch::validation;
 use tidelog_replica::mirror_fetch::{GAP_MAX, Unusable};
 use tidelog_types::{
     BATCH_HEADER_LEN, BatchHeader, Entry, Offset,
@@ -66,8 +66,8 @@ fn take_batch(
     if batch.batch_bytes() > batch_bytes_max {
         return Err(Unusable::Unsupported(StopCause::BatchTooLarge));
     }
-    let Some(entry) = batch_validation::split(rest.clone()).next() else { return Ok(None) };
-    if batch_validation::crc(&header, &entry.records) != batch.crc {
+    let Some(entry) = validation::split(rest.clone()).next() else { return Ok(None) };
+    if validation::crc(&header, &entry.records) != batch.crc {
         return Err(invalid(format!("a batch with a wrong CRC at offset {}", batch.base_offset)));
     }
     *rest = rest.slice(entry.len()..);

@@ -9,7 +9,7 @@ use tidelog_metadata::{
     image::mirrors::{Mirror, MirroredTopic},
     is_internal_topic,
 };
-use tidelog_protocol::mirror_tagged_field::{MirrorProblem, MirrorProblemKind};
+use tidelog_protocol::extensions::mirror::{MirrorProblem, MirrorProblemKind};
 use tidelog_types::{
     LeaderEpoch, TopicSettings,
     deletion_settings::{keeps_all, keeps_most},

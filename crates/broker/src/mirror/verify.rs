@@ -10,7 +10,7 @@ use std::{
 
 use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
-use tidelog_protocol::mirror_tagged_field::Verification;
+use tidelog_protocol::extensions::mirror::Verification;
 use tidelog_types::{
     ErrorCode, Offset, TopicId, TopicIdPartition,
     mirror::{CopyEvent, CopyReport, PeerMirrorRequest, PeerMirrorResponse, VerifyProgress},

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidelog_protocol::batch_builder::marker_batch;
+use tidelog_protocol::batch::builder::marker_batch;
 use tidelog_replica::{
     AppendRejection, AppendVerdict, ProducerError, Replica, TransactionError, VerificationGuard,
     write_pause::WritePause,

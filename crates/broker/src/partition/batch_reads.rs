@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidelog_protocol::batch_validation;
+use tidelog_protocol::batch::validation;
 use tidelog_replica::StableRange;
 use tidelog_types::{BatchHeader, Entry, Offset, transaction_messages::AbortedTransaction};
 use tidelog_wal::{ColdReply, ReadError, ReadOutcome};
@@ -69,7 +69,7 @@ impl Partition {
             ReadOutcome::Cold(cold) => {
                 *disk_reads_left -= 1;
                 let pieces = read_disk(|done| log.read_cold(cold, done)).await?;
-                Ok(pieces.into_iter().flat_map(batch_validation::split).collect())
+                Ok(pieces.into_iter().flat_map(validation::split).collect())
             }
         }
     }

@@ -5,7 +5,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use tidelog_protocol::compaction_batch_rewrite::{self, RecordSpan};
+use tidelog_protocol::batch::compaction_rewrite::{self, RecordSpan};
 use tidelog_types::{Clock, Entry};
 use tidelog_wal::{
     BatchRewriter, CleanerConfig, CompactionTime, DecompressedBatch, DecompressedRecord, Wal,
@@ -24,7 +24,7 @@ impl BatchRewriter for Rewriter {
         let records = &mut opened.records;
         records.clear();
         let on_record = |on_record: RecordSpan| records.push(to_cleaner_record(&on_record));
-        match compaction_batch_rewrite::scan_records(batch, DECOMPRESSED_BYTES_MAX, on_record) {
+        match compaction_rewrite::scan_records(batch, DECOMPRESSED_BYTES_MAX, on_record) {
             Ok(bytes) => {
                 opened.bytes = bytes;
                 true
@@ -42,11 +42,11 @@ impl BatchRewriter for Rewriter {
     ) -> Entry {
         let kept = opened.records.iter().zip(keeps).filter(|(_, keeps)| **keeps);
         let kept = kept.map(|(record, _)| to_record_location(record));
-        compaction_batch_rewrite::rewrite(batch, &opened.bytes, kept, delete_horizon_ms)
+        compaction_rewrite::rewrite(batch, &opened.bytes, kept, delete_horizon_ms)
     }
 
     fn empty(&self, batch: &Entry) -> Entry {
-        compaction_batch_rewrite::emptied(&batch.batch_header())
+        compaction_rewrite::emptied(&batch.batch_header())
     }
 }
 

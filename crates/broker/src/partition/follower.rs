@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use smallvec::SmallVec;
-use tidelog_protocol::batch_validation;
+use tidelog_protocol::batch::validation;
 use tidelog_replica::{
     FollowerAppendPlan, FollowerStep, RecoveredLog, Replica, replica::may_truncate,
 };
@@ -331,7 +331,7 @@ pub(super) fn read_batches(pieces: &[Bytes]) -> Result<Vec<Entry>, ApplyError> {
     let mut entries = Vec::new();
     for piece in pieces {
         let before = entries.len();
-        entries.extend(batch_validation::split(piece.clone()));
+        entries.extend(validation::split(piece.clone()));
         let bytes: usize = entries[before..].iter().map(Entry::len).sum();
         if bytes != piece.len() {
             return Err(ApplyError::NotABatch { bytes: piece.len() - bytes });
@@ -340,7 +340,7 @@ pub(super) fn read_batches(pieces: &[Bytes]) -> Result<Vec<Entry>, ApplyError> {
     for entry in &mut entries {
         entry.records = Bytes::copy_from_slice(&entry.records);
         let BatchHeader { base_offset, crc: stated, .. } = entry.batch_header();
-        let computed = batch_validation::crc(&entry.header, &entry.records);
+        let computed = validation::crc(&entry.header, &entry.records);
         if computed != stated {
             return Err(ApplyError::Crc { base_offset, stated, computed });
         }

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use tidelog_protocol::batch_validation::crc;
+use tidelog_protocol::batch::validation::crc;
 use tidelog_replica::{OfferVerdict, OfferedBatches, OtherCopies, StableRange};
 use tidelog_types::{BrokerId, Entry, LeaderEpoch, Offset, replication_messages::RepairResponse};
 use tidelog_wal::{ReadError, ReadOutcome};

@@ -14,7 +14,7 @@ use tidelog_journal::env::{
     fault_injection::{Call, Fault, FaultFileSystem},
     mem::MemFileSystem,
 };
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::{
     Acks, BrokerEpoch, BrokerId, Clock, Entry, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
     ProducerEpoch, ProducerId, TopicIdPartition,

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, ops::Range};
 
 use bytes::Bytes;
 use tidelog_metadata::image::backup::LeftOut;
-use tidelog_protocol::batch_validation;
+use tidelog_protocol::batch::validation;
 use tidelog_remote::{
     FormatError,
     intact_batches::IntactBatches,
@@ -93,7 +93,7 @@ impl RemoteStore {
     ) -> Result<PieceBatches, RemoteError> {
         let _memory = self.transfers.reserve(range.bytes).await;
         let split = |bytes: Bytes| {
-            let entries = Vec::from_iter(batch_validation::split(bytes.clone()));
+            let entries = Vec::from_iter(validation::split(bytes.clone()));
             match entries.iter().map(Entry::len).sum::<usize>() == bytes.len() {
                 true => Ok(entries),
                 false => Err(FormatError::Damaged("a partition's records end within a batch")),

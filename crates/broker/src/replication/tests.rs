@@ -13,7 +13,7 @@ use std::{
 use prometheus::Registry;
 use tidelog_journal::env::mem::MemFileSystem;
 use tidelog_peers::Response;
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::{
     Acks, ErrorCode, LeaderEpoch, Offset, PartitionEpoch, TopicIdPartition, Uuid,
     replication_messages::{

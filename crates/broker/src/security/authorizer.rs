@@ -11,7 +11,7 @@ use tidelog_metadata::{
     MetadataImage,
     image::acls::{AuthorizerConfig, Requester},
 };
-use tidelog_protocol::authorizer_tagged_fields::{
+use tidelog_protocol::extensions::authorizer::{
     AnonymousClient, AuthorizerQuery, AuthorizerReport, Decision, Question, RefusedRequest,
 };
 use tidelog_types::{

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tidelog_base::lock;
 use tidelog_coordinator::{GroupRequest, GroupResponse, GroupShard, partition_for};
 use tidelog_peers::{Request, Response};
-use tidelog_protocol::{ApiKey, batch_validation};
+use tidelog_protocol::{ApiKey, batch::validation};
 use tidelog_types::{
     Acks, BrokerId, ErrorCode, TopicIdPartition,
     share_messages::{ShareSnapshot, ShareStateOperation, ShareStateRequest},
@@ -176,7 +176,7 @@ impl ShareGroups {
         let topic = topic.filter(|it| takes_dead_letters(it)).ok_or(ErrorCode::UnknownTopicId)?;
         let partition = topic.partition(id.partition).map_err(|error| error.error_code())?;
         let rules = topic.batch_rules(ApiKey::Produce.api().max, self.node.clock.wall_ms());
-        let entry = batch_validation::validate(batch, &rules).map_err(|error| error.code())?;
+        let entry = validation::validate(batch, &rules).map_err(|error| error.code())?;
         let (bytes, mut ticket) = (entry.memory_bytes(), ReserveTicket::default());
         let reserved = poll_fn(|task| self.node.wal.poll_reserve(&mut ticket, bytes, task.waker()));
         let mut reservation = reserved.await.map_err(|error| error_codes::storage(&error))?;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tidelog_base::lock;
 use tidelog_metadata::{MetadataImage, record::ConfigResource};
 use tidelog_peers::Request;
-use tidelog_protocol::{batch_builder::BatchBuilder, record_iterator::Records};
+use tidelog_protocol::batch::{builder::BatchBuilder, record_iterator::Records};
 use tidelog_replica::StableRange;
 use tidelog_types::{
     Entry, ErrorCode, Offset, Principal, TopicIdPartition,

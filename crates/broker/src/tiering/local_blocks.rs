@@ -2,7 +2,7 @@
 
 use std::{mem, ops::Range};
 
-use tidelog_protocol::record_iterator::with_max_timestamp;
+use tidelog_protocol::batch::record_iterator::with_max_timestamp;
 use tidelog_remote::ChunkBuilder;
 use tidelog_types::{Entry, Offset, transaction_messages::AbortedTransaction};
 use tidelog_wal::ReadError;

@@ -5,7 +5,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use tidelog_protocol::loss_tagged_field::LOST_STORE;
+use tidelog_protocol::extensions::loss::LOST_STORE;
 use tidelog_types::{
     ErrorCode, Offset,
     recorded_loss::LossReport,

@@ -4,7 +4,7 @@
 use std::{future::poll_fn, sync::Arc};
 
 use tidelog_coordinator::{GroupRequest, GroupResponse, GroupShard};
-use tidelog_protocol::batch_builder::marker_batch;
+use tidelog_protocol::batch::builder::marker_batch;
 use tidelog_types::{
     ErrorCode, LeaderEpoch, TopicIdPartition,
     transaction_messages::{

@@ -2,11 +2,11 @@
 
 use tidelog_net::Transport;
 use tidelog_protocol::{
+    extensions::node_report::{NodeProblemKind, NodeReport},
     kafka_protocol::messages::{
         DescribeClusterRequest, DescribeGroupsRequest, FindCoordinatorRequest,
         InitProducerIdRequest,
     },
-    node_report_tagged_field::{NodeProblemKind, NodeReport},
 };
 use tidelog_types::Principal;
 

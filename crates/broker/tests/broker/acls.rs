@@ -5,6 +5,7 @@ use std::time::Duration;
 use tidelog_broker::{AuditStream, config::authorizer_settings::STANDARD_AUTHORIZER};
 use tidelog_protocol::{
     acl_messages,
+    extensions::node_report::NodeReport,
     kafka_protocol::messages::{
         AlterPartitionReassignmentsRequest, AlterUserScramCredentialsRequest, CreateAclsRequest,
         CreatePartitionsRequest, CreateTopicsRequest, DeleteAclsRequest, DeleteGroupsRequest,
@@ -21,7 +22,6 @@ use tidelog_protocol::{
         update_features_request::FeatureUpdateKey,
         write_txn_markers_request::{WritableTxnMarker, WritableTxnMarkerTopic},
     },
-    node_report_tagged_field::NodeReport,
 };
 use tidelog_types::{
     ErrorCode, Identity, Principal,

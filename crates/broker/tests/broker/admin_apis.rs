@@ -3,7 +3,7 @@
 
 use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_protocol::{
-    batch_builder::BatchBuilder,
+    batch::builder::BatchBuilder,
     kafka_protocol::messages::{
         CreatePartitionsRequest, DeleteRecordsRequest, DescribeLogDirsRequest,
         DescribeProducersRequest, DescribeProducersResponse, DescribeQuorumRequest,

@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use tidelog_protocol::{
-    batch_builder::BatchBuilder,
+    batch::builder::BatchBuilder,
     kafka_protocol::messages::{
         BrokerId, ListOffsetsRequest, TopicName,
         list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},

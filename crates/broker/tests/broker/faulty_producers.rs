@@ -1,6 +1,6 @@
 //! Tests of producers that reuse a sequence or send batches out of order, as librdkafka can.
 
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::{ErrorCode, ProducerEpoch, ProducerId};
 
 use crate::{

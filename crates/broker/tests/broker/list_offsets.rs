@@ -2,7 +2,7 @@
 //! epoch.
 
 use tidelog_protocol::{
-    batch_builder::BatchBuilder,
+    batch::builder::BatchBuilder,
     kafka_protocol::messages::{
         BrokerId, ListOffsetsRequest, OffsetForLeaderEpochRequest, TopicName,
         list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},

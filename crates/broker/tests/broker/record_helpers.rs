@@ -3,8 +3,7 @@
 use bytes::Bytes;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
-    batch_builder::BatchBuilder,
-    batch_validation,
+    batch::{builder::BatchBuilder, validation},
     kafka_protocol::messages::{
         FetchRequest, FetchResponse, ProduceRequest, ProduceResponse, TopicName,
         fetch_request::{FetchPartition, FetchTopic},
@@ -32,7 +31,7 @@ pub fn idempotent(producer_id: i64, epoch: i16, base_sequence: i32, values: &[&s
 pub fn with_max_timestamp(batch: &Bytes, max_timestamp: i64) -> Bytes {
     let (header, records) = batch.split_first_chunk().expect("a batch");
     let decoded = BatchHeader { max_timestamp, ..BatchHeader::decode(header) };
-    let crc = batch_validation::crc(&decoded.encode(), records);
+    let crc = validation::crc(&decoded.encode(), records);
     Bytes::from([&BatchHeader { crc, ..decoded }.encode()[..], records].concat())
 }
 

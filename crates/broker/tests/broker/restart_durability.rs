@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use prometheus::Registry;
 use tidelog_journal::env::{FileSystem as _, mem::MemFileSystem};
-use tidelog_protocol::loss_tagged_field::{ListedLoss, LossRequest, decode};
+use tidelog_protocol::extensions::loss::{ListedLoss, LossRequest, decode};
 use tidelog_types::recorded_loss::{LossChange, LossKind, LossReport};
 use tidelog_wal::{WalMetrics, data_loss_repair::StoppedLog};
 

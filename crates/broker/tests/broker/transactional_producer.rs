@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use tidelog_protocol::{
-    batch_builder::BatchBuilder,
+    batch::builder::BatchBuilder,
     kafka_protocol::messages::{
         AddPartitionsToTxnRequest, EndTxnRequest, FindCoordinatorRequest, InitProducerIdRequest,
         ProduceRequest, TopicName, TransactionalId,

@@ -1,11 +1,11 @@
 //! Tests the warning before unread records are deleted, and the entries of what groups have missed.
 
 use tidelog_protocol::{
+    extensions::loss::{GroupLosses, LossRequest, TAG, decode, encode},
     kafka_protocol::messages::{
         DescribeClusterRequest, ShareFetchRequest, ShareGroupHeartbeatRequest,
         share_fetch_request::FetchTopic,
     },
-    loss_tagged_field::{GroupLosses, LossRequest, TAG, decode, encode},
 };
 
 use crate::{

@@ -1,7 +1,7 @@
 //! Tests of producers that leave a batch's maximum timestamp unset, as sarama before 1.45.1 does.
 
 use bytes::Bytes;
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::{Compression, ProducerEpoch, ProducerId};
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use tidelog_net::ReplyReservation;
 use tidelog_protocol::{
-    batch_builder::BatchBuilder, kafka_protocol::messages::DescribeProducersRequest,
+    batch::builder::BatchBuilder, kafka_protocol::messages::DescribeProducersRequest,
 };
 
 use crate::{

@@ -13,7 +13,7 @@ use tidelog_admin::{
 use tidelog_client::Cluster;
 use tidelog_protocol::{
     acl_messages,
-    authorizer_tagged_fields::{
+    extensions::authorizer::{
         AnonymousClient, AuthorizerQuery, AuthorizerReport, Decision, Question,
     },
 };

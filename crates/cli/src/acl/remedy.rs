@@ -1,7 +1,7 @@
 //! Builds the commands that allow a refused request. Its names come from a client without rights.
 
 use tidelog_admin::text::{shell_flag, shell_word};
-use tidelog_protocol::authorizer_tagged_fields::{Decision, Question};
+use tidelog_protocol::extensions::authorizer::{Decision, Question};
 use tidelog_types::{
     Principal,
     acl::{AclOperation, PatternType, ResourceType, Rule, WILDCARD},

@@ -5,7 +5,7 @@ use tidelog_admin::{
     text::{count, printable},
 };
 use tidelog_client::Cluster;
-use tidelog_protocol::backup_tagged_field::{BackupRequest, RestoreProgress};
+use tidelog_protocol::extensions::backup::{BackupRequest, RestoreProgress};
 
 use super::{CancelArgs, call};
 use crate::{cluster_connection::connect, output};

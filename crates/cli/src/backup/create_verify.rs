@@ -6,7 +6,7 @@ use tidelog_admin::{
     text::{bytes, count},
 };
 use tidelog_client::Cluster;
-use tidelog_protocol::backup_tagged_field::{
+use tidelog_protocol::extensions::backup::{
     BackupRequest, PointQuery, PointSummary, Verified, VerifyCursor,
 };
 

@@ -10,9 +10,9 @@ use tidelog_admin::{
     text::{printable, shell_operand},
 };
 use tidelog_client::Cluster;
-use tidelog_protocol::{
-    backup_tagged_field::{BackupRequest, PointQuery, PointSummary},
-    node_report_tagged_field::NodeReport,
+use tidelog_protocol::extensions::{
+    backup::{BackupRequest, PointQuery, PointSummary},
+    node_report::NodeReport,
 };
 
 use super::{call, choose, partial};

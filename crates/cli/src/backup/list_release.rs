@@ -5,7 +5,7 @@ use tidelog_admin::{
     command_error::{Exit, Failure},
     text::{NONE, printable},
 };
-use tidelog_protocol::backup_tagged_field::{BackupRequest, PointReport, PrefixReport, PrefixRole};
+use tidelog_protocol::extensions::backup::{BackupRequest, PointReport, PrefixReport, PrefixRole};
 
 use super::{CheckArgs, ListArgs, ReleaseArgs, call, exact_time};
 use crate::{

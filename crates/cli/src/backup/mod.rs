@@ -16,7 +16,7 @@ use tidelog_admin::{
     text::{bytes, count, printable},
 };
 use tidelog_client::Cluster;
-use tidelog_protocol::backup_tagged_field::{
+use tidelog_protocol::extensions::backup::{
     BackupReport, BackupRequest, PointQuery, PointSummary, from_tagged_fields, to_tagged_fields,
 };
 use tidelog_types::ErrorCode;

@@ -13,7 +13,7 @@ use tidelog_admin::{
     transaction::queries::STATE_TOPIC,
 };
 use tidelog_client::Cluster;
-use tidelog_protocol::backup_tagged_field::{
+use tidelog_protocol::extensions::backup::{
     BackupRequest, DamagedOffsets, PointQuery, PointSummary, Verified,
 };
 use tokio::time::sleep;

@@ -293,7 +293,7 @@ fn more_replicas(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Option<St
 #[cfg(test)]
 mod tests {
     use tidelog_admin::cluster_facts::examples::{node, partition, three_nodes};
-    use tidelog_protocol::node_report_tagged_field::NodeProblemKind;
+    use tidelog_protocol::extensions::node_report::NodeProblemKind;
 
     use super::*;
 

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use tidelog_admin::offset_argument::local_time;
-use tidelog_protocol::record_iterator::KeyedRecord;
+use tidelog_protocol::batch::record_iterator::KeyedRecord;
 use tidelog_records::{DecodedRecord, Field, json_line};
 
 use crate::common_args::unescape;
@@ -171,7 +171,7 @@ fn write_headers(out: &mut impl Write, record: &KeyedRecord, null: &str) -> io::
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tidelog_protocol::{batch_builder::BatchBuilder, record_iterator::Records};
+    use tidelog_protocol::batch::{builder::BatchBuilder, record_iterator::Records};
 
     use super::*;
 

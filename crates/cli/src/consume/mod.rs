@@ -26,7 +26,7 @@ use tidelog_admin::{
     transaction::show_partitions,
 };
 use tidelog_client::{Cluster, shutdown_signal};
-use tidelog_protocol::record_iterator::KeyedRecord;
+use tidelog_protocol::batch::record_iterator::KeyedRecord;
 use tokio::{select, sync::Mutex};
 
 use self::{

@@ -10,7 +10,7 @@ use tidelog_admin::{
     text::printable,
 };
 use tidelog_client::Cluster;
-use tidelog_protocol::record_iterator::KeyedRecord;
+use tidelog_protocol::batch::record_iterator::KeyedRecord;
 use tidelog_records::{DecodedRecord, Filter, Formats, SchemaCodec, decode_each};
 
 use super::{

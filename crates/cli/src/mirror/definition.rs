@@ -5,7 +5,7 @@ use tidelog_admin::{
     command_error::{Exit, Failure},
     text::{abbreviated_list, count, printable},
 };
-use tidelog_protocol::mirror_tagged_field::{CreatePreview, MirrorDefinition, MirrorRequest};
+use tidelog_protocol::extensions::mirror::{CreatePreview, MirrorDefinition, MirrorRequest};
 
 use super::{
     AlterArgs, CreateArgs, DeleteArgs, call, connect, describe::definition_text, describe_one,

@@ -8,7 +8,7 @@ use tidelog_admin::{
     mirror::{show_lag, show_ms},
     text::{NONE, count},
 };
-use tidelog_protocol::mirror_tagged_field::{
+use tidelog_protocol::extensions::mirror::{
     GroupReport, GroupState, MirrorDefinition, MirrorReport, MirrorRequest, PartitionReport,
     TopicReport, TopicState,
 };

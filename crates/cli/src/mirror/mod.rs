@@ -15,7 +15,7 @@ use tidelog_admin::{
     text::{printable, shell_operand},
 };
 use tidelog_client::Cluster;
-use tidelog_protocol::mirror_tagged_field::{MirrorReport, MirrorRequest, MirrorResponse};
+use tidelog_protocol::extensions::mirror::{MirrorReport, MirrorRequest, MirrorResponse};
 
 use crate::{
     cluster_connection,

@@ -12,7 +12,7 @@ use tidelog_admin::{
     text::{abbreviated_list, count, shell_flag},
 };
 use tidelog_client::Cluster;
-use tidelog_protocol::mirror_tagged_field::{
+use tidelog_protocol::extensions::mirror::{
     MirrorReport, MirrorRequest, Promotion, TopicReport, TopicState,
 };
 use tokio::time::sleep;

@@ -11,7 +11,7 @@ use tidelog_admin::{
     text::{abbreviated_list, bytes, count, printable},
 };
 use tidelog_client::Cluster;
-use tidelog_protocol::mirror_tagged_field::{
+use tidelog_protocol::extensions::mirror::{
     GroupReport, GroupState, MirrorProblemKind as Kind, MirrorReport, MirrorRequest, TopicState,
     Verification,
 };

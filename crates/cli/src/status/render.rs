@@ -14,7 +14,7 @@ use tidelog_admin::{
     },
     text::{self, NONE, count, printable},
 };
-use tidelog_protocol::node_report_tagged_field::{PeerAuthentication, PeerTlsState};
+use tidelog_protocol::extensions::node_report::{PeerAuthentication, PeerTlsState};
 
 use crate::{
     common_args::BrokerArgs,

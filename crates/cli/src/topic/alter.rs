@@ -103,7 +103,7 @@ fn damage_warning(facts: &ClusterFacts, topic: &str, factor: usize) -> Option<St
 #[cfg(test)]
 mod tests {
     use tidelog_admin::cluster_facts::examples::three_nodes;
-    use tidelog_protocol::node_report_tagged_field::NodeProblemKind;
+    use tidelog_protocol::extensions::node_report::NodeProblemKind;
 
     use super::*;
 

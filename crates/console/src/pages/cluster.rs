@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::http::StatusCode;
 use maud::{Markup, html};
 use serde_json::{Value, json};
-use tidelog_protocol::activity_tagged_field::{ActivityQuery, ClientIdentity};
+use tidelog_protocol::extensions::activity::{ActivityQuery, ClientIdentity};
 
 use super::{NEEDS_DESCRIBE, NO_SAMPLES, ROWS};
 use crate::{

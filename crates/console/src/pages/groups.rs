@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use maud::html;
 use serde_json::json;
-use tidelog_protocol::activity_tagged_field::{ActivityQuery, Lag};
+use tidelog_protocol::extensions::activity::{ActivityQuery, Lag};
 
 use super::ROWS;
 use crate::{

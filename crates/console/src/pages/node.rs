@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use maud::html;
 use serde_json::json;
-use tidelog_protocol::activity_tagged_field::ActivityQuery;
+use tidelog_protocol::extensions::activity::ActivityQuery;
 
 use super::{NEEDS_DESCRIBE, NO_SAMPLES, cluster::CLIENT_LOAD, overview, topics::SETTINGS};
 use crate::{

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use maud::{Markup, html};
 use serde_json::{Value, json};
 use tidelog_admin::session::{ClusterActivity, count};
-use tidelog_protocol::activity_tagged_field::ActivityQuery;
+use tidelog_protocol::extensions::activity::ActivityQuery;
 
 use super::{NEEDS_DESCRIBE, NO_SAMPLES, THROUGHPUT};
 use crate::{

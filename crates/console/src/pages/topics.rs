@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use maud::{Markup, html};
 use serde_json::{Value, json};
 use tidelog_admin::session::count;
-use tidelog_protocol::activity_tagged_field::{ActivityQuery, Lag};
+use tidelog_protocol::extensions::activity::{ActivityQuery, Lag};
 
 use super::{NEEDS_DESCRIBE, NO_SAMPLES, ROWS, THROUGHPUT};
 use crate::{

@@ -8,7 +8,7 @@ use tidelog_admin::session::{
     Chunk, FailedPartition, Isolation, OffsetRange, PartitionBuffer, Position, ReadLimits, Reader,
     count,
 };
-use tidelog_protocol::record_iterator::KeyedRecord;
+use tidelog_protocol::batch::record_iterator::KeyedRecord;
 use tidelog_records::{Filter, Formats, RecordPart, SchemaCodec, SchemaId, decode_each};
 use tokio::{
     task::yield_now,

@@ -13,9 +13,11 @@ use tidelog_types::{
 use super::{Users, read_credential, read_mechanism};
 use crate::{
     Malformed,
-    batch_validation::crc,
+    batch::{
+        record_iterator::{KeyedRecord, Records},
+        validation::crc,
+    },
     primitive_types::Reader,
-    record_iterator::{KeyedRecord, Records},
 };
 
 /// Kafka's metadata batches have at most 8 MiB.

@@ -1,7 +1,7 @@
 //! Tests transactions, damage and mistaken input. `tests/smoke` imports files that Kafka wrote.
 
 use super::*;
-use crate::batch_builder::BatchBuilder;
+use crate::batch::builder::BatchBuilder;
 
 /// Builds a segment with a batch for each word: `+USER`, `-USER`, or a transaction's record.
 fn segment(words: &str) -> Vec<u8> {

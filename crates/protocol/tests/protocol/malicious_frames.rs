@@ -2,9 +2,15 @@
 
 use bytes::Bytes;
 use tidelog_protocol::{
-    ApiKey, RequestError, api_versions::TABLE, batch_builder::BatchBuilder, batch_validation,
-    compression, compression::DecompressError, header::decode_request_header, request,
-    request_schema_check,
+    ApiKey, RequestError,
+    api_versions::TABLE,
+    batch::{
+        builder::BatchBuilder,
+        compression::{self, DecompressError},
+        validation,
+    },
+    header::decode_request_header,
+    request, request_schema_check,
 };
 use tidelog_types::Compression;
 
@@ -147,10 +153,10 @@ fn validating_a_batch_allocates_nothing_and_finds_a_corrupted_header() {
     let mut builder = BatchBuilder::new(0);
     (0..100).for_each(|_| builder.push_with_headers(0, None, Some(&[7; 50]), &[("h", None)]));
     let batch = builder.build();
-    let rules = batch_validation::BatchRules {
+    let rules = validation::BatchRules {
         batch_bytes_max: 1 << 20,
         segment_bytes: 1 << 30,
-        timestamp_type: batch_validation::TimestampType::CreateTime,
+        timestamp_type: validation::TimestampType::CreateTime,
         timestamp_before_max_ms: i64::MAX,
         timestamp_after_max_ms: i64::MAX,
         now_ms: 0,
@@ -159,7 +165,7 @@ fn validating_a_batch_allocates_nothing_and_finds_a_corrupted_header() {
         record_bytes_max: None,
     };
     let sent = batch.clone();
-    assert_eq!(peak_of(|| batch_validation::validate(sent, &rules).is_ok()), (true, 0));
+    assert_eq!(peak_of(|| validation::validate(sent, &rules).is_ok()), (true, 0));
     for place in 0..61 {
         for value in [0x00, 0x7f, 0x80, 0xff] {
             let mut corrupted = batch.to_vec();
@@ -167,7 +173,7 @@ fn validating_a_batch_allocates_nothing_and_finds_a_corrupted_header() {
                 continue;
             }
             corrupted[place] = value;
-            let (result, peak) = peak_of(|| batch_validation::validate(corrupted.into(), &rules));
+            let (result, peak) = peak_of(|| validation::validate(corrupted.into(), &rules));
             assert!(result.is_err(), "byte {place} set to {value}");
             assert!(peak < 1024, "{peak}");
         }

@@ -7,7 +7,7 @@ use std::{
 
 use tidelog_base::lock;
 use tidelog_client::request_builders::OffsetSpec;
-use tidelog_protocol::{batch_validation::split, record_iterator::Records};
+use tidelog_protocol::batch::{record_iterator::Records, validation::split};
 use tidelog_types::{BatchHeader, Entry};
 use tokio::time::sleep;
 use tracing::{info, warn};

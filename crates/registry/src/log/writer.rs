@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidelog_base::{Backoff, lock};
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::{ErrorCode, LeaderEpoch, ProducerEpoch, ProducerId};
 use tokio::time::sleep;
 use uuid::Uuid;

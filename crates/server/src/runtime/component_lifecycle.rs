@@ -20,7 +20,7 @@ use tidelog_journal::{
 use tidelog_metadata::record::Endpoint;
 use tidelog_net::limits::Limits;
 use tidelog_peers::Peers;
-use tidelog_protocol::node_report_tagged_field::NodeProblemKind;
+use tidelog_protocol::extensions::node_report::NodeProblemKind;
 use tidelog_raft::{Bootstrap, RaftConfig, RaftHandle, RaftMetrics, RaftNode, Transport};
 use tidelog_security::tls::CertificateReloader;
 use tidelog_types::Uuid;

@@ -99,7 +99,7 @@ fn partition_of(path: &Path) -> (&str, i32) {
 mod tests {
     use std::fs;
 
-    use tidelog_protocol::batch_builder::BatchBuilder;
+    use tidelog_protocol::batch::builder::BatchBuilder;
 
     use super::*;
 

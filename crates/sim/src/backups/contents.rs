@@ -8,7 +8,7 @@ use tidelog_coordinator::{
     transaction::{TransactionRecord, request::TransactionState},
 };
 use tidelog_metadata::{MetadataImage, image::backup::PreparedCommit, is_internal_topic};
-use tidelog_protocol::batch_validation;
+use tidelog_protocol::batch::validation;
 use tidelog_remote::{keys, log_copy::LogCopy, pack, restore_point::RestorePoint};
 use tidelog_types::{
     Entry, Offset, TopicIdPartition,
@@ -227,9 +227,8 @@ pub fn read_object(store: &Store, key: &str) -> Bytes {
 fn read_piece(store: &Store, prefix: &str, range: PackRange) -> Vec<Entry> {
     let pack = read_object(store, &keys::pack(prefix, range.pack));
     let bytes = pack.slice(range.position as usize..(range.position + range.bytes) as usize);
-    let entries = Vec::from_iter(batch_validation::split(bytes.clone()));
-    let is_intact =
-        |it: &Entry| it.batch_header().crc == batch_validation::crc(&it.header, &it.records);
+    let entries = Vec::from_iter(validation::split(bytes.clone()));
+    let is_intact = |it: &Entry| it.batch_header().crc == validation::crc(&it.header, &it.records);
     let is_valid = pack::verify(&range, &bytes).is_ok() && entries.iter().all(is_intact);
     ensure!(Check::PointRecords, is_valid, "{range:?} is damaged");
     entries

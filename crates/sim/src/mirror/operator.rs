@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tidelog_metadata::MetadataImage;
-use tidelog_protocol::mirror_tagged_field::{
+use tidelog_protocol::extensions::mirror::{
     MirrorDefinition, MirrorRequest, MirrorResponse, decode, encode,
 };
 use tidelog_types::mirror::{PeerMirrorRequest, PeerMirrorResponse};

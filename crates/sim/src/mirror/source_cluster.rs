@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
-use tidelog_protocol::batch_builder::marker_batch;
+use tidelog_protocol::batch::builder::marker_batch;
 use tidelog_types::{
     BrokerId, LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicId, Uuid,
     transaction_messages::{EndTxnMarker, ProducerIdAndEpoch, TransactionResult},

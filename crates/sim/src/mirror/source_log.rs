@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use rand::{Rng as _, rngs::StdRng, seq::IteratorRandom as _};
 use tidelog_broker::mirror::SourceRecords;
-use tidelog_protocol::compaction_batch_rewrite::{RecordSpan, emptied, rewrite, scan_records};
+use tidelog_protocol::batch::compaction_rewrite::{RecordSpan, emptied, rewrite, scan_records};
 use tidelog_types::{
     BatchHeader, BrokerId, Entry, LeaderEpoch, Offset, ProducerId,
     transaction_messages::{EndTxnMarker, TransactionResult},

@@ -13,7 +13,7 @@ use tidelog_broker::mirror::{
     SourceFuture, SourceGroup, SourceGroupOffset, SourceLeadership, SourceListing,
     SourceOffsetKind, SourcePartition, SourceTopic, Sources,
 };
-use tidelog_protocol::batch_validation;
+use tidelog_protocol::batch::validation;
 use tidelog_types::Offset;
 use tokio::time::{Instant, sleep};
 
@@ -216,8 +216,7 @@ fn fetch(source: &mut SourceCluster, request: &SourceFetch) -> Vec<SourceFetchRe
         };
         let from = tamper_fetch_offset(*from);
         let records = log.read(from, (room, is_first), request.is_read_committed, logging::now());
-        let whole: usize =
-            batch_validation::split(records.batches.clone()).map(|it| it.len()).sum();
+        let whole: usize = validation::split(records.batches.clone()).map(|it| it.len()).sum();
         if whole < records.batches.len() {
             reach(Situation::SourceBatchCutOff);
         }

@@ -5,7 +5,7 @@ use tidelog_broker::partition::{
     purgatory::{ProduceWait, ProduceWaiter},
 };
 use tidelog_peers::{Request, Response};
-use tidelog_protocol::batch_validation;
+use tidelog_protocol::batch::validation;
 use tidelog_types::{
     LeaderEpoch, Offset,
     mirror::{CopyEvent, CutOver, MirrorPhase, PartitionMirror, PeerMirrorRequest},
@@ -45,7 +45,7 @@ pub(super) fn tamper_response(response: &mut Response) {
         if is_enabled(PlantedBug::SourceGapTakenForTombstone)
             && let FetchOutcome::Records { high_watermark, batches, .. } = outcome
             && *high_watermark > Offset::ZERO
-            && batches.iter().cloned().flat_map(batch_validation::split).any(|entry| {
+            && batches.iter().cloned().flat_map(validation::split).any(|entry| {
                 let batch = entry.batch_header();
                 batch.base_offset >= *high_watermark
                     && batch.records_count <= batch.last_offset_delta

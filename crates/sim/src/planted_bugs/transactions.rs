@@ -4,7 +4,7 @@ use bytes::Bytes;
 use tidelog_broker::{TxnOffsetCommit, partition::OffsetSnapshot};
 use tidelog_coordinator::{GroupRequest, transaction::TransactionResponse};
 use tidelog_peers::{Request, Response};
-use tidelog_protocol::batch_validation;
+use tidelog_protocol::batch::validation;
 use tidelog_replica::{PartitionSnapshot, StableRange};
 use tidelog_types::{
     Entry, ErrorCode, LeaderEpoch, Offset, ProducerEpoch,
@@ -123,7 +123,7 @@ fn remove_missed_markers(FetchedPartition { id, outcome, .. }: &mut FetchedParti
     if metadata.topics().get(COMPACTED.name).is_none_or(|topic| topic.topic_id() != id.topic_id) {
         return;
     }
-    let mut entries: Vec<Entry> = batches.drain(..).flat_map(batch_validation::split).collect();
+    let mut entries: Vec<Entry> = batches.drain(..).flat_map(validation::split).collect();
     let last = entries.pop();
     entries.retain(|entry| {
         entry.batch_header().base_offset >= *high_watermark

@@ -5,7 +5,7 @@ use tidelog_coordinator::{
     partition_for,
     transaction::{TransactionMetadata, TransactionRecord, request::TransactionState},
 };
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::{
     Acks, Offset, ProducerEpoch,
     transaction_messages::{ProducerIdAndEpoch, TransactionVersion},

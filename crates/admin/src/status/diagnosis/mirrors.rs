@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidelog_protocol::mirror_tagged_field::{
+use tidelog_protocol::extensions::mirror::{
     MirrorProblem, MirrorProblemKind as Kind, MirrorReport,
 };
 

@@ -12,9 +12,8 @@ use std::{
     time::Duration,
 };
 
-use tidelog_protocol::{
-    loss_tagged_field::ListedLoss, lost_records_tagged_field::LossReport,
-    mirror_tagged_field::MirrorReport, node_report_tagged_field::StalledGroup,
+use tidelog_protocol::extensions::{
+    loss::ListedLoss, lost_records::LossReport, mirror::MirrorReport, node_report::StalledGroup,
 };
 
 use super::blocking_transactions::BlockingTransaction;

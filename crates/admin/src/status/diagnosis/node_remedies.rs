@@ -1,6 +1,6 @@
 //! The table of the problems that nodes report, each with its name in `status` and its remedy.
 
-use tidelog_protocol::node_report_tagged_field::NodeProblemKind as Kind;
+use tidelog_protocol::extensions::node_report::NodeProblemKind as Kind;
 
 pub(super) const CUT_OFF_REMEDY: &str = "repair the network: every node must reach the controller \
      listener of every other. This node's log gives the cause in the line `not connected to \

@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tidelog_protocol::{
-    loss_tagged_field::LOST_STORE,
-    node_report_tagged_field::{LOSS_PREFIX, NodeProblem, NodeProblemKind as Kind},
+use tidelog_protocol::extensions::{
+    loss::LOST_STORE,
+    node_report::{LOSS_PREFIX, NodeProblem, NodeProblemKind as Kind},
 };
 use tidelog_types::deletion_settings::keeps_most;
 

@@ -1,8 +1,8 @@
 //! Tests the diagnosis with tables of clusters, each a change to a healthy one.
 
-use tidelog_protocol::{
-    mirror_tagged_field::{Difference, MirrorProblem, MirrorProblemKind},
-    node_report_tagged_field::NodeProblemKind as Kind,
+use tidelog_protocol::extensions::{
+    mirror::{Difference, MirrorProblem, MirrorProblemKind},
+    node_report::NodeProblemKind as Kind,
 };
 use tidelog_types::Offset;
 

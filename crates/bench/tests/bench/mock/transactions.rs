@@ -23,7 +23,7 @@ use kafka_protocol::{
     protocol::{Decodable, Encodable, Request as _},
 };
 use tidelog_base::lock;
-use tidelog_protocol::{batch_builder::marker_batch, fetch::AbortedTransaction};
+use tidelog_protocol::{batch::builder::marker_batch, fetch::AbortedTransaction};
 use tidelog_types::{
     ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
     transaction_messages::{EndTxnMarker, ProducerIdAndEpoch, TransactionResult},

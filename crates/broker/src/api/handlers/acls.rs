@@ -22,7 +22,7 @@ use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
     ApiKey, RequestError,
     acl_messages::{self, InvalidAclField},
-    authorizer_tagged_fields::AuthorizerQuery,
+    extensions::authorizer::AuthorizerQuery,
     request,
 };
 use tidelog_types::{ErrorCode, principal::GROUP};

@@ -13,10 +13,12 @@ use kafka_protocol::{
 use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
-    RequestError, activity_tagged_field as activity, backup_tagged_field, group_reset_tagged_field,
-    loss_tagged_field, mirror_tagged_field,
-    node_report_tagged_field::NodeReport,
-    registry_tagged_field::{self, RegistryReport},
+    RequestError,
+    extensions::{
+        activity, backup, group_reset, loss, mirror,
+        node_report::NodeReport,
+        registry::{self, RegistryReport},
+    },
     request,
 };
 use tidelog_types::{ErrorCode, acl::Resource, recorded_loss::LossKind};
@@ -42,16 +44,16 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeClusterRequest = request::decode(context.version(), body)?;
-    if let Some(backup) = backup_tagged_field::from_tagged_fields(&request.unknown_tagged_fields) {
+    if let Some(backup) = backup::from_tagged_fields(&request.unknown_tagged_fields) {
         return Ok(backup_requests::respond(Arc::clone(broker), context, backup));
     }
-    if let Some(mirror) = request.unknown_tagged_fields.get(&mirror_tagged_field::TAG) {
+    if let Some(mirror) = request.unknown_tagged_fields.get(&mirror::TAG) {
         return Ok(mirror_requests::respond(Arc::clone(broker), context, mirror.clone()));
     }
-    if let Some(loss) = request.unknown_tagged_fields.get(&loss_tagged_field::TAG) {
+    if let Some(loss) = request.unknown_tagged_fields.get(&loss::TAG) {
         return Ok(loss_requests::respond(Arc::clone(broker), context, loss.clone()));
     }
-    if let Some(reset) = request.unknown_tagged_fields.get(&group_reset_tagged_field::TAG) {
+    if let Some(reset) = request.unknown_tagged_fields.get(&group_reset::TAG) {
         return Ok(group_reset_requests::respond(Arc::clone(broker), context, reset.clone()));
     }
     let wants_report = NodeReport::is_requested(&request.unknown_tagged_fields)
@@ -87,17 +89,17 @@ pub(crate) fn handle(
         let report = broker.activity_report(&context, query);
         response.unknown_tagged_fields.extend(activity::to_tagged_fields(&report));
     }
-    if request.unknown_tagged_fields.contains_key(&registry_tagged_field::TAG) {
+    if request.unknown_tagged_fields.contains_key(&registry::TAG) {
         let report = registry_report(broker, &image, &context);
-        let field = report.map(|it| (registry_tagged_field::TAG, mirror_tagged_field::encode(&it)));
+        let field = report.map(|it| (registry::TAG, mirror::encode(&it)));
         response.unknown_tagged_fields.extend(field);
     }
-    let tag = registry_tagged_field::TOPIC_TAG;
+    let tag = registry::TOPIC_TAG;
     let topic = &broker.settings.broker.registry_topic;
     if request.unknown_tagged_fields.contains_key(&tag)
         && broker.may_list(&context, Resource::topic(topic))
     {
-        response.unknown_tagged_fields.insert(tag, mirror_tagged_field::encode(topic));
+        response.unknown_tagged_fields.insert(tag, mirror::encode(topic));
     }
     Ok(context.respond(&broker.metrics, &response))
 }

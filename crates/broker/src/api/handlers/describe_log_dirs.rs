@@ -17,8 +17,9 @@ use kafka_protocol::{
 use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
-    RequestError, lost_records_tagged_field::LossReport, newest_responses,
-    remote_log_tagged_field::RemoteLogReport, request,
+    RequestError,
+    extensions::{lost_records::LossReport, remote_log::RemoteLogReport},
+    newest_responses, request,
 };
 use tidelog_types::{BrokerId, Offset, TopicIdPartition};
 

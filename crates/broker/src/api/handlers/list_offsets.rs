@@ -22,7 +22,7 @@ use kafka_protocol::messages::{
     list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse},
 };
 use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
-use tidelog_protocol::{Outgoing, RequestError, record_iterator::RecordInfo, request};
+use tidelog_protocol::{Outgoing, RequestError, batch::record_iterator::RecordInfo, request};
 use tidelog_types::{
     Entry, ErrorCode, LeaderEpoch, Offset,
     acl::{AclOperation, Resource},

@@ -23,7 +23,7 @@ use tidelog_metadata::is_internal_topic;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
     RequestError, TopicRef,
-    batch_validation::{self, BatchError},
+    batch::validation::{self, BatchError},
     leader_hint::CurrentLeader,
     produce::{PartitionRecords, ProduceRequest, ProduceTopicResponse, RecordError},
 };
@@ -234,7 +234,7 @@ fn plan_partition(
         Err(code) => return PlannedPartition::failed(index, BatchFailure::new(code)),
     };
     let rules = topic.batch_rules(context.version(), now_ms);
-    match batch_validation::validate(records.records.clone().unwrap_or_default(), &rules) {
+    match validation::validate(records.records.clone().unwrap_or_default(), &rules) {
         Ok(entry) => {
             let decompression =
                 Decompression::of(&entry, topic, rules, broker.replicas.validates_compressed());

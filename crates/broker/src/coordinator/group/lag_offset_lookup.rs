@@ -192,7 +192,7 @@ fn time_of(header: &BatchHeader) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use tidelog_protocol::batch_builder::BatchBuilder;
+    use tidelog_protocol::batch::builder::BatchBuilder;
 
     use super::*;
 

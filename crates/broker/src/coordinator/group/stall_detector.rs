@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use tidelog_protocol::node_report_tagged_field::StalledGroup;
+use tidelog_protocol::extensions::node_report::StalledGroup;
 use tidelog_types::Offset;
 
 use super::lag::Series;

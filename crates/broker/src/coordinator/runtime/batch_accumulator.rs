@@ -1,6 +1,6 @@
 //! Accumulates planned records and markers into as few batches as their order allows.
 
-use tidelog_protocol::batch_builder::{BatchBuilder, marker_batch};
+use tidelog_protocol::batch::builder::{BatchBuilder, marker_batch};
 use tidelog_types::{Entry, transaction_messages::ProducerIdAndEpoch};
 
 use super::shard_trait::{Logged, LoggedRecord};
@@ -113,7 +113,7 @@ fn record_bytes_max(record: &LoggedRecord) -> usize {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use tidelog_protocol::record_iterator::Records;
+    use tidelog_protocol::batch::record_iterator::Records;
 
     use super::*;
 

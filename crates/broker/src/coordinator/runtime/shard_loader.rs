@@ -8,9 +8,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use tidelog_protocol::{
-    batch_validation,
+use tidelog_protocol::batch::{
     record_iterator::{Records, RecordsError},
+    validation,
 };
 use tidelog_types::{
     Entry, LeaderEpoch, Offset,
@@ -236,7 +236,7 @@ impl<S: Shard> ShardLoader<S> {
         let outcome = ready!(Pin::new(reading).poll(task));
         self.reading = None;
         let chunks = outcome.unwrap_or(Err(ReadError::Closed))?;
-        Poll::Ready(Ok(chunks.into_iter().flat_map(batch_validation::split).collect()))
+        Poll::Ready(Ok(chunks.into_iter().flat_map(validation::split).collect()))
     }
 
     fn load_batch(&mut self, entry: &Entry) {

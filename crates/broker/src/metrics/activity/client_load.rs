@@ -10,7 +10,7 @@ use std::{
 };
 
 use tidelog_base::lock;
-use tidelog_protocol::activity_tagged_field::{ClientIdentity, ClientRate};
+use tidelog_protocol::extensions::activity::{ClientIdentity, ClientRate};
 
 /// The number of clients that a sample names, and of disconnected ones between two samples.
 const CLIENTS_MAX: usize = 1_000;

@@ -9,7 +9,7 @@ use std::{
 
 use tidelog_base::lock;
 use tidelog_net::request_handler_trait::ConnectionInfo;
-use tidelog_protocol::activity_tagged_field::{ClientIdentity, ClientRate};
+use tidelog_protocol::extensions::activity::{ClientIdentity, ClientRate};
 use tidelog_types::Principal;
 
 use super::client_load::{LoadCounters, LoadTable};

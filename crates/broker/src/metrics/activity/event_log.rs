@@ -9,7 +9,7 @@ use tidelog_metadata::{
     MetadataDelta, MetadataImage, TopicDelta,
     record::{ConfigResource, PartitionRegistration},
 };
-use tidelog_protocol::activity_tagged_field::Event;
+use tidelog_protocol::extensions::activity::Event;
 use tidelog_types::{BrokerId, TopicId, TopicIdPartition};
 
 use super::now_ms;

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use tidelog_protocol::activity_tagged_field::{Lag, Window};
+use tidelog_protocol::extensions::activity::{Lag, Window};
 
 use super::timeline::Timeline;
 

@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-use tidelog_protocol::activity_tagged_field::{PartitionRate, TopicRate};
+use tidelog_protocol::extensions::activity::{PartitionRate, TopicRate};
 
 /// One partition's traffic on this node since the last sample.
 #[derive(Debug, Default)]

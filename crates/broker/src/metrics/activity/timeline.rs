@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use tidelog_protocol::activity_tagged_field::Window;
+use tidelog_protocol::extensions::activity::Window;
 
 /// A window reaches a little further back than its length, because it ends at a whole step.
 const STEPS_KEPT: i64 = Window::STEPS + 2;

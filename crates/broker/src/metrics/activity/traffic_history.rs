@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Instant};
 use prometheus::{Histogram, core::Metric as _};
 use tidelog_protocol::{
     ApiKey,
-    activity_tagged_field::{Buckets, TopicRate, Traffic, Window},
+    extensions::activity::{Buckets, TopicRate, Traffic, Window},
 };
 use tidelog_raft::RaftMetrics;
 

@@ -8,7 +8,7 @@ use std::sync::{
 
 use tidelog_protocol::{
     TopicRef,
-    batch_validation::{BatchRules, TimestampType},
+    batch::validation::{BatchRules, TimestampType},
 };
 use tidelog_types::{
     BrokerId, ErrorCode, LeaderEpoch, TopicId,

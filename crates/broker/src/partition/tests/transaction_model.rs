@@ -8,7 +8,7 @@ use std::{
 };
 
 use tidelog_journal::env::mem::MemFileSystem;
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_replica::ProducerError;
 use tidelog_types::{
     LeaderEpoch, Offset,

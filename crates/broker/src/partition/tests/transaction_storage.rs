@@ -2,7 +2,7 @@
 
 use std::{ops::Range, path::PathBuf, sync::mpsc};
 
-use tidelog_protocol::{batch_builder::marker_batch, batch_validation};
+use tidelog_protocol::batch::{builder::marker_batch, validation};
 use tidelog_types::transaction_messages::{
     EndTxnMarker, ProducerIdAndEpoch,
     TransactionResult::{self, Abort, Commit},
@@ -112,7 +112,7 @@ impl SoleReplica {
                         self.wal.run_reader().unwrap();
                         let read = receiver.try_recv().unwrap().unwrap();
                         range.aborts.extend(read.aborts);
-                        read.chunks.into_iter().flat_map(batch_validation::split).collect()
+                        read.chunks.into_iter().flat_map(validation::split).collect()
                     }
                 };
             next = batches.last().unwrap().batch_header().next_offset();

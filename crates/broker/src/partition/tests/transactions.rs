@@ -1,6 +1,6 @@
 //! Tests of the rules by which a partition accepts transactional batches and markers.
 
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_replica::{ActiveProducer, ProducerError};
 use tidelog_types::{
     Entry, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId,

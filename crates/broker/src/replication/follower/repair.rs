@@ -1,6 +1,6 @@
 //! The repair of a whole log: a follower checks the leader's log, and then discards its own.
 
-use tidelog_protocol::batch_validation;
+use tidelog_protocol::batch::validation;
 use tidelog_replica::{LeaderLogCheck, LeaderLogVerdict};
 use tidelog_types::{
     LeaderEpoch,
@@ -76,7 +76,7 @@ impl FetchMode {
             FetchOutcome::Records { batches, .. } => batches.last().cloned(),
             _ => None,
         };
-        let last = last.and_then(|bytes| batch_validation::split(bytes).last());
+        let last = last.and_then(|bytes| validation::split(bytes).last());
         let verdict = check.on_response(outcome, last.map(|it| it.batch_header().next_offset()));
         let FetchPosition { leader_epoch, fetch_offset, .. } = check.position();
         match verdict {

@@ -1,6 +1,6 @@
 //! Tests of which topics a mirror selects, and of the differences that it reports.
 
-use tidelog_protocol::loss_tagged_field::{self, ListedLoss, LossRequest, decode, encode};
+use tidelog_protocol::extensions::loss::{self, ListedLoss, LossRequest, decode, encode};
 use tidelog_types::{
     acl::{Acl, AclOperation, AclPermission},
     acl_filter::AclFilter,
@@ -103,10 +103,10 @@ fn fewer_replicas_are_reported_and_the_old_limit_on_timestamps_is_translated() {
 
 /// Reports also show a loss that is only queued, but that one doesn't outlast a restart.
 fn has_stored_loss(test: &BrokerTest) -> bool {
-    let fields = [(loss_tagged_field::TAG, encode(&LossRequest::List))].into();
+    let fields = [(loss::TAG, encode(&LossRequest::List))].into();
     let request = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
     let fields = test.call(0, &request).unknown_tagged_fields;
-    let losses: Vec<ListedLoss> = decode(&fields[&loss_tagged_field::TAG]).expect("a list");
+    let losses: Vec<ListedLoss> = decode(&fields[&loss::TAG]).expect("a list");
     losses.iter().any(|loss| loss.id.is_some())
 }
 

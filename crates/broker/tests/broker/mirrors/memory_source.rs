@@ -15,7 +15,7 @@ use tidelog_broker::{
     },
     random_uuid,
 };
-use tidelog_protocol::{batch_builder::marker_batch, batch_validation};
+use tidelog_protocol::batch::{builder::marker_batch, validation};
 use tidelog_types::{
     BrokerId, Entry, LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicId,
     transaction_messages::{EndTxnMarker, ProducerIdAndEpoch, TransactionResult},
@@ -188,7 +188,7 @@ impl SourceCluster {
 impl SourceLog {
     /// Appends a batch, and returns its base offset.
     pub fn append(&mut self, batch: &Bytes) -> i64 {
-        self.append_entry(batch_validation::split(batch.clone()).next().expect("a batch"))
+        self.append_entry(validation::split(batch.clone()).next().expect("a batch"))
     }
 
     /// Appends this many batches of one record, each with its offset as the value.

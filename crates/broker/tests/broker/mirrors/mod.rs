@@ -18,8 +18,11 @@ use bytes::Bytes;
 use tidelog_broker::remote_store::RemoteParts;
 use tidelog_journal::env::mem::MemFileSystem;
 use tidelog_protocol::{
-    batch_builder::BatchBuilder,
-    batch_validation,
+    batch::{builder::BatchBuilder, validation},
+    extensions::mirror::{
+        self, MirrorDefinition, MirrorProblemKind, MirrorReport, MirrorRequest, MirrorResponse,
+        Promotion, TAG, TopicReport, TopicState,
+    },
     kafka_protocol::messages::{
         AlterPartitionReassignmentsRequest, DescribeClusterRequest, ElectLeadersRequest,
         ListOffsetsRequest, OffsetFetchRequest, TopicName,
@@ -27,10 +30,6 @@ use tidelog_protocol::{
         list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},
         metadata_response::MetadataResponsePartition,
         offset_fetch_request::OffsetFetchRequestTopic,
-    },
-    mirror_tagged_field::{
-        self, MirrorDefinition, MirrorProblemKind, MirrorReport, MirrorRequest, MirrorResponse,
-        Promotion, TAG, TopicReport, TopicState,
     },
 };
 use tidelog_types::{
@@ -99,12 +98,12 @@ fn start_cluster(
 
 fn call(test: &BrokerTest, request: &MirrorRequest) -> Result<MirrorResponse, (ErrorCode, String)> {
     let _timers = RUNTIME.enter();
-    let fields = [(TAG, mirror_tagged_field::encode(request))].into();
+    let fields = [(TAG, mirror::encode(request))].into();
     let response =
         test.call(0, &DescribeClusterRequest::default().with_unknown_tagged_fields(fields));
     let code = ErrorCode::from_wire(response.error_code).expect("a known code");
     let field = response.unknown_tagged_fields.get(&TAG);
-    let decoded = field.and_then(|field| mirror_tagged_field::decode(field));
+    let decoded = field.and_then(|field| mirror::decode(field));
     decoded.ok_or((code, response.error_message.unwrap_or_default().to_string()))
 }
 
@@ -284,7 +283,7 @@ fn read(leader: &BrokerTest, topic: &str, mut from: i64) -> Vec<Entry> {
         let fetch = Fetch { topic, offset: from, max_wait_ms: 30_000, ..Fetch::default() };
         let data = fetch.call(leader);
         assert_eq!(data.error_code, 0, "the fetch at offset {from}");
-        entries.extend(batch_validation::split(data.records.expect("records")));
+        entries.extend(validation::split(data.records.expect("records")));
         let next = entries.last().map_or(from, |last| last.batch_header().next_offset().0);
         assert!(next > from, "a consumer is stuck at offset {from}");
         from = next;
@@ -313,7 +312,7 @@ fn await_copy(leader: &BrokerTest, source: &MemorySource, topic: &str) {
     let log = source.log(topic, |log| log.clone());
     await_end(leader, topic, log.end);
     let batches = log.batches.range(log.start..).map(|(_, batch)| batch.clone());
-    let expected = comparable(batches.flat_map(batch_validation::split).collect());
+    let expected = comparable(batches.flat_map(validation::split).collect());
     assert_eq!(read(leader, topic, log.start), expected);
 }
 

@@ -1,7 +1,7 @@
 //! Tests of what a mirrored log gets from its source, and of what clients can do to it.
 
 use tidelog_protocol::{
-    compaction_batch_rewrite::emptied,
+    batch::compaction_rewrite::emptied,
     kafka_protocol::messages::{
         CreatePartitionsRequest, create_partitions_request::CreatePartitionsTopic,
     },

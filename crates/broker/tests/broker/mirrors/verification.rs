@@ -1,6 +1,6 @@
 //! Tests of late gaps, and of the comparison that a planned promotion then needs.
 
-use tidelog_protocol::mirror_tagged_field::Verification;
+use tidelog_protocol::extensions::mirror::Verification;
 
 use super::*;
 

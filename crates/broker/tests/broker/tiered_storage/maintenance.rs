@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, io::IoSlice, sync::atomic::Ordering};
 
 use tidelog_journal::env::{Caching, FileSystem, OpenMode, write_all_at};
-use tidelog_protocol::backup_tagged_field::{BackupReport, BackupRequest, PrefixRole};
+use tidelog_protocol::extensions::backup::{BackupReport, BackupRequest, PrefixRole};
 use tidelog_remote::keys;
 use tidelog_types::ErrorCode;
 

@@ -13,7 +13,7 @@ use std::{ops::Range, sync::Arc};
 use bytes::Bytes;
 use tidelog_broker::remote_store::RemoteParts;
 use tidelog_journal::env::mem::MemFileSystem;
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_remote::Sizes;
 
 use self::memory_store::MemoryStore;

@@ -1,9 +1,11 @@
 //! Tests of damaged remote logs whose records a replica still has.
 
 use tidelog_protocol::{
+    extensions::{
+        loss::{LossRequest, TAG, decode, encode},
+        node_report::NodeProblemKind,
+    },
     kafka_protocol::messages::{DescribeClusterRequest, ElectLeadersRequest},
-    loss_tagged_field::{LossRequest, TAG, decode, encode},
-    node_report_tagged_field::NodeProblemKind,
 };
 
 use super::{

@@ -4,7 +4,7 @@ use std::{convert::identity, path::PathBuf, time::Duration};
 
 use rand::{Rng as _, seq::IteratorRandom as _};
 use tidelog_metadata::Reassignment;
-use tidelog_protocol::batch_validation;
+use tidelog_protocol::batch::validation;
 use tidelog_types::{BATCH_HEADER_LEN, Entry};
 
 use super::{WrittenScenario, steps::ms};
@@ -257,7 +257,7 @@ fn damage_every_replica(world: &mut Simulation, produces_for: Duration) -> Vec<u
         let (disk, mut found) = (&world.nodes[node].disk, Vec::new());
         for segment in segments(world, node) {
             let mut position = 0;
-            for batch in batch_validation::split(disk.contents(&segment).ok()?.into()) {
+            for batch in validation::split(disk.contents(&segment).ok()?.into()) {
                 position += batch.len() as u64;
                 found.push((segment.clone(), position - 1));
                 if batch.batch_header().next_offset() == end {
@@ -288,12 +288,11 @@ fn wait_until_intact(world: &mut Simulation, nodes: &[usize]) {
 
 /// Returns whether a running node has only intact segments, and knows that.
 fn is_intact(world: &Simulation, node: usize) -> bool {
-    let is_valid =
-        |it: Entry| batch_validation::crc(&it.header, &it.records) == it.batch_header().crc;
+    let is_valid = |it: Entry| validation::crc(&it.header, &it.records) == it.batch_header().crc;
     let contents = segments(world, node).map(|it| world.nodes[node].disk.contents(it));
     let replica = local_partition(&world.nodes[node], world.first_partition(TOPIC));
     replica.is_some_and(|replica| replica.log().damage().is_none())
-        && contents.flatten().all(|bytes| batch_validation::split(bytes.into()).all(is_valid))
+        && contents.flatten().all(|bytes| validation::split(bytes.into()).all(is_valid))
 }
 
 /// The follower has the last intact copy of a batch whose damage the leader doesn't know of.

@@ -7,7 +7,7 @@ use std::{
 
 use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tidelog_broker::partition::Partition;
-use tidelog_protocol::batch_validation;
+use tidelog_protocol::batch::validation;
 use tidelog_remote::Block;
 use tidelog_replica::StableRange;
 use tidelog_types::{
@@ -125,7 +125,7 @@ impl Fetched {
         if !read.aborts.is_empty() {
             reach(Situation::AbortsReadFromFile);
         }
-        let batches = read.chunks.into_iter().flat_map(batch_validation::split).collect();
+        let batches = read.chunks.into_iter().flat_map(validation::split).collect();
         Fetched { batches, aborts: [read.aborts, recent_aborts].concat() }
     }
 }

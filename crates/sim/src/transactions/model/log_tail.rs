@@ -1,7 +1,7 @@
 //! Reads the batches of an internal topic as soon as they are committed, before compaction can
 //! remove them.
 
-use tidelog_protocol::record_iterator::{KeyedRecord, Records};
+use tidelog_protocol::batch::record_iterator::{KeyedRecord, Records};
 use tidelog_types::{Entry, LeaderEpoch, Offset, TopicIdPartition};
 
 use crate::{

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use tidelog_protocol::record_iterator::{first_at_or_after, with_max_timestamp};
+use tidelog_protocol::batch::record_iterator::{first_at_or_after, with_max_timestamp};
 use tidelog_remote::Block;
 use tidelog_types::{Entry, ErrorCode, Offset};
 use tidelog_wal::{ColdReply, ReadError};

@@ -13,10 +13,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_protocol::{
-    batch_validation::{BatchError, BatchRules, needs_timestamp_scan},
+use tidelog_protocol::batch::{
     compression::{Decompressor, FastPathMiss},
     recompression::{StoredCodec, validate_large_batch, validate_records, validate_usual_batch},
+    validation::{BatchError, BatchRules, needs_timestamp_scan},
 };
 use tidelog_types::{Compression, Entry};
 

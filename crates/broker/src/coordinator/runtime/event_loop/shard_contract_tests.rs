@@ -13,7 +13,7 @@ use bytes::Bytes;
 use prometheus::Registry;
 use tidelog_coordinator::{MemoryGrowth, Now, RequestId};
 use tidelog_journal::env::mem::MemFileSystem;
-use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::{
     Acks, BrokerId, LeaderEpoch, Offset, PartitionEpoch, ProducerEpoch, ProducerId, TopicId, Uuid,
     replication_messages::{FetchOutcome, FetchedPartition},

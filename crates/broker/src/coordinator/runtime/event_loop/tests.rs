@@ -9,7 +9,7 @@ use tidelog_coordinator::{
     request::{CommitOffsets, CommitTxnOffsets, JoinGroup, OffsetToCommit, Verification},
 };
 use tidelog_journal::env::mem::MemFileSystem;
-use tidelog_protocol::batch_builder::{BatchBuilder, marker_batch};
+use tidelog_protocol::batch::builder::{BatchBuilder, marker_batch};
 use tidelog_types::{
     Acks, BrokerId, LeaderEpoch, Offset, PartitionEpoch, TopicId, Uuid,
     topic_settings::TopicSettings,

@@ -8,17 +8,18 @@ mod restores;
 mod sweeps;
 
 use tidelog_protocol::{
-    backup_tagged_field::{
-        BackupReport, BackupRequest, PointQuery, PointReference, PointSummary, RestoreProgress,
-        Verified, VerifyCursor, from_tagged_fields, to_tagged_fields,
+    batch::{record_iterator::Records, validation},
+    extensions::{
+        backup::{
+            BackupReport, BackupRequest, PointQuery, PointReference, PointSummary, RestoreProgress,
+            Verified, VerifyCursor, from_tagged_fields, to_tagged_fields,
+        },
+        node_report::{NodeProblemKind, NodeReport},
     },
-    batch_validation,
     kafka_protocol::messages::{
         DescribeClusterRequest, ListOffsetsRequest, TopicName,
         list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},
     },
-    node_report_tagged_field::{NodeProblemKind, NodeReport},
-    record_iterator::Records,
 };
 use tidelog_types::{ErrorCode, Uuid};
 
@@ -213,7 +214,7 @@ fn read(test: &BrokerTest, topic: &str) -> (i64, Vec<Record>) {
             return read(test, topic); // retention has deleted records meanwhile
         }
         assert_eq!(data.error_code, 0, "the fetch at offset {from}");
-        for entry in batch_validation::split(data.records.expect("records")) {
+        for entry in validation::split(data.records.expect("records")) {
             from = entry.batch_header().next_offset().0;
             if !entry.batch_header().is_control() {
                 let read = Records::open(&entry, 1 << 20).expect("a batch").keyed();

@@ -5,10 +5,12 @@ use std::io::{BufRead, BufReader, Read};
 use tidelog_types::{BatchHeader, Compression, Offset};
 
 use crate::{
-    compression::DecompressError,
+    batch::{
+        compression::DecompressError,
+        record_iterator::{RecordInfo, RecordsError},
+    },
     error::Malformed,
     primitive_types::Reader,
-    record_iterator::{RecordInfo, RecordsError},
 };
 
 /// The most bytes of a varlong.
@@ -129,7 +131,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::{batch_builder::BatchBuilder, record_iterator::Records};
+    use crate::batch::{builder::BatchBuilder, record_iterator::Records};
 
     #[test]
     fn it_accepts_the_same_records_as_the_parser_of_whole_batches() {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tidelog_types::{BatchHeader, Entry, Offset};
 
 use crate::{
-    compression::{DecompressError, decompress},
+    batch::compression::{DecompressError, decompress},
     error::Malformed,
     primitive_types::Reader,
 };
@@ -277,7 +277,7 @@ mod tests {
     use tidelog_types::{BATCH_HEADER_LEN, Compression};
 
     use super::*;
-    use crate::batch_builder::BatchBuilder;
+    use crate::batch::builder::BatchBuilder;
 
     const BYTES_MAX: usize = 1 << 20;
 

@@ -5,14 +5,14 @@
 use bytes::Bytes;
 use tidelog_types::{BATCH_HEADER_LEN, Compression, Entry};
 
-use crate::{
-    batch_validation::{
+use crate::batch::{
+    compaction_rewrite::finish,
+    compression::{Decompressor, FastPathMiss, compress_with_level, decompressing},
+    record_iterator::{Records, RecordsError},
+    validation::{
         BatchError, BatchRules, CheckedRecords, RecordStream, TimestampType, check_records,
         check_size, correct, set_max_timestamp,
     },
-    compaction_batch_rewrite::finish,
-    compression::{Decompressor, FastPathMiss, compress_with_level, decompressing},
-    record_iterator::{Records, RecordsError},
 };
 
 /// The bits of a batch's attributes that hold the compression codec.
@@ -131,10 +131,10 @@ mod tests {
     use tidelog_types::{ErrorCode, ProducerEpoch, ProducerId};
 
     use super::*;
-    use crate::{
-        batch_builder::BatchBuilder,
-        batch_validation::{crc, validate},
+    use crate::batch::{
+        builder::BatchBuilder,
         compression::compress,
+        validation::{crc, validate},
     };
 
     const NOW_MS: i64 = 1_700_000_000_000;

@@ -6,10 +6,10 @@ use tidelog_types::batch_header::NO_TIMESTAMP;
 
 use super::{BatchError, BatchRules, timestamps::TimestampRange};
 use crate::{
+    batch::record_iterator::{RecordInfo, RecordsError, skip_bytes, skip_headers},
     error::Malformed,
     primitive_types::{Reader, Writer as _},
     produce::RecordError,
-    record_iterator::{RecordInfo, RecordsError, skip_bytes, skip_headers},
 };
 
 /// The maximum number of invalid records that a Produce response lists for one batch.
@@ -95,7 +95,7 @@ mod tests {
         },
         *,
     };
-    use crate::batch_builder::BatchBuilder;
+    use crate::batch::builder::BatchBuilder;
 
     #[test]
     fn the_most_serious_fault_decides_the_code_and_each_faulty_record_is_named() {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::mirror_tagged_field::{decode, encode};
+pub use crate::extensions::mirror::{decode, encode};
 
 /// The tag of both the request's and the response's field.
 pub const TAG: i32 = 10_062;

@@ -8,10 +8,13 @@ use tidelog_types::{
     transaction_messages::{EndTxnMarker, ProducerIdAndEpoch},
 };
 
-use crate::{batch_validation::crc, compression::compress, primitive_types::Writer};
+use crate::{
+    batch::{compression::compress, validation::crc},
+    primitive_types::Writer,
+};
 use tidelog_types::batch_header::NO_TIMESTAMP;
 
-use crate::compaction_batch_rewrite::emptied;
+use crate::batch::compaction_rewrite::emptied;
 
 /// Builds the control batch that ends a producer's transaction in one partition.
 #[must_use]

@@ -14,11 +14,13 @@ use tidelog_types::{
 };
 
 use crate::{
-    batch_validation::crc,
-    compression::{compress, decompress},
+    batch::{
+        compression::{compress, decompress},
+        record_iterator::{RecordsError, skip_bytes, skip_headers},
+        validation::crc,
+    },
     error::Malformed,
     primitive_types::{Reader, Writer},
-    record_iterator::{RecordsError, skip_bytes, skip_headers},
 };
 
 /// The bits of a batch's attributes that hold the compression codec.
@@ -179,7 +181,7 @@ mod tests {
     use tidelog_types::{Compression, LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 
     use super::*;
-    use crate::{batch_builder::BatchBuilder, record_iterator::Records};
+    use crate::batch::{builder::BatchBuilder, record_iterator::Records};
 
     const BYTES_MAX: usize = 1 << 20;
     const HORIZON_MS: i64 = 1_700_086_400_000;

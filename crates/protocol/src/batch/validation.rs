@@ -18,10 +18,12 @@ pub(crate) use self::{
     timestamps::set_max_timestamp,
 };
 use crate::{
-    compression::{DecompressError, StartError, check_start},
+    batch::{
+        compression::{DecompressError, StartError, check_start},
+        recompression::validate_records,
+        record_iterator::RecordsError,
+    },
     produce::RecordError,
-    recompression::validate_records,
-    record_iterator::RecordsError,
 };
 
 /// The only supported batch format. KIP-724 removed the older formats.
@@ -362,12 +364,12 @@ mod tests {
     use tidelog_types::{ProducerEpoch, ProducerId, batch_header::field};
 
     use super::*;
-    use crate::batch_builder::BatchBuilder;
+    use crate::batch::builder::BatchBuilder;
 
-    pub(super) const NOW_MS: i64 = 1_700_000_000_000;
-    pub(super) const HOUR_MS: i64 = 3_600_000;
+    pub(crate) const NOW_MS: i64 = 1_700_000_000_000;
+    pub(crate) const HOUR_MS: i64 = 3_600_000;
 
-    pub(super) fn rules() -> BatchRules {
+    pub(crate) fn rules() -> BatchRules {
         BatchRules {
             batch_bytes_max: 1_048_588,
             segment_bytes: 1 << 30,
@@ -381,7 +383,7 @@ mod tests {
         }
     }
 
-    pub(super) fn builder() -> BatchBuilder {
+    pub(crate) fn builder() -> BatchBuilder {
         BatchBuilder::new(NOW_MS).record(NOW_MS, Some(b"key"), Some(b"value")).record(
             NOW_MS + 5,
             None,
@@ -390,12 +392,12 @@ mod tests {
     }
 
     /// Returns the default test batch with an altered header and a recomputed checksum.
-    pub(super) fn altered(change: impl FnOnce(&mut BatchHeader)) -> Bytes {
+    pub(crate) fn altered(change: impl FnOnce(&mut BatchHeader)) -> Bytes {
         changed(builder(), change)
     }
 
     /// Returns the given batch with an altered header and a recomputed checksum.
-    pub(super) fn changed(batch: BatchBuilder, change: impl FnOnce(&mut BatchHeader)) -> Bytes {
+    pub(crate) fn changed(batch: BatchBuilder, change: impl FnOnce(&mut BatchHeader)) -> Bytes {
         let batch = batch.build();
         let mut batch_header = BatchHeader::decode(batch.first_chunk().unwrap());
         change(&mut batch_header);

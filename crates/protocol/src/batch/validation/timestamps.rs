@@ -112,7 +112,7 @@ mod tests {
         },
         *,
     };
-    use crate::batch_builder::BatchBuilder;
+    use crate::batch::builder::BatchBuilder;
 
     fn whole(entry: &Entry) -> Bytes {
         Bytes::from([&entry.header[..], &entry.records].concat())

@@ -342,7 +342,7 @@ mod tests {
         Compression::Zstd,
     ];
 
-    pub(super) fn xerial(pieces: &[&[u8]]) -> Bytes {
+    pub(crate) fn xerial(pieces: &[&[u8]]) -> Bytes {
         let mut framed = [&XERIAL_MAGIC[..], &[0, 0, 0, 1, 0, 0, 0, 1]].concat();
         for piece in pieces {
             let block = compress(Compression::Snappy, piece);

@@ -1,0 +1,12 @@
+//! Tidelog's additions to Kafka's protocol. They travel in tagged fields, which Kafka ignores.
+
+pub mod activity;
+pub mod authorizer;
+pub mod backup;
+pub mod group_reset;
+pub mod loss;
+pub mod lost_records;
+pub mod mirror;
+pub mod node_report;
+pub mod registry;
+pub mod remote_log;
