@@ -37,8 +37,10 @@ mod transactions;
 pub use api::{
     broker::{Broker, BrokerIdentity},
     dispatch::BrokerService,
-    node_limits::NodeLimit,
-    node_report::{DISK_HANGS, ProcessInfo},
+    reports::{
+        node_limits::NodeLimit,
+        node_report::{DISK_HANGS, ProcessInfo},
+    },
 };
 pub use common::{clock::SystemClock, random_uuid, thread_pulse::Pulse};
 pub use config::NodeSettings;

@@ -30,11 +30,10 @@ use tokio::{
 use crate::{
     api::{
         broker::{Broker, BrokerIdentity},
-        console_relay::ConsoleRelay,
         fetch_sessions::FetchSessions,
         handlers::produce::DecompressionPools,
         large_responses::LargeResponses,
-        loss_recorder::LossRecorder,
+        operator::{console_relay::ConsoleRelay, loss_recorder::LossRecorder},
         peer_service::{ClusterService, PeerServices},
         policy_defaults::controller_for_clients,
         timestamp_scan_thread::RecordWalker,

@@ -19,10 +19,10 @@ use tidelog_types::{ErrorCode, acl::Resource};
 
 use super::{
     broker::Broker,
-    forwarding::send_for_client,
     handlers::metadata::is_valid_name,
     pending_reply::{DEFAULT_TIMEOUT, WaitOutcome},
     request_context::RequestContext,
+    routing::forwarding::send_for_client,
 };
 use crate::{coordinator::internal_topics::admit_internal_topic, mirror};
 

@@ -28,19 +28,17 @@ use tidelog_wal::Wal;
 use tokio::sync::Semaphore;
 
 use super::{
-    console_relay::ConsoleRelay,
+    access::throttling,
     fetch_sessions::FetchSessions,
     handlers::produce::DecompressionPools,
     heartbeat_pacer::HeartbeatPacer,
     large_responses::LargeResponses,
-    loss_recorder::LossRecorder,
-    node_report::ProcessInfo,
+    operator::{console_relay::ConsoleRelay, loss_recorder::LossRecorder},
     pending_reply::{DEFAULT_TIMEOUT, timeout},
+    reports::{node_report::ProcessInfo, stalls::Stalls},
     request_context::RequestContext,
-    silent_brokers::AwaitedBrokers,
-    stalls::Stalls,
+    routing::silent_brokers::AwaitedBrokers,
     streams_topics::StreamsTopics,
-    throttling,
     timestamp_scan_thread::RecordWalker,
     unsupported_feature_logging::UnsupportedFeatureLog,
 };

@@ -16,11 +16,11 @@ use tidelog_types::{
 };
 
 use super::{
+    access::dead_letter_rights,
     broker::Broker,
-    dead_letter_rights,
     pending_reply::{DEFAULT_TIMEOUT, park},
+    reports::retention_holds::added_values,
     request_context::{RequestContext, message},
-    retention_holds::added_values,
 };
 use crate::config::{
     authorizer_settings::AUTHORIZER_MODE,

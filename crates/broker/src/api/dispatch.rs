@@ -19,10 +19,8 @@ use tidelog_types::{
 use tracing::debug;
 
 use super::{
+    access::{change_audit::AuditedRequest, cluster_refusals::refuse, throttling},
     broker::Broker,
-    change_audit::AuditedRequest,
-    cluster_refusals::refuse,
-    forwarding::{self, RawRequest},
     handlers::{
         acls, add_partitions_to_txn, alter_configs, alter_replica_log_dirs, api_versions,
         client_quotas, create_partitions, create_topics, delegation_tokens, delete_groups,
@@ -37,7 +35,7 @@ use super::{
         txn_offset_commit, unregister_broker, update_features, write_txn_markers,
     },
     request_context::{ClientConnection, ConnectionState, Origin, RequestContext, close_reason},
-    throttling,
+    routing::forwarding::{self, RawRequest},
 };
 use crate::{metadata::controller_handle::FailureSlot, security::quotas::QuotaCache};
 

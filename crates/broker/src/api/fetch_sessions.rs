@@ -26,7 +26,7 @@ use tidelog_replica::{
 };
 use tidelog_types::{Clock, Principal, TopicIdPartition};
 
-use super::replica_selector;
+use super::routing::replica_selector;
 use crate::{
     common::random_uuid,
     config::BrokerSettings,

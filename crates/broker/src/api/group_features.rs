@@ -15,9 +15,9 @@ use tidelog_types::ErrorCode;
 
 use super::{
     broker::Broker,
-    forwarding::forward,
     pending_reply::{DEFAULT_TIMEOUT, park, ready},
     request_context::{Origin, RequestContext},
+    routing::forwarding::forward,
 };
 
 pub(crate) const STREAMS: GroupFeature =

@@ -20,8 +20,10 @@ use tidelog_types::{
 use tokio::{sync::oneshot, time::timeout_at};
 
 use super::{
-    broker::Broker, console_relay, dispatch, forwarding::is_for_next_controller,
-    loss_recorder::LossRecorder,
+    broker::Broker,
+    dispatch,
+    operator::{console_relay, loss_recorder::LossRecorder},
+    routing::forwarding::is_for_next_controller,
 };
 use crate::{
     backup::Backups,

@@ -19,8 +19,11 @@ use tidelog_protocol::{
 use tidelog_types::{ErrorCode, Groups, Identity, Principal};
 use tracing::error;
 
-use super::silent_brokers::HintState;
-use super::{broker::Broker, forwarding::RawRequest, handlers::produce::DecompressionUsage};
+use super::{
+    broker::Broker,
+    handlers::produce::DecompressionUsage,
+    routing::{forwarding::RawRequest, silent_brokers::HintState},
+};
 use crate::{
     metadata::controller_handle::FailureSlot,
     metrics::{

@@ -21,9 +21,9 @@ use super::{
     automatic_creation::{CREATE_TOPICS_VERSION, CREATED_MAX, decode_response, encode_request},
     broker::Broker,
     dispatch,
-    forwarding::{self, RawRequest},
     peer_service::complete,
     request_context::{Origin, RequestContext, message},
+    routing::forwarding::{self, RawRequest},
 };
 
 /// The time from a group's failed attempt to its next one.

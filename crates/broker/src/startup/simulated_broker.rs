@@ -22,8 +22,8 @@ use tokio::sync::oneshot;
 
 use crate::{
     api::{
-        offsets_topic::{self, partition_of},
         peer_service::ClusterService,
+        routing::offsets_topic::{self, partition_of},
     },
     common::spawn_blocking,
     coordinator::{

@@ -29,11 +29,13 @@ use tidelog_types::{
 
 use crate::api::{
     broker::Broker,
-    offsets_topic::OFFSETS_TOPIC,
     request_context::RequestContext,
-    transaction_shard_routing::{
-        ShardResult, TransactionCall, call_shard, call_shards, connection_number, producer,
-        producers_shard, unexpected, wire_error,
+    routing::{
+        offsets_topic::OFFSETS_TOPIC,
+        transaction_shard_routing::{
+            ShardResult, TransactionCall, call_shard, call_shards, connection_number, producer,
+            producers_shard, unexpected, wire_error,
+        },
     },
 };
 

@@ -15,7 +15,7 @@ use tidelog_types::ErrorCode;
 use crate::api::{
     broker::Broker,
     request_context::{ClientConnection, RequestContext},
-    silent_brokers,
+    routing::silent_brokers,
 };
 
 pub(crate) fn handle(

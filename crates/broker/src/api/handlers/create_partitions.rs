@@ -21,7 +21,7 @@ use tidelog_types::{
 };
 
 use crate::api::{
-    access_checks::take_refused,
+    access::access_checks::take_refused,
     broker::Broker,
     pending_reply::park,
     request_context::{RequestContext, message},

@@ -20,14 +20,16 @@ use tidelog_types::{
     acl::{AclOperation, Resource},
 };
 
-use crate::api::{
-    access_checks::take_refused,
-    broker::Broker,
-    handlers::{describe_configs::TopicDefaults, metadata::uuid},
-    pending_reply::park,
-    request_context::{RequestContext, message},
+use crate::{
+    api::{
+        access::access_checks::take_refused,
+        broker::Broker,
+        handlers::{describe_configs::TopicDefaults, metadata::uuid},
+        pending_reply::park,
+        request_context::{RequestContext, message},
+    },
+    coordinator::internal_topics::admit_internal_topic,
 };
-use crate::coordinator::internal_topics::admit_internal_topic;
 
 /// The first version whose response describes the created topic (KIP-525).
 const DETAILS_FROM: i16 = 5;

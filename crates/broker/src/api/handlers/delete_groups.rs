@@ -17,9 +17,9 @@ use tidelog_types::{
 use crate::api::{
     broker::Broker,
     group_features,
-    group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::group_api_helpers::{string, unexpected},
     request_context::RequestContext,
+    routing::group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
 };
 
 pub(crate) fn handle(

@@ -19,7 +19,7 @@ use tidelog_types::{
 };
 
 use crate::api::{
-    access_checks::take_refused,
+    access::access_checks::take_refused,
     broker::Broker,
     handlers::metadata::uuid,
     pending_reply::park,

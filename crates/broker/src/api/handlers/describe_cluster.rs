@@ -25,8 +25,11 @@ use tidelog_types::{ErrorCode, acl::Resource, recorded_loss::LossKind};
 
 use crate::{
     api::{
-        backup_requests, broker::Broker, controller_reports, group_reset_requests, loss_requests,
-        mirror_requests, reachable_brokers::ReachableBrokers, request_context::RequestContext,
+        broker::Broker,
+        operator::{backup_requests, group_reset_requests, loss_requests, mirror_requests},
+        reports::controller_reports,
+        request_context::RequestContext,
+        routing::reachable_brokers::ReachableBrokers,
     },
     config::Endpoint,
 };

@@ -25,9 +25,9 @@ use tidelog_types::{
 
 use crate::api::{
     broker::Broker,
-    group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::group_api_helpers::{string, text, unexpected},
     request_context::RequestContext,
+    routing::group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
 };
 
 /// The first version that reports static members (KIP-345).

@@ -32,8 +32,8 @@ use tidelog_types::{
 
 use crate::{
     api::{
-        broker::Broker, pending_reply::DEFAULT_TIMEOUT, replica_selector,
-        request_context::RequestContext,
+        broker::Broker, pending_reply::DEFAULT_TIMEOUT, request_context::RequestContext,
+        routing::replica_selector,
     },
     partition::{
         Partition,

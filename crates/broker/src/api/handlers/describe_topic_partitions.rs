@@ -26,9 +26,11 @@ use tidelog_types::{
 use crate::api::{
     broker::Broker,
     handlers::metadata::{is_valid_name, uuid},
-    partition_metadata::{PartitionState, wire_ids},
-    reachable_brokers::ReachableBrokers,
     request_context::RequestContext,
+    routing::{
+        partition_metadata::{PartitionState, wire_ids},
+        reachable_brokers::ReachableBrokers,
+    },
 };
 
 /// The maximum number of partitions in a response. Kafka's `max.request.partition.size.limit`

@@ -24,7 +24,7 @@ use crate::{
     api::{
         broker::Broker,
         request_context::RequestContext,
-        transaction_shard_routing::{call_shards, unexpected},
+        routing::transaction_shard_routing::{call_shards, unexpected},
     },
     coordinator::transaction::shard_of,
 };

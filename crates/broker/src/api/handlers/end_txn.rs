@@ -20,7 +20,7 @@ use crate::api::{
     broker::Broker,
     handlers::init_producer_id::allocate_producer_id,
     request_context::RequestContext,
-    transaction_shard_routing::{
+    routing::transaction_shard_routing::{
         call_shard, connection_number, producer, producers_shard, unexpected, wire_error,
     },
 };

@@ -32,8 +32,10 @@ use self::{
 };
 use crate::{
     api::{
-        broker::Broker, leader_hints, pending_reply::timeout, replica_selector::ReplicaSelector,
-        request_context::RequestContext, silent_brokers,
+        broker::Broker,
+        pending_reply::timeout,
+        request_context::RequestContext,
+        routing::{leader_hints, replica_selector::ReplicaSelector, silent_brokers},
     },
     partition::{Partition, replica_manager::LookupError},
     remote_store::LoadWait,

@@ -22,8 +22,11 @@ use tokio::time::timeout;
 
 use crate::{
     api::{
-        broker::Broker, forwarding::forward, internal_topic_creation, pending_reply::park,
-        reachable_brokers::ReachableBrokers, request_context::RequestContext,
+        broker::Broker,
+        internal_topic_creation,
+        pending_reply::park,
+        request_context::RequestContext,
+        routing::{forwarding::forward, reachable_brokers::ReachableBrokers},
     },
     coordinator::{CoordinatorKind, transaction::outdated_broker},
 };

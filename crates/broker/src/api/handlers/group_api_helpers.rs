@@ -10,7 +10,7 @@ use tidelog_types::{
 };
 use tracing::error;
 
-use crate::api::{broker::Broker, offsets_topic, request_context::RequestContext};
+use crate::api::{broker::Broker, request_context::RequestContext, routing::offsets_topic};
 
 /// Authorizes an operation on a group, and then rejects an empty group id.
 pub(crate) fn check_group(

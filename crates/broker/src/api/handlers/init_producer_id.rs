@@ -22,7 +22,7 @@ use crate::{
         broker::Broker,
         pending_reply::{WaitOutcome, park},
         request_context::RequestContext,
-        transaction_shard_routing::{call_shard, producer, unexpected, wire_error},
+        routing::transaction_shard_routing::{call_shard, producer, unexpected, wire_error},
     },
     coordinator::transaction::{outdated_broker, shard_of},
 };

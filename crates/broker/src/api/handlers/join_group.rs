@@ -18,9 +18,9 @@ use tidelog_types::acl::AclOperation;
 use crate::{
     api::{
         broker::Broker,
-        group_shard_routing::{GroupCall, ShardResult, call_shards},
         handlers::group_api_helpers::{check_group, duration, optional, string, text, unexpected},
         request_context::RequestContext,
+        routing::group_shard_routing::{GroupCall, ShardResult, call_shards},
     },
     common::random_uuid,
 };

@@ -17,9 +17,9 @@ use tidelog_types::{ErrorCode, acl::AclOperation};
 
 use crate::api::{
     broker::Broker,
-    group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::group_api_helpers::{check_group, optional, string, unexpected},
     request_context::RequestContext,
+    routing::group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
 };
 
 /// First version in which several members leave together.

@@ -20,10 +20,12 @@ use tidelog_types::{ErrorCode, acl::Resource};
 
 use crate::api::{
     broker::Broker,
-    group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::group_api_helpers::{string, text, unexpected},
-    offsets_topic,
     request_context::RequestContext,
+    routing::{
+        group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
+        offsets_topic,
+    },
 };
 
 /// The first version that reports a group's state (KIP-518).

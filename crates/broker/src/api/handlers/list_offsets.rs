@@ -32,8 +32,8 @@ use self::timestamp_search::{NewLeaderBound, Search, SearchTarget};
 use crate::{
     api::{
         broker::Broker,
-        replica_selector::{self, DEBUGGING_REPLICA_ID},
         request_context::RequestContext,
+        routing::replica_selector::{self, DEBUGGING_REPLICA_ID},
     },
     partition::replica_manager::Topics,
 };

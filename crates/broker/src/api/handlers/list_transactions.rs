@@ -23,7 +23,9 @@ use crate::{
     api::{
         broker::Broker,
         request_context::RequestContext,
-        transaction_shard_routing::{ShardResult, TransactionCall, call_shards, unexpected},
+        routing::transaction_shard_routing::{
+            ShardResult, TransactionCall, call_shards, unexpected,
+        },
     },
     coordinator::transaction::TRANSACTION_STATE_TOPIC,
 };

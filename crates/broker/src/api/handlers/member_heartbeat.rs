@@ -25,16 +25,16 @@ use tracing::warn;
 
 use crate::{
     api::{
+        access::subscription_patterns::resolve,
         broker::Broker,
         group_features,
-        group_shard_routing::{COMMIT_TIMEOUT, GroupCall, call_group, call_shards},
         handlers::{
             group_api_helpers::{optional, partition_ids, string, text, unexpected},
             metadata::uuid,
         },
         pending_reply::ready,
         request_context::{RequestContext, message},
-        subscription_patterns::resolve,
+        routing::group_shard_routing::{COMMIT_TIMEOUT, GroupCall, call_group, call_shards},
     },
     common::random_uuid,
 };

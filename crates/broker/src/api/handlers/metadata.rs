@@ -26,15 +26,15 @@ use tidelog_types::{
 };
 
 use crate::api::{
+    access::change_audit::audit_automatic_creation,
     automatic_creation::{CreateErrors, creatable, create_errors, create_on_controller},
     broker::Broker,
-    change_audit::audit_automatic_creation,
-    forwarding::respond_later,
-    partition_metadata::PartitionState,
     pending_reply::{WaitOutcome, park},
-    reachable_brokers::ReachableBrokers,
     request_context::RequestContext,
-    silent_brokers::is_librdkafka,
+    routing::{
+        forwarding::respond_later, partition_metadata::PartitionState,
+        reachable_brokers::ReachableBrokers, silent_brokers::is_librdkafka,
+    },
 };
 
 /// The last version that omits unreachable replicas and reports an error for them.

@@ -25,12 +25,12 @@ use tidelog_types::{
 
 use crate::api::{
     broker::Broker,
-    group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::{
         group_api_helpers::{check_existing_group, text, unexpected},
         metadata::uuid,
     },
     request_context::{RequestContext, message},
+    routing::group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
 };
 
 pub(crate) fn consumer(

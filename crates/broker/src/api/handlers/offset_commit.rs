@@ -20,14 +20,18 @@ use tidelog_types::{
     acl::{AclOperation, Resource},
 };
 
-use crate::api::{
-    broker::Broker,
-    group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
-    handlers::group_api_helpers::{optional, string, topic_id, unexpected},
-    request_context::RequestContext,
-    shard_routing::Finished,
+use crate::{
+    api::{
+        broker::Broker,
+        handlers::group_api_helpers::{optional, string, topic_id, unexpected},
+        request_context::RequestContext,
+        routing::{
+            group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
+            shard_routing::Finished,
+        },
+    },
+    mirror::Mirrors,
 };
-use crate::mirror::Mirrors;
 
 /// First version whose clients understand member epochs and GROUP_ID_NOT_FOUND (KIP-848).
 const MEMBER_EPOCHS_FROM: i16 = 9;

@@ -27,13 +27,15 @@ use tokio::time::{Instant, sleep};
 use crate::{
     api::{
         broker::Broker,
-        group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
         handlers::{
             group_api_helpers::{optional, string, text, topic_id, unexpected},
             metadata::uuid,
         },
         request_context::RequestContext,
-        shard_routing::Finished,
+        routing::{
+            group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
+            shard_routing::Finished,
+        },
     },
     common::RETRY_BACKOFF,
     coordinator::group::lag_offset_lookup::query_only_leaders,

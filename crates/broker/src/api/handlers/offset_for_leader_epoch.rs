@@ -18,7 +18,7 @@ use tidelog_types::{
 use tidelog_wal::ReadError;
 
 use crate::{
-    api::{broker::Broker, replica_selector, request_context::RequestContext},
+    api::{broker::Broker, request_context::RequestContext, routing::replica_selector},
     partition::{error_codes, replica_manager::Topics},
 };
 

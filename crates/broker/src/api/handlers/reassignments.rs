@@ -26,9 +26,9 @@ use tidelog_types::{BrokerId, ErrorCode};
 
 use crate::api::{
     broker::Broker,
-    partition_metadata::wire_ids,
     pending_reply::park,
     request_context::{RequestContext, message},
+    routing::partition_metadata::wire_ids,
 };
 
 /// The first version with `allow_replication_factor_change` in the request and the response

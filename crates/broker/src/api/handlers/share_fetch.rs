@@ -21,9 +21,9 @@ use crate::{
     api::{
         broker::Broker,
         handlers::group_api_helpers::{duration, optional, partition_ids, topic_id},
-        leader_hints::hint_share,
         pending_reply::respond_with,
         request_context::RequestContext,
+        routing::leader_hints::hint_share,
     },
     share::{ShareFetchLimits, ShareRequest, ShareSession},
 };

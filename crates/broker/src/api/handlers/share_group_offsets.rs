@@ -41,13 +41,13 @@ use crate::{
     api::{
         broker::Broker,
         group_features,
-        group_shard_routing::call_group,
         handlers::{
             group_api_helpers::{check_existing_group, check_group, text, unexpected},
             metadata::uuid,
         },
         pending_reply::{ready, respond_with},
         request_context::{RequestContext, message},
+        routing::group_shard_routing::call_group,
     },
     coordinator::group::lag_offset_lookup,
 };

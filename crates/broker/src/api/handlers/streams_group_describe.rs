@@ -19,12 +19,12 @@ use tidelog_types::{
 
 use crate::api::{
     broker::Broker,
-    group_shard_routing::{COMMIT_TIMEOUT, ShardResult, call_shards},
     handlers::{
         group_api_helpers::unexpected, modern_group_describe::describe_calls,
         streams_heartbeat::authorize_topics,
     },
     request_context::{RequestContext, message},
+    routing::group_shard_routing::{COMMIT_TIMEOUT, ShardResult, call_shards},
 };
 
 pub(crate) fn handle(

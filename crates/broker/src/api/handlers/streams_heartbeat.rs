@@ -24,11 +24,11 @@ use crate::{
     api::{
         broker::Broker,
         group_features::{self, STREAMS},
-        group_shard_routing::{COMMIT_TIMEOUT, GroupCall, call_shards},
         handlers::{group_api_helpers::unexpected, metadata::is_valid_name},
         peer_service::complete,
         pending_reply::ready,
         request_context::{RequestContext, message},
+        routing::group_shard_routing::{COMMIT_TIMEOUT, GroupCall, call_shards},
         streams_topics,
     },
     config::group_config::{group_config, group_defaults},

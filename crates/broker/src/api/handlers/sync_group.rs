@@ -14,9 +14,9 @@ use tidelog_types::{ErrorCode, acl::AclOperation};
 
 use crate::api::{
     broker::Broker,
-    group_shard_routing::{GroupCall, ShardResult, call_shards},
     handlers::group_api_helpers::{check_group, optional, string, text, unexpected},
     request_context::RequestContext,
+    routing::group_shard_routing::{GroupCall, ShardResult, call_shards},
 };
 
 /// The first version with the protocol type and name in the request and the response (KIP-559).

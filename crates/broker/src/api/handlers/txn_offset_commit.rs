@@ -27,10 +27,11 @@ use tokio::time::timeout;
 use crate::{
     api::{
         broker::Broker,
-        group_shard_routing::COMMIT_TIMEOUT,
         handlers::group_api_helpers::{optional, string, topic_id},
         request_context::RequestContext,
-        transaction_shard_routing::connection_number,
+        routing::{
+            group_shard_routing::COMMIT_TIMEOUT, transaction_shard_routing::connection_number,
+        },
     },
     mirror::Mirrors,
     transactions::{TxnOffsetCommit, client_error},

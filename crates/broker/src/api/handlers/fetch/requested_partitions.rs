@@ -27,8 +27,8 @@ use crate::{
     api::{
         broker::Broker,
         fetch_sessions::{DirtyPartition, NewSession, SessionFetch, Superseded},
-        replica_selector,
         request_context::RequestContext,
+        routing::replica_selector,
     },
     partition::{
         Watch,

@@ -22,7 +22,7 @@ use super::{
 use crate::{
     api::{
         broker::Broker, pending_reply::timeout, request_context::RequestContext,
-        silent_brokers::is_librdkafka,
+        routing::silent_brokers::is_librdkafka,
     },
     partition::{
         AppendError, AppendInfo, ClientRetries, Partition, error_codes,

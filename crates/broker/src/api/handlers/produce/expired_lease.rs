@@ -9,7 +9,8 @@ use tidelog_protocol::produce::ProduceRequest;
 use tidelog_types::acl::Resource;
 
 use crate::api::{
-    broker::Broker, leader_hints::topic_of, pending_reply::timeout, request_context::RequestContext,
+    broker::Broker, pending_reply::timeout, request_context::RequestContext,
+    routing::leader_hints::topic_of,
 };
 
 /// How long writes wait in all, each time that the lease expires. After that the controller may be

@@ -15,8 +15,10 @@ use tidelog_types::{Acks, ErrorCode};
 
 use crate::{
     api::{
-        broker::Broker, leader_hints, pending_reply::extend_for_leader,
-        request_context::RequestContext, silent_brokers,
+        broker::Broker,
+        pending_reply::extend_for_leader,
+        request_context::RequestContext,
+        routing::{leader_hints, silent_brokers},
     },
     partition::purgatory::ProduceWait,
 };

@@ -1,0 +1,10 @@
+//! What a node reports about itself to `tidelog status`, the console and the metrics.
+
+mod activity_report;
+pub(crate) mod controller_reports;
+pub(crate) mod loss_report;
+pub(crate) mod node_limits;
+pub(crate) mod node_report;
+mod remote_store_report;
+pub(crate) mod retention_holds;
+pub(crate) mod stalls;

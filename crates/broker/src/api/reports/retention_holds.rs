@@ -1,0 +1,81 @@
+//! Who may name a group in `retention.groups`, and what a node reports about its holds.
+
+use std::collections::BTreeSet;
+
+use tidelog_base::lock;
+use tidelog_metadata::{Alteration, ConfigOperation};
+use tidelog_protocol::extensions::node_report::{NodeProblem, NodeProblemKind as Kind};
+use tidelog_types::{
+    ErrorCode,
+    acl::{AclOperation, Resource},
+    retention_hold::{RETENTION_GROUPS, group_ids},
+};
+
+use crate::api::{broker::Broker, request_context::RequestContext};
+
+/// The most groups that a node's report names.
+const NAMES_MAX: usize = 5;
+
+impl Broker {
+    /// Requires Describe on each group that these settings add to a topic, because the log start
+    /// then reveals the group's offset.
+    pub(crate) fn require_named_groups<'a>(
+        &self,
+        context: &RequestContext,
+        topic: &str,
+        settings: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Result<(), ErrorCode> {
+        let image = self.image.load();
+        let present = BTreeSet::from_iter(image.configs().topic(topic).flat_map(named_groups));
+        let mut added =
+            settings.into_iter().flat_map(named_groups).filter(|it| !present.contains(it));
+        added.try_for_each(|id| self.require(context, AclOperation::Describe, Resource::group(id)))
+    }
+
+    /// Returns the problems of this node's holds. It takes no partition's lock.
+    pub(crate) fn hold_problems(
+        &self,
+        is_visible: &dyn Fn(Resource<'_>) -> bool,
+    ) -> Vec<NodeProblem> {
+        let (found, mut problems) = (lock(&self.replicas.hold_problems), Vec::new());
+        if found.is_suspending {
+            let percent = self.settings.broker.hold_free_percent_min;
+            problems.push(Kind::HoldSuspended.with_detail(format!(
+                "less than {percent} % of the disk is free, so the partitions with a \
+                 replica here no longer wait for their retention.groups"
+            )));
+        }
+        if !found.silent.is_empty() {
+            let visible = found.silent.iter().filter(|it| {
+                is_visible(Resource::group(&it.group_id)) && is_visible(Resource::topic(&it.topic))
+            });
+            let names = visible.map(|it| format!("group {:?} in topic {}", it.group_id, it.topic));
+            let mut names = Vec::from_iter(names.take(NAMES_MAX));
+            let others = found.silent.len() - names.len();
+            names.extend((others > 0).then(|| format!("{others} not listed here")));
+            problems.push(Kind::HoldWithoutOffset.with_detail(format!(
+                "retention keeps all records up to its cap for groups without a known offset: {}",
+                names.join(", ")
+            )));
+        }
+        problems
+    }
+}
+
+/// Returns the keys with the values that an alteration sets or appends.
+pub(crate) fn added_values(alteration: &Alteration) -> Vec<(&str, &str)> {
+    match alteration {
+        Alteration::ReplaceAll(values) => values.iter().map(|(key, it)| (&**key, &**it)).collect(),
+        Alteration::Incremental(changes) => {
+            let added = changes.iter().filter_map(|(key, operation)| match operation {
+                ConfigOperation::Set(it) | ConfigOperation::Append(it) => Some((&**key, &**it)),
+                ConfigOperation::Delete | ConfigOperation::Subtract(_) => None,
+            });
+            added.collect()
+        }
+    }
+}
+
+fn named_groups<'a>((key, value): (&'a str, &'a str)) -> impl Iterator<Item = &'a str> {
+    group_ids(if key == RETENTION_GROUPS { value } else { "" })
+}
