@@ -9,7 +9,7 @@ use tidelog_tests::{
     status::wait_for_finding,
 };
 
-use crate::everyday_commands::run;
+use crate::commands::everyday_commands::run;
 
 #[test]
 fn an_added_partition_starts_at_its_log_start_also_after_a_restore() {

@@ -21,7 +21,7 @@ use tidelog_tests::{
     wire::Wire,
 };
 
-use crate::mirror_commands::mirror_metrics;
+use crate::commands::mirror_commands::mirror_metrics;
 
 #[test]
 fn metrics_pass_promtool_and_count_what_happened() {

@@ -19,7 +19,7 @@ use tidelog_tests::{
 };
 use uuid::Uuid;
 
-use crate::everyday_commands::check_all;
+use crate::commands::everyday_commands::check_all;
 
 const ACCEPT: i8 = 1;
 const RELEASE: i8 = 2;

@@ -143,7 +143,7 @@ fn an_id_whose_loss_was_accepted_is_not_given_again_or_read_from_another_context
     let position = bytes.windows(3).rposition(|it| it == b"\"f4").unwrap();
     bytes[position] ^= 1;
     fs::write(&segment, bytes).unwrap();
-    assert!(crate::disk_corruption::accept_loss(&node, &["--yes"]).status.success());
+    assert!(crate::disks::disk_corruption::accept_loss(&node, &["--yes"]).status.success());
     node.restart();
 
     assert_eq!(registry.get("/schemas/ids/2?subject=b")["error_code"], 42205);

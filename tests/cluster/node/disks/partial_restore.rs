@@ -10,7 +10,7 @@ use tidelog_tests::{
     status::{run_line, wait_for_finding, wait_until_fixed},
 };
 
-use crate::disk_corruption::copy;
+use crate::disks::disk_corruption::copy;
 
 const SET_ASIDE_WARNING: &str = "this partition is not in the metadata: its log was set aside";
 const NEWER: &str = "known to the log alone";

@@ -10,7 +10,7 @@ use tidelog_tests::{
     topics::NewTopic,
 };
 
-use crate::disk_corruption::copy;
+use crate::disks::disk_corruption::copy;
 
 const TOPIC: &str = "orders";
 

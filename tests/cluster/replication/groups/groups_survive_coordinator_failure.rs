@@ -20,7 +20,7 @@ const TOPIC: &str = "work";
 
 #[test]
 fn librdkafka_members_at_three_nodes_share_their_work_while_any_node_dies() {
-    share_work_while_nodes_die(python("tests/cluster/replication/members.py"), sized(3, 20));
+    share_work_while_nodes_die(python("tests/cluster/replication/groups/members.py"), sized(3, 20));
 }
 
 #[test]

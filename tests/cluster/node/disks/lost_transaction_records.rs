@@ -19,7 +19,7 @@ use tidelog_tests::{
     wire::{produce_request, text, topic_name},
 };
 
-use crate::disk_corruption::{accept_loss, consume, stream};
+use crate::disks::disk_corruption::{accept_loss, consume, stream};
 
 const TOPIC: &str = "orders";
 const STATE: &str = "__transaction_state";

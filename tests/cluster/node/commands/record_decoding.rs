@@ -10,7 +10,7 @@ use tidelog_tests::{
     status::run_line,
 };
 
-use crate::everyday_commands::run;
+use crate::commands::everyday_commands::run;
 
 pub const STATUS: &str =
     r#"{"type":"record","name":"R","fields":[{"name":"status","type":"string"}]}"#;

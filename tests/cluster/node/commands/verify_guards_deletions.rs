@@ -9,7 +9,7 @@ use tidelog_tests::{
     status::{wait_for_finding, wait_for_findings},
 };
 
-use crate::lost_transaction_records::Producer;
+use crate::disks::lost_transaction_records::Producer;
 
 const LATE: &str = "only at the source";
 const VERIFY: &str = "tidelog mirror verify old";

@@ -14,7 +14,7 @@ use tidelog_tests::{
     status::{run_line, wait_for_finding},
 };
 
-use crate::everyday_commands::run;
+use crate::commands::everyday_commands::run;
 
 #[test]
 fn an_offset_beyond_the_log_end_is_an_error() {

@@ -16,7 +16,7 @@ use tidelog_tests::{
     wire::encode,
 };
 
-use crate::everyday_commands::run;
+use crate::commands::everyday_commands::run;
 
 /// Starts a tail of the topic `t`, and returns its further lines unless the node has refused it.
 fn open_tail(node: &Node) -> Option<impl Iterator<Item = String>> {

@@ -8,7 +8,7 @@ use tidelog_tests::{
     tiered_log::STORE_FAILED,
 };
 
-use crate::tiered_storage_reports::run;
+use crate::disks::tiered_storage_reports::run;
 
 /// Starts a node that has backed up the topic `t`, in a bucket that locks these keys.
 fn with_locked(pattern: &str) -> (CloudServer, Node) {

@@ -15,9 +15,11 @@ use tidelog_tests::{
 };
 
 use crate::{
-    everyday_commands::run,
-    lost_transaction_records::Producer,
-    names_stay_text::{NAME, SHOWN, shell},
+    commands::{
+        everyday_commands::run,
+        names_stay_text::{NAME, SHOWN, shell},
+    },
+    disks::lost_transaction_records::Producer,
 };
 
 /// The destination's `wal.file.bytes`. A larger batch stops its partition.

@@ -38,7 +38,7 @@ use kafka_protocol::messages::{
 };
 use tidelog_tests::{streams_member::StreamsMember, wire::topic_name};
 
-use crate::malformed_requests::{frame, text};
+use crate::protocol::malformed_requests::{frame, text};
 
 /// Returns a well-formed request frame for `api`, or `None` if this file doesn't cover the API.
 pub fn valid_frame(api: ApiKey, version: i16) -> Option<Vec<u8>> {

@@ -46,7 +46,7 @@ use tidelog_tests::{
 };
 use uuid::Uuid;
 
-use crate::rare_api_requests;
+use crate::protocol::rare_api_requests;
 
 const MIB: u64 = 1024 * 1024;
 /// Size of the request header's API key, API version and correlation id.

@@ -7,7 +7,7 @@ use tidelog_tests::{
     schema_registry::SchemaRegistry,
 };
 
-use crate::{everyday_commands::run, record_decoding::STATUS};
+use crate::commands::{everyday_commands::run, record_decoding::STATUS};
 
 const ENCODED_NEW: &str = "00 00 00 00 01 06 6e 65 77";
 

@@ -1,0 +1,17 @@
+//! Tests of the `tidelog` commands and the console.
+
+mod bench_command;
+mod bench_verify;
+mod command_line;
+mod confirmation_prompt;
+mod console;
+mod consume_with_a_group;
+mod dev_for_tests;
+pub(crate) mod everyday_commands;
+mod generate_command;
+mod inspect_commands;
+pub(crate) mod mirror_commands;
+mod names_stay_text;
+mod record_decoding;
+mod record_encoding;
+mod verify_guards_deletions;

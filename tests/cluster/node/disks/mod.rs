@@ -1,0 +1,16 @@
+//! Tests of what a node stores, on disks and in buckets that fill up, fail or are damaged.
+
+mod catch_up_reads;
+mod compaction;
+mod corruption_reporting;
+mod damaged_metadata;
+pub(crate) mod disk_corruption;
+mod file_systems;
+mod full_disk;
+mod kill_with_large_batches;
+pub(crate) mod lost_transaction_records;
+mod partial_restore;
+mod refused_deletes;
+mod tiered_storage;
+mod tiered_storage_reports;
+mod wal_dir;
