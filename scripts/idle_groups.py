@@ -17,9 +17,11 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
-from soak_checks import Failed
-from soak_cluster import Node, Ports
-from upgrade import TIMEOUT_SECONDS, wait_until
+sys.path.insert(0, str(Path(__file__).with_name("python")))
+
+from harness.checks import Failed
+from harness.cluster import Node, Ports
+from upgrade.main import TIMEOUT_SECONDS, wait_until
 
 TOPIC_PARTITIONS = 100
 OFFSET_COMMIT, FIND_COORDINATOR = 8, 10

@@ -10,8 +10,8 @@
 #   WORK         a folder for downloads and state (about 6 GB). Downloads are reused.
 #   ONLY         the parts to run, of those in the last line of the cases
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/../../scripts/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/../../scripts/lib/common.sh"
 
 HERE=$ROOT/tests/deploy
 WORK=${WORK:-$TARGET/deploy}

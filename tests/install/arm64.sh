@@ -6,8 +6,8 @@
 # The binary starts itself again, so the kernel must hand it to qemu. That rule exists only in a
 # user namespace of this test, which needs Linux 6.7.
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "$0")/../../scripts/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "$0")/../../scripts/lib/common.sh"
 
 if [ "${1:-}" = --inside ]; then
     mkdir "$2/binfmt"

@@ -7,8 +7,8 @@
 # The first command builds a release, and must stay within the README's limits. It compiles
 # everything, or it would measure no compiler. The second builds unoptimised, in the target folder.
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "$0")/../../scripts/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "$0")/../../scripts/lib/common.sh"
 cd "$ROOT"
 
 PROCESS_MB_MAX=2500

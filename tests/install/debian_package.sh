@@ -5,8 +5,8 @@
 #
 # It has its own mounts, ports and processes, and overlays take every change of the system's files.
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "$0")/../../scripts/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "$0")/../../scripts/lib/common.sh"
 
 [ $# = 1 ] || die "usage: tests/install/debian_package.sh PACKAGE"
 if [ $$ != 1 ]; then
@@ -43,7 +43,8 @@ isolate() {
     fi
     ip link set lo up
     install -D "$1" "$WORK/tidelog.deb"
-    install -D -t "$WORK/scripts" "$ROOT"/scripts/{quickstart,lib.sh}
+    install -D -t "$WORK/scripts" "$ROOT/scripts/quickstart"
+    install -D -t "$WORK/scripts/lib" "$ROOT/scripts/lib/common.sh"
     install -d -m 1777 "$WORK/tmp"
     cd "$WORK"
     export PATH=/usr/sbin:/usr/bin TMPDIR="$WORK/tmp"

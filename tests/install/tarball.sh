@@ -3,8 +3,8 @@
 #
 # usage: tests/install/tarball.sh FOLDER      (where scripts/package has written)
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "$0")/../../scripts/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "$0")/../../scripts/lib/common.sh"
 
 [ $# = 1 ] || die "usage: tests/install/tarball.sh FOLDER"
 work="$(mktemp -d)"

@@ -1,4 +1,4 @@
-"""A real file system on a simulated disk with a volatile write cache: scripts/volume/volume.c."""
+"""A real file system on a simulated disk with a volatile write cache: scripts/lib/volume/volume.c."""
 
 import os
 import subprocess
@@ -7,9 +7,9 @@ from errno import EBUSY, ENOSPC
 from pathlib import Path
 from random import Random
 
-from soak_loads import attempts
+from harness.loads import attempts
 
-SOURCE = Path(__file__).parents[2] / "scripts/volume/volume.c"
+SOURCE = Path(__file__).parents[2] / "scripts/lib/volume/volume.c"
 KIB, MIB = 1 << 10, 1 << 20
 DISK_GIB = 1
 UNLIMITED = 1_000_000

@@ -11,12 +11,12 @@ from typing import Any
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from harness.checks import Failed
+from harness.clients import committed_offsets, scan
+from harness.ledger import Record, TopicLedger, Write
+from harness.loads import attempts, check_delivery, commit, retry
 from power_disk import KIB, MIB
 from power_rig import Rig
-from soak_checks import Failed
-from soak_clients import committed_offsets, scan
-from soak_ledger import Record, TopicLedger, Write
-from soak_loads import attempts, check_delivery, commit, retry
 
 # Values are slices of the filler. A cut can wait for the write of this text.
 PAYLOAD = "payload"

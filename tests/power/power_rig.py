@@ -9,10 +9,10 @@ from pathlib import Path
 from random import Random
 from threading import Thread
 
+from harness.checks import Failed
+from harness.cluster import Node, Ports
+from harness.run import Run
 from power_disk import KIB, MIB, Disk, run
-from soak_checks import Failed
-from soak_cluster import Node, Ports
-from soak_run import Run
 
 POLL_SECONDS = 0.03
 # With these, spills, checkpoints, rolls, compactions and snapshots happen every few seconds.

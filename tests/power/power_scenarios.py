@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from functools import partial
 from threading import Event
 
+from harness.checks import Failed
 from power_disk import MIB, Disk
 from power_loads import PAYLOAD, Large, Load, Offsets, Records, mixed_load
 from power_rig import POLL_SECONDS, Machine, Rig
-from soak_checks import Failed
 
 # A file system writes these texts when the node writes records, or changes files with such names.
 AIMS = ["", PAYLOAD, PAYLOAD, "checkpoint", "checkpoint", ".deleted", ".seek", ".swap", ".tmp"]

@@ -6,11 +6,6 @@ import threading
 import time
 import traceback
 
-from kafka.admin import OffsetSpec
-from kafka.coordinator.assignors.cooperative_sticky import CooperativeStickyAssignor
-from kafka.coordinator.assignors.range import RangePartitionAssignor
-
-from group import EACH, PARTITIONS, Group, ends_with_its_parent
 from kafka import (
     ConsumerRebalanceListener,
     KafkaAdminClient,
@@ -18,6 +13,11 @@ from kafka import (
     KafkaProducer,
     TopicPartition,
 )
+from kafka.admin import OffsetSpec
+from kafka.coordinator.assignors.cooperative_sticky import CooperativeStickyAssignor
+from kafka.coordinator.assignors.range import RangePartitionAssignor
+
+from group import EACH, PARTITIONS, Group, ends_with_its_parent
 from records import PATIENCE_SECONDS, equal
 
 

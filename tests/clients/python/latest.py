@@ -9,7 +9,6 @@ import sys
 import threading
 
 from confluent_kafka import Consumer, KafkaException, TopicPartition
-
 from kafka import KafkaConsumer
 
 bootstrap, library, protocol, group, members = sys.argv[1:]

@@ -15,7 +15,6 @@ from typing import Any
 
 import aiokafka
 import confluent_kafka
-
 import kafka
 
 Reply = Callable[[str], None]

@@ -13,10 +13,9 @@ import aiokafka
 import aiokafka.abc
 import aiokafka.errors
 import confluent_kafka
+from kafka import KafkaConsumer, KafkaProducer
 from kafka.errors import KafkaError
 from kafka.net.sasl.oauth import AbstractTokenProvider
-
-from kafka import KafkaConsumer, KafkaProducer
 
 VALUE = b"0123456789" * 1000
 TIMEOUT_SECONDS = 60

@@ -1,4 +1,4 @@
-"""Runs clients of librdkafka for the soak. scripts/soak_clients.py describes the protocol."""
+"""Runs clients of librdkafka for the soak. scripts/python/harness/clients.py describes the protocol."""
 
 import os
 import sys

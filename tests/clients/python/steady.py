@@ -1,4 +1,4 @@
-"""A client of librdkafka or kafka-python with a steady load. scripts/compare_silence.py runs it."""
+"""A client of librdkafka or kafka-python with a steady load. scripts/python/compare/silence.py runs it."""
 
 import itertools
 import os

@@ -10,13 +10,13 @@ from itertools import count
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-sys.path.insert(0, str(ROOT / "scripts"))
+sys.path.insert(0, str(ROOT / "scripts/python"))
 
-from compare_builds import Figures, answered, table
-from compare_documents import markers, part_in, parts_of, put_into, put_rows
-from compare_java_producer import await_steady_rate, record_counts
-from compare_shapes import Round, cells
-from compare_warmup import SLICES_MAX, per_processor_second, warm_up
+from compare.builds import Figures, answered, table
+from compare.documents import markers, part_in, parts_of, put_into, put_rows
+from compare.java_producer import await_steady_rate, record_counts
+from compare.shapes import Round, cells
+from compare.warmup import SLICES_MAX, per_processor_second, warm_up
 
 
 def unknown_figures(text: str, tables: str) -> set[str]:
@@ -102,8 +102,9 @@ class Documents(unittest.TestCase):
         self.assertEqual(part_in(document, "failover"), "| a | 4 |\n| b | 2 |\n| c | 3 |\n")
 
     def test_a_document_without_markers_is_refused_before_anything_is_measured(self) -> None:
-        command = [sys.executable, f"{ROOT}/scripts/compare.py", "--into", f"{ROOT}/LICENSE"]
-        ended = subprocess.run(command, capture_output=True, text=True, check=False)
+        command = [sys.executable, "-m", "compare.main", "--into", f"{ROOT}/LICENSE"]
+        ended = subprocess.run(command, capture_output=True, text=True, check=False,
+                               cwd=ROOT / "scripts/python")
         self.assertEqual(ended.returncode, 2)
         self.assertIn("LICENSE: expected a document with these lines, once:\n"
                       "<!-- generated: begin -->", ended.stderr)

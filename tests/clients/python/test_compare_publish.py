@@ -13,14 +13,14 @@ from unittest import mock
 from xml.etree import ElementTree
 
 ROOT = Path(__file__).resolve().parents[3]
-sys.path.insert(0, str(ROOT / "scripts"))
+sys.path.insert(0, str(ROOT / "scripts/python"))
 
-import compare
-import compare_failover
-import compare_transactions
-from compare_documents import markers, part_in
-from compare_rounds import ATTEMPTS_MAX, Repeats
-from compare_tables import Results
+from compare import failover as compare_failover
+from compare import main as compare
+from compare import transactions as compare_transactions
+from compare.documents import markers, part_in
+from compare.rounds import ATTEMPTS_MAX, Repeats
+from compare.tables import Results
 
 ARGUMENTS = argparse.Namespace(nodes=1, broker=[], pairs={"X"}, loads=["p100"], rounds=2, duration=1,
                                warmup=0, raft=False, allow_disturbed=False, wal_dir=None,
@@ -32,9 +32,9 @@ SETUP = {"day": "2026-01-02", "nodes": 1, "seconds": 5, "warmup": 90, "loads": [
 
 
 def run_script(name: str, *flags: str | Path) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, ROOT / "scripts" / name, *flags]
+    command = [sys.executable, "-m", name, *flags]
     return subprocess.run([str(word) for word in command], capture_output=True, text=True,
-                          check=False)
+                          check=False, cwd=ROOT / "scripts/python")
 
 
 class InDirectory(unittest.TestCase):
@@ -59,7 +59,7 @@ class Publishing(InDirectory):
                 compare.write(self.out / f"p100.{name}.{number}.json", found)
                 compare.write(self.out / f"start.{name}.{number}.json",
                               {**quiet, "start_ms": 50 * scale, "idle_mib": 20 * scale})
-        return run_script("compare.py", "--show", self.out, "--into", self.page, *flags)
+        return run_script("compare.main", "--show", self.out, "--into", self.page, *flags)
 
     def test_three_rounds_are_published_with_ranges_and_the_goals_are_printed(self) -> None:
         done = self.publish()
@@ -110,12 +110,12 @@ class Publishing(InDirectory):
 
     def test_a_run_that_cannot_be_published_is_refused_before_it_starts(self) -> None:
         for script, flag, reason in [
-            ("compare.py", "--rounds=2", "at least 3 rounds"),
-            ("compare.py", "--allow-disturbed", "can't be used with"),
-            ("compare_transactions.py", "--rounds=2", "at least 3 rounds"),
-            ("compare_transactions.py", "--rounds=3", "transactions: begin"),
-            ("compare_failover.py", "--kafka-kills=1", "at least 3 rounds"),
-            ("compare_failover.py", "--partitions=3", "failover: begin"),
+            ("compare.main", "--rounds=2", "at least 3 rounds"),
+            ("compare.main", "--allow-disturbed", "can't be used with"),
+            ("compare.transactions", "--rounds=2", "at least 3 rounds"),
+            ("compare.transactions", "--rounds=3", "transactions: begin"),
+            ("compare.failover", "--kafka-kills=1", "at least 3 rounds"),
+            ("compare.failover", "--partitions=3", "failover: begin"),
         ]:
             with self.subTest(script=script, flag=flag):
                 done = run_script(script, flag, "--into", self.page)

@@ -12,16 +12,16 @@ from typing import Any
 from unittest import mock
 
 ROOT = Path(__file__).resolve().parents[3]
-sys.path.insert(0, str(ROOT / "scripts"))
+sys.path.insert(0, str(ROOT / "scripts/python"))
 
-import compare_clusters
-import compare_disk
-from compare_brokers import DoesNotStart, tidelog
-from compare_clusters import KeptCluster, Topics
-from compare_goals import goals
-from compare_publish import tables
-from compare_runs import times, wait_or_interrupt
-from compare_tables import BEHIND, Report, Results, figures, ratio
+from compare import clusters as compare_clusters
+from compare import disk as compare_disk
+from compare.brokers import DoesNotStart, tidelog
+from compare.clusters import KeptCluster, Topics
+from compare.goals import goals
+from compare.publish import tables
+from compare.runs import times, wait_or_interrupt
+from compare.tables import BEHIND, Report, Results, figures, ratio
 
 LATENCY = {"p50": 1.0, "p99": 2.0}
 SUBJECTS = [{"name": "tidelog", "title": "Tidelog"},

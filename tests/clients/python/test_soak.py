@@ -6,10 +6,10 @@ import unittest
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-sys.path.insert(0, str(ROOT / "scripts"))
+sys.path.insert(0, str(ROOT / "scripts/python"))
 
-from soak import parse_duration
-from soak_checks import ABORTED, Failed, Ledger, Trend, check_latest_values, value_of
+from harness.checks import ABORTED, Failed, Ledger, Trend, check_latest_values, value_of
+from soak.main import parse_duration
 
 
 def ledger_with_two_records() -> Ledger:

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-sys.path.insert(0, str(ROOT / "scripts"))
+sys.path.insert(0, str(ROOT / "scripts/python"))
 
-from soak_checks import Failed
-from soak_ledger import (
+from harness.checks import Failed
+from harness.ledger import (
     GroupLedger,
     Record,
     ShareGroupLedger,

@@ -155,17 +155,13 @@ fn help_of(arguments: &[&str]) -> String {
     run(help, "")
 }
 
-/// Returns the source of the Python programs named like `script`, to which a shell script in
-/// `scripts/` passes its flags.
+/// Returns the source of the Python package to which `script` passes its flags, if it has one.
 fn python_sources_of(script: &str) -> String {
-    let folder = root().join("scripts");
-    let name = Path::new(script).file_stem().and_then(|name| name.to_str()).expect("a name");
-    let files = fs::read_dir(folder).expect("the scripts").flatten().map(|entry| entry.path());
-    let related = files.filter(|path| {
-        let file = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        file.starts_with(name) && file.ends_with(".py")
-    });
-    related.map(|path| fs::read_to_string(path).expect("a script")).collect()
+    let package =
+        root().join("scripts/python").join(Path::new(script).file_stem().expect("a name"));
+    let files = fs::read_dir(package).into_iter().flatten().flatten().map(|entry| entry.path());
+    let modules = files.filter(|path| path.is_file());
+    modules.map(|path| fs::read_to_string(path).expect("a module")).collect()
 }
 
 fn is_run(command: &str) -> bool {

@@ -1,4 +1,4 @@
-// Runs clients of franz-go and sarama for the soak. scripts/soak_clients.py describes the protocol.
+// Runs clients of franz-go and sarama for the soak. scripts/python/harness/clients.py describes the protocol.
 package main
 
 import (

@@ -1,4 +1,4 @@
-// A client of franz-go or sarama with a steady load. scripts/compare_silence.py runs it.
+// A client of franz-go or sarama with a steady load. scripts/python/compare/silence.py runs it.
 package main
 
 import (

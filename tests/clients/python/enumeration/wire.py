@@ -6,10 +6,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from kafka import errors
 from kafka.protocol import metadata, producer
 from kafka.record.default_records import DefaultRecordBatch
-
-from kafka import errors
 
 # The APIs that the proxy spoils.
 APIS: dict[int, Any] = {

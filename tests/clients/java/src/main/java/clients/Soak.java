@@ -31,7 +31,7 @@ import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
-/** Runs Java clients for the soak. scripts/soak_clients.py describes the protocol. */
+/** Runs Java clients for the soak. scripts/python/harness/clients.py describes the protocol. */
 public final class Soak {
     private static final Duration POLL_TIMEOUT = Duration.ofMillis(500);
     private static final String NONE = "-";

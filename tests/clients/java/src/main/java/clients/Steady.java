@@ -11,7 +11,7 @@ import org.apache.kafka.common.KafkaException;
 import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
-/** A client with a steady load. scripts/compare_silence.py runs it. */
+/** A client with a steady load. scripts/python/compare/silence.py runs it. */
 public final class Steady {
     private static final int PARTITIONS = 6;
     private static final Duration INTERVAL = Duration.ofMillis(200);

@@ -1,0 +1,88 @@
+# shellcheck shell=bash
+# Shared by the scripts: where things are, and how to say what goes on.
+
+ROOT="$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)"
+TARGET="${CARGO_TARGET_DIR:-$ROOT/target}"
+# Clients, jars and tools of the tests live here, never in the system.
+# shellcheck disable=SC2034
+TOOLS="$TARGET/tools"
+# Where the machine's Go is too old, scripts/setup puts a newer one here.
+PATH="$TOOLS/go-toolchain/bin:$PATH"
+# The scripts run these packages with `python -Pm`, which leaves the current folder out of the path.
+export PYTHONPATH="$ROOT/scripts/python"
+# `power-loss` is a file system that loses unsynced writes. It is inactive until a test enables it.
+TEST_FEATURES=(--features tidelog-server/power-loss --features tidelog-tests/smoke)
+# shellcheck disable=SC2034
+LATEST_RELEASE=0ff439ef
+# What all clones share. It can be deleted at any time between runs.
+CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/tidelog"
+# The binaries of earlier releases, by commit.
+# shellcheck disable=SC2034
+RELEASES="$CACHE/releases"
+
+say() {
+    if [ -t 1 ]; then
+        printf '\n\033[1m== %s\033[0m\n' "$*"
+    else
+        printf '\n== %s\n' "$*"
+    fi
+}
+
+die() {
+    printf '%s\n' "$@" >&2
+    exit 1
+}
+
+have() { command -v "$1" >/dev/null 2>&1; }
+
+# Runs its arguments as root, directly or through a sudo that asks for nothing; fails otherwise.
+as_root() {
+    if [ "$(id -u)" = 0 ]; then
+        "$@"
+    elif have sudo && sudo -n true 2>/dev/null; then
+        sudo -n "$@"
+    else
+        return 1
+    fi
+}
+
+# Installs Debian packages, or says what a person has to do.
+apt_install() {
+    have apt-get || die "Please install these yourself, then run this again: $*"
+    say "installing with apt-get: $*"
+    {
+        as_root apt-get update -qq </dev/null &&
+            as_root env DEBIAN_FRONTEND=noninteractive \
+                apt-get install -y -qq --no-install-recommends "$@" </dev/null >/dev/null
+    } || die "Could not install. As root, run: apt-get install $*"
+}
+
+# Prints the comment at the top of the running script.
+print_help() { sed -n '2,/^[^#]/s/^# \{0,1\}//p' "$0"; }
+
+require_rust() {
+    have cargo || die "Rust is missing: install it from https://rustup.rs, then run this again."
+}
+
+# install_cross_tools CPU: installs what builds and runs programs for x86_64 or aarch64.
+install_cross_tools() {
+    local target="$1-unknown-linux-gnu" debian=arm64
+    if [ "$1" = x86_64 ]; then debian=amd64; fi
+    if ! have "$1-linux-gnu-gcc" || ! have "qemu-$1"; then
+        apt_install "gcc-${1/_/-}-linux-gnu" "libc6-dev-$debian-cross" qemu-user
+    fi
+    [ -d "$(cd "$ROOT" && rustc --print target-libdir --target "$target")" ] ||
+        (cd "$ROOT" && rustup target add "$target") || die "Please install Rust's library for $target."
+}
+
+# cross_flags CPU: prints cargo's flags for a build with those tools, one on each line.
+cross_flags() {
+    printf '%s\n' "--target=$1-unknown-linux-gnu" \
+        "--config=target.$1-unknown-linux-gnu.linker=\"$1-linux-gnu-gcc\""
+}
+
+# Builds $TARGET/debug/tidelog. Naming a test makes cargo enable the features of the tests'
+# dependencies, so that scripts/test reuses the whole build.
+build_unoptimised() {
+    cargo build --manifest-path "$ROOT/Cargo.toml" "${TEST_FEATURES[@]}" --bin tidelog --test tidy
+}

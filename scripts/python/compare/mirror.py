@@ -1,0 +1,203 @@
+"""Compares a mirror with MirrorMaker 2, and measures a planned cut-over.
+
+Both copy the same backlog from one Apache Kafka into a new Tidelog node. A rate counts from the
+first fifth of the backlog on, so it has no start-up time.
+"""
+
+import argparse
+import os
+import signal
+import struct
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from compare.brokers import JVM, Broker, call, create_topic, kafka_cluster, string, tidelog_cluster
+from compare.disk import MB, Disk
+from compare.loads import FLAT_OUT, LARGE, RECORD_BYTES, Flags
+from compare.main import ENDING, check_disk, end, say
+from compare.runs import bench
+from compare.setup import conditions
+from compare.tiering import BATCH_BYTES, cell, checked
+
+BACKLOG, BACKLOG_PARTITIONS = "backlog", 8
+WIDE = "wide"
+WARM_UP_SHARE = 0.2
+MEASURED_SECONDS_MAX = 10
+STALLED_SECONDS_MAX = 120
+POLL_SECONDS = 0.02
+# MirrorMaker gets a task for each processor, and larger batches than its default.
+MIRROR_MAKER = f"""
+clusters = old, new
+old->new.enabled = true
+old->new.topics = {BACKLOG}
+tasks.max = {os.cpu_count()}
+new.producer.batch.size = 524288
+new.producer.linger.ms = 20
+replication.policy.class = org.apache.kafka.connect.mirror.IdentityReplicationPolicy
+offset-syncs.topic.location = target
+emit.heartbeats.enabled = false
+plugin.discovery = service_load
+new.plugin.discovery = service_load
+replication.factor = 1
+checkpoints.topic.replication.factor = 1
+heartbeats.topic.replication.factor = 1
+offset-syncs.topic.replication.factor = 1
+config.storage.replication.factor = 1
+offset.storage.replication.factor = 1
+status.storage.replication.factor = 1
+"""
+
+
+def main() -> None:
+    arguments = parse_arguments()
+    for number in ENDING:
+        signal.signal(number, end)
+    check_disk(arguments.dir, False, int(3e9 * arguments.gigabytes) + 2 * 10**9)
+    print(f"Measured {conditions(arguments)}.\n\n| | median (range) |\n|---|--:|")
+    with (tempfile.TemporaryDirectory(prefix="compare-", dir=arguments.dir) as home,
+          kafka_cluster(arguments, Path(home), 1) as kafka):
+        print_rates(arguments, kafka.nodes[0])
+        create_topic(kafka.nodes[0], WIDE, {}, arguments.partitions, 1)
+        seconds = [measure_cut_over(arguments, kafka.nodes[0]) for _ in range(arguments.rounds)]
+        print(f"| cut-over of {arguments.partitions:,} partitions, s | {cell(seconds)} |")
+        kafka.send(signal.SIGKILL)  # a shutdown would write files that are removed at once
+
+
+def print_rates(arguments: argparse.Namespace, source: Broker) -> None:
+    create_topic(source, BACKLOG, {}, BACKLOG_PARTITIONS, 1)
+    # The load tool sends all scheduled requests, however long the broker takes for them.
+    batches = int(arguments.gigabytes * 10**9) // BATCH_BYTES
+    history: Flags = ["--rate", batches, "--warmup", "0s", "--duration", "1s"]
+    checked(bench(arguments, source, BACKLOG, [*LARGE, *FLAT_OUT, *history]))
+    records = count_records(source, BACKLOG, BACKLOG_PARTITIONS)
+    rates: dict[bool, list[float]] = {False: [], True: []}
+    for number in range(arguments.rounds):
+        for is_mirror in sorted(rates, reverse=number % 2 == 1):
+            with new_node(arguments, source) as (node, home):
+                if is_mirror:
+                    create_mirror(arguments, node, BACKLOG)
+                    rates[True].append(measure_rate(node, records))
+                else:
+                    with mirror_maker(arguments, source, node, home):
+                        rates[False].append(measure_rate(node, records))
+        say(f"round {number + 1}: {rates[True][-1]:.0f} MB/s with a mirror, "
+            f"{rates[False][-1]:.0f} MB/s with MirrorMaker")
+    ratios = [one / other for one, other in zip(rates[True], rates[False], strict=True)]
+    print(f"| a mirror, MB/s | {cell(rates[True])} |")
+    print(f"| MirrorMaker 2, MB/s | {cell(rates[False])} |")
+    print(f"| ratio | {cell(ratios)} |", flush=True)
+
+
+def measure_rate(node: Broker, records: int) -> float:
+    first = await_records(node, BACKLOG, BACKLOG_PARTITIONS, int(records * WARM_UP_SHARE))
+    started, copied = time.monotonic(), first
+    if first == records:
+        sys.exit("the backlog was copied too fast to measure: raise --gigabytes")
+    while copied < records and time.monotonic() < started + MEASURED_SECONDS_MAX:
+        copied = await_records(node, BACKLOG, BACKLOG_PARTITIONS, copied + 1)
+    return (copied - first) * RECORD_BYTES / MB / (time.monotonic() - started)
+
+
+def measure_cut_over(arguments: argparse.Namespace, source: Broker) -> float:
+    """Returns the seconds from the source's last write until the first one to Tidelog."""
+    lines = "".join(f"{key}:value\n" for key in range(10 * arguments.partitions))
+    with new_node(arguments, source) as (node, _):
+        tidelog(arguments, source, "produce", WIDE, "-K:", lines=lines)
+        create_mirror(arguments, node, WIDE)
+        records = count_records(source, WIDE, arguments.partitions)
+        await_records(node, WIDE, arguments.partitions, records)
+        tidelog(arguments, source, "produce", WIDE, "-K:", lines=lines)
+        started = time.monotonic()
+        tidelog(arguments, node, "mirror", "promote", "kafka", "--yes")
+        tidelog(arguments, node, "produce", WIDE, lines="first\n")
+        seconds = time.monotonic() - started
+        own, old = (count_records(it, WIDE, arguments.partitions) for it in [node, source])
+        if own != old + 1:
+            sys.exit(f"after the cut-over, Tidelog has {own} records instead of {old + 1}")
+        say(f"cut-over: {seconds:.1f} s")
+        return seconds
+
+
+@contextmanager
+def new_node(arguments: argparse.Namespace, source: Broker) -> Iterator[tuple[Broker, Path]]:
+    with tempfile.TemporaryDirectory(prefix="compare-", dir=arguments.dir) as name:
+        home = Path(name)
+        (home / "kafka.properties").write_text(f"bootstrap.servers={source.address}\n")
+        Disk(home).settle()
+        with tidelog_cluster(arguments, home, 1, f"mirror.sources.dir={home}") as cluster:
+            yield cluster.nodes[0], home
+            cluster.send(signal.SIGKILL)
+
+
+def create_mirror(arguments: argparse.Namespace, node: Broker, topic: str) -> None:
+    tidelog(arguments, node, "mirror", "create", "kafka", "--topics", topic, "--yes")
+
+
+@contextmanager
+def mirror_maker(arguments: argparse.Namespace, source: Broker, node: Broker,
+                 home: Path) -> Iterator[None]:
+    file, log = home / "mirror-maker.properties", home / "mirror-maker.log"
+    file.write_text(f"old.bootstrap.servers = {source.address}\n"
+                    f"new.bootstrap.servers = {node.address}{MIRROR_MAKER}")
+    command = ["java", *JVM, "-cp", f"{arguments.connect}/classes:{arguments.connect}/lib/*",
+               "org.apache.kafka.connect.mirror.MirrorMaker", str(file)]
+    with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output) as java:
+        try:
+            yield
+        except TimeoutError as error:
+            sys.exit(f"{error}. MirrorMaker said:\n{log.read_text(errors='replace')[-2000:]}")
+        finally:
+            java.kill()
+
+
+def await_records(node: Broker, topic: str, partitions: int, records: int) -> int:
+    """Waits until a topic has at least so many records, and returns their number."""
+    deadline = time.monotonic() + STALLED_SECONDS_MAX
+    while time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)
+        if (count := count_records(node, topic, partitions)) >= records:
+            return count
+    raise TimeoutError(f"{topic} has fewer than {records} records after {STALLED_SECONDS_MAX} s")
+
+
+def count_records(broker: Broker, topic: str, partitions: int) -> int:
+    """Returns the sum of the end offsets, from ListOffsets. A missing partition counts as empty."""
+    head = struct.pack(">i", 1) + string(topic) + struct.pack(">i", partitions)
+    latest = b"".join(struct.pack(">iq", index, -1) for index in range(partitions))
+    response = call(broker.address, 2, 1, struct.pack(">i", -1) + head + latest)
+    return sum(max(end, 0) for *_, end in struct.iter_unpack(">ihqq", response[len(head):]))
+
+
+def tidelog(arguments: argparse.Namespace, broker: Broker, *words: str, lines: str = "") -> None:
+    done = subprocess.run([arguments.tidelog, *words, "-b", broker.address, "--timeout", "2m"],
+                          input=lines, capture_output=True, text=True, check=False)
+    if done.returncode:
+        sys.exit(f"tidelog {' '.join(words)} failed: {done.stderr[-2000:]}")
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="scripts/compare mirror", description=__doc__)
+    for internal in ["--tidelog", "--kafka", "--connect"]:
+        parser.add_argument(internal, type=Path, required=True, help=argparse.SUPPRESS)
+    parser.add_argument("--dir", type=Path, default=tempfile.gettempdir(),
+                        help="where data directories go: on the disk that is to be measured")
+    parser.add_argument("--rounds", type=int, default=3, help="of each measurement (default: 3)")
+    parser.add_argument("--gigabytes", type=float, default=2,
+                        help="the size of the backlog (default: 2)")
+    parser.add_argument("--partitions", type=int, default=1000,
+                        help="of the topic that is cut over (default: 1000)")
+    arguments = parser.parse_args()
+    if not arguments.dir.is_dir():
+        parser.error(f"--dir {arguments.dir}: there is no such directory")
+    if min(arguments.rounds, arguments.partitions) < 1 or arguments.gigabytes < 0.05:
+        parser.error("--rounds and --partitions must be at least 1, --gigabytes at least 0.05")
+    return arguments
+
+
+if __name__ == "__main__":
+    main()

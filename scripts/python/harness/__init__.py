@@ -1,0 +1,1 @@
+"""The nodes, clients and checks that comparisons, soaks, upgrades and power cuts share."""

@@ -1,0 +1,1 @@
+"""The soaks of `scripts/soak`."""
