@@ -8,7 +8,9 @@ use std::{cmp::Ordering, collections::BTreeMap};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-const TAG: i32 = 10_001;
+use super::tags::DescribeClusterTag;
+
+const TAG: i32 = DescribeClusterTag::Activity as i32;
 
 /// The parts of its activity that a node should report.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

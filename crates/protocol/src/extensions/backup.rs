@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-const TAG: i32 = 10_002;
+use super::tags::DescribeClusterTag;
+
+const TAG: i32 = DescribeClusterTag::Backup as i32;
 
 /// What a node should do in its remote store. Every request needs Alter on the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,10 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::extensions::mirror::{decode, encode};
+pub use super::mirror::{decode, encode};
+use super::tags::DescribeClusterTag;
 
 /// The tag of both the request's and the response's field.
-pub const TAG: i32 = 10_062;
+pub const TAG: i32 = DescribeClusterTag::GroupReset as i32;
 
 /// A request to a group's coordinator. The response is a [`ResetReport`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

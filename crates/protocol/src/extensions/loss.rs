@@ -2,10 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::extensions::mirror::{decode, encode};
+pub use super::mirror::{decode, encode};
+use super::tags::DescribeClusterTag;
 
 /// The tag of both the request's and the response's field.
-pub const TAG: i32 = 10_010;
+pub const TAG: i32 = DescribeClusterTag::Loss as i32;
 /// The most ids in one request.
 pub const IDS_MAX: usize = 100;
 /// Part of the detail of each problem that a missing store causes. Those have their own remedy.

@@ -6,8 +6,10 @@ use std::{collections::BTreeMap, fmt};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use super::tags::DescribeClusterTag;
+
 /// The tag of both the request and the response.
-pub const TAG: i32 = 10_003;
+pub const TAG: i32 = DescribeClusterTag::Mirror as i32;
 
 /// An operator's request. `Describe` needs Describe on the cluster, and the others need Alter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

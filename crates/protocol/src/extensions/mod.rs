@@ -10,3 +10,4 @@ pub mod mirror;
 pub mod node_report;
 pub mod registry;
 pub mod remote_log;
+mod tags;

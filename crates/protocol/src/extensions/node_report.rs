@@ -9,14 +9,14 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use tidelog_types::{BrokerId, LeaderEpoch, Offset, recorded_loss::LossKind};
 
+use super::tags::DescribeClusterTag;
 use crate::{
     error::Malformed,
     primitive_types::{Reader, Writer as _},
 };
 
-/// The tag of both the request's and the response's field, chosen far above the tags that Kafka
-/// assigns. Readers ignore trailing bytes, so a later release may append fields.
-const TAG: i32 = 10_000;
+/// The tag of both the request's and the response's field. Earlier releases send fewer fields.
+const TAG: i32 = DescribeClusterTag::NodeReport as i32;
 
 /// Begins the detail of a [`NodeProblem`] that is about the list of recorded losses. Those are
 /// ordinary problems, so that the `status` of earlier releases shows them too.

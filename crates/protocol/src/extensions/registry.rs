@@ -4,11 +4,13 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::tags::DescribeClusterTag;
+
 /// The tag of the request's empty field, and of the response's.
-pub const TAG: i32 = 10_004;
+pub const TAG: i32 = DescribeClusterTag::Registry as i32;
 /// The tag of another empty field. The response's has `registry.topic` as a JSON string, if the
 /// user may describe that topic.
-pub const TOPIC_TAG: i32 = 10_014;
+pub const TOPIC_TAG: i32 = DescribeClusterTag::RegistryTopic as i32;
 
 /// Where a client finds the registry of the node that it has asked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
