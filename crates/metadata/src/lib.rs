@@ -25,6 +25,7 @@ pub mod losses;
 mod point_format;
 pub mod record;
 pub mod replica_placement;
+mod reserved_configs;
 mod schema_ids;
 pub mod snapshot;
 

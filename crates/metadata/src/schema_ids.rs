@@ -5,11 +5,9 @@
 use tidelog_types::schema_ids::{IdBound, IdHistory};
 
 use crate::{
-    Controller, EPOCH_JUMP, MetadataImage, MetadataRecord, is_internal_topic, losses::RESOURCE,
+    Controller, EPOCH_JUMP, MetadataImage, MetadataRecord, is_internal_topic,
+    reserved_configs::{RESERVED_BROKER, ReservedConfig},
 };
-
-/// The topic's name follows it in the config's key.
-pub(crate) const KEY_PREFIX: &str = "schema-ids/";
 
 impl MetadataImage {
     /// Returns what the registry with this topic needs to notice lost ids.
@@ -41,8 +39,12 @@ impl MetadataImage {
 
     /// Returns the names of the topics that the built-in registry has owned.
     pub(crate) fn registry_topics(&self) -> impl Iterator<Item = &str> {
-        let keys = self.configs().get(&RESOURCE).into_iter().flat_map(|configs| configs.keys());
-        keys.filter_map(|key| key.strip_prefix(KEY_PREFIX))
+        let keys =
+            self.configs().get(&RESERVED_BROKER).into_iter().flat_map(|configs| configs.keys());
+        keys.filter_map(|key| match ReservedConfig::parse(&RESERVED_BROKER, key)? {
+            ReservedConfig::SchemaIdBound(topic) => Some(topic),
+            ReservedConfig::Loss(..) | ReservedConfig::SparedTopic(_) => None,
+        })
     }
 
     /// Returns whether a topic's replication factor grows and shrinks with the cluster.
@@ -60,7 +62,10 @@ impl MetadataImage {
     }
 
     fn id_bound(&self, topic: &str) -> Option<IdBound> {
-        let value = self.configs().get(&RESOURCE)?.get(&format!("{KEY_PREFIX}{topic}"))?;
+        let value = self
+            .configs()
+            .get(&RESERVED_BROKER)?
+            .get(&ReservedConfig::SchemaIdBound(topic).key())?;
         let mut fields = value.split('/');
         Some(IdBound {
             floor: fields.next()?.parse().ok()?,
@@ -77,10 +82,7 @@ impl Controller {
         let stored = self.image.id_bound(topic).unwrap_or_default();
         let raised @ IdBound { floor, sum, highest } = stored.merge(reported);
         assert!(!raised.is_behind(stored) && highest >= stored.highest, "a bound must not fall");
-        (raised != stored).then(|| MetadataRecord::Config {
-            resource: RESOURCE,
-            key: format!("{KEY_PREFIX}{topic}"),
-            value: Some(format!("{floor}/{sum}/{highest}")),
-        })
+        let value = format!("{floor}/{sum}/{highest}");
+        (raised != stored).then(|| ReservedConfig::SchemaIdBound(topic).record(Some(value)))
     }
 }

@@ -34,8 +34,9 @@ use crate::{
         METADATA_FEATURE, MIRROR_FEATURE, REMOTE_FEATURE, SECURITY_FEATURE, SECURITY_GROUPS_LEVEL,
     },
     delta::MetadataDelta,
-    losses::{self, LossesImage},
+    losses::LossesImage,
     record::{ConfigResource, MetadataRecord, ProcessRole},
+    reserved_configs::ReservedConfig,
 };
 
 /// The cluster's metadata as of one index of the Raft log.
@@ -218,7 +219,6 @@ impl MetadataImage {
         delta.removed(topic);
     }
 
-    /// Config records also store promoted topics, schema ids and losses, which 0.3.0 ignores.
     fn replay_config(
         &mut self,
         resource: &ConfigResource,
@@ -226,17 +226,21 @@ impl MetadataImage {
         mut value: Option<&str>,
         delta: &mut MetadataDelta,
     ) {
-        if let Some(id) = sparing::promoted_topic(resource) {
-            return self.backup.replay_promoted(id, value, delta);
-        }
-        if *resource == losses::RESOURCE {
-            if key.starts_with(crate::schema_ids::KEY_PREFIX) {
+        match ReservedConfig::parse(resource, key) {
+            Some(ReservedConfig::SparedTopic(id)) => {
+                return self.backup.replay_promoted(id, value, delta);
+            }
+            Some(ReservedConfig::SchemaIdBound(_)) => {
                 return self.configs.replay(resource, key, value);
             }
-            value = self.losses.replay(key, value); // only an unreadable loss remains a config
-            if value.is_none() && self.configs.get(resource).is_none() {
-                return;
+            Some(ReservedConfig::Loss(state, loss)) => {
+                // Only an unreadable loss remains a config.
+                value = self.losses.replay(state, &loss, value);
+                if value.is_none() && self.configs.get(resource).is_none() {
+                    return;
+                }
             }
+            None => {}
         }
         self.configs.replay(resource, key, value);
         delta.configs.insert(resource.clone());

@@ -6,14 +6,7 @@
 use tidelog_types::TopicId;
 
 use super::backup::{BackupImage, RestoredTopic};
-use crate::{
-    delta::MetadataDelta,
-    record::{ConfigResource, MetadataRecord},
-};
-
-const NAME_PREFIX: &str = "spared:";
-/// 0.3.0 would warn of a key that topics don't have.
-const KEY: &str = "retention.ms";
+use crate::{delta::MetadataDelta, record::MetadataRecord, reserved_configs::ReservedConfig};
 
 impl BackupImage {
     /// Returns the topics whose records are spared, each with the time until which they are.
@@ -58,13 +51,5 @@ impl BackupImage {
 
 /// Returns the record that spares a promoted topic's records until a time, or no longer.
 pub(crate) fn promoted_record(id: TopicId, until_ms: Option<i64>) -> MetadataRecord {
-    let resource = ConfigResource::Topic(format!("{NAME_PREFIX}{id}"));
-    assert_eq!(promoted_topic(&resource), Some(id), "the record would not be recognized");
-    MetadataRecord::Config { resource, key: KEY.into(), value: until_ms.map(|it| it.to_string()) }
-}
-
-/// Returns the topic that a resource stands for, if it is that of a [`promoted_record`].
-pub(super) fn promoted_topic(resource: &ConfigResource) -> Option<TopicId> {
-    let ConfigResource::Topic(name) = resource else { return None };
-    TopicId::parse(name.strip_prefix(NAME_PREFIX)?)
+    ReservedConfig::SparedTopic(id).record(until_ms.map(|ms| ms.to_string()))
 }

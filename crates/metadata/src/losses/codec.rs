@@ -16,7 +16,7 @@ pub fn loss_id(loss: &RecordedLoss) -> String {
     format!("{:016x}", checksum(CrcAlgorithm::Crc64Nvme, text.as_bytes()))
 }
 
-pub(super) fn encode_key(state: EntryState, key: &LossKey) -> String {
+pub(crate) fn encode_key(state: EntryState, key: &LossKey) -> String {
     let LossKey { kind, topic, topic_id, partition, subject } = key;
     let state = match state {
         EntryState::Open => "loss",
@@ -28,7 +28,7 @@ pub(super) fn encode_key(state: EntryState, key: &LossKey) -> String {
     format!("{state}/{}/{topic}/{topic_id}/{partition}/{subject}", kind.code())
 }
 
-pub(super) fn decode_key(text: &str) -> Option<(EntryState, LossKey)> {
+pub(crate) fn decode_key(text: &str) -> Option<(EntryState, LossKey)> {
     let mut fields = text.splitn(6, '/');
     let state = match fields.next()? {
         "loss" => EntryState::Open,

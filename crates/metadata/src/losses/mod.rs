@@ -3,21 +3,18 @@
 //! The list is stored as configs of a broker that can't exist, so earlier releases keep it without
 //! reading it. It also remembers what an operator has acknowledged, because nodes repeat reports.
 
-mod codec;
+pub(crate) mod codec;
 mod merging;
 mod pending;
 
 use imbl::OrdMap;
-use tidelog_types::{
-    BrokerId,
-    recorded_loss::{LossChange, LossKey, LossKind, LossReport, RecordedLoss},
-};
+use tidelog_types::recorded_loss::{LossChange, LossKey, LossKind, LossReport, RecordedLoss};
 
 pub use self::{codec::loss_id, merging::unite, pending::PendingLosses};
-use crate::{Controller, ControllerResult, MetadataImage, MetadataRecord, record::ConfigResource};
+use crate::{
+    Controller, ControllerResult, MetadataImage, MetadataRecord, reserved_configs::ReservedConfig,
+};
 
-/// No broker can register with this id, so no client can read or alter its configs.
-pub(crate) const RESOURCE: ConfigResource = ConfigResource::Broker(Some(BrokerId(-2)));
 /// The maximum number of open entries of one kind. An overflow entry represents further losses.
 const OPEN_MAX: usize = 250;
 /// The most acknowledged entries of one kind. The oldest is forgotten, and may be reported again.
@@ -25,7 +22,7 @@ const ACKNOWLEDGED_MAX: usize = 1000;
 
 /// A key can have one entry in each state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum EntryState {
+pub(crate) enum EntryState {
     Open,
     Acknowledged,
 }
@@ -161,22 +158,25 @@ impl LossPlan {
     }
 
     fn store(&mut self, state: EntryState, key: &LossKey, entry: Option<RecordedLoss>) {
-        let name = codec::encode_key(state, key);
         let value = entry.as_ref().map(codec::encode_value);
-        self.list.replay(&name, value.as_deref());
+        self.list.replay(state, key, value.as_deref());
         assert_eq!(self.list.entries_mut(state).get(key), entry.as_ref(), "a loss must read back");
-        self.records.push(MetadataRecord::Config { resource: RESOURCE, key: name, value });
+        self.records.push(ReservedConfig::Loss(state, key.clone()).record(value));
     }
 }
 
 impl LossesImage {
-    /// Applies a config of [`RESOURCE`]. Returns the value if this release can't read it.
-    pub(crate) fn replay<'a>(&mut self, name: &str, value: Option<&'a str>) -> Option<&'a str> {
-        let Some((state, key)) = codec::decode_key(name) else { return value };
+    /// Applies an entry's config. Returns the value if this release can't read it.
+    pub(crate) fn replay<'a>(
+        &mut self,
+        state: EntryState,
+        key: &LossKey,
+        value: Option<&'a str>,
+    ) -> Option<&'a str> {
         let entries = self.entries_mut(state);
-        entries.remove(&key);
+        entries.remove(key);
         let Some(entry) = codec::decode_value(key.clone(), value?) else { return value };
-        entries.insert(key, entry);
+        entries.insert(key.clone(), entry);
         None
     }
 
@@ -184,10 +184,8 @@ impl LossesImage {
         for (state, entries) in
             [(EntryState::Open, &self.open), (EntryState::Acknowledged, &self.acknowledged)]
         {
-            records.extend(entries.iter().map(|(key, entry)| MetadataRecord::Config {
-                resource: RESOURCE,
-                key: codec::encode_key(state, key),
-                value: Some(codec::encode_value(entry)),
+            records.extend(entries.iter().map(|(key, entry)| {
+                ReservedConfig::Loss(state, key.clone()).record(Some(codec::encode_value(entry)))
             }));
         }
     }

@@ -4,7 +4,9 @@ use proptest::prelude::*;
 use tidelog_types::{Offset, TopicId};
 
 use super::*;
-use crate::{AlterConfigs, Alteration, test_controller::ControllerTest};
+use crate::{
+    AlterConfigs, Alteration, reserved_configs::RESERVED_BROKER, test_controller::ControllerTest,
+};
 
 const KIND: LossKind = LossKind::LateWrites;
 
@@ -114,14 +116,15 @@ fn entries_of_a_later_release_are_kept_and_no_client_or_backup_reaches_them() {
     let mut test = ControllerTest::with_brokers(1);
     let stored = [("loss/99/t/AAAAAAAAAAAAAAAAAAAAAQ/3/g", "1/2/0/4..6/text"), ("other", "form")];
     let records = stored.map(|(key, value)| MetadataRecord::Config {
-        resource: RESOURCE,
+        resource: RESERVED_BROKER,
         key: key.into(),
         value: Some(value.into()),
     });
     test.play(ControllerResult { records: records.to_vec(), response: () });
     assert!(records.iter().all(|it| test.image.to_records().contains(it)));
     assert!(!records.iter().any(|it| test.image.backup_records().contains(it)));
-    let erase = AlterConfigs { resource: RESOURCE, alteration: Alteration::ReplaceAll(vec![]) };
+    let erase =
+        AlterConfigs { resource: RESERVED_BROKER, alteration: Alteration::ReplaceAll(vec![]) };
     assert!(test.controller.alter_configs(&[erase], false).response[0].is_err());
     let kinds = Vec::from_iter(test.image.losses().map(|it| it.report.key.kind));
     assert_eq!(kinds, [LossKind::Unknown(99)]);
