@@ -3,13 +3,12 @@
 use std::{env, sync::OnceLock};
 
 use tidelog_admin::{command_error::Failure, status::report::DEFAULT_SERVER, text::printable};
+use tidelog_protocol::extensions::released_texts::AT_SOURCE;
 
 use crate::{common_args::BrokerArgs, profile, status::render::with_connection_flags};
 
 /// The commands that connect to no broker, and the one that a tip suggests to another user.
 const UNCHANGED: [&str; 3] = ["tidelog wal ", "tidelog raft lead-alone", "tidelog acl why"];
-/// How a broker introduces a command for a mirror's source, which is another cluster.
-const AT_SOURCE: &str = "at the source with `";
 
 /// The flags of the first connection. A process runs one command.
 static FLAGS: OnceLock<BrokerArgs> = OnceLock::new();

@@ -28,6 +28,8 @@ pub struct PageClient {
 pub struct Page {
     /// The HTTP status code.
     pub status: u16,
+    /// The response's headers.
+    pub headers: ureq::http::HeaderMap,
     /// The body.
     pub text: String,
 }
@@ -102,7 +104,7 @@ impl PageClient {
         }
         let mut response = request.call().map_err(classify)?;
         let text = response.body_mut().read_to_string().map_err(classify)?;
-        Ok(Page { status: response.status().as_u16(), text })
+        Ok(Page { status: response.status().as_u16(), headers: response.headers().clone(), text })
     }
 }
 

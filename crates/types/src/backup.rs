@@ -191,6 +191,8 @@ pub enum PeerBackupResponse {
         remaining_bytes: Option<u64>,
         /// The node's newest failure in the restore.
         error: Option<String>,
+        /// Whether a missing or damaged object caused it. Nodes up to 0.4.0 send `None`.
+        is_damaged: Option<bool>,
     },
     /// The result of [`PeerBackupRequest::CreatePoint`].
     PointCreated {

@@ -7,7 +7,10 @@ use tidelog_client::{
     ClientSecurity, Cluster, PageClient, PageError,
     request_builders::{BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, config_resource},
 };
-use tidelog_protocol::extensions::node_report::NodeProblemKind;
+use tidelog_protocol::extensions::{
+    node_report::NodeProblemKind, problem_facts::WAITS_FOR_SEEDS_HEADER,
+    released_texts::WAITS_FOR_CLUSTER,
+};
 
 use crate::{cluster_facts::ClusterFacts, log_dirs::DiskSpace};
 
@@ -37,6 +40,8 @@ pub struct AdminPages {
     /// The number of open connections, and the connection limit.
     pub connections: (u64, u64),
     pub problems: Vec<String>,
+    /// Whether the node waits for the other nodes in `cluster.seeds`.
+    pub waits_for_seeds: bool,
 }
 
 impl AdminPages {
@@ -48,6 +53,7 @@ impl AdminPages {
             total_bytes: disk.map(|disk| disk.total_bytes),
             connections: (0, u64::MAX),
             problems: Vec::new(),
+            waits_for_seeds: false,
         }
     }
 
@@ -122,6 +128,10 @@ fn query_blocking(address: &str, security: &ClientSecurity) -> Result<AdminPages
     let ready = client.get("/readyz").map_err(in_context)?;
     // A node that is starting can't check logins, but still reports that it isn't ready.
     let is_starting = metrics.status == SERVICE_UNAVAILABLE && ready.status == SERVICE_UNAVAILABLE;
+    let waits_for_seeds = match ready.headers.get(WAITS_FOR_SEEDS_HEADER) {
+        Some(value) => value == "true",
+        None => ready.text.contains(WAITS_FOR_CLUSTER), // an older node
+    };
     let (is_ready, ready, metrics) = (ready.status == OK, ready.text, read_metrics(&metrics.text));
     if !is_starting && !metrics.keys().any(|name| name.starts_with("tidelog_")) {
         return Err(PageError::Unreachable(format!("{address} is not a Tidelog admin port")));
@@ -132,6 +142,7 @@ fn query_blocking(address: &str, security: &ClientSecurity) -> Result<AdminPages
         total_bytes: metrics.get("tidelog_storage_total_bytes").map(|bytes| *bytes as u64),
         connections: connections(&metrics),
         problems: readiness(is_ready, &ready).into_iter().chain(problems(&metrics)).collect(),
+        waits_for_seeds,
     })
 }
 

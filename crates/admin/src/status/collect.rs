@@ -161,7 +161,9 @@ impl Checks {
     async fn losses(&mut self) {
         let kinds = [NodeProblemKind::OffsetInvalid, NodeProblemKind::IdleGroupLoss];
         let nodes = self.facts.cluster.nodes.values();
-        if nodes.flat_map(|node| node.problems()).any(|it| kinds.contains(&it.kind)) {
+        let problems = nodes.flat_map(|node| node.problems());
+        let of_resets = problems.filter(|problem| kinds.contains(&problem.kind));
+        if of_resets.map(|problem| &problem.facts.loss).any(Option::is_none) {
             let losses = losses::list(&self.cluster).await;
             self.facts.losses = self.or_default("recorded losses", losses);
         }

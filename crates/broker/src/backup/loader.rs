@@ -12,7 +12,10 @@ use tidelog_metadata::{
     EPOCH_JUMP, MetadataImage,
     image::backup::{LeftOut, PreparedCommit, RestorePhase},
 };
-use tidelog_protocol::batch::builder::{empty_batch, marker_batch};
+use tidelog_protocol::{
+    batch::builder::{empty_batch, marker_batch},
+    extensions::released_texts::RESTORE_WAITS,
+};
 use tidelog_remote::{
     log_copy::{LogCopy, Piece},
     restore_point::TopicBackup,
@@ -42,9 +45,6 @@ const APPEND_BYTES: usize = 256 << 10;
 /// The delay before a failed load is tried again.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(2);
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// The end of a failure that no retry repairs. Other nodes recognize such a failure by it.
-pub(super) const DAMAGE_REMEDY: &str = "; the restore waits for that object";
 
 /// One leader's load.
 struct Load<'a> {
@@ -90,11 +90,17 @@ impl Backups {
         }
         let mut failures = self.store.health.failures().into_iter();
         let failure = failures.find(|failure| failure.activity == Activity::Restore);
+        let is_damaged = failure.as_ref().map(|failure| failure.error.is_damage());
         let error = failure.map(|it| {
-            let remedy = if it.error.is_damage() { DAMAGE_REMEDY } else { "" };
+            let remedy = if it.error.is_damage() { RESTORE_WAITS } else { "" };
             format!("{}: {}{remedy}", it.subject, it.error)
         });
-        PeerBackupResponse::Loads { ready, remaining_bytes: held.map(|_| remaining_bytes), error }
+        PeerBackupResponse::Loads {
+            ready,
+            remaining_bytes: held.map(|_| remaining_bytes),
+            error,
+            is_damaged,
+        }
     }
 
     /// Returns when the restore has ended.

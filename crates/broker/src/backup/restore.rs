@@ -16,7 +16,7 @@ use tidelog_metadata::{
     is_internal_topic,
     record::ConfigResource,
 };
-use tidelog_protocol::extensions::backup::RestoreProgress;
+use tidelog_protocol::extensions::{backup::RestoreProgress, released_texts::RESTORE_WAITS};
 use tidelog_remote::{
     FormatError, ObjectKind, keys,
     restore_point::{RestorePoint, TopicBackup},
@@ -31,8 +31,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info, warn};
 
 use super::{
-    Backups, POLL_INTERVAL, Plan, RESPONSE_TIMEOUT, StepError, loader::DAMAGE_REMEDY,
-    loss_reports::left_out, preview::NAMED_MAX, to_reference,
+    Backups, POLL_INTERVAL, Plan, RESPONSE_TIMEOUT, StepError, loss_reports::left_out,
+    preview::NAMED_MAX, to_reference,
 };
 use crate::{
     common::{RETRY_BACKOFF, concurrently::concurrently, random_u64, random_uuid},
@@ -58,6 +58,8 @@ struct Loads {
     ready: BTreeSet<TopicIdPartition>,
     remaining_bytes: Option<u64>,
     error: Option<String>,
+    /// Whether that error is about a missing or damaged object.
+    is_damaged: bool,
 }
 
 /// What the controller remembers of the restore in progress. It can all be read again.
@@ -129,7 +131,7 @@ impl Backups {
                 });
             }
         };
-        let Loads { remaining_bytes, error, .. } = self.loads().await;
+        let Loads { remaining_bytes, error, is_damaged, .. } = self.loads().await;
         let image = self.node.image.load();
         let names = image.backup().loading_topics().filter_map(|it| image.topics().get_by_id(it.0));
         let unfinished = names.take(NAMED_MAX).map(|topic| topic.name().to_owned()).collect();
@@ -141,7 +143,7 @@ impl Backups {
             source,
             step: Some(step.to_owned()),
             remaining_bytes,
-            is_damaged: error.as_ref().is_some_and(|text| text.ends_with(DAMAGE_REMEDY)),
+            is_damaged,
             error,
             unfinished_count: image.backup().loading_topics().count() as u64,
             unfinished,
@@ -424,17 +426,26 @@ impl Backups {
         let nodes = Vec::from_iter(self.node.image.load().cluster().alive().map(|it| it.broker_id));
         let ask = |node| self.send(node, PeerBackupRequest::DescribeLoads, RESPONSE_TIMEOUT / 2);
         let responses = join_all(Vec::from_iter(nodes.iter().copied().map(ask))).await;
-        let mut all = Loads { ready: BTreeSet::new(), remaining_bytes: Some(0), error: None };
+        let mut all = Loads {
+            ready: BTreeSet::new(),
+            remaining_bytes: Some(0),
+            error: None,
+            is_damaged: false,
+        };
         for (node, response) in nodes.iter().zip(responses) {
-            let (bytes, error) = match response {
-                Ok(PeerBackupResponse::Loads { ready, remaining_bytes, error }) => {
+            let (bytes, error, is_damaged) = match response {
+                Ok(PeerBackupResponse::Loads { ready, remaining_bytes, error, is_damaged }) => {
                     all.ready.extend(ready);
-                    (remaining_bytes, error)
+                    (remaining_bytes, error, is_damaged)
                 }
-                other => (None, other.err().map(|it| it.message)),
+                other => (None, other.err().map(|it| it.message), Some(false)),
             };
             all.remaining_bytes = all.remaining_bytes.zip(bytes).map(|(a, b)| a.saturating_add(b));
-            all.error = all.error.or(error.map(|text| format!("node {node}: {text}")));
+            if let (None, Some(text)) = (&all.error, error) {
+                // An older node sends only the text.
+                all.is_damaged = is_damaged.unwrap_or_else(|| text.ends_with(RESTORE_WAITS));
+                all.error = Some(format!("node {node}: {text}"));
+            }
         }
         all
     }

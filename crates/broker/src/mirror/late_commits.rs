@@ -9,7 +9,7 @@ use tidelog_types::{
     mirror::{LocalOffsets, OffsetOrigin},
 };
 
-use super::{SourceGroup, name_of, report::problem, topics::mirrored_by};
+use super::{SourceGroup, name_of, topics::mirrored_by};
 
 /// The source's offsets before each topic's promotion. A later controller takes the offsets that it
 /// first sees, unless they are ahead of the last ones that were copied.
@@ -61,18 +61,16 @@ impl LateCommits {
             }
             let is_ahead = is_ahead && here.is_some_and(|here| here.origin == OffsetOrigin::Mirror);
             if is_ahead || self.offsets.get(key) != Some(&it.offset) {
-                let text = format!(
-                    "the group {group} has committed offset {} of {} only at the source; stop its \
-                     consumers there, check its offsets in this cluster, and delete the group at \
-                     the source",
+                let cause = format!(
+                    "the group {group} has committed offset {} of {} only at the source",
                     it.offset,
                     name_of(image, *id)
                 );
-                problems.entry((group, topic_id)).or_insert(problem(
-                    MirrorProblemKind::SourceWritten,
-                    Some(&it.topic),
-                    text,
-                ));
+                let remedy = "stop its consumers there, check its offsets in this cluster, and \
+                    delete the group at the source";
+                let late =
+                    MirrorProblem::new(MirrorProblemKind::SourceWritten, Some(&it.topic), cause);
+                problems.entry((group, topic_id)).or_insert(late.with_remedy(remedy));
             }
         }
         self.topics = image.mirrors().topics_of(mirror).map(|(id, _)| id).collect();

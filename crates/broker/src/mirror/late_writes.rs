@@ -3,6 +3,7 @@
 use std::{ops::Range, sync::Arc};
 
 use tidelog_metadata::MetadataImage;
+use tidelog_protocol::extensions::released_texts::AT_SOURCE;
 use tidelog_types::{
     Offset, TopicIdPartition,
     recorded_loss::{LossChange, LossKey, LossKind, LossReport},
@@ -11,10 +12,6 @@ use tidelog_types::{
 use super::{
     differences::Differences, late_aborts::LateAborts, snapshot::SourceState, topics::mirrored_by,
 };
-
-/// What makes `verify` pass again if only the source has some records.
-pub(super) const REMEDY: &str = "stop the producers there, produce the records that you need \
-    again in this cluster, and then delete them at the source with `tidelog topic trim`";
 
 /// What the deletion of the source's topics could lose, according to one cycle.
 #[derive(Debug, Default)]
@@ -109,7 +106,7 @@ impl LeftAtSource {
             let kept = skip_aborted(first.max(log.start))..log.end;
             if !kept.is_empty() {
                 let text = describe(kept, is_same);
-                add(&if is_same { format!("{text}; {REMEDY}") } else { text });
+                add(&if is_same { format!("{text}; {}", remedy()) } else { text });
             } else if log.has_open_transaction {
                 add("has an open transaction at the source; wait until it ends");
             }
@@ -128,6 +125,14 @@ impl LeftAtSource {
         }
         result
     }
+}
+
+/// Returns what makes `verify` pass again if only the source has some records.
+pub(super) fn remedy() -> String {
+    format!(
+        "stop the producers there, produce the records that you need again in this cluster, and \
+         then delete them {AT_SOURCE}tidelog topic trim`"
+    )
 }
 
 pub(super) fn loss_key(kind: LossKind, mirror: &str, topic: &str, id: TopicIdPartition) -> LossKey {

@@ -11,7 +11,7 @@ use std::{
 };
 
 use tidelog_metadata::MetadataImage;
-use tidelog_protocol::batch::record_iterator::Records;
+use tidelog_protocol::{batch::record_iterator::Records, extensions::released_texts::AT_SOURCE};
 use tidelog_replica::mirror_fetch::Unusable;
 use tidelog_types::{
     BatchHeader, Entry, LeaderEpoch, Offset,
@@ -23,7 +23,7 @@ use super::{
     Mirrors, Source, SourceFetch, SourceFetchResult, SourceListing, SourceOffsetKind,
     SourcePartition, SourceRecords,
     forced_aborts::{self, ForcedAborts},
-    late_writes::REMEDY,
+    late_writes::remedy,
     source_batches,
     verify::ComparisonSlot,
 };
@@ -89,7 +89,7 @@ impl<'a> Logs<'a> {
         self.read_outcomes(&mut aborts).await?;
         let [_, end, start] = self.source_offsets().await?;
         if let Some(lost) = aborts.lost.as_ref().filter(|lost| lost.end > start) {
-            return Ok(Some(format!("{}; {REMEDY}", forced_aborts::describe(lost))));
+            return Ok(Some(format!("{}; {}", forced_aborts::describe(lost), remedy())));
         }
         if aborts.has_open_transaction() {
             return Err("the source may yet commit a transaction that was aborted here".to_owned());
@@ -99,7 +99,7 @@ impl<'a> Logs<'a> {
             format!(
                 "this cluster has deleted the offsets {start} to {last}, which the source keeps; \
                  check the topic's retention here, and if you don't need those records, delete \
-                 them at the source with `tidelog topic trim`"
+                 them {AT_SOURCE}tidelog topic trim`"
             )
         }))
     }

@@ -265,7 +265,8 @@ impl PartitionCopy {
         drop(state);
         let stored = image.mirrors().partition(self.partition.id()).stop;
         stored.is_none_or(|stored| stored.cause != stop.cause).then(|| {
-            let (partition, cause) = (self.partition.log().name(), describe_stop(stop));
+            let (cause, remedy) = describe_stop(stop);
+            let (partition, cause) = (self.partition.log().name(), format!("{cause}; {remedy}"));
             error!(partition, cause, "a mirror has stopped copying a partition");
             self.report(CopyEvent::Stopped(stop))
         })

@@ -107,7 +107,11 @@ impl Mirrors {
         });
         let by_key = BTreeMap::from_iter(own.map(|it| (&it.key, it.detail.clone())));
         let kind = MirrorProblemKind::SourceWritten;
-        by_key.into_iter().map(|(key, detail)| problem(kind, Some(&key.topic), detail)).collect()
+        let problems = by_key.into_iter().map(|(key, detail)| MirrorProblem {
+            is_recorded_loss: Some(true),
+            ..MirrorProblem::new(kind, Some(&key.topic), detail)
+        });
+        problems.collect()
     }
 
     /// Asks the leaders of a mirror's partitions how far they are.
@@ -188,16 +192,18 @@ impl Facts<'_> {
             if unread.is_some() {
                 differences.add_topic(UNREAD_MARKERS, &report.name);
             }
-            if let Some((kind, text)) = &found {
-                report.state = match (kind, report.state) {
+            if let Some(found) = &found {
+                report.state = match (found.kind, report.state) {
                     (MirrorProblemKind::Stopped, _) => TopicState::Stopped,
                     (MirrorProblemKind::Unverified, TopicState::Copying) => TopicState::Unverified,
                     (_, state) => state,
                 };
                 // A failure of the whole source would otherwise appear for each partition.
-                if !problems.iter().take(PROBLEMS_PER_KIND).any(|it| it.detail == *text) {
-                    let text = format!("{}-{}: {text}", report.name, id.partition);
-                    problems.push(problem(*kind, Some(&report.name), text));
+                if !problems.iter().take(PROBLEMS_PER_KIND).any(|it| it.detail == found.detail) {
+                    let (cause, remedy) = found.cause_and_remedy();
+                    let cause = format!("{}-{}: {cause}", report.name, id.partition);
+                    let located = MirrorProblem::new(found.kind, Some(&report.name), cause);
+                    problems.push(located.with_remedy(remedy));
                 }
             }
             report.partitions.push(PartitionReport {
@@ -206,7 +212,7 @@ impl Facts<'_> {
                 source_end_offset: source_end.map(|offset| offset.0),
                 cut_over_offset: mirrors.partition(id).cut_over.map(|it| it.offset.0),
                 open_transactions: own.map_or(0, |own| own.open_transactions),
-                problem: found.map(|(_, text)| text).or(unread),
+                problem: found.map(|found| found.detail).or(unread),
             });
         }
         report
@@ -259,47 +265,47 @@ impl Facts<'_> {
                  be outdated; let the mirror's user describe it, start its coordinator, or \
                  delete the group in this cluster"
             );
-            problems.push(problem(MirrorProblemKind::Failing, Some(topic), text));
+            problems.push(MirrorProblem::new(MirrorProblemKind::Failing, Some(topic), text));
         }
         groups
     }
 
-    fn problem_of(&self, id: TopicIdPartition) -> Option<(MirrorProblemKind, String)> {
+    fn problem_of(&self, id: TopicIdPartition) -> Option<MirrorProblem> {
         let stored = self.image.mirrors().partition(id);
-        let error = self.progress.get(&id).and_then(|own| own.error.clone());
-        let unverified = "compaction at the source may have removed tombstones or transaction \
-            markers before they were copied; run `tidelog mirror verify`";
-        (stored.stop.map(|stop| (MirrorProblemKind::Stopped, describe_stop(stop))))
-            .or(error.map(|text| (MirrorProblemKind::Failing, text)))
-            .or(stored.unverified_below.map(|_| (MirrorProblemKind::Unverified, unverified.into())))
+        if let Some((cause, remedy)) = stored.stop.map(describe_stop) {
+            return Some(
+                MirrorProblem::new(MirrorProblemKind::Stopped, None, cause).with_remedy(remedy),
+            );
+        }
+        if let Some(error) = self.progress.get(&id).and_then(|own| own.error.clone()) {
+            return Some(MirrorProblem::new(MirrorProblemKind::Failing, None, error));
+        }
+        stored.unverified_below?;
+        let cause = "compaction at the source may have removed tombstones or transaction \
+            markers before they were copied";
+        let unverified = MirrorProblem::new(MirrorProblemKind::Unverified, None, cause.to_owned());
+        Some(unverified.with_remedy("run `tidelog mirror verify`"))
     }
 }
 
-pub(super) fn problem(
-    kind: MirrorProblemKind,
-    topic: Option<&str>,
-    detail: String,
-) -> MirrorProblem {
-    MirrorProblem { kind, topic: topic.map(str::to_owned), detail }
-}
-
-/// Says why a partition has stopped, and what to do.
-pub(super) fn describe_stop(Stop { cause, offset }: Stop) -> String {
+/// Returns why a partition has stopped, and what to do.
+pub(super) fn describe_stop(Stop { cause, offset }: Stop) -> (String, &'static str) {
     let choice = "promote the topic with --force to keep this copy, or delete it in this \
         cluster to copy it again";
     match cause {
         StopCause::Recreated => {
-            format!("the source's topic was deleted and created again; {choice}")
+            ("the source's topic was deleted and created again".to_owned(), choice)
         }
         StopCause::Truncated => {
-            format!("the source has lost the copied records from offset {offset} on; {choice}")
+            (format!("the source has lost the copied records from offset {offset} on"), choice)
         }
-        StopCause::OldFormat => format!(
-            "the records at offset {offset} have the format of Kafka before 0.11; delete them at \
-             the source, or move the topic with MirrorMaker"
+        StopCause::OldFormat => (
+            format!("the records at offset {offset} have the format of Kafka before 0.11"),
+            "delete them at the source, or move the topic with MirrorMaker",
         ),
-        StopCause::BatchTooLarge => format!(
-            "the batch at offset {offset} is larger than wal.file.bytes; raise that on every node"
+        StopCause::BatchTooLarge => (
+            format!("the batch at offset {offset} is larger than wal.file.bytes"),
+            "raise that on every node",
         ),
     }
 }

@@ -30,7 +30,6 @@ use super::{
     late_aborts::LateAborts,
     late_commits::LateCommits,
     late_writes::LeftAtSource,
-    report::problem,
     snapshot::{Snapshot, SourceLog, SourceState, list, select},
     topics::{TopicSelection, mirrored_by},
 };
@@ -155,7 +154,7 @@ impl Rounds<'_> {
             // The preview of a forced promotion must still name them.
             status.differences = self.running.status.borrow().differences.clone();
         }
-        let failing = |text| problem(MirrorProblemKind::Failing, None, text);
+        let failing = |text| MirrorProblem::new(MirrorProblemKind::Failing, None, text);
         let snapshot = read.map_err(|error| status.problems.push(failing(error.0))).ok();
         let mut progress = self.mirrors.progress(self.name).await;
         let completed = self.complete_rounds(snapshot.as_ref(), &mut progress).await;
@@ -201,7 +200,7 @@ impl Rounds<'_> {
                     listing.topics.retain(|topic, _| mirrored_by(image, name, topic).is_some());
                     text += " A group's Deny is missing here, so no new topic is copied.";
                 }
-                problems.push(problem(MirrorProblemKind::Failing, None, text));
+                problems.push(MirrorProblem::new(MirrorProblemKind::Failing, None, text));
             }
         }
         let (configs, found) = mirrors.copy_topics(source, image, (name, mirror), &listing).await?;

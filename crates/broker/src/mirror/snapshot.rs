@@ -23,7 +23,6 @@ use tidelog_types::{
 use super::{
     KnownGroups, Source, SourceConfigs, SourceError, SourceGroup, SourceListing, SourceOffsetKind,
     SourceTopic, name_of,
-    report::problem,
     topics::{TopicSelection, mirrored_by},
 };
 
@@ -229,7 +228,11 @@ impl Snapshot {
                 .for_each(|it| self.add_group((image, mirror), it)),
             Err(error) => {
                 self.lacks = Some(error.0.clone());
-                self.problems.push(problem(MirrorProblemKind::Failing, None, error.0.clone()));
+                self.problems.push(MirrorProblem::new(
+                    MirrorProblemKind::Failing,
+                    None,
+                    error.0.clone(),
+                ));
             }
         }
         self.groups.sort_by(|a, b| a.group_id.cmp(&b.group_id));
@@ -302,7 +305,7 @@ impl Snapshot {
                 Ok(log) => *log,
                 Err(error) => {
                     let text = format!("{name}-{partition}: {error}");
-                    self.problems.push(problem(
+                    self.problems.push(MirrorProblem::new(
                         MirrorProblemKind::Failing,
                         Some(name),
                         text.clone(),
@@ -343,17 +346,24 @@ impl Snapshot {
     }
 
     fn add_missing(&mut self, id: TopicId, name: &Arc<str>, is_hidden: bool) {
-        let text = match is_hidden {
-            true => format!(
-                "topic {name}: the source has no such topic, or the mirror's user may not \
-                 describe it; grant the right, or delete or promote the topic in this cluster"
+        let (cause, remedy) = match is_hidden {
+            true => (
+                format!(
+                    "topic {name}: the source has no such topic, or the mirror's user may not \
+                     describe it"
+                ),
+                "grant the right, or delete or promote the topic in this cluster",
             ),
-            false => format!(
-                "topic {name} was deleted at the source; delete it in this cluster too, or keep \
-                 this copy with `tidelog mirror promote --force --topics`"
+            false => (
+                format!("topic {name} was deleted at the source"),
+                "delete it in this cluster too, or keep this copy with `tidelog mirror promote \
+                 --force --topics`",
             ),
         };
-        self.problems.push(problem(MirrorProblemKind::Missing, Some(name), text.clone()));
+        let missing =
+            MirrorProblem::new(MirrorProblemKind::Missing, Some(name), cause).with_remedy(remedy);
+        let text = missing.detail.clone();
+        self.problems.push(missing);
         self.missing.insert(id);
         self.hold_back(name, text, is_hidden);
     }

@@ -15,9 +15,7 @@ use tidelog_types::{
     deletion_settings::{keeps_all, keeps_most},
 };
 
-use super::{
-    Mirrors, Source, SourceConfigs, SourceError, SourceListing, SourceTopic, report::problem,
-};
+use super::{Mirrors, Source, SourceConfigs, SourceError, SourceListing, SourceTopic};
 use crate::common::{Rejection, concurrently::concurrently, random_uuid, topic_pattern};
 
 /// The beginnings of the keys of replication and tiering settings, which stay this cluster's.
@@ -114,7 +112,13 @@ impl Mirrors {
                 let found = listing
                     .topic(topic)
                     .and_then(|it| Ok((it, configs.as_ref().map_err(Clone::clone)?)));
+                let is_mirrored = mirrored_by(image, name, topic).is_some();
+                let mut remedy = None;
                 let result = match found {
+                    Ok(_) if !is_mirrored && image.topics().get(topic).is_some() => {
+                        remedy = Some("delete it in one of the clusters");
+                        Err("this cluster has another topic of that name".to_owned())
+                    }
                     Ok((found, configs)) => {
                         let stored = image
                             .topics()
@@ -125,13 +129,12 @@ impl Mirrors {
                     }
                     Err(error) => Err(error.0),
                 };
-                let kind = match mirrored_by(image, name, topic) {
-                    Some(_) => MirrorProblemKind::Failing,
-                    None => MirrorProblemKind::Missing,
+                let kind = match is_mirrored {
+                    true => MirrorProblemKind::Failing,
+                    false => MirrorProblemKind::Missing,
                 };
-                result
-                    .err()
-                    .map(|text| problem(kind, Some(topic), format!("topic {topic}: {text}")))
+                let cause = format!("topic {topic}: {}", result.err()?);
+                Some(MirrorProblem::new(kind, Some(topic), cause).with_remedy(remedy))
             }
         };
         let problems = concurrently(0..topics.len(), PLANS_IN_FLIGHT, copy).await;
@@ -167,9 +170,7 @@ impl Mirrors {
                 .await
                 .map_err(|error| format!("cannot create the topic in this cluster: {error}"));
         };
-        let mirrored = mirrored_by(image, mirror, name).ok_or(
-            "this cluster has another topic of that name; delete it in one of the clusters",
-        )?;
+        let mirrored = mirrored_by(image, mirror, name).expect("the topic must be the mirror's");
         if mirrored.source_id != source.id {
             return Ok(()); // its leaders stop
         }

@@ -15,7 +15,7 @@ mod transfer_budget;
 use std::{ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
-use tidelog_protocol::extensions::loss::LOST_STORE;
+use tidelog_protocol::extensions::released_texts::LOST_STORE;
 use tidelog_remote::{FormatError, Sizes};
 use tidelog_types::{Entry, Offset};
 use tokio::sync::oneshot;

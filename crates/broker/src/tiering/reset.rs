@@ -5,10 +5,10 @@
 
 use std::{ops::Range, time::Duration};
 
-use tidelog_protocol::extensions::loss::LOST_STORE;
+use tidelog_protocol::extensions::{loss::ListedLoss, released_texts::LOST_STORE};
 use tidelog_types::{
     ErrorCode, Offset,
-    recorded_loss::LossReport,
+    recorded_loss::{LossKind, LossReport},
     remote_log::{RemoteLog, RemoteLogChange},
 };
 use tokio::time::{sleep, timeout};
@@ -67,6 +67,12 @@ pub(crate) async fn give_up_store(
         JobError::Outdated => outdated(),
         JobError::Failed(error) => Rejection::new(ErrorCode::KafkaStorageError, error.to_string()),
     })
+}
+
+/// Returns whether [`give_up_store`] has recorded this loss. The stored format of 0.4.0 has no
+/// field for that.
+pub(crate) fn is_of_lost_store(loss: &ListedLoss) -> bool {
+    loss.kind == LossKind::RemoteLogDamaged.name() && loss.detail.contains(LOST_STORE)
 }
 
 /// Returns whether this broker leads, and has all records of the remote log.

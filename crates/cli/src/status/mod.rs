@@ -21,8 +21,6 @@ use crate::{
 
 const EXIT_CODES: &str = "Exits with 0 if the cluster is healthy or has only warnings, 5 if it \
                           has problems, and 4 if no broker responds.";
-/// The text in `/readyz` of a node that has not joined its cluster yet.
-const WAITS_FOR_CLUSTER: &str = "waiting for the cluster of ";
 
 /// Arguments of `tidelog status`.
 #[derive(Debug, Args)]
@@ -78,7 +76,7 @@ async fn explain_unavailable(failure: Failure, args: &StatusArgs) -> Failure {
         }
         (Failure::Message { exit, message, .. }, None) if !pages.problems.is_empty() => {
             let failure = Failure::new(exit, format!("{message}: {}", pages.problems.join("; ")));
-            match pages.problems.iter().any(|problem| problem.contains(WAITS_FOR_CLUSTER)) {
+            match pages.waits_for_seeds {
                 true => failure.tip(
                     "start the other nodes in cluster.seeds: a new cluster forms only when all of \
                      them run; an existing cluster needs only a majority of the voters",

@@ -23,9 +23,10 @@ use crate::{
         kafka_client_rejection::{is_api_versions, reject_client},
         tls::HANDSHAKE_RECORD,
     },
-    wire::rejection_frame,
+    wire::{FrameKind, is_standalone_frame, standalone_frame},
 };
 
+/// Nodes up to 0.4.0 search for exactly these words.
 const STANDALONE: &str = "that node is standalone. Restart it with the controller listeners of \
     all nodes in cluster.seeds";
 /// The listener serves one connection at a time, and each for at most this long.
@@ -61,7 +62,7 @@ async fn reject_one(socket: TcpStream, tls: Option<Arc<ServerConfig>>) -> io::Re
     if is_api_versions(stream.fill_buf().await?) {
         reject_client(stream).await;
     } else {
-        reject(stream.into_inner(), rejection_frame(STANDALONE)).await;
+        reject(stream.into_inner(), standalone_frame(STANDALONE)).await;
     }
     Ok(())
 }
@@ -72,6 +73,6 @@ pub fn is_standalone(socket: &std::net::TcpStream) -> bool {
     let mut response = Vec::new();
     let _ = socket.set_read_timeout(Some(CONNECTION_TIMEOUT));
     let _ = socket.shutdown(Shutdown::Write);
-    let _ = socket.take(2 * STANDALONE.len() as u64).read_to_end(&mut response);
-    String::from_utf8_lossy(&response).contains(STANDALONE)
+    let _ = socket.take(FrameKind::Refusal.bytes_max() as u64).read_to_end(&mut response);
+    is_standalone_frame(&response)
 }

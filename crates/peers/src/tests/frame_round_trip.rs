@@ -227,6 +227,7 @@ impl MessageGenerator {
                 ready: self.many(Self::id),
                 remaining_bytes: Some(bytes),
                 error: self.0.random::<bool>().then(|| "it is missing".to_owned()),
+                is_damaged: Some(self.0.random()),
             },
             _ => PeerBackupResponse::PointCreated { after: position, point: Some(self.point()) },
         }

@@ -7,7 +7,7 @@ use tidelog_types::{
     protobuf_nesting_guard::{FLAT, Shape},
 };
 
-use super::{ConnectionError, Frame, FrameKind, proto};
+use super::{ConnectionError, Frame, FrameKind, frame_codec::HEADER_BYTES, proto};
 use crate::discovery::{
     backup_restore_detection::{Provenance, StoredState},
     node_info::{KnownPeer, NodeInfo},
@@ -15,7 +15,7 @@ use crate::discovery::{
 
 /// The newest version of the peer protocol. Raised by every change that an older node would
 /// misunderstand.
-pub const PROTOCOL_VERSION: u32 = 5;
+pub const PROTOCOL_VERSION: u32 = 6;
 /// The oldest version of the peer protocol that this release supports. Every hello includes it.
 pub(crate) const PROTOCOL_VERSION_MIN: u32 = 3;
 
@@ -223,6 +223,23 @@ pub(crate) fn tls_offer_frame(why: &str) -> Frame {
     let mut refusal = refusal(why);
     refusal.set_offers_tls(true);
     Frame::new(FrameKind::Refusal, &refusal)
+}
+
+/// Builds the frame with which a standalone node rejects every connection.
+pub(crate) fn standalone_frame(why: &str) -> Frame {
+    let mut refusal = refusal(why);
+    refusal.set_is_standalone(true);
+    Frame::new(FrameKind::Refusal, &refusal)
+}
+
+/// Returns whether these bytes are a [`standalone_frame`].
+pub(crate) fn is_standalone_frame(bytes: &[u8]) -> bool {
+    let body = bytes.get(HEADER_BYTES..).unwrap_or_default().to_vec().into();
+    let frame = Frame { kind: FrameKind::Refusal, body, more: Vec::new() };
+    frame.parse(FLAT).is_ok_and(|refusal: proto::Refusal| {
+        // A node up to 0.4.0 sends only the text.
+        refusal.get_is_standalone() || refusal.get_why().starts_with("that node is standalone.")
+    })
 }
 
 fn refusal(why: &str) -> proto::Refusal {

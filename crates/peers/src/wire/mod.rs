@@ -15,7 +15,7 @@ pub(crate) use frame_codec::{Frame, FrameCodec, FrameKind};
 pub use handshake::PROTOCOL_VERSION;
 pub(crate) use handshake::{
     Challenge, Hello, PROTOCOL_VERSION_MIN, Proof, Purpose, Welcome, fits_in_hello,
-    rejection_frame, tls_offer_frame,
+    is_standalone_frame, rejection_frame, standalone_frame, tls_offer_frame,
 };
 pub(crate) use raft_frames::{
     GROUP, Lane, RAFT_BYTES_MAX, RAFT_MESSAGES_MAX, raft_frame, raft_messages, snapshot_message,

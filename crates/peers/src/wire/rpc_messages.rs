@@ -216,7 +216,7 @@ enums! {
     PeerBackupResponse {
         1 => Done,
         2 => Copied { cuts, changes },
-        3 => Loads { ready, remaining_bytes, error },
+        3 => Loads { ready, remaining_bytes, error, is_damaged @ 6 },
         4 => PointCreated { after, point },
     }
     PeerMirrorRequest {

@@ -9,8 +9,6 @@ use super::tags::DescribeClusterTag;
 pub const TAG: i32 = DescribeClusterTag::Loss as i32;
 /// The most ids in one request.
 pub const IDS_MAX: usize = 100;
-/// Part of the detail of each problem that a missing store causes. Those have their own remedy.
-pub const LOST_STORE: &str = "the store is lost";
 
 /// An operator's request. The response is a list of [`ListedLoss`], unless it says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fmt};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::tags::DescribeClusterTag;
+use super::{released_texts::REMEDY_SEPARATOR, tags::DescribeClusterTag};
 
 /// The tag of both the request and the response.
 pub const TAG: i32 = DescribeClusterTag::Mirror as i32;
@@ -211,8 +211,54 @@ pub struct MirrorProblem {
     pub kind: MirrorProblemKind,
     /// The topic, unless the problem concerns the whole mirror.
     pub topic: Option<String>,
-    /// What is wrong and where. It may quote the source.
+    /// What is wrong and where. It may quote the source, and end with the remedy.
     pub detail: String,
+    /// The detail without the remedy. Nodes up to 0.4.0 send only the fields above.
+    pub cause: Option<String>,
+    /// What the operator should do, if the node knows it.
+    pub remedy: Option<String>,
+    /// Whether the list of recorded losses has this problem too.
+    pub is_recorded_loss: Option<bool>,
+}
+
+impl MirrorProblem {
+    /// Creates a problem without a remedy.
+    #[must_use]
+    pub fn new(kind: MirrorProblemKind, topic: Option<&str>, cause: String) -> MirrorProblem {
+        MirrorProblem {
+            kind,
+            topic: topic.map(str::to_owned),
+            detail: cause.clone(),
+            cause: Some(cause),
+            remedy: None,
+            is_recorded_loss: Some(false),
+        }
+    }
+
+    /// Adds the remedy, if there is one.
+    #[must_use]
+    pub fn with_remedy<'a>(mut self, remedy: impl Into<Option<&'a str>>) -> MirrorProblem {
+        if let Some(remedy) = remedy.into() {
+            self.detail.extend([REMEDY_SEPARATOR, remedy]);
+            self.remedy = Some(remedy.to_owned());
+        }
+        self
+    }
+
+    /// Returns the cause and the remedy, also of an older node's problem.
+    #[must_use]
+    pub fn cause_and_remedy(&self) -> (&str, Option<&str>) {
+        if let Some(cause) = &self.cause {
+            return (cause, self.remedy.as_deref());
+        }
+        // That node's own sentences end with their remedy. A failure may quote the source.
+        match self.detail.split_once(REMEDY_SEPARATOR) {
+            Some((cause, remedy)) if self.kind != MirrorProblemKind::Failing => {
+                (cause, Some(remedy))
+            }
+            _ => (&self.detail, None),
+        }
+    }
 }
 
 /// The kinds of [`MirrorProblem`].

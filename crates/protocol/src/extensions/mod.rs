@@ -8,6 +8,8 @@ pub mod loss;
 pub mod lost_records;
 pub mod mirror;
 pub mod node_report;
+pub mod problem_facts;
 pub mod registry;
+pub mod released_texts;
 pub mod remote_log;
 mod tags;

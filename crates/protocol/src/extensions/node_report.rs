@@ -9,7 +9,11 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use tidelog_types::{BrokerId, LeaderEpoch, Offset, recorded_loss::LossKind};
 
-use super::tags::DescribeClusterTag;
+use super::{
+    mirror::{decode, encode},
+    problem_facts::ProblemFacts,
+    tags::DescribeClusterTag,
+};
 use crate::{
     error::Malformed,
     primitive_types::{Reader, Writer as _},
@@ -17,10 +21,8 @@ use crate::{
 
 /// The tag of both the request's and the response's field. Earlier releases send fewer fields.
 const TAG: i32 = DescribeClusterTag::NodeReport as i32;
-
-/// Begins the detail of a [`NodeProblem`] that is about the list of recorded losses. Those are
-/// ordinary problems, so that the `status` of earlier releases shows them too.
-pub const LOSS_PREFIX: &str = "recorded loss: ";
+/// The response's field with the [`ProblemFacts`] of all problems in order, as a JSON list.
+const FACTS_TAG: i32 = DescribeClusterTag::ProblemFacts as i32;
 
 /// What a node knows about itself and Kafka's protocol has no field for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,8 +80,10 @@ pub struct BackupStatus {
 pub struct NodeProblem {
     /// The kind, which determines the remedy.
     pub kind: NodeProblemKind,
-    /// The node's own description.
+    /// The node's own description, for people.
     pub detail: String,
+    /// What else the remedy depends on.
+    pub facts: ProblemFacts,
 }
 
 /// The kinds of [`NodeProblem`], with their wire codes.
@@ -283,14 +287,21 @@ impl NodeReport {
             out.push(self.is_damage_final.into());
             put_list(&mut out, &notes, put_problem);
         }
-        BTreeMap::from([(TAG, out.into())])
+        let facts = Vec::from_iter(problems.iter().chain(&notes).map(|problem| &problem.facts));
+        BTreeMap::from([(TAG, out.into()), (FACTS_TAG, encode(&facts))])
     }
 
     /// Decodes the report of a response. A malformed field comes from another product and is
     /// ignored.
     #[must_use]
     pub fn from_tagged_fields(fields: &BTreeMap<i32, Bytes>) -> Option<NodeReport> {
-        report(&mut Reader::new(fields.get(&TAG)?)).ok()
+        let mut report = report(&mut Reader::new(fields.get(&TAG)?)).ok()?;
+        let sent: Option<Vec<ProblemFacts>> = fields.get(&FACTS_TAG).and_then(|json| decode(json));
+        let mut sent = sent.unwrap_or_default().into_iter();
+        for NodeProblem { detail, facts, .. } in &mut report.problems {
+            *facts = sent.next().unwrap_or_else(|| ProblemFacts::of_older_node(detail));
+        }
+        Some(report)
     }
 }
 
@@ -372,7 +383,7 @@ impl NodeProblemKind {
     /// Creates a problem of this kind.
     #[must_use]
     pub fn with_detail(self, detail: impl Into<String>) -> NodeProblem {
-        NodeProblem { kind: self, detail: detail.into() }
+        NodeProblem { kind: self, detail: detail.into(), facts: ProblemFacts::default() }
     }
 
     /// Returns whether a node with this problem fails its readiness check.

@@ -10,6 +10,8 @@ pub(super) enum DescribeClusterTag {
     Backup = 10_002,
     Mirror = 10_003,
     Registry = 10_004,
+    /// Only in a response, beside the node's report.
+    ProblemFacts = 10_005,
     Loss = 10_010,
     RegistryTopic = 10_014,
     GroupReset = 10_062,

@@ -31,7 +31,7 @@ use crate::{
     },
     monitoring::{
         log_queue,
-        readiness::{LifecycleState, NodeStatus},
+        readiness::{JoinDelay, LifecycleState, NodeStatus},
     },
     runtime::signals::{StartupSignals, Stopped},
     tools::{accept_loss::image_of, force_sole_voter, inspect},
@@ -206,7 +206,7 @@ pub fn resume(
             warn!("{waiting}");
             warn_at = Instant::now() + WARN_INTERVAL;
         }
-        stage.set_state(LifecycleState::joining(waiting));
+        stage.set_state(LifecycleState::joining(JoinDelay::Other(waiting)));
         block_on(peers, start, async { sleep(SURVEY_INTERVAL).await })?;
     }
 }

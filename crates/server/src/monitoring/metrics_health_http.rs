@@ -35,7 +35,9 @@ use hyper_util::{
 use prometheus::{Registry, TextEncoder};
 use tidelog_base::ClientLog;
 use tidelog_console::{ConnectionSlot, HOME};
-use tidelog_protocol::wrong_protocol_detection::ForeignProtocol;
+use tidelog_protocol::{
+    extensions::problem_facts::WAITS_FOR_SEEDS_HEADER, wrong_protocol_detection::ForeignProtocol,
+};
 use tidelog_security::tls::{self, ServerTls};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -319,16 +321,20 @@ async fn readyz(
     State(state): State<Arc<AdminState>>,
     Extension(reader): Extension<Reader>,
     headers: HeaderMap,
-) -> (StatusCode, String) {
+) -> Response {
     let access = state.access.check(&reader, headers.get(header::AUTHORIZATION)).await;
     // The check takes locks that a stuck thread may hold, and `/healthz` must still respond.
-    let checked = tokio::task::spawn_blocking(move || state.stage.readiness()).await;
-    let (is_ready, details) = checked.expect("the readiness check must not panic");
+    let check = move || (state.stage.readiness(), state.stage.waits_for_seeds());
+    let checked = tokio::task::spawn_blocking(check).await;
+    let ((is_ready, details), waits) = checked.expect("the readiness check must not panic");
     let (status, summary) = match is_ready {
         true => (StatusCode::OK, "ready\n"),
         false => (StatusCode::SERVICE_UNAVAILABLE, "not ready; the node's log says why\n"),
     };
-    (status, if access.is_ok() { details } else { summary.to_owned() })
+    if access.is_err() {
+        return (status, summary).into_response();
+    }
+    (status, [(WAITS_FOR_SEEDS_HEADER, waits.to_string())], details).into_response()
 }
 
 async fn version() -> Response {

@@ -13,16 +13,25 @@ pub enum LifecycleState {
     Starting(String),
     /// The node waits for other nodes, to form a cluster or to register. The callback returns the
     /// current reason.
-    Joining(Box<dyn Fn() -> String + Send + Sync>),
+    Joining(Box<dyn Fn() -> JoinDelay + Send + Sync>),
     /// The node serves clients, subject to its health checks.
     Serving(Health),
     /// The node is shutting down.
     Stopping,
 }
 
+/// Why a node has not joined its cluster yet.
+#[derive(Clone)]
+pub enum JoinDelay {
+    /// Starting the other nodes in `cluster.seeds` may help.
+    Seeds(String),
+    /// The text has another cause or remedy.
+    Other(String),
+}
+
 impl LifecycleState {
     /// Returns the state of a node that waits for other nodes, for a reason that doesn't change.
-    pub fn joining(why: String) -> LifecycleState {
+    pub fn joining(why: JoinDelay) -> LifecycleState {
         LifecycleState::Joining(Box::new(move || why.clone()))
     }
 }
@@ -58,6 +67,12 @@ impl NodeStatus {
         matches!(*self.0.read().unwrap_or_else(PoisonError::into_inner), LifecycleState::Joining(_))
     }
 
+    /// Returns whether the node waits for the other nodes in `cluster.seeds`.
+    pub fn waits_for_seeds(&self) -> bool {
+        let state = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        matches!(&*state, LifecycleState::Joining(why) if matches!(why(), JoinDelay::Seeds(_)))
+    }
+
     /// Returns whether the node has started and is not stopping.
     pub fn is_serving(&self) -> bool {
         matches!(*self.0.read().unwrap_or_else(PoisonError::into_inner), LifecycleState::Serving(_))
@@ -89,7 +104,10 @@ impl NodeStatus {
     fn own_readiness(&self) -> (bool, String) {
         let damage = match &*self.0.read().unwrap_or_else(PoisonError::into_inner) {
             LifecycleState::Starting(why) => return (false, format!("{why}\n")),
-            LifecycleState::Joining(why) => return (false, why() + "\n"),
+            LifecycleState::Joining(why) => {
+                let (JoinDelay::Seeds(text) | JoinDelay::Other(text)) = why();
+                return (false, text + "\n");
+            }
             LifecycleState::Stopping => return (false, "stopping\n".to_owned()),
             LifecycleState::Serving(health) => match (health.unready_reason)() {
                 Some(why) => return (false, why + "\n"),

@@ -48,7 +48,7 @@ use crate::{
     mirror_source::FileSources,
     monitoring::{
         audit_files::AuditFiles,
-        readiness::{Health, LifecycleState, NodeStatus},
+        readiness::{Health, JoinDelay, LifecycleState, NodeStatus},
     },
     remote_store::{self, location::StoreLocation},
     runtime::{clock::machine_clock, signals::StartupSignals},
@@ -296,10 +296,10 @@ fn joining(
         let may_lack_majority = was_member && status.leader.is_none() && refusal.is_none();
         let waiting = cluster_formation::waiting_message(&settings, may_lack_majority);
         match (refusal, status.is_sync_overdue) {
-            (Some(refusal), true) => format!("{refusal}; {DISK_HANGS}"),
-            (Some(refusal), false) => format!("{refusal}; {waiting}"),
-            (None, true) => DISK_HANGS.to_owned(),
-            (None, false) => waiting,
+            (Some(refusal), true) => JoinDelay::Other(format!("{refusal}; {DISK_HANGS}")),
+            (Some(refusal), false) => JoinDelay::Seeds(format!("{refusal}; {waiting}")),
+            (None, true) => JoinDelay::Other(DISK_HANGS.to_owned()),
+            (None, false) => JoinDelay::Seeds(waiting),
         }
     }))
 }

@@ -39,7 +39,7 @@ use crate::{
         console_routes, log_queue,
         logging::Level,
         metrics_health_http::{self, AdminState},
-        readiness::{LifecycleState, NodeStatus},
+        readiness::{JoinDelay, LifecycleState, NodeStatus},
         systemd_notify::SystemdNotifier,
         watchdog::{DATA_THREAD, Watchdog},
     },
@@ -255,7 +255,7 @@ impl StartingNode {
         };
         cluster_formation::adjust_raft_tick(settings);
         let waiting = cluster_formation::waiting_message(settings, false);
-        stage.set_state(LifecycleState::joining(waiting));
+        stage.set_state(LifecycleState::joining(JoinDelay::Seeds(waiting)));
         let (identity, peers) =
             cluster_formation::join_cluster(&data_dir, settings, nodes, registry, (start, stage))?;
         stage.set_state(LifecycleState::Starting(STARTING.to_owned()));

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use tidelog_protocol::extensions::mirror::{
-    MirrorProblem, MirrorProblemKind as Kind, MirrorReport,
+use tidelog_protocol::extensions::{
+    mirror::{MirrorProblem, MirrorProblemKind as Kind, MirrorReport},
+    node_report::NodeProblemKind,
 };
 
 use super::{Finding, StatusFacts};
@@ -35,13 +36,22 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     findings
 }
 
+/// Returns whether a node reports the problem among the recorded losses.
 fn is_recorded_loss(facts: &StatusFacts, problem: &MirrorProblem) -> bool {
     let mut reported = facts.cluster.nodes.values().flat_map(|node| node.problems());
-    problem.kind == Kind::SourceWritten && reported.any(|it| it.detail.contains(&problem.detail))
+    match problem.is_recorded_loss {
+        Some(false) => false,
+        Some(true) => reported.any(|loss| loss.kind == NodeProblemKind::MirrorSourceWritten),
+        // An older controller sends only the text.
+        None => {
+            problem.kind == Kind::SourceWritten
+                && reported.any(|loss| loss.detail.contains(&problem.detail))
+        }
+    }
 }
 
 fn of_one_kind(mirror: &MirrorReport, problems: &[MirrorProblem]) -> Finding {
-    let MirrorProblem { kind, detail, .. } = &problems[0];
+    let kind = problems[0].kind;
     let (label, what) = match kind {
         Kind::Stopped => ("mirror_stopped", "has stopped copying a partition"),
         Kind::Missing => ("mirror_topic_missing", "has a topic in only one cluster"),
@@ -55,12 +65,11 @@ fn of_one_kind(mirror: &MirrorReport, problems: &[MirrorProblem]) -> Finding {
         ),
         Kind::Failing => ("mirror_failing", "is failing"),
     };
-    // The broker's own sentences end with their remedy. A failure may quote the source.
-    let split = detail.split_once("; ").filter(|_| *kind != Kind::Failing);
-    let (cause, remedy) = split.unwrap_or((detail, "remove the cause; the mirror keeps trying"));
+    let (cause, remedy) = problems[0].cause_and_remedy();
+    let remedy = remedy.unwrap_or("remove the cause; the mirror keeps trying");
     let more = if problems.len() > 1 { " (and more)" } else { "" };
     let text = format!("mirror {} {what}: {cause}{more}", mirror.definition.name);
-    let is_unverified = *kind == Kind::Unverified;
+    let is_unverified = kind == Kind::Unverified;
     let command = command(if is_unverified { "verify" } else { "describe" }, mirror);
     Finding::problem(label, text, remedy).with_command(command).warning_if(is_unverified)
 }

@@ -52,7 +52,7 @@ pub struct StatusFacts {
     pub unready_groups: BTreeMap<String, String>,
     pub blocking_transactions: Vec<BlockingTransaction>,
     pub mirrors: Vec<MirrorReport>,
-    /// The recorded losses. Queried only if a reset may repair one.
+    /// The recorded losses. Queried only if a reset may repair one that a node's report lacks.
     pub losses: Vec<ListedLoss>,
     /// The problems on the admin pages of a node that sends no report.
     pub admin_problems: Vec<String>,

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tidelog_protocol::extensions::{
-    loss::LOST_STORE,
-    node_report::{LOSS_PREFIX, NodeProblem, NodeProblemKind as Kind},
+    node_report::{NodeProblem, NodeProblemKind as Kind},
+    problem_facts::loss_of_older_node,
 };
 use tidelog_types::deletion_settings::keeps_most;
 
@@ -39,7 +39,7 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     findings.extend(no_controller(cluster));
     for (id, node) in &cluster.nodes {
         findings.extend(almost_full_disk(facts, *id, node));
-        let own = node.problems().filter(|it| !it.detail.starts_with(LOSS_PREFIX));
+        let own = node.problems().filter(|problem| !problem.facts.is_recorded_loss);
         findings.extend(own.filter_map(|it| reported(facts, *id, node, it)));
     }
     findings.extend(recorded_losses(facts));
@@ -65,9 +65,9 @@ const ACKNOWLEDGE_REMEDY: &str =
 fn recorded_losses(facts: &StatusFacts) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (id, node) in &facts.cluster.nodes {
-        for loss in node.problems().filter(|it| it.detail.starts_with(LOSS_PREFIX)) {
-            let text = &loss.detail[LOSS_PREFIX.len()..];
-            let listed = facts.losses.iter().find(|it| text.starts_with(&it.detail));
+        for loss in node.problems().filter(|problem| problem.facts.is_recorded_loss) {
+            let sent = loss.facts.loss.as_deref();
+            let listed = sent.or_else(|| loss_of_older_node(&loss.detail, &facts.losses));
             let finding = reported(facts, *id, node, loss).map(|it| Finding {
                 text: loss.detail.clone(),
                 remedy: format!("{}. {ACKNOWLEDGE_REMEDY}", it.remedy),
@@ -194,7 +194,7 @@ fn reported(
     facts: &StatusFacts,
     id: i32,
     node: &NodeFacts,
-    NodeProblem { kind, detail }: &NodeProblem,
+    NodeProblem { kind, detail, .. }: &NodeProblem,
 ) -> Option<Finding> {
     let text = match kind.makes_unready() {
         true => format!("{} is not ready: {detail}", facts.cluster.names([id])),
@@ -230,7 +230,7 @@ fn reported(
 }
 
 fn has_lost_store(cluster: &ClusterFacts) -> bool {
-    cluster.nodes.values().flat_map(NodeFacts::problems).any(|it| it.detail.contains(LOST_STORE))
+    cluster.nodes.values().flat_map(NodeFacts::problems).any(|problem| problem.facts.is_store_lost)
 }
 
 fn almost_full_disk(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {

@@ -1,8 +1,10 @@
 //! Tests the diagnosis with tables of clusters, each a change to a healthy one.
 
+use serde_json::json;
 use tidelog_protocol::extensions::{
     mirror::{Difference, MirrorProblem, MirrorProblemKind},
-    node_report::NodeProblemKind as Kind,
+    node_report::{NodeProblem, NodeProblemKind as Kind, NodeReport},
+    problem_facts::ProblemFacts,
 };
 use tidelog_types::Offset;
 
@@ -362,10 +364,11 @@ fn a_remedy_is_offered_only_if_it_can_work_now() {
     ]);
 }
 
-/// Adds the mirror `m`, whose last round has this age.
+/// Adds the mirror `m` of an older controller. Its last round has this age.
 fn add_mirror(facts: &mut StatusFacts, minutes: u64, problems: &[(MirrorProblemKind, &str)]) {
-    let problem =
-        |&(kind, detail): &(_, &str)| MirrorProblem { kind, topic: None, detail: detail.into() };
+    let problem = |(kind, detail): &(MirrorProblemKind, &str)| {
+        serde_json::from_value(json!({ "kind": kind, "detail": detail })).unwrap()
+    };
     let mut mirror = MirrorReport {
         round_age_ms: Some(minutes * 60_000),
         round_waits_for: Some("t-0 is behind".to_owned()),
@@ -422,6 +425,98 @@ fn a_mirror_has_one_finding_for_each_kind_of_problem_or_else_for_an_old_round() 
             },
             "(mirror_behind)",
             &["has copied no group offsets yet"],
+        ),
+    ]);
+}
+
+#[test]
+fn a_mirrors_advice_follows_its_fields_and_not_its_words() {
+    fn add(facts: &mut StatusFacts, is_recorded_loss: bool) {
+        add_mirror(facts, 0, &[]);
+        let kind = MirrorProblemKind::SourceWritten;
+        let mut problem = MirrorProblem::new(kind, None, "group a; b".into()).with_remedy("act");
+        assert_eq!(problem.detail, "group a; b; act", "0.4.0 reads the remedy there");
+        problem.is_recorded_loss = Some(is_recorded_loss);
+        facts.mirrors[0].problems.push(problem);
+        facts.cluster.add_problem(1, Kind::MirrorSourceWritten);
+    }
+    check(&[
+        (|facts| add(facts, true), "mirror_source_written", &["DETAIL"]),
+        (
+            |facts| add(facts, false),
+            "mirror_source_written mirror_source_written",
+            &[": group a; b\nact\n"],
+        ),
+    ]);
+}
+
+/// Sends a problem over the wire from node 1. Without `typed` facts, that node is of 0.4.0.
+fn receive(facts: &mut StatusFacts, kind: Kind, detail: &str, typed: Option<ProblemFacts>) {
+    let is_old = typed.is_none();
+    let report = facts.cluster.report_mut(1);
+    report.has_authorizer.get_or_insert(false);
+    report.problems.push(NodeProblem {
+        kind,
+        detail: detail.into(),
+        facts: typed.unwrap_or_default(),
+    });
+    let mut fields = report.to_tagged_fields();
+    fields.retain(|tag, _| !is_old || *tag == 10_000);
+    *report = NodeReport::from_tagged_fields(&fields).unwrap();
+}
+
+#[test]
+fn the_words_of_a_problem_choose_the_advice_only_for_an_older_node() {
+    const WORDS: &str = "recorded loss: the store is lost";
+    const RESET: &str = "$ tidelog group reset --topic=t --partition=1 --to=5 g\n";
+    fn loss() -> ListedLoss {
+        ListedLoss {
+            kind: "offset_invalid".into(),
+            topic: Some("t".into()),
+            partition: Some(1),
+            subject: "g".into(),
+            offsets: vec![(5, 9)],
+            detail: "skipped".into(),
+            ..ListedLoss::default()
+        }
+    }
+    check(&[
+        (
+            |facts| receive(facts, Kind::RemoteLogDamaged, WORDS, None),
+            "remote_log_damaged",
+            &["gone for good", "$ tidelog loss list"],
+        ),
+        (
+            |facts| receive(facts, Kind::RemoteLogDamaged, WORDS, Some(ProblemFacts::default())),
+            "remote_log_damaged",
+            &["put the object back", "$ none"],
+        ),
+        (
+            |facts| {
+                let typed = ProblemFacts { is_store_lost: true, ..ProblemFacts::default() };
+                receive(facts, Kind::RemoteLogDamaged, "other words", Some(typed));
+            },
+            "remote_log_damaged",
+            &["gone for good", "$ none"],
+        ),
+        (
+            |facts| {
+                facts.losses.push(loss());
+                receive(facts, Kind::OffsetInvalid, "recorded loss: skipped (5 to 8)", None);
+            },
+            "offset_invalid",
+            &[RESET],
+        ),
+        (
+            |facts| {
+                // A note travels after the other problems, and so must its facts.
+                facts.cluster.add_problem(1, Kind::UnreadAtRisk);
+                let loss = Some(loss().into());
+                let typed = ProblemFacts { is_recorded_loss: true, loss, is_store_lost: false };
+                receive(facts, Kind::OffsetInvalid, "other words", Some(typed));
+            },
+            "offset_invalid (unread_at_risk)",
+            &["other words\n", RESET],
         ),
     ]);
 }

@@ -7,7 +7,8 @@ use futures_util::TryFutureExt as _;
 use tidelog_metadata::control::features::MIRROR_FEATURE;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::extensions::mirror::{
-    MirrorDefinition, MirrorReport, MirrorRequest, MirrorResponse, TAG, decode, encode,
+    MirrorDefinition, MirrorProblem, MirrorReport, MirrorRequest, MirrorResponse, TAG, decode,
+    encode,
 };
 use tidelog_types::{
     ErrorCode,
@@ -124,7 +125,7 @@ fn hide_topics(mirror: &mut MirrorReport, may_see: impl Fn(&str) -> bool) {
     }
     for problem in &mut mirror.problems {
         if problem.topic.take_if(|topic| !may_see(topic)).is_some() {
-            problem.detail = HIDDEN.to_owned();
+            *problem = MirrorProblem::new(problem.kind, None, HIDDEN.to_owned());
         }
     }
 }

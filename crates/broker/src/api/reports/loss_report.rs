@@ -6,7 +6,9 @@ use tidelog_base::lock;
 use tidelog_metadata::losses::loss_id;
 use tidelog_protocol::extensions::{
     loss::{GroupLosses, ListedLoss},
-    node_report::{LOSS_PREFIX, NodeProblem, NodeProblemKind},
+    node_report::{NodeProblem, NodeProblemKind},
+    problem_facts::ProblemFacts,
+    released_texts::LOSS_PREFIX,
 };
 use tidelog_types::{
     acl::Resource,
@@ -18,6 +20,7 @@ use tracing::warn;
 use crate::{
     api::{broker::Broker, request_context::RequestContext},
     metrics::groups::UnreadRisk,
+    tiering::reset::is_of_lost_store,
 };
 
 /// The most entries of one kind that a node's report describes.
@@ -95,8 +98,10 @@ impl Broker {
             let (described, rest) = entries.split_at(entries.len().min(described_max));
             let more =
                 rest.first().map(|it| format!("{} more of the kind {}", rest.len(), it.1.kind));
-            let details = described.iter().map(|(_, loss)| describe(loss)).chain(more);
-            problems.extend(details.map(|it| kind.with_detail(format!("{LOSS_PREFIX}{it}"))));
+            for (_, loss) in described {
+                problems.push(loss_problem(kind, &describe(loss), Some(loss)));
+            }
+            problems.extend(more.map(|text| loss_problem(kind, &text, None)));
         }
         let mut at_risk = self.describe_risks(context, None);
         let rest = at_risk.split_off(at_risk.len().min(DESCRIBED_MAX));
@@ -138,6 +143,16 @@ impl Broker {
         (key.topic.is_empty() || self.may_list(context, Resource::topic(&key.topic)))
             && (!may_name_group || self.may_list(context, Resource::group(&key.subject)))
     }
+}
+
+/// Losses are ordinary problems, so that the `status` of earlier releases shows them too.
+fn loss_problem(kind: NodeProblemKind, text: &str, loss: Option<&ListedLoss>) -> NodeProblem {
+    let facts = ProblemFacts {
+        is_recorded_loss: true,
+        loss: loss.cloned().map(Box::new),
+        is_store_lost: loss.is_some_and(is_of_lost_store),
+    };
+    NodeProblem { kind, detail: format!("{LOSS_PREFIX}{text}"), facts }
 }
 
 /// Adds the offsets to the detail, which is only that of the last report.

@@ -9,7 +9,7 @@ use tidelog_protocol::extensions::node_report::{
 use crate::{
     api::broker::Broker,
     backup::BackupSettings,
-    remote_store::{Activity, Failure},
+    remote_store::{Activity, Failure, RemoteError},
 };
 
 /// How long an upload may be due before it is reported, as in `operations/alerts.yml`.
@@ -115,7 +115,9 @@ fn failure_problems(failures: &[Failure], is_visible: &dyn Fn(&str) -> bool) -> 
                 Kind::RemoteStoreFailing
             }
         };
-        Some(kind.with_detail(describe(failures, is_visible)?))
+        let mut problem = kind.with_detail(describe(failures, is_visible)?);
+        problem.facts.is_store_lost = matches!(failures[0].error, RemoteError::WrongStore(_));
+        Some(problem)
     });
     problems.collect()
 }
@@ -159,7 +161,7 @@ mod tests {
     use super::*;
     use crate::{
         metrics::BrokerMetrics,
-        remote_store::{Health, RemoteError, StoreError},
+        remote_store::{Health, StoreError},
     };
 
     /// Records failures whose object has the subject's name, and hides the topic `secret`.
@@ -208,6 +210,21 @@ mod tests {
         let read = "remote reads fail for a topic that this user may not describe";
         let expected = [(Kind::RemoteStoreFailing, upload), (Kind::RemoteStoreFailing, read)];
         assert_eq!(found, expected.map(|(kind, text)| (kind, text.to_owned())));
+    }
+
+    #[test]
+    fn a_lost_store_is_a_typed_fact_and_keeps_the_words_for_older_commands() {
+        const WORDS: &str = "the store is lost";
+        for (error, is_lost) in [
+            (RemoteError::wrong_store("claims/1"), true),
+            (RemoteError::Other(WORDS.into()), false),
+        ] {
+            let health = Health::new(BrokerMetrics::register(&Registry::new()).unwrap().into());
+            health.record(Activity::Maintain, "sweep", Some(&error));
+            let problem = failure_problems(&health.failures(), &|_| true).remove(0);
+            assert_eq!(problem.facts.is_store_lost, is_lost);
+            assert!(problem.detail.contains(WORDS), "{problem:?}");
+        }
     }
 
     #[test]

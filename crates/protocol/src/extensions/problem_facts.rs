@@ -1,0 +1,41 @@
+//! The typed facts of a node's problems, from which `tidelog status` chooses its advice.
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    loss::ListedLoss,
+    released_texts::{LOSS_PREFIX, LOST_STORE},
+};
+
+/// The header of `/readyz` that says whether the node waits for its seeds: `true` or `false`.
+pub const WAITS_FOR_SEEDS_HEADER: &str = "tidelog-waits-for-seeds";
+
+/// What the advice for a problem depends on, apart from its kind.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProblemFacts {
+    /// Whether the problem is about the list of recorded losses, which every node reports.
+    pub is_recorded_loss: bool,
+    /// The entry of that list, unless the problem stands for several. 0.4.0 sends none.
+    pub loss: Option<Box<ListedLoss>>,
+    /// Whether the remote store is missing, or an operator has given it up.
+    pub is_store_lost: bool,
+}
+
+impl ProblemFacts {
+    /// Infers the facts from the detail, which is all that a node up to 0.4.0 sends.
+    pub(super) fn of_older_node(detail: &str) -> ProblemFacts {
+        ProblemFacts {
+            is_recorded_loss: detail.starts_with(LOSS_PREFIX),
+            loss: None,
+            is_store_lost: detail.contains(LOST_STORE),
+        }
+    }
+}
+
+/// Finds the entry that a node of 0.4.0 describes with this detail.
+#[must_use]
+pub fn loss_of_older_node<'a>(detail: &str, listed: &'a [ListedLoss]) -> Option<&'a ListedLoss> {
+    let text = detail.strip_prefix(LOSS_PREFIX)?;
+    listed.iter().find(|loss| text.starts_with(&loss.detail))
+}
