@@ -24,9 +24,11 @@ pub fn printable_json(json: &str) -> String {
     text
 }
 
+/// The most items that [`abbreviated_list`] shows.
+pub const SHOWN_MAX: usize = 10;
+
 /// Joins the first ten items with commas, and adds `...` if there are more.
 pub fn abbreviated_list(all: &[impl ToString]) -> String {
-    const SHOWN_MAX: usize = 10;
     let shown: Vec<String> = all.iter().take(SHOWN_MAX).map(ToString::to_string).collect();
     let more = if all.len() > SHOWN_MAX { ", ..." } else { "" };
     shown.join(", ") + more

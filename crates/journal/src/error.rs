@@ -89,6 +89,12 @@ pub enum DiskError {
         /// A description of the corruption.
         what: &'static str,
     },
+    /// A file is intact, but has a later release's format.
+    #[error("{}: the file was written by a later version of Tidelog", path.display())]
+    LaterFormat {
+        /// The file.
+        path: PathBuf,
+    },
     /// Two directories don't belong together. An operator must intervene.
     #[error("{}: {what}", path.display())]
     Mismatch {

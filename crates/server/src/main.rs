@@ -22,6 +22,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+use tidelog_net::BindError;
 
 use crate::{
     cli::{
@@ -184,8 +185,7 @@ fn read_and_secure(args: &ServeArgs) -> LoadedSettings {
 fn with_advice(error: &anyhow::Error) -> String {
     let text = with_causes(error);
     // A privileged port is denied with the same error number.
-    let advice =
-        if text.contains("cannot listen on") { String::new() } else { access_advice(&text) };
+    let advice = if error.is::<BindError>() { String::new() } else { access_advice(&text) };
     text + &advice
 }
 

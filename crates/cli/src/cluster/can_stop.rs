@@ -70,20 +70,34 @@ struct StopFacts {
 struct Objection {
     text: String,
     /// What the operator must change. `None` if the objection can end by itself.
-    remedy: Option<String>,
+    remedy: Option<Remedy>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Remedy {
+    Command(String),
+    Advice(String),
+}
+
+impl Objection {
+    fn remedy_text(&self) -> Option<&str> {
+        let (Remedy::Command(text) | Remedy::Advice(text)) = self.remedy.as_ref()?;
+        Some(text)
+    }
 }
 
 pub(crate) async fn run(args: &CanStopArgs) -> Result<(), Failure> {
     let node = args.node;
     let check = async || Ok(objections(&collect_stop_facts(args).await?, node));
     let mut objections = args.wait.until(check, |found: &Vec<_>| reason_to_wait(found)).await?;
-    let remedies = objections.iter_mut().filter_map(|objection| objection.remedy.as_mut());
-    for command in remedies.filter(|remedy| remedy.starts_with("tidelog ")) {
-        *command = with_connection_flags(command, &args.brokers);
+    for objection in &mut objections {
+        if let Some(Remedy::Command(command)) = &mut objection.remedy {
+            *command = with_connection_flags(command, &args.brokers);
+        }
     }
     let printed = match args.output {
         Output::Json => {
-            let objection = |it: &Objection| json!({ "text": it.text, "remedy": it.remedy });
+            let objection = |it: &Objection| json!({ "text": it.text, "remedy": it.remedy_text() });
             let listed: Vec<_> = objections.iter().map(objection).collect();
             let can_stop = objections.is_empty();
             output::json(&json!({ "node": node, "can_stop": can_stop, "objections": listed }))
@@ -107,7 +121,7 @@ fn to_text(node: i32, objections: &[Objection]) -> String {
     let mut text = format!("node {node} can't stop now:\n");
     for objection in objections {
         text += &format!("  {}\n", printable(&objection.text));
-        text.extend(objection.remedy.iter().map(|it| format!("    fix  {}\n", printable(it))));
+        text.extend(objection.remedy_text().map(|it| format!("    fix  {}\n", printable(it))));
     }
     text
 }
@@ -218,7 +232,7 @@ fn quorum_objection(cluster: &ClusterFacts, node: i32) -> Option<Objection> {
         0 => (cluster.nodes.len(), "grow the cluster to three nodes"),
         controllers => (controllers, "run three controllers"),
     };
-    let remedy = (voters.len() < 3 && candidates < 3).then(|| remedy.to_owned());
+    let remedy = (voters.len() < 3 && candidates < 3).then(|| Remedy::Advice(remedy.to_owned()));
     Some(Objection { text, remedy })
 }
 
@@ -278,16 +292,18 @@ fn absence(cluster: &ClusterFacts, ids: BTreeSet<i32>) -> String {
 
 /// Returns the remedy for partitions with too few replicas. Tidelog's controller adds replicas to
 /// internal topics by itself.
-fn more_replicas(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Option<String> {
+fn more_replicas(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Option<Remedy> {
     let nodes = Vec::from_iter(facts.cluster.brokers());
     let needed = partitions.iter().map(|it| it.min_isr(&facts.configs) + 1).max()?;
     if needed > nodes.len() {
-        return Some(format!("these partitions need {needed} replicas, so add a node first"));
+        let advice = format!("these partitions need {needed} replicas, so add a node first");
+        return Some(Remedy::Advice(advice));
     }
     let is_tidelog = facts.cluster.is_tidelog();
     let fixed = partitions.iter().filter(|it| !(it.is_internal && is_tidelog && nodes.len() >= 3));
     let topics = BTreeSet::from_iter(fixed.map(|it| it.topic.as_str()));
-    (!topics.is_empty()).then(|| more_replicas_command(topics, needed, nodes.len()))
+    (!topics.is_empty())
+        .then(|| Remedy::Command(more_replicas_command(topics, needed, nodes.len())))
 }
 
 #[cfg(test)]
@@ -415,7 +431,7 @@ mod tests {
         for (name, change, expected) in cases {
             let objections = verdict(change);
             assert_eq!(reason_to_wait(&objections), None, "{name}");
-            let remedies = objections.into_iter().filter_map(|objection| objection.remedy);
+            let remedies = objections.iter().filter_map(Objection::remedy_text);
             assert_eq!(Vec::from_iter(remedies), expected, "{name}");
         }
     }

@@ -3,7 +3,7 @@
 use tidelog_admin::{
     command_error::Failure,
     config::preview::Preview,
-    text::{abbreviated_list, printable},
+    text::{SHOWN_MAX, abbreviated_list, printable},
 };
 
 use crate::{
@@ -17,7 +17,7 @@ pub(crate) const SETTING_LISTS: &[&str] = &["changes", "warnings"];
 
 fn show_names(names: &[String]) -> String {
     match abbreviated_list(names) {
-        list if list.ends_with(", ...") => format!("{list} ({} in all)", names.len()),
+        list if names.len() > SHOWN_MAX => format!("{list} ({} in all)", names.len()),
         list => list,
     }
 }

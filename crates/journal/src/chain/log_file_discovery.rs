@@ -298,7 +298,7 @@ impl SlotFile {
                 return Err(corrupt("the file's header is damaged"));
             }
             Err(HeaderError::Version) => {
-                return Err(corrupt("the file was written by a later version of Tidelog"));
+                return Err(DiskError::LaterFormat { path: self.path.clone() });
             }
             Err(HeaderError::Owner) => return Err(corrupt("the file belongs to another log")),
         };

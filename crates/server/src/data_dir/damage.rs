@@ -51,10 +51,7 @@ pub enum Damage {
 impl Damage {
     /// Returns the damage that caused an error, if any.
     pub fn of(error: &anyhow::Error) -> Option<Damage> {
-        let damage = error.chain().find_map(Damage::of_cause)?;
-        // Both logs report a later file format as damage.
-        let is_later = error.root_cause().to_string().ends_with("a later version of Tidelog");
-        Some(if is_later { Damage::LaterFormat } else { damage })
+        error.chain().find_map(Damage::of_cause)
     }
 
     /// Returns the lines to print after the error of a node.
@@ -83,6 +80,11 @@ impl Damage {
 
         if let Some(DecodeError::UnknownVersion { .. } | DecodeError::UnknownField { .. }) =
             cause.downcast_ref()
+        {
+            return Some(Damage::LaterFormat);
+        }
+        if matches!(cause.downcast_ref(), Some(DiskError::LaterFormat { .. }))
+            || matches!(cause.downcast_ref(), Some(RaftError::Files(DiskError::LaterFormat { .. })))
         {
             return Some(Damage::LaterFormat);
         }
@@ -140,10 +142,12 @@ mod tests {
         let undecodable = |source| {
             StartError::Metadata(MetadataLoopError::Undecodable { index: 1, source }).into()
         };
+        let later_file = || DiskError::LaterFormat { path: path() };
         let later = DecodeError::UnknownField { message: "Topic", field: 99 };
         for (error, expected) in [
             (corrupt("the file's header is damaged"), Some(Damage::Directory)),
-            (corrupt("written by a later version of Tidelog"), Some(Damage::LaterFormat)),
+            (later_file().into(), Some(Damage::LaterFormat)),
+            (RaftError::from(later_file()).into(), Some(Damage::LaterFormat)),
             (IdentityError::Missing { path: path() }.into(), Some(Damage::Directory)),
             (undecodable(DecodeError::NotASnapshot("short")), Some(Damage::Metadata)),
             (undecodable(later), Some(Damage::LaterFormat)),

@@ -20,8 +20,8 @@ use tidelog_broker::{
 };
 use tidelog_metadata::record;
 use tidelog_net::{
-    Limits, Listener, ListenerSecurity, NetMetrics, OperatorSocket, limits::DescriptorLimits,
-    listener,
+    BindError, Limits, Listener, ListenerSecurity, NetMetrics, OperatorSocket,
+    limits::DescriptorLimits, listener,
 };
 use tidelog_peers::PeerLogin;
 use tidelog_security::tls::{NodeTls, ServerTls};
@@ -307,7 +307,7 @@ fn with_remedy(error: anyhow::Error, flag: &str) -> anyhow::Error {
 /// Binds a plain TCP listener, for a protocol other than Kafka's.
 fn bind(endpoint: &Endpoint) -> anyhow::Result<StdListener> {
     let address = resolve(endpoint)?;
-    listener::bind(address).with_context(|| format!("cannot listen on {address}"))
+    Ok(listener::bind(address).map_err(|source| BindError { address, source })?)
 }
 
 fn resolve(endpoint: &Endpoint) -> anyhow::Result<SocketAddr> {

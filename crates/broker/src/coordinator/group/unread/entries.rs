@@ -2,7 +2,7 @@
 //!
 //! A group without members gets only notes. They become problems when the group returns.
 
-use std::ops::Range;
+use std::{fmt, ops::Range};
 
 use tidelog_coordinator::shard::positions::{Activity, GroupPosition};
 use tidelog_metadata::{MetadataImage, losses::unite};
@@ -27,6 +27,15 @@ pub(super) struct GroupEntries<'a> {
     pub image: &'a MetadataImage,
     pub topic: &'a Topic,
     pub position: &'a GroupPosition,
+}
+
+/// Prints as `1 offset` or `2 offsets`.
+struct OffsetCount(u64);
+
+impl fmt::Display for OffsetCount {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{} offset{}", self.0, if self.0 == 1 { "" } else { "s" })
+    }
 }
 
 impl GroupEntries<'_> {
@@ -112,7 +121,7 @@ impl GroupEntries<'_> {
 
     fn push_deleted(&self, kind: LossKind, offsets: Vec<Range<Offset>>) {
         self.losses.push(LossChange::Found(self.report(kind, offsets, |count| {
-            let verb = if count == "1 offset" { "was" } else { "were" };
+            let verb = if count.0 == 1 { "was" } else { "were" };
             let jump = self.position.committed_ms.map_or("", |_| JUMPS_TO_END);
             format!("at most {count} {verb} deleted unread{jump}")
         })));
@@ -123,12 +132,12 @@ impl GroupEntries<'_> {
         &self,
         kind: LossKind,
         offsets: Vec<Range<Offset>>,
-        describe: impl FnOnce(&str) -> String,
+        describe: impl FnOnce(OffsetCount) -> String,
     ) -> LossReport {
         let (key, offsets) = (self.key(kind), unite([self.open(kind), offsets].concat()));
         let count: u64 = offsets.iter().map(|it| it.end.0.abs_diff(it.start.0)).sum();
         assert!(count > 0, "a group's entry needs offsets");
-        let what = describe(&format!("{count} offset{}", if count == 1 { "" } else { "s" }));
+        let what = describe(OffsetCount(count));
         let partition = self.position.id.partition;
         let detail = format!("group {} in {}-{partition}: {what}", key.subject, key.topic);
         LossReport { key, offsets, count: 0, detail }
