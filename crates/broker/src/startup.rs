@@ -20,7 +20,7 @@ use tidelog_metadata::{
 };
 use tidelog_peers::Peers;
 use tidelog_raft::{RaftEvent, RaftHandle};
-use tidelog_types::{BrokerId, Clock, setting_definition::Property};
+use tidelog_types::{BrokerId, Clock, no_effect_settings, setting_definition::Property};
 use tidelog_wal::{RecoveredPartition, Wal};
 use tokio::{
     runtime::Handle,
@@ -45,7 +45,7 @@ use crate::{
         timer_thread::TimerThread,
     },
     config::{
-        NodeSettings, listener_settings::ListenerKey, listeners::Listeners, no_effect_settings,
+        NodeSettings, listener_settings::ListenerKey, listeners::Listeners,
         topic_defaults::topic_defaults,
     },
     coordinator::{

@@ -18,6 +18,7 @@ pub mod group_config;
 pub mod identity;
 pub mod ids;
 pub mod mirror;
+pub mod no_effect_settings;
 pub mod offsets_and_epochs;
 pub mod principal;
 pub mod producer_fence;

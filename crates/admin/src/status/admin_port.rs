@@ -227,11 +227,8 @@ mod tests {
                  tidelog_connections_limit {limit}\n"
             );
             let pages = AdminPages {
-                address: String::new(),
-                free_bytes: None,
-                total_bytes: None,
                 connections: connections(&read_metrics(&page)),
-                problems: Vec::new(),
+                ..AdminPages::of_disk(String::new(), None)
             };
             assert_eq!(pages.connection_limit_problem().as_deref(), expected, "{page}");
         }

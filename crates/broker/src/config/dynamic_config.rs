@@ -7,13 +7,14 @@ use std::{
 };
 
 use tidelog_metadata::{MIN_INSYNC, MetadataImage, record::ConfigResource};
-use tidelog_types::{BrokerId, TopicSettings, setting_definition::Kind};
+use tidelog_types::{
+    BrokerId, TopicSettings,
+    no_effect_settings::{self, UNCLEAN_ELECTION},
+    setting_definition::Kind,
+};
 use tracing::{info, warn};
 
-use crate::config::{
-    NodeSettings,
-    no_effect_settings::{self, UNCLEAN_ELECTION},
-};
+use crate::config::NodeSettings;
 
 /// Returns the resources that can override a broker's setting, highest precedence first.
 pub(crate) fn resources(me: BrokerId) -> [ConfigResource; 2] {
@@ -346,5 +347,11 @@ mod tests {
         let image = image(&[(None, key, "host"), (Some(1), key, "127.0.0.1:5")]);
         let found: Vec<_> = malformed_values(&image).map(|(resource, _)| resource).collect();
         assert_eq!(found, [&ConfigResource::Broker(None)]);
+    }
+
+    #[test]
+    fn no_setting_of_a_node_is_listed_as_having_no_effect() {
+        let mut listed = no_effect_settings::PROPERTIES.iter();
+        assert_eq!(listed.find_map(|property| NodeSettings::property(property.key)), None);
     }
 }

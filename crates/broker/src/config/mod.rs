@@ -15,7 +15,6 @@ pub mod listener_settings;
 pub mod listeners;
 mod locations;
 pub mod memory_budgets;
-pub(crate) mod no_effect_settings;
 pub(crate) mod node_authentication;
 pub mod node_login;
 mod placement_validation;

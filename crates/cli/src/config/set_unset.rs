@@ -14,6 +14,7 @@ use tidelog_admin::{
     text::{abbreviated_list, count, printable, shell_word},
 };
 use tidelog_client::Cluster;
+use tidelog_types::no_effect_settings;
 
 use super::{NodeSettings, TargetArgs, preview::print_preview};
 use crate::{cluster_connection::connect, connection_flags::for_this_cluster, output};
@@ -32,9 +33,10 @@ pub(super) async fn run(args: &TargetArgs, mut changes: Vec<Change>) -> Result<(
     }
     for change in &mut changes {
         if let Err(failure) = check_key(&nodes, &change.key) {
-            if !has_no_effect(&mut cluster, &nodes, &resource, change).await? {
+            if !has_no_effect(&nodes, change) {
                 return Err(failure);
             }
+            alter(&mut cluster, &resource, slice::from_ref(change), Mode::ValidateOnly).await?;
             output::note(&printable(&format!("{} has no effect in Tidelog", change.key)));
         }
         change.is_secret = is_secret(&nodes, &change.key);
@@ -100,20 +102,12 @@ fn check_key(nodes: &NodeSettings, key: &str) -> Result<(), Failure> {
 }
 
 /// Returns whether the change sets one of Kafka's keys that Tidelog only stores. Nodes describe
-/// such a key only once it is set, so the controller decides.
-async fn has_no_effect(
-    cluster: &mut Cluster,
-    nodes: &NodeSettings,
-    resource: &Resource,
-    change: &Change,
-) -> Result<bool, Failure> {
-    if change.value.is_none() || nodes.has_key(&change.key) || !nodes.has_key(TIDELOG_KEY) {
-        return Ok(false);
-    }
-    match alter(cluster, resource, slice::from_ref(change), Mode::ValidateOnly).await {
-        Err(failure) if failure.to_string().contains("unknown setting") => Ok(false),
-        result => result.map(|()| true),
-    }
+/// such a key only once it is set.
+fn has_no_effect(nodes: &NodeSettings, change: &Change) -> bool {
+    change.value.is_some()
+        && !nodes.has_key(&change.key)
+        && nodes.has_key(TIDELOG_KEY)
+        && no_effect_settings::property(&change.key).is_some()
 }
 
 /// Rejects the removal of the cluster's `min.insync.replicas` if it would have no effect. Tidelog's

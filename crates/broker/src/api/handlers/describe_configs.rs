@@ -30,6 +30,7 @@ use tidelog_types::{
     BrokerId, ErrorCode,
     acl::AclOperation,
     group_config::GroupConfig,
+    no_effect_settings,
     setting_definition::{Kind, Property},
     topic_settings::TopicSettings,
 };
@@ -43,7 +44,7 @@ use crate::{
     },
     common::spawn_blocking::spawn_blocking,
     config::{
-        NodeSettings, dynamic_config, no_effect_settings,
+        NodeSettings, dynamic_config,
         topic_defaults::{self, topic_defaults},
     },
 };

@@ -3,19 +3,17 @@
 //! AlterConfigs stores them and DescribeConfigs returns them, because tools that manage settings
 //! read back what they wrote. None of them is a secret.
 
-use tidelog_types::setting_definition::{Kind, Property};
-
-use super::{INT_MAX, listener_settings::LISTENER_PREFIX};
+use crate::setting_definition::{Kind, Property};
 
 /// Only topics can enable this, so a broker accepts only `false`.
-pub(super) const UNCLEAN_ELECTION: &str = "unclean.leader.election.enable";
+pub const UNCLEAN_ELECTION: &str = "unclean.leader.election.enable";
 
-const INT: Kind = Kind::Int { min: 0, max: INT_MAX };
+const INT: Kind = Kind::Int { min: 0, max: i32::MAX as i64 };
 const LONG: Kind = Kind::Long { min: -2, max: i64::MAX };
 const FRACTION: Kind = Kind::Double { min: 0.0, max: 1.0 };
 
 /// The definitions by which the controller validates a change.
-pub(crate) const PROPERTIES: &[Property] = &[
+pub const PROPERTIES: &[Property] = &[
     no_effect("background.threads", INT),
     startup_only("config.providers"),
     no_effect("errors.deadletterqueue.auto.create.topics.enable", Kind::Boolean),
@@ -67,8 +65,9 @@ pub(crate) const PROPERTIES: &[Property] = &[
 ];
 
 /// Returns the definition of a key, which may name a listener.
-pub(crate) fn property(key: &str) -> Option<&'static Property> {
-    let is_of_listener = key.starts_with(LISTENER_PREFIX);
+#[must_use]
+pub fn property(key: &str) -> Option<&'static Property> {
+    let is_of_listener = key.starts_with("listener.name.");
     PROPERTIES.iter().find(|it| key == it.key || is_of_listener && key.ends_with(it.key))
 }
 
@@ -79,15 +78,4 @@ const fn no_effect(key: &'static str, kind: Kind) -> Property {
 /// Defines a key that selects Java classes, which only the checks at startup can accept.
 const fn startup_only(key: &'static str) -> Property {
     Property { dynamic: false, ..no_effect(key, Kind::Text) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::config::NodeSettings;
-
-    #[test]
-    fn no_setting_of_a_node_is_listed_as_having_no_effect() {
-        assert_eq!(PROPERTIES.iter().find_map(|it| NodeSettings::property(it.key)), None);
-    }
 }
