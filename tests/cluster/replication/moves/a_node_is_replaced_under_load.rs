@@ -20,7 +20,6 @@ use crate::options;
 const GROUPS: i64 = 50;
 
 #[test]
-#[ignore = "slow: keeps a core busy"]
 fn a_new_node_takes_the_place_of_another_under_load() {
     let scenario = Scenario::start(Cluster::start(3, options()), &pause_limit("5"));
     let mut scenario = scenario.with_java_at_full_size(&[]);
