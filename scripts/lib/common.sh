@@ -19,6 +19,11 @@ CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/tidelog"
 # The binaries of earlier releases, by commit.
 # shellcheck disable=SC2034
 RELEASES="$CACHE/releases"
+# Fully optimised C only slows the build of librdkafka, which the tests' Rust client has.
+# shellcheck disable=SC2034
+RDKAFKA_CFLAGS="${CFLAGS:--O1 -g0}"
+# Huge pages spare rustc most of its page faults. Only its allocator reads this, not Tidelog's.
+export MALLOC_CONF="${MALLOC_CONF:-thp:always}"
 
 say() {
     if [ -t 1 ]; then

@@ -2,7 +2,7 @@
 # Shared by scripts/test and scripts/lint: runs steps, records their results and prints a summary.
 #
 # The calling script sets `invocation`, its command line without a step name, and `only`, the
-# selected step or an empty string.
+# selected step or an empty string. It may set `except`, a step to leave out.
 # shellcheck disable=SC2154
 
 export CARGO_TERM_COLOR="${CARGO_TERM_COLOR:-never}"
@@ -43,30 +43,50 @@ in_background() {
 
 record() { printf '%s\t%s\n' "$1" "$2" >>"$RESULTS"; }
 
-is_selected() { [ -z "$only" ] || [ "$only" = "$1" ]; }
+is_selected() { [[ (-z "$only" || "$only" = "$1") && "${except:-}" != "$1" ]]; }
+
+# Sets `cpu` to the processor seconds of all processes that this shell has waited for, and of their
+# children. A subshell starts at zero, so this function can't print them.
+read_cpu() {
+    local stat fields
+    read -r stat <"/proc/$BASHPID/stat"
+    read -r -a fields <<<"${stat##*) }"
+    cpu=$(((fields[13] + fields[14]) / $(getconf CLK_TCK)))
+}
+
+# timed FILE COMMAND..: runs the command in a subshell, and writes its processor seconds to the file.
+timed() (
+    (
+        set -e
+        "${@:2}"
+    )
+    status=$?
+    read_cpu
+    echo "$cpu" >"$1"
+    exit "$status"
+)
 
 # step NAME COMMAND..: runs the command and records its result. A failure doesn't end the script.
 # Never call this inside a condition: bash would then ignore failures within the command.
 step() {
-    local name="$1" began=$SECONDS status
+    local name="$1" began=$SECONDS status cpu took
     shift
     say "$name ($(date +%T))"
     rm -f "$SCRATCH/skipped"
     set +e
-    (
-        set -e
-        "$@"
-    )
+    timed "$SCRATCH/cpu" "$@"
     status=$?
     set -e
-    record seconds "$((SECONDS - began)) $name${tier:+ ($tier)}"
+    cpu="$(cat "$SCRATCH/cpu")"
+    took="$((SECONDS - began)) s, CPU $cpu s"
+    record cpu "$cpu $name${tier:+ ($tier)}"
     if [ -e "$SCRATCH/skipped" ]; then
         record skipped "$name: $(cat "$SCRATCH/skipped")"
     elif [ $status = 0 ]; then
-        echo "ok: $name ($((SECONDS - began)) s)"
-        record passed "$name ($((SECONDS - began)) s)"
+        echo "ok: $name ($took)"
+        record passed "$name ($took)"
     else
-        echo "FAILED: $name ($((SECONDS - began)) s)"
+        echo "FAILED: $name ($took)"
         record failed "$name"
         record repeat "$invocation $name"
     fi
@@ -86,13 +106,16 @@ skip() {
 
 results() { sed -n "s/^$1\t//p" "$RESULTS"; }
 
+minutes() { echo "$(($1 / 60)) min $(($1 % 60)) s"; }
+
 # Prints all results, failures last. Fails if a step failed.
 summarize() {
     is_summarized=true
-    say "summary ($(date +%T), after $((SECONDS / 60)) min $((SECONDS % 60)) s)"
-    if [ "$(results seconds | wc -l)" -gt 10 ]; then
-        echo "The ten slowest steps:"
-        results seconds | sort -rn | sed -n '1,10s/ / s  /p' | sed 's/^/  /'
+    read_cpu
+    say "summary ($(date +%T), after $(minutes $SECONDS), CPU $(minutes "$cpu"))"
+    if [ "$(results cpu | wc -l)" -gt 10 ]; then
+        echo "The ten steps with the most processor time:"
+        results cpu | sort -rn | sed -n '1,10s/ / s  /p' | sed 's/^/  /'
     fi
     results stage | sed 's/^/stage    /'
     results passed | sed 's/^/passed   /'

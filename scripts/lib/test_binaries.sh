@@ -32,10 +32,11 @@ build_one_binary() {
 # It builds only the tests that it runs. Unit tests can be selected only by `cargo test`. Both
 # commands name the same packages, for the same features of the dependencies as in the first tier.
 build_second_tier() {
-    local packages status=0
+    local packages status=0 tests=(node quorum replication clients histories allocations)
+    if [[ "$tier" = full || "$only" = tests/smoke ]]; then tests+=(smoke); fi
     packages=(--package=tidelog-{server,tests,types} "${SECOND_TIER_CRATES[@]/#/--package=tidelog-}")
     cargo_optimised build "${packages[@]}" --keep-going --bin={tidelog,tidelog-sim} \
-        --test={smoke,node,quorum,replication,clients,histories,allocations} || status=$?
+        "${tests[@]/#/--test=}" || status=$?
     cargo_optimised test "${packages[@]}" --no-run --bin disk || status=$?
     return $status
 }
@@ -166,17 +167,18 @@ run_binary() {
     RUST_TEST_THREADS="$threads" "$(executable "$name" true 4)" \
         "${arguments[@]}" 2>&1 | tee "$log" | show_progress "$name" || status=$?
 
-    local took=$((SECONDS - began))
+    read_cpu
+    local took="$((SECONDS - began)) s, CPU $cpu s"
     passed="$(sed -n 's/^test result: .* \([0-9]*\) passed.*/\1/p' "$log" | tail -n 1)"
     record tests "${passed:-0}"
-    record seconds "$took $label"
+    record cpu "$cpu $label"
     if [ $status != 0 ] || [ -z "$passed" ]; then
-        report_failures "$name" "$log" "exit status $status, $took s"
+        report_failures "$name" "$log" "exit status $status, $took"
     elif [ "${4:-}" != --exact ] && ! every_filter_matched "$log"; then
         fail_binary "$name" "a filter matched no test that ran: ${filters[*]}"
     else
-        echo "[$label] ok: $passed tests, $took s"
-        record passed "$label ($passed tests, $took s)"
+        echo "[$label] ok: $passed tests, $took"
+        record passed "$label ($passed tests, $took)"
     fi
 }
 

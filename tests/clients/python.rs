@@ -103,6 +103,11 @@ fn a_comparison_publishes_only_three_undisturbed_rounds() {
 }
 
 #[test]
+fn ci_rebuilds_a_changed_file_whatever_its_date() {
+    unittest("test_update_checkout");
+}
+
+#[test]
 fn each_check_of_the_soak_can_fail() {
     unittest("test_soak");
     unittest("test_soak_ledger");

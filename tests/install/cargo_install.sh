@@ -10,6 +10,7 @@ set -euo pipefail
 # shellcheck source=scripts/lib/common.sh
 . "$(dirname "$0")/../../scripts/lib/common.sh"
 cd "$ROOT"
+unset MALLOC_CONF # as in a user's shell
 
 PROCESS_MB_MAX=2500
 FILE_MB_MAX=70
