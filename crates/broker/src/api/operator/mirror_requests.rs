@@ -125,7 +125,27 @@ fn hide_topics(mirror: &mut MirrorReport, may_see: impl Fn(&str) -> bool) {
     }
     for problem in &mut mirror.problems {
         if problem.topic.take_if(|topic| !may_see(topic)).is_some() {
-            *problem = MirrorProblem::new(problem.kind, None, HIDDEN.to_owned());
+            let hidden = MirrorProblem::new(problem.kind, None, HIDDEN.to_owned());
+            *problem = MirrorProblem { is_recorded_loss: problem.is_recorded_loss, ..hidden };
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_protocol::extensions::mirror::MirrorProblemKind;
+
+    use super::*;
+
+    #[test]
+    fn a_hidden_problem_names_no_topic_and_stays_a_recorded_loss() {
+        let kind = MirrorProblemKind::SourceWritten;
+        let problem = MirrorProblem::new(kind, Some("secret"), "secret-0".to_owned());
+        let problem =
+            MirrorProblem { is_recorded_loss: Some(true), ..problem.with_remedy("secret") };
+        let mut mirror = MirrorReport { problems: vec![problem], ..MirrorReport::default() };
+        hide_topics(&mut mirror, |_| false);
+        assert!(!format!("{mirror:?}").contains("secret"), "{mirror:?}");
+        assert_eq!(mirror.problems[0].is_recorded_loss, Some(true));
     }
 }
