@@ -4,7 +4,8 @@ use std::ops::Range;
 
 use crate::{Offset, TopicId};
 
-/// Precedes the new leader epoch in the subject of an unclean election.
+/// Precedes the new leader epoch in the subject of an unclean election. It is part of the stored
+/// key, so it must not be reworded.
 pub const ELECTION_PREFIX: &str = "leader epoch ";
 /// The length at which a subject truncates a group id, which clients choose.
 const GROUP_BYTES_MAX: usize = 1000;
