@@ -45,7 +45,7 @@ find_tidelog() {
     if [ -n "${TIDELOG_BIN:-}" ]; then
         tidelog="$(command -v "$TIDELOG_BIN")" || die "TIDELOG_BIN: $TIDELOG_BIN is no program."
     else
-        echo "building tidelog (about 20 processor minutes the first time)"
+        echo "building tidelog (about 17 processor minutes the first time)"
         cargo build --manifest-path "$root/Cargo.toml" -p tidelog-server
         tidelog="${CARGO_TARGET_DIR:-$root/target}/debug/tidelog"
     fi
