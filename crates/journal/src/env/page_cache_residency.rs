@@ -2,6 +2,8 @@
 
 use std::{fs::File, os::fd::AsRawFd as _};
 
+use memmap2::MmapOptions;
+
 /// The syscall number of `cachestat(2)`, in Linux 6.5 and later. It is the same on all
 /// architectures.
 const SYS_CACHESTAT: libc::c_long = 451;
@@ -24,9 +26,14 @@ struct CachestatPages {
     recently_evicted: u64,
 }
 
-/// Returns whether the whole range is in the page cache. False if the kernel lacks `cachestat`.
-#[allow(unsafe_code, reason = "no crate we use wraps cachestat")]
+/// Returns whether the whole range is in the page cache.
 pub(super) fn is_cached(file: &File, position: u64, len: u64) -> bool {
+    by_cachestat(file, position, len).or_else(|| by_mincore(file, position, len)) == Some(true)
+}
+
+/// Returns `None` if the kernel lacks the call, or a container refuses it.
+#[allow(unsafe_code, reason = "no crate we use wraps cachestat")]
+fn by_cachestat(file: &File, position: u64, len: u64) -> Option<bool> {
     let page_bytes = rustix::param::page_size() as u64;
     let range = CachestatRange { position, len };
     let mut pages = CachestatPages::default();
@@ -36,7 +43,20 @@ pub(super) fn is_cached(file: &File, position: u64, len: u64) -> bool {
         libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), &raw const range, &raw mut pages, flags)
     };
     let wanted = (position + len).div_ceil(page_bytes) - position / page_bytes;
-    result == 0 && pages.cached >= wanted
+    (result == 0).then_some(pages.cached >= wanted)
+}
+
+/// Works on all kernels, but must map the range.
+#[allow(unsafe_code, reason = "no crate we use wraps mincore")]
+fn by_mincore(file: &File, position: u64, len: u64) -> Option<bool> {
+    let page_bytes = rustix::param::page_size();
+    let within = position % page_bytes as u64;
+    let len = usize::try_from(within + len).ok()?;
+    let map = MmapOptions::new().offset(position - within).len(len).map_raw_read_only(file).ok()?;
+    let mut pages = vec![0_u8; len.div_ceil(page_bytes)];
+    // SAFETY: the kernel writes one byte to `pages` for each page, and touches none of the mapping.
+    let result = unsafe { libc::mincore(map.as_mut_ptr().cast(), len, pages.as_mut_ptr()) };
+    (result == 0).then(|| pages.iter().all(|page| page & 1 == 1))
 }
 
 #[cfg(test)]
@@ -49,9 +69,9 @@ mod tests {
     fn written_bytes_are_cached_and_bytes_past_the_end_are_not() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&[7; 10_000]).unwrap();
-        // A kernel without `cachestat` reports everything as uncached.
-        let knows = is_cached(&file, 0, 1);
-        assert_eq!(is_cached(&file, 5000, 5000), knows);
-        assert!(!is_cached(&file, 5000, 50_000));
+        for (len, expected) in [(5000, true), (500_000, false)] {
+            assert_eq!(is_cached(&file, 5000, len), expected);
+            assert_eq!(by_mincore(&file, 5000, len), Some(expected));
+        }
     }
 }
