@@ -21,13 +21,13 @@ use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
 };
 use tidelog_base::{
-    LastRejection,
+    LastRejection, lock,
     metrics::{counter, counters, gauge, gauges, register},
     metrics_table,
 };
 use tidelog_net::request_handler_trait::Phase;
 use tidelog_protocol::{ApiKey, api_versions::TABLE};
-use tidelog_types::ErrorCode;
+use tidelog_types::{ErrorCode, TopicIdPartition};
 
 use self::{
     activity::{
@@ -266,6 +266,12 @@ pub struct ApiMetrics {
 }
 
 impl BrokerMetrics {
+    /// Returns the replicas that the two coordinators are still replaying as followers.
+    pub(crate) fn replaying(&self) -> Vec<TopicIdPartition> {
+        let both = [&self.coordinator.runtime, &self.transaction_coordinator.runtime];
+        both.into_iter().flat_map(|metrics| lock(&metrics.replaying).clone()).collect()
+    }
+
     /// Creates all metrics and registers them.
     ///
     /// # Errors

@@ -555,6 +555,7 @@ fn lifecycle_manager(
         startup,
         wal: node.wal.clone(),
         replicas: Arc::clone(&node.replicas),
+        metrics: Arc::clone(&node.metrics),
         heartbeat_interval: milliseconds(settings.broker.broker_heartbeat_interval_ms),
         session: milliseconds(settings.broker.broker_session_timeout_ms),
         silence: milliseconds(settings.broker.broker_silence_timeout_ms),

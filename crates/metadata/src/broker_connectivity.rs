@@ -1,11 +1,12 @@
-//! The connectivity between brokers, as reported in their heartbeats.
+//! The connectivity between brokers, and the replicas that they are replaying, as reported in their
+//! heartbeats.
 //!
 //! Only the active controller has this view, and no record stores it. It ranks the candidates of an
 //! election but never makes a replica eligible, so a wrong view can't lose a record.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use tidelog_types::{BrokerId, replication_messages::BrokenLinks};
+use tidelog_types::{BrokerId, TopicIdPartition, replication_messages::BrokenLinks};
 
 use crate::{image::ClusterImage, record::PartitionRegistration};
 
@@ -13,6 +14,7 @@ use crate::{image::ClusterImage, record::PartitionRegistration};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reachability {
     reports: BTreeMap<BrokerId, Option<BrokenLinks>>,
+    replaying: BTreeMap<BrokerId, Vec<TopicIdPartition>>,
 }
 
 impl Reachability {
@@ -21,9 +23,20 @@ impl Reachability {
         self.reports.insert(broker_id, links);
     }
 
+    /// Replaces the list of the replicas that a broker's coordinators are still replaying.
+    pub fn report_replaying(&mut self, broker_id: BrokerId, replicas: Vec<TopicIdPartition>) {
+        self.replaying.insert(broker_id, replicas);
+    }
+
+    /// Returns the replicas whose groups or transactions would wait if this broker led them now.
+    pub(crate) fn replaying(&self, broker_id: BrokerId) -> &[TopicIdPartition] {
+        self.replaying.get(&broker_id).map_or(&[], Vec::as_slice)
+    }
+
     /// Discards the report of a broker that may never send another.
     pub fn remove_report(&mut self, broker_id: BrokerId) {
         self.reports.remove(&broker_id);
+        self.replaying.remove(&broker_id);
     }
 
     /// Returns whether every unfenced broker except the controller's own has sent a heartbeat to
@@ -208,5 +221,32 @@ mod tests {
         view.report(BrokerId(2), None);
         let voters = [1, 2, 3].map(BrokerId);
         assert_eq!(view.better_controller(BrokerId(1), &voters, test.image.cluster()), None);
+    }
+
+    #[test]
+    fn a_replaying_replica_leads_only_if_no_other_can() {
+        for fences_all in [false, true] {
+            let mut test = partition_on(&[2, 3, 4], &[]);
+            let replica = TopicIdPartition { topic_id: test.topic_id("topic"), partition: 0 };
+            test.controller.reachability_mut().report_replaying(BrokerId(3), vec![replica]);
+            test.fence(2).expect("its present registration");
+            assert_eq!(leader(&test), 4);
+            if fences_all {
+                test.fence(4).expect("its present registration");
+            } else {
+                let next = PartitionEpoch(test.partition("topic", 0).partition_epoch.0 + 1);
+                let replicas = Some([3, 4, 2].map(BrokerId).to_vec());
+                let change =
+                    PartitionChange { replicas, ..PartitionChange::new(replica.topic_id, 0, next) };
+                let records = vec![MetadataRecord::PartitionChange(change)];
+                test.play(ControllerResult { records, response: () });
+                let damaged = DamagedReplicas::default();
+                assert_eq!(test.controller.balance_leaders(0, 9, &damaged, |_| true).records, []);
+                test.controller.reachability_mut().report_replaying(BrokerId(3), Vec::new());
+                let planned = test.controller.balance_leaders(0, 9, &damaged, |_| true);
+                test.play(planned);
+            }
+            assert_eq!(leader(&test), 3);
+        }
     }
 }

@@ -93,8 +93,8 @@ pub enum ControllerError {
     /// No election is needed, because the partition already has a suitable leader.
     #[error("The partition needs no leader election.")]
     ElectionNotNeeded,
-    /// The partition's first replica is not in sync.
-    #[error("The preferred replica of the partition is not in sync.")]
+    /// The partition's first replica can't lead yet.
+    #[error("The preferred replica of the partition is not in sync, or is still replaying it.")]
     PreferredLeaderNotAvailable,
     /// The partition has no reassignment in progress.
     #[error("No partition reassignment is in progress.")]

@@ -1,7 +1,7 @@
 //! A leader's record of one follower's progress and lag, from that follower's reports in the
 //! current leader epoch.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, ops::Range, time::Duration};
 
 use tidelog_types::{BrokerEpoch, Offset};
 
@@ -51,6 +51,8 @@ pub(crate) struct FollowerProgress {
     /// An earlier log end offset of the leader that the follower has yet to reach.
     target: Option<CatchUpTarget>,
     full_copy: Option<FullCopy>,
+    /// The Raft id of the follower's data directory, if the leader knows it.
+    raft_id: Option<u64>,
     /// When the leader last proposed adding the follower to the ISR. Earlier lag doesn't count.
     joined_at: Option<Duration>,
 }
@@ -87,6 +89,10 @@ struct FullCopy {
     /// The leader's log end offset when the full copy began.
     end_offset: Offset,
     advanced_at: Duration,
+    start_offset: Offset,
+    /// The follower's log ends between these two offsets, also after a crash.
+    synced_end: Offset,
+    sent_end: Offset,
 }
 
 impl FollowerProgress {
@@ -109,6 +115,7 @@ impl FollowerProgress {
             caught_up_at: is_member.then_some(now),
             target: Some(CatchUpTarget { log_end_offset, sampled_at: now }),
             full_copy: None,
+            raft_id: None,
             joined_at: None,
         }
     }
@@ -117,12 +124,14 @@ impl FollowerProgress {
     /// disk.
     pub(crate) fn register(&mut self, broker_epoch: BrokerEpoch, log_end: Offset, now: Duration) {
         self.update_caught_up(log_end, now);
-        let FollowerProgress { caught_up_at, missing_bytes, .. } = *self;
+        let FollowerProgress { caught_up_at, missing_bytes, full_copy, raft_id, .. } = *self;
         let keeps_up = self.keeps_up && self.broker_epoch.is_none();
         *self = FollowerProgress {
             caught_up_at,
             keeps_up,
             missing_bytes,
+            full_copy,
+            raft_id,
             ..FollowerProgress::new(false, log_end, now)
         };
         self.broker_epoch = Some(broker_epoch);
@@ -183,8 +192,33 @@ impl FollowerProgress {
 
     /// Records that the follower has an empty log and starts to replicate from the log start
     /// offset.
-    pub(crate) fn begin_full_copy(&mut self, log_end_offset: Offset, now: Duration) {
-        self.full_copy = Some(FullCopy { end_offset: log_end_offset, advanced_at: now });
+    pub(crate) fn begin_full_copy(&mut self, Range { start, end }: Range<Offset>, now: Duration) {
+        self.full_copy = Some(FullCopy {
+            end_offset: end,
+            advanced_at: now,
+            start_offset: start,
+            synced_end: start,
+            sent_end: start,
+        });
+    }
+
+    /// Ends the full copy of a restarted follower, unless its log ends where the copy had got to.
+    /// Until the copy's first sync, a crash can bring back the log that the follower has discarded.
+    pub(crate) fn resume_full_copy(&mut self, fetch_offset: Offset) {
+        self.full_copy = self.full_copy.filter(|copy| {
+            copy.start_offset < copy.synced_end
+                && (copy.synced_end..=copy.sent_end).contains(&fetch_offset)
+        });
+    }
+
+    pub(crate) fn on_directory(&mut self, raft_id: Option<u64>) {
+        if std::mem::replace(&mut self.raft_id, raft_id) != raft_id {
+            self.full_copy = None;
+        }
+    }
+
+    pub(crate) fn on_sent(&mut self, end_offset: Offset) {
+        self.full_copy.iter_mut().for_each(|copy| copy.sent_end = copy.sent_end.max(end_offset));
     }
 
     pub(crate) fn extend_full_copy(&mut self, end_offset: Offset) {
@@ -198,6 +232,7 @@ impl FollowerProgress {
         self.full_copy = self.full_copy.filter(|copy| is_running && durable_end < copy.end_offset);
         if let Some(copy) = self.full_copy.as_mut().filter(|_| durable_end > self.durable_end) {
             copy.advanced_at = now;
+            copy.synced_end = copy.synced_end.max(durable_end);
         }
     }
 

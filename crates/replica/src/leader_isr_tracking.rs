@@ -1,7 +1,11 @@
 //! A partition leader's tracking of its followers: the high watermark bound, and ISR shrinks and
 //! expansions.
 
-use std::{collections::BTreeSet, ops::RangeInclusive, time::Duration};
+use std::{
+    collections::BTreeSet,
+    ops::{Range, RangeInclusive},
+    time::Duration,
+};
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
@@ -164,15 +168,23 @@ impl Leader {
     pub(crate) fn on_match(&mut self, follower: BrokerId, fetch_offset: Offset) {
         let progress =
             self.progress_mut(follower).expect("the leader must have state for each follower");
+        if !progress.is_matched {
+            progress.resume_full_copy(fetch_offset);
+        }
         progress.is_retrying = std::mem::replace(&mut progress.is_matched, true);
         progress.durable_end = progress.durable_end.min(fetch_offset);
     }
 
     /// Records that a follower with an empty log starts to replicate the whole log.
-    pub(crate) fn begin_full_copy(&mut self, follower: BrokerId, log_end: Offset, now: Duration) {
+    pub(crate) fn begin_full_copy(
+        &mut self,
+        follower: BrokerId,
+        offsets: Range<Offset>,
+        now: Duration,
+    ) {
         let progress =
             self.progress_mut(follower).expect("the leader must have state for each follower");
-        progress.begin_full_copy(log_end, now);
+        progress.begin_full_copy(offsets, now);
     }
 
     /// Moves the end of a follower's full copy, if it has one.
@@ -447,7 +459,7 @@ impl Leader {
         self.followers.iter().find(|(id, _)| *id == follower).map(|(_, progress)| progress)
     }
 
-    fn progress_mut(&mut self, follower: BrokerId) -> Option<&mut FollowerProgress> {
+    pub(crate) fn progress_mut(&mut self, follower: BrokerId) -> Option<&mut FollowerProgress> {
         self.followers.iter_mut().find(|(id, _)| *id == follower).map(|(_, progress)| progress)
     }
 

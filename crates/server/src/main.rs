@@ -142,6 +142,7 @@ fn run(args: &NodeArgs) -> ExitCode {
         return fail(format, &refusal, USAGE);
     }
     let tls = tls.expect("valid settings must yield a TLS configuration");
+    tidelog_base::heap_trim::limit_arenas(settings.heap_arenas(run_server::cores()));
     let level = match logging::start(format, &settings.broker.logging_level) {
         Ok(level) => level,
         Err(error) => return fail(format, &error, USAGE),

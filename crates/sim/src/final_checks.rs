@@ -96,7 +96,7 @@ fn read_replica(model: &ClusterModel, node: &mut Node, id: TopicIdPartition) -> 
         let pending = read(&partition, next, committed_log.committed_end);
         let running =
             node.running.as_mut().expect("every node must run after the cluster has recovered");
-        running.wal.run_reader().expect("disk reads must succeed after the last fault");
+        running.wal.run_reader();
         let result = pending.try_recv().expect("the log read must have completed");
         let entries = match result.inspect_err(|error| model.damage.check_error(node, id, error)) {
             Ok(entries) => entries,

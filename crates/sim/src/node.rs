@@ -514,7 +514,8 @@ impl Running {
                 self.scrub.0 = disk.now + self.broker.run_scrub();
             }
         }
-        Ok(self.wal.run_reader()?)
+        self.wal.run_reader();
+        Ok(())
     }
 
     fn run_metadata(

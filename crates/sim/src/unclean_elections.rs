@@ -172,7 +172,7 @@ fn read_replica(
     let end = partition.log().log_end_offset();
     while next < end {
         let pending = read(&partition, next, end);
-        running.wal.run_reader().expect("disk reads must succeed after the last fault");
+        running.wal.run_reader();
         let result = pending.try_recv().expect("the log read must have completed");
         let has_batches = result.as_ref().is_ok_and(|batches| !batches.is_empty());
         ensure!(Check::Readable, has_batches, "{id}: node {} has {result:?} at {next}", node.id);

@@ -40,6 +40,10 @@ pub struct WalConfig {
     pub spill_dirty_bytes_max: u64,
     /// The partitions that the spill may write at once on a local disk. `wal.spill.threads`
     pub spill_threads: usize,
+    /// The threads that may serve reads from the page cache at once.
+    pub read_threads: usize,
+    /// The spilled bytes that stay in the tail cache under load, while appends leave room for them.
+    pub cached_bytes: u64,
     /// The limit on bytes queued for the WAL writer. Appends wait at the limit.
     /// `wal.queue.max.bytes`
     pub queue_bytes_max: u64,
@@ -76,7 +80,7 @@ pub struct WalConfig {
     /// Multiplies `early_bytes_min` for files that need a sync of their own.
     pub early_sync_factor: u64,
     /// The bytes that a partition must write through the WAL after its load dropped, before it may
-    /// start another early file. Each early file starts a new segment.
+    /// start another early file. It doubles with each short file, because each starts a segment.
     pub early_cooldown_bytes: u64,
     /// Resolves topic ids to names for log messages about a partition.
     pub names: TopicNames,
@@ -97,6 +101,8 @@ impl WalConfig {
             unspilled_age_max: Duration::from_secs(30),
             spill_dirty_bytes_max: 2 << 20,
             spill_threads: 1,
+            read_threads: 1,
+            cached_bytes: 0,
             queue_bytes_max: 32 << 20,
             wal_bytes_max: 1 << 30,
             file_bytes: 64 << 20,
@@ -177,6 +183,8 @@ pub struct LogSettings {
     pub is_uploaded: bool,
     /// The compaction settings, or `None` if the log is not compacted. `cleanup.policy`
     pub compaction: Option<CompactionConfig>,
+    /// Whether the log belongs to an internal topic, which the cleaner takes first.
+    pub is_internal: bool,
     /// The delay between removing a segment from the log and deleting its files.
     /// `file.delete.delay.ms`
     pub file_delete_delay: Duration,
@@ -208,6 +216,7 @@ impl Default for LogSettings {
             is_tiered: false,
             is_uploaded: false,
             compaction: None,
+            is_internal: false,
             file_delete_delay: Duration::ZERO,
         }
     }

@@ -35,6 +35,7 @@ pub mod segment;
 mod segment_repair;
 mod shared_state;
 mod spill;
+mod summary_loader;
 mod thread_waker;
 #[cfg(any(test, feature = "test-fs"))]
 mod threadless_wal;

@@ -14,7 +14,7 @@ use tidelog_types::{Entry, Offset, transaction_messages::AbortFile};
 use crate::{
     abort_files::RebuiltAbortFile,
     checkpoint::{PartitionEntry, SnapshotName},
-    early_segments::{ActiveEarlyFile, EarlyFile},
+    early_segments::{ActiveEarlyFile, BurstHistory, EarlyFile},
     read::tail_cache::{Tail, TailEntry},
     write::direct_io_buffers::LogStager,
 };
@@ -102,6 +102,7 @@ pub(crate) struct LogState {
     pub(crate) early_files: Vec<Arc<EarlyFile>>,
     /// The bytes that must still go through the WAL before another early file may be started.
     pub(crate) early_cooldown: u64,
+    pub(crate) bursts: BurstHistory,
     /// The size of the batches that are appended but not yet durable.
     pub(crate) unsynced_bytes: u64,
     pub(crate) stager: LogStager,

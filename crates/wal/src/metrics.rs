@@ -101,6 +101,8 @@ metrics_table! {
         pub repaired_segments: IntCounter = counter("tidelog_log_repaired_segments_total");
 
         // Retention and removals.
+        /// Segments of all partitions on this node.
+        pub segments: IntGauge = gauge("tidelog_log_segments");
         /// Segments deleted by retention and DeleteRecords.
         pub dropped_segments: IntCounter = counter("tidelog_log_dropped_segments_total");
         /// Bytes of segments deleted by retention and DeleteRecords.
@@ -134,6 +136,8 @@ metrics_table! {
         pub cleaner_tombstone_wait: IntGauge = gauge("tidelog_log_cleaner_tombstone_wait_seconds");
         /// Highest dirty ratio of any partition, 0 to 1. Stays near 1 if compaction lags.
         pub cleaner_dirty_ratio: Gauge = float_gauge("tidelog_log_cleaner_max_dirty_ratio");
+        /// Longest time that a partition has been due for compaction, in seconds.
+        pub cleaner_delay: IntGauge = gauge("tidelog_log_cleaner_delay_seconds");
         /// Last time that nothing was left to compact, in seconds since 1970.
         pub cleaner_last_run: IntGauge = gauge("tidelog_log_cleaner_last_run_timestamp_seconds");
     }

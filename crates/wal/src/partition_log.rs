@@ -21,7 +21,7 @@ use crate::{
     log_state::LogState,
     producer_snapshot,
     read::cold_read::ColdRead,
-    read::disk_reader_thread::ColdJob,
+    read::cold_reader::ColdJob,
     shared_state::{LogInner, QueuedFrame, WalShared, WriteQueue, partition_dir},
     write::{
         frame::{EARLY_RECORD_BYTES, FrameKind, frame_bytes},
@@ -593,7 +593,7 @@ impl Log {
     /// flight should then start no other, so that the queue has room for other callers.
     #[must_use]
     pub fn is_reader_saturated(&self) -> bool {
-        self.shared.is_reader_saturated()
+        self.shared.readers.is_saturated()
     }
 
     /// Finds the batches between `from` and `upper` that may hold the first record at or after

@@ -13,10 +13,7 @@ use std::{
 
 use tidelog_base::lock;
 use tidelog_journal::{
-    chain::FilePool,
-    direct_io_memory::Staged,
-    env::{FileSystem, IN_FLIGHT_MAX},
-    error::DiskError,
+    chain::FilePool, direct_io_memory::Staged, env::FileSystem, error::DiskError,
 };
 use tidelog_types::{Entry, LeaderEpoch, Offset, TopicIdPartition};
 
@@ -28,9 +25,9 @@ use crate::{
     log_state::LogState,
     metrics::WalMetrics,
     partition_log::LogObserver,
-    read::disk_reader_thread::ColdJob,
+    read::reader_threads::ReaderThreads,
     retention::RetentionCheck,
-    segment::{CompactedSegment, REMOTE_READ_BYTES, SegmentReader},
+    segment::{CompactedSegment, SegmentReader},
     segment_repair::RepairJob,
     thread_waker::ThreadWaker,
     wal_directory::Pairing,
@@ -42,9 +39,6 @@ use crate::{
         slow_disk_detector::WriteTimes,
     },
 };
-
-/// The maximum number of jobs queued for the reader thread.
-const COLD_JOBS_MAX: usize = 4096;
 
 /// The maximum number of distinct damaged ranges that are logged for one partition.
 const REPORTED_MAX: usize = 1000;
@@ -63,7 +57,7 @@ pub(crate) struct WalShared {
     pub(crate) staging: TailStaging,
     queue: Mutex<WriteQueue>,
     logs: Mutex<BTreeMap<TopicIdPartition, Arc<LogInner>>>,
-    cold: Mutex<ColdQueue>,
+    pub(crate) readers: ReaderThreads,
     /// The sequence up to which all frames are synced.
     durable_sequence: AtomicU64,
     /// The durations of the recent group commits.
@@ -116,18 +110,6 @@ pub(crate) struct WalShared {
     pub(crate) wakers: Wakers,
 }
 
-/// The job queue of the reader thread.
-#[derive(Debug, Default)]
-struct ColdQueue {
-    jobs: VecDeque<ColdJob>,
-    /// Whether the reader thread is running slow jobs.
-    is_reader_blocked: bool,
-    /// The jobs that arrived meanwhile. The cache reader runs them, or moves them to `jobs`.
-    unsorted: VecDeque<ColdJob>,
-    /// Whether the reader thread has exited.
-    is_closed: bool,
-}
-
 /// The counter values from which the WAL continues after recovery.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RecoveredCounters {
@@ -157,8 +139,6 @@ pub(crate) struct Wakers {
     pub(crate) spill: ThreadWaker,
     pub(crate) preallocator: ThreadWaker,
     pub(crate) remover: ThreadWaker,
-    pub(crate) reader: ThreadWaker,
-    pub(crate) cache_reader: ThreadWaker,
     pub(crate) cleaner: ThreadWaker,
 }
 
@@ -222,7 +202,10 @@ pub(crate) struct LogInner {
     /// The damaged ranges that were already logged.
     reported: Mutex<Vec<Range<Offset>>>,
     pub(crate) durable_end: AtomicI64,
+    /// The size of the segments, or 0 while the log lacks summaries.
     pub(crate) segment_bytes: AtomicU64,
+    /// Whether the sizes and ages of the segments from before the start are still to be loaded.
+    pub(crate) lacks_summaries: AtomicBool,
     /// Whether the next spill pass must include this log, even if it does not spill all logs.
     pub(crate) is_spill_wanted: AtomicBool,
     pub(crate) is_removed: AtomicBool,
@@ -274,7 +257,7 @@ impl WalShared {
             pool,
             queue: Mutex::new(WriteQueue::new(next_sequence)),
             logs: Mutex::new(logs.into_iter().map(|log| (log.id, log)).collect()),
-            cold: Mutex::default(),
+            readers: ReaderThreads::default(),
             durable_sequence: AtomicU64::new(durable_sequence),
             write_times: Mutex::default(),
             awaited_frames: AtomicUsize::new(0),
@@ -375,68 +358,6 @@ impl WalShared {
     /// Returns the directory of the checkpoint.
     pub(crate) fn checkpoint_dir(&self) -> PathBuf {
         checkpoint_dir(&self.config.dir)
-    }
-
-    /// Queues a job for the reader thread. Returns the job as the error if the queue is full or
-    /// closed.
-    pub(crate) fn queue_cold(&self, job: ColdJob) -> Result<(), ColdJob> {
-        let mut cold = lock(&self.cold);
-        if cold.is_closed || cold.len() >= COLD_JOBS_MAX {
-            return Err(job);
-        }
-        let (queue, waker) = match cold.is_reader_blocked {
-            true => (&mut cold.unsorted, &self.wakers.cache_reader),
-            false => (&mut cold.jobs, &self.wakers.reader),
-        };
-        queue.push_back(job);
-        drop(cold);
-        waker.wake();
-        Ok(())
-    }
-
-    /// Sets whether new jobs go to the cache reader first.
-    pub(crate) fn set_reader_blocked(&self, is_blocked: bool) {
-        let ColdQueue { jobs, is_reader_blocked, unsorted, .. } = &mut *lock(&self.cold);
-        *is_reader_blocked = is_blocked;
-        jobs.append(unsorted);
-    }
-
-    /// Takes the next job for the cache reader.
-    pub(crate) fn next_unsorted_cold(&self) -> Option<ColdJob> {
-        lock(&self.cold).unsorted.pop_front()
-    }
-
-    /// Passes a job from the cache reader to the reader thread. Returns it if that has exited.
-    pub(crate) fn queue_uncached(&self, job: ColdJob) -> Option<ColdJob> {
-        let mut cold = lock(&self.cold);
-        if cold.is_closed {
-            return Some(job);
-        }
-        cold.jobs.push_back(job);
-        drop(cold);
-        self.wakers.reader.wake();
-        None
-    }
-
-    /// Returns whether the reader thread's queue holds enough jobs for its next two steps.
-    pub(crate) fn is_reader_saturated(&self) -> bool {
-        lock(&self.cold).len() >= 2 * IN_FLIGHT_MAX
-    }
-
-    /// Takes the jobs that the reader thread runs together: the first, and as many as fit into the
-    /// limit on background bytes. Closes the queue once the WAL is closing and no job is left.
-    pub(crate) fn next_cold(&self, is_closing: bool) -> Vec<ColdJob> {
-        let bytes_max = self.background_bytes_max();
-        let job_bytes_min = if self.disk_cost().is_remote() { REMOTE_READ_BYTES } else { 0 };
-        let mut cold = lock(&self.cold);
-        cold.is_closed = is_closing && cold.jobs.is_empty();
-        let mut bytes = 0;
-        let fitting = cold.jobs.iter().take(IN_FLIGHT_MAX).take_while(|job| {
-            bytes += job.expected_bytes().max(job_bytes_min);
-            bytes <= bytes_max
-        });
-        let count = fitting.count().max(1).min(cold.jobs.len());
-        cold.jobs.drain(..count).collect()
     }
 
     /// Calls `done` once a checkpoint has made the log start offset `to` durable.
@@ -598,13 +519,8 @@ impl WalShared {
     /// Rejects all further appends.
     pub(crate) fn close(&self) {
         self.queue().is_closing = true;
+        self.readers.close();
         self.budget.set_rejection(Some(StorageError::Closed));
-    }
-}
-
-impl ColdQueue {
-    fn len(&self) -> usize {
-        self.jobs.len() + self.unsorted.len()
     }
 }
 
@@ -658,6 +574,7 @@ impl LogInner {
             reader: Mutex::new(None),
             reported: Mutex::default(),
             segment_bytes: AtomicU64::new(0),
+            lacks_summaries: AtomicBool::new(false),
             is_spill_wanted: AtomicBool::new(false),
             is_removed: AtomicBool::new(false),
             is_stray: AtomicBool::new(false),
@@ -685,6 +602,18 @@ impl LogInner {
 
     pub(crate) fn set_reader(&self, reader: Option<Arc<SegmentReader>>) {
         *lock(&self.reader) = reader;
+    }
+
+    pub(crate) fn has_summaries(&self) -> bool {
+        !self.lacks_summaries.load(Ordering::Acquire)
+    }
+
+    /// Publishes the size of the segments, unless that would read old ones.
+    pub(crate) fn update_segment_bytes(&self) {
+        // The lock keeps an older sum from replacing a newer one.
+        if let Some(reader) = lock(&self.reader).as_ref().filter(|_| self.has_summaries()) {
+            self.segment_bytes.store(reader.bytes(), Ordering::Release);
+        }
     }
 
     /// Records that a damaged range is being logged, and returns whether this is the first time.

@@ -61,9 +61,6 @@ use crate::{
     threads::Step,
 };
 
-/// The number of logs measured per step, between checks for other work.
-const LOGS_PER_STEP: usize = 8;
-
 /// The state of the spill thread.
 #[derive(Debug)]
 pub(crate) struct Spill {
@@ -80,8 +77,10 @@ pub(crate) struct Spill {
     is_trimming: bool,
     pass: Option<SpillPass>,
     retention_scan: Option<RetentionScan>,
-    /// The logs whose segment sizes have not been measured since startup.
-    unmeasured: Vec<TopicIdPartition>,
+    /// The logs that the last retention scan has skipped, because they lacked summaries.
+    deferred_retention: Option<RetentionScan>,
+    /// Whether the last pass has left segments below a log start offset to the next one.
+    has_undropped: bool,
     /// The spilled batches that are still cached for readers, in eviction order.
     evictable: VecDeque<Evictable>,
     evictable_bytes: u64,
@@ -146,14 +145,15 @@ impl Spill {
         let if_untrimmed = |(id, segments): (&TopicIdPartition, &Segments)| {
             segments.has_untrimmed().then_some(*id)
         };
-        Spill {
+        let spill = Spill {
             schedule: PassSchedule::new(shared.budget.pressure().tail_bytes),
             peaks: MemoryPeaks::default(),
             combined: CombinedFiles::new(combined_files),
             untrimmed: segments.iter().filter_map(if_untrimmed).collect(),
             last_trimmed: None,
             is_trimming: false,
-            unmeasured: segments.keys().copied().collect(),
+            deferred_retention: None,
+            has_undropped: false,
             last_pass: 0,
             fully_spilled_through: None,
             checkpoint_number,
@@ -168,7 +168,9 @@ impl Spill {
             is_mostly_early: false,
             is_flushed: false,
             is_abort_store_failing: false,
-        }
+        };
+        spill.count_segments();
+        spill
     }
 
     /// Executes the next effect of the current pass, or starts a new pass if one is due.
@@ -177,8 +179,7 @@ impl Spill {
             Some(pass) => pass,
             None if self.swap_in_compacted()? || self.run_repair_job()? => return Ok(Step::Worked),
             None => {
-                let is_scanning =
-                    !self.shared.is_writer_done() && (self.step_retention() | self.measure_some());
+                let is_scanning = !self.shared.is_writer_done() && self.step_retention();
                 match self.due_logs(is_scanning) {
                     Ok(logs) => self.begin_pass(logs),
                     Err(Step::Done) => return Ok(Step::Done),
@@ -385,9 +386,7 @@ impl Spill {
 
     fn record_spilled(&mut self, log: &Arc<LogInner>, part: PartitionSpill) {
         self.shared.metrics.spill_bytes.inc_by(part.spilled.batch_bytes);
-        if let Some(segments) = self.segments.get(&log.id) {
-            log.segment_bytes.store(segments.bytes(), Ordering::Release);
-        }
+        log.update_segment_bytes();
         self.evictable_bytes += part.evictable.iter().map(|step| step.bytes).sum::<u64>();
         self.evictable.extend(part.evictable);
     }
@@ -452,10 +451,11 @@ impl Spill {
             if let Some(segments) = self.segments.get_mut(&id) {
                 if truncation.is_reset {
                     segments.reset(truncation.to)?;
+                    self.shared.wakers.remover.wake();
                 } else if truncation.to < segments.end_offset() {
                     segments.truncate(truncation.to.max(segments.start_offset()))?;
                 }
-                log.segment_bytes.store(segments.bytes(), Ordering::Release);
+                log.update_segment_bytes();
             }
             let mut state = log.state();
             // A truncation queued in the meantime has changed the pending one, which then waits for
@@ -479,6 +479,7 @@ impl Spill {
         } else {
             self.shared.set_disk_full(DiskUser::Spill, None);
         }
+        self.count_segments();
         let metrics = &self.shared.metrics;
         metrics.wal_segments.set(self.shared.pool.live_files().len() as i64);
         metrics.spill_duration.observe(pass.started.elapsed().as_secs_f64());
@@ -499,18 +500,9 @@ impl Spill {
         Ok(())
     }
 
-    /// Measures a few of the logs not measured since startup, and returns whether there were any.
-    fn measure_some(&mut self) -> bool {
-        let rest = self.unmeasured.len().saturating_sub(LOGS_PER_STEP);
-        let some = self.unmeasured.split_off(rest);
-        for id in &some {
-            // The log may have been removed since startup.
-            let log = self.shared.logs().get(id).cloned();
-            if let (Some(log), Some(segments)) = (log, self.segments.get(id)) {
-                log.segment_bytes.store(segments.bytes(), Ordering::Release);
-            }
-        }
-        !some.is_empty()
+    fn count_segments(&self) {
+        let counts = self.segments.values().map(|segments| segments.reader().segment_count());
+        self.shared.metrics.segments.set(counts.sum::<usize>() as i64);
     }
 }
 

@@ -89,21 +89,19 @@ impl SteppedWal {
     }
 
     /// Runs the reader until no read is queued.
-    ///
-    /// # Errors
-    /// A fatal disk error, which would end a real process.
-    pub fn run_reader(&mut self) -> Result<(), Fatal> {
-        while self.steppers.reader.step()? == Step::Worked {}
-        Ok(())
+    pub fn run_reader(&mut self) {
+        while self.steppers.reader.step() == Step::Worked {}
     }
 
-    /// Runs the spill, preallocator and remover threads until all three are idle.
+    /// Runs the summary loader, the spill, the preallocator and the remover until all are idle.
     ///
     /// # Errors
     /// A fatal disk error, which would end a real process.
     pub fn run_background(&mut self) -> Result<(), Fatal> {
-        let Steppers { spill, preallocator, remover, .. } = &mut self.steppers;
-        while [spill.step()?, preallocator.step()?, remover.step()?].contains(&Step::Worked) {}
+        let Steppers { spill, preallocator, remover, summaries, .. } = &mut self.steppers;
+        while [summaries.step(), spill.step()?, preallocator.step()?, remover.step()?]
+            .contains(&Step::Worked)
+        {}
         Ok(())
     }
 
@@ -133,7 +131,7 @@ impl SteppedWal {
     pub fn close(self) -> Result<(), DiskError> {
         let shared = Arc::clone(self.wal.shared());
         shared.close();
-        let Steppers { mut writer, mut spill, mut preallocator, mut reader, mut remover } =
+        let Steppers { mut writer, mut spill, mut preallocator, reader, mut remover, .. } =
             self.steppers;
         loop {
             match writer.step()? {
@@ -149,16 +147,18 @@ impl SteppedWal {
         shared.set_writer_done();
         while spill.step()? != Step::Done {}
         while preallocator.step()? != Step::Done {}
-        while reader.step()? != Step::Done {}
+        while reader.step() != Step::Done {}
         while remover.step()? != Step::Done {}
         self.wal.finish_close()
     }
 
     /// Runs one step of each thread, and returns whether any did work or will have work soon.
     fn step_all(&mut self) -> Result<bool, Fatal> {
-        let Steppers { writer, spill, preallocator, reader, remover } = &mut self.steppers;
+        let Steppers { writer, spill, preallocator, reader, remover, summaries } =
+            &mut self.steppers;
         let wrote = writer.step()?;
-        let others = [spill.step()?, preallocator.step()?, reader.step()?, remover.step()?];
+        let others =
+            [summaries.step(), spill.step()?, preallocator.step()?, reader.step(), remover.step()?];
         // Only the writer's backoff ends without the clock advancing, so the other threads'
         // backoffs count as idle.
         Ok(matches!(wrote, Step::Worked | Step::Backoff) || others.contains(&Step::Worked))

@@ -56,6 +56,17 @@ pub(crate) fn spawn_in_background(
     spawn_as(thread_priority::lower_priority, name, shared, waker, step)
 }
 
+/// Spawns a thread that runs `work` once.
+pub(crate) fn spawn_once(
+    name: &str,
+    work: impl FnOnce() + Send + 'static,
+) -> io::Result<JoinHandle<()>> {
+    thread::Builder::new().name(name.to_owned()).spawn(move || {
+        thread_priority::shorten_slice();
+        work();
+    })
+}
+
 fn spawn_as(
     schedule: fn(),
     name: &str,

@@ -31,12 +31,13 @@ use crate::{
     log_state::LogState,
     metrics::WalMetrics,
     partition_log::{Log, LogObserver, RecoveredPartition},
-    read::disk_reader_thread::ColdReader,
+    read::cold_reader::ColdReader,
     recovery::{Recovery, recover},
     retention::RetentionCheck,
     shared_state::{LogInner, WalShared},
     spill::Spill,
-    threads::{spawn, spawn_in_background},
+    summary_loader::SummaryLoader,
+    threads::{Step, spawn, spawn_in_background, spawn_once},
     wal_directory,
     write::{
         file_preallocator::Preallocator,
@@ -108,6 +109,7 @@ pub(crate) struct Steppers {
     pub(crate) preallocator: Preallocator,
     pub(crate) reader: ColdReader,
     pub(crate) remover: Remover,
+    pub(crate) summaries: SummaryLoader,
 }
 
 impl Wal {
@@ -159,6 +161,7 @@ impl Wal {
                 combined_files,
             ),
             preallocator: Preallocator::new(Arc::clone(&shared)),
+            summaries: SummaryLoader::new(Arc::clone(&shared)),
             reader: ColdReader::new(Arc::clone(&shared), Arc::clone(&files)),
         };
         let directory = Mutex::new(Some(directory));
@@ -296,6 +299,12 @@ impl Wal {
     /// Starts a scan for logs that are due for compaction. Returns immediately.
     pub fn run_compaction(&self, time: CompactionTime) {
         self.shared.request_compaction(time);
+    }
+
+    /// Returns the longest time for which a log has been due for compaction.
+    #[must_use]
+    pub fn compaction_delay(&self) -> Duration {
+        Duration::from_secs(self.shared.metrics.cleaner_delay.get().unsigned_abs())
     }
 
     /// Changes a partition's settings, effective from its next batch and its next retention check.
@@ -478,8 +487,6 @@ impl Wal {
         self.shared.close();
         let mut threads = std::mem::take(&mut *lock(&self.running.threads)).into_iter();
         self.shared.wakers.writer.wake();
-        self.shared.wakers.reader.wake();
-        self.shared.wakers.cache_reader.wake();
         // Join the writer first, because the other threads still have to process its last frames.
         if let Some(writer) = threads.next() {
             join(writer);
@@ -513,8 +520,14 @@ impl Wal {
     }
 
     fn start(&self, steppers: Steppers) -> io::Result<()> {
-        let Steppers { mut writer, mut spill, mut preallocator, mut reader, mut remover } =
-            steppers;
+        let Steppers {
+            mut writer,
+            mut spill,
+            mut preallocator,
+            reader,
+            mut remover,
+            mut summaries,
+        } = steppers;
         writer.measures_disk = true;
         let shared = &self.shared;
         let mut threads = lock(&self.running.threads);
@@ -526,10 +539,8 @@ impl Wal {
             |w| &w.preallocator,
             move || preallocator.resize_and_step(Instant::now()),
         )?);
-        let cache_reader = reader.clone();
-        let step_cached = move || Ok(cache_reader.step_cached());
-        threads.push(spawn("wal-cached", shared, |w| &w.cache_reader, step_cached)?);
-        threads.push(spawn("wal-reader", shared, |w| &w.reader, move || reader.step())?);
+        threads.push(spawn_once("wal-reader", move || reader.serve())?);
+        threads.push(spawn_once("wal-summaries", move || while summaries.step() != Step::Done {})?);
         threads.push(spawn("wal-remover", shared, |w| &w.remover, move || remover.step())?);
         Ok(())
     }

@@ -171,6 +171,12 @@ impl ClusterFacts {
         self.reports(id, NodeProblemKind::SlowDisk)
     }
 
+    /// Returns whether a node's coordinators are still replaying partitions that it follows.
+    #[must_use]
+    pub fn is_replaying(&self, id: i32) -> bool {
+        self.reports(id, NodeProblemKind::CoordinatorReplaying)
+    }
+
     fn reports(&self, id: i32, kind: NodeProblemKind) -> bool {
         let mut problems = self.nodes.get(&id).into_iter().flat_map(NodeFacts::problems);
         problems.any(|problem| problem.kind == kind)

@@ -53,6 +53,12 @@ const TIMESTAMP_SEARCHES: Share = Share::bytes(32, 4 * MIB, 64 * MIB);
 const DECOMPRESSION_THREADS: Share = Share { divisor: 8, item_bytes: 16 * MIB, min: 1, max: 32 };
 /// The threads for large batches. Each may hold a batch of 64 MiB, its copies and a zstd window.
 const LARGE_BATCH_THREADS: Share = Share { divisor: 8, item_bytes: 256 * MIB, min: 1, max: 32 };
+/// The threads that serve clients.
+const WORKER_THREADS: Share = Share { divisor: 1, item_bytes: 256 * MIB, min: 2, max: 256 };
+/// The allocator's arenas. Cached records move among them, and each keeps its largest size.
+const HEAP_ARENAS: Share = Share { divisor: 1, item_bytes: GIB, min: 2, max: 256 };
+/// The part of the tail cache that keeps spilled batches for readers that lag slightly.
+const CACHED_BATCHES: Share = Share::bytes(128, 0, 16 * GIB);
 
 /// A fraction of the node's memory, clamped to a range.
 #[derive(Debug, Clone, Copy)]
@@ -135,6 +141,25 @@ impl NodeSettings {
     /// Returns the same for large batches.
     pub(crate) fn large_batch_threads_max(&self) -> usize {
         self.fitted_share(LARGE_BATCH_THREADS)
+    }
+
+    /// Returns the number of threads that serve clients. They leave one core to the WAL's thread.
+    #[must_use]
+    pub fn worker_threads(&self, cores: usize) -> usize {
+        cores.saturating_sub(1).clamp(1, self.fitted_share(WORKER_THREADS))
+    }
+
+    /// Returns the limit on the allocator's arenas. That of glibc is eight for each core.
+    #[must_use]
+    pub fn heap_arenas(&self, cores: usize) -> usize {
+        self.fitted_share(HEAP_ARENAS).min(8 * cores)
+    }
+
+    /// Returns the bytes of spilled batches that stay cached, at most half of the tail cache.
+    #[must_use]
+    pub fn cached_batch_bytes(&self) -> u64 {
+        (self.fitted_share(CACHED_BATCHES) as u64)
+            .min(self.broker.wal_tail_max_bytes.unsigned_abs() / 2)
     }
 
     fn fitted_share(&self, share: Share) -> usize {
@@ -276,6 +301,24 @@ mod tests {
         for (bytes, is_rejected) in [(-1, false), (0, true), (4096, true), (32 * MIB, false)] {
             let problem = fitted(GIB, &[(NODE_MEMORY, bytes)]).memory_problem();
             assert_eq!(problem.is_some(), is_rejected, "{bytes}");
+        }
+    }
+
+    #[test]
+    fn memory_bounds_the_workers_and_arenas_and_sizes_the_cache() {
+        for (gib, cores, expected) in [
+            (2, 1, (1, 2, 16)),
+            (2, 96, (8, 2, 16)),
+            (32, 2, (1, 16, 256)),
+            (256, 96, (95, 256, 512)),
+        ] {
+            let mut settings = NodeSettings::default();
+            settings.fit_to_memory(gib << 30);
+            let cached_mib = settings.cached_batch_bytes() >> 20;
+            assert_eq!(
+                (settings.worker_threads(cores), settings.heap_arenas(cores), cached_mib),
+                expected
+            );
         }
     }
 }

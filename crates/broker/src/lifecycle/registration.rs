@@ -22,6 +22,7 @@ use crate::{
     common::spawn_blocking,
     config::heartbeat_fencing_timeouts::HEARTBEATS_PER_TIMEOUT,
     lifecycle::startup_signal::{MetadataLoopError, StartupSignal},
+    metrics::BrokerMetrics,
     partition::replica_manager::ReplicaManager,
 };
 
@@ -51,6 +52,7 @@ pub(crate) struct LifecycleManager {
     pub registration: RegisterBrokerRequest,
     pub startup: Arc<StartupSignal>,
     pub wal: Wal,
+    pub metrics: Arc<BrokerMetrics>,
     pub replicas: Arc<ReplicaManager>,
     pub heartbeat_interval: Duration,
     pub session: Duration,
@@ -168,6 +170,7 @@ impl LifecycleManager {
                     syncs: self.wal.take_recent_syncs(),
                     slow_broker: self.replicas.isr_watch().slow_broker.id(),
                 }),
+                replaying: self.metrics.replaying(),
                 cannot_write: hangs || self.is_disk_full(),
                 damaged: self.replicas.mark_repairing(self.wal.damaged_logs()),
                 broken_links: Some(broken_links.clone()),

@@ -1,9 +1,10 @@
 //! The metrics that the coordinator runtime updates. Each coordinator registers its own set.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::{Mutex, atomic::AtomicU64};
 
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge, Registry};
 use tidelog_base::metrics::register;
+use tidelog_types::TopicIdPartition;
 
 /// Histogram buckets for the time to load a shard, in seconds.
 const LOAD_SECONDS: &[f64] = &[0.001, 0.01, 0.1, 0.5, 1.0, 5.0, 30.0, 120.0];
@@ -19,6 +20,8 @@ pub struct CoordinatorMetrics {
     pub standby_shards: IntGauge,
     /// The estimated memory use of the standby shards.
     pub standby_bytes: IntGauge,
+    /// The partitions whose standby shards are still replaying. They are not exported.
+    pub replaying: Mutex<Vec<TopicIdPartition>>,
     /// The number of completed shard loads.
     pub loads: IntCounter,
     /// The duration of shard loads.
@@ -97,6 +100,7 @@ impl CoordinatorMetrics {
                     "Times that a partition of {topic} was loaded again because it refused a write."
                 ),
             )?,
+            replaying: Mutex::default(),
             refused_bytes: AtomicU64::new(0),
             used_bytes: AtomicU64::new(0),
             memory_refusals: counter(

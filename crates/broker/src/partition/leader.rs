@@ -1,6 +1,6 @@
 //! A partition's leader side: serves followers, tracks their progress and proposes ISR changes.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{ops::Range, sync::atomic::Ordering, time::Duration};
 
 use tidelog_replica::Leader;
 use tidelog_types::{
@@ -56,6 +56,11 @@ impl Partition {
         }
     }
 
+    /// Records the Raft id of a follower's data directory. A restored directory has a new one.
+    pub fn on_follower_directory(&self, follower: BrokerId, raft_id: Option<u64>) {
+        self.shared.lock().replica.on_follower_directory(follower, raft_id);
+    }
+
     /// Validates a follower's fetch position against this log.
     ///
     /// # Errors
@@ -88,7 +93,7 @@ impl Partition {
         self.log.read(from, Offset(i64::MAX), bytes_max, true)
     }
 
-    /// Checks that batches just read from `fetch_offset` may go to this follower. Returns
+    /// Checks that the batches just read at `offsets` may go to this follower. Returns
     /// the offset below which every assigned replica has all records.
     ///
     /// # Errors
@@ -96,14 +101,15 @@ impl Partition {
     pub fn check_tombstones(
         &self,
         follower: BrokerId,
-        fetch_offset: Offset,
+        offsets: Range<Offset>,
     ) -> Result<Offset, FetchOutcome> {
         let removed_below = self.log.tombstones_removed_below();
-        let state = self.shared.lock();
+        let mut state = self.shared.lock();
+        state.replica.on_sent(follower, offsets.end);
         let (replica, now) = (&state.replica, self.shared.clock.elapsed());
         // A tiered topic is not compacted any more, and its new replicas don't copy the whole log.
         if state.tier.is_some()
-            || !replica.has_missed_tombstones(follower, fetch_offset, removed_below, now)
+            || !replica.has_missed_tombstones(follower, offsets.start, removed_below, now)
         {
             return Ok(replica.min_replica_offset());
         }

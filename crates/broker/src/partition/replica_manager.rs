@@ -20,6 +20,7 @@ use tidelog_base::lock;
 use tidelog_metadata::{
     MetadataImage,
     image::{BackupImage, MirrorsImage, RemoteImage},
+    is_internal_topic,
 };
 use tidelog_replica::replica::OPEN_TRANSACTIONS_MAX;
 use tidelog_types::{
@@ -83,7 +84,7 @@ pub enum Role {
 }
 
 /// Extracts the topic settings that the log itself applies.
-fn log_settings(settings: &TopicSettings, restored_ms: Option<i64>) -> LogSettings {
+fn log_settings(name: &str, settings: &TopicSettings, restored_ms: Option<i64>) -> LogSettings {
     let milliseconds = |ms: i64| Duration::from_millis(u64::try_from(ms).unwrap_or(0));
     let compaction = settings.is_compacted().then_some(CompactionConfig {
         min_dirty_ratio: settings.min_cleanable_dirty_ratio,
@@ -115,6 +116,7 @@ fn log_settings(settings: &TopicSettings, restored_ms: Option<i64>) -> LogSettin
         is_tiered: settings.remote_storage_enable,
         is_uploaded,
         compaction,
+        is_internal: is_internal_topic(name),
         file_delete_delay: milliseconds(settings.file_delete_delay_ms),
     }
 }
@@ -435,7 +437,7 @@ impl ReplicaManager {
     ) -> BTreeMap<TopicIdPartition, RecoveredReplica> {
         let (mut replicas, mut to_open) = (BTreeMap::new(), Vec::new());
         for spec in specs {
-            let settings = log_settings(&spec.settings, self.restored_ms(spec.id));
+            let settings = log_settings(&spec.name, &spec.settings, self.restored_ms(spec.id));
             let roles = (0..).zip(&spec.partitions).filter(|(_, role)| **role != Role::Unchanged);
             for (partition, role) in roles {
                 match recovered(TopicIdPartition { topic_id: spec.id, partition }) {
@@ -463,7 +465,7 @@ impl ReplicaManager {
         recovered: &mut BTreeMap<TopicIdPartition, RecoveredReplica>,
     ) -> Topic {
         let TopicSpec { id: topic_id, name, settings, partitions } = spec;
-        let log_settings = log_settings(&settings, self.restored_ms(topic_id));
+        let log_settings = log_settings(&name, &settings, self.restored_ms(topic_id));
         let was_tiered = settings.remote_log_delete_on_disable && !settings.remote_storage_enable;
         let counters = before.map(|topic| Arc::clone(&topic.counters)).unwrap_or_default();
         let mut hosted = Vec::with_capacity(partitions.len());

@@ -21,7 +21,7 @@ use tidelog_types::{
     },
     topic_settings::TopicSettings,
 };
-use tidelog_wal::WalConfig;
+use tidelog_wal::{Recovered, SteppedWal, WalConfig, WalMetrics};
 
 use super::*;
 use crate::{
@@ -43,7 +43,7 @@ const LONG_WAIT_MS: u32 = 10_000;
 /// A test broker's WAL and partitions.
 struct Node {
     wal: Wal,
-    wal_metrics: tidelog_wal::WalMetrics,
+    wal_metrics: WalMetrics,
     replicas: Arc<ReplicaManager>,
     metrics: Arc<BrokerMetrics>,
     clock: Arc<dyn Clock>,
@@ -57,12 +57,22 @@ impl Node {
 
     /// Like `new`, on a disk that may already hold data.
     fn open(disk: &MemFileSystem, me: BrokerId, partitions: usize, role: &Role) -> Node {
+        Node::with_wal(me, partitions, role, |config, metrics| {
+            Wal::open(config, Arc::new(disk.clone()), metrics).expect("a healthy disk")
+        })
+    }
+
+    fn with_wal(
+        me: BrokerId,
+        partitions: usize,
+        role: &Role,
+        open: impl FnOnce(WalConfig, WalMetrics) -> (Wal, Recovered),
+    ) -> Node {
         let registry = Registry::new();
-        let wal_metrics = tidelog_wal::WalMetrics::register(&registry).expect("new names");
+        let wal_metrics = WalMetrics::register(&registry).expect("new names");
         let mut config = WalConfig::new("/data");
         (config.file_bytes, config.first_file_bytes) = (1 << 20, 1 << 20);
-        let (wal, recovered) =
-            Wal::open(config, Arc::new(disk.clone()), wal_metrics.clone()).expect("a healthy disk");
+        let (wal, recovered) = open(config, wal_metrics.clone());
         let metrics = Arc::new(BrokerMetrics::register(&registry).expect("new names"));
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
         let replicas =
@@ -80,18 +90,17 @@ impl Node {
     }
 
     fn leader_on(disk: &MemFileSystem, partitions: usize) -> Node {
-        Node::open(
-            disk,
-            LEADER,
-            partitions,
-            &Role::Leader(Leadership {
-                leader_epoch: LeaderEpoch(3),
-                partition_epoch: PartitionEpoch(0),
-                isr: vec![LEADER, FOLLOWER],
-                replicas: vec![LEADER, FOLLOWER],
-                min_insync_replicas: 2,
-            }),
-        )
+        Node::open(disk, LEADER, partitions, &Node::leading())
+    }
+
+    fn leading() -> Role {
+        Role::Leader(Leadership {
+            leader_epoch: LeaderEpoch(3),
+            partition_epoch: PartitionEpoch(0),
+            isr: vec![LEADER, FOLLOWER],
+            replicas: vec![LEADER, FOLLOWER],
+            min_insync_replicas: 2,
+        })
     }
 
     fn follower(partitions: usize) -> Node {
@@ -203,27 +212,40 @@ fn records(fetched: &[FetchedPartition]) -> Vec<(i32, usize)> {
 }
 
 #[tokio::test]
-async fn small_disk_reads_for_a_follower_start_together_and_fill_the_response_in_order() {
+async fn disk_reads_for_a_follower_start_together_and_delay_no_record_in_memory() {
     let disk = MemFileSystem::new();
-    let leader = Node::leader_on(&disk, 5);
-    (0..5).for_each(|partition| leader.append(partition, 10_000));
+    let leader = Node::leader_on(&disk, 6);
+    (0..5).for_each(|partition| leader.append(partition, 300_000));
     leader.wal.flush_and_close().expect("a healthy disk");
     drop(leader);
-    let leader = Node::leader_on(&disk, 5);
-    while (0..5).any(|partition| leader.partition(partition).log().size_bytes() == 0) {
-        std::thread::yield_now();
-    }
-    let followers = leader.followers();
-    let requests = [FetchRecords { bytes_max: 25_000, ..first(5, 0) }, next(1, 0)];
-    for (request, expected) in requests.into_iter().zip([&[0, 1, 2][..], &[3, 4]]) {
-        let before = leader.wal_metrics.tail_misses.get();
-        let mut fetch = pin!(followers.fetch(FOLLOWER, request));
-        let polled = fetch.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-        assert_eq!(leader.wal_metrics.tail_misses.get() - before, expected.len() as u64);
-        let response = if let Poll::Ready(response) = polled { response } else { fetch.await };
-        let found = records(&fetched(response));
-        assert_eq!(found.iter().map(|(partition, _)| *partition).collect::<Vec<_>>(), expected);
-    }
+    let mut stepped = None;
+    let leader = Node::with_wal(LEADER, 6, &Node::leading(), |config, metrics| {
+        let (wal, recovered) = SteppedWal::open(config, Arc::new(disk), metrics).unwrap();
+        (stepped.insert(wal).wal().clone(), recovered)
+    });
+    let (mut stepped, followers) = (stepped.unwrap(), leader.followers());
+    let append = |partition| {
+        let entry = BatchBuilder::new(0).record(0, None, None).entry();
+        let mut reservation = leader.wal.try_reserve(entry.memory_bytes()).unwrap().unwrap();
+        leader.partition(partition).append(entry, Acks::Leader, None, &mut reservation).unwrap();
+    };
+    let fetch = async |request| {
+        let found = records(&fetched(followers.fetch(FOLLOWER, request).await));
+        Vec::from_iter(found.into_iter().map(|(partition, _)| partition))
+    };
+    append(5);
+    assert_eq!(fetch(first(6, LONG_WAIT_MS)).await, [5]);
+    [0, 5].into_iter().for_each(append);
+    assert_eq!(fetch(next(1, LONG_WAIT_MS)).await, [5]);
+    stepped.run_reader();
+    assert_eq!(leader.wal_metrics.cold_reads.get(), 4, "a mebibyte is in flight");
+    assert_eq!(fetch(next(2, 0)).await, [0, 1, 2]);
+    assert_eq!(fetch(next(3, 0)).await, [3, 0], "with the record that arrived during its read");
+    let (mut last, task) =
+        (pin!(fetch(next(4, LONG_WAIT_MS))), &mut Context::from_waker(Waker::noop()));
+    let early = last.as_mut().poll(task);
+    stepped.run_reader();
+    assert_eq!((early, last.poll(task)), (Poll::Pending, Poll::Ready(vec![4])));
 }
 
 #[tokio::test]

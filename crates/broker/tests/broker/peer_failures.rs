@@ -164,6 +164,7 @@ impl FakeCluster {
             cannot_write: false,
             is_disk_slow: false,
             disk: None,
+            replaying: Vec::new(),
             damaged: Vec::new(),
             broken_links: None,
         };

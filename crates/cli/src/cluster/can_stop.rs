@@ -190,6 +190,7 @@ async fn partition_views(
 fn objections(facts: &StopFacts, node: i32) -> Vec<Objection> {
     let mut objections = Vec::from_iter(quorum_objection(&facts.cluster, node));
     objections.extend(partition_objections(facts, node));
+    objections.extend(replay_objection(&facts.cluster, node));
     if facts.hidden_replicas > 0 {
         let replicas = count(facts.hidden_replicas as u64, "replica");
         let text = format!(
@@ -234,6 +235,18 @@ fn quorum_objection(cluster: &ClusterFacts, node: i32) -> Option<Objection> {
     };
     let remedy = (voters.len() < 3 && candidates < 3).then(|| Remedy::Advice(remedy.to_owned()));
     Some(Objection { text, remedy })
+}
+
+/// Objects while a node that could take over this one's groups or transactions is replaying.
+fn replay_objection(cluster: &ClusterFacts, node: i32) -> Option<Objection> {
+    let shared = cluster.partitions.iter().filter(|it| it.is_internal && it.isr.contains(&node));
+    let mut ids = BTreeSet::from_iter(shared.flat_map(|partition| &partition.isr).copied());
+    ids.retain(|id| *id != node && cluster.is_replaying(*id));
+    ids.first()?;
+    let names = cluster.names(ids);
+    let text =
+        format!("groups or transactions could stall until {names} can finish replaying them");
+    Some(Objection { text, remedy: None })
 }
 
 fn partition_objections(facts: &StopFacts, node: i32) -> Vec<Objection> {
@@ -435,5 +448,14 @@ mod tests {
             let remedies = objections.iter().filter_map(Objection::remedy_text);
             assert_eq!(Vec::from_iter(remedies), expected, "{name}");
         }
+    }
+
+    #[test]
+    fn a_node_waits_for_the_replay_of_those_that_share_an_internal_partition_with_it() {
+        let mut cluster = three_nodes();
+        cluster.partitions.push(partition("__offsets", &[1, 2], &[1, 2]));
+        cluster.add_problem(2, NodeProblemKind::CoordinatorReplaying);
+        let remedies = [1, 2, 3].map(|node| replay_objection(&cluster, node).map(|it| it.remedy));
+        assert_eq!(remedies, [Some(None), None, None]);
     }
 }

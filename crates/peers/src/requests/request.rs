@@ -188,6 +188,8 @@ pub struct Heartbeat {
     pub is_disk_slow: bool,
     /// The report on slow disks; `None` from a peer before protocol version 6.
     pub disk: Option<DiskReport>,
+    /// The replicas that the broker's coordinators are still replaying as followers.
+    pub replaying: Vec<TopicIdPartition>,
 }
 
 /// A group coordinator's query for the offsets of one partition.

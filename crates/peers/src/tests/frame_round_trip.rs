@@ -337,6 +337,7 @@ impl MessageGenerator {
                 wants_shutdown: self.0.random(),
                 cannot_write: self.0.random(),
                 is_disk_slow: self.0.random(),
+                replaying: vec![TopicIdPartition::default(); self.0.random_range(0..3)],
                 disk: self.0.random::<bool>().then(|| DiskReport {
                     syncs: Some(RecentSyncs {
                         time: Duration::from_micros(self.0.random::<u32>().into()),

@@ -302,7 +302,7 @@ structs! {
     ClientRequest { frame, listener, client }
     Heartbeat {
         broker_id, broker_epoch, metadata_index, wants_shutdown, cannot_write, damaged,
-        broken_links @ 4, is_disk_slow @ 4, disk @ 6
+        broken_links @ 4, is_disk_slow @ 4, disk @ 6, replaying @ 6
     }
     DiskReport { syncs, slow_broker }
     RecentSyncs { time, is_overloaded }

@@ -139,6 +139,10 @@ pub enum NodeProblemKind {
     SlowDisk = 80,
     /// A node of a cluster acknowledges records before it has synced them.
     WritesNotSynced = 81,
+    /// The node could not take over some groups or transactions at once yet.
+    CoordinatorReplaying = 82,
+    /// A partition has been due for compaction for a long time.
+    CompactionBehind = 83,
     /// The volume of `wal.dir` has no room for `wal.max.bytes`.
     WalDiskTooSmall = 22,
     /// A topic is tiered or backups are on, and the node has no remote store.
@@ -351,6 +355,8 @@ impl NodeProblemKind {
         (NodeProblemKind::SlowFollower, "slow_follower"),
         (NodeProblemKind::SlowDisk, "slow_disk"),
         (NodeProblemKind::WritesNotSynced, "writes_not_synced"),
+        (NodeProblemKind::CoordinatorReplaying, "coordinator_replaying"),
+        (NodeProblemKind::CompactionBehind, "compaction_behind"),
         (NodeProblemKind::WalDiskTooSmall, "wal_disk_too_small"),
         (NodeProblemKind::NoRemoteStore, "no_remote_store"),
         (NodeProblemKind::RemoteStoreFailing, "remote_store_failing"),
@@ -405,7 +411,13 @@ impl NodeProblemKind {
     /// warnings belong here, because 0.4.0 takes even an unknown note for a sign of bad health.
     #[must_use]
     pub fn is_skippable(self) -> bool {
-        matches!(self, Self::TokensUnverified | Self::WritesNotSynced)
+        matches!(
+            self,
+            Self::TokensUnverified
+                | Self::WritesNotSynced
+                | Self::CoordinatorReplaying
+                | Self::CompactionBehind
+        )
     }
 
     /// Creates a problem of this kind.

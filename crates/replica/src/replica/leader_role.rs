@@ -254,7 +254,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         if let Role::Leader(leader) = &mut self.role {
             leader.on_match(follower, fetch_offset);
             if fetch_offset == log_start_offset && fetch_offset < log_end_offset {
-                leader.begin_full_copy(follower, log_end_offset, now);
+                leader.begin_full_copy(follower, fetch_offset..log_end_offset, now);
             }
         }
         Ok(())

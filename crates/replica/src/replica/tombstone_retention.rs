@@ -40,6 +40,24 @@ impl<P, F> Replica<P, F> {
         self.leader()?.full_copies(now).map(|(_, durable_end)| durable_end).min()
     }
 
+    /// Records that a follower may have received the records below `end_offset`.
+    pub fn on_sent(&mut self, follower: BrokerId, end_offset: Offset) {
+        if let Role::Leader(leader) = &mut self.role
+            && let Some(progress) = leader.progress_mut(follower)
+        {
+            progress.on_sent(end_offset);
+        }
+    }
+
+    /// Records the Raft id of a follower's data directory. A new id ends the follower's full copy.
+    pub fn on_follower_directory(&mut self, follower: BrokerId, raft_id: Option<u64>) {
+        if let Role::Leader(leader) = &mut self.role
+            && let Some(progress) = leader.progress_mut(follower)
+        {
+            progress.on_directory(raft_id);
+        }
+    }
+
     /// Whether a follower that fetches from this offset must discard its log, because the leader's
     /// log lacks tombstones below `tombstones_removed_below`.
     #[must_use]
@@ -164,16 +182,38 @@ mod tests {
     }
 
     #[test]
-    fn a_stalled_or_restarted_full_copy_retains_no_tombstones_and_starts_over() {
-        let stall = |test: &mut Fixture| test.now += FULL_COPY_STALL_MAX + Duration::from_secs(1);
-        let restart = |test: &mut Fixture| test.broker_epoch = BrokerEpoch(2);
-        for interrupt in [stall, restart] {
+    fn a_stalled_full_copy_retains_no_tombstones_and_starts_over() {
+        for broker_epoch in [1, 2].map(BrokerEpoch) {
             let mut test = Fixture::new();
             test.fetch(0);
+            test.replica.on_sent(FOLLOWER, Offset(30));
             test.fetch(20);
-            interrupt(&mut test);
+            test.now += FULL_COPY_STALL_MAX + Duration::from_secs(1);
+            test.broker_epoch = broker_epoch;
             test.fetch(21);
             assert_eq!(test.verdict(21), (true, None));
+        }
+    }
+
+    #[test]
+    fn a_restarted_follower_continues_its_copy_only_with_the_log_that_it_had() {
+        for (synced, offset, raft_id, continues) in [
+            (20, 20, 7, true),
+            (20, 30, 7, true),
+            (20, 20, 8, false),
+            (20, 19, 7, false),
+            (20, 31, 7, false),
+            (0, 10, 7, false),
+        ] {
+            let mut test = Fixture::new();
+            test.replica.on_follower_directory(FOLLOWER, Some(7));
+            test.fetch(0);
+            test.fetch(synced);
+            test.replica.on_sent(FOLLOWER, Offset(30));
+            test.broker_epoch = BrokerEpoch(2);
+            test.replica.on_follower_directory(FOLLOWER, Some(raft_id));
+            test.fetch(offset);
+            assert_eq!(test.verdict(offset), (!continues, continues.then_some(offset)), "{offset}");
         }
     }
 }

@@ -297,6 +297,7 @@ fn has_controller(peers: &Peers, start: &StartupSignals, me: BrokerId) -> Result
         cannot_write: false,
         is_disk_slow: false,
         disk: None,
+        replaying: Vec::new(),
         damaged: Vec::new(),
         broken_links: None,
     });

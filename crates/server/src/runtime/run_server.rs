@@ -114,7 +114,13 @@ fn start_and_serve(
     let fs: Arc<dyn FileSystem> = Arc::new(reserve.clone());
     let wal = wal_config(&settings.broker, &dir);
     let open_files = OpenFiles::share(raise_open_files(), DescriptorNeeds::of(&settings, &wal))?;
-    let wal = WalConfig { open_files_max: open_files.segments, ..wal };
+    let workers = settings.worker_threads(cores());
+    let wal = WalConfig {
+        open_files_max: open_files.segments,
+        read_threads: workers.div_ceil(2),
+        cached_bytes: settings.cached_batch_bytes(),
+        ..wal
+    };
     let client_limits = open_files.client_limits();
     let ExclusiveResources { lock: _lock, known, mut sockets } =
         ExclusiveResources::acquire(&settings, tls, &*fs, &dir, &registry, client_limits)?;
@@ -125,7 +131,7 @@ fn start_and_serve(
     log_client_limit(&settings, &open_files);
     warn_about_sync_risks(&wal);
 
-    let (runtime, watchdog) = runtime()?;
+    let (runtime, watchdog) = runtime(workers)?;
     let start = StartupSignals::begin(&runtime)?;
     idle_heap_trim::start(settings.broker.node_memory_bytes)?;
     let stage = Arc::new(NodeStatus::new(STARTING));
@@ -408,10 +414,13 @@ fn log_client_limit(settings: &NodeSettings, open_files: &OpenFiles) {
     }
 }
 
-/// Builds the data runtime, leaving one core for the WAL's thread.
-fn runtime() -> io::Result<(Runtime, Watchdog)> {
-    let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let workers = cores.saturating_sub(1).max(1);
+/// Returns the number of cores that this process may use.
+pub fn cores() -> usize {
+    thread::available_parallelism().map_or(1, std::num::NonZero::get)
+}
+
+/// Builds the data runtime.
+fn runtime(workers: usize) -> io::Result<(Runtime, Watchdog)> {
     let (mut builder, watchdog) = (Builder::new_multi_thread(), Watchdog::default());
     watchdog.watch_workers(&mut builder);
     let runtime = builder

@@ -129,7 +129,7 @@ impl ReplicaRead {
             partition.stable_range(from, end).or(Err(ReadError::Suspect)).and_then(|range| {
                 let pending = fetch_local(partition, from..range.end_offset, range)?;
                 let running = node.running.as_mut().expect("a node with a replica must be running");
-                running.wal.run_reader().expect("disk reads must succeed after the last fault");
+                running.wal.run_reader();
                 pending.try_recv().expect("the log read must have completed")
             });
         result.map(Some).or_else(|error| {

@@ -1,5 +1,8 @@
 //! The log cleaner thread: finds the logs that are due for compaction and compacts them one at a
 //! time.
+//!
+//! Coordinators replay the internal topics, so those go first. They also interrupt a run, which may
+//! take hours.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -25,6 +28,9 @@ use crate::{
     threads::Step,
 };
 
+/// The most memory for the offset map of a pass that interrupts another, which keeps its own.
+const INTERRUPTING_DEDUPE_BYTES: u64 = 16 << 20;
+
 /// The log cleaner's state. Each call to `step` does a bounded amount of work.
 pub(crate) struct Cleaner {
     shared: Arc<WalShared>,
@@ -35,6 +41,12 @@ pub(crate) struct Cleaner {
     /// The origin of the times that are passed to the throttle.
     started: Instant,
     run: Option<CleanerRun>,
+    /// The run that continues once `run` has compacted the internal topics.
+    interrupted: Option<CleanerRun>,
+    /// The latest request for a run that arrived during another one.
+    requested: Option<CompactionTime>,
+    /// The logs that are due, each with the time of the first scan that found it so.
+    due_since_ms: BTreeMap<TopicIdPartition, i64>,
     /// A run that has only logs left that are being sealed. The next run replaces it.
     paused: Option<CleanerRun>,
     /// Damaged logs, each with its replacement count when the damage was found. They are skipped
@@ -50,7 +62,7 @@ struct CleanerRun {
     /// monotonic clock.
     time: CompactionTime,
     began: Duration,
-    /// The logs still to be compacted, dirtiest first.
+    /// The logs still to be compacted: the internal ones first, and otherwise the dirtiest.
     due: VecDeque<Arc<LogInner>>,
     pass: Option<CleanerPass>,
     /// The logs whose active segment the spill thread is to seal, with their earlier sealed end.
@@ -83,6 +95,9 @@ impl Cleaner {
             throttle: Throttle::new(config.io_bytes_per_second),
             started: Instant::now(),
             run: None,
+            interrupted: None,
+            requested: None,
+            due_since_ms: BTreeMap::new(),
             paused: None,
             uncleanable: BTreeMap::new(),
             waiting: BTreeMap::new(),
@@ -95,7 +110,8 @@ impl Cleaner {
             return self.stop();
         }
         let began = self.started.elapsed();
-        self.throttle.observe_durable_sequence(self.shared.durable_sequence(), began);
+        self.observe_load(began);
+        self.on_request();
         if self.throttle.is_throttled(began) {
             return Ok(Step::Backoff);
         }
@@ -106,6 +122,11 @@ impl Cleaner {
         let Some(pass) = run.pass.as_mut() else {
             run.pass = self.next_pass(&mut run);
             if run.pass.is_none() && run.due.is_empty() {
+                self.export_delay(run.time_at(began));
+                self.run = self.interrupted.take();
+                if self.run.is_some() {
+                    return Ok(Step::Worked);
+                }
                 self.shared.metrics.cleaner_last_run.set(run.time_at(began).wall_ms / 1000);
                 self.paused = Some(run).filter(|run| !run.sealing.is_empty());
                 return Ok(Step::Worked);
@@ -119,6 +140,41 @@ impl Cleaner {
         Ok(step)
     }
 
+    fn observe_load(&mut self, now: Duration) {
+        let bytes = self.shared.disk_cost().written_bytes();
+        self.throttle.observe_writes(self.shared.durable_sequence(), bytes, now);
+    }
+
+    /// Takes a request for a run. If a pass over a user's topic is in progress, the internal topics
+    /// that are due interrupt it.
+    fn on_request(&mut self) {
+        let pass = self.run.as_ref().and_then(|run| run.pass.as_ref());
+        if pass.is_some_and(CleanerPass::is_swapping) {
+            return;
+        }
+        let Some(time) = self.shared.take_compaction() else { return };
+        self.requested = Some(time);
+        if self.run.is_some() {
+            self.export_delay(time);
+        }
+        if pass.is_some_and(|pass| !pass.log.settings().is_internal) {
+            let mut due = VecDeque::from(self.shared.all_logs());
+            due.retain(|log| log.settings().is_internal && self.is_due(log, time.expiry_ms));
+            let began = self.started.elapsed();
+            assert!(self.interrupted.is_none(), "a compaction run was interrupted twice");
+            let run = CleanerRun { time, began, due, pass: None, sealing: Vec::new() };
+            if !run.due.is_empty() {
+                self.interrupted = self.run.replace(run);
+            }
+        }
+    }
+
+    fn export_delay(&self, time: CompactionTime) {
+        let oldest_ms = self.due_since_ms.values().min();
+        let delay_ms = oldest_ms.map_or(0, |ms| time.expiry_ms.saturating_sub(*ms).max(0));
+        self.shared.metrics.cleaner_delay.set(delay_ms / 1000);
+    }
+
     fn handle_progress(
         &mut self,
         run: &mut CleanerRun,
@@ -128,7 +184,7 @@ impl Cleaner {
         match result {
             Ok(PassProgress::Worked(bytes)) => {
                 let now = self.started.elapsed();
-                self.throttle.observe_durable_sequence(self.shared.durable_sequence(), now);
+                self.observe_load(now);
                 self.throttle.spend(bytes, now - began, now);
                 return Ok(Step::Worked);
             }
@@ -153,6 +209,9 @@ impl Cleaner {
 
     fn on_done(&mut self, pass: &CleanerPass) {
         self.shared.metrics.cleaner_passes.inc();
+        if pass.covers_dirty_range() {
+            self.due_since_ms.remove(&pass.log.id);
+        }
         self.waiting.remove(&pass.log.id);
         self.waiting.extend(pass.expired.waiting.map(|waiting| (pass.log.id, waiting)));
     }
@@ -203,17 +262,18 @@ impl Cleaner {
     /// Abandons the pass in progress and deletes its partial output. The next startup would also
     /// delete that output.
     fn stop(&mut self) -> Result<Step, Fatal> {
-        if let Some(pass) = self.run.take().and_then(|run| run.pass).as_mut()
-            && let Err(DiskError::Fatal(fatal)) = pass.abandon()
-        {
-            return Err(fatal);
+        let runs = self.run.take().into_iter().chain(self.interrupted.take());
+        for mut pass in runs.filter_map(|run| run.pass) {
+            if let Err(DiskError::Fatal(fatal)) = pass.abandon() {
+                return Err(fatal);
+            }
         }
         Ok(Step::Done)
     }
 
     /// Scans all logs for those due for compaction, if a run has been requested.
     fn begin_run(&mut self) -> Option<CleanerRun> {
-        let time = self.shared.take_compaction()?;
+        let time = self.requested.take()?;
         let began = self.started.elapsed();
         self.prune_uncleanable();
         self.measure_tombstone_wait(time.expiry_ms);
@@ -244,7 +304,10 @@ impl Cleaner {
         self.throttle.on_scan(backlog);
         due.sort_by(|(a, _), (b, _)| b.total_cmp(a));
         self.shared.metrics.cleaner_dirty_ratio.set(max_ratio);
-        let due = due.into_iter().map(|(_, log)| log).collect();
+        due.sort_by_key(|(_, log)| !log.settings().is_internal);
+        let due: VecDeque<_> = due.into_iter().map(|(_, log)| log).collect();
+        let since_ms = |id| (id, self.due_since_ms.get(&id).copied().unwrap_or(time.expiry_ms));
+        self.due_since_ms = due.iter().map(|log| since_ms(log.id)).collect();
         Some(CleanerRun { time, began, due, pass: None, sealing })
     }
 
@@ -305,7 +368,8 @@ impl Cleaner {
         let limits = self.config_if_cleanable(&log)?;
         let time = run.time_at(self.started.elapsed());
         let dirty_log = self.check_dirty(&log, &limits, time.expiry_ms)?;
-        let keys = OffsetMap::new(self.config.dedupe_bytes, secret());
+        let bytes_max = self.interrupted.as_ref().map_or(u64::MAX, |_| INTERRUPTING_DEDUPE_BYTES);
+        let keys = OffsetMap::new(self.config.dedupe_bytes.min(bytes_max), secret());
         let pass =
             CleanerPass::begin(log, limits, time, self.config.replica_wait_ms, dirty_log, keys);
         if pass.is_none() {
@@ -334,7 +398,8 @@ impl Cleaner {
     }
 
     fn config_if_cleanable(&self, log: &LogInner) -> Option<CompactionConfig> {
-        let is_excluded = log.is_removed() || self.uncleanable.contains_key(&log.id);
+        let is_excluded =
+            log.is_removed() || !log.has_summaries() || self.uncleanable.contains_key(&log.id);
         log.settings().compaction.filter(|_| !is_excluded)
     }
 
@@ -419,7 +484,9 @@ fn find_dirty_range(
         let (log_start, clean_below) = (state.log_start, state.clean_below);
         (state.truncation_count, CleanableBounds { log_start, clean_below, stable })
     };
-    let wants_times = (limits.max_lag_ms < i64::MAX, limits.min_lag_ms > 0);
+    let first_dirty = bounds.clean_below.max(bounds.log_start);
+    let wants_times =
+        ((limits.max_lag_ms < i64::MAX).then_some(first_dirty), limits.min_lag_ms > 0);
     let segments: Vec<SegmentInfo> = reader.segment_infos(files, wants_times)?;
     let found = dirty_range(&segments, &bounds, limits, now_ms);
     Ok(found.map(|dirty| DirtyLog { truncation_count, dirty, segments }))

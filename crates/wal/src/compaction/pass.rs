@@ -253,8 +253,7 @@ impl CleanerPass {
     /// Runs one step of the current stage.
     pub(super) fn step(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
         // the swap outcome reports changes
-        let is_swapping = matches!(self.stage, PassStage::AwaitingSwap);
-        if !is_swapping
+        if !self.is_swapping()
             && (self.log.is_removed() || self.log.state().truncation_count != self.truncation_count)
         {
             return Err(PassError::Changed);
@@ -266,6 +265,16 @@ impl CleanerPass {
             PassStage::Writing(writing) => self.write(writing, context),
             PassStage::AwaitingSwap => self.await_swap(context),
         }
+    }
+
+    /// Returns whether the pass occupies the spill thread's only slot for swaps.
+    pub(super) fn is_swapping(&self) -> bool {
+        matches!(self.stage, PassStage::AwaitingSwap)
+    }
+
+    /// Returns whether the offset map had room for the whole dirty range.
+    pub(super) fn covers_dirty_range(&self) -> bool {
+        self.end >= self.upper
     }
 
     /// Deletes the partly written segment, if there is one.

@@ -9,8 +9,12 @@ use std::time::Duration;
 /// idle period.
 const CREDIT_MAX: Duration = Duration::from_millis(100);
 
-/// How long producers count as active after the last group commit.
-const PRODUCING_FOR: Duration = Duration::from_millis(100);
+/// The shortest time over which the load is measured.
+const LOAD_WINDOW: Duration = Duration::from_millis(250);
+/// Producers count as active from this many batches a second on.
+const BATCH_RATE_MIN: f64 = 200.0;
+/// This many written bytes count as one more batch.
+const BATCH_BYTES: u64 = 16 << 10;
 /// While producers are active, the cleaner sleeps for this multiple of each step's duration.
 /// Measured with 32 connections producing at full speed: unthrottled compaction doubled their p99
 /// latency, and running a quarter of the time adds about half.
@@ -25,9 +29,9 @@ pub(crate) struct Throttle {
     bytes_per_second: f64,
     /// The time at which the work done so far would have finished at the allowed rate.
     paid_until: Duration,
-    /// The WAL's durable sequence at the last check.
-    durable_sequence: u64,
-    producing_until: Duration,
+    /// The start of the current measurement of the load, and the batches written until then.
+    window: (Duration, u64),
+    is_producing: bool,
     sleep_factor: u32,
     /// The dirty bytes that the last scan found due for compaction.
     backlog: u64,
@@ -42,8 +46,8 @@ impl Throttle {
         Throttle {
             bytes_per_second,
             paid_until: Duration::ZERO,
-            durable_sequence: 0,
-            producing_until: Duration::ZERO,
+            window: (Duration::ZERO, 0),
+            is_producing: false,
             sleep_factor: SLEEP_FACTOR_MAX,
             backlog: 0,
         }
@@ -61,11 +65,12 @@ impl Throttle {
         self.backlog = backlog;
     }
 
-    /// Records the WAL's durable sequence. A change means that producers are active.
-    pub(crate) fn observe_durable_sequence(&mut self, durable_sequence: u64, now: Duration) {
-        if durable_sequence != self.durable_sequence {
-            self.durable_sequence = durable_sequence;
-            self.producing_until = now + PRODUCING_FOR;
+    /// Records the totals of the batches and bytes that the WAL has written.
+    pub(crate) fn observe_writes(&mut self, batches: u64, bytes: u64, now: Duration) {
+        let ((since, before), batches) = (self.window, batches + bytes / BATCH_BYTES);
+        if now >= since + LOAD_WINDOW {
+            let rate = (batches - before) as f64 / (now - since).as_secs_f64();
+            (self.window, self.is_producing) = ((now, batches), rate >= BATCH_RATE_MIN);
         }
     }
 
@@ -73,7 +78,7 @@ impl Throttle {
     /// fixed origin.
     pub(crate) fn spend(&mut self, bytes: u64, took: Duration, now: Duration) {
         let allowed = Duration::from_secs_f64((bytes as f64 / self.bytes_per_second).min(3600.0));
-        let sleep_factor = if now < self.producing_until { self.sleep_factor } else { 0 };
+        let sleep_factor = if self.is_producing { self.sleep_factor } else { 0 };
         let from = self.paid_until.max(now.saturating_sub(took + CREDIT_MAX));
         self.paid_until = from + allowed.max(took * (1 + sleep_factor));
     }
@@ -104,16 +109,19 @@ mod tests {
     }
 
     #[test]
-    fn the_cleaner_runs_a_quarter_of_the_time_only_while_producers_are_active() {
+    fn the_cleaner_runs_a_quarter_of_the_time_only_beside_a_real_load() {
         for step_ms in [1, 10, 250] {
-            for (is_producing, expected) in [(true, 2500..=2850), (false, 10_000..=10_250)] {
+            for (rate, batch_bytes, expected) in
+                [(1000, 100, 2500..=2850), (20, 1 << 20, 2500..=2850), (20, 100, 10_000..=10_250)]
+            {
                 let mut throttle = Throttle::new(f64::MAX);
                 let (mut worked_ms, mut now_ms, start) = (0, 0, Duration::from_secs(50));
                 while now_ms < 10_000 {
                     let is_resting = throttle.is_throttled(start + Duration::from_millis(now_ms));
                     now_ms += if is_resting { 1 } else { step_ms };
                     let now = start + Duration::from_millis(now_ms);
-                    throttle.observe_durable_sequence(if is_producing { now_ms } else { 0 }, now);
+                    let batches = rate * now.as_millis() as u64 / 1000;
+                    throttle.observe_writes(batches, batches * batch_bytes, now);
                     if !is_resting {
                         throttle.spend(1, Duration::from_millis(step_ms), now);
                         worked_ms += step_ms;
@@ -129,7 +137,7 @@ mod tests {
         let gib = |count: u64| count << 30;
         let second = Duration::from_secs(1);
         let mut throttle = Throttle::new(f64::MAX);
-        throttle.observe_durable_sequence(1, 100 * second);
+        throttle.observe_writes(1 << 20, 0, 100 * second);
         let mut sleep_seconds = |backlog| {
             throttle.on_scan(backlog);
             throttle.paid_until = Duration::ZERO;

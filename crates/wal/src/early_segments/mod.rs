@@ -22,6 +22,6 @@ pub(crate) use self::{
     file::{EarlyFile, EarlyLocation, PartialBlock},
     pool::{EarlyFilePool, clean_up, dir_in},
     recovery_reader::{EarlyReader, RecoveredEarlyBatch},
-    routing::ActiveEarlyFile,
+    routing::{ActiveEarlyFile, BurstHistory},
     writes::EarlyWrites,
 };

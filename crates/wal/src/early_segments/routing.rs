@@ -24,11 +24,23 @@ const BURST_FACTOR: u64 = 4;
 pub(crate) struct ActiveEarlyFile {
     file: Arc<EarlyFile>,
     roll_tracker: RollTracker,
-    /// The number of consecutive appends that found few bytes in flight.
-    quiet: u32,
     /// The bytes that must go to this file and then through the WAL, before the partition may start
     /// another file after a drop in the load.
     cooldown_bytes: u64,
+    /// A file that ends below this size is short.
+    long_bytes_min: u64,
+}
+
+/// What a partition remembers of its bursts. Each short early file costs two segments.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct BurstHistory {
+    /// The length of the last cooldown. It restarts whenever the load drops, so only a longer
+    /// burst gets the next file.
+    cooldown_bytes: u64,
+    /// The number of consecutive appends that found few bytes in flight.
+    quiet: u32,
+    /// The number of short files since the last long one. Each doubles the cooldown.
+    short_files: u32,
 }
 
 impl LogState {
@@ -52,8 +64,14 @@ impl LogState {
     ) {
         let roll_tracker = RollTracker::new(None, self.log_end, limits);
         self.early_files.push(Arc::clone(&file));
-        self.active_early_file =
-            Some(Box::new(ActiveEarlyFile { file, roll_tracker, quiet: 0, cooldown_bytes }));
+        let doubled = cooldown_bytes.saturating_mul(2u64.saturating_pow(self.bursts.short_files));
+        (self.bursts.quiet, self.bursts.cooldown_bytes) = (0, 0);
+        self.active_early_file = Some(Box::new(ActiveEarlyFile {
+            file,
+            roll_tracker,
+            cooldown_bytes: doubled.min(limits.segment_bytes).max(cooldown_bytes),
+            long_bytes_min: limits.segment_bytes / 2,
+        }));
     }
 
     /// Assigns the batch being appended a location in the current early file. Returns `None` if the
@@ -77,14 +95,19 @@ impl LogState {
                 true => (cooldown + bytes).min(BURST_FACTOR * own_sync_bytes_min).max(shortened),
                 false => shortened,
             };
+            let is_busy = in_flight_bytes >= config.early_bytes_min.min(own_sync_bytes_min / 2);
+            self.bursts.quiet = if is_busy { 0 } else { self.bursts.quiet.saturating_add(1) };
+            if self.bursts.quiet >= QUIET_MAX {
+                self.early_cooldown = self.early_cooldown.max(self.bursts.cooldown_bytes);
+            }
             return None;
         };
         let is_busy = in_flight_bytes >= active.file.bytes_to_continue(config, own_sync_bytes_min);
         // Where early files are slower than the WAL, each further batch prolongs that.
         let are_syncs_costly = own_sync_bytes_min > config.own_sync_bytes_default();
         let step = if are_syncs_costly { QUIET_MAX / 2 } else { 1 };
-        active.quiet = if is_busy { 0 } else { active.quiet + step };
-        if !can_be_early || active.quiet >= QUIET_MAX {
+        self.bursts.quiet = if is_busy { 0 } else { self.bursts.quiet + step };
+        if !can_be_early || self.bursts.quiet >= QUIET_MAX {
             self.begin_early_cooldown();
             return None;
         }
@@ -101,6 +124,7 @@ impl LogState {
     pub(crate) fn begin_early_cooldown(&mut self) {
         if let Some(cooldown_bytes) = self.end_early_file() {
             self.early_cooldown = cooldown_bytes;
+            self.bursts.cooldown_bytes = cooldown_bytes;
         }
     }
 
@@ -115,6 +139,9 @@ impl LogState {
     pub(crate) fn end_early_file(&mut self) -> Option<u64> {
         let active = self.active_early_file.take()?;
         active.file.finish();
+        let is_short = active.file.filled() < active.long_bytes_min;
+        self.bursts.short_files =
+            if is_short { self.bursts.short_files.saturating_add(1) } else { 0 };
         Some(active.cooldown_bytes.saturating_sub(active.file.filled()))
     }
 

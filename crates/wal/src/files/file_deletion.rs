@@ -62,6 +62,8 @@ struct DeletedPartition {
     log: Arc<LogInner>,
     /// The partition's segment files that may be recycled.
     reusable: Vec<PathBuf>,
+    /// The files that remain, once the directory has been listed.
+    names: Vec<PathBuf>,
 }
 
 /// A file that was removed from its log and awaits deletion.
@@ -137,7 +139,7 @@ impl DeletionQueue {
             "cannot delete the directory of partition {}, which was not removed",
             log.id
         );
-        self.queue().partitions.push_back(DeletedPartition { log, reusable });
+        self.queue().partitions.push_back(DeletedPartition { log, reusable, names: Vec::new() });
     }
 
     /// Returns the number of files and partitions that await deletion.
@@ -290,7 +292,8 @@ impl Remover {
     /// completed several per step.
     fn remove_partitions(&mut self) -> Result<Step, DiskError> {
         for _ in 0..FILES_PER_STEP {
-            let Some(DeletedPartition { log, reusable }) = self.files.removals().next_partition()
+            let Some(DeletedPartition { log, reusable, names }) =
+                self.files.removals().next_partition()
             else {
                 return Ok(Step::Idle);
             };
@@ -299,7 +302,8 @@ impl Remover {
             }
             let dir = partition_dir(&self.shared.config, log.id);
             let fs = &*self.shared.fs;
-            let names = match fs.list(&dir) {
+            let listed = if names.is_empty() { fs.list(&dir) } else { Ok(names) };
+            let mut names = match listed {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
                 listed => listed.map_err(|error| {
                     self.files.removals().add_partition(Arc::clone(&log), Vec::new());
@@ -310,10 +314,14 @@ impl Remover {
                 self.on_removed(&log);
                 continue;
             }
-            let removed = remove_part(fs, &dir, &names, self.step_budget(names.len() as u64));
+            let budget = self.step_budget(names.len() as u64);
+            let removed = remove_part(fs, &dir, &mut names, budget);
             match removed {
                 Ok(true) => self.on_removed(&log),
-                Ok(false) | Err(_) => self.files.removals().add_partition(log, Vec::new()),
+                Ok(false) | Err(_) => {
+                    let rest = DeletedPartition { log, reusable: Vec::new(), names };
+                    self.files.removals().queue().partitions.push_back(rest);
+                }
             }
             return Ok(removed.map(|_| Step::Backoff)?);
         }
@@ -383,7 +391,7 @@ fn bytes_per_step(file_bytes: u64, waiting: u64, bytes_min: u64) -> u64 {
 fn remove_part(
     fs: &dyn FileSystem,
     dir: &Path,
-    names: &[PathBuf],
+    names: &mut Vec<PathBuf>,
     mut budget: DeleteBudget,
 ) -> Result<bool, SegmentError> {
     for path in names.iter().rev().take(FILES_PER_STEP) {
@@ -392,6 +400,7 @@ fn remove_part(
         }
     }
     if names.len() > FILES_PER_STEP {
+        names.truncate(names.len() - FILES_PER_STEP);
         return Ok(false);
     }
     remove_dir(fs, dir).map(|()| true)

@@ -5,6 +5,7 @@ use std::{ops::Range, sync::atomic::Ordering};
 use tidelog_journal::env::DIRECT_ALIGN;
 use tidelog_types::{Offset, transaction_messages::AbortFile};
 
+use super::read_queue::ReadClass;
 use crate::{log_state::LogState, shared_state::LogInner};
 
 /// How far [`ColdRead::near_estimate`] lets a read exceed its estimate.
@@ -23,6 +24,7 @@ pub struct ColdRead {
     pub(crate) allows_sendfile: bool,
     /// The log's number of truncations when the read was planned.
     pub(crate) truncation_count: u64,
+    pub(super) class: ReadClass,
     expected_bytes: usize,
 }
 
@@ -53,6 +55,7 @@ impl ColdRead {
             abort_files: Vec::new(),
             allows_sendfile: true,
             truncation_count: state.truncation_count,
+            class: ReadClass::Consumer,
             expected_bytes: expected_bytes.min(max_bytes),
         }
     }
@@ -62,6 +65,12 @@ impl ColdRead {
     #[must_use]
     pub fn without_sendfile(self) -> ColdRead {
         ColdRead { allows_sendfile: false, ..self }
+    }
+
+    /// Charges the read to the share of the disk that followers and coordinators have.
+    #[must_use]
+    pub fn for_replica(self) -> ColdRead {
+        ColdRead { class: ReadClass::Replica, ..self }
     }
 
     /// Limits the read to a few times its estimate, for a caller that budgets by the estimate. That

@@ -41,6 +41,11 @@ pub(super) const TRIM_MARKER: &str = "long";
 
 /// The number of index entries read in one call.
 pub(super) const ENTRIES_AT_ONCE: u64 = 256;
+/// The number of index entries that a search reads in one call.
+const SEARCH_ENTRIES: u64 = 64;
+
+/// An ordinal in the index, and the interval there unless it is the end.
+type FoundInterval = (u64, Option<IndexInterval>);
 
 /// One segment. The writer and the readers share it.
 #[derive(Debug)]
@@ -57,6 +62,8 @@ pub(crate) struct Segment {
     extent: Mutex<Option<SegmentExtent>>,
     /// The cached size of a closed segment whose extent has not been loaded.
     closed_bytes: OnceLock<u64>,
+    /// The flag in the index's header, loaded on first use.
+    has_max_timestamps: Mutex<Option<bool>>,
     /// The max timestamp of the segment's first batch, loaded on first use.
     first_timestamp_ms: OnceLock<Option<i64>>,
     /// The first timestamp that this process has appended. It stands in if that batch has none, as
@@ -172,6 +179,7 @@ impl Segment {
             has_holes: AtomicBool::new(holes == Holes::Allowed),
             extent: Mutex::new(extent),
             closed_bytes: OnceLock::new(),
+            has_max_timestamps: Mutex::default(),
             first_timestamp_ms: OnceLock::new(),
             appended_timestamp_ms: OnceLock::new(),
             scanned_to: AtomicU64::new(0),
@@ -262,6 +270,23 @@ impl Segment {
         Ok(*self.closed_bytes.get_or_init(|| bytes))
     }
 
+    /// Loads what retention and lookups by time need. It leaves damage to the first read.
+    pub(super) fn load_summary(&self, files: &FileCache, end: Offset) -> io::Result<()> {
+        if self.extent_if_known().is_some() {
+            return Ok(());
+        }
+        let (bytes, entries) = (self.bytes(files)?, self.entries_on_disk(files)?);
+        if let Some(last) = entries.checked_sub(1)
+            && let Some(last) = self.entry(files, last)?
+            && (last.next, last.end_position()) == (end, bytes)
+        {
+            self.has_max_timestamps(files)?;
+            self.lock().get_or_insert(SegmentExtent { entries, open: last.following() });
+        }
+        files.evict(self.index_id);
+        Ok(())
+    }
+
     /// Returns the segment's largest timestamp, or the file's modification time if its batches have
     /// none. Returns `None` if that is unavailable or the file is missing.
     pub(crate) fn newest_ms(&self, files: &FileCache, end: Offset) -> io::Result<Option<i64>> {
@@ -348,7 +373,7 @@ impl Segment {
         };
         let extent = self.extent_if_known()?;
         if_cached(self.index_id, &self.index, 0..entry_position(extent.entries))?;
-        let first = self.search(files, extent, &|interval| interval.next > from).ok()??.1?;
+        let first = self.search_offset(files, extent, from).ok()??.1?;
         let end = first.end_position().saturating_add(max_bytes).min(extent.bytes());
         if_cached(self.log_id, &self.log, first.position..end)
     }
@@ -362,17 +387,20 @@ impl Segment {
         reaches: impl Fn(&IndexInterval) -> bool,
     ) -> io::Result<Option<IndexInterval>> {
         let extent = self.extent(files, end)?;
-        if let Some((_, found)) = self.search(files, extent, &reaches)? {
+        if let Some((_, found)) = self.search(files, extent, None, &reaches)? {
             return Ok(found);
         }
         let extent = self.repair(files, end)?;
-        Ok(self.search(files, extent, &reaches)?.and_then(|(_, found)| found))
+        Ok(self.search(files, extent, None, &reaches)?.and_then(|(_, found)| found))
     }
 
     /// Returns whether all the segment's batch headers are known to have a reliable max timestamp.
     pub(crate) fn has_max_timestamps(&self, files: &FileCache) -> io::Result<bool> {
-        let mut header = [0; ENTRY_BYTES];
-        Ok(self.read_index(files, &mut header, 0)? && has_max_timestamps(&header))
+        let (mut known, mut header) = (lock(&self.has_max_timestamps), [0; ENTRY_BYTES]);
+        if known.is_none() && self.read_index(files, &mut header, 0)? {
+            *known = Some(has_max_timestamps(&header));
+        }
+        Ok(*known == Some(true))
     }
 
     /// Records a large read, and returns whether most of its bytes are being read for the first
@@ -457,12 +485,14 @@ impl Segment {
         from: Offset,
         max_bytes: u64,
     ) -> io::Result<Option<Vec<IndexInterval>>> {
-        let Some((ordinal, first)) = self.search(files, extent, &|i| i.next > from)? else {
+        let Some((ordinal, first)) = self.search_offset(files, extent, from)? else {
             return Ok(None);
         };
         let Some(first) = first else { return Ok(Some(Vec::new())) };
         let mut intervals = vec![first];
-        let mut remaining_bytes = max_bytes;
+        // It is unknown how much of the first interval follows an offset inside it.
+        let first_bytes = if first.base == from { first.bytes } else { 0 };
+        let mut remaining_bytes = max_bytes.saturating_sub(first_bytes);
         let mut ordinal = ordinal + 1;
         while remaining_bytes > 0 && ordinal <= extent.entries {
             // Read only as many entries as are needed if each has the minimum interval size.
@@ -486,25 +516,49 @@ impl Segment {
         Ok((first.base <= from).then_some(intervals))
     }
 
+    /// Like [`Segment::search`], for the interval that contains `offset`. One read suffices if the
+    /// segment's records have similar sizes.
+    fn search_offset(
+        &self,
+        files: &FileCache,
+        extent: SegmentExtent,
+        offset: Offset,
+    ) -> io::Result<Option<FoundInterval>> {
+        let share = (offset.0 - self.base.0) as f64 / (extent.end().0 - self.base.0).max(1) as f64;
+        let guess = ((share * extent.entries as f64) as u64).saturating_sub(SEARCH_ENTRIES / 2);
+        self.search(files, extent, Some(guess), &|interval| interval.next > offset)
+    }
+
     /// Binary-searches for the first interval for which `reaches` is true, and returns it with its
-    /// ordinal. The outer `None` means that the index is damaged.
-    #[allow(clippy::type_complexity, reason = "a name would say less")]
+    /// ordinal. It first reads the entries from `guess` on. `None` means that the index is damaged.
     fn search(
         &self,
         files: &FileCache,
         extent: SegmentExtent,
+        mut guess: Option<u64>,
         reaches: &dyn Fn(&IndexInterval) -> bool,
-    ) -> io::Result<Option<(u64, Option<IndexInterval>)>> {
+    ) -> io::Result<Option<FoundInterval>> {
         let (mut low, mut high) = (0, extent.entries);
         let mut found = (extent.open.bytes > 0 && reaches(&extent.open)).then_some(extent.open);
+        let mut block = [[0; ENTRY_BYTES]; SEARCH_ENTRIES as usize];
         while low < high {
-            let middle = low + (high - low) / 2;
-            let Some(entry) = self.entry(files, middle)? else { return Ok(None) };
-            if reaches(&entry) {
-                high = middle;
-                found = Some(entry);
-            } else {
-                low = middle + 1;
+            let count = (high - low).min(SEARCH_ENTRIES);
+            let start = guess.take().unwrap_or(low.midpoint(high - count)).min(high - count);
+            let bytes = block[..count as usize].as_flattened_mut();
+            if !self.read_index(files, bytes, entry_position(start))? {
+                return Ok(None);
+            }
+            while low.max(start) < high.min(start + count) {
+                let middle = low.max(start).midpoint(high.min(start + count));
+                let entry = &block[(middle - start) as usize];
+                let Some(entry) = IndexInterval::decode(entry, self.base, middle) else {
+                    return Ok(None);
+                };
+                if reaches(&entry) {
+                    (high, found) = (middle, Some(entry));
+                } else {
+                    low = middle + 1;
+                }
             }
         }
         Ok(Some((high, found)))
@@ -594,6 +648,9 @@ impl Segment {
     ) -> io::Result<()> {
         let mut bytes = Vec::with_capacity((entries.len() + 1) * ENTRY_BYTES);
         let has_max_timestamps = entries.iter().all(|entry| entry.has_max_timestamps);
+        if ordinal == 0 || !has_max_timestamps {
+            *lock(&self.has_max_timestamps) = Some(has_max_timestamps);
+        }
         if ordinal == 0 {
             bytes.extend(file_header(self.base, has_max_timestamps));
         } else if !has_max_timestamps {

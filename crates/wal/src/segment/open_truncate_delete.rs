@@ -223,7 +223,12 @@ impl Segments {
         let mut view = reader.view_mut();
         view.sealed_below = Offset::ZERO;
         while let Some(last) = view.segments.pop() {
-            self.unlink(&last)?;
+            // Unlinking a large file takes far longer than renaming it.
+            last.close_descriptors(&self.files);
+            let (fs, removals) = (&**self.files.fs(), self.files.removals());
+            removals.schedule_delete(fs, &last.log, Duration::ZERO)?;
+            self.remove_trim_marker(&last)?;
+            removals.schedule_delete(fs, &last.index, Duration::ZERO)?;
         }
         self.sync_own_dir()?;
         view.start = start;
@@ -286,17 +291,17 @@ impl Segments {
 
     /// Returns each segment's end offset, size and age, oldest first. Reads the disk lazily, and
     /// reads timestamps only if `with_times`. A segment with one above `timestamp_max_ms` has the
-    /// age of its file. Arrival times also need `is_held`.
+    /// age of its file. Only the segments above `held_from` get arrival times.
     pub(crate) fn ages(
         &self,
         with_times: bool,
-        is_held: bool,
+        held_from: Option<Offset>,
         timestamp_max_ms: i64,
     ) -> impl ExactSizeIterator<Item = io::Result<SegmentAge>> + '_ {
-        let segments = self.reader.view().segments.clone();
-        let ends: Vec<Offset> = segments.iter().skip(1).map(|segment| segment.base).collect();
-        (0..segments.len()).map(move |index| {
-            let end = ends.get(index).copied().unwrap_or(self.end_offset());
+        (0..self.reader.segment_count()).map(move |index| {
+            let view = self.reader.view();
+            let segments = &view.segments;
+            let end = segments.get(index + 1).map_or(self.end_offset(), |next| next.base);
             let bytes = segments[index].bytes(&self.files)?;
             let newest_ms = match with_times {
                 true => match segments[index].newest_ms(&self.files, end)? {
@@ -307,7 +312,7 @@ impl Segments {
                 },
                 false => None,
             };
-            let arrived_ms = match with_times && is_held {
+            let arrived_ms = match with_times && held_from.is_some_and(|from| from < end) {
                 true => segments[index].modified_ms(&self.files)?,
                 false => None,
             };

@@ -11,19 +11,78 @@ use super::{
 use crate::{compaction::SegmentInfo, files::file_cache::FileCache};
 
 impl SegmentReader {
+    pub(crate) fn segment_count(&self) -> usize {
+        self.view().segments.len()
+    }
+
+    /// Returns the total size of all segments.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        let view = self.view();
+        let (closed, last) = view.segments.split_at(view.segments.len().saturating_sub(1));
+        let closed_bytes = view.closed_bytes.get().copied().or_else(|| {
+            // A sum without an unreadable file is not kept, because the fault may pass.
+            let sizes = closed.iter().map(|it| it.bytes(self.files()).ok().filter(|it| *it > 0));
+            sizes.sum::<Option<u64>>().map(|sum| *view.closed_bytes.get_or_init(|| sum))
+        });
+        closed_bytes.unwrap_or_else(|| self.bytes_of(closed)) + self.bytes_of(last)
+    }
+
+    /// Returns the size of the segments that start at or above `offset`.
+    pub(crate) fn bytes_from(&self, offset: Offset) -> u64 {
+        self.load_summaries(offset, |_| false);
+        let segments = &self.view().segments;
+        self.bytes_of(&segments[segments.partition_point(|segment| segment.base < offset)..])
+    }
+
+    /// Returns how far the start can advance towards `log_start` by deleting at most `count`
+    /// segments, and their size.
+    pub(crate) fn oldest_below(&self, log_start: Offset, count: usize) -> (Offset, u64) {
+        let view = self.view();
+        let below = self.segments_below(&view, log_start).take_while(|(_, end)| *end <= log_start);
+        let below = below.take(count.saturating_add(1)).count();
+        let to = if below > count { view.segments[count].base } else { log_start };
+        (to, self.bytes_of(&view.segments[..below.min(count)]))
+    }
+
+    /// A file whose size cannot be read counts as 0. Reading it reports the error.
+    fn bytes_of(&self, segments: &[Arc<Segment>]) -> u64 {
+        segments.iter().map(|segment| segment.bytes(self.files()).unwrap_or(0)).sum()
+    }
+
+    /// Loads the summaries from offset `from` on, until a segment `is_last`. Call this before a walk
+    /// over the segments: the spill can't roll a segment while the walk has the list's lock.
+    pub(super) fn load_summaries(&self, mut from: Offset, is_last: impl Fn(&Segment) -> bool) {
+        while let Some(segment) = self.load_summary(from).filter(|segment| !is_last(segment)) {
+            from = segment.base.plus(1);
+        }
+    }
+
+    /// Loads the summary of the first segment that starts at or above `from`, and returns that.
+    pub(crate) fn load_summary(&self, from: Offset) -> Option<Arc<Segment>> {
+        let segments = &self.view().segments;
+        let later = &segments[segments.partition_point(|segment| segment.base < from)..];
+        let (segment, later) = later.split_first()?;
+        let end = later.first().map_or(self.end_offset(), |next| next.base);
+        // The read that needs the segment repeats this, and reports the error.
+        let _ = segment.load_summary(self.files(), end);
+        Some(Arc::clone(segment))
+    }
+
     /// Returns a summary of each segment, oldest first. Reads their sizes from disk, and the
-    /// timestamps of their first and newest records only if requested.
+    /// timestamps of their newest records only if requested. Only the segment that contains
+    /// `first_dirty` gets its first timestamp.
     pub(crate) fn segment_infos(
         &self,
         files: &FileCache,
-        (wants_first, wants_newest): (bool, bool),
+        (mut first_dirty, wants_newest): (Option<Offset>, bool),
     ) -> io::Result<Vec<SegmentInfo>> {
         let view = self.view();
         let ends = view.segments.iter().skip(1).map(|segment| segment.base);
         let ends: Vec<Offset> = ends.chain([self.end_offset()]).collect();
         let mut infos = Vec::with_capacity(ends.len());
         for (segment, end) in view.segments.iter().zip(ends) {
-            let first_ms = match wants_first {
+            let first_ms = match first_dirty.take_if(|offset| *offset < end).is_some() {
                 true => first_ms(segment, files, end)?,
                 false => None,
             };

@@ -110,6 +110,10 @@ impl SegmentReader {
         from: Offset,
         upper: Offset,
     ) -> Result<Vec<Entry>, ReadError> {
+        self.load_summaries(Offset::ZERO, |segment| {
+            let largest = segment.extent_if_known().map(|extent| extent.open.max_timestamp);
+            segment.base >= from && largest >= Some(timestamp_ms)
+        });
         let view = self.open_view()?;
         let from = view.start.max(from);
         let first_match = self.first_at_or_after(&view, timestamp_ms, from, upper)?;
@@ -137,11 +141,14 @@ impl SegmentReader {
     /// # Errors
     /// See [`ReadError`].
     pub fn find_max_timestamp(&self, from: Offset, upper: Offset) -> Result<Vec<Entry>, ReadError> {
+        self.load_summaries(Offset::ZERO, |_| false);
         let view = self.open_view()?;
         let from = view.start.max(from);
         let mut greatest: Option<i64> = None;
-        for (segment, end) in self.segments_below(&view, upper) {
-            greatest = greatest.max(self.max_timestamp_in(segment, from, end, upper)?);
+        for (segment, end) in Vec::from_iter(self.segments_below(&view, upper)).into_iter().rev() {
+            if Some(self.max_timestamp_of(segment, end)?) > greatest {
+                greatest = greatest.max(self.max_timestamp_in(segment, from, end, upper)?);
+            }
         }
         let mut found = MaxTimestampCandidates::default();
         if let Some(end) = self.unknown_timestamps_end(&view, from, upper)? {
@@ -171,6 +178,9 @@ impl SegmentReader {
             batch_header.records_count > 0 && batch_header.latest_timestamp() >= timestamp_ms
         };
         for (segment, end) in self.segments_below(view, upper) {
+            if self.max_timestamp_of(segment, end)? < timestamp_ms {
+                continue;
+            }
             let reaches = |interval: &IndexInterval| interval.max_timestamp >= timestamp_ms;
             let first = segment.first_interval(self.files(), end, reaches);
             let Some(first) = first.map_err(|e| io_error(segment, end, e))? else { continue };
@@ -180,6 +190,11 @@ impl SegmentReader {
             }
         }
         Ok(None)
+    }
+
+    fn max_timestamp_of(&self, segment: &Segment, end: Offset) -> Result<i64, ReadError> {
+        let extent = segment.extent(self.files(), end).map_err(|e| io_error(segment, end, e))?;
+        Ok(extent.open.max_timestamp)
     }
 
     /// Returns a segment's first batch between `from` and `upper` for which `wanted` is true,
@@ -223,10 +238,8 @@ impl SegmentReader {
         if start <= segment.base {
             let partial = |interval: &IndexInterval| interval.next > upper.min(end);
             let partial = segment.first_interval(self.files(), end, partial);
-            let extent =
-                segment.extent(self.files(), end).map_err(|e| io_error(segment, end, e))?;
             match partial.map_err(|error| io_error(segment, end, error))? {
-                None => return Ok(Some(extent.open.max_timestamp)),
+                None => return self.max_timestamp_of(segment, end).map(Some),
                 Some(partial) if partial.base > segment.base => {
                     let below = self.intervals(segment, end, partial.base.plus(-1), 0)?;
                     greatest = Some(below[0].max_timestamp);

@@ -83,8 +83,12 @@ impl Segments {
     /// # Errors
     /// See [`SegmentError`]. The file stays queued for trimming.
     pub(crate) fn trim(&mut self, bytes_max: u64) -> Result<bool, SegmentError> {
-        let live = self.reader.view().segments.clone();
-        self.untrimmed.retain(|queued| live.iter().any(|segment| Arc::ptr_eq(segment, queued)));
+        let view = self.reader.view();
+        self.untrimmed.retain(|queued| {
+            let found = view.segments.binary_search_by_key(&queued.base, |segment| segment.base);
+            found.is_ok_and(|index| Arc::ptr_eq(&view.segments[index], queued))
+        });
+        drop(view);
         let Some(index) = self.untrimmed.iter().position(|segment| !is_trim_blocked(segment))
         else {
             return Ok(false);

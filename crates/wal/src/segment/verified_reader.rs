@@ -8,7 +8,7 @@ use std::{
     io,
     ops::Range,
     sync::{
-        Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+        Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
         atomic::{AtomicI64, Ordering},
     },
 };
@@ -45,6 +45,8 @@ pub(crate) struct SegmentList {
     /// No batch is appended to a segment that starts below this offset.
     pub(crate) sealed_below: Offset,
     pub(crate) is_removed: bool,
+    /// The size of all segments but the last, until the list changes.
+    pub(super) closed_bytes: OnceLock<u64>,
 }
 
 impl SegmentReader {
@@ -54,6 +56,7 @@ impl SegmentReader {
             segments: Vec::new(),
             sealed_below: Offset::ZERO,
             is_removed: false,
+            closed_bytes: OnceLock::new(),
         };
         SegmentReader { files, view: RwLock::new(view), end: AtomicI64::new(end.0) }
     }
@@ -199,20 +202,6 @@ impl SegmentReader {
         Headers { reader: Arc::clone(self), next: from, ready: VecDeque::new(), is_done: false }
     }
 
-    /// Returns the total size of all segments.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.bytes_from(Offset::ZERO)
-    }
-
-    /// Returns the size of the segments that start at or above `offset`.
-    pub(crate) fn bytes_from(&self, offset: Offset) -> u64 {
-        let view = self.view();
-        // A file whose size cannot be read counts as 0. Reading it reports the error.
-        let bytes = |segment: &Arc<Segment>| segment.bytes(&self.files).unwrap_or(0);
-        view.segments.iter().filter(|segment| segment.base >= offset).map(bytes).sum()
-    }
-
     pub(crate) fn set_end(&self, end: Offset) {
         self.end.store(end.0, Ordering::Release);
     }
@@ -223,7 +212,9 @@ impl SegmentReader {
 
     /// Locks the segment list for writing, after waiting for the reads in progress.
     pub(crate) fn view_mut(&self) -> RwLockWriteGuard<'_, SegmentList> {
-        self.view.write().unwrap_or_else(PoisonError::into_inner)
+        let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
+        view.closed_bytes.take();
+        view
     }
 
     pub(super) fn open_view(&self) -> Result<RwLockReadGuard<'_, SegmentList>, ReadError> {

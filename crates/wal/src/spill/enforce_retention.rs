@@ -30,9 +30,9 @@ use crate::{
     shared_state::{LogInner, partition_dir},
 };
 
-/// The maximum number of logs whose segments one pass deletes. Each costs a sync, and nothing is
-/// spilled meanwhile.
-const DROPPING_LOGS_PER_PASS: usize = 64;
+/// The maximum number of segments that one pass deletes. Each costs two renames and up to one sync,
+/// and nothing is spilled meanwhile.
+const DROPPED_SEGMENTS_PER_PASS: usize = 64;
 /// The number of logs checked for retention per step, between checks for other work.
 const LOGS_PER_STEP: usize = 64;
 
@@ -77,9 +77,14 @@ impl Spill {
         {
             let mut remaining = VecDeque::from(self.shared.all_logs());
             remaining.retain(|log| !check.is_for_holds || log.settings().hold_cap.is_some());
+            let (remaining, deferred) = remaining.into_iter().partition(|log| log.has_summaries());
             self.retention_scan = Some(RetentionScan { check, remaining });
+            if !check.is_for_holds {
+                self.deferred_retention = Some(RetentionScan { check, remaining: deferred });
+            }
         }
-        let Some(mut scan) = self.retention_scan.take() else { return false };
+        let scan = self.retention_scan.take().or_else(|| self.resume_retention());
+        let Some(mut scan) = scan else { return false };
         for _ in 0..LOGS_PER_STEP {
             let Some(log) = scan.remaining.pop_front() else {
                 if !scan.check.is_for_holds {
@@ -91,6 +96,15 @@ impl Spill {
         }
         self.retention_scan = Some(scan);
         true
+    }
+
+    /// Returns a scan of the skipped logs whose summaries have been loaded since.
+    fn resume_retention(&mut self) -> Option<RetentionScan> {
+        let deferred = self.deferred_retention.as_mut()?;
+        let (remaining, lacking): (VecDeque<_>, _) =
+            deferred.remaining.drain(..).partition(|log| log.has_summaries());
+        deferred.remaining = lacking;
+        (!remaining.is_empty()).then_some(RetentionScan { check: deferred.check, remaining })
     }
 
     /// Advances one log's start offset past the segments that retention may delete.
@@ -205,7 +219,9 @@ impl Spill {
             }
         };
         !self.shared.is_writer_done()
-            && (self.shared.has_log_start_waits() || self.shared.all_logs().iter().any(frees_files))
+            && (self.has_undropped
+                || self.shared.has_log_start_waits()
+                || self.shared.all_logs().iter().any(frees_files))
     }
 
     /// Truncates the batches that a pass wrote before the disk filled up. They will be written
@@ -244,7 +260,10 @@ impl Spill {
         log_starts: Vec<(TopicIdPartition, Offset)>,
         pass: &SpillPass,
     ) -> Result<(), DiskError> {
-        let mut logs = 0;
+        // On a full disk, no write is waiting for the spill.
+        let mut segments_left =
+            if pass.is_reclaim { usize::MAX } else { DROPPED_SEGMENTS_PER_PASS };
+        self.has_undropped = false;
         for (id, log_start) in log_starts {
             let Some(segments) = self.segments.get_mut(&id) else { continue };
             let log = &pass.logs[&id];
@@ -263,19 +282,17 @@ impl Spill {
                 // are copied at the next spill.
                 log.state().end_early_file();
             }
-            if logs == DROPPING_LOGS_PER_PASS {
-                self.shared.request_log_spills(); // the next pass handles the remaining logs
-                return Ok(());
-            }
-            logs += 1;
-            let before = segments.bytes();
-            let dropped = segments.drop_below(log_start, log.settings().file_delete_delay)?;
-            if !dropped.is_empty() {
-                let bytes = segments.bytes();
-                log.segment_bytes.store(bytes, Ordering::Release);
-                let metrics = &self.shared.metrics;
-                metrics.dropped_segments.inc_by(dropped.len() as u64);
-                metrics.dropped_bytes.inc_by(before.saturating_sub(bytes));
+            let reader = segments.reader();
+            let (to, bytes) = reader.oldest_below(log_start, segments_left);
+            let dropped = segments.drop_below(to, log.settings().file_delete_delay)?.len();
+            segments_left -= dropped;
+            log.update_segment_bytes();
+            self.shared.metrics.dropped_segments.inc_by(dropped as u64);
+            self.shared.metrics.dropped_bytes.inc_by(bytes);
+            if to < log_start {
+                self.has_undropped = true;
+                self.shared.request_log_spills();
+                break;
             }
         }
         Ok(())
@@ -402,17 +419,11 @@ fn removable(
     settings: &LogSettings,
     now_ms: i64,
 ) -> io::Result<Option<Offset>> {
-    // Compute the total size only if `retention.bytes` is set, because it may have to stat every
-    // file.
-    let is_limited = limits.retention_bytes >= 0;
-    let total_bytes = match is_limited {
-        true => segments.map_or(0, Segments::bytes) + snapshot.unspilled.bytes(),
-        false => 0,
-    };
+    let total_bytes = segments.map_or(0, Segments::bytes) + snapshot.unspilled.bytes();
     // As in Kafka, a future timestamp doesn't keep uploaded records on the disk (KAFKA-20609).
     let timestamp_max_ms = if settings.is_uploaded { now_ms } else { i64::MAX };
-    let ages =
-        segments.map(|it| it.ages(limits.retention_ms >= 0, hold.is_some(), timestamp_max_ms));
+    let ages = segments
+        .map(|it| it.ages(limits.retention_ms >= 0, hold.map(|it| it.from), timestamp_max_ms));
     let on_disk = ages.as_ref().map_or(0, ExactSizeIterator::len);
     let candidates = (1..).zip(ages.into_iter().flatten()).map(|(number, age)| {
         let segment = age?;

@@ -1,7 +1,7 @@
 //! Swaps compacted segments into their logs. Only the spill thread may do this, because it owns the
 //! segments.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 use tidelog_journal::error::{DiskError, Fatal};
 use tidelog_types::Offset;
@@ -47,7 +47,7 @@ impl Spill {
             return Ok(false);
         };
         let is_swapped = segments.replace(compacted, log.settings().file_delete_delay)?;
-        log.segment_bytes.store(segments.bytes(), Ordering::Release);
+        log.update_segment_bytes();
         self.shared.wakers.remover.wake();
         Ok(is_swapped)
     }

@@ -1,6 +1,6 @@
 //! The spill thread's part in a repair: it closes the damaged segment, and swaps in the new one.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 use tidelog_base::lock;
 use tidelog_journal::error::{DiskError, Fatal};
@@ -76,7 +76,7 @@ impl Spill {
         if !segments.replace_damaged(repaired, log.settings().file_delete_delay)? {
             return Err(RepairError::Busy);
         }
-        log.segment_bytes.store(segments.bytes(), Ordering::Release);
+        log.update_segment_bytes();
         // The tail cache lacks the batches that the WAL lost, and a read there would skip them.
         self.evict_below(log, offsets.end);
         let mut state = log.state();

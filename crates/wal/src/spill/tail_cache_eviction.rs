@@ -151,7 +151,9 @@ impl Spill {
         let spills_at = self.evictable_bytes + self.unspilled_bytes_due();
         let evicts_at = self.shared.config.tail_base() / 8 * 5;
         let has_surplus = self.evictable_bytes > self.spilled_bytes_kept();
-        let due = if has_surplus { spills_at.min(evicts_at) } else { spills_at };
+        // Beyond this, appends would soon wait for an eviction.
+        let full_at = (self.shared.config.tail_bytes_max / 8 * 7).max(evicts_at);
+        let due = spills_at.min(if has_surplus { evicts_at } else { full_at });
         self.shared.spill_due_bytes.store(due, Ordering::SeqCst);
     }
 
@@ -221,7 +223,9 @@ impl Spill {
 
     /// Returns the spilled bytes that stay cached even if deferred partitions fill the tail cache.
     fn spilled_bytes_kept(&self) -> u64 {
-        self.shared.config.tail_bytes_max / EVICTION_DIVISOR
+        let config = &self.shared.config;
+        let room = (config.tail_bytes_max / 4 * 3).saturating_sub(self.unspilled_bytes());
+        config.cached_bytes.min(room).max(config.tail_bytes_max / EVICTION_DIVISOR)
     }
 }
 

@@ -126,7 +126,7 @@ fn sequential_reads_are_read_ahead_and_idle_buffers_are_freed() {
         let found = read_cold(&mut node, &log, Offset(from), 400_000);
         let first = from as usize / 2;
         assert!(found == bytes(&written[first..first + 3]), "from {from}");
-        assert_eq!(node.steppers.reader.step().unwrap(), then, "from {from}");
+        assert_eq!(node.steppers.reader.step(), then, "from {from}");
         assert_eq!(node.wal.shared().metrics.cold_reads_ahead.get(), reads_ahead, "from {from}");
     }
     let metrics = node.wal.shared().metrics.clone();
@@ -136,42 +136,11 @@ fn sequential_reads_are_read_ahead_and_idle_buffers_are_freed() {
     assert_eq!(metrics.cold_read_duration.get_sample_count(), 6);
     assert!(metrics.read_ahead_bytes.get() >= 4 * three, "four reads that went on");
     for _ in 0..10 {
-        assert_eq!(node.steppers.reader.step().unwrap(), idle);
+        assert_eq!(node.steppers.reader.step(), idle);
     }
     read_cold(&mut node, &log, Offset(18), 400_000);
-    assert_eq!(node.steppers.reader.step().unwrap(), idle, "streams are forgotten after a while");
+    assert_eq!(node.steppers.reader.step(), idle, "streams are forgotten after a while");
     assert_eq!(node.wal.shared().metrics.cold_reads_ahead.get(), 2);
-}
-
-#[test]
-fn one_step_of_the_reader_runs_the_reads_that_fit_into_the_background_bytes() {
-    let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
-    let mut node = Node::open(&fs, small_config()).unwrap();
-    let (log, _) = node.log(0);
-    node.append(&log, 1, 100, 1);
-    node.write().unwrap();
-    node.spill().unwrap();
-    drop((node, log));
-    let mut node = Node::open(&fs, small_config()).unwrap();
-    let (log, _) = node.log(0);
-    let shared = Arc::clone(node.wal.shared());
-    let limit = shared.background_bytes_max() as usize;
-    let reads_per_step = |node: &mut Node, max_bytes| {
-        for _ in 0..3 {
-            let read = log.read(Offset(0), Offset(1), max_bytes, true).unwrap();
-            let ReadOutcome::Cold(read) = read else { panic!("the batch is in memory") };
-            log.read_cold(read, Box::new(|read: Result<_, _>| drop(read.unwrap()))).unwrap();
-        }
-        [(); 3].map(|()| {
-            let before = shared.metrics.cold_reads.get();
-            node.steppers.reader.step().unwrap();
-            shared.metrics.cold_reads.get() - before
-        })
-    };
-    assert_eq!(reads_per_step(&mut node, limit / 2), [2, 1, 0]);
-    assert_eq!(reads_per_step(&mut node, limit + 1), [1, 1, 1]);
-    node.spill().unwrap();
-    assert_eq!(reads_per_step(&mut node, limit + 1), [3, 0, 0], "the log is known to be small");
 }
 
 /// Reads from `from` through the reader thread. Panics if the batches are in the tail cache.
@@ -181,7 +150,7 @@ fn read_cold(node: &mut Node, log: &Log, from: Offset, max_bytes: usize) -> Vec<
     let response = Arc::new(Mutex::new(None));
     let done = Arc::clone(&response);
     log.read_cold(wanted, Box::new(move |read| *lock(&done) = Some(read))).unwrap();
-    assert_eq!(node.steppers.reader.step().unwrap(), Step::Worked);
+    assert_eq!(node.steppers.reader.step(), Step::Worked);
     lock(&response).take().unwrap().unwrap().concat()
 }
 

@@ -5,6 +5,7 @@
 //! retained exactly as long as required.
 
 mod edge_cases;
+mod priorities;
 mod stored_aborts;
 mod tombstone_retention;
 mod transactions;

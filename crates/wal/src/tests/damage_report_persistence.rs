@@ -28,7 +28,7 @@ pub(super) fn read(node: &mut Node, log: &Log, from: i64) -> Result<Offset, Read
     let response = Arc::new(Mutex::new(None));
     let done = Arc::clone(&response);
     log.read_cold(read, Box::new(move |read| *lock(&done) = Some(read)))?;
-    node.steppers.reader.step().expect("the reader is never fatal");
+    node.steppers.reader.step();
     let read = lock(&response).take().expect("answered")?;
     Ok(last_batch_end(&read[0]))
 }

@@ -189,7 +189,7 @@ fn a_corrupt_batch_length_loses_only_that_batch() {
             panic!("nothing was read yet");
         };
         log.read_cold(read, Box::new(|read: Result<_, _>| assert!(read.is_err()))).unwrap();
-        node.steppers.reader.step().unwrap();
+        node.steppers.reader.step();
         assert!(log.damage().is_some());
         node.spill().unwrap();
         drop((node, log));

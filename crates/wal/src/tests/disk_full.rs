@@ -97,7 +97,7 @@ fn a_reset_frees_space_for_other_partitions_to_spill() {
     }
     assert!(is_written(&node));
     mem.set_capacity(used_bytes(&mem) + 2000); // enough for a checkpoint
-    (0..3).for_each(|_| node.spill().unwrap());
+    (0..3).for_each(|_| node.spill().and_then(|()| node.remove()).unwrap());
     assert!(!node.wal.shared().is_disk_full());
     assert_eq!(node.wal.shared().logs()[&id(1)].state().spilled_end, Offset(8));
 }

@@ -15,6 +15,7 @@ mod follower_log;
 mod fuzz_corpus;
 mod many_partitions;
 mod model;
+mod old_segments;
 mod planted_bug_detection;
 pub(crate) mod planted_bugs;
 mod random_crashes;

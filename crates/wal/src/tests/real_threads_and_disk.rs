@@ -9,7 +9,7 @@ use std::{
 
 use tidelog_base::lock;
 use tidelog_journal::{
-    env::{Caching, FileSystem, OpenMode, os_file_system::StdFileSystem},
+    env::{FileSystem, os_file_system::StdFileSystem},
     error::DiskError,
 };
 use tidelog_types::Offset;
@@ -17,8 +17,7 @@ use tidelog_types::Offset;
 use super::support::*;
 use crate::{
     Log, LogObserver, LogSettings, ReserveTicket, Snapshot, Wal, WalConfig, WalError,
-    partition_log::ReadOutcome, read::cold_read::ColdRead, segment::paths_of,
-    shared_state::partition_dir_in, threads::Step,
+    partition_log::ReadOutcome, read::cold_read::ColdRead,
 };
 
 const APPENDERS: i32 = 6;
@@ -177,37 +176,30 @@ fn a_data_directory_stays_locked_until_its_wal_is_closed() {
 }
 
 #[test]
-fn a_cached_read_passes_a_job_that_blocks_the_reader() {
+fn reads_pass_jobs_that_block_their_threads() {
     let dir = tempfile::tempdir().unwrap();
     let fs: Arc<dyn FileSystem> = Arc::new(StdFileSystem);
     let mut node = Node::open(&fs, WalConfig { dir: dir.path().into(), ..small_config() }).unwrap();
-    let logs = [0, 1].map(|partition| node.log(partition).0);
-    logs.iter().for_each(|log| drop(node.append(log, 1, 1000, 1)));
+    let (log, _) = node.log(0);
+    node.append(&log, 1, 1000, 1);
     node.write().unwrap();
     node.spill().unwrap();
-    let files = logs.each_ref().map(|log| {
-        let [path, _] = paths_of(&partition_dir_in(dir.path(), log.id()), Offset::ZERO);
-        fs.open(&path, OpenMode::Read, Caching::Buffered).unwrap()
-    });
-    files[0].drop_cache().unwrap();
-    if files.map(|file| file.if_cached(0, 1000).is_some()) != [false, true] {
-        return; // this file system does not report or drop cached pages
-    }
-    let plan =
-        |log: &Log| ColdRead::new(&log.inner, &log.inner.state(), Offset(0)..Offset(1), 4096, true);
-    let (done, order) = std::sync::mpsc::sync_channel(2);
-    let (first, cache_reader) = (logs[1].clone(), node.steppers.reader.clone());
-    let while_blocked = move |_| {
-        for (log, name) in logs.iter().zip(["uncached", "cached"]) {
-            let done = done.clone();
-            let report = move |read: Result<_, _>| done.send((name, read.is_ok())).unwrap();
-            log.read_cold(plan(log), Box::new(report)).unwrap();
+    let reader = node.steppers.reader;
+    let threads = std::thread::spawn(move || reader.serve());
+    let plan = || ColdRead::new(&log.inner, &log.inner.state(), Offset(0)..Offset(1), 4096, true);
+    let mut releases = Vec::new();
+    for _ in 0..5 {
+        let (release, blocked) = std::sync::mpsc::sync_channel::<()>(1);
+        releases.push(release);
+        log.read_cold(plan(), Box::new(move |_| _ = blocked.recv())).unwrap();
+        for _ in 0..100 {
+            let (done, result) = std::sync::mpsc::sync_channel(1);
+            let report = move |read: Result<_, _>| done.send(read.is_ok()).unwrap();
+            log.read_cold(plan(), Box::new(report)).unwrap();
+            assert_eq!(result.recv_timeout(std::time::Duration::from_secs(60)), Ok(true));
         }
-        while cache_reader.step_cached() == Step::Worked {}
-    };
-    first.read_cold(plan(&first), Box::new(while_blocked)).unwrap();
-    for expected in ["cached", "uncached"] {
-        node.steppers.reader.step().unwrap();
-        assert_eq!(Vec::from_iter(order.try_iter()), [(expected, true)]);
     }
+    drop(releases);
+    node.wal.shared().close();
+    threads.join().unwrap();
 }

@@ -327,8 +327,8 @@ fn abandoned_reads_and_searches_are_skipped() {
     log.read_cold(read, Box::new(AbandonedReply)).unwrap();
     log.find_by_timestamp(0, Offset(0), Offset(1), Box::new(AbandonedReply));
     log.find_max_timestamp(Offset(0), Offset(1), Box::new(AbandonedReply));
-    assert_eq!(node.steppers.reader.step().unwrap(), Step::Worked);
-    assert_eq!(node.steppers.reader.step().unwrap(), Step::Idle);
+    (0..3).for_each(|_| assert_eq!(node.steppers.reader.step(), Step::Worked));
+    assert_eq!(node.steppers.reader.step(), Step::Idle);
 }
 
 fn search(log: &Log, timestamp_ms: i64) -> Option<Offset> {

@@ -137,10 +137,32 @@ fn early_files_end_at_once_if_they_are_slower_than_writing_twice() {
 }
 
 #[test]
-fn quiet_batches_shorten_the_delay_after_a_short_early_file() {
-    let mut test = Test::new(1, true);
-    [10, 20].into_iter().chain([1; 200]).for_each(|batches| _ = test.write(batches));
-    assert_eq!(test.write(20), 1);
+fn bursts_soon_start_no_more_segments_and_a_longer_load_is_written_once_again() {
+    for groups in [2, 12] {
+        let mut test = Test::new(1, true);
+        let segments = [(); 20].map(|()| {
+            let burst = std::iter::repeat_n(20, groups);
+            burst.chain([1; 70]).for_each(|batches| _ = test.write(batches));
+            test.node.spill().unwrap();
+            test.node.wal.shared().metrics.segments.get()
+        });
+        assert_eq!(segments[5], segments[19], "bursts of {groups} groups: {segments:?}");
+        assert_eq!([20; 50].map(|batches| test.write(batches))[49], 20);
+    }
+}
+
+#[test]
+fn the_configured_bytes_of_spilled_batches_stay_cached() {
+    for cached_bytes in [512 << 10, 3 << 20] {
+        let config = WalConfig { cached_bytes, tail_bytes_base: 512 << 10, ..config() };
+        let mut test = Test::with_config(1, false, config);
+        for _ in 0..160 {
+            test.write(50);
+            test.node.spill().unwrap();
+        }
+        let cached = test.logs[0].inner.state().tail.bytes();
+        assert!(cached.abs_diff(cached_bytes) < 64 << 10, "{cached} instead of {cached_bytes}");
+    }
 }
 
 #[test]

@@ -108,11 +108,11 @@ fn startup_opens_only_the_last_segment_and_measures_the_others_later() {
     let faults = FaultFileSystem::new(fs);
     faults.inject(Fault::eio(Call::Open).on_path("00000000000000000000.log"));
     let mut node =
-        Node::open(&(Arc::new(faults.clone()) as Arc<dyn FileSystem>), config()).unwrap();
+        Node::open_without_summaries(&(Arc::new(faults.clone()) as _), config()).unwrap();
     assert_eq!(faults.faults_triggered(), 0, "the first segment was opened");
     faults.clear();
     let (log, _) = node.log(0);
-    run_until_idle(&mut node);
+    node.load_summaries();
     assert_eq!(log.size_bytes(), bytes);
 }
 

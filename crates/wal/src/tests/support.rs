@@ -135,6 +135,19 @@ pub(crate) struct Node {
 
 impl Node {
     pub(crate) fn open(fs: &Arc<dyn FileSystem>, config: WalConfig) -> Result<Node, DiskError> {
+        let mut node = Node::open_without_summaries(fs, config)?;
+        node.load_summaries();
+        Ok(node)
+    }
+
+    pub(crate) fn load_summaries(&mut self) {
+        while self.steppers.summaries.step() != Step::Done {}
+    }
+
+    pub(crate) fn open_without_summaries(
+        fs: &Arc<dyn FileSystem>,
+        config: WalConfig,
+    ) -> Result<Node, DiskError> {
         let (wal, recovered, steppers) = Wal::open_stepped(config, Arc::clone(fs), metrics())?;
         Ok(Node { wal, steppers, recovered })
     }
@@ -214,7 +227,7 @@ pub(crate) fn read_up_to(node: &mut Node, log: &Log, from: Offset, upper: Offset
                 let done = Arc::clone(&response);
                 let done = Box::new(move |read| *lock(&done) = Some(read));
                 log.read_cold(read, done).expect("queued");
-                node.steppers.reader.step().expect("the reader is never fatal");
+                node.steppers.reader.step();
                 let read = lock(&response).take().expect("answered").expect("readable");
                 for chunk in read {
                     next = last_batch_end(&chunk);

@@ -152,6 +152,14 @@ pub(super) fn name_and_remedy(kind: Kind) -> Option<(&'static str, &'static str)
         Kind::WritesNotSynced => {
             ("writes_not_synced", "set wal.durability=synced, and restart the node")
         }
+        Kind::CoordinatorReplaying => {
+            ("coordinator_replaying", "wait before you stop another node")
+        }
+        Kind::CompactionBehind => (
+            "compaction_behind",
+            "check the node's free disk space, and raise log.cleaner.io.max.bytes.per.second and \
+             log.cleaner.dedupe.buffer.size, or move compacted partitions to other nodes",
+        ),
         Kind::NoRemoteStore => ("no_remote_store", NO_REMOTE_STORE_REMEDY),
         Kind::RemoteStoreFailing => ("remote_store_failing", REMOTE_STORE_REMEDY),
         Kind::RemoteLogDamaged => ("remote_log_damaged", REMOTE_DAMAGE_REMEDY),

@@ -222,6 +222,7 @@ fn reported(
         Kind::HoldWithoutOffset | Kind::TokensUnverified | Kind::WritesNotSynced => {
             problem(remedy).warning_if(true)
         }
+        Kind::CoordinatorReplaying | Kind::CompactionBehind => problem(remedy).warning_if(true),
         // Uploads may lag because of a quota, or a topic that was large when it became tiered.
         Kind::RemoteUploadLagging | Kind::RestoreIncomplete | Kind::RegistryReadOnly => {
             problem(remedy).warning_if(true)

@@ -20,6 +20,8 @@ use crate::{
 
 /// The not-ready reason for a disk that hangs without returning an error.
 pub const DISK_HANGS: &str = "a write to the metadata log is overdue: the disk hangs or is full";
+/// How long a partition may be due for compaction before the node reports that.
+const COMPACTION_DELAY_MAX: Duration = Duration::from_hours(1);
 
 /// The part of a node's report that comes from the process around the broker.
 pub struct ProcessInfo {
@@ -162,6 +164,7 @@ impl Broker {
             problems.push(Kind::SlowFollower.with_detail(detail));
         }
         problems.extend(self.slow_disk().into_iter().chain(self.unsynced_writes()));
+        problems.extend(self.replaying().into_iter().chain(self.compaction_behind()));
         if self.has_authorizer() && self.metrics.authorizer.observing.get() == 1 {
             problems.push(Kind::AclsNotEnforced.with_detail("authorizer.mode is observe"));
         }
@@ -198,6 +201,26 @@ impl Broker {
                       ISRs that have enough other replicas. The cluster has less redundancy";
         let slow = self.replicas.isr_watch().slow_broker.id()?;
         (slow == self.identity.node_id).then(|| Kind::SlowDisk.with_detail(detail))
+    }
+
+    /// A replica outside the ISR is another problem.
+    fn replaying(&self) -> Option<NodeProblem> {
+        let (image, me) = (self.image.load(), self.identity.node_id);
+        let states =
+            self.metrics.replaying().into_iter().filter_map(|id| image.topics().partition(id));
+        let count = states.filter(|state| state.isr.contains(&me)).count();
+        let detail = format!(
+            "it is still replaying {count} of the partitions that store groups and transactions, \
+             so it could not take them over at once"
+        );
+        (count > 0).then(|| Kind::CoordinatorReplaying.with_detail(detail))
+    }
+
+    fn compaction_behind(&self) -> Option<NodeProblem> {
+        let delay = Some(self.wal.compaction_delay()).filter(|it| *it >= COMPACTION_DELAY_MAX)?;
+        let minutes = delay.as_secs() / 60;
+        let detail = format!("a partition has been due for compaction for {minutes} minutes");
+        Some(Kind::CompactionBehind.with_detail(detail))
     }
 
     fn unsynced_writes(&self) -> Option<NodeProblem> {

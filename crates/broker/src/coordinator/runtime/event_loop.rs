@@ -6,6 +6,7 @@
 use std::{
     collections::BTreeMap,
     future::poll_fn,
+    iter::from_fn,
     sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll},
     time::Duration,
@@ -80,7 +81,7 @@ pub(crate) async fn run_coordinator<S: Shard>(parts: Coordinator<S>) {
     loop {
         let wake_at = shards.next_deadline().map_or(report_at, |deadline| deadline.min(report_at));
         let timeout = wake_at.saturating_sub(context.clock.elapsed());
-        let Shards { owned, standby, .. } = &mut shards;
+        let Shards { owned, standby, next_load, .. } = &mut shards;
         tokio::select! {
             biased;
             () = shared.notify.notified() => {
@@ -89,7 +90,15 @@ pub(crate) async fn run_coordinator<S: Shard>(parts: Coordinator<S>) {
                 }
                 shards.apply_metadata(&shared);
             }
-            () = poll_fn(|task| poll_owned(owned, &context, task)) => {}
+            () = poll_fn(|task| poll_owned(owned, next_load, &context, task)) => {
+                // A load may be ready in every turn, and the other shards must serve meanwhile.
+                if shards.serving().count() < shards.owned.len() {
+                    let queued = from_fn(|| commands.try_recv().ok()).take(REQUESTS_PER_TURN);
+                    batch.extend(queued);
+                    shards.is_behind = batch.len() == REQUESTS_PER_TURN;
+                    shards.handle_all(&shared, batch.drain(..).flatten());
+                }
+            }
             received = commands.recv_many(&mut batch, REQUESTS_PER_TURN) => {
                 if received == 0 {
                     return shards.stop();
@@ -111,16 +120,26 @@ pub(crate) async fn run_coordinator<S: Shard>(parts: Coordinator<S>) {
     }
 }
 
-/// Polls every shard that is loading or appending. Returns `Ready` if any made progress.
+/// Polls every shard that is appending, and replays one chunk of the loading shard whose turn it
+/// is. Returns `Ready` if any made progress.
 fn poll_owned<S: Shard>(
     owned: &mut BTreeMap<i32, OwnedShard<S>>,
+    next_load: &mut i32,
     context: &ShardContext<S>,
     task: &mut Context<'_>,
 ) -> Poll<()> {
     let now = context.now();
     let mut has_progressed = false;
-    for shard in owned.values_mut() {
+    for shard in owned.values_mut().filter(|shard| shard.serving().is_some()) {
         has_progressed |= shard.poll(now, task).is_ready();
+    }
+    let mut loading = Vec::from_iter(owned.iter_mut().filter(|(_, it)| it.serving().is_none()));
+    loading.sort_by_key(|(index, _)| **index < *next_load);
+    for (index, shard) in loading {
+        if shard.poll(now, task).is_ready() {
+            *next_load = index + 1;
+            return Poll::Ready(());
+        }
     }
     if has_progressed { Poll::Ready(()) } else { Poll::Pending }
 }
@@ -130,6 +149,8 @@ struct Shards<S: Shard> {
     context: Arc<ShardContext<S>>,
     owned: BTreeMap<i32, OwnedShard<S>>,
     standby: StandbyShards<S>,
+    /// The partition from which the loading shards have their next turn.
+    next_load: i32,
     /// The memory of the owned shards.
     memory: MemoryBudget,
     /// The number of requests that the memory limit had rejected at the last warning.
@@ -145,6 +166,7 @@ impl<S: Shard> Shards<S> {
             standby: StandbyShards::new(Arc::clone(&context)),
             context,
             owned: BTreeMap::new(),
+            next_load: 0,
             memory,
             warned_refusals: 0,
             next_warning_at: Duration::ZERO,
@@ -171,7 +193,7 @@ impl<S: Shard> Shards<S> {
         let metadata = shared.metadata.load_full();
         let limit = dynamic_override(&metadata.image, self.context.replicas.me, S::MEMORY_SETTING);
         self.memory.dynamic_bytes_max = limit.and_then(|bytes| bytes.parse().ok());
-        self.context.metadata.store(metadata);
+        self.context.metadata.store(Arc::clone(&metadata));
         let is_lost = |index: &i32, owned: &mut OwnedShard<S>| {
             led.get(index).is_none_or(|led| !owned.is_of(led))
         };
@@ -195,7 +217,12 @@ impl<S: Shard> Shards<S> {
             }
         }
         let local = topic.into_iter().flat_map(|topic| topic.local_partitions());
-        let followed = local.filter(|local| !self.owned.contains_key(&local.id().partition));
+        // The end of a reassignment begins a leader epoch, so even the same leader loads again.
+        let is_reassigning =
+            |id| metadata.image.topics().partition(id).is_some_and(|it| it.is_reassigning());
+        let followed = local.filter(|local| {
+            !self.owned.contains_key(&local.id().partition) || is_reassigning(local.id())
+        });
         self.standby.set_partitions(followed);
         self.update_memory_use();
     }

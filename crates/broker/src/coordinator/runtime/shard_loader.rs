@@ -227,7 +227,7 @@ impl<S: Shard> ShardLoader<S> {
                     let done = move |outcome| {
                         let _ = sender.send(outcome); // the shard may have been unloaded meanwhile
                     };
-                    self.partition.log().read_cold(cold, Box::new(done))?;
+                    self.partition.log().read_cold(cold.for_replica(), Box::new(done))?;
                     self.reading = Some(receiver);
                 }
             }

@@ -2,6 +2,7 @@
 //! records when it becomes the coordinator.
 //!
 //! A standby shard only saves time. It never plans or responds, and it can be dropped at any time.
+//! The node reports the shards that are still *replaying*, so that planned elections avoid them.
 
 use std::{
     collections::BTreeMap,
@@ -10,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use tidelog_base::lock;
 use tracing::{debug, info};
 
 use super::{
@@ -27,6 +29,8 @@ const CHUNK_BYTES: usize = 128 << 10;
 const READ_BACKOFF: Duration = Duration::from_secs(10);
 /// Backoff before replaying a log again whose shard didn't fit into memory.
 const EVICTION_BACKOFF: Duration = Duration::from_mins(10);
+/// A log with fewer offsets loads at once, so it never counts as replaying.
+const REPLAY_OFFSETS_MIN: i64 = 1000;
 
 /// The shards of the partitions that this broker replicates but doesn't lead.
 pub(crate) struct StandbyShards<S: Shard> {
@@ -41,6 +45,11 @@ struct StandbyShard<S: Shard> {
     loader: Option<ShardLoader<S>>,
     /// The earliest time at which a missing loader is created.
     start_at: Duration,
+    /// Whether the replica was in the ISR when the loader got its target. If not, the leader's log
+    /// may be much longer.
+    is_in_sync: bool,
+    /// Whether the shard was complete in this interval or at the end of the last one.
+    is_current: bool,
 }
 
 impl<S: Shard> StandbyShards<S> {
@@ -55,10 +64,13 @@ impl<S: Shard> StandbyShards<S> {
                 partition: Arc::clone(partition),
                 loader: None,
                 start_at: Duration::ZERO,
+                is_in_sync: false,
+                is_current: false,
             });
             (partition.id().partition, standby)
         });
         self.shards = shards.collect();
+        self.report_replaying();
     }
 
     /// Returns the loader for a partition that this broker now leads. It continues where the
@@ -84,7 +96,12 @@ impl<S: Shard> StandbyShards<S> {
         }
         self.catch_up_at = now + CATCH_UP_INTERVAL;
         self.update_gauges();
-        for StandbyShard { partition, loader, start_at } in self.shards.values_mut() {
+        let metadata = self.context.metadata.load_full();
+        for standby in self.shards.values_mut() {
+            standby.is_current = standby.is_complete();
+            let StandbyShard { partition, loader, start_at, is_in_sync, .. } = standby;
+            let state = metadata.image.topics().partition(partition.id());
+            *is_in_sync = state.is_some_and(|it| it.isr.contains(&self.context.replicas.me));
             match loader {
                 Some(loader) => loader.set_target(LoadTarget::HighWatermark),
                 None if now < *start_at => {}
@@ -93,26 +110,35 @@ impl<S: Shard> StandbyShards<S> {
                     *loader = Some(ShardLoader::new(context, partition, LoadTarget::HighWatermark));
                 }
             }
+            standby.is_current |= standby.is_complete();
         }
+        self.report_replaying();
     }
 
-    /// Replays one chunk of the first shard that is behind its target.
+    /// Replays one chunk of a shard that is behind its target. Current shards go first, so that a
+    /// long replay doesn't make them fall behind.
     pub fn poll(&mut self, task: &mut Context<'_>) -> Poll<()> {
-        for (partition, standby) in &mut self.shards {
-            let Some(loader) = standby.loader.as_mut().filter(|it| !it.is_complete()) else {
-                continue;
-            };
-            if let Err(error) = ready!(loader.poll(CHUNK_BYTES, task)) {
-                // The WAL reports damage itself, and a log may be removed at any time.
-                debug!(
-                    topic = S::TOPIC, partition, %error,
-                    "a follower cannot read this partition to preload the coordinator state"
-                );
-                standby.stop_until(self.context.clock.elapsed() + READ_BACKOFF);
-            }
-            return Poll::Ready(());
+        let behind = self
+            .shards
+            .iter_mut()
+            .filter(|(_, it)| it.loader.as_ref().is_some_and(|loader| !loader.is_complete()));
+        let Some((partition, standby)) = behind.min_by_key(|(_, it)| !it.is_current) else {
+            return Poll::Pending;
+        };
+        let loader = standby.loader.as_mut().expect("a shard that is behind must have a loader");
+        if let Err(error) = ready!(loader.poll(CHUNK_BYTES, task)) {
+            // The WAL reports damage itself, and a log may be removed at any time.
+            debug!(
+                topic = S::TOPIC, partition, %error,
+                "a follower cannot read this partition to preload the coordinator state"
+            );
+            standby.stop_until(self.context.clock.elapsed() + READ_BACKOFF);
         }
-        Poll::Pending
+        if !standby.is_current && standby.is_complete() {
+            standby.is_current = true;
+            self.report_replaying();
+        }
+        Poll::Ready(())
     }
 
     /// Drops the largest shards until the rest use at most `bytes_max`.
@@ -137,6 +163,12 @@ impl<S: Shard> StandbyShards<S> {
         self.loaders().map(ShardLoader::memory_bytes).sum()
     }
 
+    fn report_replaying(&self) {
+        let replaying = self.shards.values().filter(|standby| standby.is_replaying());
+        let ids = replaying.map(|standby| standby.partition.id()).collect();
+        *lock(&self.context.metrics.replaying) = ids;
+    }
+
     fn update_gauges(&self) {
         let caught_up = self.loaders().filter(|loader| loader.is_complete()).count();
         let metrics = &self.context.metrics;
@@ -158,6 +190,18 @@ impl<S: Shard> StandbyShards<S> {
 impl<S: Shard> StandbyShard<S> {
     fn memory_bytes(&self) -> usize {
         self.loader.as_ref().map_or(0, ShardLoader::memory_bytes)
+    }
+
+    fn is_complete(&self) -> bool {
+        self.is_in_sync && self.loader.as_ref().is_some_and(ShardLoader::is_complete)
+    }
+
+    /// A shard that has failed or was evicted doesn't count, because waiting for it is useless.
+    fn is_replaying(&self) -> bool {
+        let log = self.partition.log();
+        !self.is_current
+            && (self.loader.is_some() || self.start_at.is_zero())
+            && log.log_end_offset() >= log.log_start_offset().plus(REPLAY_OFFSETS_MIN)
     }
 
     fn stop_until(&mut self, start_at: Duration) {

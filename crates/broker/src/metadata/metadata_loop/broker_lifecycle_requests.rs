@@ -167,6 +167,7 @@ impl RunningLoop {
         let controller =
             &mut self.active.as_mut().expect("this node is not the active controller").controller;
         controller.reachability_mut().report(broker_id, heartbeat.broken_links.clone());
+        controller.reachability_mut().report_replaying(broker_id, heartbeat.replaying.clone());
         let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         let now = members.now();
         let sessions =

@@ -306,7 +306,7 @@ impl TestBroker {
                 let (sender, receiver) = mpsc::sync_channel(1);
                 let done = Box::new(move |outcome| sender.send(outcome).expect("the test waits"));
                 self.partition.log().read_cold(read, done).expect("an idle reader");
-                self.wal.run_reader().expect("a healthy disk");
+                self.wal.run_reader();
                 receiver.try_recv().expect("the reader has run").expect("a whole log")
             }
             Err(error) => panic!("{error}"),

@@ -109,7 +109,7 @@ impl SoleReplica {
                         let (sender, receiver) = mpsc::sync_channel(1);
                         log.send_cold(read, Box::new(move |read| sender.send(read).unwrap()))
                             .unwrap();
-                        self.wal.run_reader().unwrap();
+                        self.wal.run_reader();
                         let read = receiver.try_recv().unwrap().unwrap();
                         range.aborts.extend(read.aborts);
                         read.chunks.into_iter().flat_map(validation::split).collect()

@@ -152,7 +152,7 @@ impl FollowerService {
             let is_over = guard.must_respond() || now >= deadline;
             guard.partitions.enqueue_quiet(now);
             let throttle = FollowerThrottle { service: self, follower };
-            fetched.extend(guard.read(bytes_max, &throttle).await);
+            fetched.extend(guard.read(bytes_max, &throttle));
             if is_over || !fetched.is_empty() {
                 return fetched;
             }
@@ -178,6 +178,16 @@ impl FollowerService {
     ) -> Result<Arc<Partition>, FetchOutcome> {
         let topics = self.replicas.topics();
         let partition = led_partition(&topics, position.id).map_err(FetchOutcome::Rejected)?;
+        let image = self.image.load();
+        let registration =
+            image.cluster().broker(follower).filter(|it| it.broker_epoch == broker_epoch);
+        // A full copy belongs to one data directory, so it waits for the follower's registration.
+        if registration.is_none()
+            && position.fetch_offset < partition.log().tombstones_removed_below()
+        {
+            return Err(FetchOutcome::Rejected(ErrorCode::StaleBrokerEpoch));
+        }
+        partition.on_follower_directory(follower, registration.and_then(|it| it.raft_id));
         let checked = partition.check_position(follower, broker_epoch, position);
         if checked.is_err()
             && let Some(leader_epoch) = partition.epoch_with_follower_ahead()

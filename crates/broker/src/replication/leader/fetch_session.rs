@@ -4,6 +4,9 @@
 //! session, so idle ones cost nothing. Partitions that didn't fit into one response come first in
 //! the next. Partitions where the follower is in sync go before those where it is catching up.
 //!
+//! No response waits for the disk. A disk read continues across requests, and its records go into
+//! the first response after its end.
+//!
 //! A partition's high watermark is sent along with its next records. If none follow within half a
 //! second, it is sent alone.
 
@@ -28,7 +31,7 @@ use tokio::sync::watch;
 use super::{
     catch_up_window::CatchUpWindow,
     fetch_handler::FollowerThrottle,
-    log_reader::{FollowerRead, StartedRead, finish_read, start_read},
+    log_reader::{DiskRead, FollowerRead, MemoryRead, read_from_memory},
 };
 use crate::partition::{
     FetchPriority, Partition, Watch,
@@ -37,9 +40,8 @@ use crate::partition::{
 
 /// The maximum number of bytes read from one partition before the next gets its turn.
 const TURN_BYTES_MAX: usize = 1 << 20;
-/// How long one response may read for partitions that catch up. Old records come from the disk,
-/// and the records of in-sync partitions wait meanwhile.
-const CATCH_UP_READ_TIME_MAX: Duration = Duration::from_millis(20);
+/// A session starts no disk read while it has this many bytes in flight.
+const DISK_BYTES_MAX: usize = 1 << 20;
 /// How often the priority of queued catch-up partitions is checked: the follower may have joined
 /// their ISR.
 const PRIORITY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -83,6 +85,10 @@ pub(crate) struct SessionPartitions {
     /// The partitions where the follower is catching up. They are read only when `ready_queue` is
     /// empty.
     catch_up_queue: VecDeque<Slot>,
+    /// The partitions where the follower is in sync, and whose disk read waits for earlier ones.
+    disk_queue: VecDeque<Slot>,
+    /// The estimated bytes of the partitions' disk reads.
+    disk_bytes: usize,
     priorities_checked_at: Duration,
     /// The partitions whose newest high watermark the follower may not know.
     stale_offsets: Vec<Slot>,
@@ -97,6 +103,7 @@ pub(crate) struct SessionPartition {
     /// The high watermark and log start offset that were last sent to the follower.
     pub sent_offsets: Option<(Offset, Offset)>,
     watch: Option<Watch>,
+    disk_read: Option<Box<DiskRead>>,
     is_queued: bool,
     /// Whether the partition is in `stale_offsets`.
     has_stale_offsets: bool,
@@ -157,22 +164,6 @@ impl Session {
     }
 }
 
-/// One partition's turn in a response, from the start of its read.
-struct Turn {
-    slot: Slot,
-    is_catching_up: bool,
-    read: Result<StartedRead, FollowerRead>,
-}
-
-/// The state of the reads for one response.
-#[derive(Default)]
-struct ResponseReads {
-    /// The turns whose results are not in the response yet.
-    started: VecDeque<Turn>,
-    throttled: Vec<Slot>,
-    catch_up_began: Option<Duration>,
-}
-
 impl SessionGuard {
     /// Returns the wait that the session's partitions notify.
     pub fn wait(&self) -> &Arc<FetchWait> {
@@ -192,109 +183,128 @@ impl SessionGuard {
     }
 
     /// Reads the ready partitions in turn, until the response is full.
-    pub async fn read(
+    pub fn read(
         &mut self,
         bytes_max: usize,
         throttle: &FollowerThrottle<'_>,
     ) -> Vec<FetchedPartition> {
-        let (mut fetched, mut bytes, mut reads) = (Vec::new(), 0, ResponseReads::default());
+        let (mut fetched, mut bytes, mut throttled) = (Vec::new(), 0, Vec::new());
         self.partitions.check_priorities(throttle.now());
         // A partition with more than its share goes to the back of the queue, and is read again if
         // space remains.
-        while bytes < bytes_max {
-            if reads.started.is_empty() {
-                self.start_reads(&mut reads, bytes_max - bytes, throttle);
-            }
-            let Some(Turn { slot, is_catching_up, read }) = reads.started.pop_front() else {
-                break;
-            };
-            let Some(state) = self.partitions.by_slot.get_mut(&slot) else { continue };
-            let id = state.position.id;
-            let read = match read {
-                Ok(read) => finish_read(state, throttle.follower, read).await,
-                Err(failed) => failed,
-            };
-            throttle.spend(id, read.bytes);
-            let FetchPosition { leader_epoch, fetch_offset, .. } = state.position;
-            if is_catching_up && read.bytes > 0 {
-                self.session.catch_up().on_sent(id, fetch_offset, read.bytes, throttle.now());
-            }
-            state.was_read = true;
-            if read.leaves {
-                self.remove(id);
-            } else if read.is_behind {
-                self.partitions.enqueue(slot);
-            } else if read.has_uncommitted && !mem::replace(&mut state.has_stale_offsets, true) {
-                self.partitions.stale_offsets.push(slot);
-            }
-            bytes += read.bytes;
-            fetched.extend(read.outcome.map(|outcome| FetchedPartition {
-                id,
-                leader_epoch,
-                outcome,
-            }));
-        }
-        // Reads remain if earlier ones were larger than estimated. The next response repeats them.
-        self.partitions.enqueue_all(reads.started.iter().map(|turn| turn.slot));
-        self.partitions.enqueue_all(reads.throttled);
-        fetched
-    }
-
-    /// Starts the next partition's read. Small disk reads share one turn's bytes, so that they are
-    /// in flight together.
-    fn start_reads(
-        &mut self,
-        reads: &mut ResponseReads,
-        bytes_max: usize,
-        throttle: &FollowerThrottle<'_>,
-    ) {
-        let mut in_flight = 0;
-        while let Some((slot, catch_up_bytes)) = self.next_slot(throttle, &mut reads.catch_up_began)
+        while bytes < bytes_max
+            && let Some((slot, catch_up_bytes)) = self.next_slot(throttle)
         {
             // removed meanwhile
             let Some(state) = self.partitions.by_slot.get_mut(&slot) else { continue };
+            let FetchPosition { id, leader_epoch, .. } = state.position;
+            let is_too_large =
+                |read: &DiskRead| read.is_done() && bytes + read.expected_bytes > bytes_max;
+            if bytes > 0 && state.disk_read.as_deref().is_some_and(is_too_large) {
+                self.partitions.ready_queue.push_front(slot);
+                break;
+            }
             state.is_queued = false;
-            if throttle.is_throttled(state.position.id) {
-                reads.throttled.push(slot);
+            if state.disk_read.is_none() && throttle.is_throttled(id) {
+                throttled.push(slot);
                 continue;
             }
-            if !state.watch.as_ref().is_some_and(Watch::is_active) {
-                let waiter = FetchWaiter { wait: Arc::clone(&self.session.wait), slot };
-                state.watch = state.partition.watch_log_end(waiter);
-            }
-            let share = bytes_max.min(TURN_BYTES_MAX).min(catch_up_bytes.unwrap_or(usize::MAX));
-            let read = start_read(state, share.saturating_sub(in_flight), in_flight > 0);
-            let disk_bytes = read.as_ref().ok().and_then(StartedRead::disk_bytes);
-            reads.started.push_back(Turn { slot, is_catching_up: catch_up_bytes.is_some(), read });
-            let Some(disk_bytes) = disk_bytes else { return };
-            in_flight += disk_bytes;
-            if in_flight >= share || state.partition.log().is_reader_saturated() {
-                return;
+            let share =
+                (bytes_max - bytes).min(TURN_BYTES_MAX).min(catch_up_bytes.unwrap_or(usize::MAX));
+            if let Some(read) = self.take_turn(slot, share, catch_up_bytes.is_some(), throttle) {
+                bytes += read.bytes;
+                fetched.extend(read.outcome.map(|outcome| FetchedPartition {
+                    id,
+                    leader_epoch,
+                    outcome,
+                }));
             }
         }
+        self.partitions.enqueue_all(throttled);
+        fetched
+    }
+
+    /// Reads one partition, and queues it again if necessary. Returns `None` while it needs the disk.
+    fn take_turn(
+        &mut self,
+        slot: Slot,
+        bytes_max: usize,
+        mut is_catching_up: bool,
+        throttle: &FollowerThrottle<'_>,
+    ) -> Option<FollowerRead> {
+        let SessionPartitions { by_slot, disk_queue, disk_bytes, .. } = &mut self.partitions;
+        let state = by_slot.get_mut(&slot)?;
+        let waiter = || FetchWaiter { wait: Arc::clone(&self.session.wait), slot };
+        if !state.watch.as_ref().is_some_and(Watch::is_active) {
+            state.watch = state.partition.watch_log_end(waiter());
+        }
+        let read = if state.disk_read.is_some() {
+            let done = state.disk_read.take_if(|read| read.is_done())?;
+            *disk_bytes -= done.expected_bytes;
+            is_catching_up = done.is_catching_up;
+            done.finish(state, throttle.follower)
+        } else {
+            match read_from_memory(state, throttle.follower, bytes_max) {
+                MemoryRead::Done(read) => read,
+                MemoryRead::OnDisk(..) if *disk_bytes >= DISK_BYTES_MAX => {
+                    state.is_queued = true;
+                    disk_queue.push_back(slot);
+                    return None;
+                }
+                MemoryRead::OnDisk(offsets, read) => {
+                    let read = if *disk_bytes > 0 { read.near_estimate() } else { read };
+                    match DiskRead::start(
+                        &state.partition,
+                        (offsets, read),
+                        is_catching_up,
+                        waiter(),
+                    ) {
+                        Ok(started) => {
+                            *disk_bytes += started.expected_bytes;
+                            state.disk_read = Some(Box::new(started));
+                            return None;
+                        }
+                        Err(failed) => failed,
+                    }
+                }
+            }
+        };
+        let FetchPosition { id, fetch_offset, .. } = state.position;
+        throttle.spend(id, read.bytes);
+        if is_catching_up && read.bytes > 0 {
+            self.session.catch_up().on_sent(id, fetch_offset, read.bytes, throttle.now());
+        }
+        state.was_read = true;
+        if read.leaves {
+            self.remove(id);
+        } else if read.is_behind {
+            self.partitions.enqueue(slot);
+        } else if read.has_uncommitted && !mem::replace(&mut state.has_stale_offsets, true) {
+            self.partitions.stale_offsets.push(slot);
+        }
+        Some(read)
     }
 
     /// Returns the partition to read next, with a byte limit if the follower is catching up there.
-    fn next_slot(
-        &mut self,
-        throttle: &FollowerThrottle<'_>,
-        catch_up_began: &mut Option<Duration>,
-    ) -> Option<(Slot, Option<usize>)> {
-        let SessionPartitions { ready_queue, catch_up_queue, by_slot, .. } = &mut self.partitions;
-        while let Some(slot) = ready_queue.pop_front() {
+    fn next_slot(&mut self, throttle: &FollowerThrottle<'_>) -> Option<(Slot, Option<usize>)> {
+        let SessionPartitions {
+            ready_queue, disk_queue, catch_up_queue, by_slot, disk_bytes, ..
+        } = &mut self.partitions;
+        let may_read_disk = *disk_bytes < DISK_BYTES_MAX;
+        while let Some(slot) =
+            disk_queue.pop_front_if(|_| may_read_disk).or_else(|| ready_queue.pop_front())
+        {
             let Some(state) = by_slot.get(&slot) else { continue };
             match state.partition.fetch_priority(throttle.follower, state.position.fetch_offset) {
+                _ if state.disk_read.is_some() => return Some((slot, None)),
                 FetchPriority::Immediate => return Some((slot, None)),
                 FetchPriority::UnderMinIsr => catch_up_queue.push_front(slot),
                 FetchPriority::CatchUp => catch_up_queue.push_back(slot),
             }
         }
-        catch_up_queue.front()?;
-        let now = throttle.now();
-        let available = self.session.catch_up().available_bytes(now);
-        let began = *catch_up_began.get_or_insert(now);
-        let may_read = available > 0 && now.saturating_sub(began) < CATCH_UP_READ_TIME_MAX;
-        catch_up_queue.pop_front_if(|_| may_read).map(|slot| (slot, Some(available)))
+        catch_up_queue.front().filter(|_| may_read_disk)?;
+        let available = self.session.catch_up().available_bytes(throttle.now());
+        catch_up_queue.pop_front_if(|_| available > *disk_bytes).map(|slot| (slot, Some(available)))
     }
 
     /// Releases the session to the next request.
@@ -339,6 +349,7 @@ impl SessionPartitions {
             position,
             sent_offsets: None,
             watch: None,
+            disk_read: None,
             is_queued: false,
             has_stale_offsets: false,
             was_read: false,
@@ -350,9 +361,8 @@ impl SessionPartitions {
 
     /// Removes a partition from the session.
     fn remove(&mut self, id: TopicIdPartition) {
-        if let Some(slot) = self.by_id.remove(&id) {
-            self.by_slot.remove(&slot);
-        }
+        let removed = self.by_id.remove(&id).and_then(|slot| self.by_slot.remove(&slot));
+        self.disk_bytes -= removed.and_then(|it| it.disk_read).map_or(0, |it| it.expected_bytes);
     }
 
     /// Queues partitions that have changed.

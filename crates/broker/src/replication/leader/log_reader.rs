@@ -5,11 +5,14 @@ use tidelog_types::{
     BATCH_HEADER_LEN, BatchHeader, BrokerId, Entry, ErrorCode, Offset,
     replication_messages::{FetchOutcome, FetchPosition},
 };
-use tidelog_wal::{ReadError, ReadOutcome};
+use tidelog_wal::{ColdRead, ReadError, ReadOutcome};
 use tokio::sync::oneshot;
 
 use super::fetch_session::SessionPartition;
-use crate::partition::{Partition, error_codes};
+use crate::partition::{Partition, error_codes, purgatory::FetchWaiter};
+
+/// A smaller disk read counts as this many bytes, which bounds the number of reads in flight.
+const READ_BYTES_MIN: usize = 8 << 10;
 
 /// The result of reading one partition for a follower.
 pub(crate) struct FollowerRead {
@@ -37,81 +40,111 @@ impl FollowerRead {
     }
 }
 
-/// A read for a follower that may still be in flight. Dropping it leaves the follower's position
-/// unchanged.
-pub(crate) struct StartedRead {
-    /// The high watermark, log start offset and log end offset from before the read.
-    offsets: (Offset, Offset, Offset),
-    batches: Batches,
+/// The high watermark, log start offset and log end offset from before a read.
+type LogOffsets = (Offset, Offset, Offset);
+
+/// The result of looking for a follower's records in memory.
+pub(crate) enum MemoryRead {
+    Done(FollowerRead),
+    OnDisk(LogOffsets, ColdRead),
 }
 
-enum Batches {
-    InMemory(Option<Bytes>),
-    OnDisk { expected_bytes: usize, receiver: oneshot::Receiver<Result<Vec<Bytes>, ReadError>> },
+/// A disk read in flight. Dropping it leaves the follower's position unchanged.
+pub(crate) struct DiskRead {
+    pub expected_bytes: usize,
+    pub is_catching_up: bool,
+    offsets: LogOffsets,
+    receiver: oneshot::Receiver<Result<Vec<Bytes>, ReadError>>,
 }
 
-impl StartedRead {
-    /// Returns the estimated size of a disk read, or `None` if the read is complete.
-    pub fn disk_bytes(&self) -> Option<usize> {
-        match self.batches {
-            Batches::InMemory(_) => None,
-            Batches::OnDisk { expected_bytes, .. } => Some(expected_bytes),
-        }
-    }
-}
-
-/// Starts to read whole batches from the follower's position, at least one however large.
-/// `is_overlapping` means that other disk reads for this response are in flight.
-///
-/// # Errors
-/// The result of a read that can't start.
-pub(crate) fn start_read(
-    state: &SessionPartition,
+/// Reads whole batches from the follower's position, at least one however large, and advances the
+/// position past them.
+pub(crate) fn read_from_memory(
+    state: &mut SessionPartition,
+    follower: BrokerId,
     bytes_max: usize,
-    is_overlapping: bool,
-) -> Result<StartedRead, FollowerRead> {
+) -> MemoryRead {
     let FetchPosition { leader_epoch, fetch_offset, .. } = state.position;
-    let offsets =
-        state.partition.offsets_for_follower(leader_epoch).map_err(FollowerRead::failed)?;
+    let offsets = match state.partition.offsets_for_follower(leader_epoch) {
+        Ok(offsets) => offsets,
+        Err(code) => return MemoryRead::Done(FollowerRead::failed(code)),
+    };
     let (log_start_offset, log_end_offset) = (state.partition.log().log_start_offset(), offsets.2);
     let log_start_offset = log_start_offset.max(offsets.1);
     if fetch_offset < log_start_offset {
         let outcome = FetchOutcome::OutOfRange { log_start_offset, log_end_offset };
-        return Err(FollowerRead::last(outcome));
+        return MemoryRead::Done(FollowerRead::last(outcome));
     }
-    let batches = match fetch_offset < log_end_offset {
-        false => Batches::InMemory(None),
-        true => read(&state.partition, fetch_offset, bytes_max, is_overlapping)
-            .map_err(|error| FollowerRead::failed(error_codes::read(&error)))?,
+    let read = match fetch_offset < log_end_offset {
+        true => state.partition.read_for_follower(fetch_offset, bytes_max),
+        false => Ok(ReadOutcome::Entries(Vec::new())),
     };
-    Ok(StartedRead { offsets, batches })
+    MemoryRead::Done(match read {
+        Ok(ReadOutcome::Cold(read)) => return MemoryRead::OnDisk(offsets, read),
+        Ok(ReadOutcome::Entries(entries)) => {
+            advance(state, follower, offsets, Vec::from_iter(joined(&entries)))
+        }
+        Err(error) => FollowerRead::failed(error_codes::read(&error)),
+    })
 }
 
-/// Waits for a read's batches, and advances the follower's position past them.
-pub(crate) async fn finish_read(
-    state: &mut SessionPartition,
-    follower: BrokerId,
-    read: StartedRead,
-) -> FollowerRead {
-    let fetch_offset = state.position.fetch_offset;
-    let (high_watermark, log_start_offset, log_end_offset) = read.offsets;
-    let batches = match read.batches {
-        Batches::InMemory(batches) => batches.into_iter().collect(),
-        Batches::OnDisk { receiver, .. } => {
-            match receiver.await.unwrap_or(Err(ReadError::Closed)) {
-                Ok(batches) => batches,
-                Err(error) => return FollowerRead::failed(error_codes::read(&error)),
+impl DiskRead {
+    /// Queues a read. Its end notifies `waiter`, like a change of the partition.
+    ///
+    /// # Errors
+    /// The result of a read that can't start.
+    pub fn start(
+        partition: &Partition,
+        (offsets, read): (LogOffsets, ColdRead),
+        is_catching_up: bool,
+        waiter: FetchWaiter,
+    ) -> Result<DiskRead, FollowerRead> {
+        let (sender, receiver) = oneshot::channel();
+        let done = move |outcome| {
+            let _ = sender.send(outcome); // the follower may have disconnected meanwhile
+            waiter.on_change();
+            waiter.wake();
+        };
+        let expected_bytes = read.expected_bytes().max(READ_BYTES_MIN);
+        let queued = partition.log().read_cold(read.for_replica(), Box::new(done));
+        queued.map_err(|error| FollowerRead::failed(error_codes::read(&error)))?;
+        Ok(DiskRead { expected_bytes, is_catching_up, offsets, receiver })
+    }
+
+    pub fn is_done(&self) -> bool {
+        !self.receiver.is_empty()
+    }
+
+    /// Takes the batches of a read that is done, and advances the follower's position past them.
+    pub fn finish(mut self, state: &mut SessionPartition, follower: BrokerId) -> FollowerRead {
+        // After a change of leader, the read may have found the new leader's records.
+        let offsets = state.partition.offsets_for_follower(state.position.leader_epoch);
+        match (offsets, self.receiver.try_recv().expect("the disk read must be done")) {
+            (Err(code), _) => FollowerRead::failed(code),
+            (_, Err(error)) => FollowerRead::failed(error_codes::read(&error)),
+            (Ok(offsets), Ok(batches)) => {
+                let read = advance(state, follower, self.offsets, batches);
+                // The session has ignored the partition's changes during the read.
+                FollowerRead { is_behind: read.is_behind || offsets != self.offsets, ..read }
             }
         }
-    };
-    let min_replica_offset = match state.partition.check_tombstones(follower, fetch_offset) {
+    }
+}
+
+fn advance(
+    state: &mut SessionPartition,
+    follower: BrokerId,
+    (high_watermark, log_start_offset, log_end_offset): LogOffsets,
+    batches: Vec<Bytes>,
+) -> FollowerRead {
+    let from = state.position.fetch_offset;
+    let next = batches.iter().rev().find_map(end_of).unwrap_or(from);
+    let min_replica_offset = match state.partition.check_tombstones(follower, from..next) {
         Ok(offset) => offset,
         Err(outcome) => return FollowerRead::last(outcome),
     };
     let bytes = batches.iter().map(Bytes::len).sum();
-    if let Some(next) = batches.iter().rev().find_map(end_of) {
-        state.position.fetch_offset = next;
-    }
+    state.position.fetch_offset = next;
     let offsets = (high_watermark, log_start_offset);
     let has_changed = bytes > 0 || state.sent_offsets != Some(offsets);
     state.sent_offsets = Some(offsets);
@@ -124,26 +157,6 @@ pub(crate) async fn finish_read(
     let is_behind = bytes > 0 && state.position.fetch_offset < log_end_offset;
     let has_uncommitted = high_watermark < log_end_offset;
     FollowerRead { outcome, bytes, is_behind, has_uncommitted, leaves: false }
-}
-
-fn read(
-    partition: &Partition,
-    from: Offset,
-    bytes_max: usize,
-    is_overlapping: bool,
-) -> Result<Batches, ReadError> {
-    let read = match partition.read_for_follower(from, bytes_max)? {
-        ReadOutcome::Entries(entries) => return Ok(Batches::InMemory(joined(&entries))),
-        ReadOutcome::Cold(read) if is_overlapping => read.near_estimate(),
-        ReadOutcome::Cold(read) => read,
-    };
-    let (sender, receiver) = oneshot::channel();
-    let done = move |outcome| {
-        let _ = sender.send(outcome); // the follower may have disconnected meanwhile
-    };
-    let expected_bytes = read.expected_bytes();
-    partition.log().read_cold(read, Box::new(done))?;
-    Ok(Batches::OnDisk { expected_bytes, receiver })
 }
 
 /// Concatenates the batches into one buffer.

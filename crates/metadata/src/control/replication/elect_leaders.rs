@@ -84,7 +84,7 @@ impl Controller {
     }
 
     /// Returns the change that makes the preferred replica leader. Returns `None` if it is not in
-    /// sync, or if fewer followers can reach it than the current leader.
+    /// sync or is replaying, or if fewer followers can reach it than the current leader.
     fn elect_preferred(
         &self,
         (topic_id, number): (TopicId, i32),
@@ -92,8 +92,12 @@ impl Controller {
         rules: ElectionRules,
     ) -> Option<PartitionChange> {
         let preferred = preferred(state);
-        let may_lead =
-            |id: &BrokerId| state.isr.contains(id) && self.image.cluster().is_active(*id);
+        let replica = TopicIdPartition { topic_id, partition: number };
+        let may_lead = |id: &BrokerId| {
+            state.isr.contains(id)
+                && !self.reachability.replaying(*id).contains(&replica)
+                && self.image.cluster().is_active(*id)
+        };
         let candidates = preferred.filter(may_lead).into_iter().chain(state.leader);
         if self.reachability.best_leader(candidates, state, self.image.cluster()) != preferred {
             return None;

@@ -38,6 +38,7 @@ impl Controller {
         ElectionRules {
             min_insync_replicas: configs.min_insync(topic, min_insync_replicas),
             may_lose_records: may_lose_records.unwrap_or(defaults.unclean_leader_election_enable),
+            topic_id: self.image.topics().get(topic).map(|topic| topic.topic_id()),
             reachability: &self.reachability,
         }
     }

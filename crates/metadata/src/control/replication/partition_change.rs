@@ -20,6 +20,8 @@ pub(crate) struct ElectionRules<'a> {
     pub may_lose_records: bool,
     /// Of equally eligible replicas, the one that the most followers reach is elected.
     pub reachability: &'a Reachability,
+    /// In a tie, the broker that is replaying the fewest partitions of this topic is elected.
+    pub topic_id: Option<TopicId>,
 }
 
 impl PartitionRegistration {
@@ -93,7 +95,12 @@ pub(crate) fn update_leader_and_isr(
     }
     if !state.leader.is_some_and(|leader| state.isr.contains(&leader)) {
         let in_sync = state.replicas.iter().copied().filter(|id| state.isr.contains(id));
-        state.leader = rules.reachability.best_leader(in_sync, state, cluster);
+        let mut in_sync = Vec::from_iter(in_sync);
+        in_sync.sort_by_key(|id| {
+            let replaying = rules.reachability.replaying(*id).iter();
+            replaying.filter(|replica| Some(replica.topic_id) == rules.topic_id).count()
+        });
+        state.leader = rules.reachability.best_leader(in_sync.into_iter(), state, cluster);
     }
     state.last_known_elr.retain(|id| state.replicas.contains(id) && !state.isr.contains(id));
     state.elr.clear();

@@ -38,7 +38,7 @@ impl LogTail {
                         .running
                         .as_mut()
                         .expect("a node that serves a replica must be running");
-                    let _ = running.wal.run_reader(); // the read reports its own failure
+                    running.wal.run_reader();
                     pending.try_recv()
                 });
                 let Ok(result) = result else { break };

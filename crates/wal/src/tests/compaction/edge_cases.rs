@@ -80,7 +80,7 @@ fn empty_batches_are_returned_together_with_the_following_records() {
     let response = Arc::new(Mutex::new(None));
     let done = Arc::clone(&response);
     log.read_cold(read, Box::new(move |read| *lock(&done) = Some(read))).unwrap();
-    node.steppers.reader.step().unwrap();
+    node.steppers.reader.step();
     let chunks = lock(&response).take().unwrap().unwrap();
     assert!(chunks.iter().any(|chunk| contains_records(chunk)), "the first answer holds a record");
     let bytes: usize = chunks.iter().map(Bytes::len).sum();
@@ -232,7 +232,7 @@ fn a_segment_without_records_keeps_the_age_of_those_it_replaces() {
         world.compact().unwrap();
         let (node, log, ..) = world.node.as_ref().unwrap();
         let inner = Arc::clone(&node.wal.shared().logs()[&log.id()]);
-        let segments = inner.reader().unwrap().segment_infos(&files, (false, true)).unwrap();
+        let segments = inner.reader().unwrap().segment_infos(&files, (None, true)).unwrap();
         assert!(segments.len() > 1, "{segments:?}");
         for segment in segments {
             assert_eq!(segment.newest_ms, Some(segment.end.0 - 1), "{segment:?}");
@@ -279,7 +279,7 @@ fn a_read_from_a_hole_before_known_damage_reports_the_damage() {
     let (sender, result) = std::sync::mpsc::sync_channel(1);
     let done = move |result: Result<Vec<Bytes>, ReadError>| sender.send(result).unwrap();
     log.read_cold(read, Box::new(done)).unwrap();
-    node.steppers.reader.step().unwrap();
+    node.steppers.reader.step();
     let result = result.try_recv().unwrap();
     assert!(matches!(&result, Err(ReadError::Damaged { range: it }) if *it == range), "{result:?}");
 }

@@ -189,7 +189,7 @@ impl History {
         };
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         log.send_cold(read, Box::new(move |read| sender.send(read).unwrap()))?;
-        node.steppers.reader.step().unwrap();
+        node.steppers.reader.step();
         let SendableBatches { chunks, file, aborts, .. } = receiver.try_recv().unwrap()?;
         assert_eq!(file, None, "the read is too small for `sendfile`");
         Ok((chunks.iter().flat_map(batches_in).collect(), aborts))

@@ -95,7 +95,7 @@ impl World {
                 log.read_cold(read, Box::new(move |read| *lock(&done) = Some(read)))?;
                 let reader = &mut self.node().steppers.reader;
                 while lock(&response).is_none() {
-                    reader.step().expect("the reader is never fatal");
+                    reader.step();
                 }
                 let read = lock(&response).take().expect("answered")?;
                 let bytes: Vec<u8> = read.concat();

@@ -324,7 +324,7 @@ fn read(wal: &mut SteppedWal, log: &Log, from: Offset) -> Result<Vec<u8>, ReadEr
         ReadOutcome::Cold(read) => {
             let (done, response) = slot();
             log.read_cold(read, Box::new(done))?;
-            wal.steppers.reader.step().expect("the reader is never fatal");
+            wal.steppers.reader.step();
             let response = lock(&response).take();
             response.expect("answered").map(|chunks| chunks.concat())
         }
@@ -340,7 +340,7 @@ fn search(wal: &mut SteppedWal, log: &Log, served: &Served) -> Result<(), String
             i64::MAX => log.find_max_timestamp(start, end, Box::new(done)),
             _ => log.find_by_timestamp(timestamp_ms, start, end, Box::new(done)),
         }
-        wal.steppers.reader.step().expect("the reader is never fatal");
+        wal.steppers.reader.step();
         let response: Result<Vec<Entry>, ReadError> = lock(&response).take().expect("answered");
         match response {
             Ok(_) => {}

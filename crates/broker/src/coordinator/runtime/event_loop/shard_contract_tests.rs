@@ -1,5 +1,7 @@
 //! Tests of what the runtime guarantees to any shard, with one that records what it is given.
 
+mod long_replays;
+
 use std::{
     sync::{
         Mutex,
@@ -59,6 +61,8 @@ struct Recorder {
 struct RecorderSettings {
     /// The number of records that all shards have loaded.
     loaded: AtomicUsize,
+    /// That number when the last request was planned.
+    loaded_at_request: AtomicUsize,
     /// What a shard logs after its load.
     after_load: Mutex<Vec<Logged>>,
 }
@@ -109,6 +113,8 @@ impl Shard for Recorder {
         _: Now,
         position: CoordinatorPosition,
     ) -> Plan<Self> {
+        let loaded = self.settings.loaded.load(Ordering::Relaxed);
+        self.settings.loaded_at_request.store(loaded, Ordering::Relaxed);
         Plan { replies: vec![(id, position)], ..Recorder::plan_logging(request, position) }
     }
 
@@ -275,7 +281,8 @@ impl Fixture {
         let task = &mut Context::from_waker(Waker::noop());
         loop {
             self.shards.advance(&self.mailbox);
-            if poll_owned(&mut self.shards.owned, &self.context, task).is_pending()
+            if poll_owned(&mut self.shards.owned, &mut self.shards.next_load, &self.context, task)
+                .is_pending()
                 && self.shards.standby.poll(task).is_pending()
             {
                 return;

@@ -179,7 +179,7 @@ impl ShardsTest {
 
     fn step(&mut self) {
         let Shards { owned, context, .. } = &mut self.shards;
-        let _ = poll_owned(owned, context, &mut Context::from_waker(Waker::noop()));
+        let _ = poll_owned(owned, &mut 0, context, &mut Context::from_waker(Waker::noop()));
         self.shards.advance(&self.shared);
     }
 

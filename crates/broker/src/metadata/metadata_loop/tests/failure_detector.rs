@@ -190,6 +190,7 @@ impl ThreeBrokers {
             cannot_write: false,
             is_disk_slow: false,
             disk: None,
+            replaying: Vec::new(),
             damaged,
             broken_links: None,
         };

@@ -1,16 +1,15 @@
-//! The reader thread: serves the reads and timestamp searches that need the disk, several at once.
-//!
-//! While it waits for the disk, a second thread, the *cache reader*, serves the reads whose bytes
-//! are in the page cache.
+//! Runs the reads and timestamp searches that need the segment files.
 
 use std::{
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard},
-    time::{Duration, Instant},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+    time::Instant,
 };
 
 use tidelog_base::lock;
-use tidelog_journal::{env::concurrently, error::Fatal};
 use tidelog_types::{Entry, Offset};
 
 use crate::{
@@ -20,7 +19,9 @@ use crate::{
     files::file_cache::FileCache,
     log_state::LogState,
     partition_log::{ReadDone, SearchDone, SendDone, SendableBatches},
-    read::{cold_read::ColdRead, read_ahead::ReadStreams, tail_cache::TailEntry},
+    read::{
+        cold_read::ColdRead, read_ahead::ReadStreams, read_queue::ReadClass, tail_cache::TailEntry,
+    },
     segment::{
         FileRegion, MaxTimestampCandidates, ReadRequest, SegmentRead, SegmentReader,
         TimestampCandidates, contains_records,
@@ -35,13 +36,10 @@ const AHEAD_BYTES_MAX: u64 = 4 << 20;
 const EMPTY_READS_MAX: u32 = 1000;
 /// The number of idle steps, about a second each, after which the read buffers are freed.
 const IDLE_STEPS_MAX: u32 = 3;
-/// The duration from which a job is worth a thread. A small read from the page cache takes no
-/// longer than starting one.
-const SLOW_JOB_MIN: Duration = Duration::from_micros(150);
 /// The bytes that a timestamp search is expected to read.
 const SEARCH_BYTES: u64 = 64 << 10;
 
-/// A request to the reader thread.
+/// A request to the reader threads.
 pub(crate) enum ColdJob {
     Read {
         log: Arc<LogInner>,
@@ -84,7 +82,14 @@ impl ColdJob {
         }
     }
 
-    fn is_cached(&self) -> bool {
+    pub(super) fn class(&self) -> ReadClass {
+        match self {
+            ColdJob::Read { read, .. } | ColdJob::Send { read, .. } => read.class,
+            ColdJob::FindByTimestamp { .. } | ColdJob::FindMaxTimestamp { .. } => ReadClass::Search,
+        }
+    }
+
+    pub(super) fn is_cached(&self) -> bool {
         let (ColdJob::Read { log, read, .. } | ColdJob::Send { log, read, .. }) = self else {
             return false;
         };
@@ -113,59 +118,25 @@ impl ColdJob {
     }
 }
 
-/// The state of a thread that reads segment files.
-#[derive(Debug, Clone)]
+/// What the threads that read segment files share.
+#[derive(Debug)]
 pub(crate) struct ColdReader {
-    shared: Arc<WalShared>,
+    pub(super) shared: Arc<WalShared>,
     files: Arc<FileCache>,
-    streams: Arc<Mutex<ReadStreams<FileRegion>>>,
-    idle_steps: u32,
-    /// Whether enough of the last step's jobs were slow for the next ones to get threads.
-    is_disk_bound: bool,
+    streams: Mutex<ReadStreams<FileRegion>>,
+    idle_steps: AtomicU32,
 }
 
 impl ColdReader {
     pub(crate) fn new(shared: Arc<WalShared>, files: Arc<FileCache>) -> ColdReader {
-        ColdReader { shared, files, streams: Arc::default(), idle_steps: 0, is_disk_bound: true }
+        ColdReader { shared, files, streams: Mutex::default(), idle_steps: AtomicU32::new(0) }
     }
 
-    /// Runs the next queued jobs, or reads ahead if the queue is empty.
-    pub(crate) fn step(&mut self) -> Result<Step, Fatal> {
-        let is_closing = self.shared.queue().is_closing;
-        let jobs = self.shared.next_cold(is_closing);
-        if jobs.is_empty() {
-            return Ok(if is_closing { Step::Done } else { self.read_ahead() });
-        }
-        self.idle_steps = 0;
+    /// Runs a job, which may have `share_bytes` in flight on a remote disk.
+    pub(super) fn run(&self, job: ColdJob, share_bytes: u64) {
+        self.idle_steps.store(0, Relaxed);
         self.files.set_remote(self.shared.disk_cost().is_remote());
-        self.files.set_read_share(self.shared.background_bytes_max() / jobs.len() as u64);
-        let in_flight_max =
-            if self.is_disk_bound { self.shared.config.open_files_max.read_jobs() } else { 1 };
-        self.shared.set_reader_blocked(self.is_disk_bound);
-        let durations = concurrently(&*self.shared.fs, in_flight_max, jobs, |job| {
-            let started = Instant::now();
-            self.run(job);
-            started.elapsed()
-        });
-        self.shared.set_reader_blocked(false);
-        let slow_jobs = durations.iter().filter(|duration| **duration >= SLOW_JOB_MIN).count();
-        self.is_disk_bound = 4 * slow_jobs >= durations.len();
-        Ok(Step::Worked)
-    }
-
-    /// The cache reader's step: runs the next job, or passes it on if it needs the disk.
-    pub(crate) fn step_cached(&self) -> Step {
-        let Some(job) = self.shared.next_unsorted_cold() else {
-            return if self.shared.queue().is_closing { Step::Done } else { Step::Idle };
-        };
-        let kept = if job.is_cached() { Some(job) } else { self.shared.queue_uncached(job) };
-        if let Some(job) = kept {
-            self.run(job);
-        }
-        Step::Worked
-    }
-
-    fn run(&self, job: ColdJob) {
+        self.files.set_read_share(share_bytes);
         match job {
             job if job.is_abandoned() => {}
             ColdJob::Read { log, read, done } => {
@@ -267,10 +238,10 @@ impl ColdReader {
 
     /// Reads ahead for one sequential reader while its previous response is being sent. Frees the
     /// buffers after a long idle period.
-    fn read_ahead(&mut self) -> Step {
+    pub(super) fn read_ahead(&self) -> Step {
         let Some(due) = lock(&self.streams).take_due() else {
-            self.idle_steps += 1;
-            if self.idle_steps > IDLE_STEPS_MAX && lock(&self.streams).clear() {
+            let idle_steps = self.idle_steps.fetch_add(1, Relaxed);
+            if idle_steps >= IDLE_STEPS_MAX && lock(&self.streams).clear() {
                 self.files.buffers().clear();
             }
             return Step::Idle;
