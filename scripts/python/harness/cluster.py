@@ -64,6 +64,7 @@ class Node:
         self.admin_port = ports.reserve()
         self.directory, self.log = home / f"node-{number}", home / f"node-{number}.log"
         self.command: list[str] = []
+        self.environment: dict[str, str] = {}
         self.process: subprocess.Popen[bytes] | None = None
         # Patterns of the errors that it may log, because the test has caused them.
         self.expected_errors: list[str] = []
@@ -84,6 +85,7 @@ class Node:
         with open(self.log, "ab") as log:
             # In a session of its own, or Ctrl-C and `timeout` would end it under the loads.
             self.process = subprocess.Popen(self.command, stdout=log, stderr=log,
+                                            env=os.environ | self.environment,
                                             start_new_session=True)
 
     def kill(self) -> None:

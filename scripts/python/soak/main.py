@@ -2,11 +2,13 @@
 
     scripts/soak --duration 45m
     scripts/soak --operations --duration 15m
+    scripts/soak --aged
 
 Stock clients produce, consume in groups, and run transactions, while retention and compaction
 delete records. The run fails on a lost, duplicated, reordered or aborted record, on a wrong value
 of a compacted key or a wrong group offset, and if memory, descriptors or disk keep growing.
 With --operations, an operator moves, restores and mirrors the topics instead, under a light load.
+With --aged, it times writes and commits during routine procedures on nodes with a long history.
 docs/internals/soak.md has the details.
 """
 
@@ -31,6 +33,7 @@ from harness.run import Run
 
 try:
     from harness.loads import TIMEOUT_SECONDS, Loads
+    from soak.aged import AgedCluster
     from soak.operations import ACTIONS, Operations
 except ImportError:
     sys.exit("This script needs confluent-kafka: run scripts/soak, or pip install confluent-kafka")
@@ -59,7 +62,8 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     home = Path(tempfile.mkdtemp(prefix="tidelog-soak-", dir=arguments.dir))
     print(f"seed {arguments.seed}; the nodes' data and logs are in {home}", flush=True)
-    soak = Operations(arguments, home) if arguments.operations else Soak(arguments, home)
+    soak = (AgedCluster(arguments, home) if arguments.aged
+            else Operations(arguments, home) if arguments.operations else Soak(arguments, home))
     try:
         soak.guard(soak.run)
     except KeyboardInterrupt:
@@ -289,10 +293,16 @@ def parse_arguments() -> argparse.Namespace:
     add("--actions", type=lambda text: text.split(","), default=[], metavar="NAME,..",
         help=f"runs just these, whatever the duration: {', '.join(ACTIONS)}")
     add("--upgrade-from", metavar="BINARY", help="begins with this release, and upgrades its nodes")
+    add = parser.add_argument_group("an aged cluster").add_argument
+    add("--aged", action="store_true", help="times routine procedures, and ignores the duration")
+    add("--history", type=float, default=1, metavar="FACTOR",
+        help="scales 50,000 segments, 1 GB of offsets, 5,000 groups and 2 million keys; default: 1")
     add("--tools", type=Path, default="target/tools", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     for is_valid, error in [
         (arguments.partitions >= 10, "--partitions: expected at least 10"),
+        (0.01 <= arguments.history <= 10, "--history: expected a factor from 0.01 to 10"),
+        (not (arguments.aged and arguments.operations), "choose --aged or --operations"),
         (arguments.rate > 0, "--rate: expected a positive number"),
         (arguments.retention >= 30, "--retention: expected at least 30s, to outlast a failover"),
         (shutil.which(arguments.binary), f"--binary: {arguments.binary} is not a program"),
