@@ -40,7 +40,7 @@ groups:
           runbook_url: "docs/operations/runbooks.md#nodenotserving"
       # Other alerts cover the excluded kinds.
       - alert: NodeProblem
-        expr: tidelog_node_problem{job="tidelog", kind!~"acls_not_enforced|backup_damaged|backups_lagging|catching_up|certificate_expired|certificate_reload|controller_port_open|damaged_partitions|deleted_unread|disk_full|disk_hangs|group_memory|idle_group_loss|hold_without_offset|limit_reached|loss_recorded|mirror_source_written|offset_invalid|records_lost|registry_damaged|registry_read_only|registry_unavailable|remote_log_damaged|remote_store_failing|remote_sweep_failing|remote_upload_lagging|reset_overwritten|restore_failing|restore_incomplete|slow_disk|stopping|tokens_unverified|transaction_memory|unread_at_risk|writes_not_synced"} == 1
+        expr: tidelog_node_problem{job="tidelog", kind!~"acls_not_enforced|backup_damaged|backups_lagging|catching_up|certificate_expired|certificate_reload|compaction_behind|controller_port_open|coordinator_replaying|damaged_partitions|deleted_unread|disk_full|disk_hangs|group_memory|idle_group_loss|hold_without_offset|limit_reached|loss_recorded|mirror_source_written|offset_invalid|records_lost|registry_damaged|registry_read_only|registry_unavailable|remote_log_damaged|remote_store_failing|remote_sweep_failing|remote_upload_lagging|reset_overwritten|restore_failing|restore_incomplete|slow_disk|stopping|tokens_unverified|transaction_memory|unread_at_risk|writes_not_synced"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -289,6 +289,14 @@ groups:
           summary: "The disk of {{ $labels.instance }} hangs"
           description: "A sync has not returned for a minute. The node acknowledges no writes until it does."
           runbook_url: "docs/operations/runbooks.md#diskhangs"
+      - alert: CompactionBehind
+        expr: tidelog_node_problem{job="tidelog", kind="compaction_behind"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Compaction is falling behind on {{ $labels.instance }}"
+          description: "A partition has been due for compaction for over an hour, so replaced records take disk space."
+          runbook_url: "docs/operations/runbooks.md#compactionbehind"
       - alert: TombstonesWaitForReplica
         expr: tidelog_log_cleaner_tombstone_wait_seconds{job="tidelog"} > 86400
         for: 15m

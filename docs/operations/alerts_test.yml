@@ -447,6 +447,23 @@ tests:
               runbook_url: docs/operations/runbooks.md#slowdisk
       - {alertname: SlowDisk, eval_time: 7m, exp_alerts: []}
 
+  - name: CompactionBehind warns, and a coordinator's replay fires nothing
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="compaction_behind"}', values: '1x7 0x3'}
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="coordinator_replaying"}', values: '1x10'}
+    alert_rule_test:
+      - {alertname: NodeProblem, eval_time: 6m, exp_alerts: []}
+      - alertname: CompactionBehind
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a, kind: compaction_behind}
+            exp_annotations:
+              summary: Compaction is falling behind on a
+              description: A partition has been due for compaction for over an hour, so replaced records take disk space.
+              runbook_url: docs/operations/runbooks.md#compactionbehind
+      - {alertname: CompactionBehind, eval_time: 9m, exp_alerts: []}
+
   - name: TombstonesWaitForReplica fires after a day, and not while a node restarts
     interval: 1m
     input_series:
