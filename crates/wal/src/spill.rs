@@ -175,6 +175,9 @@ impl Spill {
 
     /// Executes the next effect of the current pass, or starts a new pass if one is due.
     pub(crate) fn step(&mut self) -> Result<Step, Fatal> {
+        if self.pass.is_none() {
+            self.files.rolls.store(0, Ordering::Relaxed);
+        }
         let mut pass = match self.pass.take() {
             Some(pass) => pass,
             None if self.swap_in_compacted()? || self.run_repair_job()? => return Ok(Step::Worked),

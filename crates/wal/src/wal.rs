@@ -54,6 +54,8 @@ const REPLAYS_MAX: usize = 8;
 /// The most offsets in a replay that runs beside others. A replay holds all its batch headers in
 /// memory, and a long one uses the disk well on its own.
 const SHORT_REPLAY_OFFSETS_MAX: i64 = 32 << 10;
+/// A spill pass that rolls this many segments takes long, however few bytes it has.
+const MANY_ROLLS: usize = 256;
 
 /// The result of recovering a data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -448,6 +450,14 @@ impl Wal {
             || self.shared.budget.has_waiters()
             || (queue_bytes > 0 && self.write_in_flight_for().is_none());
         is_waiting && !self.shared.is_disk_full()
+    }
+
+    /// Returns whether the tail cache is filling while the spill creates many small segments, as
+    /// for a copy of a quiet topic's history. Appends that nobody waits for should pause.
+    #[must_use]
+    pub fn is_spill_congested(&self) -> bool {
+        self.files.rolls.load(Ordering::Relaxed) >= MANY_ROLLS
+            && self.shared.budget.pressure().tail_bytes > self.shared.config.tail_bytes_max / 4
     }
 
     /// Returns a number that grows whenever the disk completes work that appends may wait for: a

@@ -97,6 +97,8 @@ pub struct FileCache {
     is_direct_io_disabled: AtomicBool,
     is_remote: AtomicBool,
     read_share: AtomicU64,
+    /// The segments that the current spill pass has filled and rolled.
+    pub(crate) rolls: AtomicUsize,
     /// The number of file-system-wide syncs started, and the number of the last one that succeeded.
     syncs_begun: AtomicU64,
     last_sync: AtomicU64,
@@ -124,6 +126,7 @@ impl FileCache {
             is_direct_io_disabled: AtomicBool::new(false),
             is_remote: AtomicBool::new(false),
             read_share: AtomicU64::new(0),
+            rolls: AtomicUsize::new(0),
             syncs_begun: AtomicU64::new(0),
             last_sync: AtomicU64::new(0),
         })

@@ -33,7 +33,7 @@ use std::{
     collections::BTreeSet,
     ops::Range,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -193,7 +193,9 @@ impl Segments {
             ..SegmentLimits::new(&self.config, &self.dir)
         };
         let active = self.active()?;
-        for run in roll::runs(active, end, entries, &limits) {
+        let runs = roll::runs(active, end, entries, &limits);
+        self.files.rolls.fetch_add(runs.len() - 1, Ordering::Relaxed);
+        for run in runs {
             self.write_run(&run)?;
         }
         Ok(())

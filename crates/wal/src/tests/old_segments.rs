@@ -11,7 +11,7 @@ use tidelog_journal::env::{
 use tidelog_types::{Entry, Offset};
 
 use super::support::*;
-use crate::{Log, LogSettings, threads::Step};
+use crate::{Log, LogSettings, WalConfig, threads::Step};
 
 const BATCH_BYTES: u64 = 161;
 
@@ -126,4 +126,26 @@ fn the_spill_unlinks_no_segment_of_a_reset_log_and_a_removal_lists_its_folder_on
         (unlinks, listings)
     });
     assert!(calls[1].0 < 20 && calls[0].1 == calls[1].1, "{calls:?}");
+}
+
+#[test]
+fn the_spill_is_congested_only_during_a_pass_that_rolls_many_segments() {
+    for (segment_bytes, expected) in [(1, true), (1 << 20, false)] {
+        let config = WalConfig {
+            tail_bytes_max: 1 << 20,
+            file_bytes: 1 << 20,
+            first_file_bytes: 1 << 20,
+            ..WalConfig::new("/data")
+        };
+        let mut node = Node::open(&(Arc::new(MemFileSystem::new()) as _), config).unwrap();
+        let (log, _) = node.log(0);
+        node.wal.update_settings(id(0), LogSettings { segment_bytes, ..Default::default() });
+        (0..300).for_each(|tag| drop(node.append(&log, 1, 1000, tag)));
+        node.write().unwrap();
+        let mut was_congested = false;
+        while node.steppers.spill.step().unwrap() == Step::Worked {
+            was_congested |= node.wal.is_spill_congested();
+        }
+        assert_eq!((was_congested, node.wal.is_spill_congested()), (expected, false));
+    }
 }

@@ -364,6 +364,10 @@ impl Fetcher {
                 self.apply_in_background(partition, fetched);
                 continue;
             }
+            let committed = match fetched.outcome {
+                FetchOutcome::Records { high_watermark, .. } => Some(high_watermark),
+                _ => None,
+            };
             match partition.apply_fetch(fetched, reservation) {
                 Ok(ApplyOutcome::Appended) => self.on_accepted(id),
                 Ok(ApplyOutcome::Ignored) => {}
@@ -380,7 +384,9 @@ impl Fetcher {
                     continue;
                 }
             }
-            if let Some(until) = throttled {
+            // The leader may already wait for a follower that has all committed records.
+            let is_behind = |_: &Instant| committed > Some(partition.log().log_end_offset());
+            if let Some(until) = throttled.or(self.context.congested_until(id).filter(is_behind)) {
                 self.to_remove.push(id);
                 self.delay(id, until);
             }
@@ -491,7 +497,7 @@ impl Fetcher {
             if self.partitions.get(&id).is_none_or(|state| state.delayed_until != Some(until)) {
                 continue;
             }
-            match self.context.throttled_until(id, 0) {
+            match self.context.throttled_until(id, 0).or(self.context.congested_until(id)) {
                 Some(until) => self.delay(id, until),
                 None => self.resend_position(id),
             }
@@ -530,6 +536,14 @@ impl ReplicationContext {
     async fn reserve(&self, bytes: u64) -> Result<Reservation, StorageError> {
         let mut ticket = ReserveTicket::default();
         poll_fn(|context| self.wal.poll_reserve(&mut ticket, bytes, context.waker())).await
+    }
+
+    /// Returns when to check again if a replica outside the ISR must leave the WAL's memory to the
+    /// others.
+    fn congested_until(&self, id: TopicIdPartition) -> Option<Instant> {
+        let must_wait = self.wal.is_spill_congested()
+            && !self.image.load().topics().partition(id)?.isr.contains(&self.me);
+        must_wait.then(|| Instant::now() + THROTTLE_CHECK_INTERVAL)
     }
 
     /// Charges fetched bytes to a partition's throttles. If it may not fetch now, returns when to
