@@ -101,7 +101,7 @@ async fn change(visit: &Visit, path: &[&str]) -> PageResult {
 fn hidden(visit: &Visit, what: &str) -> PageError {
     let message = format!(
         "{what} are hidden: other machines may reach this port, and \
-             `console.records.anonymous` is off"
+             console.records.anonymous is off"
     );
     let tip = match visit.user.can_log_in {
         true => "log in, or start the node with `console.records.anonymous=true`",

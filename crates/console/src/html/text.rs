@@ -73,8 +73,24 @@ fn marked<'a>(
     html! { @for part in parts { (part) } }
 }
 
-/// Renders a command's message, which may have any name in it, as a sentence.
+/// Renders a command's message as a sentence. Plain words between backticks are code.
 pub(crate) fn sentence(message: &Value) -> Markup {
+    let text = punctuate(string(message));
+    let parts = Vec::from_iter(text.split('`'));
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || " -_.,:=/".contains(letter);
+    // Any other backtick is part of a name that a client chose.
+    if parts.len() % 2 == 0 || !parts.iter().skip(1).step_by(2).all(|it| it.chars().all(is_plain)) {
+        return literal_sentence(message);
+    }
+    html! {
+        @for (index, part) in parts.into_iter().enumerate() {
+            @if index % 2 == 1 { code { (part) } } @else { (block(part, "")) }
+        }
+    }
+}
+
+/// Renders a message that has no commands, but may have any name in it, as a sentence.
+pub(crate) fn literal_sentence(message: &Value) -> Markup {
     block(&punctuate(string(message)), "")
 }
 
@@ -87,11 +103,7 @@ pub(crate) fn headline(message: &Value) -> Markup {
 
 /// Renders Tidelog's own text as a sentence. Text between backticks is code.
 pub(crate) fn hint(text: &str) -> Markup {
-    html! {
-        @for (index, part) in punctuate(text).split('`').enumerate() {
-            @if index % 2 == 1 { code { (part) } } @else { (part) }
-        }
-    }
+    sentence(&text.into())
 }
 
 fn punctuate(message: &str) -> String {
@@ -131,6 +143,7 @@ mod tests {
         );
         assert_eq!(bracketed(block("a\r\n<b", "<")), "a[13 \\r]\n<mark>&lt;</mark>b");
         assert_eq!(bracketed(sentence(&"run `<a>`".into())), "Run `&lt;a&gt;`.");
+        assert_eq!(bracketed(sentence(&"run `a -b`".into())), "Run <code>a -b</code>.");
         assert_eq!(bracketed(sentence(&"über".into())), "über.");
     }
 

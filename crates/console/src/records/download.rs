@@ -26,7 +26,7 @@ pub(crate) async fn start(
     formats: Formats,
 ) -> Result<Body, PageError> {
     if !(1..=RECORDS_PER_PAGE as usize).contains(&wanted.len()) {
-        let why = format!("expected 1 to {RECORDS_PER_PAGE} records; `tidelog consume` reads more");
+        let why = format!("expected 1 to {RECORDS_PER_PAGE} records; tidelog consume reads more");
         return Err(PageError::invalid("records", why));
     }
     let (slot, isolation) = (take_slot(visit)?, Isolation::ReadUncommitted);
