@@ -40,7 +40,7 @@ groups:
           runbook_url: "docs/operations/runbooks.md#nodenotserving"
       # Other alerts cover the excluded kinds.
       - alert: NodeProblem
-        expr: tidelog_node_problem{job="tidelog", kind!~"acls_not_enforced|backup_damaged|backups_lagging|catching_up|certificate_expired|certificate_reload|compaction_behind|controller_port_open|coordinator_replaying|damaged_partitions|deleted_unread|disk_full|disk_hangs|group_memory|idle_group_loss|hold_without_offset|limit_reached|loss_recorded|mirror_source_written|offset_invalid|records_lost|registry_damaged|registry_read_only|registry_unavailable|remote_log_damaged|remote_store_failing|remote_sweep_failing|remote_upload_lagging|reset_overwritten|restore_failing|restore_incomplete|slow_disk|stopping|tokens_unverified|transaction_memory|unread_at_risk|writes_not_synced"} == 1
+        expr: tidelog_node_problem{job="tidelog", kind!~"acls_not_enforced|backup_damaged|backups_lagging|catching_up|certificate_expired|certificate_reload|compaction_behind|controller_port_open|coordinator_replaying|damaged_partitions|deleted_unread|disk_full|disk_hangs|group_memory|idle_group_loss|hold_ends_soon|hold_without_offset|limit_reached|loss_recorded|mirror_source_written|offset_invalid|records_lost|registry_damaged|registry_read_only|registry_unavailable|remote_log_damaged|remote_store_failing|remote_sweep_failing|remote_upload_lagging|reset_overwritten|restore_failing|restore_incomplete|slow_disk|stopping|tokens_unverified|transaction_memory|unread_at_risk|writes_not_synced"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -185,6 +185,14 @@ groups:
           summary: "Retention will soon delete records of {{ $labels.topic }} that the group {{ $labels.group }} has not read"
           description: "The time left is {{ $value | humanizeDuration }}."
           runbook_url: "docs/operations/runbooks.md#unreadrecordsatrisk"
+      - alert: RetentionHoldProblem
+        expr: tidelog_node_problem{job="tidelog", kind=~"hold_ends_soon|hold_without_offset"} == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reports {{ $labels.kind }} for retention.groups"
+          description: "`tidelog status` has the details and the remedy."
+          runbook_url: "docs/operations/runbooks.md#retentionholdproblem"
 
   - name: tidelog-authorization
     rules:
@@ -312,7 +320,7 @@ groups:
           summary: "{{ $labels.instance }} has damaged data on its disk"
           description: "The node refuses requests for damaged or lost records. /readyz names the partitions, and the node's log names the files."
           runbook_url: "docs/operations/runbooks.md#logdamaged"
-      # Every node exports the cluster's list. An abandoned group's entries page nobody.
+      # Every node exports the cluster's list. The notes of groups that no topic names page nobody.
       - alert: LossRecorded
         expr: max by (job, kind) (tidelog_node_recorded_losses{job="tidelog", kind!~"deleted_unread_idle|offset_expired"}) > 0
         for: 1m

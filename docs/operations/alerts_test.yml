@@ -1052,6 +1052,28 @@ tests:
       - {alertname: NodeProblem, eval_time: 11m, exp_alerts: []}
       - {alertname: LossRecorded, eval_time: 11m, exp_alerts: []}
 
+  - name: RetentionHoldProblem warns of a filling disk and of a name without a group
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="hold_ends_soon"}', values: '1x5 0x5'}
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="hold_without_offset"}', values: '1x5 0x5'}
+    alert_rule_test:
+      - alertname: RetentionHoldProblem
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a, kind: hold_ends_soon}
+            exp_annotations:
+              summary: a reports hold_ends_soon for retention.groups
+              description: "`tidelog status` has the details and the remedy."
+              runbook_url: docs/operations/runbooks.md#retentionholdproblem
+          - exp_labels: {severity: warning, job: tidelog, instance: a, kind: hold_without_offset}
+            exp_annotations:
+              summary: a reports hold_without_offset for retention.groups
+              description: "`tidelog status` has the details and the remedy."
+              runbook_url: docs/operations/runbooks.md#retentionholdproblem
+      - {alertname: NodeProblem, eval_time: 4m, exp_alerts: []}
+      - {alertname: RetentionHoldProblem, eval_time: 8m, exp_alerts: []}
+
   - name: LossRecorded fires once for the cluster, until the entry ends
     interval: 1m
     input_series:

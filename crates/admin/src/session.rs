@@ -236,7 +236,8 @@ impl Session {
     /// `tidelog group list` without lags, and the reasons why groups may be missing.
     pub async fn groups(&mut self) -> Result<(Value, Vec<String>), Failure> {
         let listing = list_groups(&mut self.cluster).await?;
-        Ok((group::to_json(&listing.groups, &BTreeMap::new()), listing.gaps))
+        let losses = group::losses::list(&self.cluster).await?;
+        Ok((group::to_json(&listing.groups, &BTreeMap::new(), &losses), listing.gaps))
     }
 
     /// `tidelog group describe`.

@@ -49,7 +49,7 @@ use crate::{
         topic_defaults::topic_defaults,
     },
     coordinator::{
-        group::{self, GroupCoordinator},
+        group::{self, GroupCoordinator, unread::UnreadCheck},
         runtime::{
             command_queue::CoordinatorHandle, coordinator_thread::CoordinatorThread,
             event_loop::Coordinator,
@@ -211,6 +211,7 @@ impl Broker {
             awaited_brokers: Default::default(),
             groups,
             shares,
+            unread: wiring.unread,
             heartbeat_pacer: Mutex::default(),
             streams_topics: Default::default(),
             pattern_turn: Arc::new(Semaphore::new(1)),
@@ -259,6 +260,7 @@ struct MetadataComponents {
 /// What the coordinators and the services are started with.
 struct Wiring {
     node: NodeContext,
+    unread: Arc<UnreadCheck>,
     runtime: Handle,
     groups_mailbox: Arc<CoordinatorMailbox>,
     transactions_mailbox: Arc<CoordinatorMailbox>,
@@ -315,6 +317,7 @@ impl Wiring {
         let mirrors = Mirrors::start(node.clone(), Arc::clone(sources), groups.clone(), &mut tasks);
         let losses = LossRecorder::start(node.clone(), &mut tasks);
         tasks.spawn(run_repairs(node.clone()));
+        tasks.spawn(Arc::clone(&self.unread).run());
         if let Some(service) = service {
             service.accept_requests(PeerServices {
                 transactions: Arc::downgrade(&transactions),
@@ -355,7 +358,7 @@ fn start_metadata_thread(
 fn start_coordinator_threads(
     wiring: &Wiring,
 ) -> io::Result<(GroupCoordinator, TransactionCoordinator)> {
-    let groups = group::start(&wiring.node, &wiring.groups_mailbox)?;
+    let groups = group::start(&wiring.node, &wiring.groups_mailbox, &wiring.unread)?;
     let (handle, coordinator) = wiring.transaction_coordinator();
     Ok((groups, CoordinatorThread::start("transactions", handle, coordinator)?))
 }
@@ -465,21 +468,23 @@ fn wire(
             .with_lease_check(move || lease.as_ref().is_some_and(|it| it.is_expired()))
             .with_tiering_link(TieringLink { reader, ..TieringLink::default() })
             .with_open_transactions_max(settings.transaction_partition_max_open as usize);
+    let node = NodeContext {
+        me,
+        settings: Arc::new(parts.settings.clone()),
+        image,
+        replicas: Arc::new(replicas),
+        wal: wal.clone(),
+        clock,
+        metrics,
+        controller,
+        losses,
+        cluster,
+        backups_changed: watch::Sender::default(),
+        mirrors_changed: watch::Sender::default(),
+    };
     Wiring {
-        node: NodeContext {
-            me,
-            settings: Arc::new(parts.settings.clone()),
-            image,
-            replicas: Arc::new(replicas),
-            wal: wal.clone(),
-            clock,
-            metrics,
-            controller,
-            losses,
-            cluster,
-            backups_changed: watch::Sender::default(),
-            mirrors_changed: watch::Sender::default(),
-        },
+        unread: UnreadCheck::new(&node),
+        node,
         runtime: runtime.clone(),
         groups_mailbox: Arc::default(),
         transactions_mailbox: Arc::default(),

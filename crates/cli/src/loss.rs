@@ -1,25 +1,30 @@
 //! `tidelog loss`: lists and acknowledges the cluster's recorded losses.
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, builder::PossibleValuesParser};
 use kafka_protocol::messages::{BrokerId, DescribeClusterRequest};
 use serde_json::json;
 use tidelog_admin::{
     command_error::{Exit, Failure},
-    group::losses::{carrier, reset_command},
+    group::losses::{NOTE_ADVICE, carrier, reset_command},
     offset_argument::local_time,
-    text::{count, printable},
+    text::{NONE, count, printable},
 };
 use tidelog_client::Cluster;
-use tidelog_protocol::extensions::loss::{IDS_MAX, ListedLoss, LossRequest, TAG, decode};
-use tidelog_types::ErrorCode;
+use tidelog_protocol::extensions::loss::{IDS_MAX, ListedLoss, LossRequest, TAG, decode, totals};
+use tidelog_types::{
+    ErrorCode,
+    recorded_loss::{LossKey, LossKind},
+};
 
 use crate::{
     cluster_connection::connect,
     common_args::{BrokerArgs, Output},
-    output,
+    output::{self, Align, format_table},
     prompt::ChangeArgs,
 };
 
+/// The flags that select entries in place of ids.
+const SELECTORS: [&str; 4] = ["all", "group", "topic", "kind"];
 const CHANGED_TIP: &str =
     "an id changes with its entry: stop what adds to the loss, and run `tidelog loss list` again";
 
@@ -35,6 +40,9 @@ pub enum LossCommand {
 /// Arguments of `tidelog loss list`.
 #[derive(Debug, Args)]
 pub struct ListArgs {
+    /// The entries.
+    #[command(flatten)]
+    pub selection: LossSelection,
     /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
@@ -47,11 +55,15 @@ pub struct ListArgs {
 #[derive(Debug, Args)]
 pub struct AcknowledgeArgs {
     /// The ids that `tidelog loss list` shows
-    #[arg(value_name = "ID", required_unless_present = "all", conflicts_with = "all")]
+    #[arg(value_name = "ID", required_unless_present_any = SELECTORS)]
+    #[arg(conflicts_with_all = SELECTORS)]
     pub ids: Vec<String>,
     /// Acknowledge every entry that the preview shows
     #[arg(long)]
     pub all: bool,
+    /// The entries.
+    #[command(flatten)]
+    pub selection: LossSelection,
     /// The confirmation.
     #[command(flatten)]
     pub change: ChangeArgs,
@@ -60,10 +72,36 @@ pub struct AcknowledgeArgs {
     pub brokers: BrokerArgs,
 }
 
+/// The flags that select entries.
+#[derive(Debug, Args)]
+pub struct LossSelection {
+    /// Only the entries of this group
+    #[arg(long, short)]
+    pub group: Option<String>,
+    /// Only the entries of this topic
+    #[arg(long, short)]
+    pub topic: Option<String>,
+    /// Only the entries of this kind
+    #[arg(long, value_parser = PossibleValuesParser::new(LossKind::ALL.map(|it| it.2)))]
+    pub kind: Option<String>,
+}
+
+impl LossSelection {
+    async fn list(&self, brokers: &BrokerArgs) -> Result<Vec<ListedLoss>, Failure> {
+        let mut losses = send(brokers, &LossRequest::List).await?;
+        losses.retain(|loss| {
+            self.group.as_ref().is_none_or(|it| loss.group() == Some(LossKey::group_subject(it)))
+                && (self.topic.is_none() || self.topic == loss.topic)
+                && self.kind.as_ref().is_none_or(|it| *it == loss.kind)
+        });
+        Ok(losses)
+    }
+}
+
 pub(crate) async fn run(command: &LossCommand) -> Result<(), Failure> {
     match command {
         LossCommand::List(args) => {
-            let losses = send(&args.brokers, &LossRequest::List).await?;
+            let losses = args.selection.list(&args.brokers).await?;
             match args.output {
                 Output::Json => output::json(&json!(losses)),
                 Output::Table => print(&losses),
@@ -102,8 +140,10 @@ pub(crate) async fn give_up_store(
 }
 
 async fn acknowledge(args: &AcknowledgeArgs) -> Result<(), Failure> {
-    let mut losses = send(&args.brokers, &LossRequest::List).await?;
-    losses.retain(|loss| args.all || loss.id.as_ref().is_some_and(|id| args.ids.contains(id)));
+    let mut losses = args.selection.list(&args.brokers).await?;
+    losses.retain(|loss| {
+        args.ids.is_empty() || loss.id.as_ref().is_some_and(|id| args.ids.contains(id))
+    });
     let ids = Vec::from_iter(losses.iter().filter_map(|loss| loss.id.clone()));
     if let Some(id) = args.ids.iter().find(|id| !ids.contains(id)) {
         let text = format!("no entry has the id {id}, so nothing was changed");
@@ -157,7 +197,25 @@ fn print(losses: &[ListedLoss]) -> Result<(), Failure> {
     if losses.is_empty() {
         output::note("no loss is recorded");
     }
-    output::text(&Vec::from_iter(losses.iter().map(to_text)).join("\n"))
+    let (of_groups, others): (Vec<_>, Vec<_>) =
+        totals(losses).into_iter().partition(|it| it.group().is_some());
+    let table = (!of_groups.is_empty()).then(|| group_table(&of_groups));
+    output::text(&Vec::from_iter(others.iter().map(to_text).chain(table)).join("\n"))?;
+    if losses.iter().any(|it| it.loss_kind().is_note()) {
+        output::note(&format!("deleted_unread_idle and offset_expired are notes: {NOTE_ADVICE}"));
+    }
+    Ok(())
+}
+
+/// Formats one line for each group and topic, and then the resets.
+fn group_table(totals: &[ListedLoss]) -> String {
+    let columns = ["kind", "last", "detail"].map(|name| (name, Align::Left));
+    let row = |it: &ListedLoss| {
+        vec![it.kind.clone(), it.last_ms.map_or(NONE.to_owned(), local_time), it.detail.clone()]
+    };
+    let resets = totals.iter().filter_map(reset_command);
+    let resets = String::from_iter(resets.map(|it| format!("reset      {}\n", printable(&it))));
+    format_table(&columns, totals.iter().map(row)) + &resets
 }
 
 fn to_text(loss: &ListedLoss) -> String {
@@ -172,7 +230,6 @@ fn to_text(loss: &ListedLoss) -> String {
         ("first", loss.first_ms.map(local_time)),
         ("last", loss.last_ms.map(local_time)),
         ("detail", Some(loss.detail.clone())),
-        ("reset", reset_command(loss)),
     ];
     let line = |(name, value): (&str, Option<String>)| {
         Some(format!("{name:<11}{}\n", printable(&value.filter(|it| !it.is_empty())?)))

@@ -13,6 +13,7 @@
 //!   record of its release. The same holds for an active task of a Streams group.
 //! - Every request gets exactly one response, in some plan.
 
+pub mod missed_records;
 pub mod modern_request;
 pub mod partitioner;
 pub mod record;

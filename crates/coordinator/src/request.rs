@@ -441,9 +441,9 @@ pub struct FetchedOffset {
     pub metadata: String,
     /// UNSTABLE_OFFSET_COMMIT if a transaction is open and the client requires stable offsets.
     pub error_code: ErrorCode,
-    /// Whether the partition has no offset because it is new to the group. The caller then
-    /// responds with the log start offset.
-    pub is_added: bool,
+    /// Whether the caller must raise a lower or missing offset to the log start, because the
+    /// partition is new to the group, or its topic names the group.
+    pub needs_log_start: bool,
     /// Whether the shard's metadata lacks the partition, which may be new to the group if it
     /// exists. The caller must then check that it doesn't.
     pub is_unknown: bool,

@@ -303,7 +303,7 @@ mod tests {
             ..Subtopology::default()
         });
         described.group.members.push(member);
-        let code = StreamsStatusCode::MissingSourceTopics;
+        let code = StreamsStatusCode::ShutdownApplication;
         described.group.not_ready = Some(StreamsStatus { code, detail: "why".to_owned() });
         let frame = response(&described);
         assert_eq!(GroupDescription::decode_first(&frame[4..]), Ok(described));

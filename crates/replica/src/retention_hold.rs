@@ -72,9 +72,28 @@ impl RetentionHold {
     }
 }
 
+/// Returns the partitions whose holds a low disk ends. The smallest keep theirs, as far as they
+/// take no more than a thousandth of the disk together.
+#[must_use]
+pub fn holds_to_end<P: Ord>(mut sizes: Vec<(u64, P)>, disk_bytes: u64) -> Vec<P> {
+    sizes.sort_unstable();
+    let mut kept_bytes = 0;
+    let ended = sizes.into_iter().skip_while(|(bytes, _)| {
+        kept_bytes += bytes;
+        kept_bytes <= disk_bytes / 1000
+    });
+    ended.map(|(_, partition)| partition).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_low_disk_spares_only_the_holds_that_are_small_together() {
+        let sizes = vec![(900, 'a'), (4, 'b'), (5, 'c'), (3, 'd')];
+        assert_eq!(holds_to_end(sizes, 10_000), ['c', 'a']);
+    }
 
     #[test]
     fn records_wait_for_the_slowest_group_and_for_any_that_is_unknown() {

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::{Offset, TopicId};
+use crate::{Offset, TopicId, offset_ranges::offset_count};
 
 /// Precedes the new leader epoch in the subject of an unclean election. It is part of the stored
 /// key, so it must not be reworded.
@@ -28,13 +28,13 @@ pub enum LossKind {
     SchemasLost,
     /// A replica that may lack acknowledged records has become the leader.
     UncleanElection,
-    /// Records were deleted before a group read them.
+    /// Records were deleted before a group of `retention.groups` committed them.
     DeletedUnread,
-    /// A group's offset lies beyond records that it has not read, and that may still exist.
+    /// Such a group's offset lies beyond records that it has not read, and that may still exist.
     OffsetInvalid,
-    /// [`LossKind::DeletedUnread`], until a group without members returns.
+    /// The note that any other group gets in place of [`LossKind::DeletedUnread`].
     DeletedUnreadIdle,
-    /// A group's offset has expired before the group had read all records.
+    /// The note that any other group gets for an expired or invalid offset.
     OffsetExpired,
     /// A kind that only a later release knows, with its code.
     Unknown(u8),
@@ -131,6 +131,27 @@ impl LossKind {
         matches!(self, DeletedUnread | OffsetInvalid | DeletedUnreadIdle | OffsetExpired)
     }
 
+    /// Returns whether its entries are about groups that the topic doesn't name.
+    #[must_use]
+    pub fn is_note(self) -> bool {
+        matches!(self, LossKind::DeletedUnreadIdle | LossKind::OffsetExpired)
+    }
+
+    /// Describes a group's loss of `count` offsets in a topic or partition.
+    #[must_use]
+    pub fn describe(self, group: &str, place: &str, count: u64, is_merged: bool) -> String {
+        let bound = if is_merged || self == LossKind::DeletedUnreadIdle { "at least " } else { "" };
+        let (noun, verb, them) =
+            if count == 1 { ("offset", "was", "it") } else { ("offsets", "were", "them") };
+        let offsets = format!("{bound}{count} {noun} of {place}");
+        match self {
+            LossKind::OffsetInvalid | LossKind::OffsetExpired => {
+                format!("group {group} may skip {offsets}")
+            }
+            _ => format!("{offsets} {verb} deleted before group {group} committed {them}"),
+        }
+    }
+
     /// Returns its name in commands and metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -153,6 +174,20 @@ impl LossKey {
 }
 
 impl LossReport {
+    /// Returns the report that stands for all partitions of this key's group and topic.
+    #[must_use]
+    pub fn merged(key: &LossKey, count: u64) -> LossReport {
+        let detail = key.kind.describe(&key.subject, &key.topic, count, true);
+        let key = LossKey { partition: None, ..key.clone() };
+        LossReport { key, offsets: Vec::new(), count, detail }
+    }
+
+    /// Returns how many offsets or other items are affected.
+    #[must_use]
+    pub fn total(&self) -> u64 {
+        offset_count(&self.offsets).max(self.count)
+    }
+
     /// Returns the report that stands for the losses for which the list has no room.
     #[must_use]
     pub fn overflow(kind: LossKind) -> LossReport {

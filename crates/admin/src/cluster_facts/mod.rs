@@ -54,6 +54,8 @@ pub struct NodeFacts {
     pub contact: Contact,
     /// `None` for Apache Kafka, for older releases, and without Describe on the cluster.
     pub report: Option<NodeReport>,
+    /// In place of the report, its problems with the user's own groups and topics.
+    pub own_problems: Vec<NodeProblem>,
     /// By how much its clock is at least ahead of this machine's; negative if it is behind.
     pub clock_offset_ms: Option<i64>,
 }
@@ -191,7 +193,7 @@ impl ClusterFacts {
 impl NodeFacts {
     /// Returns the problems in the node's report.
     pub fn problems(&self) -> impl Iterator<Item = &NodeProblem> {
-        self.report.iter().flat_map(|report| &report.problems)
+        self.report.iter().flat_map(|report| &report.problems).chain(&self.own_problems)
     }
 
     /// Returns the reason why the node fails its readiness check, if it reports one.

@@ -66,6 +66,7 @@ pub(super) async fn probe_controllers(cluster: &Cluster) -> Result<Vec<(i32, Nod
             false => Contact::Responds,
         };
         let node = NodeFacts {
+            own_problems: Vec::new(),
             address: (entry.port > 0).then(|| format!("{}:{}", entry.host.as_str(), entry.port)),
             rack: entry.rack.as_deref().map(str::to_owned),
             is_fenced: entry.is_fenced,

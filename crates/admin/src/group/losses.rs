@@ -1,16 +1,23 @@
 //! Queries what groups have missed, and builds the resets that let them read it.
 
-use kafka_protocol::messages::{DescribeClusterRequest, DescribeClusterResponse};
+use std::collections::BTreeSet;
+
+use kafka_protocol::messages::{BrokerId, DescribeClusterRequest, DescribeClusterResponse};
 use tidelog_client::{Cluster, request_builders::CoordinatorType};
-use tidelog_protocol::extensions::loss::{
-    GroupLosses, ListedLoss, LossRequest, TAG, decode, encode,
+use tidelog_protocol::extensions::{
+    loss::{GroupLosses, ListedLoss, LossRequest, OwnProblem, TAG, decode, encode, totals},
+    node_report::{NodeProblem, NodeProblemKind},
 };
 use tidelog_types::recorded_loss::LossKind;
 
-use crate::{command_error::Failure, text::shell_operand};
+use crate::{
+    command_error::Failure,
+    text::{shell_flag, shell_operand},
+};
 
-/// The most entries that the description of a group spells out.
-const DESCRIBED_MAX: usize = 10;
+/// What a group's owner can do about a note.
+pub const NOTE_ADVICE: &str = "a note needs no action, and ends after seven days or with a reset. \
+    If the group must read every record, reset it, and then add it to the topic's retention.groups";
 
 /// Returns `None` if the group's coordinator has no list of losses.
 pub(super) async fn of_group(
@@ -24,9 +31,45 @@ pub(super) async fn of_group(
 }
 
 /// Returns all entries, or none if the broker has no list of losses.
-pub(crate) async fn list(cluster: &Cluster) -> Result<Vec<ListedLoss>, Failure> {
-    let response = cluster.send(&carrier(&LossRequest::List), 0).await?;
+pub async fn list(cluster: &Cluster) -> Result<Vec<ListedLoss>, Failure> {
+    let Some(version) = cluster.version::<DescribeClusterRequest>(0..=0) else {
+        return Ok(Vec::new());
+    };
+    let response = cluster.send(&carrier(&LossRequest::List), version).await?;
     Ok(field(&response).and_then(decode).unwrap_or_default())
+}
+
+/// Returns a broker's problems with the user's groups and topics. Releases up to 0.4.0 send none.
+pub(crate) async fn own_problems(
+    cluster: &mut Cluster,
+    id: i32,
+) -> Result<Vec<NodeProblem>, Failure> {
+    let client = cluster.broker(BrokerId(id)).await?;
+    let response = client.call(&carrier(&LossRequest::OwnProblems), 0).await;
+    let sent: Option<Vec<OwnProblem>> =
+        field(&response.map_err(|error| Failure::from(&error))?).and_then(decode);
+    let known = sent.into_iter().flatten().filter_map(|(code, detail, facts)| {
+        let (kind, _) = *NodeProblemKind::ALL.iter().find(|it| it.0 as u8 == code)?;
+        Some(NodeProblem { kind, detail, facts })
+    });
+    Ok(known.collect())
+}
+
+/// Ends a group's notes after a reset. That is stored already, so a failure only leaves the notes.
+pub(super) async fn end_notes(cluster: &mut Cluster, group: &str, topics: BTreeSet<String>) {
+    let Some(version) = cluster.version::<DescribeClusterRequest>(0..=0) else { return };
+    let Ok(client) = cluster.coordinator(CoordinatorType::Group, group).await else { return };
+    for topic in topics {
+        let request = carrier(&LossRequest::EndNotes { group: group.to_owned(), topic });
+        let _ = client.call(&request, version).await;
+    }
+}
+
+/// Returns how a list of groups marks this one.
+pub fn mark(losses: &[ListedLoss], group: &str) -> Option<&'static str> {
+    let own = losses.iter().filter(|it| it.subject == group && it.group().is_some());
+    let has_only_notes = own.map(|it| it.loss_kind().is_note()).min()?;
+    Some(if has_only_notes { "note" } else { "problem" })
 }
 
 /// Returns the Kafka request that carries a request for the list of losses.
@@ -36,23 +79,28 @@ pub fn carrier(request: &LossRequest) -> DescribeClusterRequest {
 
 /// Returns the command that moves a group to the first offset that it would skip.
 pub fn reset_command(loss: &ListedLoss) -> Option<String> {
-    [LossKind::OffsetInvalid, LossKind::OffsetExpired].iter().find(|it| it.name() == loss.kind)?;
-    let topic = loss.topic.as_ref()?;
-    let partition = loss.partition?;
-    let to = loss.offsets.first()?.0;
-    let group = shell_operand(&loss.subject);
-    Some(format!("tidelog group reset --topic={topic} --partition={partition} --to={to} {group}"))
+    let (group, topic) = (shell_operand(loss.group()?), loss.topic.as_ref()?);
+    let create = match loss.loss_kind() {
+        LossKind::DeletedUnreadIdle => return None,
+        LossKind::OffsetExpired => "--create ", // the group may have expired with its offsets
+        _ => "",
+    };
+    let target = match &Vec::from_iter(loss.reset_offsets())[..] {
+        [] => format!("--topic={topic} --to=start"),
+        [(partition, to)] => format!("--topic={topic} --partition={partition} --to={to}"),
+        several => {
+            let pairs = Vec::from_iter(several.iter().map(|(index, to)| format!("{index}={to}")));
+            shell_flag("offsets", &format!("{topic}:{}", pairs.join(",")))
+        }
+    };
+    Some(format!("tidelog group reset {create}{target} {group}"))
 }
 
-/// Returns a sentence for each warning, and for the first entries.
+/// Returns a sentence for each warning, and for the entries of each topic.
 pub fn sentences(GroupLosses { recorded, at_risk }: &GroupLosses) -> Vec<String> {
-    let (first, rest) = recorded.split_at(recorded.len().min(DESCRIBED_MAX));
-    let first = first.iter().map(|loss| match reset_command(loss) {
-        Some(command) => format!("{}. To read them, run `{command}`", loss.detail),
-        None => loss.detail.clone(),
-    });
-    let more = rest.first().map(|_| format!("`tidelog loss list` has {} more", rest.len()));
-    at_risk.iter().cloned().chain(first).chain(more).collect()
+    let advice = recorded.iter().any(|it| it.loss_kind().is_note()).then(|| NOTE_ADVICE.to_owned());
+    let entries = totals(recorded).into_iter().map(|it| it.detail);
+    at_risk.iter().cloned().chain(entries).chain(advice).collect()
 }
 
 fn field(response: &DescribeClusterResponse) -> Option<&[u8]> {

@@ -16,6 +16,7 @@ pub mod streams;
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
+use tidelog_protocol::extensions::loss::ListedLoss;
 
 use crate::{
     command_error::{Exit, Failure},
@@ -25,6 +26,7 @@ use crate::{
 pub fn to_json(
     groups: &[queries::ListedGroupInfo],
     lags: &BTreeMap<String, lag::GroupLag>,
+    recorded: &[ListedLoss],
 ) -> Value {
     let group = |group: &queries::ListedGroupInfo| {
         let lag = lags.get(&group.name);
@@ -33,6 +35,9 @@ pub fn to_json(
             json!({"group": group.name, "state": group.state, "type": group.kind, "lag": total});
         if let Some(lag) = lag {
             row["lag_at_least"] = lag.at_least.into();
+        }
+        if let Some(mark) = losses::mark(recorded, &group.name) {
+            row["loss"] = mark.into();
         }
         row
     };

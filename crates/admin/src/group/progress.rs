@@ -8,7 +8,7 @@ use std::{
 use chrono::Utc;
 use serde_json::{Value, json};
 use tidelog_client::Cluster;
-use tidelog_protocol::extensions::loss::GroupLosses;
+use tidelog_protocol::extensions::loss::{GroupLosses, totals};
 
 use super::{
     lag::{self, ReportedRange},
@@ -148,12 +148,21 @@ impl GroupProgress {
     /// Describes what the group has missed, or is about to miss.
     pub fn warnings(&self) -> Vec<String> {
         if let Some(losses) = &self.losses {
-            return losses::sentences(losses);
+            let shutdown = streams::shutdown_reason(&self.group);
+            let shutdown =
+                shutdown.map(|it| format!("{it}. To end it, {}", streams::SHUTDOWN_REMEDY));
+            return shutdown.into_iter().chain(losses::sentences(losses)).collect();
         }
         let missed = self.rows().iter().filter(|row| row.has_missed_records()).count();
         let partitions = count(missed as u64, "partition");
         let text = format!("records deleted before the group read them: in {partitions}");
         Vec::from_iter((missed > 0).then_some(text))
+    }
+
+    /// Returns the commands that let the group read what it may have skipped.
+    pub fn resets(&self) -> Vec<String> {
+        let entries = self.losses.iter().flat_map(|it| totals(&it.recorded));
+        entries.filter_map(|it| losses::reset_command(&it)).collect()
     }
 
     pub fn to_json(&self) -> Value {
@@ -194,6 +203,7 @@ impl GroupProgress {
             "partitions_without_commit": rows.iter().filter(|row| row.lacks_commit()).count(),
             "losses": self.losses.as_ref().map(|it| &it.recorded),
             "warnings": self.warnings(),
+            "resets": self.resets(),
             "members": self.group.members.iter().map(member).collect::<Vec<_>>(),
             "partitions": rows.iter().map(partition).collect::<Vec<_>>(),
         });

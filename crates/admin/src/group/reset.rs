@@ -10,7 +10,7 @@ use tidelog_client::{
 };
 use tidelog_types::ErrorCode;
 
-use super::{queries, require_empty, running_reset, share};
+use super::{losses, queries, require_empty, running_reset, share};
 use crate::{
     command_error::{Exit, Failure},
     connection_errors::backoff_or_fail,
@@ -214,9 +214,12 @@ impl<'a> GroupToReset<'a> {
     /// Stores the offsets of a group that is not running.
     pub async fn commit(&self, cluster: &mut Cluster, offsets: &Offsets) -> Result<(), Failure> {
         match self.kind {
-            share::SHARE => share::reset(cluster, self.name, offsets).await,
-            _ => commit_offsets(cluster, self.name, offsets, |_| -1).await,
+            share::SHARE => share::reset(cluster, self.name, offsets).await?,
+            _ => commit_offsets(cluster, self.name, offsets, |_| -1).await?,
         }
+        let topics = offsets.keys().map(|(topic, _)| topic.clone()).collect();
+        losses::end_notes(cluster, self.name, topics).await;
+        Ok(())
     }
 }
 

@@ -11,7 +11,9 @@ use tidelog_client::{
 use tidelog_protocol::ApiKey;
 use tidelog_types::{
     ErrorCode,
-    streams_messages::{DescribedStreamsGroup, Subtopology, Tasks, by_subtopology},
+    streams_messages::{
+        DescribedStreamsGroup, StreamsStatusCode, Subtopology, Tasks, by_subtopology,
+    },
 };
 
 use super::queries::{Group, Member, host};
@@ -21,6 +23,9 @@ use crate::{command_error::Failure, connection_errors::backoff_or_fail};
 pub const STREAMS: &str = "streams";
 /// The state of a group whose topics don't allow an assignment.
 pub const NOT_READY: &str = "NotReady";
+/// What ends a request to shut down.
+pub(crate) const SHUTDOWN_REMEDY: &str = "stop all instances and their automatic restarts, wait \
+    until the group is empty (streams.session.timeout.ms, 45 s by default), and start them again";
 /// Every broker with Streams groups supports this version.
 const METADATA_VERSION: i16 = 9;
 
@@ -61,6 +66,14 @@ pub(super) async fn describe_at(
 pub fn not_ready_reason(group: &Group) -> Option<&str> {
     let status = &group.streams.as_ref().filter(|_| group.state == NOT_READY)?.not_ready;
     Some(status.as_ref().map_or("a topic is missing or wrongly partitioned", |it| &it.detail))
+}
+
+/// Describes a member's request to shut the application down, if the group has one.
+pub(crate) fn shutdown_reason(group: &Group) -> Option<String> {
+    let status = group.streams.as_ref()?.not_ready.as_ref()?;
+    (status.code == StreamsStatusCode::ShutdownApplication).then(|| {
+        format!("{} The request stops each new instance until the group is empty", status.detail)
+    })
 }
 
 /// Returns the ids of tasks as Kafka Streams logs them.

@@ -24,7 +24,7 @@ use crate::{
     group::{
         losses,
         queries::{self, ListedGroupInfo, Listing},
-        streams::{self, NOT_READY},
+        streams::{self, NOT_READY, STREAMS},
     },
     log_dirs::{self, BrokerLogDirs},
     metadata_level::Level,
@@ -60,6 +60,7 @@ pub async fn check(
     checks.storage().await;
     checks.topic_configs().await;
     checks.throttle().await;
+    checks.own_problems().await;
     checks.losses().await;
     checks.removals().await;
     let admin = checks.admin_pages(admin, bootstrap_node).await;
@@ -158,11 +159,22 @@ impl Checks {
         self.facts.configs = self.or_default("settings of topics", configs);
     }
 
+    async fn own_problems(&mut self) {
+        let ClusterFacts { nodes, may_describe_cluster: false, .. } = &self.facts.cluster else {
+            return;
+        };
+        let responding = nodes.iter().filter(|it| it.1.contact == Contact::Responds);
+        for id in Vec::from_iter(responding.map(|it| *it.0)) {
+            let problems = losses::own_problems(&mut self.cluster, id).await;
+            let problems = self.or_default("losses of groups", problems);
+            self.facts.cluster.nodes.entry(id).or_default().own_problems = problems;
+        }
+    }
+
     async fn losses(&mut self) {
-        let kinds = [NodeProblemKind::OffsetInvalid, NodeProblemKind::IdleGroupLoss];
         let nodes = self.facts.cluster.nodes.values();
         let problems = nodes.flat_map(|node| node.problems());
-        let of_resets = problems.filter(|problem| kinds.contains(&problem.kind));
+        let of_resets = problems.filter(|problem| problem.kind == NodeProblemKind::OffsetInvalid);
         if of_resets.map(|problem| &problem.facts.loss).any(Option::is_none) {
             let losses = losses::list(&self.cluster).await;
             self.facts.losses = self.or_default("recorded losses", losses);
@@ -235,11 +247,15 @@ impl Checks {
     }
 
     async fn unready_groups(&mut self, groups: &[ListedGroupInfo]) {
-        for listed in groups.iter().filter(|it| it.state == NOT_READY).take(STUCK_GROUPS_MAX) {
+        for listed in groups.iter().filter(|it| it.kind == STREAMS && it.state != "Empty") {
             let described = streams::describe(&mut self.cluster, &listed.name).await;
+            if let Some(reason) = described.iter().flatten().find_map(streams::shutdown_reason) {
+                self.facts.stopping_groups.insert(listed.name.clone(), reason);
+                continue;
+            }
             let reason = match &described {
                 Ok(group) => group.as_ref().and_then(streams::not_ready_reason),
-                Err(_) => Some("it is not ready"),
+                Err(_) => (listed.state == NOT_READY).then_some("it is not ready"),
             };
             self.facts.unready_groups.extend(reason.map(|it| (listed.name.clone(), it.to_owned())));
         }

@@ -134,8 +134,8 @@ async fn handle_peer_request(
         (Request::Time, _) => Response::Time { wall_ms: cluster.clock.machine_wall_ms() },
         (Request::LogOffsets(queries), _) => log_offsets(service, queries).await,
         (Request::ReportHolds(reports), _) => report_holds(service, reports).await,
-        (Request::ReadHistories(ids), _) => match service.broker() {
-            Some(broker) => Response::ReadHistories(histories::look_up(&broker.replicas, &ids)),
+        (Request::ReadHistories(ids), _) => match service.replication() {
+            Some(it) => Response::ReadHistories(histories::look_up(it.replicas(), &ids)),
             None => rejection(ErrorCode::NotLeaderOrFollower, "the broker is starting".to_owned()),
         },
         (Request::DiskUsage, _) => disk_usage(service).await,
@@ -191,8 +191,8 @@ async fn handle_peer_request(
 async fn log_offsets(service: &ClusterService, queries: Vec<OffsetsQuery>) -> Response {
     let unavailable =
         || rejection(ErrorCode::NotLeaderOrFollower, "the node is starting or stopping".into());
-    let Some(broker) = service.broker() else { return unavailable() };
-    let replicas = Arc::clone(&broker.replicas);
+    let Some(replication) = service.replication() else { return unavailable() };
+    let replicas = Arc::clone(replication.replicas());
     let offsets = service.cluster.runtime.spawn(async move { look_up(&replicas, &queries).await });
     offsets.await.map_or_else(|_| unavailable(), Response::LogOffsets)
 }

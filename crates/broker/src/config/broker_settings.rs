@@ -647,6 +647,10 @@ settings! {
         /// from 90 % on. Existing groups and other users then share a reserve of half this size.
         group_memory_max_bytes: i64 = "group.memory.max.bytes",
             Kind::Long { min: 1_048_576, max: i64::MAX }, "268435456", dynamic;
+        /// Time between two checks of the groups' lag, holds and missed records, in milliseconds.
+        /// A lower value speeds up tests.
+        group_check_interval_ms: i32 = "group.check.interval.ms",
+            Kind::Int { min: 100, max: 5000 }, "5000";
         /// How many partitions of groups have lag metrics, those with the greatest lag first.
         /// Abandoned groups can't displace all others.
         group_lag_metrics_max: i32 = "group.lag.metrics.max",

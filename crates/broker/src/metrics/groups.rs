@@ -18,7 +18,7 @@ use super::{
 };
 
 const TOPIC: &str = "__consumer_offsets";
-/// The most pairs of group and topic that a node warns of.
+/// The most pairs of group and topic that have a series.
 const AT_RISK_MAX: usize = 100;
 /// The most groups whose overwritten resets a node warns of.
 const OVERWRITTEN_MAX: usize = 20;
@@ -34,6 +34,7 @@ pub(crate) struct OverwrittenReset {
 /// A partition in which retention will soon delete records that a group has not read.
 #[derive(Debug, Clone)]
 pub(crate) struct UnreadRisk {
+    pub rank: RiskRank,
     pub group_id: Arc<str>,
     pub topic: Arc<str>,
     pub partition: i32,
@@ -41,6 +42,15 @@ pub(crate) struct UnreadRisk {
     pub seconds_left: f64,
     /// Whether their size alone justifies the warning.
     pub is_near_size_limit: bool,
+}
+
+/// The kinds of groups at risk, the most important first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum RiskRank {
+    Named,
+    WithMembers,
+    /// These get no series, and so no alert.
+    WithoutMembers,
 }
 
 /// Metrics of groups, their members and their offsets.
@@ -112,7 +122,8 @@ impl GroupMetrics {
                 registry,
                 "tidelog_group_retention_left_seconds",
                 "Time until retention may delete records that a group has not read, only for the \
-                 groups at risk; infinite if that needs further writes. At most 100 series.",
+                 groups at risk that have members or are in retention.groups; infinite if that \
+                 needs further writes. At most 100 series.",
                 ["group", "topic"],
             )?,
             unread_checks: counter(
@@ -151,12 +162,14 @@ impl GroupMetrics {
 
     /// Replaces the warnings of unread records.
     pub(crate) fn set_at_risk(&self, mut risks: Vec<&UnreadRisk>) {
-        risks.sort_by_key(|it| (it.seconds_left as u64, &it.group_id, it.partition));
+        risks.sort_by_key(|it| (it.rank, it.seconds_left as u64, &it.group_id, it.partition));
         let mut seen = BTreeSet::new();
         let first = risks.into_iter().filter(|it| seen.insert((&it.group_id, &it.topic)));
-        let risks = Vec::from_iter(first.take(AT_RISK_MAX).cloned());
+        let risks = Vec::from_iter(first.cloned());
+        let alerting =
+            risks.iter().take(AT_RISK_MAX).filter(|it| it.rank < RiskRank::WithoutMembers);
         let labels = |it: &UnreadRisk| [it.group_id.to_string(), it.topic.to_string()];
-        self.retention_left.replace(risks.iter().map(|it| (labels(it), it.seconds_left)));
+        self.retention_left.replace(alerting.map(|it| (labels(it), it.seconds_left)));
         *lock(&self.at_risk) = risks;
     }
 

@@ -27,10 +27,10 @@ mod open_and_recover;
 pub(crate) mod producer_budget;
 pub mod purgatory;
 mod range_repair;
-mod read_history;
 pub mod rejected_batches;
 pub(crate) mod remote_log;
 pub(crate) mod repair_states;
+mod replica_history;
 pub mod replica_manager;
 pub(crate) mod replication_throttle;
 mod restored_log;
@@ -54,7 +54,7 @@ use tidelog_replica::{ActiveProducer, EpochEnd, Replica, Wakes, write_pause::Wri
 pub use tidelog_replica::{Leadership, TransactionError, VerificationGuard};
 use tidelog_types::{
     Acks, BatchHeader, BrokerId, Clock, ErrorCode, LeaderEpoch, Offset, TopicIdPartition,
-    read_history::ReadHistory, replication_messages::DurableOffsets,
+    replica_history::LogStart, replication_messages::DurableOffsets,
     transaction_messages::OpenTransaction,
 };
 use tidelog_wal::{Log, ReadError, ReadOutcome};
@@ -126,8 +126,8 @@ struct PartitionInner {
     /// lock.
     may_be_paused: AtomicBool,
     state: Mutex<LockedReplica>,
-    /// `None` until the first read or deletion. No other lock is taken under this one.
-    reads: Mutex<Option<Box<ReadHistory>>>,
+    /// The recent log start offsets. No other lock is taken under this one.
+    log_starts: Mutex<Vec<LogStart>>,
 }
 
 /// A callback that receives a follower's durable offsets, to be reported to its leader.

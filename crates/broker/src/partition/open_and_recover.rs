@@ -31,7 +31,7 @@ impl Partition {
             log: OnceLock::new(),
             apply_lock: Mutex::default(),
             role_lock: Mutex::default(),
-            reads: Mutex::default(),
+            log_starts: Mutex::default(),
             is_throttling: AtomicBool::new(false),
             may_be_paused: AtomicBool::new(false),
             state: Mutex::new(LockedReplica {

@@ -8,7 +8,7 @@ use std::{
 use tidelog_base::lock;
 use tidelog_replica::retention_hold::RetentionHold;
 use tidelog_types::{
-    Offset, TopicSettings,
+    Offset, TopicId, TopicSettings,
     retention_hold::{Hold, HoldReport},
 };
 use tokio::sync::watch;
@@ -28,6 +28,8 @@ pub(super) struct PartitionHold {
 #[derive(Debug, Default)]
 pub(crate) struct HoldProblems {
     pub silent: BTreeSet<NamedGroup>,
+    /// The topics with holds on this node's disk, if that is low or nearly so.
+    pub on_low_disk: Vec<Arc<str>>,
     /// Whether this node's disk is so low that it has suspended holds.
     pub is_suspending: bool,
 }
@@ -82,6 +84,14 @@ impl ReplicaManager {
     ) -> ReplicaManager {
         self.is_lease_expired = Arc::new(is_expired);
         self
+    }
+
+    /// Returns whether a topic has this group in `retention.groups`.
+    pub(crate) fn is_held_for(&self, topic_id: TopicId, group_id: &str) -> bool {
+        let topics = self.topics();
+        topics
+            .with_id(topic_id)
+            .is_some_and(|it| it.settings.holding_groups().any(|id| id == group_id))
     }
 
     /// Passes each report to its partition, if this node has a replica.

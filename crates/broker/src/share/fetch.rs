@@ -195,7 +195,6 @@ impl<'a> ShareFetch<'a> {
         let (view, limits) = (led.offsets()?, self.share_limits());
         let Some((Some(from), _)) = led.read(|it| it.fetch_offset(limits)) else { return Ok(()) };
         if from < view.log_start_offset {
-            led.partition.note_refused(from..view.log_start_offset);
             led.change(|it| it.advance_log_start(view.log_start_offset));
             self.wait.interrupt();
             return Ok(());
@@ -224,7 +223,6 @@ impl<'a> ShareFetch<'a> {
         let records = acquired.iter().map(|it| it.offsets.end.0.abs_diff(it.offsets.start.0));
         self.session.shares.metrics().delivered.inc_by(records.sum());
         led.partition.count_fetched(bytes as u64);
-        led.partition.note_delivered(from..acquired.last().map_or(from, |it| it.offsets.end));
         self.bytes += bytes;
         self.acquisitions.push((Arc::clone(led), lock, version));
         let response = SharePartitionResponse { batches, acquired, ..Default::default() };

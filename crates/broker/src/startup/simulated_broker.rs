@@ -78,7 +78,8 @@ impl SteppedBroker {
         let cluster = Arc::clone(&context.cluster);
         let service = ClusterService::join(&cluster, lifecycle);
         let report_stats = Box::new(|_: &mut dyn Iterator<Item = &_>| {});
-        let (groups, event_loop) = coordinator(&wiring.node, &wiring.groups_mailbox, report_stats);
+        let (groups, event_loop) =
+            coordinator(&wiring.node, &wiring.groups_mailbox, &wiring.unread, report_stats);
         wiring.runtime.spawn(run_coordinator(event_loop));
         let (transaction_coordinator, event_loop) = wiring.transaction_coordinator();
         wiring.runtime.spawn(run_coordinator(event_loop));

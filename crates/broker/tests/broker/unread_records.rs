@@ -1,16 +1,17 @@
 //! Tests the warning before unread records are deleted, and the entries of what groups have missed.
 
 use tidelog_protocol::{
-    extensions::loss::{GroupLosses, LossRequest, TAG, decode, encode},
+    extensions::loss::{GroupLosses, ListedLoss, LossRequest, TAG, decode, encode},
     kafka_protocol::messages::{
-        DescribeClusterRequest, ShareFetchRequest, ShareGroupHeartbeatRequest,
+        DeleteGroupsRequest, DescribeClusterRequest, OffsetFetchRequest, ShareFetchRequest,
+        ShareGroupHeartbeatRequest, offset_fetch_request::OffsetFetchRequestTopic,
         share_fetch_request::FetchTopic,
     },
 };
 
 use crate::{
     admin_apis::delete_records,
-    groups::{self, commit_codes, find_coordinator, group, join, until, wait_until_loaded},
+    groups::{self, commit_codes, find_coordinator, group, until, wait_until_loaded},
     harness::{BrokerTest, text},
     record_helpers::{Fetch, batch, produce},
     three_broker_cluster::wait_until,
@@ -19,6 +20,7 @@ use crate::{
 
 const NOTHING: [&str; 0] = [];
 const HOUR_MS: i64 = 3_600_000;
+const NAMED: &[(&str, &str)] = &[("retention.groups", "group")];
 
 /// Starts a broker whose topic has ten records.
 fn start(configs: &[(&str, &str)]) -> BrokerTest {
@@ -28,7 +30,7 @@ fn start(configs: &[(&str, &str)]) -> BrokerTest {
     ]);
     find_coordinator(&test);
     wait_until_loaded(&test);
-    test.create_topic("topic", 1, configs);
+    test.create_topic("topic", 2, configs);
     produce(&test, "topic", batch(&["a"; 10]));
     test
 }
@@ -79,48 +81,92 @@ fn assert_entries(test: &BrokerTest, expected: &[&str]) {
 }
 
 #[test]
-fn a_stopped_groups_note_outlasts_a_restart_and_becomes_a_problem_with_its_next_commit() {
+fn a_stopped_groups_note_grows_only_when_it_returns_and_stays_a_note() {
     let test = start(&[]);
     commit(&test, 3);
-    Fetch::default().call(&test); // another group
-    test.advance_ms(HOUR_MS);
-    trim(&test, 4);
-    assert_entries(&test, &["deleted_unread_idle 3 to 3"]);
-    let id = check(&test).recorded.remove(0).id;
-    send(&test, &LossRequest::Acknowledge(Vec::from_iter(id)));
-    trim(&test, 8);
-    assert_entries(&test, &["deleted_unread_idle 4 to 7"]);
+    for offset in [4, 8] {
+        trim(&test, offset);
+        assert_entries(&test, &["deleted_unread_idle 3 to 3"]);
+    }
     let test = test.restart();
     wait_until_loaded(&test);
     commit(&test, 10);
-    assert_entries(&test, &["deleted_unread 4 to 7"]);
+    assert_entries(&test, &["deleted_unread_idle 3 to 7"]);
+    test.advance_ms(7 * 24 * HOUR_MS);
+    assert_entries(&test, &NOTHING);
 }
 
 #[test]
-fn a_commit_before_the_next_check_hides_no_loss_and_a_late_one_is_none() {
+fn each_remedy_ends_a_note_until_the_group_misses_records_after_another_commit() {
+    for remedy in ["acknowledge", "reset", "delete"] {
+        let test = start(&[]);
+        commit(&test, 3);
+        trim(&test, 4);
+        let ids = Vec::from_iter(check(&test).recorded.remove(0).id);
+        match remedy {
+            "acknowledge" => drop(send(&test, &LossRequest::Acknowledge(ids))),
+            "reset" => {
+                commit(&test, 6);
+                send(
+                    &test,
+                    &LossRequest::EndNotes { group: "group".into(), topic: "topic".into() },
+                );
+            }
+            _ => {
+                drop(test.call(
+                    2,
+                    &DeleteGroupsRequest::default().with_groups_names(vec![group("group")]),
+                ))
+            }
+        }
+        trim(&test, 6);
+        assert_entries(&test, &NOTHING);
+        commit(&test, 7);
+        trim(&test, 9);
+        assert_entries(&test, &["deleted_unread_idle 7 to 8"]);
+    }
+}
+
+#[test]
+fn abandoned_groups_are_counted_and_leave_room_for_a_group_in_use() {
+    let test = start(&[]);
+    for number in 0..300 {
+        let request = groups::commit(-1, "", &[("topic", 1)]);
+        assert_eq!(commit_codes(&test, &request.with_group_id(group(&format!("a{number}")))), [0]);
+    }
+    commit(&test, 3);
+    let list_after_trim = |offset| {
+        trim(&test, offset);
+        check(&test);
+        let list = || decode::<Vec<ListedLoss>>(&send(&test, &LossRequest::List)).unwrap();
+        until("all is stored", || list().iter().all(|it| it.id.is_some()));
+        list()
+    };
+    let first = list_after_trim(4);
+    let refused = first.iter().find(|it| it.group().is_none()).map(|it| it.count);
+    assert_eq!((first.len(), refused), (201, Some(101)));
+    assert_eq!(list_after_trim(8), first);
+    commit(&test, 10);
+    assert_entries(&test, &["deleted_unread_idle 3 to 7"]);
+}
+
+#[test]
+fn a_named_group_loses_exactly_what_is_deleted_before_its_commit() {
     let lost = &["deleted_unread 3 to 7"][..];
     for (steps, expected) in [
         ("trim commit", lost),
-        ("fetch trim fetch commit", lost),
-        ("fetch trim check commit", &NOTHING),
+        ("fetch trim commit", lost),
         ("commit trim", &NOTHING),
         ("trim commit restart", lost),
-        ("fetch trim commit restart", &NOTHING),
         ("commit trim restart", &NOTHING),
-        ("fetch commit rewind trim", &["deleted_unread_idle 3 to 7"]),
-        // Like sarama, this member never fetches the deleted offsets.
-        ("fetch trim join", &["deleted_unread_idle 3 to 7"]),
     ] {
-        let mut test = start(&[]);
+        let mut test = start(NAMED);
         commit(&test, 3);
         for step in steps.split(' ') {
             match step {
                 "fetch" => drop(Fetch { offset: 3, ..Fetch::default() }.call(&test)),
-                "rewind" => commit(&test, 3),
                 "restart" => test = test.restart(),
                 "trim" => trim(&test, 8),
-                "check" => assert_entries(&test, &NOTHING),
-                "join" => drop(test.call(3, &join("").with_session_timeout_ms(1_800_000))),
                 _ => commit(&test, 10),
             }
         }
@@ -129,16 +175,40 @@ fn a_commit_before_the_next_check_hides_no_loss_and_a_late_one_is_none() {
 }
 
 #[test]
-fn a_deleted_marker_is_no_loss_even_after_a_restart() {
-    let test = start(&[]);
-    let mut producer = Producer::init(&test, V1);
-    let end = producer.write(&test, "topic", 0) + 2;
-    producer.commit();
-    aborts_once_stable(&test, "topic", end);
-    commit(&test, end - 1);
-    trim(&test, end);
-    assert_entries(&test, &NOTHING);
-    assert_entries(&test.restart(), &NOTHING);
+fn only_a_named_group_resumes_at_the_log_start_and_a_listing_shows_its_commit() {
+    for (configs, expected) in [(NAMED, [8, 0]), (&[], [3, -1])] {
+        let test = start(configs);
+        let topic = OffsetFetchRequestTopic::default().with_name(text("topic").into());
+        let both = Some(vec![topic.with_partition_indexes(vec![0, 1])]);
+        let offsets = |topics| {
+            let request = OffsetFetchRequest::default().with_group_id(group("group"));
+            let topic = test.call(7, &request.with_topics(topics)).topics.remove(0);
+            Vec::from_iter(topic.partitions.iter().map(|it| it.committed_offset))
+        };
+        assert_eq!(offsets(both.clone()), [-1, -1]);
+        commit(&test, 3);
+        trim(&test, 8);
+        assert_eq!((offsets(both), offsets(None)), (expected.to_vec(), vec![3]));
+    }
+}
+
+#[test]
+fn deleted_markers_and_aborted_records_are_no_loss_even_after_a_restart() {
+    for aborts in [false, true] {
+        let test = start(NAMED);
+        let mut producer = Producer::init(&test, V1);
+        let first = producer.write(&test, "topic", 0);
+        if aborts {
+            producer.abort()
+        } else {
+            producer.commit()
+        };
+        aborts_once_stable(&test, "topic", first + 2);
+        commit(&test, if aborts { first } else { first + 1 });
+        trim(&test, first + 2);
+        assert_entries(&test, &NOTHING);
+        assert_entries(&test.restart(), &NOTHING);
+    }
 }
 
 #[test]
@@ -165,39 +235,31 @@ fn an_offset_that_expires_before_its_records_is_noted_until_a_reset() {
     test.advance_ms(8 * 24 * HOUR_MS);
     assert_entries(&test, &["offset_expired 3 to 9"]);
     commit(&test, 10);
-    assert_entries(&test, &["offset_invalid 3 to 9"]);
+    assert_entries(&test, &["offset_expired 3 to 9"]);
     commit(&test, 3);
     assert_entries(&test, &NOTHING);
 }
 
 #[test]
-fn an_expired_group_is_a_problem_from_its_return_unless_it_then_commits_an_unread_offset() {
-    for (offset, expected) in [(5, &NOTHING[..]), (10, &["offset_invalid 3 to 9"][..])] {
-        let test = start(&[("retention.ms", "-1")]);
-        commit(&test, 3);
-        test.advance_ms(8 * 24 * HOUR_MS);
-        assert_entries(&test, &["offset_expired 3 to 9"]);
-        let joined = test.call(3, &join("").with_session_timeout_ms(1_800_000));
-        let mut sync = groups::sync(&joined);
-        let partition_0 = b"\0\0\0\0\0\x01\0\x05topic\0\0\0\x01\0\0\0\0\0\0\0\0";
-        sync.assignments[0].assignment = partition_0.to_vec().into();
-        assert_eq!(test.call(5, &sync).error_code, 0);
-        let recorded = check(&test).recorded;
-        assert!(recorded.iter().any(|it| it.kind == "offset_invalid"), "{recorded:?}");
-        let request = groups::commit(joined.generation_id, &joined.member_id, &[("topic", offset)]);
-        assert_eq!(commit_codes(&test, &request), [0]);
-        assert_entries(&test, expected);
+fn an_offset_beyond_the_end_is_reported_until_the_group_goes_back() {
+    for (configs, entry) in [(NAMED, "offset_invalid 10 to 14"), (&[], "offset_expired 10 to 14")] {
+        let test = start(configs);
+        commit(&test, 15);
+        assert_entries(&test, &[entry]);
+        produce(&test, "topic", batch(&["a"; 10]));
+        commit(&test, 10);
+        commit(&test, 20);
+        assert_entries(&test, &NOTHING);
     }
 }
 
 #[test]
 fn the_loss_of_a_named_group_is_a_problem_at_once_even_without_an_offset() {
-    let test = start(&[("retention.groups", "group")]);
+    let test = start(NAMED);
     assert_entries(&test, &NOTHING);
     trim(&test, 8);
     assert_entries(&test, &["deleted_unread 0 to 7"]);
     commit(&test, 8);
-    Fetch { offset: 8, ..Fetch::default() }.call(&test); // another group
     trim(&test, 9);
     assert_entries(&test, &["deleted_unread 0 to 8"]);
 }
@@ -221,8 +283,7 @@ fn a_share_group_that_passes_deleted_records_has_an_entry() {
     test.call(1, &fetch);
     assert_entries(&test, &NOTHING);
     produce(&test, "topic", batch(&["a"; 10]));
-    Fetch::default().call(&test); // another group
     trim(&test, 15);
     test.call(1, &fetch.with_share_session_epoch(1));
-    assert_entries(&test, &["deleted_unread 10 to 14"]);
+    assert_entries(&test, &["deleted_unread_idle 10 to 14"]);
 }

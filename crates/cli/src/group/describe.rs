@@ -77,6 +77,9 @@ fn to_text(progress: &GroupProgress) -> String {
     for warning in progress.warnings() {
         text += &format!("{}\n", printable(&warning));
     }
+    for reset in progress.resets() {
+        text += &format!("to read what it may have skipped: {}\n", printable(&reset));
+    }
     let idle = group.members.iter().filter(|member| member.partitions.is_empty());
     let idle: Vec<String> = idle.map(Member::show).collect();
     if !idle.is_empty() {

@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 use clap::{Args, Subcommand};
 use tidelog_admin::{
     command_error::{Exit, Failure},
-    group::{lag::GroupLag, queries, to_json},
+    group::{lag::GroupLag, losses, queries, to_json},
     offset_argument::{self, Position},
     offset_lookup::Offsets,
     text::NONE,
 };
+use tidelog_protocol::extensions::loss::ListedLoss;
 
 use crate::{
     cluster_connection::connect,
@@ -199,9 +200,10 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
     let queries::Listing { groups, gaps } = queries::list(&mut cluster).await?;
     gaps.iter().for_each(|gap| output::note(&format!("some groups may be missing: {gap}")));
     let lags = queries::lags(&mut cluster, &groups).await?;
+    let recorded = losses::list(&cluster).await?;
     match args.output {
-        Output::Json => output::json(&to_json(&groups, &lags))?,
-        Output::Table if !groups.is_empty() => print_table(&groups, &lags)?,
+        Output::Json => output::json(&to_json(&groups, &lags, &recorded))?,
+        Output::Table if !groups.is_empty() => print_table(&groups, &lags, &recorded)?,
         Output::Table if gaps.is_empty() => {
             output::note("no group yet: one appears when its first member joins or commits");
         }
@@ -216,20 +218,32 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
 fn print_table(
     groups: &[queries::ListedGroupInfo],
     lags: &BTreeMap<String, GroupLag>,
+    recorded: &[ListedLoss],
 ) -> Result<(), Failure> {
     let columns = [
         ("group", Align::Left),
         ("state", Align::Left),
         ("type", Align::Left),
         ("lag", Align::Right),
+        ("loss", Align::Left),
     ];
+    let has_losses = recorded.iter().any(|it| it.group().is_some());
+    let columns = &columns[..columns.len() - usize::from(!has_losses)];
     let or_none = |text: &str| if text.is_empty() { NONE.to_owned() } else { text.to_owned() };
     let row = |group: &queries::ListedGroupInfo| {
         let lag = lags.get(&group.name).and_then(|lag| lag.total);
         let lag = lag.map_or(NONE.to_owned(), |total| total.to_string());
-        vec![output::name_cell(&group.name), or_none(&group.state), or_none(&group.kind), lag]
+        let loss = losses::mark(recorded, &group.name).unwrap_or(NONE).to_owned();
+        let cells = [
+            output::name_cell(&group.name),
+            or_none(&group.state),
+            or_none(&group.kind),
+            lag,
+            loss,
+        ];
+        cells[..columns.len()].to_vec()
     };
-    output::table(&columns, groups.iter().map(row))
+    output::table(columns, groups.iter().map(row))
 }
 
 #[cfg(test)]

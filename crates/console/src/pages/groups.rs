@@ -11,8 +11,9 @@ use crate::{
     cluster_activity::{add_group_lags, gaps, window},
     html::{
         charts::{self, TimeChart},
-        layout, string,
+        items, layout, string,
         table::{Cell, Column, Table, partition_list},
+        text::{block, literal_sentence},
     },
     page::{PageResult, Refresh, show},
     urls,
@@ -28,6 +29,7 @@ const GROUPS: Table = Table {
         ("lag", "Lag", Cell::Count),
         ("lag_seconds", "Behind by", Cell::Seconds),
         ("type", "Type", Cell::Name),
+        ("loss", "Loss", Cell::Name),
         ("topics", "Topics", Cell::Topic),
     ],
     sort: "group",
@@ -142,7 +144,10 @@ pub(crate) async fn group(visit: &Visit, group: &str) -> PageResult {
             @if let Some(undo) = data["last_reset"]["undo"].as_str() {
                 p.box { "The group was reset while it ran. To go back: " code { (undo) } }
             }
-            (layout::warnings(&data["warnings"]))
+            @for text in items(&data["warnings"]) { p.box.warning { (literal_sentence(text)) } }
+            @for reset in items(&data["resets"]) {
+                p.box { "To read what it may have skipped: " code { (block(string(reset), "")) } }
+            }
             (layout::figures(data, &FIGURES))
             (charts::section(visit, "Lag", &CHARTS, &data["history"], NO_HISTORY))
             (MEMBERS.render(visit, &data["members"]))

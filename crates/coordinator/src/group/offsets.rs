@@ -1,6 +1,6 @@
 //! A group's offsets, and the OffsetCommit, OffsetFetch and OffsetDelete APIs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tidelog_types::mirror::OffsetOrigin;
@@ -38,8 +38,6 @@ struct TopicOffsets {
     partitions: BTreeMap<i32, OffsetCommitValue>,
     /// The notes for the next commit, without a reset. Their `first_added` never falls.
     notes: Option<Arc<OffsetNotes>>,
-    /// The partitions whose offset is lower than the one that it replaced.
-    rewound: BTreeSet<i32>,
 }
 
 impl TopicOffsets {
@@ -49,15 +47,10 @@ impl TopicOffsets {
         mut value: OffsetCommitValue,
     ) -> Option<OffsetCommitValue> {
         if let Some(notes) = &value.notes {
-            self.raise_notes(**notes);
+            self.raise_notes(OffsetNotes::clone(notes));
         }
         if value.notes == self.notes {
             value.notes.clone_from(&self.notes); // one allocation for the topic
-        }
-        match self.partitions.get(&partition) {
-            Some(before) if value.offset < before.offset => _ = self.rewound.insert(partition),
-            Some(before) if value.offset == before.offset => {}
-            _ => _ = self.rewound.remove(&partition),
         }
         self.partitions.insert(partition, value)
     }
@@ -65,7 +58,7 @@ impl TopicOffsets {
     /// The group has read this partition, so it must never count as added again.
     fn remove(&mut self, partition: i32) -> Option<OffsetCommitValue> {
         let removed = self.partitions.remove(&partition)?;
-        if let Some(notes) = self.notes.as_deref().copied() {
+        if let Some(notes) = self.notes.as_deref().cloned() {
             self.raise_notes(OffsetNotes { first_added: partition.saturating_add(1), ..notes });
         }
         Some(removed)
@@ -193,13 +186,8 @@ impl Offsets {
         self.committed.get(topic)?.notes.as_ref()
     }
 
-    /// Returns whether the group's last known move in a partition was backwards.
-    pub(crate) fn is_rewound(&self, topic: &str, partition: i32) -> bool {
-        self.committed.get(topic).is_some_and(|it| it.rewound.contains(&partition))
-    }
-
-    pub(crate) fn reset_mark(&self, topic: &str, partition: i32) -> Option<ResetMark> {
-        self.get(topic, partition)?.notes.as_ref()?.reset
+    pub(crate) fn reset_mark(&self, topic: &str, partition: i32) -> Option<&ResetMark> {
+        self.get(topic, partition)?.notes.as_ref()?.reset.as_ref()
     }
 
     /// Iterates over the topics with committed offsets.
@@ -266,8 +254,8 @@ impl Offsets {
 }
 
 fn offset_bytes(value: &OffsetCommitValue) -> usize {
-    let mark = value.notes.as_ref().and_then(|notes| notes.reset);
-    OFFSET_BYTES + value.metadata.len() + mark.map_or(0, |_| RESET_MARK_BYTES)
+    let mark = value.notes.as_ref().filter(|notes| notes.reset.is_some());
+    OFFSET_BYTES + value.metadata.len() + mark.map_or(0, |it| RESET_MARK_BYTES + it.encoded_len())
 }
 
 /// Builds the tombstone for a group's offset in one partition.
@@ -393,7 +381,7 @@ fn fetched(topic: &str, partition: i32, value: Option<&OffsetCommitValue>) -> Fe
         leader_epoch: value.map_or(LeaderEpoch::NONE, |value| value.leader_epoch),
         metadata: value.map(|value| value.metadata.clone()).unwrap_or_default(),
         error_code: ErrorCode::None,
-        is_added: false,
+        needs_log_start: false,
         is_unknown: false,
     }
 }

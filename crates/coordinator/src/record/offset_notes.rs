@@ -1,5 +1,7 @@
 //! What Tidelog stores with a committed offset, in a field that Kafka and release 0.3.0 ignore.
 
+use std::sync::Arc;
+
 use bytes::{Buf, BufMut, BytesMut};
 use tidelog_types::Offset;
 
@@ -8,7 +10,7 @@ const SHORT_NOTES_BYTES: usize = 12;
 const RESET_BYTES: usize = 33;
 
 /// When a group began to read an offset's topic, and the offset's last reset.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OffsetNotes {
     /// The topic's partitions from this index on were added after the group began to read it.
     pub first_added: i32,
@@ -19,7 +21,7 @@ pub struct OffsetNotes {
 }
 
 /// What a reset of a running group did in one partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResetMark {
     /// The id that the administrator's client chose.
     pub id: i64,
@@ -31,6 +33,9 @@ pub struct ResetMark {
     pub to: Offset,
     /// Which client committed next.
     pub next_commit: NextCommit,
+    /// The hashes of the removed members' ids. Only a reset's first mark lists them, and a mark of
+    /// 0.4.0 has `None`.
+    pub removed: Option<Arc<[u32]>>,
 }
 
 /// The first commit in a partition after its reset.
@@ -45,18 +50,23 @@ pub enum NextCommit {
 }
 
 impl OffsetNotes {
-    pub(super) fn encoded_len(&self) -> usize {
-        SHORT_NOTES_BYTES + self.reset.map_or(0, |_| RESET_BYTES)
+    pub(crate) fn encoded_len(&self) -> usize {
+        let removed = |it: &ResetMark| it.removed.as_ref().map_or(0, |ids| 4 + 4 * ids.len());
+        SHORT_NOTES_BYTES + self.reset.as_ref().map_or(0, |it| RESET_BYTES + removed(it))
     }
 
     pub(super) fn encode(&self, value: &mut BytesMut) {
         value.put_i32(self.first_added);
         value.put_i64(self.group_since_ms);
-        if let Some(ResetMark { id, reset_ms, from, to, next_commit }) = self.reset {
+        if let Some(ResetMark { id, reset_ms, from, to, next_commit, ref removed }) = self.reset {
             for number in [id, reset_ms, from.map_or(-1, |from| from.0), to.0] {
                 value.put_i64(number);
             }
             value.put_u8(next_commit as u8);
+            if let Some(hashes) = removed {
+                value.put_u32(hashes.len() as u32);
+                hashes.iter().for_each(|hash| value.put_u32(*hash));
+            }
         }
     }
 
@@ -73,6 +83,8 @@ impl OffsetNotes {
                 1 => NextCommit::Member,
                 _ => NextCommit::NonMember,
             },
+            removed: (field.try_get_u32().ok())
+                .and_then(|count| (0..count).map(|_| field.try_get_u32().ok()).collect()),
         });
         Some(OffsetNotes { first_added, group_since_ms, reset })
     }

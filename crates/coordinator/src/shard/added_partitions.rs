@@ -36,12 +36,28 @@ impl GroupShard {
         }
         let rule = self.metadata.group_config(&request.group_id).consumer_read_from_start;
         if rule != ReadFromStart::None {
-            let missing = fetched
-                .iter_mut()
-                .filter(|it| it.offset.is_none() && it.error_code == ErrorCode::None);
-            missing.for_each(|it| self.mark_added(entry, request, rule, it));
+            for it in fetched.iter_mut().filter(|it| it.error_code == ErrorCode::None) {
+                if request.partitions.is_some() {
+                    self.mark_held(entry, &request.group_id, it);
+                }
+                if it.offset.is_none() {
+                    self.mark_added(entry, request, rule, it);
+                }
+            }
         }
         Ok(fetched)
+    }
+
+    /// Lets a named group that has committed in a topic resume at the first record held for it.
+    fn mark_held(&self, entry: &GroupEntry, group_id: &str, fetched: &mut FetchedOffset) {
+        if self.metadata.is_held_for(&fetched.topic, group_id)
+            && let Some((topic_id, count)) = self.metadata.topic(&fetched.topic)
+            && (0..count).contains(&fetched.partition)
+            && [TopicId::ZERO, topic_id].contains(&fetched.topic_id)
+            && entry.offsets.of_topic(&fetched.topic, topic_id).next().is_some()
+        {
+            (fetched.needs_log_start, fetched.topic_id) = (true, topic_id);
+        }
     }
 
     fn mark_added(
@@ -65,7 +81,7 @@ impl GroupShard {
                 fetched.topic_id = topic_id;
             }
         } else if fetched.partition >= first_added {
-            fetched.is_added = true;
+            fetched.needs_log_start = true;
             fetched.topic_id = topic_id;
         }
     }
@@ -212,7 +228,7 @@ impl GroupEntry {
     fn new_notes(&self, first_added: i32, value: &OffsetCommitValue) -> Arc<OffsetNotes> {
         assert!(first_added >= 0, "a topic has {first_added} partitions");
         let group_since_ms = self.since_ms().unwrap_or(value.commit_timestamp_ms);
-        let reset = value.notes.as_ref().and_then(|notes| notes.reset);
+        let reset = value.notes.as_ref().and_then(|notes| notes.reset.clone());
         Arc::new(OffsetNotes { first_added, group_since_ms, reset })
     }
 }

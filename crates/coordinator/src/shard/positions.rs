@@ -7,14 +7,12 @@ use tidelog_types::share_messages::{DeliveryState, ShareSnapshot};
 use tidelog_types::transaction_messages::TransactionResult;
 use tidelog_types::{LeaderEpoch, Offset, ProducerId, TopicIdPartition};
 
-use super::group_entry::TypedGroup;
-use super::{GroupEntry, GroupShard, GroupSummary, Planned};
+use super::{GroupShard, GroupSummary, Planned};
 use crate::record::{GroupRecord, OffsetCommitValue, modern::ModernRecord};
 use crate::state_change_events::Event;
 
-/// How long after its commit a consumer that is no member may still run. Flink commits only with
-/// its checkpoints.
-pub const COMMIT_INTERVAL_MAX_MS: i64 = 15 * 60_000;
+/// The offset of a named group in a partition in which it has no commit.
+pub const NO_COMMIT: Offset = Offset(i64::MAX);
 
 /// A group's offset in one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,13 +36,11 @@ pub struct GroupPosition {
 /// What a group does at its offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Activity {
-    /// No consumer runs, so the next one begins at the offset.
+    /// No member reads the partition.
     Stopped,
-    /// A consumer that is no member may have read beyond the offset.
-    Unknown,
-    /// As `Unknown`, after a single commit, which is more often that of an administrator.
-    ProbablyStopped,
-    /// A member owns the partition, and may have read beyond the offset.
+    /// The group's first member joins, and will begin at the offset.
+    Joins,
+    /// A member owns the partition, or the group is rebalancing.
     Consuming,
     /// A commit replaces the offset with this one.
     Commits(Offset),
@@ -55,26 +51,15 @@ pub enum Activity {
 impl GroupSummary<'_> {
     /// Returns the group's position in each partition.
     #[must_use]
-    pub fn positions(&self, now_ms: i64) -> Vec<GroupPosition> {
+    pub fn positions(&self) -> Vec<GroupPosition> {
         let owner_of = self.owners();
         let mut positions = self.stopped_positions();
         for position in &mut positions {
             let TopicIdPartition { topic_id, partition } = position.id;
             let Some(topic) = self.metadata.topic_name(topic_id) else { continue };
-            let commit = self.entry.offsets.get(topic, partition);
-            if owner_of(topic, partition).is_some() {
+            if owner_of(topic, partition).is_some() || (self.members > 0 && self.state != "Stable")
+            {
                 position.activity = Activity::Consuming;
-            } else if self.members > 0 && self.state != "Stable" {
-                position.activity = Activity::Unknown;
-            } else if self.entry.offsets.is_rewound(topic, partition) {
-                // A reset has lowered the offset, so earlier fetches don't count.
-                position.activity = Activity::Stopped;
-            } else if commit.is_some_and(|commit| may_still_run(self.entry, commit, now_ms)) {
-                position.activity = if self.has_recommitted() {
-                    Activity::Unknown
-                } else {
-                    Activity::ProbablyStopped
-                };
             }
         }
         positions
@@ -111,7 +96,9 @@ impl GroupShard {
         let mut positions = Vec::new();
         for group_id in planned.rebalances.iter().map(|it| &it.group_id) {
             if let Some(entry) = self.groups.get(group_id).filter(|it| it.member_count() == 0) {
-                positions.extend(self.summary(group_id, entry).stopped_positions());
+                let resumed = self.summary(group_id, entry).stopped_positions().into_iter();
+                positions
+                    .extend(resumed.map(|it| GroupPosition { activity: Activity::Joins, ..it }));
             }
         }
         for event in &planned.events {
@@ -174,12 +161,15 @@ impl GroupShard {
         let entry = self.groups.get(group_id)?;
         let activity = Activity::Commits(new.offset);
         let Some(before) = entry.offsets.get(topic, partition) else {
-            if !entry.is_added(group_id, &*self.metadata, topic, partition) {
-                return None;
-            }
+            let offset = match entry.is_added(group_id, &*self.metadata, topic, partition) {
+                true => Offset::ZERO,
+                false => self.metadata.is_held_for(topic, group_id).then_some(NO_COMMIT)?,
+            };
             let id = TopicIdPartition { topic_id: new.topic_id, partition };
-            let added = GroupPosition::stopped(group_id, id, Offset::ZERO);
-            return Some(GroupPosition { activity, ..added });
+            return Some(GroupPosition {
+                activity,
+                ..GroupPosition::stopped(group_id, id, offset)
+            });
         };
         let is_rewrite =
             (before.offset, before.commit_timestamp_ms) == (new.offset, new.commit_timestamp_ms);
@@ -201,17 +191,6 @@ impl GroupPosition {
             activity: Activity::Stopped,
         }
     }
-}
-
-/// Returns whether a commit may be of a running consumer that assigns its partitions itself.
-fn may_still_run(entry: &GroupEntry, commit: &OffsetCommitValue, now_ms: i64) -> bool {
-    let rebalanced_ms = match entry.typed() {
-        TypedGroup::Classic(group) => group.protocol_type.as_ref().and(group.state_ms),
-        TypedGroup::Modern(group) => group.empty_since_ms(),
-        TypedGroup::Streams(_) => return false,
-    };
-    rebalanced_ms < Some(commit.commit_timestamp_ms)
-        && now_ms.saturating_sub(commit.commit_timestamp_ms) < COMMIT_INTERVAL_MAX_MS
 }
 
 fn committed(group_id: &Arc<str>, partition: i32, commit: &OffsetCommitValue) -> GroupPosition {

@@ -3,13 +3,13 @@
 //! One plan removes all members and stores the offsets, so every member fetches them when it
 //! rejoins. Each offset gets a [`ResetMark`], which later commits inherit for a day.
 
-use std::sync::Arc;
+use std::{mem, sync::Arc};
 
 use tidelog_types::{ErrorCode, Offset};
 
 use super::{GroupEntry, GroupShard, GroupSummary, Planned};
 use crate::group::classic::check_group_id;
-use crate::group::offsets;
+use crate::group::{modern::hash, offsets};
 use crate::modern_request::GroupError;
 use crate::record::{GroupRecord, NextCommit, ResetMark};
 use crate::request::{
@@ -21,6 +21,8 @@ use crate::request::{
 const MARK_RETENTION_MS: i64 = 24 * 60 * 60 * 1000;
 /// How long a removed member may take to learn of its removal from a heartbeat.
 const REJOIN_TIMEOUT_MS: i64 = 30_000;
+/// How many members of earlier resets stay fenced after another reset.
+const EARLIER_MEMBERS_MAX: usize = 1_000;
 /// The name of Kafka Streams' assignor in a classic group.
 const STREAMS_PROTOCOL: &str = "stream";
 
@@ -75,7 +77,7 @@ impl GroupShard {
             if request.generation_id < 0 { NextCommit::NonMember } else { NextCommit::Member };
         for record in records {
             if let GroupRecord::OffsetCommit { topic, partition, value: Some(value), .. } = record
-                && let Some(mut mark) = entry.offsets.reset_mark(topic, *partition)
+                && let Some(mut mark) = entry.offsets.reset_mark(topic, *partition).cloned()
                 && is_recent(&mark, now.wall_ms)
                 && let Some(notes) = &mut value.notes
             {
@@ -99,7 +101,7 @@ impl GroupShard {
             return Err(code.into());
         }
         assert_eq!(records.len(), request.previewed.len(), "a reset must store all its offsets");
-        let mut partitions = Vec::new();
+        let (mut partitions, mut removed) = (Vec::new(), entry.removed_members());
         for (record, previewed) in records.iter_mut().zip(&request.previewed) {
             let GroupRecord::OffsetCommit { topic, partition, value: Some(value), .. } = record
             else {
@@ -121,10 +123,11 @@ impl GroupShard {
                 from,
                 to: value.offset,
                 next_commit: NextCommit::Awaited,
+                removed: Some(mem::take(&mut removed).into()),
             };
             // The notes are missing until this shard's metadata has the topic.
             let notes = value.notes.as_mut().ok_or(ErrorCode::CoordinatorLoadInProgress)?;
-            Arc::make_mut(notes).reset = Some(mark);
+            Arc::make_mut(notes).reset = Some(mark.clone());
             partitions.push(ResetPartition { topic: topic.clone(), partition: *partition, mark });
         }
         Ok((records, partitions))
@@ -162,17 +165,31 @@ impl GroupSummary<'_> {
 
 impl GroupEntry {
     /// Returns whether a commit is that of a member which a reset has removed. Java's consumer then
-    /// sends its member id with epoch -1, which an empty group would accept.
+    /// sends its member id with epoch -1, which an empty group would accept. So does librdkafka's
+    /// with `assign()`, which was never a member.
     pub(super) fn is_fenced_by_reset(&self, request: &CommitOffsets) -> bool {
         let mut offsets = request.offsets.iter();
         request.generation_id < 0
             && !request.member_id.is_empty()
             && offsets.any(|it| self.offsets.reset_mark(&it.topic, it.partition).is_some())
+            && self.reset_partitions().any(|it| {
+                it.mark.removed.is_none_or(|ids| ids.contains(&id_hash(&request.member_id)))
+            })
+    }
+
+    /// Returns the hashes of the members' ids, and of those that earlier resets have removed.
+    fn removed_members(&self) -> Vec<u32> {
+        let modern = self.modern().into_iter().flat_map(|it| it.member_ids());
+        let streams = self.streams().into_iter().flat_map(|it| it.member_ids());
+        let members = self.group.members.keys().chain(modern).chain(streams);
+        let earlier = self.reset_partitions().filter_map(|it| it.mark.removed);
+        let earlier = earlier.flat_map(|it| it.to_vec()).take(EARLIER_MEMBERS_MAX);
+        members.map(|id| id_hash(id)).chain(earlier).collect()
     }
 
     pub(super) fn reset_partitions(&self) -> impl Iterator<Item = ResetPartition> {
         self.offsets.iter().filter_map(|(topic, partition, value)| {
-            let mark = value.notes.as_ref()?.reset?;
+            let mark = value.notes.as_ref()?.reset.clone()?;
             Some(ResetPartition { topic: topic.clone(), partition, mark })
         })
     }
@@ -203,4 +220,8 @@ impl GroupEntry {
 
 fn is_recent(mark: &ResetMark, now_ms: i64) -> bool {
     now_ms.saturating_sub(mark.reset_ms) < MARK_RETENTION_MS
+}
+
+fn id_hash(member_id: &str) -> u32 {
+    hash([member_id.as_bytes()]) as u32
 }

@@ -10,7 +10,7 @@ use super::{GroupShard, group_entry::GroupEntry};
 use crate::ClusterMetadata;
 use crate::group::modern::named_partitions;
 use crate::group::subscription::Subscription;
-use crate::record::{AssignedCounts, AssignmentNotes};
+use crate::record::{AssignedCounts, AssignmentNotes, modern::TargetEpoch};
 
 /// A group's counts. The memory estimate of its members' subscriptions covers them.
 #[derive(Debug, Clone, Default, Eq)]
@@ -31,6 +31,16 @@ impl UncommittedTopics {
     /// Returns the index from which no earlier assignment had a topic's partitions.
     pub(super) fn first_added(&self, topic_id: TopicId) -> Option<i32> {
         self.topics.get(&topic_id).map(|counts| counts.previous)
+    }
+}
+
+impl TargetEpoch {
+    /// Returns this assignment without added partitions, if it has any. A static member restarts
+    /// without a new assignment, and would otherwise read them from the start each time.
+    pub(crate) fn without_added(&self) -> Option<TargetEpoch> {
+        let mut notes = self.notes.clone()?;
+        Arc::make_mut(&mut notes).topics.values_mut().for_each(|it| *it = unchanged(it.current));
+        Some(TargetEpoch { notes: Some(notes), ..*self }).filter(|it| it != self)
     }
 }
 

@@ -75,7 +75,7 @@ fn committed_offsets_are_fetched_even_after_a_restart() {
     let partitions = Some(vec![("b".into(), 1), ("nothing".into(), 0), ("a".into(), 0)]);
     let fetch = GroupRequest::FetchOffsets(FetchOffsets { partitions, ..fetch_all(GROUP) });
     let nothing = FetchedOffset {
-        is_added: false,
+        needs_log_start: false,
         is_unknown: false,
         topic: "nothing".into(),
         topic_id: TopicId::ZERO,

@@ -1,8 +1,12 @@
 //! Merges the reports of one entry, and subtracts repairs from them.
 
-use std::ops::Range;
+use std::{ops::Range, slice};
 
-use tidelog_types::{Offset, recorded_loss::LossReport};
+use tidelog_types::{
+    Offset,
+    offset_ranges::{self, unite},
+    recorded_loss::LossReport,
+};
 
 /// The most offset ranges of an entry.
 pub(super) const RANGES_MAX: usize = 64;
@@ -35,9 +39,7 @@ pub(super) fn merge(known: &LossReport, found: &LossReport) -> LossReport {
 
 /// Returns what is still lost after the repair of some offsets, or with `None` of everything.
 pub(super) fn subtract(known: &LossReport, repaired: Option<&Range<Offset>>) -> Option<LossReport> {
-    let &Range { start, end } = repaired?;
-    let around = |it: &Range<Offset>| [it.start..it.end.min(start), it.start.max(end)..it.end];
-    let offsets = unite(known.offsets.iter().flat_map(around).collect());
+    let offsets = offset_ranges::subtract(known.offsets.clone(), slice::from_ref(repaired?));
     (known.count > 0 || !offsets.is_empty()).then(|| LossReport { offsets, ..known.clone() })
 }
 
@@ -53,19 +55,4 @@ pub(super) fn coarsen(mut report: LossReport) -> LossReport {
     report.offsets = unite([report.offsets, gaps].concat());
     assert!(fits(&report), "each closed gap must remove a range");
     report
-}
-
-/// Sorts ranges, drops the empty ones, and joins those that overlap or touch.
-#[must_use]
-pub fn unite(mut ranges: Vec<Range<Offset>>) -> Vec<Range<Offset>> {
-    ranges.retain(|range| !range.is_empty());
-    ranges.sort_by_key(|range| range.start);
-    ranges.dedup_by(|next, kept| {
-        let touches = next.start <= kept.end;
-        if touches {
-            kept.end = kept.end.max(next.end);
-        }
-        touches
-    });
-    ranges
 }

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, mem, ops::Range};
 
 use tidelog_types::{
     Offset,
+    offset_ranges::unite,
     recorded_loss::{LossChange, LossKey, LossReport},
 };
 
@@ -115,7 +116,7 @@ impl PendingEntry {
             (LossChange::Repaired { offsets, .. }, known) => {
                 self.is_all_repaired |= offsets.is_none();
                 self.repaired.extend(offsets.clone());
-                self.repaired = merging::unite(mem::take(&mut self.repaired));
+                self.repaired = unite(mem::take(&mut self.repaired));
                 self.repaired.truncate(merging::RANGES_MAX); // the rest stays reported
                 known.and_then(|known| merging::subtract(&known, offsets.as_ref()))
             }

@@ -104,6 +104,23 @@ fn each_kind_is_bounded_and_every_overflow_shows() {
 }
 
 #[test]
+fn a_full_list_merges_the_largest_group_and_then_replaces_only_notes() {
+    for kind in [LossKind::DeletedUnread, LossKind::DeletedUnreadIdle] {
+        let mut test = ControllerTest::with_brokers(1);
+        let of = |group: usize, index| LossKey { kind, subject: group.to_string(), ..key(index) };
+        let lose = |group, index| report(of(group, index), &[(0, 2)], 0);
+        change(&mut test, &Vec::from_iter((2..OPEN_MAX).map(|index| lose(0, index))));
+        change(&mut test, &[lose(1, 0), lose(1, 1), lose(2, 0)]);
+        let listed = test.image.losses().map(|it| (it.report.key.partition, it.report.total()));
+        assert_eq!(Vec::from_iter(listed), [(None, 496), (Some(0), 2), (Some(0), 2), (Some(1), 2)]);
+        assert_eq!(change(&mut test, &[lose(0, 5)]), 0);
+        change(&mut test, &Vec::from_iter((3..=OPEN_MAX).map(|group| lose(group, 0))));
+        assert_eq!(test.image.losses().count(), OPEN_MAX + 1);
+        assert_eq!(test.image.loss(&of(OPEN_MAX, 0)).is_some(), kind.is_note());
+    }
+}
+
+#[test]
 fn too_many_ranges_are_joined_and_none_is_dropped() {
     let mut test = ControllerTest::with_brokers(1);
     let many = Vec::from_iter((1..=66).map(|it| found(it * it, it * it + 1)));

@@ -7,9 +7,9 @@ use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, Identity, LeaderEpoch, Offset, ProducerId, TopicIdPartition,
     backup::{PeerBackupRequest, PeerBackupResponse},
     mirror::{PeerMirrorRequest, PeerMirrorResponse},
-    read_history::ReplicaHistory,
     recorded_loss::LossChange,
     remote_log::RemoteLogChange,
+    replica_history::ReplicaHistory,
     replication_messages::{
         BrokenLinks, DamagedReplica, DiskReport, DurableOffsets, FetchRecords, FetchedPartition,
         IsrRequest, IsrResponse, LogConflict, LogSummary, RepairRequest, RepairResponse,

@@ -11,9 +11,9 @@ use tidelog_types::{
         CopyEvent, CopyProgress, CopyReport, LocalOffset, LocalOffsets, MirroredOffsets,
         OffsetOrigin, PeerMirrorRequest, PeerMirrorResponse, Stop, StopCause, VerifyProgress,
     },
-    read_history::{LogStart, MarkerRuns, ReadHistory, ReplicaHistory},
     recorded_loss::{LossChange, LossKey, LossKind, LossReport},
     remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords, SweepEpoch},
+    replica_history::{LogStart, MarkerRuns, ReplicaHistory},
     replication_messages::{
         BrokenLinks, DamagedReplica, DiskReport, DurableOffsets, FetchOutcome, FetchPosition,
         FetchRecords, FetchedPartition, IsrRequest, IsrResponse, IsrState, LogConflict, LogSummary,
@@ -331,8 +331,9 @@ structs! {
     IsrResponse { id, result }
     OffsetsQuery { id, search_from }
     LogOffsets { log_start_offset, high_watermark, next_record, size_bytes @ 5 }
-    ReplicaHistory { reads, now_us, markers, leader_end, cuts }
-    ReadHistory { delivered, refused, starts }
+    ReplicaHistory {
+        delivered, refused, starts, now_us, markers, leader_end, cuts, without_records @ 6
+    }
     LogStart { offset, since_us }
     MarkerRuns { offsets, last, longest }
     NextRecord { offset, timestamp_ms, is_stable }

@@ -181,7 +181,7 @@ pub enum NodeProblemKind {
     DeletedUnread = 50,
     /// A group's offset lies beyond records that it has not read.
     OffsetInvalid = 51,
-    /// A group without members has lost unread records, or its offset.
+    /// Groups that their topics don't name have notes in the list of losses.
     IdleGroupLoss = 52,
     /// Retention will soon delete records that a group has not read.
     UnreadAtRisk = 53,
@@ -195,6 +195,8 @@ pub enum NodeProblemKind {
     HoldWithoutOffset = 44,
     /// The disk is so low that retention no longer waits for groups.
     HoldSuspended = 45,
+    /// The disk is nearly low enough for that.
+    HoldEndsSoon = 90,
 }
 
 /// How nodes authenticate each other.
@@ -381,6 +383,7 @@ impl NodeProblemKind {
         (NodeProblemKind::ResetOverwritten, "reset_overwritten"),
         (NodeProblemKind::HoldWithoutOffset, "hold_without_offset"),
         (NodeProblemKind::HoldSuspended, "hold_suspended"),
+        (NodeProblemKind::HoldEndsSoon, "hold_ends_soon"),
     ];
 
     /// Returns the kind under which every node reports a recorded loss.
@@ -417,6 +420,7 @@ impl NodeProblemKind {
                 | Self::WritesNotSynced
                 | Self::CoordinatorReplaying
                 | Self::CompactionBehind
+                | Self::HoldEndsSoon
         )
     }
 

@@ -20,6 +20,8 @@ pub struct ProblemFacts {
     pub loss: Option<Box<ListedLoss>>,
     /// Whether the remote store is missing, or an operator has given it up.
     pub is_store_lost: bool,
+    /// Whether the problem sums up the warnings of groups that their topics don't name.
+    pub is_of_unnamed_groups: bool,
 }
 
 impl ProblemFacts {
@@ -27,8 +29,8 @@ impl ProblemFacts {
     pub(super) fn of_older_node(detail: &str) -> ProblemFacts {
         ProblemFacts {
             is_recorded_loss: detail.starts_with(LOSS_PREFIX),
-            loss: None,
             is_store_lost: detail.contains(LOST_STORE),
+            ..ProblemFacts::default()
         }
     }
 }

@@ -272,12 +272,13 @@ impl Write for PartitionsByTopic {
 }
 
 impl Read for StreamsStatusCode {
-    /// Reads one of the codes that keep a group from being ready.
+    /// Reads one of the codes that keep a group from running.
     fn read(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         match from.reader.int8()? {
             1 => Ok(StreamsStatusCode::MissingSourceTopics),
             2 => Ok(StreamsStatusCode::IncorrectlyPartitionedTopics),
             3 => Ok(StreamsStatusCode::MissingInternalTopics),
+            4 => Ok(StreamsStatusCode::ShutdownApplication),
             _ => Err(from.reader.malformed("a status code is unknown")),
         }
     }

@@ -19,6 +19,7 @@ use tidelog_protocol::extensions::{
 use super::blocking_transactions::BlockingTransaction;
 use crate::{
     cluster_facts::{ClusterFacts, topic_configs::TopicConfig},
+    group::streams::SHUTDOWN_REMEDY,
     log_dirs::DiskSpace,
     text::{count, shell_operand, shell_word},
     transaction::show_age,
@@ -50,6 +51,8 @@ pub struct StatusFacts {
     pub stuck_groups: Vec<StuckGroup>,
     /// The Streams groups whose members get no tasks, each with the reason.
     pub unready_groups: BTreeMap<String, String>,
+    /// The Streams groups with a request to shut down, each with its description.
+    pub stopping_groups: BTreeMap<String, String>,
     pub blocking_transactions: Vec<BlockingTransaction>,
     pub mirrors: Vec<MirrorReport>,
     /// The recorded losses. Queried only if a reset may repair one that a node's report lacks.
@@ -116,6 +119,11 @@ pub fn diagnose(facts: &StatusFacts) -> Vec<Finding> {
     findings.extend(abbreviated(groups.collect(), "more stuck group"));
     let groups = facts.unready_groups.iter().map(|(name, reason)| unready_group(name, reason));
     findings.extend(abbreviated(groups.collect(), "more waiting Streams group"));
+    let groups = facts.stopping_groups.iter().map(|(name, reason)| {
+        let text = format!("Streams group {name} is shutting down: {reason}");
+        Finding::problem("group_shutting_down", text, SHUTDOWN_REMEDY).warning_if(true)
+    });
+    findings.extend(abbreviated(groups.collect(), "more stopping Streams group"));
     findings.extend(facts.failed_checks.iter().map(|error| {
         Finding::problem("check_failed", error, "solve any problem above, and check again")
     }));

@@ -2,6 +2,8 @@
 
 use tidelog_protocol::extensions::node_report::NodeProblemKind as Kind;
 
+use crate::group::losses::NOTE_ADVICE;
+
 pub(super) const CUT_OFF_REMEDY: &str = "repair the network: every node must reach the controller \
      listener of every other. This node's log gives the cause in the line `not connected to \
      another node`";
@@ -44,16 +46,14 @@ const INCOMPLETE_RESTORE_REMEDY: &str =
     "produce the missing records again, and check the groups' offsets";
 const SOURCE_WRITTEN_REMEDY: &str = "stop the producers at the mirror's source, and keep its \
      topics until this cluster has the records";
-const DELETED_UNREAD_REMEDY: &str = "tell the group's owners. If it has jumped to the end, \
-     `tidelog group reset` moves it back to the records that are left";
-const IDLE_GROUP_REMEDY: &str = "delete the group if it is no longer used. Otherwise reset it \
-     before its consumers start";
+const DELETED_UNREAD_REMEDY: &str = "tell the group's owners. If a running consumer has jumped to \
+     the end, reset the group to the records that are left; add --running if it has members";
 const OVERWRITTEN_REMEDY: &str = "unless that client started after the reset, stop it and reset \
      again. The warning ends a day after the reset";
 const INVALID_OFFSET_REMEDY: &str = "reset the group, so that it reads the records; add --running \
      if it has members. A consumer that has logged a truncation may have gone back by itself";
-const AT_RISK_REMEDY: &str = "start or add consumers, raise the topic's retention, or name the \
-     group in the topic's retention.groups. Delete the group if it is no longer used";
+const AT_RISK_REMEDY: &str = "start or add consumers, or keep the records for longer with the \
+     topic's retention.groups, retention.groups.max.ms and retention.groups.max.factor";
 const UPLOAD_LAG_REMEDY: &str = "solve any problem with the remote store, or raise \
      remote.log.manager.copy.max.bytes.per.second. Records stay on disk until they are uploaded";
 
@@ -90,6 +90,7 @@ pub(super) fn name_and_remedy(kind: Kind) -> Option<(&'static str, &'static str)
              has offsets there, check its coordinator",
         ),
         Kind::HoldSuspended => ("hold_suspended", "grow the disk, or free space on it"),
+        Kind::HoldEndsSoon => ("hold_ends_soon", "grow the disk, or let the named groups catch up"),
         Kind::Stopping => ("node_stopping", "start the node again once it has stopped"),
         Kind::DamagedPartitions => (
             "partition_damaged",
@@ -182,7 +183,7 @@ pub(super) fn name_and_remedy(kind: Kind) -> Option<(&'static str, &'static str)
         Kind::RecordsLost => ("records_lost", "restart the partition's clients"),
         Kind::DeletedUnread => ("deleted_unread", DELETED_UNREAD_REMEDY),
         Kind::OffsetInvalid => ("offset_invalid", INVALID_OFFSET_REMEDY),
-        Kind::IdleGroupLoss => ("idle_group_loss", IDLE_GROUP_REMEDY),
+        Kind::IdleGroupLoss => ("idle_group_loss", NOTE_ADVICE),
         Kind::UnreadAtRisk => ("unread_at_risk", AT_RISK_REMEDY),
         Kind::ResetOverwritten => ("reset_overwritten", OVERWRITTEN_REMEDY),
         Kind::LossRecorded => ("loss_recorded", "see the manual of the later release"),

@@ -1,6 +1,9 @@
 //! Diagnoses the nodes: whether they run and can be reached, and their disks, clocks and votes.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use tidelog_protocol::extensions::{
     node_report::{NodeProblem, NodeProblemKind as Kind},
@@ -39,10 +42,13 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     findings.extend(no_controller(cluster));
     for (id, node) in &cluster.nodes {
         findings.extend(almost_full_disk(facts, *id, node));
-        let own = node.problems().filter(|problem| !problem.facts.is_recorded_loss);
+        let own = node
+            .problems()
+            .filter(|it| !it.facts.is_recorded_loss && !it.facts.is_of_unnamed_groups);
         findings.extend(own.filter_map(|it| reported(facts, *id, node, it)));
     }
     findings.extend(recorded_losses(facts));
+    findings.extend(unnamed_groups_at_risk(cluster));
     findings.extend(
         facts.admin_problems.iter().map(|problem| {
             Finding::problem("admin_port", problem, "the node's log has the details")
@@ -58,19 +64,32 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     findings
 }
 
-const ACKNOWLEDGE_REMEDY: &str =
-    "If the entry remains after that, end it with `tidelog loss acknowledge`";
+const ACKNOWLEDGE: &str = "tidelog loss acknowledge";
+const ACKNOWLEDGE_REMEDY: &str = "If the entry remains after that, end it with";
 
 /// Returns each recorded loss once, although every node reports it.
 fn recorded_losses(facts: &StatusFacts) -> Vec<Finding> {
-    let mut findings = Vec::new();
+    let (mut findings, mut seen) = (Vec::new(), BTreeSet::new());
     for (id, node) in &facts.cluster.nodes {
         for loss in node.problems().filter(|problem| problem.facts.is_recorded_loss) {
             let sent = loss.facts.loss.as_deref();
+            // While a group's loss grows, the nodes report different totals.
+            let is_note = loss.kind == Kind::IdleGroupLoss;
+            let group =
+                sent.filter(|_| !is_note).and_then(|it| Some((&it.kind, it.group()?, &it.topic)));
+            if (is_note || group.is_some()) && !seen.insert(group) {
+                continue;
+            }
             let listed = sent.or_else(|| loss_of_older_node(&loss.detail, &facts.losses));
             let finding = reported(facts, *id, node, loss).map(|it| Finding {
                 text: loss.detail.clone(),
-                remedy: format!("{}. {ACKNOWLEDGE_REMEDY}", it.remedy),
+                remedy: match group {
+                    _ if is_note => it.remedy,
+                    Some(_) => {
+                        format!("{}. {ACKNOWLEDGE_REMEDY} `{ACKNOWLEDGE} -g GROUP`", it.remedy)
+                    }
+                    None => format!("{}. {ACKNOWLEDGE_REMEDY} `{ACKNOWLEDGE}`", it.remedy),
+                },
                 command: listed.and_then(reset_command).or(Some("tidelog loss list".to_owned())),
                 ..it
             });
@@ -79,6 +98,15 @@ fn recorded_losses(facts: &StatusFacts) -> Vec<Finding> {
         }
     }
     findings
+}
+
+/// Joins the coordinators' warnings of the groups that no topic names.
+fn unnamed_groups_at_risk(cluster: &ClusterFacts) -> Option<Finding> {
+    let problems = cluster.nodes.values().flat_map(NodeFacts::problems);
+    let texts =
+        Vec::from_iter(problems.filter(|it| it.facts.is_of_unnamed_groups).map(|it| &*it.detail));
+    let (name, remedy) = name_and_remedy(Kind::UnreadAtRisk).filter(|_| !texts.is_empty())?;
+    Some(Finding::problem(name, texts.join("; "), remedy).warning_if(true))
 }
 
 fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
@@ -200,9 +228,11 @@ fn reported(
         true => format!("{} is not ready: {detail}", facts.cluster.names([id])),
         false => format!("{}: {detail}", facts.cluster.names([id])),
     };
-    let (report, (name, remedy)) = (node.report.as_ref()?, name_and_remedy(*kind)?);
+    let (report, (name, remedy)) = (node.report.as_ref(), name_and_remedy(*kind)?);
     let problem = |remedy: &str| Finding::problem(name, text.clone(), remedy);
-    let tool = |name| format!("tidelog wal {name} --data-dir {}", shell_word(&report.data_dir));
+    let tool = |name| {
+        report.map(|it| format!("tidelog wal {name} --data-dir {}", shell_word(&it.data_dir)))
+    };
     Some(match kind {
         // Deleting records frees no space in `wal.dir`.
         Kind::DiskFull if node.problems().all(|it| it.kind != Kind::WalDiskTooSmall) => {
@@ -212,17 +242,16 @@ fn reported(
         Kind::SessionExpired if matches!(facts.cluster.quorum, QuorumFacts::Leaderless { .. }) => {
             problem("wait: the node recovers once there is an active controller")
         }
-        Kind::DamagedPartitions if report.is_damage_final => {
+        Kind::DamagedPartitions if report?.is_damage_final => {
             problem(FINAL_DAMAGE_REMEDY).with_command(tool("accept-loss"))
         }
         Kind::UnreadableRecords => problem(remedy).with_command(tool("verify")),
         Kind::RemoteLogDamaged | Kind::RemoteSweepFailing if has_lost_store(&facts.cluster) => {
             problem(LOST_STORE_REMEDY)
         }
-        Kind::HoldWithoutOffset | Kind::TokensUnverified | Kind::WritesNotSynced => {
+        _ if *kind == Kind::HoldWithoutOffset || kind.is_skippable() => {
             problem(remedy).warning_if(true)
         }
-        Kind::CoordinatorReplaying | Kind::CompactionBehind => problem(remedy).warning_if(true),
         // Uploads may lag because of a quota, or a topic that was large when it became tiered.
         Kind::RemoteUploadLagging | Kind::RestoreIncomplete | Kind::RegistryReadOnly => {
             problem(remedy).warning_if(true)

@@ -512,11 +512,21 @@ fn the_words_of_a_problem_choose_the_advice_only_for_an_older_node() {
                 // A note travels after the other problems, and so must its facts.
                 facts.cluster.add_problem(1, Kind::UnreadAtRisk);
                 let loss = Some(loss().into());
-                let typed = ProblemFacts { is_recorded_loss: true, loss, is_store_lost: false };
+                let typed =
+                    ProblemFacts { is_recorded_loss: true, loss, ..ProblemFacts::default() };
                 receive(facts, Kind::OffsetInvalid, "other words", Some(typed));
             },
             "offset_invalid (unread_at_risk)",
             &["other words\n", RESET],
         ),
     ]);
+}
+
+#[test]
+fn a_streams_group_that_is_shutting_down_is_a_warning() {
+    check(&[(
+        |facts| drop(facts.stopping_groups.insert("app".into(), "a member has failed".into())),
+        "(group_shutting_down)",
+        &["a member has failed", "stop all instances"],
+    )]);
 }

@@ -41,9 +41,13 @@ pub(crate) fn handle(
     let owner = Arc::clone(broker);
     Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |result| {
         let results = request.groups_names.iter().zip(result).map(|(group_id, result)| {
+            let code = code(result);
+            if code == ErrorCode::None {
+                owner.unread.end_notes(group_id, None);
+            }
             DeletableGroupResult::default()
                 .with_group_id(group_id.clone())
-                .with_error_code(context.error(&owner.metrics, code(result)))
+                .with_error_code(context.error(&owner.metrics, code))
         });
         let response = DeleteGroupsResponse::default().with_results(results.collect());
         if group_features::is_enabled(&owner, &context, GroupKind::Share) {

@@ -19,7 +19,7 @@ use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_peers::OffsetsQuery;
 use tidelog_protocol::{Outgoing, RequestError, request};
 use tidelog_types::{
-    ErrorCode, LeaderEpoch, Offset, TopicId, TopicIdPartition,
+    ErrorCode, LeaderEpoch, TopicId, TopicIdPartition,
     acl::{AclOperation, Resource},
 };
 use tokio::time::{Instant, sleep};
@@ -89,13 +89,13 @@ pub(crate) fn handle(
     let calls = calls.collect();
     let owner = Arc::clone(broker);
     Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |mut results| {
-        if !results.iter_mut().flat_map(offsets_of).any(|it| it.is_added || it.is_unknown) {
+        if !results.iter_mut().flat_map(offsets_of).any(|it| it.needs_log_start || it.is_unknown) {
             return Finished::Now(encode(&owner, &context, wanted, results));
         }
         Finished::Later(Box::pin(async move {
             let deadline = Instant::now() + LOOKUP_TIMEOUT;
             check_unknown_partitions(&owner, &mut results, deadline).await;
-            find_log_starts(&owner, &wanted, &mut results, deadline).await;
+            raise_to_log_starts(&owner, &mut results, deadline).await;
             encode(&owner, &context, wanted, results)
         }))
     }))
@@ -122,44 +122,36 @@ async fn check_unknown_partitions(broker: &Broker, results: &mut [ShardResult], 
     }
 }
 
-/// Gives each added partition its log start offset. While that is unknown, a consumer must retry.
-/// A listing of all offsets gets 0, so that one offline partition doesn't hide the others.
-async fn find_log_starts(
-    broker: &Broker,
-    wanted: &[RequestedGroup],
-    results: &mut [ShardResult],
-    deadline: Instant,
-) {
+/// Raises offsets to their partitions' log starts. A partition without a leader gets the last known
+/// one at once, so that the consumer can read its other partitions.
+async fn raise_to_log_starts(broker: &Broker, results: &mut [ShardResult], deadline: Instant) {
+    let id_of =
+        |it: &FetchedOffset| TopicIdPartition { topic_id: it.topic_id, partition: it.partition };
+    let mut open = Vec::from_iter(results.iter_mut().flat_map(offsets_of));
+    open.retain(|it| it.needs_log_start);
     let mut backoff = RETRY_BACKOFF;
-    let names_partitions = wanted.iter().any(|it| it.group.topics.is_some());
-    while !query_log_starts(broker, results).await && names_partitions && Instant::now() < deadline
-    {
+    loop {
+        let queries =
+            Vec::from_iter(open.iter().map(|it| OffsetsQuery { id: id_of(it), search_from: None }));
+        let logs = query_only_leaders(&broker.replicas, broker.cluster.as_ref(), &queries).await;
+        let (image, mut logs) = (broker.image.load_full(), logs.into_iter());
+        open.retain_mut(|fetched| {
+            let leader = image.topics().partition(id_of(fetched)).and_then(|it| it.leader);
+            let start = match logs.next().flatten() {
+                Some(log) => log.log_start_offset,
+                None if leader.is_some() && Instant::now() < deadline => return true,
+                None => broker.unread.last_log_start(id_of(fetched)),
+            };
+            if fetched.offset < Some(start) {
+                (fetched.offset, fetched.leader_epoch) = (Some(start), LeaderEpoch::NONE);
+            }
+            false
+        });
+        if open.is_empty() {
+            return;
+        }
         sleep(backoff.delay()).await;
     }
-    for (wanted, result) in wanted.iter().zip(results) {
-        if wanted.group.topics.is_none() {
-            unknown_starts(result).for_each(|fetched| fetched.offset = Some(Offset::ZERO));
-        } else if unknown_starts(result).next().is_some() {
-            *result = Err(ErrorCode::CoordinatorLoadInProgress);
-        }
-    }
-}
-
-/// Returns whether all leaders have responded.
-async fn query_log_starts(broker: &Broker, results: &mut [ShardResult]) -> bool {
-    let added = Vec::from_iter(results.iter_mut().flat_map(unknown_starts));
-    let ids =
-        added.iter().map(|it| TopicIdPartition { topic_id: it.topic_id, partition: it.partition });
-    let queries = Vec::from_iter(ids.map(|id| OffsetsQuery { id, search_from: None }));
-    let logs = query_only_leaders(&broker.replicas, broker.cluster.as_ref(), &queries).await;
-    for (fetched, log) in added.into_iter().zip(&logs) {
-        fetched.offset = log.as_ref().map(|log| log.log_start_offset);
-    }
-    logs.iter().all(Option::is_some)
-}
-
-fn unknown_starts(result: &mut ShardResult) -> impl Iterator<Item = &mut FetchedOffset> {
-    offsets_of(result).iter_mut().filter(|it| it.is_added && it.offset.is_none())
 }
 
 fn offsets_of(result: &mut ShardResult) -> &mut [FetchedOffset] {

@@ -93,6 +93,9 @@ async fn execute(
     }
     let result = call(&broker, &context, group, GroupRequest::ResetOffsets(reset)).await;
     audit(&broker, &context, &request, &result);
+    for of_topic in request.offsets.chunk_by(|a, b| a.topic == b.topic).filter(|_| result.is_ok()) {
+        broker.unread.end_notes(group, Some(&of_topic[0].topic));
+    }
     if let Some(confirmed) = broker.replicas.rewinds.wait_for(group) {
         confirmed.await;
     }

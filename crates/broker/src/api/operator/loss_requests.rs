@@ -6,7 +6,9 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_peers::Request;
-use tidelog_protocol::extensions::loss::{IDS_MAX, ListedLoss, LossRequest, TAG, decode, encode};
+use tidelog_protocol::extensions::loss::{
+    IDS_MAX, ListedLoss, LossRequest, OwnProblem, TAG, decode, encode,
+};
 use tidelog_types::{
     ErrorCode,
     acl::{AclOperation, Resource},
@@ -36,9 +38,22 @@ async fn execute(
 ) -> Result<Bytes, Rejection> {
     let request = Some(&encoded[..]).filter(|it| it.len() < REQUEST_BYTES_MAX).and_then(decode);
     match request {
-        Some(LossRequest::List) => Ok(encode(&list(&broker, &context, AclOperation::Describe)?)),
+        Some(LossRequest::List) => Ok(encode(&broker.listed_losses(&context))),
         // It has only the entries whose group and topic the user may describe.
         Some(LossRequest::OfGroup(group)) => Ok(encode(&broker.group_losses(&context, &group))),
+        Some(LossRequest::OwnProblems) => {
+            let problems = broker.group_problems(&context).into_iter();
+            Ok(encode(&Vec::<OwnProblem>::from_iter(
+                problems.map(|it| (it.kind as u8, it.detail, it.facts)),
+            )))
+        }
+        Some(LossRequest::EndNotes { group, topic }) => {
+            for resource in [Resource::group(&group), Resource::topic(&topic)] {
+                broker.require(&context, AclOperation::Read, resource).map_err(rejection)?;
+            }
+            broker.unread.end_notes(&group, Some(&topic));
+            Ok(Bytes::new())
+        }
         Some(LossRequest::Acknowledge(ids)) => {
             Ok(encode(&acknowledge(&broker, &context, ids).await?))
         }
@@ -52,21 +67,13 @@ async fn execute(
     }
 }
 
-fn list(
-    broker: &Broker,
-    context: &RequestContext,
-    operation: AclOperation,
-) -> Result<Vec<ListedLoss>, Rejection> {
-    broker.require(context, operation, Resource::CLUSTER).map_err(rejection)?;
-    Ok(broker.listed_losses(context).into_iter().map(|it| it.1).collect())
-}
-
 async fn acknowledge(
     broker: &Broker,
     context: &RequestContext,
     ids: Vec<String>,
 ) -> Result<Vec<ListedLoss>, Rejection> {
-    let listed = list(broker, context, AclOperation::Alter)?;
+    broker.require(context, AclOperation::Alter, Resource::CLUSTER).map_err(rejection)?;
+    let listed = broker.listed_losses(context);
     // A hidden entry has no id.
     let find = |id: &String| {
         listed.iter().find(|it| it.id.as_ref() == Some(id)).cloned().ok_or_else(|| unknown_id(id))

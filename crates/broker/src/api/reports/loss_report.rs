@@ -1,11 +1,11 @@
 //! Shows the list of recorded losses to a user, and in the metrics.
 
-use std::{cmp::Reverse, time::Duration};
+use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
 use tidelog_base::lock;
 use tidelog_metadata::losses::loss_id;
 use tidelog_protocol::extensions::{
-    loss::{GroupLosses, ListedLoss},
+    loss::{GroupLosses, ListedLoss, totals},
     node_report::{NodeProblem, NodeProblemKind},
     problem_facts::ProblemFacts,
     released_texts::LOSS_PREFIX,
@@ -19,14 +19,12 @@ use tracing::warn;
 
 use crate::{
     api::{broker::Broker, request_context::RequestContext},
-    metrics::groups::UnreadRisk,
+    metrics::groups::{RiskRank, UnreadRisk},
     tiering::reset::is_of_lost_store,
 };
 
 /// The most entries of one kind that a node's report describes.
 const DESCRIBED_MAX: usize = 10;
-/// The same for the entries of groups that may be abandoned.
-const NOTES_MAX: usize = 3;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const UNSTORED_DAMAGE: &str = "it is not repaired, and nodes of 0.3.0 may delete their copies; \
     the cluster needs an active controller of 0.4.0 or later";
@@ -60,8 +58,9 @@ impl Broker {
         image.losses().map(|it| &it.report).chain(new).map(|it| it.key.kind).collect()
     }
 
-    /// Returns the entries by kind, the newest first.
-    pub(crate) fn listed_losses(&self, context: &RequestContext) -> Vec<(LossKind, ListedLoss)> {
+    /// Returns the entries by kind, the newest first. A user that may describe the cluster also
+    /// gets the kind and the times of those that are hidden from it.
+    pub(crate) fn listed_losses(&self, context: &RequestContext) -> Vec<ListedLoss> {
         let (pending, image) = (self.losses.queue().pending(), self.image.load());
         let stored = image.losses().map(|loss| {
             let (id, first_ms, last_ms) =
@@ -77,64 +76,72 @@ impl Broker {
             let detail = format!("{detail} (not stored yet, so {risk})");
             (&report.key, ListedLoss { detail, ..to_listed(report) })
         });
-        let mut all = Vec::from_iter(stored.chain(unstored).map(|(key, listed)| {
+        let sees_cluster = self.may_list(context, Resource::CLUSTER);
+        let mut all = Vec::from_iter(stored.chain(unstored).filter_map(|(key, listed)| {
             if self.may_see_loss(context, key) {
-                return (key.kind, listed);
+                return (sees_cluster || !key.topic.is_empty()).then_some((key.kind, listed));
             }
             let detail = "it concerns a topic or group that this user may not describe".to_owned();
             let ListedLoss { kind, first_ms, last_ms, .. } = listed;
-            (key.kind, ListedLoss { kind, first_ms, last_ms, detail, ..ListedLoss::default() })
+            let hidden = ListedLoss { kind, first_ms, last_ms, detail, ..ListedLoss::default() };
+            sees_cluster.then_some((key.kind, hidden))
         }));
         all.sort_by_key(|(kind, it)| (*kind, Reverse(it.last_ms.unwrap_or(i64::MAX))));
-        all
+        all.into_iter().map(|(_, listed)| listed).collect()
     }
 
-    /// Returns the entries as problems. Every node reports them, so that any one is enough.
-    pub(crate) fn loss_problems(&self, context: &RequestContext) -> Vec<NodeProblem> {
-        let mut problems = Vec::new();
-        for entries in self.listed_losses(context).chunk_by(|a, b| a.0 == b.0) {
-            let kind = NodeProblemKind::of_loss(entries[0].0);
-            let described_max = if kind.is_note() { NOTES_MAX } else { DESCRIBED_MAX };
-            let (described, rest) = entries.split_at(entries.len().min(described_max));
+    /// Returns the problems that a user gets for its groups and topics, with or without a right on
+    /// the cluster. Every node reports the recorded losses, so that any one is enough.
+    pub(crate) fn group_problems(&self, context: &RequestContext) -> Vec<NodeProblem> {
+        let is_visible = |resource: Resource<'_>| self.may_list(context, resource);
+        let mut problems =
+            [self.reset_problems(&is_visible), self.hold_problems(&is_visible)].concat();
+        let (notes, losses): (Vec<_>, Vec<_>) = totals(&self.listed_losses(context))
+            .into_iter()
+            .partition(|it| it.loss_kind().is_note());
+        for entries in losses.chunk_by(|a, b| a.kind == b.kind) {
+            let kind = NodeProblemKind::of_loss(entries[0].loss_kind());
+            let (described, rest) = entries.split_at(entries.len().min(DESCRIBED_MAX));
             let more =
-                rest.first().map(|it| format!("{} more of the kind {}", rest.len(), it.1.kind));
-            for (_, loss) in described {
-                problems.push(loss_problem(kind, &describe(loss), Some(loss)));
-            }
+                rest.first().map(|it| format!("{} more of the kind {}", rest.len(), it.kind));
+            problems.extend(described.iter().map(|it| loss_problem(kind, &describe(it), Some(it))));
             problems.extend(more.map(|text| loss_problem(kind, &text, None)));
         }
-        let mut at_risk = self.describe_risks(context, None);
-        let rest = at_risk.split_off(at_risk.len().min(DESCRIBED_MAX));
-        at_risk.extend(rest.first().map(|_| "further groups or topics are at risk".to_owned()));
-        let kind = NodeProblemKind::UnreadAtRisk;
-        problems.extend(at_risk.into_iter().map(|it| kind.with_detail(it)));
+        problems.extend(sum_up(&notes));
+        let risks = self.visible_risks(context, None);
+        let (named, others) =
+            risks.split_at(risks.partition_point(|it| it.rank == RiskRank::Named));
+        let (first, rest) = named.split_at(named.len().min(DESCRIBED_MAX));
+        problems.extend(first.chunks(1).chain([rest, others]).filter_map(risk_problem));
         problems
     }
 
     pub(crate) fn group_losses(&self, context: &RequestContext, group_id: &str) -> GroupLosses {
-        let (all, subject) = (self.listed_losses(context), LossKey::group_subject(group_id));
-        let own = all.into_iter().filter(|(kind, it)| kind.is_of_group() && it.subject == subject);
-        let at_risk = self.describe_risks(context, Some(group_id));
-        GroupLosses { recorded: own.map(|(_, it)| it).collect(), at_risk }
+        let (mut recorded, subject) =
+            (self.listed_losses(context), LossKey::group_subject(group_id));
+        recorded.retain(|it| it.group() == Some(subject));
+        let at_risk =
+            self.visible_risks(context, Some(group_id)).iter().map(describe_risk).collect();
+        GroupLosses { recorded, at_risk }
     }
 
     pub(crate) fn export_deleted_unread(&self) {
         let kinds = [LossKind::DeletedUnread, LossKind::DeletedUnreadIdle];
         let image = self.image.load();
         let losses = image.losses().filter(|it| kinds.contains(&it.report.key.kind));
-        let counts = losses.flat_map(|it| &it.report.offsets).map(|it| it.end.0 - it.start.0);
-        self.metrics.coordinator.deleted_unread.set(counts.fold(0, i64::saturating_add));
+        let counts = losses.filter(|it| !it.report.key.is_overflow()).map(|it| it.report.total());
+        self.metrics.coordinator.deleted_unread.set(counts.fold(0, i64::saturating_add_unsigned));
     }
 
-    /// Describes the warnings of one group that this node coordinates, or of all.
-    fn describe_risks(&self, context: &RequestContext, group_id: Option<&str>) -> Vec<String> {
+    /// Returns the warnings of one group that this node coordinates, or of all.
+    fn visible_risks(&self, context: &RequestContext, group_id: Option<&str>) -> Vec<UnreadRisk> {
         let mut risks = lock(&self.metrics.coordinator.at_risk).clone();
         risks.retain(|risk| {
             group_id.is_none_or(|id| *id == *risk.group_id)
                 && self.may_list(context, Resource::group(&risk.group_id))
                 && self.may_list(context, Resource::topic(&risk.topic))
         });
-        risks.iter().map(describe_risk).collect()
+        risks
     }
 
     fn may_see_loss(&self, context: &RequestContext, key: &LossKey) -> bool {
@@ -145,12 +152,39 @@ impl Broker {
     }
 }
 
+/// Returns one warning for all notes.
+fn sum_up(notes: &[ListedLoss]) -> Option<NodeProblem> {
+    let newest = notes.iter().max_by_key(|it| (it.group().is_some(), it.last_ms))?;
+    let groups = BTreeSet::from_iter(notes.iter().filter_map(ListedLoss::group)).len();
+    let unlisted = notes.iter().filter(|it| it.group().is_none()).map(|it| it.count.max(1));
+    let mut text = newest.detail.clone();
+    if notes.len() > 1 {
+        text += &format!(". Groups with such notes: {groups}");
+        text.extend(
+            unlisted
+                .reduce(u64::saturating_add)
+                .map(|it| format!("; notes not listed: at least {it}")),
+        );
+    }
+    Some(loss_problem(NodeProblemKind::IdleGroupLoss, &text, (notes.len() == 1).then_some(newest)))
+}
+
+/// Describes the first of these risks, and counts the others.
+fn risk_problem(risks: &[UnreadRisk]) -> Option<NodeProblem> {
+    let (first, rest) = risks.split_first()?;
+    let mut problem = NodeProblemKind::UnreadAtRisk.with_detail(describe_risk(first));
+    problem.detail.extend(rest.first().map(|_| format!(" (and {} more)", rest.len())));
+    problem.facts.is_of_unnamed_groups = first.rank != RiskRank::Named;
+    Some(problem)
+}
+
 /// Losses are ordinary problems, so that the `status` of earlier releases shows them too.
 fn loss_problem(kind: NodeProblemKind, text: &str, loss: Option<&ListedLoss>) -> NodeProblem {
     let facts = ProblemFacts {
         is_recorded_loss: true,
         loss: loss.cloned().map(Box::new),
         is_store_lost: loss.is_some_and(is_of_lost_store),
+        ..ProblemFacts::default()
     };
     NodeProblem { kind, detail: format!("{LOSS_PREFIX}{text}"), facts }
 }
@@ -164,7 +198,7 @@ pub(crate) fn describe(loss: &ListedLoss) -> String {
 }
 
 fn describe_risk(risk: &UnreadRisk) -> String {
-    let UnreadRisk { group_id, topic, partition, seconds_left, is_near_size_limit } = risk;
+    let UnreadRisk { group_id, topic, partition, seconds_left, is_near_size_limit, .. } = risk;
     let when = match *seconds_left as u64 {
         0 => "at any time".to_owned(),
         u64::MAX => "after further writes".to_owned(),
@@ -178,14 +212,14 @@ fn describe_risk(risk: &UnreadRisk) -> String {
     format!("group {group} in {topic}-{partition}: retention may delete unread records {when}{why}")
 }
 
-fn to_listed(LossReport { key, offsets, count, detail }: &LossReport) -> ListedLoss {
+fn to_listed(report @ LossReport { key, offsets, detail, .. }: &LossReport) -> ListedLoss {
     let offsets = Vec::from_iter(offsets.iter().map(|it| (it.start.0, it.end.0)));
     ListedLoss {
         kind: key.kind.name().to_owned(),
         topic: Some(key.topic.clone()).filter(|topic| !topic.is_empty()),
         partition: key.partition,
         subject: key.subject.clone(),
-        count: offsets.iter().map(|(start, end)| end.abs_diff(*start)).sum::<u64>().max(*count),
+        count: report.total(),
         offsets,
         detail: detail.clone(),
         ..ListedLoss::default()

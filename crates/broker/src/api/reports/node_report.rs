@@ -76,8 +76,6 @@ impl Broker {
         let mut problems = self.problems(&self.limits());
         let is_visible = |topic: &str| self.may_list(context, Resource::topic(topic));
         problems.extend(self.remote_store_problems(&is_visible));
-        problems.extend(self.reset_problems(&|resource| self.may_list(context, resource)));
-        problems.extend(self.hold_problems(&|resource| self.may_list(context, resource)));
         let unknown = describe_unknown_topic_settings(&image, &is_visible);
         let unknown = unknown.into_iter().chain(self.unreadable_policy());
         problems.extend(unknown.map(|it| Kind::UnknownSetting.with_detail(it)));
@@ -88,7 +86,7 @@ impl Broker {
             are_all_lost
         });
         problems.extend(damage.into_iter().map(|it| Kind::DamagedPartitions.with_detail(it)));
-        problems.extend(self.loss_problems(context));
+        problems.extend(self.group_problems(context));
         NodeReport {
             node_id: self.identity.node_id,
             version: self.process.get().map_or("", |process| process.version).to_owned(),

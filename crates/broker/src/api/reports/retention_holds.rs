@@ -38,20 +38,28 @@ impl Broker {
         is_visible: &dyn Fn(Resource<'_>) -> bool,
     ) -> Vec<NodeProblem> {
         let (found, mut problems) = (lock(&self.replicas.hold_problems), Vec::new());
-        if found.is_suspending {
+        let sees_cluster = is_visible(Resource::CLUSTER);
+        if found.on_low_disk.iter().any(|it| sees_cluster || is_visible(Resource::topic(it))) {
             let percent = self.settings.broker.hold_free_percent_min;
-            problems.push(Kind::HoldSuspended.with_detail(format!(
-                "less than {percent} % of the disk is free, so the partitions with a \
-                 replica here no longer wait for their retention.groups"
-            )));
-        }
-        if !found.silent.is_empty() {
-            let visible = found.silent.iter().filter(|it| {
-                is_visible(Resource::group(&it.group_id)) && is_visible(Resource::topic(&it.topic))
+            problems.push(match found.is_suspending {
+                true => Kind::HoldSuspended.with_detail(format!(
+                    "less than {percent} % of the disk is free, so all but the smallest \
+                     partitions here no longer wait for their retention.groups"
+                )),
+                false => Kind::HoldEndsSoon.with_detail(format!(
+                    "the disk is filling. With less than {percent} % free, all but the smallest \
+                     partitions here stop waiting for their retention.groups"
+                )),
             });
+        }
+        let visible = found.silent.iter().filter(|it| {
+            is_visible(Resource::group(&it.group_id)) && is_visible(Resource::topic(&it.topic))
+        });
+        let count = if sees_cluster { found.silent.len() } else { visible.clone().count() };
+        if count > 0 {
             let names = visible.map(|it| format!("group {:?} in topic {}", it.group_id, it.topic));
             let mut names = Vec::from_iter(names.take(NAMES_MAX));
-            let others = found.silent.len() - names.len();
+            let others = count - names.len();
             names.extend((others > 0).then(|| format!("{others} not listed here")));
             problems.push(Kind::HoldWithoutOffset.with_detail(format!(
                 "retention keeps all records up to its cap for groups without a known offset: {}",

@@ -6,7 +6,7 @@
 
 use std::{
     collections::BTreeMap,
-    io,
+    io, mem,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -14,15 +14,15 @@ use std::{
 use arc_swap::ArcSwap;
 use tidelog_base::lock;
 use tidelog_coordinator::{
-    GroupShard, GroupSummary,
-    shard::positions::{Activity, GroupPosition},
+    GroupSummary,
+    shard::positions::{Activity, GroupPosition, NO_COMMIT},
 };
 use tidelog_metadata::MetadataImage;
 use tidelog_peers::{Request, Response};
-use tidelog_replica::retention_hold::REPORT_LIFETIME;
+use tidelog_replica::retention_hold::{REPORT_LIFETIME, holds_to_end};
 use tidelog_types::{
-    BrokerId, Offset, TopicIdPartition,
-    recorded_loss::LossKind,
+    BrokerId, Offset, TopicId, TopicIdPartition,
+    recorded_loss::LossReport,
     retention_hold::{HoldFact, HoldReport},
 };
 use tidelog_wal::Wal;
@@ -31,7 +31,6 @@ use tokio::time::{sleep, timeout};
 use super::runtime_adapter::GroupNotice;
 use crate::{
     common::{loss_queue::LossQueue, timer_thread::TimerThread},
-    coordinator::runtime::{event_loop::StatsReporter, shard_trait::Reporter},
     lifecycle::Cluster,
     node_context::NodeContext,
     partition::{
@@ -48,10 +47,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// After this time, the reports from before a rewind have expired, so it needs no confirmation.
 const CONFIRMATION_TIMEOUT: Duration = REPORT_LIFETIME.saturating_add(REQUEST_TIMEOUT);
+/// By how much of the disk the warning precedes the end of the holds.
+const WARNING_PERCENT: u64 = 10;
 /// The most reports in a request. Limited because heartbeats share the connection.
 const REPORTS_MAX: usize = 2_000;
 
-struct HoldReporter {
+pub(super) struct HoldReporter {
     replicas: Arc<ReplicaManager>,
     /// `None` on a standalone node.
     cluster: Option<Arc<Cluster>>,
@@ -60,37 +61,8 @@ struct HoldReporter {
     free_percent_min: u64,
 }
 
-/// Makes a coordinator report the offsets of its named groups whenever it calls `next`.
-pub(super) fn with_offset_reports(
-    node: &NodeContext,
-    mut next: StatsReporter<GroupShard>,
-) -> StatsReporter<GroupShard> {
-    let reporter = HoldReporter::of(node);
-    Box::new(move |shards| {
-        let shards = Vec::from_iter(shards);
-        reporter.report_offsets(&shards);
-        next(&mut shards.into_iter());
-    })
-}
-
-/// Makes a coordinator report at once that a named group moves back, even before that is stored.
-pub(super) fn with_rewind_reports(
-    node: &NodeContext,
-    next: Reporter<GroupShard>,
-) -> Reporter<GroupShard> {
-    let reporter = HoldReporter::of(node);
-    Arc::new(move |notice: &GroupNotice| {
-        match notice {
-            GroupNotice::Positions(positions) | GroupNotice::Rewinds(positions) => {
-                reporter.report_rewinds(positions);
-            }
-            // The previous coordinator may have stopped before the leaders confirmed.
-            GroupNotice::Loaded { positions, .. } => reporter.report_rewinds(positions),
-            GroupNotice::Rebalance(_) | GroupNotice::Recalled(_) => {}
-        }
-        next(notice)
-    })
-}
+/// The offset that each named group had in each partition at the previous report.
+type PreviousOffsets = BTreeMap<(TopicIdPartition, String), Option<Offset>>;
 
 /// Starts the thread that ends holds at their caps and on a low disk, without waiting for
 /// `log.retention.check.interval.ms`.
@@ -103,7 +75,7 @@ pub(crate) fn start_checks(node: &NodeContext) -> io::Result<TimerThread> {
 }
 
 impl HoldReporter {
-    fn of(node: &NodeContext) -> HoldReporter {
+    pub fn of(node: &NodeContext) -> HoldReporter {
         HoldReporter {
             replicas: Arc::clone(&node.replicas),
             cluster: node.cluster.clone(),
@@ -113,7 +85,10 @@ impl HoldReporter {
         }
     }
 
-    fn report_offsets(&self, shards: &[&GroupShard]) {
+    /// Reports a higher offset one interval late. The commit is replicated by then, and the next
+    /// coordinator finds that it preceded the deletion even if the clocks differ a little.
+    pub fn report_offsets(&self, groups: &[GroupSummary<'_>], previous: &mut PreviousOffsets) {
+        let before = mem::take(previous);
         let (topics, mut by_group) = (self.held_topics(), BTreeMap::<&str, Vec<&Topic>>::new());
         if topics.is_empty() {
             return;
@@ -123,18 +98,38 @@ impl HoldReporter {
                 by_group.entry(group_id).or_default().push(topic);
             }
         }
-        let groups = shards.iter().flat_map(|shard| shard.groups());
-        let reports = groups.filter_map(|it| Some(offset_reports(&it, by_group.get(it.group_id)?)));
-        self.send(reports.flatten().collect());
+        let named =
+            groups.iter().filter_map(|it| Some(offset_reports(it, by_group.get(it.group_id)?)));
+        let mut reports = Vec::from_iter(named.flatten());
+        let skipped = self.first_skipped();
+        for HoldReport { id, fact } in &mut reports {
+            let HoldFact::Group { group_id, offset } = fact else { continue };
+            let key = (*id, group_id.clone());
+            previous.insert(key.clone(), *offset);
+            *offset = before.get(&key).copied().flatten().min(*offset);
+            for partition in [Some(id.partition), None] {
+                let first = skipped.get(&(id.topic_id, partition, group_id.clone()));
+                *offset = first.map_or(*offset, |first| Some(*first).min(*offset));
+            }
+        }
+        self.send(reports);
     }
 
     /// Reports the positions of named groups that move back. Those groups' commits and resets
     /// wait until the leaders have confirmed that.
-    fn report_rewinds(&self, positions: &[GroupPosition]) {
+    pub fn report_rewinds(&self, notice: &GroupNotice) {
+        let positions: &[GroupPosition] = match notice {
+            GroupNotice::Positions(positions) | GroupNotice::Rewinds(positions) => positions,
+            // The previous coordinator may have stopped before the leaders confirmed.
+            GroupNotice::Loaded { positions, .. } => positions,
+            GroupNotice::Rebalance(_) | GroupNotice::Recalled(_) => return,
+        };
         for of_group in positions.chunk_by(|a, b| a.group_id == b.group_id) {
             let reports = Vec::from_iter(of_group.iter().filter_map(|it| {
                 let fact = HoldFact::Rewind(rewound_to(it)?);
-                self.is_named(it).then_some(HoldReport { id: it.id, fact })
+                self.replicas
+                    .is_held_for(it.id.topic_id, &it.group_id)
+                    .then_some(HoldReport { id: it.id, fact })
             }));
             if reports.is_empty() {
                 continue;
@@ -152,12 +147,6 @@ impl HoldReporter {
         }
     }
 
-    fn is_named(&self, position: &GroupPosition) -> bool {
-        let topics = self.replicas.topics();
-        let topic = topics.with_id(position.id.topic_id);
-        topic.is_some_and(|it| it.settings.holding_groups().any(|id| *id == *position.group_id))
-    }
-
     /// Checks the holds of this node's replicas. Returns the time until the next check.
     fn check(&self, wal: &Wal, expiry_ms: i64) -> Duration {
         let topics = self.held_topics();
@@ -165,21 +154,30 @@ impl HoldReporter {
         let on_disk = topics
             .iter()
             .filter(|it| it.settings.retention().is_limited() && !it.settings.is_uploaded());
-        let ids = Vec::from_iter(on_disk.flat_map(|it| it.local_partitions()).map(|it| it.id()));
-        let is_suspending = !ids.is_empty() && wal.has_less_free_than(self.free_percent_min);
-        if is_suspending {
-            self.send(ids.iter().map(|&id| HoldReport { id, fact: HoldFact::DiskLow }).collect());
+        let partitions = Vec::from_iter(on_disk.clone().flat_map(|it| it.local_partitions()));
+        let warned_percent = self.free_percent_min + self.free_percent_min.min(WARNING_PERCENT);
+        let is_filling = !partitions.is_empty() && wal.has_less_free_than(warned_percent.min(100));
+        let mut is_suspending = false;
+        if is_filling && wal.has_less_free_than(self.free_percent_min) {
+            let sizes = partitions.iter().map(|it| (it.log().size_bytes(), it.id())).collect();
+            let ended = holds_to_end(sizes, wal.disk_bytes().0.unwrap_or(0));
+            is_suspending = !ended.is_empty();
+            self.send(
+                ended.into_iter().map(|id| HoldReport { id, fact: HoldFact::DiskLow }).collect(),
+            );
         }
-        if !ids.is_empty() {
+        if !partitions.is_empty() {
             wal.run_retention_of_holds(expiry_ms);
         }
         let silent = topics.iter().flat_map(|topic| {
             let group_ids = topic.led_partitions().flat_map(|it| it.silent_groups());
             group_ids.map(|group_id| NamedGroup { group_id, topic: topic.name.to_string() })
         });
-        let problems = HoldProblems { silent: silent.collect(), is_suspending };
+        let on_low_disk = on_disk.filter(|it| is_filling && it.local_partitions().next().is_some());
+        let on_low_disk = on_low_disk.map(|it| Arc::clone(&it.name)).collect();
+        let problems = HoldProblems { silent: silent.collect(), on_low_disk, is_suspending };
         *lock(&self.replicas.hold_problems) = problems;
-        let count = u32::try_from(ids.len()).unwrap_or(u32::MAX);
+        let count = u32::try_from(partitions.len()).unwrap_or(u32::MAX);
         (CHECK_INTERVAL_PER_PARTITION * count).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX)
     }
 
@@ -189,29 +187,24 @@ impl HoldReporter {
     }
 
     /// A group needs the records that it may have skipped, until that entry of the losses ends.
-    fn lower_invalid_offsets(&self, reports: &mut [HoldReport]) {
+    fn first_skipped(&self) -> BTreeMap<(TopicId, Option<i32>, String), Offset> {
         let (pending, image) = (self.losses.pending(), self.image.load());
-        let open = image.losses().map(|it| &it.report).chain(&pending);
-        let invalid = open.filter(|it| it.key.kind == LossKind::OffsetInvalid);
-        let first_skipped = BTreeMap::from_iter(invalid.filter_map(|it| {
-            let id = TopicIdPartition { topic_id: it.key.topic_id, partition: it.key.partition? };
-            Some(((id, it.key.subject.as_str()), it.offsets.first()?.start))
-        }));
-        for HoldReport { id, fact } in reports {
-            if let HoldFact::Group { group_id, offset: Some(offset) } = fact
-                && let Some(&skipped) = first_skipped.get(&(*id, group_id.as_str()))
-            {
-                *offset = skipped.min(*offset);
+        let mut lowest = BTreeMap::new();
+        for LossReport { key, offsets, .. } in image.losses().map(|it| &it.report).chain(&pending) {
+            if key.kind.is_of_group() && !key.kind.is_note() {
+                let first = offsets.first().map_or(Offset::ZERO, |it| it.start);
+                let known = lowest.entry((key.topic_id, key.partition, key.subject.clone()));
+                known.and_modify(|it| *it = first.min(*it)).or_insert(first);
             }
         }
+        lowest
     }
 
     /// Sends each report to its leader. A follower here gets it too, in case its disk fills up.
-    fn send(&self, mut reports: Vec<HoldReport>) {
+    fn send(&self, reports: Vec<HoldReport>) {
         if reports.is_empty() {
             return;
         }
-        self.lower_invalid_offsets(&mut reports);
         self.replicas.apply_hold_reports(&reports);
         let Some(cluster) = &self.cluster else { return };
         let deadline = Instant::now() + REQUEST_TIMEOUT;
@@ -242,7 +235,9 @@ impl HoldReporter {
 
 fn rewound_to(position: &GroupPosition) -> Option<Offset> {
     match position.activity {
-        Activity::Commits(to) => (to < position.offset).then_some(to),
+        Activity::Commits(to) => {
+            (to < position.offset && position.offset != NO_COMMIT).then_some(to)
+        }
         Activity::Expires => Some(Offset::ZERO), // the group may return at any offset
         _ => None,
     }

@@ -15,7 +15,10 @@ use tidelog_coordinator::{GroupRequest, GroupResponse, GroupSettings, GroupShard
 use tracing::info;
 
 use super::{
-    group::{lag::LagMeter, runtime_adapter::GroupNotice, unread::UnreadCheck},
+    group::{
+        hold_reports::HoldReporter, lag::LagMeter, runtime_adapter::GroupNotice,
+        unread::UnreadCheck,
+    },
     runtime::{
         command_queue::{CoordinatorHandle, commands},
         coordinator_thread::CoordinatorThread,
@@ -24,10 +27,8 @@ use super::{
     },
 };
 use crate::{
-    config::BrokerSettings,
-    coordinator::runtime::shard_trait::Reporter,
-    metadata::coordinator_mailbox::CoordinatorMailbox,
-    metrics::groups::{GroupMetrics, STATES},
+    config::BrokerSettings, coordinator::runtime::shard_trait::Reporter,
+    metadata::coordinator_mailbox::CoordinatorMailbox, metrics::groups::STATES,
     node_context::NodeContext,
 };
 
@@ -59,6 +60,7 @@ struct GroupsVersion {
 pub(crate) fn start(
     node: &NodeContext,
     shared: &Arc<CoordinatorMailbox>,
+    unread: &Arc<UnreadCheck>,
 ) -> io::Result<GroupCoordinator> {
     let meter = LagMeter {
         replicas: Arc::clone(&node.replicas),
@@ -67,14 +69,7 @@ pub(crate) fn start(
         metrics: Arc::clone(&node.metrics.coordinator),
         series_max: usize::try_from(node.settings.broker.group_lag_metrics_max).unwrap_or(0),
     };
-    let unread = UnreadCheck::start(node)?;
-    let changes = unread.sender();
-    let (handle, mut parts) = coordinator(node, shared, stats_reporter(meter, unread)?);
-    let next = Arc::clone(&parts.reporter);
-    parts.reporter = Arc::new(move |notice: &GroupNotice| {
-        next(notice);
-        changes.on_notice(notice)
-    });
+    let (handle, parts) = coordinator(node, shared, unread, stats_reporter(meter)?);
     CoordinatorThread::start("groups", handle, parts)
 }
 
@@ -82,12 +77,21 @@ pub(crate) fn start(
 pub(crate) fn coordinator(
     node: &NodeContext,
     shared: &Arc<CoordinatorMailbox>,
-    report: StatsReporter<GroupShard>,
+    unread: &Arc<UnreadCheck>,
+    mut report: StatsReporter<GroupShard>,
 ) -> (CoordinatorHandle<GroupRequest, GroupResponse>, Coordinator<GroupShard>) {
     let NodeContext { replicas, wal, clock, metrics, .. } = node.clone();
     let settings = &node.settings.broker;
     let (handle, commands) = commands();
-    let rebalances = rebalance_reporter(Arc::clone(&metrics.coordinator));
+    let (check, mut next_group) = (Arc::clone(unread), 0);
+    let (holds, mut reported) = (HoldReporter::of(node), Default::default());
+    let report_stats: StatsReporter<GroupShard> = Box::new(move |shards| {
+        let shards = Vec::from_iter(shards);
+        let groups = Vec::from_iter(shards.iter().flat_map(|shard| shard.groups()));
+        holds.report_offsets(&groups, &mut reported);
+        check.trigger(&groups, shards.len(), &mut next_group);
+        report(&mut shards.into_iter());
+    });
     let parts = Coordinator {
         settings: group_settings(settings),
         memory: MemoryBudget::new(settings.group_memory_max_bytes, settings.node_memory_bytes),
@@ -97,17 +101,22 @@ pub(crate) fn coordinator(
         metrics: Arc::clone(&metrics.coordinator.runtime),
         shared: Arc::clone(shared),
         commands,
-        report_stats: hold_reports::with_offset_reports(node, report),
-        reporter: hold_reports::with_rewind_reports(node, rebalances),
+        report_stats,
+        stats_interval: Duration::from_millis(
+            settings.group_check_interval_ms.unsigned_abs().into(),
+        ),
+        reporter: notice_reporter(node, Arc::clone(unread)),
         effects: Arc::new(|_, effect| match effect {}),
     };
     (handle, parts)
 }
 
-/// Counts and logs each rebalance that begins.
-fn rebalance_reporter(metrics: Arc<GroupMetrics>) -> Reporter<GroupShard> {
+/// Passes changed positions to the holds and to the check, and counts and logs each rebalance.
+fn notice_reporter(node: &NodeContext, unread: Arc<UnreadCheck>) -> Reporter<GroupShard> {
+    let (holds, metrics) = (HoldReporter::of(node), Arc::clone(&node.metrics.coordinator));
     Arc::new(move |notice: &GroupNotice| {
-        let GroupNotice::Rebalance(rebalance) = notice else { return Vec::new() };
+        holds.report_rewinds(notice);
+        let GroupNotice::Rebalance(rebalance) = notice else { return unread.on_notice(notice) };
         let Rebalance { group_id, generation_id, cause, reason } = rebalance;
         metrics.count_rebalance(*cause);
         let group = &group_id[..group_id.floor_char_boundary(LOGGED_ID_BYTES_MAX)];
@@ -118,11 +127,8 @@ fn rebalance_reporter(metrics: Arc<GroupMetrics>) -> Reporter<GroupShard> {
 }
 
 /// Starts the lag thread. Returns the callback that updates the group, member and memory gauges,
-/// and triggers a lag measurement and a check for missed records.
-fn stats_reporter(
-    meter: LagMeter,
-    mut unread: UnreadCheck,
-) -> io::Result<StatsReporter<GroupShard>> {
+/// and triggers a lag measurement.
+fn stats_reporter(meter: LagMeter) -> io::Result<StatsReporter<GroupShard>> {
     let (metrics, clock) = (Arc::clone(&meter.metrics), Arc::clone(&meter.clock));
     let (series_max, measurements) = (meter.series_max, meter.start()?);
     let (mut dormant_at, mut measured) = (Duration::ZERO, GroupsVersion::default());
@@ -141,7 +147,6 @@ fn stats_reporter(
         metrics.set_groups(&counts);
         metrics.members.set(i64::try_from(members).unwrap_or(i64::MAX));
         metrics.memory_bytes.set(i64::try_from(memory_bytes).unwrap_or(i64::MAX));
-        unread.trigger(&groups, metadata_versions.len());
         let (now, now_ms) = (clock.elapsed(), clock.wall_ms());
         let version = GroupsVersion {
             written_records: metrics.runtime.records.get(),

@@ -35,8 +35,6 @@ use crate::{
 
 /// The maximum number of requests planned before the loop polls the log and the timers again.
 const REQUESTS_PER_TURN: usize = 512;
-/// Interval between two reports of shard statistics.
-const STATS_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum interval between two warnings about the memory limit.
 const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
@@ -53,6 +51,7 @@ pub(crate) struct Coordinator<S: Shard> {
     pub commands: mpsc::Receiver<ShardRequests<S::Request, S::Response>>,
     /// The callback that reports statistics over all shards periodically.
     pub report_stats: StatsReporter<S>,
+    pub stats_interval: Duration,
     pub reporter: Reporter<S>,
     pub effects: EffectSink<S>,
 }
@@ -77,7 +76,7 @@ pub(crate) async fn run_coordinator<S: Shard>(parts: Coordinator<S>) {
     let Coordinator { shared, mut commands, mut report_stats, .. } = parts;
     let mut shards = Shards::new(Arc::clone(&context), parts.memory);
     let mut batch = Vec::new();
-    let mut report_at = STATS_INTERVAL;
+    let mut report_at = parts.stats_interval;
     loop {
         let wake_at = shards.next_deadline().map_or(report_at, |deadline| deadline.min(report_at));
         let timeout = wake_at.saturating_sub(context.clock.elapsed());
@@ -113,7 +112,7 @@ pub(crate) async fn run_coordinator<S: Shard>(parts: Coordinator<S>) {
         shards.advance(&shared);
         let now = context.clock.elapsed();
         if now >= report_at {
-            report_at = now + STATS_INTERVAL;
+            report_at = now + parts.stats_interval;
             shards.refund_memory();
             report_stats(&mut shards.serving().map(ActiveShard::shard));
         }

@@ -73,6 +73,7 @@ pub(crate) fn coordinator(
             settings.node_memory_bytes,
         ),
         report_stats: stats_reporter(Arc::clone(metrics), Arc::clone(&clock)),
+        stats_interval: Duration::from_secs(5),
         reporter: outcome_reporter(Arc::clone(metrics)),
         metrics: Arc::clone(&metrics.runtime),
         shared: Arc::clone(shared),

@@ -140,6 +140,10 @@ impl ModernPlanner<'_> {
             self.remove_member(&member_id);
             self.after_removals(RebalanceCause::MemberLeft);
         } else {
+            let target = self.group.target_epoch.as_ref().and_then(|it| it.without_added());
+            if target.is_some() && self.group.state() == "Stable" {
+                self.record(ModernRecord::TargetEpoch(target));
+            }
             let assigned = self.group.assignment_of(&member_id).assigned.clone();
             let kept = CurrentAssignment { epoch: *member_epoch, assigned, ..Default::default() };
             self.record(ModernRecord::Assignment(member_id.clone(), Some(Arc::new(kept))));

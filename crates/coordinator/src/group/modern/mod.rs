@@ -130,6 +130,10 @@ impl ModernGroup {
         self.members.len()
     }
 
+    pub(crate) fn member_ids(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.members.keys()
+    }
+
     pub(crate) fn memory_bytes(&self) -> usize {
         if self.has_records() { MODERN_GROUP_BYTES + self.index.memory_bytes } else { 0 }
     }

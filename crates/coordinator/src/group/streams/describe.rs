@@ -48,7 +48,7 @@ impl StreamsGroup {
             group_epoch: self.group_epoch(),
             assignment_epoch: self.assignment_epoch(),
             topology,
-            not_ready,
+            not_ready: self.shutdown().filter(|_| !self.is_stopped()).or(not_ready),
             members: self.members.iter().map(|(id, it)| self.described_member(id, it)).collect(),
         }
     }

@@ -138,6 +138,10 @@ impl StreamsPlanner<'_> {
         if epoch == LEAVE_EPOCH {
             self.remove_members([&member_id], RebalanceCause::MemberLeft);
         } else {
+            let target = self.group.target_epoch.as_ref().and_then(|it| it.without_added());
+            if target.is_some() && self.group.state() == "Stable" {
+                self.record(StreamsRecord::TargetEpoch(target));
+            }
             let assigned = self.group.tasks_of(&member_id).assigned.clone();
             let paused = CurrentTasks { epoch, assigned, ..CurrentTasks::default() };
             self.record(StreamsRecord::Assignment(member_id.clone(), Some(Arc::new(paused))));
@@ -220,18 +224,21 @@ impl StreamsPlanner<'_> {
             code: StreamsStatusCode::AssignmentDelayed,
             detail: "The group waits streams.initial.rebalance.delay.ms for more members.".into(),
         });
-        let shutdown = self.group.shutdown_requester.as_ref().map(|id| StreamsStatus {
-            code: StreamsStatusCode::ShutdownApplication,
-            detail: format!("Member {id} has requested the application's shutdown. See its log."),
-        });
         let not_ready = self.group.topics.not_ready.clone();
-        [stale, delayed, not_ready, shutdown].into_iter().flatten().collect()
+        [stale, delayed, not_ready, self.group.shutdown()].into_iter().flatten().collect()
     }
 }
 
 impl StreamsGroup {
+    pub(super) fn shutdown(&self) -> Option<StreamsStatus> {
+        self.shutdown_requester.as_ref().map(|id| StreamsStatus {
+            code: StreamsStatusCode::ShutdownApplication,
+            detail: format!("Member {id} has requested the application's shutdown. See its log."),
+        })
+    }
+
     /// Returns whether the group has no members but static ones that have left.
-    fn is_stopped(&self) -> bool {
+    pub(super) fn is_stopped(&self) -> bool {
         self.members.keys().all(|id| self.is_paused(id))
     }
 

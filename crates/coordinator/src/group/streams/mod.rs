@@ -108,6 +108,10 @@ impl StreamsGroup {
         self.members.len()
     }
 
+    pub(crate) fn member_ids(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.members.keys()
+    }
+
     pub(crate) fn memory_bytes(&self) -> usize {
         if self.has_records() { MODERN_GROUP_BYTES + self.memory_bytes } else { 0 }
     }

@@ -145,6 +145,19 @@ fn a_restarted_static_members_partition_is_not_new_after_compaction() {
     assert_eq!(test.added(), Ok(vec![]));
 }
 
+#[test]
+fn a_static_member_without_commits_gets_an_added_partitions_start_only_once() {
+    let mut test = with_partitions(1);
+    test.beat(of_instance("a", 0)).unwrap();
+    test.set_partitions(2);
+    for (old, new, expected) in [("a", "b", vec![1]), ("b", "c", vec![])] {
+        test.beat(of_instance(old, STATIC_LEAVE_EPOCH)).unwrap();
+        test.beat(of_instance(new, 0)).unwrap();
+        test.load_before_metadata(&compacted(&test.log));
+        assert_eq!(test.added(), Ok(expected));
+    }
+}
+
 impl GroupTest {
     /// Replaces the shard in the order in which a broker does.
     fn load_before_metadata(&mut self, log: &[Event]) {
@@ -169,6 +182,6 @@ impl GroupTest {
         let response =
             self.call(GroupRequest::FetchOffsets(FetchOffsets { partitions, ..fetch_all(GROUP) }));
         let GroupResponse::FetchOffsets(fetched) = response else { panic!("{response:?}") };
-        Ok(fetched?.iter().filter(|it| it.is_added).map(|it| it.partition).collect())
+        Ok(fetched?.iter().filter(|it| it.needs_log_start).map(|it| it.partition).collect())
     }
 }

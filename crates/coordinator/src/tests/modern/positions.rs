@@ -5,27 +5,8 @@ use tidelog_types::transaction_messages::TransactionResult::{Abort, Commit};
 use tidelog_types::transaction_messages::TransactionVersion::V1;
 
 use super::*;
-use crate::shard::positions::{Activity, COMMIT_INTERVAL_MAX_MS, GroupPosition};
+use crate::shard::positions::{Activity, GroupPosition};
 use crate::tests::transactions::producer;
-
-#[test]
-fn a_consumer_outside_the_group_may_run_until_it_is_silent_or_its_offset_is_lowered() {
-    for (commits, silent_ms, expected) in [
-        (&[5][..], COMMIT_INTERVAL_MAX_MS - 1, Activity::ProbablyStopped),
-        (&[5], COMMIT_INTERVAL_MAX_MS, Activity::Stopped),
-        (&[5, 5], 0, Activity::Unknown),
-        (&[5, 4], 0, Activity::Stopped),
-        (&[5, 4, 4], 0, Activity::Stopped),
-        (&[5, 4, 6], 0, Activity::Unknown),
-    ] {
-        let mut test = with_partitions(1);
-        for offset in commits {
-            test.commit(commit_of(0, *offset));
-        }
-        test.now.wall_ms += silent_ms;
-        assert_eq!(activities(&test), [expected], "{commits:?}");
-    }
-}
 
 #[test]
 fn a_partition_is_consumed_only_while_a_member_owns_it() {
@@ -36,7 +17,7 @@ fn a_partition_is_consumed_only_while_a_member_owns_it() {
     test.beat(full("a", LEAVE_EPOCH, &[])).unwrap();
     assert_eq!(activities(&test), [Activity::Stopped]);
     test.join(classic_join("", &[]));
-    assert_eq!(activities(&test), [Activity::Unknown]);
+    assert_eq!(activities(&test), [Activity::Consuming]);
 }
 
 #[test]
@@ -60,7 +41,13 @@ fn a_plan_names_the_position_that_it_replaces_or_resumes() {
         (commit(1), vec![]),
         (commit(2), vec![GroupPosition { activity, ..stopped(2, 0) }]),
         (GroupRequest::Delete { group_id: GROUP.into() }, vec![committed(Activity::Expires)]),
-        (GroupRequest::Join(dynamic("")), vec![committed(Activity::Stopped), stopped(2, 0)]),
+        (
+            GroupRequest::Join(dynamic("")),
+            vec![
+                committed(Activity::Joins),
+                GroupPosition { activity: Activity::Joins, ..stopped(2, 0) },
+            ],
+        ),
     ] {
         assert_eq!(test.shard.positions_before(&test.plan(&request)), expected, "{request:?}");
     }
@@ -98,9 +85,5 @@ fn an_open_transaction_holds_back_retention_only_if_it_moves_the_group_back() {
 }
 
 fn activities(test: &GroupTest) -> Vec<Activity> {
-    test.shard
-        .groups()
-        .flat_map(|it| it.positions(test.now.wall_ms))
-        .map(|it| it.activity)
-        .collect()
+    test.shard.groups().flat_map(|it| it.positions()).map(|it| it.activity).collect()
 }

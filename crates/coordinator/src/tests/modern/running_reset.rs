@@ -28,6 +28,17 @@ fn no_commit_of_a_removed_member_undoes_a_reset_at_the_next_coordinator() {
 }
 
 #[test]
+fn two_resets_fence_the_removed_member_but_no_consumer_that_assigns_its_partitions() {
+    let mut test = with_partitions(1);
+    test.beat(full("removed", 0, &[])).unwrap();
+    test.mark(reset(1, None)).unwrap();
+    test.mark(reset(2, None)).unwrap();
+    let mut test = test.successor(&compacted(&test.log));
+    let codes = ["removed", "new", "removed"].map(|id| test.commit_as(id, -1, 0));
+    assert_eq!(codes, [ErrorCode::UnknownMemberId, ErrorCode::None, ErrorCode::UnknownMemberId]);
+}
+
+#[test]
 fn a_classic_group_is_emptied_in_every_state_and_a_retry_changes_nothing() {
     for state in ["PreparingRebalance", "CompletingRebalance", "Stable"] {
         let mut test = with_partitions(1);
@@ -98,6 +109,6 @@ impl GroupTest {
     fn mark(&mut self, request: GroupRequest) -> Result<ResetMark, ErrorCode> {
         let response = self.call(request);
         let GroupResponse::LastReset(reset) = response else { panic!("{response:?}") };
-        reset.map(|it| it.partitions[0].mark).map_err(|error| error.code)
+        reset.map(|it| it.partitions[0].mark.clone()).map_err(|error| error.code)
     }
 }

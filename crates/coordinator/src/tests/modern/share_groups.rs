@@ -141,7 +141,7 @@ fn a_position_has_the_finished_records_and_ends_with_a_reset_or_its_topic() {
     test.write_state(&written).unwrap();
     let mut position = GroupPosition::stopped(&GROUP.into(), id(0), Offset(5));
     position.finished.push(Offset(6)..Offset(7));
-    assert_eq!(test.shard.groups().next().unwrap().positions(START_MS), [position.clone()]);
+    assert_eq!(test.shard.groups().next().unwrap().positions(), [position.clone()]);
 
     let reset = ShareOffsetsRequest::Alter(vec![(id(0), Offset(9), LeaderEpoch(0))]);
     let planned = test.plan(&GroupRequest::ShareOffsets(GROUP.into(), reset));

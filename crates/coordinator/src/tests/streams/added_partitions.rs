@@ -31,7 +31,7 @@ fn the_next_coordinator_finds_added_partitions_in_the_last_assignment() {
         test.beat("a", 0, "").unwrap();
         steps.split(' ').for_each(|step| take_step(&mut test, step));
         let fetched = fetch_input(&mut test, None);
-        let added = fetched.iter().filter(|it| it.is_added).map(|it| it.partition);
+        let added = fetched.iter().filter(|it| it.needs_log_start).map(|it| it.partition);
         assert_eq!(Vec::from_iter(added), expected, "{text}: {steps}");
     }
 }

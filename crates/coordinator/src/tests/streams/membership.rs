@@ -96,7 +96,16 @@ fn a_shutdown_lasts_until_all_members_have_left_or_paused() {
             codes(&test.beat("a", 0, "").unwrap()),
             [StreamsStatusCode::ShutdownApplication]
         );
+        let described = |test: &mut StreamsTest| {
+            let response = test.group.call(GroupRequest::DescribeStreams(GROUP.into()));
+            let GroupResponse::DescribeStreams(Ok(group)) = response else {
+                panic!("{response:?}")
+            };
+            group.not_ready.map(|it| it.code)
+        };
+        assert_eq!(described(&mut test), Some(StreamsStatusCode::ShutdownApplication));
         test.beat("a", LEAVE_EPOCH, "").unwrap();
+        assert_eq!(described(&mut test), None);
         assert_eq!(codes(&test.beat("c", 0, "").unwrap()), []);
     }
 }

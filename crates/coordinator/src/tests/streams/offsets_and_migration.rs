@@ -36,7 +36,7 @@ fn offsets_stay_while_the_group_runs_and_expire_a_retention_after_it_stopped() {
     assert_eq!(test.group.call(GroupRequest::DeleteOffsets(delete)), refused);
     for activity in [Activity::Consuming, Activity::Stopped] {
         let summary = test.group.shard.groups().next().unwrap();
-        assert_eq!(summary.positions(test.group.now.wall_ms)[0].activity, activity);
+        assert_eq!(summary.positions()[0].activity, activity);
         assert_eq!(Vec::from_iter(summary.first_needed_offsets()), [("in", 0, Offset(7))]);
         test.group.advance(STREAMS_SESSION);
     }
@@ -62,7 +62,7 @@ fn an_added_partition_starts_at_its_first_record() {
         let partitions = Some(vec![("in".into(), 1), ("in".into(), 2)]);
         let fetch = GroupRequest::FetchOffsets(FetchOffsets { partitions, ..fetch_all(GROUP) });
         let GroupResponse::FetchOffsets(Ok(fetched)) = test.group.call(fetch) else { panic!() };
-        assert_eq!([fetched[0].is_added, fetched[1].is_added], [false, true]);
+        assert_eq!([fetched[0].needs_log_start, fetched[1].needs_log_start], [false, true]);
     }
 }
 

@@ -18,9 +18,7 @@ use tidelog_protocol::{
     fetch::{AbortedTransaction, EpochEndOffset, FetchPartition, FetchPartitionResponse},
 };
 use tidelog_replica::{EpochEnd, StableRange};
-use tidelog_types::{
-    Entry, ErrorCode, LeaderEpoch, Offset, mirror::MIRROR_CLIENT_ID, transaction_messages,
-};
+use tidelog_types::{Entry, ErrorCode, LeaderEpoch, Offset, transaction_messages};
 use tidelog_wal::{ColdRead, ColdReply, ReadError, ReadOutcome, SendableBatches};
 use tokio::sync::oneshot;
 
@@ -32,8 +30,6 @@ use crate::{
 
 /// The memory to reserve for a response's first batch, which is sent whole whatever its size.
 const FIRST_BATCH_BYTES: u64 = 1 << 20;
-/// The most bytes per partition with which Tidelog's tools look at a group's next records.
-const PROBE_BYTES_MAX: i32 = 16 << 10;
 /// The reply memory for reads in flight at which a fetch starts no further read.
 const QUEUED_BYTES_MAX: usize = 8 << 20;
 
@@ -171,9 +167,6 @@ impl Fetch {
             return failed(ErrorCode::NotLeaderOrFollower);
         }
         if request.fetch_offset < view.log_start_offset {
-            if self.may_read_for_group(request) {
-                partition.note_refused(request.fetch_offset..view.log_start_offset);
-            }
             return failed(ErrorCode::OffsetOutOfRange);
         }
         if partition.is_end_unknown() {
@@ -206,14 +199,6 @@ impl Fetch {
             return PartitionRead::Ready(response, Some(view.leader_epoch));
         }
         self.read_log(round, partition, &view, request)
-    }
-
-    /// Returns false for a mirror, and for a tool that only measures a group's lag.
-    fn may_read_for_group(&self, request: &FetchPartition) -> bool {
-        let Some(client_id) = self.context.header.client_id.as_deref() else { return true };
-        let is_probe =
-            client_id.starts_with("tidelog-") && request.partition_max_bytes <= PROBE_BYTES_MAX;
-        !is_probe && client_id != MIRROR_CLIENT_ID
     }
 
     /// Returns whether the offset may be in a remote log that only the leader knows of yet.
@@ -326,13 +311,10 @@ impl Fetch {
         entries: Vec<Entry>,
         aborts: &[transaction_messages::AbortedTransaction],
     ) -> PartitionRead {
-        let LogRead { partition, view, request, .. } = *read;
+        let LogRead { view, request, .. } = *read;
         let end_offset = entries.last().map(|last| last.batch_header().next_offset());
         if read.must_be_complete && end_offset != Some(read.range.end_offset) {
             return PartitionRead::Deferred;
-        }
-        if self.may_read_for_group(request) {
-            partition.note_delivered(request.fetch_offset..end_offset.unwrap_or_default());
         }
         let records = RecordChunks::Entries(entries);
         let mut response = partition_response(view, request, self.limits, records);
@@ -359,11 +341,6 @@ impl Fetch {
         if may_be_remote && matches!(error, ReadError::OffsetOutOfRange { .. }) {
             return self.no_records(view, request);
         }
-        if let ReadError::OffsetOutOfRange { log_start_offset, .. } = error
-            && self.may_read_for_group(request)
-        {
-            partition.note_refused(request.fetch_offset..*log_start_offset);
-        }
         PartitionRead::failed(request, error_codes::read(error))
     }
 
@@ -378,9 +355,6 @@ impl Fetch {
             Ok(batches) => batches,
             Err(error) => return self.unreadable(partition, &cold.view, request, &error),
         };
-        if self.may_read_for_group(request) {
-            partition.note_delivered(request.fetch_offset..next_offset);
-        }
         let records = match file {
             Some(file) => RecordChunks::File(chunks, file),
             None => RecordChunks::Bytes(chunks),

@@ -68,6 +68,8 @@ impl Trend {
         }
         let left = self.seconds_left(now);
         let is_measured = now.seconds_since(&self.baseline) >= window;
+        // A consumer that assigns partitions itself makes progress without being a member.
+        let is_stopped = is_stopped && now.offsets.start <= self.baseline.offsets.start;
         let is_too_slow = is_stopped || (is_measured && !self.catches_up(now, left));
         (now.used_share() >= WARNED_SHARE && is_too_slow).then_some(left)
     }

@@ -1,51 +1,41 @@
 //! Warns before retention deletes records that a group has not read, and records what groups miss.
 //!
-//! Each check takes the next slice of the groups, so an idle node's work doesn't grow with their
-//! number. It also takes the offsets that commits have replaced, so no commit hides a loss.
+//! Each check takes all named groups and the next slice of the others, so an idle node's work
+//! doesn't grow with their number. It also takes the offsets that commits have replaced.
 //!
-//! Nor does a coordinator that stops. If this node suspects that a commit erases a loss, a reminder
-//! stays in the shard's log until the entry is stored. Replicas elsewhere may know more, so the
-//! next coordinator also checks the latest commits again, unless their reminders have ended.
+//! If this node suspects that a commit erases a named group's loss, a reminder stays in the shard's
+//! log until the entry is stored. Replicas elsewhere may know more, so the next coordinator also
+//! checks those groups' latest commits again, unless their reminders have ended.
 
 mod checker;
 mod entries;
 mod forecast;
 pub(crate) mod histories;
 pub(super) mod suspect;
-mod verdict;
 
 use std::{
     collections::{HashMap, HashSet},
-    io, mem,
-    ops::Range,
+    mem,
     sync::{Arc, Mutex},
-    thread,
     time::Duration,
 };
 
-use arc_swap::ArcSwap;
-use crossbeam::channel::{Sender, bounded};
 use tidelog_base::lock;
 use tidelog_coordinator::{
     GroupShard, GroupSummary, partition_for,
-    shard::positions::{Activity, GroupPosition},
+    shard::positions::{Activity, GroupPosition, NO_COMMIT},
 };
-use tidelog_metadata::MetadataImage;
 use tidelog_types::{
-    Clock, Offset, TopicIdPartition,
-    recorded_loss::{LossKey, LossKind},
+    Offset, TopicIdPartition,
+    recorded_loss::{LossChange, LossKey},
 };
-use tokio::{runtime::Builder, sync::oneshot};
+use tokio::sync::{Notify, oneshot};
 
-use self::{
-    checker::Checker,
-    suspect::{Suspect, SuspectFinder},
-};
+use self::{checker::Checker, suspect::Suspect};
 use super::runtime_adapter::GroupNotice;
 use crate::{
     coordinator::runtime::{reminders::Reminder, shard_trait::Shard},
     node_context::NodeContext,
-    partition::replica_manager::ReplicaManager,
 };
 
 /// The number of positions at which a slice ends. A group is never split.
@@ -54,39 +44,31 @@ const SLICE_POSITIONS: usize = 2_500;
 const CHANGES_MAX: usize = 8;
 /// The size of a check's input from which suspects wait for the next slice.
 const URGENT_MAX: usize = 10_000;
-/// Stands for the log start that the check first saw, where a named group has no offset.
-const FIRST_SEEN_START: Offset = Offset(i64::MAX);
+/// The most resets and deletions between two checks whose notes are ended a second time.
+const RESETS_MAX: usize = 1_000;
 
 /// A group id and a partition.
 type GroupPartition = (Arc<str>, TopicIdPartition);
+/// A group's subject in the list of losses, and the topic of its reset, or `None` for its deletion.
+type GroupReset = (String, Option<String>);
 
-/// The coordinator's end of the check.
-pub(super) struct UnreadCheck {
-    sender: CheckSender,
-    image: Arc<ArcSwap<MetadataImage>>,
-    /// The index of the group with which the next slice begins.
-    next_group: usize,
-}
-
-/// Passes positions to the check. Its thread exits when all of these are dropped.
-#[derive(Clone)]
-pub(super) struct CheckSender {
-    wake: Sender<()>,
-    next_input: Arc<Mutex<CheckInput>>,
-    queue: Arc<ChangeQueue>,
-    replicas: Arc<ReplicaManager>,
-    suspects: Arc<SuspectFinder>,
-}
-
-/// The positions that plans have changed, until a check has judged them.
-struct ChangeQueue {
-    clock: Arc<dyn Clock>,
+/// What the coordinator and the handlers share with the check's task.
+pub(crate) struct UnreadCheck {
+    node: NodeContext,
+    wake: Notify,
+    next_input: Mutex<CheckInput>,
+    /// The positions that plans have changed, until a check has judged them.
     changes: Mutex<HashMap<GroupPartition, Vec<Observation>>>,
+    resets: Mutex<Vec<GroupReset>>,
+    /// The log start offsets that the leaders have last reported.
+    log_starts: Mutex<HashMap<TopicIdPartition, Offset>>,
 }
 
 /// A position at one time.
 struct Observation {
     position: GroupPosition,
+    /// Whether the topic had the group in `retention.groups` then.
+    is_named: bool,
     /// The time on this node's monotonic clock.
     time: Duration,
     source: Source,
@@ -103,188 +85,174 @@ enum Source {
     Plan,
     /// A loaded commit of this age, which the previous coordinator may have checked.
     Log { age_ms: i64 },
-    /// A loaded [`Suspect`] of this age.
-    Reminder { age_ms: i64, missed: Option<Box<Range<Offset>>> },
+    /// A [`Suspect`] of this age.
+    Reminder { age_ms: i64, log_start: Option<Offset> },
 }
 
 #[derive(Default)]
 struct CheckInput {
     /// Those of one group and partition are in order.
     observations: Vec<Observation>,
-    /// The expired positions in partitions that a member owns again.
-    returned: Vec<GroupPosition>,
+    /// The resets whose notes these observations may bring back.
+    resets: Vec<GroupReset>,
     /// Whether this slice completes a pass over all groups.
     ends_pass: bool,
     has_slice: bool,
 }
 
 impl UnreadCheck {
-    /// Starts the thread of the check.
-    pub fn start(node: &NodeContext) -> io::Result<UnreadCheck> {
-        let (wake, woken) = bounded(1);
-        let clock = Arc::clone(&node.clock);
-        let queue = Arc::new(ChangeQueue { clock, changes: Mutex::default() });
-        let mut checker = Checker::new(node, Arc::clone(&queue));
-        let runtime = Builder::new_current_thread().enable_time().build()?;
-        let next_input = Arc::<Mutex<CheckInput>>::default();
-        let replicas = Arc::clone(&node.replicas);
-        let suspects = Arc::new(SuspectFinder::new(Arc::clone(&replicas), Arc::clone(&node.image)));
-        let sender =
-            CheckSender { wake, next_input: Arc::clone(&next_input), queue, replicas, suspects };
-        thread::Builder::new().name("group-unread".to_owned()).spawn(move || {
-            for () in woken {
-                let input = mem::take(&mut *lock(&next_input));
-                runtime.block_on(checker.check(input));
-            }
-        })?;
-        Ok(UnreadCheck { sender, image: Arc::clone(&node.image), next_group: 0 })
+    pub fn new(node: &NodeContext) -> Arc<UnreadCheck> {
+        let (wake, next_input, changes, resets, log_starts) = Default::default();
+        Arc::new(UnreadCheck { node: node.clone(), wake, next_input, changes, resets, log_starts })
     }
 
-    pub fn sender(&self) -> CheckSender {
-        self.sender.clone()
+    /// Runs the checks that the coordinator triggers.
+    pub async fn run(self: Arc<Self>) {
+        let mut checker = Checker::new(&self);
+        loop {
+            self.wake.notified().await;
+            let input = mem::take(&mut *lock(&self.next_input));
+            checker.check(input).await;
+        }
     }
 
-    /// Starts the check of a slice, unless one is waiting already.
-    pub fn trigger(&mut self, groups: &[GroupSummary<'_>], shard_count: usize) {
-        let CheckSender { wake, next_input, queue, .. } = &self.sender;
-        if lock(next_input).has_slice {
-            return;
-        }
-        let (time, now_ms) = (queue.clock.elapsed(), queue.clock.wall_ms());
-        let mut slice = Vec::with_capacity(groups.len().min(SLICE_POSITIONS));
-        while slice.len() < SLICE_POSITIONS
-            && let Some(group) = groups.get(self.next_group)
-        {
-            slice.extend(group.positions(now_ms));
-            self.next_group += 1;
-        }
-        let ends_pass = self.next_group >= groups.len();
-        if ends_pass {
-            self.next_group = 0;
-            slice.extend(self.named_without_offset(groups, shard_count));
-        }
-        let periodic =
-            |position| Observation { position, time, source: Source::Slice, reminder: None };
-        let mut input = lock(next_input);
-        input.observations.extend(mem::take(&mut *lock(&queue.changes)).into_values().flatten());
-        input.observations.extend(slice.into_iter().map(periodic));
-        input.returned = self.returned_without_offset(groups);
-        (input.has_slice, input.ends_pass) = (true, ends_pass);
-        let _ = wake.try_send(()); // one signal is enough
+    /// Ends a group's notes in one topic or in all: now, and again after the next check, which
+    /// still sees the earlier offsets.
+    pub fn end_notes(&self, group_id: &str, topic: Option<&str>) {
+        let reset = (LossKey::group_subject(group_id).to_owned(), topic.map(str::to_owned));
+        self.repair_notes(&reset);
+        let mut resets = lock(&self.resets);
+        resets.truncate(RESETS_MAX - 1);
+        resets.push(reset);
     }
 
-    /// Returns the expired positions to which groups have returned, and have not committed since.
-    fn returned_without_offset(&self, groups: &[GroupSummary<'_>]) -> Vec<GroupPosition> {
-        let (image, mut positions) = (self.image.load(), Vec::new());
-        let mut notes: HashMap<&str, Vec<_>> = HashMap::new();
-        for loss in image.losses().filter(|it| it.report.key.kind == LossKind::OffsetExpired) {
-            notes.entry(loss.report.key.subject.as_str()).or_default().push(&loss.report);
-        }
-        for group in groups.iter().filter(|it| it.members > 0) {
-            let Some(notes) = notes.get(LossKey::group_subject(group.group_id)) else { continue };
-            let owner_of = group.owners();
-            let known: HashSet<_> = group.offsets().map(|it| (it.0, it.1)).collect();
-            positions.extend(notes.iter().filter_map(|note| {
-                let (topic, partition) = (note.key.topic.as_str(), note.key.partition?);
-                owner_of(topic, partition).filter(|_| !known.contains(&(topic, partition)))?;
-                let id = TopicIdPartition { topic_id: note.key.topic_id, partition };
-                let offset = note.offsets.first()?.start;
-                Some(GroupPosition::stopped(&group.group_id.into(), id, offset))
-            }));
-        }
-        positions
+    /// Returns the log start offset that the last check of this partition found, or else 0.
+    pub fn last_log_start(&self, id: TopicIdPartition) -> Offset {
+        lock(&self.log_starts).get(&id).copied().unwrap_or_default()
     }
 
-    /// Returns the positions of this node's groups that a topic names, and that have no offset.
-    fn named_without_offset(
+    /// Starts the check of the slice that begins at `next_group`, unless one is waiting already.
+    pub(super) fn trigger(
         &self,
         groups: &[GroupSummary<'_>],
         shards: usize,
-    ) -> Vec<GroupPosition> {
-        let (topics, mut positions) = (self.sender.replicas.topics(), Vec::new());
-        let offsets_topic = topics.named(GroupShard::TOPIC).ok();
-        if offsets_topic.is_some_and(|it| it.led_partitions().count() != shards) {
-            return positions; // a shard that is loading may have the offsets
+        next_group: &mut usize,
+    ) {
+        if lock(&self.next_input).has_slice {
+            return;
         }
-        let is_local = |name: &&str| {
-            offsets_topic
-                .is_none_or(|it| it.partition(partition_for(name, it.partition_count())).is_ok())
-        };
-        let mut by_name: Option<HashMap<_, _>> = None;
-        for topic in topics.iter() {
-            for name in topic.settings.holding_groups().filter(is_local) {
-                let index = || groups.iter().map(|it| (it.group_id, it)).collect();
-                let group = by_name.get_or_insert_with(index).get(name).copied();
-                let offsets = group.into_iter().flat_map(GroupSummary::offsets);
-                let known: HashSet<i32> =
-                    offsets.filter(|it| *it.0 == *topic.name).map(|it| it.1).collect();
-                let has_members = group.is_some_and(|it| it.members > 0);
-                let activity = if has_members { Activity::Unknown } else { Activity::Stopped };
-                for partition in (0..topic.partition_count()).filter(|it| !known.contains(it)) {
-                    let id = TopicIdPartition { topic_id: topic.id, partition };
-                    let stopped = GroupPosition::stopped(&name.into(), id, FIRST_SEEN_START);
-                    positions.push(GroupPosition { activity, ..stopped });
-                }
-            }
+        let mut slice = Vec::with_capacity(groups.len().min(SLICE_POSITIONS));
+        while slice.len() < SLICE_POSITIONS
+            && let Some(group) = groups.get(*next_group)
+        {
+            slice.extend(group.positions());
+            *next_group += 1;
         }
-        positions
+        let ends_pass = *next_group >= groups.len();
+        if ends_pass {
+            *next_group = 0;
+        }
+        let observe = |position| self.observe(position, Source::Slice);
+        let mut input = lock(&self.next_input);
+        input.resets = mem::take(&mut *lock(&self.resets));
+        input.observations.extend(mem::take(&mut *lock(&self.changes)).into_values().flatten());
+        input.observations.extend(self.named_positions(groups, shards).into_iter().map(observe));
+        input.observations.extend(slice.into_iter().map(observe).filter(|it| !it.is_named));
+        (input.has_slice, input.ends_pass) = (true, ends_pass);
+        self.wake.notify_one();
     }
-}
 
-impl CheckSender {
     /// Queues the positions of a notice. Returns a reminder for each that could erase a loss.
-    pub fn on_notice(&self, notice: &GroupNotice) -> Vec<Reminder> {
-        let (now_ms, mut reminders) = (self.queue.clock.wall_ms(), Vec::new());
+    pub(super) fn on_notice(&self, notice: &GroupNotice) -> Vec<Reminder> {
+        let (now_ms, mut reminders) = (self.node.clock.wall_ms(), Vec::new());
         match notice {
             GroupNotice::Positions(positions) => {
                 for position in positions {
-                    match self.suspects.find(position, now_ms) {
-                        Some(suspect) => reminders.push(self.check_now(&suspect, Source::Plan)),
-                        None => self.queue.push(position, Source::Plan, None),
+                    let observed = self.observe(position.clone(), Source::Plan);
+                    match observed.is_named.then(|| Suspect::find(&self.node, position)).flatten() {
+                        Some(suspect) => reminders.push(self.check_now(&suspect)),
+                        None => self.insert(observed),
                     }
                 }
             }
-            GroupNotice::Loaded { positions, written_ms } => {
+            // A standalone node has all replicas, so its reminders are complete.
+            GroupNotice::Loaded { positions, written_ms } if self.node.cluster.is_some() => {
                 let age_ms = now_ms.saturating_sub(*written_ms);
-                for position in positions {
-                    if matches!(position.activity, Activity::Commits(to) if to > position.offset) {
-                        self.queue.push(position, Source::Log { age_ms }, None);
-                    }
-                }
+                let advances = positions
+                    .iter()
+                    .filter(|it| matches!(it.activity, Activity::Commits(to) if to > it.offset));
+                let observed = advances.map(|it| self.observe(it.clone(), Source::Log { age_ms }));
+                observed.filter(|it| it.is_named).for_each(|it| self.insert(it));
             }
-            GroupNotice::Recalled(value) => reminders.extend(Suspect::decode(value).map(|it| {
-                let age_ms = now_ms.saturating_sub(it.time_ms);
-                let missed = it.missed.clone().map(Box::new);
-                self.check_now(&it, Source::Reminder { age_ms, missed })
-            })),
-            GroupNotice::Rebalance(_) | GroupNotice::Rewinds(_) => {}
+            GroupNotice::Recalled(value) => {
+                reminders.extend(Suspect::decode(value).map(|it| self.check_now(&it)))
+            }
+            GroupNotice::Loaded { .. } | GroupNotice::Rebalance(_) | GroupNotice::Rewinds(_) => {}
         }
         reminders
     }
 
+    /// Returns the position of each of this node's named groups in every partition held for it.
+    fn named_positions(&self, groups: &[GroupSummary<'_>], shards: usize) -> Vec<GroupPosition> {
+        let topics = self.node.replicas.topics();
+        let mut named = HashMap::<&str, HashSet<TopicIdPartition>>::new();
+        for topic in topics.iter() {
+            let id = |partition| TopicIdPartition { topic_id: topic.id, partition };
+            for name in topic.settings.holding_groups() {
+                named.entry(name).or_default().extend((0..topic.partition_count()).map(id));
+            }
+        }
+        let mut positions = Vec::new();
+        for group in groups {
+            let Some(ids) = named.get_mut(group.group_id) else { continue };
+            positions.extend(group.positions().into_iter().filter(|it| ids.remove(&it.id)));
+        }
+        let offsets_topic = topics.named(GroupShard::TOPIC).ok();
+        if offsets_topic.is_some_and(|it| it.led_partitions().count() != shards) {
+            return positions; // a shard that is loading may have the other offsets
+        }
+        named.retain(|name, _| {
+            offsets_topic
+                .is_none_or(|it| it.partition(partition_for(name, it.partition_count())).is_ok())
+        });
+        for (name, ids) in named {
+            let name = name.into();
+            positions
+                .extend(ids.into_iter().map(|id| GroupPosition::stopped(&name, id, NO_COMMIT)));
+        }
+        positions
+    }
+
     /// Starts a check of a suspect, and of the queued changes before it.
-    fn check_now(&self, suspect: &Suspect, source: Source) -> Reminder {
-        let ((sender, done), position) = (oneshot::channel(), &suspect.position);
-        self.queue.push(position, source, Some(sender));
+    fn check_now(&self, suspect: &Suspect) -> Reminder {
+        let age_ms = self.node.clock.wall_ms().saturating_sub(suspect.time_ms);
+        let source =
+            Source::Reminder { age_ms, log_start: suspect.missed.as_ref().map(|it| it.end) };
+        let (sender, done) = oneshot::channel();
+        let observed = self.observe(suspect.position.clone(), source);
+        let key = observed.key();
+        self.insert(Observation { reminder: Some(sender), ..observed });
         let mut input = lock(&self.next_input);
         if input.observations.len() < URGENT_MAX {
-            let key = (Arc::clone(&position.group_id), position.id);
-            input.observations.extend(lock(&self.queue.changes).remove(&key).unwrap_or_default());
-            let _ = self.wake.try_send(()); // one signal is enough
+            input.observations.extend(lock(&self.changes).remove(&key).unwrap_or_default());
+            self.wake.notify_one();
         }
         Reminder { value: suspect.encode(), done }
     }
-}
 
-impl ChangeQueue {
-    fn push(
-        &self,
-        position: &GroupPosition,
-        source: Source,
-        reminder: Option<oneshot::Sender<()>>,
-    ) {
-        let time = self.clock.elapsed();
-        self.insert(Observation { position: position.clone(), time, source, reminder });
+    fn repair_notes(&self, (subject, topic): &GroupReset) {
+        let (pending, image) = (self.node.losses.pending(), self.node.image.load());
+        let keys = image.losses().map(|it| &it.report).chain(&pending).map(|it| &it.key);
+        let notes =
+            keys.filter(|it| it.kind.is_note() && it.subject == *subject && !it.is_overflow());
+        for key in notes.filter(|it| topic.as_ref().is_none_or(|topic| *topic == it.topic)) {
+            self.node.losses.push(LossChange::Repaired { key: key.clone(), offsets: None });
+        }
+    }
+
+    fn observe(&self, position: GroupPosition, source: Source) -> Observation {
+        let is_named = self.node.replicas.is_held_for(position.id.topic_id, &position.group_id);
+        Observation { position, is_named, time: self.node.clock.elapsed(), source, reminder: None }
     }
 
     fn insert(&self, new: Observation) {

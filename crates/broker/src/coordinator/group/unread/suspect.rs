@@ -1,23 +1,13 @@
-//! Finds the positions whose change could erase a loss, and encodes them for their reminders.
+//! Finds the commits that could erase a named group's loss, and encodes them for their reminders.
 
-use std::{
-    ops::Range,
-    sync::{Arc, Mutex, Weak},
-};
+use std::ops::Range;
 
-use arc_swap::ArcSwap;
 use bytes::{Buf, BufMut, Bytes};
-use tidelog_base::lock;
 use tidelog_coordinator::shard::positions::{Activity, GroupPosition};
-use tidelog_metadata::MetadataImage;
 use tidelog_types::{LeaderEpoch, Offset, TopicIdPartition, Uuid};
 
-use super::{
-    checker::{Elections, elections},
-    histories::PartitionHistory,
-    verdict::Evidence,
-};
-use crate::partition::{Partition, replica_manager::ReplicaManager};
+use super::entries::elections;
+use crate::node_context::NodeContext;
 
 const VALUE_VERSION: i16 = 0;
 
@@ -26,71 +16,29 @@ const VALUE_VERSION: i16 = 0;
 pub(crate) struct Suspect {
     pub position: GroupPosition,
     pub time_ms: i64,
-    /// The offsets that the group had missed by then, according to the coordinator's replica.
+    /// The uncommitted offsets that the coordinator's replica had deleted by then.
     pub missed: Option<Range<Offset>>,
 }
 
-/// Judges each changed position by what this node knows, without a request.
-pub(super) struct SuspectFinder {
-    replicas: Arc<ReplicaManager>,
-    image: Arc<ArcSwap<MetadataImage>>,
-    /// An image and its elections.
-    elections: Mutex<(Weak<MetadataImage>, Elections)>,
-}
-
-impl SuspectFinder {
-    pub fn new(replicas: Arc<ReplicaManager>, image: Arc<ArcSwap<MetadataImage>>) -> SuspectFinder {
-        SuspectFinder { replicas, image, elections: Mutex::default() }
-    }
-
-    pub fn find(&self, position: &GroupPosition, time_ms: i64) -> Option<Suspect> {
-        let topics = self.replicas.topics();
-        let replica = topics.with_id(position.id.topic_id)?.log(position.id.partition);
-        let offsets = replica.and_then(|it| it.local_offsets(LeaderEpoch::NONE).ok());
-        let readable = offsets.map(|it| it.log_start_offset..it.high_watermark);
-        let needs_check = match position.activity {
-            Activity::Expires => readable.as_ref().is_none_or(|it| position.offset < it.end),
-            // No earlier record shows that the group began at the start of an added partition.
-            Activity::Commits(_) if position.committed_ms.is_none() => {
-                readable.is_none() && position.offset == Offset::ZERO
-            }
-            Activity::Commits(_) => self.precedes_election(position),
-            _ => false,
-        };
-        // Without a finished reminder, the next coordinator may take such a commit for a loss.
-        let crosses_log_start = readable.as_ref().is_some_and(|it| {
-            (Offset::ZERO..it.start).contains(&position.offset)
-                && matches!(position.activity, Activity::Commits(to) if to > it.start)
-        });
-        let missed = replica.zip(readable).and_then(|(it, range)| missed_at(it, range, position));
-        let is_suspect = needs_check || crosses_log_start || missed.is_some();
+impl Suspect {
+    /// Screens a named group's position by what this node knows, without a request.
+    pub(super) fn find(node: &NodeContext, position: &GroupPosition) -> Option<Suspect> {
+        let GroupPosition { id, offset, activity, committed_ms, .. } = *position;
+        let Activity::Commits(to) = activity else { return None };
+        let topics = node.replicas.topics();
+        let replica = topics.with_id(id.topic_id)?.log(id.partition);
+        let log = replica.and_then(|it| it.local_offsets(LeaderEpoch::NONE).ok());
+        let missed = log.as_ref().map(|it| offset..it.log_start_offset.min(to));
+        let missed = missed.filter(|it| !it.is_empty());
+        // No earlier record shows that the group began at the start of an added partition.
+        let is_unscreened = log.is_none() && committed_ms.is_none() && offset == Offset::ZERO;
+        let is_suspect = missed.is_some()
+            || is_unscreened
+            || elections(&node.image.load(), id).any(|it| it.follows(position));
+        let time_ms = node.clock.wall_ms();
         is_suspect.then(|| Suspect { position: position.clone(), time_ms, missed })
     }
 
-    fn precedes_election(&self, position: &GroupPosition) -> bool {
-        let (image, mut cached) = (self.image.load(), lock(&self.elections));
-        if cached.0.as_ptr() != Arc::as_ptr(&image) {
-            *cached = (Arc::downgrade(&image), elections(&image));
-        }
-        cached.1.get(&position.id).into_iter().flatten().any(|it| it.follows(position))
-    }
-}
-
-fn missed_at(
-    replica: &Partition,
-    readable: Range<Offset>,
-    position: &GroupPosition,
-) -> Option<Range<Offset>> {
-    if !(Offset::ZERO..readable.start).contains(&position.offset) {
-        return None;
-    }
-    let replicas = Vec::from_iter(replica.history());
-    let history = PartitionHistory { replicas, has_old_replica: false };
-    let missed = Evidence::current(position, readable, &history).deleted_unread();
-    Some(missed.first()?.start..missed.last()?.end)
-}
-
-impl Suspect {
     /// Returns whether both positions belong to the same commit, and it moves the group forward.
     pub fn is_same_advance(&self, other: &GroupPosition) -> bool {
         let GroupPosition { group_id, id, offset, activity, .. } = &self.position;

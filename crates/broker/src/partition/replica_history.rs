@@ -1,26 +1,14 @@
-//! Keeps a partition's history of fetches and log starts, for the coordinators of its groups.
-
-use std::ops::Range;
+//! What a replica reports to the check for missed records: its log starts, markers and size.
 
 use tidelog_base::lock;
 use tidelog_types::{
     Offset,
-    read_history::{LogStart, ReplicaHistory},
+    replica_history::{LogStart, ReplicaHistory},
 };
 
 use super::{OffsetSnapshot, Partition, PartitionInner};
 
 impl Partition {
-    /// Notes that a consumer receives these offsets.
-    pub(crate) fn note_delivered(&self, offsets: Range<Offset>) {
-        lock(&self.shared.reads).get_or_insert_default().on_delivered(offsets);
-    }
-
-    /// Notes that a consumer has requested these offsets, which end at the log start.
-    pub(crate) fn note_refused(&self, offsets: Range<Offset>) {
-        lock(&self.shared.reads).get_or_insert_default().on_refused(offsets);
-    }
-
     /// Returns `None` unless this replica leads or follows.
     pub(crate) fn history(&self) -> Option<ReplicaHistory> {
         let state = self.shared.lock();
@@ -32,7 +20,13 @@ impl Partition {
             epochs.windows(2).filter(|it| it[1].leader_epoch.is_unclean_since(it[0].leader_epoch));
         let cuts = epochs.first().into_iter().chain(jumps.map(|it| &it[1]));
         Some(ReplicaHistory {
-            reads: lock(&self.shared.reads).as_deref().cloned().unwrap_or_default(),
+            // Without this, 0.4.0 would page for each late commit of a group that isn't named.
+            delivered: Vec::from_iter(
+                state.hold.is_none().then_some(Offset::ZERO..replica.log_end_offset()),
+            ),
+            refused: Vec::new(),
+            starts: lock(&self.shared.log_starts).clone(),
+            without_records: replica.deleted_without_records(),
             now_us: self.shared.clock.elapsed().as_micros() as i64,
             markers: replica.marker_runs().clone(),
             leader_end: replica.leader().map(|_| replica.log_end_offset()),
@@ -55,10 +49,6 @@ impl PartitionInner {
     /// Call it under the lock of the replica state, so that the starts arrive in order.
     pub(super) fn note_log_start(&self, offset: Offset) {
         let since_us = self.clock.elapsed().as_micros() as i64;
-        let mut reads = lock(&self.reads);
-        // A history without a start means offset 0.
-        if offset > Offset::ZERO || reads.is_some() {
-            reads.get_or_insert_default().on_log_start(LogStart { offset, since_us });
-        }
+        LogStart { offset, since_us }.add_to(&mut lock(&self.log_starts));
     }
 }
