@@ -310,7 +310,7 @@ fn join(member_id: String, random: &mut StdRng) -> GroupRequest {
     })
 }
 
-fn offset(offset: i64, metadata: &MetadataImage) -> OffsetToCommit {
+pub fn offset(offset: i64, metadata: &MetadataImage) -> OffsetToCommit {
     OffsetToCommit {
         topic: TOPIC.to_owned(),
         topic_id: metadata.topics().get(TOPIC).map(|topic| topic.topic_id()).unwrap_or_default(),

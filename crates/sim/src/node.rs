@@ -651,6 +651,9 @@ fn settings(id: BrokerId, scenario: &Scenario) -> NodeSettings {
             settings.set(key, &scenario.replicas.to_string()).expect("the factor must be valid");
         }
     }
+    if scenario.has_named_group {
+        settings.broker.group_check_interval_ms = 700;
+    }
     if let Some(plan) = scenario.tiering {
         settings.broker.backup_retention_ms = plan.backup_retention.as_millis() as i64;
         settings.broker.remote_log_manager_task_interval_ms = TIERING_INTERVAL_MS;

@@ -8,6 +8,7 @@
 
 pub mod backups;
 pub mod mirrors;
+mod named_groups;
 mod slow_disks;
 pub mod tiering;
 pub mod transactions;
@@ -136,6 +137,12 @@ pub enum PlantedBug {
     FreeSpaceHidden,
     /// A coordinator confirms a member's commit, and stores offset 0.
     OffsetCommitLost,
+    /// A leader takes a named group's offset for the report of a low disk.
+    HoldIgnored,
+    /// The controller confirms a coordinator's losses, and doesn't store them.
+    GroupLossDropped,
+    /// Replicas report that they have always had their log start.
+    DeletionBackdated,
     /// A coordinator takes a partition for released as soon as its owner knows of the revocation.
     RevocationNotAwaited,
     /// A coordinator confirms a share group's snapshot, but stores only its start offset.
@@ -272,6 +279,9 @@ impl PlantedBug {
             PlantedBug::RacksIgnored => (VoterRacks, &[]),
             PlantedBug::FreeSpaceHidden => (Balance, &[]),
             PlantedBug::OffsetCommitLost => (GroupOffsets, &[]),
+            PlantedBug::HoldIgnored => (HeldRecords, &[]),
+            PlantedBug::GroupLossDropped => (GroupLossRecorded, &[]),
+            PlantedBug::DeletionBackdated => (NoFalseLoss, &[]),
             PlantedBug::RevocationNotAwaited => (OneOwner, &[]),
             PlantedBug::AcknowledgementsNotStored => (FinalAcknowledgement, &[]),
             PlantedBug::DeletedBeforeCommit => (LocalDeletion, &[Retention]),
@@ -579,6 +589,7 @@ pub fn tamper_request(from: u64, mut request: Request) -> Request {
     backups::tamper_request(&mut request);
     mirrors::tamper_request(&mut request);
     slow_disks::tamper_request(&mut request);
+    named_groups::tamper_request(&mut request);
     match (ENABLED.get(), &mut request) {
         (Some(PlantedBug::AcknowledgementsNotStored), Request::ShareState(request)) => {
             if let ShareStateOperation::Write(snapshot) = &mut request.operation {
@@ -623,6 +634,7 @@ pub fn tamper_response(mut response: Response) -> Response {
     transactions::tamper_response(&mut response);
     mirrors::tamper_response(&mut response);
     backups::tamper_response(&mut response);
+    named_groups::tamper_response(&mut response);
     if let Response::ShareState(Ok(Some(snapshot))) = &mut response
         && is_enabled(PlantedBug::ShareEpochIgnored)
     {

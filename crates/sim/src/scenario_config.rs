@@ -16,6 +16,8 @@ use crate::{
 
 /// The topic that exists in every simulation.
 pub const TOPIC: &str = "orders";
+/// The Streams group for which retention may wait.
+pub const NAMED_GROUP: &str = "billing";
 /// The topic that is deleted and created again.
 pub const TEMPORARY_TOPIC: &str = "scratch";
 /// The name under which an operator restores a topic.
@@ -68,6 +70,8 @@ pub struct Scenario {
     pub decommissions: bool,
     /// Whether a consumer group (KIP-848) and a share group read the topic.
     pub has_modern_groups: bool,
+    /// Whether [`TOPIC`] has [`NAMED_GROUP`] in `retention.groups`.
+    pub has_named_group: bool,
     /// Whether unclean elections lose records. See `unclean_elections.rs`.
     pub loses_records: bool,
     /// Set if the nodes share a store.
@@ -200,6 +204,7 @@ impl Scenario {
             backup_interval: None,
             is_restore_target: false,
             has_mirror: false,
+            has_named_group: false,
             has_idempotence: true,
             placement: Some(Placement { client_topics: &[2, 3, 1], internal_topics: &[1, 3, 2] }),
         }
@@ -372,6 +377,9 @@ impl Scenario {
                 ("min.cleanable.dirty.ratio", "0.1".to_owned()),
                 ("delete.retention.ms", DELETE_RETENTION.as_millis().to_string()),
             ]),
+        }
+        if self.has_named_group && topic.name == TOPIC {
+            configs.push(("retention.groups", NAMED_GROUP.to_owned()));
         }
         let tiering = self.tiering.iter().filter(|_| self.tiers(topic));
         configs.extend(tiering.flat_map(TieringPlan::topic_settings));

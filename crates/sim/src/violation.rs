@@ -43,6 +43,12 @@ pub enum Check {
     Deletion,
     /// A group's committed offset never decreases, and no old generation commits.
     GroupOffsets,
+    /// Below the cap, retention deletes no record that a named group has not committed.
+    HeldRecords,
+    /// The list of losses has all offsets that were deleted before a named group committed them.
+    GroupLossRecorded,
+    /// It has no offset that the group had committed before the deletion.
+    NoFalseLoss,
     /// A node stays within its limits of memory, files, tasks, requests and processor time.
     Bounds,
     /// Without faults, all clients get responses and all replicas become equal.

@@ -9,6 +9,7 @@ mod disks;
 mod handovers;
 mod metadata;
 mod mirrors;
+mod named_groups;
 mod remote_store;
 mod replication;
 mod retention;
@@ -37,6 +38,7 @@ impl WrittenScenario {
             replication::SCENARIOS,
             availability::SCENARIOS,
             retention::SCENARIOS,
+            named_groups::SCENARIOS,
             handovers::SCENARIOS,
             slow_disks::SCENARIOS,
             metadata::SCENARIOS,
