@@ -37,7 +37,6 @@ const CLIENTS: [(&str, &str); 8] = [
 ];
 
 #[test]
-#[ignore = "slow"]
 fn running_and_stopped_groups_miss_nothing_while_a_topic_grows_and_their_coordinator_dies() {
     let mut cluster = start_cluster(2);
     let bootstrap = cluster.bootstrap();
@@ -82,7 +81,6 @@ fn running_and_stopped_groups_miss_nothing_while_a_topic_grows_and_their_coordin
 }
 
 #[test]
-#[ignore = "slow"]
 fn a_group_that_restarts_before_all_partitions_have_a_commit_reads_no_old_record() {
     let cluster = start_cluster(3);
     (0..3).for_each(|partition| _ = write(&cluster, partition, "old", 0));
@@ -95,7 +93,6 @@ fn a_group_that_restarts_before_all_partitions_have_a_commit_reads_no_old_record
 }
 
 #[test]
-#[ignore = "slow"]
 fn three_members_skip_a_poison_record_and_rewind_by_an_hour_without_a_restart() {
     let cluster = start_cluster(3);
     let recent = ["recent-0", "recent-1", "recent-2"];
@@ -132,7 +129,6 @@ fn three_members_skip_a_poison_record_and_rewind_by_an_hour_without_a_restart() 
 }
 
 #[test]
-#[ignore = "slow"]
 fn a_streams_task_misses_nothing_when_the_smaller_of_its_topics_grows() {
     let cluster = start_cluster(1);
     let tidelog = |line: &str, input: &str| run(command(&cluster.bootstrap(), line), input);
@@ -165,6 +161,7 @@ fn a_streams_task_misses_nothing_when_the_smaller_of_its_topics_grows() {
     });
     tidelog("topic trim work --before end --yes", "");
     assert_no_group_misses_records(&[&cluster[1], &cluster[2], &cluster[3]]);
+    assert_eq!(tidelog("loss list -o json", "").trim(), "[]");
 }
 
 /// A process with all members of a group.

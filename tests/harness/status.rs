@@ -80,13 +80,13 @@ pub fn wait_until_fixed(flags: &str, kind: &str) {
 /// Waits for the next check of these nodes' groups.
 ///
 /// # Panics
-/// If a group is said to have missed records, or to be about to.
+/// If a group has more than a note, which any late commit may cause.
 pub fn assert_no_group_misses_records(nodes: &[&Node]) {
     let checks = |node: &Node| node.metric("tidelog_group_unread_checks_total").expect("a metric");
     for (node, before) in Vec::from_iter(nodes.iter().map(|node| (node, checks(node)))) {
         wait_with_backoff("the groups are checked", CLUSTER_TIMEOUT, || checks(node) > before);
     }
-    let kinds = ["deleted_unread", "offset_invalid", "idle_group_loss", "unread_at_risk"];
+    let kinds = ["deleted_unread", "offset_invalid", "unread_at_risk"];
     let findings = wait_for_findings(&format!("-b {}", nodes[0].bootstrap()), |_| true);
     assert!(findings.iter().all(|it| !kinds.contains(&&*it.kind)), "{findings:?}");
 }

@@ -61,9 +61,8 @@ def stop_groups(operator: Operator) -> None:
         application.ledger.allow_expiry(time.time())
         run.expect("retention deletes all records", lambda: offsets(application, "start")
                    == offsets(application, "end"), backoff_seconds=1)
-        expect_count(other, "deleted_unread_idle")
         other.start()
-        expect_count(other, "deleted_unread")
+        expect_count(other, "deleted_unread_idle")
         expect_count(named, "deleted_unread")
 
 

@@ -160,15 +160,15 @@ def lower_offsets(application: Application, partition: int, end: int) -> None:
     offsets = {group: committed_offsets(cluster.bootstrap, group, topic, application.partitions)
                .get(partition, 0) for group in groups}
     beyond = sum(offset > end for offset in offsets.values())
-    application.run.eventually(lambda: len(cluster.losses("offset_invalid")) >= beyond, 1)
-    reported = {each["subject"]: each["offsets"][0] for each in cluster.losses("offset_invalid")}
+    application.run.eventually(lambda: len(cluster.losses("offset_expired")) >= beyond, 1)
+    reported = {each["subject"]: each["offsets"][0] for each in cluster.losses("offset_expired")}
     check_invalidated(offsets, end, reported)
     application.run.count("offsets_invalidated", beyond)
     for group in reported:
         cluster.command("group", "reset", group, f"--topic={topic}", f"--partition={partition}",
                         f"--to={end}", "--yes")
     application.run.expect("the resets end their entries",
-                           lambda: not cluster.losses("offset_invalid"), backoff_seconds=1)
+                           lambda: not cluster.losses("offset_expired"), backoff_seconds=1)
 
 
 def acknowledge_late_writes(operator: Operator, cluster: OperatedCluster) -> None:

@@ -1,10 +1,11 @@
-//! Tests where a group starts in new partitions, and `group reset --running`.
+//! Tests where a group starts in new partitions, `group reset --running`, and who sees its losses.
 
 use kafka_protocol::messages::OffsetFetchRequest;
 use tidelog_tests::{
     console::Console,
     external_programs::wait_until,
     groups::{commit, committed, group_id, join_alone},
+    mirror::Commands,
     node::{NODE_TIMEOUT, Node, Options, STANDARD_AUTHORIZER},
     status::wait_for_finding,
 };
@@ -145,4 +146,41 @@ fn a_reset_that_exceeds_one_batch_changes_nothing() {
     );
     assert!(output.contains("don't fit into one batch"), "{output}");
     assert_eq!(committed(&mut node.wire(), "g", "t"), Some(0));
+}
+
+#[test]
+fn a_user_without_a_right_on_the_cluster_sees_one_line_for_each_of_its_own_groups() {
+    let node = Node::start(
+        Options::default()
+            .set("authorizer.class.name", STANDARD_AUTHORIZER)
+            .set("allow.everyone.if.no.acl.found", "true")
+            .set("group.check.interval.ms", "100"),
+    );
+    run(
+        &node,
+        "tidelog topic create t -p 2 -c retention.groups=named,secret
+         for g in named plain secret; do tidelog group reset $g --create -t t --to 0 --yes; done
+         for p in 0 1; do seq 9 | tidelog produce t -p $p; done
+         tidelog topic trim t --before 4 --yes",
+    );
+    let (user, operator) =
+        (Commands(node.bootstrap()), Commands(format!("unix:{}", node.dir().display())));
+    user.wait_for("tidelog loss list", |it| it.matches("8 offsets of t were").count() == 3);
+    operator.succeed(&[
+        "tidelog acl add -u other --operation describe --group secret",
+        "tidelog acl add -u other --operation describe --cluster",
+    ]);
+    for (line, exit, expected) in [
+        ("status", 5, "--offsets 't:0=4,1=4' named"),
+        ("loss list", 0, "8 offsets of t were deleted before group plain committed them"),
+        ("group list", 0, "problem\nplain"),
+    ] {
+        let shown = user.check(&format!("tidelog {line}"), exit, expected);
+        assert!(!shown.contains("secret"), "{shown}");
+    }
+    operator.succeed(&["tidelog loss acknowledge --group named --yes"]);
+    operator.check("tidelog loss list --kind deleted_unread", 0, "secret");
+    user.check("tidelog status -o json", 0, "idle_group_loss");
+    user.succeed(&["tidelog group reset plain --to end --yes"]);
+    user.wait_for("tidelog loss list -o json", |it| it.trim() == "[]");
 }

@@ -68,9 +68,10 @@ fn the_documentation_lists_every_metric() {
     // Send a request, so that the registry's counter has a sample.
     registry.get("/subjects");
     // Write to a log, so that the metric for the largest log has a sample.
-    assert_eq!(node.wire().create_topic("measured", &[]).expect("a response"), 0);
+    let held = [("retention.groups", "nobody"), ("retention.groups.max.ms", "0")];
+    assert_eq!(node.wire().create_topic("measured", &held).expect("a response"), 0);
     let mut batch = Batch::new(vec![b"x".to_vec()]);
-    batch.timestamp_ms -= 6 * 86_400_000; // a group that hasn't read it is at risk
+    batch.timestamp_ms -= 6 * 86_400_000; // a named group that hasn't read it is at risk
     let batch = batch.encode().freeze();
     assert_eq!(node.wire().produce("measured", batch).expect("a response"), (0, 0));
     let metrics = || http::get(node.admin_port(), "/metrics").expect("a response").1;

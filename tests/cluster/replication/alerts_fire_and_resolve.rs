@@ -1,7 +1,11 @@
 //! Tests the shipped alerts and dashboard in a real Prometheus: each test causes a condition, sees
 //! its alert fire, repairs it, and sees the alert resolve.
 
+mod many_groups;
 mod prometheus;
+#[allow(dead_code, reason = "the tests of clients use the rest")]
+#[path = "../../clients/running.rs"]
+mod running;
 mod slow_conditions;
 
 use std::{

@@ -11,7 +11,6 @@ use tidelog_tests::{
     external_programs::tidelog,
     groups::{await_coordinator, commit, commit_request, group_id},
     node::{Node, Options},
-    status::{run_line, wait_for_finding},
 };
 
 use crate::commands::everyday_commands::run;
@@ -79,21 +78,4 @@ fn a_topic_that_is_created_again_between_two_fetches_is_neither_read_nor_committ
     assert!(lines.next().is_none(), "it has read the new topic from the old offset");
     assert_eq!(child.wait().expect("it ends").code(), Some(1));
     assert_eq!(run(&node, "tidelog consume t -g g"), "1\n2\n3\n");
-}
-
-#[test]
-#[ignore = "waits for the coordinator's check"]
-fn describing_a_group_does_not_count_as_reading_its_records() {
-    let node = Node::start(Options::default());
-    let flags = format!("-b {}", node.bootstrap());
-    for line in [
-        "echo read | tidelog produce orders --create",
-        "tidelog consume orders --group g",
-        "seq 3 | tidelog produce orders",
-        "tidelog group describe g",
-        "tidelog topic trim orders --before end --yes",
-    ] {
-        assert_eq!(run_line(&format!("{line} {flags}")).0, 0, "{line}");
-    }
-    assert!(wait_for_finding(&flags, "idle_group_loss").text.contains("at most 3 offsets"));
 }

@@ -90,7 +90,7 @@ fn a_loss_outlasts_restarts_until_a_user_with_the_rights_acknowledges_it() {
     let allow =
         |flags| operator.succeed(&[&format!("tidelog acl add --operation describe {flags}")]);
     allow("-u other --cluster");
-    commands.check("tidelog loss list", 1, "CLUSTER_AUTHORIZATION_FAILED");
+    commands.check("tidelog loss list", 0, TOPIC);
     allow("-u ANONYMOUS --cluster");
     commands.check(&acknowledge, 1, "CLUSTER_AUTHORIZATION_FAILED");
     allow("-u other --topic _schemas");

@@ -1,5 +1,5 @@
-//! Tests that a group's loss is recorded although nodes stop right after the commit that passes it,
-//! and that a late commit or a rewind in a transaction causes none.
+//! Tests that a named group's loss is recorded although nodes stop right after the commit that
+//! passes it, and that a rewind in a transaction causes none.
 
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::wait_until,
     groups::{commit_request, group_coordinated_by, group_id},
-    mirror::{Commands, SourceFiles},
+    mirror::Commands,
     network_faults::LinkState,
-    node::{Node, Options},
+    node::Node,
     tiered_log::{TieredLog, list_offset},
     topics::NewTopic,
     wire::{text, topic_name},
@@ -22,7 +22,6 @@ use tidelog_tests::{
 use crate::options;
 
 const EARLIEST: i64 = -2;
-const LATEST: i64 = -1;
 
 /// Three nodes, of which the first is the group's coordinator.
 struct GroupTest {
@@ -32,12 +31,13 @@ struct GroupTest {
 }
 
 #[test]
-#[ignore = "waits for the coordinator's checks"]
 fn deleted_records_are_reported_after_a_commit_without_a_quorum_and_a_crash_of_all_nodes() {
     let mut test = GroupTest::start();
     for (topic, node) in [("local", 1), ("remote", 2), ("grown", 2)] {
-        NewTopic::on(topic, &[&[node]]).create(&test.cluster[1]);
-        test.commit(topic, 1, 1);
+        NewTopic::on(topic, &[&[node]])
+            .set("retention.groups", &test.group)
+            .create(&test.cluster[1]);
+        test.commit(topic, 1, 0);
     }
     test.commands.succeed(&[
         "tidelog topic alter grown --partitions 2 --yes",
@@ -56,55 +56,17 @@ fn deleted_records_are_reported_after_a_commit_without_a_quorum_and_a_crash_of_a
     }
     test.cluster[1].kill();
     test.cluster.restart();
-    test.wait_for_losses(&["local-0: at most 8 ", "remote-0: at most 4 ", "grown-1: at most 5 "]);
+    test.wait_for_losses(&[
+        "9 offsets of local-0",
+        "5 offsets of remote-0",
+        "5 offsets of grown-1",
+    ]);
 }
 
 #[test]
-#[ignore = "waits for the coordinator's checks"]
-fn a_late_commit_is_no_loss_for_a_next_coordinator_without_a_replica() {
-    let mut test = GroupTest::with_offsets_on(&[1, 2]);
-    for topic in ["late", "unread"] {
-        NewTopic::on(topic, &[&[1]]).create(&test.cluster[1]);
-        test.commands.succeed(&[&format!("seq 9 | tidelog produce {topic}")]);
-        test.commit(topic, 1, 1);
-    }
-    test.commands.check("tidelog consume late", 0, "1\n2\n");
-    test.commands.succeed(&["tidelog topic trim late --before 5 --yes"]);
-    let end = || list_offset(&test.cluster[1], "__consumer_offsets", 0, LATEST).unwrap();
-    let before = end();
-    test.commit("late", 1, 9);
-    wait_until("the reminder has its tombstone", CLUSTER_TIMEOUT, || end() >= before + 3);
-    test.cluster[1].kill();
-    test.cluster[1].restart();
-    // A check that finds this loss has judged the earlier commit too.
-    test.commands.succeed(&["tidelog topic trim unread --before 5 --yes"]);
-    let list = test.commands.wait_for("tidelog loss list -o json", |it| it.contains("unread-0"));
-    assert!(!list.contains("late-0"), "{list}");
-}
-
-#[test]
-#[ignore = "waits for the coordinator's checks"]
-fn a_group_misses_the_deleted_records_that_only_a_mirror_has_read() {
-    let test = GroupTest::start();
-    NewTopic::on("t", &[&[1]]).create(&test.cluster[1]);
-    test.commands.succeed(&["seq 9 | tidelog produce t"]);
-    test.commit("t", 1, 1);
-    let (files, options) = SourceFiles::new(Options::default());
-    files.write("old", &format!("bootstrap.servers={}\n", test.cluster[1].bootstrap()));
-    let destination = Node::start(options);
-    let mirror = Commands(destination.bootstrap());
-    mirror.succeed(&["tidelog mirror create old --yes"]);
-    mirror.wait_for("tidelog consume t", |it| it.contains("8\n9\n"));
-    test.commands.succeed(&["tidelog topic trim t --before 5 --yes"]);
-    test.commit("t", 1, 9);
-    test.wait_for_losses(&["t-0: at most 4 "]);
-}
-
-#[test]
-#[ignore = "waits for two failovers"]
 fn an_invalid_offset_is_reported_after_the_next_commit_and_a_crash_of_the_coordinator() {
     let mut test = GroupTest::start();
-    NewTopic::on("t", &[&[2, 3]]).create(&test.cluster[1]);
+    NewTopic::on("t", &[&[2, 3]]).set("retention.groups", &test.group).create(&test.cluster[1]);
     test.commands.succeed(&["seq 2 | tidelog produce t"]);
     test.cluster[3].kill();
     test.commands.succeed(&["seq 3 | tidelog produce t"]);
@@ -120,7 +82,6 @@ fn an_invalid_offset_is_reported_after_the_next_commit_and_a_crash_of_the_coordi
 }
 
 #[test]
-#[ignore = "waits for the coordinator's reports"]
 fn a_transaction_that_moves_a_named_group_back_holds_its_records_at_once() {
     let test = GroupTest::start();
     let (cluster, mut log) = (&test.cluster, TieredLog::new("t"));
@@ -144,10 +105,6 @@ fn a_transaction_that_moves_a_named_group_back_holds_its_records_at_once() {
 
 impl GroupTest {
     fn start() -> GroupTest {
-        GroupTest::with_offsets_on(&[1])
-    }
-
-    fn with_offsets_on(replicas: &[usize]) -> GroupTest {
         let options = options()
             .set("min.insync.replicas", "1")
             .set("offsets.topic.replication.factor", "1")
@@ -156,7 +113,7 @@ impl GroupTest {
             .set("log.retention.groups.min.free.percent", "0")
             .set("log.retention.check.interval.ms", "100");
         let cluster = Cluster::start_linked(3, options.expect_log("WARN"));
-        NewTopic::on("__consumer_offsets", &[replicas]).create(&cluster[1]);
+        NewTopic::on("__consumer_offsets", &[&[1]]).create(&cluster[1]);
         let group = group_coordinated_by(&mut cluster[1].wire(), 1);
         GroupTest { commands: Commands(cluster[1].bootstrap()), cluster, group }
     }

@@ -8,10 +8,11 @@ use tidelog_tests::{
 };
 
 #[test]
-#[ignore = "waits for two failovers and for the coordinator's checks"]
 fn the_report_outlasts_new_records_and_ends_with_its_reset() {
     let options = Options::default().set("offsets.topic.num.partitions", "1");
-    let options = options.set("log.retention.groups.min.free.percent", "0");
+    let options = options
+        .set("log.retention.groups.min.free.percent", "0")
+        .set("group.check.interval.ms", "200");
     let options = options.expect_node_failures().expect_torn_tails().expect_log("unclean election");
     let mut cluster = Cluster::start(3, options);
     let flags = format!("-b {}", cluster[3].bootstrap());

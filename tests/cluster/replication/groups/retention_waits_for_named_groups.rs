@@ -11,7 +11,7 @@ use kafka_protocol::messages::DeleteGroupsRequest;
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::wait_until,
-    groups::{commit, group_coordinated_by, group_id},
+    groups::{commit, committed, group_coordinated_by, group_id},
     mirror::Commands,
     network_faults::LinkState,
     node::{Node, Options},
@@ -122,7 +122,6 @@ fn a_backfill_waits_from_its_arrival_until_the_cap() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn at_the_cap_writes_go_on_and_the_loss_is_counted() {
     exceed_caps("300000", &[("sized", 20, 12), ("timed", 3, 0)]);
     // Only retention's own runs start the upload of less than a chunk.
@@ -152,8 +151,8 @@ fn exceed_caps(check_interval_ms: &str, cases: &[(&'static str, i64, i64)]) {
 }
 
 #[test]
-#[ignore = "slow, and needs the right to mount"]
-fn a_follower_with_a_nearly_full_disk_ends_the_hold() {
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
+fn a_follower_with_a_nearly_full_disk_warns_and_then_ends_only_the_large_hold() {
     let disk = SmallDisk::mount(1024 * MIB);
     let mut cluster = Cluster::new(3, few_shards().small_bounds().expect_log("unread"));
     cluster[3].change(|options| options.set(MIN_FREE_PERCENT, "15"));
@@ -161,23 +160,30 @@ fn a_follower_with_a_nearly_full_disk_ends_the_hold() {
     symlink(disk.path().join("data"), cluster[3].dir()).unwrap();
     cluster.restart();
     let group = group_coordinated_by(&mut cluster[1].wire(), 2);
-    held_topic("t", &group).set("retention.bytes", RETENTION_BYTES).create(&cluster[1]);
-    commit_anywhere(&cluster, &group, "t", 0);
-    let (mut log, flags) = (TieredLog::new("t"), format!("-b {}", cluster.bootstrap()));
-    log.append(&cluster[1], "held", 320);
-    log.verify(&cluster[1]);
+    let flags = format!("-b {}", cluster.bootstrap());
+    let logs = [("small", RETENTION_BYTES, 320), ("large", "2000000", 2560)].map(
+        |(name, bytes, count)| {
+            held_topic(name, &group).set("retention.bytes", bytes).create(&cluster[1]);
+            commit_anywhere(&cluster, &group, name, 0);
+            let mut log = TieredLog::new(name);
+            log.append(&cluster[1], "held", count);
+            log
+        },
+    );
 
+    let ballast = disk.fill(220 * MIB);
+    wait_for_finding(&flags, "hold_ends_soon");
+    logs[1].verify(&cluster[1]);
+    fs::remove_file(ballast).unwrap();
     let ballast = disk.fill(120 * MIB);
-    wait_for_start(&cluster[1], "t", 7 * BATCH_RECORDS);
     wait_for_finding(&flags, "hold_suspended");
-    log.append(&cluster[1], "more", 320);
-    wait_for_loss(&cluster, 17 * BATCH_RECORDS);
+    assert!(wait_for_finding(&flags, "deleted_unread").text.contains("offsets of large-0"));
+    logs[0].verify(&cluster[1]);
     fs::remove_file(ballast).unwrap();
     wait_until_fixed(&flags, "hold_suspended");
 }
 
 #[test]
-#[ignore = "waits for long timeouts"]
 fn a_misspelled_group_holds_and_shows_in_status_and_in_previews() {
     let node = Node::start(few_shards());
     let commands = Commands(node.bootstrap());
@@ -194,9 +200,25 @@ fn a_misspelled_group_holds_and_shows_in_status_and_in_previews() {
     }
 }
 
+#[test]
+fn a_partition_without_a_leader_gets_its_last_known_log_start() {
+    let mut cluster = Cluster::start(3, few_shards());
+    let group = group_coordinated_by(&mut cluster[1].wire(), 1);
+    NewTopic::on("t", &[&[3]]).set("retention.groups", &group).create(&cluster[1]);
+    commit_anywhere(&cluster, &group, "t", 0);
+    Commands(cluster.bootstrap())
+        .succeed(&["seq 9 | tidelog produce t", "tidelog topic trim t --before 4 --yes"]);
+    wait_for_loss(&cluster, 4);
+    cluster[3].kill();
+    assert_eq!(committed(&mut cluster[1].wire(), &group, "t"), Some(4));
+}
+
 /// The host's disk may be nearly full.
 fn few_shards() -> Options {
-    options().set(MIN_FREE_PERCENT, "0").set("offsets.topic.num.partitions", "3")
+    options()
+        .set(MIN_FREE_PERCENT, "0")
+        .set("group.check.interval.ms", "200")
+        .set("offsets.topic.num.partitions", "3")
 }
 
 fn held_topic(name: &str, group: &str) -> NewTopic {
@@ -227,7 +249,6 @@ mod real_timeouts {
     use super::*;
 
     #[test]
-    #[ignore = "waits for records to expire"]
     fn a_leader_that_was_paused_during_a_rewind_keeps_the_records() {
         let options = few_shards().short_sessions().set("log.retention.check.interval.ms", "100");
         let mut cluster = Cluster::start(3, options.expect_log("WARN"));
