@@ -202,7 +202,7 @@ pub(crate) struct LogInner {
     /// The damaged ranges that were already logged.
     reported: Mutex<Vec<Range<Offset>>>,
     pub(crate) durable_end: AtomicI64,
-    /// The size of the segments, or 0 while the log lacks summaries.
+    /// The size of the segments. While the log lacks summaries, it is an estimate or 0.
     pub(crate) segment_bytes: AtomicU64,
     /// Whether the sizes and ages of the segments from before the start are still to be loaded.
     pub(crate) lacks_summaries: AtomicBool,

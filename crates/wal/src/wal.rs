@@ -495,6 +495,7 @@ impl Wal {
     /// WAL, except for frames that did not fit there either, which were never acknowledged.
     pub fn flush_and_close(&self) -> Result<(), DiskError> {
         self.shared.close();
+        self.files.is_closing.store(true, Ordering::Relaxed);
         let mut threads = std::mem::take(&mut *lock(&self.running.threads)).into_iter();
         self.shared.wakers.writer.wake();
         // Join the writer first, because the other threads still have to process its last frames.

@@ -96,6 +96,8 @@ pub struct FileCache {
     next_id: AtomicU64,
     is_direct_io_disabled: AtomicBool,
     is_remote: AtomicBool,
+    /// Whether the WAL is closing, so that long walks over segments must end.
+    pub(crate) is_closing: AtomicBool,
     read_share: AtomicU64,
     /// The segments that the current spill pass has filled and rolled.
     pub(crate) rolls: AtomicUsize,
@@ -125,6 +127,7 @@ impl FileCache {
             next_id: AtomicU64::new(0),
             is_direct_io_disabled: AtomicBool::new(false),
             is_remote: AtomicBool::new(false),
+            is_closing: AtomicBool::new(false),
             read_share: AtomicU64::new(0),
             rolls: AtomicUsize::new(0),
             syncs_begun: AtomicU64::new(0),

@@ -40,6 +40,7 @@ impl ColdRead {
         let (from, upper) = (offsets.start, offsets.end.min(state.spilled_end));
         let (max_bytes, expected_bytes) = match log.segment_bytes.load(Ordering::Acquire) {
             0 => (max_bytes, max_bytes), // not measured yet
+            _ if !log.has_summaries() => (max_bytes, max_bytes),
             log_bytes => {
                 let log_offsets = (state.spilled_end.0 - state.log_start.0).max(1);
                 let fraction = (upper.0 - from.0) as f64 / log_offsets as f64;

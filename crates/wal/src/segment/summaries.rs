@@ -1,6 +1,10 @@
 //! Summarizes a partition's segments (offsets, sizes and timestamps) for compaction and retention.
 
-use std::{io, path::Path, sync::Arc};
+use std::{
+    io,
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+};
 
 use tidelog_types::Offset;
 
@@ -8,7 +12,7 @@ use super::{
     Segment, SegmentReader, SegmentsConfig,
     roll::{ActiveSegment, RollTracker, SegmentLimits},
 };
-use crate::{compaction::SegmentInfo, files::file_cache::FileCache};
+use crate::{compaction::SegmentInfo, error::ReadError, files::file_cache::FileCache};
 
 impl SegmentReader {
     pub(crate) fn segment_count(&self) -> usize {
@@ -28,9 +32,11 @@ impl SegmentReader {
         closed_bytes.unwrap_or_else(|| self.bytes_of(closed)) + self.bytes_of(last)
     }
 
-    /// Returns the size of the segments that start at or above `offset`.
+    /// Returns the size of the segments that start at or above `offset`, or 0 during a shutdown.
     pub(crate) fn bytes_from(&self, offset: Offset) -> u64 {
-        self.load_summaries(offset, |_| false);
+        if self.load_summaries(offset, |_| false).is_err() {
+            return 0;
+        }
         let segments = &self.view().segments;
         self.bytes_of(&segments[segments.partition_point(|segment| segment.base < offset)..])
     }
@@ -50,12 +56,20 @@ impl SegmentReader {
         segments.iter().map(|segment| segment.bytes(self.files()).unwrap_or(0)).sum()
     }
 
-    /// Loads the summaries from offset `from` on, until a segment `is_last`. Call this before a walk
-    /// over the segments: the spill can't roll a segment while the walk has the list's lock.
-    pub(super) fn load_summaries(&self, mut from: Offset, is_last: impl Fn(&Segment) -> bool) {
+    /// Loads the summaries from offset `from` on, until a segment `is_last`. Call this before a
+    /// walk over the segments: the spill can't roll one while the walk has the list's lock.
+    pub(super) fn load_summaries(
+        &self,
+        mut from: Offset,
+        is_last: impl Fn(&Segment) -> bool,
+    ) -> Result<(), ReadError> {
         while let Some(segment) = self.load_summary(from).filter(|segment| !is_last(segment)) {
+            if self.files().is_closing.load(Ordering::Relaxed) {
+                return Err(ReadError::Closed);
+            }
             from = segment.base.plus(1);
         }
+        Ok(())
     }
 
     /// Loads the summary of the first segment that starts at or above `from`, and returns that.

@@ -113,7 +113,7 @@ impl SegmentReader {
         self.load_summaries(Offset::ZERO, |segment| {
             let largest = segment.extent_if_known().map(|extent| extent.open.max_timestamp);
             segment.base >= from && largest >= Some(timestamp_ms)
-        });
+        })?;
         let view = self.open_view()?;
         let from = view.start.max(from);
         let first_match = self.first_at_or_after(&view, timestamp_ms, from, upper)?;
@@ -141,7 +141,7 @@ impl SegmentReader {
     /// # Errors
     /// See [`ReadError`].
     pub fn find_max_timestamp(&self, from: Offset, upper: Offset) -> Result<Vec<Entry>, ReadError> {
-        self.load_summaries(Offset::ZERO, |_| false);
+        self.load_summaries(Offset::ZERO, |_| false)?;
         let view = self.open_view()?;
         let from = view.start.max(from);
         let mut greatest: Option<i64> = None;

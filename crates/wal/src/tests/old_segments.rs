@@ -149,3 +149,22 @@ fn the_spill_is_congested_only_during_a_pass_that_rolls_many_segments() {
         assert_eq!((was_congested, node.wal.is_spill_congested()), (expected, false));
     }
 }
+
+#[test]
+fn the_size_of_a_log_is_estimated_without_a_read() {
+    let mut test = Aged::new(20);
+    assert_eq!(test.count(Call::Read, |node, _| _ = node.steppers.summaries.step()), 0);
+    assert_eq!(test.log.size_bytes(), 20 * BATCH_BYTES);
+}
+
+#[test]
+fn a_shutdown_ends_a_lookup_that_loads_summaries() {
+    let (sender, result) = mpsc::sync_channel(1);
+    let reads = Aged::new(20).count(Call::Read, |node, log| {
+        let done = move |found: Result<_, _>| sender.send(found.is_ok()).unwrap();
+        log.find_by_timestamp(18, Offset(0), Offset(20), Box::new(done));
+        node.wal.flush_and_close().unwrap();
+        node.steppers.reader.step();
+    });
+    assert!(result.try_recv() == Ok(false) && reads < 10, "{reads} reads");
+}
