@@ -119,7 +119,7 @@ mod tests {
     use super::*;
     use crate::{
         ControllerError, ControllerResult, CreateTopic, DamagedReplicas, Election, MetadataRecord,
-        ReplicaAssignment, record::PartitionChange, test_controller::ControllerTest,
+        Reassignment, ReplicaAssignment, record::PartitionChange, test_controller::ControllerTest,
     };
 
     /// A list of one-way link failures: the first broker of each pair can't connect to the second.
@@ -247,6 +247,37 @@ mod tests {
                 test.play(planned);
             }
             assert_eq!(leader(&test), 3);
+        }
+    }
+
+    #[test]
+    fn a_move_keeps_its_leader_until_a_final_replica_has_replayed_or_that_leader_fails() {
+        const TOPIC: &str = "__consumer_offsets";
+        for leader_fails in [false, true] {
+            let mut test = ControllerTest::with_brokers(3);
+            let broker_ids = [1, 2, 3].map(BrokerId).to_vec();
+            let assignments = vec![ReplicaAssignment { partition: 0, broker_ids }];
+            test.create(&[CreateTopic { assignments, ..CreateTopic::with_defaults(TOPIC) }]);
+            let topic_id = test.topic_id(TOPIC);
+            let replays = |test: &mut ControllerTest, id, partition| {
+                let replicas = vec![TopicIdPartition { topic_id, partition }];
+                test.controller.reachability_mut().report_replaying(BrokerId(id), replicas);
+            };
+            [2, 3].into_iter().for_each(|id| replays(&mut test, id, 0));
+            let replicas = Some([2, 3].map(BrokerId).to_vec());
+            let request = Reassignment { topic: TOPIC.into(), partition: 0, replicas };
+            let planned = test.controller.alter_reassignments(&[request], true);
+            assert_eq!(test.play(planned), [Ok(())]);
+            assert_eq!(test.partition(TOPIC, 0).leader, Some(BrokerId(1)));
+            assert_eq!(test.controller.finish_replayed_moves().records, []);
+            if leader_fails {
+                test.fence(1).expect("its present registration");
+            } else {
+                replays(&mut test, 3, 1);
+                test.play(test.controller.finish_replayed_moves());
+            }
+            let (state, expected) = (test.partition(TOPIC, 0), if leader_fails { 2 } else { 3 });
+            assert_eq!((state.leader, state.is_reassigning()), (Some(BrokerId(expected)), false));
         }
     }
 }

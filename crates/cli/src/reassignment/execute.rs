@@ -36,6 +36,9 @@ use crate::{
 
 /// How long elections are repeated until the metadata shows the preferred leaders.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long they wait for a node that replays an internal topic, and the pause between attempts.
+const REPLAY_TIMEOUT: Duration = Duration::from_mins(10);
+const REPLAY_BACKOFF: Duration = Duration::from_secs(1);
 /// What the user reads when a command ends before its moves.
 pub(crate) const MOVES_GO_ON: &str = "the reassignments continue in the cluster: `tidelog \
                                       cluster moves` shows them, and `--watch` waits for them";
@@ -141,7 +144,7 @@ pub(crate) async fn execute(
     let moves = count(targets.len() as u64, "move");
     if args.no_wait {
         let snapshot = Snapshot::poll(cluster, false).await?;
-        elect_preferred(cluster, snapshot, &proposal.scope).await?;
+        elect(cluster, snapshot, &proposal.scope, false).await?;
         throttle::remove_if_idle(cluster, has_decommission).await?;
         let command = for_this_cluster("`tidelog cluster moves`");
         output::text(&format!("started {moves}; {command} shows the progress\n"))?;
@@ -184,9 +187,19 @@ fn check_accepted(rejected: &[(PartitionKey, String)]) -> Result<(), Failure> {
 /// Makes the preferred replicas lead, in the partitions where they are in sync and no move runs.
 pub(crate) async fn elect_preferred(
     cluster: &mut Cluster,
-    mut snapshot: Snapshot,
+    snapshot: Snapshot,
     scope: &BTreeSet<PartitionKey>,
 ) -> Result<(), Failure> {
+    elect(cluster, snapshot, scope, true).await
+}
+
+async fn elect(
+    cluster: &mut Cluster,
+    mut snapshot: Snapshot,
+    scope: &BTreeSet<PartitionKey>,
+    awaits_replay: bool,
+) -> Result<(), Failure> {
+    let mut waiting_since = None;
     let retries = cluster.retry.start().within(ELECTION_TIMEOUT);
     loop {
         let needs_election = |key: &&PartitionKey| {
@@ -202,8 +215,23 @@ pub(crate) async fn elect_preferred(
         requests::elect_preferred(cluster, &partitions).await?;
         if retries.backoff(()).await.is_err() {
             let left = count(partitions.len() as u64, "partition");
-            note(&format!("the preferred leader election may not have finished in {left}"));
-            return Ok(());
+            let is_internal =
+                |key: &&PartitionKey| cluster.topic(&key.0).is_some_and(|it| it.is_internal);
+            let Some(key) = partitions.iter().find(is_internal).filter(|_| awaits_replay) else {
+                note(&format!("the preferred leader election may not have finished in {left}"));
+                return Ok(());
+            };
+            let name = partition_name(key);
+            let since = waiting_since.get_or_insert_with(|| {
+                note(&format!("waiting for the preferred leader of {name} to replay it"));
+                Instant::now()
+            });
+            if since.elapsed() > REPLAY_TIMEOUT {
+                let message = format!("the preferred replica doesn't lead {left}, such as {name}");
+                let tip = "check `tidelog status`, and run the command again";
+                return Err(Failure::new(Exit::Failed, message).tip(tip));
+            }
+            tokio::time::sleep(REPLAY_BACKOFF).await;
         }
         snapshot = Snapshot::poll(cluster, false).await?;
     }

@@ -29,7 +29,7 @@ const CHUNK_BYTES: usize = 128 << 10;
 const READ_BACKOFF: Duration = Duration::from_secs(10);
 /// Backoff before replaying a log again whose shard didn't fit into memory.
 const EVICTION_BACKOFF: Duration = Duration::from_mins(10);
-/// A log with fewer offsets loads at once, so it never counts as replaying.
+/// A log with fewer offsets loads at once, so its replay is not reported.
 const REPLAY_OFFSETS_MIN: i64 = 1000;
 
 /// The shards of the partitions that this broker replicates but doesn't lead.
@@ -164,7 +164,16 @@ impl<S: Shard> StandbyShards<S> {
     }
 
     fn report_replaying(&self) {
-        let replaying = self.shards.values().filter(|standby| standby.is_replaying());
+        let metadata = self.context.metadata.load();
+        let replaying = self.shards.values().filter(|standby| {
+            // A move can copy a long log between two heartbeats.
+            let state = metadata.image.topics().partition(standby.partition.id());
+            let is_new =
+                state.is_some_and(|it| it.adding_replicas.contains(&self.context.replicas.me));
+            let log = standby.partition.log();
+            let is_long = log.log_end_offset() >= log.log_start_offset().plus(REPLAY_OFFSETS_MIN);
+            standby.is_replaying() && (is_new || is_long)
+        });
         let ids = replaying.map(|standby| standby.partition.id()).collect();
         *lock(&self.context.metrics.replaying) = ids;
     }
@@ -198,10 +207,7 @@ impl<S: Shard> StandbyShard<S> {
 
     /// A shard that has failed or was evicted doesn't count, because waiting for it is useless.
     fn is_replaying(&self) -> bool {
-        let log = self.partition.log();
-        !self.is_current
-            && (self.loader.is_some() || self.start_at.is_zero())
-            && log.log_end_offset() >= log.log_start_offset().plus(REPLAY_OFFSETS_MIN)
+        !self.is_current && (self.loader.is_some() || self.start_at.is_zero())
     }
 
     fn stop_until(&mut self, start_at: Duration) {

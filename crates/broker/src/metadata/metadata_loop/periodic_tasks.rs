@@ -23,6 +23,7 @@ impl RunningLoop {
     /// restores preferred leaders.
     pub(super) fn run_periodic_tasks(&mut self) {
         self.grow_topics();
+        self.finish_replayed_moves();
         self.move_replicas();
         self.balance_leaders();
         self.inputs.members.iter_mut().for_each(|it| it.review_voting_brokers(&self.image));
@@ -58,6 +59,14 @@ impl RunningLoop {
         if let partitions @ 1.. = records.iter().filter(is_change).count() {
             info!(partitions, "adding replicas to topics created before all brokers registered");
         }
+        if !records.is_empty() {
+            self.propose(records, Vec::new());
+        }
+    }
+
+    fn finish_replayed_moves(&mut self) {
+        let active = self.active.as_ref().expect("this node is not the active controller");
+        let records = active.controller.finish_replayed_moves().records;
         if !records.is_empty() {
             self.propose(records, Vec::new());
         }

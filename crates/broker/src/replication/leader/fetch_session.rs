@@ -224,7 +224,7 @@ impl SessionGuard {
         fetched
     }
 
-    /// Reads one partition, and queues it again if necessary. Returns `None` while it needs the disk.
+    /// Reads one partition, and queues it again if needed. Returns `None` while it needs the disk.
     fn take_turn(
         &mut self,
         slot: Slot,

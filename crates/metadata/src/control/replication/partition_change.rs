@@ -24,6 +24,14 @@ pub(crate) struct ElectionRules<'a> {
     pub topic_id: Option<TopicId>,
 }
 
+impl ElectionRules<'_> {
+    /// Returns how many of the topic's partitions a broker is replaying.
+    fn replays_on(&self, broker_id: BrokerId) -> usize {
+        let replaying = self.reachability.replaying(broker_id).iter();
+        replaying.filter(|replica| Some(replica.topic_id) == self.topic_id).count()
+    }
+}
+
 impl PartitionRegistration {
     /// Returns the effective minimum ISR size for the `configured` value, capped at the number of
     /// replicas. Replicas that a reassignment is still adding don't count, so the partition stays
@@ -96,10 +104,7 @@ pub(crate) fn update_leader_and_isr(
     if !state.leader.is_some_and(|leader| state.isr.contains(&leader)) {
         let in_sync = state.replicas.iter().copied().filter(|id| state.isr.contains(id));
         let mut in_sync = Vec::from_iter(in_sync);
-        in_sync.sort_by_key(|id| {
-            let replaying = rules.reachability.replaying(*id).iter();
-            replaying.filter(|replica| Some(replica.topic_id) == rules.topic_id).count()
-        });
+        in_sync.sort_by_key(|id| rules.replays_on(*id));
         state.leader = rules.reachability.best_leader(in_sync.into_iter(), state, cluster);
     }
     state.last_known_elr.retain(|id| state.replicas.contains(id) && !state.isr.contains(id));
@@ -136,6 +141,11 @@ fn finish_reassignment(state: &mut PartitionRegistration, rules: ElectionRules) 
     finished.adding_replicas.clear();
     if finished.isr.len() < finished.min_insync_replicas(rules.min_insync_replicas) {
         return false;
+    }
+    let removes_leader =
+        state.leader.is_some_and(|id| state.isr.contains(&id) && removed.contains(&id));
+    if removes_leader && finished.isr.iter().all(|id| rules.replays_on(*id) > 0) {
+        return false; // see `finish_replayed_moves`
     }
     *state = finished;
     true
