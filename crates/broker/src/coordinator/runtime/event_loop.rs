@@ -95,6 +95,7 @@ pub(crate) async fn run_coordinator<S: Shard>(parts: Coordinator<S>) {
                     let queued = from_fn(|| commands.try_recv().ok()).take(REQUESTS_PER_TURN);
                     batch.extend(queued);
                     shards.is_behind = batch.len() == REQUESTS_PER_TURN;
+                    shards.update_memory_use();
                     shards.handle_all(&shared, batch.drain(..).flatten());
                 }
             }
