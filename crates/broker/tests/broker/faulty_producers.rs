@@ -99,7 +99,7 @@ fn a_forgotten_producer_continues_in_order_after_one_retry_on_any_connection() {
     for reconnects in [false, true] {
         let mut test = with_topic(&[]);
         assert_eq!(send(&test, 1000, 0), (0, 0));
-        test.advance_ms(DAY_MS);
+        test.advance_ms(2 * DAY_MS);
         let sequences = [1, 2, 3, 4, 5];
         let mut attempt = |sequence| {
             if reconnects {

@@ -124,7 +124,7 @@ fn a_producer_with_a_lost_batch_starts_over_and_others_continue() {
     assert_eq!(produce(&damaged, "topic", idempotent(1000, 1, 2, &["kept"])), (0, 9));
 
     let damaged = start_with_damaged(&test, "lost");
-    damaged.advance_ms(86_400_000);
+    damaged.advance_ms(2 * 86_400_000);
     let next = idempotent(1000, 0, 2, &["kept"]);
     assert_eq!(
         produce_after_retries(&damaged, "topic", &next, 1),
