@@ -115,7 +115,13 @@ impl Evidence<'_> {
         let (end, cuts) = self.replicas.iter().find_map(|it| Some((it.leader_end?, &it.cuts)))?;
         let first = self.election.and_then(|it| cuts.iter().find(|cut| cut.0 >= it.leader_epoch));
         // A consumer may commit its position in the lost records only after the election.
-        let last = cuts.last().filter(|cut| offset > end && cut.0.is_unclean_since(LeaderEpoch(0)));
+        let last = cuts.last().filter(|cut| cut.0.is_unclean_since(LeaderEpoch(0)));
+        if let Activity::Commits(to) = self.position.activity
+            && (self.is_named && last.is_none() && (offset..to).contains(&end))
+        {
+            return Some((offset.max(self.readable.start)..to, SkipCause::BeyondEnd));
+        }
+        let last = last.filter(|_| offset > end);
         let (from, cause) =
             first.or(last).map_or((end, SkipCause::BeyondEnd), |cut| (cut.1, SkipCause::Truncated));
         (from < offset).then_some((from..offset, cause))
@@ -224,6 +230,16 @@ mod tests {
             let it =
                 Evidence { may_have_markers, has_found_record, ..evidence(&position, &history) };
             assert_eq!(!it.verdict().deleted.is_empty(), is_loss, "{appended_from}, {markers}");
+        }
+    }
+
+    #[test]
+    fn a_commit_beyond_the_end_skips_from_the_previous_commit() {
+        for (to, from) in [(100, None), (101, Some(95))] {
+            let (position, history) =
+                (position(95, Activity::Commits(Offset(to))), history(|_| ()));
+            let expected = from.map(|from| (Offset(from)..Offset(to), SkipCause::BeyondEnd));
+            assert_eq!(evidence(&position, &history).verdict().skipped, expected);
         }
     }
 

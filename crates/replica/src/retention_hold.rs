@@ -2,7 +2,7 @@
 //!
 //! Nothing here is stored. Whatever a replica doesn't know, or has not been sent lately, holds.
 
-use std::{collections::BTreeMap, ops::Range, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use tidelog_types::{Offset, retention_hold::HoldFact};
 
@@ -37,13 +37,12 @@ impl RetentionHold {
     }
 
     /// Applies a report. An offset beyond the log's end refers to lost records, so it is unknown.
-    /// The log ends with the `markers`, for which no group waits.
-    pub fn on_report(&mut self, fact: &HoldFact, markers: &Range<Offset>, now: Duration) {
+    /// Even a marker is held, because a paused consumer continues there.
+    pub fn on_report(&mut self, fact: &HoldFact, log_end: Offset, now: Duration) {
         let expires_at = now + REPORT_LIFETIME;
         match fact {
             HoldFact::Group { group_id, offset } => {
-                let offset = offset.filter(|it| (Offset::ZERO..=markers.end).contains(it));
-                let offset = offset.map(|it| if markers.contains(&it) { markers.end } else { it });
+                let offset = offset.filter(|it| (Offset::ZERO..=log_end).contains(it));
                 if let Some(position) = self.groups.get_mut(group_id) {
                     *position = GroupPosition { offset, expires_at };
                 }
@@ -114,8 +113,7 @@ mod tests {
             (16, HoldFact::DiskLow, None, "a"),
             (30, group("a", Some(60)), None, "b"),
             (31, group("b", Some(100)), Some(60), ""),
-            (32, group("a", Some(97)), Some(97), ""),
-            (33, group("a", Some(98)), Some(100), ""),
+            (33, group("a", Some(99)), Some(99), ""),
             (34, HoldFact::Rewind(Offset(10)), Some(10), ""),
             (34, HoldFact::Rewind(Offset(20)), Some(10), ""),
             (35, group("a", Some(90)), Some(10), ""),
@@ -126,7 +124,7 @@ mod tests {
             (66, HoldFact::Rewind(Offset(-1)), Some(0), ""),
         ] {
             let now = Duration::from_secs(second);
-            hold.on_report(&fact, &(Offset(98)..Offset(100)), now);
+            hold.on_report(&fact, Offset(100), now);
             let found = (hold.held_from(now), String::from_iter(hold.silent_groups(now)));
             assert_eq!(found, (held_from.map(Offset), silent.to_owned()), "at {second}");
         }

@@ -82,7 +82,8 @@ pub fn reset_command(loss: &ListedLoss) -> Option<String> {
     let (group, topic) = (shell_operand(loss.group()?), loss.topic.as_ref()?);
     let create = match loss.loss_kind() {
         LossKind::DeletedUnreadIdle => return None,
-        LossKind::OffsetExpired => "--create ", // the group may have expired with its offsets
+        // The group may have expired with its offsets, or never have started.
+        LossKind::OffsetExpired | LossKind::DeletedUnread => "--create ",
         _ => "",
     };
     let target = match &Vec::from_iter(loss.reset_offsets())[..] {

@@ -101,8 +101,8 @@ impl ReplicaManager {
             let partition = topics.with_id(id.topic_id).and_then(|it| it.log(id.partition));
             let Some(partition) = partition else { continue };
             let (mut state, now) = (partition.shared.lock(), partition.shared.clock.elapsed());
-            let markers = state.replica.last_markers();
-            state.hold.iter_mut().for_each(|hold| hold.reports.on_report(fact, &markers, now));
+            let log_end = state.replica.log_end_offset();
+            state.hold.iter_mut().for_each(|hold| hold.reports.on_report(fact, log_end, now));
         }
     }
 }

@@ -265,6 +265,25 @@ fn the_loss_of_a_named_group_is_a_problem_at_once_even_without_an_offset() {
 }
 
 #[test]
+fn deleting_a_named_group_right_after_its_first_commit_reports_no_committed_record() {
+    let test = start(NAMED);
+    assert_entries(&test, &NOTHING);
+    commit(&test, 10);
+    trim(&test, 10);
+    test.call(2, &DeleteGroupsRequest::default().with_groups_names(vec![group("group")]));
+    assert_entries(&test, &NOTHING);
+}
+
+#[test]
+fn a_named_groups_commit_beyond_the_end_is_reported_before_the_next_check() {
+    let test = start(NAMED);
+    commit(&test, 3);
+    commit(&test, 15);
+    until("the entry exists", || !losses(&test).recorded.is_empty());
+    assert_entries(&test, &["offset_invalid 3 to 14"]);
+}
+
+#[test]
 fn a_share_group_that_passes_deleted_records_has_an_entry() {
     let test = start(&[]);
     let id = test.metadata(12).topics.into_iter().find(|it| !it.is_internal).unwrap().topic_id;

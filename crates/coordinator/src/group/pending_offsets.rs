@@ -68,6 +68,13 @@ impl PendingOffsets {
         offsets.find(|it| it.producer_id == producer_id && !it.is_superseded).map(|it| &it.value)
     }
 
+    /// Returns the highest offset that an open transaction would commit in a partition.
+    pub(crate) fn highest(&self, topic: &str, partition: i32) -> Option<Offset> {
+        self.partitions.first_key_value()?; // most groups have none, and the key needs memory
+        let offsets = self.partitions.get(&(topic.into(), partition))?.iter();
+        offsets.filter(|it| !it.is_superseded).map(|it| it.value.offset).max()
+    }
+
     /// Removes a producer's offset.
     pub(crate) fn abort(&mut self, producer_id: ProducerId, topic: &Arc<str>, partition: i32) {
         self.take(producer_id, topic, partition);

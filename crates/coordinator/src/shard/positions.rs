@@ -27,7 +27,7 @@ pub struct GroupPosition {
     pub committed_ms: Option<i64>,
     /// The leader epoch of the last record read, if the commit names one.
     pub leader_epoch: Option<LeaderEpoch>,
-    /// The later offsets that a share group has finished.
+    /// The later offsets that a share group has finished, or an open transaction commits.
     pub finished: Vec<Range<Offset>>,
     /// What the group does there.
     pub activity: Activity,
@@ -73,7 +73,11 @@ impl GroupSummary<'_> {
         }
         let positions = self.offsets().filter_map(|(topic, partition, offset)| {
             if let Some(commit) = self.entry.offsets.get(topic, partition) {
-                return Some(committed(&group_id, partition, commit));
+                let pending = self.entry.offsets.pending.highest(topic, partition);
+                let finished = Vec::from_iter(
+                    pending.filter(|to| *to > commit.offset).map(|to| commit.offset..to),
+                );
+                return Some(GroupPosition { finished, ..committed(&group_id, partition, commit) });
             }
             let id = TopicIdPartition { topic_id: self.metadata.topic(topic)?.0, partition };
             Some(GroupPosition::stopped(&group_id, id, offset))
@@ -91,6 +95,9 @@ impl GroupShard {
 
     /// Returns the positions that a plan replaces or deletes, and those from which a group's first
     /// member begins. Call it before the plan is replayed.
+    ///
+    /// A transaction's advance counts when its offsets arrive, because its producer may delete the
+    /// records before the marker gets here. After an abort, the old position is checked again.
     #[must_use]
     pub fn positions_before(&self, planned: &Planned) -> Vec<GroupPosition> {
         let mut positions = Vec::new();
@@ -104,10 +111,15 @@ impl GroupShard {
         for event in &planned.events {
             match event {
                 Event::Record(record) => positions.extend(self.replaced_by(record)),
+                Event::TxnRecord { record, .. } => {
+                    positions.extend(self.replaced_by(record).filter(|it| !it.is_rewind()));
+                }
                 Event::Marker { producer, marker, .. }
                     if marker.result == TransactionResult::Commit =>
                 {
-                    positions.extend(self.replaced_by_transaction(producer.id));
+                    positions.extend(
+                        self.replaced_by_transaction(producer.id).filter(GroupPosition::is_rewind),
+                    );
                 }
                 _ => {}
             }
@@ -121,7 +133,7 @@ impl GroupShard {
             Event::TxnRecord { record, .. } => self.replaced_by(record),
             _ => None,
         });
-        replaced.filter(|it| matches!(it.activity, Activity::Commits(to) if to < it.offset))
+        replaced.filter(GroupPosition::is_rewind)
     }
 
     fn replaced_by(&self, record: &GroupRecord) -> Option<GroupPosition> {
@@ -158,10 +170,12 @@ impl GroupShard {
         partition: i32,
         new: &OffsetCommitValue,
     ) -> Option<GroupPosition> {
-        let entry = self.groups.get(group_id)?;
+        let entry = self.groups.get(group_id);
         let activity = Activity::Commits(new.offset);
-        let Some(before) = entry.offsets.get(topic, partition) else {
-            let offset = match entry.is_added(group_id, &*self.metadata, topic, partition) {
+        let Some(before) = entry.and_then(|it| it.offsets.get(topic, partition)) else {
+            let is_added =
+                entry.is_some_and(|it| it.is_added(group_id, &*self.metadata, topic, partition));
+            let offset = match is_added {
                 true => Offset::ZERO,
                 false => self.metadata.is_held_for(topic, group_id).then_some(NO_COMMIT)?,
             };
@@ -178,6 +192,13 @@ impl GroupShard {
 }
 
 impl GroupPosition {
+    /// Returns whether a commit replaces a higher one.
+    #[must_use]
+    pub fn is_rewind(&self) -> bool {
+        self.offset != NO_COMMIT
+            && matches!(self.activity, Activity::Commits(to) if to < self.offset)
+    }
+
     /// Returns the position of a stopped group without a commit.
     #[must_use]
     pub fn stopped(group_id: &Arc<str>, id: TopicIdPartition, offset: Offset) -> GroupPosition {

@@ -470,14 +470,6 @@ impl<P, F> Replica<P, F> {
         self.deleted_without_records.clone()
     }
 
-    /// Returns the offsets at the log's end that are known to be markers. They may be empty.
-    #[must_use]
-    pub fn last_markers(&self) -> Range<Offset> {
-        let (runs, end) = (&self.marker_runs, self.log_end_offset);
-        let count = if runs.offsets.end == end { runs.last } else { 0 };
-        Offset(end.0 - i64::from(count))..end
-    }
-
     /// Advances the log end offset, the producer state and the transactions past an appended batch.
     fn track_appended_batch(
         &mut self,

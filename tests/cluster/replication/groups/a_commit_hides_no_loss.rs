@@ -1,5 +1,5 @@
 //! Tests that a named group's loss is recorded although nodes stop right after the commit that
-//! passes it, and that a rewind in a transaction causes none.
+//! passes it, and that transactions and offline partitions cause none.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use kafka_protocol::messages::{
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::wait_until,
-    groups::{commit_request, group_coordinated_by, group_id},
+    groups::{commit_request, committed, group_coordinated_by, group_id},
     mirror::Commands,
     network_faults::LinkState,
     node::Node,
@@ -103,6 +103,40 @@ fn a_transaction_that_moves_a_named_group_back_holds_its_records_at_once() {
     assert_eq!(list_offset(&cluster[2], "t", 0, EARLIEST), Some(64));
 }
 
+#[test]
+fn a_transactions_offset_counts_from_its_arrival() {
+    let test = GroupTest::start();
+    NewTopic::on("t", &[&[2]]).set("retention.groups", &test.group).create(&test.cluster[1]);
+    test.commit("t", 1, 0);
+    let advance = test.transactional_commit("t", 9);
+    test.commands.succeed(&["seq 9 | tidelog produce t", "tidelog topic trim t --before 2 --yes"]);
+    wait_until("the offset is pending", CLUSTER_TIMEOUT, || {
+        test.cluster[1].wire().call(&advance, 5).unwrap().topics[0].partitions[0].error_code == 0
+    });
+    test.commands.succeed(&["tidelog topic trim t --before 9 --yes"]);
+    wait_for_checks(&test.cluster[1]);
+    test.wait_for_losses(&["2 offsets of t-0"]);
+}
+
+#[test]
+fn a_new_coordinator_knows_the_log_start_of_an_offline_partition() {
+    let mut test = GroupTest::start();
+    NewTopic::on("t", &[&[2]]).set("retention.groups", &test.group).create(&test.cluster[1]);
+    test.commit("t", 1, 0);
+    test.commands.succeed(&[
+        "tidelog topic move __consumer_offsets --partition=0 --to=1,3 --yes",
+        "seq 9 | tidelog produce t",
+        "tidelog topic trim t --before 5 --yes",
+    ]);
+    wait_for_checks(&test.cluster[3]);
+    test.cluster[2].kill();
+    test.commands
+        .succeed(&["tidelog topic move __consumer_offsets --partition=0 --leader=3 --yes"]);
+    wait_until("node 3 raises the offset", CLUSTER_TIMEOUT, || {
+        committed(&mut test.cluster[3].wire(), &test.group, "t") == Some(5)
+    });
+}
+
 impl GroupTest {
     fn start() -> GroupTest {
         let options = options()
@@ -150,6 +184,13 @@ impl GroupTest {
         let has_all = |list: &str| details.iter().all(|it| list.contains(it));
         self.commands.wait_for("tidelog loss list -o json", has_all);
     }
+}
+
+/// Waits for two checks, since one may have begun already.
+fn wait_for_checks(node: &Node) {
+    let checks = || node.metric("tidelog_group_unread_checks_total").expect("a metric");
+    let before = checks();
+    wait_until("the groups are checked", CLUSTER_TIMEOUT, || checks() > before + 1.0);
 }
 
 fn wait_for_start(leader: &Node, topic: &str, start: i64) {

@@ -15,7 +15,7 @@ use arc_swap::ArcSwap;
 use tidelog_base::lock;
 use tidelog_coordinator::{
     GroupSummary,
-    shard::positions::{Activity, GroupPosition, NO_COMMIT},
+    shard::positions::{Activity, GroupPosition},
 };
 use tidelog_metadata::MetadataImage;
 use tidelog_peers::{Request, Response};
@@ -235,9 +235,7 @@ impl HoldReporter {
 
 fn rewound_to(position: &GroupPosition) -> Option<Offset> {
     match position.activity {
-        Activity::Commits(to) => {
-            (to < position.offset && position.offset != NO_COMMIT).then_some(to)
-        }
+        Activity::Commits(to) => position.is_rewind().then_some(to),
         Activity::Expires => Some(Offset::ZERO), // the group may return at any offset
         _ => None,
     }

@@ -51,8 +51,11 @@ fn a_plan_names_the_position_that_it_replaces_or_resumes() {
     ] {
         assert_eq!(test.shard.positions_before(&test.plan(&request)), expected, "{request:?}");
     }
-    test.txn_commit(producer(1, 0), commit_of(0, 9));
-    for (result, expected) in [(Commit, vec![committed(activity)]), (Abort, vec![])] {
+    let rewind = committed(Activity::Commits(Offset(3)));
+    for (to, result, expected) in
+        [(9, Commit, vec![]), (3, Commit, vec![rewind]), (3, Abort, vec![])]
+    {
+        test.txn_commit(producer(1, 0), commit_of(0, to));
         let marker = GroupRequest::WriteMarker(test.marker(producer(1, 0), result, V1));
         assert_eq!(test.shard.positions_before(&test.plan(&marker)), expected);
     }

@@ -10,6 +10,7 @@ use std::{
 
 use tidelog_base::lock;
 use tidelog_coordinator::{
+    GroupShard,
     missed_records::{Election, Evidence, Verdict},
     shard::positions::{Activity, GroupPosition, NO_COMMIT},
 };
@@ -31,7 +32,7 @@ use super::{
 use crate::{
     coordinator::{
         group::lag_offset_lookup::query_only_leaders, internal_topics::group_shard_of,
-        transaction::TRANSACTION_STATE_TOPIC,
+        runtime::shard_trait::Shard, transaction::TRANSACTION_STATE_TOPIC,
     },
     metrics::groups::{RiskRank, UnreadRisk},
     node_context::NodeContext,
@@ -105,12 +106,16 @@ impl<'a> Checker<'a> {
                 self.retry(observed);
                 continue;
             };
-            lock(&self.shared.log_starts).insert(id, log.log_start_offset);
-            if observed.position.offset == NO_COMMIT && observed.position.committed_ms.is_none() {
+            let lacks_commit =
+                observed.position.offset == NO_COMMIT && observed.position.committed_ms.is_none();
+            if lacks_commit {
                 let seen = self.first_seen_starts.get(&observed.key());
                 observed.position.offset = *seen.unwrap_or(&log.log_start_offset);
                 self.first_seen_starts.insert(observed.key(), observed.position.offset);
-            } else if observed.is_named {
+            }
+            if observed.is_named
+                && (observed.position.activity != Activity::Stopped || !lacks_commit)
+            {
                 self.first_seen_starts.0.remove(&observed.key());
             }
             let election = elections(&image, id).filter(|it| it.follows(&observed.position)).min();
@@ -126,8 +131,23 @@ impl<'a> Checker<'a> {
         self.node.metrics.coordinator.set_at_risk(risks.collect());
         self.end_reminders();
         if ends_pass {
+            self.learn_held_starts().await;
             self.end_pass();
         }
+    }
+
+    /// This node may become a named group's coordinator while one of its partitions is offline.
+    async fn learn_held_starts(&self) {
+        let topics = Arc::clone(&self.node.replicas.topics());
+        if !topics.named(GroupShard::TOPIC).is_ok_and(|it| it.local_partitions().next().is_some()) {
+            return;
+        }
+        let mut queries = Vec::new();
+        for topic in topics.iter().filter(|it| it.settings.hold_cap().is_some()) {
+            let query = |partition| (TopicIdPartition { topic_id: topic.id, partition }, None);
+            queries.extend((0..topic.partition_count()).map(query));
+        }
+        self.query(queries).await;
     }
 
     fn end_reminders(&mut self) {
@@ -157,7 +177,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Returns one result per query. Sends equal queries once.
+    /// Returns one result per query. Sends equal queries once, and remembers the log starts.
     async fn query(&self, all: Vec<(TopicIdPartition, Option<Offset>)>) -> Vec<Option<LogOffsets>> {
         let (mut known, mut queries) = (HashMap::with_capacity(all.len()), Vec::new());
         let indexes = Vec::from_iter(all.into_iter().map(|(id, search_from)| {
@@ -168,6 +188,11 @@ impl<'a> Checker<'a> {
         }));
         let logs =
             query_only_leaders(&self.node.replicas, self.node.cluster.as_ref(), &queries).await;
+        let starts = queries
+            .iter()
+            .zip(&logs)
+            .filter_map(|(query, log)| Some((query.id, log.as_ref()?.log_start_offset)));
+        lock(&self.shared.log_starts).extend(starts);
         indexes.into_iter().map(|index| logs[index]).collect()
     }
 
@@ -403,6 +428,7 @@ impl Case<'_> {
     fn is_suspect(&self) -> bool {
         let GroupPosition { offset, activity, .. } = self.observed.position;
         self.election.is_some()
+            || matches!(activity, Activity::Commits(to) if to > self.log.high_watermark)
             || !(self.log.log_start_offset..=self.log.high_watermark).contains(&offset)
             || (offset < self.log.high_watermark && activity == Activity::Expires)
     }

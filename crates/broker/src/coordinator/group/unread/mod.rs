@@ -26,7 +26,7 @@ use tidelog_coordinator::{
     shard::positions::{Activity, GroupPosition, NO_COMMIT},
 };
 use tidelog_types::{
-    Offset, TopicIdPartition,
+    LeaderEpoch, Offset, TopicIdPartition,
     recorded_loss::{LossChange, LossKey},
 };
 use tokio::sync::{Notify, oneshot};
@@ -126,9 +126,13 @@ impl UnreadCheck {
         resets.push(reset);
     }
 
-    /// Returns the log start offset that the last check of this partition found, or else 0.
+    /// Returns the log start offset of the last check or of this node's replica, or else 0.
     pub fn last_log_start(&self, id: TopicIdPartition) -> Offset {
-        lock(&self.log_starts).get(&id).copied().unwrap_or_default()
+        let topics = self.node.replicas.topics();
+        let replica = topics.with_id(id.topic_id).and_then(|it| it.log(id.partition));
+        let local = replica.and_then(|it| it.local_offsets(LeaderEpoch::NONE).ok());
+        let checked = lock(&self.log_starts).get(&id).copied();
+        checked.max(local.map(|it| it.log_start_offset)).unwrap_or_default()
     }
 
     /// Starts the check of the slice that begins at `next_group`, unless one is waiting already.

@@ -34,6 +34,7 @@ impl Suspect {
         let is_unscreened = log.is_none() && committed_ms.is_none() && offset == Offset::ZERO;
         let is_suspect = missed.is_some()
             || is_unscreened
+            || log.is_some_and(|it| to != offset && to > it.log_end_offset)
             || elections(&node.image.load(), id).any(|it| it.follows(position));
         let time_ms = node.clock.wall_ms();
         is_suspect.then(|| Suspect { position: position.clone(), time_ms, missed })
