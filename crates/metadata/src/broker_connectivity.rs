@@ -257,7 +257,8 @@ mod tests {
             let mut test = ControllerTest::with_brokers(3);
             let broker_ids = [1, 2, 3].map(BrokerId).to_vec();
             let assignments = vec![ReplicaAssignment { partition: 0, broker_ids }];
-            test.create(&[CreateTopic { assignments, ..CreateTopic::with_defaults(TOPIC) }]);
+            let defaults = CreateTopic::with_defaults(TOPIC);
+            test.create(&[CreateTopic { assignments, is_internal: true, ..defaults }]);
             let topic_id = test.topic_id(TOPIC);
             let replays = |test: &mut ControllerTest, id, partition| {
                 let replicas = vec![TopicIdPartition { topic_id, partition }];

@@ -94,6 +94,7 @@ async fn a_loaded_shard_serves_while_another_loads() {
         shared,
         commands,
         report_stats: Box::new(|_| {}),
+        stats_interval: Duration::from_secs(5),
         reporter: reporter.clone(),
         effects: effects.clone(),
     };
