@@ -36,7 +36,7 @@ impl Fixture {
     fn is_replaying_later(&mut self) -> bool {
         self.advance_clock(Duration::from_secs(1));
         self.shards.advance(&self.mailbox);
-        !self.context.metrics.replaying.lock().unwrap().is_empty()
+        !self.context.metrics.replaying.lock().expect("no panic").is_empty()
     }
 }
 
@@ -75,7 +75,7 @@ async fn a_loaded_shard_serves_while_another_loads() {
     let mut test = Fixture::new();
     test.lead(0, &[ME], 1);
     let large = LoggedRecord { key: vec![0; 600_000].into(), value: None, producer: None };
-    (0..8).for_each(|_| _ = test.call(0, &[Logged::Record(large.clone())]).unwrap());
+    (0..8).for_each(|_| _ = test.call(0, &[Logged::Record(large.clone())]).expect("a response"));
     let ShardContext { settings, replicas, wal, clock, metrics, reporter, effects, .. } =
         &*test.context;
     let ((reply, mut response), (sender, commands)) = (oneshot::channel(), mpsc::channel(1));
