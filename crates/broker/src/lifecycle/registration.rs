@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tidelog_metadata::{RegisterBrokerRequest, encode_registration};
 use tidelog_peers::{Heartbeat, Request, Response, RpcError};
 use tidelog_types::{
-    BrokerEpoch, ErrorCode,
+    BrokerEpoch, ErrorCode, TopicIdPartition,
     replication_messages::{BrokenLinks, DiskReport},
 };
 use tidelog_wal::{StorageError, Wal};
@@ -160,6 +160,7 @@ impl LifecycleManager {
                 continue;
             }
             let (hangs, broken_links) = (self.is_disk_hung(), self.cluster.peers.broken_links());
+            let replaying = self.metrics.replaying();
             let heartbeat = Request::Heartbeat(Heartbeat {
                 broker_id: self.registration.broker_id,
                 broker_epoch,
@@ -170,7 +171,7 @@ impl LifecycleManager {
                     syncs: self.wal.take_recent_syncs(),
                     slow_broker: self.replicas.isr_watch().slow_broker.id(),
                 }),
-                replaying: self.metrics.replaying(),
+                replaying: replaying.clone(),
                 cannot_write: hangs || self.is_disk_full(),
                 damaged: self.replicas.mark_repairing(self.wal.damaged_logs()),
                 broken_links: Some(broken_links.clone()),
@@ -202,7 +203,7 @@ impl LifecycleManager {
                 () = sleep_until((sent_at + delay).into()) => {}
                 () = self.cluster.heartbeat_now.notified() => {}
                 _ = leaving.changed() => {}
-                () = self.links_change(&broken_links) => {}
+                () = self.urgent_change(&broken_links, &replaying) => {}
             }
         }
     }
@@ -257,11 +258,13 @@ impl LifecycleManager {
         timeout(CATCH_UP_TIMEOUT, published.wait_for(|it| *it >= index)).await.is_ok()
     }
 
-    /// Waits until the set of broken links differs from the set last reported to the controller.
-    async fn links_change(&self, reported: &BrokenLinks) {
+    /// Waits until the broken links differ from the reported ones, or another replay has begun.
+    async fn urgent_change(&self, links: &BrokenLinks, replaying: &[TopicIdPartition]) {
         loop {
             sleep(LINK_CHECK_INTERVAL * self.cluster.peers.idle_slowdown()).await;
-            if self.cluster.peers.broken_links() != *reported {
+            if self.cluster.peers.broken_links() != *links
+                || self.metrics.replaying().iter().any(|id| !replaying.contains(id))
+            {
                 return;
             }
         }
