@@ -245,9 +245,7 @@ pub fn patch_offset_and_epoch(
 }
 
 fn read_field<const N: usize>(bytes: &[u8; BATCH_HEADER_LEN], position: usize) -> [u8; N] {
-    let mut field = [0; N];
-    field.copy_from_slice(&bytes[position..position + N]);
-    field
+    *bytes[position..].first_chunk().expect("a field must lie within the batch header")
 }
 
 fn write_field<const N: usize>(
