@@ -42,7 +42,7 @@ pub struct WalConfig {
     pub spill_threads: usize,
     /// The threads that may serve reads from the page cache at once.
     pub read_threads: usize,
-    /// The spilled bytes that stay in the tail cache under load, while appends leave room for them.
+    /// The spilled bytes that stay in the tail cache while readers lag, if appends leave room.
     pub cached_bytes: u64,
     /// The limit on bytes queued for the WAL writer. Appends wait at the limit.
     /// `wal.queue.max.bytes`

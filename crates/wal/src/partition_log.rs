@@ -512,6 +512,7 @@ impl Log {
         let metrics = &self.shared.metrics;
         let Some(entries) = state.tail.iter_from(from, state.spilled_end) else {
             metrics.tail_misses.inc();
+            self.shared.spilled_since_miss.store(0, Ordering::Relaxed);
             return Ok(cold(upper));
         };
         metrics.tail_hits.inc();

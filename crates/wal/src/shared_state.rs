@@ -73,6 +73,8 @@ pub(crate) struct WalShared {
     pub(crate) spill_wanted: AtomicBool,
     /// The tail cache size, in bytes, at which the writer wakes the spill thread.
     pub(crate) spill_due_bytes: AtomicU64,
+    /// The bytes spilled since a read last missed the tail cache. It starts very large.
+    pub(crate) spilled_since_miss: AtomicU64,
     /// Whether some logs have requested a spill through their `is_spill_wanted` flag.
     log_spills_wanted: AtomicBool,
     /// The number of writes to segments that the spill thread has completed.
@@ -266,6 +268,7 @@ impl WalShared {
             roll_wanted: AtomicBool::new(false),
             spill_wanted: AtomicBool::new(false),
             spill_due_bytes: AtomicU64::new(0),
+            spilled_since_miss: AtomicU64::new(u64::MAX / 2),
             spill_writes: AtomicU64::new(0),
             log_spills_wanted: AtomicBool::new(false),
             is_client_waiting: AtomicBool::new(false),

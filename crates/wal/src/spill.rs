@@ -389,6 +389,7 @@ impl Spill {
 
     fn record_spilled(&mut self, log: &Arc<LogInner>, part: PartitionSpill) {
         self.shared.metrics.spill_bytes.inc_by(part.spilled.batch_bytes);
+        self.shared.spilled_since_miss.fetch_add(part.spilled.batch_bytes, Ordering::Relaxed);
         log.update_segment_bytes();
         self.evictable_bytes += part.evictable.iter().map(|step| step.bytes).sum::<u64>();
         self.evictable.extend(part.evictable);

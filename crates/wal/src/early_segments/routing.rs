@@ -16,6 +16,10 @@ use crate::{
 /// The number of consecutive appends with few bytes in flight after which batches go through the
 /// WAL again.
 const QUIET_MAX: u32 = 64;
+/// Even a saturating load has short dips. So each busy append lets the load outlast so many quiet
+/// ones, up to a limit.
+const CREDIT_PER_BUSY_APPEND: u32 = 4;
+const CREDIT_MAX: u32 = 1024;
 /// A burst of up to this multiple of a low threshold starts no early file in a quiet partition.
 const BURST_FACTOR: u64 = 4;
 
@@ -41,6 +45,19 @@ pub(crate) struct BurstHistory {
     quiet: u32,
     /// The number of short files since the last long one. Each doubles the cooldown.
     short_files: u32,
+    /// The number of quiet appends that still count as a dip in a high load.
+    credit: u32,
+}
+
+impl BurstHistory {
+    /// Counts an append, and returns whether the load has dropped.
+    fn on_append(&mut self, is_busy: bool) -> bool {
+        (self.quiet, self.credit) = match is_busy {
+            true => (0, (self.credit + CREDIT_PER_BUSY_APPEND).min(CREDIT_MAX)),
+            false => (self.quiet.saturating_add(1), self.credit.saturating_sub(1)),
+        };
+        self.quiet >= QUIET_MAX && self.credit == 0
+    }
 }
 
 impl LogState {
@@ -70,7 +87,7 @@ impl LogState {
             file,
             roll_tracker,
             cooldown_bytes: doubled.min(limits.segment_bytes).max(cooldown_bytes),
-            long_bytes_min: limits.segment_bytes / 2,
+            long_bytes_min: limits.segment_bytes / 4,
         }));
     }
 
@@ -96,8 +113,7 @@ impl LogState {
                 false => shortened,
             };
             let is_busy = in_flight_bytes >= config.early_bytes_min.min(own_sync_bytes_min / 2);
-            self.bursts.quiet = if is_busy { 0 } else { self.bursts.quiet.saturating_add(1) };
-            if self.bursts.quiet >= QUIET_MAX {
+            if self.bursts.on_append(is_busy) {
                 self.early_cooldown = self.early_cooldown.max(self.bursts.cooldown_bytes);
             }
             return None;
@@ -105,9 +121,8 @@ impl LogState {
         let is_busy = in_flight_bytes >= active.file.bytes_to_continue(config, own_sync_bytes_min);
         // Where early files are slower than the WAL, each further batch prolongs that.
         let are_syncs_costly = own_sync_bytes_min > config.own_sync_bytes_default();
-        let step = if are_syncs_costly { QUIET_MAX / 2 } else { 1 };
-        self.bursts.quiet = if is_busy { 0 } else { self.bursts.quiet + step };
-        if !can_be_early || self.bursts.quiet >= QUIET_MAX {
+        let has_dropped = self.bursts.on_append(is_busy);
+        if !can_be_early || has_dropped || (are_syncs_costly && self.bursts.quiet >= 2) {
             self.begin_early_cooldown();
             return None;
         }

@@ -18,6 +18,8 @@ use crate::{
 /// Batches are evicted in steps of the tail cache's base size divided by this, so that the newest
 /// stay cached. An idle node keeps one step.
 const EVICTION_DIVISOR: u64 = 16;
+/// After a read has missed the cache, the cache stays large until it has been refilled this often.
+const REFILLS_AFTER_MISS: u64 = 16;
 /// The drop in the tail cache's size that is worth returning to the operating system.
 const RELEASE_BYTES_MIN: u64 = 4 << 20;
 
@@ -225,7 +227,11 @@ impl Spill {
     fn spilled_bytes_kept(&self) -> u64 {
         let config = &self.shared.config;
         let room = (config.tail_bytes_max / 4 * 3).saturating_sub(self.unspilled_bytes());
-        config.cached_bytes.min(room).max(config.tail_bytes_max / EVICTION_DIVISOR)
+        // A larger cache costs producers processor time, so it is kept only while readers lag.
+        let since_miss = self.shared.spilled_since_miss.load(Ordering::Relaxed);
+        let is_needed = since_miss < REFILLS_AFTER_MISS * config.cached_bytes;
+        let wanted = if is_needed { config.cached_bytes } else { 0 };
+        wanted.min(room).max(config.tail_bytes_max / EVICTION_DIVISOR)
     }
 }
 

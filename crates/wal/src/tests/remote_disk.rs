@@ -117,12 +117,13 @@ fn short_bursts_start_no_early_file() {
 
 #[test]
 fn only_a_short_early_file_delays_the_next() {
-    for (batches, expected) in [(20, 0), (120, 11)] {
-        let mut test = Test::new(1, true);
+    for (batches, dip, expected) in [(20, 110, 0), (1200, 1023, 11)] {
+        let config = WalConfig { early_cooldown_bytes: 1000 * BATCH_BYTES, ..config() };
+        let mut test = Test::with_config(1, true, config);
         test.write(10);
         assert_eq!(test.write(batches), batches - 6);
-        let written_once: u64 = (0..66).map(|_| test.write(1)).sum();
-        assert_eq!(written_once, 63, "the file ends when the load has dropped");
+        let written_once: u64 = (0..1026).map(|_| test.write(1)).sum();
+        assert_eq!(written_once, dip, "a longer load outlasts a longer dip");
         assert_eq!(test.write(20), expected, "after {batches} batches");
     }
 }
@@ -142,7 +143,7 @@ fn bursts_soon_start_no_more_segments_and_a_longer_load_is_written_once_again() 
         let mut test = Test::new(1, true);
         let segments = [(); 20].map(|()| {
             let burst = std::iter::repeat_n(20, groups);
-            burst.chain([1; 70]).for_each(|batches| _ = test.write(batches));
+            burst.chain([1; 1030]).for_each(|batches| _ = test.write(batches));
             test.node.spill().unwrap();
             test.node.wal.shared().metrics.segments.get()
         });
@@ -152,16 +153,22 @@ fn bursts_soon_start_no_more_segments_and_a_longer_load_is_written_once_again() 
 }
 
 #[test]
-fn the_configured_bytes_of_spilled_batches_stay_cached() {
-    for cached_bytes in [512 << 10, 3 << 20] {
-        let config = WalConfig { cached_bytes, tail_bytes_base: 512 << 10, ..config() };
-        let mut test = Test::with_config(1, false, config);
-        for _ in 0..160 {
+fn more_spilled_batches_stay_cached_only_while_readers_lag() {
+    let (small, large) = (512 << 10, 1 << 20);
+    let config = WalConfig { cached_bytes: large, tail_bytes_base: small, ..config() };
+    let mut test = Test::with_config(1, false, config);
+    for (reads, written, expected) in
+        [(false, 2 * large, small), (true, 2 * large, large), (false, 16 * large, small)]
+    {
+        if reads {
+            test.logs[0].read(Offset(0), Offset(1), 1, true).unwrap();
+        }
+        for _ in 0..written / (50 * BATCH_BYTES) {
             test.write(50);
             test.node.spill().unwrap();
         }
         let cached = test.logs[0].inner.state().tail.bytes();
-        assert!(cached.abs_diff(cached_bytes) < 64 << 10, "{cached} instead of {cached_bytes}");
+        assert!(cached.abs_diff(expected) < 64 << 10, "{cached} instead of {expected}");
     }
 }
 
