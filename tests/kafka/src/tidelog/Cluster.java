@@ -209,7 +209,9 @@ public final class Cluster implements ClusterInstance {
         nodes().forEach(Node::start);
         waitForReadyBrokers();
         clusterId = anyBroker().metadata().clusterId();
-        if (config.numControllers() > 1) await("the controllers", () -> quorumSize() == nodes.size());
+        // The quorum's leader publishes its members' progress once a tick. A test's own settings may forbid this request.
+        boolean hasDefaults = config.serverProperties().isEmpty() && !anyBroker().needsLogin;
+        if (config.numControllers() > 1 || hasDefaults) await("the quorum", () -> caughtUpMembers() == nodes.size());
         if (config.features().getOrDefault(Feature.TRANSACTION_VERSION, (short) 2) == 1)
             await("transaction version 1", () -> setFeature(Feature.TRANSACTION_VERSION, 1, UpgradeType.SAFE_DOWNGRADE));
         // At the initial level 0, the first member would switch Streams groups on.
@@ -219,10 +221,11 @@ public final class Cluster implements ClusterInstance {
         }
     }
 
-    private int quorumSize() throws Exception {
+    private long caughtUpMembers() throws Exception {
         try (Admin admin = admin()) {
             var quorum = admin.describeMetadataQuorum().quorumInfo().get();
-            return quorum.voters().size() + quorum.observers().size();
+            return Stream.concat(quorum.voters().stream(), quorum.observers().stream())
+                .filter(member -> member.lastCaughtUpTimestamp().isPresent()).count();
         }
     }
 
