@@ -33,41 +33,15 @@ fn json_lines(text: &str) -> Value {
     text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()).collect()
 }
 
-#[test]
-fn what_cannot_be_decoded_is_hex_with_a_reason_and_the_other_records_are_decoded() {
-    // Each message's full name repeats the package, so the compiler would need a gigabyte.
-    let messages = String::from_iter((0..2_000).map(|number| format!("message M{number} {{}}")));
-    let too_costly = format!("package {}; {messages}", "p".repeat(500_000));
-    let too_deep = "message M {".repeat(100_000);
-    let too_large = " ".repeat(3 << 20);
-    let nulls = r#"{"type":"array","items":"null"}"#;
-    let registry = SchemaRegistry::start(&[
-        ("AVRO", STATUS),
-        ("AVRO", "{"),
-        ("PROTOBUF", &too_costly),
-        ("JSON", &too_large),
-        ("AVRO", nulls),
-        ("PROTOBUF", &too_deep),
-    ]);
-    let cases = [
-        (framed(1, PAID), ""),
-        (framed(1, b"\x7f"), "schema 1: cannot decode the record"),
-        (framed(2, PAID), "schema 2: the schema is invalid"),
-        (framed(3, PAID), "while it loaded the schema"),
-        (framed(3, PAID), "while it loaded the schema"),
-        (framed(4, PAID), "larger than 2 MiB"),
-        (framed(5, b"\x80\x80\x80\x10\0"), "schema 5: cannot decode the record"),
-        (framed(6, PAID), "nested too deeply"),
-        (framed(9, PAID), "it has no /schemas/ids/9"),
-        (framed(1, PAID), ""),
-    ];
-    let repeated_misses = vec![framed(9, PAID); 30];
-    let values = cases.iter().map(|it| it.0.clone()).chain(repeated_misses.clone());
-    let node = node_with(&registry.url, values.collect());
-    let console = Console::of(&node, &[]);
-    let page = console.json("topics/t/records?from=start");
+/// Checks the console and `consume`, and returns the lines that `consume` has printed.
+fn assert_decoded_or_reason(
+    node: &Node,
+    registry: &SchemaRegistry,
+    cases: &[(Vec<u8>, &str)],
+) -> Value {
+    let page = Console::of(node, &[]).json("topics/t/records?from=start");
     let printed =
-        run(&node, &format!("tidelog consume t -o json --schema-registry {}", registry.url));
+        run(node, &format!("tidelog consume t -o json --schema-registry {}", registry.url));
     let printed = json_lines(&printed);
     for (index, (_, reason)) in cases.iter().enumerate() {
         let (shown, line) = (&page["records"][index]["value"], &printed[index]);
@@ -81,14 +55,57 @@ fn what_cannot_be_decoded_is_hex_with_a_reason_and_the_other_records_are_decoded
             assert!(has_reason(&line["value_error"]), "{reason}: {line}");
         }
     }
+    printed
+}
+
+// This schema can use most of a command's time for decoding, so it has a test of its own.
+#[test]
+fn a_schema_that_ends_the_decoder_affects_only_its_own_records() {
+    // Each message's full name repeats the package, so the compiler would need a gigabyte.
+    let messages = String::from_iter((0..2_000).map(|number| format!("message M{number} {{}}")));
+    let too_costly = format!("package {}; {messages}", "p".repeat(500_000));
+    let registry = SchemaRegistry::start(&[("AVRO", STATUS), ("PROTOBUF", &too_costly)]);
+    let fatal = (framed(2, PAID), "while it loaded the schema");
+    let cases = [(framed(1, PAID), ""), fatal.clone(), fatal, (framed(1, PAID), "")];
+    let node = node_with(&registry.url, cases.iter().map(|it| it.0.clone()).collect());
+    assert_decoded_or_reason(&node, &registry, &cases);
+}
+
+#[test]
+fn what_cannot_be_decoded_is_hex_with_a_reason_and_the_other_records_are_decoded() {
+    let too_deep = "message M {".repeat(100_000);
+    let too_large = " ".repeat(3 << 20);
+    let nulls = r#"{"type":"array","items":"null"}"#;
+    let registry = SchemaRegistry::start(&[
+        ("AVRO", STATUS),
+        ("AVRO", "{"),
+        ("PROTOBUF", &too_deep),
+        ("JSON", &too_large),
+        ("AVRO", nulls),
+    ]);
+    let cases = [
+        (framed(1, PAID), ""),
+        (framed(1, b"\x7f"), "schema 1: cannot decode the record"),
+        (framed(2, PAID), "schema 2: the schema is invalid"),
+        (framed(3, PAID), "nested too deeply"),
+        (framed(4, PAID), "larger than 2 MiB"),
+        (framed(5, b"\x80\x80\x80\x10\0"), "schema 5: cannot decode the record"),
+        (framed(9, PAID), "it has no /schemas/ids/9"),
+        (framed(1, PAID), ""),
+    ];
+    let repeated_misses = vec![framed(9, PAID); 30];
+    let values = cases.iter().map(|it| it.0.clone()).chain(repeated_misses.clone());
+    let node = node_with(&registry.url, values.collect());
+    let console = Console::of(&node, &[]);
+    let printed = assert_decoded_or_reason(&node, &registry, &cases);
     let requests = registry.requests();
     let found = console.json("topics/t/records?search=value.status%3Dpaid");
-    assert_eq!(column(&found["records"], "/offset"), [0, 9]);
+    assert_eq!(column(&found["records"], "/offset"), [0, 7]);
     // Each of the four misses may expire and be fetched again, but not once for every record.
     assert!(registry.requests() - requests < repeated_misses.len(), "misses are not cached");
 
-    let (status, lines) = console.get("topics/t/records/download?records=0.9_0.1_0.99_7.0");
-    assert_eq!((status, json_lines(&lines)), (200, json!([printed[9], printed[1]])));
+    let (status, lines) = console.get("topics/t/records/download?records=0.7_0.1_0.99_7.0");
+    assert_eq!((status, json_lines(&lines)), (200, json!([printed[7], printed[1]])));
     assert_eq!(console.get("topics/t/records/download").0, 400);
 }
 
