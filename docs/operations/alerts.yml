@@ -314,12 +314,19 @@ groups:
           description: "After log.cleaner.replica.wait.max.ms they are removed, and the replica must copy its partitions again."
           runbook_url: "docs/operations/runbooks.md#tombstoneswaitforreplica"
       - alert: LogDamaged
-        expr: increase(tidelog_wal_corrupt_records_total{job="tidelog"}[10m]) + increase(tidelog_wal_damaged_ranges_total{job="tidelog"}[10m]) > 0 or tidelog_partitions_unavailable{job="tidelog"} + tidelog_partitions_damaged{job="tidelog"} > 0
+        expr: tidelog_partitions_unavailable{job="tidelog"} + tidelog_partitions_damaged{job="tidelog"} > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has damaged data on its disk"
           description: "The node refuses requests for damaged or lost records. /readyz names the partitions, and the node's log names the files."
           runbook_url: "docs/operations/runbooks.md#logdamaged"
+      - alert: DiskCorruptedData
+        expr: increase(tidelog_wal_corrupt_records_total{job="tidelog"}[10m]) + increase(tidelog_wal_damaged_ranges_total{job="tidelog"}[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has found damaged data in the last ten minutes"
+          description: "The disk may be failing, even if the node has repaired the data."
+          runbook_url: "docs/operations/runbooks.md#diskcorrupteddata"
       # Every node exports the cluster's list. The notes of groups that no topic names page nobody.
       - alert: LossRecorded
         expr: max by (job, kind) (tidelog_node_recorded_losses{job="tidelog", kind!~"deleted_unread_idle|offset_expired"}) > 0

@@ -481,7 +481,7 @@ tests:
               runbook_url: docs/operations/runbooks.md#tombstoneswaitforreplica
       - {alertname: TombstonesWaitForReplica, eval_time: 35m, exp_alerts: []}
 
-  - name: LogDamaged fires when damage is found
+  - name: Repaired damage raises DiskCorruptedData, and not LogDamaged
     interval: 1m
     input_series:
       - {series: 'tidelog_wal_corrupt_records_total{job="tidelog",instance="a"}', values: '0x5 1x30'}
@@ -489,16 +489,17 @@ tests:
       - {series: 'tidelog_wal_corrupt_records_total{job="tidelog",instance="b"}', values: '7x35'}
       - {series: 'tidelog_wal_damaged_ranges_total{job="tidelog",instance="b"}', values: '3x35'}
     alert_rule_test:
-      - {alertname: LogDamaged, eval_time: 5m, exp_alerts: []}
-      - alertname: LogDamaged
+      - {alertname: DiskCorruptedData, eval_time: 5m, exp_alerts: []}
+      - {alertname: LogDamaged, eval_time: 8m, exp_alerts: []}
+      - alertname: DiskCorruptedData
         eval_time: 8m
         exp_alerts:
-          - exp_labels: {severity: critical, job: tidelog, instance: a}
+          - exp_labels: {severity: warning, job: tidelog, instance: a}
             exp_annotations:
-              summary: a has damaged data on its disk
-              description: The node refuses requests for damaged or lost records. /readyz names the partitions, and the node's log names the files.
-              runbook_url: docs/operations/runbooks.md#logdamaged
-      - {alertname: LogDamaged, eval_time: 20m, exp_alerts: []}
+              summary: a has found damaged data in the last ten minutes
+              description: The disk may be failing, even if the node has repaired the data.
+              runbook_url: docs/operations/runbooks.md#diskcorrupteddata
+      - {alertname: DiskCorruptedData, eval_time: 20m, exp_alerts: []}
 
   - name: LogDamaged fires for as long as a partition refuses requests, whenever the damage was found
     interval: 1m

@@ -63,8 +63,10 @@ fn a_flipped_bit() {
     node.restart();
     assert_ne!(node.wire().fetch(TOPIC, 0, 1).unwrap().error_code, 0);
     prometheus.wait_until_firing("LogDamaged", &instance(&node), || ());
+    prometheus.wait_until_firing("DiskCorruptedData", &instance(&node), || ());
     assert_eq!(node.wire().delete_topic(TOPIC).unwrap(), 0);
     prometheus.wait_until_resolved("LogDamaged", || ());
+    prometheus.wait_until_resolved("DiskCorruptedData", || ());
 }
 
 #[test]
