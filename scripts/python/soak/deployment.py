@@ -129,6 +129,7 @@ class Deployment:
 
     def problems(self) -> list[str]:
         problems = [problem for cluster in self.clusters for problem in cluster.problems()]
+        # Only 0.4.0 reports this for a group that no topic names.
         if any("deleted unread" in problem for problem in problems):
             for cluster in self.clusters:
                 self.acknowledge_deleted_unread(cluster)

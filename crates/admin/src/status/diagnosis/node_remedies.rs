@@ -131,7 +131,7 @@ pub(super) fn name_and_remedy(kind: Kind) -> Option<(&'static str, &'static str)
         Kind::GroupAclsInactive => (
             "group_acls_inactive",
             "review them with `tidelog acl list`. Delete them, or upgrade all nodes and add one of \
-             them again, which activates all and rules out a downgrade to 0.3.0",
+             them again. That activates all of them, and rules out a downgrade to 0.3.0",
         ),
         Kind::TokensUnverified => (
             "tokens_unverified",
@@ -147,8 +147,9 @@ pub(super) fn name_and_remedy(kind: Kind) -> Option<(&'static str, &'static str)
         Kind::SlowFollower => ("slow_follower", SLOW_FOLLOWER_REMEDY),
         Kind::SlowDisk => (
             "slow_disk",
-            "check the node's disk (iostat, the volume's limits), and stop no other node. It \
-             returns by itself after 10 s with a healthy disk, or up to 10 minutes after relapses",
+            "check the node's disk (iostat, the volume's limits), and stop no other node. The \
+             node rejoins the ISRs once its disk has been healthy for 10 s. If the disk was slow \
+             repeatedly, that takes up to 10 minutes",
         ),
         Kind::WritesNotSynced => {
             ("writes_not_synced", "set wal.durability=synced, and restart the node")

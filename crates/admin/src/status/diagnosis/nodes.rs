@@ -397,7 +397,7 @@ fn differing_defaults(cluster: &ClusterFacts) -> Vec<Finding> {
             Vec::from_iter(each).join("; ")
         );
         let remedy = "give all brokers the same value, and remove any that was set with --node. \
-                      This one keeps most";
+                      This command sets the value that keeps the most records";
         let command = format!("tidelog config set {key}={}", most.unwrap_or_default());
         Finding::problem("defaults_differ", text, remedy).with_command(command)
     });

@@ -62,7 +62,8 @@ impl Broker {
             let others = count - names.len();
             names.extend((others > 0).then(|| format!("{others} not listed here")));
             problems.push(Kind::HoldWithoutOffset.with_detail(format!(
-                "retention keeps all records up to its cap for groups without a known offset: {}",
+                "these groups in retention.groups have no known offset, so retention keeps all \
+                 records for them until it reaches a limit: {}",
                 names.join(", ")
             )));
         }
