@@ -106,6 +106,7 @@ pub fn run(command: Command, input: &str) -> String {
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{shown}: {}\n{stdout}\n{stderr}", output.status);
+    eprint!("{stderr}"); // shown only if the test fails
     stdout
 }
 

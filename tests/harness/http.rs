@@ -36,7 +36,8 @@ pub fn request(
     body: &str,
 ) -> io::Result<(u16, String)> {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
-    stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+    // The schema registry may take 30 s for a request.
+    stream.set_read_timeout(Some(Duration::from_secs(35)))?;
     let head = format!("{method_and_path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n");
     let length = body.len();
     stream
