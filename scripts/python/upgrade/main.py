@@ -121,7 +121,8 @@ def upgrade(cluster: Cluster, old: Path, new: Path) -> None:
             if level["finalized"] != before:
                 raise Failed(f"the metadata level changed by itself, from {before} to {level}")
             if name == "new":
-                check_recorded_loss(cluster, node)
+                # The registry can't reach nodes of release 2.
+                check_recorded_loss(cluster, node, NODES[0] if old_has_features else NODES[-1])
             is_mixed = node.number != NODES[-1]
             if is_mixed and level["supported"] > before:
                 cluster.run("cluster", "finalize-upgrade", "--yes", succeeds=False)
@@ -164,8 +165,8 @@ def join_streams_group(node: Node) -> int:
     return high << 8 | low
 
 
-def check_recorded_loss(cluster: Cluster, upgraded: Node) -> None:
-    """The first new node finds a loss. A new controller stores it, and the old release keeps it."""
+def check_recorded_loss(cluster: Cluster, upgraded: Node, lost_after: int) -> None:
+    """Causes a loss after one node's upgrade. A new controller stores it; old nodes keep it."""
     def listed() -> str:
         command = [str(cluster.client), "loss", "list", "--output=json", "-b", upgraded.address]
         return subprocess.check_output(command, text=True, timeout=TIMEOUT_SECONDS)
@@ -174,7 +175,7 @@ def check_recorded_loss(cluster: Cluster, upgraded: Node) -> None:
         if listed() != cluster.losses:
             raise Failed(f"the recorded losses were {cluster.losses}, and are {listed()}")
         return
-    if upgraded.number == NODES[0]:
+    if upgraded.number == lost_after:
         request = urllib.request.Request(f"{cluster.registry}/subjects/lost/versions",
                                          json.dumps({"schema": '"int"'}).encode(),
                                          {"Content-Type": "application/json"})
