@@ -31,6 +31,7 @@ pub mod s3_server;
 pub mod schema_registry;
 pub mod seeded_random;
 pub mod short_loads;
+pub mod slow_reads;
 pub mod small_disk;
 pub mod status;
 pub mod store_server;

@@ -15,6 +15,7 @@ use tidelog_tests::{
     groups::{await_coordinator, commit},
     hanging_disks::hanging_disks,
     node::{Node, Options},
+    slow_reads::slow_reads,
     small_disk::SmallDisk,
     topics::{NewTopic, wait_until_in_sync},
     wire::produce_request,
@@ -106,33 +107,31 @@ fn a_follower_that_keeps_falling_out_of_the_memory_window_but_not_one_catch_up()
     let prometheus = Prometheus::of(&cluster);
     let fallbacks = "sum(tidelog_raft_wal_fallback_total)";
     let before = prometheus.query(fallbacks).remove(0);
-    fall_behind(&mut cluster, 20 * CHANGES_PER_PAUSE, &[]);
+    fall_behind(&mut cluster, 20 * CHANGES_PER_PAUSE);
     let before = before["value"][1].as_str().unwrap();
     prometheus.wait_for(&format!("{fallbacks} > {before}"), || ());
     let has_passed = shorten_durations(&format!("changes({fallbacks}[10m:1m]) == 0"));
     prometheus.wait_for(&has_passed, || ());
     assert!(!prometheus.has_raised(ALERT), "one catch-up is no incident");
 
-    prometheus.wait_until_firing(ALERT, "", || fall_behind(&mut cluster, CHANGES_PER_PAUSE, &[]));
+    prometheus.wait_until_firing(ALERT, "", || fall_behind(&mut cluster, CHANGES_PER_PAUSE));
     prometheus.wait_until_resolved(ALERT, || ());
 }
 
-/// Only syncs can be delayed. A read waits for them while its thread writes a snapshot, which
-/// it does after every change here.
 #[test]
 #[ignore = "waits for long alert windows"]
 fn fallback_reads_from_a_slow_disk() {
-    let mut cluster =
-        Cluster::new(3, small_window().power_loss().set("raft.snapshot.entries", "1"));
-    let disks = hanging_disks(&mut cluster);
+    let mut cluster = Cluster::new(3, small_window());
+    let switch = slow_reads(&mut cluster, "raft-cold", Duration::from_millis(100));
     cluster.restart();
     NewTopic::new(TOPIC, 1, 3).create(&cluster[1]);
     let prometheus = Prometheus::of(&cluster);
     prometheus.wait_until_firing("RaftWalFallbackSlow", "", || {
-        fall_behind(&mut cluster, CHANGES_PER_PAUSE, &disks);
+        fall_behind(&mut cluster, CHANGES_PER_PAUSE);
     });
+    fs::remove_file(switch).unwrap();
     prometheus.wait_until_resolved("RaftWalFallbackSlow", || {
-        fall_behind(&mut cluster, CHANGES_PER_PAUSE, &[]);
+        fall_behind(&mut cluster, CHANGES_PER_PAUSE);
     });
 }
 
@@ -140,16 +139,12 @@ fn small_window() -> Options {
     options().set("raft.entries.memory.max", "5")
 }
 
-/// Pauses a follower while the metadata changes, and waits until it has caught up again. If
-/// there are `slow_disks`, the controller's is slow when the follower resumes.
-fn fall_behind(cluster: &mut Cluster, changes: u64, slow_disks: &[File]) {
+/// Pauses a follower while the metadata changes, and waits until it has caught up again.
+fn fall_behind(cluster: &mut Cluster, changes: u64) {
     let (controller, follower) = (cluster.leader(), cluster.follower());
     cluster[follower].pause();
     change_metadata(&mut cluster[controller].wire(), changes);
-    let disk = slow_disks.get(controller - 1);
-    disk.inspect(|disk| disk.lock().expect("a lock of the test's own"));
     cluster[follower].resume();
-    disk.inspect(|disk| release_late(disk));
     let index = |node: usize| cluster[node].metric("tidelog_raft_applied_index").ok();
     let end = index(controller);
     wait_until("the follower catches up", CLUSTER_TIMEOUT, || index(follower) >= end);

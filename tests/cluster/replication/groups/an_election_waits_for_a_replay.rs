@@ -8,8 +8,9 @@ use std::{
 
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
-    external_programs::{run, tidelog, wait_until},
+    external_programs::{tidelog, wait_until},
     groups::{await_coordinator, commit, commit_request, committed, coordinator},
+    slow_reads::slow_reads,
     status::wait_for_finding,
     topics::{NewTopic, leader_of, wait_until_in_sync},
 };
@@ -33,20 +34,14 @@ fn a_change_of_leader_waits_until_the_replica_has_replayed_the_offsets() {
         wire.call(&commit_request("g", "t", 20, offset), 8).unwrap();
     }
 
-    let [library, block, output] =
-        ["library", "block", "output"].map(|it| cluster.scratch_path(it));
-    let mut compiler = Command::new("cc");
-    compiler.args(["-shared", "-fPIC", "-xc", "-", "-o"]).arg(&library);
-    run(compiler, include_str!("blocked_reads.c"));
-    File::create(&block).unwrap();
     assert!(cluster[first].terminate().success());
-    cluster[first].change(|it| it.env("LD_PRELOAD", library.to_str().unwrap()));
-    cluster[first].change(|it| it.env("READS_BLOCKED_BY", block.to_str().unwrap()));
+    let switch = slow_reads(&mut cluster, "wal-reader", 10 * CLUSTER_TIMEOUT);
     cluster[first].restart();
     wait_until_in_sync(&cluster, OFFSETS, REPLICAS);
     let flags = format!("-b {}", cluster.bootstrap());
     wait_for_finding(&flags, "coordinator_replaying");
 
+    let output = cluster.scratch_path("output");
     let mut command = Command::new(tidelog());
     command.args(format!("topic move {OFFSETS} -p 0 --leader {first} --yes {flags}").split(' '));
     command.stderr(File::create(&output).unwrap());
@@ -60,7 +55,7 @@ fn a_change_of_leader_waits_until_the_replica_has_replayed_the_offsets() {
     assert_ne!(successor, first);
     assert_eq!(commit(&mut cluster[successor].wire(), "g", "t", 60).unwrap(), 0);
 
-    fs::remove_file(&block).unwrap();
+    fs::remove_file(switch).unwrap();
     assert!(election.join().unwrap().status.success());
     wait_until("the first node has the last commit", CLUSTER_TIMEOUT, || {
         committed(&mut cluster[first].wire(), "g", "t") == Some(60)

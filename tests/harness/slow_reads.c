@@ -1,8 +1,7 @@
-// Preloaded into a node, this blocks the reads of its reader threads while the file that
-// READS_BLOCKED_BY names exists.
+// Preloaded into a node, this delays each read of the threads named THREAD by DELAY_MS, or until
+// the file SWITCH is gone. The compiler's command line defines the three.
 
 #define _GNU_SOURCE
-#include <stdlib.h>
 #include <string.h>
 #include <sys/prctl.h>
 #include <sys/uio.h>
@@ -11,6 +10,7 @@
 ssize_t pread64(int file, void *buffer, size_t bytes, off64_t position) {
     char thread[16] = "";
     prctl(PR_GET_NAME, thread);
-    while (!strcmp(thread, "wal-reader") && !access(getenv("READS_BLOCKED_BY"), F_OK)) usleep(10000);
+    for (int ms = 0; ms < DELAY_MS && !strcmp(thread, THREAD) && !access(SWITCH, F_OK); ms += 10)
+        usleep(10000);
     return preadv(file, &(struct iovec){buffer, bytes}, 1, position);
 }
