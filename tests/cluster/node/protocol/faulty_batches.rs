@@ -26,14 +26,15 @@ type Case = (&'static str, Vec<u8>, Option<ResponseError>, &'static [i32]);
 #[test]
 fn faulty_batches_are_rejected_or_corrected() {
     let node = Node::start(Options::default());
-    send_faulty_batches(&mut node.wire());
+    send_faulty_batches(&mut node.wire(), None);
 }
 
 #[test]
 #[ignore = "needs Apache Kafka"]
 fn faulty_batches_are_rejected_or_corrected_on_apache_kafka() {
     let kafka = ApacheKafka::start("", &[]);
-    send_faulty_batches(&mut Wire::connect(kafka.port()).expect("a connection"));
+    let mut wire = Wire::connect(kafka.port()).expect("a connection");
+    send_faulty_batches(&mut wire, Some(InvalidRecord));
 }
 
 #[test]
@@ -55,7 +56,9 @@ fn the_validation_of_compressed_batches_can_be_turned_off_while_the_node_runs() 
     assert_eq!(codes(), [rejected, rejected]);
 }
 
-fn send_faulty_batches(wire: &mut Wire) {
+/// `negative_length` is the error for a compressed record with such a length. Kafka 4.4 rejects
+/// that record, and Tidelog corrects it like any other wrong length.
+fn send_faulty_batches(wire: &mut Wire, negative_length: Option<ResponseError>) {
     let mut wrong = Vec::new();
     let mut expect = |wire: &mut Wire, topic: &str, (name, batch, error, named): Case| {
         let response = send(wire, topic, batch);
@@ -65,8 +68,8 @@ fn send_faulty_batches(wire: &mut Wire) {
     };
     for (codec, topic) in (0..).zip(CODECS) {
         create_topic(wire, topic, &[("message.timestamp.before.max.ms", "3600000")]);
-        for (name, batch, error, named) in malformed_records().into_iter().chain(odd_records(codec))
-        {
+        let cases = malformed_records().into_iter().chain(odd_records(codec, negative_length));
+        for (name, batch, error, named) in cases {
             expect(wire, topic, (name, compressed(&batch, codec), error, named));
         }
         for case in damaged_compression(codec) {
@@ -102,7 +105,7 @@ fn malformed_records() -> Vec<Case> {
     cases.map(case).into()
 }
 
-fn odd_records(codec: u8) -> Vec<Case> {
+fn odd_records(codec: u8, negative_length: Option<ResponseError>) -> Vec<Case> {
     let length = |first| with_records(1, &[&[first], &RECORD[1..]].concat());
     let (wrong_length, wrong_deltas) = match codec {
         0 => (Some(InvalidRecord), None),
@@ -116,7 +119,7 @@ fn odd_records(codec: u8) -> Vec<Case> {
     vec![
         ("a valid record", with_records(1, &RECORD), None, &[]),
         ("a record shorter than its fields", length(12), wrong_length, &[]),
-        ("a negative record length", length(13), wrong_length, &[]),
+        ("a negative record length", length(13), wrong_length.or(negative_length), &[]),
         ("equal offset deltas", with_records(2, &[RECORD, RECORD].concat()), wrong_deltas, &[]),
         ("a key of length -3", with_records(1, &[14, 0, 0, 0, 5, 2, b'v', 0]), None, &[]),
         ("a varint with 35 bits", with_records(1, &excess_bits), None, &[]),
