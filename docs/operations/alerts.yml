@@ -320,8 +320,11 @@ groups:
           summary: "{{ $labels.instance }} has damaged data on its disk"
           description: "The node refuses requests for damaged or lost records. /readyz names the partitions, and the node's log names the files."
           runbook_url: "docs/operations/runbooks.md#logdamaged"
+      # A start finds damage before the first scrape, so Prometheus may see no increase.
       - alert: DiskCorruptedData
         expr: increase(tidelog_wal_corrupt_records_total{job="tidelog"}[10m]) + increase(tidelog_wal_damaged_ranges_total{job="tidelog"}[10m]) > 0
+          or (tidelog_wal_corrupt_records_total{job="tidelog"} + tidelog_wal_damaged_ranges_total{job="tidelog"} > 0
+          and process_start_time_seconds{job="tidelog"} > time() - 600)
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has found damaged data in the last ten minutes"

@@ -135,7 +135,7 @@ pub(crate) fn recover(
     let files = FileCache::new(Arc::clone(&fs), config.open_files_max);
     let dirs = remove_orphan_dirs(&config, &*fs, &checkpoint)?;
     tombstone_stray_logs(&config, &*fs, &dirs, &mut checkpoint, &mut replay)?;
-    let mut segments = open_segments(&config, &files, &checkpoint, &dirs, &mut replay)?;
+    let mut segments = open_segments(&config, &files, &checkpoint, &dirs, &mut replay, &metrics)?;
     let snapshots = load_snapshots(&config, &*fs, &mut replay)?;
     sync_segments(&config, &files, &checkpoint, &mut segments)?;
     let head = Checkpoint {
@@ -436,6 +436,7 @@ fn open_segments(
     checkpoint: &Checkpoint,
     dirs: &BTreeSet<TopicIdPartition>,
     replay: &mut Replay,
+    metrics: &WalMetrics,
 ) -> Result<BTreeMap<TopicIdPartition, Segments>, DiskError> {
     let index_interval_bytes = config.index_interval_bytes;
     let settings = LogSettings { index_interval_bytes, ..LogSettings::default() };
@@ -463,6 +464,7 @@ fn open_segments(
         if let Some(state) = replay.partitions.get_mut(id) {
             for range in report.damaged {
                 if let Some(new) = record_segment_damage(state, entry, range) {
+                    metrics.damaged_ranges.inc();
                     let dir = partition_dir(config, *id);
                     let location = segments.reader().locate_damage(&dir, new.start);
                     damage_report::log_damage(&config.names.partition(*id), &new, &location);

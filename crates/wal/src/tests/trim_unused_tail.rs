@@ -193,6 +193,12 @@ fn a_lost_segment_does_not_resurrect_truncated_batches() {
     }
 }
 
+#[test]
+fn a_start_counts_a_lost_segment_before_any_read() {
+    let test = with_lost_segment_behind_a_stale_batch(1);
+    assert_eq!(test.node.wal.shared().metrics.damaged_ranges.get(), 1);
+}
+
 fn with_lost_segment_behind_a_stale_batch(batches_behind: u64) -> Test {
     let mut test = Test::new();
     test.append(3);

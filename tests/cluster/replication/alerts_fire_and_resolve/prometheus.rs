@@ -131,8 +131,9 @@ fn configuration(targets: &[String]) -> String {
     example.replace(EXAMPLE_TARGETS, &format!("{targets:?}")).replace("15s", SCRAPE_INTERVAL)
 }
 
-/// Shortens the durations in the `expr` and `for` lines, and changes nothing else.
+/// Shortens the durations in the `expr` and `for` lines, and the limit on a process's age.
 fn shorten_rules(rules: &str) -> String {
+    let rules = rules.replace("time() - 600", &format!("time() - {}", 10 * MINUTE.as_secs()));
     let has_windows = |line: &str| ["expr:", "for:"].iter().any(|it| line.trim().starts_with(it));
     let lines = rules.split_inclusive('\n');
     lines
