@@ -6,6 +6,7 @@ use std::{
 };
 
 use tidelog_protocol::extensions::{
+    loss::ListedLoss,
     node_report::{NodeProblem, NodeProblemKind as Kind},
     problem_facts::loss_of_older_node,
 };
@@ -70,17 +71,22 @@ const ACKNOWLEDGE_REMEDY: &str = "If the entry remains after that, end it with";
 /// Returns each recorded loss once, although every node reports it.
 fn recorded_losses(facts: &StatusFacts) -> Vec<Finding> {
     let (mut findings, mut seen) = (Vec::new(), BTreeSet::new());
+    let problems = facts.cluster.nodes.values().flat_map(NodeFacts::problems);
+    let totals = BTreeSet::from_iter(problems.filter_map(|it| group_key(it.facts.loss.as_ref()?)));
     for (id, node) in &facts.cluster.nodes {
         for loss in node.problems().filter(|problem| problem.facts.is_recorded_loss) {
             let sent = loss.facts.loss.as_deref();
             // While a group's loss grows, the nodes report different totals.
             let is_note = loss.kind == Kind::IdleGroupLoss;
-            let group =
-                sent.filter(|_| !is_note).and_then(|it| Some((&it.kind, it.group()?, &it.topic)));
+            let group = sent.filter(|_| !is_note).and_then(group_key);
             if (is_note || group.is_some()) && !seen.insert(group) {
                 continue;
             }
             let listed = sent.or_else(|| loss_of_older_node(&loss.detail, &facts.losses));
+            // A node of 0.4.0 reports each partition of a total that a newer node has sent.
+            if sent.is_none() && listed.and_then(group_key).is_some_and(|it| totals.contains(&it)) {
+                continue;
+            }
             let finding = reported(facts, *id, node, loss).map(|it| Finding {
                 text: loss.detail.clone(),
                 remedy: match group {
@@ -98,6 +104,11 @@ fn recorded_losses(facts: &StatusFacts) -> Vec<Finding> {
         }
     }
     findings
+}
+
+/// Returns the kind, the group and the topic of a group's loss.
+fn group_key(loss: &ListedLoss) -> Option<(&str, &str, Option<&str>)> {
+    Some((&loss.kind, loss.group()?, loss.topic.as_deref()))
 }
 
 /// Joins the coordinators' warnings of the groups that no topic names.

@@ -465,21 +465,37 @@ fn receive(facts: &mut StatusFacts, kind: Kind, detail: &str, typed: Option<Prob
     *report = NodeReport::from_tagged_fields(&fields).unwrap();
 }
 
+fn loss() -> ListedLoss {
+    ListedLoss {
+        kind: "offset_invalid".into(),
+        topic: Some("t".into()),
+        partition: Some(1),
+        subject: "g".into(),
+        offsets: vec![(5, 9)],
+        detail: "skipped".into(),
+        ..ListedLoss::default()
+    }
+}
+
+#[test]
+fn a_loss_that_an_older_and_a_newer_node_report_is_shown_once() {
+    check(&[(
+        |facts| {
+            facts.losses.push(loss());
+            receive(facts, Kind::OffsetInvalid, "recorded loss: skipped (5 to 8)", None);
+            let mut total = Kind::OffsetInvalid.with_detail("the total");
+            (total.facts.is_recorded_loss, total.facts.loss) = (true, Some(loss().into()));
+            facts.cluster.report_mut(2).problems.push(total);
+        },
+        "offset_invalid",
+        &["the total"],
+    )]);
+}
+
 #[test]
 fn the_words_of_a_problem_choose_the_advice_only_for_an_older_node() {
     const WORDS: &str = "recorded loss: the store is lost";
     const RESET: &str = "$ tidelog group reset --topic=t --partition=1 --to=5 g\n";
-    fn loss() -> ListedLoss {
-        ListedLoss {
-            kind: "offset_invalid".into(),
-            topic: Some("t".into()),
-            partition: Some(1),
-            subject: "g".into(),
-            offsets: vec![(5, 9)],
-            detail: "skipped".into(),
-            ..ListedLoss::default()
-        }
-    }
     check(&[
         (
             |facts| receive(facts, Kind::RemoteLogDamaged, WORDS, None),
