@@ -45,6 +45,8 @@ cluster() {
             kill "$(cat /var/run/docker.pid)" && iptables --policy FORWARD ACCEPT
     }
     check "the image is built" build
+    # Every later case would wait for its timeout.
+    [ "$failed" = 0 ] || exit 1
     add_volumes v{01..27} >/dev/null
 }
 

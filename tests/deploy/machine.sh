@@ -148,5 +148,5 @@ add_release() {
     binary=$RELEASES/$(git rev-parse "$1")/tidelog
     [ -x "$binary" ] || TIDELOG_BIN=$TIDELOG_BIN scripts/upgrade --from "$1"
     install -D --strip "$binary" "$STATE/lab/$2/tidelog"
-    git archive "$1" Dockerfile docs/operations | tar -x -C "$STATE/lab/$2"
+    git archive "$1" Dockerfile rust-toolchain.toml docs/operations | tar -x -C "$STATE/lab/$2"
 }
