@@ -174,7 +174,8 @@ impl Checks {
     async fn losses(&mut self) {
         let nodes = self.facts.cluster.nodes.values();
         let problems = nodes.flat_map(|node| node.problems());
-        let of_resets = problems.filter(|problem| problem.kind == NodeProblemKind::OffsetInvalid);
+        let kinds = [NodeProblemKind::OffsetInvalid, NodeProblemKind::DeletedUnread];
+        let of_resets = problems.filter(|problem| kinds.contains(&problem.kind));
         if of_resets.map(|problem| &problem.facts.loss).any(Option::is_none) {
             let losses = losses::list(&self.cluster).await;
             self.facts.losses = self.or_default("recorded losses", losses);

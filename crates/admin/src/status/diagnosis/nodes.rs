@@ -76,15 +76,15 @@ fn recorded_losses(facts: &StatusFacts) -> Vec<Finding> {
     for (id, node) in &facts.cluster.nodes {
         for loss in node.problems().filter(|problem| problem.facts.is_recorded_loss) {
             let sent = loss.facts.loss.as_deref();
+            let listed = sent.or_else(|| loss_of_older_node(&loss.detail, &facts.losses));
+            // A node of 0.4.0 reports each partition of a total that a newer node has sent.
+            if sent.is_none() && listed.and_then(group_key).is_some_and(|it| totals.contains(&it)) {
+                continue;
+            }
             // While a group's loss grows, the nodes report different totals.
             let is_note = loss.kind == Kind::IdleGroupLoss;
             let group = sent.filter(|_| !is_note).and_then(group_key);
             if (is_note || group.is_some()) && !seen.insert(group) {
-                continue;
-            }
-            let listed = sent.or_else(|| loss_of_older_node(&loss.detail, &facts.losses));
-            // A node of 0.4.0 reports each partition of a total that a newer node has sent.
-            if sent.is_none() && listed.and_then(group_key).is_some_and(|it| totals.contains(&it)) {
                 continue;
             }
             let finding = reported(facts, *id, node, loss).map(|it| Finding {
