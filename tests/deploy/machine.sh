@@ -142,11 +142,11 @@ add_releases() {
     add_release 6f12cc8 legacy
 }
 
-# add_release COMMIT NAME: provides its binary, its Dockerfile and its chart in /lab/NAME.
+# add_release COMMIT NAME: provides its binary and its sources in /lab/NAME.
 add_release() {
     local binary
     binary=$RELEASES/$(git rev-parse "$1")/tidelog
     [ -x "$binary" ] || TIDELOG_BIN=$TIDELOG_BIN scripts/upgrade --from "$1"
     install -D --strip "$binary" "$STATE/lab/$2/tidelog"
-    git archive "$1" Dockerfile rust-toolchain.toml docs/operations | tar -x -C "$STATE/lab/$2"
+    git archive "$1" | tar -x -C "$STATE/lab/$2"
 }
