@@ -493,7 +493,7 @@ tests:
       - {alertname: LogDamaged, eval_time: 8m, exp_alerts: []}
       - alertname: DiskCorruptedData
         eval_time: 8m
-        exp_alerts: &corrupted
+        exp_alerts:
           - exp_labels: {severity: warning, job: tidelog, instance: a}
             exp_annotations:
               summary: a has found damaged data in the last ten minutes
@@ -508,7 +508,14 @@ tests:
       - {series: 'tidelog_wal_damaged_ranges_total{job="tidelog",instance="a"}', values: '_x20 1x15'}
       - {series: 'process_start_time_seconds{job="tidelog",instance="a"}', values: '_x20 1190x15'}
     alert_rule_test:
-      - {alertname: DiskCorruptedData, eval_time: 22m, exp_alerts: *corrupted}
+      - alertname: DiskCorruptedData
+        eval_time: 22m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a}
+            exp_annotations:
+              summary: a has found damaged data in the last ten minutes
+              description: The disk may be failing, even if the node has repaired the data.
+              runbook_url: docs/operations/runbooks.md#diskcorrupteddata
       - {alertname: DiskCorruptedData, eval_time: 31m, exp_alerts: []}
 
   - name: LogDamaged fires for as long as a partition refuses requests, whenever the damage was found
