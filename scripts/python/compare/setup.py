@@ -59,7 +59,7 @@ def build_name(sha256: str) -> str:
     """The commit that scripts/compare built, or else the binary's checksum."""
     root = Path(__file__).parents[3]
     if os.environ.get("TIDELOG_BIN") or not (root / ".git").exists():
-        return f"a binary with SHA-256 `{sha256[:12]}`"
+        return f"`{sha256[:12]}` (SHA-256)"
     commit = output("git", "-C", root, "rev-parse", "--short", "HEAD")
     changes = output("git", "-C", root, "status", "--porcelain", "crates", "Cargo.*")
     return f"`{commit}`" + (" with local changes" if changes else "")
