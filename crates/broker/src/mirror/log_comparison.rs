@@ -51,6 +51,8 @@ pub(super) struct Logs<'a> {
     pub end: Offset,
     /// The highest log start offset that either side has shown.
     pub start: Offset,
+    /// The offset after the last record that the source is known to have removed by compaction.
+    compacted_below: Offset,
 }
 
 /// Consecutive batches of one log, each with whether a `read_committed` consumer gets its records.
@@ -78,7 +80,7 @@ impl<'a> Logs<'a> {
         let source = listing.partition((&topic.name, mirrored.source_id), own.id().partition)?;
         let start = Offset::ZERO;
         let end = Offset(i64::MAX);
-        Ok(Logs { mirrors, slot: None, session, source, own, end, start })
+        Ok(Logs { mirrors, slot: None, session, source, own, end, start, compacted_below: start })
     }
 
     /// Finds committed records below the cut-over offset that only the source has, because the
@@ -162,7 +164,7 @@ impl<'a> Logs<'a> {
             let offsets = from.max(self.start)..theirs.next.min(self.end);
             let (theirs_next, is_withheld) = (theirs.next, theirs.batches.is_empty());
             let theirs = Vec::from_iter(theirs.batches.iter().map(|(it, _)| it.batch_header()));
-            let is_compacted = has_removed_records(offsets.start, &theirs);
+            let is_compacted = end_of_removed_records(offsets.start, &theirs).is_some();
             let [ours, theirs] = [ours, theirs].map(|headers| {
                 let shared = headers.into_iter().filter(|it| {
                     it.records_count > 0
@@ -205,6 +207,15 @@ impl<'a> Logs<'a> {
             let differing =
                 keys.values().filter(is_settled).filter(|[a, b]| value(*a) != value(*b));
             if let Some((offset, _)) = differing.flatten().flatten().min() {
+                // The copy's unstable records may include a tombstone that the source has removed.
+                let uncertain_below = self.compacted_below.min(self.own.log().log_end_offset());
+                if self.own.is_mirrored() && self.end < uncertain_below {
+                    return Err(format!(
+                        "the source has compacted records beyond the copy's last stable offset {}; \
+                         run the command again once the mirror has caught up",
+                        self.end
+                    ));
+                }
                 let remedy = match self.own.is_mirrored() {
                     true => "; delete the topic in this cluster to copy it again",
                     false => "",
@@ -232,6 +243,11 @@ impl<'a> Logs<'a> {
             let page =
                 if side == 0 { self.read_source(from).await? } else { self.read_own(from).await? };
             let Page { batches, next, stable_end } = page;
+            if side == 0 {
+                let headers = Vec::from_iter(batches.iter().map(|(it, _)| it.batch_header()));
+                let removed = end_of_removed_records(from, &headers).unwrap_or_default();
+                self.compacted_below = self.compacted_below.max(removed);
+            }
             let hashed = spawn_blocking(move || hash_records(&batches, from)).await;
             for (key, offset, value) in hashed.map_err(|error| error.to_string())?? {
                 if hashes.contains(&key) {
@@ -353,10 +369,16 @@ fn hash_records(
     Ok(hashes)
 }
 
-/// Returns whether consecutive batches lack an offset from `from` on.
-fn has_removed_records(mut from: Offset, batches: &[BatchHeader]) -> bool {
-    batches.iter().any(|it| {
-        let expected = std::mem::replace(&mut from, it.next_offset());
-        it.base_offset > expected || it.records_count <= it.last_offset_delta
-    })
+/// Returns the end of the last gap or incomplete batch in consecutive batches, from `from` on.
+fn end_of_removed_records(mut from: Offset, batches: &[BatchHeader]) -> Option<Offset> {
+    let mut end = None;
+    for batch in batches {
+        if batch.records_count <= batch.last_offset_delta {
+            end = Some(batch.next_offset());
+        } else if batch.base_offset > from {
+            end = Some(batch.base_offset);
+        }
+        from = batch.next_offset();
+    }
+    end
 }

@@ -80,6 +80,8 @@ pub struct SourceLog {
     pub lagging_watermark: Option<i64>,
     /// Omits the partition from fetch responses.
     pub is_stalled: bool,
+    /// Omits it only from the fetches that copy it, and not from those of a comparison.
+    pub is_copy_stalled: bool,
     /// Responds without records, as Kafka does while its tiered storage is slow.
     pub is_slow: bool,
     /// Cuts each response off this many bytes after its first batch.
@@ -177,6 +179,9 @@ impl SourceCluster {
     fn read(&self, request: &SourceFetch) -> Vec<SourceFetchResult> {
         let read = |(partition, offset): &(SourcePartition, Offset)| match self.led_log(partition) {
             Ok(log) if log.is_stalled => SourceFetchResult::Omitted,
+            Ok(log) if log.is_copy_stalled && !request.is_read_committed => {
+                SourceFetchResult::Omitted
+            }
             Ok(log) if !(log.start..=log.end).contains(&offset.0) => SourceFetchResult::OutOfRange,
             Ok(log) => SourceFetchResult::Records(log.read(offset.0, request)),
             Err(error) => SourceFetchResult::Failed(error),

@@ -115,6 +115,30 @@ fn verify_finds_a_missed_tombstone_a_missed_abort_marker_and_a_changed_batch() {
 }
 
 #[test]
+fn a_copied_tombstone_that_is_not_stable_yet_is_no_difference() {
+    let source = MemorySource::with_topics(&["topic"], COMPACTED);
+    source.log("topic", |log| {
+        log.append(&keyed("deleted", Some("value")));
+        log.append(&transactional(7, 0, "committed"));
+        log.append(&keyed("deleted", None));
+    });
+    let test = mirroring(&source);
+    await_copy(&test, &source, "topic");
+    source.log("topic", |log| {
+        log.is_copy_stalled = true;
+        log.end_transaction(7, Commit);
+        log.compact(&[0, 2]);
+    });
+    let Verification { equal, differences, failures, .. } = try_verify(&test, 1);
+    assert_eq!((equal, differences), (0, vec![]));
+    assert!(failures[0].contains("beyond the copy's last stable offset 1;"), "{failures:?}");
+
+    source.log("topic", |log| log.is_copy_stalled = false);
+    await_end(&test, "topic", 4);
+    assert_eq!(verify(&test, 2).equal, 1);
+}
+
+#[test]
 fn verify_finds_a_transaction_that_stays_open_because_its_marker_was_missed() {
     let source = MemorySource::with_topics(&["topic"], COMPACTED);
     source.log("topic", |log| log.append(&transactional(7, 0, "aborted")));
