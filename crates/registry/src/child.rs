@@ -1,6 +1,7 @@
 //! The child process that parses schemas, and the node's side of it.
 //!
-//! A job and its outcome are JSON, each after its length in four bytes.
+//! A job and its outcome are JSON, each after its length in four bytes. A new child first sends
+//! the length 0, so that the node doesn't blame a schema if the child can't start.
 
 use std::{
     env,
@@ -49,6 +50,7 @@ pub fn run_if_parser() -> Option<ExitCode> {
 
 fn serve() -> io::Result<()> {
     let (mut socket, mut length) = (become_child(c"tidelog-parser")?, [0; 4]);
+    socket.write_all(&length)?;
     loop {
         socket.read_exact(&mut length)?;
         let mut json = vec![0; u32::from_be_bytes(length) as usize];
@@ -76,7 +78,10 @@ impl Parser {
         let request = framed(job);
         let why = loop {
             let is_new = idle.is_none();
-            let mut child = idle.take().map_or_else(|| start(self.memory_bytes_max), Ok)?;
+            let mut child = match idle.take() {
+                Some(child) => child,
+                None => start(self.memory_bytes_max).await?,
+            };
             match timeout(JOB_TIME_MAX, exchange(&mut child, &request)).await {
                 Ok(Ok(outcome)) => {
                     *idle = Some(child);
@@ -96,9 +101,18 @@ impl Parser {
     }
 }
 
-fn start(memory_bytes_max: u64) -> Result<ChildProcess, ApiError> {
-    ChildProcess::start(ARGUMENT, memory_bytes_max)
-        .map_err(|why| Code::Unavailable.because(format!("cannot start the schema parser: {why}")))
+async fn start(memory_bytes_max: u64) -> Result<ChildProcess, ApiError> {
+    let why = match ChildProcess::start(ARGUMENT, memory_bytes_max) {
+        Ok(mut child) => match timeout(JOB_TIME_MAX, child.read_part()).await {
+            Ok(Ok(_)) => return Ok(child),
+            Ok(Err(_)) => "its process has ended at once; check that the node can run its own \
+                           binary and call setrlimit"
+                .to_owned(),
+            Err(_) => format!("it isn't ready after {} s; try again", JOB_TIME_MAX.as_secs()),
+        },
+        Err(error) => error.to_string(),
+    };
+    Err(Code::Unavailable.because(format!("cannot start the schema parser: {why}")))
 }
 
 async fn exchange(child: &mut ChildProcess, request: &[u8]) -> io::Result<Outcome> {
@@ -109,4 +123,21 @@ async fn exchange(child: &mut ChildProcess, request: &[u8]) -> io::Result<Outcom
 fn framed(message: &impl Serialize) -> Vec<u8> {
     let json = serde_json::to_vec(message).expect("a job and its outcome must be JSON");
     [&(json.len() as u32).to_be_bytes()[..], &json].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::job::{Document, SchemaType};
+
+    /// The child is this test binary, which refuses the parser's argument and exits.
+    #[tokio::test]
+    async fn a_parser_that_cannot_start_does_not_make_a_schema_invalid() {
+        let parser = Parser::new(256 << 20, IntCounter::new("failures", "failures").unwrap());
+        let text = r#""string""#.to_owned().into();
+        let document = Document { schema_type: SchemaType::Avro, text, references: Vec::new() };
+        let error = parser.run(&Job::Fingerprint(document)).await.unwrap_err();
+        assert_eq!(error.code, Code::Unavailable as u16);
+        assert!(error.message.contains("its process has ended at once"), "{}", error.message);
+    }
 }
