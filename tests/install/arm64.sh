@@ -12,9 +12,13 @@ set -euo pipefail
 if [ "${1:-}" = --inside ]; then
     mkdir "$2/binfmt"
     mount -t binfmt_misc binfmt_misc "$2/binfmt"
+    # A node's child processes don't inherit QEMU_LD_PREFIX.
+    printf '#!/bin/sh\nexec %s -L /usr/aarch64-linux-gnu "$@"\n' "$(command -v qemu-aarch64)" >"$2/qemu"
+    chmod +x "$2/qemu"
     # The bytes at offset 18 of an ELF file name its processor.
-    printf ':aarch64:M:18:\\xb7\\x00::%s:' "$(command -v qemu-aarch64)" >"$2/binfmt/register"
-    export QEMU_LD_PREFIX=/usr/aarch64-linux-gnu
+    printf ':aarch64:M:18:\\xb7\\x00::%s:' "$2/qemu" >"$2/binfmt/register"
+    # Beside a second emulated cluster, a node can take a minute to restart.
+    export RUST_TEST_THREADS=1
     # A release build lacks the file system with which two tests simulate a power loss.
     export excluded='_survive_power_losses_|_loses_power$'
     NODE_BINARY="$2/tidelog" exec "$ROOT/scripts/test" tests/smoke
