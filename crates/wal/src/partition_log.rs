@@ -431,7 +431,19 @@ impl Log {
     /// [`StorageError::Suspect`], [`StorageError::Closed`], [`StorageError::Damaged`] if `to` is in
     /// a damaged range, [`StorageError::Busy`] if the disk cannot be read right now.
     pub fn truncate(&self, leader_epoch: LeaderEpoch, to: Offset) -> Result<Offset, StorageError> {
-        let boundary = self.batch_boundary(to)?;
+        self.truncate_at_boundary(leader_epoch, self.batch_boundary(to)?)
+    }
+
+    /// Truncates the log where the caller knows that a batch starts. It reads nothing, so it also
+    /// works within a damaged range. Returns the new log end offset.
+    ///
+    /// # Errors
+    /// [`StorageError::Closed`].
+    pub fn truncate_at_boundary(
+        &self,
+        leader_epoch: LeaderEpoch,
+        boundary: Offset,
+    ) -> Result<Offset, StorageError> {
         let state = self.inner.state();
         if boundary >= state.log_end {
             return Ok(state.log_end);

@@ -17,7 +17,7 @@ use tidelog_types::{
     replication_messages::{DurableOffsets, FetchOutcome, FetchPosition, FetchedPartition},
     transaction_messages::EndTxnMarker,
 };
-use tidelog_wal::Reservation;
+use tidelog_wal::{Reservation, StorageError};
 use tracing::{info, warn};
 
 use super::{
@@ -274,7 +274,13 @@ impl Partition {
     /// Truncates the log to `to`. Returns whether the replica state must be rebuilt from the log.
     fn truncate(&self, leader_epoch: LeaderEpoch, to: Offset) -> Result<bool, ApplyError> {
         let before = self.log.log_end_offset();
-        self.log.truncate(leader_epoch, to)?;
+        match self.log.truncate(leader_epoch, to) {
+            // Logs diverge between two batches. With guessed epochs, they may not diverge at all.
+            Err(StorageError::Damaged) if self.shared.lock().replica.knows_epochs_from(to) => {
+                self.log.truncate_at_boundary(leader_epoch, to)?
+            }
+            result => result?,
+        };
         let mut state = self.shared.lock();
         let (end, durable_end) = (self.log.log_end_offset(), self.log.durable_end_offset());
         let lacks_batches = state.replica.on_truncated(end, durable_end);

@@ -85,6 +85,12 @@ impl<P, F> Replica<P, F> {
         self.producers.lost_below()
     }
 
+    /// Returns whether the leader epochs from `offset` on come from batches that were readable.
+    #[must_use]
+    pub fn knows_epochs_from(&self, offset: Offset) -> bool {
+        self.skipped_below() <= Some(offset) && !self.needs_state_rebuild
+    }
+
     /// Records that the log has no damage left, if the state reflects all its batches.
     pub fn on_repaired(&mut self) {
         if self.skipped_below().is_none() && !self.needs_state_rebuild {
@@ -184,6 +190,7 @@ mod tests {
             damaged
                 .expect_repaired(&[BatchHeader { attributes: TRANSACTIONAL_BIT, ..batch(10, 1) }]);
             assert_eq!(damaged.transactions.is_complete(), !has_skipped);
+            assert_eq!(damaged.knows_epochs_from(Offset(10)), !has_skipped);
             damaged.adopt_repaired_state(replica(false), &[], 0);
             assert!(damaged.transactions.is_complete() && damaged.skipped_below().is_none());
         }

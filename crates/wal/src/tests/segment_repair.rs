@@ -242,6 +242,43 @@ fn survives_power_losses(skipped: Option<(Call, &str)>) -> bool {
     true
 }
 
+#[test]
+fn a_truncation_within_damage_leaves_only_the_earlier_batches_to_repair() {
+    type Damage = fn(&MemFileSystem);
+    let kinds: [(&str, Damage); 5] = [
+        ("a record", |mem| flip(mem, 8, 100)),
+        ("two batches", |mem| [6, 8].into_iter().for_each(|it| flip(mem, it, 100))),
+        ("a header", |mem| flip(mem, 6, 15)),
+        ("a block", |mem| mem.lose_page(segment(6), 0).unwrap()),
+        ("a file", |mem| mem.remove_file(&segment(6)).unwrap()),
+    ];
+    for (name, damage) in kinds {
+        for (to, crashes) in [6, 8, 10].into_iter().flat_map(|to| [(to, false), (to, true)]) {
+            let mem = stopped_log(0);
+            damage(&mem);
+            let (mut node, mut log) = open(&mem);
+            scrub(&node, 0, 220);
+            assert_eq!(log.truncate_at_boundary(EPOCH, Offset(to)), Ok(Offset(to)));
+            node.append(&log, 3, 500, 50);
+            node.write().unwrap();
+            let expected = [originals(0, to), read_all(&mut node, &log, Offset(to))].concat();
+            if crashes {
+                drop((node, log));
+                mem.crash(1);
+                (node, log) = open(&mem);
+            }
+            (0..2).for_each(|_| node.spill().unwrap());
+            scrub(&node, 220, 440);
+            repair(&mut node, &log);
+            drop((node, log));
+            mem.crash(1);
+            let ((mut node, log), case) = (open(&mem), format!("{name}, {to}, {crashes}"));
+            assert_eq!((log.damage(), log.log_end_offset()), (None, Offset(to + 3)), "{case}");
+            assert!(read_all(&mut node, &log, Offset::ZERO) == expected, "{case}");
+        }
+    }
+}
+
 /// Crash rule 45: during a repair, other records take the segment's offsets.
 pub(super) fn a_truncation_voids_a_repair(is_kept: bool) -> bool {
     let mem = stopped_log(0);
