@@ -130,6 +130,12 @@ fn the_model_follows_a_damaged_leader_whose_followers_lack_the_high_watermark() 
 }
 
 #[test]
+fn a_follower_replaces_a_leader_whose_unreplicated_batch_is_damaged() {
+    assert_passes("damage-before-replication");
+    assert_passes("damage-below-the-minimum-isr");
+}
+
+#[test]
 fn writes_continue_beside_a_follower_whose_syncs_take_about_the_lag_limit() {
     assert_passes("syncs-exceed-the-lag-limit");
 }

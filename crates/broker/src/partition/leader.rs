@@ -11,6 +11,9 @@ use tidelog_wal::{ReadError, ReadOutcome};
 
 use super::{Partition, wake_all};
 
+/// A lag limit that no follower reaches.
+const NO_LAG_LIMIT: Duration = Duration::from_secs(u32::MAX as u64);
+
 /// The replication status of a partition that this broker leads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicationStatus {
@@ -168,6 +171,11 @@ impl Partition {
     ) -> Option<IsrRequest> {
         let mut state = self.shared.lock();
         state.update_follower_progress(now);
+        // Followers can't fetch damaged records. Without them in the ISR, this leader would
+        // acknowledge those records, or the controller would find no replica to take over.
+        let damage_end = self.log.damage().and_then(|it| Some(it.ranges.last()?.end));
+        let blocks_followers = damage_end > Some(state.replica.high_watermark());
+        let lag_max = if blocks_followers { NO_LAG_LIMIT } else { lag_max };
         let (request, wakes) =
             state.replica.propose_isr_change(self.id(), (now, lag_max), eligible);
         let is_lagging = state.replica.isr_lag(now).is_some_and(|lag| lag > lag_max);

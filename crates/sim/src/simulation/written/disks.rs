@@ -5,7 +5,8 @@ use std::{convert::identity, path::PathBuf, time::Duration};
 use rand::{Rng as _, seq::IteratorRandom as _};
 use tidelog_metadata::Reassignment;
 use tidelog_protocol::batch::validation;
-use tidelog_types::{BATCH_HEADER_LEN, Entry};
+use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset};
+use tidelog_wal::ReadOutcome;
 
 use super::{WrittenScenario, steps::ms};
 use crate::{
@@ -13,7 +14,7 @@ use crate::{
     disk_damage::partition_directory,
     fault_plan::{FOR_EVER, FaultKind::*},
     planted_bugs::PlantedBug::*,
-    scenario_config::{Cleanup, Scenario, TOPIC},
+    scenario_config::{Cleanup, Scenario, TOPIC, Timings},
     simulation::Simulation,
     situation_coverage::Situation,
     violation::{Check, ensure},
@@ -121,6 +122,28 @@ pub const SCENARIOS: &[WrittenScenario] = &[
         steps: commit_damaged_batches,
     },
     WrittenScenario {
+        name: "damage-before-replication",
+        planted_bugs: &[],
+        cluster: |plain| Scenario { min_insync: 1, ..two_replicas_with_a_small_cache(plain) },
+        steps: |world| {
+            let (node, to) = (world.follower(), world.leader());
+            world.run_for(ms(100));
+            world.inject(Firewall { from: Some(node), to, lasts: FOR_EVER });
+            world.run_for(ms(50));
+            damage_next_batch_of(world, node);
+        },
+    },
+    WrittenScenario {
+        name: "damage-below-the-minimum-isr",
+        planted_bugs: &[],
+        cluster: two_replicas_with_a_small_cache,
+        steps: |world| {
+            world.run_for(ms(100));
+            let node = world.leave_follower_behind();
+            damage_next_batch_of(world, node);
+        },
+    },
+    WrittenScenario {
         name: "power-loss-after-a-checkpoint",
         planted_bugs: &[UnsyncedSegments, SegmentsDamaged, SnapshotGarbled],
         cluster: |plain| Scenario { tail_bytes_max: 64 << 10, ..single_replica(plain) },
@@ -134,6 +157,35 @@ pub const SCENARIOS: &[WrittenScenario] = &[
 /// With more replicas, a node would copy what it has lost from the others.
 fn single_replica(plain: Scenario) -> Scenario {
     Scenario { min_insync: 1, ..plain.placed_on(&[2], &[1, 3]) }
+}
+
+/// The other partitions push the first one's batches out of the tail cache within the lag limit.
+fn two_replicas_with_a_small_cache(plain: Scenario) -> Scenario {
+    let cluster = plain.with_topic(3, Cleanup::Keep).placed_on(&[2, 3], &[1, 2]);
+    let timings = Timings::Default { is_real_time: true };
+    Scenario { tail_bytes_max: 16 << 10, timings, ..cluster }
+}
+
+/// Damages the only copy of the unacknowledged batch that a follower needs next. The follower must
+/// take over, so that the producer sends the batch again.
+fn damage_next_batch_of(world: &mut Simulation, follower: usize) {
+    let (leader, next) = (world.leader(), world.replica(follower).log().log_end_offset());
+    world.wait_until("the batch is only on the leader's disk", |world| {
+        matches!(world.replica(leader).read_for_follower(next, 1), Ok(ReadOutcome::Cold(_)))
+    });
+    let committed = world.model.partitions[&world.first_partition(TOPIC)].committed_end;
+    ensure!(Check::ScenarioSteps, committed <= next, "the batch is already committed");
+    let batches = spilled_batches(world, leader, next.plus(1)).expect("it must be spilled");
+    let node = &world.nodes[leader];
+    // With an odd seed, the damage begins in the last batch that the follower has.
+    for (segment, position) in batches.iter().rev().take(1 + node.scenario.seed as usize % 2) {
+        node.disk.flip(segment, *position, 0).expect("the position must be in the segment");
+        world.model.damage.flip(node.id, segment);
+    }
+    world.scrub_every_second();
+    world.end_faults();
+    world.wait_until("the follower leads", |world| world.leader() == follower);
+    wait_until_intact(world, &[leader]);
 }
 
 /// The model reads committed batches from the leader. If those are damaged, it must get them from a
@@ -252,32 +304,34 @@ fn damage_every_replica(world: &mut Simulation, produces_for: Duration) -> Vec<u
     let (nodes, id) = (world.in_sync(TOPIC), world.first_partition(TOPIC));
     (world.is_producing, world.has_consumers) = (false, false);
     let end = world.model.partitions[&id].committed_end;
-    // Returns the segment and the last position of each batch below `end`, once all are spilled.
-    let batches = |world: &Simulation, node: usize| {
-        let (disk, mut found) = (&world.nodes[node].disk, Vec::new());
-        for segment in segments(world, node) {
-            let mut position = 0;
-            for batch in validation::split(disk.contents(&segment).ok()?.into()) {
-                position += batch.len() as u64;
-                found.push((segment.clone(), position - 1));
-                if batch.batch_header().next_offset() == end {
-                    return Some(found);
-                }
-            }
-        }
-        None
-    };
     world.wait_until("all have spilled", |world| {
-        nodes.iter().all(|it| batches(world, *it).is_some())
+        nodes.iter().all(|it| spilled_batches(world, *it, end).is_some())
     });
     for (turn, &node) in nodes.iter().enumerate() {
-        let batches = batches(world, node).expect("the batches must stay in the segments");
+        let batches = spilled_batches(world, node, end).expect("they must stay in the segments");
         let own = batches.iter().skip(turn).step_by(nodes.len()).choose(&mut world.random);
         let ((segment, position), node) = (own.expect("each needs a batch"), &world.nodes[node]);
         node.disk.flip(segment, *position, 0).expect("the position must be in the segment");
         world.model.damage.flip(node.id, segment);
     }
     nodes
+}
+
+/// Returns the segment and the last position of each batch that starts below `end`, once all are
+/// spilled.
+fn spilled_batches(world: &Simulation, node: usize, end: Offset) -> Option<Vec<(PathBuf, u64)>> {
+    let (disk, mut found) = (&world.nodes[node].disk, Vec::new());
+    for segment in segments(world, node) {
+        let mut position = 0;
+        for batch in validation::split(disk.contents(&segment).ok()?.into()) {
+            position += batch.len() as u64;
+            found.push((segment.clone(), position - 1));
+            if batch.batch_header().next_offset() >= end {
+                return Some(found);
+            }
+        }
+    }
+    None
 }
 
 fn wait_until_intact(world: &mut Simulation, nodes: &[usize]) {
