@@ -23,6 +23,8 @@ pub struct Follower {
     /// Whether the log may be truncated below its high watermark, because the leader may lack
     /// acknowledged records. Cleared once the log matches the leader's.
     pub(crate) accepts_loss: bool,
+    /// Whether the log has diverged within damage whose leader epochs are unknown.
+    pub(crate) cannot_truncate: bool,
 }
 
 /// The action that a follower takes on its log for a fetch outcome.
@@ -87,6 +89,7 @@ impl Follower {
             is_matched: false,
             notified_high_watermark: high_watermark,
             accepts_loss: false,
+            cannot_truncate: false,
         }
     }
 }

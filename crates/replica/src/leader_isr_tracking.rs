@@ -22,6 +22,8 @@ use crate::{
 /// skips the epoch check for it, which is safe because a broker that restarts without its records
 /// has already been removed from the ISR.
 const ANY_EPOCH: BrokerEpoch = BrokerEpoch(-1);
+/// A lag limit that no follower reaches.
+const NO_LAG_LIMIT: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// The metadata of a partition that this broker leads.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,6 +58,9 @@ pub struct Leader {
     /// map's smallest node would take more memory than the rest of a partition.
     followers: Vec<(BrokerId, FollowerProgress)>,
     min_isr: usize,
+    /// The offsets from the first to the last damaged range that ends above the high watermark.
+    /// Followers can't fetch past them.
+    pub(crate) uncommitted_damage: Option<Range<Offset>>,
 }
 
 impl Leader {
@@ -76,6 +81,7 @@ impl Leader {
             awaits_metadata: false,
             followers: Vec::new(),
             min_isr: 1,
+            uncommitted_damage: None,
         };
         leader.update_replicas(leadership, log_end_offset, now);
         // The previous leader may have left the ISR only because its disk is slow.
@@ -110,7 +116,26 @@ impl Leader {
             return None;
         }
         let others = self.awaited_followers().map(|(_, follower)| follower.durable_end);
-        Some(others.fold(durable_end_offset, Offset::min))
+        // Without followers, damaged records have no other copy. Those of an earlier epoch may
+        // already be committed, so they don't hold the high watermark.
+        let damage = self.uncommitted_damage.as_ref().filter(|it| it.end > self.start_offset);
+        let limit = others.min().or(damage.map(|it| it.start.max(self.start_offset)));
+        Some(limit.map_or(durable_end_offset, |limit| limit.min(durable_end_offset)))
+    }
+
+    /// Returns the lag limit that applies now. Followers that this leader's damage blocks stay in
+    /// the ISR or rejoin it, so that the controller can elect one of them.
+    #[must_use]
+    pub fn lag_limit(&self, configured: Duration) -> Duration {
+        if self.uncommitted_damage.is_some() { NO_LAG_LIMIT } else { configured }
+    }
+
+    /// Returns whether a follower needs a response without records. It reports its durable offsets
+    /// only after a successful fetch, which this leader's damage may prevent.
+    #[must_use]
+    pub fn must_confirm_position(&self, follower: BrokerId, fetch_offset: Offset) -> bool {
+        self.uncommitted_damage.is_some()
+            && self.progress(follower).is_some_and(|it| it.durable_end < fetch_offset)
     }
 
     /// Whether the high watermark waits for this follower.
@@ -342,6 +367,7 @@ impl Leader {
             };
         self.isr.proposed().is_none()
             && !self.is_under_min_isr()
+            && self.uncommitted_damage.is_none()
             && self.followers.iter().all(is_stable)
     }
 

@@ -136,6 +136,16 @@ fn a_follower_replaces_a_leader_whose_unreplicated_batch_is_damaged() {
 }
 
 #[test]
+fn a_leader_without_followers_commits_no_damaged_batch_and_a_restarted_follower_replaces_it() {
+    assert_passes("follower-restarts-behind-damage");
+}
+
+#[test]
+fn a_former_leader_whose_start_finds_its_unreplicated_batch_damaged_rejoins_the_isr() {
+    assert_passes("damaged-leader-restarts");
+}
+
+#[test]
 fn writes_continue_beside_a_follower_whose_syncs_take_about_the_lag_limit() {
     assert_passes("syncs-exceed-the-lag-limit");
 }

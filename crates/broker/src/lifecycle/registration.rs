@@ -173,7 +173,7 @@ impl LifecycleManager {
                 }),
                 replaying: replaying.clone(),
                 cannot_write: hangs || self.is_disk_full(),
-                damaged: self.replicas.mark_repairing(self.wal.damaged_logs()),
+                damaged: self.replicas.mark_repairs(self.wal.damaged_logs()),
                 broken_links: Some(broken_links.clone()),
             });
             // Use half a session, so that a new controller still gets a heartbeat in time.

@@ -279,6 +279,10 @@ impl Partition {
             Err(StorageError::Damaged) if self.shared.lock().replica.knows_epochs_from(to) => {
                 self.log.truncate_at_boundary(leader_epoch, to)?
             }
+            Err(StorageError::Damaged) => {
+                self.shared.lock().replica.on_truncation_refused();
+                return Err(StorageError::Damaged.into());
+            }
             result => result?,
         };
         let mut state = self.shared.lock();

@@ -11,9 +11,6 @@ use tidelog_wal::{ReadError, ReadOutcome};
 
 use super::{Partition, wake_all};
 
-/// A lag limit that no follower reaches.
-const NO_LAG_LIMIT: Duration = Duration::from_secs(u32::MAX as u64);
-
 /// The replication status of a partition that this broker leads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicationStatus {
@@ -81,6 +78,13 @@ impl Partition {
             state.replica.check_position(follower, broker_epoch, position, log_start, now);
         state.schedule_isr_check();
         checked
+    }
+
+    /// Returns whether the first response to a follower must have no records.
+    #[must_use]
+    pub fn must_confirm_position(&self, follower: BrokerId, fetch_offset: Offset) -> bool {
+        let state = self.shared.lock();
+        state.replica.leader().is_some_and(|it| it.must_confirm_position(follower, fetch_offset))
     }
 
     /// Reads whole batches, from the one that contains `from` to the log end, whether synced or
@@ -171,11 +175,8 @@ impl Partition {
     ) -> Option<IsrRequest> {
         let mut state = self.shared.lock();
         state.update_follower_progress(now);
-        // Followers can't fetch damaged records. Without them in the ISR, this leader would
-        // acknowledge those records, or the controller would find no replica to take over.
-        let damage_end = self.log.damage().and_then(|it| Some(it.ranges.last()?.end));
-        let blocks_followers = damage_end > Some(state.replica.high_watermark());
-        let lag_max = if blocks_followers { NO_LAG_LIMIT } else { lag_max };
+        state.replica.on_damage(&self.damaged_ranges());
+        let lag_max = state.replica.leader().map_or(lag_max, |leader| leader.lag_limit(lag_max));
         let (request, wakes) =
             state.replica.propose_isr_change(self.id(), (now, lag_max), eligible);
         let is_lagging = state.replica.isr_lag(now).is_some_and(|lag| lag > lag_max);
@@ -189,6 +190,10 @@ impl Partition {
         drop(state);
         wake_all(wakes);
         request
+    }
+
+    pub(super) fn damaged_ranges(&self) -> Vec<Range<Offset>> {
+        self.log.damage().map(|damage| damage.ranges).unwrap_or_default()
     }
 
     /// Returns whether producers should wait, because a follower that stays in the ISR lags by more

@@ -191,7 +191,10 @@ impl Partition {
             return;
         }
         let now = self.shared.clock.elapsed();
-        let wakes = self.shared.lock().replica.lead(me, leadership, now);
+        let mut state = self.shared.lock();
+        state.replica.on_damage(&self.damaged_ranges());
+        let wakes = state.replica.lead(me, leadership, now);
+        drop(state);
         wake_all(wakes);
         self.delete_below_remote_start();
     }

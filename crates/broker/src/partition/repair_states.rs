@@ -90,10 +90,13 @@ impl ReplicaManager {
         self.topics().with_id(id.topic_id)?.log(id.partition).cloned()
     }
 
-    /// Marks the replicas that the controller must not replace yet.
-    pub(crate) fn mark_repairing(&self, mut damaged: Vec<DamagedReplica>) -> Vec<DamagedReplica> {
-        for DamagedReplica { id, is_repairing, .. } in &mut damaged {
-            *is_repairing = self.local_replica(*id).is_some_and(|it| self.repairs.is_expected(&it));
+    /// Marks the replicas that the controller must not replace yet, and those that can't replicate
+    /// until it does.
+    pub(crate) fn mark_repairs(&self, mut damaged: Vec<DamagedReplica>) -> Vec<DamagedReplica> {
+        for DamagedReplica { id, is_suspect, is_repairing } in &mut damaged {
+            let Some(partition) = self.local_replica(*id) else { continue };
+            *is_repairing = self.repairs.is_expected(&partition);
+            *is_suspect |= partition.shared.lock().replica.cannot_truncate();
         }
         damaged
     }

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use tidelog_types::{BatchHeader, Entry, LeaderEpoch, Offset, transaction_messages::EndTxnMarker};
 
-use super::{Replica, follower_role::has_valid_offsets};
+use super::{Replica, Role, follower_role::has_valid_offsets};
 
 /// Committed batches that another replica has sent for a damaged range.
 #[derive(Debug, Clone, Copy)]
@@ -89,6 +89,27 @@ impl<P, F> Replica<P, F> {
     #[must_use]
     pub fn knows_epochs_from(&self, offset: Offset) -> bool {
         self.skipped_below() <= Some(offset) && !self.needs_state_rebuild
+    }
+
+    /// Records that a follower can't truncate within damage, because it has guessed the leader
+    /// epochs there.
+    pub fn on_truncation_refused(&mut self) {
+        if let Role::Follower(follower) = &mut self.role {
+            follower.cannot_truncate = true;
+        }
+    }
+
+    /// Returns whether this follower can't match the leader's log without a new copy of it.
+    #[must_use]
+    pub fn cannot_truncate(&self) -> bool {
+        matches!(&self.role, Role::Follower(it) if it.cannot_truncate && !it.is_matched)
+    }
+
+    /// Passes the log's damaged ranges to a leader. Call it before the ISR can shrink.
+    pub fn on_damage(&mut self, ranges: &[Range<Offset>]) {
+        let Role::Leader(leader) = &mut self.role else { return };
+        let first = ranges.iter().find(|range| range.end > self.high_watermark);
+        leader.uncommitted_damage = first.zip(ranges.last()).map(|(a, b)| a.start..b.end);
     }
 
     /// Records that the log has no damage left, if the state reflects all its batches.

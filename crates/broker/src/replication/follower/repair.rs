@@ -16,7 +16,7 @@ use crate::{
 /// How a follower fetches in one leader epoch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) enum FetchMode {
-    /// It has sent no position yet.
+    /// It has sent no position yet, or has a damaged log that hasn't matched the leader's.
     #[default]
     Undecided,
     /// It reads the leader's log without storing it, and reports no durable offsets.
@@ -51,7 +51,11 @@ impl FetchMode {
         let damage = partition.log().damage().filter(|_| partition.durable_offsets().is_none());
         let position = match damage {
             None => own,
-            Some(_) if may_be_elected(context, partition, epoch)? => own,
+            // If the log never matches, it can be discarded once this replica has left the ELR.
+            Some(_) if may_be_elected(context, partition, epoch)? => {
+                *self = FetchMode::Undecided;
+                return Some(own);
+            }
             Some(_) if is_checked => discard(partition, own)?,
             Some(_) if context.replicas.repairs.is_expected(partition) => return None,
             Some(damage) => {

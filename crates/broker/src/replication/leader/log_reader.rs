@@ -75,6 +75,11 @@ pub(crate) fn read_from_memory(
         let outcome = FetchOutcome::OutOfRange { log_start_offset, log_end_offset };
         return MemoryRead::Done(FollowerRead::last(outcome));
     }
+    if state.sent_offsets.is_none() && state.partition.must_confirm_position(follower, fetch_offset)
+    {
+        let read = advance(state, follower, offsets, Vec::new());
+        return MemoryRead::Done(FollowerRead { is_behind: !read.leaves, ..read });
+    }
     let read = match fetch_offset < log_end_offset {
         true => state.partition.read_for_follower(fetch_offset, bytes_max),
         false => Ok(ReadOutcome::Entries(Vec::new())),

@@ -126,11 +126,9 @@ pub const SCENARIOS: &[WrittenScenario] = &[
         planted_bugs: &[],
         cluster: |plain| Scenario { min_insync: 1, ..two_replicas_with_a_small_cache(plain) },
         steps: |world| {
-            let (node, to) = (world.follower(), world.leader());
-            world.run_for(ms(100));
-            world.inject(Firewall { from: Some(node), to, lasts: FOR_EVER });
-            world.run_for(ms(50));
+            let node = block_follower(world);
             damage_next_batch_of(world, node);
+            wait_for_takeover(world, node);
         },
     },
     WrittenScenario {
@@ -141,6 +139,27 @@ pub const SCENARIOS: &[WrittenScenario] = &[
             world.run_for(ms(100));
             let node = world.leave_follower_behind();
             damage_next_batch_of(world, node);
+            wait_for_takeover(world, node);
+        },
+    },
+    WrittenScenario {
+        name: "follower-restarts-behind-damage",
+        planted_bugs: &[],
+        cluster: |plain| Scenario { min_insync: 1, ..two_replicas_with_a_small_cache(plain) },
+        steps: restart_follower_behind_damage,
+    },
+    WrittenScenario {
+        name: "damaged-leader-restarts",
+        planted_bugs: &[],
+        cluster: two_replicas_with_a_small_cache,
+        steps: |world| {
+            let (leader, node) = (world.leader(), block_follower(world));
+            damage_next_batch_of(world, node);
+            world.inject(Kill { node: leader, down: ms(500) });
+            world.wait_until_out_of_sync(leader);
+            world.end_faults();
+            world.wait_until_in_sync();
+            wait_until_intact(world, &[leader]);
         },
     },
     WrittenScenario {
@@ -166,8 +185,37 @@ fn two_replicas_with_a_small_cache(plain: Scenario) -> Scenario {
     Scenario { tail_bytes_max: 16 << 10, timings, ..cluster }
 }
 
-/// Damages the only copy of the unacknowledged batch that a follower needs next. The follower must
-/// take over, so that the producer sends the batch again.
+/// Keeps the follower from fetching, and returns it while it is still in the ISR.
+fn block_follower(world: &mut Simulation) -> usize {
+    let (node, to) = (world.follower(), world.leader());
+    world.run_for(ms(100));
+    // The firewall only delays responses, so the waiting fetches must end without records.
+    world.is_producing = false;
+    world.run_for(ms(100));
+    world.inject(Firewall { from: Some(node), to, lasts: FOR_EVER });
+    world.run_for(ms(600));
+    world.is_producing = true;
+    world.run_for(ms(50));
+    node
+}
+
+/// Alone in the ISR, the leader must not acknowledge the batch. The follower must rejoin, although
+/// it can fetch nothing.
+fn restart_follower_behind_damage(world: &mut Simulation) {
+    let (leader, node) = (world.leader(), block_follower(world));
+    let next = world.replica(node).log().log_end_offset();
+    damage_next_batch_of(world, node);
+    world.end_faults();
+    world.wait_until("it is found", |world| world.replica(leader).log().damage().is_some());
+    world.inject(Kill { node, down: ms(1000) });
+    world.wait_until_out_of_sync(node);
+    world.run_for(ms(500));
+    let committed = world.model.partitions[&world.first_partition(TOPIC)].committed_end;
+    ensure!(Check::Durability, committed <= next, "the leader has committed a damaged batch");
+    wait_for_takeover(world, node);
+}
+
+/// Damages the only copy of the unacknowledged batch that a follower needs next.
 fn damage_next_batch_of(world: &mut Simulation, follower: usize) {
     let (leader, next) = (world.leader(), world.replica(follower).log().log_end_offset());
     world.wait_until("the batch is only on the leader's disk", |world| {
@@ -182,6 +230,11 @@ fn damage_next_batch_of(world: &mut Simulation, follower: usize) {
         node.disk.flip(segment, *position, 0).expect("the position must be in the segment");
         world.model.damage.flip(node.id, segment);
     }
+}
+
+/// The follower must replace the damaged leader, so that the producer sends the batch again.
+fn wait_for_takeover(world: &mut Simulation, follower: usize) {
+    let leader = world.leader();
     world.scrub_every_second();
     world.end_faults();
     world.wait_until("the follower leads", |world| world.leader() == follower);
