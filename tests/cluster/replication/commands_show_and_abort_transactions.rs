@@ -91,6 +91,26 @@ fn a_transaction_that_blocks_readers_is_named_and_aborted() {
 }
 
 #[test]
+fn status_does_not_wait_for_writes_that_too_few_replicas_cannot_commit() {
+    let mut cluster = start();
+    Producer::init(&cluster).write("open");
+    succeed(&cluster, &["topic", "alter", TOPIC, "-c", "min.insync.replicas=3", "--yes"]);
+    cluster[3].kill();
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS - 1);
+    let batch = Batch::new(vec![b"uncommitted".to_vec()]);
+    let batch = Batch { producer_id: 7_000_000, producer_epoch: 0, base_sequence: 0, ..batch };
+    let request = produce_request(TOPIC, batch.encode().freeze(), 1);
+    wait_until("the leader has synced the batch", CLUSTER_TIMEOUT, || {
+        let response = cluster[LEADER].wire().call(&request, 8).expect("a response");
+        response.responses[0].partition_responses[0].error_code == 0
+    });
+    let printed = unwrapped(&run(&cluster, &["status"]).0);
+    let note =
+        "open transactions: a partition with too few in-sync replicas has uncommitted writes";
+    assert!(printed.contains(note), "{printed}");
+}
+
+#[test]
 fn a_group_that_has_only_markers_and_aborted_records_left_has_no_lag() {
     let cluster = start();
     let mut producer = Producer::init(&cluster);

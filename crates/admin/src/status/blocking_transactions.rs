@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tidelog_client::Cluster;
+use tokio::time::timeout;
 
-use super::diagnosis::Finding;
+use super::diagnosis::{Finding, StatusFacts};
 use crate::{
-    command_error::Failure,
-    offset_lookup::{Partition, blocked_partitions},
+    command_error::{Exit, Failure},
+    offset_lookup::{Partition, blocked_partitions, by_leader},
     text::printable,
     transaction::{
         abort_command,
@@ -20,6 +21,9 @@ use crate::{
 
 /// The age from which a transaction is reported. Every transaction blocks readers while it is open.
 const AGE_MIN: Duration = Duration::from_secs(5);
+/// The timeout if a blocked partition has too few in-sync replicas. Its leader describes the
+/// producers only once their writes are committed, which they may never be.
+const UNDER_MIN_ISR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A transaction behind which the last stable offset of some partitions waits.
 #[derive(Debug)]
@@ -31,7 +35,10 @@ pub enum BlockingTransaction {
 
 /// Returns the blocking transactions, hanging ones first and then from oldest to newest. Needs the
 /// metadata of all topics. Unless a partition is blocked, it sends two requests to each broker.
-pub(super) async fn find(cluster: &mut Cluster) -> Result<Vec<BlockingTransaction>, Failure> {
+pub(super) async fn find(
+    cluster: &mut Cluster,
+    facts: &StatusFacts,
+) -> Result<Vec<BlockingTransaction>, Failure> {
     if cluster.topic(STATE_TOPIC).is_none() {
         return Ok(Vec::new());
     }
@@ -41,7 +48,18 @@ pub(super) async fn find(cluster: &mut Cluster) -> Result<Vec<BlockingTransactio
         partitions.extend(topic.partitions.iter().map(|of| (name.clone(), of.partition_index)));
     }
     let blocked = blocked_partitions(cluster, &partitions).await;
-    let open = open_in_partitions::find(cluster, &blocked).await?;
+    let may_wait = facts.cluster.partitions.iter().any(|it| {
+        it.isr.len() < it.min_isr(&facts.configs)
+            && blocked.binary_search(&(it.topic.clone(), it.index)).is_ok()
+    });
+    let limit = if may_wait { UNDER_MIN_ISR_TIMEOUT } else { Duration::MAX };
+    let Ok(open) = timeout(limit, open_in_partitions::find(cluster, &blocked)).await else {
+        // Later requests would wait behind the abandoned one.
+        by_leader(cluster, &blocked).into_keys().flatten().for_each(|id| cluster.disconnect(id));
+        let why = "a partition with too few in-sync replicas has uncommitted writes";
+        return Err(Failure::new(Exit::Unavailable, why));
+    };
+    let open = open?;
     let known = open.known.into_iter().filter(|known| known.age >= Some(AGE_MIN));
     let hanging = open.hanging.into_iter().map(BlockingTransaction::Hanging);
     Ok(hanging.chain(known.map(BlockingTransaction::Known)).collect())

@@ -65,7 +65,7 @@ pub async fn check(
     checks.removals().await;
     let admin = checks.admin_pages(admin, bootstrap_node).await;
     // The later checks replace the cached metadata of all topics, which this one needs.
-    let transactions = blocking_transactions::find(&mut checks.cluster).await;
+    let transactions = blocking_transactions::find(&mut checks.cluster, &checks.facts).await;
     checks.facts.blocking_transactions = checks.or_default("open transactions", transactions);
     checks.stuck_groups().await;
     let groups = checks.groups().await;
