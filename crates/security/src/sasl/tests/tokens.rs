@@ -471,7 +471,7 @@ const PROVIDERS: &str = r#"{
         "ver": 1, "cid": "app", "uid": "00u", "scp": ["kafka"], "groups": ["team"]},
     "Auth0": {"iss": "https://DOMAIN/", "aud": ["API_IDENTIFIER", "https://DOMAIN/userinfo"],
         "sub": "auth0|1", "azp": "app", "scope": "openid", "permissions": ["team"]},
-    "Cognito": {"iss": "https://cognito-idp.REGION.amazonaws.com/POOL", "sub": "1-2",
+    "Cognito": {"iss": "https://cognito-idp.REGION.amazonaws.com/POOL_ID", "sub": "1-2",
         "client_id": "app", "token_use": "access", "username": "u", "cognito:groups": ["team"]}
 }"#;
 
