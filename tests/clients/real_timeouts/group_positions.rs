@@ -15,7 +15,9 @@ use serde_json::Value;
 use tidelog_tests::{
     batch::Batch,
     cluster::{CLUSTER_TIMEOUT, Cluster},
-    external_programs::{finish, java, python, run, tidelog, tool, wait_until},
+    external_programs::{
+        PROGRAM_TIMEOUT, finish, java, python, run, tidelog, tool, wait_until, wait_with_backoff,
+    },
     node::Options,
     status::assert_no_group_misses_records,
     topics::{NewTopic, leader_of},
@@ -178,12 +180,22 @@ impl Group {
         values.iter().all(|value| read.contains(value.as_ref()))
     }
 
-    fn await_described(&self, cluster: &Cluster, condition: impl Fn(&Value) -> bool) {
+    /// Returns null if the command fails.
+    fn describe(&self, cluster: &Cluster) -> Value {
         let describe = format!("group describe {} -o json", self.name);
-        wait_until(&describe, CLUSTER_TIMEOUT, || {
-            let output = finish(command(&cluster.bootstrap(), &describe), "");
-            let groups: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-            groups[0]["type"] == self.protocol && condition(&groups[0])
+        let output = finish(command(&cluster.bootstrap(), &describe), "");
+        serde_json::from_slice::<Value>(&output.stdout).unwrap_or_default()[0].clone()
+    }
+
+    fn await_described(&self, cluster: &Cluster, condition: impl Fn(&Value) -> bool) {
+        let mut last = Value::Null;
+        wait_with_backoff(&format!("{} is as expected", self.name), CLUSTER_TIMEOUT, || {
+            let described = self.describe(cluster);
+            if described != last {
+                eprintln!("{described}"); // shown only if the test fails
+                last = described;
+            }
+            last["type"] == self.protocol && condition(&last)
         });
     }
 }
@@ -195,8 +207,9 @@ fn start_cluster(partitions: usize) -> Cluster {
     cluster
 }
 
+/// Returns when each group has a member. On a busy machine, a JVM can take a minute to get there.
 fn start_groups(cluster: &Cluster, label: &str, members: usize) -> [Group; CLIENTS.len()] {
-    CLIENTS.map(|(library, protocol)| {
+    let mut groups = CLIENTS.map(|(library, protocol)| {
         let mut program = match library {
             "java" => java("java", "clients.Latest"),
             "franz" | "sarama" => Command::new(tool("go/latest")),
@@ -205,7 +218,14 @@ fn start_groups(cluster: &Cluster, label: &str, members: usize) -> [Group; CLIEN
         let name = format!("{label}-{library}-{protocol}");
         program.args([&cluster.bootstrap(), library, protocol, &name, &members.to_string()]);
         Group { name, protocol, process: Running::start(program) }
-    })
+    });
+    for group in &mut groups {
+        wait_with_backoff(&format!("{} has a member", group.name), PROGRAM_TIMEOUT, || {
+            group.process.assert_running();
+            group.describe(cluster)["members"][0].is_object()
+        });
+    }
+    groups
 }
 
 fn stop(groups: [Group; CLIENTS.len()]) {

@@ -4,6 +4,7 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
+import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.serialization.StringDeserializer;
 
 /**
@@ -38,7 +39,7 @@ public final class Latest {
                     for (var record : records.records(partition)) {
                         System.out.println(record.value());
                         if (record.value().equals("poison")) {
-                            consumer.seek(partition, record.offset());
+                            seekIfAssigned(consumer, partition, record.offset());
                             Thread.sleep(200);
                             break;
                         }
@@ -51,6 +52,17 @@ public final class Latest {
         } catch (Exception error) {
             error.printStackTrace();
             Runtime.getRuntime().halt(1);
+        }
+    }
+
+    /** With KIP-848, the background thread of a removed member may drop the partition after the poll. */
+    private static void seekIfAssigned(KafkaConsumer<?, ?> consumer, TopicPartition partition, long offset) {
+        try {
+            consumer.seek(partition, offset);
+        } catch (IllegalStateException error) {
+            if (consumer.assignment().contains(partition)) {
+                throw error;
+            }
         }
     }
 }
