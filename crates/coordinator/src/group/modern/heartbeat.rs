@@ -88,6 +88,7 @@ impl ModernPlanner<'_> {
         if let Some((pattern, resolved)) = request.pattern.as_ref().filter(|it| !it.0.is_empty()) {
             self.store_pattern(pattern.as_str().into(), resolved);
         }
+        let may_be_behind = self.group.may_have_missed_response(&member_id, request);
         let member = self.group.updated_member(request);
         self.base.is_plain_heartbeat =
             self.group.members.get(&member_id).is_some_and(|known| **known == member);
@@ -96,10 +97,6 @@ impl ModernPlanner<'_> {
         let has_changed = self.reconcile(&member_id, request.owned.as_ref());
         let current = self.group.assignment_of(&member_id);
         self.renew_session(&member_id, !current.revoking.is_empty());
-        // A client repeats its subscription after an error, because it may have missed a response.
-        let may_be_behind = request.topics.is_some()
-            || request.pattern.is_some()
-            || request.member_epoch != current.epoch;
         let is_recent = self.base.now.elapsed < self.group.schedule.epoch_raised_at + WAITING_MAX;
         let interval_max = self.timing.session_timeout / HEARTBEATS_PER_SESSION;
         Ok(HeartbeatResult {
@@ -171,6 +168,16 @@ impl ModernGroup {
             current.epoch
         );
         Err(GroupError::new(ErrorCode::FencedMemberEpoch, message))
+    }
+
+    /// Returns whether a member sends an earlier epoch, or all fields, as it does after an error.
+    ///
+    /// Only such a member gets an unchanged assignment again. If Java 4.4 receives one while it
+    /// applies the first, it may never apply another, and its later partitions stay unread.
+    fn may_have_missed_response(&self, member_id: &str, request: &MemberHeartbeat) -> bool {
+        let has_all_fields = (request.topics.is_some() || request.pattern.is_some())
+            && (request.rebalance_timeout_ms.is_some() || self.kind == GroupKind::Share);
+        has_all_fields || request.member_epoch != self.assignment_of(member_id).epoch
     }
 
     /// Returns the member with the request's changes. A join replaces all that was known.

@@ -242,6 +242,24 @@ fn a_plain_heartbeat_gets_the_assignment_only_when_that_has_changed() {
 }
 
 #[test]
+fn an_unchanged_assignment_is_repeated_only_after_a_lost_response() {
+    let mut test = with_partitions(1);
+    assert_eq!(test.beat(full("a", 0, &[])), Ok((2, vec![0])));
+    assert_eq!(test.beat(full("b", 0, &[])), Ok((3, vec![])));
+    let brief = |epoch| MemberHeartbeat { rebalance_timeout_ms: None, ..full("a", epoch, &[0]) };
+    for (case, request, is_repeated) in [
+        ("a new epoch", MemberHeartbeat { topics: None, ..brief(2) }, false),
+        ("the previous epoch", MemberHeartbeat { topics: None, ..brief(2) }, true),
+        ("only a subscription", brief(3), false),
+        ("all fields", full("a", 3, &[0]), true),
+    ] {
+        let result = test.send_heartbeat(GroupKind::Consumer, request).unwrap();
+        let expected = is_repeated.then(|| [id(0)].into());
+        assert_eq!((result.member_epoch, result.assignment), (3, expected), "{case}");
+    }
+}
+
+#[test]
 fn an_assignment_lists_each_partition_under_its_own_topic() {
     let other = TopicIdPartition { topic_id: Uuid([10; 16]), partition: 5 };
     let listed = crate::modern_request::by_topic(&[id(0), id(1), other]);
