@@ -53,7 +53,8 @@ def kafka_python() -> None:
         # kafka-python 3.0 forgets a rejoin for added partitions that outlasts one poll, and stalls.
         if consumer._coordinator.rejoining:
             consumer._coordinator.request_rejoin()
-        for partition, records in consumer.poll(200).items():
+        # It also discards a join that completes between two polls, so a poll must outlast a join.
+        for partition, records in consumer.poll(10_000).items():
             for record in records:
                 if not process(record.value):
                     consumer.seek(partition, record.offset)
