@@ -494,7 +494,8 @@ impl Spill {
             // record the new log start offset.
             self.shared.checkpoint_wanted.store(true, Ordering::Release);
         }
-        if self.shared.is_writer_done.load(Ordering::Acquire) {
+        // A pass that began before the stop has written no combined snapshot, so another follows.
+        if pass.pass_start.is_closing {
             let is_clean =
                 |log: &Arc<LogInner>| log.is_deleting() || log.state().oldest_needed.is_none();
             // Frames that the writer could not write on a full disk can never be spilled.

@@ -59,7 +59,7 @@ fn checkpoint(fs: &Arc<dyn FileSystem>) -> Checkpoint {
 }
 
 /// Closes the WAL as [`crate::Wal::flush_and_close`] does.
-fn close(node: Node) {
+pub(super) fn close(node: Node) {
     let Node { wal, mut steppers, .. } = node;
     wal.shared().close();
     while steppers.writer.step().unwrap() != Step::Done {}

@@ -10,7 +10,7 @@ use tidelog_journal::env::{
 };
 use tidelog_types::Offset;
 
-use super::{planted_bugs, support::*};
+use super::{checkpoint::close, planted_bugs, support::*};
 use crate::{Log, Snapshot, WalConfig};
 
 const PARTITIONS: i32 = 8;
@@ -35,8 +35,12 @@ struct Test {
 
 impl Test {
     fn open(mem: MemFileSystem) -> Test {
+        Test::open_with(mem, config())
+    }
+
+    fn open_with(mem: MemFileSystem, config: WalConfig) -> Test {
         let faults = FaultFileSystem::new(Arc::new(mem.clone()));
-        let mut node = Node::open(&(Arc::new(faults.clone()) as _), config()).unwrap();
+        let mut node = Node::open(&(Arc::new(faults.clone()) as _), config).unwrap();
         node.steppers.preallocator.step().unwrap();
         let logs = (0..PARTITIONS).map(|partition| node.log(partition)).collect();
         Test { mem, faults, node, logs }
@@ -85,6 +89,23 @@ fn startup_finds_current_snapshots_in_one_file() {
     let test = test.restart().restart();
     let found: Vec<_> = test.node.recovered.partitions.iter().map(|it| &it.snapshot).collect();
     assert_eq!(found, [&Some(snapshot(2, "first")); PARTITIONS as usize]);
+}
+
+#[test]
+fn a_stop_in_the_middle_of_a_pass_leaves_current_snapshots() {
+    for steps in 0..10 {
+        let only_at_a_stop = WalConfig { combined_snapshot_factor: u64::MAX, ..config() };
+        let mut test = Test::open_with(MemFileSystem::new(), only_at_a_stop);
+        test.append("first");
+        test.node.wal.shared().request_checkpoint();
+        for _ in 0..steps {
+            test.node.steppers.spill.step().unwrap();
+        }
+        close(test.node);
+        drop(test.logs);
+        let ends = Test::open(test.mem).recovered_ends();
+        assert_eq!(ends, [Some(1); PARTITIONS as usize], "the stop came after {steps} steps");
+    }
 }
 
 #[test]
