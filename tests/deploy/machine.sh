@@ -145,8 +145,7 @@ add_releases() {
 # add_release COMMIT NAME: provides its binary and its sources in /lab/NAME.
 add_release() {
     local binary
-    binary=$RELEASES/$(git rev-parse "$1")/tidelog
-    [ -x "$binary" ] || TIDELOG_BIN=$TIDELOG_BIN scripts/upgrade --from "$1"
+    binary=$(scripts/lib/build-release "$1")
     install -D --strip "$binary" "$STATE/lab/$2/tidelog"
     git archive "$1" | tar -x -C "$STATE/lab/$2"
 }

@@ -19,6 +19,7 @@ const THIRD: &str = "tests/formats/79e0991";
 const FOURTH: &str = "tests/formats/6f12cc8";
 const FIFTH: &str = "tests/formats/a1ab0e7";
 const SIXTH: &str = "tests/formats/0ff439e";
+const SEVENTH: &str = "tests/formats/ca2bf81";
 
 /// The records that every start appends to the metadata log. Any other record would change the
 /// stored metadata.
@@ -86,9 +87,21 @@ fn what_the_sixth_release_stored_opens_whole_after_its_kill() {
 }
 
 #[test]
+fn what_the_seventh_release_stored_opens_whole_after_its_stop() {
+    opens_whole(SEVENTH, "stopped.tar.zst");
+}
+
+#[test]
+fn what_the_seventh_release_stored_opens_whole_after_its_kill() {
+    opens_whole(SEVENTH, "killed.tar.zst");
+}
+
+#[test]
 fn released_groups_holds_losses_and_policies_work_after_a_stop_and_a_kill() {
     groups_work(SIXTH, "stopped.tar.zst");
     groups_work(SIXTH, "killed.tar.zst");
+    groups_work(SEVENTH, "stopped.tar.zst");
+    groups_work(SEVENTH, "killed.tar.zst");
 }
 
 #[test]
@@ -96,6 +109,7 @@ fn released_tiered_topics_backups_and_mirrors_work_after_a_stop() {
     features_work(FOURTH, "stopped.tar.zst");
     features_work(FIFTH, "stopped.tar.zst");
     features_work(SIXTH, "stopped.tar.zst");
+    features_work(SEVENTH, "stopped.tar.zst");
 }
 
 #[test]
@@ -103,6 +117,7 @@ fn released_tiered_topics_backups_and_mirrors_work_after_a_kill() {
     features_work(FOURTH, "killed.tar.zst");
     features_work(FIFTH, "killed.tar.zst");
     features_work(SIXTH, "killed.tar.zst");
+    features_work(SEVENTH, "killed.tar.zst");
 }
 
 #[test]
@@ -140,7 +155,7 @@ fn opens_whole(release: &str, archive: &str) {
     let (kept, added) = records.split_at(stored.len().min(records.len()));
     assert_eq!(kept, stored, "metadata is not rewritten");
     // These releases mark their directories, so the node knows a copy, and skips producer ids.
-    let is_known_copy = [FOURTH, FIFTH, SIXTH].contains(&release);
+    let is_known_copy = [FOURTH, FIFTH, SIXTH, SEVENTH].contains(&release);
     let is_usual = |record: &&String| {
         ADDED_BY_A_START.iter().any(|usual| record.starts_with(usual))
             || (is_known_copy && record.starts_with("ProducerIds {"))

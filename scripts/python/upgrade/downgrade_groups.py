@@ -11,7 +11,7 @@ from pathlib import Path
 from confluent_kafka import OFFSET_INVALID, Consumer, TopicPartition
 
 from harness.checks import Failed
-from harness.cluster import Node, Ports
+from harness.cluster import Node, Ports, show_log_ends
 from upgrade.main import TIMEOUT_SECONDS, wait_until
 
 SETTINGS = ["offsets.topic.num.partitions=1", "group.initial.rebalance.delay.ms=0"]
@@ -24,6 +24,9 @@ def main() -> None:
         node = Node(1, ports, Path(home))
         try:
             downgrade(node, old, new)
+        except Exception:
+            show_log_ends(Path(home))
+            raise
         finally:
             node.kill()
     print("PASSED: both releases load the groups, and an added partition keeps its start")

@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 
 from harness.checks import Failed
-from harness.cluster import Cluster, Node
+from harness.cluster import Cluster, Node, show_log_ends
 from harness.token_logins import AUTHORIZER, GROUPS_KEY, TOKENS, client_file
 from upgrade.main import TIMEOUT_SECONDS, wait_until
 
@@ -148,6 +148,7 @@ def main() -> None:
     try:
         upgrade.check()
     except (Failed, subprocess.TimeoutExpired) as failure:
+        show_log_ends(upgrade.home)
         sys.exit(f"FAILED: {failure}\nThe nodes' logs and data are in {upgrade.home}")
     finally:
         for node in [*upgrade.cluster.nodes, *upgrade.singles]:

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import harness.cluster
 from harness.checks import Failed
-from harness.cluster import NODES, Node
+from harness.cluster import NODES, Node, show_log_ends
 
 # This node is killed instead of stopped, so that the other release recovers its log.
 KILLED = 2
@@ -84,6 +84,8 @@ class Cluster(harness.cluster.Cluster):
     def level(self) -> dict[str, int]:
         status = subprocess.run(self.command("status", "--output=json", REQUEST_TIMEOUT),
                                 capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False)
+        if not status.stdout:
+            raise Failed(f"tidelog status exited with {status.returncode}:\n{status.stderr}")
         return dict(json.loads(status.stdout)["level"])
 
 
@@ -94,7 +96,11 @@ def main() -> None:
     try:
         upgrade(cluster, old, new)
     except (Failed, subprocess.TimeoutExpired) as failure:
+        show_log_ends(cluster.home)
         sys.exit(f"FAILED: {failure}\nThe nodes' logs and data are in {cluster.home}")
+    except Exception:
+        show_log_ends(cluster.home)
+        raise
     finally:
         cluster.kill()
     shutil.rmtree(cluster.home)

@@ -11,7 +11,11 @@ use tidelog_tests::{
 };
 
 /// Schemas of all three formats, with references, a context, deletions, levels and a mode.
-const RELEASES: [&str; 2] = ["tests/formats/a1ab0e7/registry", "tests/formats/0ff439e/registry"];
+const RELEASES: [&str; 3] = [
+    "tests/formats/a1ab0e7/registry",
+    "tests/formats/0ff439e/registry",
+    "tests/formats/ca2bf81/registry",
+];
 
 #[test]
 fn released_schemas_keep_their_ids_after_a_stop() {

@@ -21,11 +21,12 @@ const THIRD: &str = "tests/formats/79e0991/cluster";
 const FOURTH: &str = "tests/formats/6f12cc8/cluster";
 const FIFTH: &str = "tests/formats/a1ab0e7/cluster";
 const SIXTH: &str = "tests/formats/0ff439e/cluster";
+const SEVENTH: &str = "tests/formats/ca2bf81/cluster";
 
 /// A release's archives are tested in one test, because they need the same ports.
 #[test]
 fn a_released_cluster_opens_whole_in_place_after_its_stop_and_its_kill() {
-    for release in [SECOND, THIRD, FOURTH, FIFTH, SIXTH] {
+    for release in [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH] {
         cluster_opens_whole(release, "stopped.tar.zst", BackupKind::Snapshot);
         cluster_opens_whole(release, "killed.tar.zst", BackupKind::Snapshot);
     }
@@ -53,6 +54,7 @@ fn a_released_cluster_opens_whole_from_copies_after_its_kill() {
     cluster_opens_whole(FOURTH, "killed.tar.zst", BackupKind::Copy);
     cluster_opens_whole(FIFTH, "killed.tar.zst", BackupKind::Copy);
     cluster_opens_whole(SIXTH, "killed.tar.zst", BackupKind::Copy);
+    cluster_opens_whole(SEVENTH, "killed.tar.zst", BackupKind::Copy);
 }
 
 /// Restores a released cluster and checks its data. Snapshots taken of all nodes at the same time
@@ -66,7 +68,11 @@ fn cluster_opens_whole(release: &str, archive: &str, from: BackupKind) -> Cluste
     let mut cluster = Cluster::new(3, options);
     if from == BackupKind::Snapshot {
         // On other ports than those in their metadata, the nodes would count as a clone.
-        let base = if release == THIRD { 26710 } else { 26910 };
+        let base = match release {
+            THIRD => 26710,
+            SEVENTH => 25910,
+            _ => 26910,
+        };
         cluster.use_controller_ports(&[base + 1, base + 2, base + 3]);
     }
     let (stored, unpacked) = (root().join(release), cluster.scratch_path("released"));
