@@ -13,15 +13,16 @@ export PYTHONPATH="$ROOT/scripts/python"
 # `power-loss` is a file system that loses unsynced writes. It is inactive until a test enables it.
 TEST_FEATURES=(--features tidelog-server/power-loss --features tidelog-tests/smoke)
 # shellcheck disable=SC2034
-LATEST_RELEASE=0ff439ef
+LATEST_RELEASE=ca2bf812
 # What all clones share. It can be deleted at any time between runs.
+# shellcheck disable=SC2034
 CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/tidelog"
-# The binaries of earlier releases, by commit.
+# The tests' Rust client runs for seconds, so optimising its librdkafka costs more than it saves.
 # shellcheck disable=SC2034
-RELEASES="$CACHE/releases"
-# Fully optimised C only slows the build of librdkafka, which the tests' Rust client has.
-# shellcheck disable=SC2034
-RDKAFKA_CFLAGS="${CFLAGS:--O1 -g0}"
+RDKAFKA_CFLAGS="${CFLAGS:--O0 -g0}"
+# No test reads the debug data of a Go client. The clients, `go vet` and `go test` share Go's cache
+# only if they have the same flags.
+export GOFLAGS="${GOFLAGS:--buildvcs=false -gcflags=all=-dwarf=false -ldflags=-w}"
 # Huge pages spare rustc most of its page faults. Only its allocator reads this, not Tidelog's.
 export MALLOC_CONF="${MALLOC_CONF:-thp:always}"
 

@@ -94,32 +94,21 @@ use_built_binary() {
 # run_binaries NAME..: runs all tests of these binaries, one binary after the other.
 run_binaries() {
     local name
-    for name in "$@"; do run_isolated "$name" "$name" "$CORES" "${filters[@]}"; done
+    for name in "$@"; do run_isolated "$name" "$CORES" "${filters[@]}"; done
 }
 
 # run_end_to_end PATTERN NAME..: runs the tests of these binaries whose names match the pattern and
-# not `excluded`. Those with real timeouts run one at a time, beside the others.
+# not `excluded`. Each test waits for its share of the machine: see tests/harness/machine.rs.
 run_end_to_end() {
-    local pattern="$1" threads=$((2 * CORES)) serial
+    local pattern="$1" threads=$((2 * CORES)) name tests
     shift
     # These tests mostly wait for processes, unless those are unoptimised.
     if [ "$tier" = quick ]; then threads="$CORES"; fi
-    if [[ "$*" = *quorum* || "$*" = *replication* ]]; then threads=$((threads - 1)); fi
-    TIDELOG_TEST_SECOND_PORT_RANGE=1 in_background run_matching true 1 "$pattern" "$@"
-    serial=$!
-    run_matching false "$threads" "$pattern" "$@"
-    wait "$serial"
-    check_selection "$pattern" "$@"
-}
-
-# run_matching HAS_REAL_TIMEOUTS THREADS PATTERN NAME..
-run_matching() {
-    local has_real_timeouts="$1" threads="$2" pattern="$3" name tests label="" invert=(-v)
-    if $has_real_timeouts; then label=" with real timeouts" invert=(); fi
-    for name in "${@:4}"; do
-        mapfile -t tests < <(matching_tests "$pattern" "$name" | grep "${invert[@]}" real_timeouts::)
-        [ ${#tests[@]} = 0 ] || run_isolated "$name" "$name$label" "$threads" --exact "${tests[@]}"
+    for name in "$@"; do
+        mapfile -t tests < <(matching_tests "$pattern" "$name")
+        [ ${#tests[@]} = 0 ] || run_isolated "$name" "$threads" --exact "${tests[@]}"
     done
+    check_selection "$pattern" "$@"
 }
 
 # matching_tests PATTERN NAME: prints the tests that this tier runs, and that all filters select.
@@ -132,12 +121,17 @@ matching_tests() {
         grep -E "$1" | grep -vE "${excluded:-^$}" || true
 }
 
-# check_selection PATTERN NAME..: fails for a binary that wasn't built, and for a filter or a
-# pattern that selects nothing.
+# check_selection PATTERN NAME..: fails for a binary that wasn't built or doesn't start, and for a
+# filter or a pattern that selects nothing.
 check_selection() {
     local pattern="$1" name filter names=""
     for name in "${@:2}"; do
-        [ -n "$(executable "$name" true 4)" ] || fail_binary "$name" "was not built"
+        if [ -z "$(executable "$name" true 4)" ]; then
+            fail_binary "$name" "was not built"
+        elif ! "$(executable "$name" true 4)" --list >"$SCRATCH/list" 2>&1; then
+            fail_binary "$name" "can't list its tests"
+            record_details "$name" "$(machine_load)" "$SCRATCH/list"
+        fi
         names+="$(matching_tests "$pattern" "$name")"
     done
     for filter in "" "${filters[@]}"; do
@@ -152,68 +146,79 @@ run_isolated() {
     wait $! || fail_binary "$1" "did not run"
 }
 
-# run_binary NAME LABEL THREADS ARGUMENT..: runs a test binary in its crate's folder, as cargo does.
+# run_binary NAME THREADS ARGUMENT..: runs a test binary in its crate's folder, as cargo does.
 run_binary() {
-    local name="$1" label="$2" threads="$3" began=$SECONDS status=0 log passed
-    local arguments=(--color never "${@:4}")
+    local name="$1" threads="$2" began=$SECONDS status=0 log passed
+    local arguments=(--color never "${@:3}")
     log="$(mktemp -p "$SCRATCH")"
     if [ "$tier" = full ] || { [ "$tier" = all ] && is_second_tier_crate "$name"; }; then
         arguments+=(--include-ignored)
     fi
     if is_end_to_end "$name"; then use_built_binary; fi
-    if [ "$threads" != 1 ]; then threads="${RUST_TEST_THREADS:-$threads}"; fi
     [ -n "$(executable "$name" true 4)" ] || return 1 # The build failed.
     cd "$(executable "$name" true 3)" || return 1
-    RUST_TEST_THREADS="$threads" "$(executable "$name" true 4)" \
-        "${arguments[@]}" 2>&1 | tee "$log" | show_progress "$name" || status=$?
+    RUST_TEST_THREADS="${RUST_TEST_THREADS:-$threads}" \
+        start_logged "$log" "$(executable "$name" true 4)" "${arguments[@]}"
+    follow_job "$log" | show_progress "$name" "$log.loads"
+    finish_job || status=$?
 
     read_cpu
     local took="$((SECONDS - began)) s, CPU $cpu s"
     passed="$(sed -n 's/^test result: .* \([0-9]*\) passed.*/\1/p' "$log" | tail -n 1)"
     record tests "${passed:-0}"
-    record cpu "$cpu $label"
+    record cpu "$cpu $name"
     if [ $status != 0 ] || [ -z "$passed" ]; then
         report_failures "$name" "$log" "exit status $status, $took"
-    elif [ "${4:-}" != --exact ] && ! every_filter_matched "$log"; then
+    elif [ "${3:-}" != --exact ] && ! every_filter_matched "$log"; then
         fail_binary "$name" "a filter matched no test that ran: ${filters[*]}"
     else
-        echo "[$label] ok: $passed tests, $took"
-        record passed "$label ($passed tests, $took)"
+        echo "[$name] ok: $passed tests, $took"
+        record passed "$name ($passed tests, $took)"
     fi
 }
 
 every_filter_matched() {
     local filter
-    for filter in "${filters[@]}"; do grep -q "^test .*$filter.* ok$" "$1" || return 1; done
+    for filter in "${filters[@]}"; do grep -aq "^test .*$filter.* ok$" "$1" || return 1; done
 }
 
-# Shows failed and slow tests at once, and every end-to-end test, because those take minutes.
+# show_progress NAME LOADS_FILE: shows failed and slow tests at once, and every end-to-end test,
+# because those take minutes. The file gets the machine's load at each failure.
 show_progress() {
-    local shown='FAILED$\|has been running for'
+    local line shown='FAILED$\|has been running for'
     if is_end_to_end "$1"; then shown+='\|\.\.\. ok$'; fi
-    sed -un "/^test .*\($shown\)/s|^test |[$1] |p"
+    touch "$2"
+    sed -un "/^test .*\($shown\)/s/^test //p" | while read -r line; do
+        echo "[$1] $line"
+        if [[ "$line" = *FAILED ]]; then
+            record failed "$1 ${line%% *}" # now, because the binary may crash or be killed later
+            echo "${line%% *} $(machine_load)" >>"$2"
+        fi
+    done
 }
 
 # report_failures NAME LOG DETAIL: prints the output of the failed tests, and records each of them.
 report_failures() {
     local name="$1" log="$2" tests test seed
-    grep -v '^test .* \.\.\. ok$' "$log" | sed "s|^|[$name] |" || true
+    grep -av '^test .* \.\.\. ok$' "$log" | sed "s|^|[$name] |" || true
     # The harness lists them after the last "failures:" line, unless it crashed.
     tests="$(awk '/^failures:$/ { list = "" } /^    [^ ]+$/ { list = list $0 }
         /^test result: / { last = /FAILED/ ? list : "" } END { print last }' "$log")"
     if [ -z "$tests" ]; then
         fail_binary "$name" "$3"
+        record_details "$name" "$(machine_load)" "$log"
         return
     fi
     echo "[$name] FAILED: $3"
     for test in $tests; do
         seed="$(sed -n "/^---- $test stdout ----\$/,/^---- \|^failures:\$/p" "$log" |
-            grep -o 'TIDELOG_SEED=[0-9]\+' | tail -n 1 || true)"
+            grep -ao 'TIDELOG_SEED=[0-9]\+' | tail -n 1 || true)"
         if [ -z "$seed" ] && [ "$PROPTEST_RNG_SEED" != 1 ]; then
             seed="TIDELOG_SEED=$PROPTEST_RNG_SEED"
         fi
         record failed "$name $test"
         record repeat "${seed:+$seed }$invocation $name $test"
+        record_details "$name $test" "$(sed -n "s/^$test //p" "$log.loads")" "$log" "$test"
     done
 }
 

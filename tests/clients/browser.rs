@@ -1,8 +1,8 @@
 //! Tests the web console in headless Chromium. `node/console.js` has the steps and their checks.
 
 use tidelog_tests::{
-    cluster::Cluster, interactive_process::InteractiveProcess, node::Options, producer_load::Load,
-    registry::Registry, schema_registry::SchemaRegistry, status::run_line,
+    cluster::Cluster, interactive_process::InteractiveProcess, machine::expect_jvms, node::Options,
+    producer_load::Load, registry::Registry, schema_registry::SchemaRegistry, status::run_line,
     topics::wait_until_in_sync,
 };
 
@@ -22,6 +22,7 @@ const SCHEMAS: [(&str, &str); 2] = [
 
 #[test]
 fn a_user_runs_a_cluster_under_load_from_the_console() {
+    expect_jvms(2);
     let options = quick_groups().expect_node_failures().expect_torn_tails();
     let options = options.set("console.schema.registry.url", &SchemaRegistry::start(&SCHEMAS).url);
     let mut cluster = Cluster::start(3, options.set("console.write", "true"));
@@ -52,6 +53,7 @@ fn a_user_runs_a_cluster_under_load_from_the_console() {
 
 #[test]
 fn a_user_checks_and_registers_schemas_in_the_console() {
+    expect_jvms(2);
     let (node, registry) = Registry::start(Options::default().set("console.write", "true"));
     let mut program = kafkajs("console.js");
     program.arg(format!("http://127.0.0.1:{}/console/", node.admin_port()));

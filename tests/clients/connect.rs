@@ -6,7 +6,6 @@ use std::{
     io::Write as _,
     path::{Path, PathBuf},
     process::{Child, Stdio},
-    thread,
     time::Duration,
 };
 
@@ -14,7 +13,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use tidelog_tests::{
     cluster::Cluster,
     external_programs::{java, page_blocks, wait_until},
+    failure_report::show_file_if_failing,
     http,
+    machine::expect_jvms,
     mirror::Commands,
     node::{Node, Options},
     ports,
@@ -29,6 +30,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 #[test]
 #[ignore = "needs Kafka Connect"]
 fn connect_copies_every_line_while_its_workers_and_its_broker_come_and_go() {
+    expect_jvms(2);
     let mut node = Node::start(Options::default().set("group.initial.rebalance.delay.ms", "100"));
     let mut lines = Lines::next_to(node.dir());
     let first = Worker::start("first", &node);
@@ -67,6 +69,7 @@ fn connect_copies_every_line_while_its_workers_and_its_broker_come_and_go() {
 #[test]
 #[ignore = "needs Kafka Connect"]
 fn connect_and_streams_run_under_the_topic_policy_of_the_manual() {
+    expect_jvms(2);
     let cluster = Cluster::start(3, crate::quick_groups().expect_node_failures());
     let (node, commands) = (&cluster[1], Commands(cluster.bootstrap()));
     let policy = cluster.scratch_path("policy");
@@ -203,10 +206,7 @@ impl Drop for Worker {
         // The worker may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
-        if thread::panicking() {
-            let log = fs::read_to_string(&self.log).unwrap_or_default();
-            eprintln!("{}:\n{log}", self.log.display());
-        }
+        show_file_if_failing("a worker of Kafka Connect", &self.log);
     }
 }
 

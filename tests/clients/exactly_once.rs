@@ -6,9 +6,8 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
+    fs::File,
     process::{Child, Command, Stdio},
-    thread,
 };
 
 use serde_json::Value;
@@ -16,6 +15,8 @@ use tempfile::TempDir;
 use tidelog_tests::{
     cluster::Cluster,
     external_programs::{PROGRAM_TIMEOUT, java, on_path, python, root, run, tool, wait_until},
+    failure_report::show_file_if_failing,
+    machine::expect_jvms,
     mirror::Commands,
     node::{Node, Options},
     replica_comparison::{CompareMode, assert_agree},
@@ -73,6 +74,7 @@ fn franz_go_copies_exactly_once() {
 
 #[test]
 fn kafka_streams_counts_exactly_once() {
+    expect_jvms(1);
     on_three_nodes(|| java("streams", "StreamsCounter"));
 }
 
@@ -135,6 +137,7 @@ fn quix_streams_copies_exactly_once() {
 #[test]
 #[ignore = "slow, or needs the applications"]
 fn three_instances_of_a_streams_group_join_exactly_once_between_two_runs_as_a_classic_group() {
+    expect_jvms(3);
     let options = options()
         .set("group.streams.session.timeout.ms", "10000")
         .set("group.streams.num.standby.replicas", "1");
@@ -379,10 +382,7 @@ impl Job {
 impl Drop for Job {
     fn drop(&mut self) {
         self.kill_program();
-        if thread::panicking() {
-            let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
-            eprintln!("{}", &log[log.ceil_char_boundary(log.len().saturating_sub(20_000))..]);
-        }
+        show_file_if_failing("the application", &self.dir.path().join("log"));
     }
 }
 

@@ -5,6 +5,7 @@ use std::process::Command;
 use tidelog_tests::{
     apache_kafka::ApacheKafka,
     external_programs::{root, run, tool},
+    machine::expect_jvms,
     node::{Node, Options},
 };
 
@@ -20,12 +21,14 @@ const SAMPLE: [&str; 4] = [
 
 #[test]
 fn producers_lose_and_double_nothing_in_a_sample_of_faults() {
+    expect_jvms(2);
     let node = Node::start(options());
     run(enumeration(&node.bootstrap(), &["--only", &SAMPLE.join("|")]), "");
 }
 
 #[test]
 fn forgotten_producers_go_on_in_order_with_default_retries() {
+    expect_jvms(2);
     let node = Node::start(options().set("producer.id.expiration.ms", "3000"));
     run(enumeration(&node.bootstrap(), &["--idle"]), "");
 }
@@ -33,6 +36,7 @@ fn forgotten_producers_go_on_in_order_with_default_retries() {
 #[test]
 #[ignore = "runs thousands of cases"]
 fn producers_lose_and_double_nothing_at_any_fault() {
+    expect_jvms(2);
     let node = Node::start(options());
     run_without_timeout(enumeration(&node.bootstrap(), &[]));
 }

@@ -11,6 +11,7 @@ use tidelog_tests::{
     batch::Batch,
     external_programs::{files_below, java, kafka_tools, wait_until},
     groups::{await_coordinator, commit},
+    machine::expect_jvms,
     node::{Node, Options},
 };
 
@@ -45,6 +46,7 @@ fn admin_calls_of_consoles_behave_as_on_apache_kafka_without_security() {
 
 #[test]
 fn kafkas_own_tools_list_describe_reset_and_delete_groups() {
+    expect_jvms(1);
     let node = grouping_node();
     let at = format!("--bootstrap-server\t{}", node.bootstrap());
     let groups = |rest: &str| format!("kafka-consumer-groups\t{at}\t{rest}");
@@ -125,6 +127,7 @@ fn kafkas_own_tools_list_describe_reset_and_delete_groups() {
 
 #[test]
 fn kafkas_own_tools_create_produce_measure_consume_and_delete() {
+    expect_jvms(1);
     let node = Node::start(Options::default());
     let at = format!("--bootstrap-server\t{}", node.bootstrap());
     let topics = |rest: &str| format!("kafka-topics\t{at}\t{rest}");
@@ -168,6 +171,7 @@ fn kafkas_own_tools_create_produce_measure_consume_and_delete() {
 
 #[test]
 fn kafkas_admin_tools_change_a_topic_and_describe_the_cluster() {
+    expect_jvms(1);
     let node = Node::start(Options::default());
     let at = format!("--bootstrap-server\t{}", node.bootstrap());
     let configs = |rest: &str| {
@@ -221,6 +225,7 @@ fn kafkas_admin_tools_change_a_topic_and_describe_the_cluster() {
 
 #[test]
 fn kafka_dump_log_finds_every_batch_of_our_segments_valid() {
+    expect_jvms(1);
     let node = Node::start(Options::default().small_bounds());
     let at = format!("--bootstrap-server\t{}", node.bootstrap());
     let codecs = ["none", "gzip", "snappy", "lz4", "zstd"];
@@ -265,6 +270,7 @@ fn kafka_dump_log_finds_every_batch_of_our_segments_valid() {
 fn kafka_dump_log_reads_compacted_segments_and_the_offsets_in_them() {
     const ROUNDS: i64 = 400;
     const RECORDS: usize = 100;
+    expect_jvms(1);
     let options = Options::default()
         .small_bounds()
         .set("log.cleaner.backoff.ms", "20")

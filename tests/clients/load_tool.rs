@@ -12,6 +12,7 @@ use tempfile::NamedTempFile;
 use tidelog_testkit::sized;
 use tidelog_tests::{
     external_programs::{finish, java, run, tidelog, tool},
+    machine::expect_jvms,
     node::{Node, Options},
     short_loads::run_until_measured,
 };
@@ -47,6 +48,7 @@ fn the_load_tool_and_librdkafka_agree_on_a_rate_and_its_latency() {
 #[test]
 #[ignore = "a measurement, for an idle machine"]
 fn the_load_tool_and_kafkas_own_agree_on_a_rate_and_its_latency() {
+    expect_jvms(1);
     // The first records wait for Java's JIT compiler, so use a warm-up.
     const THEIRS: &str =
         "--throughput\t500\t--record-size\t100\t--num-records\t2000\t--warmup-records\t1000";

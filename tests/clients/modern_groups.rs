@@ -7,7 +7,6 @@ use std::{
     fs::{self, File},
     path::PathBuf,
     process::{Child, Command, Stdio},
-    thread,
 };
 
 use serde_json::Value;
@@ -17,6 +16,8 @@ use tidelog_tests::{
     external_programs::{
         PROGRAM_TIMEOUT, finish, java, kafka_tools, on_path, python, run, tidelog, tool, wait_until,
     },
+    failure_report::show_file_if_failing,
+    machine::expect_jvms,
     node::Options,
     topics::{NewTopic, leader_of, wait_until_in_sync},
 };
@@ -126,6 +127,7 @@ struct Worker(Child);
 
 impl Job {
     fn start() -> Job {
+        expect_jvms(2);
         let options = Options::default()
             .set("group.initial.rebalance.delay.ms", "0")
             .set("group.consumer.session.timeout.ms", "6000")
@@ -238,13 +240,9 @@ impl Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
-        for output in self.outputs.iter().filter(|_| thread::panicking()) {
-            let log = fs::read_to_string(output.with_extension("log")).unwrap_or_default();
-            eprintln!(
-                "{}:\n{}",
-                output.display(),
-                &log[log.floor_char_boundary(log.len().saturating_sub(3000))..]
-            );
+        for output in &self.outputs {
+            let log = output.with_extension("log");
+            show_file_if_failing(&format!("the worker in {}", log.display()), &log);
         }
     }
 }

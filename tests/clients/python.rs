@@ -108,6 +108,11 @@ fn ci_rebuilds_a_changed_file_whatever_its_date() {
 }
 
 #[test]
+fn the_test_scripts_hide_no_failure() {
+    unittest("test_test_scripts");
+}
+
+#[test]
 fn each_check_of_the_soak_can_fail() {
     unittest("test_soak");
     unittest("test_soak_ledger");

@@ -3,12 +3,14 @@
 use std::{
     fs::{self, File},
     process::{Child, ChildStdin, Command, ExitStatus, Stdio},
-    thread,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use tidelog_tests::external_programs::{PROGRAM_TIMEOUT, wait_until};
+use tidelog_tests::{
+    external_programs::{PROGRAM_TIMEOUT, wait_until},
+    failure_report::show_file_if_failing,
+};
 
 /// A program in a folder of its own, which is killed when this is dropped.
 pub struct Running {
@@ -84,13 +86,7 @@ impl Drop for Running {
     fn drop(&mut self) {
         let _ = self.process.kill(); // it may have failed already
         self.process.wait().expect("a child process");
-        if thread::panicking() {
-            for text in [self.output(), self.log()] {
-                eprintln!(
-                    "{}",
-                    &text[text.ceil_char_boundary(text.len().saturating_sub(20_000))..]
-                );
-            }
-        }
+        show_file_if_failing("a program's standard output", &self.dir.path().join("output"));
+        show_file_if_failing("a program's standard error", &self.dir.path().join("log"));
     }
 }

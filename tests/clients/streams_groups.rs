@@ -4,6 +4,7 @@ use tempfile::TempDir;
 use tidelog_tests::{
     apache_kafka::ApacheKafka,
     external_programs::{java, run},
+    machine::expect_jvms,
     node::{Node, Options},
     seeded_random::Random,
 };
@@ -18,6 +19,7 @@ const SETTINGS: [(&str, &str); 3] = [
 
 #[test]
 fn a_new_instance_gets_half_of_the_tasks_and_both_learn_the_endpoints() {
+    expect_jvms(1);
     let node = start_node(&SETTINGS);
     assert_eq!(add_instances(1, &[node.bootstrap()]).len(), 1);
 }
@@ -25,6 +27,7 @@ fn a_new_instance_gets_half_of_the_tasks_and_both_learn_the_endpoints() {
 #[test]
 #[ignore = "slow, and needs Apache Kafka"]
 fn a_new_instance_has_its_tasks_sooner_than_with_kafka() {
+    expect_jvms(1);
     let (node, kafka) = (start_node(&SETTINGS), start_kafka(&SETTINGS));
     let rounds = add_instances(6, &[node.bootstrap(), kafka.bootstrap()]);
     let [ours, kafkas] = [0, 1].map(|cluster| {
@@ -40,6 +43,7 @@ fn a_new_instance_has_its_tasks_sooner_than_with_kafka() {
 #[test]
 #[ignore = "slow, and needs Apache Kafka"]
 fn random_topologies_get_the_same_statuses_and_internal_topics_as_from_kafka() {
+    expect_jvms(1);
     let settings = [&SETTINGS[..], &[("group.streams.assignment.interval.ms", "0")]].concat();
     let (node, kafka) = (start_node(&settings), start_kafka(&settings));
     let seed = Random::new("random_topologies").below(1 << 48);

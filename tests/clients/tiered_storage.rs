@@ -7,6 +7,7 @@ use tidelog_tests::{
     alter_configs::{ConfigResource, alter},
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{bytes_on_disk, kafka_tools, on_path, python, run, tool, wait_until},
+    machine::expect_jvms,
     s3_server::S3Server,
     status::run_line,
     store_server::{CloudServer, StoreServer},
@@ -24,18 +25,21 @@ const RECORDS: usize = 300;
 
 #[test]
 fn clients_read_ten_times_the_local_retention_after_failures_and_the_sweep_then_deletes_it() {
+    expect_jvms(1);
     read_after_failures_and_delete(S3Server::start());
 }
 
 #[test]
 #[ignore = "slow"]
 fn clients_read_after_failures_through_azurite() {
+    expect_jvms(1);
     read_after_failures_and_delete(CloudServer::azurite());
 }
 
 #[test]
 #[ignore = "slow"]
 fn clients_read_after_failures_through_the_stand_in_for_google() {
+    expect_jvms(1);
     read_after_failures_and_delete(CloudServer::google());
 }
 

@@ -11,6 +11,7 @@ use tidelog_tests::{
     cluster::Cluster,
     external_programs::{kafka_tools, on_path, python, run, tool},
     groups::{committed, coordinator},
+    machine::expect_jvms,
     node::Node,
     topics::NewTopic,
 };
@@ -43,6 +44,7 @@ fn aiokafka_commits_aborts_and_is_fenced() {
 
 #[test]
 fn kafka_transactions_finds_and_terminates_an_open_transaction() {
+    expect_jvms(1);
     let cluster = three_nodes();
     NewTopic::new(NAME, 1, 3).create(&cluster[1]);
     let mut program = python("tests/clients/python/open_transaction.py");

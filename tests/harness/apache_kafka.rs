@@ -4,14 +4,14 @@ use std::{
     fs::{self, File},
     path::PathBuf,
     process::{Child, Command},
-    thread,
 };
 
 use tempfile::TempDir;
 
 use crate::{
     external_programs::{PROGRAM_TIMEOUT, run, tool, wait_until},
-    ports,
+    failure_report::show_file_if_failing,
+    machine, ports,
     wire::Wire,
 };
 
@@ -89,6 +89,7 @@ impl ApacheKafka {
     }
 
     fn new(version: &'static str, controller_port: u16) -> ApacheKafka {
+        machine::take_share_for_jvms(2);
         let dir = tempfile::Builder::new().prefix("tidelog-kafka-").tempdir();
         let (dir, port) = (dir.expect("a temporary directory"), ports::free());
         ApacheKafka { processes: Vec::new(), version, port, controller_port, dir }
@@ -188,10 +189,6 @@ impl Drop for ApacheKafka {
             let _ = process.kill(); // it may have exited
             let _ = process.wait();
         }
-        if thread::panicking() {
-            let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
-            let last: Vec<_> = log.lines().rev().take(40).collect();
-            last.into_iter().rev().for_each(|line| eprintln!("kafka: {line}"));
-        }
+        show_file_if_failing("Apache Kafka", &self.dir.path().join("log"));
     }
 }

@@ -14,6 +14,7 @@ use tempfile::TempDir;
 
 use crate::{
     external_programs::{wait_until, wait_with_backoff},
+    machine,
     network_faults::Links,
     node::{Node, Options, SLOW_PEER_WARNINGS},
     ports,
@@ -100,6 +101,7 @@ impl Cluster {
     }
 
     fn with(nodes: usize, options: Options, links: Option<Links>) -> Cluster {
+        machine::take_share_for_nodes(nodes);
         let dir = tempfile::Builder::new().prefix("tidelog-cluster-").tempdir();
         let dir = dir.expect("a temporary directory");
         let node = |number| Node::at(data_dir(&dir, number), options.clone());
@@ -335,6 +337,8 @@ impl IndexMut<usize> for Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if thread::panicking() {
+            // Each log then ends at the failure, and not with the deaths of the other nodes.
+            self.nodes.iter_mut().for_each(Node::pause_after_failure);
             return;
         }
         // Pause all nodes first, so that none logs a warning when another is killed.

@@ -15,6 +15,8 @@ use std::{
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::machine;
+
 /// The timeout for a client program, long enough for a slow machine.
 pub const PROGRAM_TIMEOUT: Duration = Duration::from_secs(240);
 
@@ -74,8 +76,9 @@ pub fn python(script: &str) -> Command {
 }
 
 /// Returns a command for a Java class in `tests/clients/java`, with the jars that `scripts/setup`
-/// installed under `jars`.
+/// installed under `jars`. A test that starts a node first must call [`machine::expect_jvms`].
 pub fn java(jars: &str, class: &str) -> Command {
+    machine::take_share_for_jvms(1);
     let java = tool(jars);
     let mut class_path = java.join("classes").into_os_string();
     class_path.push(":");

@@ -1,11 +1,13 @@
 //! Drives a child process that responds to each input line with one output line.
 
 use std::{
-    fs::File,
-    io::{self, BufRead as _, BufReader, Lines, Seek as _, Write as _},
+    io::{BufRead as _, BufReader, Lines, Write as _},
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
-    thread,
 };
+
+use tempfile::NamedTempFile;
+
+use crate::failure_report::show_file_if_failing;
 
 /// A child process with a line-based request and response protocol. It enforces its own timeout for
 /// each response.
@@ -15,7 +17,7 @@ pub struct InteractiveProcess {
     responses: Lines<BufReader<ChildStdout>>,
     /// The process's standard error, shown if the test fails. It is a file because nothing would
     /// drain a pipe.
-    stderr: File,
+    stderr: NamedTempFile,
 }
 
 impl InteractiveProcess {
@@ -25,8 +27,8 @@ impl InteractiveProcess {
     /// If it does not start.
     #[must_use]
     pub fn start(mut command: Command) -> InteractiveProcess {
-        let stderr = tempfile::tempfile().expect("a temporary file");
-        let child_stderr = stderr.try_clone().expect("another descriptor");
+        let stderr = NamedTempFile::new().expect("a temporary file");
+        let child_stderr = stderr.reopen().expect("another descriptor");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(child_stderr);
         let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
         let requests = child.stdin.take();
@@ -62,8 +64,6 @@ impl Drop for InteractiveProcess {
         // The process has already exited unless the test is failing.
         let _ = self.child.kill();
         let _ = self.child.wait();
-        if thread::panicking() && self.stderr.rewind().is_ok() {
-            let _ = io::copy(&mut self.stderr, &mut io::stderr());
-        }
+        show_file_if_failing("a client program", self.stderr.path());
     }
 }

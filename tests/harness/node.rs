@@ -13,7 +13,12 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, getuid, kill_process, prlim
 use tempfile::TempDir;
 
 use crate::{
-    external_programs, external_programs::wait_until, http, ports, process_log::ProcessLog,
+    external_programs::{self, wait_until},
+    failure_report::show_log,
+    http,
+    machine::{self, NodeToken},
+    ports,
+    process_log::ProcessLog,
     wire::Wire,
 };
 
@@ -95,10 +100,9 @@ impl Options {
     /// The test must allow any warnings about slow peers itself.
     ///
     /// # Panics
-    /// Outside a module `real_timeouts`, whose tests `scripts/test` runs one at a time.
+    /// Outside a module `real_timeouts`, whose tests each take the whole machine.
     pub fn real_timeouts(mut self) -> Options {
-        // A thread that a test has spawned has no name.
-        let is_placed = thread::current().name().is_none_or(|it| it.contains("real_timeouts::"));
+        let is_placed = machine::test_name().is_none_or(|name| machine::has_real_timeouts(&name));
         assert!(is_placed, "move this test into a module named real_timeouts");
         self.has_real_timeouts = true;
         self
@@ -202,6 +206,7 @@ pub struct Node {
     process: Option<Process>,
     is_paused: bool,
     log: ProcessLog,
+    _token: NodeToken,
 }
 
 struct Process {
@@ -220,9 +225,11 @@ impl Node {
         node
     }
 
-    /// Creates a broker for the given directory, without starting it.
+    /// Creates a broker for the given directory, without starting it. A test's first broker waits
+    /// for the test's share of the [machine].
     pub fn at(dir: PathBuf, options: Options) -> Node {
         Node {
+            _token: machine::add_node(),
             options,
             dir,
             _temporary: None,
@@ -413,6 +420,14 @@ impl Node {
         });
     }
 
+    /// Like [`Node::pause`], for a test that is failing: it doesn't wait, and the broker may have
+    /// exited.
+    pub(crate) fn pause_after_failure(&mut self) {
+        if self.has_process() && self.exit_status().is_none() {
+            self.signal(Signal::STOP);
+        }
+    }
+
     /// Resumes a paused broker with SIGCONT.
     pub fn resume(&mut self) {
         self.signal(Signal::CONT);
@@ -589,9 +604,9 @@ impl Drop for Node {
     fn drop(&mut self) {
         self.kill();
         let complaints = self.unexpected_warnings();
-        if thread::panicking() {
-            eprintln!("the broker's log:\n{}", self.log_text());
-        } else {
+        // The test may still fail later. If it passes, its output isn't shown.
+        show_log(&format!("the node in {}", self.dir.display()), &self.log_text());
+        if !thread::panicking() {
             assert!(complaints.is_empty(), "unlisted lines:\n{}", complaints.join("\n"));
         }
     }

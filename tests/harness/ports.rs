@@ -1,40 +1,59 @@
 //! Ports for brokers that must come back on the same address after a restart.
 
 use std::{
-    env,
     net::Ipv4Addr,
-    process,
-    sync::atomic::{AtomicU32, Ordering},
+    ops::Range,
+    os::{
+        linux::net::SocketAddrExt as _,
+        unix::net::{SocketAddr, UnixDatagram},
+    },
+    sync::Mutex,
 };
 
 use tokio::net::TcpSocket;
 
-/// The start of the port range. It lies below the kernel's ephemeral ports, so that no client can
-/// take the port of a broker that is down.
-const FIRST: u32 = 12_000;
-const COUNT: u32 = 7_000;
-/// With this variable, a process uses the next [`COUNT`] ports instead. `scripts/test` sets it for
-/// one of two processes that it runs together.
-const SECOND_RANGE: &str = "TIDELOG_TEST_SECOND_PORT_RANGE";
+/// These lie below the kernel's ephemeral ports, so that no client can take the port of a broker
+/// that is down. They also lie below the fixed ports of the clusters in `tests/formats`.
+const PORTS: Range<u16> = 12_000..25_500;
+/// A process claims so many ports at a time, so that concurrent processes never share one.
+const BLOCK_PORTS: u16 = 250;
 
-/// Returns a port that is free now and that this process has not returned before.
+/// The blocks that this process has claimed.
+struct Blocks {
+    /// A socket with an abstract name for each block. The kernel frees the names at the exit.
+    claims: Vec<UnixDatagram>,
+    /// The rest of the latest block.
+    unused: Range<u16>,
+}
+
+/// Returns a port that is free now, and that no running test process has returned before.
 ///
 /// # Panics
 /// If every port of the range is taken.
 pub fn free() -> u16 {
-    static TRIED: AtomicU32 = AtomicU32::new(0);
-    // Concurrent test processes start at different points of the range.
-    let start = process::id().wrapping_mul(7_919);
-    let first = if env::var_os(SECOND_RANGE).is_some() { FIRST + COUNT } else { FIRST };
-    for _ in 0..COUNT {
-        let tried = TRIED.fetch_add(1, Ordering::Relaxed);
-        let port = first + start.wrapping_add(tried) % COUNT;
-        let port = u16::try_from(port).expect("the range lies below 65,536");
-        if can_bind(port) {
-            return port;
+    static BLOCKS: Mutex<Blocks> = Mutex::new(Blocks { claims: Vec::new(), unused: 0..0 });
+    let mut blocks = BLOCKS.lock().expect("an earlier test has found no free port");
+    loop {
+        match blocks.unused.next() {
+            Some(port) if can_bind(port) => return port,
+            Some(_) => {}
+            None => blocks.claim_another(),
         }
     }
-    panic!("no free port from {first} to {}", first + COUNT);
+}
+
+impl Blocks {
+    fn claim_another(&mut self) {
+        for first in PORTS.step_by(BLOCK_PORTS.into()) {
+            let name = SocketAddr::from_abstract_name(format!("tidelog-test-ports-{first}"));
+            if let Ok(claim) = UnixDatagram::bind_addr(&name.expect("a short name")) {
+                self.claims.push(claim);
+                self.unused = first..first + BLOCK_PORTS;
+                return;
+            }
+        }
+        panic!("running tests have claimed all ports in {PORTS:?}");
+    }
 }
 
 /// Returns whether a port is free.

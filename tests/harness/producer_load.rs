@@ -13,6 +13,7 @@ use tempfile::TempDir;
 
 use crate::{
     external_programs::{finish, python, wait_until},
+    failure_report::show_log,
     seeded_random::Random,
 };
 
@@ -136,7 +137,7 @@ impl Drop for Load {
         if let Some(mut producer) = self.producer.take() {
             let _ = producer.kill();
             let _ = producer.wait();
-            eprintln!("the producer: {}", self.stderr_text());
+            show_log("the producer", &self.stderr_text());
         }
     }
 }

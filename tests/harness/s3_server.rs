@@ -4,7 +4,6 @@ use std::{
     fs::{self, File},
     path::PathBuf,
     process::{Child, Command, Stdio},
-    thread,
     time::Duration,
 };
 
@@ -12,6 +11,8 @@ use tempfile::TempDir;
 
 use crate::{
     external_programs::{finish, on_path, run, wait_until},
+    failure_report::show_file_if_failing,
+    machine::{self, NodeToken},
     node::Options,
     ports,
     store_server::StoreServer,
@@ -32,6 +33,8 @@ pub struct S3Server {
     ports: [(u16, u16); 4],
     https_port: u16,
     process: Option<Child>,
+    /// The server takes about as much of the machine as a node.
+    _token: NodeToken,
 }
 
 impl S3Server {
@@ -40,6 +43,7 @@ impl S3Server {
     pub fn start() -> S3Server {
         let dir = tempfile::Builder::new().prefix("tidelog-s3-").tempdir();
         let mut server = S3Server {
+            _token: machine::add_node(),
             dir: dir.expect("a temporary directory"),
             ports: COMPONENTS.map(|_| (ports::free(), ports::free())),
             https_port: ports::free(),
@@ -157,10 +161,6 @@ impl StoreServer for S3Server {
 impl Drop for S3Server {
     fn drop(&mut self) {
         self.kill();
-        if thread::panicking() {
-            let log = fs::read_to_string(self.log()).unwrap_or_default();
-            let last: Vec<&str> = log.lines().rev().take(30).collect();
-            eprintln!("the S3 server's log, newest line first:\n{}", last.join("\n"));
-        }
+        show_file_if_failing("the S3 server", &self.log());
     }
 }

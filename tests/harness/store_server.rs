@@ -4,7 +4,6 @@ use std::{
     fs::{self, File},
     net::TcpStream,
     process::{Child, Command, Stdio},
-    thread,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -13,6 +12,7 @@ use tempfile::TempDir;
 
 use crate::{
     external_programs::{PROGRAM_TIMEOUT, python, run, tool, wait_until},
+    failure_report::show_file_if_failing,
     node::Options,
     ports,
 };
@@ -160,10 +160,7 @@ impl Drop for CloudServer {
         if let Some(mut process) = self.process.take() {
             let _ = process.kill().and_then(|()| process.wait());
         }
-        if thread::panicking() {
-            let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
-            eprintln!("the log of the store's server:\n{log}");
-        }
+        show_file_if_failing("the store's server", &self.dir.path().join("log"));
     }
 }
 

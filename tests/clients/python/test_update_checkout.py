@@ -29,7 +29,10 @@ class UpdateCheckout(unittest.TestCase):
     def update_and_run(self) -> str:
         subprocess.run([ROOT / "scripts/lib/update-checkout", self.tree, self.copy], check=True)
         flags = [f"--manifest-path={self.copy}/Cargo.toml", f"--target-dir={self.copy}/target"]
-        return subprocess.check_output(["cargo", "run", "-q", *flags], cwd=ROOT, text=True)
+        # In CI, a build at idle priority may hold the lock of the usual home for minutes.
+        environment = os.environ | {"CARGO_HOME": str(self.tree.parent / "cargo")}
+        return subprocess.check_output(["cargo", "run", "-q", *flags], cwd=ROOT, env=environment,
+                                       text=True)
 
     def test_a_changed_file_of_the_same_size_and_old_date_is_rebuilt(self) -> None:
         self.write_program("new")

@@ -18,6 +18,7 @@ use tidelog_tests::{
     external_programs::{
         PROGRAM_TIMEOUT, finish, java, python, run, tidelog, tool, wait_until, wait_with_backoff,
     },
+    machine::expect_jvms,
     node::Options,
     status::assert_no_group_misses_records,
     topics::{NewTopic, leader_of},
@@ -201,6 +202,7 @@ impl Group {
 }
 
 fn start_cluster(partitions: usize) -> Cluster {
+    expect_jvms(2);
     let options = Options::default().set("offsets.topic.num.partitions", "1").keep_leaders();
     let cluster = Cluster::start(3, options.expect_torn_tails().expect_node_failures());
     NewTopic::new(TOPIC, partitions, 3).create(&cluster[1]);

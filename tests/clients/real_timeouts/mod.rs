@@ -1,3 +1,3 @@
-//! Tests that start so many clients that they run one at a time.
+//! Tests that start so many clients that each takes the whole machine.
 
 mod group_positions;

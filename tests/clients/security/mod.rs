@@ -21,6 +21,7 @@ use tidelog_testkit::sized;
 use tidelog_tests::{
     cluster::CLUSTER_TIMEOUT,
     external_programs::{finish, java, python, run, tidelog, tool, wait_until},
+    machine::expect_jvms,
 };
 
 use crate::{java::run_tools, kafkajs::kafkajs, quick_groups};
@@ -122,6 +123,7 @@ const LIBRARIES: [Library; 7] = [
 
 #[test]
 fn seven_libraries_log_in_and_meet_a_wrong_password_a_missing_right_and_a_quota() {
+    expect_jvms(2);
     let keys = Keys::generate(&users());
     let (_cluster, listeners) = deployment::start_tidelog(&keys, &users(), 3, quick_groups());
     check_all(&keys, &listeners);

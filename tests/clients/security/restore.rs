@@ -7,6 +7,7 @@ use serde_json::Value;
 use tidelog_tests::{
     cluster::Cluster,
     external_programs::{PROGRAM_TIMEOUT, finish, java, on_path, run, wait_until},
+    machine::expect_jvms,
     s3_server::S3Server,
     status::run_line,
     store_server::{CloudServer, StoreServer},
@@ -42,12 +43,14 @@ type Counts = BTreeMap<String, usize>;
 #[test]
 #[ignore = "slow"]
 fn streams_continues_exactly_once_after_a_restore_into_three_nodes_and_into_one() {
+    expect_jvms(1);
     restore_and_continue(S3Server::start());
 }
 
 #[test]
 #[ignore = "slow"]
 fn streams_continues_exactly_once_after_a_restore_through_azurite() {
+    expect_jvms(1);
     restore_and_continue(CloudServer::azurite());
 }
 

@@ -5,6 +5,7 @@ mod commands;
 mod disks;
 mod documentation;
 mod group_positions;
+mod harness;
 mod housekeeping;
 mod kafka_config_compatibility;
 mod labelled_metrics;

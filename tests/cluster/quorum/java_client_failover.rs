@@ -7,6 +7,7 @@ use tidelog_tests::{
     external_programs::wait_until,
     groups::group_coordinated_by,
     java_service::Service,
+    machine::expect_jvms,
     node::Options,
     topics::NewTopic,
 };
@@ -18,6 +19,7 @@ const TOPIC: &str = "served";
 #[test]
 #[ignore = "slow: keeps a core busy"]
 fn a_java_service_keeps_working_while_controllers_die_and_return() {
+    expect_jvms(1);
     let options = Options::default().expect_torn_tails().expect_node_failures();
     let mut cluster = Cluster::start(3, options);
     NewTopic::new(TOPIC, 3, 1).create(&cluster[1]);

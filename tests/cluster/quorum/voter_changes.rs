@@ -10,6 +10,7 @@ use kafka_protocol::messages::{
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{java, kafka_tools, run, wait_until},
+    machine::expect_jvms,
     node::Options,
     wire::{Wire, text},
 };
@@ -26,6 +27,7 @@ const INVALID_REQUEST: i16 = 42;
 /// Shrinks the quorum from three voters to one, removing the active controller too.
 #[test]
 fn voters_are_removed_and_added_and_there_is_always_a_leader() {
+    expect_jvms(1);
     let mut cluster = Cluster::start(3, Options::default().expect_node_failures());
     let changes = MetadataLoad::start(&cluster);
     let first = cluster.leader();
@@ -152,6 +154,7 @@ mod real_timeouts {
     /// rejoin later.
     #[test]
     fn a_node_that_is_gone_is_unregistered_by_java_and_may_return() {
+        expect_jvms(1);
         let options = Options::default().short_sessions().expect_node_failures();
         let mut cluster = Cluster::start(3, options);
         let (gone, leader) = (cluster.follower(), cluster.leader());

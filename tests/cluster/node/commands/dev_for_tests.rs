@@ -6,7 +6,6 @@ use std::{
     os::unix::process::CommandExt as _,
     path::Path,
     process::{Child, ChildStdout, Command, Stdio},
-    thread,
 };
 
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
@@ -16,6 +15,7 @@ use tidelog_tests::{
     cluster::CLUSTER_TIMEOUT,
     console::column,
     external_programs::{bytes_on_disk, tidelog, wait_until},
+    failure_report::show_file_if_failing,
     http,
     producer_load::Load,
     status::run_line,
@@ -163,8 +163,6 @@ impl Drop for Started {
     fn drop(&mut self) {
         let _ = self.process.kill(); // it has ended, unless the test is failing
         let _ = self.process.wait();
-        if thread::panicking() {
-            eprintln!("{}", self.log());
-        }
+        show_file_if_failing("tidelog dev", &self.dir.path().join("log"));
     }
 }

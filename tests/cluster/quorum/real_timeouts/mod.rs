@@ -1,4 +1,4 @@
-//! The tests whose nodes have the timeouts that users get. `scripts/test` runs one at a time.
+//! The tests whose nodes have the timeouts that users get. Each takes the whole machine.
 
 mod cluster_restore;
 mod hanging_controller_disk;

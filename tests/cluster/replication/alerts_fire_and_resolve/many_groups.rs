@@ -6,6 +6,7 @@ use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{java, python, wait_until},
     groups::commit_request,
+    machine::expect_jvms,
     mirror::Commands,
     status::wait_for_finding,
     topics::NewTopic,
@@ -20,6 +21,7 @@ const PAGES: &str = "ALERTS{severity='critical',alertstate='firing'}";
 #[test]
 #[ignore = "slow"]
 fn only_a_named_group_pages_among_abandoned_groups_dashboards_and_late_committers() {
+    expect_jvms(1);
     let options = options().set("log.retention.check.interval.ms", "1000");
     let options = options.set("log.retention.groups.min.free.percent", "0");
     let mut cluster = Cluster::start(3, options.set("offsets.topic.num.partitions", "6"));

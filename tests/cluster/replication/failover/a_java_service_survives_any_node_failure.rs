@@ -4,6 +4,7 @@ use tidelog_testkit::sized;
 use tidelog_tests::{
     cluster::Cluster,
     java_service::Service,
+    machine::expect_jvms,
     replica_comparison::{CompareMode, assert_agree},
     topics::{NewTopic, leader_of, wait_until_in_sync},
 };
@@ -15,6 +16,7 @@ const PARTITIONS: [usize; 3] = [0, 1, 2];
 
 #[test]
 fn a_java_service_keeps_working_in_every_partition_while_any_node_dies() {
+    expect_jvms(1);
     let mut cluster = Cluster::start(3, options());
     NewTopic::new(TOPIC, PARTITIONS.len(), REPLICAS).create(&cluster[1]);
     let mut service = Service::start(&cluster.bootstrap(), TOPIC, "service");

@@ -4,6 +4,7 @@ use tidelog_testkit::sized;
 use tidelog_tests::{
     cluster::Cluster,
     cluster_under_load::{RATE, Scenario},
+    machine::expect_jvms,
     seeded_random::Random,
 };
 
@@ -11,6 +12,7 @@ use crate::options;
 
 #[test]
 fn nothing_is_lost_when_all_nodes_lose_power_under_load() {
+    expect_jvms(1);
     let mut random = Random::new("nothing_is_lost_when_all_nodes_lose_power");
     let cluster = Cluster::start(3, options().small_bounds().power_loss());
     // By default a Java consumer that reaches no node drops its metadata and rejoins the group. It

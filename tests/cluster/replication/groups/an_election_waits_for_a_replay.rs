@@ -49,7 +49,7 @@ fn a_change_of_leader_waits_until_the_replica_has_replayed_the_offsets() {
     wait_until("the command says why it waits", CLUSTER_TIMEOUT, || {
         let text = fs::read_to_string(&output).unwrap();
         assert!(!election.is_finished(), "{text}");
-        text.contains("to replay it")
+        text.contains("is still replaying it")
     });
     let successor = leader_of(&cluster[1], OFFSETS, 0);
     assert_ne!(successor, first);

@@ -7,6 +7,7 @@ use tidelog_tests::{
     cluster_under_load::{OFFSETS_TOPIC, RATE, Scenario, TOPIC},
     external_programs::{java, run, wait_until},
     groups::{commit, committed, group_coordinated_by},
+    machine::expect_jvms,
     producer_load::pause_limit,
     replica_comparison::CompareMode,
     topics::{partitions, wait_until_all},
@@ -21,6 +22,7 @@ const GROUPS: i64 = 50;
 
 #[test]
 fn a_new_node_takes_the_place_of_another_under_load() {
+    expect_jvms(1);
     let scenario = Scenario::start(Cluster::start(3, options()), &pause_limit("5"));
     let mut scenario = scenario.with_java_at_full_size(&[]);
     let _ = group_coordinated_by(&mut scenario.cluster[1].wire(), 1); // creates the offsets topic

@@ -5,6 +5,7 @@ use std::fs;
 use tidelog_tests::{
     cluster::Cluster,
     external_programs::kafka_tools,
+    machine::expect_jvms,
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
@@ -16,6 +17,7 @@ const TOPICS: [(&str, &[usize]); 4] =
 
 #[test]
 fn kafkas_tools_name_the_partitions_that_a_dead_node_leaves_behind() {
+    expect_jvms(1);
     let mut cluster = Cluster::start(3, options());
     create_topics(&cluster);
     let lists = ["under-replicated", "under-min-isr", "at-min-isr", "unavailable"];
@@ -66,6 +68,7 @@ fn kafkas_tools_name_the_partitions_that_a_dead_node_leaves_behind() {
 
 #[test]
 fn kafkas_tools_execute_throttle_and_cancel_a_reassignment() {
+    expect_jvms(1);
     let cluster = Cluster::start(3, options());
     NewTopic::on("moved", &[&[1, 2]]).create(&cluster[1]);
     let [plan, topics] = ["plan.json", "topics.json"].map(|name| cluster.scratch_path(name));
@@ -114,6 +117,7 @@ fn kafkas_tools_execute_throttle_and_cancel_a_reassignment() {
 
 #[test]
 fn kafkas_tools_change_how_many_replicas_must_be_in_sync() {
+    expect_jvms(1);
     let cluster = Cluster::start(3, options());
     create_topics(&cluster);
     let alter = |entity: &str, change: &str| {

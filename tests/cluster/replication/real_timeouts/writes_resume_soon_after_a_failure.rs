@@ -77,7 +77,9 @@ fn other_nodes_accept_writes_soon_when_a_leader_is_paused() {
 
 #[test]
 fn an_isolated_leader_rejects_its_clients_when_its_lease_expires() {
-    let cluster = Cluster::start_linked(3, only_silence_expires());
+    // The test writes with `acks=1`, and another replica may take over before the links heal.
+    let options = only_silence_expires().expect_log("truncated acknowledged records");
+    let cluster = Cluster::start_linked(3, options);
     NewTopic::on(TOPIC, &EVERYWHERE).create(&cluster[1]);
     for isolated in [cluster.follower(), cluster.leader()] {
         wait_until_in_sync(&cluster, TOPIC, REPLICAS);
