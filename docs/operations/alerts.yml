@@ -38,9 +38,9 @@ groups:
           summary: "{{ $labels.instance }} runs, but serves no clients"
           description: "It waits for other nodes, or is still starting or stopping. /readyz has the reason."
           runbook_url: "docs/operations/runbooks.md#nodenotserving"
-      # Other alerts cover the excluded kinds.
+      # These kinds have no alert of their own.
       - alert: NodeProblem
-        expr: tidelog_node_problem{job="tidelog", kind!~"acls_not_enforced|backup_damaged|backups_lagging|catching_up|certificate_expired|certificate_reload|compaction_behind|controller_port_open|coordinator_replaying|damaged_partitions|deleted_unread|disk_full|disk_hangs|group_memory|idle_group_loss|hold_ends_soon|hold_without_offset|limit_reached|loss_recorded|mirror_source_written|offset_invalid|records_lost|registry_damaged|registry_read_only|registry_unavailable|remote_log_damaged|remote_store_failing|remote_sweep_failing|remote_upload_lagging|reset_overwritten|restore_failing|restore_incomplete|slow_disk|stopping|tokens_unverified|transaction_memory|unread_at_risk|writes_not_synced"} == 1
+        expr: tidelog_node_problem{job="tidelog", kind=~"cluster_forming|connection_limit|dead_letters_blocked|foreign_seed|group_acls_inactive|hold_suspended|no_remote_store|no_token_keys|session_expired|slow_follower|thread_stuck|unknown_setting|unreadable_records|wal_disk_too_small"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -110,7 +110,7 @@ groups:
         expr: tidelog_log_truncated_files{job="tidelog"} > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has truncated records after an unclean election"
+          summary: "{{ $labels.instance }} has truncated acknowledged records"
           description: "The node keeps a copy for 7 days. `tidelog wal truncated` lists and prints the records."
           runbook_url: "docs/operations/runbooks.md#truncatedrecords"
       - alert: ClockSkewed

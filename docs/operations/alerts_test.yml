@@ -77,7 +77,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: tidelog, instance: a}
             exp_annotations:
-              summary: a has truncated records after an unclean election
+              summary: a has truncated acknowledged records
               description: The node keeps a copy for 7 days. `tidelog wal truncated` lists and prints the records.
               runbook_url: docs/operations/runbooks.md#truncatedrecords
       - {alertname: TruncatedRecords, eval_time: 6m, exp_alerts: []}

@@ -23,6 +23,8 @@ const BANNED: &[(&str, &str)] = &[
     ("block_in_place(", "block_in_place: a task never blocks"),
     ("humantime::parse_duration", "it can panic: use tidelog_base::parse_duration"),
     ("thread::sleep(", "thread::sleep: wait for a condition or a deadline"),
+    ("log.truncate_at_boundary(", "a truncation must save its records: use truncate_log"),
+    ("log.reset(", "a discard must save its records: use truncate_log"),
 ];
 
 /// Exceptions to `BANNED`: a path prefix and the call that is allowed there.
@@ -32,6 +34,8 @@ const ALLOWED: &[(&str, &str)] = &[
     // These caches have a bound in bytes, not in entries.
     ("crates/broker/src/remote_store/", "LruCache::unbounded()"),
     ("crates/base/src/duration.rs", "humantime::parse_duration"),
+    // This function demands a permit, which shows that the records were saved.
+    ("crates/broker/src/partition/truncation.rs", "self.log."),
     // The load tool sleeps to pace its requests.
     ("crates/bench/", "thread::sleep("),
     // The watchdog needs real time, and every deadline in the simulator reads the simulated clock.

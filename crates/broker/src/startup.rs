@@ -466,6 +466,7 @@ fn wire(
                 settings.producer_id_expiration_ms.into(),
             ))
             .with_lease_check(move || lease.as_ref().is_some_and(|it| it.is_expired()))
+            .with_loss_queue(losses.clone())
             .with_tiering_link(TieringLink { reader, ..TieringLink::default() })
             .with_open_transactions_max(settings.transaction_partition_max_open as usize);
     let node = NodeContext {

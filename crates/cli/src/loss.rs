@@ -5,7 +5,7 @@ use kafka_protocol::messages::{BrokerId, DescribeClusterRequest};
 use serde_json::json;
 use tidelog_admin::{
     command_error::{Exit, Failure},
-    group::losses::{NOTE_ADVICE, carrier, reset_command},
+    group::losses::{carrier, note_advice, reset_command},
     offset_argument::local_time,
     text::{NONE, count, printable},
 };
@@ -202,7 +202,10 @@ fn print(losses: &[ListedLoss]) -> Result<(), Failure> {
     let table = (!of_groups.is_empty()).then(|| group_table(&of_groups));
     output::text(&Vec::from_iter(others.iter().map(to_text).chain(table)).join("\n"))?;
     if losses.iter().any(|it| it.loss_kind().is_note()) {
-        output::note(&format!("deleted_unread_idle and offset_expired are notes: {NOTE_ADVICE}"));
+        output::note(&format!(
+            "deleted_unread_idle and offset_expired are notes: {}",
+            note_advice()
+        ));
     }
     Ok(())
 }

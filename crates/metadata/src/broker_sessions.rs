@@ -12,8 +12,11 @@ use crate::{
     control::broker_registration::{RegisterBrokerRequest, id_is_taken},
     controller::{Controller, ControllerResult},
     error::ControllerError,
-    image::ClusterImage,
+    image::{BrokerRegistration, ClusterImage},
 };
+
+/// The time without heartbeats after which a broker's copy may replace it.
+const ORIGINAL_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The time of each broker's last contact, measured in this node's running time.
 ///
@@ -126,8 +129,9 @@ impl BrokerSessions {
     }
 
     /// Plans the [registration](Controller::register_broker) of another broker, unless its id may
-    /// be in use with another data directory. A broker that has just started is fenced but alive,
-    /// and giving its id to another directory would mark its replicas as lost.
+    /// be in use with another data directory, such as the original of a copy. A broker that has
+    /// just started is fenced but alive, and giving its id to another directory would mark its
+    /// replicas as lost.
     pub fn register(
         &mut self,
         controller: &Controller,
@@ -137,8 +141,12 @@ impl BrokerSessions {
     ) -> ControllerResult<Result<BrokerEpoch, ControllerError>> {
         self.advance_clock(now);
         let known = controller.image().cluster().broker(request.broker_id);
-        let elsewhere = known.filter(|known| known.directories != request.directories);
-        if let Some(holder) = elsewhere.filter(|holder| self.may_be_alive(holder.broker_id)) {
+        let is_taken = |holder: &&BrokerRegistration| {
+            let is_elsewhere = holder.directories != request.directories;
+            (is_elsewhere && self.may_be_alive(holder.broker_id))
+                || (holder.is_replaced_by_copy(request) && self.is_running(holder))
+        };
+        if let Some(holder) = known.map(|known| &**known).filter(is_taken) {
             return ControllerResult::unchanged(Err(id_is_taken(request, &holder.endpoints)));
         }
         let planned = controller.register_broker(request, own);
@@ -344,6 +352,16 @@ impl BrokerSessions {
         self.ran_for - heard_at <= self.session_timeout
     }
 
+    /// Returns whether a broker's process may still run. A new controller that gets no heartbeat
+    /// doesn't wait for a whole session, which may be long.
+    fn is_running(&self, broker: &BrokerRegistration) -> bool {
+        let session = self.sessions.get(&broker.broker_id).copied();
+        let session = session.unwrap_or_else(|| Session::new(Duration::ZERO));
+        let wait = self.session_timeout.min(ORIGINAL_SILENCE_MAX);
+        let is_silent = self.ran_for - session.heartbeat_at > wait;
+        (!broker.fenced || session.has_contact) && !session.has_died && !is_silent
+    }
+
     fn advance_clock(&mut self, now: Duration) {
         let passed = now.saturating_sub(self.called_at);
         if passed > self.silence_max / 4 {
@@ -434,6 +452,24 @@ mod tests {
         assert_eq!(register(&mut sessions, &mut test, 1, 12_300), taken);
         assert_eq!(register(&mut sessions, &mut test, 1, 12_400), Ok(()), "it is gone");
         assert_eq!(test.image.topics().lost_partitions().count(), 1);
+    }
+
+    #[test]
+    fn a_copy_replaces_only_a_dead_original() {
+        let (mut test, mut sessions) = three();
+        test.join(2, 2, 0).expect("a valid registration, with a Raft id");
+        test.unfence(2).expect("its present registration");
+        let restarted = registration_from(2, 7, 0);
+        let copy = RegisterBrokerRequest { raft_id: restarted.raft_id + 1000, ..restarted };
+        let is_accepted = |sessions: &mut BrokerSessions, test: &ControllerTest| {
+            sessions.register(&test.controller, &copy, &test.own, ms(1000)).response.is_ok()
+        };
+        run(&mut sessions, &test, 0, 1000, &[TWO]);
+        assert!(!is_accepted(&mut sessions, &test));
+        test.fence(2).expect("its present registration");
+        assert!(!is_accepted(&mut sessions, &test), "the original still sends heartbeats");
+        sessions.on_death(TWO);
+        assert!(is_accepted(&mut sessions, &test));
     }
 
     #[test]

@@ -49,9 +49,9 @@ pub use control::{
     replication::{
         BEST_LOG_TIMEOUT, BestLogElected, BestLogElections, CreatePartitions,
         CreatePartitionsResult, CreateTopic, CreateTopicResult, CreatedTopic, DamagedReplicas,
-        DeleteTopicResult, DeletedTopic, Election, ElectionReason, EndingEpochs, LeaderChange,
-        LeaderIsolation, MIN_INSYNC, MinInsync, PlanTiming, Reassignment, ReplicaAssignment,
-        TopicReference, TopicToRestore, is_internal_topic,
+        DeleteTopicResult, DeletedTopic, Election, ElectionReason, Handover, Handovers,
+        LeaderChange, LeaderIsolation, MIN_INSYNC, MinInsync, MoveScope, PlanTiming, Reassignment,
+        ReplicaAssignment, TopicReference, TopicToRestore, is_internal_topic,
     },
     scram_credentials::{AlterScramCredential, ScramChange, ScramResults},
 };

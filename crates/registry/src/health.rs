@@ -8,7 +8,7 @@ use tidelog_base::{
     metrics::{counter, counters, gauge},
     metrics_table,
 };
-use tidelog_protocol::extensions::node_report::{NodeProblem, NodeProblemKind as Kind};
+use tidelog_protocol::extensions::{node_report::NodeProblem, problem_kinds::ProblemKind as Kind};
 
 use crate::log::{Log, MisplacedBatch, Obstacle, Replayed};
 

@@ -70,8 +70,7 @@ impl FollowerStep {
             | FollowerStep::Append
             | FollowerStep::Retry
             | FollowerStep::Rejected(_) => None,
-            // A discarded log is a prefix of the leader's log, and ends below the leader's high
-            // watermark.
+            // The leader asks for a discard without comparing the logs.
             FollowerStep::Conflict { .. } | FollowerStep::Discard => None,
         }
     }

@@ -2,16 +2,21 @@
 //!
 //! The leader may have damage that no read has found, and the follower the last intact copy of
 //! those records. So the follower first fetches all that it would give up, and stores none of it.
+//! It notes what the leader lacks, in order to save those records.
 
 use std::ops::Range;
 
 use tidelog_types::{
-    ErrorCode, LeaderEpoch, Offset,
+    BatchHeader, ErrorCode, LeaderEpoch, Offset,
     replication_messages::{FetchOutcome, FetchPosition},
 };
 
+use crate::leader_epoch_cache::EpochStart;
+
 /// An offset below every log, so the leader responds with the range of its own.
 const BELOW_ALL: Offset = Offset(-1);
+/// The most ranges of given-up records that are tracked. The last one then covers all further ones.
+const GIVEN_UP_RANGES_MAX: usize = 64;
 
 /// A follower's progress in reading the log of one epoch's leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +29,12 @@ pub struct LeaderLogCheck {
     unread: Option<Range<Offset>>,
     /// The end of the records that the leader has served, also before the check started over.
     served_end: Offset,
+    /// The leader's log end offset, once it is known.
+    leader_log_end: Offset,
+    /// The leader epochs of the served batches, each with the offset of its first batch.
+    epochs: Vec<EpochStart>,
+    /// The offsets at which the leader has only placeholders for lost records.
+    given_up: Vec<Range<Offset>>,
 }
 
 /// What the follower does after a response.
@@ -45,7 +56,15 @@ impl LeaderLogCheck {
     /// Begins the check for a follower with this fetch position.
     #[must_use]
     pub fn new(own: FetchPosition, is_suspect: bool) -> LeaderLogCheck {
-        LeaderLogCheck { own, is_suspect, unread: None, served_end: BELOW_ALL }
+        LeaderLogCheck {
+            own,
+            is_suspect,
+            unread: None,
+            served_end: BELOW_ALL,
+            leader_log_end: BELOW_ALL,
+            epochs: Vec::new(),
+            given_up: Vec::new(),
+        }
     }
 
     /// Returns the position to fetch from, in place of the follower's own.
@@ -55,20 +74,23 @@ impl LeaderLogCheck {
         FetchPosition { fetch_offset, last_fetched_epoch: LeaderEpoch::NONE, ..self.own }
     }
 
-    /// Handles a response. `batches_end` is the offset after its last batch, if it has one.
+    /// Handles a response. `batches` are the headers of its batches.
     pub fn on_response(
         &mut self,
         outcome: &FetchOutcome,
-        batches_end: Option<Offset>,
+        batches: &[BatchHeader],
     ) -> LeaderLogVerdict {
-        match (outcome, &mut self.unread) {
-            (FetchOutcome::OutOfRange { log_start_offset, log_end_offset }, unread) => {
-                *unread = Some(*log_start_offset..self.own.fetch_offset.min(*log_end_offset));
+        match (outcome, self.unread.clone()) {
+            (FetchOutcome::OutOfRange { log_start_offset, log_end_offset }, _) => {
+                self.leader_log_end = *log_end_offset;
+                self.unread = Some(*log_start_offset..self.own.fetch_offset.min(*log_end_offset));
             }
             (FetchOutcome::Records { .. }, Some(unread)) => {
-                let Some(batches_end) = batches_end else { return LeaderLogVerdict::Continue };
-                self.served_end = self.served_end.max(batches_end);
-                unread.start = unread.start.max(self.served_end);
+                if batches.is_empty() {
+                    return LeaderLogVerdict::Continue;
+                }
+                batches.iter().for_each(|batch| self.on_served(batch));
+                self.unread = Some(unread.start.max(self.served_end)..unread.end);
             }
             // A suspect log can't follow, so it waits for a leader that is intact.
             (FetchOutcome::Rejected(ErrorCode::KafkaStorageError), _) if !self.is_suspect => {
@@ -76,8 +98,8 @@ impl LeaderLogCheck {
             }
             (FetchOutcome::Rejected(_), _) => return LeaderLogVerdict::Retry,
             // The leader serves a compacted log only for a while after a fetch from its start.
-            (FetchOutcome::Diverging { .. } | FetchOutcome::Records { .. }, unread) => {
-                *unread = None;
+            (FetchOutcome::Diverging { .. } | FetchOutcome::Records { .. }, _) => {
+                self.unread = None;
                 return LeaderLogVerdict::Retry;
             }
         }
@@ -85,6 +107,49 @@ impl LeaderLogCheck {
             Some(unread) if unread.is_empty() => LeaderLogVerdict::Readable,
             // A new position frees the leader's catch-up window, as a report of a sync would.
             _ => LeaderLogVerdict::Reposition,
+        }
+    }
+
+    /// Returns the offset after the last batch that the leader has served.
+    pub(crate) fn served_end(&self) -> Offset {
+        self.served_end
+    }
+
+    pub(crate) fn leader_log_end(&self) -> Offset {
+        self.leader_log_end
+    }
+
+    /// Returns the leader epoch of the leader's record at this offset, if the leader has served it.
+    pub(crate) fn epoch_of(&self, offset: Offset) -> Option<LeaderEpoch> {
+        let entry = self.epochs.iter().rfind(|entry| entry.start_offset <= offset)?;
+        (offset < self.served_end).then_some(entry.leader_epoch)
+    }
+
+    pub(crate) fn epoch_starts(&self) -> impl Iterator<Item = Offset> {
+        self.epochs.iter().map(|entry| entry.start_offset)
+    }
+
+    /// Returns the offsets whose records an operator has given up on the leader, in order.
+    pub(crate) fn given_up(&self) -> &[Range<Offset>] {
+        &self.given_up
+    }
+
+    fn on_served(&mut self, batch: &BatchHeader) {
+        let (start_offset, end_offset) = (batch.base_offset, batch.next_offset());
+        if end_offset <= self.served_end {
+            return; // the check has started over
+        }
+        self.served_end = end_offset;
+        if self.epochs.last().is_none_or(|last| last.leader_epoch != batch.leader_epoch) {
+            self.epochs.push(EpochStart { leader_epoch: batch.leader_epoch, start_offset });
+        }
+        if !batch.is_placeholder() {
+            return;
+        }
+        let is_full = self.given_up.len() == GIVEN_UP_RANGES_MAX;
+        match self.given_up.last_mut() {
+            Some(last) if is_full || last.end == start_offset => last.end = end_offset,
+            Some(_) | None => self.given_up.push(start_offset..end_offset),
         }
     }
 }
@@ -147,7 +212,8 @@ mod tests {
             let mut check = LeaderLogCheck::new(own, is_suspect);
             let mut verdict = Continue;
             for (outcome, end) in &responses {
-                verdict = check.on_response(outcome, end.map(Offset));
+                let last = end.map(|end| crate::tests::batch(Offset(end - 1), 1, LeaderEpoch(2)));
+                verdict = check.on_response(outcome, last.as_slice());
             }
             assert_eq!((verdict, check.position().fetch_offset.0), expected, "{responses:?}");
         }

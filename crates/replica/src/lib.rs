@@ -6,6 +6,7 @@
 //!   replica that may be in the ISR.
 //! - A follower reports its durable offsets only after its log has matched the leader's.
 //! - A follower truncates below its high watermark only after [`Replica::accept_loss`].
+//! - Each truncation or discard names the records that the leader may lack ([`RecordsToSave`]).
 //! - Leader epochs and their start offsets increase together.
 //! - A client with a fetch session sees the same partition state as it would with full fetches.
 //! - Producer state and transactions change only by replaying batches that have been assigned
@@ -54,7 +55,8 @@ pub use producer_state::{ActiveProducer, AppendVerdict, ProducerState};
 pub use purgatory::{OffsetWaits, Purgatory, Ticket, Watchers};
 pub use repair_progress::{OtherCopies, RepairDeadline};
 pub use replica::{
-    FollowerAppendPlan, OfferVerdict, OfferedBatches, RecoveredLog, Replica, ScannedBatches,
+    Acknowledgement, FollowerAppendPlan, OfferVerdict, OfferedBatches, RecordsToSave, RecoveredLog,
+    Replica, ScannedBatches, SuccessorState,
 };
 pub use transactions::{StableRange, Transactions};
 pub use verification::VerificationGuard;

@@ -13,7 +13,8 @@ use tidelog_types::Offset;
 /// changes the log, and retry the fetches.
 #[derive(Debug)]
 pub struct Purgatory<P, F> {
-    /// Produces with `acks=1`, completed when the leader has synced the records.
+    /// Produces with `acks=1`, completed when the leader has synced the records. During a handover,
+    /// they wait for its successor too.
     pub durable: OffsetWaits<P>,
     /// Produces with `acks=all`, completed when every in-sync replica has synced the records.
     pub replicated: OffsetWaits<P>,
@@ -86,6 +87,13 @@ impl<W> OffsetWaits<W> {
             let index = self.waits.partition_point(|other| other.offset <= offset);
             self.waits.insert(index, wait);
         }
+    }
+
+    /// Returns the highest offset of a waiter that `watermark` has reached.
+    #[must_use]
+    pub fn last_offset_up_to(&self, watermark: Offset) -> Option<Offset> {
+        let reached = self.waits.partition_point(|wait| wait.offset <= watermark);
+        Some(self.waits[reached.checked_sub(1)?].offset)
     }
 
     /// Removes and returns the waiters whose offset `watermark` has reached, in offset order.

@@ -231,6 +231,13 @@ impl BatchHeader {
     pub fn is_control(&self) -> bool {
         self.attributes & CONTROL_BIT != 0
     }
+
+    /// Returns whether this batch only stands for lost records, as `tidelog wal accept-loss` writes
+    /// it. A batch that compaction has emptied keeps its timestamp.
+    #[must_use]
+    pub fn is_placeholder(&self) -> bool {
+        self.records_count == 0 && self.max_timestamp == NO_TIMESTAMP && self.producer_id.0 < 0
+    }
 }
 
 /// Sets the base offset and leader epoch in an encoded header. The CRC covers neither field, so it

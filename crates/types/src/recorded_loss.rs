@@ -28,6 +28,12 @@ pub enum LossKind {
     SchemasLost,
     /// A replica that may lack acknowledged records has become the leader.
     UncleanElection,
+    /// A former leader has truncated records that it had acknowledged with `acks=1`.
+    UnreplicatedWrites,
+    /// An operator has given up damaged records with `tidelog wal accept-loss`.
+    DamageAccepted,
+    /// A copy of a data directory has replaced the only replica of some partitions.
+    ReplacedByCopy,
     /// Records were deleted before a group of `retention.groups` committed them.
     DeletedUnread,
     /// Such a group's offset lies beyond records that it has not read, and that may still exist.
@@ -95,7 +101,7 @@ pub enum LossChange {
 
 impl LossKind {
     /// Every known kind, with its stored code and its name in commands and metrics.
-    pub const ALL: [(LossKind, u8, &str); 11] = [
+    pub const ALL: [(LossKind, u8, &str); 14] = [
         (LossKind::RemoteLogDamaged, 1, "remote_log_damaged"),
         (LossKind::BackupDamaged, 2, "backup_damaged"),
         (LossKind::RestoreIncomplete, 3, "restore_incomplete"),
@@ -107,6 +113,9 @@ impl LossKind {
         (LossKind::OffsetInvalid, 9, "offset_invalid"),
         (LossKind::DeletedUnreadIdle, 10, "deleted_unread_idle"),
         (LossKind::OffsetExpired, 11, "offset_expired"),
+        (LossKind::UnreplicatedWrites, 12, "unreplicated_writes"),
+        (LossKind::DamageAccepted, 13, "damage_accepted"),
+        (LossKind::ReplacedByCopy, 14, "replaced_by_copy"),
     ];
 
     /// Returns the kind with this code.

@@ -269,6 +269,15 @@ impl LogSummary {
     }
 }
 
+/// The replica that a planned election is to make the leader of a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Successor {
+    /// The partition.
+    pub id: TopicIdPartition,
+    /// The replica's broker.
+    pub broker_id: BrokerId,
+}
+
 /// A replica's report that the leader of this epoch may lack acknowledged records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogConflict {

@@ -161,7 +161,7 @@ fn suspect_resume_offset(end: Offset) -> Offset {
 }
 
 /// Returns the checkpoint entry for a partition whose loss was accepted and whose log now ends at
-/// `end`.
+/// `end`. The high watermark stays, because no other replica has committed the new offsets.
 fn without_loss(entry: &PartitionEntry, loss: &Loss, end: Offset) -> PartitionEntry {
     assert!(
         end >= entry.recovery_point,
@@ -176,7 +176,6 @@ fn without_loss(entry: &PartitionEntry, loss: &Loss, end: Offset) -> PartitionEn
     snapshots.retain(|snapshot| snapshot.end_offset <= intact_below);
     PartitionEntry {
         recovery_point: end,
-        high_watermark: if end > entry.recovery_point { end } else { entry.high_watermark },
         snapshots,
         damaged: Vec::new(),
         is_suspect: false,
@@ -236,10 +235,10 @@ mod tests {
             last_epoch,
         };
         let loss = Loss { id: id(0), offsets: lost, resume_offset: None, scan };
-        for (end, high_watermark) in [(50, 48), (70, 70)] {
+        for end in [50, 70] {
             let expected = PartitionEntry {
                 recovery_point: Offset(end),
-                high_watermark: Offset(high_watermark),
+                high_watermark: Offset(48),
                 snapshots: vec![snapshot(10)],
                 damaged: Vec::new(),
                 is_suspect: false,

@@ -16,6 +16,7 @@ mod checkpoint;
 mod combined_snapshots;
 pub mod compaction;
 pub mod config;
+mod copy_room;
 mod damage_report;
 pub mod data_loss_repair;
 mod early_segments;
@@ -41,7 +42,7 @@ mod thread_waker;
 mod threadless_wal;
 mod threads;
 mod topic_names;
-mod truncated_record_backup;
+mod truncated_records;
 pub mod wal;
 pub mod wal_directory;
 mod write;
@@ -65,7 +66,7 @@ pub use segment_repair::{RepairDone, RepairError, RepairStep, SegmentRepair};
 #[cfg(any(test, feature = "test-fs"))]
 pub use threadless_wal::{SteppedCleaner, SteppedWal};
 pub use topic_names::TopicNames;
-pub use truncated_record_backup::{SaveTruncatedError, TruncatedRecords};
+pub use truncated_records::{RecordsCopy, SaveTruncatedError, TruncatedRecords, save_truncated};
 pub use wal::{Recovered, TornTailReport, Wal};
 pub use write::memory_reservations::{Reservation, ReserveTicket};
 

@@ -112,7 +112,7 @@ metrics_table! {
             gauge("tidelog_log_retention_last_run_timestamp_seconds");
         /// Deleted segment files and partitions that still take disk space.
         pub removals_waiting: IntGauge = gauge("tidelog_log_removals_waiting");
-        /// Files of records that this node truncated after unclean elections. Should be 0.
+        /// Files of acknowledged records that this node has truncated. Should be 0.
         pub truncated_files: IntGauge = gauge("tidelog_log_truncated_files");
 
         // Compaction.

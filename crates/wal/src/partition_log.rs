@@ -507,11 +507,25 @@ impl Log {
             return Err(ReadError::Closed);
         }
         let state = self.inner.state();
+        if state.is_suspect {
+            return Err(ReadError::Suspect);
+        }
+        self.read_locked(&state, from..upper, max_bytes, at_least_one)
+    }
+
+    /// Like [`Log::read`], but also reads what is left of a suspect log.
+    pub(crate) fn read_locked(
+        &self,
+        state: &LogState,
+        Range { start: from, end: upper }: Range<Offset>,
+        max_bytes: usize,
+        at_least_one: bool,
+    ) -> Result<ReadOutcome, ReadError> {
         let cold = |upper: Offset| {
             let offsets = from..upper;
-            ReadOutcome::Cold(ColdRead::new(&self.inner, &state, offsets, max_bytes, at_least_one))
+            ReadOutcome::Cold(ColdRead::new(&self.inner, state, offsets, max_bytes, at_least_one))
         };
-        let upper = match readable_end(&state, from, upper) {
+        let upper = match readable_end(state, from, upper) {
             // Retry known damage on disk, because the I/O fault may have been transient.
             Err(ReadError::Damaged { range }) if range.end <= state.spilled_end && from < upper => {
                 return Ok(cold(upper));
@@ -687,8 +701,11 @@ impl Log {
     }
 
     /// Returns the base offset of the batch that contains `to`. If `to` is in a compaction hole,
-    /// returns the end offset of the previous batch.
-    fn batch_boundary(&self, to: Offset) -> Result<Offset, StorageError> {
+    /// returns the end offset of the previous batch. Reads the disk if that batch is not in memory.
+    ///
+    /// # Errors
+    /// As [`Log::truncate`].
+    pub fn batch_boundary(&self, to: Offset) -> Result<Offset, StorageError> {
         {
             let state = self.inner.state();
             if state.is_suspect {
@@ -727,9 +744,6 @@ impl Log {
 
 /// Checks that `from` is readable, and returns the offset up to which the read may go.
 fn readable_end(state: &LogState, from: Offset, upper: Offset) -> Result<Offset, ReadError> {
-    if state.is_suspect {
-        return Err(ReadError::Suspect);
-    }
     if from < state.log_start || from > state.log_end {
         return Err(ReadError::OffsetOutOfRange {
             offset: from,

@@ -81,6 +81,8 @@ pub(crate) struct WalShared {
     pub(crate) spill_writes: AtomicU64,
     /// Whether a client's `DeleteRecords` request is waiting for one of the requested spills.
     pub(crate) is_client_waiting: AtomicBool,
+    /// Whether the folder of truncated records may have files. If not, it is never listed.
+    pub(crate) may_have_truncated: AtomicBool,
     /// Whether a checkpoint is wanted, and all logs are to be spilled.
     pub(crate) checkpoint_wanted: AtomicBool,
     /// Whether a snapshot includes records that are not durable yet. A checkpoint after the next
@@ -272,6 +274,7 @@ impl WalShared {
             spill_writes: AtomicU64::new(0),
             log_spills_wanted: AtomicBool::new(false),
             is_client_waiting: AtomicBool::new(false),
+            may_have_truncated: AtomicBool::new(false),
             snapshot_ahead: AtomicBool::new(false),
             removal_ahead: AtomicBool::new(false),
             checkpoint_wanted: AtomicBool::new(false),

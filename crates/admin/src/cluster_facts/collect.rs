@@ -8,7 +8,7 @@ use kafka_protocol::messages::{
     MetadataResponse,
 };
 use tidelog_client::{Client, Cluster, is_retriable_code};
-use tidelog_protocol::extensions::node_report::NodeProblemKind;
+use tidelog_protocol::extensions::problem_kinds::ProblemKind;
 use tidelog_types::acl::AclOperation;
 use tokio::time::{sleep, timeout};
 
@@ -98,7 +98,7 @@ async fn check_nodes(
                 node.contact = Contact::Responds;
                 (node.report, node.clock_offset_ms) = report.unzip();
                 // Further requests might wait for the stuck thread until they time out.
-                let stuck = node.problems().find(|it| it.kind == NodeProblemKind::ThreadStuck);
+                let stuck = node.problems().find(|it| it.kind == ProblemKind::ThreadStuck);
                 let failure = stuck.map(|problem| format!("broker {id}: {}", problem.detail));
                 cluster.set_connection(BrokerId(*id), failure.map_or(Ok(client), Err));
             }

@@ -1,6 +1,6 @@
 //! Builds the facts of a healthy cluster, which table tests then change.
 
-use tidelog_protocol::extensions::node_report::{NodeProblemKind, NodeReport};
+use tidelog_protocol::extensions::{node_report::NodeReport, problem_kinds::ProblemKind};
 use tidelog_types::BrokerId;
 
 use super::{ClusterFacts, Contact, NodeFacts, PartitionFacts, QuorumFacts};
@@ -34,7 +34,6 @@ pub fn node(id: i32) -> NodeFacts {
         peer_tls: None,
         stalled_groups: Vec::new(),
         reassignment_idle: None,
-        is_damage_final: false,
         offline_logs: Vec::new(),
     };
     NodeFacts {
@@ -67,7 +66,7 @@ impl ClusterFacts {
         self.node_mut(id).report.as_mut().expect("the example's node must have a report")
     }
 
-    pub fn add_problem(&mut self, id: i32, kind: NodeProblemKind) {
+    pub fn add_problem(&mut self, id: i32, kind: ProblemKind) {
         self.report_mut(id).problems.push(kind.with_detail("DETAIL"));
     }
 

@@ -11,7 +11,10 @@ pub mod topic_configs;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidelog_protocol::extensions::node_report::{NodeProblem, NodeProblemKind, NodeReport};
+use tidelog_protocol::extensions::{
+    node_report::{NodeProblem, NodeReport},
+    problem_kinds::ProblemKind,
+};
 
 use self::topic_configs::TopicConfig;
 use crate::text::{abbreviated_list, count};
@@ -165,21 +168,21 @@ impl ClusterFacts {
 
     /// Returns whether a node reports damaged replicas. Its report doesn't name all of them.
     pub fn has_damage(&self, id: i32) -> bool {
-        self.reports(id, NodeProblemKind::DamagedPartitions)
+        self.reports(id, ProblemKind::DamagedPartitions)
     }
 
     /// Returns whether a node stays out of the ISRs that can spare it.
     pub fn has_slow_disk(&self, id: i32) -> bool {
-        self.reports(id, NodeProblemKind::SlowDisk)
+        self.reports(id, ProblemKind::SlowDisk)
     }
 
     /// Returns whether a node's coordinators are still replaying partitions that it follows.
     #[must_use]
     pub fn is_replaying(&self, id: i32) -> bool {
-        self.reports(id, NodeProblemKind::CoordinatorReplaying)
+        self.reports(id, ProblemKind::CoordinatorReplaying)
     }
 
-    fn reports(&self, id: i32, kind: NodeProblemKind) -> bool {
+    fn reports(&self, id: i32, kind: ProblemKind) -> bool {
         let mut problems = self.nodes.get(&id).into_iter().flat_map(NodeFacts::problems);
         problems.any(|problem| problem.kind == kind)
     }
@@ -297,8 +300,11 @@ mod tests {
         for (has_default_minimum, replicas, expected) in
             [(true, &[1, 2, 3][..], 2), (true, &[1, 2], 1), (false, &[1, 2, 3], 1)]
         {
-            let config =
-                TopicConfig { min_insync_replicas: 1, has_default_minimum, size_limit: None };
+            let config = TopicConfig {
+                min_insync_replicas: 1,
+                has_default_minimum,
+                ..TopicConfig::default()
+            };
             let configs = [("t".to_owned(), config)].into();
             assert_eq!(examples::partition("t", replicas, &[]).min_isr(&configs), expected);
         }

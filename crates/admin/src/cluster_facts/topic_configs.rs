@@ -12,17 +12,21 @@ use tidelog_client::{
 use tidelog_types::ErrorCode;
 
 use super::ClusterFacts;
-use crate::{command_error::Failure, config::settings::Origin};
+use crate::{
+    command_error::Failure, config::settings::Origin,
+    reassignment::throttle_settings::KAFKA_REPLICAS,
+};
 
 const MIN_INSYNC: &str = "min.insync.replicas";
 const CLEANUP_POLICY: &str = "cleanup.policy";
+const SEGMENT_BYTES: &str = "segment.bytes";
 const IS_TIERED: &str = "remote.storage.enable";
 const IS_COPY_DISABLED: &str = "remote.log.copy.disable";
 /// The maximum number of topics in one request.
 const TOPICS_AT_ONCE: usize = 1000;
 
 /// Some settings of a topic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TopicConfig {
     pub min_insync_replicas: usize,
     /// Whether Tidelog's default minimum applies. It depends on each partition's replica count, and
@@ -30,6 +34,10 @@ pub struct TopicConfig {
     pub has_default_minimum: bool,
     /// The setting that limits the topic's size on the brokers' disks, if one does.
     pub size_limit: Option<SizeLimit>,
+    /// `segment.bytes`
+    pub segment_bytes: u64,
+    /// Whether it lists replicas for Kafka's replication throttle.
+    pub has_throttled_replicas: bool,
 }
 
 /// A setting that limits the size of a replica.
@@ -50,7 +58,8 @@ pub async fn describe_topic_configs(
     facts: &ClusterFacts,
     topics: BTreeSet<&str>,
 ) -> Result<BTreeMap<String, TopicConfig>, Failure> {
-    let keys = [MIN_INSYNC, CLEANUP_POLICY, IS_TIERED, IS_COPY_DISABLED];
+    let keys = [MIN_INSYNC, CLEANUP_POLICY, SEGMENT_BYTES, IS_TIERED, IS_COPY_DISABLED];
+    let keys = [&keys[..], &KAFKA_REPLICAS].concat();
     let resource = |name: &&str| config_resource(TOPIC_RESOURCE, name, Some(&keys));
     let mut configs = BTreeMap::new();
     for names in Vec::from_iter(topics).chunks(TOPICS_AT_ONCE) {
@@ -84,5 +93,9 @@ fn config_of(topic: &DescribeConfigsResult, is_tidelog: bool) -> TopicConfig {
         has_default_minimum: is_tidelog && origin == Some(Origin::Default),
         min_insync_replicas: value(MIN_INSYNC).and_then(|text| text.parse().ok()).unwrap_or(1),
         size_limit,
+        segment_bytes: value(SEGMENT_BYTES).and_then(|text| text.parse().ok()).unwrap_or(0),
+        has_throttled_replicas: KAFKA_REPLICAS
+            .iter()
+            .any(|key| value(key).is_some_and(|list| !list.trim().is_empty())),
     }
 }

@@ -6,7 +6,8 @@ use kafka_protocol::messages::{BrokerId, DescribeClusterRequest, DescribeCluster
 use tidelog_client::{Cluster, request_builders::CoordinatorType};
 use tidelog_protocol::extensions::{
     loss::{GroupLosses, ListedLoss, LossRequest, OwnProblem, TAG, decode, encode, totals},
-    node_report::{NodeProblem, NodeProblemKind},
+    node_report::NodeProblem,
+    problem_kinds::ProblemKind,
 };
 use tidelog_types::recorded_loss::LossKind;
 
@@ -15,9 +16,10 @@ use crate::{
     text::{shell_flag, shell_operand},
 };
 
-/// What a group's owner can do about a note.
-pub const NOTE_ADVICE: &str = "a note needs no action, and ends after seven days or with a reset. \
-    If the group must read every record, reset it, and then add it to the topic's retention.groups";
+/// Returns what a group's owner can do about a note.
+pub fn note_advice() -> &'static str {
+    ProblemKind::IdleGroupLoss.row().remedy.unwrap_or_default()
+}
 
 /// Returns `None` if the group's coordinator has no list of losses.
 pub(super) async fn of_group(
@@ -49,8 +51,8 @@ pub(crate) async fn own_problems(
     let sent: Option<Vec<OwnProblem>> =
         field(&response.map_err(|error| Failure::from(&error))?).and_then(decode);
     let known = sent.into_iter().flatten().filter_map(|(code, detail, facts)| {
-        let (kind, _) = *NodeProblemKind::ALL.iter().find(|it| it.0 as u8 == code)?;
-        Some(NodeProblem { kind, detail, facts })
+        let kind = ProblemKind::from_code(code);
+        (kind != ProblemKind::Unknown).then_some(NodeProblem { kind, detail, facts })
     });
     Ok(known.collect())
 }
@@ -99,7 +101,8 @@ pub fn reset_command(loss: &ListedLoss) -> Option<String> {
 
 /// Returns a sentence for each warning, and for the entries of each topic.
 pub fn sentences(GroupLosses { recorded, at_risk }: &GroupLosses) -> Vec<String> {
-    let advice = recorded.iter().any(|it| it.loss_kind().is_note()).then(|| NOTE_ADVICE.to_owned());
+    let advice =
+        recorded.iter().any(|it| it.loss_kind().is_note()).then(|| note_advice().to_owned());
     let entries = totals(recorded).into_iter().map(|it| it.detail);
     at_risk.iter().cloned().chain(entries).chain(advice).collect()
 }

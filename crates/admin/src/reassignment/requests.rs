@@ -145,10 +145,12 @@ fn alter_request(batch: &[Reassignment]) -> AlterPartitionReassignmentsRequest {
 }
 
 /// Requests preferred leader elections. The caller reads their results from the metadata.
+/// Returns the controller's reason for the first one that it has rejected.
 pub async fn elect_preferred(
     cluster: &mut Cluster,
     partitions: &[PartitionKey],
-) -> Result<(), Failure> {
+) -> Result<Option<String>, Failure> {
+    let mut rejection = None;
     for batch in partitions.chunks(BATCH_ITEMS_MAX) {
         let topics = batch.chunk_by(|one, next| one.0 == next.0).map(|of_topic| {
             TopicPartitions::default()
@@ -161,11 +163,15 @@ pub async fn elect_preferred(
             .with_timeout_ms(cluster.config.timeout_ms());
         let elected = with_failover(cluster, async |cluster| {
             let response = cluster.send(&request, ELECT_LEADERS_VERSION).await?;
-            check(response.error_code, "cannot elect the preferred leaders", None)
+            check(response.error_code, "cannot elect the preferred leaders", None)?;
+            Ok(response.replica_election_results)
         });
-        elected.await?;
+        let mut results = elected.await?.into_iter().flat_map(|topic| topic.partition_result);
+        let unavailable = ErrorCode::PreferredLeaderNotAvailable.code();
+        let rejected = results.find(|result| result.error_code == unavailable);
+        rejection = rejection.or(rejected.and_then(|it| Some(it.error_message?.to_string())));
     }
-    Ok(())
+    Ok(rejection)
 }
 
 pub(super) fn broker_ids(ids: &[messages::BrokerId]) -> Vec<BrokerId> {

@@ -24,7 +24,7 @@ use crate::{
 const RATE: &str = "reassignment.throttled.rate";
 pub(crate) const KAFKA_RATES: [&str; 2] =
     ["leader.replication.throttled.rate", "follower.replication.throttled.rate"];
-const KAFKA_REPLICAS: [&str; 2] =
+pub(crate) const KAFKA_REPLICAS: [&str; 2] =
     ["leader.replication.throttled.replicas", "follower.replication.throttled.replicas"];
 /// A `partition:broker` entry for a partition that no topic can have.
 const OWNER_MARK: &str = "2147483647:2147483647";
@@ -49,6 +49,18 @@ pub async fn rate(cluster: &mut Cluster, snapshot: &Snapshot) -> Result<Option<u
 /// Returns whether Tidelog's own throttle is set.
 pub(crate) async fn is_set(cluster: &mut Cluster) -> Result<bool, Failure> {
     Ok(cluster_rate(cluster, RATE).await?.is_some())
+}
+
+/// Returns whether the cluster or one of these nodes has a rate for Kafka's replication throttle.
+pub(crate) async fn has_kafka_rate(
+    cluster: &Cluster,
+    ids: impl Iterator<Item = i32>,
+) -> Result<bool, Failure> {
+    let resources = Vec::from_iter(ids.map(Resource::Node).chain([Resource::Cluster]));
+    let results = configs::describe(cluster, &resources, &KAFKA_RATES).await?;
+    let values =
+        results.iter().flat_map(|result| KAFKA_RATES.map(|key| configs::value(result, key)));
+    Ok(values.flatten().any(|rate| rate.parse::<i64>().is_ok_and(|rate| rate < i64::MAX)))
 }
 
 /// Fails if a throttle would replace that of another tool, or be overridden by it.

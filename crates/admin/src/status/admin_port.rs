@@ -8,7 +8,7 @@ use tidelog_client::{
     request_builders::{BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, config_resource},
 };
 use tidelog_protocol::extensions::{
-    node_report::NodeProblemKind, problem_facts::WAITS_FOR_SEEDS_HEADER,
+    problem_facts::WAITS_FOR_SEEDS_HEADER, problem_kinds::ProblemKind,
     released_texts::WAITS_FOR_CLUSTER,
 };
 
@@ -62,7 +62,7 @@ impl AdminPages {
     pub fn unreported_problems(&self, cluster: &ClusterFacts) -> Vec<String> {
         let mut reported = cluster.nodes.values().flat_map(|node| node.problems());
         if cluster.nodes.values().all(|node| node.report.is_some())
-            && reported.any(|problem| problem.kind != NodeProblemKind::AclsNotEnforced)
+            && reported.any(|problem| problem.kind != ProblemKind::AclsNotEnforced)
         {
             return Vec::new();
         }
@@ -194,7 +194,7 @@ mod tests {
         let pages = AdminPages { problems, ..AdminPages::of_disk(String::new(), None) };
         let mut cluster = three_nodes();
         assert_eq!(pages.unreported_problems(&cluster), pages.problems);
-        cluster.add_problem(2, NodeProblemKind::DiskFull);
+        cluster.add_problem(2, ProblemKind::DiskFull);
         assert_eq!(pages.unreported_problems(&cluster), Vec::<String>::new());
     }
 

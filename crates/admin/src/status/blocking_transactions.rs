@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tidelog_client::Cluster;
+use tidelog_protocol::extensions::problem_kinds::ProblemKind;
 use tokio::time::timeout;
 
 use super::diagnosis::{Finding, StatusFacts};
@@ -97,7 +98,8 @@ impl BlockingTransaction {
             Some(_) => "if its producer is gone, abort the transaction",
             None => "wait for the partition leaders to write the transaction's markers",
         };
-        let finding = Finding::problem("transaction_blocks", what, remedy).with_command(command);
+        let finding =
+            Finding::new(ProblemKind::TransactionBlocks, what, remedy).with_command(command);
         finding.warning_if(!self.is_problem())
     }
 

@@ -7,7 +7,7 @@ use std::{
 
 use kafka_protocol::messages::BrokerId;
 use tidelog_client::{Cluster, PageError};
-use tidelog_protocol::extensions::{lost_records::LossReport, node_report::NodeProblemKind};
+use tidelog_protocol::extensions::{lost_records::LossReport, problem_kinds::ProblemKind};
 
 use super::{
     Status,
@@ -136,7 +136,7 @@ impl Checks {
         }
         let mut log_dirs = log_dirs::describe(&mut self.cluster, Some(&[])).await;
         let mut problems = self.facts.cluster.nodes.values().flat_map(|node| node.problems());
-        if problems.any(|problem| problem.kind == NodeProblemKind::DiskFull)
+        if problems.any(|problem| problem.kind == ProblemKind::DiskFull)
             || log_dirs.brokers.values().filter_map(|it| it.disk.as_ref()).any(is_almost_full)
         {
             log_dirs = log_dirs::describe(&mut self.cluster, None).await;
@@ -174,7 +174,7 @@ impl Checks {
     async fn losses(&mut self) {
         let nodes = self.facts.cluster.nodes.values();
         let problems = nodes.flat_map(|node| node.problems());
-        let kinds = [NodeProblemKind::OffsetInvalid, NodeProblemKind::DeletedUnread];
+        let kinds = [ProblemKind::OffsetInvalid, ProblemKind::DeletedUnread];
         let of_resets = problems.filter(|problem| kinds.contains(&problem.kind));
         if of_resets.map(|problem| &problem.facts.loss).any(Option::is_none) {
             let losses = losses::list(&self.cluster).await;
@@ -187,6 +187,12 @@ impl Checks {
         if reports.filter_map(|it| it.reassignment_idle).any(|it| it >= self.facts.stalled_after) {
             let is_throttled = throttle_settings::is_set(&mut self.cluster).await;
             self.facts.is_throttled = self.or_default("throttle", is_throttled);
+        }
+        if self.facts.configs.values().any(|config| config.has_throttled_replicas) {
+            let has_rate =
+                throttle_settings::has_kafka_rate(&self.cluster, self.facts.cluster.brokers());
+            let has_rate = has_rate.await;
+            self.facts.has_replication_throttle = self.or_default("replication throttle", has_rate);
         }
     }
 

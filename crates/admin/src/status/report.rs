@@ -43,7 +43,7 @@ impl Status {
         let connected = |command: &String| add_flags(command, servers, command_config);
         let finding = |finding: &Finding| {
             json!({
-                "kind": finding.kind,
+                "kind": finding.name(),
                 "severity": label(finding.severity),
                 "text": finding.text,
                 "remedy": finding.remedy,

@@ -145,11 +145,13 @@ pub struct BrokerIdentity {
 
 impl Broker {
     /// Performs a controlled shutdown: hands Raft and partition leadership to other nodes, and
-    /// redirects clients to them. Blocks for at most twelve seconds. Returns whether other brokers
-    /// have taken over.
+    /// redirects clients to them. Blocks for at most twelve seconds, or longer for successors that
+    /// lack acknowledged records. Returns whether other brokers have taken over.
     pub fn controlled_shutdown(&self) -> bool {
-        let is_confirmed =
-            self.cluster.as_ref().is_some_and(|cluster| cluster.controlled_shutdown());
+        let is_confirmed = self
+            .cluster
+            .as_ref()
+            .is_some_and(|cluster| cluster.controlled_shutdown(&self.replicas));
         let image = self.image.load();
         let mut others =
             image.cluster().alive().filter(|broker| broker.broker_id != self.identity.node_id);

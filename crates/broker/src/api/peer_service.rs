@@ -9,13 +9,14 @@ use std::{
 };
 
 use bytes::Bytes;
+use tidelog_metadata::Handover;
 use tidelog_metadata::{RegisterBrokerRequest, decode_registration};
 use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_peers::{ClientRequest, NodeInfo, OffsetsQuery, PeerService, Request, Response};
 use tidelog_protocol::Outgoing;
 use tidelog_types::{
-    ErrorCode, Identity, LeaderEpoch, Principal, TopicIdPartition, backup::PeerBackupRequest,
-    mirror::PeerMirrorRequest, retention_hold::HoldReport,
+    ErrorCode, Identity, Principal, backup::PeerBackupRequest, mirror::PeerMirrorRequest,
+    retention_hold::HoldReport,
 };
 use tokio::{sync::oneshot, time::timeout_at};
 
@@ -32,6 +33,7 @@ use crate::{
     lifecycle::{BrokerRequest, Cluster, LifecycleManager},
     metadata::controller_handle::FailureSlot,
     mirror::Mirrors,
+    partition::handover::HandoverOutcome,
     replication::{Replication, ReplicationContext},
     share::ShareGroups,
     transactions::Transactions,
@@ -139,8 +141,8 @@ async fn handle_peer_request(
             None => rejection(ErrorCode::NotLeaderOrFollower, "the broker is starting".to_owned()),
         },
         (Request::DiskUsage, _) => disk_usage(service).await,
-        (Request::FinishWrites { epochs, is_disk_slow }, _) => {
-            finish_writes(service, epochs, is_disk_slow).await
+        (Request::FinishWrites { epochs, is_disk_slow, successors }, _) => {
+            finish_writes(service, Handover { epochs, successors }, is_disk_slow).await
         }
         (Request::DescribeLogs { metadata_index, partitions }, _) => {
             let Some(replication) = service.replication() else {
@@ -223,16 +225,23 @@ async fn disk_usage(service: &ClusterService) -> Response {
 /// Finishes the writes of these leader epochs, also on the client runtime.
 async fn finish_writes(
     service: &ClusterService,
-    ending: Vec<(TopicIdPartition, LeaderEpoch)>,
+    handover: Handover,
     is_disk_slow: bool,
 ) -> Response {
-    let Some(replicas) = service.replication().map(|it| Arc::clone(it.replicas())) else {
-        return Response::WritesFinished; // the broker serves no clients yet
+    let Some(replication) = service.replication().cloned() else {
+        // The broker serves no clients yet, but may have acknowledged records before its restart.
+        return match handover.successors.is_empty() || is_disk_slow {
+            true => Response::WritesFinished,
+            false => Response::SuccessorsBehind(handover.successors),
+        };
     };
-    let finished = async move { replicas.finish_writes(&ending, is_disk_slow).await };
+    let finished = async move { replication.finish_writes(&handover, is_disk_slow).await };
     match service.cluster.runtime.spawn(finished).await {
-        Ok(true) => Response::WritesFinished,
-        _ => rejection(ErrorCode::RequestTimedOut, "writes still wait for a replica".to_owned()),
+        Ok(HandoverOutcome::Finished) => Response::WritesFinished,
+        Ok(HandoverOutcome::SuccessorsBehind(behind)) => Response::SuccessorsBehind(behind),
+        Ok(HandoverOutcome::WritesWaiting) | Err(_) => {
+            rejection(ErrorCode::RequestTimedOut, "writes still wait for a replica".to_owned())
+        }
     }
 }
 

@@ -5,7 +5,10 @@ use std::sync::{Arc, Mutex};
 use arc_swap::ArcSwap;
 use tidelog_base::lock;
 use tidelog_metadata::{MetadataImage, losses::PendingLosses};
-use tidelog_types::recorded_loss::{LossChange, LossKey, LossReport};
+use tidelog_types::{
+    TopicId,
+    recorded_loss::{LossChange, LossKey, LossReport},
+};
 use tokio::sync::Notify;
 
 /// This node's changes of the list of recorded losses, until its image has them.
@@ -37,6 +40,11 @@ impl LossQueue {
         if is_queued {
             self.pushed.notify_one();
         }
+    }
+
+    /// Returns the name for an entry about this topic, unless the topic was deleted.
+    pub fn topic_name(&self, topic_id: TopicId) -> Option<String> {
+        Some(self.image.load().topics().get_by_id(topic_id)?.name().to_owned())
     }
 
     /// Returns what is queued and what is stored of one entry.

@@ -6,17 +6,21 @@ use tidelog_base::lock;
 use tidelog_raft::{GroupStatus, Role};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
+    task::JoinHandle,
     time::{sleep, timeout},
 };
 use tracing::{debug, info};
 
 use super::Cluster;
+use crate::partition::{handover::STOP_WAIT_MAX, replica_manager::ReplicaManager};
 
 /// Timeout for transferring Raft leadership to another node.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for moving this broker's partition leaderships to other brokers.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between checks whether this node is still the Raft leader.
+/// Timeout for truncating the records that the new leaders lack, which records their loss.
+const TRUNCATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between checks whether this node is still the Raft leader, or has truncated.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a controller that is shutting down waits for in-flight forwarded requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,9 +54,10 @@ impl ForwardedRequests {
 
 impl Cluster {
     /// Hands Raft and partition leadership to other nodes. Blocks for at most twelve seconds, or
-    /// about two if no node responds because all are stopping together. Returns whether the
-    /// controller has confirmed the handover.
-    pub fn controlled_shutdown(&self) -> bool {
+    /// about two if no node responds because all are stopping together. Successors that lack
+    /// acknowledged records add up to 25 s. Returns whether the controller has confirmed the
+    /// handover.
+    pub fn controlled_shutdown(&self, replicas: &ReplicaManager) -> bool {
         let is_raft_leader = || self.raft.status().role == Role::Leader;
         let runtime = self.peers.runtime();
         if is_raft_leader() {
@@ -69,15 +74,37 @@ impl Cluster {
             // If the transfer times out, the other nodes elect a leader.
             let _ = runtime.block_on(async { timeout(TRANSFER_TIMEOUT, handed_over).await });
         }
-        self.shutting_down.send_replace(true);
-        let task = lock(&self.lifecycle_task).take();
-        let Some(task) = task.filter(|_| !is_raft_leader()) else { return false };
-        let handover = runtime.block_on(async { timeout(HANDOVER_TIMEOUT, task).await });
-        if handover.is_err() {
-            debug!("controlled shutdown timed out before all partition leaderships moved");
-        }
-        matches!(handover, Ok(Ok(true)))
+        let Some(task) = self.begin_handover(replicas).filter(|_| !is_raft_leader()) else {
+            return false;
+        };
+        runtime.block_on(await_handover(task, replicas))
     }
+
+    /// Makes the lifecycle task ask the controller for a shutdown, and returns that task.
+    pub(crate) fn begin_handover(&self, replicas: &ReplicaManager) -> Option<JoinHandle<bool>> {
+        replicas.begin_stop();
+        self.shutting_down.send_replace(true);
+        lock(&self.lifecycle_task).take()
+    }
+}
+
+/// Waits for the lifecycle task's end. Returns whether the controller has confirmed the handover.
+pub(crate) async fn await_handover(mut task: JoinHandle<bool>, replicas: &ReplicaManager) -> bool {
+    let mut handover = timeout(HANDOVER_TIMEOUT, &mut task).await;
+    if handover.is_err() && replicas.is_stop_delayed() {
+        handover = timeout(STOP_WAIT_MAX, &mut task).await;
+    }
+    if handover.is_err() {
+        debug!("controlled shutdown timed out before all partition leaderships moved");
+    }
+    let is_confirmed = matches!(handover, Ok(Ok(true)));
+    let truncated = async {
+        while is_confirmed && replicas.may_truncate_after_stop() {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    let _ = timeout(TRUNCATION_TIMEOUT, truncated).await; // else the next start saves the records
+    is_confirmed
 }
 
 /// Returns the active voter with the longest metadata log.

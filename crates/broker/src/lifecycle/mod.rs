@@ -2,7 +2,7 @@
 //!
 //! A standalone node uses none of this.
 
-mod controlled_shutdown;
+pub(crate) mod controlled_shutdown;
 mod lease;
 pub(crate) mod recently_fenced_brokers;
 mod registration;
@@ -27,7 +27,7 @@ use tidelog_raft::{RaftHandle, Role};
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode,
     remote_log::RemoteLogChange,
-    replication_messages::{IsrRequest, LogConflict},
+    replication_messages::{IsrRequest, LogConflict, Successor},
 };
 use tokio::{
     runtime::Handle,
@@ -89,7 +89,8 @@ pub(crate) enum BrokerRequest {
     /// The automatic moves that this controller began to plan in `term`.
     MovesPlanned { term: u64, plan: Box<MovePlan> },
     /// The leaders of the handover with this number have finished their writes, or timed out.
-    HandoverEnded(u64),
+    /// `behind` has the successors that each leader has not confirmed.
+    HandoverEnded { number: u64, behind: Vec<(BrokerId, Vec<Successor>)> },
     /// This node has detected that a broker's process has exited.
     Died(BrokerId),
     /// The controller's response to this broker's own request for a block of producer ids.

@@ -161,6 +161,7 @@ impl LifecycleManager {
             }
             let (hangs, broken_links) = (self.is_disk_hung(), self.cluster.peers.broken_links());
             let replaying = self.metrics.replaying();
+            let successors_behind = self.replicas.successors_behind();
             let heartbeat = Request::Heartbeat(Heartbeat {
                 broker_id: self.registration.broker_id,
                 broker_epoch,
@@ -172,6 +173,7 @@ impl LifecycleManager {
                     slow_broker: self.replicas.isr_watch().slow_broker.id(),
                 }),
                 replaying: replaying.clone(),
+                successors_behind,
                 cannot_write: hangs || self.is_disk_full(),
                 damaged: self.replicas.mark_repairs(self.wal.damaged_logs()),
                 broken_links: Some(broken_links.clone()),

@@ -129,6 +129,8 @@ struct ActiveController {
     throttle_expiry: ThrottleExpiry,
     /// The last metadata index at which no topic could get missing replicas.
     fully_grown_at: Option<u64>,
+    /// Whether a reassignment may have kept its leader for a successor that was behind.
+    may_have_waiting_moves: bool,
 }
 
 struct PendingProposal {
@@ -244,6 +246,7 @@ impl RunningLoop {
             decommissions: Decommissions::default(),
             throttle_expiry: ThrottleExpiry::default(),
             fully_grown_at: None,
+            may_have_waiting_moves: true,
         });
         self.bootstrap()?;
         // Before the registration, so that the users exist when the node becomes ready.
@@ -502,7 +505,7 @@ impl RunningLoop {
             let changes = active.controller.image().leader_changes(&records, cause);
             replies.extend((!changes.is_empty()).then_some(OnCommit::Elections(changes)));
         }
-        self.submit_or_hold(records, replies, cause == Some(ElectionReason::SlowDisk));
+        self.submit_or_hold(records, replies, cause);
     }
 
     /// Submits a plan to Raft. Returns false, and fails the replies, if Raft rejects any of it.

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use tidelog_protocol::batch::validation;
 use tidelog_replica::{
-    FollowerAppendPlan, FollowerStep, RecoveredLog, Replica, replica::may_truncate,
+    FollowerAppendPlan, FollowerStep, LeaderLogCheck, RecoveredLog, Replica, replica::may_truncate,
 };
 use tidelog_types::{
     BatchHeader, Entry, LeaderEpoch, Offset,
@@ -24,6 +24,7 @@ use super::{
     ApplyError, LockedReplica, Partition,
     open_and_recover::{replay, restore},
     producer_budget::written_at_ms,
+    truncation::{NothingToSave, Truncation, TruncationPermit},
     wake_all,
 };
 use crate::partition::purgatory::{FetchWaiter, ProduceWaiter};
@@ -127,13 +128,21 @@ impl Partition {
             | FetchOutcome::Rejected(_) => Vec::new(),
         };
         let _in_order = self.shared.lock_apply();
-        if may_truncate(&fetched.outcome) && !self.keep_truncated(&fetched)? {
-            return Ok(ApplyOutcome::Ignored);
-        }
+        let leader_epoch = fetched.leader_epoch;
+        let wanted = may_truncate(&fetched.outcome).then(|| self.records_to_save(&fetched));
+        let wanted = wanted.flatten();
+        let permit = self.save_records(wanted.as_slice(), &|| self.follows_in(leader_epoch))?;
+        let Some(permit) = permit else { return Ok(ApplyOutcome::Ignored) };
         let role_guard = self.shared.lock_role();
         let mut state = self.shared.lock();
-        let leader_epoch = fetched.leader_epoch;
-        match state.replica.plan(&fetched, self.log.log_start_offset()) {
+        // An election with loss may have been accepted meanwhile. The leader then responds again.
+        let log_start_offset = self.log.log_start_offset();
+        if may_truncate(&fetched.outcome)
+            && state.replica.save_before_fetch(&fetched, log_start_offset) != wanted
+        {
+            return Ok(ApplyOutcome::Ignored);
+        }
+        match state.replica.plan(&fetched, log_start_offset) {
             FollowerStep::Ignore => return Ok(ApplyOutcome::Ignored),
             FollowerStep::Rejected(code) => return Err(ApplyError::Rejected(code)),
             FollowerStep::Conflict { from, high_watermark } => {
@@ -150,19 +159,19 @@ impl Partition {
                     self.log.log_start_offset()..self.log.holes_below(),
                 ) =>
             {
-                self.truncate_fully(&mut state, leader_epoch, Offset::ZERO)?;
+                self.truncate_fully(&mut state, leader_epoch, Offset::ZERO, permit)?;
                 drop(state);
             }
             FollowerStep::TruncateTo(to) => {
                 drop(state);
-                let lacks_batches = self.truncate(leader_epoch, to)?;
+                let lacks_batches = self.truncate(leader_epoch, to, permit)?;
                 drop(role_guard);
                 if lacks_batches {
                     self.rebuild_state();
                 }
             }
             FollowerStep::Discard => {
-                self.truncate_fully(&mut state, leader_epoch, Offset::ZERO)?;
+                self.truncate_fully(&mut state, leader_epoch, Offset::ZERO, permit)?;
                 drop(state);
                 info!(
                     partition = self.log.name(),
@@ -171,28 +180,46 @@ impl Partition {
                 );
             }
             FollowerStep::TruncateFully(offset) => {
-                self.truncate_fully(&mut state, leader_epoch, offset)?;
+                self.truncate_fully(&mut state, leader_epoch, offset, permit)?;
                 drop(state);
             }
         }
         Ok(self.position().map_or(ApplyOutcome::Ignored, ApplyOutcome::FetchFrom))
     }
 
-    /// Truncates a damaged log fully, so that it is replicated again from this epoch's leader. Only
-    /// for a replica that is not in sync: an in-sync replica may have the last copy of its records.
+    /// Truncates a damaged log fully, so that it is replicated again from the leader whose log
+    /// `check` has read. Only for a replica that is not in sync: an in-sync replica may have the
+    /// last copy of its records. Blocks on the disk.
     ///
     /// # Errors
-    /// Fails if the log is closed.
-    pub fn discard_log(&self, leader_epoch: LeaderEpoch) -> Result<ApplyOutcome, ApplyError> {
-        let _guards = (self.shared.lock_apply(), self.shared.lock_role());
-        let mut state = self.shared.lock();
-        let position = state.replica.fetch_position(self.id());
-        if position.is_none_or(|position| position.leader_epoch != leader_epoch) {
+    /// Fails if the log is closed, or its records can't be saved right now.
+    pub fn discard_log(&self, check: &LeaderLogCheck) -> Result<ApplyOutcome, ApplyError> {
+        let _in_order = self.shared.lock_apply();
+        let leader_epoch = check.position().leader_epoch;
+        if !self.follows_in(leader_epoch) {
             return Ok(ApplyOutcome::Ignored);
         }
-        self.truncate_fully(&mut state, leader_epoch, Offset::ZERO)?;
-        drop(state);
+        let log_start_offset = self.log.log_start_offset();
+        let wanted = self.shared.lock().replica.save_before_discard(check, log_start_offset);
+        let permit = self.save_records(&wanted, &|| self.follows_in(leader_epoch))?;
+        let _role_guard = self.shared.lock_role();
+        let Some(permit) = permit.filter(|_| self.follows_in(leader_epoch)) else {
+            return Ok(ApplyOutcome::Ignored);
+        };
+        self.truncate_fully(&mut self.shared.lock(), leader_epoch, Offset::ZERO, permit)?;
         Ok(self.position().map_or(ApplyOutcome::Ignored, ApplyOutcome::FetchFrom))
+    }
+
+    /// Discards the log, as after a check of a leader whose log is empty.
+    #[cfg(test)]
+    pub(crate) fn discard_in(&self, leader_epoch: LeaderEpoch) -> Result<ApplyOutcome, ApplyError> {
+        let (fetch_offset, last_fetched_epoch) = (Offset::ZERO, LeaderEpoch::NONE);
+        let own = FetchPosition { id: self.id(), leader_epoch, fetch_offset, last_fetched_epoch };
+        self.discard_log(&LeaderLogCheck::new(own, false))
+    }
+
+    fn follows_in(&self, leader_epoch: LeaderEpoch) -> bool {
+        self.position().is_some_and(|position| position.leader_epoch == leader_epoch)
     }
 
     fn append_fetched(
@@ -212,7 +239,8 @@ impl Partition {
         let planned = state.replica.plan_follower_append(&headers, log_start, log_start_offset);
         let FollowerAppendPlan { skip, restart_at } = planned?;
         if let Some(offset) = restart_at {
-            self.truncate_fully(&mut state, fetched.leader_epoch, offset)?;
+            let permit = self.permit_without_copy(NothingToSave::BelowLogStart(log_start_offset));
+            self.truncate_fully(&mut state, fetched.leader_epoch, offset, permit)?;
         }
         let marker_of = |(index, entry)| Some((index, EndTxnMarker::in_batch(entry)?));
         let markers: BTreeMap<usize, _> =
@@ -247,13 +275,13 @@ impl Partition {
         Ok(())
     }
 
-    /// Empties the log and restarts it at the given offset. This only queues a WAL frame, so it may
-    /// run under the lock.
+    /// Empties the log and restarts it at the given offset.
     fn truncate_fully(
         &self,
         state: &mut LockedReplica,
         leader_epoch: LeaderEpoch,
         at: Offset,
+        permit: TruncationPermit,
     ) -> Result<(), ApplyError> {
         let (before, position) =
             (state.replica.log_end_offset(), state.replica.fetch_position(self.id()));
@@ -261,9 +289,7 @@ impl Partition {
             position.is_some(),
             "a replica that is no follower would discard its log in leader epoch {leader_epoch}"
         );
-        state.replica.prepare_truncation(at);
-        self.log.reset(leader_epoch, at)?;
-        state.replica.on_reset(at, self.log.durable_end_offset());
+        self.truncate_log(state, leader_epoch, Truncation::RestartAt(at), permit)?;
         info!(
             partition = self.log.name(), old_end_offset = %before, start_offset = %at,
             "copying the leader's log from its start"
@@ -272,23 +298,26 @@ impl Partition {
     }
 
     /// Truncates the log to `to`. Returns whether the replica state must be rebuilt from the log.
-    fn truncate(&self, leader_epoch: LeaderEpoch, to: Offset) -> Result<bool, ApplyError> {
+    fn truncate(
+        &self,
+        leader_epoch: LeaderEpoch,
+        to: Offset,
+        permit: TruncationPermit,
+    ) -> Result<bool, ApplyError> {
         let before = self.log.log_end_offset();
-        match self.log.truncate(leader_epoch, to) {
+        let boundary = match self.log.batch_boundary(to) {
             // Logs diverge between two batches. With guessed epochs, they may not diverge at all.
-            Err(StorageError::Damaged) if self.shared.lock().replica.knows_epochs_from(to) => {
-                self.log.truncate_at_boundary(leader_epoch, to)?
-            }
+            Err(StorageError::Damaged) if self.shared.lock().replica.knows_epochs_from(to) => to,
             Err(StorageError::Damaged) => {
                 self.shared.lock().replica.on_truncation_refused();
                 return Err(StorageError::Damaged.into());
             }
             result => result?,
         };
-        let mut state = self.shared.lock();
-        let (end, durable_end) = (self.log.log_end_offset(), self.log.durable_end_offset());
-        let lacks_batches = state.replica.on_truncated(end, durable_end);
-        drop(state);
+        let truncation = Truncation::FromBoundary(boundary);
+        let lacks_batches =
+            self.truncate_log(&mut self.shared.lock(), leader_epoch, truncation, permit)?;
+        let end = self.log.log_end_offset();
         info!(
             partition = self.log.name(), old_end_offset = %before, end_offset = %end,
             "truncated records that the leader doesn't have"

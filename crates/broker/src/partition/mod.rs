@@ -15,7 +15,7 @@ pub(crate) mod error_codes;
 mod fetch_watch;
 pub(crate) mod fetcher_assignments;
 mod follower;
-mod handover;
+pub(crate) mod handover;
 pub(crate) mod housekeeping;
 pub(crate) mod isr_watch;
 mod leader;
@@ -42,6 +42,7 @@ mod slow_broker;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transaction_watch;
+pub(crate) mod truncation;
 mod wal_callbacks;
 
 use std::{
@@ -83,6 +84,8 @@ pub struct Partition {
     log: Arc<Log>,
     shared: Arc<PartitionInner>,
     topic_counters: Arc<TopicCounters>,
+    /// Set once the replica manager hosts the partition.
+    truncation_losses: Option<Arc<truncation::TruncationLosses>>,
     /// The traffic since the last sample.
     pub(crate) counters: PartitionCounters,
 }
@@ -156,6 +159,8 @@ struct LockedReplica {
     hold: Option<Box<retention_hold::PartitionHold>>,
     /// Set while a backup needs something of this leader.
     backup: Option<Box<backup_cut::BackupState>>,
+    /// Set while a truncation is due whose records were saved together with other partitions'.
+    saved_copy: Option<Box<truncation::SavedCopy>>,
 }
 
 impl Partition {

@@ -45,7 +45,13 @@ impl Partition {
         assert!(shared.log.set(Arc::downgrade(&log)).is_ok(), "partition {id} was opened twice");
         replay(&mut shared.lock().replica, &log, now_ms);
         shared.note_log_start(shared.lock().log_start_offset(&log));
-        Ok(Partition { log, shared, topic_counters: Arc::default(), counters: Default::default() })
+        Ok(Partition {
+            log,
+            shared,
+            topic_counters: Arc::default(),
+            truncation_losses: None,
+            counters: Default::default(),
+        })
     }
 }
 

@@ -12,7 +12,7 @@ use tidelog_wal::{Log, LogSettings, StorageError};
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
-use super::{AppendError, LockedReplica, Partition, wake_all};
+use super::{AppendError, LockedReplica, Partition, truncation::Truncation, wake_all};
 use crate::remote_store::{LoadWait, LogReader, RemoteRead, RemoteReader};
 
 /// How long a replica that lacks the producer state of its remote records rejects appends. After
@@ -275,11 +275,11 @@ impl Partition {
             .replica
             .leader_epochs()
             .diverges_from(&snapshot.leader_epochs, local_start..log_end.min(end));
-        if let Some(from) = diverging
-            && !self.save_truncated(from..log_end, &is_wanted)?
-        {
+        // The remote log has the records below the divergence.
+        let wanted = diverging.and_then(|from| self.shared.lock().replica.save_diverging(from));
+        let Some(permit) = self.save_records(wanted.as_slice(), &is_wanted)? else {
             return Ok(());
-        }
+        };
         let _role = self.shared.lock_role();
         let mut state = self.shared.lock();
         let elected_in = state.replica.awaited_epoch(LeaderWait::RemoteState);
@@ -297,9 +297,7 @@ impl Partition {
                 log_end < end || diverging.is_some(),
                 "a log that agrees with the remote log would lose offsets {end} to {log_end}"
             );
-            state.replica.prepare_truncation(end);
-            self.log.reset(leader_epoch, end)?;
-            state.replica.on_reset(end, self.log.durable_end_offset());
+            self.truncate_log(&mut state, leader_epoch, Truncation::RestartAt(end), permit)?;
             state.merge_remote_state(&self.log, end, snapshot);
             let partition = self.log.name();
             match pending {

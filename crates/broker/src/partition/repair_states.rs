@@ -8,10 +8,21 @@ use std::{
 use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
 use tidelog_replica::{OtherCopies, RepairDeadline};
-use tidelog_types::{TopicIdPartition, replication_messages::DamagedReplica};
+use tidelog_types::{BrokerId, TopicIdPartition, replication_messages::DamagedReplica};
 use tidelog_wal::LogDamage;
 
 use super::{Partition, damaged_partition_report::NAMED_MAX, replica_manager::ReplicaManager};
+
+/// The most partitions that one suggested command names.
+const COMMAND_PARTITIONS_MAX: usize = 20;
+
+/// What the other replicas have of this node's damaged records.
+pub(crate) struct CopiesOfDamage {
+    /// A sentence on each of the first damaged partitions.
+    pub sentences: String,
+    /// The operands of `tidelog wal accept-loss`, if no other replica can supply some partition.
+    pub accept_loss_operands: Option<Vec<String>>,
+}
 
 /// The partitions whose repair has not ended.
 #[derive(Default)]
@@ -61,13 +72,23 @@ impl RepairStates {
     }
 
     /// Says who has a damaged partition's records, and returns whether they are known to be lost.
-    fn describe(&self, partition: &Partition, image: &MetadataImage) -> Option<(String, bool)> {
+    fn describe(
+        &self,
+        me: BrokerId,
+        partition: &Partition,
+        image: &MetadataImage,
+    ) -> Option<(String, bool)> {
         let damage = partition.log().damage()?;
         let remote_end = partition.shared.lock().remote_log().map(|remote| remote.end());
         let start =
             damage.ranges.first().map(|it| it.start.max(partition.log().log_start_offset()));
         let is_uploaded = !damage.is_suspect && start < remote_end;
-        let is_alone = image.topics().partition(partition.id())?.replicas.len() == 1;
+        let state = image.topics().partition(partition.id())?;
+        let is_alone = state.replicas.len() == 1;
+        // Such a replica has every committed record, and the controller lets it take over.
+        let has_other_complete = state.isr_and_elr().any(|id| id != me);
+        let high_watermark = partition.shared.lock().replica.high_watermark();
+        let is_uncommitted = !damage.is_suspect && start >= Some(high_watermark);
         let failure = lock(&self.0).get(&partition.id()).and_then(|it| it.last_failure.clone());
         let (copies, obstacle) = match failure.filter(|failure| failure.damage == damage) {
             _ if is_alone && !is_uploaded => (OtherCopies::NONE, None),
@@ -78,6 +99,9 @@ impl RepairStates {
             Some(obstacle) => (format!("{copies}, but the repair fails: {obstacle}"), false),
             None if copies.are_lost() && is_uploaded => {
                 ("only the remote store may have the records".to_owned(), false)
+            }
+            None if copies.are_lost() && is_uncommitted && has_other_complete => {
+                ("the records are not committed, and another replica takes over".to_owned(), false)
             }
             None => (copies.to_string(), copies.are_lost()),
         })
@@ -101,18 +125,32 @@ impl ReplicaManager {
         damaged
     }
 
-    /// Returns a sentence on the other copies of each of the first damaged partitions, and whether
-    /// all damaged records of this node are known to have none.
-    pub(crate) fn describe_copies(&self, image: &MetadataImage) -> (String, bool) {
+    /// Describes the other copies of this node's damaged records.
+    pub(crate) fn describe_copies(&self, image: &MetadataImage) -> CopiesOfDamage {
         let topics = self.topics();
-        let mut found = Vec::new();
+        let (mut found, mut lost, mut has_lost_single) = (Vec::new(), Vec::new(), false);
         for partition in topics.iter().flat_map(|topic| topic.local_partitions()) {
-            if let Some((text, is_lost)) = self.repairs.describe(partition, image) {
-                found.push((is_lost, format!(". {}: {text}", partition.log().name())));
+            let Some((text, is_lost)) = self.repairs.describe(self.me, partition, image) else {
+                continue;
+            };
+            let name = partition.log().name();
+            found.push((is_lost, format!(". {name}: {text}")));
+            if is_lost {
+                let state = image.topics().partition(partition.id());
+                has_lost_single |= state.is_some_and(|state| state.replicas.len() == 1);
+                lost.push(name);
             }
         }
         found.sort();
-        let are_all_lost = found.first().is_some_and(|(is_lost, _)| *is_lost);
-        (found.into_iter().take(NAMED_MAX).map(|(_, text)| text).collect(), are_all_lost)
+        lost.sort();
+        let accept_loss_operands = if lost.is_empty() {
+            None
+        } else if lost.len() > COMMAND_PARTITIONS_MAX && has_lost_single {
+            Some(Vec::new()) // without operands, the command takes all that have one replica
+        } else {
+            Some(lost.into_iter().take(COMMAND_PARTITIONS_MAX).collect())
+        };
+        let sentences = found.into_iter().take(NAMED_MAX).map(|(_, text)| text).collect();
+        CopiesOfDamage { sentences, accept_loss_operands }
     }
 }

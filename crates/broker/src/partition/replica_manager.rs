@@ -33,12 +33,14 @@ use tracing::{error, info, warn};
 use self::topic_map::HostedPartition;
 pub use self::topic_map::{LeaderAndEpoch, LookupError, Topic, Topics};
 use crate::{
+    common::loss_queue::LossQueue,
     config::BrokerSettings,
     metrics::{BrokerMetrics, topics::TopicCounters},
     partition::{
         Leadership, Partition,
         damaged_partition_report::DamagedPartitions,
         fetcher_assignments::FetcherAssignments,
+        handover::WaitingHandovers,
         isr_watch::IsrWatch,
         log_conflict_queue::LogConflicts,
         producer_budget::ProducerBudget,
@@ -47,6 +49,7 @@ use crate::{
         replication_throttle::Throttles,
         retention_hold::{HoldProblems, LeaseCheck, UnconfirmedRewinds},
         transaction_watch::TransactionWatch,
+        truncation::{TruncationLosses, save_before_removals},
     },
 };
 
@@ -132,7 +135,7 @@ pub struct ReplicaManager {
     pub(crate) rewinds: UnconfirmedRewinds,
     pub(super) is_lease_expired: LeaseCheck,
     wal: Wal,
-    clock: Arc<dyn Clock>,
+    pub(super) clock: Arc<dyn Clock>,
     metrics: Arc<BrokerMetrics>,
     topics: ArcSwap<Topics>,
     /// The followed partitions by leader, which the fetchers read.
@@ -145,6 +148,7 @@ pub struct ReplicaManager {
     pending_reopen: Mutex<BTreeSet<TopicId>>,
     conflicts: LogConflicts,
     pub(crate) repairs: RepairStates,
+    pub(super) handovers: WaitingHandovers,
     transaction_watch: TransactionWatch,
     /// The topics that existed at the start, and the deadline of their startup checks. A restored
     /// disk can lack such a topic's log altogether.
@@ -153,6 +157,7 @@ pub struct ReplicaManager {
     open_transactions_max: usize,
     producer_budget: Arc<ProducerBudget>,
     tiering_link: Arc<TieringLink>,
+    truncation_losses: Option<Arc<TruncationLosses>>,
     /// The remote logs according to the metadata that is being applied.
     remote_logs: ArcSwap<RemoteImage>,
     /// The restored topics according to the metadata that is being applied.
@@ -189,11 +194,13 @@ impl ReplicaManager {
             pending_reopen: Mutex::default(),
             conflicts: LogConflicts::default(),
             repairs: RepairStates::default(),
+            handovers: WaitingHandovers::default(),
             transaction_watch: TransactionWatch::default(),
             at_startup: OnceLock::new(),
             open_transactions_max: OPEN_TRANSACTIONS_MAX,
             producer_budget: Arc::default(),
             tiering_link: Arc::default(),
+            truncation_losses: None,
             remote_logs: ArcSwap::default(),
             restores: ArcSwap::default(),
             mirrors: ArcSwap::default(),
@@ -214,6 +221,12 @@ impl ReplicaManager {
     /// Sets what the tiered partitions share.
     pub(crate) fn with_tiering_link(self, link: TieringLink) -> ReplicaManager {
         ReplicaManager { tiering_link: Arc::new(link), ..self }
+    }
+
+    /// Sets where the partitions report the acknowledged records that they truncate.
+    pub(crate) fn with_loss_queue(self, queue: LossQueue) -> ReplicaManager {
+        let losses = TruncationLosses { me: self.me, queue };
+        ReplicaManager { truncation_losses: Some(Arc::new(losses)), ..self }
     }
 
     /// Returns what the tiered partitions share.
@@ -381,6 +394,7 @@ impl ReplicaManager {
             }
         }
         let mut recovered = self.open_recovered(&specs, recovered);
+        save_before_removals(&leaving_replicas(&specs, &topics, &recovered));
         let mut with_transactions = Vec::new();
         for spec in specs {
             let before = topics.with_id(spec.id).cloned();
@@ -441,7 +455,11 @@ impl ReplicaManager {
             let roles = (0..).zip(&spec.partitions).filter(|(_, role)| **role != Role::Unchanged);
             for (partition, role) in roles {
                 match recovered(TopicIdPartition { topic_id: spec.id, partition }) {
-                    Some(found) if *role == Role::Absent => {
+                    // Before its removal, a log with uncommitted records is opened to save them.
+                    Some(found)
+                        if *role == Role::Absent
+                            && found.high_watermark >= found.log_end_offset =>
+                    {
                         replicas.insert(found.id, RecoveredReplica::Unopened);
                     }
                     found => to_open.extend(found.map(|found| (found, settings))),
@@ -554,7 +572,7 @@ impl ReplicaManager {
             }
             Role::Leaderless => self.make_leaderless(change, recovered),
             Role::Absent => {
-                self.remove_replica(change, recovered.is_some());
+                self.remove_replica(change, recovered.as_ref());
                 Ok(HostedPartition::Elsewhere)
             }
         }
@@ -587,7 +605,11 @@ impl ReplicaManager {
         {
             partition.begin_startup_check(*deadline);
         }
-        Ok(Arc::new(Partition { topic_counters: Arc::clone(change.counters), ..partition }))
+        Ok(Arc::new(Partition {
+            topic_counters: Arc::clone(change.counters),
+            truncation_losses: self.truncation_losses.clone(),
+            ..partition
+        }))
     }
 
     fn apply_settings(&self, partition: &Partition, change: &RoleChange<'_>) {
@@ -619,11 +641,12 @@ impl ReplicaManager {
     }
 
     /// Removes a replica that is no longer assigned to this broker, and deletes its log.
-    fn remove_replica(&self, change: &RoleChange<'_>, is_unopened: bool) {
-        if let Some(partition) = change.before.log() {
-            partition.resign();
-        } else if !is_unopened {
-            return;
+    fn remove_replica(&self, change: &RoleChange<'_>, recovered: Option<&RecoveredReplica>) {
+        match (change.before.log(), recovered) {
+            (Some(partition), _) => partition.resign_for_removal(),
+            (None, Some(RecoveredReplica::Opened(Ok(partition)))) => partition.resign_for_removal(),
+            (None, Some(RecoveredReplica::Opened(Err(_)) | RecoveredReplica::Unopened)) => {}
+            (None, None) => return,
         }
         let (topic, partition) = (change.topic, change.id.partition);
         match self.wal.remove_log(change.id) {
@@ -671,6 +694,26 @@ impl ReplicaManager {
             }
         }
     }
+}
+
+/// Returns the open replicas that these changes remove from this broker.
+fn leaving_replicas<'a>(
+    specs: &[TopicSpec],
+    topics: &'a Topics,
+    recovered: &'a BTreeMap<TopicIdPartition, RecoveredReplica>,
+) -> Vec<&'a Partition> {
+    let mut leaving = Vec::new();
+    for spec in specs {
+        for (partition, _) in (0..).zip(&spec.partitions).filter(|it| *it.1 == Role::Absent) {
+            let hosted = topics.with_id(spec.id).and_then(|topic| topic.log(partition));
+            match (hosted, recovered.get(&TopicIdPartition { topic_id: spec.id, partition })) {
+                (Some(hosted), _) => leaving.push(&**hosted),
+                (None, Some(RecoveredReplica::Opened(Ok(opened)))) => leaving.push(opened),
+                (None, _) => {}
+            }
+        }
+    }
+    leaving
 }
 
 /// A partition whose role is about to change, with its previous state.

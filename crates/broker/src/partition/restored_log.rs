@@ -8,7 +8,12 @@ use tidelog_replica::{Leadership, replica::LeaderWait};
 use tidelog_types::{BrokerId, Entry, LeaderEpoch, Offset, transaction_messages::EndTxnMarker};
 use tidelog_wal::{Reservation, StorageError};
 
-use super::{LockedReplica, Partition, producer_budget::written_at_ms, wake_all};
+use super::{
+    LockedReplica, Partition,
+    producer_budget::written_at_ms,
+    truncation::{NothingToSave, Truncation},
+    wake_all,
+};
 
 /// The reason why restored batches were not appended.
 #[derive(Debug, thiserror::Error)]
@@ -53,13 +58,8 @@ impl Partition {
         if state.awaited_epoch() != Some(epoch) {
             return Err(LoadError::Deposed);
         }
-        let offsets = self.log.log_start_offset()..state.replica.log_end_offset();
-        assert!(
-            offsets.is_empty() || offsets.end <= start,
-            "a restore would discard offsets {offsets:?} to restart the log at {start}"
-        );
-        self.log.reset(epoch, start)?;
-        state.replica.on_reset(start, self.log.durable_end_offset());
+        let permit = self.permit_without_copy(NothingToSave::BelowRestoredStart(start));
+        self.truncate_log(&mut state, epoch, Truncation::RestartAt(start), permit)?;
         Ok(())
     }
 

@@ -34,6 +34,6 @@ impl Retention {
     /// Runs one retention check.
     pub fn check(&self) {
         self.wal.run_retention(self.clock.expiry_ms());
-        self.wal.delete_truncated(|records| records.is_expired(self.clock.expiry_ms()));
+        self.wal.expire_truncated(self.clock.expiry_ms());
     }
 }

@@ -315,7 +315,7 @@ fn a_damaged_replica_is_fetched_again_from_the_start() {
     for sequence in 0..3 {
         leader.append(batch(sequence), None).unwrap();
     }
-    let discard = |of: &TestBroker, epoch| of.partition.discard_log(LeaderEpoch(epoch));
+    let discard = |of: &TestBroker, epoch| of.partition.discard_in(LeaderEpoch(epoch));
     assert_eq!(discard(&follower, 0), Ok(ApplyOutcome::Ignored), "it follows nobody");
     follower.follow(0);
     follower.catch_up(&leader, 0);

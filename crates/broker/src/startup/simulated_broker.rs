@@ -18,7 +18,7 @@ use tidelog_types::{
     backup::RestoreSource,
     mirror::{PeerMirrorRequest, PeerMirrorResponse},
 };
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, task::JoinHandle};
 
 use crate::{
     api::{
@@ -34,7 +34,7 @@ use crate::{
         },
         transaction::{TransactionHandle, shard_of},
     },
-    lifecycle::{Cluster, startup_signal::MetadataLoopError},
+    lifecycle::{Cluster, controlled_shutdown::await_handover, startup_signal::MetadataLoopError},
     metadata::{controller_handle::ControllerHandle, metadata_loop::SteppedLoop},
     node_context::NodeContext,
     partition::{
@@ -271,9 +271,18 @@ impl SteppedBroker {
         }
     }
 
-    /// Starts a controlled shutdown.
-    pub fn controlled_shutdown(&self) {
-        self.cluster.shutting_down.send_replace(true);
+    /// Starts a controlled shutdown. Its task ends when a real process would exit, and returns
+    /// whether the controller has confirmed the handover.
+    #[must_use]
+    pub fn controlled_shutdown(&self) -> JoinHandle<bool> {
+        let lifecycle_task = self.cluster.begin_handover(&self.replicas);
+        let replicas = Arc::clone(&self.replicas);
+        self.cluster.peers.runtime().spawn(async move {
+            match lifecycle_task {
+                Some(task) => await_handover(task, &replicas).await,
+                None => false,
+            }
+        })
     }
 
     fn send_to_shard<Request, Response>(

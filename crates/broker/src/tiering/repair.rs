@@ -72,7 +72,7 @@ pub(super) async fn run(tiering: &Tiering, partition: &Partition) -> Result<(), 
     let text = format!(
         "this node can't replace the damaged object, and keeps its own records from offset {kept} \
          on, so its disk fills; put the object back, or save those records with `tidelog consume` \
-         and run `tidelog loss acknowledge`"
+         and run `tidelog loss acknowledge ID`"
     );
     Err(RemoteError::Other(text).into())
 }
@@ -141,7 +141,7 @@ impl RepairRound<'_> {
         let differs = || {
             RemoteError::Other(format!(
                 "this node's records from offset {start} on differ from those of the damaged \
-                 object; put the object back, or run `tidelog loss acknowledge`"
+                 object; put the object back, or run `tidelog loss acknowledge ID`"
             ))
         };
         let mut chunk = ChunkBuilder::new(start);

@@ -2,7 +2,7 @@
 
 use tidelog_net::Transport;
 use tidelog_protocol::{
-    extensions::node_report::{NodeProblemKind, NodeReport},
+    extensions::{node_report::NodeReport, problem_kinds::ProblemKind},
     kafka_protocol::messages::{
         DescribeClusterRequest, DescribeGroupsRequest, FindCoordinatorRequest,
         InitProducerIdRequest,
@@ -83,7 +83,7 @@ fn far_above_the_dynamic_limits_only_new_groups_and_transactional_ids_are_reject
     assert!((0..100).all(|number| create(number) == [0, 0]));
     set_limits(MIB);
     let problems = Vec::from_iter(report(&test).problems.iter().map(|problem| problem.kind));
-    assert_eq!(problems, [NodeProblemKind::GroupMemory, NodeProblemKind::TransactionMemory]);
+    assert_eq!(problems, [ProblemKind::GroupMemory, ProblemKind::TransactionMemory]);
     assert_eq!(create(100), [REJECTED; 2]);
     start_consumer(&test);
     let mut producer = Producer::init(&test, V1);

@@ -165,6 +165,7 @@ impl FakeCluster {
             is_disk_slow: false,
             disk: None,
             replaying: Vec::new(),
+            successors_behind: Vec::new(),
             damaged: Vec::new(),
             broken_links: None,
         };

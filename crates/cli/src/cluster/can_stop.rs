@@ -26,6 +26,7 @@ use tidelog_client::{
     Cluster, MISSING_RIGHT_REMEDY,
     request_builders::{METADATA_VERSION, metadata_of},
 };
+use tidelog_protocol::extensions::problem_kinds::ProblemKind;
 
 use crate::{
     cluster_connection::collect,
@@ -191,6 +192,7 @@ fn objections(facts: &StopFacts, node: i32) -> Vec<Objection> {
     let mut objections = Vec::from_iter(quorum_objection(&facts.cluster, node));
     objections.extend(partition_objections(facts, node));
     objections.extend(replay_objection(&facts.cluster, node));
+    objections.extend(backlog_objection(&facts.cluster, node));
     if facts.hidden_replicas > 0 {
         let replicas = count(facts.hidden_replicas as u64, "replica");
         let text = format!(
@@ -247,6 +249,14 @@ fn replay_objection(cluster: &ClusterFacts, node: i32) -> Option<Objection> {
     let text =
         format!("groups or transactions could stall until {names} can finish replaying them");
     Some(Objection { text, remedy: None })
+}
+
+/// Objects while in-sync followers lack records that the node has acknowledged with `acks=1`. Its
+/// stop would wait for them only briefly.
+fn backlog_objection(cluster: &ClusterFacts, node: i32) -> Option<Objection> {
+    let mut problems = cluster.nodes.get(&node)?.problems();
+    let backlog = problems.find(|problem| problem.kind == ProblemKind::FollowersBehind)?;
+    Some(Objection { text: backlog.detail.clone(), remedy: None })
 }
 
 fn partition_objections(facts: &StopFacts, node: i32) -> Vec<Objection> {
@@ -323,7 +333,7 @@ fn more_replicas(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Option<Re
 #[cfg(test)]
 mod tests {
     use tidelog_admin::cluster_facts::examples::{node, partition, three_nodes};
-    use tidelog_protocol::extensions::node_report::NodeProblemKind;
+    use tidelog_protocol::extensions::problem_kinds::ProblemKind;
 
     use super::*;
 
@@ -334,8 +344,7 @@ mod tests {
     type Case = (&'static str, fn(&mut StopFacts), Vec<String>);
 
     fn verdict(change: fn(&mut StopFacts)) -> Vec<Objection> {
-        let config =
-            TopicConfig { min_insync_replicas: 2, has_default_minimum: false, size_limit: None };
+        let config = TopicConfig { min_insync_replicas: 2, ..TopicConfig::default() };
         let configs = [("t".to_owned(), config)].into();
         let mut facts = StopFacts { cluster: three_nodes(), configs, hidden_replicas: 0 };
         change(&mut facts);
@@ -358,7 +367,7 @@ mod tests {
             ),
             (
                 "another is shutting down",
-                |it| it.cluster.add_problem(2, NodeProblemKind::Stopping),
+                |it| it.cluster.add_problem(2, ProblemKind::Stopping),
                 both("broker 2 not ready"),
             ),
             (
@@ -378,12 +387,12 @@ mod tests {
             ),
             (
                 "another reports damage",
-                |it| it.cluster.add_problem(2, NodeProblemKind::DamagedPartitions),
+                |it| it.cluster.add_problem(2, ProblemKind::DamagedPartitions),
                 vec![format!("{NO_WRITES} (broker 2 damaged): t-0")],
             ),
             (
                 "it reports damage itself",
-                |it| it.cluster.add_problem(1, NodeProblemKind::DamagedPartitions),
+                |it| it.cluster.add_problem(1, ProblemKind::DamagedPartitions),
                 vec![],
             ),
             (
@@ -454,7 +463,7 @@ mod tests {
     fn a_node_waits_for_the_replay_of_those_that_share_an_internal_partition_with_it() {
         let mut cluster = three_nodes();
         cluster.partitions.push(partition("__offsets", &[1, 2], &[1, 2]));
-        cluster.add_problem(2, NodeProblemKind::CoordinatorReplaying);
+        cluster.add_problem(2, ProblemKind::CoordinatorReplaying);
         let remedies = [1, 2, 3].map(|node| replay_objection(&cluster, node).map(|it| it.remedy));
         assert_eq!(remedies, [Some(None), None, None]);
     }

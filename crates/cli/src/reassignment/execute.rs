@@ -36,7 +36,7 @@ use crate::{
 
 /// How long elections are repeated until the metadata shows the preferred leaders.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long they wait for a node that replays an internal topic, and the pause between attempts.
+/// How long they wait for a node that catches up or replays, and the pause between attempts.
 const REPLAY_TIMEOUT: Duration = Duration::from_mins(10);
 const REPLAY_BACKOFF: Duration = Duration::from_secs(1);
 /// What the user reads when a command ends before its moves.
@@ -74,6 +74,7 @@ pub(crate) async fn propose(
         proposal.check_complete()?;
         return output::text(&format!("{unchanged}\n"));
     }
+    proposal.check_room()?;
     check_policy(cluster, proposal).await?;
     show(cluster, proposal, args).await?;
     if !change.should_apply("Start the reassignment?")? {
@@ -197,7 +198,7 @@ async fn elect(
     cluster: &mut Cluster,
     mut snapshot: Snapshot,
     scope: &BTreeSet<PartitionKey>,
-    awaits_replay: bool,
+    awaits_successor: bool,
 ) -> Result<(), Failure> {
     let mut waiting_since = None;
     let retries = cluster.retry.start().within(ELECTION_TIMEOUT);
@@ -212,18 +213,17 @@ async fn elect(
         if partitions.is_empty() {
             return Ok(());
         }
-        requests::elect_preferred(cluster, &partitions).await?;
+        let rejection = requests::elect_preferred(cluster, &partitions).await?;
         if retries.backoff(()).await.is_err() {
             let left = count(partitions.len() as u64, "partition");
-            let is_internal =
-                |key: &&PartitionKey| cluster.topic(&key.0).is_some_and(|it| it.is_internal);
-            let Some(key) = partitions.iter().find(is_internal).filter(|_| awaits_replay) else {
+            if !awaits_successor {
                 note(&format!("the preferred leader election may not have finished in {left}"));
                 return Ok(());
-            };
-            let name = partition_name(key);
+            }
+            let name = partition_name(&partitions[0]);
             let since = waiting_since.get_or_insert_with(|| {
-                note(&format!("waiting for the preferred leader of {name} to replay it"));
+                let reason = rejection.unwrap_or_default();
+                note(&format!("waiting for the preferred leader of {name}. {reason}"));
                 Instant::now()
             });
             if since.elapsed() > REPLAY_TIMEOUT {

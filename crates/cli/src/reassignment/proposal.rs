@@ -6,9 +6,10 @@ use tidelog_admin::{
     command_error::{Exit, Failure},
     offset_lookup::Partition as PartitionKey,
     reassignment::snapshot::{Snapshot, key_of, partition_name},
-    text::{abbreviated_list, count},
+    text::{abbreviated_list, bytes, count},
 };
 use tidelog_balancer::{Goal, Partition, Plan, SkipReason};
+use tidelog_protocol::extensions::copy_room;
 use tidelog_types::BrokerId;
 
 /// The moves that a command proposes.
@@ -67,6 +68,34 @@ impl Proposal {
     pub fn skipped(&self, reason: SkipReason) -> Vec<PartitionKey> {
         let skipped = self.plan.skipped.iter().filter(|skipped| skipped.reason == reason);
         skipped.map(|skipped| (skipped.topic.clone(), skipped.partition)).collect()
+    }
+
+    /// Fails if a node lacks the room for the replicas that it would get. It would pause the moves.
+    pub fn check_room(&self) -> Result<(), Failure> {
+        let mut needed = BTreeMap::<BrokerId, u64>::new();
+        for planned in &self.plan.moves {
+            let added = Vec::from_iter(planned.to.iter().filter(|id| !planned.from.contains(id)));
+            for id in &added {
+                *needed.entry(**id).or_default() += planned.copied_bytes / added.len() as u64;
+            }
+        }
+        for (id, needed_bytes) in needed {
+            let Some(dirs) = self.snapshot.log_dirs.brokers.get(&id.0) else { continue };
+            // Apache Kafka and earlier releases report only the free space.
+            let free_bytes = dirs.disk.map(|disk| disk.usable_bytes);
+            let room = copy_room::from_tagged_fields(&dirs.tagged_fields).or(free_bytes);
+            if let Some(room) = room.filter(|room| *room < needed_bytes) {
+                let message = format!(
+                    "nothing was changed: node {id} would receive {}, but has room for only {} \
+                     beside its other partitions",
+                    bytes(needed_bytes),
+                    bytes(room)
+                );
+                let tip = "free disk space there or grow the disk, or choose another node";
+                return Err(Failure::new(Exit::Failed, message).tip(tip));
+            }
+        }
+        Ok(())
     }
 
     /// Fails if the plan skips partitions, with the remedy for the first one.

@@ -190,6 +190,8 @@ fn lag_summary(lags: &[Option<i64>]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use tidelog_protocol::extensions::problem_kinds::ProblemKind;
+
     use std::time::Duration;
 
     use tidelog_admin::status::report::DEFAULT_SERVER;
@@ -261,7 +263,11 @@ mod tests {
     fn commands_and_long_names_are_not_broken() {
         let name = "n".repeat(90);
         let command = format!("tidelog topic describe {name}");
-        let finding = Finding::problem("kind", format!("topic {name}"), format!("see `{command}`"));
+        let finding = Finding::new(
+            ProblemKind::NodeDown,
+            format!("topic {name}"),
+            format!("see `{command}`"),
+        );
         let text = finding_text(&finding.with_command(command), &brokers(&[DEFAULT_SERVER], None));
         let expected = [
             "problem  topic",
@@ -286,7 +292,8 @@ mod tests {
 
     #[test]
     fn a_command_in_a_remedy_names_the_cluster() {
-        let finding = Finding::problem("node_down", String::new(), "`tidelog cluster remove 3`");
+        let finding =
+            Finding::new(ProblemKind::NodeDown, String::new(), "`tidelog cluster remove 3`");
         let text = finding_text(&finding, &brokers(&["a:1"], None));
         assert!(text.contains("`tidelog cluster remove 3 -b a:1`"), "{text}");
     }
@@ -310,7 +317,7 @@ mod tests {
 
     #[test]
     fn a_name_in_a_finding_stays_on_its_line() {
-        let finding = Finding::problem("kind", "a\n\x1b", "b\r");
+        let finding = Finding::new(ProblemKind::NodeDown, "a\n\x1b", "b\r");
         let text = finding_text(&finding, &brokers(&[DEFAULT_SERVER], None));
         assert_eq!(text, "problem  a\\n\\u{1b}\n    fix  b\\r\n");
     }

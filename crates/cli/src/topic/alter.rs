@@ -103,7 +103,7 @@ fn damage_warning(facts: &ClusterFacts, topic: &str, factor: usize) -> Option<St
 #[cfg(test)]
 mod tests {
     use tidelog_admin::cluster_facts::examples::three_nodes;
-    use tidelog_protocol::extensions::node_report::NodeProblemKind;
+    use tidelog_protocol::extensions::problem_kinds::ProblemKind;
 
     use super::*;
 
@@ -111,7 +111,7 @@ mod tests {
     fn fewer_replicas_have_a_warning_while_a_node_reports_damage() {
         let mut facts = three_nodes();
         assert_eq!(damage_warning(&facts, "t", 1), None);
-        facts.add_problem(2, NodeProblemKind::DamagedPartitions);
+        facts.add_problem(2, ProblemKind::DamagedPartitions);
         assert_eq!(damage_warning(&facts, "t", 3), None);
         assert!(damage_warning(&facts, "t", 1).is_some_and(|it| it.contains("on broker 2,")));
     }

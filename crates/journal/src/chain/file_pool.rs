@@ -158,6 +158,14 @@ impl FilePool {
         self.throttle.written_bytes()
     }
 
+    /// Returns the size of all live and ready files.
+    #[must_use]
+    pub fn all_files_bytes(&self) -> u64 {
+        let state = self.lock();
+        let live = state.live.iter().map(|file| file.bytes);
+        live.chain(state.ready.iter().map(|file| file.bytes)).sum()
+    }
+
     /// Returns the size of the largest live or ready file.
     #[must_use]
     pub fn largest_file_bytes(&self) -> u64 {

@@ -48,6 +48,17 @@ pub struct RegisterBrokerRequest {
     pub only_role: Option<ProcessRole>,
 }
 
+impl BrokerRegistration {
+    /// Returns whether a new process runs on this broker's data directory or on a copy of it,
+    /// with a new Raft id. A copy gets one, because it may have lost its votes.
+    #[must_use]
+    pub fn is_replaced_by_copy(&self, request: &RegisterBrokerRequest) -> bool {
+        self.directories == request.directories
+            && self.incarnation_id != request.incarnation_id
+            && self.raft_id.is_some_and(|id| id != request.raft_id)
+    }
+}
+
 impl Controller {
     /// Plans a broker registration, together with the resulting partition changes. `own` is the
     /// active controller's own registration: its broker may lead immediately, while any other
@@ -167,10 +178,7 @@ impl Controller {
             Some(existing) if existing.directories != request.directories => {
                 Some(BrokerEvent::DiskReplaced)
             }
-            Some(existing) if existing.raft_id.is_some_and(|id| id != request.raft_id) => {
-                // a restored copy gets a new Raft id, because it may have lost its votes
-                Some(BrokerEvent::Restored)
-            }
+            Some(existing) if existing.is_replaced_by_copy(request) => Some(BrokerEvent::Restored),
             Some(_) => Some(BrokerEvent::StateChanged),
         };
         if event == Some(BrokerEvent::DiskReplaced) && !request.accepts_loss {
@@ -415,8 +423,9 @@ impl Controller {
 pub(crate) fn id_is_taken(request: &RegisterBrokerRequest, holder: &[Endpoint]) -> ControllerError {
     ControllerError::DuplicateRegistration(format!(
         "node.id {} belongs to the broker at {}, which is alive, so the one at {} cannot have it. \
-         Give one of them another node.id. To replace the disk of a broker, stop it first. \
-         If it has stopped, its registration expires after broker.session.timeout.ms.",
+         Give one of them another node.id. To replace the disk of a broker, or to start it on a \
+         copy, stop it first. If it has stopped, its registration expires after \
+         broker.session.timeout.ms.",
         request.broker_id,
         address(holder),
         address(&request.endpoints)

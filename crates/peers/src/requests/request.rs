@@ -12,7 +12,7 @@ use tidelog_types::{
     replica_history::ReplicaHistory,
     replication_messages::{
         BrokenLinks, DamagedReplica, DiskReport, DurableOffsets, FetchRecords, FetchedPartition,
-        IsrRequest, IsrResponse, LogConflict, LogSummary, RepairRequest, RepairResponse,
+        IsrRequest, IsrResponse, LogConflict, LogSummary, RepairRequest, RepairResponse, Successor,
     },
     retention_hold::HoldReport,
     schema_ids::IdBound,
@@ -100,6 +100,9 @@ pub enum Request {
         epochs: Vec<(TopicIdPartition, LeaderEpoch)>,
         /// Whether the election waits longer, because the leader's disk is slow.
         is_disk_slow: bool,
+        /// The next leaders, where they are other brokers. Each must first have every acknowledged
+        /// record. Empty from a peer before protocol version 7.
+        successors: Vec<Successor>,
     },
     /// The controller queries the sizes of a broker's replicas and its free space, to plan moves.
     DiskUsage,
@@ -190,6 +193,8 @@ pub struct Heartbeat {
     pub disk: Option<DiskReport>,
     /// The replicas that the broker's coordinators are still replaying as followers.
     pub replaying: Vec<TopicIdPartition>,
+    /// The successors that this leader has rejected, and that it would still reject.
+    pub successors_behind: Vec<Successor>,
 }
 
 /// A group coordinator's query for the offsets of one partition.
@@ -297,6 +302,8 @@ pub enum Response {
     Logs(Vec<LogSummary>),
     /// No write from before the pause waits any more.
     WritesFinished,
+    /// These successors lack acknowledged records, so the controller must not elect them yet.
+    SuccessorsBehind(Vec<Successor>),
     /// What a broker's disk holds, and what it still takes.
     DiskUsage {
         /// The free space, if the file system reports it.

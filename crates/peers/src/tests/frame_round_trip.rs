@@ -19,7 +19,7 @@ use tidelog_types::{
     remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords, SweepEpoch},
     replication_messages::{
         BrokenLinks, DamagedReplica, DiskReport, DurableOffsets, FetchOutcome, FetchPosition,
-        FetchRecords, FetchedPartition, IsrRequest, IsrResponse, IsrState, RecentSyncs,
+        FetchRecords, FetchedPartition, IsrRequest, IsrResponse, IsrState, RecentSyncs, Successor,
     },
     share_messages::{
         DeliveryState, ShareSnapshot, ShareStateOperation, ShareStateRequest, StateBatch,
@@ -338,6 +338,8 @@ impl MessageGenerator {
                 cannot_write: self.0.random(),
                 is_disk_slow: self.0.random(),
                 replaying: vec![TopicIdPartition::default(); self.0.random_range(0..3)],
+                successors_behind: self
+                    .many(|generator| Successor { id: generator.id(), broker_id }),
                 disk: self.0.random::<bool>().then(|| DiskReport {
                     syncs: Some(RecentSyncs {
                         time: Duration::from_micros(self.0.random::<u32>().into()),

@@ -6,8 +6,9 @@ use std::{
 };
 
 use tidelog_types::{
-    BrokerEpoch, BrokerId, Groups, Identity, Offset, Principal,
+    BrokerEpoch, BrokerId, Groups, Identity, LeaderEpoch, Offset, Principal, TopicIdPartition,
     recorded_loss::{LossChange, LossKind, LossReport},
+    replication_messages::Successor,
 };
 
 use super::harness::{Node, client_request, listener, member};
@@ -42,6 +43,21 @@ fn losses_are_sent_only_from_version_5_on_and_keep_an_unknown_kind() {
     let request = RpcRequest::Request(Request::ChangeLosses(vec![LossChange::Found(found)]));
     assert_eq!(request.frame_in(4, 1), None);
     assert_eq!(RpcRequest::parse(&request.frame(1), 5).unwrap(), (1, request));
+}
+
+#[test]
+fn successors_are_sent_only_from_version_7_on() {
+    let successor = Successor { id: TopicIdPartition::default(), broker_id: BrokerId(2) };
+    let request = |successors| {
+        let epochs = vec![(successor.id, LeaderEpoch(3))];
+        RpcRequest::Request(Request::FinishWrites { epochs, is_disk_slow: false, successors })
+    };
+    for (version, received) in [(6, Vec::new()), (7, vec![successor])] {
+        let frame = request(vec![successor]).frame_in(version, 1).unwrap();
+        assert_eq!(RpcRequest::parse(&frame, version).unwrap(), (1, request(received)));
+    }
+    let response = RpcResponse::Response(Response::SuccessorsBehind(vec![successor]));
+    assert_eq!(RpcResponse::parse(&response.frame_in(7, 1).unwrap(), 7).unwrap(), (1, response));
 }
 
 #[tokio::test]

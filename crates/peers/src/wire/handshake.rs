@@ -15,7 +15,7 @@ use crate::discovery::{
 
 /// The newest version of the peer protocol. Raised by every change that an older node would
 /// misunderstand.
-pub const PROTOCOL_VERSION: u32 = 6;
+pub const PROTOCOL_VERSION: u32 = 7;
 /// The oldest version of the peer protocol that this release supports. Every hello includes it.
 pub(crate) const PROTOCOL_VERSION_MIN: u32 = 3;
 

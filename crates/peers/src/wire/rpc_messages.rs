@@ -17,7 +17,7 @@ use tidelog_types::{
     replication_messages::{
         BrokenLinks, DamagedReplica, DiskReport, DurableOffsets, FetchOutcome, FetchPosition,
         FetchRecords, FetchedPartition, IsrRequest, IsrResponse, IsrState, LogConflict, LogSummary,
-        RecentSyncs, RepairRequest, RepairResponse,
+        RecentSyncs, RepairRequest, RepairResponse, Successor,
     },
     retention_hold::{HoldFact, HoldReport},
     schema_ids::IdBound,
@@ -153,7 +153,7 @@ enums! {
         16 @ 4 => ReportLogConflicts { broker_id, broker_epoch, conflicts },
         17 @ 4 => DiskUsage,
         19 @ 5 => Repair(request),
-        22 @ 5 => FinishWrites { epochs, is_disk_slow @ 6 },
+        22 @ 5 => FinishWrites { epochs, is_disk_slow @ 6, successors @ 7 },
         30 @ 4 => WriteMarkers(markers),
         31 @ 4 => Verify(request),
         32 @ 4 => FindTransactions { shards, queries, after_write },
@@ -194,6 +194,7 @@ enums! {
         17 @ 4 => DiskUsage { free_bytes, replica_bytes },
         19 @ 5 => Repair(response),
         22 @ 5 => WritesFinished,
+        23 @ 7 => SuccessorsBehind(successors),
         30 @ 4 => MarkersWritten(codes),
         31 @ 4 => Verified(results),
         32 @ 4 => TransactionsFound(found),
@@ -302,7 +303,7 @@ structs! {
     ClientRequest { frame, listener, client }
     Heartbeat {
         broker_id, broker_epoch, metadata_index, wants_shutdown, cannot_write, damaged,
-        broken_links @ 4, is_disk_slow @ 4, disk @ 6, replaying @ 6
+        broken_links @ 4, is_disk_slow @ 4, disk @ 6, replaying @ 6, successors_behind @ 7
     }
     DiskReport { syncs, slow_broker }
     RecentSyncs { time, is_overloaded }
@@ -325,6 +326,7 @@ structs! {
     FetchPosition { id, leader_epoch, fetch_offset, last_fetched_epoch }
     DamagedReplica { id, is_suspect, is_repairing @ 5 }
     RepairRequest { id, from, end }
+    Successor { id, broker_id }
     DurableOffsets { id, leader_epoch, durable_end_offset, log_start_offset, is_damaged }
     FetchedPartition { id, leader_epoch, outcome }
     IsrRequest { id, leader_epoch, partition_epoch, isr }

@@ -3,12 +3,14 @@
 pub mod activity;
 pub mod authorizer;
 pub mod backup;
+pub mod copy_room;
 pub mod group_reset;
 pub mod loss;
 pub mod lost_records;
 pub mod mirror;
 pub mod node_report;
 pub mod problem_facts;
+pub mod problem_kinds;
 pub mod registry;
 pub mod released_texts;
 pub mod remote_log;

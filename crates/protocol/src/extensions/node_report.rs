@@ -7,11 +7,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use tidelog_types::{BrokerId, LeaderEpoch, Offset, recorded_loss::LossKind};
+use tidelog_types::{BrokerId, LeaderEpoch, Offset};
 
 use super::{
     mirror::{decode, encode},
     problem_facts::ProblemFacts,
+    problem_kinds::{ProblemKind, ReportList},
     tags::DescribeClusterTag,
 };
 use crate::{
@@ -23,7 +24,7 @@ use crate::{
 const TAG: i32 = DescribeClusterTag::NodeReport as i32;
 /// The response's field with the [`ProblemFacts`] of all problems in order, as a JSON list.
 const FACTS_TAG: i32 = DescribeClusterTag::ProblemFacts as i32;
-/// The response's field with the problems that are [`NodeProblemKind::is_skippable`].
+/// The response's field with the problems of [`ReportList::Skippable`].
 const WARNINGS_TAG: i32 = DescribeClusterTag::Warnings as i32;
 
 /// What a node knows about itself and Kafka's protocol has no field for.
@@ -62,8 +63,6 @@ pub struct NodeReport {
     /// The topics whose restored records are spared from `retention.ms`, each with the time until
     /// which they are, in milliseconds since 1970.
     pub spared_topics: Vec<(String, i64)>,
-    /// Whether it has damaged records, and has found that no other replica has any of them.
-    pub is_damage_final: bool,
     /// Its defaults for the topic settings that delete records, by broker key.
     pub deletion_defaults: Vec<(String, String)>,
 }
@@ -81,122 +80,11 @@ pub struct BackupStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeProblem {
     /// The kind, which determines the remedy.
-    pub kind: NodeProblemKind,
+    pub kind: ProblemKind,
     /// The node's own description, for people.
     pub detail: String,
     /// What else the remedy depends on.
     pub facts: ProblemFacts,
-}
-
-/// The kinds of [`NodeProblem`], with their wire codes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NodeProblemKind {
-    /// A kind that only a later release knows.
-    Unknown = 0,
-    /// The WAL rejects appends.
-    DiskFull = 1,
-    /// A sync of the metadata log is overdue.
-    DiskHangs = 2,
-    /// A seed belongs to another cluster.
-    ForeignSeed = 3,
-    /// The node's session has expired, so its metadata may be stale.
-    SessionExpired = 4,
-    /// Some replicas have not been in sync since the node started.
-    CatchingUp = 5,
-    /// A controlled shutdown has begun.
-    Stopping = 6,
-    /// Partitions reject requests because their logs are damaged.
-    DamagedPartitions = 7,
-    /// Compaction or a coordinator has skipped damaged records.
-    UnreadableRecords = 8,
-    /// The group coordinator is at `group.memory.max.bytes`.
-    GroupMemory = 9,
-    /// The transaction coordinator is at `transaction.memory.max.bytes`.
-    TransactionMemory = 10,
-    /// Only clients on the node's own machine can still connect.
-    ConnectionLimit = 11,
-    /// A changed keystore or truststore is unusable.
-    CertificateReload = 12,
-    /// The authorizer is in observe mode, so it refuses nothing.
-    AclsNotEnforced = 13,
-    /// A limit rejects new work. The detail names its setting.
-    LimitReached = 14,
-    /// A share group can't write to its dead-letter topic.
-    DeadLettersBlocked = 15,
-    /// A thread that clients depend on is blocked.
-    ThreadStuck = 16,
-    /// The keys that sign tokens are unknown, so every login with a token fails.
-    NoTokenKeys = 17,
-    /// A listener presents an expired certificate.
-    CertificateExpired = 18,
-    /// Clients must authenticate, but other nodes need not.
-    ControllerPortOpen = 19,
-    /// The node has founded a cluster, and some of its seeds have not registered yet.
-    ClusterForming = 20,
-    /// A follower that stays in sync keeps delaying the producers of this leader.
-    SlowFollower = 21,
-    /// The node stays out of the ISRs that can spare it, because its disk is slow.
-    SlowDisk = 80,
-    /// A node of a cluster acknowledges records before it has synced them.
-    WritesNotSynced = 81,
-    /// The node could not take over some groups or transactions at once yet.
-    CoordinatorReplaying = 82,
-    /// A partition has been due for compaction for a long time.
-    CompactionBehind = 83,
-    /// The volume of `wal.dir` has no room for `wal.max.bytes`.
-    WalDiskTooSmall = 22,
-    /// A topic is tiered or backups are on, and the node has no remote store.
-    NoRemoteStore = 23,
-    /// Uploads, remote reads or new replicas fail, and a retry may succeed.
-    RemoteStoreFailing = 24,
-    /// An object in the remote store is missing or damaged.
-    RemoteLogDamaged = 25,
-    /// The active controller can't claim an epoch, sweep, or copy objects after a fork.
-    RemoteSweepFailing = 26,
-    /// An upload has been due for a long time.
-    RemoteUploadLagging = 27,
-    /// The last complete restore point is too old.
-    BackupsLagging = 28,
-    /// A step of a restore fails.
-    RestoreFailing = 29,
-    /// An object of the cluster's restore points is missing or damaged.
-    BackupDamaged = 30,
-    /// A restore has left damaged records out.
-    RestoreIncomplete = 31,
-    /// The schema registry can't read its topic.
-    RegistryUnavailable = 32,
-    /// A mirror or another registry writes the schema registry's topic.
-    RegistryReadOnly = 33,
-    /// The schema registry's topic has wrong settings, unreadable records or contradictory ones.
-    RegistryDamaged = 34,
-    /// A promoted mirror lacks records that its source has committed.
-    MirrorSourceWritten = 40,
-    /// The list of recorded losses has an entry of a later release's kind.
-    LossRecorded = 41,
-    /// A topic has a stored setting that only another release knows.
-    UnknownSetting = 42,
-    /// An unclean election may have lost acknowledged records.
-    RecordsLost = 43,
-    /// Records were deleted before a group read them.
-    DeletedUnread = 50,
-    /// A group's offset lies beyond records that it has not read.
-    OffsetInvalid = 51,
-    /// Groups that their topics don't name have notes in the list of losses.
-    IdleGroupLoss = 52,
-    /// Retention will soon delete records that a group has not read.
-    UnreadAtRisk = 53,
-    /// A client that is no member has overwritten the reset of a running group.
-    ResetOverwritten = 54,
-    /// An earlier release has stored `Group:` ACLs, which don't apply yet.
-    GroupAclsInactive = 60,
-    /// A listener doesn't verify the signature, the issuer or the audience of tokens.
-    TokensUnverified = 61,
-    /// Retention waits for a group that has no offset in the topic, or whose coordinator is silent.
-    HoldWithoutOffset = 44,
-    /// The disk is so low that retention no longer waits for groups.
-    HoldSuspended = 45,
-    /// The disk is nearly low enough for that.
-    HoldEndsSoon = 90,
 }
 
 /// How nodes authenticate each other.
@@ -274,10 +162,13 @@ impl NodeReport {
         out.put_int64(self.wall_ms);
         out.push(self.has_metadata_leader.into());
         put_list(&mut out, &self.voters, |out, id| out.put_int32(id.0));
-        let (warnings, problems): (Vec<_>, Vec<_>) =
-            self.problems.iter().cloned().partition(|it| it.kind.is_skippable());
+        let (warnings, problems): (Vec<_>, Vec<_>) = self
+            .problems
+            .iter()
+            .cloned()
+            .partition(|it| it.kind.row().list == ReportList::Skippable);
         let (notes, problems): (Vec<_>, Vec<_>) =
-            problems.into_iter().partition(|it| it.kind.is_note());
+            problems.into_iter().partition(|it| it.kind.row().list == ReportList::Notes);
         put_list(&mut out, &problems, put_problem);
         put_list(&mut out, self.peer_tls.as_slice(), |out, tls| {
             out.push(tls.required.map_or(0, |required| required as u8));
@@ -300,7 +191,7 @@ impl NodeReport {
                 out.put_string(true, Some(key));
                 out.put_string(true, Some(value));
             });
-            out.push(self.is_damage_final.into());
+            out.push(0); // with 1, a command of 0.4.0 or 0.5.0 advises giving up all damage
             put_list(&mut out, &notes, put_problem);
         }
         let facts = Vec::from_iter(problems.iter().chain(&notes).map(|problem| &problem.facts));
@@ -324,128 +215,18 @@ impl NodeReport {
             *facts = sent.next().unwrap_or_else(|| ProblemFacts::of_older_node(detail));
         }
         let warnings = fields.get(&WARNINGS_TAG).and_then(|it| Reader::new(it).list(problem).ok());
-        report.problems.extend(warnings.into_iter().flatten().filter(|it| it.kind.is_skippable()));
+        report
+            .problems
+            .extend(warnings.into_iter().flatten().filter(|it| it.kind != ProblemKind::Unknown));
         Some(report)
     }
 }
 
-impl NodeProblemKind {
-    /// Every known kind, with its label in `tidelog_node_problem`.
-    pub const ALL: &[(NodeProblemKind, &str)] = &[
-        (NodeProblemKind::DiskFull, "disk_full"),
-        (NodeProblemKind::DiskHangs, "disk_hangs"),
-        (NodeProblemKind::ForeignSeed, "foreign_seed"),
-        (NodeProblemKind::SessionExpired, "session_expired"),
-        (NodeProblemKind::CatchingUp, "catching_up"),
-        (NodeProblemKind::Stopping, "stopping"),
-        (NodeProblemKind::DamagedPartitions, "damaged_partitions"),
-        (NodeProblemKind::UnreadableRecords, "unreadable_records"),
-        (NodeProblemKind::GroupMemory, "group_memory"),
-        (NodeProblemKind::TransactionMemory, "transaction_memory"),
-        (NodeProblemKind::ConnectionLimit, "connection_limit"),
-        (NodeProblemKind::CertificateReload, "certificate_reload"),
-        (NodeProblemKind::AclsNotEnforced, "acls_not_enforced"),
-        (NodeProblemKind::LimitReached, "limit_reached"),
-        (NodeProblemKind::DeadLettersBlocked, "dead_letters_blocked"),
-        (NodeProblemKind::ThreadStuck, "thread_stuck"),
-        (NodeProblemKind::NoTokenKeys, "no_token_keys"),
-        (NodeProblemKind::TokensUnverified, "tokens_unverified"),
-        (NodeProblemKind::GroupAclsInactive, "group_acls_inactive"),
-        (NodeProblemKind::CertificateExpired, "certificate_expired"),
-        (NodeProblemKind::ControllerPortOpen, "controller_port_open"),
-        (NodeProblemKind::ClusterForming, "cluster_forming"),
-        (NodeProblemKind::SlowFollower, "slow_follower"),
-        (NodeProblemKind::SlowDisk, "slow_disk"),
-        (NodeProblemKind::WritesNotSynced, "writes_not_synced"),
-        (NodeProblemKind::CoordinatorReplaying, "coordinator_replaying"),
-        (NodeProblemKind::CompactionBehind, "compaction_behind"),
-        (NodeProblemKind::WalDiskTooSmall, "wal_disk_too_small"),
-        (NodeProblemKind::NoRemoteStore, "no_remote_store"),
-        (NodeProblemKind::RemoteStoreFailing, "remote_store_failing"),
-        (NodeProblemKind::RemoteLogDamaged, "remote_log_damaged"),
-        (NodeProblemKind::RemoteSweepFailing, "remote_sweep_failing"),
-        (NodeProblemKind::RemoteUploadLagging, "remote_upload_lagging"),
-        (NodeProblemKind::BackupsLagging, "backups_lagging"),
-        (NodeProblemKind::RestoreFailing, "restore_failing"),
-        (NodeProblemKind::BackupDamaged, "backup_damaged"),
-        (NodeProblemKind::RestoreIncomplete, "restore_incomplete"),
-        (NodeProblemKind::RegistryUnavailable, "registry_unavailable"),
-        (NodeProblemKind::RegistryReadOnly, "registry_read_only"),
-        (NodeProblemKind::RegistryDamaged, "registry_damaged"),
-        (NodeProblemKind::UnknownSetting, "unknown_setting"),
-        (NodeProblemKind::MirrorSourceWritten, "mirror_source_written"),
-        (NodeProblemKind::LossRecorded, "loss_recorded"),
-        (NodeProblemKind::RecordsLost, "records_lost"),
-        (NodeProblemKind::DeletedUnread, "deleted_unread"),
-        (NodeProblemKind::OffsetInvalid, "offset_invalid"),
-        (NodeProblemKind::IdleGroupLoss, "idle_group_loss"),
-        (NodeProblemKind::UnreadAtRisk, "unread_at_risk"),
-        (NodeProblemKind::ResetOverwritten, "reset_overwritten"),
-        (NodeProblemKind::HoldWithoutOffset, "hold_without_offset"),
-        (NodeProblemKind::HoldSuspended, "hold_suspended"),
-        (NodeProblemKind::HoldEndsSoon, "hold_ends_soon"),
-    ];
-
-    /// Returns the kind under which every node reports a recorded loss.
-    #[must_use]
-    pub fn of_loss(kind: LossKind) -> NodeProblemKind {
-        match kind {
-            LossKind::RemoteLogDamaged => NodeProblemKind::RemoteLogDamaged,
-            LossKind::BackupDamaged => NodeProblemKind::BackupDamaged,
-            LossKind::RestoreIncomplete => NodeProblemKind::RestoreIncomplete,
-            LossKind::LateWrites | LossKind::CommitAborted => NodeProblemKind::MirrorSourceWritten,
-            LossKind::SchemasLost => NodeProblemKind::RegistryDamaged,
-            LossKind::UncleanElection => NodeProblemKind::RecordsLost,
-            LossKind::DeletedUnread => NodeProblemKind::DeletedUnread,
-            LossKind::OffsetInvalid => NodeProblemKind::OffsetInvalid,
-            LossKind::DeletedUnreadIdle | LossKind::OffsetExpired => NodeProblemKind::IdleGroupLoss,
-            LossKind::Unknown(_) => NodeProblemKind::LossRecorded,
-        }
-    }
-
-    /// Returns whether this is a warning that earlier releases must not see. They take every
-    /// unknown kind for a sign of bad health.
-    #[must_use]
-    pub fn is_note(self) -> bool {
-        matches!(self, Self::IdleGroupLoss | Self::UnreadAtRisk | Self::ResetOverwritten)
-    }
-
-    /// Returns whether this is a warning that a command skips unless it knows the kind. New
-    /// warnings belong here, because 0.4.0 takes even an unknown note for a sign of bad health.
-    #[must_use]
-    pub fn is_skippable(self) -> bool {
-        matches!(
-            self,
-            Self::TokensUnverified
-                | Self::WritesNotSynced
-                | Self::CoordinatorReplaying
-                | Self::CompactionBehind
-                | Self::HoldEndsSoon
-        )
-    }
-
+impl ProblemKind {
     /// Creates a problem of this kind.
     #[must_use]
     pub fn with_detail(self, detail: impl Into<String>) -> NodeProblem {
         NodeProblem { kind: self, detail: detail.into(), facts: ProblemFacts::default() }
-    }
-
-    /// Returns whether a node with this problem fails its readiness check.
-    #[must_use]
-    pub fn makes_unready(self) -> bool {
-        use NodeProblemKind::{
-            CatchingUp, DiskFull, DiskHangs, ForeignSeed, SessionExpired, Stopping, ThreadStuck,
-        };
-        matches!(
-            self,
-            DiskFull
-                | DiskHangs
-                | ForeignSeed
-                | SessionExpired
-                | CatchingUp
-                | Stopping
-                | ThreadStuck
-        )
     }
 }
 
@@ -457,7 +238,7 @@ fn put_list<T>(out: &mut Vec<u8>, items: &[T], put: fn(&mut Vec<u8>, &T)) {
 }
 
 fn put_problem(out: &mut Vec<u8>, problem: &NodeProblem) {
-    out.push(problem.kind as u8);
+    out.push(problem.kind.code());
     out.put_string(true, Some(&problem.detail));
 }
 
@@ -501,8 +282,8 @@ fn report(reader: &mut Reader<'_>) -> Result<NodeReport> {
         deletion_defaults: reader
             .list(|it| Ok((it.owned_text()?, it.owned_text()?)))
             .unwrap_or_default(),
-        is_damage_final: reader.int8().is_ok_and(|flag| flag != 0),
     };
+    let _unused_flag = reader.int8();
     report.problems.extend(reader.list(problem).unwrap_or_default());
     Ok(report)
 }
@@ -516,9 +297,8 @@ fn broker_id(reader: &mut Reader<'_>) -> Result<BrokerId> {
 }
 
 fn problem(reader: &mut Reader<'_>) -> Result<NodeProblem> {
-    let code = reader.int8()?;
-    let kind = NodeProblemKind::ALL.iter().map(|(kind, _)| *kind).find(|kind| *kind as i8 == code);
-    Ok(kind.unwrap_or(NodeProblemKind::Unknown).with_detail(reader.owned_text()?))
+    let kind = ProblemKind::from_code(reader.int8()?.cast_unsigned());
+    Ok(kind.with_detail(reader.owned_text()?))
 }
 
 fn peer_tls(reader: &mut Reader<'_>) -> Result<PeerTlsState> {
@@ -572,12 +352,11 @@ mod tests {
             spared_topics: vec![("s".to_owned(), 1 << 41)],
             deletion_defaults: vec![("k".to_owned(), "v".to_owned())],
             has_metadata_leader: true,
-            is_damage_final: true,
             voters: vec![BrokerId(1), BrokerId(3)],
-            problems: NodeProblemKind::ALL
+            problems: ProblemKind::ALL
                 .iter()
-                .filter(|(kind, _)| !kind.is_note() && !kind.is_skippable())
-                .map(|(kind, _)| kind.with_detail("é"))
+                .filter(|kind| kind.row().code.is_some() && kind.row().list == ReportList::Problems)
+                .map(|kind| kind.with_detail("é"))
                 .collect(),
             peer_tls: Some(PeerTlsState {
                 required: Some(PeerAuthentication::Login),
@@ -607,17 +386,16 @@ mod tests {
             Some(report.clone())
         );
         let mut warned = report.clone();
-        warned.problems.push(NodeProblemKind::TokensUnverified.with_detail("issuer"));
+        warned.problems.push(ProblemKind::TokensUnverified.with_detail("issuer"));
         assert_eq!(warned.to_tagged_fields()[&TAG], field);
         assert_eq!(NodeReport::from_tagged_fields(&warned.to_tagged_fields()), Some(warned));
         // A note follows all that earlier releases read.
         let mut noted = report.clone();
-        noted.problems.push(NodeProblemKind::UnreadAtRisk.with_detail("soon"));
+        noted.problems.push(ProblemKind::UnreadAtRisk.with_detail("soon"));
         let (field, with_note) = (field.slice(..field.len() - 1), &noted.to_tagged_fields()[&TAG]);
         assert!(with_note.starts_with(&field));
         assert_eq!(decode(with_note.clone()), Some(noted));
-        let (field, report) =
-            (field.slice(..field.len() - 1), NodeReport { is_damage_final: false, ..report });
+        let field = field.slice(..field.len() - 1);
         assert_eq!(decode(field.clone()), Some(report.clone()));
         let of_0_3 = NodeReport { deletion_defaults: Vec::new(), ..report.clone() };
         let field = field.slice(..field.len() - 5);

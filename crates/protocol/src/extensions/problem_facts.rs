@@ -22,6 +22,10 @@ pub struct ProblemFacts {
     pub is_store_lost: bool,
     /// Whether the problem sums up the warnings of groups that their topics don't name.
     pub is_of_unnamed_groups: bool,
+    /// The partitions to name in `tidelog wal accept-loss`, if no other replica can supply some.
+    /// An empty list stands for all that have one replica.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub accept_loss_operands: Option<Vec<String>>,
 }
 
 impl ProblemFacts {

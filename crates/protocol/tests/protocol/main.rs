@@ -5,5 +5,6 @@ mod compatibility_doc_tables;
 mod fetch;
 mod fuzz_corpus;
 mod malicious_frames;
+mod problem_table;
 mod produce;
 mod request_schema_check;

@@ -63,6 +63,19 @@ impl<P, F> Replica<P, F> {
     /// Decides how the follower handles a fetch response. Before a truncation, it also lowers the
     /// high watermark.
     pub fn plan(&mut self, fetched: &FetchedPartition, log_start_offset: Offset) -> FollowerStep {
+        let step = self.checked_step(fetched, log_start_offset);
+        if let FollowerStep::TruncateTo(to) | FollowerStep::TruncateFully(to) = step {
+            self.prepare_truncation(to);
+        }
+        step
+    }
+
+    /// Returns the step for a response, or a conflict if it would truncate committed records.
+    pub(super) fn checked_step(
+        &self,
+        fetched: &FetchedPartition,
+        log_start_offset: Offset,
+    ) -> FollowerStep {
         let step = self.step(fetched, log_start_offset);
         // A damaged log may have lost leader epochs, so its divergence doesn't prove a conflict.
         let is_protected = !self.accepts_loss() && self.damaged_below.is_none();
@@ -73,24 +86,7 @@ impl<P, F> Replica<P, F> {
         {
             return FollowerStep::Conflict { from, high_watermark };
         }
-        if let FollowerStep::TruncateTo(to) | FollowerStep::TruncateFully(to) = step {
-            self.prepare_truncation(to);
-        }
         step
-    }
-
-    /// Returns the offsets that this response truncates after an election with data loss. The
-    /// caller saves a copy of those records before it calls [`Replica::plan`]. Returns `None` for
-    /// an ordinary failover.
-    #[must_use]
-    pub fn offsets_to_keep(
-        &self,
-        fetched: &FetchedPartition,
-        log_start_offset: Offset,
-    ) -> Option<Range<Offset>> {
-        let step = self.accepts_loss().then(|| self.step(fetched, log_start_offset))?;
-        let from = step.truncates_from(log_start_offset, self.log_end_offset)?;
-        (from < self.log_end_offset).then_some(from..self.log_end_offset)
     }
 
     fn step(&self, fetched: &FetchedPartition, log_start_offset: Offset) -> FollowerStep {
@@ -222,6 +218,7 @@ impl<P, F> Replica<P, F> {
             self.damaged_below = self.damaged_below.map(|below| below.min(log_end_offset));
         }
         self.set_end_offsets(log_end_offset, durable_end_offset);
+        self.acknowledged_end = self.acknowledged_end.min(log_end_offset);
         self.leader_epochs.truncate_from_end(log_end_offset);
         self.needs_state_rebuild |= self.producers.truncate_from_end(log_end_offset) > 0;
         if self.transactions.extends_beyond(log_end_offset) {
@@ -234,6 +231,7 @@ impl<P, F> Replica<P, F> {
     /// restarted at `start`.
     pub fn on_reset(&mut self, start: Offset, durable_end_offset: Offset) {
         self.set_end_offsets(start, durable_end_offset);
+        self.acknowledged_end = Offset::ZERO;
         self.durable_log_start = start;
         self.leader_epochs = LeaderEpochCache::default();
         self.producers.replace(ProducerState::default());

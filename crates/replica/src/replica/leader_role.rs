@@ -172,13 +172,19 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     /// Parks a produce until the log is acknowledged up to `end_offset`, as `acks` requires.
     /// Returns the produce if it can complete immediately.
     pub fn wait(&mut self, acks: Acks, end_offset: Offset, produce: P) -> Option<P> {
-        assert!(self.leader().is_some(), "a leader append ran on a replica that is not the leader");
+        let leader =
+            self.leader().expect("a leader append ran on a replica that is not the leader");
         let (reached, waits) = match acks {
             Acks::None => return Some(produce),
-            Acks::Leader => (self.durable_end_offset, &mut self.purgatory.durable),
+            Acks::Leader => {
+                (leader.acknowledgeable_end(self.durable_end_offset), &mut self.purgatory.durable)
+            }
             Acks::All => (self.high_watermark, &mut self.purgatory.replicated),
         };
         if end_offset <= reached {
+            if acks == Acks::Leader {
+                self.acknowledged_end = self.acknowledged_end.max(end_offset);
+            }
             return Some(produce);
         }
         waits.add(end_offset, produce);

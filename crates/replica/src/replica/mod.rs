@@ -2,9 +2,11 @@
 
 mod elected_role;
 mod follower_role;
+mod handover;
 mod leader_role;
 mod mirrored_log;
 mod range_repair;
+mod records_to_save;
 mod recovery;
 mod remote_state;
 mod restored_log;
@@ -26,7 +28,9 @@ use self::startup_log_comparison::StartupCheck;
 pub use self::{
     elected_role::{LeaderWait, PendingLeader},
     follower_role::{FollowerAppendPlan, may_truncate},
+    handover::{SUCCESSOR_WAIT_MAX, SuccessorState},
     range_repair::{OfferVerdict, OfferedBatches},
+    records_to_save::{Acknowledgement, RecordsToSave},
     recovery::{RecoveredLog, ScannedBatches},
     transaction_rules::OPEN_TRANSACTIONS_MAX,
 };
@@ -62,6 +66,8 @@ pub struct Replica<P, F> {
     /// The offset below which all records are synced.
     durable_end_offset: Offset,
     high_watermark: Offset,
+    /// The offset after the last record that this process has acknowledged with `acks=1`.
+    acknowledged_end: Offset,
     /// The offset below which all records are durably deleted.
     durable_log_start: Offset,
     /// The committed start of the remote log, if the partition has one.
@@ -127,6 +133,7 @@ impl<P, F> Default for Replica<P, F> {
             log_end_offset: Offset::ZERO,
             durable_end_offset: Offset::ZERO,
             high_watermark: Offset::ZERO,
+            acknowledged_end: Offset::ZERO,
             durable_log_start: Offset::ZERO,
             remote_start: None,
             replayed_end_offset: Offset::ZERO,
@@ -221,11 +228,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
                 self.update_follower_high_watermark();
                 Wakes::NONE
             }
-            Role::Leader(_) => {
-                let mut wakes = self.advance_watermarks();
-                wakes.produces.extend(self.purgatory.durable.complete_up_to(durable_end_offset));
-                wakes
-            }
+            Role::Leader(_) => self.advance_watermarks(),
         }
     }
 
@@ -275,6 +278,11 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
                 self.purgatory.deleted.complete_up_to(deleted)
             }
         };
+        let acknowledgeable_end = leader.acknowledgeable_end(self.durable_end_offset);
+        if let Some(end) = self.purgatory.durable.last_offset_up_to(acknowledgeable_end) {
+            self.acknowledged_end = self.acknowledged_end.max(end);
+            produces.append(&mut self.purgatory.durable.complete_up_to(end));
+        }
         let Some(high_watermark) = bound.filter(|bound| *bound > self.high_watermark) else {
             return Wakes { produces, ..Wakes::NONE };
         };

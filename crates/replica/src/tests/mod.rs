@@ -4,8 +4,10 @@
 mod cluster;
 mod copied_logs;
 mod follower_log;
+mod handovers;
 mod isr_membership;
 mod leader_transactions;
+mod records_to_save;
 mod startup_log_comparison;
 mod transactions;
 mod waiting_requests;

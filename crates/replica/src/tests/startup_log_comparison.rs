@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset,
-    replication_messages::{FetchOutcome, FetchPosition, FetchedPartition, LogSummary},
+    replication_messages::{FetchOutcome, FetchPosition, LogSummary},
 };
 
 use super::{
@@ -72,22 +72,6 @@ fn a_follower_truncates_below_its_high_watermark_only_after_an_election_with_los
         replica.accept_loss(LeaderEpoch(4));
         assert_eq!(plan(&mut replica, outcome.clone()), accepted, "{outcome:?}");
     }
-}
-
-#[test]
-fn only_a_truncation_after_an_election_with_loss_is_kept() {
-    let mut replica = follower(4, &[(0, 20, 1)]);
-    let kept = |replica: &Replica<u64, ()>, outcome| {
-        replica.offsets_to_keep(
-            &FetchedPartition { id: ID, leader_epoch: LeaderEpoch(4), outcome },
-            Offset(0),
-        )
-    };
-    assert_eq!(kept(&replica, diverging(1, 15)), None);
-    replica.accept_loss(LeaderEpoch(4));
-    assert_eq!(kept(&replica, diverging(1, 15)), Some(Offset(15)..Offset(20)));
-    assert_eq!(kept(&replica, diverging(0, -1)), Some(Offset(0)..Offset(20)));
-    assert_eq!(kept(&replica, out_of_range(40, 50)), None, "the leader has deleted them");
 }
 
 #[test]

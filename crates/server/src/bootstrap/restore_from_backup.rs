@@ -28,6 +28,7 @@ use crate::{
     data_dir::{
         copy_marker,
         identity::{Identity, JoinMode},
+        rejoined_copy,
     },
     monitoring::{
         log_queue,
@@ -198,6 +199,7 @@ pub fn resume(
             return become_controller(data_dir, identity, &stored.image, peers);
         }
         if !survey.running.is_empty() && has_controller(peers, start, identity.node_id)? {
+            rejoined_copy::note(data_dir.dir)?;
             return rejoin_as_new_voter(data_dir, identity, peers);
         }
         let waiting =
@@ -298,6 +300,7 @@ fn has_controller(peers: &Peers, start: &StartupSignals, me: BrokerId) -> Result
         is_disk_slow: false,
         disk: None,
         replaying: Vec::new(),
+        successors_behind: Vec::new(),
         damaged: Vec::new(),
         broken_links: None,
     });

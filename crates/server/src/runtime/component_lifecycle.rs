@@ -20,7 +20,7 @@ use tidelog_journal::{
 use tidelog_metadata::record::Endpoint;
 use tidelog_net::limits::Limits;
 use tidelog_peers::Peers;
-use tidelog_protocol::extensions::node_report::NodeProblemKind;
+use tidelog_protocol::extensions::problem_kinds::ProblemKind;
 use tidelog_raft::{Bootstrap, RaftConfig, RaftHandle, RaftMetrics, RaftNode, Transport};
 use tidelog_security::tls::CertificateReloader;
 use tidelog_types::Uuid;
@@ -369,13 +369,13 @@ impl Node {
             let expired = Some(expired_listeners().join(", ")).filter(|names| !names.is_empty());
             let expired = expired.map(|names| format!("a certificate of {names} has expired"));
             let found = [
-                (NodeProblemKind::CertificateExpired, expired),
-                (NodeProblemKind::CertificateReload, failing),
-                (NodeProblemKind::ForeignSeed, foreign_seed),
-                (NodeProblemKind::UnreadableRecords, skipped_records(&wal_metrics)),
-                (NodeProblemKind::ConnectionLimit, limit),
-                (NodeProblemKind::WalDiskTooSmall, wal_space),
-                (NodeProblemKind::RestoreIncomplete, stray_logs.warning()),
+                (ProblemKind::CertificateExpired, expired),
+                (ProblemKind::CertificateReload, failing),
+                (ProblemKind::ForeignSeed, foreign_seed),
+                (ProblemKind::UnreadableRecords, skipped_records(&wal_metrics)),
+                (ProblemKind::ConnectionLimit, limit),
+                (ProblemKind::WalDiskTooSmall, wal_space),
+                (ProblemKind::RestoreIncomplete, stray_logs.warning()),
             ];
             let found =
                 found.into_iter().filter_map(|(kind, detail)| Some(kind.with_detail(detail?)));

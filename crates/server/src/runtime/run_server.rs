@@ -33,7 +33,7 @@ use crate::{
         cluster_formation::{self, DataDir},
         restore_from_backup,
     },
-    data_dir::identity::Identity,
+    data_dir::{accepted_losses, identity::Identity, rejoined_copy},
     monitoring::{
         admin_access::AdminAccess,
         console_routes, log_queue,
@@ -168,6 +168,8 @@ fn start_and_serve(
     let signals = start.end(&runtime)?;
     starting.announce(&node, &identity, &sockets, admin, output);
     systemd.ready();
+    runtime.spawn(accepted_losses::record(dir, identity.node_id, Arc::clone(&node.broker)));
+    runtime.spawn(rejoined_copy::record(dir, Arc::clone(&node.broker)));
     let (broker, limits) = (Arc::clone(&node.broker), Arc::clone(&sockets.limits));
     runtime.spawn(async move {
         let reserve = |brokers| limits.reserve_slots(open_files.reserved_for_peers(brokers));

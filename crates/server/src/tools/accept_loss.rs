@@ -1,5 +1,7 @@
 //! `tidelog wal accept-loss`: lists the records that a stopped node has lost and, after
 //! confirmation, makes their partitions available again without them.
+//!
+//! A stopped node can't know what other replicas have. So a replicated partition must be named.
 
 use std::{
     collections::BTreeMap,
@@ -13,10 +15,11 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use rustix::process::geteuid;
 use serde_json::{Value, json};
+use tidelog_admin::text::abbreviated_list;
 use tidelog_journal::env::{FileSystem, os_file_system::StdFileSystem};
 use tidelog_metadata::{DecodeError, MetadataImage, decode_records, snapshot};
 use tidelog_raft::{Inspection, eraftpb::EntryType};
-use tidelog_types::{TopicId, TopicIdPartition};
+use tidelog_types::{BrokerId, TopicId, TopicIdPartition};
 use tidelog_wal::{
     WalConfig, WalMetrics,
     data_loss_repair::{Loss, StoppedLog},
@@ -25,6 +28,7 @@ use tidelog_wal::{
 
 use crate::{
     data_dir::{
+        accepted_losses::{self, AcceptedLoss},
         identity::{Identity, reject_missing_wal},
         owner::check_owner,
         topic_names,
@@ -36,7 +40,8 @@ use crate::{
 /// Arguments of `tidelog wal accept-loss`.
 #[derive(Debug, Args)]
 pub struct AcceptLoss {
-    /// Partitions, such as orders-0 or TOPIC_ID-0; by default all that have lost records
+    /// Partitions, such as orders-0 or TOPIC_ID-0; by default all that have lost records and
+    /// no other replica
     #[arg(value_name = "TOPIC-PARTITION")]
     partitions: Vec<String>,
     /// The data directory and output format.
@@ -68,7 +73,8 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
     }
     // Print the same warnings about the log as a node's startup would.
     logging::start(Format::Plain, "warn").map_err(anyhow::Error::msg)?;
-    let known = partitions_of_node(dir)?;
+    let (node_id, image) = (Identity::read(&StdFileSystem, dir)?.node_id, image(dir)?);
+    let known = partitions_of_node(&image, node_id);
     let metrics = WalMetrics::register(&prometheus::Registry::new())?;
     let wal_dir = wal_directory::recorded(&StdFileSystem, dir)?;
     if wal_directory::check(&StdFileSystem, dir, wal_dir.as_deref())? == WalStart::Move {
@@ -88,13 +94,37 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
     let names = topic_names::read(dir);
     let wanted =
         select_partitions(&args.partitions, &log.partitions().collect::<Vec<_>>(), &names)?;
-    let mut losses = Vec::new();
+    let (mut losses, mut left_to_replicas) = (Vec::new(), Vec::new());
     for id in wanted {
-        let found = log.find_loss(id);
-        losses.extend(found.with_context(|| format!("cannot read {}", name_of(id, &names)))?);
+        let name = name_of(id, &names);
+        let found = log.find_loss(id).with_context(|| format!("cannot read {name}"))?;
+        let Some(loss) = found else { continue };
+        let is_replicated = image.topics().partition(id).is_some_and(|it| it.replicas != [node_id]);
+        if is_replicated && args.partitions.is_empty() {
+            left_to_replicas.push(name);
+            continue;
+        }
+        if is_replicated {
+            eprintln!(
+                "note: {name} has other replicas, which may have these records. Go on only if \
+                 `tidelog status` has named it in this command"
+            );
+        }
+        losses.push(loss);
+    }
+    if !left_to_replicas.is_empty() {
+        eprintln!(
+            "note: left unchanged, because they have other replicas: {}. Start the node: it copies \
+             the damaged records again once it finds them. If no replica has them, `tidelog \
+             status` names the partition in its command",
+            abbreviated_list(&left_to_replicas)
+        );
     }
     let mut out = io::stdout().lock();
     ignore_broken_pipe(match args.place.output {
+        Output::Table if losses.is_empty() && !left_to_replicas.is_empty() => {
+            writeln!(out, "nothing is lost in the partitions that have no other replica")
+        }
         Output::Table if losses.is_empty() => writeln!(out, "{}", nothing_lost(&args.partitions)),
         Output::Table => print_table(&mut out, &losses, &names),
         Output::Json => print_json(&mut out, &to_json(&losses, &names)),
@@ -108,6 +138,8 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
     {
         return Ok(code);
     }
+    accepted_losses::append(dir, &to_record(&losses, &image))
+        .context("cannot note the loss for the next start; nothing was changed")?;
     log.accept(&losses).context("the repair failed; the partitions are unchanged")?;
     if args.place.output == Output::Table {
         ignore_broken_pipe(writeln!(
@@ -129,8 +161,8 @@ fn abandon_wal(dir: &Path, is_confirmed: bool) -> anyhow::Result<ExitCode> {
     wal_directory::abandon(&fs, dir)?;
     ignore_broken_pipe(writeln!(
         io::stdout(),
-        "done: start the node without wal.dir. If `tidelog status` then reports damaged \
-         partitions that have no other replica, run this command without --lost-wal-dir"
+        "done: start the node without wal.dir. It copies its partitions from other replicas, and \
+         `tidelog status` prints the command for those that have none"
     ))?;
     Ok(ExitCode::SUCCESS)
 }
@@ -228,16 +260,30 @@ fn to_json(losses: &[Loss], names: &BTreeMap<TopicId, String>) -> Value {
     Value::Array(losses.iter().map(loss).collect())
 }
 
+/// Returns the losses that the next start records: those of existing topics that lose records.
+fn to_record(losses: &[Loss], image: &MetadataImage) -> Vec<AcceptedLoss> {
+    let mut accepted = Vec::new();
+    for loss in losses.iter().filter(|loss| !is_repairable_without_loss(loss)) {
+        let Some(topic) = image.topics().get_by_id(loss.id.topic_id) else { continue };
+        accepted.push(AcceptedLoss {
+            topic: topic.name().to_owned(),
+            topic_id: loss.id.topic_id.to_string(),
+            partition: loss.id.partition,
+            offsets: loss.offsets.iter().map(|lost| (lost.start.0, lost.end.0)).collect(),
+            resume_offset: loss.resume_offset.map(|offset| offset.0),
+        });
+    }
+    accepted
+}
+
 /// Returns the partitions that the metadata assigns to this node.
-fn partitions_of_node(dir: &Path) -> anyhow::Result<Vec<TopicIdPartition>> {
-    let own = Identity::read(&StdFileSystem, dir)?;
-    let image = image(dir)?;
+fn partitions_of_node(image: &MetadataImage, node_id: BrokerId) -> Vec<TopicIdPartition> {
     let topics = image.topics().iter().flat_map(|topic| {
-        let here = topic.partitions().filter(|(_, found)| found.replicas.contains(&own.node_id));
+        let here = topic.partitions().filter(|(_, found)| found.replicas.contains(&node_id));
         let id = |partition| TopicIdPartition { topic_id: topic.topic_id(), partition };
         here.map(|(partition, _)| id(partition)).collect::<Vec<_>>()
     });
-    Ok(topics.collect())
+    topics.collect()
 }
 
 /// Builds the metadata image from the Raft log on disk, including uncommitted entries.

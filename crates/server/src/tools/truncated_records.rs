@@ -1,5 +1,5 @@
-//! `tidelog wal truncated`: lists, prints or deletes the records that a replica truncated after an
-//! unclean election. The node may be running.
+//! `tidelog wal truncated`: lists, prints or deletes the saved copies of the records that a replica
+//! has truncated. The node may be running.
 
 use std::{
     fs,
@@ -123,16 +123,18 @@ fn print_table(out: &mut impl Write, files: &[KeptFile]) -> io::Result<()> {
         return writeln!(
             out,
             "no truncated records are kept here (a node saves a copy of the records that it \
-             truncates after an unclean election)"
+             truncates because the leader lacks them)"
         );
     }
-    let mut rows = table(&["partition", "first offset", "last offset", "truncated", "file"]);
+    let mut rows =
+        table(&["partition", "first offset", "last offset", "truncated", "acknowledged", "file"]);
     for KeptFile { topic, records, path } in files {
         rows.add_row([
             format!("{topic}-{}", records.id.partition),
             records.offsets.start.to_string(),
             (records.offsets.end.0 - 1).to_string(),
             tidelog_admin::offset_argument::local_time(records.truncated_ms),
+            if records.is_known_loss { "yes" } else { "unknown" }.to_owned(),
             path.display().to_string(),
         ]);
     }
@@ -146,6 +148,7 @@ fn to_json(KeptFile { topic, records, path }: &KeptFile) -> Value {
         "first_offset": records.offsets.start.0,
         "last_offset": records.offsets.end.0 - 1,
         "truncated_ms": records.truncated_ms,
+        "is_known_loss": records.is_known_loss,
         "file": path.display().to_string(),
     })
 }

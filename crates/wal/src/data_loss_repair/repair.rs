@@ -45,16 +45,15 @@ pub(super) fn repair_partition(
     let end = entry.recovery_point;
     // A segment can be replaced only if another segment follows it.
     let is_last_damaged = scan.segments.last().is_some_and(|last| last.range.end == end);
-    let resume_offset = match loss.resume_offset {
-        Some(resume_offset) => resume_offset,
-        None if is_last_damaged => end.plus(1),
-        None => end,
-    };
-    segments.append(&empty_batches(end..resume_offset, scan.last_epoch))?;
+    let resume_offset = loss.resume_offset.unwrap_or(end);
+    let padded_end = if is_last_damaged { resume_offset.max(end.plus(1)) } else { resume_offset };
+    segments.append(&empty_batches(end..padded_end, scan.last_epoch))?;
     for damaged in &scan.segments {
         save_damaged_copy(log, &dir, &segments.reader(), damaged.range.start)?;
         rewrite(log, &dir, &mut segments, damaged, &entry.damaged)?;
     }
+    // Another replica may have a record at that extra offset, or may lack the offset.
+    segments.truncate(resume_offset)?;
     segments.sync()?;
     Ok(resume_offset)
 }

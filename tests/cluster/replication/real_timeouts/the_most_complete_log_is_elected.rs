@@ -24,7 +24,7 @@ use crate::{REPLICAS, options};
 
 const TOPIC: &str = "orders";
 const ELECTED_WITH_LOSS: &str = "elected the best log; acknowledged records may be lost";
-const TRUNCATED: &str = "truncated records after an unclean election; they are kept";
+const TRUNCATED: &str = "truncated acknowledged records that the leader lacks; they are kept";
 const REPORTED: &str = "asks the controller to elect the replica";
 
 #[test]

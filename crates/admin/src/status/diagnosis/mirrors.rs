@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidelog_protocol::extensions::{
     mirror::{MirrorProblem, MirrorProblemKind as Kind, MirrorReport},
-    node_report::NodeProblemKind,
+    problem_kinds::ProblemKind,
 };
 
 use super::{Finding, StatusFacts};
@@ -25,12 +25,12 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
         findings.extend(mirror.differences.iter().map(|difference| {
             let text =
                 format!("mirror {} differs from its source: {difference}", mirror.definition.name);
-            let finding = Finding::problem(
-                "mirror_differs",
+            let finding = Finding::new(
+                ProblemKind::MirrorDiffers,
                 text,
                 "remove the difference between the two clusters, unless it is intended",
             );
-            finding.with_command(command("describe", mirror)).warning_if(true)
+            finding.with_command(command("describe", mirror))
         }));
     }
     findings
@@ -41,7 +41,7 @@ fn is_recorded_loss(facts: &StatusFacts, problem: &MirrorProblem) -> bool {
     let mut reported = facts.cluster.nodes.values().flat_map(|node| node.problems());
     match problem.is_recorded_loss {
         Some(false) => false,
-        Some(true) => reported.any(|loss| loss.kind == NodeProblemKind::MirrorSourceWritten),
+        Some(true) => reported.any(|loss| loss.kind == ProblemKind::MirrorSourceWritten),
         // An older controller sends only the text.
         None => {
             problem.kind == Kind::SourceWritten
@@ -52,18 +52,18 @@ fn is_recorded_loss(facts: &StatusFacts, problem: &MirrorProblem) -> bool {
 
 fn of_one_kind(mirror: &MirrorReport, problems: &[MirrorProblem]) -> Finding {
     let kind = problems[0].kind;
-    let (label, what) = match kind {
-        Kind::Stopped => ("mirror_stopped", "has stopped copying a partition"),
-        Kind::Missing => ("mirror_topic_missing", "has a topic in only one cluster"),
+    let (problem_kind, what) = match kind {
+        Kind::Stopped => (ProblemKind::MirrorStopped, "has stopped copying a partition"),
+        Kind::Missing => (ProblemKind::MirrorTopicMissing, "has a topic in only one cluster"),
         Kind::Unverified => (
-            "mirror_unverified",
+            ProblemKind::MirrorUnverified,
             "must be verified before it is promoted (failover to this cluster)",
         ),
         Kind::SourceWritten => (
-            "mirror_source_written",
+            ProblemKind::MirrorSourceWritten,
             "is promoted (failed over), but clients have written to its source cluster since",
         ),
-        Kind::Failing => ("mirror_failing", "is failing"),
+        Kind::Failing => (ProblemKind::MirrorFailing, "is failing"),
     };
     let (cause, remedy) = problems[0].cause_and_remedy();
     let remedy = remedy.unwrap_or("remove the cause; the mirror keeps trying");
@@ -71,7 +71,7 @@ fn of_one_kind(mirror: &MirrorReport, problems: &[MirrorProblem]) -> Finding {
     let text = format!("mirror {} {what}: {cause}{more}", mirror.definition.name);
     let is_unverified = kind == Kind::Unverified;
     let command = command(if is_unverified { "verify" } else { "describe" }, mirror);
-    Finding::problem(label, text, remedy).with_command(command).warning_if(is_unverified)
+    Finding::new(problem_kind, text, remedy).with_command(command)
 }
 
 /// Reports group offsets that are old, unless a failure explains that. Lag also delays the rounds.
@@ -90,7 +90,7 @@ fn old_round(mirror: &MirrorReport, stalled_after: Duration) -> Option<Finding> 
     let remedy = "end a long transaction at the source, or fix the topic that `tidelog mirror \
         describe` reports as not being copied. If the lag doesn't shrink, raise \
         mirror.max.bytes.per.second or the bandwidth";
-    let finding = Finding::problem("mirror_behind", text, remedy);
+    let finding = Finding::new(ProblemKind::MirrorBehind, text, remedy);
     // The first copy may take days.
     let is_expected = mirror.round_age_ms.is_none() || age < ROUND_AGE_MAX;
     Some(finding.with_command(command("describe", mirror)).warning_if(is_expected))

@@ -3,7 +3,6 @@
 //! Architecture invariant: pure. No request, clock or output.
 
 mod mirrors;
-mod node_remedies;
 pub(crate) mod nodes;
 pub(crate) mod partitions;
 
@@ -13,7 +12,11 @@ use std::{
 };
 
 use tidelog_protocol::extensions::{
-    loss::ListedLoss, lost_records::LossReport, mirror::MirrorReport, node_report::StalledGroup,
+    loss::ListedLoss,
+    lost_records::LossReport,
+    mirror::MirrorReport,
+    node_report::StalledGroup,
+    problem_kinds::{self, ProblemKind as Kind},
 };
 
 use super::blocking_transactions::BlockingTransaction;
@@ -45,6 +48,9 @@ pub struct StatusFacts {
     pub leaving: BTreeSet<i32>,
     /// Whether a throttle limits the reassignments. Queried only if one of them has stalled.
     pub is_throttled: bool,
+    /// Whether a rate of Kafka's replication throttle is set. Queried only if a topic that lacks
+    /// in-sync replicas lists throttled ones.
+    pub has_replication_throttle: bool,
     /// How long a group, a reassignment or a mirror may make no progress.
     pub stalled_after: Duration,
     /// The groups that have stalled for that long, longest first.
@@ -89,8 +95,8 @@ pub struct StuckGroup {
 /// Something that is wrong or at risk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// A stable name for programs, such as `node_down`.
-    pub kind: &'static str,
+    /// Its row's name is stable for programs, such as `node_down`.
+    pub kind: Kind,
     pub severity: Severity,
     /// What is wrong. It may have names that clients chose.
     pub text: String,
@@ -121,11 +127,11 @@ pub fn diagnose(facts: &StatusFacts) -> Vec<Finding> {
     findings.extend(abbreviated(groups.collect(), "more waiting Streams group"));
     let groups = facts.stopping_groups.iter().map(|(name, reason)| {
         let text = format!("Streams group {name} is shutting down: {reason}");
-        Finding::problem("group_shutting_down", text, SHUTDOWN_REMEDY).warning_if(true)
+        Finding::new(Kind::GroupShuttingDown, text, SHUTDOWN_REMEDY)
     });
     findings.extend(abbreviated(groups.collect(), "more stopping Streams group"));
     findings.extend(facts.failed_checks.iter().map(|error| {
-        Finding::problem("check_failed", error, "solve any problem above, and check again")
+        Finding::new(Kind::CheckFailed, error, "solve any problem above, and check again")
     }));
     findings.sort_by_key(|finding| finding.severity);
     findings
@@ -147,9 +153,25 @@ fn alter_command(topics: &[&str], flags: &str) -> String {
 }
 
 impl Finding {
-    pub fn problem(kind: &'static str, text: impl Into<String>, remedy: impl Into<String>) -> Self {
-        let (text, remedy) = (text.into(), remedy.into());
-        Finding { kind, severity: Severity::Problem, text, remedy, command: None }
+    /// Creates a finding with the severity of its kind.
+    pub fn new(kind: Kind, text: impl Into<String>, remedy: impl Into<String>) -> Finding {
+        let severity = match kind.row().severity {
+            problem_kinds::Severity::Unready | problem_kinds::Severity::Problem => {
+                Severity::Problem
+            }
+            problem_kinds::Severity::Warning => Severity::Warning,
+        };
+        Finding { kind, severity, text: text.into(), remedy: remedy.into(), command: None }
+    }
+
+    /// Creates a finding of a kind whose row has its remedy.
+    pub fn with_usual_remedy(kind: Kind, text: impl Into<String>) -> Finding {
+        Finding::new(kind, text, kind.row().remedy.unwrap_or_default())
+    }
+
+    /// Returns its name for programs, such as `node_down`.
+    pub fn name(&self) -> &'static str {
+        self.kind.row().name
     }
 
     /// Makes this finding a warning if `condition` holds.
@@ -168,11 +190,7 @@ fn abbreviated(mut findings: Vec<Finding>, more: &str) -> Vec<Finding> {
     let rest = findings.split_off(findings.len().min(CLIENT_FINDINGS_MAX));
     findings.extend(rest.first().map(|first| Finding {
         severity: first.severity,
-        ..Finding::problem(
-            first.kind,
-            count(rest.len() as u64, more),
-            "apply the same fix as above",
-        )
+        ..Finding::new(first.kind, count(rest.len() as u64, more), "apply the same fix as above")
     }));
     findings
 }
@@ -180,8 +198,7 @@ fn abbreviated(mut findings: Vec<Finding>, more: &str) -> Vec<Finding> {
 fn unready_group(name: &str, reason: &str) -> Finding {
     let text = format!("Streams group {name} gets no tasks: {reason}");
     let remedy = "correct these topics, or the application's rights or settings";
-    Finding::problem("group_not_ready", text, remedy)
-        .warning_if(true)
+    Finding::new(Kind::GroupNotReady, text, remedy)
         .with_command(format!("tidelog group describe {}", shell_operand(name)))
 }
 
@@ -193,15 +210,15 @@ fn stuck_group(StuckGroup { stall, member }: &StuckGroup) -> Finding {
          unread records, but has committed nothing there for {duration_text}"
     );
     let finding = match member {
-        None => Finding::problem(
-            "group_stuck",
+        None => Finding::new(
+            Kind::GroupStuck,
             text,
             "the group is rebalancing: find the member that keeps joining or leaving, and restart \
              it",
         )
         .with_command(format!("tidelog group describe {}", shell_operand(group_id))),
-        Some(member) => Finding::problem(
-            "group_stuck",
+        Some(member) => Finding::new(
+            Kind::GroupStuck,
             text,
             format!(
                 "read the log of its consumer {member}, and restart that consumer. If it always \

@@ -6,16 +6,12 @@ use std::{
 };
 
 use tidelog_protocol::extensions::{
-    loss::ListedLoss,
-    node_report::{NodeProblem, NodeProblemKind as Kind},
-    problem_facts::loss_of_older_node,
+    loss::ListedLoss, node_report::NodeProblem, problem_facts::loss_of_older_node,
+    problem_kinds::ProblemKind as Kind, problem_kinds::ReportList,
 };
-use tidelog_types::deletion_settings::keeps_most;
+use tidelog_types::{deletion_settings::keeps_most, recorded_loss::LossKind};
 
-use super::{
-    Finding, StatusFacts, alter_command,
-    node_remedies::{CUT_OFF_REMEDY, FINAL_DAMAGE_REMEDY, LOST_STORE_REMEDY, name_and_remedy},
-};
+use super::{Finding, StatusFacts, alter_command};
 use crate::{
     cluster_facts::{
         ClusterFacts, Contact, NodeFacts, NodeState, QuorumFacts, topic_configs::SizeLimit,
@@ -32,12 +28,21 @@ const FREE_PERCENT_MIN: u64 = 5;
 /// The difference from which a clock is wrong, as in `operations/alerts.yml`.
 const CLOCK_SKEW_MAX_MS: u64 = 30_000;
 
+const FINAL_DAMAGE_REMEDY: &str = "check the node's disk. Then stop the node, and restore the \
+     segments from a backup or accept the loss of the records";
+const LOST_STORE_REMEDY: &str = "check remote.storage.url and the mount. If the store is gone for \
+     good, give it up with `tidelog topic trim` as docs/operations/tiered-storage.md describes, \
+     and wait until the leaders have uploaded their records again";
+const PRODUCE_AGAIN_REMEDY: &str = "tell the topic's owners, and produce the lost records again if \
+     you need them";
+const CANCEL_MOVES: &str = "tidelog cluster moves --cancel";
+
 /// Returns the findings about nodes. Those that can cause the others come first.
 pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     let cluster = &facts.cluster;
     let mut findings = Vec::from_iter(cluster.foreign_servers.iter().map(|(server, id)| {
         let text = format!("{server} belongs to another cluster ({id}) than {}", cluster.server);
-        Finding::problem("foreign_server", text, "remove it from the bootstrap servers")
+        Finding::new(Kind::ForeignServer, text, "remove it from the bootstrap servers")
     }));
     findings.extend(cluster.nodes.iter().filter_map(|(id, node)| contact(facts, *id, node)));
     findings.extend(no_controller(cluster));
@@ -52,7 +57,7 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     findings.extend(unnamed_groups_at_risk(cluster));
     findings.extend(
         facts.admin_problems.iter().map(|problem| {
-            Finding::problem("admin_port", problem, "the node's log has the details")
+            Finding::new(Kind::AdminPort, problem, "the node's log has the details")
         }),
     );
     findings.extend(wrong_clocks(cluster));
@@ -65,12 +70,11 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     findings
 }
 
-const ACKNOWLEDGE: &str = "tidelog loss acknowledge";
 const ACKNOWLEDGE_REMEDY: &str = "If the entry remains after that, end it with";
 
 /// Returns each recorded loss once, although every node reports it.
 fn recorded_losses(facts: &StatusFacts) -> Vec<Finding> {
-    let (mut findings, mut seen) = (Vec::new(), BTreeSet::new());
+    let (mut findings, mut seen) = (Vec::<Finding>::new(), BTreeSet::new());
     let problems = facts.cluster.nodes.values().flat_map(NodeFacts::problems);
     let totals = BTreeSet::from_iter(problems.filter_map(|it| group_key(it.facts.loss.as_ref()?)));
     for (id, node) in &facts.cluster.nodes {
@@ -89,21 +93,30 @@ fn recorded_losses(facts: &StatusFacts) -> Vec<Finding> {
             }
             let finding = reported(facts, *id, node, loss).map(|it| Finding {
                 text: loss.detail.clone(),
-                remedy: match group {
-                    _ if is_note => it.remedy,
-                    Some(_) => {
-                        format!("{}. {ACKNOWLEDGE_REMEDY} `{ACKNOWLEDGE} -g GROUP`", it.remedy)
+                remedy: match is_note {
+                    true => it.remedy,
+                    false => {
+                        let command = acknowledge_command(listed);
+                        format!("{}. {ACKNOWLEDGE_REMEDY} `{command}`", it.remedy)
                     }
-                    None => format!("{}. {ACKNOWLEDGE_REMEDY} `{ACKNOWLEDGE}`", it.remedy),
                 },
                 command: listed.and_then(reset_command).or(Some("tidelog loss list".to_owned())),
                 ..it
             });
-            let new = finding.filter(|finding| !findings.contains(finding));
+            let new = finding.filter(|new| findings.iter().all(|old| old.text != new.text));
             findings.extend(new);
         }
     }
     findings
+}
+
+/// Returns the command that ends an entry, or all entries of its group.
+fn acknowledge_command(loss: Option<&ListedLoss>) -> String {
+    let selection = match loss.and_then(ListedLoss::group) {
+        Some(group) => format!("--group={}", shell_word(group)),
+        None => loss.and_then(|loss| loss.id.clone()).unwrap_or_else(|| "ID".to_owned()),
+    };
+    format!("tidelog loss acknowledge {selection}")
 }
 
 /// Returns the kind, the group and the topic of a group's loss.
@@ -116,8 +129,11 @@ fn unnamed_groups_at_risk(cluster: &ClusterFacts) -> Option<Finding> {
     let problems = cluster.nodes.values().flat_map(NodeFacts::problems);
     let texts =
         Vec::from_iter(problems.filter(|it| it.facts.is_of_unnamed_groups).map(|it| &*it.detail));
-    let (name, remedy) = name_and_remedy(Kind::UnreadAtRisk).filter(|_| !texts.is_empty())?;
-    Some(Finding::problem(name, texts.join("; "), remedy).warning_if(true))
+    (!texts.is_empty()).then(|| Finding::with_usual_remedy(Kind::UnreadAtRisk, texts.join("; ")))
+}
+
+fn cut_off_remedy() -> &'static str {
+    Kind::SessionExpired.row().remedy.unwrap_or_default()
 }
 
 fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
@@ -129,15 +145,15 @@ fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
         NodeState::Up => None,
         // The node's own report is more specific.
         NodeState::Fenced if node.unready_problem().is_some() => None,
-        NodeState::Fenced => Some(Finding::problem(
-            "node_cut_off",
+        NodeState::Fenced => Some(Finding::new(
+            Kind::NodeCutOff,
             format!("{name}{at} responds, but {why}"),
-            CUT_OFF_REMEDY,
+            cut_off_remedy(),
         )),
-        NodeState::Unreachable if node.is_only_controller => Some(Finding::problem(
-            "node_cut_off",
+        NodeState::Unreachable if node.is_only_controller => Some(Finding::new(
+            Kind::NodeCutOff,
             format!("{name}{at} runs, but {why}"),
-            CUT_OFF_REMEDY,
+            cut_off_remedy(),
         )),
         NodeState::Unreachable => Some(unreachable(cluster, id, node, &why)),
         NodeState::Down => {
@@ -165,7 +181,7 @@ fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
                 ),
                 _ => format!("{start}. If it is permanently lost, {remove}"),
             };
-            Some(Finding::problem("node_down", format!("{name}{at} is down: {why}"), remedy))
+            Some(Finding::new(Kind::NodeDown, format!("{name}{at} is down: {why}"), remedy))
         }
     }
 }
@@ -174,10 +190,10 @@ fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
 fn unreachable(cluster: &ClusterFacts, id: i32, node: &NodeFacts, why: &str) -> Finding {
     let address = node.address.as_deref().unwrap_or_default();
     let (kind, remedy) = match &node.contact {
-        Contact::Rejected { remedy, .. } => ("node_rejects_client", (*remedy).to_owned()),
-        Contact::NotRelayed(_) => ("node_cut_off", CUT_OFF_REMEDY.to_owned()),
+        Contact::Rejected { remedy, .. } => (Kind::NodeRejectsClient, (*remedy).to_owned()),
+        Contact::NotRelayed(_) => (Kind::NodeCutOff, cut_off_remedy().to_owned()),
         Contact::WrongProtocol(_) => (
-            "wrong_protocol",
+            Kind::WrongProtocol,
             "give that listener the same security protocol as on the other nodes, and check that \
              advertised.listeners names its port. If both are right, the broker may be at its \
              connection limit"
@@ -185,7 +201,7 @@ fn unreachable(cluster: &ClusterFacts, id: i32, node: &NodeFacts, why: &str) -> 
         ),
         // The only broker is the one that has responded at the bootstrap address.
         _ if cluster.brokers().count() == 1 => (
-            "wrong_advertised_address",
+            Kind::WrongAdvertisedAddress,
             format!(
                 "restart the broker with an address that clients can reach: --advertise {} (in \
                  Apache Kafka, set advertised.listeners)",
@@ -193,7 +209,7 @@ fn unreachable(cluster: &ClusterFacts, id: i32, node: &NodeFacts, why: &str) -> 
             ),
         ),
         _ => (
-            "wrong_advertised_address",
+            Kind::WrongAdvertisedAddress,
             "set its advertised.listeners to an address that clients can reach, and restart the \
              broker. If the address is right, check DNS and the firewall"
                 .to_owned(),
@@ -201,7 +217,7 @@ fn unreachable(cluster: &ClusterFacts, id: i32, node: &NodeFacts, why: &str) -> 
     };
     let runs = if cluster.quorum == QuorumFacts::Unknown { "is in the metadata" } else { "runs" };
     let text = format!("broker {id} {runs} and tells clients to connect to {address}, but {why}");
-    Finding::problem(kind, text, remedy)
+    Finding::new(kind, text, remedy)
 }
 
 fn no_controller(cluster: &ClusterFacts) -> Option<Finding> {
@@ -210,8 +226,8 @@ fn no_controller(cluster: &ClusterFacts) -> Option<Finding> {
     let down = Vec::from_iter(voters.iter().copied().filter(is_down));
     let effect = "topics and settings can't change, and partitions get no new leaders";
     if down.is_empty() || voters.len() - down.len() > voters.len() / 2 {
-        return Some(Finding::problem(
-            "no_controller",
+        return Some(Finding::new(
+            Kind::NoController,
             format!("the cluster has no active controller: {effect}"),
             "a majority of the voters must run, reach each other and have working disks",
         ));
@@ -225,7 +241,7 @@ fn no_controller(cluster: &ClusterFacts) -> Option<Finding> {
          the surviving node and run `tidelog raft lead-alone` there to make it the only voter",
         cluster.names(down)
     );
-    Some(Finding::problem("majority_lost", format!("{text}: {effect}"), remedy))
+    Some(Finding::new(Kind::MajorityLost, format!("{text}: {effect}"), remedy))
 }
 
 /// Diagnoses a problem in a node's own report.
@@ -233,43 +249,63 @@ fn reported(
     facts: &StatusFacts,
     id: i32,
     node: &NodeFacts,
-    NodeProblem { kind, detail, .. }: &NodeProblem,
+    problem: &NodeProblem,
 ) -> Option<Finding> {
-    let text = match kind.makes_unready() {
-        true => format!("{} is not ready: {detail}", facts.cluster.names([id])),
-        false => format!("{}: {detail}", facts.cluster.names([id])),
+    let NodeProblem { kind, detail, facts: problem_facts } = problem;
+    let text = match kind.row().list {
+        ReportList::Notes => detail.clone(), // it is about a group
+        _ if kind.makes_unready() => {
+            format!("{} is not ready: {detail}", facts.cluster.names([id]))
+        }
+        _ => format!("{}: {detail}", facts.cluster.names([id])),
     };
-    let (report, (name, remedy)) = (node.report.as_ref(), name_and_remedy(*kind)?);
-    let problem = |remedy: &str| Finding::problem(name, text.clone(), remedy);
+    let usual = Finding::with_usual_remedy(*kind, text.clone());
+    let with_remedy = |remedy: &str| Finding::new(*kind, text.clone(), remedy);
     let tool = |name| {
-        report.map(|it| format!("tidelog wal {name} --data-dir {}", shell_word(&it.data_dir)))
+        let data_dir = shell_word(&node.report.as_ref()?.data_dir);
+        Some(format!("tidelog wal {name} --data-dir {data_dir}"))
     };
-    Some(match kind {
+    let loss_kind = problem_facts.loss.as_ref().map(|loss| loss.loss_kind());
+    Some(match (kind, &problem_facts.accept_loss_operands) {
+        (Kind::AclsNotEnforced, _) => return None, // one finding covers all nodes
         // Deleting records frees no space in `wal.dir`.
-        Kind::DiskFull if node.problems().all(|it| it.kind != Kind::WalDiskTooSmall) => {
-            make_room(facts, id, name, text.clone())
+        (Kind::DiskFull, _) if node.problems().all(|it| it.kind != Kind::WalDiskTooSmall) => {
+            make_room(facts, id, *kind, text.clone())
         }
         // Without a controller, every node's session expires.
-        Kind::SessionExpired if matches!(facts.cluster.quorum, QuorumFacts::Leaderless { .. }) => {
-            problem("wait: the node recovers once there is an active controller")
+        (Kind::SessionExpired, _)
+            if matches!(facts.cluster.quorum, QuorumFacts::Leaderless { .. }) =>
+        {
+            with_remedy("wait: the node recovers once there is an active controller")
         }
-        Kind::DamagedPartitions if report?.is_damage_final => {
-            problem(FINAL_DAMAGE_REMEDY).with_command(tool("accept-loss"))
+        (Kind::DamagedPartitions, Some(partitions)) => {
+            let command = tool("accept-loss").map(|tool| with_operands(&tool, partitions));
+            with_remedy(FINAL_DAMAGE_REMEDY).with_command(command)
         }
-        Kind::UnreadableRecords => problem(remedy).with_command(tool("verify")),
-        Kind::RemoteLogDamaged | Kind::RemoteSweepFailing if has_lost_store(&facts.cluster) => {
-            problem(LOST_STORE_REMEDY)
+        (Kind::UnreadableRecords, _) => usual.with_command(tool("verify")),
+        (Kind::MovePaused, _) => usual.with_command(CANCEL_MOVES.to_owned()),
+        (Kind::RemoteLogDamaged | Kind::RemoteSweepFailing, _)
+            if has_lost_store(&facts.cluster) =>
+        {
+            with_remedy(LOST_STORE_REMEDY)
         }
-        _ if *kind == Kind::HoldWithoutOffset || kind.is_skippable() => {
-            problem(remedy).warning_if(true)
+        (Kind::RecordsLost, _) if loss_kind.is_some_and(|it| it != LossKind::UncleanElection) => {
+            with_remedy(PRODUCE_AGAIN_REMEDY)
         }
-        // Uploads may lag because of a quota, or a topic that was large when it became tiered.
-        Kind::RemoteUploadLagging | Kind::RestoreIncomplete | Kind::RegistryReadOnly => {
-            problem(remedy).warning_if(true)
-        }
-        _ if kind.is_note() => Finding::problem(name, detail, remedy).warning_if(true),
-        _ => problem(remedy),
+        _ => usual,
     })
+}
+
+/// Appends operands to a command. A topic's name may look like a flag.
+fn with_operands(command: &str, operands: &[String]) -> String {
+    let mut command = command.to_owned();
+    if operands.iter().any(|operand| operand.starts_with('-')) {
+        command += " --";
+    }
+    for operand in operands {
+        command += &format!(" {}", shell_word(operand));
+    }
+    command
 }
 
 fn has_lost_store(cluster: &ClusterFacts) -> bool {
@@ -283,26 +319,37 @@ fn almost_full_disk(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Fi
     }
     let (free, total) = (bytes(disk.usable_bytes), bytes(disk.total_bytes));
     let text = format!("the disk of broker {id} is almost full: {free} of {total} are free");
-    Some(make_room(facts, id, "disk_almost_full", text))
+    Some(make_room(facts, id, Kind::DiskAlmostFull, text))
 }
 
 pub(in crate::status) fn is_almost_full(disk: &DiskSpace) -> bool {
     disk.usable_bytes < disk.total_bytes / 100 * FREE_PERCENT_MIN
 }
 
-/// Suggests halving the largest topic, unless that would free too little of the disk to matter.
-fn make_room(facts: &StatusFacts, id: i32, kind: &'static str, text: String) -> Finding {
+/// Suggests cancelling the moves to the node, or else halving its largest topic, unless that would
+/// free too little of the disk to matter.
+fn make_room(facts: &StatusFacts, id: i32, kind: Kind, text: String) -> Finding {
     let remedy = "grow the disk, or remove files of other programs from it";
+    let mut partitions = facts.cluster.partitions.iter();
+    if partitions.any(|partition| partition.adding.contains(&id)) {
+        let remedy =
+            format!("{remedy}. Or cancel all moves, which deletes the node's new replicas");
+        return Finding::new(kind, text, remedy).with_command(CANCEL_MOVES.to_owned());
+    }
     let largest = facts.storage.get(&id).and_then(|storage| {
         let bytes_min = storage.disk?.total_bytes / 100 * FREE_PERCENT_MIN;
         let topics = storage.topics.iter().filter_map(|(name, size)| {
-            let limit = facts.configs.get(name)?.size_limit?;
-            let frees_space = limit == SizeLimit::Retention || can_offload(&facts.cluster, id);
+            let config = facts.configs.get(name)?;
+            let limit = config.size_limit?;
+            // Retention deletes only whole segments, and never keeps less than its limit.
+            let has_old_segment = size.largest_replica_bytes / 2 >= config.segment_bytes;
+            let frees_space = has_old_segment
+                && (limit == SizeLimit::Retention || can_offload(&facts.cluster, id));
             (size.bytes / 2 >= bytes_min && frees_space).then_some((name, size, limit))
         });
         topics.max_by_key(|(_, size, _)| size.bytes)
     });
-    let Some((topic, size, limit)) = largest else { return Finding::problem(kind, text, remedy) };
+    let Some((topic, size, limit)) = largest else { return Finding::new(kind, text, remedy) };
     let (action, key) = match limit {
         SizeLimit::Retention => ("delete", "retention.bytes"),
         SizeLimit::LocalRetention => ("delete the local copy of", "local.retention.bytes"),
@@ -312,7 +359,7 @@ fn make_room(facts: &StatusFacts, id: i32, kind: &'static str, text: String) -> 
         bytes(size.bytes)
     );
     let flags = format!("-c {key}={}", size.largest_replica_bytes / 2);
-    Finding::problem(kind, text, remedy).with_command(alter_command(&[topic], &flags))
+    Finding::new(kind, text, remedy).with_command(alter_command(&[topic], &flags))
 }
 
 /// Returns whether a lower local retention would free space on this node's disk.
@@ -340,7 +387,7 @@ fn wrong_clocks(cluster: &ClusterFacts) -> Vec<Finding> {
         let text = format!("the clock of {owner} is {skew} {direction} {others}");
         let remedy = "check the time synchronization (timedatectl, chronyc tracking), and correct \
                       the clock. No node needs a restart";
-        (skew_ms > CLOCK_SKEW_MAX_MS).then(|| Finding::problem("clock_wrong", text, remedy))
+        (skew_ms > CLOCK_SKEW_MAX_MS).then(|| Finding::new(Kind::ClockWrong, text, remedy))
     };
     // Of only two clocks, either may be the wrong one.
     let is_ambiguous = known.len() == 1;
@@ -363,7 +410,7 @@ fn voters_in_one_rack(cluster: &ClusterFacts) -> Option<Finding> {
     );
     let remedy = "run nodes in three racks, each with its broker.rack. The controller then \
                   spreads the voters over the racks";
-    Some(Finding::problem("voters_in_one_rack", text, remedy).warning_if(true))
+    Some(Finding::new(Kind::VotersInOneRack, text, remedy))
 }
 
 fn missing_authorizer(cluster: &ClusterFacts) -> Option<Finding> {
@@ -377,7 +424,7 @@ fn missing_authorizer(cluster: &ClusterFacts) -> Option<Finding> {
     let text = format!("every request is allowed on {open}, while the other nodes check ACLs");
     let remedy =
         "set the same authorizer.class.name on all nodes, and restart those that you change";
-    Some(Finding::problem("authorizer_missing", text, remedy))
+    Some(Finding::new(Kind::AuthorizerMissing, text, remedy))
 }
 
 fn acls_not_enforced(cluster: &ClusterFacts) -> Option<Finding> {
@@ -386,9 +433,8 @@ fn acls_not_enforced(cluster: &ClusterFacts) -> Option<Finding> {
     ids.first()?;
     let text =
         format!("ACLs are not enforced on {}: authorizer.mode is observe", cluster.names(ids));
-    let remedy = "see what would be refused with `tidelog acl preview`, then enforce the ACLs";
     let command = "tidelog config set authorizer.mode=enforce".to_owned();
-    Some(Finding::problem("acls_not_enforced", text, remedy).with_command(command).warning_if(true))
+    Some(Finding::with_usual_remedy(Kind::AclsNotEnforced, text).with_command(command))
 }
 
 /// Reports each default that deletes records and is not the same on all brokers.
@@ -410,7 +456,7 @@ fn differing_defaults(cluster: &ClusterFacts) -> Vec<Finding> {
         let remedy = "give all brokers the same value, and remove any that was set with --node. \
                       This command sets the value that keeps the most records";
         let command = format!("tidelog config set {key}={}", most.unwrap_or_default());
-        Finding::problem("defaults_differ", text, remedy).with_command(command)
+        Finding::new(Kind::DefaultsDiffer, text, remedy).with_command(command)
     });
     findings.collect()
 }
@@ -426,7 +472,7 @@ fn spared_records(cluster: &ClusterFacts) -> Option<Finding> {
     );
     let remedy = "if you need those records for longer, raise retention.ms with `tidelog \
                   topic alter`. Any value that you set applies to them at once";
-    Some(Finding::problem("restored_records_spared", text, remedy).warning_if(true))
+    Some(Finding::new(Kind::RestoredRecordsSpared, text, remedy))
 }
 
 fn stores_on_data_disks(cluster: &ClusterFacts) -> Option<Finding> {
@@ -441,5 +487,5 @@ fn stores_on_data_disks(cluster: &ClusterFacts) -> Option<Finding> {
     );
     let remedy = "move the store to a bucket or another volume, and set remote.storage.url \
                   (docs/operations/tiered-storage.md)";
-    Some(Finding::problem("remote_store_on_data_disk", text, remedy).warning_if(true))
+    Some(Finding::new(Kind::RemoteStoreOnDataDisk, text, remedy))
 }

@@ -2,9 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Finding, StatusFacts, more_replicas_command};
+use tidelog_protocol::extensions::problem_kinds::ProblemKind as Kind;
+
+use super::{COMMAND_TOPICS_MAX, Finding, StatusFacts, alter_command, more_replicas_command};
 use crate::{
     cluster_facts::{ClusterFacts, PartitionFacts, QuorumFacts, broker_list, partition_list},
+    reassignment::throttle_settings::KAFKA_REPLICAS,
     text::{abbreviated_list, count, shell_word},
     transaction::show_age,
 };
@@ -28,12 +31,12 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
              Unless a restore from a backup is still running, review the loss and run an unclean \
              election";
         let command = "tidelog cluster recover".to_owned();
-        Finding::problem("partitions_offline", text, remedy).with_command(command)
+        Finding::new(Kind::PartitionsOffline, text, remedy).with_command(command)
     }));
     let what = "with too few in-sync replicas for writes with acks=all";
-    findings.extend(out_of_sync(cluster, "under_min_isr", &unwritable, what));
+    findings.extend(out_of_sync(facts, Kind::UnderMinIsr, &unwritable, what));
     let what = "under-replicated";
-    findings.extend(out_of_sync(cluster, "under_replicated", &degraded, what));
+    findings.extend(out_of_sync(facts, Kind::UnderReplicated, &degraded, what));
     findings.extend(stalled_reassignments(facts));
     findings.extend(lost_records(facts));
     findings.extend(single_copies(cluster));
@@ -66,7 +69,7 @@ fn offline_with_absent_replica(
     let absent = broker_list(replicas.filter(|id| !cluster.is_serving(*id)));
     let has_running =
         partitions.iter().flat_map(|it| &it.replicas).any(|id| cluster.is_serving(*id));
-    let finding = |remedy| Finding::problem("partitions_offline", text, remedy);
+    let finding = |remedy| Finding::new(Kind::PartitionsOffline, text, remedy);
     Some(match cluster.quorum {
         QuorumFacts::Leaderless { .. } => finding(format!("bring back {absent}")),
         _ if !has_running => finding(format!(
@@ -83,12 +86,12 @@ fn offline_with_absent_replica(
 }
 
 fn out_of_sync(
-    cluster: &ClusterFacts,
-    kind: &'static str,
+    facts: &StatusFacts,
+    kind: Kind,
     partitions: &[&PartitionFacts],
     what: &str,
 ) -> Option<Finding> {
-    let text = summary(partitions, what)?;
+    let (cluster, text) = (&facts.cluster, summary(partitions, what)?);
     let missing = partitions.iter().flat_map(|partition| {
         let is_missing = |id: &i32| !partition.isr.contains(id) || !cluster.is_serving(*id);
         let established = partition.replicas.iter().filter(|id| !partition.adding.contains(id));
@@ -96,6 +99,19 @@ fn out_of_sync(
     });
     let (running, absent): (BTreeSet<i32>, BTreeSet<i32>) =
         missing.partition(|id| cluster.is_serving(*id));
+    let throttled = throttled_topics(facts, partitions);
+    if absent.is_empty() && !throttled.is_empty() {
+        let remedy = format!(
+            "a replication throttle limits how fast {} can catch up on {}. Unless a reassignment \
+             needs that throttle, remove it",
+            broker_list(running),
+            abbreviated_list(&throttled)
+        );
+        let flags = KAFKA_REPLICAS.map(|key| format!("--unset {key}")).join(" ");
+        return Some(
+            Finding::new(kind, text, remedy).with_command(alter_command(&throttled, &flags)),
+        );
+    }
     let remedy = match absent.is_empty() {
         true if running.iter().all(|id| cluster.has_slow_disk(*id)) => {
             format!("repair the slow disk of {}", broker_list(running))
@@ -106,7 +122,17 @@ fn out_of_sync(
         ),
         false => format!("bring back {}; replicas catch up by themselves", broker_list(absent)),
     };
-    Some(Finding::problem(kind, text, remedy))
+    Some(Finding::new(kind, text, remedy))
+}
+
+/// Returns the first of these partitions' topics to which Kafka's replication throttle applies.
+fn throttled_topics<'a>(facts: &StatusFacts, partitions: &[&'a PartitionFacts]) -> Vec<&'a str> {
+    let is_throttled = |topic: &&str| {
+        facts.has_replication_throttle
+            && facts.configs.get(*topic).is_some_and(|config| config.has_throttled_replicas)
+    };
+    let topics = BTreeSet::from_iter(partitions.iter().map(|partition| partition.topic.as_str()));
+    topics.into_iter().filter(is_throttled).take(COMMAND_TOPICS_MAX).collect()
 }
 
 /// Returns a finding for each broker that doesn't copy the replicas that it is to get.
@@ -121,7 +147,7 @@ fn stalled_reassignments(facts: &StatusFacts) -> Vec<Finding> {
         let (why, remedy, flags) = stall_cause(facts, id, &partitions)?;
         let text = summary(&partitions, &format!("can't move to broker {id}, because {why}"))?;
         let command = format!("tidelog cluster moves {flags}");
-        Some(Finding::problem("move_stalled", text, remedy).with_command(command))
+        Some(Finding::new(Kind::MoveStalled, text, remedy).with_command(command))
     });
     stalled.collect()
 }
@@ -141,6 +167,9 @@ fn stall_cause(
         return Some(("there is no leader to copy from".to_owned(), cancel, "--cancel"));
     }
     let node = cluster.nodes.get(&id)?;
+    if node.problems().any(|problem| problem.kind == Kind::MovePaused) {
+        return None; // the node's own report is more specific
+    }
     let idle = node.report.as_ref()?.reassignment_idle.filter(|it| *it >= facts.stalled_after)?;
     let why = format!("that broker has received no records for {}", show_age(idle));
     Some(match (node.unready_problem(), facts.is_throttled) {
@@ -158,8 +187,8 @@ fn lost_records(facts: &StatusFacts) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (id, storage) in &facts.storage {
         if storage.loss.has_recent_election {
-            findings.push(Finding::problem(
-                "records_lost",
+            findings.push(Finding::new(
+                Kind::RecordsLost,
                 format!(
                     "a restore from a backup or an election in the last hour may have lost \
                      acknowledged records; the log of broker {id} names the partitions"
@@ -170,7 +199,7 @@ fn lost_records(facts: &StatusFacts) -> Vec<Finding> {
         if storage.loss.truncated_files > 0 {
             let files = count(storage.loss.truncated_files, "file");
             let text =
-                format!("broker {id} keeps {files} of records truncated after an unclean election");
+                format!("broker {id} keeps {files} of acknowledged records that it has truncated");
             let report = facts.cluster.nodes.get(id).and_then(|node| node.report.as_ref());
             let data_dir = report.map_or("DIRECTORY".to_owned(), |it| shell_word(&it.data_dir));
             let tool = format!("tidelog wal truncated --data-dir {data_dir}");
@@ -178,8 +207,7 @@ fn lost_records(facts: &StatusFacts) -> Vec<Finding> {
                 "on that node, save what you need with `{tool} --records`, then delete the files"
             );
             let command = report.map(|_| format!("{tool} --delete"));
-            findings
-                .push(Finding::problem("records_truncated", text, remedy).with_command(command));
+            findings.push(Finding::new(Kind::RecordsTruncated, text, remedy).with_command(command));
         }
     }
     findings
@@ -197,8 +225,8 @@ fn single_copies(cluster: &ClusterFacts) -> Option<Finding> {
         || singles.any(|partition| absent.contains(&partition.replicas[0]));
     if must_wait {
         let remedy = format!("bring back {}. Then {remedy}", broker_list(absent));
-        return Some(Finding::problem("single_copy", text, remedy).warning_if(true));
+        return Some(Finding::new(Kind::SingleCopy, text, remedy));
     }
     let command = more_replicas_command(topics, 2, cluster.brokers().count());
-    Some(Finding::problem("single_copy", text, remedy).with_command(command).warning_if(true))
+    Some(Finding::new(Kind::SingleCopy, text, remedy).with_command(command))
 }

@@ -3,8 +3,9 @@
 use serde_json::json;
 use tidelog_protocol::extensions::{
     mirror::{Difference, MirrorProblem, MirrorProblemKind},
-    node_report::{NodeProblem, NodeProblemKind as Kind, NodeReport},
+    node_report::{NodeProblem, NodeReport},
     problem_facts::ProblemFacts,
+    problem_kinds::ProblemKind as Kind,
 };
 use tidelog_types::Offset;
 
@@ -25,17 +26,18 @@ type Case = (fn(&mut StatusFacts), &'static str, &'static [&'static str]);
 fn check(cases: &[Case]) {
     for (number, (change, expected_kinds, pieces)) in cases.iter().enumerate() {
         let size_limit = Some(SizeLimit::Retention);
-        let config = TopicConfig { min_insync_replicas: 2, has_default_minimum: false, size_limit };
+        let config = TopicConfig { min_insync_replicas: 2, size_limit, ..TopicConfig::default() };
         let (cluster, configs) = (three_nodes(), [("t".to_owned(), config)].into());
         let mut facts =
             StatusFacts { cluster, configs, stalled_after: MINUTE, ..Default::default() };
         change(&mut facts);
         let findings = diagnose(&facts);
         let kinds = findings.iter().map(|finding| match finding.severity {
-            Severity::Problem => finding.kind.to_owned(),
-            Severity::Warning => format!("({})", finding.kind),
+            Severity::Problem => finding.name().to_owned(),
+            Severity::Warning => format!("({})", finding.name()),
         });
         assert_eq!(Vec::from_iter(kinds).join(" "), *expected_kinds, "case {number}");
+        findings.iter().for_each(assert_command_is_tested);
         let lines = findings.iter().map(|Finding { text, remedy, command, .. }| {
             format!("{text}\n{remedy}\n$ {}\n", command.as_deref().unwrap_or("none"))
         });
@@ -44,6 +46,14 @@ fn check(cases: &[Case]) {
             assert!(all.contains(piece), "case {number} lacks {piece:?}:\n{all}");
         }
     }
+}
+
+/// A command that changes something is printed only for a kind whose row names a test.
+fn assert_command_is_tested(finding: &Finding) {
+    let Some(command) = &finding.command else { return };
+    let verb = command.split(' ').nth(2).unwrap_or_default();
+    let only_reads = ["describe", "list", "verify"].contains(&verb);
+    assert!(only_reads || finding.kind.row().advice_test.is_some(), "{finding:?}");
 }
 
 fn lose_majority(facts: &mut StatusFacts) {
@@ -145,6 +155,23 @@ fn retention_is_suggested_only_where_it_frees_the_disk() {
         (|it| fill_disk(it, 49, 80), "disk_almost_full", &["$ none"]),
         (
             |it| {
+                fill_disk(it, 49, 800);
+                it.configs.values_mut().for_each(|config| config.segment_bytes = 201);
+            },
+            "disk_almost_full",
+            &["$ none"],
+        ),
+        (
+            |it| {
+                fill_disk(it, 49, 800);
+                let moving = partition("t", &[2, 1, 3], &[1, 3]);
+                it.cluster.partitions = vec![PartitionFacts { adding: vec![2], ..moving }];
+            },
+            "disk_almost_full",
+            &["$ tidelog cluster moves --cancel\n"],
+        ),
+        (
+            |it| {
                 fill_disk(it, 0, 800);
                 it.cluster.add_problem(2, Kind::DiskFull);
                 it.configs.values_mut().for_each(|config| config.size_limit = None);
@@ -191,8 +218,10 @@ fn a_full_disk_never_suggests_deleting_the_history_of_a_tiered_topic() {
 fn failures_with_the_remote_store_are_problems_and_lag_is_a_warning() {
     check(&[(
         |it| {
-            let kinds = Kind::ALL.iter().filter(|(_, label)| label.contains("remote"));
-            kinds.rev().for_each(|(kind, _)| it.cluster.add_problem(2, *kind));
+            let kinds = Kind::ALL
+                .iter()
+                .filter(|kind| kind.row().metric_label.is_some_and(|it| it.contains("remote")));
+            kinds.rev().for_each(|kind| it.cluster.add_problem(2, *kind));
         },
         "remote_sweep_failing remote_log_damaged remote_store_failing no_remote_store \
          (remote_upload_lagging)",
@@ -211,10 +240,11 @@ fn a_nodes_own_report_gets_its_remedy() {
         (
             |it| {
                 it.cluster.add_problem(2, Kind::DamagedPartitions);
-                it.cluster.report_mut(2).is_damage_final = true;
+                let operands = vec!["-a-0".to_owned(), "t-1".to_owned()];
+                it.cluster.report_mut(2).problems[0].facts.accept_loss_operands = Some(operands);
             },
             "partition_damaged",
-            &["broker 2: DETAIL", "$ tidelog wal accept-loss --data-dir '/data dir'\n"],
+            &["broker 2: DETAIL", "$ tidelog wal accept-loss --data-dir '/data dir' -- -a-0 t-1\n"],
         ),
         (
             |it| it.cluster.add_problem(2, Kind::TransactionMemory),

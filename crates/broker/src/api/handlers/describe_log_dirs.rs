@@ -18,7 +18,7 @@ use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
     RequestError,
-    extensions::{lost_records::LossReport, remote_log::RemoteLogReport},
+    extensions::{copy_room, lost_records::LossReport, remote_log::RemoteLogReport},
     newest_responses, request,
 };
 use tidelog_types::{BrokerId, Offset, TopicIdPartition};
@@ -68,8 +68,10 @@ pub(crate) fn handle(
     let response = DescribeLogDirsResponse::default().with_results(vec![result]);
     let loss =
         LossReport { truncated_files: broker.wal.truncated_files(), ..LossReport::default() };
+    let mut fields = loss.to_tagged_fields();
+    fields.extend(broker.wal.room_for_copies().map(copy_room::to_tagged_field));
     let response = match context.version() >= TAGGED_FIELDS_FROM {
-        true => response.with_unknown_tagged_fields(loss.to_tagged_fields()),
+        true => response.with_unknown_tagged_fields(fields),
         false => response,
     };
     let encoded = newest_responses::describe_log_dirs(&context.header, &response, is_cordoned);

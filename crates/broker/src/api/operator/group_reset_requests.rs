@@ -13,7 +13,8 @@ use tidelog_metadata::control::features::TOPIC_SETTINGS_FEATURE;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::extensions::{
     group_reset::{PartitionReset, ResetReport, ResetRequest, TAG, decode, encode},
-    node_report::{NodeProblem, NodeProblemKind},
+    node_report::NodeProblem,
+    problem_kinds::ProblemKind,
 };
 use tidelog_types::{
     ErrorCode, LeaderEpoch, Offset,
@@ -60,7 +61,7 @@ impl Broker {
         let problems = resets.iter().map(|reset| {
             let group = LossKey::group_subject(&reset.group_id);
             let ResetPartition { topic, partition, .. } = &reset.first;
-            NodeProblemKind::ResetOverwritten.with_detail(format!(
+            ProblemKind::ResetOverwritten.with_detail(format!(
                 "the reset of group {group} didn't hold in {topic}-{partition}: a client that is \
                  not a member has committed another offset"
             ))

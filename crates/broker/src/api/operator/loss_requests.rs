@@ -44,7 +44,7 @@ async fn execute(
         Some(LossRequest::OwnProblems) => {
             let problems = broker.group_problems(&context).into_iter();
             Ok(encode(&Vec::<OwnProblem>::from_iter(
-                problems.map(|it| (it.kind as u8, it.detail, it.facts)),
+                problems.map(|it| (it.kind.code(), it.detail, it.facts)),
             )))
         }
         Some(LossRequest::EndNotes { group, topic }) => {

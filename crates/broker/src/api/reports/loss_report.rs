@@ -6,15 +6,16 @@ use tidelog_base::lock;
 use tidelog_metadata::losses::loss_id;
 use tidelog_protocol::extensions::{
     loss::{GroupLosses, ListedLoss, totals},
-    node_report::{NodeProblem, NodeProblemKind},
+    node_report::NodeProblem,
     problem_facts::ProblemFacts,
+    problem_kinds::ProblemKind,
     released_texts::LOSS_PREFIX,
 };
 use tidelog_types::{
     acl::Resource,
     recorded_loss::{LossChange, LossKey, LossKind, LossReport},
 };
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::{
@@ -26,6 +27,7 @@ use crate::{
 /// The most entries of one kind that a node's report describes.
 const DESCRIBED_MAX: usize = 10;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+const STORED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const UNSTORED_DAMAGE: &str = "it is not repaired, and nodes of 0.3.0 may delete their copies; \
     the cluster needs an active controller of 0.4.0 or later";
 
@@ -33,6 +35,43 @@ impl Broker {
     /// Reports a loss or a repair that another part of the process has found.
     pub fn change_losses(&self, change: LossChange) {
         self.losses.queue().push(change);
+    }
+
+    /// Reports losses, and waits until the controller has stored them.
+    pub async fn record_losses(&self, reports: Vec<LossReport>) {
+        let queue = self.losses.queue();
+        let keys = BTreeSet::from_iter(reports.iter().map(|report| report.key.clone()));
+        reports.into_iter().for_each(|report| queue.push(LossChange::Found(report)));
+        while queue.pending().iter().any(|report| keys.contains(&report.key)) {
+            sleep(STORED_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Records what this node may lack because it runs on a copy of its data directory: the newer
+    /// records of the partitions that have no other replica.
+    pub async fn record_losses_of_copy(&self) {
+        let (me, image) = (self.identity.node_id, self.image.load_full());
+        let epoch = image.cluster().broker(me).map_or(0, |broker| broker.broker_epoch.0);
+        let mut reports = Vec::new();
+        for topic in image.topics().iter() {
+            if topic.partitions().all(|(_, state)| state.replicas != [me]) {
+                continue;
+            }
+            let key = LossKey {
+                kind: LossKind::ReplacedByCopy,
+                topic: topic.name().to_owned(),
+                topic_id: topic.topic_id(),
+                partition: None,
+                subject: format!("broker {me} epoch {epoch}"),
+            };
+            let detail = format!(
+                "broker {me} has started on a copy of its data directory. Where it is the only \
+                 replica of topic {}, any records written since that copy was made are lost",
+                topic.name()
+            );
+            reports.push(LossReport { key, offsets: Vec::new(), count: 1, detail });
+        }
+        self.record_losses(reports).await;
     }
 
     /// Gives the controller time to store this node's queued losses before the node stops, and logs
@@ -100,7 +139,7 @@ impl Broker {
             .into_iter()
             .partition(|it| it.loss_kind().is_note());
         for entries in losses.chunk_by(|a, b| a.kind == b.kind) {
-            let kind = NodeProblemKind::of_loss(entries[0].loss_kind());
+            let kind = ProblemKind::of_loss(entries[0].loss_kind());
             let (described, rest) = entries.split_at(entries.len().min(DESCRIBED_MAX));
             let more =
                 rest.first().map(|it| format!("{} more of the kind {}", rest.len(), it.kind));
@@ -166,20 +205,20 @@ fn sum_up(notes: &[ListedLoss]) -> Option<NodeProblem> {
                 .map(|it| format!("; notes not listed: at least {it}")),
         );
     }
-    Some(loss_problem(NodeProblemKind::IdleGroupLoss, &text, (notes.len() == 1).then_some(newest)))
+    Some(loss_problem(ProblemKind::IdleGroupLoss, &text, (notes.len() == 1).then_some(newest)))
 }
 
 /// Describes the first of these risks, and counts the others.
 fn risk_problem(risks: &[UnreadRisk]) -> Option<NodeProblem> {
     let (first, rest) = risks.split_first()?;
-    let mut problem = NodeProblemKind::UnreadAtRisk.with_detail(describe_risk(first));
+    let mut problem = ProblemKind::UnreadAtRisk.with_detail(describe_risk(first));
     problem.detail.extend(rest.first().map(|_| format!(" (and {} more)", rest.len())));
     problem.facts.is_of_unnamed_groups = first.rank != RiskRank::Named;
     Some(problem)
 }
 
 /// Losses are ordinary problems, so that the `status` of earlier releases shows them too.
-fn loss_problem(kind: NodeProblemKind, text: &str, loss: Option<&ListedLoss>) -> NodeProblem {
+fn loss_problem(kind: ProblemKind, text: &str, loss: Option<&ListedLoss>) -> NodeProblem {
     let facts = ProblemFacts {
         is_recorded_loss: true,
         loss: loss.cloned().map(Box::new),

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use tidelog_protocol::{
     ApiKey,
-    extensions::node_report::{NodeProblem, NodeProblemKind as Kind},
+    extensions::{node_report::NodeProblem, problem_kinds::ProblemKind as Kind},
 };
 
 use crate::{api::broker::Broker, metrics::coordinator::CoordinatorMetrics};

@@ -4,8 +4,9 @@ use std::{net::SocketAddr, sync::atomic::Ordering, time::Duration};
 
 use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
-use tidelog_protocol::extensions::node_report::{
-    NodeProblem, NodeProblemKind as Kind, NodeReport, OfflineLog, PeerAuthentication, PeerTlsState,
+use tidelog_protocol::extensions::{
+    node_report::{NodeProblem, NodeReport, OfflineLog, PeerAuthentication, PeerTlsState},
+    problem_kinds::ProblemKind as Kind,
 };
 use tidelog_security::sasl::TokenGap;
 use tidelog_types::{BrokerId, TopicIdPartition, acl::Resource, recorded_loss::LossKind};
@@ -73,19 +74,13 @@ impl Broker {
         });
         let mut offline_logs = self.offline_logs(&image);
         offline_logs.retain(|log| self.may_list(context, Resource::topic(&log.topic)));
-        let mut problems = self.problems(&self.limits());
         let is_visible = |topic: &str| self.may_list(context, Resource::topic(topic));
-        problems.extend(self.remote_store_problems(&is_visible));
-        let unknown = describe_unknown_topic_settings(&image, &is_visible);
-        let unknown = unknown.into_iter().chain(self.unreadable_policy());
-        problems.extend(unknown.map(|it| Kind::UnknownSetting.with_detail(it)));
-        let mut damage = Vec::from_iter(self.replicas.damaged_partitions().sentences());
-        let is_damage_final = damage.last_mut().is_some_and(|sentence| {
-            let (copies, are_all_lost) = self.replicas.describe_copies(&image);
-            sentence.push_str(&copies);
-            are_all_lost
-        });
-        problems.extend(damage.into_iter().map(|it| Kind::DamagedPartitions.with_detail(it)));
+        let mut problems = self.problems(&self.limits(), &is_visible);
+        // These need the partitions' locks, or a scan of the metadata.
+        problems.extend(self.damage_problems(&image));
+        let unreplicated = self.replicas.describe_unreplicated(&is_visible);
+        problems.extend(unreplicated.map(|it| Kind::FollowersBehind.with_detail(it)));
+        problems.extend(self.paused_moves(&image));
         problems.extend(self.group_problems(context));
         NodeReport {
             node_id: self.identity.node_id,
@@ -98,7 +93,6 @@ impl Broker {
             stalled_groups,
             reassignment_idle: self.reassignment_idle(&image),
             offline_logs,
-            is_damage_final,
             has_authorizer: Some(self.has_authorizer()),
             is_store_on_data_disk: self.is_store_on_data_disk(),
             backups: self.backup_status(),
@@ -106,6 +100,31 @@ impl Broker {
             deletion_defaults: deletion_defaults(&self.effective_settings(&image)),
             wall_ms: self.clock.wall_ms(),
         }
+    }
+
+    fn damage_problems(&self, image: &MetadataImage) -> Vec<NodeProblem> {
+        let sentences = self.replicas.damaged_partitions();
+        let mut problems =
+            Vec::from_iter(sentences.sentences().map(|it| Kind::DamagedPartitions.with_detail(it)));
+        if let Some(last) = problems.last_mut() {
+            let copies = self.replicas.describe_copies(image);
+            last.detail.push_str(&copies.sentences);
+            last.facts.accept_loss_operands = copies.accept_loss_operands;
+        }
+        problems
+    }
+
+    fn paused_moves(&self, image: &MetadataImage) -> Option<NodeProblem> {
+        if self.wal.room_for_copies() != Some(0) {
+            return None;
+        }
+        let states = image.topics().iter().flat_map(|topic| topic.partitions());
+        let count = states.filter(|(_, state)| state.is_copying_to(self.identity.node_id)).count();
+        let detail = format!(
+            "it has paused copying {count} of its new replicas, because its other partitions need \
+             the rest of its disk"
+        );
+        (count > 0).then(|| Kind::MovePaused.with_detail(detail))
     }
 
     fn unreadable_policy(&self) -> Option<String> {
@@ -117,15 +136,13 @@ impl Broker {
         self.export_backup_age();
         self.export_deleted_unread();
         let (limits, logs) = (self.limits(), &self.metrics.logs);
-        let problems = [self.problems(&limits), self.remote_store_problems(&|_| false)];
-        let mut kinds = Vec::from_iter(problems.iter().flatten().map(|problem| problem.kind));
+        let problems = self.problems(&limits, &|_| false);
+        let mut kinds = Vec::from_iter(problems.iter().map(|problem| problem.kind));
         kinds.extend(self.reset_problems(&|_| true).iter().map(|problem| problem.kind));
         kinds.extend(self.hold_problems(&|_| true).iter().map(|problem| problem.kind));
         if logs.unavailable.get() + logs.damaged.get() > 0 {
             kinds.push(Kind::DamagedPartitions);
         }
-        let unknown = describe_unknown_topic_settings(&self.image.load(), &|_| false);
-        kinds.extend(unknown.or_else(|| self.unreadable_policy()).map(|_| Kind::UnknownSetting));
         let metrics = &self.metrics.health;
         kinds.extend(lock(&self.metrics.coordinator.at_risk).first().map(|_| Kind::UnreadAtRisk));
         let losses = self.loss_kinds();
@@ -134,8 +151,8 @@ impl Broker {
         let count = |name: &str| losses.iter().filter(|kind| kind.name() == name).count() as f64;
         metrics.losses.replace(names.map(|name| ([name.to_owned()], count(name))));
         let flag = |label: &str, is_set: bool| ([label.to_owned()], f64::from(is_set));
-        let problems = Kind::ALL.iter().map(|(kind, label)| flag(label, kinds.contains(kind)));
-        metrics.problems.replace(problems);
+        let export = |kind: &Kind| Some(flag(kind.row().metric_label?, kinds.contains(kind)));
+        metrics.problems.replace(Kind::ALL.iter().filter_map(export));
         metrics.limit_rejecting.replace(limits.iter().map(|it| flag(it.setting, it.is_rejecting)));
         let ratios =
             limits.iter().filter_map(|it| Some(([it.setting.to_owned()], it.usage_ratio()?)));
@@ -147,9 +164,13 @@ impl Broker {
         self.metrics.authorizer.enabled.set(self.has_authorizer().into());
     }
 
-    /// Returns the problems that name no partition. A scrape calls this, so it takes no
-    /// partition's lock once the node has caught up, and waits for no other thread.
-    fn problems(&self, limits: &[NodeLimit]) -> Vec<NodeProblem> {
+    /// Returns the problems that both the report and the metrics have. A scrape calls this, so it
+    /// takes no partition's lock once the node has caught up, and waits for no other thread.
+    fn problems(
+        &self,
+        limits: &[NodeLimit],
+        is_visible: &dyn Fn(&str) -> bool,
+    ) -> Vec<NodeProblem> {
         let is_stopping = self.cluster.as_ref().is_some_and(|it| *it.shutting_down.borrow());
         let stopping = is_stopping.then(|| Kind::Stopping.with_detail("the node is shutting down"));
         let mut problems = Vec::from_iter(stopping.or_else(|| self.unready_problem()));
@@ -191,6 +212,10 @@ impl Broker {
         let transactions = &self.metrics.transaction_coordinator.runtime;
         problems.extend(unreadable_records("transaction", transactions));
         problems.extend(limits.iter().filter_map(NodeLimit::problem));
+        problems.extend(self.remote_store_problems(is_visible));
+        let unknown = describe_unknown_topic_settings(&self.image.load(), is_visible);
+        let unknown = unknown.into_iter().chain(self.unreadable_policy());
+        problems.extend(unknown.map(|it| Kind::UnknownSetting.with_detail(it)));
         problems
     }
 

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use tidelog_protocol::extensions::node_report::{
-    BackupStatus, NodeProblem, NodeProblemKind as Kind,
+use tidelog_protocol::extensions::{
+    node_report::{BackupStatus, NodeProblem},
+    problem_kinds::ProblemKind as Kind,
 };
 
 use crate::{

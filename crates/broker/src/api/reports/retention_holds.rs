@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tidelog_base::lock;
 use tidelog_metadata::{Alteration, ConfigOperation};
-use tidelog_protocol::extensions::node_report::{NodeProblem, NodeProblemKind as Kind};
+use tidelog_protocol::extensions::{node_report::NodeProblem, problem_kinds::ProblemKind as Kind};
 use tidelog_types::{
     ErrorCode,
     acl::{AclOperation, Resource},

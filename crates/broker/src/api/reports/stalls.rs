@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidelog_base::lock;
-use tidelog_protocol::extensions::node_report::{NodeProblem, NodeProblemKind as Kind};
+use tidelog_protocol::extensions::{node_report::NodeProblem, problem_kinds::ProblemKind as Kind};
 use tracing::{error, info};
 
 use crate::{api::broker::Broker, common::thread_pulse::Pulse};

@@ -56,7 +56,9 @@ impl RunningLoop {
             BrokerRequest::LogsDescribed { term, replica, response } => {
                 self.on_logs_described(term, replica, response);
             }
-            BrokerRequest::HandoverEnded(number) => self.on_handover_ended(number),
+            BrokerRequest::HandoverEnded { number, behind } => {
+                self.on_handover_ended(number, &behind);
+            }
             BrokerRequest::MovesPlanned { term, plan } => self.on_moves_planned(term, *plan),
             BrokerRequest::ProducerIds { broker_id, broker_epoch, reply } => {
                 let active = self.active.as_ref().expect("this node is not the active controller");
@@ -112,6 +114,10 @@ impl RunningLoop {
     /// Handles a heartbeat. Unfences a broker once it has caught up to its own registration.
     fn on_heartbeat(&mut self, heartbeat: Heartbeat, reply: oneshot::Sender<Response>) {
         let Heartbeat { broker_id, broker_epoch, metadata_index, wants_shutdown, .. } = heartbeat;
+        let active = self.active.as_mut().expect("this node is not the active controller");
+        let behind = &heartbeat.successors_behind;
+        active.controller.reachability_mut().report_successors_behind(broker_id, behind);
+        active.may_have_waiting_moves |= !behind.is_empty();
         let controller =
             &self.active.as_ref().expect("this node is not the active controller").controller;
         let members = self.inputs.members.as_ref().expect("this node is not in cluster mode");
@@ -256,15 +262,23 @@ impl RunningLoop {
         let limit = self.lease_limit(broker_id);
         let (keep_running, may_exit) =
             (self.heartbeat_response(false, limit), self.heartbeat_response(true, limit));
-        if !self.are_successors_alive(broker_id) {
-            let later = ControllerResult::unchanged(Ok(()));
-            return self.propose_and_respond(later, reply, |(), _| keep_running);
+        // A broker stops at once if this request times out, so no response waits for a handover.
+        let active = self.active.as_ref().expect("this node is not the active controller");
+        let has_held_plans = !active.held.is_empty();
+        if !self.are_successors_alive(broker_id) || has_held_plans {
+            let _ = reply.send(keep_running); // the broker may have disconnected
+            return;
         }
         let controller =
             &self.active.as_ref().expect("this node is not the active controller").controller;
         let planned = controller.begin_shutdown(broker_id, broker_epoch);
-        if planned.response.is_err() || !planned.records.is_empty() {
+        if planned.response.is_err() {
             return self.propose_and_respond(planned, reply, |_, _| keep_running);
+        }
+        if !planned.records.is_empty() {
+            self.propose(planned.records, Vec::new());
+            let _ = reply.send(keep_running);
+            return;
         }
         info!(node_id = %broker_id, "fencing a broker at the end of its controlled shutdown");
         let planned = controller.set_fenced(broker_id, broker_epoch, true);

@@ -253,6 +253,7 @@ impl RunningLoop {
         let is_restart = known.is_some_and(|known| {
             known.directories == registration.directories
                 && known.incarnation_id != registration.incarnation_id
+                && !known.is_replaced_by_copy(registration)
         });
         if !is_restart {
             return false;

@@ -1,32 +1,50 @@
 //! Holds a plan back from Raft until the leaders whose epochs it ends have finished their writes.
 //!
 //! The controller plans on top of a held plan, as it does on top of an uncommitted one. So later
-//! plans queue behind it, and fail with it. A failover releases them all.
+//! plans queue behind it, and fail with it; their senders retry. A plan fails if a leader doesn't
+//! confirm that its successor has every acknowledged record. The controller then plans without that
+//! election until the leader's heartbeat says that the successor is close.
 
-use std::{collections::VecDeque, mem, sync::Arc, time::Instant};
+use std::{
+    collections::VecDeque,
+    mem,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use futures_util::future::join_all;
-use tidelog_metadata::{EndingEpochs, MetadataRecord, PlanTiming};
-use tidelog_peers::{Request, Response, RpcError};
+use tidelog_metadata::{
+    ElectionReason, Handover, Handovers, MetadataRecord, PlanTiming, record::PartitionRegistration,
+};
+use tidelog_peers::{Peers, Request, Response, RpcError};
 use tidelog_replica::write_pause::finish_writes_timeout;
-use tidelog_types::ErrorCode;
+use tidelog_types::{BrokerId, ErrorCode, replication_messages::Successor};
 use tracing::info;
 
-use super::{OnCommit, RunningLoop};
+use super::{OnCommit, RunningLoop, periodic_tasks::LastRebalance};
 use crate::{
     lifecycle::{BrokerRequest, Cluster},
     metadata::controller_handle::PlanFailure,
 };
 
-/// The number of held plans at which all are released. Raft's queue has room for twice as many.
+/// The number of held plans at which none waits any longer. Raft's queue is twice as long.
 const HELD_MAX: usize = 4096;
+/// How much longer the controller waits for a leader's response than the leader for its followers.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(250);
 
 /// A plan that the controller has replayed, but not submitted to Raft yet.
 pub(super) struct HeldPlan {
     records: Vec<MetadataRecord>,
     replies: Vec<OnCommit>,
-    /// The number of the handover that the plan still waits for.
-    handover: Option<u64>,
+    /// The handover that the plan still waits for.
+    handover: Option<AwaitedHandover>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct AwaitedHandover {
+    number: u64,
+    /// Whether the plan could lose records without the leaders' responses.
+    needs_confirmation: bool,
 }
 
 impl RunningLoop {
@@ -35,15 +53,19 @@ impl RunningLoop {
         &mut self,
         records: Vec<MetadataRecord>,
         replies: Vec<OnCommit>,
-        is_disk_slow: bool,
+        cause: Option<ElectionReason>,
     ) {
+        let timing = self.timing_of(&records, cause);
         let active = self.active.as_ref().expect("this node is not the active controller");
-        let members = self.inputs.members.as_ref().filter(|_| is_disk_slow);
-        let is_slow = |id| members.is_some_and(|it| it.slow_disks.can_finish_writes(id, it.now()));
-        let timing = active.controller.image().plan_timing(&records, is_slow);
-        let releases_all = timing == PlanTiming::Failover || active.held.len() >= HELD_MAX;
+        let cannot_wait = timing == PlanTiming::Failover || active.held.len() >= HELD_MAX;
         let handover = match timing {
-            PlanTiming::AfterHandover(ending) => self.begin_handover(ending, is_disk_slow),
+            PlanTiming::AfterHandover(handovers) => {
+                let is_disk_slow = cause == Some(ElectionReason::SlowDisk);
+                if !is_disk_slow && self.has_rejected_successor(&handovers) {
+                    return self.fail_plan(replies);
+                }
+                self.begin_handover(handovers, is_disk_slow)
+            }
             PlanTiming::Failover | PlanTiming::InOrder => None,
         };
         let active = self.active.as_mut().expect("this node is not the active controller");
@@ -53,18 +75,32 @@ impl RunningLoop {
         }
         active.controller.replay_all(&records);
         active.held.push_back(HeldPlan { records, replies, handover });
-        if releases_all {
+        if cannot_wait {
+            // A failover that fails with an unconfirmed election is planned again at the next tick.
+            let is_unconfirmed =
+                |plan: &HeldPlan| plan.handover.is_some_and(|it| it.needs_confirmation);
+            let first_unconfirmed = active.held.iter().position(is_unconfirmed);
             active.held.iter_mut().for_each(|plan| plan.handover = None);
+            if let Some(index) = first_unconfirmed {
+                self.fail_held_from(index);
+            }
             self.release_held();
         }
     }
 
-    pub(super) fn on_handover_ended(&mut self, number: u64) {
+    /// Submits or fails the plan of a handover. `behind` has each leader's unconfirmed successors.
+    pub(super) fn on_handover_ended(&mut self, number: u64, behind: &[(BrokerId, Vec<Successor>)]) {
         let active = self.active.as_mut().expect("this node is not the active controller");
-        if let Some(plan) = active.held.iter_mut().find(|plan| plan.handover == Some(number)) {
-            plan.handover = None;
-            self.release_held();
+        let is_awaited = |plan: &HeldPlan| plan.handover.is_some_and(|it| it.number == number);
+        let Some(index) = active.held.iter().position(is_awaited) else { return };
+        active.held[index].handover = None;
+        for (leader, successors) in behind {
+            active.controller.reachability_mut().add_successors_behind(*leader, successors);
         }
+        if !behind.is_empty() {
+            self.fail_held_from(index);
+        }
+        self.release_held();
     }
 
     /// Fails plans that never reached Raft, and the requests for producer ids that may wait for
@@ -76,13 +112,57 @@ impl RunningLoop {
         self.producer_ids.fail_all(code);
     }
 
-    /// Returns the handover's number, or `None` on a standalone node.
-    fn begin_handover(&mut self, ending: EndingEpochs, is_disk_slow: bool) -> Option<u64> {
-        let cluster = &self.inputs.members.as_ref()?.cluster;
+    fn timing_of(&self, records: &[MetadataRecord], cause: Option<ElectionReason>) -> PlanTiming {
+        let active = self.active.as_ref().expect("this node is not the active controller");
+        let still_works = |id, state: &PartitionRegistration| match (cause, &self.inputs.members) {
+            (Some(ElectionReason::SlowDisk), Some(members)) => {
+                members.slow_disks.can_finish_writes(id, members.now())
+            }
+            (Some(ElectionReason::Damaged), _) => state.leader == Some(id),
+            _ => false,
+        };
+        active.controller.image().plan_timing(records, still_works)
+    }
+
+    fn has_rejected_successor(&self, handovers: &Handovers) -> bool {
+        let active = self.active.as_ref().expect("this node is not the active controller");
+        let reachability = active.controller.reachability();
+        handovers.iter().any(|(leader, handover)| {
+            handover.successors.iter().any(|successor| reachability.is_behind(*leader, *successor))
+        })
+    }
+
+    /// Returns `None` on a standalone node.
+    fn begin_handover(
+        &mut self,
+        handovers: Handovers,
+        is_disk_slow: bool,
+    ) -> Option<AwaitedHandover> {
+        let cluster = Arc::clone(&self.inputs.members.as_ref()?.cluster);
         let number = self.next_handover;
         self.next_handover += 1;
-        cluster.peers.runtime().spawn(hand_over(Arc::clone(cluster), number, ending, is_disk_slow));
-        Some(number)
+        let needs_confirmation = handovers.values().any(|it| !it.successors.is_empty());
+        cluster.peers.runtime().spawn(hand_over(cluster, number, handovers, is_disk_slow));
+        Some(AwaitedHandover { number, needs_confirmation })
+    }
+
+    /// Fails a held plan and those after it. The caller must then call `release_held`.
+    fn fail_held_from(&mut self, index: usize) {
+        let active = self.active.as_mut().expect("this node is not the active controller");
+        active.may_have_waiting_moves = true;
+        for plan in active.held.split_off(index) {
+            self.fail_plan(plan.replies);
+        }
+        // The plan may have balanced other partitions too, which need not wait for the interval.
+        self.inputs.members.iter_mut().for_each(|it| it.last_rebalance = LastRebalance::default());
+    }
+
+    fn fail_plan(&mut self, replies: Vec<OnCommit>) {
+        let code = ErrorCode::NotController;
+        if replies.iter().any(|reply| matches!(reply, OnCommit::ProducerIds(_))) {
+            self.producer_ids.fail_all(code);
+        }
+        replies.into_iter().for_each(|reply| reply.fail(PlanFailure::NotProposed(code)));
     }
 
     /// Submits the held plans up to the first one that still waits.
@@ -103,23 +183,39 @@ impl RunningLoop {
 }
 
 /// Asks all leaders at once to finish their writes, and reports the end to the metadata thread.
-async fn hand_over(cluster: Arc<Cluster>, number: u64, ending: EndingEpochs, is_disk_slow: bool) {
+async fn hand_over(cluster: Arc<Cluster>, number: u64, handovers: Handovers, is_disk_slow: bool) {
     let peers = &cluster.peers;
-    let deadline = Instant::now() + finish_writes_timeout(is_disk_slow);
-    let requests = ending.into_iter().map(|(node_id, epochs)| async move {
-        let request = Request::FinishWrites { epochs, is_disk_slow };
-        let why = match peers.send(node_id, request, deadline).await {
-            Ok(Response::WritesFinished) | Err(RpcError::Unsupported { .. }) => return,
-            Ok(Response::Rejected { message, .. }) => message,
-            Ok(other) => format!("unexpected response: {other:?}"),
-            Err(error) => error.to_string(),
-        };
-        info!(
-            %node_id, why,
-            "a leader did not finish its writes before a planned election: producers without \
-             idempotence may store them twice"
-        );
+    let requests = handovers.into_iter().map(|(leader, handover)| async move {
+        (leader, finish_writes(peers, leader, handover, is_disk_slow).await)
     });
-    join_all(requests).await;
-    cluster.send(BrokerRequest::HandoverEnded(number)).await;
+    let mut behind = join_all(requests).await;
+    behind.retain(|(_, successors)| !successors.is_empty());
+    cluster.send(BrokerRequest::HandoverEnded { number, behind }).await;
+}
+
+/// Asks one leader to finish its writes. Returns the successors that must not be elected yet.
+async fn finish_writes(
+    peers: &Peers,
+    node_id: BrokerId,
+    Handover { epochs, successors }: Handover,
+    is_disk_slow: bool,
+) -> Vec<Successor> {
+    let deadline = Instant::now() + finish_writes_timeout(is_disk_slow) + RESPONSE_MARGIN;
+    // A leader with a slow disk is replaced at the deadline, whatever its successors lack.
+    let unconfirmed = if is_disk_slow { Vec::new() } else { successors.clone() };
+    let request = Request::FinishWrites { epochs, is_disk_slow, successors };
+    let why = match peers.send(node_id, request, deadline).await {
+        Ok(Response::WritesFinished) | Err(RpcError::Unsupported { .. }) => return Vec::new(),
+        Ok(Response::SuccessorsBehind(behind)) => return behind,
+        Ok(Response::Rejected { message, .. }) => message,
+        _ if !unconfirmed.is_empty() => return unconfirmed,
+        Ok(other) => format!("unexpected response: {other:?}"),
+        Err(error) => error.to_string(),
+    };
+    info!(
+        %node_id, why,
+        "a leader did not finish its writes before a planned election: producers without \
+         idempotence may store them twice"
+    );
+    Vec::new()
 }

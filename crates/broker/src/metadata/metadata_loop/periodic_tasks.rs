@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidelog_metadata::{MetadataImage, MetadataRecord};
+use tidelog_metadata::{MetadataImage, MetadataRecord, MoveScope};
 use tracing::info;
 
 use super::{Members, RunningLoop};
@@ -23,7 +23,7 @@ impl RunningLoop {
     /// restores preferred leaders.
     pub(super) fn run_periodic_tasks(&mut self) {
         self.grow_topics();
-        self.finish_replayed_moves();
+        self.finish_waiting_moves();
         self.move_replicas();
         self.balance_leaders();
         self.inputs.members.iter_mut().for_each(|it| it.review_voting_brokers(&self.image));
@@ -64,9 +64,17 @@ impl RunningLoop {
         }
     }
 
-    fn finish_replayed_moves(&mut self) {
-        let active = self.active.as_ref().expect("this node is not the active controller");
-        let records = active.controller.finish_replayed_moves().records;
+    /// Ends the moves whose successor is ready. It reads all topics only while a move may wait.
+    fn finish_waiting_moves(&mut self) {
+        let active = self.active.as_mut().expect("this node is not the active controller");
+        let scope = match active.may_have_waiting_moves {
+            true => MoveScope::AllTopics,
+            false => MoveScope::InternalTopics,
+        };
+        let records = active.controller.finish_waiting_moves(scope);
+        // A plan can fail, so only an empty one shows that nothing is left.
+        active.may_have_waiting_moves =
+            !records.is_empty() || active.controller.reachability().has_successors_behind();
         if !records.is_empty() {
             self.propose(records, Vec::new());
         }

@@ -1,11 +1,13 @@
 //! Reports a follower's durable offsets to its leader, immediately and batched over partitions.
 
 use std::{
+    convert::Infallible,
     mem,
     sync::Arc,
     time::{Duration, Instant},
 };
 
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use tidelog_peers::{Request, Response};
 use tidelog_types::{ErrorCode, Offset, replication_messages::DurableOffsets};
 use tokio::time::{sleep, sleep_until};
@@ -32,7 +34,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 ///
 /// While the follower neither reports nor fetches, it sends an empty report every [`MAX_WAIT`] as a
 /// keepalive. A follower with a slow disk can't fetch more, and the leader must not mistake that
-/// for a lost connection.
+/// for a lost connection. Nor can a follower that is receiving a large response, behind which the
+/// response to its report waits. So it sends keepalives during that wait too.
 ///
 /// The leader takes any other report as progress. So while the WAL works through a backlog that
 /// delays this leader's records, the follower repeats one partition's offsets after each step.
@@ -75,7 +78,12 @@ pub(crate) async fn run_offset_reporter(
         }
         keepalive_at = Instant::now() + MAX_WAIT;
         let ids: Vec<_> = offsets.iter().map(|offsets| offsets.id).collect();
-        let Some(results) = context.send_durable_offsets(&assignment, offsets).await else {
+        let results = tokio::select! {
+            biased;
+            results = context.send_durable_offsets(&assignment, offsets) => results,
+            never = context.send_keepalives(&assignment) => match never {},
+        };
+        let Some(results) = results else {
             assignment.mark_unreported(ids);
             sleep(failure_backoff.delay()).await;
             continue;
@@ -94,6 +102,23 @@ pub(crate) async fn run_offset_reporter(
 }
 
 impl ReplicationContext {
+    /// Sends a keepalive every [`MAX_WAIT`], without waiting for the responses. If nothing arrives
+    /// from the leader, the connection fails within a second, so the leader notices a cut link.
+    async fn send_keepalives(&self, assignment: &LeaderAssignment) -> Infallible {
+        let mut in_flight = FuturesUnordered::new();
+        let mut keepalive_at = Instant::now() + MAX_WAIT;
+        loop {
+            tokio::select! {
+                biased;
+                Some(_) = in_flight.next() => {}
+                () = sleep_until(keepalive_at.into()) => {
+                    in_flight.push(self.send_durable_offsets(assignment, Vec::new()));
+                    keepalive_at = Instant::now() + MAX_WAIT;
+                }
+            }
+        }
+    }
+
     /// Sends one report. Returns the leader's result for each partition, or `None` if the request
     /// failed.
     async fn send_durable_offsets(

@@ -14,19 +14,20 @@ use std::{
 
 use tidelog_base::Backoff;
 use tidelog_peers::{Request, Response, RpcError};
-use tidelog_replica::LeaderLogVerdict;
+use tidelog_replica::{LeaderLogCheck, LeaderLogVerdict};
 use tidelog_types::{
     BrokerEpoch, ErrorCode, TopicIdPartition,
     replication_messages::{FetchOutcome, FetchRecords, FetchedPartition},
 };
 use tidelog_wal::{Reservation, ReserveTicket, StorageError};
 use tokio::{
+    sync::watch,
     task::{JoinError, JoinHandle, JoinSet},
     time::sleep_until,
 };
 use tracing::{debug, warn};
 
-use super::repair::FetchMode;
+use super::repair::{FetchMode, NextFetch};
 use crate::{
     common::RETRY_BACKOFF,
     common::spawn_blocking::spawn_blocking,
@@ -34,6 +35,7 @@ use crate::{
         ApplyError, ApplyOutcome, Partition,
         fetcher_assignments::LeaderAssignment,
         replication_throttle::{Throttles, is_copying},
+        truncation::save_before_fetches,
     },
     replication::{FETCHES_IN_FLIGHT_MAX, ReplicationContext, response_bytes_max},
 };
@@ -264,20 +266,19 @@ impl Fetcher {
         for id in std::mem::take(&mut self.to_send) {
             let state = self.partitions.get_mut(&id).filter(|_| !self.busy.contains(&id));
             let Some(state) = state else { continue };
-            let partition = &state.partition;
+            let partition = Arc::clone(&state.partition);
             // If the partition is no longer a follower, an assignment change arrives soon.
-            let position =
-                partition.position().map(|own| state.mode.position(&self.context, partition, own));
-            match position {
-                Some(Some(_)) if partition.defer_fetch() => {
+            let Some(own) = partition.position() else { continue };
+            match state.mode.next_fetch(&self.context, &partition, own) {
+                NextFetch::From(_) if partition.defer_fetch() => {
                     self.delay(id, Instant::now() + RESTART_CHECK_INTERVAL);
                 }
-                Some(Some(current)) => {
+                NextFetch::From(position) => {
                     state.since = self.number;
-                    positions.push(current);
+                    positions.push(position);
                 }
-                Some(None) => self.delay(id, Instant::now() + METADATA_BACKOFF),
-                None => {}
+                NextFetch::Later => self.delay(id, Instant::now() + METADATA_BACKOFF),
+                NextFetch::AfterDiscard(check) => self.discard_in_background(partition, check),
             }
         }
         let request = FetchRecords {
@@ -328,6 +329,7 @@ impl Fetcher {
     ) {
         // All partitions that fail in this response share one backoff step.
         let mut retry_at = None;
+        let mut need_disk = Vec::new();
         for fetched in fetched {
             let id = fetched.id;
             let Some(state) = self.partitions.get_mut(&id) else { continue };
@@ -361,7 +363,7 @@ impl Fetcher {
                 continue;
             }
             if partition.needs_disk(&fetched.outcome) {
-                self.apply_in_background(partition, fetched);
+                need_disk.push((partition, fetched));
                 continue;
             }
             let committed = match fetched.outcome {
@@ -385,12 +387,14 @@ impl Fetcher {
                 }
             }
             // The leader may already wait for a follower that has all committed records.
-            let is_behind = |_: &Instant| committed > Some(partition.log().log_end_offset());
-            if let Some(until) = throttled.or(self.context.congested_until(id).filter(is_behind)) {
+            let is_behind = || committed > Some(partition.log().log_end_offset());
+            let paused = || is_behind().then(|| self.context.paused_until(id)).flatten();
+            if let Some(until) = throttled.or_else(paused) {
                 self.to_remove.push(id);
                 self.delay(id, until);
             }
         }
+        self.apply_in_background(need_disk);
     }
 
     /// Takes the next step in a damaged follower's check of the leader's log.
@@ -410,29 +414,55 @@ impl Fetcher {
         self.delay(id, until);
     }
 
-    /// Applies a partition's response on a blocking thread. Its new position is sent to the leader
-    /// afterwards.
-    fn apply_in_background(&mut self, partition: Arc<Partition>, fetched: FetchedPartition) {
-        let (id, context) = (fetched.id, Arc::clone(&self.context));
+    /// Applies these responses on blocking threads. Each partition's new position is sent to the
+    /// leader afterwards.
+    fn apply_in_background(&mut self, responses: Vec<(Arc<Partition>, FetchedPartition)>) {
+        let mut current = Vec::new();
+        for (partition, fetched) in responses {
+            match self.context.prepare_truncation(&partition, fetched.leader_epoch) {
+                true => current.push((partition, fetched)),
+                false => self.resend_position(fetched.id),
+            }
+        }
+        if current.is_empty() {
+            return;
+        }
+        // A failover can truncate thousands of partitions, whose copies then share their syncs. The
+        // channel closes when those are done.
+        let (saving, saved) = watch::channel(());
+        let together = current.clone();
+        spawn_blocking(move || {
+            save_before_fetches(&together);
+            drop(saving);
+        });
+        for (partition, fetched) in current {
+            let (context, mut saved) = (Arc::clone(&self.context), saved.clone());
+            self.run_in_background(fetched.id, async move {
+                let _ = saved.changed().await;
+                let mut reservation = context.reserve(fetched.bytes() as u64).await?;
+                on_blocking_thread(move || partition.apply_fetch(fetched, &mut reservation)).await
+            });
+        }
+    }
+
+    fn discard_in_background(&mut self, partition: Arc<Partition>, check: LeaderLogCheck) {
+        let id = partition.id();
+        if !self.context.prepare_truncation(&partition, check.position().leader_epoch) {
+            return self.delay(id, Instant::now() + METADATA_BACKOFF);
+        }
+        self.run_in_background(id, on_blocking_thread(move || partition.discard_log(&check)));
+    }
+
+    fn run_in_background(
+        &mut self,
+        id: TopicIdPartition,
+        work: impl Future<Output = Result<ApplyOutcome, ApplyError>> + Send + 'static,
+    ) {
         if let Some(state) = self.partitions.get_mut(&id) {
             state.reset();
         }
         self.busy.insert(id);
-        self.background.spawn(async move {
-            if !context.prepare_truncation(&partition, fetched.leader_epoch) {
-                return (id, Ok(ApplyOutcome::Ignored));
-            }
-            let outcome = match context.reserve(fetched.bytes() as u64).await {
-                Ok(mut reservation) => {
-                    let applying =
-                        spawn_blocking(move || partition.apply_fetch(fetched, &mut reservation));
-                    // The blocking task panicked, or the node is stopping.
-                    applying.await.unwrap_or(Err(ApplyError::Storage(StorageError::Closed)))
-                }
-                Err(closed) => Err(closed.into()),
-            };
-            (id, outcome)
-        });
+        self.background.spawn(async move { (id, work.await) });
     }
 
     fn on_applied_in_background(
@@ -497,7 +527,7 @@ impl Fetcher {
             if self.partitions.get(&id).is_none_or(|state| state.delayed_until != Some(until)) {
                 continue;
             }
-            match self.context.throttled_until(id, 0).or(self.context.congested_until(id)) {
+            match self.context.throttled_until(id, 0).or(self.context.paused_until(id)) {
                 Some(until) => self.delay(id, until),
                 None => self.resend_position(id),
             }
@@ -512,6 +542,13 @@ impl Fetcher {
             _ => self.window,
         };
     }
+}
+
+async fn on_blocking_thread(
+    work: impl FnOnce() -> Result<ApplyOutcome, ApplyError> + Send + 'static,
+) -> Result<ApplyOutcome, ApplyError> {
+    // The blocking task panicked, or the node is stopping.
+    spawn_blocking(work).await.unwrap_or(Err(ApplyError::Storage(StorageError::Closed)))
 }
 
 /// Waits for the response to the oldest request in flight.
@@ -539,10 +576,12 @@ impl ReplicationContext {
     }
 
     /// Returns when to check again if a replica outside the ISR must leave the WAL's memory to the
-    /// others.
-    fn congested_until(&self, id: TopicIdPartition) -> Option<Instant> {
+    /// others, or if a new replica must leave the disk to them.
+    fn paused_until(&self, id: TopicIdPartition) -> Option<Instant> {
+        let image = self.image.load();
+        let state = image.topics().partition(id).filter(|state| !state.isr.contains(&self.me))?;
         let must_wait = self.wal.is_spill_congested()
-            && !self.image.load().topics().partition(id)?.isr.contains(&self.me);
+            || (state.is_copying_to(self.me) && self.wal.room_for_copies() == Some(0));
         must_wait.then(|| Instant::now() + THROTTLE_CHECK_INTERVAL)
     }
 

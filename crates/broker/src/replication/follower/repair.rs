@@ -6,12 +6,9 @@ use tidelog_types::{
     LeaderEpoch,
     replication_messages::{FetchOutcome, FetchPosition},
 };
-use tracing::{info, warn};
+use tracing::info;
 
-use crate::{
-    partition::{ApplyOutcome, Partition},
-    replication::ReplicationContext,
-};
+use crate::{partition::Partition, replication::ReplicationContext};
 
 /// How a follower fetches in one leader epoch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -22,51 +19,68 @@ pub(crate) enum FetchMode {
     /// It reads the leader's log without storing it, and reports no durable offsets.
     Checking(LeaderLogCheck),
     /// It discards its log before the next request.
-    Discarding(LeaderEpoch),
+    Discarding(LeaderLogCheck),
     /// It has sent its own position. From then on the leader may add this replica to the ISR at any
     /// time, so its log must not be discarded.
     Following(LeaderEpoch),
 }
 
+/// What a follower does for one partition before its next request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum NextFetch {
+    /// It sends this position.
+    From(FetchPosition),
+    /// It waits, because the metadata for the epoch hasn't arrived, or a range repair is running.
+    Later,
+    /// It discards its damaged log first, now that it has read the leader's.
+    AfterDiscard(LeaderLogCheck),
+}
+
 impl FetchMode {
-    /// Returns the position to send in place of the follower's `own`. Returns `None` if the
-    /// metadata for the epoch hasn't arrived, or the log is still being truncated or repaired.
-    pub(crate) fn position(
+    /// Decides what a follower with the position `own` sends.
+    pub(crate) fn next_fetch(
         &mut self,
         context: &ReplicationContext,
         partition: &Partition,
         own: FetchPosition,
-    ) -> Option<FetchPosition> {
+    ) -> NextFetch {
         let epoch = own.leader_epoch;
-        let is_checked = match self {
-            FetchMode::Following(known) if *known == epoch => return Some(own),
+        match self {
+            FetchMode::Following(known) if *known == epoch => return NextFetch::From(own),
             FetchMode::Checking(check)
                 if check.position().leader_epoch == epoch && partition.log().damage().is_some() =>
             {
-                return Some(check.position());
+                return NextFetch::From(check.position());
             }
-            _ => *self == FetchMode::Discarding(epoch),
-        };
+            _ => {}
+        }
         // A log that has matched the leader's is reported as durable, and may join the ISR.
         let damage = partition.log().damage().filter(|_| partition.durable_offsets().is_none());
-        let position = match damage {
-            None => own,
-            // If the log never matches, it can be discarded once this replica has left the ELR.
-            Some(_) if may_be_elected(context, partition, epoch)? => {
-                *self = FetchMode::Undecided;
-                return Some(own);
-            }
-            Some(_) if is_checked => discard(partition, own)?,
-            Some(_) if context.replicas.repairs.is_expected(partition) => return None,
-            Some(damage) => {
-                let check = LeaderLogCheck::new(own, damage.is_suspect);
-                let position = check.position();
-                *self = FetchMode::Checking(check);
-                return Some(position);
-            }
+        let Some(damage) = damage else {
+            *self = FetchMode::Following(epoch);
+            return NextFetch::From(own);
         };
-        *self = FetchMode::Following(epoch);
-        Some(position)
+        match may_be_elected(context, partition, epoch) {
+            None => return NextFetch::Later,
+            // If the log never matches, it can be discarded once this replica has left the ELR.
+            Some(true) => {
+                *self = FetchMode::Undecided;
+                return NextFetch::From(own);
+            }
+            Some(false) => {}
+        }
+        if let FetchMode::Discarding(check) = self
+            && check.position().leader_epoch == epoch
+        {
+            return NextFetch::AfterDiscard(check.clone());
+        }
+        if context.replicas.repairs.is_expected(partition) {
+            return NextFetch::Later;
+        }
+        let check = LeaderLogCheck::new(own, damage.is_suspect);
+        let position = check.position();
+        *self = FetchMode::Checking(check);
+        NextFetch::From(position)
     }
 
     /// Handles a response if it belongs to a check. The caller must not apply it then.
@@ -76,15 +90,15 @@ impl FetchMode {
         outcome: &FetchOutcome,
     ) -> Option<LeaderLogVerdict> {
         let FetchMode::Checking(check) = self else { return None };
-        let last = match outcome {
-            FetchOutcome::Records { batches, .. } => batches.last().cloned(),
-            _ => None,
-        };
-        let last = last.and_then(|bytes| validation::split(bytes).last());
-        let verdict = check.on_response(outcome, last.map(|it| it.batch_header().next_offset()));
+        let mut headers = Vec::new();
+        if let FetchOutcome::Records { batches, .. } = outcome {
+            let entries = batches.iter().cloned().flat_map(validation::split);
+            headers.extend(entries.map(|entry| entry.batch_header()));
+        }
+        let verdict = check.on_response(outcome, &headers);
         let FetchPosition { leader_epoch, fetch_offset, .. } = check.position();
         match verdict {
-            LeaderLogVerdict::Readable => *self = FetchMode::Discarding(leader_epoch),
+            LeaderLogVerdict::Readable => *self = FetchMode::Discarding(check.clone()),
             LeaderLogVerdict::Unreadable => {
                 info!(
                     partition = partition.log().name(), offset = %fetch_offset,
@@ -110,24 +124,4 @@ fn may_be_elected(
     let state = image.topics().partition(partition.id());
     let state = state.filter(|state| state.leader_epoch == leader_epoch)?;
     Some(state.isr_and_elr().any(|id| id == context.me))
-}
-
-/// Discards the log, and returns the position from which it is fetched again.
-fn discard(partition: &Partition, own: FetchPosition) -> Option<FetchPosition> {
-    if partition.is_busy() {
-        return None;
-    }
-    match partition.discard_log(own.leader_epoch) {
-        Ok(ApplyOutcome::FetchFrom(beginning)) => Some(beginning),
-        // the leader has changed meanwhile
-        Ok(ApplyOutcome::Appended | ApplyOutcome::Ignored) => None,
-        Err(error) => {
-            warn!(
-                partition = partition.log().name(), %error,
-                "cannot discard a damaged log in order to fetch a new copy from the leader; follow \
-                 the LogDamaged runbook"
-            );
-            Some(own)
-        }
-    }
 }

@@ -22,7 +22,10 @@ use tokio::{
 };
 
 use super::*;
-use crate::{common::clock::ClusterClock, replication::follower::repair::FetchMode};
+use crate::{
+    common::clock::ClusterClock,
+    replication::follower::repair::{FetchMode, NextFetch},
+};
 
 /// The timeout for any wait in a test.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -441,7 +444,7 @@ async fn a_report_has_the_current_durable_offsets_and_not_those_before_a_truncat
     node.wait_until_durable(&partition);
     let assignment = node.replicas.fetcher_assignments().for_leader(LEADER);
     assignment.mark_unreported([id(0)]);
-    assert!(matches!(partition.discard_log(LeaderEpoch(3)), Ok(ApplyOutcome::FetchFrom(_))));
+    assert!(matches!(partition.discard_in(LeaderEpoch(3)), Ok(ApplyOutcome::FetchFrom(_))));
     assert_eq!(
         assignment.take_durable_offsets(usize::MAX),
         [],
@@ -508,9 +511,14 @@ async fn a_damaged_log_is_discarded_unless_its_replica_is_in_the_isr_or_elr() {
     assert!(found.await.expect("a response"), "it is damaged");
 
     let Fixture { context, _events } = Fixture::new(FOLLOWER, &node, |_| None);
-    let (new, checked) = (FetchMode::Undecided, FetchMode::Discarding(LeaderEpoch(3)));
+    let check_in = |leader_epoch| {
+        let own = FetchPosition { leader_epoch: LeaderEpoch(leader_epoch), ..position };
+        tidelog_replica::LeaderLogCheck::new(own, false)
+    };
+    let (new, checked) = (FetchMode::Undecided, FetchMode::Discarding(check_in(3)));
     context.image.store(Arc::new(image(3, &[LEADER], &[])));
-    assert_eq!(new.clone().position(&context, &partition, position), None, "a range repair runs");
+    let next = new.clone().next_fetch(&context, &partition, position);
+    assert_eq!(next, NextFetch::Later, "a range repair runs");
     for failed_at in [0, 5].map(Duration::from_secs) {
         context.replicas.repairs.with(&partition, |state| state.deadline.on_failure(failed_at));
     }
@@ -519,14 +527,20 @@ async fn a_damaged_log_is_discarded_unless_its_replica_is_in_the_isr_or_elr() {
         (&new, 3, &[LEADER, FOLLOWER], &[], Some(1)),
         (&new, 3, &[LEADER], &[FOLLOWER], Some(1)),
         (&new, 3, &[LEADER], &[], Some(-1)), // it checks the leader's log first
-        (&FetchMode::Discarding(LeaderEpoch(2)), 3, &[LEADER], &[], Some(-1)),
+        (&FetchMode::Discarding(check_in(2)), 3, &[LEADER], &[], Some(-1)),
         (&FetchMode::Following(LeaderEpoch(3)), 3, &[LEADER], &[], Some(1)),
         (&checked, 3, &[LEADER, FOLLOWER], &[], Some(1)),
         (&checked, 3, &[LEADER], &[], Some(0)),
     ] {
         context.image.store(Arc::new(image(leader_epoch, isr, elr)));
-        let sent = mode.clone().position(&context, &partition, position);
-        let sent = sent.map(|it| it.fetch_offset);
+        let sent = match mode.clone().next_fetch(&context, &partition, position) {
+            NextFetch::From(position) => Some(position.fetch_offset),
+            NextFetch::Later => None,
+            NextFetch::AfterDiscard(check) => {
+                partition.discard_log(&check).expect("an open log");
+                partition.position().map(|position| position.fetch_offset)
+            }
+        };
         assert_eq!(sent, expected.map(Offset), "{mode:?} {isr:?} {elr:?}");
     }
     assert_eq!(partition.log().damage(), None);

@@ -3,7 +3,7 @@
 use tidelog_protocol::{
     extensions::{
         loss::{LossRequest, TAG, decode, encode},
-        node_report::NodeProblemKind,
+        problem_kinds::ProblemKind,
     },
     kafka_protocol::messages::{DescribeClusterRequest, ElectLeadersRequest},
 };
@@ -22,7 +22,7 @@ use crate::{
 const BOTH_TIERS: &[(&str, &str)] = &[REMOTE_ONLY[0], REMOTE_ONLY[2], ("min.insync.replicas", "1")];
 
 fn damage(test: &BrokerTest) -> String {
-    problems(test, NodeProblemKind::RemoteLogDamaged).concat()
+    problems(test, ProblemKind::RemoteLogDamaged).concat()
 }
 
 /// Changes one bit of the batch at this offset in the store.
@@ -139,7 +139,7 @@ fn only_an_operator_gives_up_a_missing_store_and_that_outlasts_a_restart() {
     wait_until("the store stays rejected", || {
         failures(&test, "maintain", "unavailable") > failed + 3.0
     });
-    let reported = || problems(&test, NodeProblemKind::RemoteSweepFailing).concat();
+    let reported = || problems(&test, ProblemKind::RemoteSweepFailing).concat();
     wait_until("the partition is named", || reported().contains("for topic-0"));
     assert_eq!((offset(&test, LATEST_TIERED) > 50, store.keys("")), (true, vec![]));
 

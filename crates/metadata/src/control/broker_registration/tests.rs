@@ -206,8 +206,8 @@ fn a_node_id_goes_to_another_directory_only_when_its_broker_is_gone() {
         let text = format!(
             "node.id {broker_id} belongs to the broker at localhost:{port}, which is alive, so the \
              one at localhost:{port} cannot have it. Give one of them another node.id. To replace \
-             the disk of a broker, stop it first. If it has stopped, its registration expires \
-             after broker.session.timeout.ms."
+             the disk of a broker, or to start it on a copy, stop it first. If it has stopped, its \
+             registration expires after broker.session.timeout.ms."
         );
         assert_eq!(rejection(&test, taken), (ErrorCode::DuplicateBrokerRegistration, text));
     }

@@ -3,7 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use tidelog_types::{BrokerId, TopicIdPartition, replication_messages::DamagedReplica};
+use tidelog_types::{
+    BrokerId, TopicIdPartition,
+    replication_messages::{DamagedReplica, Successor},
+};
 
 use super::{
     broker_state_changes::remove_from_isr_and_elr,
@@ -84,13 +87,19 @@ impl Controller {
         if resets_log {
             remove_from_isr_and_elr(&mut after, broker_id);
         }
-        if before.leader == Some(broker_id) {
-            let in_sync = before.replicas.iter().filter(|id| before.isr.contains(id));
-            let intact = in_sync.copied().filter(|id| is_intact(id) && cluster.is_active(*id));
-            let successor = self.reachability.best_leader(intact, before, cluster);
-            after.leader = successor.or(after.leader);
+        if before.leader == Some(broker_id)
+            && let Some(successor) = self.intact_successor(id, before, damaged)
+        {
+            after.leader = Some(successor);
+            if !after.isr.contains(&successor) {
+                after.isr.push(successor); // a member of the ELR has every committed record
+            }
         }
         update_leader_and_isr(&mut after, cluster, rules);
+        let successor = after.leader.map(|broker_id| Successor { id, broker_id });
+        if successor.is_some_and(|successor| self.reachability.is_behind(broker_id, successor)) {
+            return None; // a later heartbeat tries again
+        }
         let mut change = diff_partition(id.topic_id, id.partition, before, &after)?;
         if resets_log {
             // A new leader epoch invalidates the offsets that the replica has reported. Otherwise
@@ -98,6 +107,23 @@ impl Controller {
             change.leader_epoch = Some(next_leader_epoch(before));
         }
         Some(change)
+    }
+
+    /// Returns an intact member of the ISR that can lead, or else one of the ELR.
+    fn intact_successor(
+        &self,
+        id: TopicIdPartition,
+        state: &PartitionRegistration,
+        damaged: &DamagedReplicas,
+    ) -> Option<BrokerId> {
+        let cluster = self.image.cluster();
+        let can_lead =
+            |other: &BrokerId| damaged.is_intact(*other, id) && cluster.is_active(*other);
+        let best_of = |members: &[BrokerId]| {
+            let members = state.replicas.iter().copied().filter(|other| members.contains(other));
+            self.reachability.best_leader(members.filter(can_lead), state, cluster)
+        };
+        best_of(&state.isr).or_else(|| best_of(&state.elr))
     }
 }
 
@@ -164,6 +190,24 @@ mod tests {
             damaged.report(third, &flipped);
             assert_eq!(replace(&mut test, &damaged, third), 0, "nobody is whole");
         }
+    }
+
+    #[test]
+    fn a_damaged_leader_yields_to_an_intact_member_of_the_elr_that_is_not_behind() {
+        let (mut test, id, [first, second, third]) = partition(2);
+        [third, second].into_iter().for_each(|id| test.fence(id.0).expect("it is registered"));
+        let mut damaged = DamagedReplicas::default();
+        damaged.report(first, &[DamagedReplica::new(id, false)]);
+        damaged.report(second, &[]);
+        assert_eq!(replace(&mut test, &damaged, first), 0, "the intact replica is down");
+        test.unfence(second.0).expect("it is registered");
+        let behind = [Successor { id, broker_id: second }];
+        test.controller.reachability_mut().report_successors_behind(first, &behind);
+        assert_eq!(replace(&mut test, &damaged, first), 0, "it can still fetch what it lacks");
+        test.controller.reachability_mut().report_successors_behind(first, &[]);
+        assert_eq!(replace(&mut test, &damaged, first), 1);
+        let state = test.partition("copied", 0);
+        assert_eq!((state.leader, &*state.isr), (Some(second), &[first, second][..]));
     }
 
     #[test]

@@ -3,7 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidelog_types::{BrokerId, PartitionEpoch, TopicId, TopicIdPartition};
+use tidelog_types::{
+    BrokerId, PartitionEpoch, TopicId, TopicIdPartition, replication_messages::Successor,
+};
 
 use super::{
     damaged_replicas::DamagedReplicas,
@@ -63,9 +65,7 @@ impl Controller {
             Election::Preferred if state.leader == preferred(state) => {
                 Err(ControllerError::ElectionNotNeeded)
             }
-            Election::Preferred => self
-                .elect_preferred((topic_id, number), state, rules)
-                .ok_or(ControllerError::PreferredLeaderNotAvailable),
+            Election::Preferred => self.elect_preferred((topic_id, number), state, rules),
             Election::Unclean if state.leader.is_some() => Err(ControllerError::ElectionNotNeeded),
             Election::Unclean => {
                 if !state.replicas.iter().any(|id| self.image.cluster().is_active(*id)) {
@@ -83,14 +83,14 @@ impl Controller {
         }
     }
 
-    /// Returns the change that makes the preferred replica leader. Returns `None` if it is not in
-    /// sync or is replaying, or if fewer followers can reach it than the current leader.
+    /// Returns the change that makes the preferred replica leader. Fails if it is not in sync, is
+    /// behind or is replaying, or if fewer followers can reach it than the current leader.
     fn elect_preferred(
         &self,
         (topic_id, number): (TopicId, i32),
         state: &PartitionRegistration,
         rules: ElectionRules,
-    ) -> Option<PartitionChange> {
+    ) -> Result<PartitionChange, ControllerError> {
         let preferred = preferred(state);
         let replica = TopicIdPartition { topic_id, partition: number };
         let may_lead = |id: &BrokerId| {
@@ -100,11 +100,17 @@ impl Controller {
         };
         let candidates = preferred.filter(may_lead).into_iter().chain(state.leader);
         if self.reachability.best_leader(candidates, state, self.image.cluster()) != preferred {
-            return None;
+            return Err(ControllerError::PreferredLeaderNotAvailable);
+        }
+        if let Some((leader, broker_id)) = state.leader.zip(preferred)
+            && self.reachability.is_behind(leader, Successor { id: replica, broker_id })
+        {
+            return Err(ControllerError::PreferredLeaderBehind);
         }
         let mut after = PartitionRegistration { leader: preferred, ..state.clone() };
         update_leader_and_isr(&mut after, self.image.cluster(), rules);
         diff_partition(topic_id, number, state, &after)
+            .ok_or(ControllerError::PreferredLeaderNotAvailable)
     }
 
     /// Plans preferred leader elections for brokers whose leader imbalance exceeds
@@ -133,7 +139,7 @@ impl Controller {
                     && preferred(state).is_some_and(|id| may_return(*number, id))
             });
             led_elsewhere.filter_map(move |(n, state)| {
-                self.elect_preferred((topic.topic_id(), n), state, rules)
+                self.elect_preferred((topic.topic_id(), n), state, rules).ok()
             })
         });
         let records: Vec<_> =

@@ -1,9 +1,8 @@
-//! Adds replicas to internal topics that were created before enough brokers had joined, and ends
-//! the reassignments of these topics that wait for a replay.
+//! Adds replicas to internal topics that were created before enough brokers had joined.
 
 use std::collections::BTreeMap;
 
-use tidelog_types::{BrokerId, TopicIdPartition};
+use tidelog_types::BrokerId;
 
 use super::partition_change::{diff_partition, update_leader_and_isr};
 use crate::{
@@ -16,7 +15,7 @@ use crate::{
 /// It also applies to the schema registry's topic.
 const OFFSETS_FACTOR: &str = "offsets.topic.replication.factor";
 /// Each internal topic, with the setting for its replication factor.
-const FACTORS: [(&str, &str); 2] = [
+pub(super) const FACTORS: [(&str, &str); 2] = [
     ("__consumer_offsets", OFFSETS_FACTOR),
     ("__transaction_state", "transaction.state.log.replication.factor"),
 ];
@@ -42,35 +41,6 @@ impl Controller {
             }
         }
         let records = records.into_iter().map(MetadataRecord::PartitionChange).collect();
-        ControllerResult { records, response: () }
-    }
-
-    /// Plans the end of the reassignments that have kept their old leader until one of the final
-    /// replicas has replayed the partition.
-    pub fn finish_replayed_moves(&self) -> ControllerResult<()> {
-        let mut records = Vec::new();
-        for topic in FACTORS.iter().filter_map(|(name, _)| self.image.topics().get(name)) {
-            let topic_id = topic.topic_id();
-            for (partition, before) in topic.partitions() {
-                if !before.leader.is_some_and(|id| before.removing_replicas.contains(&id)) {
-                    continue;
-                }
-                let replica = TopicIdPartition { topic_id, partition };
-                let mut ready = before.target_replicas();
-                ready.retain(|id| {
-                    before.isr.contains(id) && !self.reachability.replaying(*id).contains(&replica)
-                });
-                let (mut after, cluster) = (before.as_ref().clone(), self.image.cluster());
-                after.leader = self.reachability.best_leader(ready.into_iter(), before, cluster);
-                if after.leader.is_some() {
-                    update_leader_and_isr(&mut after, cluster, self.election_rules(topic.name()));
-                }
-                if !after.is_reassigning() {
-                    let change = diff_partition(topic_id, partition, before, &after);
-                    records.extend(change.map(MetadataRecord::PartitionChange));
-                }
-            }
-        }
         ControllerResult { records, response: () }
     }
 

@@ -26,6 +26,7 @@ mod test_cluster;
 #[cfg(test)]
 mod tests;
 mod topic_name;
+mod waiting_moves;
 
 pub use best_log_election::{BEST_LOG_TIMEOUT, BestLogElected, BestLogElections};
 pub(crate) use broker_state_changes::{AssignedReplica, BrokerEvent};
@@ -36,7 +37,7 @@ pub use damaged_replicas::DamagedReplicas;
 pub use delete_topics::{DeleteTopicResult, DeletedTopic, TopicReference};
 pub use elect_leaders::Election;
 pub use election_config_changes::MIN_INSYNC;
-pub use handover::{EndingEpochs, PlanTiming};
+pub use handover::{Handover, Handovers, PlanTiming};
 pub use isolated_leader::LeaderIsolation;
 pub use leader_change_logging::{ElectionReason, LeaderChange};
 pub use reassign::Reassignment;
@@ -44,3 +45,4 @@ pub use replication_defaults::MinInsync;
 pub use restore::TopicToRestore;
 pub(crate) use topic_name::INTERNAL_TOPICS;
 pub use topic_name::{TOPIC_NAME_BYTES_MAX, check_topic_name, is_internal_topic};
+pub use waiting_moves::MoveScope;

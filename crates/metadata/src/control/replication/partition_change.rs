@@ -20,7 +20,8 @@ pub(crate) struct ElectionRules<'a> {
     pub may_lose_records: bool,
     /// Of equally eligible replicas, the one that the most followers reach is elected.
     pub reachability: &'a Reachability,
-    /// In a tie, the broker that is replaying the fewest partitions of this topic is elected.
+    /// In a tie, a broker that is not behind in this topic is elected, and then the one that is
+    /// replaying the fewest of its partitions.
     pub topic_id: Option<TopicId>,
 }
 
@@ -29,6 +30,13 @@ impl ElectionRules<'_> {
     fn replays_on(&self, broker_id: BrokerId) -> usize {
         let replaying = self.reachability.replaying(broker_id).iter();
         replaying.filter(|replica| Some(replica.topic_id) == self.topic_id).count()
+    }
+
+    /// Returns whether a partition's leader has rejected this broker as its successor, in any
+    /// partition of the topic.
+    fn is_behind(&self, state: &PartitionRegistration, broker_id: BrokerId) -> bool {
+        let Some((leader, topic_id)) = state.leader.zip(self.topic_id) else { return false };
+        self.reachability.is_behind_in_topic(leader, broker_id, topic_id)
     }
 }
 
@@ -104,7 +112,7 @@ pub(crate) fn update_leader_and_isr(
     if !state.leader.is_some_and(|leader| state.isr.contains(&leader)) {
         let in_sync = state.replicas.iter().copied().filter(|id| state.isr.contains(id));
         let mut in_sync = Vec::from_iter(in_sync);
-        in_sync.sort_by_key(|id| rules.replays_on(*id));
+        in_sync.sort_by_key(|id| (rules.is_behind(state, *id), rules.replays_on(*id)));
         state.leader = rules.reachability.best_leader(in_sync.into_iter(), state, cluster);
     }
     state.last_known_elr.retain(|id| state.replicas.contains(id) && !state.isr.contains(id));
@@ -144,8 +152,10 @@ fn finish_reassignment(state: &mut PartitionRegistration, rules: ElectionRules) 
     }
     let removes_leader =
         state.leader.is_some_and(|id| state.isr.contains(&id) && removed.contains(&id));
-    if removes_leader && finished.isr.iter().all(|id| rules.replays_on(*id) > 0) {
-        return false; // see `finish_replayed_moves`
+    let must_wait = finished.isr.iter().all(|id| rules.replays_on(*id) > 0)
+        || finished.isr.iter().any(|id| rules.is_behind(state, *id));
+    if removes_leader && must_wait {
+        return false; // see `finish_waiting_moves`
     }
     *state = finished;
     true

@@ -579,7 +579,7 @@ fn a_standby_reloads_if_its_log_loses_a_record_that_matters() {
         test.replicate(&[(1, "x"), (2, "y")], 0, 3);
     };
     let reset = |test: &mut Fixture| {
-        test.partition().discard_log(LeaderEpoch(0)).unwrap();
+        test.partition().discard_in(LeaderEpoch(0)).unwrap();
         test.replicate(&[(0, "x"), (1, "y")], 0, 2);
     };
     let cases: [Case; 4] = [

@@ -1,6 +1,14 @@
 //! Tests of the controller when brokers die, have a damaged replica, or hand a partition over.
 
-use std::{collections::BTreeMap, future::Future, pin::Pin, sync::Mutex};
+use std::{
+    collections::BTreeMap,
+    future::Future,
+    pin::Pin,
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use tidelog_metadata::{
     ReplicaAssignment,
@@ -24,11 +32,15 @@ const PAIR: [BrokerId; 2] = [BrokerId(2), BrokerId(3)];
 
 /// A fake transport that reports when each other node last sent a message.
 #[derive(Default)]
-struct FakeContacts(Mutex<BTreeMap<u64, Instant>>);
+struct FakeContacts {
+    received_at: Mutex<BTreeMap<u64, Instant>>,
+    /// Otherwise every handover times out.
+    finishes_writes: AtomicBool,
+}
 
 impl FakeContacts {
     fn record(&self, node: BrokerId) {
-        self.0.lock().expect("nobody panics").insert(raft_id(node), Instant::now());
+        self.received_at.lock().expect("nobody panics").insert(raft_id(node), Instant::now());
     }
 }
 
@@ -36,9 +48,14 @@ impl SimulatedNetwork for FakeContacts {
     fn send(
         &self,
         _: u64,
-        _: Request,
+        request: Request,
     ) -> Pin<Box<dyn Future<Output = Result<Response, RpcError>> + Send>> {
-        Box::pin(std::future::pending()) // every handover times out
+        match request {
+            Request::FinishWrites { .. } if self.finishes_writes.load(Ordering::Relaxed) => {
+                Box::pin(std::future::ready(Ok(Response::WritesFinished)))
+            }
+            _ => Box::pin(std::future::pending()),
+        }
     }
 
     fn is_up(&self, _: u64) -> bool {
@@ -46,7 +63,7 @@ impl SimulatedNetwork for FakeContacts {
     }
 
     fn last_received_at(&self, raft_id: u64) -> Option<Instant> {
-        self.0.lock().expect("nobody panics").get(&raft_id).copied()
+        self.received_at.lock().expect("nobody panics").get(&raft_id).copied()
     }
 }
 
@@ -191,6 +208,7 @@ impl ThreeBrokers {
             is_disk_slow: false,
             disk: None,
             replaying: Vec::new(),
+            successors_behind: Vec::new(),
             damaged,
             broken_links: None,
         };
@@ -244,6 +262,7 @@ fn the_first_of_two_brokers_that_died_together_to_return_becomes_leader() {
 #[test]
 fn a_replica_leads_again_once_its_broker_can_read_it_and_leader_rebalancing_is_on() {
     let mut brokers = ThreeBrokers::new();
+    brokers.contacts.finishes_writes.store(true, Ordering::Relaxed);
     let settings = Arc::make_mut(&mut brokers.test.state.inputs.settings);
     settings.broker.leader_imbalance_check_interval_seconds = 0; // rebalance leaders on every tick
     let topic_id = brokers.test.state.image.topics().get("pair").expect("a topic").topic_id();
@@ -262,26 +281,31 @@ fn a_replica_leads_again_once_its_broker_can_read_it_and_leader_rebalancing_is_o
 }
 
 #[test]
-fn a_planned_election_goes_ahead_if_the_leader_does_not_respond() {
-    let mut brokers = ThreeBrokers::new();
-    let mut created = brokers.begin_handover();
-    brokers.commit_all();
-    assert_eq!(
-        (brokers.leader_isr_elr().0, result_of(&mut created)),
-        (Some(PAIR[1]), Some(Ok(())))
-    );
+fn a_planned_election_goes_ahead_only_if_the_leader_confirms_it() {
+    for (responds, leader, later_plan) in
+        [(true, PAIR[1], Ok(())), (false, PAIR[0], Err(ErrorCode::NotController))]
+    {
+        let mut brokers = ThreeBrokers::new();
+        brokers.contacts.finishes_writes.store(responds, Ordering::Relaxed);
+        let mut created = brokers.begin_handover();
+        brokers.commit_all();
+        assert_eq!(brokers.leader_isr_elr().0, Some(leader));
+        assert_eq!(result_of(&mut created), Some(later_plan));
+    }
 }
 
 #[test]
 fn a_failover_waits_for_no_handover() {
     let mut brokers = ThreeBrokers::new();
     let mut created = brokers.begin_handover();
-    let controller = &brokers.test.state.active.as_ref().expect("it is active").controller;
-    let fenced = controller.fence_all(&[(PAIR[1], brokers.epochs[&PAIR[1]])]);
-    brokers.test.state.propose(fenced.records, Vec::new());
+    brokers.cluster.peers.set_reachable(raft_id(PAIR[1]), false);
+    brokers.test.state.on_broker_request(BrokerRequest::Died(PAIR[1]));
     assert_eq!(brokers.held_plans(), 0);
-    brokers.commit_all();
-    assert_eq!(result_of(&mut created), Some(Ok(())));
+    assert_eq!(result_of(&mut created), Some(Err(ErrorCode::NotController)));
+    brokers.contacts.record(PAIR[0]); // the ISR shrinks only to a broker that is known to run
+    brokers.tick();
+    let (leader, isr, _) = brokers.leader_isr_elr();
+    assert_eq!((leader, isr), (Some(PAIR[0]), vec![PAIR[0]]));
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn any_node_cancels_a_restore_whose_hold_is_denied() {
         wait_until("it stalls", || progress(test).error.is_some_and(|it| it.contains("denied")));
         cancel(test);
     }
-    let kind = NodeProblemKind::RestoreFailing;
+    let kind = ProblemKind::RestoreFailing;
     wait_until("all are healthy", || nodes.iter().all(|it| problems(&it.test, kind).is_empty()));
 }
 

@@ -53,7 +53,7 @@ fn all_intact_records_are_restored_around_damage_and_no_offset_is_used_again() {
         let left_out = restore_intact(&target, cluster_query(&point));
         assert_eq!(left_out, [("topic".to_owned(), range.clone())]);
         let kinds = || Vec::from_iter(report(&target).problems.iter().map(|problem| problem.kind));
-        wait_until("only the loss is reported", || kinds() == [NodeProblemKind::RestoreIncomplete]);
+        wait_until("only the loss is reported", || kinds() == [ProblemKind::RestoreIncomplete]);
         write(&target, "topic", 12..13);
         assert_eq!(verify(&target, &take_point(&target)), [""; 0]);
         target = new_cluster(&store, target.stop(), &[]);
@@ -190,10 +190,10 @@ fn damage_that_a_verification_finds_is_reported_and_copied_again() {
     take_point(&test);
     invert(&store, &packs_of(&test, &store, || write(&test, "topic", 0..3)));
     assert_eq!(verify(&test, &take_point(&test)).len(), 1);
-    let reported = problems(&test, NodeProblemKind::BackupDamaged);
+    let reported = problems(&test, ProblemKind::BackupDamaged);
     assert_eq!(verify(&test, &take_point(&test)), [""; 0]);
     let names_it =
         |text: &String| text.starts_with("recorded loss: the backup is damaged for topic-0: ");
     assert!(reported.iter().any(names_it), "{reported:?}");
-    wait_until("the entry ends", || problems(&test, NodeProblemKind::BackupDamaged).is_empty());
+    wait_until("the entry ends", || problems(&test, ProblemKind::BackupDamaged).is_empty());
 }

@@ -14,7 +14,8 @@ use tidelog_protocol::{
             BackupReport, BackupRequest, PointQuery, PointReference, PointSummary, RestoreProgress,
             Verified, VerifyCursor, from_tagged_fields, to_tagged_fields,
         },
-        node_report::{NodeProblemKind, NodeReport},
+        node_report::NodeReport,
+        problem_kinds::ProblemKind,
     },
     kafka_protocol::messages::{
         DescribeClusterRequest, ListOffsetsRequest, TopicName,
@@ -171,7 +172,7 @@ fn report(test: &BrokerTest) -> NodeReport {
 }
 
 /// Returns the details of the node's problems of one kind.
-pub(super) fn problems(test: &BrokerTest, kind: NodeProblemKind) -> Vec<String> {
+pub(super) fn problems(test: &BrokerTest, kind: ProblemKind) -> Vec<String> {
     report(test).problems.into_iter().filter(|it| it.kind == kind).map(|it| it.detail).collect()
 }
 

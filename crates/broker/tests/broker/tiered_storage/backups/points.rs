@@ -245,10 +245,10 @@ fn an_outage_shows_in_the_report_and_delays_no_write() {
     test.broker.refresh_metrics();
     assert_eq!((age(), test.metric("tidelog_backup_age_seconds")), (Some(14_400), 14_400.0));
     let kinds = || Vec::from_iter(report(&test).problems.iter().map(|problem| problem.kind));
-    assert!(kinds().contains(&NodeProblemKind::BackupsLagging), "{:?}", kinds());
+    assert!(kinds().contains(&ProblemKind::BackupsLagging), "{:?}", kinds());
     store.set(Availability::Up);
     wait_until("the backups catch up", || age() == Some(0));
-    assert!(!kinds().contains(&NodeProblemKind::BackupsLagging));
+    assert!(!kinds().contains(&ProblemKind::BackupsLagging));
 }
 
 #[test]

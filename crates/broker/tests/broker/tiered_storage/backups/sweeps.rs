@@ -98,7 +98,7 @@ fn no_restore_point_goes_to_an_emptied_store_until_backups_were_off() {
     store.objects().clear();
     let test = start(remote_parts(&store), fs, BACKUPS);
     wait_until("the controller reports it", || failures(&test, "maintain", "unavailable") > 1.0);
-    let failing = || problems(&test, NodeProblemKind::RemoteStoreFailing).concat();
+    let failing = || problems(&test, ProblemKind::RemoteStoreFailing).concat();
     wait_until("backups fail", || failing().contains("backups fail"));
     assert_eq!(store.keys(""), [""; 0]);
 
@@ -124,7 +124,7 @@ fn a_leftover_hold_is_reported_until_it_is_released() {
     let prefix = take_point(&test).reference.prefix;
     store.objects().insert(format!("{prefix}/holds/restore-drill"), Bytes::new());
     shorten_retention(&test);
-    let reported = || problems(&test, NodeProblemKind::RemoteSweepFailing).concat();
+    let reported = || problems(&test, ProblemKind::RemoteSweepFailing).concat();
     wait_until("the hold is reported", || reported().contains("backup release restore-drill"));
     call(&test, &BackupRequest::Release { holder: "restore-drill".into() }).expect("a release");
     wait_until("the sweep continues", || reported().is_empty());
