@@ -120,6 +120,11 @@ impl CommittedLog {
         self.cleanup == Cleanup::Compact
     }
 
+    /// Whether the checks of compaction and of retention by size need not know every batch's fate.
+    pub fn allows_lost_batches(&self) -> bool {
+        matches!(self.cleanup, Cleanup::Keep | Cleanup::Age)
+    }
+
     pub fn acknowledged_batches(&self) -> usize {
         self.acknowledged.len()
     }
@@ -359,6 +364,11 @@ impl CommittedLog {
         for (base_offset, batch_id) in &self.acknowledged {
             self.check_acknowledged(*base_offset, *batch_id);
         }
+    }
+
+    /// Returns whether this batch was committed at this offset.
+    pub fn has_batch_at(&self, offset: Offset, batch_id: BatchId) -> bool {
+        self.committed.get(&offset).is_some_and(|batch| batch.content == Content::Records(batch_id))
     }
 
     fn check_acknowledged(&self, offset: Offset, batch_id: BatchId) {

@@ -81,8 +81,12 @@ pub enum FaultKind {
     Clock { node: usize, drift_ppm: i64, date_off_ms: i64 },
     /// One bit on the disk is flipped.
     Flip { node: usize, place: u64 },
-    /// A node does a controlled shutdown and restarts.
+    /// A node begins a controlled shutdown, is killed a second later, and restarts.
     Leave { node: usize, down: Duration },
+    /// A node restarts after a whole controlled shutdown, provided that all other nodes run.
+    RollingRestart { node: usize, down: Duration },
+    /// Each link between two nodes carries only this many bytes of records.
+    SlowLinks { bytes_per_second: u64, lasts: Duration },
     /// A follower is down for `lag`, and its leader is killed just as it returns. `choice` decides
     /// the partition.
     LoseRecords { choice: usize, lag: Duration, down: Duration },
@@ -120,11 +124,13 @@ pub fn plan(scenario: &Scenario) -> Vec<Fault> {
     let mut planner = Planner { scenario, random: StdRng::seed_from_u64(scenario.seed ^ 0xfa17) };
     let mut faults = match scenario.mode {
         _ if scenario.loses_records => planner.losses(),
+        Mode::Safety if scenario.has_only_planned_changes => planner.planned_changes(),
         Mode::Safety => planner.short_faults(),
         Mode::Liveness if scenario.is_mild => planner.mild_slowness(),
         Mode::Liveness => planner.lasting_faults(),
     };
     faults.extend(planner.causes_of_moves());
+    faults.extend(planner.slow_links());
     faults.extend(scenario.tiering.iter().flat_map(|plan| planner.tiering_faults(plan)));
     faults.extend(scenario.backup_interval.iter().flat_map(|_| planner.backup_faults()));
     faults.extend(planner.slow_store_link(0..3000));
@@ -143,6 +149,20 @@ pub fn plan_for_restore_target(scenario: &Scenario) -> Vec<Fault> {
 }
 
 impl FaultKind {
+    /// Returns whether a healthy cluster has such events, so that they excuse no lost record.
+    pub fn is_routine(self) -> bool {
+        matches!(
+            self,
+            FaultKind::RollingRestart { .. }
+                | FaultKind::SlowLinks { .. }
+                | FaultKind::HangUp
+                | FaultKind::Reassign { .. }
+                | FaultKind::CancelReassignments
+                | FaultKind::DeleteTopic
+                | FaultKind::Decommission { .. }
+        )
+    }
+
     /// For a permanent fault, returns the situation that is reached when a write succeeds despite
     /// the fault.
     pub fn lasting(self) -> Option<Situation> {
@@ -221,6 +241,34 @@ impl Planner<'_> {
         }
     }
 
+    fn planned_changes(&mut self) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        for _ in 0..self.random.random_range(3..=10) {
+            let what = match self.random.random_range(0..8) {
+                0..4 => FaultKind::RollingRestart {
+                    node: self.two_nodes().0,
+                    down: self.time(10..1500),
+                },
+                4 => FaultKind::CancelReassignments,
+                _ => FaultKind::Reassign { choice: self.random.random() },
+            };
+            faults.push(Fault { at: self.time(0..FAULT_PERIOD.as_millis() as u64), what });
+        }
+        faults
+    }
+
+    /// Plans links that carry less than a producer with `acks=1` writes, if there is one.
+    fn slow_links(&mut self) -> Vec<Fault> {
+        let count = if self.scenario.has_leader_acks { self.random.random_range(1..=3) } else { 0 };
+        let mut faults = Vec::new();
+        for _ in 0..count {
+            let bytes_per_second = self.random.random_range(5_000..80_000);
+            let what = FaultKind::SlowLinks { bytes_per_second, lasts: self.time(500..4000) };
+            faults.push(Fault { at: self.time(0..4000), what });
+        }
+        faults
+    }
+
     /// Plans one loss whose leader never returns, or two losses among a few short faults.
     fn losses(&mut self) -> Vec<Fault> {
         if self.scenario.mode == Mode::Liveness {
@@ -250,7 +298,9 @@ impl Planner<'_> {
             let what = FaultKind::Decommission { node: self.two_nodes().0 };
             faults.push(Fault { at: self.time(1000..5000), what });
         }
-        if self.scenario.auto_balances && self.scenario.mode == Mode::Safety {
+        let may_fail =
+            self.scenario.mode == Mode::Safety && !self.scenario.has_only_planned_changes;
+        if self.scenario.auto_balances && may_fail {
             let what = FaultKind::Kill { node: self.two_nodes().0, down: self.time(1000..3000) };
             faults.push(Fault { at: self.time(1000..4000), what });
         }

@@ -12,6 +12,7 @@
 //! the clients and checks of transactions. `unclean_elections.rs` checks the runs that lose
 //! records, `tiering/` has the store and the checks of tiered storage, `backups/` checks restore
 //! points and restores, and `mirror/` has the source and the checks of a mirror.
+//! `leader_acks.rs` checks the records of `acks=1`.
 //! `simulation/written/` has the scenarios whose faults are written down instead of random.
 
 mod backups;
@@ -24,6 +25,7 @@ mod disk_damage;
 mod fault_plan;
 mod final_checks;
 mod invariants;
+mod leader_acks;
 mod libc_overrides;
 mod liveness;
 mod logging;
@@ -40,6 +42,7 @@ mod scenario_config;
 mod seed_runner;
 mod simulation;
 mod situation_coverage;
+mod slow_links;
 mod tiering;
 mod transactions;
 mod unclean_elections;
@@ -105,6 +108,9 @@ struct Arguments {
     /// Skips the seeds without unclean elections.
     #[arg(long, requires = "seeds")]
     only_unclean: bool,
+    /// Skips the seeds without a producer that uses `acks=1`.
+    #[arg(long, requires = "seeds")]
+    only_leader_acks: bool,
     /// Prints one line for each seed that fails, and continues.
     #[arg(long, requires = "seeds")]
     keep_going: bool,
@@ -144,6 +150,7 @@ fn main() -> ExitCode {
                 (!arguments.only_transactions || scenario.transactions.is_some())
                     && (!arguments.only_balancing || scenario.has_automatic_moves())
                     && (!arguments.only_groups || scenario.has_modern_groups)
+                    && (!arguments.only_leader_acks || scenario.has_leader_acks)
                     && (!arguments.only_unclean || scenario.loses_records)
             };
             let scenarios = match arguments.every_scenario {

@@ -26,6 +26,7 @@ use crate::{
     planted_bugs,
     scenario_config::Timings,
     situation_coverage::{Situation, reach},
+    slow_links::SlowLinks,
 };
 
 /// The silence after which a connection counts as broken, as in `tidelog_peers`.
@@ -98,6 +99,7 @@ struct NetworkState {
     random: StdRng,
     now: Duration,
     conditions: NetworkConditions,
+    slow_links: SlowLinks,
     endpoints: BTreeMap<u64, NodeEndpoint>,
     silence_max: Duration,
     /// The start time of each block, and the number of faults that cause it.
@@ -197,6 +199,7 @@ impl Network {
             random: StdRng::seed_from_u64(seed),
             now: Duration::ZERO,
             conditions: HEALTHY,
+            slow_links: SlowLinks::default(),
             endpoints: BTreeMap::new(),
             silence_max: if timings == Timings::Short { SHORT_SILENCE_MAX } else { SILENCE_MAX },
             blocks: BTreeMap::new(),
@@ -240,6 +243,11 @@ impl Network {
 
     pub fn set_conditions(&self, conditions: NetworkConditions) {
         self.state().conditions = conditions;
+    }
+
+    /// Limits the bandwidth of replication on every link, until `ends_at`.
+    pub fn limit_bandwidth(&self, bytes_per_second: u64, ends_at: Duration) {
+        self.state().slow_links.limit(bytes_per_second, ends_at);
     }
 
     pub fn block(&self, block: Block) {
@@ -449,8 +457,13 @@ impl Network {
 
     fn send_response(&self, request_id: u64, response: Response) {
         let mut state = self.state();
-        let after = state.latency();
+        let mut after = state.latency();
+        let NetworkState { in_flight, slow_links, now, .. } = &mut *state;
+        if let Some(asked) = in_flight.get(&request_id).filter(|asked| asked.is_replication) {
+            after += slow_links.delay((asked.from, asked.to), &response, *now);
+        }
         match &response {
+            Response::SuccessorsBehind(_) => reach(Situation::HandoverDelayed),
             Response::TransactionsFound(_) => reach(Situation::HangingTransactionQuery),
             Response::MarkersWritten(codes)
                 if codes.contains(&ErrorCode::TransactionCoordinatorFenced) =>

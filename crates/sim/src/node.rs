@@ -28,10 +28,11 @@ use tidelog_wal::{
 };
 use tokio::{
     runtime::{Builder, Runtime},
-    task::yield_now,
+    task::{JoinHandle, yield_now},
 };
 
 use crate::{
+    disk_damage::Flip,
     fault_plan::MILD_SYNC_MAX,
     libc_overrides,
     mirror::SourceSession,
@@ -50,6 +51,8 @@ use crate::{
 pub const QUEUE_BYTES_MAX: u64 = 1 << 20;
 /// The size limit of the WAL files, which hold records until they are spilled to segments.
 pub const WAL_BYTES_MAX: u64 = 1 << 20;
+/// `log.index.interval.bytes`
+pub const INDEX_INTERVAL_BYTES: usize = 512;
 /// Memory for entries of the metadata log.
 pub const RAFT_MEMORY_BYTES: u64 = 16 << 10;
 /// The limits on a node's open segment files, set below the number of segments that it has.
@@ -78,7 +81,7 @@ const PING_INTERVAL: Duration = Duration::from_millis(500);
 const ORDINARY_TICK_MS: &str = "34";
 
 /// Small limits, so that a short history reaches them.
-const SETTINGS: [(&str, &str); 15] = [
+const SETTINGS: [(&str, &str); 14] = [
     ("auto.balance.rebuild.delay.ms", "500"),
     ("group.initial.rebalance.delay.ms", "0"),
     ("group.min.session.timeout.ms", "100"),
@@ -87,7 +90,6 @@ const SETTINGS: [(&str, &str); 15] = [
     ("group.share.record.lock.duration.ms", "400"),
     ("group.share.delivery.count.limit", "25"),
     ("offsets.retention.check.interval.ms", "500"),
-    ("log.index.interval.bytes", "512"),
     ("log.segment.delete.delay.ms", "100"),
     ("wal.queue.max.bytes", "1048576"),
     ("raft.segment.bytes", "65536"),
@@ -191,6 +193,8 @@ pub struct Running {
     events: (Receiver<RaftEvent>, Sender<RaftEvent>),
     outbox: Receiver<Envelope>,
     pub incarnation_id: Uuid,
+    /// The controlled shutdown, once it has begun.
+    pub shutdown: Option<JoinHandle<bool>>,
     /// When the sync in flight completes, for the metadata log and for the WAL.
     raft_sync_ends_at: Option<Duration>,
     wal_sync_ends_at: Option<Duration>,
@@ -288,9 +292,9 @@ impl Node {
         self.disk.set_capacity(u64::MAX - free);
     }
 
-    /// Flips one bit in a WAL or segment file whose directory `may_damage` allows. Returns the
-    /// file, if there is one.
-    pub fn flip(&self, choice: u64, may_damage: impl Fn(&Path) -> bool) -> Option<PathBuf> {
+    /// Flips one bit in a WAL or segment file whose directory `may_damage` allows, if there is
+    /// such a file.
+    pub fn flip(&self, choice: u64, may_damage: impl Fn(&Path) -> bool) -> Option<Flip> {
         let files = self.disk.files();
         let is_records = |path: &&PathBuf| {
             let path = path.to_string_lossy();
@@ -304,7 +308,7 @@ impl Node {
         let used = bytes.iter().rposition(|byte| *byte != 0)? as u64 + 1;
         let position = (choice >> 8) % used;
         self.disk.flip(path, position, (choice >> 4) as u8 % 8).ok()?;
-        Some(path.clone())
+        Some(Flip { file: path.clone(), position: position as usize, bytes_before: bytes.into() })
     }
 
     /// Clears the disk's capacity limit and its scheduled crash and sync failure.
@@ -414,6 +418,7 @@ impl Node {
             events: (from_raft, to_broker),
             outbox,
             incarnation_id,
+            shutdown: None,
             raft_sync_ends_at: None,
             wal_sync_ends_at: None,
             sync_timeout,
@@ -585,6 +590,11 @@ impl Running {
         partitions.any(|partition| !partition.open_transactions().is_empty())
     }
 
+    /// Starts a controlled shutdown, unless it has begun.
+    pub fn begin_shutdown(&mut self) {
+        self.shutdown.get_or_insert_with(|| self.broker.controlled_shutdown());
+    }
+
     /// Returns the membership of the metadata Raft group, as this node sees it.
     pub fn group(&self) -> GroupStatus {
         self.raft.handle().group()
@@ -625,6 +635,7 @@ fn settings(id: BrokerId, scenario: &Scenario) -> NodeSettings {
         ("node.id", id.to_string()),
         ("listeners", format!("PLAINTEXT://{},CONTROLLER://{}", client_address(id), address(id))),
         ("controller.listener.names", "CONTROLLER".to_owned()),
+        ("log.index.interval.bytes", INDEX_INTERVAL_BYTES.to_string()),
         ("raft.entries.memory.bytes", RAFT_MEMORY_BYTES.to_string()),
         ("auto.balance.enable", scenario.auto_balances.to_string()),
     ];

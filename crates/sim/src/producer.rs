@@ -11,13 +11,15 @@ use tidelog_broker::partition::{
     rejected_batches::{BatchSequence, RejectedBatches},
 };
 use tidelog_types::{
-    Entry, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
+    Acks, BrokerId, Entry, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
+    TopicIdPartition, Uuid,
 };
 use tracing::{debug, info};
 
 use crate::{
     consumer::{leader_partition, node_of_process},
     invariants::ClusterModel,
+    leader_acks::LeaderAck,
     libc_overrides,
     node::Node,
     planted_bugs::{self, PlantedBug},
@@ -47,6 +49,8 @@ pub struct Producer {
     id: ProducerId,
     partition: TopicIdPartition,
     is_idempotent: bool,
+    /// Whether it writes with `acks=1`. It then sends each batch only once.
+    has_leader_acks: bool,
     /// The percentage of steps in which the producer creates a batch.
     batch_rate: u32,
     /// The percentage of requests whose response is delayed.
@@ -108,6 +112,7 @@ struct Request {
     /// The batch's identity as the broker tracks it for rejections.
     sent: Option<BatchSequence>,
     entry: Entry,
+    acks: Acks,
     arrives_at: Duration,
     /// The earliest time of the response. Responses leave in order, and until then one for another
     /// partition is outstanding.
@@ -124,6 +129,8 @@ enum RequestStatus {
 /// The broker's response for one batch: its base offset, or an error code.
 struct BatchResponse {
     batch_id: BatchId,
+    crc: u32,
+    node: BrokerId,
     outcome: Result<Offset, ErrorCode>,
 }
 
@@ -134,6 +141,7 @@ impl Producer {
             id,
             partition,
             is_idempotent: true,
+            has_leader_acks: false,
             batch_rate: if mode == Mode::Safety { 12 } else { 1 },
             delayed_percent: DELAYED_PERCENT,
             request_timeout: REQUEST_TIMEOUT,
@@ -156,6 +164,11 @@ impl Producer {
     pub fn without_idempotence(id: ProducerId, partition: TopicIdPartition) -> Producer {
         let producer = Producer::new(id, partition, Mode::Safety);
         Producer { is_idempotent: false, batch_rate: 30, delayed_percent: 0, ..producer }
+    }
+
+    /// A producer with `acks=1`, without idempotence and without retries.
+    pub fn with_leader_acks(id: ProducerId, partition: TopicIdPartition) -> Producer {
+        Producer { has_leader_acks: true, ..Producer::without_idempotence(id, partition) }
     }
 
     /// A new client with one batch. It retries on a new connection until that is acknowledged.
@@ -243,6 +256,13 @@ impl Producer {
     /// appended.
     pub fn disconnect(&mut self) {
         self.abandoned.extend(self.connection.take());
+        self.retry_sent_batches();
+    }
+
+    fn retry_sent_batches(&mut self) {
+        if self.has_leader_acks {
+            self.batches.retain(|batch| !batch.is_sent);
+        }
         self.batches.iter_mut().for_each(|batch| batch.is_sent = false);
     }
 
@@ -279,13 +299,19 @@ impl Producer {
 
     fn on_response(
         &mut self,
-        BatchResponse { batch_id, outcome }: BatchResponse,
+        BatchResponse { batch_id, crc, node, outcome }: BatchResponse,
         model: &mut ClusterModel,
     ) {
         let record = batch_id.record;
         let code = match outcome {
             Ok(base_offset) => {
-                model.committed_log(self.partition).acknowledge(base_offset, batch_id);
+                let partition = self.partition;
+                if self.has_leader_acks {
+                    let ack = LeaderAck { partition, leader: node, base_offset, batch_id, crc };
+                    model.leader_acks.acknowledge(ack);
+                } else {
+                    model.committed_log(partition).acknowledge(base_offset, batch_id);
+                }
                 return self.batches.retain(|batch| batch.record != record);
             }
             Err(code) => code, // the batch may still end up in the log
@@ -314,7 +340,7 @@ impl Producer {
         self.retry_plan = None;
         self.backoff_until =
             now + Duration::from_millis(random.random_range(0..=RETRY_BACKOFF_MAX_MS));
-        self.batches.iter_mut().for_each(|batch| batch.is_sent = false);
+        self.retry_sent_batches();
         if after.bumps_epoch {
             self.epoch.0 += 1;
             self.epoch_start = self.batches.front().map_or(self.next_record, |first| first.record);
@@ -347,6 +373,7 @@ impl Producer {
                 batch_id,
                 sent,
                 entry,
+                acks: if self.has_leader_acks { Acks::Leader } else { planted_bugs::acks() },
                 arrives_at: connection.last_at,
                 respond_after: connection.last_at + Duration::from_millis(held_up_ms),
                 status: RequestStatus::InFlight,
@@ -376,7 +403,7 @@ impl Connection {
         }
         node.clock.install(now);
         self.record_late_rejections();
-        let responses = iter::from_fn(|| self.next_response(now)).collect();
+        let responses = iter::from_fn(|| self.next_response(node.id, now)).collect();
         let arrived = self.requests.iter_mut().filter(|request| request.is_in_flight());
         for request in arrived.take_while(|request| request.arrives_at <= now) {
             let batch = request.entry.batch_header();
@@ -414,15 +441,15 @@ impl Connection {
 
     /// Returns the response to the oldest request, once its outcome is known and its delay has
     /// passed.
-    fn next_response(&mut self, now: Duration) -> Option<BatchResponse> {
+    fn next_response(&mut self, node: BrokerId, now: Duration) -> Option<BatchResponse> {
         let is_in_turn = |first: &mut Request| first.respond_after <= now && first.is_complete();
-        let Request { batch_id, status, .. } = self.requests.pop_front_if(is_in_turn)?;
+        let Request { batch_id, entry, status, .. } = self.requests.pop_front_if(is_in_turn)?;
         let outcome = match status {
             RequestStatus::Appended(_, base_offset) => Ok(base_offset),
             RequestStatus::Rejected(code) => Err(code),
             RequestStatus::InFlight => unreachable!("a completed request is still in flight"),
         };
-        Some(BatchResponse { batch_id, outcome })
+        Some(BatchResponse { batch_id, crc: entry.batch_header().crc, node, outcome })
     }
 }
 
@@ -466,9 +493,13 @@ impl Request {
             true => ClientRetries::Unreliable,
             false => ClientRetries::InOrder,
         };
-        let acks = planted_bugs::acks();
-        let placed =
-            partition.append_from_client(entry, acks, retries, Some(waiter), &mut reservation)?;
+        let placed = partition.append_from_client(
+            entry,
+            self.acks,
+            retries,
+            Some(waiter),
+            &mut reservation,
+        )?;
         Ok(Some(RequestStatus::Appended(wait, placed.base_offset)))
     }
 }

@@ -84,6 +84,10 @@ pub struct Scenario {
     pub has_mirror: bool,
     /// Whether the plain producers are idempotent. If not, nothing may fail.
     pub has_idempotence: bool,
+    /// Whether a further producer writes with `acks=1`.
+    pub has_leader_acks: bool,
+    /// Whether the only random faults are slow links and an operator's planned changes.
+    pub has_only_planned_changes: bool,
     /// Set in a written scenario. Otherwise the controller places the replicas.
     pub placement: Option<Placement>,
 }
@@ -168,6 +172,14 @@ impl Scenario {
         if seed % 12 == 8 {
             return scenario.with_unclean_elections(random);
         }
+        if !is_liveness && seed % 4 == 1 {
+            scenario.has_leader_acks = true;
+            scenario.has_only_planned_changes = seed % 8 == 1;
+            // The check of retention by size must know the fate of every batch.
+            for topic in scenario.topics.iter_mut().filter(|it| it.cleanup == Cleanup::Size) {
+                topic.cleanup = Cleanup::Age;
+            }
+        }
         // Transactions make a run up to three times as expensive.
         if random.random_ratio(1, if is_liveness { 16 } else { 8 }) {
             scenario.add_transactions(random);
@@ -206,6 +218,8 @@ impl Scenario {
             has_mirror: false,
             has_named_group: false,
             has_idempotence: true,
+            has_leader_acks: false,
+            has_only_planned_changes: false,
             placement: Some(Placement { client_topics: &[2, 3, 1], internal_topics: &[1, 3, 2] }),
         }
     }
@@ -400,6 +414,10 @@ impl Scenario {
         Scenario { topics: vec![TopicPlan { name: TOPIC, partitions, cleanup }], ..self }
     }
 
+    pub fn with_leader_acks(self) -> Scenario {
+        Scenario { has_leader_acks: true, ..self }
+    }
+
     /// Adds the topic that an operator may delete.
     pub fn with_temporary_topic(mut self) -> Scenario {
         self.topics.push(TopicPlan {
@@ -419,9 +437,13 @@ impl Scenario {
         Scenario { replicas: client_topics.len() as i16, placement, ..self }
     }
 
+    pub fn with_default_timings(self) -> Scenario {
+        Scenario { timings: Timings::Default { is_real_time: true }, ..self }
+    }
+
     /// Adds the availability rule, and the default timeouts under which it holds.
     pub fn in_liveness_mode(self) -> Scenario {
-        Scenario { mode: Mode::Liveness, timings: Timings::Default { is_real_time: true }, ..self }
+        Scenario { mode: Mode::Liveness, ..self.with_default_timings() }
     }
 
     /// Adds copiers that have no faults of their own.

@@ -87,6 +87,8 @@ pub struct Simulation {
     drift_ppm_max: u32,
     /// When each fault ends.
     repairs: Vec<(Duration, Repair)>,
+    /// The node that is in the controlled shutdown of a rolling restart, and its time down.
+    rolling_restart: Option<(usize, Duration)>,
     deletions: Vec<PendingDeletion>,
     /// Set if the scenario has backups.
     backups: Option<BackupModel>,
@@ -140,6 +142,7 @@ impl Simulation {
             next_timed_checks_at: Duration::ZERO,
             drift_ppm_max: 0,
             repairs: Vec::new(),
+            rolling_restart: None,
             deletions: Vec::new(),
             mirror: None,
             steps: 0,
@@ -246,12 +249,16 @@ impl Simulation {
         planted_bugs::damage_segments(&self.nodes);
         self.run_until(Check::Convergence, "all replicas are the same", |world| {
             world.has_topics()?;
+            if world.rolling_restart.is_some() {
+                return Err("a node is still stopping".to_owned());
+            }
             final_checks::has_converged(&world.model, &world.nodes)?;
             final_checks::read_all_replicas(&world.model, &mut world.nodes)
         });
         self.run_until(Check::Deletion, "the files of removed replicas are deleted", |world| {
             final_checks::are_removed_logs_gone(&world.model, &world.nodes)
         });
+        self.model.leader_acks.check(&self.model.partitions, &self.nodes);
         self.finish_store(&old_backups);
     }
 
@@ -423,7 +430,7 @@ impl Simulation {
         let producer_count = if self.scenario.transactions.is_some() { 1 } else { 2 };
         // Beside a mirror, they write as little as in liveness mode.
         let load = if self.scenario.has_mirror { Mode::Liveness } else { self.scenario.mode };
-        for id in model.partitions.keys() {
+        for (id, committed_log) in &model.partitions {
             clients.entry(*id).or_insert_with(|| {
                 let new_producer = |_| {
                     *producers_started += 1;
@@ -432,7 +439,11 @@ impl Simulation {
                         false => Producer::without_idempotence(ProducerId(*producers_started), *id),
                     }
                 };
-                let producers = (0..producer_count).map(new_producer).collect();
+                let mut producers = Vec::from_iter((0..producer_count).map(new_producer));
+                if self.scenario.has_leader_acks && committed_log.allows_lost_batches() {
+                    *producers_started += 1;
+                    producers.push(Producer::with_leader_acks(ProducerId(*producers_started), *id));
+                }
                 PartitionClients { producers, consumer: Consumer::new(*id) }
             });
         }

@@ -48,6 +48,10 @@ pub enum Situation {
     /// A leader committed batches that were damaged on its disk, and no follower had its high
     /// watermark yet.
     DamagedBatchesCommitted,
+    /// A planned election waited for a successor that lacked records of `acks=1`.
+    HandoverDelayed,
+    /// A record of `acks=1` was truncated, and is in a saved copy.
+    AcknowledgedWriteSaved,
     /// The only faults were short pauses and slightly slow disks.
     MildSlowness,
     /// A new client wrote long after a node had died for good.

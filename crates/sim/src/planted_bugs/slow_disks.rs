@@ -24,7 +24,7 @@ pub(super) fn tamper_request(request: &mut Request) {
         }
         (
             PlantedBug::SlowWritesNotFinished,
-            Request::FinishWrites { epochs, is_disk_slow: true },
+            Request::FinishWrites { epochs, is_disk_slow: true, .. },
         ) => {
             epochs.clear();
         }

@@ -9,6 +9,7 @@ use rand::{
 };
 use tidelog_metadata::{Reassignment, TopicReference, record::ConfigResource};
 use tidelog_types::BrokerId;
+use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
 use super::{RESTARTS_AFTER, Simulation};
@@ -53,6 +54,9 @@ impl Simulation {
         logging::set_context(self.now, None);
         warn!(?what, "a fault");
         self.availability.iter_mut().for_each(|rule| rule.on_fault(self.now, what.lasting()));
+        if !what.is_routine() {
+            self.model.leader_acks.on_failure();
+        }
         match what {
             FaultKind::PowerLoss { node, down } => self.lose_power(node, down),
             FaultKind::PowerLossAt { node, calls, down } => {
@@ -98,6 +102,7 @@ impl Simulation {
             }
             FaultKind::FullDisk { node, lasts } => {
                 self.nodes[node].fill_disk();
+                self.model.leader_acks.on_lost_copies(self.nodes[node].id);
                 self.repair_after(lasts, Repair::DiskSpace { node });
             }
             FaultKind::Wipe { node, down } => self.wipe(node, down),
@@ -106,10 +111,14 @@ impl Simulation {
                 self.set_clock(node, drift_ppm, date_off_ms);
             }
             FaultKind::Leave { node, down } => {
-                if let Some(running) = &self.nodes[node].running {
-                    running.broker.controlled_shutdown();
+                if let Some(running) = &mut self.nodes[node].running {
+                    running.begin_shutdown();
                     self.repair_after(DRAINS_FOR, Repair::Stop { node, down });
                 }
+            }
+            FaultKind::RollingRestart { node, down } => self.begin_rolling_restart(node, down),
+            FaultKind::SlowLinks { bytes_per_second, lasts } => {
+                self.network.limit_bandwidth(bytes_per_second, self.now + lasts);
             }
             FaultKind::LoseRecords { choice, lag, down } => self.lose_records(choice, lag, down),
             FaultKind::HangUp => self.producers().for_each(Producer::disconnect),
@@ -153,6 +162,14 @@ impl Simulation {
         let now = self.now;
         let due: Vec<_> = self.repairs.extract_if(.., |(at, _)| *at <= now).collect();
         due.into_iter().for_each(|(_, repair)| self.repair(repair));
+        let Some((index, down)) = self.rolling_restart else { return };
+        let shutdown = self.nodes[index].running.as_ref().and_then(|it| it.shutdown.as_ref());
+        match shutdown.map(JoinHandle::is_finished) {
+            Some(false) => return,
+            Some(true) => self.stop(index, down),
+            None => {} // another fault has ended the process
+        }
+        self.rolling_restart = None;
     }
 
     /// Ends the faults of the cluster and of its clients, for the final checks.
@@ -207,6 +224,21 @@ impl Simulation {
     fn block(&mut self, block: Block, lasts: Duration) {
         self.network.block(block);
         self.repair_after(lasts, Repair::Unblock(block));
+    }
+
+    /// Stops a node as an operator would: only while all others run, and keep a quorum without it.
+    fn begin_rolling_restart(&mut self, index: usize, down: Duration) {
+        let runs = |id| self.nodes.iter().any(|node| node.id == id && node.running.is_some());
+        let are_all_up = {
+            let mut brokers = self.model.metadata().cluster().brokers();
+            brokers.all(|broker| broker.is_active() && runs(broker.broker_id))
+        };
+        let may_stop = self.rolling_restart.is_none() && self.voters().is_ok() && are_all_up;
+        let Some(running) = self.nodes[index].running.as_mut().filter(|_| may_stop) else {
+            return info!("skipped: a node is down or stopping");
+        };
+        running.begin_shutdown();
+        self.rolling_restart = Some((index, down));
     }
 
     fn pause(&mut self, index: usize, lasts: Duration) {
@@ -293,9 +325,10 @@ impl Simulation {
             return info!("skipped: the fault could destroy the last copy of some data");
         }
         let may_damage = |directory: &Path| self.model.damage.can_flip(id, directory);
-        if let Some(file) = self.nodes[index].flip(choice, may_damage) {
-            info!(file = %file.display(), "flipped a bit on disk");
-            self.model.damage.flip(id, &file);
+        if let Some(flip) = self.nodes[index].flip(choice, may_damage) {
+            info!(file = %flip.file.display(), "flipped a bit on disk");
+            self.model.damage.flip(id, &flip.file);
+            self.model.leader_acks.on_flip(id, &flip);
             if choice.is_multiple_of(2) {
                 self.scrub_every_second();
             }
@@ -325,6 +358,7 @@ impl Simulation {
         self.stop(index, down);
         self.nodes[index].wipe();
         self.model.damage.replace_disk(id);
+        self.model.leader_acks.on_lost_copies(id);
     }
 
     /// Returns whether another node is the controller and a majority of voters is up without node

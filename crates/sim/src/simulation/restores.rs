@@ -11,7 +11,8 @@ use tidelog_coordinator::{GroupRequest, GroupResponse, partition_for, request::F
 use tidelog_metadata::{image::backup::RestorePhase, is_internal_topic};
 use tidelog_remote::keys;
 use tidelog_types::{
-    Acks, Entry, ErrorCode, Offset, TopicIdPartition, transaction_messages::TransactionResult,
+    Acks, Entry, ErrorCode, Offset, ProducerId, TopicIdPartition,
+    transaction_messages::TransactionResult,
 };
 use tokio::sync::oneshot::Receiver;
 use tracing::info;
@@ -224,7 +225,9 @@ impl Simulation {
     fn repeat_restored_batches(&mut self, ExpectedLog { id, log, .. }: &ExpectedLog<'_>) {
         let batches = log.batches.iter().map(|(batch, _)| (batch.batch_header(), batch));
         let plain = batches.filter(|(it, _)| !it.is_transactional() && it.records_count > 0);
-        let last = BTreeMap::from_iter(plain.map(|(header, batch)| (header.producer_id, batch)));
+        let idempotent = plain.filter(|(it, _)| it.producer_id != ProducerId::NONE);
+        let last =
+            BTreeMap::from_iter(idempotent.map(|(header, batch)| (header.producer_id, batch)));
         for batch in last.into_values().take(2) {
             let [first, retry] = [(); 2].map(|()| self.append_once(*id, batch));
             ensure!(

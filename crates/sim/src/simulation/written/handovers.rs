@@ -1,4 +1,7 @@
-//! Scenarios in which leaders change by plan, while producers without idempotence write.
+//! Scenarios in which leaders change by plan or by a crash, while producers without
+//! idempotence write.
+
+use std::{sync::Arc, time::Duration};
 
 use tidelog_metadata::Reassignment;
 use tidelog_types::BrokerId;
@@ -6,6 +9,7 @@ use tidelog_types::BrokerId;
 use super::{WrittenScenario, steps::ms};
 use crate::{
     fault_plan::FaultKind::*,
+    liveness,
     planted_bugs::PlantedBug::*,
     scenario_config::{Scenario, TOPIC},
     simulation::Simulation,
@@ -37,7 +41,7 @@ pub const SCENARIOS: &[WrittenScenario] = &[
         steps: |world| {
             // The first move ends the leader epoch, but keeps the leader.
             for replicas in [[2, 3, 4], [4, 3, 1]] {
-                world.move_to(replicas.map(BrokerId));
+                world.move_to(&replicas.map(BrokerId));
             }
             let node = world.leader();
             world.inject(Decommission { node });
@@ -45,17 +49,70 @@ pub const SCENARIOS: &[WrittenScenario] = &[
             world.run_for(ms(100));
         },
     },
+    WrittenScenario {
+        name: "leader-stops-while-its-followers-lag",
+        planted_bugs: &[SuccessorNotAwaited],
+        cluster: |plain| plain.with_default_timings().with_leader_acks(),
+        steps: |world| {
+            let node = world.leader();
+            world.let_followers_lag(ms(3000));
+            world.inject(RollingRestart { node, down: ms(50) });
+            world.wait_until_out_of_sync(node);
+            world.wait_until_in_sync();
+        },
+    },
+    WrittenScenario {
+        name: "leader-moves-away-while-its-followers-lag",
+        planted_bugs: &[SuccessorNotAwaited],
+        cluster: |plain| plain.with_default_timings().with_leader_acks(),
+        steps: |world| {
+            world.let_followers_lag(ms(3000));
+            world.move_to(&[3, 1].map(BrokerId));
+        },
+    },
+    WrittenScenario {
+        name: "followers-receive-one-response-for-seconds",
+        planted_bugs: &[],
+        cluster: |plain| plain.with_default_timings().with_leader_acks(),
+        steps: |world| {
+            let before = Arc::clone(world.model.metadata());
+            world.inject(SlowLinks { bytes_per_second: 2_000, lasts: ms(8000) });
+            world.run_for(ms(8000));
+            liveness::check_leaders_unchanged(&before, world.model.metadata());
+        },
+    },
+    WrittenScenario {
+        name: "leader-dies-while-its-followers-lag",
+        planted_bugs: &[TruncatedRecordsNotSaved],
+        cluster: |plain| plain.with_leader_acks(),
+        steps: |world| {
+            world.let_followers_lag(ms(500));
+            world.restart(world.leader());
+        },
+    },
 ];
 
 impl Simulation {
-    fn move_to(&mut self, replicas: [BrokerId; 3]) {
+    /// Slows the links down for this time, and waits until the followers lack records of `acks=1`.
+    fn let_followers_lag(&mut self, lasts: Duration) {
+        self.inject(SlowLinks { bytes_per_second: 10_000, lasts });
+        self.run_for(ms(300));
+    }
+
+    fn move_to(&mut self, replicas: &[BrokerId]) {
         self.run_for(ms(100));
         let id = self.first_partition(TOPIC);
-        self.request(&Reassignment {
-            topic: TOPIC.into(),
-            partition: 0,
-            replicas: Some(replicas.into()),
-        });
-        self.wait_until("the move has ended", |world| world.model.state(id).replicas == replicas);
+        self.model.reassigned.insert((TOPIC.to_owned(), 0));
+        let wanted =
+            Reassignment { topic: TOPIC.into(), partition: 0, replicas: Some(replicas.into()) };
+        // A client repeats a request whose handover the leader has rejected.
+        self.repeat_until(
+            "the move has ended",
+            |world| world.model.state(id).replicas == replicas,
+            |world| {
+                world.request(&wanted);
+                world.run_for(ms(1000));
+            },
+        );
     }
 }
