@@ -20,7 +20,7 @@ use tokio::{
     },
     runtime::{Builder, Runtime},
     sync::watch,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 
 use crate::ports;
@@ -47,6 +47,8 @@ pub enum LinkState {
     Firewalled,
     /// Bytes are delivered after this delay.
     Slow(Duration),
+    /// Each connection carries at most this many bytes a second.
+    Narrow(u32),
 }
 
 impl LinkState {
@@ -274,6 +276,10 @@ async fn pump(
                 return to.shutdown().await;
             }
             to.write_all(&chunk).await?;
+            let link = *state.borrow();
+            if let LinkState::Narrow(bytes_per_second) = link {
+                sleep(Duration::from_secs(chunk.len() as u64) / bytes_per_second).await;
+            }
             continue;
         }
         tokio::select! {

@@ -98,9 +98,29 @@ impl Finding {
     /// If there is no command, or it fails.
     pub fn run_command(&self, flags: &str) {
         assert!(self.command.starts_with("tidelog "), "{self:?}");
-        let (code, output) = run_line(&format!("{} {flags}", self.command));
-        assert_eq!(code, 0, "{}: {output}", self.command);
+        succeed(&format!("{} {flags}", self.command));
     }
+
+    /// Runs the command that the remedy quotes and that begins with `start`, with more flags.
+    /// Returns its output.
+    ///
+    /// # Panics
+    /// If there is no such command, or it fails.
+    pub fn run_quoted(&self, start: &str, flags: &str) -> String {
+        let mut quoted = self.remedy.split('`').skip(1).step_by(2);
+        let command = quoted.find(|command| command.starts_with(start));
+        succeed(&format!("{} {flags}", command.unwrap_or_else(|| panic!("no {start}: {self:?}"))))
+    }
+}
+
+/// Like [`run_line`], but returns only the output.
+///
+/// # Panics
+/// If the line fails.
+pub fn succeed(line: &str) -> String {
+    let (code, output) = run_line(line);
+    assert_eq!(code, 0, "{line}: {output}");
+    output
 }
 
 fn parse(output: &str) -> Option<Vec<Finding>> {

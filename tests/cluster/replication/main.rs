@@ -26,6 +26,7 @@ mod deleted_records_stay_deleted;
 mod failover;
 mod followers_respond_as_kafkas_do;
 mod groups;
+mod kept_records;
 mod mirrors_survive_a_broken_source;
 mod moves;
 mod real_timeouts;
