@@ -6,6 +6,7 @@ import socket
 import subprocess
 import time
 import urllib.request
+from collections import deque
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from harness.checks import Failed
 
 NODES = (1, 2, 3)
 READY_SECONDS_MAX = 120
+LOG_TAIL_LINES = 30
 
 
 @dataclass(frozen=True)
@@ -169,6 +171,14 @@ class Cluster:
     def kill(self) -> None:
         for node in self.nodes:
             node.kill()
+
+
+def show_log_ends(home: Path) -> None:
+    """Prints the end of each node's log below `home`, for the summary of scripts/test."""
+    for log in sorted([*home.glob("node-*.log"), *home.glob("*/node-*.log")]):
+        with open(log, errors="replace") as lines:
+            end = "".join(deque(lines, maxlen=LOG_TAIL_LINES)).rstrip()
+        print(f"==== log of the node in {log.with_suffix('')}\n{end}\n==== end of log", flush=True)
 
 
 def link_target(link: Path) -> str:

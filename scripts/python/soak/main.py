@@ -28,7 +28,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from harness.checks import Failed, Trend
-from harness.cluster import NODES, Cluster, Node, Usage
+from harness.cluster import NODES, Cluster, Node, Usage, show_log_ends
 from harness.run import Run
 
 try:
@@ -72,6 +72,7 @@ def main() -> int:
         soak.end()
     print(json.dumps(soak.report(), indent=2))
     if soak.problems:
+        show_log_ends(home)
         print(f"FAILED: {'; '.join(soak.problems)}\nThe nodes' data and logs are kept in {home}")
         return 1
     shutil.rmtree(home)

@@ -175,7 +175,7 @@ class OperatedCluster:
     def attempt(self, *words: object) -> tuple[int, str, str]:
         """Runs a command once, and adds it to the cluster's commands.log."""
         arguments = [*map(str, words)]
-        if words[0] != "wal":  # that works on a data directory
+        if words[0] != "wal" and "-b" not in arguments:  # `wal` works on a data directory
             arguments.append(f"--bootstrap-servers={self.bootstrap}")
         text, began = " ".join(["tidelog", *arguments]), time.strftime("%H:%M:%S")
         process = self.run.adopt(subprocess.Popen(

@@ -10,9 +10,11 @@ from pathlib import Path
 from harness.checks import Failed
 from harness.run import Run
 from soak.actions import NotNow, Operator
+from soak.advice import follow_advice
 from soak.damage import damage_chunk, damage_follower
 from soak.deployment import Deployment, in_parallel
 from soak.groups import grow_topic, reset_running_group, stop_groups
+from soak.leader_acks import change_leaders_beside_acks_1
 from soak.losses import elect_uncleanly, force_promotion, split_cluster
 from soak.schema_losses import elect_stale_schemas, restore_schemas
 
@@ -25,14 +27,15 @@ ACTIONS: dict[str, Callable[[Operator], None]] = {action.__name__: action for ac
     Operator.restore_topic_as, Operator.restore_drill, Operator.delete_group,
     Operator.create_mirror, Operator.move_consumer, Operator.promote_topics, force_promotion,
     split_cluster, elect_uncleanly, damage_follower, damage_chunk, restore_schemas,
-    elect_stale_schemas, grow_topic, stop_groups, reset_running_group)}
+    elect_stale_schemas, grow_topic, stop_groups, reset_running_group,
+    change_leaders_beside_acks_1, follow_advice)}
 # One round has each action once. Several also tier or promote topics.
 ROUND = [name for name in ACTIONS if name != "upgrade_node"]
 # These come in about the first two thirds of a round, so that a slow machine reaches them too.
 EARLY = dict.fromkeys(["change_one_default", "force_promotion", "split_cluster", "elect_uncleanly",
                        "damage_follower", "damage_chunk", "restore_drill", "restore_schemas",
                        "elect_stale_schemas", "grow_topic", "stop_groups",
-                       "reset_running_group"], 0.6)
+                       "reset_running_group", "change_leaders_beside_acks_1", "follow_advice"], 0.6)
 # What runs between the upgrades of two nodes. The others would meet the old release's own faults.
 DURING_UPGRADE = ["move_replicas", "kill_node", "add_partitions", "start_tiering", "switch_backups",
                   "change_cleanup_policy", "fail_store"]
