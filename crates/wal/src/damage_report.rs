@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 
-use tidelog_base::lock;
 use tidelog_types::Offset;
 
 use crate::{
@@ -10,6 +9,7 @@ use crate::{
     log_state::LogState,
     segment::{DamageLocation, base_of},
     shared_state::{LogInner, WalShared, partition_dir},
+    sync::lock,
 };
 
 /// The maximum number of damaged ranges that reads record for one partition. Further ranges have to

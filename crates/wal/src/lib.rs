@@ -37,6 +37,7 @@ mod segment_repair;
 mod shared_state;
 mod spill;
 mod summary_loader;
+mod sync;
 mod thread_waker;
 #[cfg(any(test, feature = "test-fs"))]
 mod threadless_wal;

@@ -4,7 +4,7 @@ use std::{
     ops::Bound,
     path::PathBuf,
     sync::{Arc, atomic::Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Buf as _;
@@ -15,6 +15,7 @@ use crate::{
     ReadError, Wal,
     checkpoint::{read_file, write_synced},
     shared_state::{LogInner, WalShared},
+    sync,
 };
 
 /// The size of one read. A group commit may have to wait for it.
@@ -79,12 +80,12 @@ impl Scrubber {
         if !delay.is_zero() {
             return delay.min(DELAY_MAX);
         }
-        let started = Instant::now();
+        let started = sync::now();
         let Some(bytes) = self.read_next() else { return DELAY_MAX };
         self.cursor.paid_until += time_for(bytes);
         self.cursor.verified_bytes += bytes;
         self.shared.metrics.scrub_bytes.inc_by(bytes);
-        started.elapsed() * DELAY_FACTOR
+        sync::elapsed(started) * DELAY_FACTOR
     }
 
     /// Measures the logs and stores the cursor. Its loss only repeats work, so it is not synced.

@@ -10,7 +10,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use tidelog_base::lock;
 use tidelog_journal::error::DiskError;
 use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Entry, Offset};
 
@@ -20,6 +19,7 @@ use crate::{
     files::file_cache::FileCache,
     segment::{CompactedSegment, CompactedWriter, discard_output, has_valid_crc},
     shared_state::{LogInner, WalShared, partition_dir},
+    sync::lock,
 };
 
 /// The most bytes that one step copies.

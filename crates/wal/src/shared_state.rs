@@ -4,14 +4,10 @@ use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Range,
     path::{Path, PathBuf},
-    sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard, atomic::Ordering},
     time::{Duration, Instant},
 };
 
-use tidelog_base::lock;
 use tidelog_journal::{
     chain::FilePool, direct_io_memory::Staged, env::FileSystem, error::DiskError,
 };
@@ -29,6 +25,7 @@ use crate::{
     retention::RetentionCheck,
     segment::{CompactedSegment, SegmentReader},
     segment_repair::RepairJob,
+    sync::{self, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, lock},
     thread_waker::ThreadWaker,
     wal_directory::Pairing,
     write::{
@@ -356,7 +353,7 @@ impl WalShared {
         // With `wal.dir`, only early files bring a group commit to the segments' volume.
         let has_early_files = self.early_files.as_ref().is_some_and(|pool| pool.in_use() > 0);
         match self.config.wal_dir.is_none() || has_early_files {
-            true => self.disk_cost().background_bytes_max(Instant::now()),
+            true => self.disk_cost().background_bytes_max(sync::now()),
             false => BACKGROUND_BYTES_MAX,
         }
     }
@@ -539,7 +536,7 @@ impl WriteQueue {
     /// Appends a frame to the queue.
     pub(crate) fn push(&mut self, frame: QueuedFrame) {
         // Read the clock once per group, not once per frame.
-        self.waiting_since.get_or_insert_with(Instant::now);
+        self.waiting_since.get_or_insert_with(sync::now);
         self.frames.push_back(frame);
     }
 

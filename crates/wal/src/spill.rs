@@ -26,13 +26,9 @@ use std::{
     time::Instant,
 };
 
-use tidelog_base::lock;
 use tidelog_journal::error::{DiskError, Fatal};
 use tidelog_types::{Offset, TopicIdPartition};
 
-#[cfg(not(test))]
-use self::plan::{checkpoint_partition, from_checkpoint_on, list_combined_snapshot};
-pub(crate) use self::rename_stray_log_dirs::was_renamed_as_stray;
 use self::{
     enforce_retention::RetentionScan,
     pace::SpillPace,
@@ -44,11 +40,6 @@ use self::{
     tail_cache_eviction::{Evictable, MemoryPeaks},
     write_combined_snapshot::CombinedFiles,
 };
-// Tests use wrappers of these functions that can plant a bug by disabling one crash rule.
-#[cfg(test)]
-use crate::tests::planted_bugs::{
-    checkpoint_partition, from_checkpoint_on, list_combined_snapshot,
-};
 use crate::{
     checkpoint::Checkpoint,
     config::Durability,
@@ -58,7 +49,17 @@ use crate::{
     partition_log::Snapshot,
     segment::Segments,
     shared_state::{DiskUser, LogInner, WalShared},
+    sync::{self, lock},
     threads::Step,
+};
+
+#[cfg(not(test))]
+use self::plan::{checkpoint_partition, from_checkpoint_on, list_combined_snapshot};
+pub(crate) use self::rename_stray_log_dirs::was_renamed_as_stray;
+// Tests use wrappers of these functions that can plant a bug by disabling one crash rule.
+#[cfg(test)]
+use crate::tests::planted_bugs::{
+    checkpoint_partition, from_checkpoint_on, list_combined_snapshot,
 };
 
 /// The state of the spill thread.
@@ -259,7 +260,7 @@ impl Spill {
             snapshot_interval: self.snapshot_interval(),
             is_closing: self.shared.is_writer_done(),
         };
-        let (started, cost) = (Instant::now(), self.shared.disk_cost());
+        let (started, cost) = (sync::now(), self.shared.disk_cost());
         self.files.set_remote(cost.is_remote());
         SpillPass {
             effects: effects.into(),
@@ -486,7 +487,7 @@ impl Spill {
         self.count_segments();
         let metrics = &self.shared.metrics;
         metrics.wal_segments.set(self.shared.pool.live_files().len() as i64);
-        metrics.spill_duration.observe(pass.started.elapsed().as_secs_f64());
+        metrics.spill_duration.observe(sync::elapsed(pass.started).as_secs_f64());
         if self.shared.has_log_start_waits()
             && self.shared.config.durability == Durability::PageCache
         {

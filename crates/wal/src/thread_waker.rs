@@ -1,13 +1,13 @@
 //! Wakes a sleeping background thread, at almost no cost while the thread is awake.
 
 use std::{
-    sync::{
-        OnceLock,
-        atomic::{AtomicBool, Ordering},
-    },
-    thread::{self, Thread},
+    sync::{OnceLock, atomic::Ordering},
     time::Duration,
 };
+
+use crate::sync::{self, AtomicBool, Thread};
+#[cfg(test)]
+use crate::tests::interleavings::Race;
 
 /// A wakeup signal with one waiting thread and any number of notifiers.
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ pub(crate) struct ThreadWaker {
 impl ThreadWaker {
     /// Registers the calling thread as the one to wake.
     pub(crate) fn register_current_thread(&self) {
-        self.sleeper.get_or_init(thread::current);
+        self.sleeper.get_or_init(sync::current_thread);
     }
 
     /// Wakes the registered thread. A signal sent while the thread is awake is not lost: its next
@@ -44,8 +44,11 @@ impl ThreadWaker {
     /// Sleeps until `wake` is called or `timeout` has passed.
     pub(crate) fn wait(&self, timeout: Duration) {
         self.is_asleep.store(true, Ordering::SeqCst);
-        if !self.is_signalled.load(Ordering::SeqCst) {
-            thread::park_timeout(timeout);
+        let is_signalled = self.is_signalled.load(Ordering::SeqCst);
+        #[cfg(test)]
+        let is_signalled = is_signalled && !Race::LostWakeup.is_planted();
+        if !is_signalled {
+            sync::park_timeout(timeout);
         }
         self.is_asleep.store(false, Ordering::SeqCst);
         // Unlike a store, a swap also acquires the work of a signal that it clears.

@@ -1,18 +1,14 @@
 //! Spawns the WAL's background threads. Each thread loops over a `step()` function, which a test or
 //! the simulator can call directly instead.
 
-use std::{
-    io,
-    sync::Arc,
-    thread::{self, JoinHandle},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use tidelog_base::thread_priority;
-use tidelog_journal::error::{Fatal, die};
+use tidelog_journal::error::Fatal;
 
 use crate::{
     shared_state::{Wakers, WalShared},
+    sync::{JoinHandle, die, spawn_thread},
     thread_waker::ThreadWaker,
 };
 
@@ -42,7 +38,7 @@ pub(crate) fn spawn(
     shared: &Arc<WalShared>,
     waker: fn(&Wakers) -> &ThreadWaker,
     step: impl FnMut() -> Result<Step, Fatal> + Send + 'static,
-) -> io::Result<JoinHandle<()>> {
+) -> io::Result<JoinHandle> {
     spawn_as(thread_priority::shorten_slice, name, shared, waker, step)
 }
 
@@ -52,7 +48,7 @@ pub(crate) fn spawn_in_background(
     shared: &Arc<WalShared>,
     waker: fn(&Wakers) -> &ThreadWaker,
     step: impl FnMut() -> Result<Step, Fatal> + Send + 'static,
-) -> io::Result<JoinHandle<()>> {
+) -> io::Result<JoinHandle> {
     spawn_as(thread_priority::lower_priority, name, shared, waker, step)
 }
 
@@ -60,11 +56,8 @@ pub(crate) fn spawn_in_background(
 pub(crate) fn spawn_once(
     name: &str,
     work: impl FnOnce() + Send + 'static,
-) -> io::Result<JoinHandle<()>> {
-    thread::Builder::new().name(name.to_owned()).spawn(move || {
-        thread_priority::shorten_slice();
-        work();
-    })
+) -> io::Result<JoinHandle> {
+    spawn_thread(name, thread_priority::shorten_slice, work)
 }
 
 fn spawn_as(
@@ -73,10 +66,9 @@ fn spawn_as(
     shared: &Arc<WalShared>,
     waker: fn(&Wakers) -> &ThreadWaker,
     mut step: impl FnMut() -> Result<Step, Fatal> + Send + 'static,
-) -> io::Result<JoinHandle<()>> {
+) -> io::Result<JoinHandle> {
     let shared = Arc::clone(shared);
-    thread::Builder::new().name(name.to_owned()).spawn(move || {
-        schedule();
+    spawn_thread(name, schedule, move || {
         let waker = waker(&shared.wakers);
         waker.register_current_thread();
         loop {

@@ -7,11 +7,9 @@ use std::{
     ops::RangeInclusive,
     sync::{Arc, Mutex, atomic::Ordering},
     task::{Poll, Waker},
-    thread::JoinHandle,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use tidelog_base::lock;
 use tidelog_journal::{
     env::{FileSystem, concurrently},
     error::DiskError,
@@ -37,6 +35,7 @@ use crate::{
     shared_state::{LogInner, WalShared},
     spill::Spill,
     summary_loader::SummaryLoader,
+    sync::{self, JoinHandle, lock},
     threads::{Step, spawn, spawn_in_background, spawn_once},
     wal_directory,
     write::{
@@ -92,7 +91,7 @@ pub struct Wal {
 
 /// The resources that are released when the WAL closes: its threads and the directory lock.
 struct WalResources {
-    threads: Mutex<Vec<JoinHandle<()>>>,
+    threads: Mutex<Vec<JoinHandle>>,
     directory: Mutex<Option<Box<dyn Send + Sync>>>,
 }
 
@@ -438,7 +437,7 @@ impl Wal {
     /// Returns how long the current group commit has been in flight, if there is one.
     #[must_use]
     pub fn write_in_flight_for(&self) -> Option<Duration> {
-        lock(&self.shared.write_times).in_flight_for(Instant::now())
+        lock(&self.shared.write_times).in_flight_for(sync::now())
     }
 
     /// Returns whether appends wait for more than the next sync: behind a long queue, for memory,
@@ -473,7 +472,7 @@ impl Wal {
     /// than `timeout` together.
     #[must_use]
     pub fn is_disk_slow(&self, timeout: Duration) -> bool {
-        lock(&self.shared.write_times).is_slow(Instant::now(), timeout)
+        lock(&self.shared.write_times).is_slow(sync::now(), timeout)
     }
 
     /// Summarises the group commits since the last summary, if there is a new one.
@@ -500,10 +499,10 @@ impl Wal {
         self.shared.wakers.writer.wake();
         // Join the writer first, because the other threads still have to process its last frames.
         if let Some(writer) = threads.next() {
-            join(writer);
+            writer.join();
         }
         self.shared.set_writer_done();
-        threads.for_each(join);
+        threads.for_each(JoinHandle::join);
         self.finish_close()
     }
 
@@ -548,7 +547,7 @@ impl Wal {
             "wal-filler",
             shared,
             |w| &w.preallocator,
-            move || preallocator.resize_and_step(Instant::now()),
+            move || preallocator.resize_and_step(sync::now()),
         )?);
         threads.push(spawn_once("wal-reader", move || reader.serve())?);
         threads.push(spawn_once("wal-summaries", move || while summaries.step() != Step::Done {})?);
@@ -564,9 +563,4 @@ impl Wal {
         state.is_suspect = self.shared.unknown_suspect.load(Ordering::Acquire);
         state
     }
-}
-
-fn join(thread: JoinHandle<()>) {
-    // A thread that panicked has already reported it.
-    let _ = thread.join();
 }

@@ -25,6 +25,7 @@ use crate::{
     files::file_cache::FileCache,
     segment::roll_tracker,
     shared_state::{LogInner, WalShared, partition_dir},
+    sync,
     threads::Step,
 };
 
@@ -93,7 +94,7 @@ impl Cleaner {
             rewriter,
             config,
             throttle: Throttle::new(config.io_bytes_per_second),
-            started: Instant::now(),
+            started: sync::now(),
             run: None,
             interrupted: None,
             requested: None,
@@ -109,7 +110,7 @@ impl Cleaner {
         if self.shared.is_writer_done() {
             return self.stop();
         }
-        let began = self.started.elapsed();
+        let began = sync::elapsed(self.started);
         self.observe_load(began);
         self.on_request();
         if self.throttle.is_throttled(began) {
@@ -160,7 +161,7 @@ impl Cleaner {
         if pass.is_some_and(|pass| !pass.log.settings().is_internal) {
             let mut due = VecDeque::from(self.shared.all_logs());
             due.retain(|log| log.settings().is_internal && self.is_due(log, time.expiry_ms));
-            let began = self.started.elapsed();
+            let began = sync::elapsed(self.started);
             assert!(self.interrupted.is_none(), "a compaction run was interrupted twice");
             let run = CleanerRun { time, began, due, pass: None, sealing: Vec::new() };
             if !run.due.is_empty() {
@@ -183,7 +184,7 @@ impl Cleaner {
     ) -> Result<Step, Fatal> {
         match result {
             Ok(PassProgress::Worked(bytes)) => {
-                let now = self.started.elapsed();
+                let now = sync::elapsed(self.started);
                 self.observe_load(now);
                 self.throttle.spend(bytes, now - began, now);
                 return Ok(Step::Worked);
@@ -274,7 +275,7 @@ impl Cleaner {
     /// Scans all logs for those due for compaction, if a run has been requested.
     fn begin_run(&mut self) -> Option<CleanerRun> {
         let time = self.requested.take()?;
-        let began = self.started.elapsed();
+        let began = sync::elapsed(self.started);
         self.prune_uncleanable();
         self.measure_tombstone_wait(time.expiry_ms);
         let mut due: Vec<(f64, Arc<LogInner>)> = Vec::new();
@@ -315,7 +316,7 @@ impl Cleaner {
     fn resume_run(&mut self) -> Option<CleanerRun> {
         let mut run = self.paused.take()?;
         assert!(run.pass.is_none() && run.due.is_empty(), "a compaction run paused with work left");
-        let now_ms = run.time_at(self.started.elapsed()).expiry_ms;
+        let now_ms = run.time_at(sync::elapsed(self.started)).expiry_ms;
         run.sealing.retain(|(id, earlier_end)| {
             let Some(log) = self.shared.logs().get(id).cloned() else { return false };
             let sealed_end = sealed_end(&log);
@@ -366,7 +367,7 @@ impl Cleaner {
     fn next_pass(&self, run: &mut CleanerRun) -> Option<CleanerPass> {
         let log = run.due.pop_front()?;
         let limits = self.config_if_cleanable(&log)?;
-        let time = run.time_at(self.started.elapsed());
+        let time = run.time_at(sync::elapsed(self.started));
         let dirty_log = self.check_dirty(&log, &limits, time.expiry_ms)?;
         let bytes_max = self.interrupted.as_ref().map_or(u64::MAX, |_| INTERRUPTING_DEDUPE_BYTES);
         let keys = OffsetMap::new(self.config.dedupe_bytes.min(bytes_max), secret());

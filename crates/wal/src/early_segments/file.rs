@@ -4,13 +4,9 @@
 use std::{
     io::{self, IoSlice},
     path::{Path, PathBuf},
-    sync::{
-        Arc, Mutex, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+    sync::{Arc, Mutex, OnceLock, atomic::Ordering},
 };
 
-use tidelog_base::lock;
 use tidelog_journal::{
     buffer_pool::DiskBuffer,
     direct_write::DirectWrite,
@@ -19,7 +15,10 @@ use tidelog_journal::{
 };
 use tidelog_types::Offset;
 
-use crate::config::WalConfig;
+use crate::{
+    config::WalConfig,
+    sync::{AtomicBool, AtomicU64, lock},
+};
 
 static ZEROS: [u8; DIRECT_ALIGN] = [0; DIRECT_ALIGN];
 

@@ -8,14 +8,10 @@
 use std::{
     collections::VecDeque,
     path::{Path, PathBuf},
-    sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard, atomic::Ordering},
     time::{Duration, Instant},
 };
 
-use tidelog_base::lock;
 use tidelog_journal::{
     env::{Caching, FileSystem, OpenMode},
     error::{DiskError, Fatal, sync_dir},
@@ -27,6 +23,7 @@ use crate::{
     files::file_deletion::{DeletionQueue, is_scheduled_for_delete},
     segment::remove_if_exists,
     shared_state::wal_dir,
+    sync::{self, AtomicBool, AtomicU64, lock},
 };
 
 /// The number of files kept ready while partitions are requesting them.
@@ -94,7 +91,7 @@ impl EarlyFilePool {
     /// an empty pool is refilled soon.
     pub(crate) fn take(&self, in_flight_bytes: u64, config: &WalConfig) -> Option<Arc<EarlyFile>> {
         let mut ready = self.ready();
-        ready.last_request = Some(Instant::now());
+        ready.last_request = Some(sync::now());
         let bytes_min = self.own_sync_bytes_min();
         ready.files.pop_front_if(|file| in_flight_bytes >= file.bytes_to_begin(config, bytes_min))
     }
@@ -116,7 +113,7 @@ impl EarlyFilePool {
     /// one.
     pub(super) fn take_covered(&self, bytes_min: u64) -> Option<Arc<EarlyFile>> {
         let mut ready = self.ready();
-        ready.last_request = Some(Instant::now());
+        ready.last_request = Some(sync::now());
         ready.files.pop_front_if(|file| file.is_covered() && file.initial_bytes >= bytes_min)
     }
 
@@ -228,7 +225,9 @@ impl EarlyFilePool {
     fn is_in_demand(&self) -> bool {
         let ready = self.ready();
         !ready.is_disabled
-            && ready.last_request.is_some_and(|last_request| last_request.elapsed() < IDLE_TIMEOUT)
+            && ready
+                .last_request
+                .is_some_and(|last_request| sync::elapsed(last_request) < IDLE_TIMEOUT)
     }
 
     fn next_name(&self) -> (u64, PathBuf) {

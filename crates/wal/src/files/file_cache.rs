@@ -7,14 +7,10 @@ use std::{
     num::NonZeroUsize,
     os::fd::OwnedFd,
     path::Path,
-    sync::{
-        Arc, Mutex, MutexGuard, Weak,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard, Weak, atomic::Ordering},
 };
 
 use lru::LruCache;
-use tidelog_base::lock;
 use tidelog_journal::{
     buffer_pool::DiskBuffers,
     env::{Caching, File, FileSystem, IN_FLIGHT_MAX, OpenMode},
@@ -25,6 +21,7 @@ use tidelog_types::FileBytes;
 use crate::{
     files::{file_deletion::DeletionQueue, recycled_segments::RecycledSegments},
     segment::{SegmentError, sync_error},
+    sync::{AtomicBool, AtomicU64, AtomicUsize, lock},
 };
 
 /// The default limit on files open for writing.

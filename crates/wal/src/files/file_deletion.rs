@@ -16,7 +16,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_base::lock;
 use tidelog_journal::{
     env::{Caching, FileSystem, OpenMode},
     error::{DiskError, Fatal, FsErrorClass, classify},
@@ -26,6 +25,7 @@ use crate::{
     files::file_cache::FileCache,
     segment::{SegmentError, remove_dir, remove_if_exists, write_error},
     shared_state::{LogInner, WalShared, partition_dir},
+    sync::{self, lock},
     threads::Step,
 };
 
@@ -123,7 +123,7 @@ impl DeletionQueue {
             "{} was queued for deletion without being renamed first",
             path.display()
         );
-        let now = Instant::now();
+        let now = sync::now();
         let due = now.checked_add(delay).unwrap_or(now + Duration::from_secs(u32::MAX.into()));
         let mut queue = self.queue();
         let number = queue.next;
@@ -153,14 +153,14 @@ impl DeletionQueue {
     fn next_file(&self, is_urgent: bool) -> Option<DeletedFile> {
         let mut queue = self.queue();
         let first = queue.files.first_entry()?;
-        let is_due = is_urgent || first.key().0 <= Instant::now();
+        let is_due = is_urgent || first.key().0 <= sync::now();
         is_due.then(|| first.remove())
     }
 
     /// Returns the number of files whose delay has expired, up to `FILES_COUNTED_MAX`.
     fn files_due(&self) -> u64 {
         let queue = self.queue();
-        queue.files.range(..=(Instant::now(), u64::MAX)).take(FILES_COUNTED_MAX).count() as u64
+        queue.files.range(..=(sync::now(), u64::MAX)).take(FILES_COUNTED_MAX).count() as u64
     }
 
     fn next_partition(&self) -> Option<DeletedPartition> {

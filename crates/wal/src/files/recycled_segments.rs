@@ -13,8 +13,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_base::lock;
 use tidelog_journal::env::{Caching, FileSystem, OpenMode};
+
+use crate::sync::{self, lock};
 
 /// The maximum number of files kept for recycling. `BYTES_MAX` limits their total size.
 const FILES_MAX: usize = 64;
@@ -43,7 +44,7 @@ impl RecycledSegments {
             && files.len() < FILES_MAX
             && kept.saturating_add(bytes) <= BYTES_MAX;
         if is_kept {
-            files.push(RecycledFile { path: path.to_owned(), bytes, since: Instant::now() });
+            files.push(RecycledFile { path: path.to_owned(), bytes, since: sync::now() });
         }
         is_kept
     }
@@ -78,7 +79,7 @@ impl RecycledSegments {
     /// for deletion.
     pub(crate) fn evict(&self, all: bool) -> Vec<PathBuf> {
         let is_expired =
-            |recycled: &mut RecycledFile| all || recycled.since.elapsed() >= IDLE_TIMEOUT;
+            |recycled: &mut RecycledFile| all || sync::elapsed(recycled.since) >= IDLE_TIMEOUT;
         self.lock().extract_if(.., is_expired).map(|recycled| recycled.path).collect()
     }
 

@@ -2,14 +2,9 @@
 
 use std::{
     ops::Range,
-    sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
-    time::Instant,
+    sync::{Arc, Mutex, MutexGuard, atomic::Ordering::Relaxed},
 };
 
-use tidelog_base::lock;
 use tidelog_types::{Entry, Offset};
 
 use crate::{
@@ -27,8 +22,12 @@ use crate::{
         TimestampCandidates, contains_records,
     },
     shared_state::{LogInner, WalShared},
+    sync::{self, AtomicU32, lock},
     threads::Step,
 };
+
+#[cfg(test)]
+use crate::tests::interleavings::Race;
 
 /// The maximum number of bytes read ahead for one stream.
 const AHEAD_BYTES_MAX: u64 = 4 << 20;
@@ -167,7 +166,10 @@ impl ColdReader {
             .inspect_err(|error| self.shared.report_read_error(log, truncation_count, error))?;
         let SegmentRead { chunks, file, next, .. } = self.read(log, read, read.allows_sendfile)?;
         // After an unclean election, these may be other records than the caller's aborts describe.
-        if log.state().truncation_count != read.truncation_count {
+        let is_truncated = log.state().truncation_count != read.truncation_count;
+        #[cfg(test)]
+        let is_truncated = is_truncated && !Race::StaleRead.is_planted();
+        if is_truncated {
             return Err(ReadError::Busy);
         }
         aborts.retain(|abort| abort.first_offset < next);
@@ -214,7 +216,7 @@ impl ColdReader {
         read: &ColdRead,
         allows_sendfile: bool,
     ) -> Result<SegmentRead, ReadError> {
-        let started = Instant::now();
+        let started = sync::now();
         self.shared.metrics.cold_reads.inc();
         if log.is_removed() {
             return Err(ReadError::Closed);
@@ -232,7 +234,7 @@ impl ColdReader {
         metrics.cold_reads_ahead.inc_by(u64::from(result.is_ahead));
         metrics.cold_read_bytes.inc_by(result.bytes() as u64);
         metrics.cold_sent_bytes.inc_by(result.file.as_ref().map_or(0, |file| file.len as u64));
-        metrics.cold_read_duration.observe(started.elapsed().as_secs_f64());
+        metrics.cold_read_duration.observe(sync::elapsed(started).as_secs_f64());
         Ok(result)
     }
 

@@ -2,19 +2,23 @@
 //! end when they are idle.
 
 use std::{
-    sync::{Condvar, Mutex, MutexGuard, PoisonError},
-    thread::{self, Scope},
-    time::{Duration, Instant},
+    io,
+    sync::{Mutex, MutexGuard},
+    time::Duration,
 };
 
-use tidelog_base::lock;
 use tidelog_journal::env::IN_FLIGHT_MAX;
 
 use super::{
     cold_reader::{ColdJob, ColdReader},
     read_queue::{BLOCKED_AFTER, QueuedRead, ReadClass, ReadLimits, ReadMode, ReadQueue},
 };
-use crate::{segment::REMOTE_READ_BYTES, shared_state::WalShared, threads::Step};
+use crate::{
+    segment::REMOTE_READ_BYTES,
+    shared_state::WalShared,
+    sync::{self, Condvar, lock},
+    threads::Step,
+};
 
 /// The maximum number of queued jobs of one class.
 const JOBS_MAX: usize = 4096;
@@ -53,7 +57,7 @@ impl ReaderThreads {
     /// Wakes a thread if a job can start, or if no thread would notice when one can.
     fn unlock_and_wake(&self, state: MutexGuard<'_, ReaderState>, limits: ReadLimits) {
         let is_needed = state.queue.waiting() > 0
-            && (!state.is_polled || state.queue.next_mode(limits, Instant::now()).is_some());
+            && (!state.is_polled || state.queue.next_mode(limits, sync::now()).is_some());
         drop(state);
         if is_needed {
             self.wakeup.notify_one();
@@ -64,15 +68,14 @@ impl ReaderThreads {
     fn wait(&self, limits: ReadLimits) -> bool {
         let mut state = lock(&self.state);
         let has_jobs = state.queue.waiting() > 0;
-        if state.is_closed && !has_jobs || state.queue.next_mode(limits, Instant::now()).is_some() {
+        if state.is_closed && !has_jobs || state.queue.next_mode(limits, sync::now()).is_some() {
             return true;
         }
         let polls = has_jobs && !std::mem::replace(&mut state.is_polled, true);
         let timeout = if polls || state.is_closed { BLOCKED_AFTER } else { IDLE_TIMEOUT };
-        let (mut state, waited) =
-            self.wakeup.wait_timeout(state, timeout).unwrap_or_else(PoisonError::into_inner);
+        let (mut state, has_timed_out) = self.wakeup.wait_timeout(&self.state, state, timeout);
         state.is_polled &= !polls;
-        let ends = !polls && waited.timed_out() && state.threads > state.queue.jobs() + 1;
+        let ends = !polls && has_timed_out && state.threads > state.queue.jobs() + 1;
         state.threads -= usize::from(ends);
         !ends
     }
@@ -105,7 +108,7 @@ impl ColdReader {
     /// Runs jobs until the WAL closes, on this thread and on others with its name and priority.
     pub(crate) fn serve(&self) {
         lock(&self.shared.readers.state).threads = 1;
-        thread::scope(|scope| self.work(scope));
+        sync::run_pool(&|spawn| self.work(spawn));
     }
 
     /// Runs the next job, or reads ahead if there is none.
@@ -114,11 +117,11 @@ impl ColdReader {
         self.run_next(|| {})
     }
 
-    fn work<'scope>(&'scope self, scope: &'scope Scope<'scope, '_>) {
+    fn work(&self, spawn: &dyn Fn() -> io::Result<()>) {
         let readers = &self.shared.readers;
         let add_thread = || {
             // At the system's limit on threads, those that exist run the jobs.
-            if thread::Builder::new().spawn_scoped(scope, || self.work(scope)).is_err() {
+            if spawn().is_err() {
                 lock(&readers.state).threads -= 1;
             }
         };
@@ -135,7 +138,7 @@ impl ColdReader {
     fn run_next(&self, add_thread: impl FnOnce()) -> Step {
         let (readers, limits) = (&self.shared.readers, self.shared.read_limits());
         let mut state = lock(&readers.state);
-        let Some((permit, read)) = state.queue.start(limits, Instant::now()) else {
+        let Some((permit, read)) = state.queue.start(limits, sync::now()) else {
             return self.use_idle_time(state);
         };
         let jobs = state.queue.jobs();
@@ -151,7 +154,7 @@ impl ColdReader {
         } else {
             self.run(read.job, limits.bytes / jobs.min(limits.threads) as u64);
         }
-        lock(&readers.state).queue.finish(permit, Instant::now());
+        lock(&readers.state).queue.finish(permit, sync::now());
         Step::Worked
     }
 
@@ -159,10 +162,10 @@ impl ColdReader {
         if state.is_closed && state.queue.waiting() == 0 {
             return Step::Done;
         }
-        let Some(permit) = state.queue.start_ahead(Instant::now()) else { return Step::Idle };
+        let Some(permit) = state.queue.start_ahead(sync::now()) else { return Step::Idle };
         drop(state);
         let step = self.read_ahead();
-        lock(&self.shared.readers.state).queue.finish(permit, Instant::now());
+        lock(&self.shared.readers.state).queue.finish(permit, sync::now());
         step
     }
 }

@@ -13,12 +13,9 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
-    time::Instant,
 };
 
 use bytes::Bytes;
-#[cfg(not(test))]
-use tidelog_journal::recovery::{scan, split_torn_tail};
 use tidelog_journal::{
     chain::{self, ChainConfig, ChainFile, ChainWriter, FULL_DISK_FILE_BYTES, RecoveredChain},
     env::{Caching, FileSystem, concurrently},
@@ -27,17 +24,12 @@ use tidelog_journal::{
 };
 use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset, TopicIdPartition, Uuid};
 
-#[cfg(not(test))]
-use self::resume_wal_writing::resume_wal;
 use self::{
     initial_checkpoint::{apply_truncations, write_checkpoint},
     load_snapshots::load_snapshots,
     replay::Replay,
     resume_wal_writing::idle_from,
 };
-// Tests use wrappers of these functions that can plant a bug by disabling one crash rule.
-#[cfg(test)]
-use crate::tests::planted_bugs::{resume_wal, scan, split_torn_tail};
 use crate::{
     abort_files,
     checkpoint::{self, Checkpoint, PartitionEntry, write_synced},
@@ -54,11 +46,20 @@ use crate::{
         LogInner, RecoveredCounters, WalShared, checkpoint_dir, partition_dir, wal_dir,
     },
     spill::was_renamed_as_stray,
+    sync,
     topic_names::TopicNames,
     wal::{Recovered, TornTailReport},
     wal_directory,
     write::frame::{FrameHeader, FrameKind},
 };
+#[cfg(not(test))]
+use tidelog_journal::recovery::{scan, split_torn_tail};
+
+#[cfg(not(test))]
+use self::resume_wal_writing::resume_wal;
+// Tests use wrappers of these functions that can plant a bug by disabling one crash rule.
+#[cfg(test)]
+use crate::tests::planted_bugs::{resume_wal, scan, split_torn_tail};
 
 /// The tag that distinguishes the partition WAL's files from those of other logs, such as the Raft
 /// log.
@@ -96,7 +97,7 @@ pub(crate) fn recover(
     fs: Arc<dyn FileSystem>,
     metrics: WalMetrics,
 ) -> Result<Recovery, DiskError> {
-    let started = Instant::now();
+    let started = sync::now();
     let dir = checkpoint_dir(&config.dir);
     let (mut checkpoint, mut chain) = read_directory(&config, &fs, &dir)?;
     let mut replay = Replay::new(&checkpoint);
@@ -171,7 +172,7 @@ pub(crate) fn recover(
     let tombstones = std::mem::take(&mut replay.tombstones);
     let logs = into_logs(replay, &segments);
     metrics.wal_segments.set(pool.live_files().len() as i64);
-    metrics.wal_recovery_seconds.observe(started.elapsed().as_secs_f64());
+    metrics.wal_recovery_seconds.observe(sync::elapsed(started).as_secs_f64());
     let ends = RecoveredCounters { durable_sequence, next_early_file };
     let mut shared = WalShared::new(config, fs, metrics, pool, logs, tombstones, ends);
     shared.pairing = checkpoint.pairing;

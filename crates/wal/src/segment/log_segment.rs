@@ -4,13 +4,9 @@ use std::{
     io::{self, IoSlice},
     ops::Range,
     path::{Path, PathBuf},
-    sync::{
-        Arc, Mutex, MutexGuard, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard, OnceLock, atomic::Ordering},
 };
 
-use tidelog_base::lock;
 use tidelog_journal::env::{Caching, File, OpenMode, write_all_at};
 use tidelog_types::{BATCH_HEADER_LEN, Offset};
 
@@ -28,6 +24,7 @@ use crate::{
         ENTRY_BYTES, IndexInterval, entries_in, entry_position, file_header, has_max_timestamps,
         is_unknown_format,
     },
+    sync::{AtomicBool, AtomicU64, lock},
 };
 
 /// The extension of a segment's log file. It is Kafka's, so that Kafka's tools can read the file.

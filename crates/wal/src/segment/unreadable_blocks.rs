@@ -10,11 +10,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_base::lock;
 use tidelog_journal::{
     env::{File, read_exact_at},
     error::is_unreadable,
 };
+
+use crate::sync::{self, lock};
 
 /// The smallest unit in which the kernel reports read errors. A larger page fails block by block.
 pub(super) const BLOCK_BYTES: u64 = 4096;
@@ -152,7 +153,7 @@ impl UnreadableBlocks {
     /// `None` if none follows.
     fn bytes_before(&self, position: u64) -> Option<usize> {
         let mut lost = lock(&self.0);
-        if lost.as_ref().is_some_and(|lost| lost.since.elapsed() > RETRY_AFTER) {
+        if lost.as_ref().is_some_and(|lost| sync::elapsed(lost.since) > RETRY_AFTER) {
             *lost = None;
         }
         let next = *lost.as_ref()?.blocks.range(position / BLOCK_BYTES..).next()?;
@@ -162,7 +163,7 @@ impl UnreadableBlocks {
     fn add(&self, block: u64) {
         let mut lost = lock(&self.0);
         let lost = lost.get_or_insert_with(|| {
-            Box::new(BlockSet { since: Instant::now(), blocks: BTreeSet::new() })
+            Box::new(BlockSet { since: sync::now(), blocks: BTreeSet::new() })
         });
         if lost.blocks.len() >= BLOCKS_MAX {
             lost.blocks.clear();

@@ -7,10 +7,7 @@ use std::{
     collections::VecDeque,
     io,
     ops::Range,
-    sync::{
-        Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
-        atomic::{AtomicI64, Ordering},
-    },
+    sync::{Arc, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard, atomic::Ordering},
 };
 
 use bytes::Bytes;
@@ -25,7 +22,12 @@ use super::{
     read_region::FileRegion,
     unreadable_blocks::is_missing_or_unreadable,
 };
-use crate::{error::ReadError, files::file_cache::FileCache, index::IndexInterval};
+use crate::{
+    error::ReadError,
+    files::file_cache::FileCache,
+    index::IndexInterval,
+    sync::{AtomicI64, read_lock, write_lock},
+};
 
 /// The handle that all readers of a partition's segments share.
 #[derive(Debug)]
@@ -207,12 +209,12 @@ impl SegmentReader {
     }
 
     pub(crate) fn view(&self) -> RwLockReadGuard<'_, SegmentList> {
-        self.view.read().unwrap_or_else(PoisonError::into_inner)
+        read_lock(&self.view)
     }
 
     /// Locks the segment list for writing, after waiting for the reads in progress.
     pub(crate) fn view_mut(&self) -> RwLockWriteGuard<'_, SegmentList> {
-        let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
+        let mut view = write_lock(&self.view);
         view.closed_bytes.take();
         view
     }

@@ -14,7 +14,6 @@ use std::{
     },
 };
 
-use tidelog_base::lock;
 use tidelog_journal::error::{DiskError, Fatal};
 use tidelog_types::{
     BatchHeader, Offset, TopicIdPartition,
@@ -23,11 +22,14 @@ use tidelog_types::{
 };
 
 use super::{Spill, SpillPass, observe_high_watermark};
+#[cfg(test)]
+use crate::tests::interleavings::Race;
 use crate::{
     LogSettings,
     retention::{RetentionCheck, SegmentAge, removable_below},
     segment::{RollTracker, SegmentError, Segments, roll_tracker},
     shared_state::{LogInner, partition_dir},
+    sync::lock,
 };
 
 /// The maximum number of segments that one pass deletes. Each costs two renames and up to one sync,
@@ -313,7 +315,10 @@ impl Spill {
         }
         for id in ids {
             let log = &pass.logs[id];
-            if log.is_cleaning.load(Ordering::SeqCst) {
+            let is_cleaning = log.is_cleaning.load(Ordering::SeqCst);
+            #[cfg(test)]
+            let is_cleaning = is_cleaning && !Race::DeletionUnderCleaner.is_planted();
+            if is_cleaning {
                 continue; // the cleaner requests a checkpoint when done
             }
             if !log.begin_deleting() {

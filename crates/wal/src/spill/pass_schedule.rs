@@ -11,7 +11,7 @@ use super::{
     pace::visits_due,
     partition_selection::{SpillCandidate, SpillSizes},
 };
-use crate::{config::Durability, shared_state::LogInner, threads::Step};
+use crate::{config::Durability, shared_state::LogInner, sync, threads::Step};
 
 /// The number of consecutive checks without new durable frames, about a second apart, after which
 /// the WAL counts as idle.
@@ -48,8 +48,8 @@ impl PassSchedule {
             surveyed_bytes: 0,
             wal_bytes_due: 0,
             overdue_through: None,
-            period_start: (Instant::now(), 0),
-            last_turn: Instant::now(),
+            period_start: (sync::now(), 0),
+            last_turn: sync::now(),
             idle_detector: IdleDetector::default(),
             replayed_bytes: (replayed_bytes > 0).then_some(replayed_bytes),
         }
@@ -203,7 +203,7 @@ impl Spill {
     /// Returns how many of the longest waiting partitions have their turn now. None has while the
     /// disk is busy, because larger writes then pay, or while memory and the WAL are small anyway.
     fn take_turns(&mut self, unspilled: u64) -> usize {
-        let (shared, now) = (&self.shared, Instant::now());
+        let (shared, now) = (&self.shared, sync::now());
         let is_small = unspilled <= shared.config.tail_base()
             && shared.pool.live_bytes() <= self.sizes().wal_bytes_due(&shared.config, 0);
         // A retention scan advances only between passes.
@@ -299,10 +299,10 @@ impl Spill {
     /// Shrinks a large tail cache under a light load, which keeps the WAL from ever being idle.
     fn end_period_if_due(&mut self) {
         let (started, sequence) = self.schedule.period_start;
-        if started.elapsed() < self.shared.config.unspilled_age_max {
+        if sync::elapsed(started) < self.shared.config.unspilled_age_max {
             return;
         }
-        self.schedule.period_start = (Instant::now(), self.shared.durable_sequence());
+        self.schedule.period_start = (sync::now(), self.shared.durable_sequence());
         if self.unspilled_bytes() > self.shared.config.tail_bytes_base / 4 {
             self.schedule.make_overdue(sequence);
         }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use tidelog_base::lock;
 use tidelog_journal::error::{DiskError, Fatal};
 use tidelog_types::Offset;
 
@@ -12,6 +11,7 @@ use crate::{
     damage_report::clear_damage,
     segment::CompactedSegment,
     segment_repair::{RepairClaim, RepairDone, RepairError, RepairJob, SegmentRepair},
+    sync::lock,
 };
 
 impl Spill {

@@ -8,7 +8,7 @@ use std::{
     collections::BTreeSet,
     ops::Range,
     sync::{Arc, atomic::Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use tidelog_journal::{
@@ -17,17 +17,12 @@ use tidelog_journal::{
 };
 use tidelog_types::{Entry, Offset, TopicIdPartition};
 
-#[cfg(not(test))]
-use super::plan::select;
 use super::{
     PartitionSpill, Spill, SpillPass,
     pace::{self, SpillPace},
     plan::{PassStart, SpillSelection, SpilledBatches},
     tail_cache_eviction::EvictionPace,
 };
-// Tests use a wrapper that can plant a bug by disabling one crash rule.
-#[cfg(test)]
-use crate::tests::planted_bugs::select;
 use crate::{
     files::file_cache::FileCache,
     partition_log::Snapshot,
@@ -36,8 +31,15 @@ use crate::{
         AdoptOutcome, SegmentError, Segments, SegmentsConfig, UnreadableEnd, dirty_bytes_of,
     },
     shared_state::{LogInner, WalShared, partition_dir},
+    sync,
     write::disk_cost::BACKGROUND_BYTES_MAX,
 };
+
+#[cfg(not(test))]
+use super::plan::select;
+// Tests use a wrapper that can plant a bug by disabling one crash rule.
+#[cfg(test)]
+use crate::tests::planted_bugs::select;
 
 /// The most partitions that are written at once.
 const PARTITIONS_IN_FLIGHT_MAX: u64 = 8;
@@ -132,8 +134,8 @@ impl Spill {
     /// Returns how many threads share the copying and the eviction now. Writes in parallel delay
     /// group commits, so one thread works for as long as it keeps up.
     pub(crate) fn threads(&self) -> usize {
-        let is_behind = self.unspilled_bytes() > self.shared.config.tail_base()
-            && !self.may_pace(Instant::now());
+        let is_behind =
+            self.unspilled_bytes() > self.shared.config.tail_base() && !self.may_pace(sync::now());
         if is_behind { self.threads_max() } else { 1 }
     }
 
@@ -162,7 +164,7 @@ impl Spill {
     /// Waits while the pass is ahead of its pace.
     pub(super) fn keep_pace(&self, pace: &SpillPace) {
         let is_ahead = |now| pace.is_ahead(self.shared.disk_cost().written_bytes(), now);
-        while is_ahead(Instant::now()) && self.may_pace(Instant::now()) {
+        while is_ahead(sync::now()) && self.may_pace(sync::now()) {
             self.shared.wakers.spill.wait(PACE_WAIT);
         }
     }

@@ -13,6 +13,7 @@ mod early_files;
 mod file_sizes;
 mod follower_log;
 mod fuzz_corpus;
+pub(crate) mod interleavings;
 mod many_partitions;
 mod model;
 mod old_segments;

@@ -9,10 +9,7 @@
 //! staged even if they go through the WAL, so that the tail cache does not shift with each early
 //! file.
 
-use std::sync::{
-    Arc, OnceLock,
-    atomic::{AtomicUsize, Ordering},
-};
+use std::sync::{Arc, OnceLock, atomic::Ordering};
 
 use bytes::{Buf as _, Bytes};
 use smallvec::SmallVec;
@@ -20,7 +17,7 @@ use tidelog_base::heap_trim;
 use tidelog_journal::direct_io_memory::{Staged, Stager, StagingArea};
 use tidelog_types::{BATCH_HEADER_LEN, Entry};
 
-use crate::{config::WalConfig, log_state::LogState};
+use crate::{config::WalConfig, log_state::LogState, sync::AtomicUsize};
 
 /// The maximum size of the staging area, regardless of the tail cache's limit.
 const AREA_BYTES_MAX: u64 = 1 << 30;

@@ -10,6 +10,7 @@ use tidelog_journal::error::{DiskError, Fatal};
 
 use crate::{
     shared_state::{DiskUser, WalShared},
+    sync,
     threads::Step,
     write::file_size::FileSize,
 };
@@ -24,7 +25,7 @@ pub(crate) struct Preallocator {
 impl Preallocator {
     pub(crate) fn new(shared: Arc<WalShared>) -> Preallocator {
         let found_bytes = shared.pool.largest_file_bytes();
-        let file_size = FileSize::new(&shared.config, found_bytes, Instant::now());
+        let file_size = FileSize::new(&shared.config, found_bytes, sync::now());
         Preallocator { shared, file_size }
     }
 

@@ -13,9 +13,7 @@ use std::{
     task::{Poll, Waker},
 };
 
-use tidelog_base::lock;
-
-use crate::error::StorageError;
+use crate::{error::StorageError, sync::lock};
 
 /// A permit to append a number of bytes without waiting. Unused bytes are released on drop.
 #[derive(Debug)]

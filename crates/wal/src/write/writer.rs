@@ -12,7 +12,6 @@ use std::{
     time::Instant,
 };
 
-use tidelog_base::lock;
 use tidelog_journal::{
     chain::{ChainWriter, header_to_copy},
     error::{DiskError, Fatal},
@@ -24,6 +23,7 @@ use crate::{
     early_segments::{EarlyFilePool, EarlyWrites},
     files::file_cache::FileCache,
     shared_state::{DiskUser, LogInner, QueuedFrame, WalShared},
+    sync::{self, lock},
     threads::{BACKOFF, Step},
     write::{
         disk_cost::GroupBytes,
@@ -129,10 +129,10 @@ impl Writer {
         match gather(payloads, self.chain.remaining_bytes(), self.limits) {
             NextGroup::Group { frames, bytes } => {
                 self.quiet_since = None;
-                lock(&self.shared.write_times).start(Instant::now());
+                lock(&self.shared.write_times).start(sync::now());
                 let all_bytes = self.pending_bytes(frames);
                 let step = self.write_group(frames, bytes);
-                lock(&self.shared.write_times).complete(all_bytes, Instant::now());
+                lock(&self.shared.write_times).complete(all_bytes, sync::now());
                 step
             }
             NextGroup::NeedsFile { bytes } => self.next_file(bytes),
@@ -146,7 +146,7 @@ impl Writer {
         self.take_queue();
         let has_frames = !self.pending.is_empty();
         if has_frames {
-            lock(&self.shared.write_times).start(Instant::now());
+            lock(&self.shared.write_times).start(sync::now());
         }
         has_frames
     }
@@ -158,7 +158,7 @@ impl Writer {
         let mut times = *lock(&self.shared.write_times);
         let bytes = self.pending_bytes(self.pending.len());
         while !self.pending.is_empty() && self.step()? == Step::Worked {}
-        times.complete(bytes, Instant::now());
+        times.complete(bytes, sync::now());
         *lock(&self.shared.write_times) = times;
         Ok(())
     }
@@ -172,7 +172,7 @@ impl Writer {
     fn wait_for_expected_frames(&mut self) {
         while self.pending.is_empty() {
             let frames = self.shared.queue().frames.len();
-            let Some(wait) = self.gathering.remaining_wait(frames, Instant::now()) else { return };
+            let Some(wait) = self.gathering.remaining_wait(frames, sync::now()) else { return };
             self.shared.awaited_frames.store(self.gathering.expected_frames(), Ordering::SeqCst);
             self.shared.wakers.writer.wait(wait);
             self.shared.awaited_frames.store(0, Ordering::SeqCst);
@@ -189,7 +189,7 @@ impl Writer {
     }
 
     fn next_file(&mut self, bytes: u64) -> Result<Step, Fatal> {
-        let (first, started) = (self.written + 1, Instant::now());
+        let (first, started) = (self.written + 1, sync::now());
         let rolled = match self.chain.roll(first, bytes) {
             Err(error) => return self.on_write_error(error, bytes),
             Ok(rolled) => rolled,
@@ -285,16 +285,16 @@ impl Writer {
     /// delayed briefly, because another request often follows.
     fn on_empty_queue(&mut self, is_closing: bool) -> Result<Step, Fatal> {
         if self.shared.sync_wanted.swap(false, Ordering::AcqRel) {
-            self.sync(Instant::now())?;
+            self.sync(sync::now())?;
             self.on_synced(self.written);
         }
         // A request that arrived during the last sync has left a wakeup, which ends the backoff.
         let is_quiet =
-            self.quiet_since.is_some_and(|at| !self.measures_disk || at.elapsed() >= BACKOFF);
+            self.quiet_since.is_some_and(|at| !self.measures_disk || sync::elapsed(at) >= BACKOFF);
         if self.idle_due && (is_quiet || is_closing) {
             return self.write_idle();
         }
-        self.quiet_since.get_or_insert_with(Instant::now);
+        self.quiet_since.get_or_insert_with(sync::now);
         Ok(match (is_closing, self.idle_due) {
             (true, _) => Step::Done,
             (false, true) => Step::Backoff,
@@ -329,7 +329,7 @@ impl Writer {
         let frame =
             idle_frame(self.chain.epoch(), sequence, self.shared.durable_sequence()).encode(None);
         let bytes = frame.len() as u64;
-        let (copy, started) = (header_to_copy(&frame), Instant::now());
+        let (copy, started) = (header_to_copy(&frame), sync::now());
         if let Err(error) = self.chain.append(vec![IoSlice::new(&frame)], bytes, copy) {
             self.failed_idle = Some(sequence);
             return self.on_write_error(error, bytes);
@@ -347,7 +347,7 @@ impl Writer {
     fn write_group(&mut self, frames: usize, bytes: u64) -> Result<Step, Fatal> {
         self.encode_group(frames);
         let last = self.pending[frames - 1].header.sequence;
-        let started = Instant::now();
+        let started = sync::now();
         let slices = self.buffer.slices(&self.pending);
         let staged: usize = slices.iter().map(|slice| slice.len()).sum();
         assert!(staged as u64 == bytes, "a WAL write has {staged} bytes, but {bytes} were planned");
@@ -361,7 +361,7 @@ impl Writer {
         let early_bytes = self.early.commit_writes();
         self.on_written();
         let metrics = &self.shared.metrics;
-        metrics.wal_write_duration.observe(started.elapsed().as_secs_f64());
+        metrics.wal_write_duration.observe(sync::elapsed(started).as_secs_f64());
         metrics.wal_append_bytes.inc_by(tidelog_journal::chain::block_align(bytes));
         metrics.wal_early_bytes.inc_by(early_bytes);
         metrics.wal_groups.inc();
@@ -379,7 +379,7 @@ impl Writer {
             self.sync(started)?;
             self.record_cost((bytes, early_bytes), started);
             if self.measures_disk {
-                let wait_max = self.shared.disk_cost().gathering_time_max(started.elapsed());
+                let wait_max = self.shared.disk_cost().gathering_time_max(sync::elapsed(started));
                 self.gathering.on_synced(frames, self.shared.queue().frames.len(), wait_max);
             }
             self.publish_durable(frames, last);
@@ -393,14 +393,14 @@ impl Writer {
     /// Under a light load, most of a disk's stalls hit idle frames.
     fn record_other_write(&self, started: Instant) {
         if self.measures_disk {
-            lock(&self.shared.write_times).add_to_summary(started.elapsed());
+            lock(&self.shared.write_times).add_to_summary(sync::elapsed(started));
         }
     }
 
     fn record_cost(&self, bytes: GroupBytes, started: Instant) {
         // Under page-cache durability, a sync also covers earlier groups.
         if self.measures_disk && self.shared.config.durability == Durability::Synced {
-            let now = Instant::now();
+            let now = sync::now();
             self.shared.record_group(bytes, now - started, now);
         }
     }
@@ -431,7 +431,7 @@ impl Writer {
     fn sync(&mut self, started: Instant) -> Result<(), Fatal> {
         self.early.sync()?;
         self.chain.sync()?;
-        self.shared.metrics.wal_fsync_duration.observe(started.elapsed().as_secs_f64());
+        self.shared.metrics.wal_fsync_duration.observe(sync::elapsed(started).as_secs_f64());
         Ok(())
     }
 
