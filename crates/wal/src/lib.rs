@@ -11,65 +11,49 @@
 //!
 //! Comments cite the numbered crash rules in `docs/internals/wal-rules.md`.
 
-mod abort_files;
-mod checkpoint;
-mod combined_snapshots;
-pub mod compaction;
-pub mod config;
-mod copy_room;
-mod damage_report;
-pub mod data_loss_repair;
-mod early_segments;
-pub mod error;
+mod common;
+mod decisions;
 mod files;
-mod index;
-pub mod inspect;
-mod log_state;
-pub mod metrics;
-pub mod partition_log;
-mod producer_snapshot;
-mod read;
-mod recovery;
-mod retention;
-mod scrubber;
-pub mod segment;
-mod segment_repair;
-mod shared_state;
-mod spill;
-mod summary_loader;
+mod formats;
+mod interface;
+mod shared;
 mod sync;
-mod thread_waker;
-#[cfg(any(test, feature = "test-fs"))]
-mod threadless_wal;
 mod threads;
-mod topic_names;
-mod truncated_records;
-pub mod wal;
-pub mod wal_directory;
-mod write;
+mod tools;
 
-pub use compaction::{
-    BatchRewriter, CleanerConfig, CompactionConfig, CompactionTime, DecompressedBatch,
-    DecompressedRecord, ReplicaProgress,
+pub use common::{
+    compaction::{
+        self, BatchRewriter, CleanerConfig, CompactionConfig, CompactionTime, DecompressedBatch,
+        DecompressedRecord, ReplicaProgress,
+    },
+    config::{self, Durability, LogSettings, WalConfig},
+    error::{self, ReadError, StorageError, WalError},
+    metrics::{self, WalMetrics},
+    topic_names::TopicNames,
 };
-pub use config::{Durability, LogSettings, WalConfig};
-pub use error::{ReadError, StorageError, WalError};
-pub use files::file_cache::SegmentFilesMax;
-pub use metrics::WalMetrics;
-pub use partition_log::{
-    ColdReply, Log, LogDamage, LogObserver, ReadOutcome, RecoveredPartition, SendableBatches,
-    Snapshot, StableAborts,
+pub use files::{
+    file_cache::SegmentFilesMax,
+    segment::{self, SegmentError, SegmentReader, Segments, SegmentsConfig, SegmentsReport},
 };
-pub use read::{cold_read::ColdRead, header_scan::BatchHeaders};
-pub use scrubber::Scrubber;
-pub use segment::{SegmentError, SegmentReader, Segments, SegmentsConfig, SegmentsReport};
-pub use segment_repair::{RepairDone, RepairError, RepairStep, SegmentRepair};
 #[cfg(any(test, feature = "test-fs"))]
-pub use threadless_wal::{SteppedCleaner, SteppedWal};
-pub use topic_names::TopicNames;
-pub use truncated_records::{RecordsCopy, SaveTruncatedError, TruncatedRecords, save_truncated};
-pub use wal::{Recovered, TornTailReport, Wal};
-pub use write::memory_reservations::{Reservation, ReserveTicket};
+pub use interface::threadless_wal::{SteppedCleaner, SteppedWal};
+pub use interface::{
+    header_scan::BatchHeaders,
+    partition_log::{
+        self, ColdReply, Log, LogDamage, LogObserver, ReadOutcome, RecoveredPartition,
+        SendableBatches, Snapshot, StableAborts,
+    },
+    segment_repair::{RepairDone, RepairError, RepairStep, SegmentRepair},
+    truncated_records::{RecordsCopy, SaveTruncatedError, TruncatedRecords, save_truncated},
+    wal::{self, Recovered, TornTailReport, Wal},
+    wal_directory,
+};
+pub use shared::{
+    cold_read::ColdRead,
+    memory_reservations::{Reservation, ReserveTicket},
+};
+pub use threads::scrubber::Scrubber;
+pub use tools::{data_loss_repair, inspect};
 
 // Lets the fuzz targets refer to this crate by its external name.
 #[cfg(test)]

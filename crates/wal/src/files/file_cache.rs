@@ -19,8 +19,8 @@ use tidelog_journal::{
 use tidelog_types::FileBytes;
 
 use crate::{
+    common::fs_ops::{SegmentError, sync_error},
     files::{file_deletion::DeletionQueue, recycled_segments::RecycledSegments},
-    segment::{SegmentError, sync_error},
     sync::{AtomicBool, AtomicU64, AtomicUsize, lock},
 };
 

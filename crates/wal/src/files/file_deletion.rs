@@ -22,9 +22,9 @@ use tidelog_journal::{
 };
 
 use crate::{
+    common::fs_ops::{SegmentError, remove_dir, remove_if_exists, write_error},
     files::file_cache::FileCache,
-    segment::{SegmentError, remove_dir, remove_if_exists, write_error},
-    shared_state::{LogInner, WalShared, partition_dir},
+    shared::state::{LogInner, WalShared, partition_dir},
     sync::{self, lock},
     threads::Step,
 };

@@ -1,5 +1,9 @@
-//! Management of segment files: open descriptors, background deletion and recycling.
+//! The files of records: segments, early files, their descriptors, recycling and deletion.
+//!
+//! Architecture invariant: nothing here knows a log's state or the WAL's threads.
 
+pub(crate) mod early_segments;
 pub(crate) mod file_cache;
 pub(crate) mod file_deletion;
 pub(crate) mod recycled_segments;
+pub mod segment;

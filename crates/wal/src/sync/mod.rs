@@ -3,6 +3,7 @@
 //! Code that uses those of `std` directly is invisible to that test.
 
 pub(crate) mod os;
+pub(crate) mod thread_waker;
 
 #[cfg(not(test))]
 pub(crate) use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, AtomicUsize};

@@ -10,7 +10,7 @@ use tidelog_journal::env::{
 use tidelog_types::Offset;
 
 use super::support::*;
-use crate::{checkpoint::Checkpoint, threads::Step};
+use crate::{formats::checkpoint::Checkpoint, threads::Step};
 
 /// Loses one WAL frame while one partition is idle and fully spilled, one has records only in the
 /// WAL, and the frame's own partition has been spilled. Returns whether only the partition with

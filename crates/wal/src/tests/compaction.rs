@@ -32,8 +32,10 @@ use super::{model::Random, support::*};
 use crate::{
     BatchRewriter, CleanerConfig, CompactionConfig, CompactionTime, DecompressedBatch,
     DecompressedRecord, Log, LogObserver, LogSettings, ReadOutcome, ReplicaProgress, Snapshot,
-    StableAborts, WalConfig, compaction::cleaner::Cleaner, metrics::WalMetrics,
-    segment::contains_records, threads::Step,
+    StableAborts, WalConfig,
+    common::metrics::WalMetrics,
+    files::segment::contains_records,
+    threads::{Step, cleaner::Cleaner},
 };
 
 /// The size of a test record. It holds the offset delta, a one-byte key (255 for none), a flag for
@@ -528,7 +530,8 @@ impl World {
             let seed = self.random.below(u64::MAX / 2).wrapping_add(seed);
             self.mem.crash(seed);
             let fs: Arc<dyn FileSystem> = Arc::new(self.mem.fork());
-            let verified = crate::inspect::verify(&fs, &small_config().dir).expect("it is read");
+            let verified =
+                crate::tools::inspect::verify(&fs, &small_config().dir).expect("it is read");
             if let Some(damage) = verified.damage.iter().find(|found| found.partition.is_some()) {
                 return Err(format!("a crash is taken for damage: {damage:?}"));
             }

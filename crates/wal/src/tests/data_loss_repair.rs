@@ -16,10 +16,11 @@ use tidelog_types::{Entry, Offset};
 use super::{checkpoint::lose_frame, support::*};
 use crate::{
     LogSettings, ReadOutcome,
-    compaction::batches_in,
-    data_loss_repair::{Loss, StoppedLog},
-    inspect::verify,
-    threads::Step,
+    threads::{Step, cleaner::pass::batches_in},
+    tools::{
+        data_loss_repair::{Loss, StoppedLog},
+        inspect::verify,
+    },
 };
 
 /// The number of test batches. Each has two records, and each segment holds two batches.

@@ -10,7 +10,7 @@ use tidelog_journal::{
 use tidelog_types::Offset;
 
 use super::support::*;
-use crate::{StorageError, WalConfig, threads::Step, wal::Steppers};
+use crate::{StorageError, WalConfig, interface::wal::Steppers, threads::Step};
 
 fn mem_file_system() -> (MemFileSystem, Arc<dyn FileSystem>) {
     let mem = MemFileSystem::new();

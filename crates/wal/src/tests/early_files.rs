@@ -16,8 +16,8 @@ use tidelog_types::Offset;
 
 use super::support::*;
 use crate::{
-    Log, LogSettings, WalConfig, inspect::inspect, segment::base_of, shared_state::DiskUser,
-    threads::Step,
+    Log, LogSettings, WalConfig, files::segment::base_of, shared::state::DiskUser, threads::Step,
+    tools::inspect::inspect,
 };
 
 /// Returns a config in which every deleted file is recycled and every test batch is large enough

@@ -15,7 +15,9 @@ use tidelog_journal::{
 use tidelog_types::Offset;
 
 use super::support::*;
-use crate::{WalConfig, recovery::chain_config, threads::Step, write::file_size::PERIOD};
+use crate::{
+    WalConfig, decisions::file_size::PERIOD, interface::recovery::chain_config, threads::Step,
+};
 
 const SMALL: u64 = 32 << 10;
 const FULL: u64 = 128 << 10;

@@ -36,13 +36,15 @@ use super::{
 };
 use crate::{
     WalConfig,
-    checkpoint::{Checkpoint, PartitionEntry},
-    partition_log::Snapshot,
-    recovery::{WalItem, replay::Replay},
-    write::{
+    formats::{
+        checkpoint::{Checkpoint, PartitionEntry},
         frame::{FrameHeader, FrameKind},
-        writer::idle_frame,
     },
+    interface::{
+        partition_log::Snapshot,
+        recovery::{WalItem, replay::Replay},
+    },
+    threads::writer::idle_frame,
 };
 
 /// The number of histories tried before a rule is declared unnecessary.

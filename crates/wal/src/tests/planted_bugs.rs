@@ -22,18 +22,20 @@ use tidelog_types::{Offset, TopicIdPartition};
 use super::support::{EPOCH, Node};
 use crate::{
     Log, StorageError, WalConfig,
-    checkpoint::Checkpoint,
-    log_state::LogState,
-    recovery::resume_wal_writing,
-    shared_state::{LogInner, checkpoint_dir},
-    spill::plan::{
-        self, CheckpointContext, LogDisposition, PartitionOutcome, PassStart, SpillEffect,
-        SpillSelection, SpilledBatches, TakenSnapshot,
+    decisions::{
+        log_state::LogState,
+        spill_plan::{
+            self, CheckpointContext, LogDisposition, PartitionOutcome, PassStart, SpillEffect,
+            SpillSelection, SpilledBatches, TakenSnapshot,
+        },
     },
-    write::{
+    formats::{
+        checkpoint::Checkpoint,
         frame::{FrameHeader, frame_bytes},
-        writer::idle_frame,
     },
+    interface::wal_files,
+    shared::state::{LogInner, checkpoint_dir},
+    threads::writer::idle_frame,
 };
 
 /// A crash-safety rule that a test can disable. The numbers are those in
@@ -295,7 +297,7 @@ pub(crate) fn resume_wal(
     headers: HeaderCopies,
 ) -> Result<(Arc<FilePool>, ChainWriter, u64), DiskError> {
     if !is_off(Rule::FreshFile) {
-        return resume_wal_writing::resume_wal(chain, idle_from, next_sequence, headers);
+        return wal_files::resume_wal(chain, idle_from, next_sequence, headers);
     }
     let scan = recovery::scan::<FrameHeader, _>(&chain.files, ScanRange::ALL, |_, _| ())?;
     let last = scan.items.iter().rev().find_map(|(item, location)| {
@@ -364,7 +366,7 @@ pub(crate) fn select(
         Some(Rule::ProducersBeforeLogStart) => state.allow_log_start(state.log_start),
         _ => {}
     }
-    plan::select(&state, pass_start, is_final)
+    spill_plan::select(&state, pass_start, is_final)
 }
 
 pub(crate) fn checkpoint_partition(
@@ -388,7 +390,7 @@ pub(crate) fn checkpoint_partition(
         }
         _ => {}
     }
-    let mut outcome = plan::checkpoint_partition(id, state, spilled, disposition, context);
+    let mut outcome = spill_plan::checkpoint_partition(id, state, spilled, disposition, context);
     if is_off(Rule::EntryCarriedOver) && !outcome.is_fresh {
         (outcome.entry, outcome.oldest_needed) = state.make_entry();
         outcome.is_fresh = true;
@@ -400,7 +402,7 @@ pub(crate) fn list_combined_snapshot(state: &mut LogState, mut taken: TakenSnaps
     if is_off(Rule::CombinedPredatesTruncation) {
         taken.truncation_count = state.truncation_count;
     }
-    plan::list_combined_snapshot(state, taken);
+    spill_plan::list_combined_snapshot(state, taken);
 }
 
 pub(crate) fn from_checkpoint_on(
@@ -409,7 +411,7 @@ pub(crate) fn from_checkpoint_on(
     outcomes: &[PartitionOutcome],
 ) -> Vec<SpillEffect> {
     let durable_sequence = head.durable_sequence;
-    let mut effects = plan::from_checkpoint_on(head, tombstones, outcomes);
+    let mut effects = spill_plan::from_checkpoint_on(head, tombstones, outcomes);
     if is_off(Rule::RecycleBelowOldestNeeded) {
         for effect in &mut effects {
             match effect {

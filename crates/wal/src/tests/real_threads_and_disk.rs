@@ -17,7 +17,7 @@ use tidelog_types::Offset;
 use super::support::*;
 use crate::{
     Log, LogObserver, LogSettings, ReserveTicket, Snapshot, Wal, WalConfig, WalError,
-    partition_log::ReadOutcome, read::cold_read::ColdRead,
+    interface::partition_log::ReadOutcome, shared::cold_read::ColdRead,
 };
 
 const APPENDERS: i32 = 6;

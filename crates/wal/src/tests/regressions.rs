@@ -23,8 +23,8 @@ use tidelog_types::{Entry, Offset};
 
 use super::{append_and_read::bytes, support::*};
 use crate::{
-    ColdRead, ColdReply, Log, LogSettings, ReadError, Wal, WalConfig, inspect::verify,
-    segment::base_of, threads::Step,
+    ColdRead, ColdReply, Log, LogSettings, ReadError, Wal, WalConfig, files::segment::base_of,
+    threads::Step, tools::inspect::verify,
 };
 
 /// Steps the writer, spill and preallocator until all are idle, for at most 1000 rounds.

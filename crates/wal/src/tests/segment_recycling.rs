@@ -8,7 +8,7 @@ use tidelog_journal::env::{Caching, FileSystem, OpenMode, mem::MemFileSystem};
 use tidelog_types::Offset;
 
 use super::support::*;
-use crate::{Log, LogSettings, WalConfig, inspect::inspect};
+use crate::{Log, LogSettings, WalConfig, tools::inspect::inspect};
 
 /// Returns a config in which deleted files of any size are recycled.
 fn config() -> WalConfig {

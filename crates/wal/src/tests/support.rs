@@ -19,7 +19,7 @@ use tidelog_types::{
 
 use crate::{
     Log, LogObserver, LogSettings, ReadOutcome, Recovered, Snapshot, Wal, WalConfig, WalMetrics,
-    threads::Step, wal::Steppers,
+    interface::wal::Steppers, threads::Step,
 };
 
 pub(crate) const EPOCH: LeaderEpoch = LeaderEpoch(1);

@@ -15,8 +15,8 @@ use super::{
 };
 use crate::{
     LogSettings,
-    inspect::{batches_end, verify},
-    shared_state::DiskUser,
+    shared::state::DiskUser,
+    tools::inspect::{batches_end, verify},
 };
 
 /// The size of the recycled file, which takes several steps to trim.

@@ -17,7 +17,7 @@ use tidelog_journal::{
 use tidelog_types::Offset;
 
 use super::support::*;
-use crate::{Log, threads::Step, write::frame::FRAME_HEADER_BYTES};
+use crate::{Log, formats::frame::FRAME_HEADER_BYTES, threads::Step};
 
 const PARTITIONS: i32 = 3;
 

@@ -16,7 +16,9 @@ use tidelog_journal::{
 use tidelog_types::Offset;
 
 use super::support::*;
-use crate::{SteppedWal, WalConfig, checkpoint::write_synced, inspect::verify, wal_directory};
+use crate::{
+    SteppedWal, WalConfig, formats::checkpoint::write_synced, tools::inspect::verify, wal_directory,
+};
 
 const HERE: Option<&str> = None;
 const FAST: Option<&str> = Some(WAL_DIR);

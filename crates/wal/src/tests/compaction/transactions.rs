@@ -10,7 +10,7 @@ use tidelog_types::{
 };
 
 use super::*;
-use crate::{ReadError, SendableBatches, abort_files, compaction::batches_in};
+use crate::{ReadError, SendableBatches, formats::abort_files, threads::cleaner::pass::batches_in};
 
 /// The key of the records that only make the log dirty.
 const FILLER: u8 = 200;
@@ -256,7 +256,7 @@ impl History {
                 continue;
             }
             let is_its_batch = |offset: &i64| self.records[offset].transaction == Some(at);
-            let opens_it = |name: &crate::checkpoint::SnapshotName| {
+            let opens_it = |name: &crate::formats::checkpoint::SnapshotName| {
                 (transaction.first_offset + 1..=offset).contains(&name.end_offset.0)
             };
             assert_eq!(result, Commit, "{context}");

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     LogSettings, Wal, WalConfig,
-    shared_state::partition_dir,
+    shared::state::partition_dir,
     sync::{JoinHandle, spawn_thread},
     tests::support::{Node, id, metrics, read_all, small_config},
 };

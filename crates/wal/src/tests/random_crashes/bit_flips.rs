@@ -9,7 +9,7 @@ use tidelog_journal::{
 };
 
 use super::*;
-use crate::write::frame::FRAME_HEADER_BYTES;
+use crate::formats::frame::FRAME_HEADER_BYTES;
 
 impl World {
     /// Flips a bit in a frame that a later frame or the checkpoint proves to be durable.

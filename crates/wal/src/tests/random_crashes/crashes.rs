@@ -63,7 +63,7 @@ impl World {
             return Ok(());
         }
         let fs: Arc<dyn FileSystem> = Arc::new(self.mem.fork());
-        let found = crate::inspect::verify(&fs, &self.config.dir);
+        let found = crate::tools::inspect::verify(&fs, &self.config.dir);
         let found =
             found.map_err(|error| StopReason::Violation(format!("verify: {error}")))?.damage;
         match found.iter().find(|damage| damage.path.starts_with(self.config.dir.join("topics"))) {

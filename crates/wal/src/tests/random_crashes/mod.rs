@@ -40,14 +40,18 @@ use super::{model::*, planted_bugs, support::*};
 use crate::{
     Durability, Log, LogSettings, ReadError, ReadOutcome, Snapshot, StorageError, WalConfig,
     WalError,
-    checkpoint::{Checkpoint, CheckpointCopies},
-    combined_snapshots,
-    files::file_cache::FileCache,
-    producer_snapshot,
-    recovery::OWNER,
-    segment::{Segments, SegmentsConfig},
-    shared_state::{LogInner, checkpoint_dir, partition_dir, wal_dir},
-    write::frame::FrameHeader,
+    files::{
+        file_cache::FileCache,
+        segment::{Segments, SegmentsConfig},
+    },
+    formats::{
+        checkpoint::{Checkpoint, CheckpointCopies},
+        combined_snapshots,
+        frame::FrameHeader,
+        producer_snapshot,
+    },
+    interface::recovery::OWNER,
+    shared::state::{LogInner, checkpoint_dir, partition_dir, wal_dir},
 };
 
 /// The reason why a simulated process stopped: a violated guarantee, or a fatal error that may be

@@ -21,9 +21,9 @@ use super::{
 };
 use crate::{
     Log, LogSettings, ReadError, ReadOutcome, Recovered, SteppedWal, WalConfig,
-    index::{ENTRY_BYTES, IndexInterval, entries_in},
+    files::segment::base_of,
+    formats::index::{ENTRY_BYTES, IndexInterval, entries_in},
     inspect,
-    segment::base_of,
     tests::{
         model::Random,
         support::{config_for, id, metrics, small_config},

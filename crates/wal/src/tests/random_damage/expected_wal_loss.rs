@@ -15,11 +15,13 @@ use tidelog_journal::{
 
 use super::inject::{DamageSite, is_wal};
 use crate::{
-    checkpoint::Checkpoint,
-    recovery::OWNER,
-    shared_state::{checkpoint_dir, wal_dir},
+    formats::{
+        checkpoint::Checkpoint,
+        frame::{EarlyRecord, FRAME_HEADER_BYTES, FrameHeader, FrameKind},
+    },
+    interface::recovery::OWNER,
+    shared::state::{checkpoint_dir, wal_dir},
     tests::support::config_for,
-    write::frame::{EarlyRecord, FRAME_HEADER_BYTES, FrameHeader, FrameKind},
 };
 
 pub(super) struct WalFrames {

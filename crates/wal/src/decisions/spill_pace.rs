@@ -1,0 +1,128 @@
+//! Spreads the spill's writes over time while the disk has capacity to spare.
+//!
+//! Architecture invariant: pure.
+//!
+//! A group commit waits behind whatever the spill has in flight, and a volume delays everything
+//! once a burst has used up its budget. So under a light load, the spill visits the partitions in
+//! turn, and writes only a little faster than the producers.
+//! `docs/adr/0049-the-spill-keeps-pace-with-the-producers.md` has the reasons.
+
+use std::time::{Duration, Instant};
+
+/// The partitions that the spill visits in a second under a light load, at most for each of its
+/// threads. A partition's batches stay unspilled until its turn comes again.
+const VISITS_PER_SECOND: f64 = 256.0;
+/// More visits than those of one thread only serve to give each partition a turn this often.
+const CYCLE_SECONDS: f64 = 8.0;
+/// A visit to a partition's files costs at least as much as writing this many bytes.
+pub(crate) const VISIT_BYTES: u64 = 32 << 10;
+/// The bytes that a pass may write for each byte that the WAL writes meanwhile.
+const SPEED_FACTOR: f64 = 1.25;
+/// The pace never makes one pass take longer than this, because retention,
+/// compaction and the removal of topics wait for its end.
+const PASS_SECONDS_MAX: f64 = 2.0;
+/// Each pass writes a checkpoint of all partitions, so it takes at least their number divided by
+/// this.
+const PASSES_PER_CYCLE: f64 = 8.0;
+
+/// Returns the rate of visits in a directory with this number of logs.
+pub(crate) fn visits_per_second(logs: usize, threads: usize) -> f64 {
+    (logs as f64 / CYCLE_SECONDS).min(threads as f64 * VISITS_PER_SECOND).max(VISITS_PER_SECOND)
+}
+
+/// Returns how many partitions have their turn `elapsed` after the last ones, in a directory with
+/// this number of logs. Returns 0 while those are too few for a pass.
+pub(crate) fn visits_due(elapsed: Duration, logs: usize, visits_per_second: f64) -> usize {
+    let least = (logs as f64 / PASSES_PER_CYCLE).max(VISITS_PER_SECOND);
+    let due = elapsed.as_secs_f64() * visits_per_second;
+    if due < least { 0 } else { due.min(3.0 * least) as usize }
+}
+
+/// The progress of one pass, against that of the producers.
+#[derive(Debug)]
+pub(crate) struct SpillPace {
+    started: Instant,
+    /// The WAL's total of written bytes when the pass began.
+    wal_bytes_before: u64,
+    /// The rate at which the pass proceeds even if the producers write nothing.
+    bytes_per_second_min: f64,
+    spent_bytes: u64,
+}
+
+impl SpillPace {
+    /// `visits` has the bytes that the pass writes to each partition.
+    pub(crate) fn new(
+        visits: impl Iterator<Item = u64>,
+        visits_per_second: f64,
+        wal_bytes: u64,
+        now: Instant,
+    ) -> SpillPace {
+        let pass_bytes: u64 = visits.map(|bytes| bytes.max(VISIT_BYTES)).sum();
+        let in_time = pass_bytes as f64 / PASS_SECONDS_MAX;
+        SpillPace {
+            started: now,
+            wal_bytes_before: wal_bytes,
+            bytes_per_second_min: in_time.max(visits_per_second * VISIT_BYTES as f64),
+            spent_bytes: 0,
+        }
+    }
+
+    /// Records a write of `bytes` to one partition.
+    pub(crate) fn on_visit(&mut self, bytes: u64) {
+        self.spent_bytes += bytes.max(VISIT_BYTES);
+    }
+
+    /// Returns whether the pass should wait before its next write.
+    pub(crate) fn is_ahead(&self, wal_bytes: u64, now: Instant) -> bool {
+        let by_producers = SPEED_FACTOR * (wal_bytes - self.wal_bytes_before) as f64;
+        let seconds = now.saturating_duration_since(self.started).as_secs_f64();
+        self.spent_bytes as f64 > by_producers + seconds * self.bytes_per_second_min
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partitions_have_their_turn_in_passes_of_at_least_an_eighth() {
+        for (millis, logs, expected) in [
+            (900, 4, 0),
+            (1000, 4, 256),
+            (1500, 2000, 384),
+            (60_000, 2000, 768),
+            (4000, 10_000, 0),
+            (5000, 10_000, 1280),
+        ] {
+            let due = visits_due(Duration::from_millis(millis), logs, visits_per_second(logs, 1));
+            assert_eq!(due, expected, "{logs} logs after {millis} ms");
+        }
+    }
+
+    #[test]
+    fn more_threads_visit_faster_only_among_many_partitions() {
+        let cases = [(2000, 8), (10_000, 1), (10_000, 2), (10_000, 8), (100_000, 8)];
+        let rates = cases.map(|(logs, threads)| visits_per_second(logs, threads) as u64);
+        assert_eq!(rates, [256, 256, 512, 1250, 2048]);
+    }
+
+    #[test]
+    fn a_pass_is_faster_than_the_producers_and_ends_without_them() {
+        let start = Instant::now();
+        for (visits, kib, wal_mib_per_second, expected_millis) in [
+            (256, 1, 0, 1000),
+            (10_000, 1, 0, 2000),
+            (400, 640, 0, 2000),
+            (256, 64, 0, 2000),
+            (4, 65_536, 200, 678),
+        ] {
+            let mut pace = SpillPace::new((0..visits).map(|_| kib << 10), 256.0, 77, start);
+            (0..visits).for_each(|_| pace.on_visit(kib << 10));
+            let is_done = |millis: &u64| {
+                let wal_bytes = 77 + (wal_mib_per_second << 20) * millis / 1000;
+                !pace.is_ahead(wal_bytes, start + Duration::from_millis(*millis))
+            };
+            assert_eq!((0..10_000).find(is_done), Some(expected_millis), "{visits} of {kib} KiB");
+        }
+    }
+}

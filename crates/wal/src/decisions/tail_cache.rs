@@ -1,0 +1,198 @@
+//! The tail cache: a partition's newest batches in memory, shared with the WAL writer without a
+//! copy.
+//!
+//! The oldest entries may already be in segments and are kept for readers that lag slightly. The
+//! rest exist only in the WAL and must not be evicted.
+
+use std::collections::VecDeque;
+
+use tidelog_types::{Entry, Offset};
+
+use crate::files::early_segments::EarlyLocation;
+
+/// The number of newest batches in which a read looks for its start before it searches all.
+const NEWEST_SEARCHED: usize = 4;
+
+/// A batch in the tail cache.
+#[derive(Debug, Clone)]
+pub(crate) struct TailEntry {
+    pub(crate) entry: Entry,
+    pub(crate) base: Offset,
+    pub(crate) last: Offset,
+    /// The sequence number of the batch's WAL frame.
+    pub(crate) sequence: u64,
+    /// The batch's location in an early file, if it was written to one.
+    pub(crate) early: Option<EarlyLocation>,
+}
+
+impl TailEntry {
+    pub(crate) fn new(entry: Entry, sequence: u64) -> TailEntry {
+        let batch_header = entry.batch_header();
+        let (base, last) = (batch_header.base_offset, batch_header.last_offset());
+        TailEntry { entry, base, last, sequence, early: None }
+    }
+
+    /// Returns the bytes that this entry counts against the tail cache's memory limit.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.entry.memory_bytes()
+    }
+}
+
+/// Batches that have left the tail cache.
+pub(crate) struct Evicted(Vec<TailEntry>);
+
+impl Evicted {
+    /// Drops the batches, and returns the bytes freed.
+    pub(crate) fn free(self) -> u64 {
+        self.0.iter().map(TailEntry::bytes).sum()
+    }
+}
+
+/// A partition's cached batches in offset order. Damaged ranges may leave gaps, but batches never
+/// overlap.
+#[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone))]
+pub(crate) struct Tail {
+    entries: VecDeque<TailEntry>,
+    /// The number of entries at the front that have already been spilled to segments.
+    spilled: usize,
+    /// The total size of the batches after those.
+    unspilled_bytes: u64,
+}
+
+impl Tail {
+    pub(crate) fn push(&mut self, entry: TailEntry) {
+        assert!(
+            self.entries.back().is_none_or(|back| back.last < entry.base),
+            "a batch at offset {} overlaps the previous batch in the cache",
+            entry.base
+        );
+        self.unspilled_bytes += entry.entry.len() as u64;
+        self.entries.push_back(entry);
+    }
+
+    /// Records that the batch of the frame `sequence` was written to an early file.
+    pub(crate) fn set_early(&mut self, sequence: u64, location: EarlyLocation) {
+        let is_last = self.entries.back().is_some_and(|entry| entry.sequence == sequence);
+        let index = match is_last {
+            true => self.entries.len() - 1,
+            false => self.entries.partition_point(|entry| entry.sequence < sequence),
+        };
+        if let Some(entry) = self.entries.get_mut(index).filter(|entry| entry.sequence == sequence)
+        {
+            entry.early = Some(location);
+        }
+    }
+
+    /// Removes every batch that contains offsets at or above `to`. Returns the bytes freed and, if
+    /// `to` fell inside a batch, that batch's base offset.
+    pub(crate) fn truncate(&mut self, to: Offset) -> (u64, Option<Offset>) {
+        let (mut bytes, mut inside) = (0, None);
+        while let Some(back) = self.entries.pop_back_if(|back| back.last >= to) {
+            bytes += back.bytes();
+            if self.entries.len() >= self.spilled {
+                self.unspilled_bytes -= back.entry.len() as u64;
+            }
+            inside = (back.base < to).then_some(back.base);
+        }
+        self.spilled = self.spilled.min(self.entries.len());
+        assert!(
+            self.entries.back().is_none_or(|back| back.last < to),
+            "the cache still has records at or above truncation offset {to}"
+        );
+        (bytes, inside)
+    }
+
+    /// Removes all batches and returns the bytes freed.
+    pub(crate) fn clear(&mut self) -> u64 {
+        let bytes = self.bytes();
+        *self = Tail::default();
+        bytes
+    }
+
+    /// Removes the spilled batches that end at or below `through`. Returns them, so that the caller
+    /// can free them without the log's lock.
+    pub(crate) fn evict(&mut self, through: Offset) -> Evicted {
+        let count = self.entries.partition_point(|entry| entry.last <= through).min(self.spilled);
+        let evicted = Evicted(self.entries.drain(..count).collect());
+        self.spilled -= count;
+        assert!(
+            self.spilled <= self.entries.len(),
+            "{} cached batches count as flushed, but the cache has only {}",
+            self.spilled,
+            self.entries.len()
+        );
+        if self.entries.len() <= self.entries.capacity() / 4 {
+            self.entries.shrink_to(2 * self.entries.len());
+        }
+        evicted
+    }
+
+    /// Marks all batches below `end` as spilled to segments.
+    pub(crate) fn mark_spilled(&mut self, end: Offset) {
+        let spilled = self.entries.partition_point(|entry| entry.base < end);
+        assert!(
+            spilled >= self.spilled,
+            "the number of cached batches flushed to segments fell from {} to {spilled}",
+            self.spilled
+        );
+        let batches = self.entries.range(self.spilled..spilled);
+        self.unspilled_bytes -= batches.map(|entry| entry.entry.len() as u64).sum::<u64>();
+        self.spilled = spilled;
+        assert!(
+            spilled < self.entries.len() || self.unspilled_bytes == 0,
+            "all cached batches are flushed to segments, but {} bytes count as unflushed",
+            self.unspilled_bytes
+        );
+    }
+
+    /// Returns the batches that are not yet in segments, oldest first.
+    pub(crate) fn unspilled(&self) -> impl Iterator<Item = &TailEntry> {
+        self.entries.range(self.spilled..)
+    }
+
+    /// Returns the cached batches starting with the first that ends at or after `offset`. Returns
+    /// `None` if the cache is empty, or if the read must start in the segments, which end at
+    /// `segments_end`.
+    pub(crate) fn iter_from(
+        &self,
+        offset: Offset,
+        segments_end: Offset,
+    ) -> Option<impl Iterator<Item = &TailEntry>> {
+        self.entries.front().filter(|front| front.base.min(segments_end) <= offset)?;
+        // Most readers keep up, and each step of a binary search would miss the CPU cache.
+        let is_read = |entry: &TailEntry| entry.last < offset;
+        let start = match self.entries.iter().rev().take(NEWEST_SEARCHED).position(is_read) {
+            Some(unread) => self.entries.len() - unread,
+            None => self.entries.partition_point(is_read),
+        };
+        Some(self.entries.range(start..))
+    }
+
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &TailEntry> {
+        self.entries.iter()
+    }
+
+    /// Returns the base offset of the first cached batch.
+    pub(crate) fn start(&self) -> Option<Offset> {
+        Some(self.entries.front()?.base)
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.entries.iter().map(TailEntry::bytes).sum()
+    }
+
+    /// Returns the total size of the batches that are not yet in segments.
+    pub(crate) fn unspilled_bytes(&self) -> u64 {
+        self.unspilled_bytes
+    }
+
+    /// Returns the memory of the unspilled batches whose frames are at or below `sequence`. It
+    /// visits only the later batches.
+    pub(crate) fn unspilled_memory_through(&self, sequence: u64) -> u64 {
+        let unspilled = self.entries.range(self.spilled..);
+        let all = self.unspilled_bytes + unspilled.len() as u64 * Entry::memory_bytes_of(0);
+        let later = unspilled.rev().take_while(|entry| entry.sequence > sequence);
+        all - later.map(TailEntry::bytes).sum::<u64>()
+    }
+}

@@ -1,0 +1,770 @@
+//! One compaction pass over one log: builds the offset map, then rewrites the segments in small
+//! steps.
+//!
+//! Segments are rewritten in offset order from the log start. So even if the pass ends early, a
+//! tombstone gets its delete horizon only after all the older records that it deletes are gone.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{Ordering, fence},
+    },
+};
+
+use bytes::Bytes;
+use tidelog_journal::error::DiskError;
+use tidelog_types::{
+    BATCH_HEADER_LEN, Entry, LeaderEpoch, Offset, transaction_messages::EndTxnMarker,
+};
+
+use crate::{
+    common::{
+        compaction::{
+            BatchRewriter, CompactionConfig, CompactionTime, DecompressedBatch, DecompressedRecord,
+        },
+        error::ReadError,
+        metrics::WalMetrics,
+    },
+    decisions::compaction::{
+        offset_map::{KeyHash, OffsetMap},
+        record_filter::{
+            BatchAction, MarkerAction, RecordAction, RecordFilter, RecordInfo, TombstoneRules,
+        },
+        segment_selection::{DirtyRange, SegmentGroup, SegmentInfo, groups},
+        transactions::{AbortedRanges, UnendedTransactions},
+    },
+    files::{
+        file_cache::FileCache,
+        segment::{CompactedSegment, CompactedWriter, SegmentReader},
+    },
+    formats::abort_files,
+    interface::partition_log::StableAborts,
+    shared::state::{LogInner, SwapJob, SwapOutcome, WalShared, partition_dir},
+};
+
+/// The most bytes read in one step.
+const STEP_BYTES: u64 = 1 << 20;
+/// The number of keys hashed before the first lookup; a batch may have millions. Smaller in tests,
+/// so that most batches need several chunks.
+const KEYS_AT_ONCE: usize = if cfg!(test) { 2 } else { 1024 };
+
+/// The cleaner's shared resources, borrowed for one step of a pass.
+pub(super) struct PassContext<'a> {
+    pub(super) shared: &'a WalShared,
+    pub(super) files: &'a Arc<FileCache>,
+    pub(super) rewriter: &'a dyn BatchRewriter,
+}
+
+/// A compaction pass in progress over one log. The log's directory is not deleted while the pass
+/// exists.
+pub(super) struct CleanerPass {
+    pub(super) log: Arc<LogInner>,
+    reader: Arc<SegmentReader>,
+    /// The partition's truncation count when the pass began.
+    pub(super) truncation_count: u64,
+    /// The delete horizon that this pass gives to tombstones without one.
+    horizon_ms: i64,
+    tombstones: TombstoneRules,
+    pub(super) expired: ExpiredTombstones,
+    all_aborts: StableAborts,
+    /// The aborted transactions that overlap the batches of the current step.
+    aborts: AbortedRanges,
+    transactions: UnendedTransactions,
+    /// The end offset of the oldest producer snapshot. Commit markers from there on stay: their
+    /// transactions may be open in that snapshot, and a replay from it would never end them.
+    oldest_snapshot: Offset,
+    /// Whether a commit marker needs a newer snapshot before it can be removed.
+    wants_snapshot: bool,
+    segments: Vec<SegmentInfo>,
+    upper: Offset,
+    keys: OffsetMap,
+    /// The last offsets of the batches that must be kept to rebuild the producer state.
+    producers: BTreeSet<Offset>,
+    /// The leader epoch of the previous batch seen while rewriting.
+    leader_epoch: Option<LeaderEpoch>,
+    /// The offset up to which the offset map has been built.
+    end: Offset,
+    groups: VecDeque<SegmentGroup>,
+    /// Whether the pass has skipped a batch whose keys it could not read.
+    has_unreadable_batch: bool,
+    stage: PassStage,
+    decompressed: DecompressedBatch,
+    /// Scratch space for the hashes of one chunk of the current batch's keys.
+    hashes: Box<[Option<KeyHash>; KEYS_AT_ONCE]>,
+    keeps: Vec<bool>,
+}
+
+/// What a pass has done with the tombstones and commit markers that are past their delete horizons.
+#[derive(Debug, Default)]
+pub(super) struct ExpiredTombstones {
+    /// One above the offset of the highest one that the pass has removed.
+    removed_below: Offset,
+    pub(super) waiting: Option<WaitingTombstones>,
+}
+
+impl ExpiredTombstones {
+    fn record(&mut self, offset: Offset, action: RecordAction) {
+        match action {
+            RecordAction::RemoveTombstone => self.removed_below = offset.plus(1),
+            RecordAction::KeepForReplica { horizon_ms } => {
+                let first_horizon_ms =
+                    self.waiting.map_or(horizon_ms, |it| it.first_horizon_ms.min(horizon_ms));
+                self.waiting = Some(WaitingTombstones { last_offset: offset, first_horizon_ms });
+            }
+            RecordAction::Keep | RecordAction::Remove => {}
+        }
+    }
+}
+
+/// The tombstones that a pass kept only because a replica lacks them.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct WaitingTombstones {
+    pub(super) last_offset: Offset,
+    pub(super) first_horizon_ms: i64,
+}
+
+enum PassStage {
+    CheckingSpace,
+    BuildingOffsetMap,
+    /// Waiting for a checkpoint to record that the log may have holes.
+    AwaitingCheckpoint,
+    Writing(Box<SegmentRewrite>),
+    /// Waiting for the spill thread to swap in a compacted segment.
+    AwaitingSwap,
+}
+
+struct SegmentRewrite {
+    group: SegmentGroup,
+    writer: CompactedWriter,
+    next: Offset,
+    /// Whether the output differs from the original segments, so that a swap is needed.
+    has_changed: bool,
+}
+
+/// A log that has a dirty range to compact.
+pub(super) struct DirtyLog {
+    /// The log's truncation count, read before the other fields were computed.
+    pub(super) truncation_count: u64,
+    pub(super) dirty: DirtyRange,
+    pub(super) segments: Vec<SegmentInfo>,
+}
+
+/// The result of one step of a compaction pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PassProgress {
+    /// The step read and wrote this many bytes.
+    Worked(u64),
+    /// The pass is waiting for the spill thread.
+    Waiting,
+    /// The log is compacted up to the end of the offset map.
+    Done,
+}
+
+/// The reason why a compaction pass ended early.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PassError {
+    /// The log was truncated, removed or had its start advanced during the pass. The pass can be
+    /// retried.
+    #[error("the log changed during compaction")]
+    Changed,
+    /// The log is damaged, or the disk cannot read it.
+    #[error("the log cannot be read: {0}")]
+    Unreadable(ReadError),
+    /// A transient disk error, such as a full disk. The pass can be retried.
+    #[error(transparent)]
+    Disk(DiskError),
+}
+
+impl From<ReadError> for PassError {
+    fn from(error: ReadError) -> PassError {
+        match error {
+            ReadError::OffsetOutOfRange { .. } | ReadError::Closed | ReadError::Suspect => {
+                PassError::Changed
+            }
+            ReadError::TooManyOpenFiles | ReadError::Busy => {
+                PassError::Disk(DiskError::TooManyOpenFiles {
+                    path: std::path::PathBuf::from("segments"),
+                })
+            }
+            ReadError::Damaged { .. } | ReadError::Io { .. } => PassError::Unreadable(error),
+        }
+    }
+}
+
+impl<E: Into<DiskError>> From<E> for PassError {
+    fn from(error: E) -> PassError {
+        PassError::Disk(error.into())
+    }
+}
+
+impl CleanerPass {
+    /// Starts a pass over the log's dirty range. Returns `None` if the log is being removed, or if
+    /// the range is no longer stable.
+    pub(super) fn begin(
+        log: Arc<LogInner>,
+        limits: CompactionConfig,
+        time: CompactionTime,
+        replica_wait_ms: i64,
+        DirtyLog { truncation_count, dirty, segments }: DirtyLog,
+        keys: OffsetMap,
+    ) -> Option<CleanerPass> {
+        let (reader, observer) = (log.reader()?, log.observer()?);
+        let all_aborts = observer.stable_aborts();
+        // A truncation since the scan may have removed an abort and reopened its transaction.
+        if all_aborts.stable_offset < dirty.upper {
+            return None;
+        }
+        let oldest_snapshot = log.state().oldest_snapshot().unwrap_or(Offset(i64::MAX));
+        if log.is_cleaning.swap(true, Ordering::SeqCst) {
+            return None; // a repair is rewriting a segment
+        }
+        fence(Ordering::SeqCst); // the pass sees a removal, or the spill thread sees the pass
+        let pass = CleanerPass {
+            truncation_count,
+            producers: observer.producers_last_offsets(),
+            log,
+            reader,
+            horizon_ms: time.wall_ms.saturating_add(limits.delete_retention_ms),
+            tombstones: TombstoneRules {
+                now_ms: time.expiry_ms,
+                clean_below: dirty.from,
+                replicas: observer.replica_progress(),
+                replica_wait_ms,
+            },
+            expired: ExpiredTombstones::default(),
+            all_aborts,
+            aborts: AbortedRanges::default(),
+            transactions: UnendedTransactions::default(),
+            oldest_snapshot,
+            wants_snapshot: false,
+            segments,
+            upper: dirty.upper,
+            keys,
+            leader_epoch: None,
+            end: dirty.from,
+            groups: VecDeque::new(),
+            has_unreadable_batch: false,
+            stage: PassStage::CheckingSpace,
+            decompressed: DecompressedBatch::default(),
+            hashes: Box::new([None; KEYS_AT_ONCE]),
+            keeps: Vec::new(),
+        };
+        // Check for removal after setting `is_cleaning`: either this pass sees the removal, or the
+        // removal sees the flag.
+        (!pass.log.is_removed()).then_some(pass)
+    }
+
+    /// Runs one step of the current stage.
+    pub(super) fn step(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
+        // the swap outcome reports changes
+        if !self.is_swapping()
+            && (self.log.is_removed() || self.log.state().truncation_count != self.truncation_count)
+        {
+            return Err(PassError::Changed);
+        }
+        match std::mem::replace(&mut self.stage, PassStage::BuildingOffsetMap) {
+            PassStage::CheckingSpace => self.check_initial_space(context),
+            PassStage::BuildingOffsetMap => self.build_offset_map(context),
+            PassStage::AwaitingCheckpoint => self.await_checkpoint(context),
+            PassStage::Writing(writing) => self.write(writing, context),
+            PassStage::AwaitingSwap => self.await_swap(context),
+        }
+    }
+
+    /// Returns whether the pass occupies the spill thread's only slot for swaps.
+    pub(super) fn is_swapping(&self) -> bool {
+        matches!(self.stage, PassStage::AwaitingSwap)
+    }
+
+    /// Returns whether the offset map had room for the whole dirty range.
+    pub(super) fn covers_dirty_range(&self) -> bool {
+        self.end >= self.upper
+    }
+
+    /// Deletes the partly written segment, if there is one.
+    pub(super) fn abandon(&mut self) -> Result<(), DiskError> {
+        match std::mem::replace(&mut self.stage, PassStage::BuildingOffsetMap) {
+            PassStage::Writing(writing) => Ok(writing.writer.discard()?),
+            PassStage::CheckingSpace
+            | PassStage::BuildingOffsetMap
+            | PassStage::AwaitingCheckpoint
+            | PassStage::AwaitingSwap => Ok(()),
+        }
+    }
+
+    /// Reads the batches of one step, and loads the aborted transactions that overlap them.
+    fn read_step(
+        &mut self,
+        from: Offset,
+        upper: Offset,
+        context: &PassContext<'_>,
+    ) -> Result<(Vec<Entry>, u64), PassError> {
+        let max_bytes = context.shared.background_bytes_max().min(STEP_BYTES) as usize;
+        let (batches, bytes) = read(&self.reader, from, upper, max_bytes)?;
+        let end = batches.last().map_or(from, |last| last.batch_header().next_offset());
+        let StableAborts { recent, files, .. } = &self.all_aborts;
+        let mut aborts = abort_files::read(context.shared, &self.log, files, &(from..end))?;
+        aborts.extend(recent.iter().filter(|abort| abort.overlaps(&(from..end))));
+        // A file that was rebuilt after retention deleted these batches lacks their transactions.
+        if from < self.reader.start_offset() {
+            return Err(PassError::Changed);
+        }
+        self.aborts = AbortedRanges::new(&aborts);
+        Ok((batches, bytes))
+    }
+
+    // ---- stage 1: build the offset map
+
+    /// Fails early if the disk has no space for the first rewritten segment, because building a
+    /// large log's offset map is slow and would be wasted.
+    fn check_initial_space(
+        &mut self,
+        context: &PassContext<'_>,
+    ) -> Result<PassProgress, PassError> {
+        if let Some(first) = groups(&self.segments, self.upper, self.segment_bytes()).first() {
+            self.check_space(*first, &partition_dir(&context.shared.config, self.log.id), context)?;
+        }
+        Ok(PassProgress::Worked(0))
+    }
+
+    fn build_offset_map(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
+        if self.end >= self.upper {
+            return self.request_checkpoint(context);
+        }
+        let (batches, bytes) = self.read_step(self.end, self.upper, context)?;
+        metrics(context).cleaner_read_bytes.inc_by(bytes);
+        for batch in batches {
+            if !self.map_batch_keys(&batch, context) {
+                return self.request_checkpoint(context);
+            }
+            self.end = batch.batch_header().next_offset();
+        }
+        Ok(PassProgress::Worked(bytes))
+    }
+
+    /// Adds a batch's keys to the offset map. Returns false if they do not fit.
+    fn map_batch_keys(&mut self, batch: &Entry, context: &PassContext<'_>) -> bool {
+        let batch_header = batch.batch_header();
+        let action = self.retain(self.upper).batch_action(&batch_header, &self.aborts);
+        if action != BatchAction::FilterRecords || !self.decompress(batch, context) {
+            return true;
+        }
+        if self.decompressed.records.len() > self.keys.remaining_capacity() {
+            return false;
+        }
+        let CleanerPass { decompressed, keys, hashes, .. } = self;
+        for records in decompressed.records.chunks(KEYS_AT_ONCE) {
+            hash_keys(keys, decompressed, records, hashes);
+            for (record, key) in records.iter().zip(&**hashes) {
+                if let Some(key) = key {
+                    keys.put(*key, batch_header.base_offset.plus(i64::from(record.offset_delta)));
+                }
+            }
+        }
+        true
+    }
+
+    // ---- stage 2: record in the checkpoint that the log will have holes
+
+    fn request_checkpoint(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
+        self.groups = groups(&self.segments, self.end, self.segment_bytes()).into();
+        let Some(last) = self.groups.back() else { return Ok(self.finish(context)) };
+        {
+            let mut state = self.log.state();
+            if state.truncation_count != self.truncation_count {
+                return Err(PassError::Changed);
+            }
+            state.expect_holes(last.end);
+        }
+        context.shared.request_spill_of(&self.log);
+        self.stage = PassStage::AwaitingCheckpoint;
+        Ok(PassProgress::Worked(0))
+    }
+
+    fn await_checkpoint(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
+        let end = self
+            .groups
+            .back()
+            .expect("a compaction pass must have a group of segments left to compact")
+            .end;
+        if !are_holes_checkpointed(&self.log, end) {
+            self.stage = PassStage::AwaitingCheckpoint;
+            return Ok(PassProgress::Waiting);
+        }
+        self.next_group(context)
+    }
+
+    // ---- stage 3: rewrite the segments
+
+    fn next_group(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
+        let start = self.reader.start_offset();
+        // Skip groups below the log start offset; they are about to be deleted.
+        while self.groups.pop_front_if(|group| group.end <= start).is_some() {}
+        let Some(group) = self.groups.pop_front() else { return Ok(self.finish(context)) };
+        let dir = partition_dir(&context.shared.config, self.log.id);
+        self.check_space(group, &dir, context)?;
+        let interval_bytes = self.log.settings().index_interval();
+        let (base, end) = (group.base, group.end);
+        let writer = CompactedWriter::create(context.files, &dir, base, end, interval_bytes)?;
+        let next = base.max(start);
+        let has_changed =
+            self.segments.iter().all(|segment| segment.base != base || segment.end != end);
+        self.stage =
+            PassStage::Writing(Box::new(SegmentRewrite { group, writer, next, has_changed }));
+        Ok(PassProgress::Worked(0))
+    }
+
+    /// Returns the maximum size of a rewritten segment.
+    fn segment_bytes(&self) -> u64 {
+        self.log.settings().segment_bytes.min(i32::MAX as u64)
+    }
+
+    /// Checks that the disk can hold the rewritten group and still has two WAL files' worth of
+    /// space left for producers.
+    fn check_space(
+        &self,
+        group: SegmentGroup,
+        dir: &Path,
+        context: &PassContext<'_>,
+    ) -> Result<(), PassError> {
+        let inside = |segment: &&SegmentInfo| (group.base..group.end).contains(&segment.base);
+        let needed: u64 = self.segments.iter().filter(inside).map(|segment| segment.bytes).sum();
+        let reserve = 2 * context.shared.config.file_bytes;
+        // If the file system does not report free space, just try the write.
+        let free = context.shared.fs.free_bytes(dir).unwrap_or(u64::MAX);
+        match context.shared.is_disk_full() || free < needed.saturating_add(reserve) {
+            true => Err(DiskError::DiskFull { path: dir.to_owned() }.into()),
+            false => Ok(()),
+        }
+    }
+
+    fn write(
+        &mut self,
+        mut writing: Box<SegmentRewrite>,
+        context: &PassContext<'_>,
+    ) -> Result<PassProgress, PassError> {
+        let group = writing.group;
+        if writing.next >= group.end {
+            if !self.record_removed_tombstones(context) {
+                self.stage = PassStage::Writing(writing);
+                return Ok(PassProgress::Waiting);
+            }
+            return self.request_swap(*writing, context);
+        }
+        let before = writing.writer.bytes();
+        let done = match context.shared.is_disk_full() {
+            true => Err(DiskError::DiskFull { path: context.shared.config.dir.clone() }.into()),
+            false => self.write_some(&mut writing, context),
+        };
+        let written = writing.writer.bytes() - before;
+        // Restore the stage before returning an error, so that `abandon` can delete the partial
+        // segment.
+        self.stage = PassStage::Writing(writing);
+        let read = done?;
+        metrics(context).cleaner_read_bytes.inc_by(read);
+        metrics(context).cleaner_written_bytes.inc_by(written);
+        Ok(PassProgress::Worked(read + written))
+    }
+
+    fn write_some(
+        &mut self,
+        writing: &mut SegmentRewrite,
+        context: &PassContext<'_>,
+    ) -> Result<u64, PassError> {
+        let end = writing.group.end;
+        let (batches, bytes) = self.read_step(writing.next, end, context)?;
+        let in_flight_max = context.shared.background_bytes_max();
+        for batch in batches {
+            let batch_header = batch.batch_header();
+            let ends_segment = batch_header.next_offset() == end;
+            let retained = self.filter_batch(&batch, ends_segment, context);
+            writing.has_changed |= retained.as_ref() != Some(&batch);
+            if let Some(retained) = retained {
+                assert!(
+                    retained.batch_header().next_offset() == batch_header.next_offset(),
+                    "compaction changed a batch's end offset from {} to {}",
+                    batch_header.next_offset(),
+                    retained.batch_header().next_offset()
+                );
+                writing.writer.add(retained)?;
+            }
+            writing.next = batch_header.next_offset();
+            writing.writer.pace(in_flight_max)?;
+        }
+        Ok(bytes)
+    }
+
+    /// Returns what compaction retains of a batch, or `None` if the whole batch is dropped.
+    fn filter_batch(
+        &mut self,
+        batch: &Entry,
+        ends_segment: bool,
+        context: &PassContext<'_>,
+    ) -> Option<Entry> {
+        let batch_header = batch.batch_header();
+        // Keep the first batch of each leader epoch: startup may have to rebuild the leader epoch
+        // cache from the batches.
+        let begins_epoch =
+            self.leader_epoch.replace(batch_header.leader_epoch) != Some(batch_header.leader_epoch);
+        let is_needed =
+            ends_segment || begins_epoch || self.producers.contains(&batch_header.last_offset());
+        let retained = match self.retain(self.end).batch_action(&batch_header, &self.aborts) {
+            BatchAction::IsMarker => return self.filter_marker(batch, is_needed, context),
+            BatchAction::Keep => Some(batch.clone()),
+            BatchAction::IsEmpty => is_needed.then(|| batch.clone()),
+            BatchAction::IsAborted => {
+                let records = u64::try_from(batch_header.records_count).unwrap_or(0);
+                metrics(context).cleaner_removed_records.inc_by(records);
+                is_needed.then(|| context.rewriter.empty(batch))
+            }
+            BatchAction::FilterRecords => self.filter_records(batch, is_needed, context),
+        };
+        self.transactions.on_batch(&batch_header, retained.is_some());
+        retained
+    }
+
+    /// Returns what compaction retains of a control batch: all of it or nothing, because an empty
+    /// one would not tell the outcome.
+    fn filter_marker(
+        &mut self,
+        batch: &Entry,
+        is_needed: bool,
+        context: &PassContext<'_>,
+    ) -> Option<Entry> {
+        let batch_header = batch.batch_header();
+        let offset = batch_header.base_offset;
+        let Some(marker) = EndTxnMarker::in_batch(batch).filter(|_| offset < self.end) else {
+            return Some(batch.clone());
+        };
+        let batches = self.transactions.on_marker(batch_header.producer_id);
+        let action = MarkerAction::of(marker.result, batches, batch_header.delete_horizon_ms());
+        let is_replayed = offset >= self.oldest_snapshot;
+        self.wants_snapshot |= is_replayed && action != MarkerAction::Keep;
+        match action {
+            MarkerAction::StartHorizon if self.decompress(batch, context) => {
+                let (keeps, horizon_ms) = (&[true], Some(self.horizon_ms));
+                Some(context.rewriter.rewrite(batch, &self.decompressed, keeps, horizon_ms))
+            }
+            MarkerAction::Expire { horizon_ms } if !is_needed && !is_replayed => {
+                let action = self.tombstones.action(offset, horizon_ms);
+                self.expired.record(offset, action);
+                metrics(context).cleaner_removed_records.inc_by(u64::from(!action.keeps()));
+                action.keeps().then(|| batch.clone())
+            }
+            MarkerAction::Keep | MarkerAction::StartHorizon | MarkerAction::Expire { .. } => {
+                Some(batch.clone())
+            }
+        }
+    }
+
+    /// Returns the batch with only the records that compaction retains. Returns `None` if there are
+    /// none, unless the batch itself is needed.
+    fn filter_records(
+        &mut self,
+        batch: &Entry,
+        is_needed: bool,
+        context: &PassContext<'_>,
+    ) -> Option<Entry> {
+        let batch_header = batch.batch_header();
+        if !self.decompress(batch, context) {
+            if !self.has_unreadable_batch {
+                let partition = context.shared.config.names.partition(self.log.id);
+                let offset = batch_header.base_offset.0;
+                tracing::warn!(
+                    partition,
+                    offset,
+                    "compaction keeps a batch that it can't decode; follow the LogDamaged runbook"
+                );
+            }
+            self.has_unreadable_batch = true;
+            metrics(context).cleaner_unread_batches.inc();
+            return Some(batch.clone());
+        }
+        let (kept, starts_horizon) =
+            self.select_records(batch_header.base_offset, batch_header.delete_horizon_ms());
+        metrics(context).cleaner_removed_records.inc_by((self.keeps.len() - kept) as u64);
+        let horizon_ms = starts_horizon.then_some(self.horizon_ms);
+        match kept {
+            0 => is_needed.then(|| context.rewriter.empty(batch)),
+            kept if kept == self.keeps.len() && horizon_ms.is_none() => Some(batch.clone()),
+            _ => Some(context.rewriter.rewrite(batch, &self.decompressed, &self.keeps, horizon_ms)),
+        }
+    }
+
+    /// Decompresses a batch. A batch with more records than the offset map can hold counts as
+    /// unreadable, as it did when the map was built, because the keys that its tombstones delete
+    /// are unknown.
+    fn decompress(&mut self, batch: &Entry, context: &PassContext<'_>) -> bool {
+        context.rewriter.decompress(batch, &mut self.decompressed)
+            && self.decompressed.records.len() <= self.keys.capacity()
+    }
+
+    /// Decides which records of the decompressed batch to keep. Returns how many are kept, and
+    /// whether the batch needs a delete horizon for a tombstone.
+    fn select_records(&mut self, base: Offset, delete_horizon_ms: Option<i64>) -> (usize, bool) {
+        let CleanerPass { decompressed, keys, hashes, keeps, expired, .. } = self;
+        let (end, tombstones, keeps_tombstones) =
+            (self.end, self.tombstones, self.has_unreadable_batch);
+        let retain = RecordFilter { keys, end, tombstones, keeps_tombstones };
+        keeps.clear();
+        let mut starts_horizon = false;
+        for records in decompressed.records.chunks(KEYS_AT_ONCE) {
+            hash_keys(keys, decompressed, records, hashes);
+            for (record, key) in records.iter().zip(&**hashes) {
+                let candidate = RecordInfo {
+                    offset: base.plus(i64::from(record.offset_delta)),
+                    key: *key,
+                    has_value: record.has_value,
+                };
+                let action = retain.action(&candidate, delete_horizon_ms);
+                expired.record(candidate.offset, action);
+                let is_kept = action.keeps();
+                starts_horizon |= is_kept && retain.starts_horizon(&candidate, delete_horizon_ms);
+                keeps.push(is_kept);
+            }
+        }
+        (keeps.iter().filter(|is_kept| **is_kept).count(), starts_horizon)
+    }
+
+    fn retain(&self, end: Offset) -> RecordFilter<'_> {
+        let keeps_tombstones = self.has_unreadable_batch;
+        RecordFilter { keys: &self.keys, end, tombstones: self.tombstones, keeps_tombstones }
+    }
+
+    // ---- stage 4: swap in the rewritten segments
+
+    /// Returns whether the durable checkpoint covers the removed tombstones, and requests a
+    /// checkpoint if it does not.
+    fn record_removed_tombstones(&self, context: &PassContext<'_>) -> bool {
+        let removed_below = self.expired.removed_below;
+        assert!(
+            removed_below <= self.end,
+            "compaction removed tombstones up to offset {removed_below}, but its offset map ends \
+             at {}",
+            self.end
+        );
+        let mut state = self.log.state();
+        if state.truncation_count != self.truncation_count {
+            return false; // the log was truncated, so the next step aborts the pass
+        }
+        if state.tombstones_removed_below < removed_below {
+            state.on_tombstones_removed(removed_below);
+            context.shared.request_spill_of(&self.log);
+        }
+        state.entry.tombstones_removed_below >= removed_below
+    }
+
+    fn request_swap(
+        &mut self,
+        writing: SegmentRewrite,
+        context: &PassContext<'_>,
+    ) -> Result<PassProgress, PassError> {
+        if !writing.has_changed {
+            writing.writer.discard()?;
+            return self.next_group(context);
+        }
+        let compacted: CompactedSegment = writing.writer.finish()?;
+        let (log, truncation_count) = (Arc::clone(&self.log), self.truncation_count);
+        context.shared.request_swap(SwapJob { log, truncation_count, compacted });
+        self.stage = PassStage::AwaitingSwap;
+        Ok(PassProgress::Worked(0))
+    }
+
+    fn await_swap(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
+        match context.shared.take_swap_outcome() {
+            None => {
+                self.stage = PassStage::AwaitingSwap;
+                Ok(PassProgress::Waiting)
+            }
+            Some(SwapOutcome::Swapped) => self.next_group(context),
+            Some(SwapOutcome::Stale) => Err(PassError::Changed),
+            Some(SwapOutcome::Failed(error)) => Err(PassError::Disk(error)),
+        }
+    }
+
+    fn finish(&mut self, context: &PassContext<'_>) -> PassProgress {
+        let mut state = self.log.state();
+        if state.truncation_count == self.truncation_count && self.end <= state.holes_below {
+            state.on_cleaned(self.end);
+            state.is_snapshot_wanted |= self.wants_snapshot;
+            context.shared.request_spill_of(&self.log);
+        }
+        PassProgress::Done
+    }
+}
+
+impl Drop for CleanerPass {
+    fn drop(&mut self) {
+        self.log.is_cleaning.store(false, Ordering::SeqCst);
+    }
+}
+
+/// Hashes the keys of one chunk of a batch's records into `hashes`.
+fn hash_keys(
+    keys: &OffsetMap,
+    decompressed: &DecompressedBatch,
+    records: &[DecompressedRecord],
+    hashes: &mut [Option<KeyHash>; KEYS_AT_ONCE],
+) {
+    assert!(
+        records.len() <= KEYS_AT_ONCE,
+        "the log cleaner took {} records at once; the limit is {KEYS_AT_ONCE}",
+        records.len()
+    );
+    for (hash, record) in hashes.iter_mut().zip(records) {
+        *hash = decompressed.key(record).map(|key| keys.hash(key));
+    }
+}
+
+/// Returns whether the durable checkpoint records that there may be holes below `end`.
+fn are_holes_checkpointed(log: &LogInner, end: Offset) -> bool {
+    log.state().entry.holes_below >= end
+}
+
+fn metrics<'a>(context: &PassContext<'a>) -> &'a WalMetrics {
+    &context.shared.metrics
+}
+
+/// Reads whole batches from `from` on, at least one and none beyond `upper`. Returns the batches
+/// and their total size.
+fn read(
+    reader: &SegmentReader,
+    from: Offset,
+    upper: Offset,
+    max_bytes: usize,
+) -> Result<(Vec<Entry>, u64), PassError> {
+    let chunks = reader.read(from, upper, max_bytes, true)?;
+    let mut batches = Vec::new();
+    let mut bytes = 0;
+    for chunk in &chunks {
+        bytes += chunk.len() as u64;
+        batches.extend(batches_in(chunk));
+    }
+    match batches.is_empty() {
+        true => Err(PassError::Unreadable(ReadError::Damaged { range: from..upper })),
+        false => Ok((batches, bytes)),
+    }
+}
+
+/// Splits a chunk returned by a segment read into its batches.
+pub(crate) fn batches_in(chunk: &Bytes) -> Vec<Entry> {
+    let mut batches = Vec::new();
+    let mut position = 0;
+    while let Some(header) = chunk[position..].first_chunk::<BATCH_HEADER_LEN>() {
+        let batch_header = tidelog_types::BatchHeader::decode(header);
+        let end = position + batch_header.batch_bytes() as usize;
+        assert!(
+            end <= chunk.len(),
+            "a batch ends at byte {end}, beyond the {} bytes that the log cleaner read",
+            chunk.len()
+        );
+        batches.push(Entry {
+            header: *header,
+            records: chunk.slice(position + BATCH_HEADER_LEN..end),
+        });
+        position = end;
+    }
+    batches
+}

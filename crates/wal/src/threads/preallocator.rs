@@ -1,0 +1,117 @@
+//! The preallocator thread: creates zeroed WAL files, so that the writer never waits for one to be
+//! created, and replaces those that are too large or lack zeros when the load has dropped.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Instant,
+};
+
+use tidelog_journal::error::{DiskError, Fatal};
+
+use crate::{
+    decisions::file_size::FileSize,
+    shared::state::{DiskUser, WalShared},
+    sync,
+    threads::Step,
+};
+
+/// The state of the thread that preallocates WAL files and early files.
+#[derive(Debug)]
+pub(crate) struct Preallocator {
+    shared: Arc<WalShared>,
+    file_size: FileSize,
+}
+
+impl Preallocator {
+    pub(crate) fn new(shared: Arc<WalShared>) -> Preallocator {
+        let found_bytes = shared.pool.largest_file_bytes();
+        let file_size = FileSize::new(&shared.config, found_bytes, sync::now());
+        Preallocator { shared, file_size }
+    }
+
+    /// Fits the WAL's files to the load as of `now`, and then steps. A stepped WAL must not depend
+    /// on the clock, so it keeps the configured size.
+    pub(crate) fn resize_and_step(&mut self, now: Instant) -> Result<Step, Fatal> {
+        let WalShared { pool, wakers, roll_wanted, .. } = &*self.shared;
+        let bytes = self.file_size.update(pool.written_bytes(), now);
+        pool.set_file_bytes(bytes);
+        pool.set_skips_zeros(self.shared.disk_cost().are_zeros_costly(now));
+        // On a full disk, the WAL might not get the space back.
+        if !self.shared.is_disk_full() && pool.has_space() {
+            if pool.can_roll_to_suitable_file() {
+                roll_wanted.store(true, Ordering::Release);
+                wakers.writer.wake();
+            }
+            match pool.delete_unsuitable_file() {
+                Ok(true) => return Ok(Step::Backoff),
+                Ok(false) => {}
+                Err(DiskError::Fatal(fatal)) => return Err(fatal),
+                Err(error) => tracing::warn!(%error, "cannot delete an unused WAL file"),
+            }
+        }
+        self.step()
+    }
+
+    /// Rejects appends if a WAL file is needed and the disk has no space for it. Runs before
+    /// clients are served, so that a node with too small a disk does not appear ready.
+    pub(crate) fn check_free_space(&self) {
+        self.shared.free_truncated();
+        if self.shared.pool.wants_file() && !self.shared.pool.has_space() {
+            self.report_disk_full();
+        }
+    }
+
+    /// Preallocates one zeroed WAL file if one is needed, or else an early file.
+    pub(crate) fn step(&mut self) -> Result<Step, Fatal> {
+        if self.shared.queue().is_closing && self.shared.is_writer_done() {
+            return Ok(Step::Done);
+        }
+        self.shared.free_truncated();
+        if self.shared.is_disk_full() {
+            // Appends are rejected until a WAL file is available again, so do not delay.
+            self.shared.pool.unthrottle();
+        }
+        match self.shared.pool.fill_throttled() {
+            Ok(is_created) => {
+                self.shared.set_disk_full(DiskUser::Preallocator, None);
+                if is_created {
+                    self.shared.wakers.writer.wake();
+                    return Ok(Step::Worked);
+                }
+                self.refill_early_files()
+            }
+            Err(DiskError::Fatal(fatal)) => Err(fatal),
+            Err(error) => {
+                if matches!(error, DiskError::DiskFull { .. }) {
+                    self.report_disk_full();
+                    self.refill_early_files()?; // also updates the pool's free space flag
+                } else {
+                    tracing::warn!(%error, "cannot create a WAL file now; trying again");
+                }
+                Ok(Step::Idle)
+            }
+        }
+    }
+
+    /// Creates an early file if the pool needs one. No append waits for this.
+    fn refill_early_files(&self) -> Result<Step, Fatal> {
+        let Some(early_files) = &self.shared.early_files else { return Ok(Step::Idle) };
+        early_files.check_free_space(&*self.shared.fs);
+        if self.shared.is_disk_full() {
+            return Ok(Step::Idle); // the remover would delete the file at once
+        }
+        match early_files.refill(&*self.shared.fs, self.shared.disk_cost().is_remote()) {
+            Ok(is_created) => Ok(if is_created { Step::Worked } else { Step::Idle }),
+            Err(DiskError::Fatal(fatal)) => Err(fatal),
+            Err(error) => {
+                tracing::debug!(%error, "cannot preallocate a segment file for large batches now");
+                Ok(Step::Idle)
+            }
+        }
+    }
+
+    fn report_disk_full(&self) {
+        self.shared
+            .set_disk_full(DiskUser::Preallocator, Some(self.shared.pool.free_bytes_needed()));
+    }
+}

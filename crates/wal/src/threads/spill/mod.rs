@@ -1,0 +1,519 @@
+//! The spill thread: moves durable batches from the WAL to segments, writes the checkpoint, and
+//! recycles WAL files.
+//!
+//! [`plan`] decides what a pass does and in which order; this module executes it. A truncation
+//! between two effects is detected through the partition's truncation count. Only this thread
+//! writes segments and checkpoints, with short-lived threads that end within one effect.
+
+mod enforce_retention;
+mod pass_schedule;
+mod rename_stray_log_dirs;
+mod store_aborts;
+mod swap_compacted;
+mod swap_repaired;
+mod tail_cache_eviction;
+mod unlink_and_trim_files;
+mod write_combined_snapshot;
+mod write_producer_snapshots;
+mod write_segments;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::{Arc, atomic::Ordering},
+    time::Instant,
+};
+
+use tidelog_journal::error::{DiskError, Fatal};
+use tidelog_types::{Offset, TopicIdPartition};
+
+use self::{
+    enforce_retention::RetentionScan,
+    pass_schedule::PassSchedule,
+    tail_cache_eviction::{Evictable, MemoryPeaks},
+    write_combined_snapshot::CombinedFiles,
+};
+use crate::{
+    common::config::Durability,
+    decisions::{
+        log_state::SegmentTruncation,
+        spill_pace::SpillPace,
+        spill_plan::{
+            CheckpointContext, FollowUpPass, LogDisposition, NewEntry, PartitionOutcome, PassStart,
+            SpillEffect, SpilledBatches, TakenSnapshot, up_to_checkpoint,
+        },
+    },
+    files::{early_segments::EarlyFile, file_cache::FileCache, segment::Segments},
+    formats::checkpoint::Checkpoint,
+    interface::partition_log::Snapshot,
+    shared::state::{DiskUser, LogInner, WalShared},
+    sync::{self, lock},
+    threads::Step,
+};
+
+pub(crate) use self::rename_stray_log_dirs::was_renamed_as_stray;
+#[cfg(not(test))]
+use crate::decisions::spill_plan::{
+    checkpoint_partition, from_checkpoint_on, list_combined_snapshot,
+};
+// Tests use wrappers of these functions that can plant a bug by disabling one crash rule.
+#[cfg(test)]
+use crate::tests::planted_bugs::{
+    checkpoint_partition, from_checkpoint_on, list_combined_snapshot,
+};
+
+/// The state of the spill thread.
+#[derive(Debug)]
+pub(crate) struct Spill {
+    shared: Arc<WalShared>,
+    files: Arc<FileCache>,
+    segments: BTreeMap<TopicIdPartition, Segments>,
+    /// The early files that no frame needs but that could not be unlinked yet.
+    unneeded_early_files: Vec<Arc<EarlyFile>>,
+    /// The partitions that have oversized segment files to trim.
+    untrimmed: BTreeSet<TopicIdPartition>,
+    /// The partition that was trimmed last, for round-robin order.
+    last_trimmed: Option<TopicIdPartition>,
+    /// Whether the last step trimmed a file, so that the next step should follow soon.
+    is_trimming: bool,
+    pass: Option<SpillPass>,
+    retention_scan: Option<RetentionScan>,
+    /// The logs that the last retention scan has skipped, because they lacked summaries.
+    deferred_retention: Option<RetentionScan>,
+    /// Whether the last pass has left segments below a log start offset to the next one.
+    has_undropped: bool,
+    /// The spilled batches that are still cached for readers, in eviction order.
+    evictable: VecDeque<Evictable>,
+    evictable_bytes: u64,
+    /// Whether most of the bytes in the last pass were in early files and needed no copy.
+    is_mostly_early: bool,
+    schedule: PassSchedule,
+    peaks: MemoryPeaks,
+    combined: CombinedFiles,
+    /// The durable sequence of the last pass that was checkpointed.
+    last_pass: u64,
+    /// The last checkpoint's durable sequence, if that checkpoint left no frame unspilled.
+    fully_spilled_through: Option<u64>,
+    /// The number of the last checkpoint, even if writing it failed.
+    checkpoint_number: u64,
+    /// Whether the WAL is closing and everything is checkpointed.
+    is_flushed: bool,
+    /// Whether the last checkpoint failed to update some log's files of aborts.
+    is_abort_store_failing: bool,
+}
+
+/// A spill pass in progress.
+#[derive(Debug)]
+struct SpillPass {
+    /// The effects that remain to be executed.
+    effects: VecDeque<SpillEffect>,
+    /// The WAL's state when the pass began.
+    pass_start: PassStart,
+    /// The logs that the pass spills. Once the checkpoint is prepared, all the logs in it.
+    logs: BTreeMap<TopicIdPartition, Arc<LogInner>>,
+    parts: BTreeMap<TopicIdPartition, PartitionSpill>,
+    /// The entries of the combined snapshot that the pass has written, if any.
+    combined: BTreeMap<TopicIdPartition, TakenSnapshot>,
+    pace: SpillPace,
+    started: Instant,
+    /// Whether the pass's checkpoint covers all frames.
+    covers_all_frames: bool,
+    /// Whether this is a reclaim pass: the disk is full, so it spills nothing and only writes a
+    /// checkpoint that lets files be deleted.
+    is_reclaim: bool,
+}
+
+/// One partition's state during a spill pass, which moves durable batches from the WAL to segment
+/// files.
+#[derive(Debug)]
+struct PartitionSpill {
+    spilled: SpilledBatches,
+    evictable: Vec<Evictable>,
+    /// The size of the batches that were in early files and needed no copy.
+    early_bytes: u64,
+    /// The producer snapshot to write, until it has been written.
+    snapshot: Option<Snapshot>,
+}
+
+impl Spill {
+    pub(crate) fn new(
+        shared: Arc<WalShared>,
+        files: Arc<FileCache>,
+        segments: BTreeMap<TopicIdPartition, Segments>,
+        checkpoint_number: u64,
+        combined_files: Vec<u64>,
+    ) -> Spill {
+        let if_untrimmed = |(id, segments): (&TopicIdPartition, &Segments)| {
+            segments.has_untrimmed().then_some(*id)
+        };
+        let spill = Spill {
+            schedule: PassSchedule::new(shared.budget.pressure().tail_bytes),
+            peaks: MemoryPeaks::default(),
+            combined: CombinedFiles::new(combined_files),
+            untrimmed: segments.iter().filter_map(if_untrimmed).collect(),
+            last_trimmed: None,
+            is_trimming: false,
+            deferred_retention: None,
+            has_undropped: false,
+            last_pass: 0,
+            fully_spilled_through: None,
+            checkpoint_number,
+            shared,
+            files,
+            segments,
+            unneeded_early_files: Vec::new(),
+            pass: None,
+            retention_scan: None,
+            evictable: VecDeque::new(),
+            evictable_bytes: 0,
+            is_mostly_early: false,
+            is_flushed: false,
+            is_abort_store_failing: false,
+        };
+        spill.count_segments();
+        spill
+    }
+
+    /// Executes the next effect of the current pass, or starts a new pass if one is due.
+    pub(crate) fn step(&mut self) -> Result<Step, Fatal> {
+        if self.pass.is_none() {
+            self.files.rolls.store(0, Ordering::Relaxed);
+        }
+        let mut pass = match self.pass.take() {
+            Some(pass) => pass,
+            None if self.swap_in_compacted()? || self.run_repair_job()? => return Ok(Step::Worked),
+            None => {
+                let is_scanning = !self.shared.is_writer_done() && self.step_retention();
+                match self.due_logs(is_scanning) {
+                    Ok(logs) => self.begin_pass(logs),
+                    Err(Step::Done) => return Ok(Step::Done),
+                    Err(step) => {
+                        self.evict_between_passes();
+                        return if is_scanning {
+                            Ok(Step::Worked)
+                        } else {
+                            self.trim_while_idle(step)
+                        };
+                    }
+                }
+            }
+        };
+        let effect =
+            pass.effects.pop_front().expect("a running flush to segments must have a step left");
+        match self.execute(effect, &mut pass) {
+            Ok(()) => {
+                self.pass = Some(pass).filter(|pass| !pass.effects.is_empty());
+                Ok(Step::Worked)
+            }
+            Err(DiskError::Fatal(fatal)) => Err(fatal),
+            Err(error) => self.on_disk_error(error, pass.is_reclaim),
+        }
+    }
+
+    /// Handles a retriable disk error. On a full disk, frees what it can and retries later; during
+    /// shutdown, reports the error instead.
+    fn on_disk_error(&mut self, error: DiskError, was_reclaim: bool) -> Result<Step, Fatal> {
+        self.evict(0);
+        if matches!(error, DiskError::DiskFull { .. }) {
+            self.undo_partial_spill()?;
+            self.trim_all()?;
+            let (_, tail_bytes) = self.shared.budget.used();
+            let unspilled = tail_bytes.saturating_sub(self.evictable_bytes);
+            self.shared.set_disk_full(DiskUser::Spill, Some(unspilled));
+            if !was_reclaim && self.can_reclaim_space() {
+                let mut reclaim =
+                    self.new_pass(BTreeMap::new(), vec![SpillEffect::PrepareCheckpoint]);
+                reclaim.is_reclaim = true;
+                self.pass = Some(reclaim);
+                return Ok(Step::Worked);
+            }
+        } else {
+            tracing::warn!(%error, "cannot flush the WAL to segments now; trying again");
+        }
+        if self.shared.is_writer_done.load(Ordering::Acquire) {
+            *lock(&self.shared.close_error) = Some(error);
+            self.is_flushed = true;
+        }
+        self.shared.checkpoint_wanted.store(true, Ordering::Release);
+        Ok(Step::Idle)
+    }
+
+    fn begin_pass(&mut self, logs: Vec<Arc<LogInner>>) -> SpillPass {
+        if self.shared.config.durability == Durability::PageCache {
+            // Only synced batches can be spilled, so request a sync for the next pass to benefit
+            // from.
+            self.shared.sync_wanted.store(true, Ordering::Release);
+            self.shared.wakers.writer.wake();
+        }
+        self.peaks.record(self.shared.budget.pressure().tail_bytes);
+        self.schedule.on_pass();
+        self.new_pass(logs.into_iter().map(|log| (log.id, log)).collect(), up_to_checkpoint())
+    }
+
+    fn new_pass(
+        &self,
+        logs: BTreeMap<TopicIdPartition, Arc<LogInner>>,
+        effects: Vec<SpillEffect>,
+    ) -> SpillPass {
+        let pass_start = PassStart {
+            durable_sequence: self.shared.durable_sequence(),
+            snapshot_interval: self.snapshot_interval(),
+            is_closing: self.shared.is_writer_done(),
+        };
+        let (started, cost) = (sync::now(), self.shared.disk_cost());
+        self.files.set_remote(cost.is_remote());
+        SpillPass {
+            effects: effects.into(),
+            pass_start,
+            pace: SpillPace::new(
+                logs.values().map(|log| log.state().tail.unspilled_bytes()),
+                self.visits_per_second(),
+                cost.written_bytes(),
+                started,
+            ),
+            logs,
+            parts: BTreeMap::new(),
+            combined: BTreeMap::new(),
+            started,
+            covers_all_frames: false,
+            is_reclaim: false,
+        }
+    }
+
+    fn execute(&mut self, effect: SpillEffect, pass: &mut SpillPass) -> Result<(), DiskError> {
+        match effect {
+            SpillEffect::WriteSegments => self.write_segments(pass),
+            SpillEffect::WriteSnapshots => {
+                self.write_snapshots(pass)?;
+                Ok(self.write_combined_snapshot(pass)?)
+            }
+            SpillEffect::SyncSegments => self.sync_segments(pass.parts.keys().copied()),
+            SpillEffect::PrepareCheckpoint => {
+                self.prepare_checkpoint(pass);
+                Ok(())
+            }
+            SpillEffect::WriteCheckpoint(checkpoint) => self.write_checkpoint(&checkpoint, pass),
+            SpillEffect::InstallEntries(entries) => self.install_entries(entries, pass),
+            SpillEffect::TruncateSegments(truncations) => self.truncate_segments(truncations, pass),
+            SpillEffect::DropSegments(log_starts) => self.drop_segments(log_starts, pass),
+            SpillEffect::RemovePartitions(ids, tombstone_sequence) => {
+                self.remove_partitions(&ids, tombstone_sequence, pass)?;
+                self.shared.wakers.remover.wake();
+                Ok(())
+            }
+            SpillEffect::RecycleFiles { oldest_needed } => self.recycle(oldest_needed, pass),
+            SpillEffect::StoreAborts => self.store_aborts(pass),
+            SpillEffect::RenameStrayLogs => self.rename_stray_logs(pass),
+        }
+    }
+
+    fn prepare_checkpoint(&mut self, pass: &mut SpillPass) {
+        // Read this before the durable sequence: if the writer was done by then, that sequence is
+        // final.
+        let is_closed = self.shared.is_writer_done();
+        let context = CheckpointContext {
+            pass_sequence: pass.pass_start.durable_sequence,
+            durable_sequence: self.shared.durable_sequence(),
+            durability: self.shared.config.durability,
+            is_reclaim: pass.is_reclaim,
+        };
+        // Read both before listing the logs, so that a partition opened concurrently is either in
+        // the list or covered by these two.
+        let has_lost_frames = self.shared.unknown_suspect.load(Ordering::Acquire);
+        let tombstones = lock(&self.shared.tombstones).clone();
+        pass.logs = self.shared.logs().clone();
+        let mut parts = std::mem::take(&mut pass.parts);
+        let outcomes: Vec<PartitionOutcome> = pass
+            .logs
+            .values()
+            .map(|log| {
+                if let Some(taken) = pass.combined.remove(&log.id) {
+                    list_combined_snapshot(&mut log.state(), taken);
+                }
+                self.checkpoint_log(log, parts.remove(&log.id), context)
+            })
+            .collect();
+        pass.covers_all_frames =
+            outcomes.iter().all(|outcomes| outcomes.is_removed || outcomes.oldest_needed.is_none());
+        self.checkpoint_number += 1;
+        let head = Checkpoint {
+            number: self.checkpoint_number,
+            durable_sequence: context.durable_sequence,
+            has_lost_frames,
+            is_closed,
+            allows_version_4: self.shared.allows_checkpoint_version_4.load(Ordering::Acquire),
+            pairing: self.shared.pairing.clone(),
+            ..Checkpoint::default()
+        };
+        pass.effects.extend(from_checkpoint_on(head, tombstones, &outcomes));
+    }
+
+    fn checkpoint_log(
+        &mut self,
+        log: &Arc<LogInner>,
+        part: Option<PartitionSpill>,
+        context: CheckpointContext,
+    ) -> PartitionOutcome {
+        let observed = observe_high_watermark(log);
+        let mut state = log.state();
+        if let Some((truncation_count, high_watermark)) = observed
+            && state.truncation_count == truncation_count
+        {
+            state.high_watermark = high_watermark.min(state.durable_end);
+        }
+        let spilled = part.as_ref().map(|part| part.spilled);
+        let disposition = match (log.is_removed(), log.is_stray.load(Ordering::Acquire)) {
+            (true, _) => LogDisposition::Removed,
+            (false, true) => LogDisposition::Stray,
+            (false, false) => LogDisposition::Kept,
+        };
+        let outcome = checkpoint_partition(log.id, &mut state, spilled, disposition, context);
+        // Set the flags under the log's lock: the writer checks them after it has recorded what
+        // became durable.
+        match outcome.follow_up {
+            FollowUpPass::No => {}
+            FollowUpPass::Now => self.shared.request_spill_of(log),
+            FollowUpPass::OnceDurable => {
+                log.is_spill_wanted.store(true, Ordering::Release);
+                self.shared.snapshot_ahead.store(true, Ordering::Release);
+            }
+        }
+        if disposition == LogDisposition::Removed && !outcome.is_removed {
+            self.shared.removal_ahead.store(true, Ordering::SeqCst);
+        }
+        drop(state);
+        if let Some(part) = part.filter(|_| outcome.is_spilled) {
+            self.record_spilled(log, part);
+        }
+        outcome
+    }
+
+    fn record_spilled(&mut self, log: &Arc<LogInner>, part: PartitionSpill) {
+        self.shared.metrics.spill_bytes.inc_by(part.spilled.batch_bytes);
+        self.shared.spilled_since_miss.fetch_add(part.spilled.batch_bytes, Ordering::Relaxed);
+        log.update_segment_bytes();
+        self.evictable_bytes += part.evictable.iter().map(|step| step.bytes).sum::<u64>();
+        self.evictable.extend(part.evictable);
+    }
+
+    fn write_checkpoint(
+        &mut self,
+        checkpoint: &Checkpoint,
+        pass: &SpillPass,
+    ) -> Result<(), DiskError> {
+        let sequence = checkpoint.durable_sequence;
+        assert!(
+            sequence >= self.last_pass,
+            "a checkpoint at WAL sequence {sequence} is older than the previous one at {}",
+            self.last_pass
+        );
+        let fs = &self.shared.fs;
+        loop {
+            match checkpoint.write(fs, &self.shared.checkpoint_dir()) {
+                // Nothing can be deleted before this checkpoint is written.
+                Err(DiskError::DiskFull { .. }) if pass.is_reclaim && fs.release_reserve() => {}
+                written => break written?,
+            }
+        }
+        self.shared.metrics.checkpoints.inc();
+        self.fully_spilled_through = pass.covers_all_frames.then_some(sequence);
+        if !pass.is_reclaim {
+            self.last_pass = sequence;
+        }
+        Ok(self.remove_unlisted_combined_files(checkpoint)?)
+    }
+
+    fn install_entries(
+        &mut self,
+        entries: Vec<NewEntry>,
+        pass: &SpillPass,
+    ) -> Result<(), DiskError> {
+        for NewEntry { id, entry, oldest_needed } in entries {
+            let mut state = pass.logs[&id].state();
+            let is_idle = state.last_sequence <= state.entry.spilled_through;
+            if is_idle || pass.pass_start.is_closing {
+                state.begin_early_cooldown();
+            }
+            state.install_entry(entry, oldest_needed);
+            self.unneeded_early_files.extend(state.take_unneeded_early_files());
+        }
+        for wait in self.shared.finished_log_start_waits() {
+            (wait.done)();
+            if let Some(observer) = wait.log.observer() {
+                observer.on_log_start(wait.to);
+            }
+        }
+        Ok(self.release_early_files()?)
+    }
+
+    fn truncate_segments(
+        &mut self,
+        truncations: Vec<(TopicIdPartition, SegmentTruncation)>,
+        pass: &SpillPass,
+    ) -> Result<(), DiskError> {
+        for (id, truncation) in truncations {
+            let log = &pass.logs[&id];
+            if let Some(segments) = self.segments.get_mut(&id) {
+                if truncation.is_reset {
+                    segments.reset(truncation.to)?;
+                    self.shared.wakers.remover.wake();
+                } else if truncation.to < segments.end_offset() {
+                    segments.truncate(truncation.to.max(segments.start_offset()))?;
+                }
+                log.update_segment_bytes();
+            }
+            let mut state = log.state();
+            // A truncation queued in the meantime has changed the pending one, which then waits for
+            // the next checkpoint.
+            if state.segment_truncation == Some(truncation) {
+                state.segment_truncation = None;
+            }
+        }
+        Ok(())
+    }
+
+    fn recycle(&mut self, oldest_needed: u64, pass: &SpillPass) -> Result<(), DiskError> {
+        lock(&self.shared.tombstones).retain(|_, sequence| *sequence >= oldest_needed);
+        self.shared.pool.recycle_below(oldest_needed)?;
+        self.shared.wakers.writer.wake();
+        self.shared.wakers.preallocator.wake();
+        self.trim_some()?; // in case the spill thread is never idle
+        if pass.is_reclaim {
+            // The next pass finds out whether enough space was freed.
+            self.shared.checkpoint_wanted.store(true, Ordering::Release);
+        } else {
+            self.shared.set_disk_full(DiskUser::Spill, None);
+        }
+        self.count_segments();
+        let metrics = &self.shared.metrics;
+        metrics.wal_segments.set(self.shared.pool.live_files().len() as i64);
+        metrics.spill_duration.observe(sync::elapsed(pass.started).as_secs_f64());
+        if self.shared.has_log_start_waits()
+            && self.shared.config.durability == Durability::PageCache
+        {
+            // The records are synced by now or with the next group, so another checkpoint can
+            // record the new log start offset.
+            self.shared.checkpoint_wanted.store(true, Ordering::Release);
+        }
+        // A pass that began before the stop has written no combined snapshot, so another follows.
+        if pass.pass_start.is_closing {
+            let is_clean =
+                |log: &Arc<LogInner>| log.is_deleting() || log.state().oldest_needed.is_none();
+            // Frames that the writer could not write on a full disk can never be spilled.
+            let has_given_up = lock(&self.shared.close_error).is_some();
+            self.is_flushed = has_given_up || self.shared.all_logs().iter().all(is_clean);
+        }
+        Ok(())
+    }
+
+    fn count_segments(&self) {
+        let counts = self.segments.values().map(|segments| segments.reader().segment_count());
+        self.shared.metrics.segments.set(counts.sum::<usize>() as i64);
+    }
+}
+
+/// Returns a log's truncation count and high watermark. The count is read first, so that a high
+/// watermark from before a truncation is never used after it.
+fn observe_high_watermark(log: &LogInner) -> Option<(u64, Offset)> {
+    let truncation_count = log.state().truncation_count;
+    Some((truncation_count, log.observer()?.high_watermark()))
+}

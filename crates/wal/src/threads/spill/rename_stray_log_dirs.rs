@@ -1,0 +1,99 @@
+//! Renames the directories of stray logs, which the metadata does not know. They are kept for the
+//! operator instead of being deleted.
+
+use std::{
+    io::ErrorKind,
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::Ordering},
+};
+
+use tidelog_journal::{
+    env::FileSystem,
+    error::{DiskError, sync_dir},
+};
+use tidelog_types::TopicIdPartition;
+
+use super::{Spill, SpillPass};
+use crate::{
+    formats::checkpoint::PartitionEntry,
+    shared::state::{LogInner, partition_dir, partition_dir_in},
+};
+
+/// The maximum number of stray logs renamed in one pass. Each costs a sync, and nothing is spilled
+/// meanwhile.
+const LOGS_PER_PASS: usize = 16;
+
+/// Returns whether a log was renamed as stray between the checkpoint with this entry and the next
+/// one. Its missing directory is then not damage. An older stray directory cannot mask damage,
+/// because its name encodes its own last entry.
+///
+/// # Errors
+/// If a file system operation fails.
+pub(crate) fn was_renamed_as_stray(
+    fs: &dyn FileSystem,
+    data_dir: &Path,
+    id: TopicIdPartition,
+    entry: &PartitionEntry,
+) -> Result<bool, DiskError> {
+    let dir = partition_dir_in(data_dir, id);
+    let stray = stray_dir(&dir, entry);
+    let exists = |path: &Path| {
+        fs.exists(path).map_err(|error| DiskError::of("cannot look for", path, error))
+    };
+    Ok(entry.log_start < entry.recovery_point && exists(&stray)? && !exists(&dir)?)
+}
+
+/// Returns a stray log's new directory name. It is not a valid partition name, so recovery ignores
+/// it.
+fn stray_dir(dir: &Path, entry: &PartitionEntry) -> PathBuf {
+    let mut stray = dir.as_os_str().to_owned();
+    stray.push(format!("-stray.{}", entry.spilled_through));
+    PathBuf::from(stray)
+}
+
+impl Spill {
+    /// Renames the directories of the logs marked as stray, once all their durable batches are in
+    /// segments.
+    pub(super) fn rename_stray_logs(&self, pass: &SpillPass) -> Result<(), DiskError> {
+        if self.shared.is_writer_done() {
+            // During shutdown no further checkpoint may follow to record the rename. The next
+            // startup marks the logs as stray again.
+            return Ok(());
+        }
+        let is_wanted =
+            |log: &&Arc<LogInner>| log.is_stray.load(Ordering::Acquire) && !log.is_removed();
+        for log in pass.logs.values().filter(is_wanted).take(LOGS_PER_PASS) {
+            if log.state().oldest_needed.is_none() {
+                self.rename_dir(log)?;
+                log.is_removed.store(true, Ordering::Release);
+            }
+            self.shared.request_checkpoint();
+        }
+        Ok(())
+    }
+
+    fn rename_dir(&self, log: &LogInner) -> Result<(), DiskError> {
+        let (fs, dir) = (&*self.shared.fs, partition_dir(&self.shared.config, log.id));
+        let stray = stray_dir(&dir, &log.state().entry);
+        match fs.rename(&dir, &stray) {
+            // The log never had a directory, or an earlier attempt already renamed it.
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            renamed => {
+                renamed.map_err(|error| DiskError::of("cannot rename", &dir, error))?;
+                tracing::warn!(
+                    partition = self.shared.config.names.partition(log.id),
+                    folder = %stray.display(),
+                    "this partition is not in the metadata: its log was set aside (moved to this \
+                     folder); delete the folder when it is no longer needed"
+                );
+            }
+        }
+        // The rename must be durable before a checkpoint records the partition as removed, because
+        // recovery would delete a directory that still had its old name.
+        let topic = dir.parent().expect("a partition directory must have a parent directory");
+        match fs.exists(topic) {
+            Ok(false) => Ok(()),
+            _ => sync_dir(fs, topic),
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Decides when a partition's own producer snapshots are due, and writes them. A replay starts
+//! there after a truncation, and if there is no combined snapshot.
+
+use std::sync::Arc;
+
+use tidelog_journal::{
+    env::concurrently,
+    error::{DiskError, all_succeeded},
+};
+
+use super::{Spill, SpillPass};
+use crate::{formats::producer_snapshot, shared::state::LogInner};
+
+/// The total bytes that all partitions may write past their snapshots, in multiples of the snapshot
+/// interval. Replays reread at most that much, or the minimum interval per partition if that is
+/// more.
+const TOTAL_INTERVALS: u64 = 4;
+/// The minimum snapshot interval. Fewer bytes do not justify a file.
+const INTERVAL_BYTES_MIN: u64 = 1 << 20;
+
+impl Spill {
+    /// Returns the bytes since a partition's last snapshot at which the next one is due.
+    pub(super) fn snapshot_interval(&self) -> u64 {
+        let is_behind = |log: &&Arc<LogInner>| log.state().bytes_since_snapshot > 0;
+        let behind = self.shared.all_logs().iter().filter(is_behind).count() as u64;
+        interval(self.shared.config.snapshot_interval_bytes, behind)
+    }
+
+    /// Writes and syncs the pass's snapshots in waves, one by one or with a file-system-wide sync
+    /// for each wave.
+    pub(super) fn write_snapshots(&self, pass: &mut SpillPass) -> Result<(), DiskError> {
+        let topics = self.shared.config.dir.join("topics");
+        let (logs, sequence) = (&pass.logs, pass.pass_start.durable_sequence);
+        let mut due: Vec<_> = pass
+            .parts
+            .iter_mut()
+            .filter_map(|(id, part)| Some((id, part.snapshot.take()?, part)))
+            .collect();
+        let wave_max = self.wave_bytes_max().checked_div(self.shared.disk_cost().operation_bytes());
+        for wave in due.chunks_mut(wave_max.map_or(usize::MAX, |count| count.max(1) as usize)) {
+            self.keep_pace(&pass.pace);
+            wave.iter()
+                .for_each(|(_, snapshot, _)| pass.pace.on_visit(snapshot.bytes.len() as u64));
+            let at_once = self.files.prefers_sync_all_of(wave.len(), &topics);
+            let in_flight_max = if at_once { 1 } else { self.partitions_in_flight_max() };
+            let shared = &*self.shared;
+            all_succeeded(concurrently(
+                &*shared.fs,
+                in_flight_max,
+                wave,
+                |(id, snapshot, part)| {
+                    let saved =
+                        producer_snapshot::save(shared, &logs[id], snapshot, sequence, !at_once);
+                    saved.map(|name| part.spilled.snapshot_name = name)
+                },
+            ))?;
+            if at_once {
+                // This sync also covers the segments, which were written earlier in the pass.
+                self.files.sync_all(&topics)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn interval(configured: u64, partitions: u64) -> u64 {
+    let share = configured.saturating_mul(TOTAL_INTERVALS) / partitions.max(1);
+    share.max(INTERVAL_BYTES_MIN).min(configured)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_snapshot_interval_shrinks_as_more_partitions_are_written_to() {
+        let mib = 1 << 20;
+        for (of_one, partitions, expected) in [
+            (64 * mib, 0, 64 * mib),
+            (64 * mib, 4, 64 * mib),
+            (64 * mib, 8, 32 * mib),
+            (64 * mib, 128, 2 * mib),
+            (64 * mib, 10_000, mib),
+            (1, 10_000, 1),
+            (u64::MAX, 2, u64::MAX / 2),
+        ] {
+            assert_eq!(interval(of_one, partitions), expected, "{partitions} of {of_one}");
+        }
+    }
+}
