@@ -26,31 +26,30 @@ pub use common::{
         self, BatchRewriter, CleanerConfig, CompactionConfig, CompactionTime, DecompressedBatch,
         DecompressedRecord, ReplicaProgress,
     },
-    config::{self, Durability, LogSettings, WalConfig},
+    config::{self, Durability, LogSettings, SegmentFilesMax, WalConfig},
     error::{self, ReadError, StorageError, WalError},
     metrics::{self, WalMetrics},
+    observer::{LogObserver, Snapshot, StableAborts},
     topic_names::TopicNames,
 };
-pub use files::{
-    file_cache::SegmentFilesMax,
-    segment::{self, SegmentError, SegmentReader, Segments, SegmentsConfig, SegmentsReport},
+pub use files::segment::{
+    self, SegmentError, SegmentReader, Segments, SegmentsConfig, SegmentsReport,
 };
 #[cfg(any(test, feature = "test-fs"))]
 pub use interface::threadless_wal::{SteppedCleaner, SteppedWal};
 pub use interface::{
     header_scan::BatchHeaders,
-    partition_log::{
-        self, ColdReply, Log, LogDamage, LogObserver, ReadOutcome, RecoveredPartition,
-        SendableBatches, Snapshot, StableAborts,
-    },
-    segment_repair::{RepairDone, RepairError, RepairStep, SegmentRepair},
+    partition_log::{self, Log, LogDamage, ReadOutcome},
+    recovery::report::{Recovered, RecoveredPartition, TornTailReport},
+    segment_repair::{RepairStep, SegmentRepair},
     truncated_records::{RecordsCopy, SaveTruncatedError, TruncatedRecords, save_truncated},
-    wal::{self, Recovered, TornTailReport, Wal},
+    wal::{self, Wal},
     wal_directory,
 };
 pub use shared::{
-    cold_read::ColdRead,
+    cold_read::{ColdRead, ColdReply, ReadDone, SearchDone, SendDone, SendableBatches},
     memory_reservations::{Reservation, ReserveTicket},
+    repair_job::{RepairDone, RepairError},
 };
 pub use threads::scrubber::Scrubber;
 pub use tools::{data_loss_repair, inspect};

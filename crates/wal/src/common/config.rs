@@ -2,13 +2,10 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use tidelog_journal::chain::whole_blocks;
+use tidelog_journal::{chain::whole_blocks, env::IN_FLIGHT_MAX};
 use tidelog_types::retention_hold::HoldCap;
 
-use crate::{
-    common::{compaction::CompactionConfig, topic_names::TopicNames},
-    files::file_cache::SegmentFilesMax,
-};
+use crate::common::{compaction::CompactionConfig, topic_names::TopicNames};
 
 /// The point at which a producer's records may be acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -220,6 +217,49 @@ impl Default for LogSettings {
             is_internal: false,
             file_delete_delay: Duration::ZERO,
         }
+    }
+}
+
+/// The limits on file descriptors for segment files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SegmentFilesMax {
+    /// Files kept open for reading, at least one.
+    pub reading: usize,
+    /// The total number of files open for writing above which a writer must close its own. A writer
+    /// may exceed the limit by the few files that it has open.
+    pub writing: usize,
+    /// The maximum number of files kept open for `sendfile`. Further reads are copied through
+    /// memory.
+    pub sending: usize,
+}
+
+/// The default limit on files open for writing.
+const WRITING_MAX: usize = 256;
+
+/// Early files may take the limit for writing divided by this. Each early file uses two
+/// descriptors.
+const EARLY_FILES_DIVISOR: usize = 8;
+
+/// The spill needs no more descriptors for writing than this. Early files get the rest.
+const SPILL_WRITING_MAX: usize = 192;
+
+impl SegmentFilesMax {
+    /// Returns how many jobs may read files at once. Each uses up to three descriptors, which stay
+    /// within the limit because they are the most recently used.
+    pub(crate) fn read_jobs(&self) -> usize {
+        (self.reading / 3).clamp(1, IN_FLIGHT_MAX)
+    }
+
+    /// Returns the maximum number of early files open at once.
+    pub(crate) fn early(&self) -> usize {
+        (self.writing / EARLY_FILES_DIVISOR).max(self.writing.saturating_sub(SPILL_WRITING_MAX) / 2)
+    }
+}
+
+impl From<usize> for SegmentFilesMax {
+    /// Sets the limit for reading, and uses defaults for the other limits.
+    fn from(reading: usize) -> SegmentFilesMax {
+        SegmentFilesMax { reading, writing: WRITING_MAX, sending: usize::MAX }
     }
 }
 

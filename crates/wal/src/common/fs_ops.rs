@@ -1,13 +1,13 @@
-//! `SegmentError`, and helpers that delete and sync segment files and directories.
+//! `SegmentError`, and helpers that read, write, delete and sync whole files and directories.
 
 use std::{
     collections::BTreeSet,
-    io,
+    io::{self, IoSlice},
     path::{Path, PathBuf},
 };
 
 use tidelog_journal::{
-    env::FileSystem,
+    env::{Caching, FileSystem, OpenMode, read_exact_at, write_all_at},
     error::{DiskError, Fatal, FsErrorClass, classify},
 };
 
@@ -136,5 +136,41 @@ pub(crate) fn write_error(what: &'static str, path: &Path, error: io::Error) -> 
         FsErrorClass::DiskFull => SegmentError::DiskFull { path: path.to_owned() },
         FsErrorClass::TooManyOpenFiles => SegmentError::TooManyOpenFiles { path: path.to_owned() },
         FsErrorClass::Other => SegmentError::Fatal(Fatal::new(what, path, error)),
+    }
+}
+
+/// Creates or overwrites a file with exactly `bytes`, and syncs it if `sync` is set.
+pub(crate) fn write_synced(
+    fs: &dyn FileSystem,
+    path: &Path,
+    bytes: &[u8],
+    sync: bool,
+) -> Result<(), DiskError> {
+    let failed = |error| DiskError::of("cannot write", path, error);
+    let file = fs.open(path, OpenMode::CreateOrOpen, Caching::Buffered).map_err(failed)?;
+    write_all_at(&*file, &mut [IoSlice::new(bytes)], 0).map_err(failed)?;
+    file.set_len(bytes.len() as u64).map_err(failed)?;
+    if sync {
+        file.sync().map_err(|error| Fatal::new("cannot sync", path, error))?;
+    }
+    Ok(())
+}
+
+/// Reads a small file into memory, or returns `None` if it does not exist.
+pub(crate) fn read_file(fs: &dyn FileSystem, path: &Path) -> Result<Option<Vec<u8>>, DiskError> {
+    let failed = |error| DiskError::of("cannot read", path, error);
+    let file = match fs.open(path, OpenMode::Read, Caching::Buffered) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        result => result.map_err(failed)?,
+    };
+    let mut bytes = vec![0; file.len().map_err(failed)? as usize];
+    read_exact_at(&*file, &mut bytes, 0).map_err(failed)?;
+    Ok(Some(bytes))
+}
+
+pub(crate) fn list_or_none(fs: &dyn FileSystem, path: &Path) -> Result<Vec<PathBuf>, DiskError> {
+    match fs.list(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        listed => listed.map_err(|error| DiskError::of("cannot list", path, error)),
     }
 }

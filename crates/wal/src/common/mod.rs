@@ -5,4 +5,6 @@ pub mod config;
 pub mod error;
 pub(crate) mod fs_ops;
 pub mod metrics;
+pub(crate) mod observer;
+pub(crate) mod paths;
 pub(crate) mod topic_names;

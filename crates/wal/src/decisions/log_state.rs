@@ -9,6 +9,7 @@ use std::{
     sync::Arc,
 };
 
+use tidelog_journal::direct_io_memory::Stager;
 use tidelog_types::{Entry, Offset, transaction_messages::AbortFile};
 
 use crate::{
@@ -21,7 +22,6 @@ use crate::{
         abort_files::RebuiltAbortFile,
         checkpoint::{PartitionEntry, SnapshotName},
     },
-    shared::direct_io_buffers::LogStager,
 };
 
 /// A truncation or reset that is queued but not yet durable.
@@ -555,4 +555,32 @@ impl LogState {
         self.entry = entry;
         self.oldest_needed = oldest_needed.or(self.first_since_entry);
     }
+}
+
+/// One partition's write position in the staging area.
+#[derive(Debug, Default)]
+pub(crate) struct LogStager {
+    pub(crate) stager: Stager,
+    /// The bytes left to stage before the partition stops counting as busy.
+    pub(crate) busy_bytes: u64,
+}
+
+/// A clone gets a new stager, because two stagers must never share part of the staging area.
+#[cfg(test)]
+impl Clone for LogStager {
+    fn clone(&self) -> LogStager {
+        LogStager { stager: Stager::default(), busy_bytes: self.busy_bytes }
+    }
+}
+
+/// Removes the offsets in `intact` from the damaged ranges. Returns whether any range changed.
+pub(crate) fn clear_damage(damaged: &mut Vec<Range<Offset>>, intact: &Range<Offset>) -> bool {
+    let before = damaged.clone();
+    let parts = before.iter().flat_map(|range| {
+        let below = range.start..range.end.min(intact.start);
+        let above = range.start.max(intact.end)..range.end;
+        [below, above]
+    });
+    *damaged = parts.filter(|part| part.start < part.end).collect();
+    *damaged != before
 }

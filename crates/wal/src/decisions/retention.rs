@@ -9,18 +9,7 @@ use tidelog_types::{
     retention_hold::{Hold, RetentionLimits},
 };
 
-/// The end offset, size and age of a segment, or of unspilled batches that will form one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SegmentAge {
-    /// The segment's end offset (exclusive).
-    pub(crate) end: Offset,
-    pub(crate) bytes: u64,
-    /// The timestamp of the segment's newest record in milliseconds since 1970, or the file's
-    /// modification time if its records have no timestamps. `None` if unknown or not requested.
-    pub(crate) newest_ms: Option<i64>,
-    /// The latest time at which its records may have arrived, if that is known and requested.
-    pub(crate) arrived_ms: Option<i64>,
-}
+use crate::files::segment::SegmentAge;
 
 impl SegmentAge {
     /// Merges this segment with `more`, which follows it.

@@ -13,19 +13,20 @@ use std::{
 use lru::LruCache;
 use tidelog_journal::{
     buffer_pool::DiskBuffers,
-    env::{Caching, File, FileSystem, IN_FLIGHT_MAX, OpenMode},
+    env::{Caching, File, FileSystem, OpenMode},
     error::{FsErrorClass, classify},
 };
 use tidelog_types::FileBytes;
 
 use crate::{
-    common::fs_ops::{SegmentError, sync_error},
+    common::{
+        config::SegmentFilesMax,
+        fs_ops::{SegmentError, sync_error},
+    },
     files::{file_deletion::DeletionQueue, recycled_segments::RecycledSegments},
     sync::{AtomicBool, AtomicU64, AtomicUsize, lock},
 };
 
-/// The default limit on files open for writing.
-const WRITING_MAX: usize = 256;
 /// The number of files at which one sync of the whole file system replaces individual syncs, each
 /// of which would wait for the file system's journal.
 const SYNC_ALL_MIN: usize = 12;
@@ -38,45 +39,6 @@ const SENT_PRUNE_MIN: usize = 64;
 /// Identifies a file for the life of the process. A path is not enough, because it can later refer
 /// to another file.
 pub(crate) type FileId = u64;
-
-/// The limits on file descriptors for segment files.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SegmentFilesMax {
-    /// Files kept open for reading, at least one.
-    pub reading: usize,
-    /// The total number of files open for writing above which a writer must close its own. A writer
-    /// may exceed the limit by the few files that it has open.
-    pub writing: usize,
-    /// The maximum number of files kept open for `sendfile`. Further reads are copied through
-    /// memory.
-    pub sending: usize,
-}
-
-/// Early files may take the limit for writing divided by this. Each early file uses two
-/// descriptors.
-const EARLY_FILES_DIVISOR: usize = 8;
-/// The spill needs no more descriptors for writing than this. Early files get the rest.
-const SPILL_WRITING_MAX: usize = 192;
-
-impl SegmentFilesMax {
-    /// Returns how many jobs may read files at once. Each uses up to three descriptors, which stay
-    /// within the limit because they are the most recently used.
-    pub(crate) fn read_jobs(&self) -> usize {
-        (self.reading / 3).clamp(1, IN_FLIGHT_MAX)
-    }
-
-    /// Returns the maximum number of early files open at once.
-    pub(crate) fn early(&self) -> usize {
-        (self.writing / EARLY_FILES_DIVISOR).max(self.writing.saturating_sub(SPILL_WRITING_MAX) / 2)
-    }
-}
-
-impl From<usize> for SegmentFilesMax {
-    /// Sets the limit for reading, and uses defaults for the other limits.
-    fn from(reading: usize) -> SegmentFilesMax {
-        SegmentFilesMax { reading, writing: WRITING_MAX, sending: usize::MAX }
-    }
-}
 
 /// Open segment files, shared by all partitions of a data directory.
 #[derive(Debug)]

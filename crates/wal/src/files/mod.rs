@@ -7,3 +7,4 @@ pub(crate) mod file_cache;
 pub(crate) mod file_deletion;
 pub(crate) mod recycled_segments;
 pub mod segment;
+pub(crate) mod stray_dirs;

@@ -4,8 +4,6 @@
 //! file that is missing or damaged is rebuilt from the log, and never read as empty.
 
 use std::{
-    collections::BTreeMap,
-    ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -17,48 +15,19 @@ use tidelog_journal::{
 };
 use tidelog_types::{
     Offset, ProducerId,
-    transaction_messages::{AbortFile, AbortedTransaction, EndTxnMarker, TransactionResult},
+    transaction_messages::{AbortFile, AbortedTransaction},
 };
 
-use crate::{
-    common::{error::ReadError, fs_ops::remove_if_exists},
-    files::segment::SegmentReader,
-    formats::checkpoint::{read_file, write_synced},
-    shared::state::{LogInner, WalShared, partition_dir},
-    threads::cleaner::pass::batches_in,
-};
+use crate::common::fs_ops::{remove_if_exists, write_synced};
 
 const MAGIC: [u8; 8] = *b"TIDEABT1";
 const EXTENSION: &str = "aborted";
-/// The number of bytes that a rebuild reads at a time.
-const SCAN_BYTES: usize = 1 << 20;
 
 /// The contents of a lost file, from its rebuild until the spill thread has written it again.
 #[derive(Debug, Clone)]
 pub(crate) struct RebuiltAbortFile {
     pub(crate) file: AbortFile,
     pub(crate) aborts: Arc<[AbortedTransaction]>,
-}
-
-/// Returns the transactions in `files` that overlap `offsets`. Blocks on the disk.
-///
-/// A rebuilt file lacks the transactions whose batches retention or compaction has removed. So read
-/// the batches afterwards, or check that they are still in the log.
-///
-/// # Errors
-/// If a file is lost and the log cannot be read either.
-pub(crate) fn read(
-    shared: &WalShared,
-    log: &LogInner,
-    files: &[AbortFile],
-    offsets: &Range<Offset>,
-) -> Result<Vec<AbortedTransaction>, ReadError> {
-    let mut found = Vec::new();
-    for file in files.iter().filter(|file| file.overlaps(offsets)) {
-        let aborts = read_or_rebuild(shared, log, *file)?;
-        found.extend(aborts.iter().filter(|abort| abort.overlaps(offsets)));
-    }
-    Ok(found)
 }
 
 /// Durably writes a file, in place of any other with its name.
@@ -92,84 +61,13 @@ pub(crate) fn file_at(path: &Path) -> Option<AbortFile> {
     Some(AbortFile { first_marker, last_marker, first_offset })
 }
 
-fn path(dir: &Path, file: AbortFile) -> PathBuf {
+pub(crate) fn path(dir: &Path, file: AbortFile) -> PathBuf {
     let [first_marker, last_marker, first_offset] = header(file);
     dir.join(format!("{first_marker:020}-{last_marker:020}-{first_offset:020}.{EXTENSION}"))
 }
 
-fn read_or_rebuild(
-    shared: &WalShared,
-    log: &LogInner,
-    file: AbortFile,
-) -> Result<Arc<[AbortedTransaction]>, ReadError> {
-    let (truncation_count, is_in_segments) = {
-        let state = log.state();
-        if let Some(rebuilt) = state.rebuilt_abort_file.as_ref().filter(|it| it.file == file) {
-            return Ok(Arc::clone(&rebuilt.aborts));
-        }
-        (state.truncation_count, file.last_marker < state.spilled_end)
-    };
-    let path = path(&partition_dir(&shared.config, log.id), file);
-    match read_file(&*shared.fs, &path) {
-        Err(DiskError::TooManyOpenFiles { .. }) => return Err(ReadError::TooManyOpenFiles),
-        read => {
-            if let Some(aborts) = read.ok().flatten().and_then(|bytes| decode(&bytes, file)) {
-                return Ok(aborts);
-            }
-        }
-    }
-    // Markers leave the segments only in a truncation. The caller's retry gets the new files.
-    let reader = log.reader().filter(|_| is_in_segments).ok_or(ReadError::Busy)?;
-    let aborts: Arc<[AbortedTransaction]> = scan(&reader, file)?.into();
-    let mut state = log.state();
-    if state.truncation_count != truncation_count {
-        return Err(ReadError::Busy);
-    }
-    if file.last_marker >= state.log_start {
-        let rebuilt = RebuiltAbortFile { file, aborts: Arc::clone(&aborts) };
-        state.rebuilt_abort_file = Some(Box::new(rebuilt));
-        drop(state);
-        shared.request_spill_of(log);
-        tracing::warn!(
-            path = %path.display(),
-            "a file of aborted transactions was missing or damaged: rebuilt it from the log"
-        );
-    }
-    Ok(aborts)
-}
-
-/// Finds a file's transactions in the segments. Omits those that have no batch left.
-fn scan(reader: &SegmentReader, file: AbortFile) -> Result<Vec<AbortedTransaction>, ReadError> {
-    let (mut next, end) = (file.first_offset.max(reader.start_offset()), file.last_marker.plus(1));
-    let (mut first_offsets, mut aborts) = (BTreeMap::new(), Vec::new());
-    while next < end {
-        let chunks = match reader.read(next, end, SCAN_BYTES, true) {
-            // The log start offset or the end has moved during the scan.
-            Err(ReadError::OffsetOutOfRange { .. }) => return Err(ReadError::Busy),
-            read => read?,
-        };
-        if chunks.is_empty() {
-            return Err(ReadError::Damaged { range: next..end });
-        }
-        for batch in chunks.iter().flat_map(batches_in) {
-            let header = batch.batch_header();
-            let (producer_id, offset) = (header.producer_id, header.base_offset);
-            next = header.next_offset();
-            if let Some(marker) = EndTxnMarker::in_batch(&batch) {
-                let is_listed =
-                    marker.result == TransactionResult::Abort && offset >= file.first_marker;
-                let first_offset = first_offsets.remove(&producer_id).filter(|_| is_listed);
-                aborts.extend(first_offset.map(|first| abort(producer_id, first, offset)));
-            } else if header.is_transactional() && !header.is_control() {
-                first_offsets.entry(producer_id).or_insert(offset);
-            }
-        }
-    }
-    Ok(aborts)
-}
-
 /// Files don't store the last stable offset, because they are always searched whole.
-fn abort(
+pub(crate) fn abort(
     producer_id: ProducerId,
     first_offset: Offset,
     marker_offset: Offset,
@@ -195,7 +93,7 @@ fn encode(file: AbortFile, aborts: &[AbortedTransaction]) -> Vec<u8> {
     bytes
 }
 
-fn decode(bytes: &[u8], file: AbortFile) -> Option<Arc<[AbortedTransaction]>> {
+pub(crate) fn decode(bytes: &[u8], file: AbortFile) -> Option<Arc<[AbortedTransaction]>> {
     let (body, sum) = bytes.split_last_chunk::<4>()?;
     if crc32c(&[body]) != u32::from_le_bytes(*sum) {
         return None;

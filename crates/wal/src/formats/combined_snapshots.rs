@@ -17,7 +17,7 @@ use tidelog_journal::{
 };
 use tidelog_types::{Offset, TopicIdPartition, Uuid};
 
-use crate::{formats::checkpoint::read_file, interface::partition_log::Snapshot};
+use crate::common::{fs_ops::read_file, observer::Snapshot};
 
 const MAGIC: [u8; 8] = *b"TIDESNC1";
 const EXTENSION: &str = "snapshots";

@@ -338,6 +338,23 @@ fn put<const N: usize>(bytes: &mut [u8; FRAME_HEADER_BYTES], position: usize, fi
     bytes[position..position + N].copy_from_slice(&field);
 }
 
+/// Builds an idle frame, which only records the durable sequence.
+pub(crate) fn idle_frame(epoch: u64, sequence: u64, durable_through: u64) -> FrameHeader {
+    FrameHeader {
+        kind: FrameKind::Idle,
+        is_group_end: true,
+        epoch,
+        sequence,
+        id: TopicIdPartition::default(),
+        leader_epoch: LeaderEpoch::NONE,
+        base_offset: Offset::ZERO,
+        last_offset: Offset::ZERO,
+        durable_through,
+        previous_sequence: 0,
+        payload_bytes: 0,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,50 +12,21 @@ use bytes::Bytes;
 use tidelog_journal::{
     checksum::crc32c,
     env::FileSystem,
-    error::{DiskError, is_unreadable, sync_dir},
+    error::{DiskError, is_unreadable},
 };
 use tidelog_types::Offset;
 
 use crate::{
-    formats::checkpoint::{SnapshotName, read_file, write_synced},
-    interface::partition_log::Snapshot,
-    shared::state::{LogInner, WalShared, partition_dir},
+    common::{
+        fs_ops::{read_file, write_synced},
+        observer::Snapshot,
+    },
+    formats::checkpoint::SnapshotName,
 };
 
 const MAGIC: [u8; 8] = *b"TIDESNP1";
 const HEADER_BYTES: usize = 24;
 const EXTENSION: &str = "snapshot";
-
-/// Writes a partition's snapshot, unless the partition has no directory yet or already has a
-/// snapshot at this offset. The file is durable on return if `is_synced`; otherwise the caller must
-/// sync the file system.
-///
-/// # Errors
-/// As [`write`].
-pub(crate) fn save(
-    shared: &WalShared,
-    log: &LogInner,
-    snapshot: &Snapshot,
-    sequence: u64,
-    is_synced: bool,
-) -> Result<Option<SnapshotName>, DiskError> {
-    let dir: PathBuf = partition_dir(&shared.config, log.id);
-    let (known, referenced) = {
-        let state = log.state();
-        let all = state.snapshots.iter().chain(&state.entry.snapshots).copied();
-        (state.snapshots.clone(), all.collect::<Vec<_>>())
-    };
-    let dir_exists = shared.fs.exists(&dir).map_err(|e| DiskError::of("cannot stat", &dir, e))?;
-    if !dir_exists || known.iter().any(|name| name.end_offset == snapshot.end_offset) {
-        return Ok(None);
-    }
-    remove_unreferenced(&*shared.fs, &dir, &referenced)?;
-    let name = write(&*shared.fs, &dir, snapshot, sequence, is_synced)?;
-    if is_synced {
-        sync_dir(&*shared.fs, &dir)?;
-    }
-    Ok(Some(name))
-}
 
 /// Writes a snapshot file, and syncs it if `is_synced`. Its directory entry is durable only after
 /// the directory is synced.

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use tidelog_types::BatchHeader;
 
 use crate::{
+    common::paths::partition_dir,
     decisions::log_state::LogState,
     files::{
         early_segments::{EarlyFile, EarlyFilePool, EarlyLocation},
         segment::SegmentLimits,
     },
-    shared::state::{LogInner, WalShared, partition_dir},
+    shared::state::{LogInner, WalShared},
 };
 
 /// A growing early file may be ended once it reaches `segment.bytes` divided by this.

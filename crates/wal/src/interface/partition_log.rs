@@ -1,36 +1,33 @@
 //! `Log`, the broker's handle for appending to, reading and truncating one partition's log.
 
 use std::{
-    collections::BTreeSet,
     ops::Range,
     sync::{Arc, MutexGuard, atomic::Ordering},
 };
 
-use bytes::Bytes;
 use tidelog_journal::{chain::BLOCK_BYTES, error::DiskError};
 use tidelog_types::{
-    BatchHeader, Entry, FileBytes, LeaderEpoch, Offset, TopicIdPartition,
-    transaction_messages::{AbortFile, AbortedTransaction},
+    BatchHeader, Entry, LeaderEpoch, Offset, TopicIdPartition, transaction_messages::AbortFile,
 };
 
 use crate::{
     common::{
-        compaction::ReplicaProgress,
-        config::{LogSettings, WalConfig},
+        config::WalConfig,
         error::{ReadError, StorageError},
+        paths::partition_dir,
     },
     decisions::log_state::LogState,
     formats::{
         frame::{EARLY_RECORD_BYTES, FrameKind, frame_bytes},
         producer_snapshot,
     },
-    interface::early_assignment,
+    interface::{early_assignment, recovery::report::RecoveredPartition},
     shared::{
-        cold_read::ColdRead,
+        cold_read::{ColdRead, ReadDone, SearchDone, SendDone},
         memory_reservations::Reservation,
-        state::{LogInner, QueuedFrame, WalShared, WriteQueue, partition_dir},
+        read_jobs::ColdJob,
+        state::{LogInner, QueuedFrame, WalShared, WriteQueue},
     },
-    threads::readers::ColdJob,
 };
 
 /// The result of [`Log::read`].
@@ -42,67 +39,6 @@ pub enum ReadOutcome {
     Cold(ColdRead),
 }
 
-/// A partition's state after recovery.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RecoveredPartition {
-    /// The partition.
-    pub id: TopicIdPartition,
-    /// First offset still readable.
-    pub log_start_offset: Offset,
-    /// The offset that the next record gets; everything below is durable.
-    pub log_end_offset: Offset,
-    /// The last high watermark that was checkpointed.
-    pub high_watermark: Offset,
-    /// The newest producer snapshot at or below the log end offset.
-    pub snapshot: Option<Snapshot>,
-    /// The offset ranges whose records are missing or corrupt.
-    pub damaged: Vec<Range<Offset>>,
-    /// Whether records may be missing at unknown offsets. A suspect log rejects reads and appends.
-    pub suspect: bool,
-}
-
-/// The callback for a timestamp search. It receives the batches that may hold the record, in order,
-/// and the caller scans their records.
-pub type SearchDone = Box<dyn ColdReply<Vec<Entry>>>;
-/// The callback for a disk read. It receives whole batches.
-pub type ReadDone = Box<dyn ColdReply<Vec<Bytes>>>;
-
-/// The callback for a disk read whose caller can send file ranges with `sendfile`.
-pub type SendDone = Box<dyn ColdReply<SendableBatches>>;
-
-/// Whole batches to send to a client, in memory or as a file range.
-#[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct SendableBatches {
-    /// The batches that were read into memory.
-    pub chunks: Vec<Bytes>,
-    /// The following batches, as a file range that `sendfile` can send from the page cache. If the
-    /// file is deleted and shortened in the meantime, the send comes up short.
-    pub file: Option<FileBytes>,
-    /// The aborted transactions that overlap the batches, from the files that were passed to
-    /// [`Log::read_with_aborts`].
-    pub aborts: Vec<AbortedTransaction>,
-    /// The offset after the last batch.
-    pub next_offset: Offset,
-}
-
-/// A callback that receives the result of a disk read or search.
-pub trait ColdReply<T>: Send {
-    /// Returns whether the caller has stopped waiting, so that the disk read can be skipped.
-    fn is_abandoned(&self) -> bool {
-        false
-    }
-
-    /// Delivers the result. Called once on a reader thread, or never if the request was
-    /// abandoned.
-    fn done(self: Box<Self>, outcome: Result<T, ReadError>);
-}
-
-impl<T, F: FnOnce(Result<T, ReadError>) + Send> ColdReply<T> for F {
-    fn done(self: Box<Self>, outcome: Result<T, ReadError>) {
-        self(outcome);
-    }
-}
-
 /// The parts of a log that cannot be served because of damage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogDamage {
@@ -110,111 +46,6 @@ pub struct LogDamage {
     pub is_suspect: bool,
     /// The offset ranges for which reads fail, in order.
     pub ranges: Vec<Range<Offset>>,
-}
-
-/// The callbacks from a log to its partition. They run on the log's own threads with none of its
-/// locks held, and must not block.
-pub trait LogObserver: Send + Sync {
-    /// Reports that all records below `durable_end` are on disk. Called after the sync.
-    fn on_durable(&self, durable_end: Offset);
-    /// Reports that queued appends cannot be written because the disk is full. They may still be
-    /// written later, at an unknown time.
-    fn on_disk_full(&self) {}
-    /// The partition's high watermark, for the checkpoint. A partition that is truncated lowers
-    /// it *before* it calls [`Log::truncate`] or
-    /// [`Log::reset`].
-    fn high_watermark(&self) -> Offset;
-    /// Returns a snapshot of the partition's producer state and leader epochs, or `None` if it has
-    /// none.
-    fn snapshot(&self) -> Option<Snapshot>;
-    /// Whether this replica leads. Only the leader applies retention by time; its followers delete
-    /// below its log start offset, unless their disks are full.
-    fn is_leader(&self) -> bool {
-        true
-    }
-    /// Returns the last stable offset. Records from there on must not be compacted yet, because
-    /// they may still be aborted.
-    fn stable_offset(&self) -> Offset {
-        self.high_watermark()
-    }
-    /// Returns the aborted transactions for a compaction pass.
-    fn stable_aborts(&self) -> StableAborts {
-        StableAborts { stable_offset: self.stable_offset(), recent: Vec::new(), files: Vec::new() }
-    }
-    /// Returns the files that hold the older aborted transactions, or `None` if they are unknown.
-    /// The log deletes the files that are not listed.
-    fn abort_files(&self) -> Option<Vec<AbortFile>> {
-        None
-    }
-    /// Returns the oldest `count` aborted transactions in memory, if there are that many whose
-    /// markers are below both `below` and the high watermark.
-    fn aborts_to_store(&self, count: usize, below: Offset) -> Option<Vec<AbortedTransaction>> {
-        let _ = (count, below);
-        None
-    }
-    /// Reports that the result of [`LogObserver::aborts_to_store`] is in a durable file, which
-    /// snapshots may list from now on.
-    fn on_aborts_stored(&self, aborts: &[AbortedTransaction]) {
-        let _ = aborts;
-    }
-    /// Returns the replication progress of the partition's other replicas. Tombstones and commit
-    /// markers are retained until those replicas have fetched them.
-    fn replica_progress(&self) -> ReplicaProgress {
-        ReplicaProgress::NO_OTHER_REPLICAS
-    }
-    /// Returns the last offsets of the batches in the producer state. Compaction keeps these
-    /// batches, if only as empty ones, so that a restart can rebuild the producer state.
-    fn producers_last_offsets(&self) -> BTreeSet<Offset> {
-        BTreeSet::new()
-    }
-    /// Reports that retention would delete a tiered log's records below this offset, according to
-    /// `settings`. Those may have changed since.
-    fn on_deletable(&self, below: Offset, settings: &LogSettings) {
-        let _ = (below, settings);
-    }
-    /// Returns the offset after the records that [`LogSettings::restored_ms`] spares, if it is
-    /// known.
-    fn restored_end_offset(&self) -> Option<Offset> {
-        None
-    }
-    /// Returns the offset from which records wait until [`LogSettings::hold_cap`], or `None` while
-    /// the hold is suspended.
-    fn held_from(&self) -> Option<Offset> {
-        Some(Offset::ZERO)
-    }
-    /// Returns whether retention must not raise the log start offset to `to` now. The observer then
-    /// does that later.
-    fn defers_log_start(&self, to: Offset) -> bool {
-        let _ = to;
-        false
-    }
-    /// Reports that a new log start offset is durable, and that the records below it are being
-    /// deleted.
-    fn on_log_start(&self, log_start: Offset) {
-        let _ = log_start;
-    }
-}
-
-/// A partition's aborted transactions at one instant.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StableAborts {
-    /// The last stable offset. Every transactional record below it is committed, unless one of
-    /// these transactions has it.
-    pub stable_offset: Offset,
-    /// The aborted transactions that are in memory.
-    pub recent: Vec<AbortedTransaction>,
-    /// The files that hold the older ones.
-    pub files: Vec<AbortFile>,
-}
-
-/// A snapshot of a partition's producer state and leader epochs, which saves rebuilding them from
-/// the log.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Snapshot {
-    /// The log end offset at which the snapshot was taken.
-    pub end_offset: Offset,
-    /// The serialized state, which is opaque to the log.
-    pub bytes: Bytes,
 }
 
 /// One partition's log. Clones share it.

@@ -10,43 +10,21 @@ use std::{
 };
 
 use bytes::Bytes;
-use tidelog_journal::error::DiskError;
 use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Entry, Offset};
 
 use crate::{
-    common::{error::ReadError, fs_ops::SegmentError},
-    files::{
-        file_cache::FileCache,
-        segment::{CompactedSegment, CompactedWriter, discard_output, has_valid_crc},
-    },
+    common::{error::ReadError, fs_ops::SegmentError, paths::partition_dir},
+    files::segment::{CompactedWriter, discard_output, has_valid_crc},
+    formats::batches::empty_batches,
     interface::partition_log::Log,
-    shared::state::{LogInner, WalShared, partition_dir},
-    sync::lock,
-    tools::data_loss_repair::empty_batches,
+    shared::{
+        repair_job::{RepairClaim, RepairDone, RepairError, RepairJob, RepairTarget},
+        state::WalShared,
+    },
 };
 
 /// The most bytes that one step copies.
 const STEP_BYTES_MAX: u64 = 1 << 20;
-
-/// Receives a result on the spill thread. It is never called if the WAL closes first.
-pub type RepairDone<T> = Box<dyn FnOnce(Result<T, RepairError>) + Send>;
-
-/// The reason why a segment was not repaired.
-#[derive(Debug, thiserror::Error)]
-pub enum RepairError {
-    /// A retry may succeed.
-    #[error("the log is being flushed, compacted or truncated")]
-    Busy,
-    /// The batches don't join the intact ones, or several segments are missing.
-    #[error("the batches at offset {0} don't fit into the segment")]
-    BatchesDoNotFit(Offset),
-    /// The segment can't be read, for another reason than damage.
-    #[error(transparent)]
-    Read(#[from] ReadError),
-    /// The new segment can't be written.
-    #[error(transparent)]
-    Disk(#[from] DiskError),
-}
 
 /// The result of [`SegmentRepair::copy`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,27 +42,12 @@ pub enum RepairStep {
 #[derive(Debug)]
 pub struct SegmentRepair {
     log: Log,
-    files: Arc<FileCache>,
+
     pub(crate) claim: RepairClaim,
     offsets: Range<Offset>,
     next: Offset,
     /// Created with the first batch, which may begin below a missing first segment.
     writer: Option<CompactedWriter>,
-}
-
-/// Keeps the cleaner and the deletion of a log out of its directory.
-#[derive(Debug)]
-pub(crate) struct RepairClaim {
-    pub(crate) log: Arc<LogInner>,
-    /// The log's truncation count before the caller checked any batch.
-    pub(crate) truncation_count: u64,
-    shared: Weak<WalShared>,
-}
-
-/// A request to the spill thread.
-pub(crate) enum RepairJob {
-    Begin(RepairClaim, Offset, RepairDone<SegmentRepair>),
-    Swap(RepairClaim, CompactedSegment, RepairDone<()>),
 }
 
 impl Log {
@@ -101,23 +64,23 @@ impl Log {
         }
         let log = Arc::clone(&self.inner);
         let shared = Arc::downgrade(&self.shared);
-        let claim = RepairClaim { log, truncation_count, shared };
-        RepairJob::Begin(claim, offset, done).queue(&self.shared);
+        let claim = RepairClaim { log, truncation_count, shared: Weak::clone(&shared) };
+        // A strong reference in a job that is never run would keep the WAL's memory for ever.
+        let on_begun = move |target: Result<RepairTarget, RepairError>| {
+            let Some(shared) = shared.upgrade() else { return };
+            done(target.map(|target| SegmentRepair::new(shared, target)));
+        };
+        RepairJob::Begin(claim, offset, Box::new(on_begun)).queue(&self.shared);
     }
 }
 
 impl SegmentRepair {
-    /// Prepares a segment with these offsets, of which those below `start` are deleted.
-    pub(crate) fn new(
-        log: Log,
-        files: Arc<FileCache>,
-        claim: RepairClaim,
-        offsets: Range<Offset>,
-        start: Offset,
-    ) -> SegmentRepair {
+    fn new(shared: Arc<WalShared>, target: RepairTarget) -> SegmentRepair {
+        let RepairTarget { claim, offsets, start } = target;
         let next = offsets.start.max(start);
         assert!(next < offsets.end, "the segment to repair, {offsets:?}, ends below offset {next}");
-        SegmentRepair { log, files, claim, offsets, next, writer: None }
+        let log = Log::new(Arc::clone(&claim.log), shared);
+        SegmentRepair { log, claim, offsets, next, writer: None }
     }
 
     /// Returns the offset after the segment.
@@ -187,7 +150,7 @@ impl SegmentRepair {
     /// # Errors
     /// If a file can't be deleted.
     pub fn abandon(self) -> Result<(), RepairError> {
-        Ok(discard_output(&**self.files.fs(), &self.dir(), self.offsets.clone())?)
+        Ok(discard_output(&*self.log.shared.fs, &self.dir(), self.offsets.clone())?)
     }
 
     fn write(&mut self, batches: impl Iterator<Item = Entry>) -> Result<(), RepairError> {
@@ -223,7 +186,8 @@ impl SegmentRepair {
         }
         let Range { start, end } = self.offsets.clone();
         let interval = self.log.inner.settings().index_interval();
-        let mut writer = CompactedWriter::create(&self.files, &self.dir(), start, end, interval)?;
+        let mut writer =
+            CompactedWriter::create(&self.log.shared.files, &self.dir(), start, end, interval)?;
         for batch in empty_batches(start..self.next, first.leader_epoch) {
             writer.add(batch)?;
         }
@@ -232,45 +196,6 @@ impl SegmentRepair {
 
     fn dir(&self) -> PathBuf {
         partition_dir(&self.log.shared.config, self.log.id())
-    }
-}
-
-impl RepairClaim {
-    /// Returns whether the segments still hold the records that the repair began with.
-    pub(crate) fn is_valid(&self) -> bool {
-        let state = self.log.state();
-        state.truncation_count == self.truncation_count
-            && state.segment_truncation.is_none()
-            && !self.log.is_removed()
-    }
-}
-
-impl Drop for RepairClaim {
-    fn drop(&mut self) {
-        let was_held = self.log.is_cleaning.swap(false, Ordering::SeqCst);
-        assert!(was_held, "the cleaner has worked on a log during its repair");
-        if let Some(shared) = self.shared.upgrade().filter(|_| self.log.is_removed()) {
-            shared.request_log_spills(); // the deletion has waited for the claim
-        }
-    }
-}
-
-impl RepairJob {
-    fn queue(self, shared: &WalShared) {
-        lock(&shared.repair_jobs).push(self);
-        shared.wakers.spill.wake();
-    }
-}
-
-impl std::fmt::Debug for RepairJob {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("RepairJob")
-    }
-}
-
-impl From<SegmentError> for RepairError {
-    fn from(error: SegmentError) -> RepairError {
-        RepairError::Disk(error.into())
     }
 }
 

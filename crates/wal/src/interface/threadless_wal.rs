@@ -13,7 +13,10 @@ use crate::{
         config::WalConfig,
         metrics::WalMetrics,
     },
-    interface::wal::{Recovered, Steppers, Wal},
+    interface::{
+        recovery::report::Recovered,
+        wal::{Steppers, Wal},
+    },
     threads::{Step, cleaner::Cleaner},
 };
 

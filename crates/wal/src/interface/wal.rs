@@ -4,7 +4,6 @@
 use std::{
     collections::btree_map::Entry,
     io,
-    ops::RangeInclusive,
     sync::{Arc, Mutex, atomic::Ordering},
     task::{Poll, Waker},
     time::Duration,
@@ -25,13 +24,16 @@ use crate::{
         config::{Durability, LogSettings, WalConfig},
         error::{StorageError, WalError},
         metrics::WalMetrics,
+        observer::LogObserver,
     },
     decisions::{log_state::LogState, retention::RetentionCheck},
-    files::{file_cache::FileCache, file_deletion::Remover},
     formats::{checkpoint::PartitionEntry, combined_snapshots},
     interface::{
-        partition_log::{Log, LogObserver, RecoveredPartition},
-        recovery::{Recovery, recover},
+        partition_log::Log,
+        recovery::{
+            Recovery, recover,
+            report::{Recovered, RecoveredPartition},
+        },
         wal_directory,
     },
     shared::{
@@ -40,9 +42,9 @@ use crate::{
     },
     sync::{self, JoinHandle, lock},
     threads::{
-        Step, cleaner::Cleaner, preallocator::Preallocator, readers::ColdReader, spawn,
-        spawn_in_background, spawn_once, spill::Spill, summary_loader::SummaryLoader,
-        writer::Writer,
+        Step, cleaner::Cleaner, preallocator::Preallocator, readers::ColdReader, remover::Remover,
+        scrubber::Scrubber, spawn, spawn_in_background, spawn_once, spill::Spill,
+        summary_loader::SummaryLoader, writer::Writer,
     },
 };
 
@@ -57,35 +59,11 @@ const SHORT_REPLAY_OFFSETS_MAX: i64 = 32 << 10;
 /// A spill pass that rolls this many segments takes long, however few bytes it has.
 const MANY_ROLLS: usize = 256;
 
-/// The result of recovering a data directory.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Recovered {
-    /// Every partition on disk, those of unknown topics included.
-    pub partitions: Vec<RecoveredPartition>,
-    /// The size of the batches that were not yet in segments and were replayed from the WAL.
-    pub replayed_bytes: u64,
-    /// The torn tail that recovery truncated after the last known sync, if any.
-    pub torn_tail: Option<TornTailReport>,
-    /// Whether frames of unidentifiable partitions were lost. Until [`Wal::all_known_opened`], any
-    /// partition that the metadata lists but recovery did not find is opened as suspect.
-    pub unknown_suspect: bool,
-}
-
-/// The torn tail that recovery truncated. No later frame shows whether its records had been
-/// acknowledged.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TornTailReport {
-    /// The sequences of the truncated frames.
-    pub sequences: RangeInclusive<u64>,
-    /// The partitions of those truncated frames that could still be identified.
-    pub partitions: Vec<TopicIdPartition>,
-}
-
 /// The write-ahead log and partition logs of one data directory. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct Wal {
     shared: Arc<WalShared>,
-    files: Arc<FileCache>,
+
     running: Arc<WalResources>,
     latest_settings: Arc<Mutex<Arc<LogSettings>>>,
 }
@@ -146,29 +124,29 @@ impl Wal {
     ) -> Result<(Wal, Recovered, Steppers), DiskError> {
         let config = config.block_aligned();
         let directory = wal_directory::lock_both(&*fs, &config)?;
-        let Recovery { shared, chain, segments, files, recovered, checkpoint_number } =
+        let Recovery { shared, chain, segments, recovered, checkpoint_number } =
             recover(config, fs, metrics)?;
         let combined_files = combined_snapshots::list(&*shared.fs, &shared.checkpoint_dir())?;
         shared.unknown_suspect.store(recovered.unknown_suspect, Ordering::Release);
         shared.recover_truncated();
         let shared = Arc::new(shared);
         let steppers = Steppers {
-            writer: Writer::new(Arc::clone(&shared), chain, &files),
-            remover: Remover::new(Arc::clone(&shared), Arc::clone(&files)),
+            writer: Writer::new(Arc::clone(&shared), chain, &shared.files),
+            remover: Remover::new(Arc::clone(&shared), Arc::clone(&shared.files)),
             spill: Spill::new(
                 Arc::clone(&shared),
-                Arc::clone(&files),
+                Arc::clone(&shared.files),
                 segments,
                 checkpoint_number,
                 combined_files,
             ),
             preallocator: Preallocator::new(Arc::clone(&shared)),
             summaries: SummaryLoader::new(Arc::clone(&shared)),
-            reader: ColdReader::new(Arc::clone(&shared), Arc::clone(&files)),
+            reader: ColdReader::new(Arc::clone(&shared), Arc::clone(&shared.files)),
         };
         let directory = Mutex::new(Some(directory));
         let running = Arc::new(WalResources { threads: Mutex::default(), directory });
-        Ok((Wal { shared, files, running, latest_settings: Arc::default() }, recovered, steppers))
+        Ok((Wal { shared, running, latest_settings: Arc::default() }, recovered, steppers))
     }
 
     /// Opens a partition's log, creating it if it is new.
@@ -227,7 +205,7 @@ impl Wal {
     /// Declares that every partition in the metadata at startup has been opened, so that partitions
     /// opened later are really new and not suspect.
     pub fn all_known_opened(&self) {
-        self.files.buffers().clear(); // those of the replays
+        self.shared.files.buffers().clear(); // those of the replays
         if self.shared.unknown_suspect.swap(false, Ordering::AcqRel) {
             self.shared.request_checkpoint();
         }
@@ -456,7 +434,7 @@ impl Wal {
     /// for a copy of a quiet topic's history. Appends that nobody waits for should pause.
     #[must_use]
     pub fn is_spill_congested(&self) -> bool {
-        self.files.rolls.load(Ordering::Relaxed) >= MANY_ROLLS
+        self.shared.files.rolls.load(Ordering::Relaxed) >= MANY_ROLLS
             && self.shared.budget.pressure().tail_bytes > self.shared.config.tail_bytes_max / 4
     }
 
@@ -495,7 +473,7 @@ impl Wal {
     /// WAL, except for frames that did not fit there either, which were never acknowledged.
     pub fn flush_and_close(&self) -> Result<(), DiskError> {
         self.shared.close();
-        self.files.is_closing.store(true, Ordering::Relaxed);
+        self.shared.files.is_closing.store(true, Ordering::Relaxed);
         let mut threads = std::mem::take(&mut *lock(&self.running.threads)).into_iter();
         self.shared.wakers.writer.wake();
         // Join the writer first, because the other threads still have to process its last frames.
@@ -527,7 +505,7 @@ impl Wal {
         rewriter: Arc<dyn BatchRewriter>,
         config: CleanerConfig,
     ) -> Cleaner {
-        Cleaner::new(Arc::clone(&self.shared), Arc::clone(&self.files), rewriter, config)
+        Cleaner::new(Arc::clone(&self.shared), Arc::clone(&self.shared.files), rewriter, config)
     }
 
     fn start(&self, steppers: Steppers) -> io::Result<()> {
@@ -563,5 +541,13 @@ impl Wal {
         let mut state = LogState::from_entry(PartitionEntry::fresh(spilled_through));
         state.is_suspect = self.shared.unknown_suspect.load(Ordering::Acquire);
         state
+    }
+}
+
+impl Scrubber {
+    /// Continues the pass of the previous process, or begins one. `now` is the time since 1970.
+    #[must_use]
+    pub fn open(wal: &Wal, now: Duration) -> Scrubber {
+        Scrubber::new(Arc::clone(&wal.shared), now)
     }
 }

@@ -18,30 +18,17 @@ use tidelog_journal::{
 };
 
 use crate::{
-    common::config::WalConfig,
-    formats::checkpoint::{Checkpoint, CheckpointCopies, pairing::Marker},
-    interface::{
-        recovery::{chain_config, list_or_none},
-        wal_files::resume_wal,
+    common::{config::WalConfig, fs_ops::list_or_none, paths::checkpoint_dir},
+    formats::checkpoint::{
+        Checkpoint, CheckpointCopies,
+        pairing::{Marker, Pairing, refusal},
     },
-    shared::state::checkpoint_dir,
+    interface::wal_files::{chain_config, resume_wal},
 };
 
 /// Each start skips a random count of checkpoint numbers below this. So two runs from one backup
 /// use different numbers, and neither matches the other's WAL.
 const SKIPPED_NUMBERS_MAX: u64 = 1 << 24;
-
-/// A checkpoint's record that the WAL files are outside the data directory.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Pairing {
-    /// A random number that is also in the marker. Each move of the WAL chooses a new one.
-    pub(crate) id: u64,
-    /// The absolute path of `wal.dir` at the last start.
-    pub(crate) wal_dir: PathBuf,
-    /// The absolute path of the data directory at the last start. A copy at another path must not
-    /// use or delete the files in `wal_dir`, unless its own settings name that directory.
-    pub(crate) data_dir: PathBuf,
-}
 
 /// What a start does with the directory that its settings name for the WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -178,26 +165,6 @@ pub(crate) fn attach(
         None => remove_marker(&**fs, &own_dir)?,
     }
     Ok(pairing)
-}
-
-impl Pairing {
-    /// Runs `write`, which makes the checkpoint with this number durable. Meanwhile the marker
-    /// matches the old and the new checkpoint (crash rule 37), and afterwards only the new one
-    /// (crash rule 38).
-    pub(crate) fn with_marker(
-        &self,
-        fs: &dyn FileSystem,
-        number: u64,
-        write: impl FnOnce() -> Result<(), DiskError>,
-    ) -> Result<(), DiskError> {
-        assert!(number > 0, "a marker for checkpoint 0 would declare wal.dir unused");
-        let old = Marker::find(fs, &self.wal_dir)?;
-        // If the marker was deleted, it must still not look like that of an unused directory.
-        let both = Marker { id: self.id, first: old.map_or(1, |old| old.first), last: number };
-        both.replace(fs, &self.wal_dir, old)?;
-        write()?;
-        Marker { first: number, ..both }.replace(fs, &self.wal_dir, Some(both))
-    }
 }
 
 fn decide(
@@ -362,8 +329,4 @@ fn absolute(path: &Path) -> PathBuf {
 
 fn name_of(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
-}
-
-pub(crate) fn refusal(path: &Path, what: impl Into<String>) -> DiskError {
-    DiskError::Mismatch { path: path.to_owned(), what: what.into() }
 }

@@ -1,34 +1,29 @@
-//! Resumes writing the WAL after recovery, always in a new file.
+//! Configures the chain of WAL files, and resumes writing it after recovery, always in a new file.
 
-use std::{io::IoSlice, ops::RangeInclusive, sync::Arc};
+use std::{io::IoSlice, ops::RangeInclusive, path::Path, sync::Arc};
 
 use tidelog_journal::{
-    chain::{ChainWriter, FilePool, RecoveredChain, header_to_copy},
+    chain::{
+        ChainConfig, ChainWriter, FULL_DISK_FILE_BYTES, FilePool, RecoveredChain, header_to_copy,
+    },
+    env::{Caching, FileSystem},
     error::DiskError,
     recovery::{FRAME_ALIGN, HeaderCopies},
 };
 
 use crate::{
-    formats::frame::{FrameHeader, FrameKind, frame_bytes},
-    interface::recovery::WalItem,
-    threads::writer::idle_frame,
+    common::{
+        config::{Durability, WalConfig},
+        paths::wal_dir,
+    },
+    formats::frame::{FrameHeader, frame_bytes, idle_frame},
 };
 
-/// Returns the sequence at which the WAL's trailing run of idle frames starts.
-pub(crate) fn idle_from(kept: &[WalItem], next_sequence: u64) -> u64 {
-    let mut from = next_sequence;
-    for item in kept.iter().rev() {
-        match item {
-            WalItem::Intact(header, _)
-                if header.kind == FrameKind::Idle && header.sequence + 1 == from =>
-            {
-                from = header.sequence;
-            }
-            _ => break,
-        }
-    }
-    from
-}
+/// The tag that distinguishes the partition WAL's files from those of other logs, such as the Raft
+/// log.
+pub(crate) const OWNER: [u8; 4] = *b"PART";
+/// The number of zeroed WAL files kept preallocated.
+const FILES_READY: usize = 2;
 
 /// Starts a new WAL file with an idle frame that marks all recovered frames as durable. Returns the
 /// sequence of the last frame.
@@ -68,4 +63,34 @@ fn idle_frames(epoch: u64, sequences: RangeInclusive<u64>) -> Vec<u8> {
         group.resize(group.len().next_multiple_of(FRAME_ALIGN), 0);
     }
     group
+}
+
+/// Returns the configuration of the WAL's files at startup.
+pub(crate) fn chain_config(config: &WalConfig, fs: &Arc<dyn FileSystem>) -> ChainConfig {
+    let dir = wal_dir(config);
+    // Without space for a full-size file, appends are rejected anyway, so startup needs only a
+    // small file.
+    let has_space_for_file = has_space(fs, &dir, config.file_bytes);
+    ChainConfig {
+        dir,
+        owner: OWNER,
+        file_bytes: config.file_bytes,
+        first_file_bytes: match has_space_for_file {
+            true => config.first_file_bytes,
+            false => config.first_file_bytes.min(FULL_DISK_FILE_BYTES),
+        },
+        files_max: config.files_max(),
+        files_ready: FILES_READY,
+        files_recycled_max: usize::MAX,
+        writes: match config.durability {
+            Durability::Synced => Caching::Direct,
+            // Page-cache durability is chosen to avoid waiting for the disk, so use buffered
+            // writes.
+            Durability::PageCache => Caching::Buffered,
+        },
+    }
+}
+
+pub(crate) fn has_space(fs: &Arc<dyn FileSystem>, dir: &Path, bytes: u64) -> bool {
+    fs.free_bytes(dir).unwrap_or(u64::MAX) >= bytes
 }

@@ -1,11 +1,16 @@
-//! Describes a read that needs the disk, and estimates its size without I/O.
+//! A read that needs the disk, the estimate of its size, and the callbacks for its result.
 
 use std::{ops::Range, sync::atomic::Ordering};
 
+use bytes::Bytes;
 use tidelog_journal::env::DIRECT_ALIGN;
-use tidelog_types::{Offset, transaction_messages::AbortFile};
+use tidelog_types::{
+    Entry, FileBytes, Offset,
+    transaction_messages::{AbortFile, AbortedTransaction},
+};
 
 use crate::{
+    common::error::ReadError,
     decisions::{log_state::LogState, read_queue::ReadClass},
     shared::state::LogInner,
 };
@@ -94,5 +99,48 @@ impl ColdRead {
     #[must_use]
     pub fn expected_bytes(&self) -> usize {
         self.expected_bytes
+    }
+}
+
+/// The callback for a timestamp search. It receives the batches that may hold the record, in order,
+/// and the caller scans their records.
+pub type SearchDone = Box<dyn ColdReply<Vec<Entry>>>;
+
+/// The callback for a disk read. It receives whole batches.
+pub type ReadDone = Box<dyn ColdReply<Vec<Bytes>>>;
+
+/// The callback for a disk read whose caller can send file ranges with `sendfile`.
+pub type SendDone = Box<dyn ColdReply<SendableBatches>>;
+
+/// Whole batches to send to a client, in memory or as a file range.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct SendableBatches {
+    /// The batches that were read into memory.
+    pub chunks: Vec<Bytes>,
+    /// The following batches, as a file range that `sendfile` can send from the page cache. If the
+    /// file is deleted and shortened in the meantime, the send comes up short.
+    pub file: Option<FileBytes>,
+    /// The aborted transactions that overlap the batches, from the files that were passed to
+    /// [`crate::Log::read_with_aborts`].
+    pub aborts: Vec<AbortedTransaction>,
+    /// The offset after the last batch.
+    pub next_offset: Offset,
+}
+
+/// A callback that receives the result of a disk read or search.
+pub trait ColdReply<T>: Send {
+    /// Returns whether the caller has stopped waiting, so that the disk read can be skipped.
+    fn is_abandoned(&self) -> bool {
+        false
+    }
+
+    /// Delivers the result. Called once on a reader thread, or never if the request was
+    /// abandoned.
+    fn done(self: Box<Self>, outcome: Result<T, ReadError>);
+}
+
+impl<T, F: FnOnce(Result<T, ReadError>) + Send> ColdReply<T> for F {
+    fn done(self: Box<Self>, outcome: Result<T, ReadError>) {
+        self(outcome);
     }
 }

@@ -5,10 +5,10 @@ use std::ops::Range;
 use tidelog_types::Offset;
 
 use crate::{
-    common::error::ReadError,
+    common::{error::ReadError, paths::partition_dir},
     decisions::log_state::LogState,
     files::segment::{DamageLocation, base_of},
-    shared::state::{LogInner, WalShared, partition_dir},
+    shared::state::{LogInner, WalShared},
     sync::lock,
 };
 
@@ -96,21 +96,10 @@ fn record_damage(state: &mut LogState, range: &Range<Offset>) -> bool {
     true
 }
 
-/// Removes the offsets in `intact` from the damaged ranges. Returns whether any range changed.
-pub(crate) fn clear_damage(damaged: &mut Vec<Range<Offset>>, intact: &Range<Offset>) -> bool {
-    let before = damaged.clone();
-    let parts = before.iter().flat_map(|range| {
-        let below = range.start..range.end.min(intact.start);
-        let above = range.start.max(intact.end)..range.end;
-        [below, above]
-    });
-    *damaged = parts.filter(|part| part.start < part.end).collect();
-    *damaged != before
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::decisions::log_state::clear_damage;
 
     fn ranges(ranges: &[(i64, i64)]) -> Vec<Range<Offset>> {
         ranges.iter().map(|(start, end)| Offset(*start)..Offset(*end)).collect()

@@ -14,10 +14,14 @@ use std::sync::{Arc, OnceLock, atomic::Ordering};
 use bytes::{Buf as _, Bytes};
 use smallvec::SmallVec;
 use tidelog_base::heap_trim;
-use tidelog_journal::direct_io_memory::{Staged, Stager, StagingArea};
+use tidelog_journal::direct_io_memory::{Staged, StagingArea};
 use tidelog_types::{BATCH_HEADER_LEN, Entry};
 
-use crate::{common::config::WalConfig, decisions::log_state::LogState, sync::AtomicUsize};
+use crate::{
+    common::config::WalConfig,
+    decisions::log_state::{LogStager, LogState},
+    sync::AtomicUsize,
+};
 
 /// The maximum size of the staging area, regardless of the tail cache's limit.
 const AREA_BYTES_MAX: u64 = 1 << 30;
@@ -43,14 +47,6 @@ pub(crate) struct TailStaging {
     area: OnceLock<Option<Arc<StagingArea>>>,
     /// The staging area's smallest size since the heap was last trimmed.
     least_bytes: AtomicUsize,
-}
-
-/// One partition's write position in the staging area.
-#[derive(Debug, Default)]
-pub(crate) struct LogStager {
-    stager: Stager,
-    /// The bytes left to stage before the partition stops counting as busy.
-    busy_bytes: u64,
 }
 
 impl TailStaging {
@@ -143,13 +139,5 @@ impl TailStaging {
             created.ok()
         };
         self.area.get_or_init(make).as_ref()
-    }
-}
-
-/// A clone gets a new stager, because two stagers must never share part of the staging area.
-#[cfg(test)]
-impl Clone for LogStager {
-    fn clone(&self) -> LogStager {
-        LogStager { stager: Stager::default(), busy_bytes: self.busy_bytes }
     }
 }

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Range,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, atomic::Ordering},
     time::{Duration, Instant},
 };
@@ -19,6 +19,8 @@ use crate::{
         config::{Durability, LogSettings, WalConfig},
         error::StorageError,
         metrics::WalMetrics,
+        observer::LogObserver,
+        paths::{checkpoint_dir, wal_dir},
     },
     decisions::{
         disk_cost::{BACKGROUND_BYTES_MAX, DiskCost, GroupBytes},
@@ -28,13 +30,18 @@ use crate::{
     },
     files::{
         early_segments::{EarlyFilePool, EarlyLocation},
+        file_cache::FileCache,
         segment::{CompactedSegment, SegmentReader},
     },
-    formats::frame::{FrameHeader, FrameKind},
-    interface::{partition_log::LogObserver, segment_repair::RepairJob, wal_directory::Pairing},
-    shared::{direct_io_buffers::TailStaging, memory_reservations::MemoryBudget},
+    formats::{
+        checkpoint::pairing::Pairing,
+        frame::{FrameHeader, FrameKind},
+    },
+    shared::{
+        direct_io_buffers::TailStaging, memory_reservations::MemoryBudget,
+        read_jobs::ReaderThreads, repair_job::RepairJob, requests::DeletedPartition,
+    },
     sync::{self, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, lock, thread_waker::ThreadWaker},
-    threads::readers::pool::ReaderThreads,
 };
 
 /// The maximum number of distinct damaged ranges that are logged for one partition.
@@ -46,6 +53,7 @@ const REPORTED_MAX: usize = 1000;
 pub(crate) struct WalShared {
     pub(crate) config: WalConfig,
     pub(crate) fs: Arc<dyn FileSystem>,
+    pub(crate) files: Arc<FileCache>,
     pub(crate) metrics: WalMetrics,
     pub(crate) budget: Arc<MemoryBudget>,
     pub(crate) pool: Arc<FilePool>,
@@ -101,6 +109,8 @@ pub(crate) struct WalShared {
     swaps: Mutex<SwapMailbox>,
     /// The jobs of repairs for the spill thread, at most one for each log.
     pub(crate) repair_jobs: Mutex<Vec<RepairJob>>,
+    /// The removed partitions whose directories the remover is to delete.
+    pub(crate) deletions: Mutex<VecDeque<DeletedPartition>>,
     disk_full: Mutex<SpaceNeeded>,
     log_start_waits: Mutex<Vec<LogStartWait>>,
     /// The removed partitions, each with the last sequence that belongs to the removed log.
@@ -230,7 +240,7 @@ impl std::fmt::Debug for LogInner {
 impl WalShared {
     pub(crate) fn new(
         config: WalConfig,
-        fs: Arc<dyn FileSystem>,
+        files: Arc<FileCache>,
         metrics: WalMetrics,
         pool: Arc<FilePool>,
         logs: Vec<Arc<LogInner>>,
@@ -252,7 +262,8 @@ impl WalShared {
             early_files: has_early.then(|| EarlyFilePool::new(&config, next_early_file)),
             staging: TailStaging::new(&config),
             config,
-            fs,
+            fs: Arc::clone(files.fs()),
+            files,
             metrics,
             budget,
             pool,
@@ -283,6 +294,7 @@ impl WalShared {
             pairing: None,
             swaps: Mutex::default(),
             repair_jobs: Mutex::default(),
+            deletions: Mutex::default(),
             disk_full: Mutex::default(),
             log_start_waits: Mutex::default(),
             tombstones: Mutex::new(tombstones),
@@ -695,24 +707,4 @@ pub(crate) enum SwapOutcome {
 pub(crate) struct SwapMailbox {
     pub(crate) job: Option<SwapJob>,
     pub(crate) outcome: Option<SwapOutcome>,
-}
-
-/// Returns the directory of the WAL files.
-pub(crate) fn wal_dir(config: &WalConfig) -> PathBuf {
-    config.wal_dir.clone().unwrap_or_else(|| checkpoint_dir(&config.dir))
-}
-
-/// Returns the directory of the checkpoint.
-pub(crate) fn checkpoint_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join("wal")
-}
-
-/// Returns the directory of a partition's segments.
-pub(crate) fn partition_dir(config: &WalConfig, id: TopicIdPartition) -> PathBuf {
-    partition_dir_in(&config.dir, id)
-}
-
-/// Returns the directory of a partition's segments within `data_dir`.
-pub(crate) fn partition_dir_in(data_dir: &Path, id: TopicIdPartition) -> PathBuf {
-    data_dir.join("topics").join(id.topic_id.to_string()).join(id.partition.to_string())
 }

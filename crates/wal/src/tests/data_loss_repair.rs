@@ -16,7 +16,8 @@ use tidelog_types::{Entry, Offset};
 use super::{checkpoint::lose_frame, support::*};
 use crate::{
     LogSettings, ReadOutcome,
-    threads::{Step, cleaner::pass::batches_in},
+    formats::batches::batches_in,
+    threads::Step,
     tools::{
         data_loss_repair::{Loss, StoppedLog},
         inspect::verify,

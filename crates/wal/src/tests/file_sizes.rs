@@ -16,7 +16,7 @@ use tidelog_types::Offset;
 
 use super::support::*;
 use crate::{
-    WalConfig, decisions::file_size::PERIOD, interface::recovery::chain_config, threads::Step,
+    WalConfig, decisions::file_size::PERIOD, interface::wal_files::chain_config, threads::Step,
 };
 
 const SMALL: u64 = 32 << 10;

@@ -36,15 +36,12 @@ use super::{
 };
 use crate::{
     WalConfig,
+    common::observer::Snapshot,
     formats::{
         checkpoint::{Checkpoint, PartitionEntry},
-        frame::{FrameHeader, FrameKind},
+        frame::{FrameHeader, FrameKind, idle_frame},
     },
-    interface::{
-        partition_log::Snapshot,
-        recovery::{WalItem, replay::Replay},
-    },
-    threads::writer::idle_frame,
+    interface::recovery::{WalItem, replay::Replay},
 };
 
 /// The number of histories tried before a rule is declared unnecessary.

@@ -22,6 +22,7 @@ use tidelog_types::{Offset, TopicIdPartition};
 use super::support::{EPOCH, Node};
 use crate::{
     Log, StorageError, WalConfig,
+    common::paths::checkpoint_dir,
     decisions::{
         log_state::LogState,
         spill_plan::{
@@ -31,11 +32,10 @@ use crate::{
     },
     formats::{
         checkpoint::Checkpoint,
-        frame::{FrameHeader, frame_bytes},
+        frame::{FrameHeader, frame_bytes, idle_frame},
     },
     interface::wal_files,
-    shared::state::{LogInner, checkpoint_dir},
-    threads::writer::idle_frame,
+    shared::state::LogInner,
 };
 
 /// A crash-safety rule that a test can disable. The numbers are those in

@@ -15,8 +15,8 @@ use tidelog_types::{Entry, Offset};
 
 use super::{damage_report_persistence::read, support::*};
 use crate::{
-    Log, RepairDone, RepairStep, Scrubber, SegmentRepair, files::segment::paths_of,
-    shared::state::partition_dir,
+    Log, RepairDone, RepairStep, Scrubber, SegmentRepair, common::paths::partition_dir,
+    files::segment::paths_of,
 };
 
 /// The log has three segments, each with three batches of two records.

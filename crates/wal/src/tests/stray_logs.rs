@@ -11,7 +11,7 @@ use tidelog_journal::env::{
 use tidelog_types::Offset;
 
 use super::support::*;
-use crate::{shared::state::partition_dir, tools::inspect::verify};
+use crate::{common::paths::partition_dir, tools::inspect::verify};
 
 /// Returns the contents of all segment files, in any directory.
 fn segments(mem: &MemFileSystem) -> Vec<u8> {

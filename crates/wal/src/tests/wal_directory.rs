@@ -17,7 +17,7 @@ use tidelog_types::Offset;
 
 use super::support::*;
 use crate::{
-    SteppedWal, WalConfig, formats::checkpoint::write_synced, tools::inspect::verify, wal_directory,
+    SteppedWal, WalConfig, common::fs_ops::write_synced, tools::inspect::verify, wal_directory,
 };
 
 const HERE: Option<&str> = None;

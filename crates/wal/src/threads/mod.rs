@@ -4,6 +4,7 @@
 pub(crate) mod cleaner;
 pub(crate) mod preallocator;
 pub(crate) mod readers;
+pub(crate) mod remover;
 pub(crate) mod scrubber;
 pub(crate) mod spill;
 pub(crate) mod summary_loader;

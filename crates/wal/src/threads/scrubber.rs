@@ -12,9 +12,10 @@ use tidelog_journal::{checksum::crc32c, error::DiskError};
 use tidelog_types::{Offset, TopicIdPartition, Uuid};
 
 use crate::{
-    common::error::ReadError,
-    formats::checkpoint::{read_file, write_synced},
-    interface::wal::Wal,
+    common::{
+        error::ReadError,
+        fs_ops::{read_file, write_synced},
+    },
     shared::state::{LogInner, WalShared},
     sync,
 };
@@ -53,10 +54,8 @@ struct ScrubCursor {
 }
 
 impl Scrubber {
-    /// Continues the pass of the previous process, or begins one. `now` is the time since 1970.
-    #[must_use]
-    pub fn open(wal: &Wal, now: Duration) -> Scrubber {
-        let shared = Arc::clone(wal.shared());
+    /// Reads the stored cursor, if there is one. `now` is the time since 1970.
+    pub(crate) fn new(shared: Arc<WalShared>, now: Duration) -> Scrubber {
         let bytes = read_file(&*shared.fs, &cursor_path(&shared)).ok().flatten();
         let stored = bytes.and_then(|bytes| ScrubCursor::decode(&bytes));
         let cursor = stored.unwrap_or(ScrubCursor { paid_until: now, ..ScrubCursor::default() });

@@ -5,26 +5,11 @@
 
 use tidelog_types::Offset;
 
-use crate::common::compaction::CompactionConfig;
+use crate::{common::compaction::CompactionConfig, files::segment::SegmentInfo};
 
 /// The maximum offset span of a segment: its offsets are stored as 32-bit values relative to its
 /// base offset.
 const OFFSETS_MAX: i64 = i32::MAX as i64;
-
-/// The offset range, size and timestamps of one segment.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SegmentInfo {
-    pub(crate) base: Offset,
-    /// The segment's end offset (exclusive).
-    pub(crate) end: Offset,
-    pub(crate) bytes: u64,
-    /// The timestamps of the segment's first and newest records, in milliseconds since 1970. `None`
-    /// if unknown or not requested.
-    pub(crate) first_ms: Option<i64>,
-    pub(crate) newest_ms: Option<i64>,
-    /// Whether batches may still be appended to the segment.
-    pub(crate) is_active: bool,
-}
 
 /// The offsets that bound the cleanable part of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

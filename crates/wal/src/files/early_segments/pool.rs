@@ -19,9 +19,8 @@ use tidelog_journal::{
 
 use super::EarlyFile;
 use crate::{
-    common::{config::WalConfig, fs_ops::remove_if_exists},
+    common::{config::WalConfig, fs_ops::remove_if_exists, paths::wal_dir},
     files::file_deletion::{DeletionQueue, is_scheduled_for_delete},
-    shared::state::wal_dir,
     sync::{self, AtomicBool, AtomicU64, lock},
 };
 

@@ -20,11 +20,9 @@ use super::{
     pool::{dir_in, path_in},
 };
 use crate::{
+    common::fs_ops::write_synced,
     files::segment::has_valid_crc,
-    formats::{
-        checkpoint::write_synced,
-        frame::{EarlyRecord, FrameHeader, FrameKind},
-    },
+    formats::frame::{EarlyRecord, FrameHeader, FrameKind},
 };
 
 /// Reads and verifies the batches that early frames point to.

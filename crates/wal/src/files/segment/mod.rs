@@ -71,7 +71,7 @@ pub(crate) use self::{
     log_segment::Segment,
     read_region::{FileRegion, REMOTE_READ_BYTES},
     roll::{RollTracker, SegmentLimits},
-    summaries::roll_tracker,
+    summaries::{SegmentAge, SegmentInfo, roll_tracker},
     swap_compacted::{CompactedSegment, CompactedWriter, discard_output, swap_range_of},
     timestamp_search::{MaxTimestampCandidates, TimestampCandidates},
     verified_reader::{ReadRequest, SegmentRead},

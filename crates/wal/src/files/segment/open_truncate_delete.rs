@@ -22,11 +22,11 @@ use super::{
 };
 use crate::{
     common::fs_ops::{SegmentError, remove_if_exists, write_error},
-    decisions::retention::SegmentAge,
     files::{
         early_segments::EarlyFile,
         file_cache::{FileCache, WriteHandle},
         file_deletion::is_scheduled_for_delete,
+        segment::SegmentAge,
     },
     formats::index::{IndexInterval, entry_position},
 };

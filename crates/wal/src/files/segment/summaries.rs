@@ -12,10 +12,35 @@ use super::{
     Segment, SegmentReader, SegmentsConfig,
     roll::{ActiveSegment, RollTracker, SegmentLimits},
 };
-use crate::{
-    common::error::ReadError, decisions::compaction::segment_selection::SegmentInfo,
-    files::file_cache::FileCache,
-};
+use crate::{common::error::ReadError, files::file_cache::FileCache};
+
+/// The offset range, size and timestamps of one segment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SegmentInfo {
+    pub(crate) base: Offset,
+    /// The segment's end offset (exclusive).
+    pub(crate) end: Offset,
+    pub(crate) bytes: u64,
+    /// The timestamps of the segment's first and newest records, in milliseconds since 1970. `None`
+    /// if unknown or not requested.
+    pub(crate) first_ms: Option<i64>,
+    pub(crate) newest_ms: Option<i64>,
+    /// Whether batches may still be appended to the segment.
+    pub(crate) is_active: bool,
+}
+
+/// The end offset, size and age of a segment, or of unspilled batches that will form one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SegmentAge {
+    /// The segment's end offset (exclusive).
+    pub(crate) end: Offset,
+    pub(crate) bytes: u64,
+    /// The timestamp of the segment's newest record in milliseconds since 1970, or the file's
+    /// modification time if its records have no timestamps. `None` if unknown or not requested.
+    pub(crate) newest_ms: Option<i64>,
+    /// The latest time at which its records may have arrived, if that is known and requested.
+    pub(crate) arrived_ms: Option<i64>,
+}
 
 impl SegmentReader {
     pub(crate) fn segment_count(&self) -> usize {

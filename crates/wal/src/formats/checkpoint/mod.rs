@@ -8,21 +8,16 @@ mod redundant_copies;
 
 use std::{
     ffi::OsStr,
-    io::{self, IoSlice},
     ops::Range,
     os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use tidelog_journal::{
-    checksum::crc32c,
-    env::{Caching, FileSystem, OpenMode, read_exact_at, write_all_at},
-    error::{DiskError, Fatal},
-};
+use tidelog_journal::{checksum::crc32c, env::FileSystem, error::DiskError};
 use tidelog_types::{Offset, TopicIdPartition, Uuid};
 
-use crate::{formats::frame::SEQUENCE_END, interface::wal_directory::Pairing};
+use crate::formats::{checkpoint::pairing::Pairing, frame::SEQUENCE_END};
 
 pub(crate) use self::redundant_copies::{CheckpointCopies, read_and_repair};
 
@@ -284,35 +279,6 @@ impl Checkpoint {
         };
         (is_fully_read && checkpoint.proven_durable_through() < SEQUENCE_END).then_some(checkpoint)
     }
-}
-
-/// Creates or overwrites a file with exactly `bytes`, and syncs it if `sync` is set.
-pub(crate) fn write_synced(
-    fs: &dyn FileSystem,
-    path: &Path,
-    bytes: &[u8],
-    sync: bool,
-) -> Result<(), DiskError> {
-    let failed = |error| DiskError::of("cannot write", path, error);
-    let file = fs.open(path, OpenMode::CreateOrOpen, Caching::Buffered).map_err(failed)?;
-    write_all_at(&*file, &mut [IoSlice::new(bytes)], 0).map_err(failed)?;
-    file.set_len(bytes.len() as u64).map_err(failed)?;
-    if sync {
-        file.sync().map_err(|error| Fatal::new("cannot sync", path, error))?;
-    }
-    Ok(())
-}
-
-/// Reads a small file into memory, or returns `None` if it does not exist.
-pub(crate) fn read_file(fs: &dyn FileSystem, path: &Path) -> Result<Option<Vec<u8>>, DiskError> {
-    let failed = |error| DiskError::of("cannot read", path, error);
-    let file = match fs.open(path, OpenMode::Read, Caching::Buffered) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        result => result.map_err(failed)?,
-    };
-    let mut bytes = vec![0; file.len().map_err(failed)? as usize];
-    read_exact_at(&*file, &mut bytes, 0).map_err(failed)?;
-    Ok(Some(bytes))
 }
 
 fn encode_entry(out: &mut Vec<u8>, id: TopicIdPartition, entry: &PartitionEntry, version: u16) {

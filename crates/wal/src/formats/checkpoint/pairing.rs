@@ -10,10 +10,7 @@ use tidelog_journal::{
     error::{DiskError, sync_dir},
 };
 
-use crate::{
-    formats::checkpoint::write_synced,
-    interface::{recovery::list_or_none, wal_directory::refusal},
-};
+use crate::common::fs_ops::{list_or_none, write_synced};
 
 const PREFIX: &str = "paired-";
 
@@ -71,4 +68,40 @@ impl Marker {
         let id = u64::from_str_radix(id, 16).ok()?;
         Some(Marker { id, first: first.parse().ok()?, last: last.parse().ok()? })
     }
+}
+
+/// A checkpoint's record that the WAL files are outside the data directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Pairing {
+    /// A random number that is also in the marker. Each move of the WAL chooses a new one.
+    pub(crate) id: u64,
+    /// The absolute path of `wal.dir` at the last start.
+    pub(crate) wal_dir: PathBuf,
+    /// The absolute path of the data directory at the last start. A copy at another path must not
+    /// use or delete the files in `wal_dir`, unless its own settings name that directory.
+    pub(crate) data_dir: PathBuf,
+}
+
+impl Pairing {
+    /// Runs `write`, which makes the checkpoint with this number durable. Meanwhile the marker
+    /// matches the old and the new checkpoint (crash rule 37), and afterwards only the new one
+    /// (crash rule 38).
+    pub(crate) fn with_marker(
+        &self,
+        fs: &dyn FileSystem,
+        number: u64,
+        write: impl FnOnce() -> Result<(), DiskError>,
+    ) -> Result<(), DiskError> {
+        assert!(number > 0, "a marker for checkpoint 0 would declare wal.dir unused");
+        let old = Marker::find(fs, &self.wal_dir)?;
+        // If the marker was deleted, it must still not look like that of an unused directory.
+        let both = Marker { id: self.id, first: old.map_or(1, |old| old.first), last: number };
+        both.replace(fs, &self.wal_dir, old)?;
+        write()?;
+        Marker { first: number, ..both }.replace(fs, &self.wal_dir, Some(both))
+    }
+}
+
+pub(crate) fn refusal(path: &Path, what: impl Into<String>) -> DiskError {
+    DiskError::Mismatch { path: path.to_owned(), what: what.into() }
 }

@@ -15,7 +15,8 @@ use tidelog_journal::{
     error::{DiskError, sync_dir},
 };
 
-use super::{Checkpoint, read_file, write_synced};
+use super::Checkpoint;
+use crate::common::fs_ops::{read_file, write_synced};
 
 /// The file names of the two copies. The first release writes only the first.
 const NAMES: [&str; 2] = ["checkpoint", "checkpoint.copy"];

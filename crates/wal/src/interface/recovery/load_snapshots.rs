@@ -7,10 +7,12 @@ use tidelog_types::TopicIdPartition;
 
 use super::{for_each_partition, replay::Replay};
 use crate::{
-    common::config::WalConfig,
+    common::{
+        config::WalConfig,
+        observer::Snapshot,
+        paths::{checkpoint_dir, partition_dir},
+    },
     formats::{combined_snapshots, producer_snapshot},
-    interface::partition_log::Snapshot,
-    shared::state::{checkpoint_dir, partition_dir},
 };
 
 /// Loads each partition's newest valid producer snapshot, and drops any newer ones that are

@@ -7,6 +7,7 @@
 mod initial_checkpoint;
 mod load_snapshots;
 pub(crate) mod replay;
+pub(crate) mod report;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,8 +17,8 @@ use std::{
 
 use bytes::Bytes;
 use tidelog_journal::{
-    chain::{self, ChainConfig, ChainFile, ChainWriter, FULL_DISK_FILE_BYTES, RecoveredChain},
-    env::{Caching, FileSystem, concurrently},
+    chain::{self, ChainFile, ChainWriter, RecoveredChain},
+    env::{FileSystem, concurrently},
     error::{DiskError, all_succeeded, sync_dir},
     recovery::{self, FileEnd, FrameLocation, RecoveredFrames, ScanRange},
 };
@@ -30,9 +31,11 @@ use self::{
 };
 use crate::{
     common::{
-        config::{Durability, LogSettings, WalConfig},
-        fs_ops::remove_dirs,
+        config::{LogSettings, WalConfig},
+        fs_ops::{list_or_none, remove_dirs, write_synced},
         metrics::WalMetrics,
+        observer::Snapshot,
+        paths::{checkpoint_dir, partition_dir},
         topic_names::TopicNames,
     },
     decisions::log_state::LogState,
@@ -40,25 +43,27 @@ use crate::{
         early_segments::{self, EarlyReader},
         file_cache::FileCache,
         segment::{Segments, SegmentsConfig},
+        stray_dirs::was_renamed_as_stray,
     },
     formats::{
         abort_files,
-        checkpoint::{self, Checkpoint, PartitionEntry, write_synced},
+        checkpoint::{self, Checkpoint, PartitionEntry},
         frame::{FrameHeader, FrameKind},
         producer_snapshot,
     },
     interface::{
-        partition_log::{RecoveredPartition, Snapshot},
-        wal::{Recovered, TornTailReport},
+        recovery::{
+            replay::idle_from,
+            report::{Recovered, RecoveredPartition, TornTailReport},
+        },
         wal_directory,
-        wal_files::idle_from,
+        wal_files::{chain_config, has_space},
     },
     shared::{
         damage_report,
-        state::{LogInner, RecoveredCounters, WalShared, checkpoint_dir, partition_dir, wal_dir},
+        state::{LogInner, RecoveredCounters, WalShared},
     },
     sync,
-    threads::spill::was_renamed_as_stray,
 };
 #[cfg(not(test))]
 use tidelog_journal::recovery::{scan, split_torn_tail};
@@ -69,16 +74,11 @@ use crate::interface::wal_files::resume_wal;
 #[cfg(test)]
 use crate::tests::planted_bugs::{resume_wal, scan, split_torn_tail};
 
-/// The tag that distinguishes the partition WAL's files from those of other logs, such as the Raft
-/// log.
-pub(crate) const OWNER: [u8; 4] = *b"PART";
 /// The number of files with saved torn-tail bytes that are kept.
 const TORN_TAIL_FILES_KEPT: usize = 4;
 /// The number of partitions up to which directories are synced one by one, instead of syncing the
 /// whole file system.
 const SYNC_EACH_MAX: usize = 16;
-/// The number of zeroed WAL files kept preallocated.
-const FILES_READY: usize = 2;
 
 /// An item of the WAL scan: a frame, with its batch if replay needs it, or a gap of lost frames.
 pub(crate) type WalItem = recovery::ScanItem<FrameHeader, Option<Entry>>;
@@ -89,7 +89,7 @@ pub(crate) struct Recovery {
     pub(crate) shared: WalShared,
     pub(crate) chain: ChainWriter,
     pub(crate) segments: BTreeMap<TopicIdPartition, Segments>,
-    pub(crate) files: Arc<FileCache>,
+
     pub(crate) recovered: Recovered,
     /// The number of the checkpoint that recovery wrote.
     pub(crate) checkpoint_number: u64,
@@ -182,11 +182,11 @@ pub(crate) fn recover(
     metrics.wal_segments.set(pool.live_files().len() as i64);
     metrics.wal_recovery_seconds.observe(sync::elapsed(started).as_secs_f64());
     let ends = RecoveredCounters { durable_sequence, next_early_file };
-    let mut shared = WalShared::new(config, fs, metrics, pool, logs, tombstones, ends);
+    let mut shared = WalShared::new(config, files, metrics, pool, logs, tombstones, ends);
     shared.pairing = checkpoint.pairing;
     let recovered = Recovered { partitions, replayed_bytes, torn_tail, unknown_suspect };
     shared.allows_checkpoint_version_4.store(written.allows_version_4, Ordering::Release);
-    Ok(Recovery { shared, chain, segments, files, recovered, checkpoint_number })
+    Ok(Recovery { shared, chain, segments, recovered, checkpoint_number })
 }
 
 /// Clears the checkpoint's clean-shutdown flag before anything is appended. Returns the newest
@@ -202,36 +202,6 @@ fn clear_closed_flag(
     let open = Checkpoint { number: written.number + 1, is_closed: false, ..written.clone() };
     open.write(fs, dir)?;
     Ok(open.number)
-}
-
-fn has_space(fs: &Arc<dyn FileSystem>, dir: &Path, bytes: u64) -> bool {
-    fs.free_bytes(dir).unwrap_or(u64::MAX) >= bytes
-}
-
-/// Returns the configuration of the WAL's files at startup.
-pub(crate) fn chain_config(config: &WalConfig, fs: &Arc<dyn FileSystem>) -> ChainConfig {
-    let dir = wal_dir(config);
-    // Without space for a full-size file, appends are rejected anyway, so startup needs only a
-    // small file.
-    let has_space_for_file = has_space(fs, &dir, config.file_bytes);
-    ChainConfig {
-        dir,
-        owner: OWNER,
-        file_bytes: config.file_bytes,
-        first_file_bytes: match has_space_for_file {
-            true => config.first_file_bytes,
-            false => config.first_file_bytes.min(FULL_DISK_FILE_BYTES),
-        },
-        files_max: config.files_max(),
-        files_ready: FILES_READY,
-        files_recycled_max: usize::MAX,
-        writes: match config.durability {
-            Durability::Synced => Caching::Direct,
-            // Page-cache durability is chosen to avoid waiting for the disk, so use buffered
-            // writes.
-            Durability::PageCache => Caching::Buffered,
-        },
-    }
 }
 
 fn read_directory(
@@ -428,13 +398,6 @@ fn partition_dirs(
         }
     }
     Ok(dirs)
-}
-
-pub(crate) fn list_or_none(fs: &dyn FileSystem, path: &Path) -> Result<Vec<PathBuf>, DiskError> {
-    match fs.list(path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-        listed => listed.map_err(|error| DiskError::of("cannot list", path, error)),
-    }
 }
 
 /// Opens the segments of every checkpointed partition that has or should have any, and truncates

@@ -210,3 +210,19 @@ fn finish(state: &mut LogState) {
     );
     state.drop_snapshots_above(state.log_end);
 }
+
+/// Returns the sequence at which the WAL's trailing run of idle frames starts.
+pub(crate) fn idle_from(kept: &[WalItem], next_sequence: u64) -> u64 {
+    let mut from = next_sequence;
+    for item in kept.iter().rev() {
+        match item {
+            WalItem::Intact(header, _)
+                if header.kind == FrameKind::Idle && header.sequence + 1 == from =>
+            {
+                from = header.sequence;
+            }
+            _ => break,
+        }
+    }
+    from
+}

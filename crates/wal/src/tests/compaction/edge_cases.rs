@@ -4,8 +4,8 @@ use tidelog_types::replication_messages::DamagedReplica;
 
 use super::*;
 use crate::{
-    ReadError, files::file_cache::FileCache, formats::checkpoint::Checkpoint,
-    shared::state::wal_dir, tools::data_loss_repair::StoppedLog,
+    ReadError, common::paths::wal_dir, files::file_cache::FileCache,
+    formats::checkpoint::Checkpoint, tools::data_loss_repair::StoppedLog,
 };
 
 /// A batch has more records than the offset map can hold, so the keys that its tombstones delete

@@ -51,9 +51,7 @@ fn a_lost_file_is_rebuilt_for_a_reader_and_for_the_cleaner() {
     let faults: [fn(&World, &PathBuf); 4] = [
         |world, path| world.mem.remove_file(path).unwrap(),
         |world, path| world.mem.flip(path, 40, 0).unwrap(),
-        |world, path| {
-            crate::formats::checkpoint::write_synced(&world.mem, path, &[], true).unwrap()
-        },
+        |world, path| crate::common::fs_ops::write_synced(&world.mem, path, &[], true).unwrap(),
         |world, path| world.faults.inject(Fault::eio(Call::Read).on_path(path.to_str().unwrap())),
     ];
     for (case, damage) in faults.into_iter().enumerate() {

@@ -75,8 +75,8 @@ fn a_dead_replica_holds_a_tombstone_for_a_week_and_its_offset_survives_a_crash()
         world.is_finalized = false;
         world.crash().unwrap();
         world.crash().unwrap();
-        let path = crate::shared::state::wal_dir(&small_config()).join("checkpoint");
-        let checkpoint = crate::formats::checkpoint::read_file(&world.mem, &path).unwrap().unwrap();
+        let path = crate::common::paths::wal_dir(&small_config()).join("checkpoint");
+        let checkpoint = crate::common::fs_ops::read_file(&world.mem, &path).unwrap().unwrap();
         let expected = if is_finalized { TOMBSTONE + 1 } else { holes_below.0 };
         assert_eq!((checkpoint[8], removed_below(&world)), (version, expected));
     }

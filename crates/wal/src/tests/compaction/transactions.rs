@@ -10,7 +10,10 @@ use tidelog_types::{
 };
 
 use super::*;
-use crate::{ReadError, SendableBatches, formats::abort_files, threads::cleaner::pass::batches_in};
+use crate::{
+    ReadError, SendableBatches,
+    formats::{abort_files, batches::batches_in},
+};
 
 /// The key of the records that only make the log dirty.
 const FILLER: u8 = 200;

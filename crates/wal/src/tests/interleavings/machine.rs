@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     LogSettings, Wal, WalConfig,
-    shared::state::partition_dir,
+    common::paths::partition_dir,
     sync::{JoinHandle, spawn_thread},
     tests::support::{Node, id, metrics, read_all, small_config},
 };

@@ -40,6 +40,7 @@ use super::{model::*, planted_bugs, support::*};
 use crate::{
     Durability, Log, LogSettings, ReadError, ReadOutcome, Snapshot, StorageError, WalConfig,
     WalError,
+    common::paths::{checkpoint_dir, partition_dir, wal_dir},
     files::{
         file_cache::FileCache,
         segment::{Segments, SegmentsConfig},
@@ -50,8 +51,8 @@ use crate::{
         frame::FrameHeader,
         producer_snapshot,
     },
-    interface::recovery::OWNER,
-    shared::state::{LogInner, checkpoint_dir, partition_dir, wal_dir},
+    interface::wal_files::OWNER,
+    shared::state::LogInner,
 };
 
 /// The reason why a simulated process stopped: a violated guarantee, or a fatal error that may be

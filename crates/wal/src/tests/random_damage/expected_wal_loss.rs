@@ -15,12 +15,12 @@ use tidelog_journal::{
 
 use super::inject::{DamageSite, is_wal};
 use crate::{
+    common::paths::{checkpoint_dir, wal_dir},
     formats::{
         checkpoint::Checkpoint,
         frame::{EarlyRecord, FRAME_HEADER_BYTES, FrameHeader, FrameKind},
     },
-    interface::recovery::OWNER,
-    shared::state::{checkpoint_dir, wal_dir},
+    interface::wal_files::OWNER,
     tests::support::config_for,
 };
 

@@ -4,7 +4,7 @@
 //! Coordinators replay the internal topics, so those go first. They also interrupt a run, which may
 //! take hours.
 
-pub(crate) mod pass;
+mod pass;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -17,14 +17,20 @@ use tidelog_journal::error::{DiskError, Fatal};
 use tidelog_types::{Offset, TopicIdPartition};
 
 use crate::{
-    common::compaction::{BatchRewriter, CleanerConfig, CompactionConfig, CompactionTime},
+    common::{
+        compaction::{BatchRewriter, CleanerConfig, CompactionConfig, CompactionTime},
+        paths::partition_dir,
+    },
     decisions::compaction::{
         offset_map::OffsetMap,
-        segment_selection::{CleanableBounds, SegmentInfo, dirty_range},
+        segment_selection::{CleanableBounds, dirty_range},
         throttle::Throttle,
     },
-    files::{file_cache::FileCache, segment::roll_tracker},
-    shared::state::{LogInner, WalShared, partition_dir},
+    files::{
+        file_cache::FileCache,
+        segment::{SegmentInfo, roll_tracker},
+    },
+    shared::state::{LogInner, WalShared},
     sync,
     threads::{
         Step,

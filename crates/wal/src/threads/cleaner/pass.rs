@@ -13,11 +13,8 @@ use std::{
     },
 };
 
-use bytes::Bytes;
 use tidelog_journal::error::DiskError;
-use tidelog_types::{
-    BATCH_HEADER_LEN, Entry, LeaderEpoch, Offset, transaction_messages::EndTxnMarker,
-};
+use tidelog_types::{Entry, LeaderEpoch, Offset, transaction_messages::EndTxnMarker};
 
 use crate::{
     common::{
@@ -26,22 +23,26 @@ use crate::{
         },
         error::ReadError,
         metrics::WalMetrics,
+        observer::StableAborts,
+        paths::partition_dir,
     },
     decisions::compaction::{
         offset_map::{KeyHash, OffsetMap},
         record_filter::{
             BatchAction, MarkerAction, RecordAction, RecordFilter, RecordInfo, TombstoneRules,
         },
-        segment_selection::{DirtyRange, SegmentGroup, SegmentInfo, groups},
+        segment_selection::{DirtyRange, SegmentGroup, groups},
         transactions::{AbortedRanges, UnendedTransactions},
     },
     files::{
         file_cache::FileCache,
-        segment::{CompactedSegment, CompactedWriter, SegmentReader},
+        segment::{CompactedSegment, CompactedWriter, SegmentInfo, SegmentReader},
     },
-    formats::abort_files,
-    interface::partition_log::StableAborts,
-    shared::state::{LogInner, SwapJob, SwapOutcome, WalShared, partition_dir},
+    formats::batches::batches_in,
+    shared::{
+        abort_reader,
+        state::{LogInner, SwapJob, SwapOutcome, WalShared},
+    },
 };
 
 /// The most bytes read in one step.
@@ -305,7 +306,7 @@ impl CleanerPass {
         let (batches, bytes) = read(&self.reader, from, upper, max_bytes)?;
         let end = batches.last().map_or(from, |last| last.batch_header().next_offset());
         let StableAborts { recent, files, .. } = &self.all_aborts;
-        let mut aborts = abort_files::read(context.shared, &self.log, files, &(from..end))?;
+        let mut aborts = abort_reader::read(context.shared, &self.log, files, &(from..end))?;
         aborts.extend(recent.iter().filter(|abort| abort.overlaps(&(from..end))));
         // A file that was rebuilt after retention deleted these batches lacks their transactions.
         if from < self.reader.start_offset() {
@@ -746,25 +747,4 @@ fn read(
         true => Err(PassError::Unreadable(ReadError::Damaged { range: from..upper })),
         false => Ok((batches, bytes)),
     }
-}
-
-/// Splits a chunk returned by a segment read into its batches.
-pub(crate) fn batches_in(chunk: &Bytes) -> Vec<Entry> {
-    let mut batches = Vec::new();
-    let mut position = 0;
-    while let Some(header) = chunk[position..].first_chunk::<BATCH_HEADER_LEN>() {
-        let batch_header = tidelog_types::BatchHeader::decode(header);
-        let end = position + batch_header.batch_bytes() as usize;
-        assert!(
-            end <= chunk.len(),
-            "a batch ends at byte {end}, beyond the {} bytes that the log cleaner read",
-            chunk.len()
-        );
-        batches.push(Entry {
-            header: *header,
-            records: chunk.slice(position + BATCH_HEADER_LEN..end),
-        });
-        position = end;
-    }
-    batches
 }

@@ -1,6 +1,6 @@
 //! Runs the reads and timestamp searches that need the segment files.
 
-pub(crate) mod pool;
+mod pool;
 
 use std::{
     ops::Range,
@@ -12,7 +12,9 @@ use tidelog_types::{Entry, Offset};
 use crate::{
     common::error::ReadError,
     decisions::{
-        log_state::LogState, read_ahead::ReadStreams, read_queue::ReadClass, tail_cache::TailEntry,
+        log_state::{LogState, clear_damage},
+        read_ahead::ReadStreams,
+        tail_cache::TailEntry,
     },
     files::{
         file_cache::FileCache,
@@ -21,11 +23,10 @@ use crate::{
             TimestampCandidates, contains_records,
         },
     },
-    formats::abort_files,
-    interface::partition_log::{ReadDone, SearchDone, SendDone, SendableBatches},
     shared::{
-        cold_read::ColdRead,
-        damage_report::clear_damage,
+        abort_reader,
+        cold_read::{ColdRead, SendableBatches},
+        read_jobs::ColdJob,
         state::{LogInner, WalShared},
     },
     sync::{self, AtomicU32, lock},
@@ -41,87 +42,6 @@ const AHEAD_BYTES_MAX: u64 = 4 << 20;
 const EMPTY_READS_MAX: u32 = 1000;
 /// The number of idle steps, about a second each, after which the read buffers are freed.
 const IDLE_STEPS_MAX: u32 = 3;
-/// The bytes that a timestamp search is expected to read.
-const SEARCH_BYTES: u64 = 64 << 10;
-
-/// A request to the reader threads.
-pub(crate) enum ColdJob {
-    Read {
-        log: Arc<LogInner>,
-        read: ColdRead,
-        done: ReadDone,
-    },
-    /// A read whose caller can send file ranges with `sendfile`.
-    Send {
-        log: Arc<LogInner>,
-        read: ColdRead,
-        done: SendDone,
-    },
-    FindByTimestamp {
-        log: Arc<LogInner>,
-        timestamp_ms: i64,
-        from: Offset,
-        upper: Offset,
-        done: SearchDone,
-    },
-    FindMaxTimestamp {
-        log: Arc<LogInner>,
-        from: Offset,
-        upper: Offset,
-        done: SearchDone,
-    },
-}
-
-impl std::fmt::Debug for ColdJob {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ColdJob")
-    }
-}
-
-impl ColdJob {
-    /// Estimates the bytes that the job reads from the disk.
-    pub(crate) fn expected_bytes(&self) -> u64 {
-        match self {
-            ColdJob::Read { read, .. } | ColdJob::Send { read, .. } => read.expected_bytes() as u64,
-            ColdJob::FindByTimestamp { .. } | ColdJob::FindMaxTimestamp { .. } => SEARCH_BYTES,
-        }
-    }
-
-    pub(super) fn class(&self) -> ReadClass {
-        match self {
-            ColdJob::Read { read, .. } | ColdJob::Send { read, .. } => read.class,
-            ColdJob::FindByTimestamp { .. } | ColdJob::FindMaxTimestamp { .. } => ReadClass::Search,
-        }
-    }
-
-    pub(super) fn is_cached(&self) -> bool {
-        let (ColdJob::Read { log, read, .. } | ColdJob::Send { log, read, .. }) = self else {
-            return false;
-        };
-        log.reader().is_some_and(|reader| reader.is_cached(read.from, read.max_bytes as u64))
-    }
-
-    fn is_abandoned(&self) -> bool {
-        match self {
-            ColdJob::Read { done, .. } => done.is_abandoned(),
-            ColdJob::Send { done, .. } => done.is_abandoned(),
-            ColdJob::FindByTimestamp { done, .. } | ColdJob::FindMaxTimestamp { done, .. } => {
-                done.is_abandoned()
-            }
-        }
-    }
-
-    /// Completes the job with `error` without running it.
-    pub(crate) fn reject(self, error: ReadError) {
-        match self {
-            ColdJob::Read { done, .. } => done.done(Err(error)),
-            ColdJob::Send { done, .. } => done.done(Err(error)),
-            ColdJob::FindByTimestamp { done, .. } | ColdJob::FindMaxTimestamp { done, .. } => {
-                done.done(Err(error));
-            }
-        }
-    }
-}
 
 /// What the threads that read segment files share.
 #[derive(Debug)]
@@ -168,7 +88,7 @@ impl ColdReader {
     fn read_sendable(&self, log: &LogInner, read: &ColdRead) -> Result<SendableBatches, ReadError> {
         let truncation_count = log.state().truncation_count;
         let offsets = read.from..read.upper;
-        let mut aborts = abort_files::read(&self.shared, log, &read.abort_files, &offsets)
+        let mut aborts = abort_reader::read(&self.shared, log, &read.abort_files, &offsets)
             .inspect_err(|error| self.shared.report_read_error(log, truncation_count, error))?;
         let SegmentRead { chunks, file, next, .. } = self.read(log, read, read.allows_sendfile)?;
         // After an unclean election, these may be other records than the caller's aborts describe.

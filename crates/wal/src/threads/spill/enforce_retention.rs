@@ -25,10 +25,10 @@ use super::{Spill, SpillPass, observe_high_watermark};
 #[cfg(test)]
 use crate::tests::interleavings::Race;
 use crate::{
-    common::{config::LogSettings, fs_ops::SegmentError},
-    decisions::retention::{RetentionCheck, SegmentAge, removable_below},
-    files::segment::{RollTracker, Segments, roll_tracker},
-    shared::state::{LogInner, partition_dir},
+    common::{config::LogSettings, fs_ops::SegmentError, paths::partition_dir},
+    decisions::retention::{RetentionCheck, removable_below},
+    files::segment::{RollTracker, SegmentAge, Segments, roll_tracker},
+    shared::{requests::DeletedPartition, state::LogInner},
     sync::lock,
 };
 
@@ -348,8 +348,13 @@ impl Spill {
                 self.evictable_bytes -= if stays { 0 } else { evictable.bytes };
                 stays
             });
-            let reusable = segments.map(Segments::abandon);
-            self.files.removals().add_partition(Arc::clone(log), reusable.unwrap_or_default());
+            let reusable = segments.map(Segments::abandon).unwrap_or_default();
+            let log = Arc::clone(log);
+            lock(&self.shared.deletions).push_back(DeletedPartition {
+                log,
+                reusable,
+                names: Vec::new(),
+            });
         }
         Ok(())
     }

@@ -33,7 +33,7 @@ use self::{
     write_combined_snapshot::CombinedFiles,
 };
 use crate::{
-    common::config::Durability,
+    common::{config::Durability, observer::Snapshot},
     decisions::{
         log_state::SegmentTruncation,
         spill_pace::SpillPace,
@@ -44,13 +44,11 @@ use crate::{
     },
     files::{early_segments::EarlyFile, file_cache::FileCache, segment::Segments},
     formats::checkpoint::Checkpoint,
-    interface::partition_log::Snapshot,
     shared::state::{DiskUser, LogInner, WalShared},
     sync::{self, lock},
     threads::Step,
 };
 
-pub(crate) use self::rename_stray_log_dirs::was_renamed_as_stray;
 #[cfg(not(test))]
 use crate::decisions::spill_plan::{
     checkpoint_partition, from_checkpoint_on, list_combined_snapshot,

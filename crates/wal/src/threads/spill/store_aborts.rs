@@ -8,9 +8,9 @@ use tidelog_types::transaction_messages::{AbortFile, AbortedTransaction};
 
 use super::{Spill, SpillPass};
 use crate::{
+    common::{observer::LogObserver, paths::partition_dir},
     formats::abort_files,
-    interface::partition_log::LogObserver,
-    shared::state::{LogInner, partition_dir},
+    shared::state::LogInner,
 };
 
 impl Spill {

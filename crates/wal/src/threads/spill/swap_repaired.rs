@@ -7,12 +7,9 @@ use tidelog_types::Offset;
 
 use super::Spill;
 use crate::{
+    decisions::log_state::clear_damage,
     files::segment::CompactedSegment,
-    interface::{
-        partition_log::Log,
-        segment_repair::{RepairClaim, RepairDone, RepairError, RepairJob, SegmentRepair},
-    },
-    shared::damage_report::clear_damage,
+    shared::repair_job::{RepairClaim, RepairDone, RepairError, RepairJob, RepairTarget},
     sync::lock,
 };
 
@@ -35,7 +32,7 @@ impl Spill {
         &mut self,
         claim: RepairClaim,
         offset: Offset,
-    ) -> Result<SegmentRepair, RepairError> {
+    ) -> Result<RepairTarget, RepairError> {
         let log = Arc::clone(&claim.log);
         let shared = Arc::clone(&self.shared);
         let recovery_point = log.state().entry.recovery_point;
@@ -59,9 +56,9 @@ impl Spill {
         segments.create_dir()?;
         // This also completes an interrupted swap, whose files have the names of the new ones.
         segments.sync()?;
-        let files = Arc::clone(&self.files);
+
         let start = segments.start_offset();
-        Ok(SegmentRepair::new(Log::new(log, shared), files, claim, offsets, start))
+        Ok(RepairTarget { claim, offsets, start })
     }
 
     fn swap_repaired(

@@ -1,15 +1,19 @@
 //! Decides when a partition's own producer snapshots are due, and writes them. A replay starts
 //! there after a truncation, and if there is no combined snapshot.
 
-use std::sync::Arc;
+use std::{path::PathBuf, sync::Arc};
 
 use tidelog_journal::{
     env::concurrently,
-    error::{DiskError, all_succeeded},
+    error::{DiskError, all_succeeded, sync_dir},
 };
 
 use super::{Spill, SpillPass};
-use crate::{formats::producer_snapshot, shared::state::LogInner};
+use crate::{
+    common::{observer::Snapshot, paths::partition_dir},
+    formats::{checkpoint::SnapshotName, producer_snapshot},
+    shared::state::{LogInner, WalShared},
+};
 
 /// The total bytes that all partitions may write past their snapshots, in multiples of the snapshot
 /// interval. Replays reread at most that much, or the minimum interval per partition if that is
@@ -49,8 +53,7 @@ impl Spill {
                 in_flight_max,
                 wave,
                 |(id, snapshot, part)| {
-                    let saved =
-                        producer_snapshot::save(shared, &logs[id], snapshot, sequence, !at_once);
+                    let saved = save_snapshot(shared, &logs[id], snapshot, sequence, !at_once);
                     saved.map(|name| part.spilled.snapshot_name = name)
                 },
             ))?;
@@ -66,6 +69,37 @@ impl Spill {
 fn interval(configured: u64, partitions: u64) -> u64 {
     let share = configured.saturating_mul(TOTAL_INTERVALS) / partitions.max(1);
     share.max(INTERVAL_BYTES_MIN).min(configured)
+}
+
+/// Writes a partition's snapshot, unless the partition has no directory yet or already has a
+/// snapshot at this offset. The file is durable on return if `is_synced`; otherwise the caller must
+/// sync the file system.
+///
+/// # Errors
+/// As [`producer_snapshot::write`].
+fn save_snapshot(
+    shared: &WalShared,
+    log: &LogInner,
+    snapshot: &Snapshot,
+    sequence: u64,
+    is_synced: bool,
+) -> Result<Option<SnapshotName>, DiskError> {
+    let dir: PathBuf = partition_dir(&shared.config, log.id);
+    let (known, referenced) = {
+        let state = log.state();
+        let all = state.snapshots.iter().chain(&state.entry.snapshots).copied();
+        (state.snapshots.clone(), all.collect::<Vec<_>>())
+    };
+    let dir_exists = shared.fs.exists(&dir).map_err(|e| DiskError::of("cannot stat", &dir, e))?;
+    if !dir_exists || known.iter().any(|name| name.end_offset == snapshot.end_offset) {
+        return Ok(None);
+    }
+    producer_snapshot::remove_unreferenced(&*shared.fs, &dir, &referenced)?;
+    let name = producer_snapshot::write(&*shared.fs, &dir, snapshot, sequence, is_synced)?;
+    if is_synced {
+        sync_dir(&*shared.fs, &dir)?;
+    }
+    Ok(Some(name))
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use tidelog_types::{Entry, Offset, TopicIdPartition};
 
 use super::{PartitionSpill, Spill, SpillPass, tail_cache_eviction::EvictionPace};
 use crate::{
-    common::fs_ops::SegmentError,
+    common::{fs_ops::SegmentError, observer::Snapshot, paths::partition_dir},
     decisions::{
         disk_cost::BACKGROUND_BYTES_MAX,
         spill_pace::{self, SpillPace},
@@ -30,8 +30,7 @@ use crate::{
         file_cache::FileCache,
         segment::{AdoptOutcome, Segments, SegmentsConfig, UnreadableEnd, dirty_bytes_of},
     },
-    interface::partition_log::Snapshot,
-    shared::state::{LogInner, WalShared, partition_dir},
+    shared::state::{LogInner, WalShared},
     sync,
 };
 

@@ -18,7 +18,7 @@ use tidelog_journal::{
     chain::{ChainWriter, header_to_copy},
     error::{DiskError, Fatal},
 };
-use tidelog_types::{BATCH_HEADER_LEN, Entry, LeaderEpoch, Offset, TopicIdPartition};
+use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset, TopicIdPartition};
 
 use crate::{
     common::config::Durability,
@@ -28,7 +28,7 @@ use crate::{
         group_commit::{GroupLimits, NextGroup, PayloadBytes, gather},
     },
     files::{early_segments::EarlyFilePool, file_cache::FileCache},
-    formats::frame::{EarlyRecord, FRAME_HEADER_BYTES, FrameHeader, FrameKind},
+    formats::frame::{EarlyRecord, FRAME_HEADER_BYTES, FrameHeader, idle_frame},
     shared::state::{DiskUser, LogInner, QueuedFrame, WalShared},
     sync::{self, lock},
     threads::{BACKOFF, Step, writer::early_writes::EarlyWrites},
@@ -622,23 +622,6 @@ fn group_limits(shared: &WalShared) -> GroupLimits {
 /// a simulation's order must not depend on the allocator.
 fn sort_key(log: &Arc<LogInner>) -> (Option<TopicIdPartition>, *const LogInner) {
     (cfg!(feature = "test-fs").then_some(log.id), Arc::as_ptr(log))
-}
-
-/// Builds an idle frame, which only records the durable sequence.
-pub(crate) fn idle_frame(epoch: u64, sequence: u64, durable_through: u64) -> FrameHeader {
-    FrameHeader {
-        kind: FrameKind::Idle,
-        is_group_end: true,
-        epoch,
-        sequence,
-        id: TopicIdPartition::default(),
-        leader_epoch: LeaderEpoch::NONE,
-        base_offset: Offset::ZERO,
-        last_offset: Offset::ZERO,
-        durable_through,
-        previous_sequence: 0,
-        payload_bytes: 0,
-    }
 }
 
 #[cfg(test)]

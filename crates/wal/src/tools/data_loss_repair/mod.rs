@@ -21,20 +21,16 @@ use crate::{
     common::{
         config::{LogSettings, WalConfig},
         metrics::WalMetrics,
+        observer::{LogObserver, Snapshot},
+        paths::{checkpoint_dir, partition_dir},
     },
     files::{
         file_cache::FileCache,
         segment::{Segments, SegmentsConfig},
     },
     formats::checkpoint::{Checkpoint, PartitionEntry},
-    interface::{
-        partition_log::{LogObserver, Snapshot},
-        wal::Wal,
-    },
-    shared::state::{checkpoint_dir, partition_dir},
+    interface::wal::Wal,
 };
-
-pub(crate) use self::repair::empty_batches;
 
 /// The minimum number of offsets that a suspect log skips, which is more than a WAL can hold.
 const OFFSETS_LOST_MAX: i64 = 1 << 32;

@@ -2,33 +2,28 @@
 
 use std::{ops::Range, path::Path, time::Duration};
 
-use bytes::Bytes;
 use tidelog_journal::{
-    checksum::crc32c,
     env::FileSystem,
     error::{DiskError, sync_dir},
 };
-use tidelog_types::{
-    BATCH_HEADER_LEN, BatchHeader, Entry, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
-    batch_header::{BATCH_CRC_START, BATCH_OVERHEAD_LEN, NO_TIMESTAMP},
-};
+use tidelog_types::{BatchHeader, Entry, Offset};
 
 use super::{
     Loss, StoppedLog,
     scan::{DamagedSegment, ScanItem, ranges, walk},
 };
 use crate::{
-    common::fs_ops::remove_if_exists,
+    common::{
+        fs_ops::{remove_if_exists, write_synced},
+        paths::partition_dir,
+    },
     files::segment::{CompactedWriter, SegmentReader, Segments, paths_of},
     formats::{
-        checkpoint::{PartitionEntry, write_synced},
+        batches::{empty_batch, empty_batches},
+        checkpoint::PartitionEntry,
         index::{IndexInterval, file_header},
     },
-    shared::state::partition_dir,
 };
-
-/// The maximum number of offsets that one batch can span.
-const BATCH_OFFSETS_MAX: i64 = 1 << 31;
 
 /// Repairs a partition's segments and returns the new log end offset. Until the checkpoint is
 /// updated, startup still sees the partition as damaged.
@@ -159,60 +154,4 @@ fn write_repaired(
         }
         Ok(())
     })
-}
-
-/// Returns empty batches that span the offsets in `lost`.
-pub(crate) fn empty_batches(lost: Range<Offset>, leader_epoch: LeaderEpoch) -> Vec<Entry> {
-    let (mut batches, mut next) = (Vec::new(), lost.start);
-    while next < lost.end {
-        let offsets = (lost.end.0 - next.0).min(BATCH_OFFSETS_MAX);
-        batches.push(empty_batch(next, (offsets - 1) as i32, leader_epoch));
-        next = next.plus(offsets);
-    }
-    batches
-}
-
-fn empty_batch(base_offset: Offset, last_offset_delta: i32, leader_epoch: LeaderEpoch) -> Entry {
-    let mut header = BatchHeader {
-        base_offset,
-        length: (BATCH_HEADER_LEN - BATCH_OVERHEAD_LEN) as i32,
-        leader_epoch,
-        magic: 2,
-        crc: 0,
-        attributes: 0,
-        last_offset_delta,
-        base_timestamp: NO_TIMESTAMP,
-        max_timestamp: NO_TIMESTAMP,
-        producer_id: ProducerId::NONE,
-        producer_epoch: ProducerEpoch::NONE,
-        base_sequence: -1,
-        records_count: 0,
-    };
-    header.crc = crc32c(&[&header.encode()[BATCH_CRC_START..]]);
-    Entry { header: header.encode(), records: Bytes::new() }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::files::segment::has_valid_crc;
-
-    #[test]
-    fn empty_batches_span_exactly_the_lost_offsets() {
-        let max = BATCH_OFFSETS_MAX;
-        for (start, end, expected) in [
-            (5, 5, vec![]),
-            (5, 6, vec![(5, 6)]),
-            (7, 2 * max, vec![(7, max + 7), (max + 7, 2 * max)]),
-        ] {
-            let batches = empty_batches(Offset(start)..Offset(end), LeaderEpoch(3));
-            let offsets = |batch: &Entry| {
-                (batch.batch_header().base_offset.0, batch.batch_header().next_offset().0)
-            };
-            assert_eq!(batches.iter().map(offsets).collect::<Vec<_>>(), expected);
-            assert!(
-                batches.iter().all(|batch| has_valid_crc(&batch.header, &batch.batch_header()))
-            );
-        }
-    }
 }

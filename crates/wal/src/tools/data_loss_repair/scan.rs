@@ -12,10 +12,9 @@ use super::{
 };
 use crate::{
     common::error::ReadError,
+    decisions::log_state::clear_damage,
     files::segment::{SegmentReader, Segments},
-    formats::checkpoint::PartitionEntry,
-    shared::damage_report::clear_damage,
-    threads::cleaner::pass::batches_in,
+    formats::{batches::batches_in, checkpoint::PartitionEntry},
 };
 
 /// The number of bytes read at a time.

@@ -20,22 +20,26 @@ use tidelog_types::{Offset, TopicIdPartition};
 
 use self::segments::verify_partition;
 use crate::{
+    common::{
+        fs_ops::list_or_none,
+        paths::{checkpoint_dir, partition_dir_in},
+    },
     files::{
         early_segments::{self, EarlyReader},
         file_cache::FileCache,
         file_deletion::is_scheduled_for_delete,
         segment::{DamageLocation, Holes, Segment, base_of},
+        stray_dirs::was_renamed_as_stray,
     },
     formats::{
         checkpoint::{Checkpoint, CheckpointCopies, PartitionEntry},
         frame::{FrameHeader, FrameKind},
     },
     interface::{
-        recovery::{OWNER, batch_of, list_or_none, replay_needs},
+        recovery::{batch_of, replay_needs},
         wal_directory,
+        wal_files::OWNER,
     },
-    shared::state::{checkpoint_dir, partition_dir_in},
-    threads::spill::was_renamed_as_stray,
 };
 
 /// The descriptor limit, which is enough for one segment and its index at a time.
