@@ -11,7 +11,8 @@ use crate::{
         early_segments::{EarlyFile, EarlyFilePool, EarlyLocation},
         segment::SegmentLimits,
     },
-    shared::state::{LogInner, WalShared},
+    interface::wal_shared::WalShared,
+    shared::log::LogInner,
 };
 
 /// A growing early file may be ended once it reaches `segment.bytes` divided by this.
@@ -50,7 +51,7 @@ pub(crate) fn assign_location(
             begin(shared, log, state, file);
         }
         if early_files.needs_refill() {
-            shared.wakers.preallocator.wake();
+            shared.preallocator.wake();
         }
     }
     state.allocate_early(batch, config, own_sync_bytes_min)

@@ -31,7 +31,9 @@ impl Log {
         let (truncation_count, mut bytes) = (self.truncation_count(), 0);
         let found = self.scan_headers(from, |read| match read {
             Ok(header) => bytes += header.batch_bytes() as u64,
-            Err(error) => self.shared.report_read_error(&self.inner, truncation_count, error),
+            Err(error) => {
+                self.shared.damage.report_read_error(&self.inner, truncation_count, error)
+            }
         });
         self.inner.state().bytes_since_snapshot += bytes;
         found

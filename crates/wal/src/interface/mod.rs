@@ -6,9 +6,11 @@ pub(crate) mod header_scan;
 pub mod partition_log;
 pub(crate) mod recovery;
 pub(crate) mod segment_repair;
+mod thread_parts;
 #[cfg(any(test, feature = "test-fs"))]
 pub(crate) mod threadless_wal;
 pub(crate) mod truncated_records;
 pub mod wal;
 pub mod wal_directory;
 pub(crate) mod wal_files;
+pub(crate) mod wal_shared;

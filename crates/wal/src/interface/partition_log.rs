@@ -21,12 +21,14 @@ use crate::{
         frame::{EARLY_RECORD_BYTES, FrameKind, frame_bytes},
         producer_snapshot,
     },
-    interface::{early_assignment, recovery::report::RecoveredPartition},
+    interface::{early_assignment, recovery::report::RecoveredPartition, wal_shared::WalShared},
     shared::{
         cold_read::{ColdRead, ReadDone, SearchDone, SendDone},
+        log::LogInner,
         memory_reservations::Reservation,
         read_jobs::ColdJob,
-        state::{LogInner, QueuedFrame, WalShared, WriteQueue},
+        requests::SpillRequests,
+        write_queue::{QueuedFrame, QueuedFrames},
     },
 };
 
@@ -107,7 +109,7 @@ impl Log {
     /// Requests a producer snapshot, which the spill thread takes later.
     pub fn request_snapshot(&self) {
         self.inner.state().is_snapshot_wanted = true;
-        self.shared.request_spill_of(&self.inner);
+        self.shared.spill.request_spill_of(&self.inner);
     }
 
     /// Returns how often the log was truncated or reset since it was opened.
@@ -320,9 +322,9 @@ impl Log {
             state.log_start = to.min(state.durable_end).max(state.log_start);
             state.log_start
         };
-        self.shared.wait_for_log_start(&self.inner, log_start, done);
-        self.shared.request_spill_of(&self.inner);
-        self.shared.is_client_waiting.store(true, Ordering::Release); // set after the spill request
+        self.shared.logs.wait_for_log_start(&self.inner, log_start, done);
+        let requests = SpillRequests::of_logs([self.inner.id]);
+        self.shared.spill.send(SpillRequests { is_client_waiting: true, ..requests });
     }
 
     /// Reads whole batches, starting with the one that contains `from` and ending at or below
@@ -373,7 +375,7 @@ impl Log {
         let metrics = &self.shared.metrics;
         let Some(entries) = state.tail.iter_from(from, state.spilled_end) else {
             metrics.tail_misses.inc();
-            self.shared.spilled_since_miss.store(0, Ordering::Relaxed);
+            self.shared.spill_status.spilled_since_miss.store(0, Ordering::Relaxed);
             return Ok(cold(upper));
         };
         metrics.tail_hits.inc();
@@ -437,7 +439,7 @@ impl Log {
             read.abort_files.len()
         );
         let job = ColdJob::Read { log: Arc::clone(&self.inner), read, done };
-        self.shared.queue_cold(job).map_err(|_| ReadError::Busy)
+        self.shared.read_jobs.push(job).map_err(|_| ReadError::Busy)
     }
 
     /// Like [`Log::read_cold`], but also returns aborted transactions. Unless the read is
@@ -448,14 +450,14 @@ impl Log {
     /// As [`Log::read_cold`].
     pub fn send_cold(&self, read: ColdRead, done: SendDone) -> Result<(), ReadError> {
         let job = ColdJob::Send { log: Arc::clone(&self.inner), read, done };
-        self.shared.queue_cold(job).map_err(|_| ReadError::Busy)
+        self.shared.read_jobs.push(job).map_err(|_| ReadError::Busy)
     }
 
     /// Returns whether enough reads are queued to keep the disk busy. A caller that has a read in
     /// flight should then start no other, so that the queue has room for other callers.
     #[must_use]
     pub fn is_reader_saturated(&self) -> bool {
-        self.shared.readers.is_saturated()
+        self.shared.read_jobs.is_saturated()
     }
 
     /// Finds the batches between `from` and `upper` that may hold the first record at or after
@@ -523,12 +525,12 @@ impl Log {
         self.inner.publish(state.durable_end);
         drop(state);
         self.shared.budget.release(0, bytes);
-        self.shared.wakers.writer.wake();
+        self.shared.writer.wake();
         Ok(())
     }
 
-    fn open_queue(&self) -> Result<MutexGuard<'_, WriteQueue>, StorageError> {
-        let queue = self.shared.queue();
+    fn open_queue(&self) -> Result<MutexGuard<'_, QueuedFrames>, StorageError> {
+        let queue = self.shared.queue.lock();
         match queue.is_closing || self.inner.is_removed() {
             true => Err(StorageError::Closed),
             false => Ok(queue),
@@ -571,7 +573,7 @@ impl Log {
     }
 
     fn search(&self, job: ColdJob) {
-        if let Err(job) = self.shared.queue_cold(job) {
+        if let Err(job) = self.shared.read_jobs.push(job) {
             job.reject(ReadError::Busy);
         }
     }

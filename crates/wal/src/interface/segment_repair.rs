@@ -6,7 +6,7 @@
 use std::{
     ops::Range,
     path::PathBuf,
-    sync::{Arc, Weak, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
 };
 
 use bytes::Bytes;
@@ -16,11 +16,8 @@ use crate::{
     common::{error::ReadError, fs_ops::SegmentError, paths::partition_dir},
     files::segment::{CompactedWriter, discard_output, has_valid_crc},
     formats::batches::empty_batches,
-    interface::partition_log::Log,
-    shared::{
-        repair_job::{RepairClaim, RepairDone, RepairError, RepairJob, RepairTarget},
-        state::WalShared,
-    },
+    interface::{partition_log::Log, wal_shared::WalShared},
+    shared::repair_job::{RepairClaim, RepairDone, RepairError, RepairJob, RepairTarget},
 };
 
 /// The most bytes that one step copies.
@@ -64,13 +61,13 @@ impl Log {
         }
         let log = Arc::clone(&self.inner);
         let shared = Arc::downgrade(&self.shared);
-        let claim = RepairClaim { log, truncation_count, shared: Weak::clone(&shared) };
+        let claim = RepairClaim { log, truncation_count, spill: self.shared.spill.downgrade() };
         // A strong reference in a job that is never run would keep the WAL's memory for ever.
         let on_begun = move |target: Result<RepairTarget, RepairError>| {
             let Some(shared) = shared.upgrade() else { return };
             done(target.map(|target| SegmentRepair::new(shared, target)));
         };
-        RepairJob::Begin(claim, offset, Box::new(on_begun)).queue(&self.shared);
+        RepairJob::Begin(claim, offset, Box::new(on_begun)).queue(&self.shared.spill);
     }
 }
 
@@ -107,11 +104,11 @@ impl SegmentRepair {
         if damage.start <= next {
             return Ok(RepairStep::Missing(next..damage.end));
         }
-        let bytes_max = shared.background_bytes_max().min(STEP_BYTES_MAX) as usize;
+        let bytes_max = shared.disk_load.background_bytes_max().min(STEP_BYTES_MAX) as usize;
         let read = reader.read(next, damage.start, bytes_max, true);
-        match read
-            .inspect_err(|it| shared.report_read_error(inner, self.claim.truncation_count, it))
-        {
+        match read.inspect_err(|it| {
+            shared.damage.report_read_error(inner, self.claim.truncation_count, it)
+        }) {
             Ok(chunks) if chunks.is_empty() => Ok(RepairStep::Missing(next..damage.end)),
             Ok(chunks) => {
                 self.write(chunks.into_iter().flat_map(split)).map(|()| RepairStep::Copied)
@@ -139,7 +136,7 @@ impl SegmentRepair {
     pub fn finish(mut self, done: RepairDone<()>) {
         assert_eq!(self.next, self.offsets.end, "a repaired segment is incomplete");
         match self.writer.take().expect("a complete segment must have a batch").finish() {
-            Ok(segment) => RepairJob::Swap(self.claim, segment, done).queue(&self.log.shared),
+            Ok(segment) => RepairJob::Swap(self.claim, segment, done).queue(&self.log.shared.spill),
             Err(error @ SegmentError::Fatal(_)) => done(Err(error.into())),
             Err(error) => done(self.abandon().and(Err(error.into()))),
         }
@@ -155,7 +152,7 @@ impl SegmentRepair {
 
     fn write(&mut self, batches: impl Iterator<Item = Entry>) -> Result<(), RepairError> {
         let holes_below = self.log.holes_below();
-        let bytes_max = self.log.shared.background_bytes_max();
+        let bytes_max = self.log.shared.disk_load.background_bytes_max();
         for batch in batches {
             let header = batch.batch_header();
             let writer = match self.writer.take() {

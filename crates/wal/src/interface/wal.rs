@@ -25,6 +25,7 @@ use crate::{
         error::{StorageError, WalError},
         metrics::WalMetrics,
         observer::LogObserver,
+        paths::checkpoint_dir,
     },
     decisions::{log_state::LogState, retention::RetentionCheck},
     formats::{checkpoint::PartitionEntry, combined_snapshots},
@@ -35,10 +36,12 @@ use crate::{
             report::{Recovered, RecoveredPartition},
         },
         wal_directory,
+        wal_shared::WalShared,
     },
     shared::{
+        log::LogInner,
         memory_reservations::{Reservation, ReserveTicket},
-        state::{LogInner, WalShared},
+        requests::{CleanerRequests, SpillRequests},
     },
     sync::{self, JoinHandle, lock},
     threads::{
@@ -124,25 +127,25 @@ impl Wal {
     ) -> Result<(Wal, Recovered, Steppers), DiskError> {
         let config = config.block_aligned();
         let directory = wal_directory::lock_both(&*fs, &config)?;
-        let Recovery { shared, chain, segments, recovered, checkpoint_number } =
+        let Recovery { shared, chain, segments, recovered, checkpoint_number, pairing } =
             recover(config, fs, metrics)?;
-        let combined_files = combined_snapshots::list(&*shared.fs, &shared.checkpoint_dir())?;
-        shared.unknown_suspect.store(recovered.unknown_suspect, Ordering::Release);
+        let combined_files =
+            combined_snapshots::list(&*shared.fs, &checkpoint_dir(&shared.config.dir))?;
         shared.recover_truncated();
         let shared = Arc::new(shared);
         let steppers = Steppers {
-            writer: Writer::new(Arc::clone(&shared), chain, &shared.files),
-            remover: Remover::new(Arc::clone(&shared), Arc::clone(&shared.files)),
+            writer: Writer::new(shared.writer_parts(), chain, &shared.files),
+            remover: Remover::new(shared.remover_parts()),
             spill: Spill::new(
-                Arc::clone(&shared),
-                Arc::clone(&shared.files),
+                shared.spill_parts(),
                 segments,
                 checkpoint_number,
+                pairing,
                 combined_files,
             ),
-            preallocator: Preallocator::new(Arc::clone(&shared)),
-            summaries: SummaryLoader::new(Arc::clone(&shared)),
-            reader: ColdReader::new(Arc::clone(&shared), Arc::clone(&shared.files)),
+            preallocator: Preallocator::new(shared.preallocator_parts()),
+            summaries: SummaryLoader::new(shared.summary_loader_parts()),
+            reader: ColdReader::new(shared.reader_parts()),
         };
         let directory = Mutex::new(Some(directory));
         let running = Arc::new(WalResources { threads: Mutex::default(), directory });
@@ -160,10 +163,10 @@ impl Wal {
         settings: LogSettings,
         observer: Arc<dyn LogObserver>,
     ) -> Result<Log, WalError> {
-        if self.shared.queue().is_closing {
+        if self.shared.queue.lock().is_closing {
             return Err(WalError::Closed);
         }
-        let mut logs = self.shared.logs();
+        let mut logs = self.shared.logs.lock();
         let inner = match logs.entry(id) {
             Entry::Occupied(found) if found.get().is_removed_or_stray() => {
                 return Err(WalError::Removing { id });
@@ -176,7 +179,7 @@ impl Wal {
         };
         drop(logs);
         if inner.state().is_suspect {
-            lock(&self.shared.damaged).insert(id); // recovery may not have seen this partition
+            lock(&self.shared.damage.logs).insert(id); // recovery may not have seen this partition
         }
         self.apply_settings(&inner, settings);
         inner.set_observer(Some(observer));
@@ -206,41 +209,44 @@ impl Wal {
     /// opened later are really new and not suspect.
     pub fn all_known_opened(&self) {
         self.shared.files.buffers().clear(); // those of the replays
-        if self.shared.unknown_suspect.swap(false, Ordering::AcqRel) {
-            self.shared.request_checkpoint();
+        if self.shared.logs.has_lost_frames.swap(false, Ordering::AcqRel) {
+            self.shared.spill.request_spill_of_all();
         }
         // Every startup creates a WAL file. Without a checkpoint, one unspilled batch would pin the
         // nearly empty files of all later startups.
         if self.shared.pool.live_files().len() > FILES_AFTER_START_MAX {
-            self.shared.request_checkpoint();
+            self.shared.spill.request_spill_of_all();
         }
     }
 
     /// Lets checkpoints store [`Log::tombstones_removed_below`], in a format that earlier releases
     /// reject. Until then, a restart raises that offset to the end of the compacted range.
     pub fn allow_checkpoint_version_4(&self) {
-        self.shared.allows_checkpoint_version_4.store(true, Ordering::Release);
+        self.shared.spill_status.allows_checkpoint_version_4.store(true, Ordering::Release);
     }
 
     /// Starts a retention check of all logs as of `now_ms`, in milliseconds since 1970. Returns
     /// immediately.
     pub fn run_retention(&self, now_ms: i64) {
-        self.shared.request_retention(RetentionCheck { now_ms, is_for_holds: false });
+        let retention = Some(RetentionCheck { now_ms, is_for_holds: false });
+        self.shared.spill.send(SpillRequests { retention, ..Default::default() });
     }
 
     /// Like [`Wal::run_retention`], for the logs whose retention waits for groups.
     pub fn run_retention_of_holds(&self, now_ms: i64) {
-        self.shared.request_retention(RetentionCheck { now_ms, is_for_holds: true });
+        let retention = Some(RetentionCheck { now_ms, is_for_holds: true });
+        self.shared.spill.send(SpillRequests { retention, ..Default::default() });
     }
 
     /// Requests a checkpoint if a partition's high watermark is above the stored one. Returns
     /// without waiting for it.
     pub fn store_high_watermarks(&self) {
-        if self.shared.is_disk_full() {
+        if self.shared.disk_space.is_full() {
             return;
         }
         let mut is_due = false;
-        for log in self.shared.all_logs() {
+        let mut truncated = Vec::new();
+        for log in self.shared.logs.all() {
             let Some(observer) = log.observer() else { continue };
             let high_watermark = observer.high_watermark();
             let state = log.state();
@@ -251,12 +257,12 @@ impl Wal {
             is_due |= high_watermark.min(storable) > state.entry.high_watermark;
             // Replaying a truncation lowers the stored high watermark, so spill past its frame.
             if state.last_truncation_sequence > state.entry.spilled_through {
-                log.is_spill_wanted.store(true, Ordering::Release);
+                truncated.push(log.id);
                 is_due = true;
             }
         }
         if is_due {
-            self.shared.request_log_spills();
+            self.shared.spill.send(SpillRequests::of_logs(truncated));
         }
     }
 
@@ -271,14 +277,14 @@ impl Wal {
     ) -> io::Result<()> {
         let mut cleaner = self.cleaner(rewriter, config);
         let step = move || cleaner.step();
-        let thread = spawn_in_background("wal-cleaner", &self.shared, |w| &w.cleaner, step)?;
+        let thread = spawn_in_background("wal-cleaner", &self.shared.cleaner, step)?;
         lock(&self.running.threads).push(thread);
         Ok(())
     }
 
     /// Starts a scan for logs that are due for compaction. Returns immediately.
     pub fn run_compaction(&self, time: CompactionTime) {
-        self.shared.request_compaction(time);
+        self.shared.cleaner.send(CleanerRequests { compaction: Some(time), swap_outcome: None });
     }
 
     /// Returns the longest time for which a log has been due for compaction.
@@ -289,7 +295,7 @@ impl Wal {
 
     /// Changes a partition's settings, effective from its next batch and its next retention check.
     pub fn update_settings(&self, id: TopicIdPartition, settings: LogSettings) {
-        if let Some(log) = self.shared.logs().get(&id) {
+        if let Some(log) = self.shared.logs.lock().get(&id) {
             self.apply_settings(log, settings);
         }
     }
@@ -309,16 +315,16 @@ impl Wal {
     /// # Errors
     /// [`WalError::Closed`] when there is no such log.
     pub fn remove_log(&self, id: TopicIdPartition) -> Result<(), WalError> {
-        let log = self.shared.logs().get(&id).cloned().ok_or(WalError::Closed)?;
+        let log = self.shared.logs.lock().get(&id).cloned().ok_or(WalError::Closed)?;
         {
             // Hold both locks, so that no append is between its removal check and queuing its
             // frame.
             let _state = log.state();
-            let _queue = self.shared.queue();
+            let _queue = self.shared.queue.lock();
             log.is_removed.store(true, Ordering::Release);
         }
         log.set_observer(None);
-        self.shared.request_log_spills(); // a checkpoint that spills no other log
+        self.shared.spill.request_checkpoint();
         Ok(())
     }
 
@@ -328,14 +334,14 @@ impl Wal {
     /// # Errors
     /// [`WalError::Closed`] when there is no such log.
     pub fn mark_log_stray(&self, id: TopicIdPartition) -> Result<(), WalError> {
-        let log = self.shared.logs().get(&id).cloned().ok_or(WalError::Closed)?;
+        let log = self.shared.logs.lock().get(&id).cloned().ok_or(WalError::Closed)?;
         assert!(
             log.observer().is_none(),
             "cannot mark partition {} as stray while it is in use",
             log.id
         );
         log.is_stray.store(true, Ordering::Release);
-        self.shared.request_checkpoint();
+        self.shared.spill.request_spill_of_all();
         Ok(())
     }
 
@@ -350,7 +356,7 @@ impl Wal {
     ) -> Poll<Result<Reservation, StorageError>> {
         let polled = self.shared.budget.poll_reserve(ticket, bytes, waker);
         if polled.is_pending() {
-            self.shared.wakers.spill.wake();
+            self.shared.spill.wake();
         }
         polled
     }
@@ -390,7 +396,7 @@ impl Wal {
         assert!(percent <= 100, "{percent} % of a disk can't be free");
         let (fs, dir) = (&self.shared.fs, &self.shared.config.dir);
         let space = fs.free_bytes(dir).ok().zip(fs.used_bytes(dir).ok());
-        self.shared.is_data_disk_full()
+        self.shared.disk_space.is_data_volume_full()
             || space.is_some_and(|(free, used)| free < free.saturating_add(used) / 100 * percent)
     }
 
@@ -404,9 +410,9 @@ impl Wal {
     /// Returns the partitions that are suspect or have damaged records.
     #[must_use]
     pub fn damaged_logs(&self) -> Vec<DamagedReplica> {
-        let ids = lock(&self.shared.damaged).clone();
+        let ids = lock(&self.shared.damage.logs).clone();
         let check = |id: TopicIdPartition| {
-            let log = self.shared.logs().get(&id).cloned().filter(|log| !log.is_removed())?;
+            let log = self.shared.logs.lock().get(&id).cloned().filter(|log| !log.is_removed())?;
             let state = log.state();
             state.is_damaged().then(|| DamagedReplica::new(id, state.is_suspect))
         };
@@ -416,7 +422,7 @@ impl Wal {
     /// Returns how long the current group commit has been in flight, if there is one.
     #[must_use]
     pub fn write_in_flight_for(&self) -> Option<Duration> {
-        lock(&self.shared.write_times).in_flight_for(sync::now())
+        lock(&self.shared.disk_load.write_times).in_flight_for(sync::now())
     }
 
     /// Returns whether appends wait for more than the next sync: behind a long queue, for memory,
@@ -427,7 +433,7 @@ impl Wal {
         let is_waiting = queue_bytes > self.shared.config.commit_bytes_max
             || self.shared.budget.has_waiters()
             || (queue_bytes > 0 && self.write_in_flight_for().is_none());
-        is_waiting && !self.shared.is_disk_full()
+        is_waiting && !self.shared.disk_space.is_full()
     }
 
     /// Returns whether the tail cache is filling while the spill creates many small segments, as
@@ -442,8 +448,8 @@ impl Wal {
     /// WAL sync, a part of a spill, or a part of a new WAL file.
     #[must_use]
     pub fn disk_progress(&self) -> u64 {
-        self.shared.durable_sequence()
-            + self.shared.spill_writes.load(Ordering::Relaxed)
+        self.shared.queue.durable_sequence()
+            + self.shared.spill_status.writes.load(Ordering::Relaxed)
             + self.shared.pool.zeroing_writes()
     }
 
@@ -451,7 +457,7 @@ impl Wal {
     /// than `timeout` together.
     #[must_use]
     pub fn is_disk_slow(&self, timeout: Duration) -> bool {
-        lock(&self.shared.write_times).is_slow(sync::now(), timeout)
+        lock(&self.shared.disk_load.write_times).is_slow(sync::now(), timeout)
     }
 
     /// Summarises the group commits since the last summary, if there is a new one.
@@ -462,7 +468,7 @@ impl Wal {
         // The queue includes the group in flight and the next one.
         let has_backlog =
             queue_bytes > 2 * self.shared.config.commit_bytes_max || budget.has_waiters();
-        lock(&self.shared.write_times).take_summary(has_backlog)
+        lock(&self.shared.disk_load.write_times).take_summary(has_backlog)
     }
 
     /// Writes the queued frames, spills everything to segments, writes a checkpoint and stops the
@@ -475,7 +481,7 @@ impl Wal {
         self.shared.close();
         self.shared.files.is_closing.store(true, Ordering::Relaxed);
         let mut threads = std::mem::take(&mut *lock(&self.running.threads)).into_iter();
-        self.shared.wakers.writer.wake();
+        self.shared.writer.wake();
         // Join the writer first, because the other threads still have to process its last frames.
         if let Some(writer) = threads.next() {
             writer.join();
@@ -489,7 +495,7 @@ impl Wal {
     /// final write or spill.
     pub(crate) fn finish_close(&self) -> Result<(), DiskError> {
         lock(&self.running.directory).take();
-        match lock(&self.shared.close_error).take() {
+        match lock(&self.shared.shutdown.error).take() {
             Some(error) => Err(error),
             None => Ok(()),
         }
@@ -505,7 +511,7 @@ impl Wal {
         rewriter: Arc<dyn BatchRewriter>,
         config: CleanerConfig,
     ) -> Cleaner {
-        Cleaner::new(Arc::clone(&self.shared), Arc::clone(&self.shared.files), rewriter, config)
+        Cleaner::new(self.shared.cleaner_parts(), rewriter, config)
     }
 
     fn start(&self, steppers: Steppers) -> io::Result<()> {
@@ -520,26 +526,23 @@ impl Wal {
         writer.measures_disk = true;
         let shared = &self.shared;
         let mut threads = lock(&self.running.threads);
-        threads.push(spawn("wal-writer", shared, |w| &w.writer, move || writer.step())?);
-        threads.push(spawn("wal-spill", shared, |w| &w.spill, move || spill.step())?);
-        threads.push(spawn(
-            "wal-filler",
-            shared,
-            |w| &w.preallocator,
-            move || preallocator.resize_and_step(sync::now()),
-        )?);
+        threads.push(spawn("wal-writer", &shared.writer, move || writer.step())?);
+        threads.push(spawn("wal-spill", &shared.spill, move || spill.step())?);
+        threads.push(spawn("wal-filler", &shared.preallocator, move || {
+            preallocator.resize_and_step(sync::now())
+        })?);
         threads.push(spawn_once("wal-reader", move || reader.serve())?);
         threads.push(spawn_once("wal-summaries", move || while summaries.step() != Step::Done {})?);
-        threads.push(spawn("wal-remover", shared, |w| &w.remover, move || remover.step())?);
+        threads.push(spawn("wal-remover", &shared.remover, move || remover.step())?);
         Ok(())
     }
 
     /// Creates the state of a partition that recovery did not find: it is either new, or was lost
     /// entirely.
     fn new_state(&self, id: TopicIdPartition) -> LogState {
-        let spilled_through = lock(&self.shared.tombstones).remove(&id).unwrap_or_default();
+        let spilled_through = lock(&self.shared.logs.tombstones).remove(&id).unwrap_or_default();
         let mut state = LogState::from_entry(PartitionEntry::fresh(spilled_through));
-        state.is_suspect = self.shared.unknown_suspect.load(Ordering::Acquire);
+        state.is_suspect = self.shared.logs.has_lost_frames.load(Ordering::Acquire);
         state
     }
 }
@@ -548,6 +551,6 @@ impl Scrubber {
     /// Continues the pass of the previous process, or begins one. `now` is the time since 1970.
     #[must_use]
     pub fn open(wal: &Wal, now: Duration) -> Scrubber {
-        Scrubber::new(Arc::clone(&wal.shared), now)
+        Scrubber::new(wal.shared.scrubber_parts(), now)
     }
 }

@@ -12,7 +12,7 @@ use tidelog_types::{
 use crate::{
     common::error::ReadError,
     decisions::{log_state::LogState, read_queue::ReadClass},
-    shared::state::LogInner,
+    shared::log::LogInner,
 };
 
 /// How far [`ColdRead::near_estimate`] lets a read exceed its estimate.

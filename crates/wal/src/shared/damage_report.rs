@@ -1,14 +1,18 @@
 //! Records and logs damage that any reader finds in a partition's segments.
 
-use std::ops::Range;
+use std::{
+    collections::BTreeSet,
+    ops::Range,
+    sync::{Arc, Mutex},
+};
 
-use tidelog_types::Offset;
+use tidelog_types::{Offset, TopicIdPartition};
 
 use crate::{
-    common::{error::ReadError, paths::partition_dir},
+    common::{config::WalConfig, error::ReadError, metrics::WalMetrics, paths::partition_dir},
     decisions::log_state::LogState,
     files::segment::{DamageLocation, base_of},
-    shared::state::{LogInner, WalShared},
+    shared::{log::LogInner, log_table::LogTable, mailbox::Sender, requests::SpillRequests},
     sync::lock,
 };
 
@@ -16,7 +20,32 @@ use crate::{
 /// be detected again after a restart.
 const DAMAGED_RANGES_MAX: usize = 1000;
 
-impl WalShared {
+/// The damage that has been found in a data directory.
+#[derive(Debug)]
+pub(crate) struct DamageReports {
+    config: Arc<WalConfig>,
+    metrics: Arc<WalMetrics>,
+    spill: Sender<SpillRequests>,
+    /// The logs that were found damaged or suspect. They may since have been repaired or removed.
+    pub(crate) logs: Mutex<BTreeSet<TopicIdPartition>>,
+}
+
+impl DamageReports {
+    pub(crate) fn new(
+        config: Arc<WalConfig>,
+        metrics: Arc<WalMetrics>,
+        spill: Sender<SpillRequests>,
+        logs: &LogTable,
+    ) -> DamageReports {
+        let damaged = logs.all().into_iter().filter(|log| log.state().is_damaged());
+        DamageReports {
+            config,
+            metrics,
+            spill,
+            logs: Mutex::new(damaged.map(|log| log.id).collect()),
+        }
+    }
+
     /// Handles a failed segment read. `truncation_count` is the partition's truncation count from
     /// before the read.
     pub(crate) fn report_read_error(
@@ -52,8 +81,8 @@ impl WalShared {
         let is_new = state.truncation_count == truncation_count && record_damage(&mut state, range);
         drop(state);
         if is_new {
-            lock(&self.damaged).insert(log.id);
-            self.request_checkpoint();
+            lock(&self.logs).insert(log.id);
+            self.spill.request_spill_of_all();
         }
         if log.mark_reported(range.clone()) {
             self.metrics.damaged_ranges.inc();

@@ -9,12 +9,13 @@ use tidelog_journal::env::IN_FLIGHT_MAX;
 use tidelog_types::Offset;
 
 use crate::{
-    common::error::ReadError,
+    common::{config::WalConfig, error::ReadError},
     decisions::read_queue::{BLOCKED_AFTER, QueuedRead, ReadClass, ReadLimits, ReadQueue},
     files::segment::REMOTE_READ_BYTES,
     shared::{
         cold_read::{ColdRead, ReadDone, SearchDone, SendDone},
-        state::{LogInner, WalShared},
+        disk_load::DiskLoad,
+        log::LogInner,
     },
     sync::{self, Condvar, lock},
 };
@@ -108,8 +109,10 @@ impl ColdJob {
 }
 
 /// The queue of disk reads, and the threads that wait for it.
-#[derive(Debug, Default)]
-pub(crate) struct ReaderThreads {
+#[derive(Debug)]
+pub(crate) struct ReadJobs {
+    config: Arc<WalConfig>,
+    disk_load: Arc<DiskLoad>,
     pub(crate) state: Mutex<ReaderState>,
     wakeup: Condvar,
 }
@@ -124,7 +127,32 @@ pub(crate) struct ReaderState {
     pub(crate) is_closed: bool,
 }
 
-impl ReaderThreads {
+impl ReadJobs {
+    pub(crate) fn new(config: Arc<WalConfig>, disk_load: Arc<DiskLoad>) -> ReadJobs {
+        ReadJobs { config, disk_load, state: Mutex::default(), wakeup: Condvar::default() }
+    }
+
+    /// Queues a job for the readers. Returns the job as the error if the queue is full or closed.
+    pub(crate) fn push(&self, job: ColdJob) -> Result<(), ColdJob> {
+        let bytes_min = if self.disk_load.cost().is_remote() { REMOTE_READ_BYTES } else { 0 };
+        let (class, limits) = (job.class(), self.limits());
+        let mut state = lock(&self.state);
+        if state.is_closed || state.queue.waiting_in(class) >= JOBS_MAX {
+            return Err(job);
+        }
+        state.queue.push(QueuedRead { class, bytes: job.expected_bytes().max(bytes_min), job });
+        self.unlock_and_wake(state, limits);
+        Ok(())
+    }
+
+    pub(crate) fn limits(&self) -> ReadLimits {
+        ReadLimits {
+            bytes: self.disk_load.background_bytes_max(),
+            threads: self.config.open_files_max.read_jobs().max(2),
+            processors: self.config.read_threads,
+        }
+    }
+
     /// Rejects further jobs. The threads end once they have run the queued ones.
     pub(crate) fn close(&self) {
         lock(&self.state).is_closed = true;
@@ -160,28 +188,5 @@ impl ReaderThreads {
         let ends = !polls && has_timed_out && state.threads > state.queue.jobs() + 1;
         state.threads -= usize::from(ends);
         !ends
-    }
-}
-
-impl WalShared {
-    /// Queues a job for the readers. Returns the job as the error if the queue is full or closed.
-    pub(crate) fn queue_cold(&self, job: ColdJob) -> Result<(), ColdJob> {
-        let bytes_min = if self.disk_cost().is_remote() { REMOTE_READ_BYTES } else { 0 };
-        let (class, limits) = (job.class(), self.read_limits());
-        let mut state = lock(&self.readers.state);
-        if state.is_closed || state.queue.waiting_in(class) >= JOBS_MAX {
-            return Err(job);
-        }
-        state.queue.push(QueuedRead { class, bytes: job.expected_bytes().max(bytes_min), job });
-        self.readers.unlock_and_wake(state, limits);
-        Ok(())
-    }
-
-    pub(crate) fn read_limits(&self) -> ReadLimits {
-        ReadLimits {
-            bytes: self.background_bytes_max(),
-            threads: self.config.open_files_max.read_jobs().max(2),
-            processors: self.config.read_threads,
-        }
     }
 }

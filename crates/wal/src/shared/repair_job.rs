@@ -2,7 +2,7 @@
 
 use std::{
     ops::Range,
-    sync::{Arc, Weak, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
 };
 
 use tidelog_journal::error::DiskError;
@@ -11,8 +11,11 @@ use tidelog_types::Offset;
 use crate::{
     common::{error::ReadError, fs_ops::SegmentError},
     files::segment::CompactedSegment,
-    shared::state::{LogInner, WalShared},
-    sync::lock,
+    shared::{
+        log::LogInner,
+        mailbox::{Sender, WeakSender},
+        requests::SpillRequests,
+    },
 };
 
 /// Receives a result on the spill thread. It is never called if the WAL closes first.
@@ -47,7 +50,7 @@ pub(crate) struct RepairClaim {
     pub(crate) log: Arc<LogInner>,
     /// The log's truncation count before the caller checked any batch.
     pub(crate) truncation_count: u64,
-    pub(crate) shared: Weak<WalShared>,
+    pub(crate) spill: WeakSender<SpillRequests>,
 }
 
 /// The segment that the spill thread has prepared for a repair.
@@ -73,16 +76,15 @@ impl Drop for RepairClaim {
     fn drop(&mut self) {
         let was_held = self.log.is_cleaning.swap(false, Ordering::SeqCst);
         assert!(was_held, "the cleaner has worked on a log during its repair");
-        if let Some(shared) = self.shared.upgrade().filter(|_| self.log.is_removed()) {
-            shared.request_log_spills(); // the deletion has waited for the claim
+        if let Some(spill) = self.spill.upgrade().filter(|_| self.log.is_removed()) {
+            spill.request_checkpoint(); // the deletion has waited for the claim
         }
     }
 }
 
 impl RepairJob {
-    pub(crate) fn queue(self, shared: &WalShared) {
-        lock(&shared.repair_jobs).push(self);
-        shared.wakers.spill.wake();
+    pub(crate) fn queue(self, spill: &Sender<SpillRequests>) {
+        spill.send(SpillRequests { repairs: vec![self], ..Default::default() });
     }
 }
 

@@ -196,7 +196,7 @@ fn a_memory_pass_spills_the_fullest_log_and_the_others_once_the_wal_is_long() {
         }
         while node.steppers.spill.step().unwrap() == Step::Worked {}
         let moved = [0, 1].map(|partition| {
-            let logs = node.wal.shared().logs();
+            let logs = node.wal.shared().logs.lock();
             let state = logs[&id(partition)].state();
             state.spilled_end == state.log_end
         });
@@ -211,7 +211,7 @@ fn batches_that_are_appended_together_wake_the_writer_after_the_last() {
     let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
     let node = Node::open(&fs, small_config()).unwrap();
     let logs = [0, 1].map(|partition| node.log(partition).0);
-    let writer = &node.wal.shared().wakers.writer;
+    let writer = node.wal.shared().writer.waker();
     writer.take_signal();
     let reservation = node.wal.try_reserve(1000).unwrap().unwrap();
     let was_woken_early = node.wal.append_together(reservation, |reservation| {

@@ -24,11 +24,11 @@ pub(super) fn a_lost_frame_leaves_idle_partitions_alone() -> bool {
     node.write().unwrap();
     node.spill().unwrap();
     node.append(&busy, 1, 100, 2);
-    let lost = node.wal.shared().queue().next_sequence;
+    let lost = node.wal.shared().queue.lock().next_sequence;
     node.append(&moved, 1, 100, 3);
     node.write().unwrap();
-    let inner = Arc::clone(&node.wal.shared().logs()[&id(2)]);
-    node.wal.shared().request_spill_of(&inner);
+    let inner = Arc::clone(&node.wal.shared().logs.lock()[&id(2)]);
+    node.wal.shared().spill.request_spill_of(&inner);
     while node.steppers.spill.step().unwrap() == Step::Worked {}
     drop((node, idle, busy, moved, inner));
     mem.crash(1);
@@ -80,7 +80,7 @@ fn a_clean_shutdown_sets_the_closed_flag_and_the_next_startup_clears_it() {
         let shared = Arc::clone(node.wal.shared());
         drop(log);
         close(node);
-        let last = shared.queue().next_sequence - 1;
+        let last = shared.queue.lock().next_sequence - 1;
         let Checkpoint { is_closed, durable_sequence, oldest_needed, .. } = checkpoint(&fs);
         assert_eq!((is_closed, durable_sequence, oldest_needed), (true, last, last + 1));
     }
@@ -102,7 +102,7 @@ fn an_idle_wal_is_spilled_once_and_then_does_no_io() {
             while node.steppers.spill.step().unwrap() == Step::Worked {}
             checkpoints.push(node.wal.shared().metrics.checkpoints.get());
         }
-        let moved = node.wal.shared().logs()[&id(0)].state().spilled_end;
+        let moved = node.wal.shared().logs.lock()[&id(0)].state().spilled_end;
         assert_eq!(moved, Offset(run as i64));
         checkpoints.dedup();
         assert_eq!(checkpoints, [run - 1, run], "once, and not at once");

@@ -97,7 +97,7 @@ fn a_stop_in_the_middle_of_a_pass_leaves_current_snapshots() {
         let only_at_a_stop = WalConfig { combined_snapshot_factor: u64::MAX, ..config() };
         let mut test = Test::open_with(MemFileSystem::new(), only_at_a_stop);
         test.append("first");
-        test.node.wal.shared().request_checkpoint();
+        test.node.wal.shared().spill.request_spill_of_all();
         for _ in 0..steps {
             test.node.steppers.spill.step().unwrap();
         }
@@ -147,7 +147,7 @@ fn a_pass_succeeds_without_space_for_the_file() {
 pub(super) fn a_truncation_voids_the_entry(steps: usize) -> bool {
     let mut test = Test::open(MemFileSystem::new());
     test.append("first");
-    test.node.wal.shared().request_checkpoint();
+    test.node.wal.shared().spill.request_spill_of_all();
     (0..steps).for_each(|_| _ = test.node.steppers.spill.step().unwrap());
     assert_eq!(test.files("snapshots").len(), 1);
     test.faults.inject(Fault::enospc(Call::Write).on_path(".snapshots"));

@@ -215,7 +215,7 @@ struct UnacknowledgedBatch {
 type CheckResult = Result<(), String>;
 
 fn metrics_of(world: &World) -> WalMetrics {
-    world.node.as_ref().unwrap().0.wal.shared().metrics.clone()
+    WalMetrics::clone(&world.node.as_ref().unwrap().0.wal.shared().metrics)
 }
 
 impl World {
@@ -351,7 +351,7 @@ impl World {
     fn compact(&mut self) -> Result<(), Fatal> {
         let Some((node, _, _, cleaner)) = self.node.as_mut() else { return Ok(()) };
         node.spill()?;
-        self.clean_before_run = node.wal.shared().all_logs()[0].state().clean_below.0;
+        self.clean_before_run = node.wal.shared().logs.all()[0].state().clean_below.0;
         node.wal.run_compaction(CompactionTime::at(self.now_ms));
         // The throttle sleeps by the real clock, so bound this loop by time and not by steps.
         let started = Instant::now();
@@ -383,7 +383,7 @@ impl World {
     fn read(&mut self) -> Vec<Entry> {
         let (node, log, ..) = self.node.as_mut().unwrap();
         // Evict the spilled batches first, so that the check sees what is on disk.
-        for other in node.wal.shared().all_logs() {
+        for other in node.wal.shared().logs.all() {
             let spilled = other.state().spilled_end;
             let bytes = other.state().tail.evict(spilled.plus(-1)).free();
             node.wal.shared().budget.release(0, bytes);
@@ -414,7 +414,7 @@ impl World {
             return Err("records are lost at the end".to_owned());
         }
         let clean_below =
-            self.node.as_ref().unwrap().0.wal.shared().all_logs()[0].state().clean_below;
+            self.node.as_ref().unwrap().0.wal.shared().logs.all()[0].state().clean_below;
         self.clean_below = self.clean_below.max(clean_below.0);
         let mut found: BTreeMap<i64, Option<i64>> = BTreeMap::new();
         let mut end = Offset(0);
@@ -446,7 +446,7 @@ impl World {
 
     fn check_records(&mut self, found: &BTreeMap<i64, Option<i64>>, is_done: bool) -> CheckResult {
         let clean_below = match self.node.as_ref() {
-            Some((node, ..)) => node.wal.shared().all_logs()[0].state().clean_below.0,
+            Some((node, ..)) => node.wal.shared().logs.all()[0].state().clean_below.0,
             None => return Ok(()),
         };
         let mut newest: BTreeMap<u8, i64> = BTreeMap::new();

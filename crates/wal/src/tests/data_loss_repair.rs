@@ -242,7 +242,7 @@ fn suspect_and_accepted(
     let mut node = Node::open(&fs, small_config()).unwrap();
     let [(log, _), (other, _)] = [0, 1].map(|partition| node.log(partition));
     let first = node.append(&log, 2, 100, 1);
-    let lost = node.wal.shared().queue().next_sequence;
+    let lost = node.wal.shared().queue.lock().next_sequence;
     node.append(&log, 2, 100, 2);
     node.write().unwrap();
     node.append(&other, 1, 100, 3); // proves the earlier frames durable

@@ -103,7 +103,7 @@ fn early_files_halve_the_spill_passes_without_growing_the_tail_cache() {
             node.write().unwrap();
             let (_, tail_bytes) = shared.budget.used();
             assert!(tail_bytes <= TAIL_BYTES * 3 / 4 + (16 << 10), "{tail_bytes}");
-            if tail_bytes >= shared.spill_due_bytes.load(Ordering::SeqCst) {
+            if tail_bytes >= shared.spill_status.due_bytes.load(Ordering::SeqCst) {
                 wakeups += 1;
                 while node.steppers.spill.step().unwrap() == Step::Worked {}
                 let (_, kept) = shared.budget.used();

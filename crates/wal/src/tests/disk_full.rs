@@ -29,7 +29,7 @@ fn wal_files(mem: &MemFileSystem) -> usize {
 
 fn is_written(node: &Node) -> bool {
     let shared = node.wal.shared();
-    shared.durable_sequence() + 1 >= shared.queue().next_sequence
+    shared.queue.durable_sequence() + 1 >= shared.queue.lock().next_sequence
 }
 
 /// Appends to partition 1 until the writer has to wait for a WAL file.
@@ -98,8 +98,8 @@ fn a_reset_frees_space_for_other_partitions_to_spill() {
     assert!(is_written(&node));
     mem.set_capacity(used_bytes(&mem) + 2000); // enough for a checkpoint
     (0..3).for_each(|_| node.spill().and_then(|()| node.remove()).unwrap());
-    assert!(!node.wal.shared().is_disk_full());
-    assert_eq!(node.wal.shared().logs()[&id(1)].state().spilled_end, Offset(8));
+    assert!(!node.wal.shared().disk_space.is_full());
+    assert_eq!(node.wal.shared().logs.lock()[&id(1)].state().spilled_end, Offset(8));
 }
 
 fn step_all(node: &mut Node) {

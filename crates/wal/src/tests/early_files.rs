@@ -16,8 +16,8 @@ use tidelog_types::Offset;
 
 use super::support::*;
 use crate::{
-    Log, LogSettings, WalConfig, files::segment::base_of, shared::state::DiskUser, threads::Step,
-    tools::inspect::inspect,
+    Log, LogSettings, WalConfig, files::segment::base_of, shared::disk_space::DiskUser,
+    threads::Step, tools::inspect::inspect,
 };
 
 /// Returns a config in which every deleted file is recycled and every test batch is large enough
@@ -151,11 +151,11 @@ fn early_files_do_not_use_space_that_the_wal_may_need() {
 fn the_preallocator_creates_no_early_file_while_the_disk_counts_as_full() {
     for user in [DiskUser::Writer, DiskUser::Spill] {
         let mut test = Test::new();
-        test.node.wal.shared().set_disk_full(user, Some(1));
+        test.node.wal.shared().disk_space.set_full(user, Some(1));
         test.node.remove().unwrap();
         assert_eq!(test.node.steppers.preallocator.step().unwrap(), Step::Idle);
         assert_eq!(test.files("early/"), Vec::<PathBuf>::new());
-        test.node.wal.shared().set_disk_full(user, None);
+        test.node.wal.shared().disk_space.set_full(user, None);
         assert_eq!(test.node.steppers.preallocator.step().unwrap(), Step::Worked);
     }
 }
@@ -291,7 +291,7 @@ fn startup_does_not_trim_a_closed_segment_that_frames_still_need() {
     test.enqueue(450, 8);
     // A damaged log's batches are copied instead of adopted. The first of these two goes to a new
     // segment.
-    let inner = Arc::clone(&test.node.wal.shared().logs()[&test.log.id()]);
+    let inner = Arc::clone(&test.node.wal.shared().logs.lock()[&test.log.id()]);
     inner.state().mark_damaged(Offset(0)..Offset(1));
     test.node.spill().unwrap();
     test.node.write().unwrap();

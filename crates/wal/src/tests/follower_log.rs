@@ -52,7 +52,7 @@ fn make_durable(node: &mut Node) {
 
 fn is_all_durable(node: &Node) -> bool {
     let shared = node.wal.shared();
-    shared.durable_sequence() + 1 == shared.queue().next_sequence
+    shared.queue.durable_sequence() + 1 == shared.queue.lock().next_sequence
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn read_copied_hole(node: &mut Node, log: &Log) -> Result<Vec<u8>, ReadError> {
     make_durable(node);
     node.spill().unwrap();
     node.spill().unwrap(); // retries a pass that failed
-    let reader = node.wal.shared().logs()[&id(0)].reader().unwrap();
+    let reader = node.wal.shared().logs.lock()[&id(0)].reader().unwrap();
     Ok(reader.read(Offset(2), Offset(6), 1 << 20, true)?.concat())
 }
 
@@ -141,7 +141,7 @@ fn a_suspect_log_rejects_everything_but_a_reset() {
     let (log, _) = node.log(0);
     node.append(&log, 4, 100, 1);
     make_durable(&mut node);
-    node.wal.shared().logs()[&id(0)].state().is_suspect = true;
+    node.wal.shared().logs.lock()[&id(0)].state().is_suspect = true;
     let next = [batch(Offset(4), 2, 100, 2)];
     assert_eq!(replicate(&node, &log, &next), Err(StorageError::Suspect));
     assert_eq!(log.truncate(EPOCH, Offset(0)), Err(StorageError::Suspect));
@@ -158,7 +158,7 @@ fn a_hole_is_not_damage_after_a_reset_of_a_damaged_log() {
     let mut node = Node::open(&fs, small_config()).unwrap();
     let (log, _) = node.log(0);
     node.append(&log, 4, 100, 1);
-    node.wal.shared().logs()[&id(0)].state().mark_damaged(Offset(0)..Offset(4));
+    node.wal.shared().logs.lock()[&id(0)].state().mark_damaged(Offset(0)..Offset(4));
     make_durable(&mut node);
     node.spill().unwrap();
     log.reset(EPOCH, Offset(0)).unwrap();
@@ -284,7 +284,7 @@ fn a_replica_that_was_removed_comes_back_empty() {
     node.spill().unwrap();
     drop(log);
     node.wal.remove_log(id(0)).unwrap();
-    while node.wal.shared().logs().contains_key(&id(0)) {
+    while node.wal.shared().logs.lock().contains_key(&id(0)) {
         make_durable(&mut node);
         node.spill().unwrap();
         node.remove().unwrap();

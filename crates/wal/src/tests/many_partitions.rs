@@ -165,7 +165,7 @@ fn a_nearly_full_disk_takes_the_tail_cache_pass_by_pass() {
     let files = test.mem.files().into_iter();
     let used: usize = files.map(|file| test.mem.contents(file).unwrap().len()).sum();
     test.mem.set_capacity(used as u64 + TAIL_BYTES / 4);
-    test.node.wal.shared().request_checkpoint();
+    test.node.wal.shared().spill.request_spill_of_all();
     test.run_spill();
     assert!(test.visits.iter().sum::<u64>() >= 20, "{:?}", test.visits);
 }

@@ -184,7 +184,7 @@ fn a_forged_frame_is_rejected(is_kept: bool) -> bool {
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
     let (log, _) = node.log(0);
-    let sequence = node.wal.shared().queue().next_sequence;
+    let sequence = node.wal.shared().queue.lock().next_sequence;
     // The records follow a 96-byte frame header and a 61-byte batch header. After 35 more bytes
     // comes an aligned position where a frame could start.
     let mut records = vec![0; 35];

@@ -35,7 +35,7 @@ use crate::{
         frame::{FrameHeader, frame_bytes, idle_frame},
     },
     interface::wal_files,
-    shared::state::LogInner,
+    shared::log::LogInner,
 };
 
 /// A crash-safety rule that a test can disable. The numbers are those in

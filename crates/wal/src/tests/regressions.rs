@@ -261,7 +261,7 @@ fn a_search_finds_batches_that_are_spilled_concurrently() {
                 let reservation = loop {
                     match wal.try_reserve(entry.memory_bytes()).unwrap() {
                         Some(reservation) => break reservation,
-                        None => wal.shared().request_checkpoint(),
+                        None => wal.shared().spill.request_spill_of_all(),
                     }
                 };
                 appender_log.append(EPOCH, vec![entry], &mut { reservation }).unwrap();
@@ -322,7 +322,7 @@ fn abandoned_reads_and_searches_are_skipped() {
     let (log, _) = node.log(0);
     node.append(&log, 1, 100, 1);
     node.write().unwrap();
-    let inner = Arc::clone(&node.wal.shared().logs()[&log.id()]);
+    let inner = Arc::clone(&node.wal.shared().logs.lock()[&log.id()]);
     let read = ColdRead::new(&inner, &inner.state(), Offset(0)..Offset(1), 100, true);
     log.read_cold(read, Box::new(AbandonedReply)).unwrap();
     log.find_by_timestamp(0, Offset(0), Offset(1), Box::new(AbandonedReply));

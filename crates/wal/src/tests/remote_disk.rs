@@ -133,7 +133,7 @@ fn early_files_end_at_once_if_they_are_slower_than_writing_twice() {
     let mut test = Test::new(1, true);
     assert_eq!([10; 3].map(|batches| test.write(batches))[2], 10);
     let (shared, taken) = (test.node.wal.shared(), Duration::from_secs(1000));
-    (0..3).for_each(|_| shared.record_group((0, 1), taken, Instant::now()));
+    (0..3).for_each(|_| shared.disk_load.record_group((0, 1), taken, Instant::now()));
     assert_eq!(test.write(10), 1);
 }
 
@@ -176,7 +176,7 @@ fn more_spilled_batches_stay_cached_only_while_readers_lag() {
 fn a_group_is_repeated_unchanged_although_its_limit_has_fallen() {
     let mut test = Test::with_config(20, true, WalConfig { commit_bytes_max: 8 << 10, ..config() });
     let shared = Arc::clone(test.node.wal.shared());
-    let record_group = |taken| shared.record_group((0, 1 << 40), taken, Instant::now());
+    let record_group = |taken| shared.disk_load.record_group((0, 1 << 40), taken, Instant::now());
     record_group(Duration::from_secs(1 << 20)); // 1 MiB a second
     [10; 4].into_iter().for_each(|batches| _ = test.write(batches));
     test.enqueue(2);

@@ -129,7 +129,7 @@ fn startup_truncates_many_partitions_with_few_syncs() {
             node.steppers.preallocator.step().unwrap();
             node.write().unwrap();
         }
-        node.wal.shared().request_checkpoint();
+        node.wal.shared().spill.request_spill_of_all();
         while node.steppers.spill.step().unwrap() == Step::Worked && is_checkpointed {}
     }
     drop((node, logs));

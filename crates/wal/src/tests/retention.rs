@@ -230,7 +230,7 @@ fn one_retention_scan_spills_exactly_the_logs_with_expired_records() {
     node.retain(111).unwrap();
     assert_eq!(checkpoints.get() - before, 2, "75 logs, of which a pass drops segments of 64");
     for (log, timestamp_ms) in logs {
-        let unspilled = node.wal.shared().logs()[&log.id()].state().tail.unspilled_bytes();
+        let unspilled = node.wal.shared().logs.lock()[&log.id()].state().tail.unspilled_bytes();
         let expected = if timestamp_ms == 10 { (Offset(1), 0) } else { (Offset(0), 61 + 9) };
         assert_eq!((log.log_start_offset(), unspilled), expected, "{}", log.id());
     }
@@ -250,8 +250,8 @@ fn deleting_records_or_a_partition_spills_no_other_log() {
     while node.steppers.spill.step().unwrap() == Step::Worked {}
     node.remove().unwrap();
     while node.steppers.spill.step().unwrap() == Step::Worked {}
-    assert!(*lock(&is_done) && !node.wal.shared().logs().contains_key(&id(1)));
-    let log = Arc::clone(&node.wal.shared().logs()[&id(2)]);
+    assert!(*lock(&is_done) && !node.wal.shared().logs.lock().contains_key(&id(1)));
+    let log = Arc::clone(&node.wal.shared().logs.lock()[&id(2)]);
     assert!(log.state().tail.unspilled_bytes() > 0, "nobody asked for it");
 }
 
@@ -281,13 +281,13 @@ fn a_partition_deleted_with_a_batch_in_flight_is_still_removed() {
     node.append(&log, 1, 100, 7);
     node.wal.remove_log(id(0)).unwrap();
     while node.steppers.spill.step().unwrap() == Step::Worked {}
-    assert!(node.wal.shared().logs().contains_key(&id(0)), "the batch is not durable yet");
+    assert!(node.wal.shared().logs.lock().contains_key(&id(0)), "the batch is not durable yet");
     node.write().unwrap();
     for _ in 0..2 {
         while node.steppers.spill.step().unwrap() == Step::Worked {}
         node.remove().unwrap();
     }
-    assert!(!node.wal.shared().logs().contains_key(&id(0)), "nobody has to ask again");
+    assert!(!node.wal.shared().logs.lock().contains_key(&id(0)), "nobody has to ask again");
 }
 
 #[test]
@@ -358,8 +358,8 @@ fn retention_frees_space_even_on_a_full_disk() {
     test.append(200);
     let sizes = test.mem.files().into_iter().map(|path| test.mem.contents(path).unwrap().len());
     test.mem.set_capacity(sizes.sum::<usize>() as u64 + 500);
-    test.node.wal.shared().request_checkpoint();
-    while !test.node.wal.shared().is_disk_full() {
+    test.node.wal.shared().spill.request_spill_of_all();
+    while !test.node.wal.shared().disk_space.is_full() {
         test.node.steppers.spill.step().unwrap();
     }
     assert!(test.node.wal.try_reserve(1).is_err(), "appends are refused");
@@ -382,8 +382,8 @@ fn a_partial_spill_on_a_full_disk_does_not_block_freeing_space() {
     // checkpoint.
     let sizes = test.mem.files().into_iter().map(|path| test.mem.contents(path).unwrap().len());
     test.mem.set_capacity((sizes.sum::<usize>() + 2 * (61 + 900) + 64 + 100) as u64);
-    test.node.wal.shared().request_checkpoint();
-    while !test.node.wal.shared().is_disk_full() {
+    test.node.wal.shared().spill.request_spill_of_all();
+    while !test.node.wal.shared().disk_space.is_full() {
         test.node.steppers.spill.step().unwrap();
     }
     assert_eq!(test.segments(), ["0.log", "20.log", "40.log"], "a full disk keeps nothing of it");

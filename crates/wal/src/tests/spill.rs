@@ -28,7 +28,7 @@ fn spill_if_due(node: &mut Node) {
 
 /// Returns a partition's bytes that are not yet in segments.
 fn unspilled(node: &Node, partition: i32) -> u64 {
-    node.wal.shared().logs()[&id(partition)].state().tail.unspilled_bytes()
+    node.wal.shared().logs.lock()[&id(partition)].state().tail.unspilled_bytes()
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn appends_that_outrun_the_spill_wait_and_memory_stays_within_its_limit() {
         let Poll::Ready(reservation) = reserved else { panic!("batch {tag} waits for ever") };
         log.append(EPOCH, vec![entry], &mut reservation.unwrap()).unwrap();
         node.write().unwrap();
-        let in_memory = node.wal.shared().logs()[&id(0)].state().tail.bytes();
+        let in_memory = node.wal.shared().logs.lock()[&id(0)].state().tail.bytes();
         assert!(in_memory <= bytes_max, "{in_memory} bytes after batch {tag}");
         assert_eq!(node.wal.shared().budget.used(), (0, in_memory), "all of it is accounted for");
     }
@@ -94,7 +94,7 @@ fn no_pass_starts_for_a_removed_log_whose_files_await_deletion() {
     node.wal.remove_log(id(0)).unwrap();
     node.write().unwrap();
     node.spill().unwrap();
-    assert!(node.wal.shared().logs()[&id(0)].is_deleting(), "its memory is given back");
+    assert!(node.wal.shared().logs.lock()[&id(0)].is_deleting(), "its memory is given back");
     let bytes_max = node.wal.shared().config.tail_bytes_max;
     let _reserved = node.wal.try_reserve(bytes_max / 4).unwrap().expect("there is room");
     assert_eq!(node.steppers.spill.step().unwrap(), Step::Idle);

@@ -99,12 +99,12 @@ fn a_stray_rename_with_a_failed_sync_is_recognized_after_later_checkpoints() {
     node.spill().unwrap();
     faults.inject(Fault::emfile(Call::SyncDir).on_path("topics"));
     node.wal.mark_log_stray(id(0)).unwrap();
-    let before = node.wal.shared().durable_sequence();
+    let before = node.wal.shared().queue.durable_sequence();
     for _ in 0..3 {
         node.spill().unwrap();
         node.write().unwrap();
     }
-    assert!(faults.faults_triggered() > 1 && node.wal.shared().durable_sequence() > before);
+    assert!(faults.faults_triggered() > 1 && node.wal.shared().queue.durable_sequence() > before);
     faults.clear();
     drop(node);
     mem.kill();

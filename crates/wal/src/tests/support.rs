@@ -156,8 +156,8 @@ impl Node {
     pub(crate) fn measure_remote_disk(&self) {
         // The writer counts as active until then.
         let later = Instant::now() + Duration::from_secs(86_400);
-        self.wal.shared().record_group((0, 0), Duration::from_millis(1), later);
-        self.wal.shared().record_group((4 << 20, 0), Duration::from_secs(1000), later);
+        self.wal.shared().disk_load.record_group((0, 0), Duration::from_millis(1), later);
+        self.wal.shared().disk_load.record_group((4 << 20, 0), Duration::from_secs(1000), later);
     }
 
     pub(crate) fn log(&self, partition: i32) -> (Log, Arc<TestObserver>) {
@@ -183,7 +183,7 @@ impl Node {
 
     /// Requests a checkpoint, and steps the spill thread until it is idle.
     pub(crate) fn spill(&mut self) -> Result<(), Fatal> {
-        self.wal.shared().request_checkpoint();
+        self.wal.shared().spill.request_spill_of_all();
         while self.steppers.spill.step()? == Step::Worked {}
         Ok(())
     }

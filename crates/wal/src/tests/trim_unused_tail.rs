@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     LogSettings,
-    shared::state::DiskUser,
+    shared::disk_space::DiskUser,
     tools::inspect::{batches_end, verify},
 };
 
@@ -103,7 +103,7 @@ fn an_oversized_active_segment_is_overwritten_in_place() {
         test.node.spill().unwrap(); // idle, so the early file is released
     }
     let early = test.early_bytes();
-    test.node.wal.shared().logs()[&test.log.id()].state().early_cooldown = BATCH as u64;
+    test.node.wal.shared().logs.lock()[&test.log.id()].state().early_cooldown = BATCH as u64;
     test.append(1);
     test.node.spill().unwrap();
     assert_eq!(test.early_bytes(), early);
@@ -119,7 +119,7 @@ fn an_oversized_file_is_trimmed_when_any_thread_finds_the_disk_full() {
         test.append(1);
         (0..3).for_each(|_| test.node.spill().unwrap()); // no frame needs the file any more
         assert_eq!(file.len().unwrap(), BYTES);
-        test.node.wal.shared().set_disk_full(user, Some(1));
+        test.node.wal.shared().disk_space.set_full(user, Some(1));
         test.node.spill().unwrap();
         assert_eq!(file.len().unwrap(), BATCH as u64);
         test.check();

@@ -10,14 +10,14 @@ pub(crate) mod spill;
 pub(crate) mod summary_loader;
 pub(crate) mod writer;
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, time::Duration};
 
 use tidelog_base::thread_priority;
 use tidelog_journal::error::Fatal;
 
 use crate::{
-    shared::state::{Wakers, WalShared},
-    sync::{JoinHandle, die, spawn_thread, thread_waker::ThreadWaker},
+    shared::mailbox::{Mailbox, Requests},
+    sync::{JoinHandle, die, spawn_thread},
 };
 
 /// The sleep after [`Step::Backoff`]. It is also how long the write queue must be empty before an
@@ -43,21 +43,19 @@ pub enum Step {
 /// Spawns a thread that calls `step` until it is done. A fatal error ends the process.
 pub(crate) fn spawn(
     name: &str,
-    shared: &Arc<WalShared>,
-    waker: fn(&Wakers) -> &ThreadWaker,
+    mailbox: &Mailbox<impl Requests + Send + 'static>,
     step: impl FnMut() -> Result<Step, Fatal> + Send + 'static,
 ) -> io::Result<JoinHandle> {
-    spawn_as(thread_priority::shorten_slice, name, shared, waker, step)
+    spawn_as(thread_priority::shorten_slice, name, mailbox, step)
 }
 
 /// Like `spawn`, but at low CPU priority, for work that no request waits for.
 pub(crate) fn spawn_in_background(
     name: &str,
-    shared: &Arc<WalShared>,
-    waker: fn(&Wakers) -> &ThreadWaker,
+    mailbox: &Mailbox<impl Requests + Send + 'static>,
     step: impl FnMut() -> Result<Step, Fatal> + Send + 'static,
 ) -> io::Result<JoinHandle> {
-    spawn_as(thread_priority::lower_priority, name, shared, waker, step)
+    spawn_as(thread_priority::lower_priority, name, mailbox, step)
 }
 
 /// Spawns a thread that runs `work` once.
@@ -71,13 +69,12 @@ pub(crate) fn spawn_once(
 fn spawn_as(
     schedule: fn(),
     name: &str,
-    shared: &Arc<WalShared>,
-    waker: fn(&Wakers) -> &ThreadWaker,
+    mailbox: &Mailbox<impl Requests + Send + 'static>,
     mut step: impl FnMut() -> Result<Step, Fatal> + Send + 'static,
 ) -> io::Result<JoinHandle> {
-    let shared = Arc::clone(shared);
+    let mailbox = mailbox.clone();
     spawn_thread(name, schedule, move || {
-        let waker = waker(&shared.wakers);
+        let waker = mailbox.waker();
         waker.register_current_thread();
         loop {
             match step() {

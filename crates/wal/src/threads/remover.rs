@@ -7,9 +7,8 @@
 //! still be sending it to a client (`docs/adr/0005`).
 
 use std::{
-    collections::VecDeque,
     path::{Path, PathBuf},
-    sync::{Arc, MutexGuard, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -20,15 +19,19 @@ use tidelog_journal::{
 
 use crate::{
     common::{
+        config::WalConfig,
         fs_ops::{SegmentError, remove_dir, remove_if_exists, write_error},
+        metrics::WalMetrics,
         paths::partition_dir,
     },
-    files::{file_cache::FileCache, file_deletion::DeletedFile},
+    files::{early_segments::EarlyFilePool, file_cache::FileCache, file_deletion::DeletedFile},
     shared::{
-        requests::DeletedPartition,
-        state::{LogInner, WalShared},
+        disk_space::DiskSpace,
+        log::LogInner,
+        mailbox::{Mailbox, Sender},
+        requests::{DeletedPartition, RemoverRequests, SpillRequests},
+        shutdown::Shutdown,
     },
-    sync::lock,
     threads::Step,
 };
 
@@ -42,11 +45,26 @@ const STEPS_MAX: u64 = 250;
 /// queued.
 const PARTITIONS_PER_REPORT: u64 = 256;
 
+/// The shared parts that the remover may touch.
+#[derive(Debug)]
+pub(crate) struct RemoverParts {
+    pub(crate) config: Arc<WalConfig>,
+    pub(crate) fs: Arc<dyn FileSystem>,
+    pub(crate) metrics: Arc<WalMetrics>,
+    pub(crate) files: Arc<FileCache>,
+    pub(crate) early_files: Option<Arc<EarlyFilePool>>,
+    pub(crate) disk_space: Arc<DiskSpace>,
+    pub(crate) shutdown: Arc<Shutdown>,
+    pub(crate) mailbox: Mailbox<RemoverRequests>,
+    pub(crate) spill: Sender<SpillRequests>,
+}
+
 /// The state of the thread that deletes files in the background.
 #[derive(Debug)]
 pub(crate) struct Remover {
-    shared: Arc<WalShared>,
-    files: Arc<FileCache>,
+    shared: RemoverParts,
+    /// The requests that are not served yet.
+    requests: RemoverRequests,
     /// The number of partitions deleted since the spill thread was last notified.
     unreported: u64,
     /// Whether this step serves partitions. Steps alternate between files and partitions, so that
@@ -55,19 +73,26 @@ pub(crate) struct Remover {
 }
 
 impl Remover {
-    pub(crate) fn new(shared: Arc<WalShared>, files: Arc<FileCache>) -> Remover {
-        Remover { shared, files, unreported: 0, is_partitions_turn: false }
+    pub(crate) fn new(shared: RemoverParts) -> Remover {
+        Remover {
+            shared,
+            requests: RemoverRequests::default(),
+            unreported: 0,
+            is_partitions_turn: false,
+        }
     }
 
     /// Deletes a few files. Files still queued when the WAL closes are found again at the next
     /// startup.
     pub(crate) fn step(&mut self) -> Result<Step, Fatal> {
-        if self.shared.is_writer_done() {
+        if self.shared.shutdown.is_writer_done() {
             return Ok(Step::Done);
         }
+        self.shared.mailbox.receive(&mut self.requests);
         match self.remove_some() {
             Ok(step) => {
-                let waiting = self.files.removals().waiting() + self.partitions().len();
+                let waiting =
+                    self.shared.files.removals().waiting() + self.requests.partitions.len();
                 self.shared
                     .metrics
                     .removals_waiting
@@ -84,23 +109,23 @@ impl Remover {
 
     fn remove_some(&mut self) -> Result<Step, DiskError> {
         self.is_partitions_turn = !self.is_partitions_turn;
-        if self.is_partitions_turn && !self.partitions().is_empty() {
+        if self.is_partitions_turn && !self.requests.partitions.is_empty() {
             return self.remove_partitions();
         }
-        let is_urgent = self.shared.is_data_disk_full();
-        for recycled in self.files.recycled_segments().evict(is_urgent) {
-            self.files.removals().add(recycled, Duration::ZERO);
+        let is_urgent = self.shared.disk_space.is_data_volume_full();
+        for recycled in self.shared.files.recycled_segments().evict(is_urgent) {
+            self.shared.files.removals().add(recycled, Duration::ZERO);
         }
         if let Some(early_files) = &self.shared.early_files {
-            let (fs, removals) = (&*self.shared.fs, self.files.removals());
+            let (fs, removals) = (&*self.shared.fs, self.shared.files.removals());
             let idle = early_files.evict(is_urgent).into_iter();
             let scheduled = idle.map(|path| removals.schedule_delete(fs, &path, Duration::ZERO));
             scheduled.fold(Ok(()), Result::and)?; // the next startup deletes leftovers
         }
-        let mut budget = self.step_budget(self.files.removals().files_due());
+        let mut budget = self.step_budget(self.shared.files.removals().files_due());
         for _ in 0..FILES_PER_STEP {
             let Some(DeletedFile { path, is_reusable }) =
-                self.files.removals().next_file(is_urgent)
+                self.shared.files.removals().next_file(is_urgent)
             else {
                 return self.remove_partitions();
             };
@@ -112,7 +137,7 @@ impl Remover {
                 false => budget.remove(&*self.shared.fs, &path),
             };
             if !matches!(removed, Ok(true)) {
-                self.files.removals().add(path, Duration::ZERO);
+                self.shared.files.removals().add(path, Duration::ZERO);
                 return Ok(removed.map(|_| Step::Backoff)?);
             }
         }
@@ -125,7 +150,7 @@ impl Remover {
         let opened = self.shared.fs.open(path, OpenMode::Read, Caching::Buffered);
         let Ok(bytes) = opened.and_then(|file| file.len()) else { return Ok(false) };
         Ok(self.try_recycle_as_early(path)?
-            || self.files.recycled_segments().offer(
+            || self.shared.files.recycled_segments().offer(
                 path,
                 bytes,
                 self.shared.config.reused_bytes_min,
@@ -145,7 +170,8 @@ impl Remover {
     /// completed several per step.
     fn remove_partitions(&mut self) -> Result<Step, DiskError> {
         for _ in 0..FILES_PER_STEP {
-            let Some(DeletedPartition { log, reusable, names }) = self.partitions().pop_front()
+            let Some(DeletedPartition { log, reusable, names }) =
+                self.requests.partitions.pop_front()
             else {
                 return Ok(Step::Idle);
             };
@@ -159,7 +185,7 @@ impl Remover {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
                 listed => listed.map_err(|error| {
                     let log = Arc::clone(&log);
-                    self.partitions().push_back(DeletedPartition {
+                    self.requests.partitions.push_back(DeletedPartition {
                         log,
                         reusable: Vec::new(),
                         names: Vec::new(),
@@ -177,16 +203,12 @@ impl Remover {
                 Ok(true) => self.on_removed(&log),
                 Ok(false) | Err(_) => {
                     let rest = DeletedPartition { log, reusable: Vec::new(), names };
-                    self.partitions().push_back(rest);
+                    self.requests.partitions.push_back(rest);
                 }
             }
             return Ok(removed.map(|_| Step::Backoff)?);
         }
         Ok(Step::Worked)
-    }
-
-    fn partitions(&self) -> MutexGuard<'_, VecDeque<DeletedPartition>> {
-        lock(&self.shared.deletions)
     }
 
     fn step_budget(&self, waiting: u64) -> DeleteBudget {
@@ -198,9 +220,9 @@ impl Remover {
     fn on_removed(&mut self, log: &LogInner) {
         log.is_deleted.store(true, Ordering::Release);
         self.unreported += 1;
-        if self.unreported >= PARTITIONS_PER_REPORT || self.partitions().is_empty() {
+        if self.unreported >= PARTITIONS_PER_REPORT || self.requests.partitions.is_empty() {
             self.unreported = 0;
-            self.shared.request_log_spills();
+            self.shared.spill.request_checkpoint();
         }
     }
 }

@@ -8,15 +8,20 @@ use std::{
 };
 
 use bytes::Buf as _;
-use tidelog_journal::{checksum::crc32c, error::DiskError};
+use tidelog_journal::{checksum::crc32c, env::FileSystem, error::DiskError};
 use tidelog_types::{Offset, TopicIdPartition, Uuid};
 
 use crate::{
     common::{
+        config::WalConfig,
         error::ReadError,
         fs_ops::{read_file, write_synced},
+        metrics::WalMetrics,
+        paths::checkpoint_dir,
     },
-    shared::state::{LogInner, WalShared},
+    shared::{
+        damage_report::DamageReports, log::LogInner, log_table::LogTable, shutdown::Shutdown,
+    },
     sync,
 };
 
@@ -30,10 +35,21 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 const SURVEY_INTERVAL_MAX: Duration = Duration::from_secs(60);
 const CURSOR_BYTES: usize = 52;
 
+/// The shared parts that the scrub may touch.
+#[derive(Debug)]
+pub(crate) struct ScrubberParts {
+    pub(crate) config: Arc<WalConfig>,
+    pub(crate) fs: Arc<dyn FileSystem>,
+    pub(crate) metrics: Arc<WalMetrics>,
+    pub(crate) logs: Arc<LogTable>,
+    pub(crate) damage: Arc<DamageReports>,
+    pub(crate) shutdown: Arc<Shutdown>,
+}
+
 /// The scrub of one data directory.
 #[derive(Debug)]
 pub struct Scrubber {
-    shared: Arc<WalShared>,
+    shared: ScrubberParts,
     cursor: ScrubCursor,
     stored: Option<ScrubCursor>,
     total_bytes: u64,
@@ -55,7 +71,7 @@ struct ScrubCursor {
 
 impl Scrubber {
     /// Reads the stored cursor, if there is one. `now` is the time since 1970.
-    pub(crate) fn new(shared: Arc<WalShared>, now: Duration) -> Scrubber {
+    pub(crate) fn new(shared: ScrubberParts, now: Duration) -> Scrubber {
         let bytes = read_file(&*shared.fs, &cursor_path(&shared)).ok().flatten();
         let stored = bytes.and_then(|bytes| ScrubCursor::decode(&bytes));
         let cursor = stored.unwrap_or(ScrubCursor { paid_until: now, ..ScrubCursor::default() });
@@ -65,7 +81,7 @@ impl Scrubber {
     /// Does the next read if it is due, at the rate at which a pass takes `interval`. Blocks on the
     /// disk. Returns the delay until the next step.
     pub fn step(&mut self, interval: Duration, now: Duration) -> Duration {
-        if self.shared.is_writer_done() {
+        if self.shared.shutdown.is_writer_done() {
             return DELAY_MAX;
         }
         if now.abs_diff(self.surveyed_at) >= (interval / 10).min(SURVEY_INTERVAL_MAX) {
@@ -93,7 +109,7 @@ impl Scrubber {
         let shared = &self.shared;
         let cursor = self.cursor;
         let sizes =
-            shared.all_logs().into_iter().map(|it| it.segment_bytes.load(Ordering::Acquire));
+            shared.logs.all().into_iter().map(|it| it.segment_bytes.load(Ordering::Acquire));
         self.total_bytes = sizes.sum();
         self.surveyed_at = now;
         let progress = cursor.verified_bytes as f64 / self.total_bytes.max(1) as f64;
@@ -109,13 +125,13 @@ impl Scrubber {
 
     /// Verifies the next batches and returns their size, or `None` if the scrub must wait.
     fn read_next(&mut self) -> Option<u64> {
-        let log = self.shared.logs().get(&self.cursor.id).cloned();
+        let log = self.shared.logs.lock().get(&self.cursor.id).cloned();
         if let Some(log) = log.filter(|_| self.cursor.next < self.cursor.end) {
             return self.read(&log);
         }
         let cursor = &mut self.cursor;
         let later = Bound::Unbounded;
-        let logs = self.shared.logs();
+        let logs = self.shared.logs.lock();
         let log = logs.range((Bound::Excluded(cursor.id), later)).next().map(|it| Arc::clone(it.1));
         drop(logs);
         let Some(log) = log else {
@@ -141,7 +157,8 @@ impl Scrubber {
             return Some(0);
         };
         let read = reader.scrub(from..upper, READ_BYTES);
-        let read = read.inspect_err(|it| self.shared.report_read_error(log, truncation_count, it));
+        let read =
+            read.inspect_err(|it| self.shared.damage.report_read_error(log, truncation_count, it));
         let (next, bytes) = match read {
             Ok((_, 0)) | Err(ReadError::Closed | ReadError::Suspect) => (end, 0),
             Ok(verified) => verified,
@@ -196,8 +213,8 @@ impl ScrubCursor {
     }
 }
 
-fn cursor_path(shared: &WalShared) -> PathBuf {
-    shared.checkpoint_dir().join("scrub")
+fn cursor_path(shared: &ScrubberParts) -> PathBuf {
+    checkpoint_dir(&shared.config.dir).join("scrub")
 }
 
 #[cfg(test)]

@@ -9,18 +9,26 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use tidelog_journal::env::{Caching, OpenMode};
+use tidelog_journal::env::{Caching, FileSystem, OpenMode};
 use tidelog_types::Offset;
 
 use crate::{
-    shared::state::{LogInner, WalShared},
+    shared::{log::LogInner, log_table::LogTable, shutdown::Shutdown},
     threads::Step,
 };
+
+/// The shared parts that the summary loader may touch.
+#[derive(Debug)]
+pub(crate) struct SummaryLoaderParts {
+    pub(crate) fs: Arc<dyn FileSystem>,
+    pub(crate) logs: Arc<LogTable>,
+    pub(crate) shutdown: Arc<Shutdown>,
+}
 
 /// The state of the thread, which ends with its work.
 #[derive(Debug)]
 pub(crate) struct SummaryLoader {
-    shared: Arc<WalShared>,
+    shared: SummaryLoaderParts,
     /// The remaining logs, each with the offset to continue at. The last has the fewest segments.
     remaining: Vec<(Arc<LogInner>, Offset)>,
     /// The logs whose files have not been added up.
@@ -28,10 +36,10 @@ pub(crate) struct SummaryLoader {
 }
 
 impl SummaryLoader {
-    pub(crate) fn new(shared: Arc<WalShared>) -> SummaryLoader {
+    pub(crate) fn new(shared: SummaryLoaderParts) -> SummaryLoader {
         let segments = |log: &LogInner| log.reader().map_or(0, |reader| reader.segment_count());
         let mut remaining = Vec::new();
-        for log in shared.all_logs() {
+        for log in shared.logs.all() {
             // Recovery has read the last segment.
             if segments(&log) > 1 {
                 log.lacks_summaries.store(true, Ordering::Release);
@@ -51,7 +59,7 @@ impl SummaryLoader {
             self.estimate_size(&log);
             return Step::Worked;
         }
-        let next = self.remaining.pop().filter(|_| !self.shared.is_writer_done());
+        let next = self.remaining.pop().filter(|_| !self.shared.shutdown.is_writer_done());
         let Some((log, from)) = next else { return Step::Done };
         match log.reader().and_then(|reader| reader.load_summary(from)) {
             Some(segment) => self.remaining.push((log, segment.base.plus(1))),
@@ -66,7 +74,7 @@ impl SummaryLoader {
     /// The estimate is too high for a recycled file, and lacks what the spill adds meanwhile.
     fn estimate_size(&self, log: &LogInner) {
         let segments = log.reader().map(|it| it.view().segments.clone()).unwrap_or_default();
-        let segments = segments.iter().take_while(|_| !self.shared.is_writer_done());
+        let segments = segments.iter().take_while(|_| !self.shared.shutdown.is_writer_done());
         let files =
             segments.map(|it| self.shared.fs.open(&it.log, OpenMode::Read, Caching::Buffered));
         let bytes = files.flat_map(|file| file?.len()).sum();

@@ -12,7 +12,7 @@ pub(crate) mod report;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
 };
 
 use bytes::Bytes;
@@ -47,7 +47,7 @@ use crate::{
     },
     formats::{
         abort_files,
-        checkpoint::{self, Checkpoint, PartitionEntry},
+        checkpoint::{self, Checkpoint, PartitionEntry, pairing::Pairing},
         frame::{FrameHeader, FrameKind},
         producer_snapshot,
     },
@@ -58,11 +58,9 @@ use crate::{
         },
         wal_directory,
         wal_files::{chain_config, has_space},
+        wal_shared::{RecoveredCounters, WalShared},
     },
-    shared::{
-        damage_report,
-        state::{LogInner, RecoveredCounters, WalShared},
-    },
+    shared::{damage_report, log::LogInner, log_table::LogTable},
     sync,
 };
 #[cfg(not(test))]
@@ -93,6 +91,8 @@ pub(crate) struct Recovery {
     pub(crate) recovered: Recovered,
     /// The number of the checkpoint that recovery wrote.
     pub(crate) checkpoint_number: u64,
+    /// What each checkpoint records about `wal.dir`.
+    pub(crate) pairing: Option<Pairing>,
 }
 
 /// Recovers a directory that this process has locked.
@@ -181,12 +181,20 @@ pub(crate) fn recover(
     let logs = into_logs(replay, &segments);
     metrics.wal_segments.set(pool.live_files().len() as i64);
     metrics.wal_recovery_seconds.observe(sync::elapsed(started).as_secs_f64());
-    let ends = RecoveredCounters { durable_sequence, next_early_file };
-    let mut shared = WalShared::new(config, files, metrics, pool, logs, tombstones, ends);
-    shared.pairing = checkpoint.pairing;
+    let allows_checkpoint_version_4 = written.allows_version_4;
+    let counters =
+        RecoveredCounters { durable_sequence, next_early_file, allows_checkpoint_version_4 };
+    let logs = LogTable::new(logs, tombstones, unknown_suspect);
+    let shared = WalShared::new(config, files, metrics, pool, logs, counters);
     let recovered = Recovered { partitions, replayed_bytes, torn_tail, unknown_suspect };
-    shared.allows_checkpoint_version_4.store(written.allows_version_4, Ordering::Release);
-    Ok(Recovery { shared, chain, segments, recovered, checkpoint_number })
+    Ok(Recovery {
+        shared,
+        chain,
+        segments,
+        recovered,
+        checkpoint_number,
+        pairing: checkpoint.pairing,
+    })
 }
 
 /// Clears the checkpoint's clean-shutdown flag before anything is appended. Returns the newest

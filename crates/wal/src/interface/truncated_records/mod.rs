@@ -20,7 +20,7 @@ use tidelog_journal::{
 use tidelog_types::{LeaderEpoch, Offset, TopicIdPartition, Uuid};
 use tracing::warn;
 
-use crate::{interface::wal::Wal, shared::state::WalShared};
+use crate::interface::{wal::Wal, wal_shared::WalShared};
 
 pub use self::save::{RecordsCopy, SaveTruncatedError, save_truncated};
 

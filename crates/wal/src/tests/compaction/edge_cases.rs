@@ -184,7 +184,7 @@ fn compacted_batches_are_not_served_stale_from_the_tail_cache() {
     (0..60).for_each(|n| write(&mut world, n));
     world.compact().unwrap();
     let Some((node, log, ..)) = world.node.as_mut() else { unreachable!() };
-    let in_memory = node.wal.shared().logs()[&id(0)].state().tail.bytes();
+    let in_memory = node.wal.shared().logs.lock()[&id(0)].state().tail.bytes();
     assert!(in_memory > 0, "what is newer stays in memory");
     assert_eq!(node.wal.shared().budget.used(), (0, in_memory), "all of it is accounted for");
     let read = read_all(node, log, Offset(0));
@@ -231,7 +231,7 @@ fn a_segment_without_records_keeps_the_age_of_those_it_replaces() {
         (from..to).for_each(|n| write(&mut world, n));
         world.compact().unwrap();
         let (node, log, ..) = world.node.as_ref().unwrap();
-        let inner = Arc::clone(&node.wal.shared().logs()[&log.id()]);
+        let inner = Arc::clone(&node.wal.shared().logs.lock()[&log.id()]);
         let segments = inner.reader().unwrap().segment_infos(&files, (None, true)).unwrap();
         assert!(segments.len() > 1, "{segments:?}");
         for segment in segments {
@@ -272,7 +272,7 @@ fn a_read_from_a_hole_before_known_damage_reports_the_damage() {
     let around_hole = batches.windows(2).find(|two| two[0].next_offset() < two[1].base_offset);
     let [before, after] = around_hole.unwrap() else { unreachable!() };
     let range = after.base_offset..after.next_offset();
-    node.wal.shared().all_logs()[0].state().mark_damaged(range.clone());
+    node.wal.shared().logs.all()[0].state().mark_damaged(range.clone());
 
     let read = log.read(before.next_offset(), log.log_end_offset(), 1 << 20, true);
     let Ok(ReadOutcome::Cold(read)) = read else { panic!("the hole is in a segment") };

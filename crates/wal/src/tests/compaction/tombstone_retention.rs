@@ -69,7 +69,7 @@ fn a_dead_replica_holds_a_tombstone_for_a_week_and_its_offset_survives_a_crash()
         assert!(!has_tombstone_after(&mut world, 1));
         assert_eq!((removed_below(&world), waited_seconds(&mut world)), (TOMBSTONE + 1, 0));
         let holes_below =
-            world.node.as_ref().unwrap().0.wal.shared().all_logs()[0].state().holes_below;
+            world.node.as_ref().unwrap().0.wal.shared().logs.all()[0].state().holes_below;
         // Crash twice, because recovery writes a checkpoint before the metadata's feature level is
         // known.
         world.is_finalized = false;

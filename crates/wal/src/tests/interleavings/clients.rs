@@ -197,7 +197,7 @@ impl Client {
 
     /// Waits until the WAL has forgotten the removed log.
     pub(super) fn wait_until_removed(&self) {
-        let is_known = || self.wal.shared().logs().contains_key(&self.log.id());
+        let is_known = || self.wal.shared().logs.lock().contains_key(&self.log.id());
         wait_for("a removal", || (!is_known()).then_some(()));
         self.history().is_removed = true;
     }

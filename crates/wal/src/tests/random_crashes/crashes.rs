@@ -170,7 +170,7 @@ impl World {
         let seal = begun.map(|file| file.first_sequence).min();
         let node = self.node.as_ref().expect("just opened");
         // The last sequence is recovery's own idle frame.
-        let last = node.wal.shared().durable_sequence();
+        let last = node.wal.shared().queue.durable_sequence();
         let kept = seal.map_or(last, |seal| seal.min(last)) - 1;
         trace!(self, "recovered, kept through {kept}: {:?}", node.recovered);
         if self.models.iter().any(|model| model.has_frame_between(kept, self.acknowledged_through))

@@ -52,7 +52,7 @@ use crate::{
         producer_snapshot,
     },
     interface::wal_files::OWNER,
-    shared::state::LogInner,
+    shared::log::LogInner,
 };
 
 /// The reason why a simulated process stopped: a violated guarantee, or a fatal error that may be

@@ -63,7 +63,7 @@ impl World {
             91..=93 => self.advance_log_start(index),
             94 => self.remove(index),
             95..=96 => self.add_again(index),
-            97 => self.node().wal.shared().request_checkpoint(),
+            97 => self.node().wal.shared().spill.request_spill_of_all(),
             _ => {
                 for _ in 0..3 {
                     self.step_writer()?;
@@ -120,11 +120,11 @@ impl World {
     }
 
     fn inner(&mut self, index: usize) -> Arc<LogInner> {
-        Arc::clone(&self.node().wal.shared().logs()[&id(index as i32)])
+        Arc::clone(&self.node().wal.shared().logs.lock()[&id(index as i32)])
     }
 
     pub(super) fn next_sequence(&mut self) -> u64 {
-        self.node().wal.shared().queue().next_sequence
+        self.node().wal.shared().queue.lock().next_sequence
     }
 
     pub(super) fn append(&mut self, index: usize) {
@@ -159,7 +159,7 @@ impl World {
         let stepped = self.node().steppers.writer.step();
         // Everything acknowledged to an observer, and everything that the WAL reports as durable,
         // must survive from now on.
-        let durable = self.node().wal.shared().durable_sequence();
+        let durable = self.node().wal.shared().queue.durable_sequence();
         let mut floor = durable;
         let acks_are_durable = self.fault_mode != FaultMode::PageCache;
         for (index, (_, observer)) in self.logs.iter().filter(|_| acks_are_durable) {

@@ -283,7 +283,7 @@ pub(super) fn by_partition(node: &mut RunningNode) -> Result<ServedByPartition, 
 
 fn read_all(wal: &mut SteppedWal, log: &Log) -> Result<Served, String> {
     let (start, end) = (log.log_start_offset(), log.log_end_offset());
-    let spilled_end = wal.wal().shared().logs()[&log.id()].state().spilled_end.0;
+    let spilled_end = wal.wal().shared().logs.lock()[&log.id()].state().spilled_end.0;
     let mut served = Served { bounds: start.0..end.0, spilled_end, ..Served::default() };
     let mut next = start;
     served.is_suspect = is_suspect(log);

@@ -183,7 +183,7 @@ impl RunningNode {
     }
 
     pub(super) fn spill(&mut self) {
-        self.wal.wal().shared().request_checkpoint();
+        self.wal.wal().shared().spill.request_spill_of_all();
         while self.wal.steppers.spill.step().expect("a disk that works") == Step::Worked {}
     }
 

@@ -9,16 +9,21 @@ mod pass;
 use std::{
     collections::{BTreeMap, VecDeque},
     io,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use tidelog_journal::error::{DiskError, Fatal};
+use tidelog_journal::{
+    env::FileSystem,
+    error::{DiskError, Fatal},
+};
 use tidelog_types::{Offset, TopicIdPartition};
 
 use crate::{
     common::{
         compaction::{BatchRewriter, CleanerConfig, CompactionConfig, CompactionTime},
+        config::WalConfig,
+        metrics::WalMetrics,
         paths::partition_dir,
     },
     decisions::compaction::{
@@ -30,7 +35,18 @@ use crate::{
         file_cache::FileCache,
         segment::{SegmentInfo, roll_tracker},
     },
-    shared::state::{LogInner, WalShared},
+    shared::{
+        abort_reader::AbortReader,
+        damage_report::DamageReports,
+        disk_load::DiskLoad,
+        disk_space::DiskSpace,
+        log::LogInner,
+        log_table::LogTable,
+        mailbox::{Mailbox, Sender},
+        requests::{CleanerRequests, SpillRequests},
+        shutdown::Shutdown,
+        write_queue::WriteQueue,
+    },
     sync,
     threads::{
         Step,
@@ -43,10 +59,29 @@ use crate::{
 /// The most memory for the offset map of a pass that interrupts another, which keeps its own.
 const INTERRUPTING_DEDUPE_BYTES: u64 = 16 << 20;
 
+/// The shared parts that the cleaner may touch.
+#[derive(Debug)]
+pub(crate) struct CleanerParts {
+    pub(crate) config: Arc<WalConfig>,
+    pub(crate) fs: Arc<dyn FileSystem>,
+    pub(crate) metrics: Arc<WalMetrics>,
+    pub(crate) files: Arc<FileCache>,
+    pub(crate) queue: Arc<WriteQueue>,
+    pub(crate) logs: Arc<LogTable>,
+    pub(crate) disk_space: Arc<DiskSpace>,
+    pub(crate) disk_load: Arc<DiskLoad>,
+    pub(crate) damage: Arc<DamageReports>,
+    pub(crate) aborts: AbortReader,
+    pub(crate) shutdown: Arc<Shutdown>,
+    pub(crate) mailbox: Mailbox<CleanerRequests>,
+    pub(crate) spill: Sender<SpillRequests>,
+}
+
 /// The log cleaner's state. Each call to `step` does a bounded amount of work.
 pub(crate) struct Cleaner {
-    shared: Arc<WalShared>,
-    files: Arc<FileCache>,
+    shared: CleanerParts,
+    /// The requests that are not served yet.
+    requests: CleanerRequests,
     rewriter: Arc<dyn BatchRewriter>,
     config: CleanerConfig,
     throttle: Throttle,
@@ -94,14 +129,13 @@ impl CleanerRun {
 
 impl Cleaner {
     pub(crate) fn new(
-        shared: Arc<WalShared>,
-        files: Arc<FileCache>,
+        shared: CleanerParts,
         rewriter: Arc<dyn BatchRewriter>,
         config: CleanerConfig,
     ) -> Cleaner {
         Cleaner {
             shared,
-            files,
+            requests: CleanerRequests::default(),
             rewriter,
             config,
             throttle: Throttle::new(config.io_bytes_per_second),
@@ -118,10 +152,11 @@ impl Cleaner {
 
     /// Does one bounded step of compaction, if there is work and the throttle allows it.
     pub(crate) fn step(&mut self) -> Result<Step, Fatal> {
-        if self.shared.is_writer_done() {
+        if self.shared.shutdown.is_writer_done() {
             return self.stop();
         }
         let began = sync::elapsed(self.started);
+        self.shared.mailbox.receive(&mut self.requests);
         self.observe_load(began);
         self.on_request();
         if self.throttle.is_throttled(began) {
@@ -146,15 +181,16 @@ impl Cleaner {
             self.run = Some(run);
             return Ok(Step::Worked);
         };
-        let stepped = pass.step(&self.context());
+        let swap_outcome = self.requests.swap_outcome.take();
+        let stepped = pass.step(&self.context(), swap_outcome);
         let step = self.handle_progress(&mut run, stepped, began)?;
         self.run = Some(run);
         Ok(step)
     }
 
     fn observe_load(&mut self, now: Duration) {
-        let bytes = self.shared.disk_cost().written_bytes();
-        self.throttle.observe_writes(self.shared.durable_sequence(), bytes, now);
+        let bytes = self.shared.disk_load.cost().written_bytes();
+        self.throttle.observe_writes(self.shared.queue.durable_sequence(), bytes, now);
     }
 
     /// Takes a request for a run. If a pass over a user's topic is in progress, the internal topics
@@ -164,13 +200,13 @@ impl Cleaner {
         if pass.is_some_and(CleanerPass::is_swapping) {
             return;
         }
-        let Some(time) = self.shared.take_compaction() else { return };
+        let Some(time) = self.requests.compaction.take() else { return };
         self.requested = Some(time);
         if self.run.is_some() {
             self.export_delay(time);
         }
         if pass.is_some_and(|pass| !pass.log.settings().is_internal) {
-            let mut due = VecDeque::from(self.shared.all_logs());
+            let mut due = VecDeque::from(self.shared.logs.all());
             due.retain(|log| log.settings().is_internal && self.is_due(log, time.expiry_ms));
             let began = sync::elapsed(self.started);
             assert!(self.interrupted.is_none(), "a compaction run was interrupted twice");
@@ -214,7 +250,7 @@ impl Cleaner {
         drop(pass);
         if is_removed {
             // The deletion of this log's files was waiting for the pass to end.
-            self.shared.request_log_spills();
+            self.shared.spill.request_checkpoint();
         }
         Ok(Step::Worked)
     }
@@ -246,7 +282,7 @@ impl Cleaner {
             }
             PassError::Unreadable(error) => {
                 metrics.cleaner_failures.inc();
-                self.shared.report_read_error(&pass.log, pass.truncation_count, error);
+                self.shared.damage.report_read_error(&pass.log, pass.truncation_count, error);
                 let replacement_count = pass.truncation_count + pass.log.state().repair_count;
                 self.uncleanable.insert(pass.log.id, replacement_count);
                 metrics.cleaner_uncleanable.set(self.uncleanable.len() as i64);
@@ -293,10 +329,10 @@ impl Cleaner {
         let mut max_ratio = 0.0_f64;
         let mut backlog = 0_u64;
         let mut sealing = Vec::new();
-        for log in self.shared.all_logs() {
+        for log in self.shared.logs.all() {
             let Some(limits) = self.config_if_cleanable(&log) else { continue };
             let sealed_end = sealed_end(&log);
-            let is_rolling = self.request_spill_if_rolling(&log);
+            let is_rolling = self.would_spill_roll(&log);
             if self.request_seal_if_overdue(&log, &limits, time.expiry_ms) || is_rolling {
                 sealing.push((log.id, sealed_end));
             }
@@ -311,7 +347,7 @@ impl Cleaner {
             }
         }
         if !sealing.is_empty() {
-            self.shared.request_log_spills(); // one request for all logs
+            self.shared.spill.send(SpillRequests::of_logs(sealing.iter().map(|(id, _)| *id)));
         }
         self.throttle.on_scan(backlog);
         due.sort_by(|(a, _), (b, _)| b.total_cmp(a));
@@ -329,7 +365,7 @@ impl Cleaner {
         assert!(run.pass.is_none() && run.due.is_empty(), "a compaction run paused with work left");
         let now_ms = run.time_at(sync::elapsed(self.started)).expiry_ms;
         run.sealing.retain(|(id, earlier_end)| {
-            let Some(log) = self.shared.logs().get(id).cloned() else { return false };
+            let Some(log) = self.shared.logs.lock().get(id).cloned() else { return false };
             let sealed_end = sealed_end(&log);
             let is_sealed = *earlier_end < sealed_end && sealed_end <= log.state().spilled_end;
             if is_sealed && self.is_due(&log, now_ms) {
@@ -351,7 +387,7 @@ impl Cleaner {
 
     /// Drops logs from the uncleanable set once they have been deleted, truncated or repaired.
     fn prune_uncleanable(&mut self) {
-        let logs = self.shared.logs();
+        let logs = self.shared.logs.lock();
         let is_same = |log: &Arc<LogInner>, count| {
             !log.is_removed() && log.state().replacement_count() == count
         };
@@ -364,7 +400,7 @@ impl Cleaner {
     /// here count, because only a leader learns promptly that a replica has caught up.
     fn measure_tombstone_wait(&mut self, now_ms: i64) {
         self.waiting.retain(|id, waiting| {
-            let log = self.shared.logs().get(id).cloned();
+            let log = self.shared.logs.lock().get(id).cloned();
             log.and_then(|log| log.observer()).is_some_and(|observer| {
                 observer.is_leader()
                     && observer.replica_progress().replicated_below <= waiting.last_offset
@@ -387,7 +423,7 @@ impl Cleaner {
         if pass.is_none() {
             // A concurrent deletion may have seen the `is_cleaning` flag of the aborted pass and be
             // waiting for it to clear.
-            self.shared.request_log_spills();
+            self.shared.spill.request_checkpoint();
         }
         pass
     }
@@ -398,7 +434,7 @@ impl Cleaner {
         limits: &CompactionConfig,
         now_ms: i64,
     ) -> Option<DirtyLog> {
-        find_dirty_range(log, &self.files, limits, now_ms).unwrap_or_else(|error| {
+        find_dirty_range(log, &self.shared.files, limits, now_ms).unwrap_or_else(|error| {
             self.shared.metrics.cleaner_failures.inc();
             tracing::warn!(
                 partition = self.shared.config.names.partition(log.id),
@@ -415,9 +451,9 @@ impl Cleaner {
         log.settings().compaction.filter(|_| !is_excluded)
     }
 
-    /// Marks the log for a spill if its unspilled batches would roll the active segment, so that
-    /// this run can compact that segment. Returns whether the spill thread must be notified.
-    fn request_spill_if_rolling(&self, log: &LogInner) -> bool {
+    /// Returns whether the log's unspilled batches would roll the active segment. After a spill,
+    /// this run can then compact that segment.
+    fn would_spill_roll(&self, log: &LogInner) -> bool {
         if log.state().tail.unspilled().next().is_none() {
             return false;
         }
@@ -425,23 +461,16 @@ impl Cleaner {
         let settings = log.settings().into();
         // A read error is ignored here; the next run tries again.
         let Ok(mut roll_tracker) =
-            roll_tracker(log.reader().as_deref(), &self.files, &dir, &settings)
+            roll_tracker(log.reader().as_deref(), &self.shared.files, &dir, &settings)
         else {
             return false;
         };
-        let would_roll = {
-            let state = log.state();
-            roll_tracker.would_roll(state.tail.unspilled().map(|entry| entry.entry.batch_header()))
-        };
-        if would_roll {
-            log.is_spill_wanted.store(true, Ordering::Release);
-        }
-        would_roll
+        let state = log.state();
+        roll_tracker.would_roll(state.tail.unspilled().map(|entry| entry.entry.batch_header()))
     }
 
-    /// Marks the log for a spill that seals its active segment, if a record there or in the tail
-    /// cache has exceeded `max.compaction.lag.ms`. Returns whether the spill thread must be
-    /// notified.
+    /// Makes the log's next spill seal its active segment, if a record there or in the tail cache
+    /// has exceeded `max.compaction.lag.ms`. Returns whether the caller must request that spill.
     fn request_seal_if_overdue(
         &self,
         log: &LogInner,
@@ -452,7 +481,8 @@ impl Cleaner {
             return false;
         }
         // The check for a dirty range reports a read error.
-        let active_ms = log.reader().and_then(|reader| reader.active_since_ms(&self.files).ok()?);
+        let active_ms =
+            log.reader().and_then(|reader| reader.active_since_ms(&self.shared.files).ok()?);
         let mut state = log.state();
         let active_ms = active_ms.filter(|_| state.clean_below < state.spilled_end);
         let unspilled = state.tail.unspilled().next().map(|first| first.entry.batch_header());
@@ -461,13 +491,12 @@ impl Cleaner {
         let is_overdue = times.any(|ms| now_ms.saturating_sub(ms) > limits.max_lag_ms);
         if is_overdue {
             state.is_seal_wanted = true;
-            log.is_spill_wanted.store(true, Ordering::Release);
         }
         is_overdue
     }
 
     fn context(&self) -> PassContext<'_> {
-        PassContext { shared: &self.shared, files: &self.files, rewriter: &*self.rewriter }
+        PassContext { shared: &self.shared, rewriter: &*self.rewriter }
     }
 }
 

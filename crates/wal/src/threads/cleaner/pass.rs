@@ -34,15 +34,13 @@ use crate::{
         segment_selection::{DirtyRange, SegmentGroup, groups},
         transactions::{AbortedRanges, UnendedTransactions},
     },
-    files::{
-        file_cache::FileCache,
-        segment::{CompactedSegment, CompactedWriter, SegmentInfo, SegmentReader},
-    },
+    files::segment::{CompactedSegment, CompactedWriter, SegmentInfo, SegmentReader},
     formats::batches::batches_in,
     shared::{
-        abort_reader,
-        state::{LogInner, SwapJob, SwapOutcome, WalShared},
+        log::LogInner,
+        requests::{SpillRequests, SwapJob, SwapOutcome},
     },
+    threads::cleaner::CleanerParts,
 };
 
 /// The most bytes read in one step.
@@ -53,8 +51,8 @@ const KEYS_AT_ONCE: usize = if cfg!(test) { 2 } else { 1024 };
 
 /// The cleaner's shared resources, borrowed for one step of a pass.
 pub(super) struct PassContext<'a> {
-    pub(super) shared: &'a WalShared,
-    pub(super) files: &'a Arc<FileCache>,
+    pub(super) shared: &'a CleanerParts,
+
     pub(super) rewriter: &'a dyn BatchRewriter,
 }
 
@@ -257,8 +255,13 @@ impl CleanerPass {
         (!pass.log.is_removed()).then_some(pass)
     }
 
-    /// Runs one step of the current stage.
-    pub(super) fn step(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
+    /// Runs one step of the current stage. `swap_outcome` is the spill thread's response, if it has
+    /// arrived.
+    pub(super) fn step(
+        &mut self,
+        context: &PassContext<'_>,
+        swap_outcome: Option<SwapOutcome>,
+    ) -> Result<PassProgress, PassError> {
         // the swap outcome reports changes
         if !self.is_swapping()
             && (self.log.is_removed() || self.log.state().truncation_count != self.truncation_count)
@@ -270,7 +273,7 @@ impl CleanerPass {
             PassStage::BuildingOffsetMap => self.build_offset_map(context),
             PassStage::AwaitingCheckpoint => self.await_checkpoint(context),
             PassStage::Writing(writing) => self.write(writing, context),
-            PassStage::AwaitingSwap => self.await_swap(context),
+            PassStage::AwaitingSwap => self.await_swap(swap_outcome, context),
         }
     }
 
@@ -302,11 +305,11 @@ impl CleanerPass {
         upper: Offset,
         context: &PassContext<'_>,
     ) -> Result<(Vec<Entry>, u64), PassError> {
-        let max_bytes = context.shared.background_bytes_max().min(STEP_BYTES) as usize;
+        let max_bytes = context.shared.disk_load.background_bytes_max().min(STEP_BYTES) as usize;
         let (batches, bytes) = read(&self.reader, from, upper, max_bytes)?;
         let end = batches.last().map_or(from, |last| last.batch_header().next_offset());
         let StableAborts { recent, files, .. } = &self.all_aborts;
-        let mut aborts = abort_reader::read(context.shared, &self.log, files, &(from..end))?;
+        let mut aborts = context.shared.aborts.read(&self.log, files, &(from..end))?;
         aborts.extend(recent.iter().filter(|abort| abort.overlaps(&(from..end))));
         // A file that was rebuilt after retention deleted these batches lacks their transactions.
         if from < self.reader.start_offset() {
@@ -379,7 +382,7 @@ impl CleanerPass {
             }
             state.expect_holes(last.end);
         }
-        context.shared.request_spill_of(&self.log);
+        context.shared.spill.request_spill_of(&self.log);
         self.stage = PassStage::AwaitingCheckpoint;
         Ok(PassProgress::Worked(0))
     }
@@ -408,7 +411,8 @@ impl CleanerPass {
         self.check_space(group, &dir, context)?;
         let interval_bytes = self.log.settings().index_interval();
         let (base, end) = (group.base, group.end);
-        let writer = CompactedWriter::create(context.files, &dir, base, end, interval_bytes)?;
+        let writer =
+            CompactedWriter::create(&context.shared.files, &dir, base, end, interval_bytes)?;
         let next = base.max(start);
         let has_changed =
             self.segments.iter().all(|segment| segment.base != base || segment.end != end);
@@ -435,7 +439,7 @@ impl CleanerPass {
         let reserve = 2 * context.shared.config.file_bytes;
         // If the file system does not report free space, just try the write.
         let free = context.shared.fs.free_bytes(dir).unwrap_or(u64::MAX);
-        match context.shared.is_disk_full() || free < needed.saturating_add(reserve) {
+        match context.shared.disk_space.is_full() || free < needed.saturating_add(reserve) {
             true => Err(DiskError::DiskFull { path: dir.to_owned() }.into()),
             false => Ok(()),
         }
@@ -455,7 +459,7 @@ impl CleanerPass {
             return self.request_swap(*writing, context);
         }
         let before = writing.writer.bytes();
-        let done = match context.shared.is_disk_full() {
+        let done = match context.shared.disk_space.is_full() {
             true => Err(DiskError::DiskFull { path: context.shared.config.dir.clone() }.into()),
             false => self.write_some(&mut writing, context),
         };
@@ -476,7 +480,7 @@ impl CleanerPass {
     ) -> Result<u64, PassError> {
         let end = writing.group.end;
         let (batches, bytes) = self.read_step(writing.next, end, context)?;
-        let in_flight_max = context.shared.background_bytes_max();
+        let in_flight_max = context.shared.disk_load.background_bytes_max();
         for batch in batches {
             let batch_header = batch.batch_header();
             let ends_segment = batch_header.next_offset() == end;
@@ -652,7 +656,7 @@ impl CleanerPass {
         }
         if state.tombstones_removed_below < removed_below {
             state.on_tombstones_removed(removed_below);
-            context.shared.request_spill_of(&self.log);
+            context.shared.spill.request_spill_of(&self.log);
         }
         state.entry.tombstones_removed_below >= removed_below
     }
@@ -668,13 +672,18 @@ impl CleanerPass {
         }
         let compacted: CompactedSegment = writing.writer.finish()?;
         let (log, truncation_count) = (Arc::clone(&self.log), self.truncation_count);
-        context.shared.request_swap(SwapJob { log, truncation_count, compacted });
+        let swap = Some(SwapJob { log, truncation_count, compacted });
+        context.shared.spill.send(SpillRequests { swap, ..Default::default() });
         self.stage = PassStage::AwaitingSwap;
         Ok(PassProgress::Worked(0))
     }
 
-    fn await_swap(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
-        match context.shared.take_swap_outcome() {
+    fn await_swap(
+        &mut self,
+        outcome: Option<SwapOutcome>,
+        context: &PassContext<'_>,
+    ) -> Result<PassProgress, PassError> {
+        match outcome {
             None => {
                 self.stage = PassStage::AwaitingSwap;
                 Ok(PassProgress::Waiting)
@@ -690,7 +699,7 @@ impl CleanerPass {
         if state.truncation_count == self.truncation_count && self.end <= state.holes_below {
             state.on_cleaned(self.end);
             state.is_snapshot_wanted |= self.wants_snapshot;
-            context.shared.request_spill_of(&self.log);
+            context.shared.spill.request_spill_of(&self.log);
         }
         PassProgress::Done
     }

@@ -10,7 +10,7 @@ use std::{
 use tidelog_types::{Entry, Offset};
 
 use crate::{
-    common::error::ReadError,
+    common::{config::WalConfig, error::ReadError, metrics::WalMetrics},
     decisions::{
         log_state::{LogState, clear_damage},
         read_ahead::ReadStreams,
@@ -24,10 +24,15 @@ use crate::{
         },
     },
     shared::{
-        abort_reader,
+        abort_reader::AbortReader,
         cold_read::{ColdRead, SendableBatches},
-        read_jobs::ColdJob,
-        state::{LogInner, WalShared},
+        damage_report::DamageReports,
+        disk_load::DiskLoad,
+        log::LogInner,
+        log_table::LogTable,
+        mailbox::Sender,
+        read_jobs::{ColdJob, ReadJobs},
+        requests::SpillRequests,
     },
     sync::{self, AtomicU32, lock},
     threads::Step,
@@ -43,25 +48,38 @@ const EMPTY_READS_MAX: u32 = 1000;
 /// The number of idle steps, about a second each, after which the read buffers are freed.
 const IDLE_STEPS_MAX: u32 = 3;
 
+/// The shared parts that the readers may touch.
+#[derive(Debug)]
+pub(crate) struct ReaderParts {
+    pub(crate) config: Arc<WalConfig>,
+    pub(crate) metrics: Arc<WalMetrics>,
+    pub(crate) files: Arc<FileCache>,
+    pub(crate) logs: Arc<LogTable>,
+    pub(crate) disk_load: Arc<DiskLoad>,
+    pub(crate) damage: Arc<DamageReports>,
+    pub(crate) aborts: AbortReader,
+    pub(crate) read_jobs: Arc<ReadJobs>,
+    pub(crate) spill: Sender<SpillRequests>,
+}
+
 /// What the threads that read segment files share.
 #[derive(Debug)]
 pub(crate) struct ColdReader {
-    pub(super) shared: Arc<WalShared>,
-    files: Arc<FileCache>,
+    pub(super) shared: ReaderParts,
     streams: Mutex<ReadStreams<FileRegion>>,
     idle_steps: AtomicU32,
 }
 
 impl ColdReader {
-    pub(crate) fn new(shared: Arc<WalShared>, files: Arc<FileCache>) -> ColdReader {
-        ColdReader { shared, files, streams: Mutex::default(), idle_steps: AtomicU32::new(0) }
+    pub(crate) fn new(shared: ReaderParts) -> ColdReader {
+        ColdReader { shared, streams: Mutex::default(), idle_steps: AtomicU32::new(0) }
     }
 
     /// Runs a job, which may have `share_bytes` in flight on a remote disk.
     pub(super) fn run(&self, job: ColdJob, share_bytes: u64) {
         self.idle_steps.store(0, Relaxed);
-        self.files.set_remote(self.shared.disk_cost().is_remote());
-        self.files.set_read_share(share_bytes);
+        self.shared.files.set_remote(self.shared.disk_load.cost().is_remote());
+        self.shared.files.set_read_share(share_bytes);
         match job {
             job if job.is_abandoned() => {}
             ColdJob::Read { log, read, done } => {
@@ -72,14 +90,14 @@ impl ColdReader {
                 let truncation_count = log.state().truncation_count;
                 let found = find_by_timestamp(&log, timestamp_ms, from, upper);
                 done.done(found.inspect_err(|error| {
-                    self.shared.report_read_error(&log, truncation_count, error)
+                    self.shared.damage.report_read_error(&log, truncation_count, error)
                 }));
             }
             ColdJob::FindMaxTimestamp { log, from, upper, done } => {
                 let truncation_count = log.state().truncation_count;
                 let found = find_max_timestamp(&log, from, upper);
                 done.done(found.inspect_err(|error| {
-                    self.shared.report_read_error(&log, truncation_count, error)
+                    self.shared.damage.report_read_error(&log, truncation_count, error)
                 }));
             }
         }
@@ -88,8 +106,10 @@ impl ColdReader {
     fn read_sendable(&self, log: &LogInner, read: &ColdRead) -> Result<SendableBatches, ReadError> {
         let truncation_count = log.state().truncation_count;
         let offsets = read.from..read.upper;
-        let mut aborts = abort_reader::read(&self.shared, log, &read.abort_files, &offsets)
-            .inspect_err(|error| self.shared.report_read_error(log, truncation_count, error))?;
+        let mut aborts =
+            self.shared.aborts.read(log, &read.abort_files, &offsets).inspect_err(|error| {
+                self.shared.damage.report_read_error(log, truncation_count, error)
+            })?;
         let SegmentRead { chunks, file, next, .. } = self.read(log, read, read.allows_sendfile)?;
         // After an unclean election, these may be other records than the caller's aborts describe.
         let is_truncated = log.state().truncation_count != read.truncation_count;
@@ -117,7 +137,7 @@ impl ColdReader {
         let allows_sendfile = allows_sendfile && damage.is_none();
         let result = self
             .read_segments(log, read, allows_sendfile)
-            .inspect_err(|e| self.shared.report_read_error(log, truncation_count, e));
+            .inspect_err(|e| self.shared.damage.report_read_error(log, truncation_count, e));
         // A read stops before known damage. If only a compaction hole lies in between, an empty
         // result would keep the reader at this offset for ever.
         let is_in_hole = read.at_least_one && result.as_ref().is_ok_and(|it| it.bytes() == 0);
@@ -170,13 +190,14 @@ impl ColdReader {
         let Some(due) = lock(&self.streams).take_due() else {
             let idle_steps = self.idle_steps.fetch_add(1, Relaxed);
             if idle_steps >= IDLE_STEPS_MAX && lock(&self.streams).clear() {
-                self.files.buffers().clear();
+                self.shared.files.buffers().clear();
             }
             return Step::Idle;
         };
-        let log = self.shared.logs().get(&due.id).cloned();
+        let log = self.shared.logs.lock().get(&due.id).cloned();
         let reader = log.filter(|log| !log.is_removed()).and_then(|log| log.reader());
-        let max_bytes = due.max_bytes.min(AHEAD_BYTES_MAX).min(self.shared.background_bytes_max());
+        let max_bytes =
+            due.max_bytes.min(AHEAD_BYTES_MAX).min(self.shared.disk_load.background_bytes_max());
         if let Some(region) = reader.and_then(|reader| reader.read_ahead(due.from, max_bytes)) {
             self.shared.metrics.read_ahead_bytes.inc_by(region.bytes.len() as u64);
             lock(&self.streams).store(&due, region);
@@ -199,7 +220,7 @@ impl ColdReader {
             return;
         }
         drop(state);
-        self.shared.request_checkpoint();
+        self.shared.spill.request_spill_of_all();
         tracing::info!(
             partition = self.shared.config.names.partition(log.id),
             first_offset = intact.start.0,

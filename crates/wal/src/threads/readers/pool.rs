@@ -13,7 +13,7 @@ use crate::{
 impl ColdReader {
     /// Runs jobs until the WAL closes, on this thread and on others with its name and priority.
     pub(crate) fn serve(&self) {
-        lock(&self.shared.readers.state).threads = 1;
+        lock(&self.shared.read_jobs.state).threads = 1;
         sync::run_pool(&|spawn| self.work(spawn));
     }
 
@@ -24,17 +24,17 @@ impl ColdReader {
     }
 
     fn work(&self, spawn: &dyn Fn() -> io::Result<()>) {
-        let readers = &self.shared.readers;
+        let read_jobs = &self.shared.read_jobs;
         let add_thread = || {
             // At the system's limit on threads, those that exist run the jobs.
             if spawn().is_err() {
-                lock(&readers.state).threads -= 1;
+                lock(&read_jobs.state).threads -= 1;
             }
         };
         loop {
             match self.run_next(add_thread) {
                 Step::Worked => {}
-                Step::Idle if readers.wait(self.shared.read_limits()) => {}
+                Step::Idle if read_jobs.wait(read_jobs.limits()) => {}
                 _ => return,
             }
         }
@@ -42,8 +42,9 @@ impl ColdReader {
 
     /// Calls `add_thread` before a job that leaves no thread for the next one.
     fn run_next(&self, add_thread: impl FnOnce()) -> Step {
-        let (readers, limits) = (&self.shared.readers, self.shared.read_limits());
-        let mut state = lock(&readers.state);
+        let read_jobs = &self.shared.read_jobs;
+        let limits = read_jobs.limits();
+        let mut state = lock(&read_jobs.state);
         let Some((permit, read)) = state.queue.start(limits, sync::now()) else {
             return self.use_idle_time(state);
         };
@@ -51,16 +52,16 @@ impl ColdReader {
         let is_last_thread = state.threads == jobs - state.queue.waiting();
         let adds_thread = is_last_thread && state.threads < limits.threads;
         state.threads += usize::from(adds_thread);
-        readers.unlock_and_wake(state, limits);
+        read_jobs.unlock_and_wake(state, limits);
         if adds_thread {
             add_thread();
         }
         if permit.mode == ReadMode::IfCached && !read.job.is_cached() {
-            lock(&readers.state).queue.push_uncached(read);
+            lock(&read_jobs.state).queue.push_uncached(read);
         } else {
             self.run(read.job, limits.bytes / jobs.min(limits.threads) as u64);
         }
-        lock(&readers.state).queue.finish(permit, sync::now());
+        lock(&read_jobs.state).queue.finish(permit, sync::now());
         Step::Worked
     }
 
@@ -71,7 +72,7 @@ impl ColdReader {
         let Some(permit) = state.queue.start_ahead(sync::now()) else { return Step::Idle };
         drop(state);
         let step = self.read_ahead();
-        lock(&self.shared.readers.state).queue.finish(permit, sync::now());
+        lock(&self.shared.read_jobs.state).queue.finish(permit, sync::now());
         step
     }
 }

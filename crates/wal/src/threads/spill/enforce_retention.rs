@@ -28,7 +28,10 @@ use crate::{
     common::{config::LogSettings, fs_ops::SegmentError, paths::partition_dir},
     decisions::retention::{RetentionCheck, removable_below},
     files::segment::{RollTracker, SegmentAge, Segments, roll_tracker},
-    shared::{requests::DeletedPartition, state::LogInner},
+    shared::{
+        log::LogInner,
+        requests::{DeletedPartition, RemoverRequests},
+    },
     sync::lock,
 };
 
@@ -71,13 +74,13 @@ impl Spill {
     pub(super) fn step_retention(&mut self) -> bool {
         // A scan in progress finishes with its own time, and the request is dropped, unless it
         // covers more logs.
-        if let Some(check) = self.shared.take_retention()
+        if let Some(check) = self.requests.retention.take()
             && self
                 .retention_scan
                 .as_ref()
                 .is_none_or(|it| it.check.is_for_holds && !check.is_for_holds)
         {
-            let mut remaining = VecDeque::from(self.shared.all_logs());
+            let mut remaining = VecDeque::from(self.shared.logs.all());
             remaining.retain(|log| !check.is_for_holds || log.settings().hold_cap.is_some());
             let (remaining, deferred) = remaining.into_iter().partition(|log| log.has_summaries());
             self.retention_scan = Some(RetentionScan { check, remaining });
@@ -126,7 +129,8 @@ impl Spill {
                 .hold_cap
                 .and_then(|cap| Some(Hold { from: log.observer()?.held_from()?, cap }));
             if hold.is_some_and(|hold| log_end.unspilled.has_expired(hold.from, limits, now_ms)) {
-                self.shared.request_spill_of(log); // the cap counts from the time of their file
+                // The cap counts from the time of their file.
+                self.shared.mailbox.request_spill_of(log);
             }
             let check = |limits| removable(segments, &log_end, limits, hold, &settings, now_ms);
             let spared = settings.restored_ms.map(|restored_ms| {
@@ -170,8 +174,10 @@ impl Spill {
     /// leader, but on a full disk it doesn't fetch, so it never learns the leader's log start.
     fn limits_of(&self, log: &LogInner, settings: &LogSettings) -> RetentionLimits {
         let is_leader = log.observer().is_some_and(|observer| observer.is_leader());
-        let applies = is_leader || settings.hold_cap.is_none() || self.shared.is_data_disk_full();
-        let applies_time = is_leader || settings.is_tiered || self.shared.is_disk_full();
+        let applies = is_leader
+            || settings.hold_cap.is_none()
+            || self.shared.disk_space.is_data_volume_full();
+        let applies_time = is_leader || settings.is_tiered || self.shared.disk_space.is_full();
         RetentionLimits {
             retention_ms: if applies && applies_time { settings.retention_ms } else { -1 },
             retention_bytes: if applies { settings.retention_bytes } else { -1 },
@@ -184,7 +190,7 @@ impl Spill {
         let is_needed = log.state().tail.unspilled().next().is_some();
         let reader = log.reader().filter(|_| is_needed);
         let dir = partition_dir(&self.shared.config, log.id);
-        roll_tracker(reader.as_deref(), &self.files, &dir, &log.settings().into())
+        roll_tracker(reader.as_deref(), &self.shared.files, &dir, &log.settings().into())
     }
 
     fn raise_log_start(&self, log: &Arc<LogInner>, snapshot: &LogEndSnapshot, to: Offset) {
@@ -207,8 +213,8 @@ impl Spill {
             log_start = to.0,
             "retention advanced the log start offset"
         );
-        self.shared.wait_for_log_start(log, to, Box::new(|| {}));
-        self.shared.request_spill_of(log);
+        self.shared.logs.wait_for_log_start(log, to, Box::new(|| {}));
+        self.shared.mailbox.request_spill_of(log);
     }
 
     /// Returns whether a checkpoint alone, without a spill, would allow files to be deleted.
@@ -220,17 +226,17 @@ impl Spill {
                 state.segment_truncation.is_some() && !state.has_pending_truncation()
             }
         };
-        !self.shared.is_writer_done()
+        !self.shared.shutdown.is_writer_done()
             && (self.has_undropped
-                || self.shared.has_log_start_waits()
-                || self.shared.all_logs().iter().any(frees_files))
+                || self.shared.logs.has_log_start_waits()
+                || self.shared.logs.all().iter().any(frees_files))
     }
 
     /// Truncates the batches that a pass wrote before the disk filled up. They will be written
     /// again anyway, and they occupy space needed for the checkpoint that lets other files be
     /// deleted.
     pub(super) fn undo_partial_spill(&mut self) -> Result<(), Fatal> {
-        for log in self.shared.all_logs() {
+        for log in self.shared.logs.all() {
             let Some(segments) = self.segments.get_mut(&log.id) else { continue };
             let (spilled_end, is_truncating) = {
                 let state = log.state();
@@ -293,7 +299,7 @@ impl Spill {
             self.shared.metrics.dropped_bytes.inc_by(bytes);
             if to < log_start {
                 self.has_undropped = true;
-                self.shared.request_log_spills();
+                self.shared.mailbox.request_checkpoint();
                 break;
             }
         }
@@ -309,9 +315,9 @@ impl Spill {
         pass: &SpillPass,
     ) -> Result<(), DiskError> {
         fence(Ordering::SeqCst);
-        let is_ahead = self.shared.removal_ahead.load(Ordering::SeqCst);
-        if is_ahead && self.shared.durable_sequence() > tombstone_sequence {
-            self.shared.request_log_spills(); // the writer may have missed the flag
+        let is_ahead = self.shared.queue.removal_ahead.load(Ordering::SeqCst);
+        if is_ahead && self.shared.queue.durable_sequence() > tombstone_sequence {
+            self.shared.mailbox.request_checkpoint(); // the writer may have missed the flag
         }
         for id in ids {
             let log = &pass.logs[id];
@@ -323,8 +329,8 @@ impl Spill {
             }
             if !log.begin_deleting() {
                 if log.is_deleted() {
-                    lock(&self.shared.tombstones).insert(*id, tombstone_sequence);
-                    self.shared.logs().remove(id);
+                    lock(&self.shared.logs.tombstones).insert(*id, tombstone_sequence);
+                    self.shared.logs.lock().remove(id);
                 }
                 continue;
             }
@@ -350,11 +356,9 @@ impl Spill {
             });
             let reusable = segments.map(Segments::abandon).unwrap_or_default();
             let log = Arc::clone(log);
-            lock(&self.shared.deletions).push_back(DeletedPartition {
-                log,
-                reusable,
-                names: Vec::new(),
-            });
+            let partitions =
+                VecDeque::from([DeletedPartition { log, reusable, names: Vec::new() }]);
+            self.shared.remover.send(RemoverRequests { partitions });
         }
         Ok(())
     }

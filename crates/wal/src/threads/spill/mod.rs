@@ -23,7 +23,11 @@ use std::{
     time::Instant,
 };
 
-use tidelog_journal::error::{DiskError, Fatal};
+use tidelog_journal::{
+    chain::FilePool,
+    env::FileSystem,
+    error::{DiskError, Fatal},
+};
 use tidelog_types::{Offset, TopicIdPartition};
 
 use self::{
@@ -33,7 +37,12 @@ use self::{
     write_combined_snapshot::CombinedFiles,
 };
 use crate::{
-    common::{config::Durability, observer::Snapshot},
+    common::{
+        config::{Durability, WalConfig},
+        metrics::WalMetrics,
+        observer::Snapshot,
+        paths::checkpoint_dir,
+    },
     decisions::{
         log_state::SegmentTruncation,
         spill_pace::SpillPace,
@@ -42,9 +51,25 @@ use crate::{
             SpillEffect, SpilledBatches, TakenSnapshot, up_to_checkpoint,
         },
     },
-    files::{early_segments::EarlyFile, file_cache::FileCache, segment::Segments},
-    formats::checkpoint::Checkpoint,
-    shared::state::{DiskUser, LogInner, WalShared},
+    files::{
+        early_segments::{EarlyFile, EarlyFilePool},
+        file_cache::FileCache,
+        segment::Segments,
+    },
+    formats::checkpoint::{Checkpoint, pairing::Pairing},
+    shared::{
+        direct_io_buffers::TailStaging,
+        disk_load::DiskLoad,
+        disk_space::{DiskSpace, DiskUser},
+        log::LogInner,
+        log_table::LogTable,
+        mailbox::{Mailbox, Sender},
+        memory_reservations::MemoryBudget,
+        requests::{CleanerRequests, RemoverRequests, SpillRequests, WriterRequests},
+        shutdown::Shutdown,
+        spill_status::SpillStatus,
+        write_queue::WriteQueue,
+    },
     sync::{self, lock},
     threads::Step,
 };
@@ -59,11 +84,37 @@ use crate::tests::planted_bugs::{
     checkpoint_partition, from_checkpoint_on, list_combined_snapshot,
 };
 
+/// The shared parts that the spill thread may touch.
+#[derive(Debug)]
+pub(crate) struct SpillParts {
+    pub(crate) config: Arc<WalConfig>,
+    pub(crate) fs: Arc<dyn FileSystem>,
+    pub(crate) metrics: Arc<WalMetrics>,
+    pub(crate) files: Arc<FileCache>,
+    pub(crate) pool: Arc<FilePool>,
+    pub(crate) early_files: Option<Arc<EarlyFilePool>>,
+    pub(crate) staging: Arc<TailStaging>,
+    pub(crate) budget: Arc<MemoryBudget>,
+    pub(crate) queue: Arc<WriteQueue>,
+    pub(crate) logs: Arc<LogTable>,
+    pub(crate) disk_space: Arc<DiskSpace>,
+    pub(crate) disk_load: Arc<DiskLoad>,
+    pub(crate) spill_status: Arc<SpillStatus>,
+    pub(crate) shutdown: Arc<Shutdown>,
+    pub(crate) mailbox: Mailbox<SpillRequests>,
+    pub(crate) writer: Sender<WriterRequests>,
+    pub(crate) preallocator: Sender<()>,
+    pub(crate) remover: Sender<RemoverRequests>,
+    pub(crate) cleaner: Sender<CleanerRequests>,
+}
+
 /// The state of the spill thread.
 #[derive(Debug)]
 pub(crate) struct Spill {
-    shared: Arc<WalShared>,
-    files: Arc<FileCache>,
+    shared: Arc<SpillParts>,
+    /// The requests that are not served yet. Here the thread also adds those of its own that must
+    /// not wake it, such as the retry after a full disk.
+    requests: SpillRequests,
     segments: BTreeMap<TopicIdPartition, Segments>,
     /// The early files that no frame needs but that could not be unlinked yet.
     unneeded_early_files: Vec<Arc<EarlyFile>>,
@@ -93,6 +144,8 @@ pub(crate) struct Spill {
     fully_spilled_through: Option<u64>,
     /// The number of the last checkpoint, even if writing it failed.
     checkpoint_number: u64,
+    /// What each checkpoint records about `wal.dir`.
+    pairing: Option<Pairing>,
     /// Whether the WAL is closing and everything is checkpointed.
     is_flushed: bool,
     /// Whether the last checkpoint failed to update some log's files of aborts.
@@ -134,10 +187,10 @@ struct PartitionSpill {
 
 impl Spill {
     pub(crate) fn new(
-        shared: Arc<WalShared>,
-        files: Arc<FileCache>,
+        shared: SpillParts,
         segments: BTreeMap<TopicIdPartition, Segments>,
         checkpoint_number: u64,
+        pairing: Option<Pairing>,
         combined_files: Vec<u64>,
     ) -> Spill {
         let if_untrimmed = |(id, segments): (&TopicIdPartition, &Segments)| {
@@ -155,8 +208,9 @@ impl Spill {
             last_pass: 0,
             fully_spilled_through: None,
             checkpoint_number,
-            shared,
-            files,
+            pairing,
+            shared: Arc::new(shared),
+            requests: SpillRequests::default(),
             segments,
             unneeded_early_files: Vec::new(),
             pass: None,
@@ -173,14 +227,17 @@ impl Spill {
 
     /// Executes the next effect of the current pass, or starts a new pass if one is due.
     pub(crate) fn step(&mut self) -> Result<Step, Fatal> {
+        self.shared.mailbox.receive(&mut self.requests);
         if self.pass.is_none() {
-            self.files.rolls.store(0, Ordering::Relaxed);
+            self.shared.files.rolls.store(0, Ordering::Relaxed);
         }
         let mut pass = match self.pass.take() {
             Some(pass) => pass,
             None if self.swap_in_compacted()? || self.run_repair_job()? => return Ok(Step::Worked),
             None => {
-                let is_scanning = !self.shared.is_writer_done() && self.step_retention();
+                let is_scanning = !self.shared.shutdown.is_writer_done() && self.step_retention();
+                // The logs' observers may have sent requests during the retention check.
+                self.shared.mailbox.receive(&mut self.requests);
                 match self.due_logs(is_scanning) {
                     Ok(logs) => self.begin_pass(logs),
                     Err(Step::Done) => return Ok(Step::Done),
@@ -216,7 +273,7 @@ impl Spill {
             self.trim_all()?;
             let (_, tail_bytes) = self.shared.budget.used();
             let unspilled = tail_bytes.saturating_sub(self.evictable_bytes);
-            self.shared.set_disk_full(DiskUser::Spill, Some(unspilled));
+            self.shared.disk_space.set_full(DiskUser::Spill, Some(unspilled));
             if !was_reclaim && self.can_reclaim_space() {
                 let mut reclaim =
                     self.new_pass(BTreeMap::new(), vec![SpillEffect::PrepareCheckpoint]);
@@ -227,11 +284,11 @@ impl Spill {
         } else {
             tracing::warn!(%error, "cannot flush the WAL to segments now; trying again");
         }
-        if self.shared.is_writer_done.load(Ordering::Acquire) {
-            *lock(&self.shared.close_error) = Some(error);
+        if self.shared.shutdown.is_writer_done() {
+            *lock(&self.shared.shutdown.error) = Some(error);
             self.is_flushed = true;
         }
-        self.shared.checkpoint_wanted.store(true, Ordering::Release);
+        self.requests.spill_all = true;
         Ok(Step::Idle)
     }
 
@@ -239,8 +296,7 @@ impl Spill {
         if self.shared.config.durability == Durability::PageCache {
             // Only synced batches can be spilled, so request a sync for the next pass to benefit
             // from.
-            self.shared.sync_wanted.store(true, Ordering::Release);
-            self.shared.wakers.writer.wake();
+            self.shared.writer.send(WriterRequests { sync: true, ..Default::default() });
         }
         self.peaks.record(self.shared.budget.pressure().tail_bytes);
         self.schedule.on_pass();
@@ -253,12 +309,12 @@ impl Spill {
         effects: Vec<SpillEffect>,
     ) -> SpillPass {
         let pass_start = PassStart {
-            durable_sequence: self.shared.durable_sequence(),
+            durable_sequence: self.shared.queue.durable_sequence(),
             snapshot_interval: self.snapshot_interval(),
-            is_closing: self.shared.is_writer_done(),
+            is_closing: self.shared.shutdown.is_writer_done(),
         };
-        let (started, cost) = (sync::now(), self.shared.disk_cost());
-        self.files.set_remote(cost.is_remote());
+        let (started, cost) = (sync::now(), self.shared.disk_load.cost());
+        self.shared.files.set_remote(cost.is_remote());
         SpillPass {
             effects: effects.into(),
             pass_start,
@@ -295,7 +351,7 @@ impl Spill {
             SpillEffect::DropSegments(log_starts) => self.drop_segments(log_starts, pass),
             SpillEffect::RemovePartitions(ids, tombstone_sequence) => {
                 self.remove_partitions(&ids, tombstone_sequence, pass)?;
-                self.shared.wakers.remover.wake();
+                self.shared.remover.wake();
                 Ok(())
             }
             SpillEffect::RecycleFiles { oldest_needed } => self.recycle(oldest_needed, pass),
@@ -307,18 +363,18 @@ impl Spill {
     fn prepare_checkpoint(&mut self, pass: &mut SpillPass) {
         // Read this before the durable sequence: if the writer was done by then, that sequence is
         // final.
-        let is_closed = self.shared.is_writer_done();
+        let is_closed = self.shared.shutdown.is_writer_done();
         let context = CheckpointContext {
             pass_sequence: pass.pass_start.durable_sequence,
-            durable_sequence: self.shared.durable_sequence(),
+            durable_sequence: self.shared.queue.durable_sequence(),
             durability: self.shared.config.durability,
             is_reclaim: pass.is_reclaim,
         };
         // Read both before listing the logs, so that a partition opened concurrently is either in
         // the list or covered by these two.
-        let has_lost_frames = self.shared.unknown_suspect.load(Ordering::Acquire);
-        let tombstones = lock(&self.shared.tombstones).clone();
-        pass.logs = self.shared.logs().clone();
+        let has_lost_frames = self.shared.logs.has_lost_frames.load(Ordering::Acquire);
+        let tombstones = lock(&self.shared.logs.tombstones).clone();
+        pass.logs = self.shared.logs.lock().clone();
         let mut parts = std::mem::take(&mut pass.parts);
         let outcomes: Vec<PartitionOutcome> = pass
             .logs
@@ -333,13 +389,14 @@ impl Spill {
         pass.covers_all_frames =
             outcomes.iter().all(|outcomes| outcomes.is_removed || outcomes.oldest_needed.is_none());
         self.checkpoint_number += 1;
+        let allows_version_4 = &self.shared.spill_status.allows_checkpoint_version_4;
         let head = Checkpoint {
             number: self.checkpoint_number,
             durable_sequence: context.durable_sequence,
             has_lost_frames,
             is_closed,
-            allows_version_4: self.shared.allows_checkpoint_version_4.load(Ordering::Acquire),
-            pairing: self.shared.pairing.clone(),
+            allows_version_4: allows_version_4.load(Ordering::Acquire),
+            pairing: self.pairing.clone(),
             ..Checkpoint::default()
         };
         pass.effects.extend(from_checkpoint_on(head, tombstones, &outcomes));
@@ -369,14 +426,14 @@ impl Spill {
         // became durable.
         match outcome.follow_up {
             FollowUpPass::No => {}
-            FollowUpPass::Now => self.shared.request_spill_of(log),
+            FollowUpPass::Now => self.shared.mailbox.request_spill_of(log),
             FollowUpPass::OnceDurable => {
-                log.is_spill_wanted.store(true, Ordering::Release);
-                self.shared.snapshot_ahead.store(true, Ordering::Release);
+                self.requests.logs.insert(log.id);
+                self.shared.queue.snapshot_ahead.store(true, Ordering::Release);
             }
         }
         if disposition == LogDisposition::Removed && !outcome.is_removed {
-            self.shared.removal_ahead.store(true, Ordering::SeqCst);
+            self.shared.queue.removal_ahead.store(true, Ordering::SeqCst);
         }
         drop(state);
         if let Some(part) = part.filter(|_| outcome.is_spilled) {
@@ -387,7 +444,8 @@ impl Spill {
 
     fn record_spilled(&mut self, log: &Arc<LogInner>, part: PartitionSpill) {
         self.shared.metrics.spill_bytes.inc_by(part.spilled.batch_bytes);
-        self.shared.spilled_since_miss.fetch_add(part.spilled.batch_bytes, Ordering::Relaxed);
+        let status = &self.shared.spill_status;
+        status.spilled_since_miss.fetch_add(part.spilled.batch_bytes, Ordering::Relaxed);
         log.update_segment_bytes();
         self.evictable_bytes += part.evictable.iter().map(|step| step.bytes).sum::<u64>();
         self.evictable.extend(part.evictable);
@@ -406,7 +464,7 @@ impl Spill {
         );
         let fs = &self.shared.fs;
         loop {
-            match checkpoint.write(fs, &self.shared.checkpoint_dir()) {
+            match checkpoint.write(fs, &checkpoint_dir(&self.shared.config.dir)) {
                 // Nothing can be deleted before this checkpoint is written.
                 Err(DiskError::DiskFull { .. }) if pass.is_reclaim && fs.release_reserve() => {}
                 written => break written?,
@@ -434,7 +492,7 @@ impl Spill {
             state.install_entry(entry, oldest_needed);
             self.unneeded_early_files.extend(state.take_unneeded_early_files());
         }
-        for wait in self.shared.finished_log_start_waits() {
+        for wait in self.shared.logs.finished_log_start_waits() {
             (wait.done)();
             if let Some(observer) = wait.log.observer() {
                 observer.on_log_start(wait.to);
@@ -453,7 +511,7 @@ impl Spill {
             if let Some(segments) = self.segments.get_mut(&id) {
                 if truncation.is_reset {
                     segments.reset(truncation.to)?;
-                    self.shared.wakers.remover.wake();
+                    self.shared.remover.wake();
                 } else if truncation.to < segments.end_offset() {
                     segments.truncate(truncation.to.max(segments.start_offset()))?;
                 }
@@ -470,35 +528,35 @@ impl Spill {
     }
 
     fn recycle(&mut self, oldest_needed: u64, pass: &SpillPass) -> Result<(), DiskError> {
-        lock(&self.shared.tombstones).retain(|_, sequence| *sequence >= oldest_needed);
+        lock(&self.shared.logs.tombstones).retain(|_, sequence| *sequence >= oldest_needed);
         self.shared.pool.recycle_below(oldest_needed)?;
-        self.shared.wakers.writer.wake();
-        self.shared.wakers.preallocator.wake();
+        self.shared.writer.wake();
+        self.shared.preallocator.wake();
         self.trim_some()?; // in case the spill thread is never idle
         if pass.is_reclaim {
             // The next pass finds out whether enough space was freed.
-            self.shared.checkpoint_wanted.store(true, Ordering::Release);
+            self.requests.spill_all = true;
         } else {
-            self.shared.set_disk_full(DiskUser::Spill, None);
+            self.shared.disk_space.set_full(DiskUser::Spill, None);
         }
         self.count_segments();
         let metrics = &self.shared.metrics;
         metrics.wal_segments.set(self.shared.pool.live_files().len() as i64);
         metrics.spill_duration.observe(sync::elapsed(pass.started).as_secs_f64());
-        if self.shared.has_log_start_waits()
+        if self.shared.logs.has_log_start_waits()
             && self.shared.config.durability == Durability::PageCache
         {
             // The records are synced by now or with the next group, so another checkpoint can
             // record the new log start offset.
-            self.shared.checkpoint_wanted.store(true, Ordering::Release);
+            self.requests.spill_all = true;
         }
         // A pass that began before the stop has written no combined snapshot, so another follows.
         if pass.pass_start.is_closing {
             let is_clean =
                 |log: &Arc<LogInner>| log.is_deleting() || log.state().oldest_needed.is_none();
             // Frames that the writer could not write on a full disk can never be spilled.
-            let has_given_up = lock(&self.shared.close_error).is_some();
-            self.is_flushed = has_given_up || self.shared.all_logs().iter().all(is_clean);
+            let has_given_up = lock(&self.shared.shutdown.error).is_some();
+            self.is_flushed = has_given_up || self.shared.logs.all().iter().all(is_clean);
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 //! age.
 
 use std::{
+    mem::take,
     sync::{Arc, atomic::Ordering},
     time::Instant,
 };
@@ -13,7 +14,7 @@ use crate::{
         partition_selection::{SpillCandidate, SpillSizes},
         spill_pace::visits_due,
     },
-    shared::state::LogInner,
+    shared::log::LogInner,
     sync,
     threads::Step,
 };
@@ -95,14 +96,14 @@ impl Spill {
     /// is.
     pub(super) fn due_logs(&mut self, is_scanning: bool) -> Result<Vec<Arc<LogInner>>, Step> {
         let shared = Arc::clone(&self.shared);
-        if shared.is_writer_done() {
-            return if self.is_flushed { Err(Step::Done) } else { Ok(shared.all_logs()) };
+        if shared.shutdown.is_writer_done() {
+            return if self.is_flushed { Err(Step::Done) } else { Ok(shared.logs.all()) };
         }
         // A retention scan in progress may request more spills, so wait and spill them together,
         // unless a `DeleteRecords` client is waiting.
-        let may_wait = is_scanning && !shared.is_client_waiting.swap(false, Ordering::AcqRel);
-        let has_log_requests = !may_wait && shared.take_log_spills();
-        if shared.checkpoint_wanted.swap(false, Ordering::AcqRel) {
+        let may_wait = is_scanning && !take(&mut self.requests.is_client_waiting);
+        let has_log_requests = !may_wait && take(&mut self.requests.checkpoint);
+        if take(&mut self.requests.spill_all) {
             return Ok(self.spill_everything());
         }
         if !has_log_requests && self.awaits_settings() {
@@ -110,8 +111,9 @@ impl Spill {
         }
         self.end_period_if_due();
         if let Some(mut logs) = self.survey().or_else(|| has_log_requests.then(Vec::new)) {
-            let is_requested = |log: &&Arc<LogInner>| log.is_spill_wanted.load(Ordering::Acquire);
-            logs.extend(shared.logs().values().filter(is_requested).cloned());
+            let all = shared.logs.lock();
+            self.requests.logs.retain(|id| all.contains_key(id));
+            logs.extend(self.requests.logs.iter().map(|id| Arc::clone(&all[id])));
             return Ok(logs);
         }
         if is_scanning || self.is_trimming {
@@ -125,11 +127,11 @@ impl Spill {
     fn awaits_settings(&mut self) -> bool {
         let Some(replayed_bytes) = self.schedule.replayed_bytes else { return false };
         let (shared, pressure) = (&self.shared, self.shared.budget.pressure());
-        let needs_file = shared.spill_wanted.load(Ordering::Acquire) && shared.pool.is_exhausted();
-        let is_short = needs_file || pressure.waits_for_tail || shared.is_disk_full();
+        let needs_file = self.requests.needs_wal_file && shared.pool.is_exhausted();
+        let is_short = needs_file || pressure.waits_for_tail || shared.disk_space.is_full();
         let waits = !is_short
             && pressure.tail_bytes == replayed_bytes
-            && shared.all_logs().iter().any(|log| log.observer().is_none());
+            && shared.logs.all().iter().any(|log| log.observer().is_none());
         self.schedule.replayed_bytes = waits.then_some(replayed_bytes);
         waits
     }
@@ -142,7 +144,7 @@ impl Spill {
     }
 
     fn sizes(&self) -> SpillSizes {
-        SpillSizes::new(&self.shared.config, self.shared.logs().len(), self.is_mostly_early)
+        SpillSizes::new(&self.shared.config, self.shared.logs.lock().len(), self.is_mostly_early)
     }
 
     /// Returns the tail cache's bytes that are not in segments, including those only reserved.
@@ -156,8 +158,8 @@ impl Spill {
         let (sizes, unspilled) = (self.sizes(), self.unspilled_bytes());
         let is_short = unspilled >= sizes.unspilled_max || shared.budget.pressure().waits_for_tail;
         // A writer that merely waits for the preallocator needs no recycled file.
-        let needs_file = shared.spill_wanted.swap(false, Ordering::AcqRel)
-            && (shared.pool.is_exhausted() || shared.is_disk_full());
+        let needs_file = take(&mut self.requests.needs_wal_file)
+            && (shared.pool.is_exhausted() || shared.disk_space.is_full());
         let has_overdue = needs_file || self.schedule.overdue_through.is_some();
         let in_turn = self.take_turns(unspilled);
         if !(is_short
@@ -180,7 +182,7 @@ impl Spill {
             self.schedule.make_overdue(self.last_sequence_to_recycle());
         }
         let frames_max = shared.config.tail_bytes_max / TAIL_BYTES_PER_FRAME;
-        let durable_sequence = shared.durable_sequence();
+        let durable_sequence = shared.queue.durable_sequence();
         if candidates.iter().any(|log| log.oldest_needed + frames_max < durable_sequence) {
             self.schedule.make_overdue(durable_sequence - frames_max / 2);
         }
@@ -193,10 +195,10 @@ impl Spill {
         let frees_memory = is_tail_long && (wanted > 0 || self.can_checkpoint_free_memory());
         let overdue_through = self.schedule.overdue_through;
         assert!(
-            overdue_through <= Some(shared.durable_sequence()),
+            overdue_through <= Some(shared.queue.durable_sequence()),
             "a flush is due through WAL sequence {overdue_through:?}, but the WAL is synced only \
              through {}",
-            shared.durable_sequence()
+            shared.queue.durable_sequence()
         );
         let in_turn = in_turn.min(candidates.len());
         (recycles || overdue_through.is_some() || frees_memory || in_turn > 0).then(|| {
@@ -212,10 +214,13 @@ impl Spill {
         let is_small = unspilled <= shared.config.tail_base()
             && shared.pool.live_bytes() <= self.sizes().wal_bytes_due(&shared.config, 0);
         // A retention scan advances only between passes.
-        if is_small || self.retention_scan.is_some() || !shared.disk_cost().is_lightly_loaded(now) {
+        if is_small
+            || self.retention_scan.is_some()
+            || !shared.disk_load.cost().is_lightly_loaded(now)
+        {
             return 0;
         }
-        let logs = shared.logs().len();
+        let logs = shared.logs.lock().len();
         let due = visits_due(now - self.schedule.last_turn, logs, self.visits_per_second());
         if due > 0 {
             self.schedule.last_turn = now;
@@ -226,13 +231,13 @@ impl Spill {
     /// Returns whether a pass may wait between its writes, because nothing else waits for it.
     pub(super) fn may_pace(&self, now: Instant) -> bool {
         let shared = &self.shared;
-        shared.disk_cost().is_lightly_loaded(now)
+        shared.disk_load.cost().is_lightly_loaded(now)
             && self.unspilled_bytes() < self.sizes().unspilled_max
             && !shared.budget.pressure().waits_for_tail
             && !shared.pool.is_exhausted()
-            && !shared.has_log_start_waits()
-            && !shared.is_disk_full()
-            && !shared.is_writer_done()
+            && !shared.logs.has_log_start_waits()
+            && !shared.disk_space.is_full()
+            && !shared.shutdown.is_writer_done()
     }
 
     /// Returns the logs that have frames to spill and can be spilled now.
@@ -252,12 +257,12 @@ impl Spill {
             drop(state);
             Some((log, candidate))
         };
-        self.shared.all_logs().into_iter().filter_map(with_candidate).unzip()
+        self.shared.logs.all().into_iter().filter_map(with_candidate).unzip()
     }
 
     fn is_wal_long(&self) -> bool {
         self.shared.pool.live_bytes() > self.schedule.wal_bytes_due
-            && self.shared.durable_sequence() > self.last_pass
+            && self.shared.queue.durable_sequence() > self.last_pass
     }
 
     /// Returns the last sequence of the oldest WAL files that make it too long, and at least of
@@ -266,7 +271,7 @@ impl Spill {
         let files = self.shared.pool.live_files();
         let counted = |bytes: u64| bytes.max(self.shared.config.file_bytes);
         let mut bytes: u64 = files.iter().map(|file| counted(file.bytes)).sum();
-        let durable_sequence = self.shared.durable_sequence();
+        let durable_sequence = self.shared.queue.durable_sequence();
         for (oldest, next) in files.iter().zip(files.iter().skip(1)) {
             bytes -= counted(oldest.bytes);
             if bytes <= self.schedule.wal_bytes_due {
@@ -281,7 +286,7 @@ impl Spill {
     /// yet synced, and its checkpoint would then just take disk time from the WAL.
     fn can_checkpoint_free_memory(&self) -> bool {
         let spillable_through = self.spillable_through();
-        self.shared.all_logs().iter().any(|log| {
+        self.shared.logs.all().iter().any(|log| {
             let state = log.state();
             match log.is_removed() {
                 // The cleaner requests a checkpoint when it releases the log.
@@ -296,7 +301,7 @@ impl Spill {
     /// frame, because starting a pass requests a sync.
     fn spillable_through(&self) -> u64 {
         match self.shared.config.durability {
-            Durability::Synced => self.shared.durable_sequence(),
+            Durability::Synced => self.shared.queue.durable_sequence(),
             Durability::PageCache => u64::MAX,
         }
     }
@@ -307,7 +312,7 @@ impl Spill {
         if sync::elapsed(started) < self.shared.config.unspilled_age_max {
             return;
         }
-        self.schedule.period_start = (sync::now(), self.shared.durable_sequence());
+        self.schedule.period_start = (sync::now(), self.shared.queue.durable_sequence());
         if self.unspilled_bytes() > self.shared.config.tail_bytes_base / 4 {
             self.schedule.make_overdue(sequence);
         }
@@ -317,9 +322,9 @@ impl Spill {
     /// Returns the logs of the first of the passes that spill all logs. One long pass would make
     /// producers wait, and on a full disk it would need space for everything at once.
     fn spill_everything(&mut self) -> Vec<Arc<LogInner>> {
-        let mut logs = self.shared.all_logs();
+        let mut logs = self.shared.logs.all();
         if self.unspilled_bytes() > self.sizes().pass_max {
-            let sequence = self.shared.durable_sequence();
+            let sequence = self.shared.queue.durable_sequence();
             self.schedule.make_overdue(sequence);
             // These have no batches to write, but may need a snapshot or a new log start offset.
             logs.retain(|log| log.state().oldest_needed.is_none_or(|oldest| oldest > sequence));
@@ -331,17 +336,17 @@ impl Spill {
     /// Spills everything once the WAL is idle, because batches in segments cannot be lost with the
     /// WAL. Afterwards it releases the tail cache's memory.
     fn due_logs_if_idle(&mut self) -> Option<Vec<Arc<LogInner>>> {
-        let sequence = self.shared.durable_sequence();
+        let sequence = self.shared.queue.durable_sequence();
         // Waiting producers wake this thread many times during one sync.
-        let is_writing = self.shared.queue().next_sequence > sequence + 1;
-        if (is_writing && !self.shared.is_disk_full())
+        let is_writing = self.shared.queue.lock().next_sequence > sequence + 1;
+        if (is_writing && !self.shared.disk_space.is_full())
             || !self.schedule.idle_detector.poll(sequence)
         {
             return None;
         }
         let holds_early_file = |log: &Arc<LogInner>| !log.state().early_files.is_empty();
         if self.fully_spilled_through != Some(sequence)
-            || self.shared.all_logs().iter().any(holds_early_file)
+            || self.shared.logs.all().iter().any(holds_early_file)
         {
             return Some(self.spill_everything());
         }
@@ -382,7 +387,7 @@ mod tests {
             // The writer counts as active until then.
             let (now, millisecond) = (Instant::now(), Duration::from_millis(1));
             let later = now + Duration::from_secs(86_400);
-            node.wal.shared().record_group((group_bytes, 0), millisecond, later);
+            node.wal.shared().disk_load.record_group((group_bytes, 0), millisecond, later);
             node.steppers.spill.schedule.last_turn = now - Duration::from_secs(1);
             let picked = node.steppers.spill.survey().unwrap_or_default();
             // More are due by as much as this thread was delayed.

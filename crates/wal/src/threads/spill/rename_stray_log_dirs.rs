@@ -9,7 +9,7 @@ use std::{
 use tidelog_journal::error::{DiskError, sync_dir};
 
 use super::{Spill, SpillPass};
-use crate::{common::paths::partition_dir, files::stray_dirs::stray_dir, shared::state::LogInner};
+use crate::{common::paths::partition_dir, files::stray_dirs::stray_dir, shared::log::LogInner};
 
 /// The maximum number of stray logs renamed in one pass. Each costs a sync, and nothing is spilled
 /// meanwhile.
@@ -19,7 +19,7 @@ impl Spill {
     /// Renames the directories of the logs marked as stray, once all their durable batches are in
     /// segments.
     pub(super) fn rename_stray_logs(&self, pass: &SpillPass) -> Result<(), DiskError> {
-        if self.shared.is_writer_done() {
+        if self.shared.shutdown.is_writer_done() {
             // During shutdown no further checkpoint may follow to record the rename. The next
             // startup marks the logs as stray again.
             return Ok(());
@@ -31,7 +31,7 @@ impl Spill {
                 self.rename_dir(log)?;
                 log.is_removed.store(true, Ordering::Release);
             }
-            self.shared.request_checkpoint();
+            self.shared.mailbox.request_spill_of_all();
         }
         Ok(())
     }

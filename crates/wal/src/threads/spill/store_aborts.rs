@@ -10,7 +10,7 @@ use super::{Spill, SpillPass};
 use crate::{
     common::{observer::LogObserver, paths::partition_dir},
     formats::abort_files,
-    shared::state::LogInner,
+    shared::log::LogInner,
 };
 
 impl Spill {

@@ -7,20 +7,23 @@ use tidelog_journal::error::{DiskError, Fatal};
 use tidelog_types::Offset;
 
 use super::Spill;
-use crate::shared::state::{LogInner, SwapJob, SwapOutcome};
+use crate::shared::{
+    log::LogInner,
+    requests::{CleanerRequests, SwapJob, SwapOutcome},
+};
 
 impl Spill {
     /// Swaps in the compacted segment that the cleaner has queued, and returns whether there was
     /// one.
     pub(super) fn swap_in_compacted(&mut self) -> Result<bool, Fatal> {
-        let Some(job) = self.shared.take_swap() else { return Ok(false) };
+        let Some(job) = self.requests.swap.take() else { return Ok(false) };
         let outcome = match self.swap(job) {
             Ok(true) => SwapOutcome::Swapped,
             Ok(false) => SwapOutcome::Stale,
             Err(DiskError::Fatal(fatal)) => return Err(fatal),
             Err(error) => SwapOutcome::Failed(error),
         };
-        self.shared.send_swap_outcome(outcome);
+        self.shared.cleaner.send(CleanerRequests { swap_outcome: Some(outcome), compaction: None });
         Ok(true)
     }
 
@@ -48,7 +51,7 @@ impl Spill {
         };
         let is_swapped = segments.replace(compacted, log.settings().file_delete_delay)?;
         log.update_segment_bytes();
-        self.shared.wakers.remover.wake();
+        self.shared.remover.wake();
         Ok(is_swapped)
     }
 

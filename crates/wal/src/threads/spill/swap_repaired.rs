@@ -10,13 +10,12 @@ use crate::{
     decisions::log_state::clear_damage,
     files::segment::CompactedSegment,
     shared::repair_job::{RepairClaim, RepairDone, RepairError, RepairJob, RepairTarget},
-    sync::lock,
 };
 
 impl Spill {
     /// Runs a queued job of a repair, and returns whether there was one.
     pub(super) fn run_repair_job(&mut self) -> Result<bool, Fatal> {
-        let Some(job) = lock(&self.shared.repair_jobs).pop() else { return Ok(false) };
+        let Some(job) = self.requests.repairs.pop() else { return Ok(false) };
         match job {
             RepairJob::Begin(claim, offset, done) => {
                 respond(self.begin_repair(claim, offset), done)?
@@ -41,11 +40,11 @@ impl Spill {
         let Some(((offsets, bytes), segments)) =
             found.filter(|((it, _), _)| it.end <= recovery_point)
         else {
-            shared.request_spill_of(&log);
+            shared.mailbox.request_spill_of(&log);
             return Err(RepairError::Busy);
         };
         let free = shared.fs.free_bytes(&shared.config.dir).unwrap_or(u64::MAX);
-        if shared.is_disk_full() || free < bytes + 2 * shared.config.file_bytes {
+        if shared.disk_space.is_full() || free < bytes + 2 * shared.config.file_bytes {
             return Err(DiskError::DiskFull { path: shared.config.dir.clone() }.into());
         }
         if offsets.end == segments.end_offset() {
@@ -88,8 +87,8 @@ impl Spill {
         drop(state);
         log.forget_reported(&offsets);
         self.shared.metrics.repaired_segments.inc();
-        self.shared.request_log_spills(); // for the checkpoint
-        self.shared.wakers.remover.wake();
+        self.shared.mailbox.request_checkpoint();
+        self.shared.remover.wake();
         Ok(())
     }
 }

@@ -10,10 +10,7 @@ use tidelog_journal::env::concurrently;
 use tidelog_types::Offset;
 
 use super::{Spill, SpillPass};
-use crate::{
-    decisions::tail_cache::TailEntry,
-    shared::state::{LogInner, WalShared},
-};
+use crate::{decisions::tail_cache::TailEntry, shared::log::LogInner, threads::spill::SpillParts};
 
 /// Batches are evicted in steps of the tail cache's base size divided by this, so that the newest
 /// stay cached. An idle node keeps one step.
@@ -32,7 +29,7 @@ pub(super) struct Evictable {
 }
 
 impl Evictable {
-    fn evict(self, shared: &WalShared) {
+    fn evict(self, shared: &SpillParts) {
         let evicted = self.log.state().tail.evict(self.through);
         shared.budget.release(0, evicted.free());
     }
@@ -156,7 +153,7 @@ impl Spill {
         // Beyond this, appends would soon wait for an eviction.
         let full_at = (self.shared.config.tail_bytes_max / 8 * 7).max(evicts_at);
         let due = spills_at.min(if has_surplus { evicts_at } else { full_at });
-        self.shared.spill_due_bytes.store(due, Ordering::SeqCst);
+        self.shared.spill_status.due_bytes.store(due, Ordering::SeqCst);
     }
 
     /// Evicts spilled batches while memory is tight, but leaves `kept_bytes` of them. Otherwise
@@ -177,7 +174,7 @@ impl Spill {
             self.take_oldest().evict(&self.shared);
         }
         self.evictable.shrink_to_fit();
-        self.files.buffers().clear();
+        self.shared.files.buffers().clear();
         self.peaks.in_period = 0;
         self.release_memory_if_load_dropped();
     }
@@ -228,7 +225,7 @@ impl Spill {
         let config = &self.shared.config;
         let room = (config.tail_bytes_max / 4 * 3).saturating_sub(self.unspilled_bytes());
         // A larger cache costs producers processor time, so it is kept only while readers lag.
-        let since_miss = self.shared.spilled_since_miss.load(Ordering::Relaxed);
+        let since_miss = self.shared.spill_status.spilled_since_miss.load(Ordering::Relaxed);
         let is_needed = since_miss < REFILLS_AFTER_MISS * config.cached_bytes;
         let wanted = if is_needed { config.cached_bytes } else { 0 };
         wanted.min(room).max(config.tail_bytes_max / EVICTION_DIVISOR)

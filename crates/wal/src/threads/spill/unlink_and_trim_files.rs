@@ -50,7 +50,7 @@ impl Spill {
 
     /// Trims files while the spill thread has nothing else to do.
     pub(super) fn trim_while_idle(&mut self, step: Step) -> Result<Step, Fatal> {
-        if self.shared.is_disk_full() {
+        if self.shared.disk_space.is_full() {
             self.trim_all()?;
         }
         self.is_trimming = self.trim_some()?;

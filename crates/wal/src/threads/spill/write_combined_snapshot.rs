@@ -15,13 +15,13 @@ use tidelog_types::TopicIdPartition;
 
 use super::{Spill, SpillPass};
 use crate::{
-    common::fs_ops::remove_if_exists,
+    common::{fs_ops::remove_if_exists, paths::checkpoint_dir},
     decisions::{spill_pace::VISIT_BYTES, spill_plan::TakenSnapshot},
     formats::{
         checkpoint::{Checkpoint, SnapshotName},
         combined_snapshots::{self, CombinedEntry},
     },
-    shared::state::LogInner,
+    shared::log::LogInner,
 };
 
 /// A file costs at least as much as writing this many bytes, because of its syncs.
@@ -51,7 +51,7 @@ impl Spill {
     pub(super) fn write_combined_snapshot(&mut self, pass: &mut SpillPass) -> Result<(), Fatal> {
         let visits = pass.parts.values().map(|part| part.spilled.batch_bytes.max(VISIT_BYTES));
         self.combined.spilled_bytes += visits.sum::<u64>();
-        let cost = (self.shared.logs().len() as u64 * ENTRY_COST_BYTES)
+        let cost = (self.shared.logs.lock().len() as u64 * ENTRY_COST_BYTES)
             .max(self.combined.last_file_bytes)
             .max(FILE_COST_BYTES);
         let due = cost.saturating_mul(self.shared.config.combined_snapshot_factor);
@@ -59,7 +59,7 @@ impl Spill {
             return Ok(());
         }
         self.combined.spilled_bytes = 0;
-        let (logs, number) = (self.shared.all_logs(), self.checkpoint_number + 1);
+        let (logs, number) = (self.shared.logs.all(), self.checkpoint_number + 1);
         if logs.iter().all(|log| log.state().is_covered_by_snapshot()) {
             return Ok(());
         }
@@ -86,7 +86,7 @@ impl Spill {
         checkpoint: &Checkpoint,
     ) -> Result<(), Fatal> {
         let names = checkpoint.partitions.iter().flat_map(|(_, entry)| &entry.snapshots);
-        let logs = self.shared.all_logs();
+        let logs = self.shared.logs.all();
         let names =
             names.copied().chain(logs.iter().filter_map(|log| log.state().combined_snapshot));
         let listed: BTreeSet<u64> = names.filter_map(SnapshotName::combined_file).collect();
@@ -99,7 +99,7 @@ impl Spill {
         number: u64,
     ) -> Result<BTreeMap<TopicIdPartition, TakenSnapshot>, DiskError> {
         assert!(number > self.checkpoint_number, "a checkpoint may list the file {number} already");
-        let dir = self.shared.checkpoint_dir();
+        let dir = checkpoint_dir(&self.shared.config.dir);
         let path = combined_snapshots::path(&dir, number);
         let failed = |error| DiskError::of("cannot write", &path, error);
         let opened = self.shared.fs.open(&path, OpenMode::CreateOrOpen, Caching::Buffered);
@@ -131,7 +131,7 @@ impl Spill {
 
     /// A file that cannot be deleted now is deleted after a later checkpoint.
     fn remove_combined_files(&mut self, is_unneeded: impl Fn(u64) -> bool) -> Result<(), Fatal> {
-        let dir = self.shared.checkpoint_dir();
+        let dir = checkpoint_dir(&self.shared.config.dir);
         let unneeded: Vec<u64> =
             self.combined.numbers.extract_if(.., |number| is_unneeded(*number)).collect();
         for number in unneeded {

@@ -12,7 +12,8 @@ use super::{Spill, SpillPass};
 use crate::{
     common::{observer::Snapshot, paths::partition_dir},
     formats::{checkpoint::SnapshotName, producer_snapshot},
-    shared::state::{LogInner, WalShared},
+    shared::log::LogInner,
+    threads::spill::SpillParts,
 };
 
 /// The total bytes that all partitions may write past their snapshots, in multiples of the snapshot
@@ -26,7 +27,7 @@ impl Spill {
     /// Returns the bytes since a partition's last snapshot at which the next one is due.
     pub(super) fn snapshot_interval(&self) -> u64 {
         let is_behind = |log: &&Arc<LogInner>| log.state().bytes_since_snapshot > 0;
-        let behind = self.shared.all_logs().iter().filter(is_behind).count() as u64;
+        let behind = self.shared.logs.all().iter().filter(is_behind).count() as u64;
         interval(self.shared.config.snapshot_interval_bytes, behind)
     }
 
@@ -40,12 +41,13 @@ impl Spill {
             .iter_mut()
             .filter_map(|(id, part)| Some((id, part.snapshot.take()?, part)))
             .collect();
-        let wave_max = self.wave_bytes_max().checked_div(self.shared.disk_cost().operation_bytes());
+        let wave_max =
+            self.wave_bytes_max().checked_div(self.shared.disk_load.cost().operation_bytes());
         for wave in due.chunks_mut(wave_max.map_or(usize::MAX, |count| count.max(1) as usize)) {
             self.keep_pace(&pass.pace);
             wave.iter()
                 .for_each(|(_, snapshot, _)| pass.pace.on_visit(snapshot.bytes.len() as u64));
-            let at_once = self.files.prefers_sync_all_of(wave.len(), &topics);
+            let at_once = self.shared.files.prefers_sync_all_of(wave.len(), &topics);
             let in_flight_max = if at_once { 1 } else { self.partitions_in_flight_max() };
             let shared = &*self.shared;
             all_succeeded(concurrently(
@@ -59,7 +61,7 @@ impl Spill {
             ))?;
             if at_once {
                 // This sync also covers the segments, which were written earlier in the pass.
-                self.files.sync_all(&topics)?;
+                self.shared.files.sync_all(&topics)?;
             }
         }
         Ok(())
@@ -78,7 +80,7 @@ fn interval(configured: u64, partitions: u64) -> u64 {
 /// # Errors
 /// As [`producer_snapshot::write`].
 fn save_snapshot(
-    shared: &WalShared,
+    shared: &SpillParts,
     log: &LogInner,
     snapshot: &Snapshot,
     sequence: u64,

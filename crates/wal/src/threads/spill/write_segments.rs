@@ -26,12 +26,10 @@ use crate::{
         spill_plan::{PassStart, SpillSelection, SpilledBatches},
         tail_cache::TailEntry,
     },
-    files::{
-        file_cache::FileCache,
-        segment::{AdoptOutcome, Segments, SegmentsConfig, UnreadableEnd, dirty_bytes_of},
-    },
-    shared::state::{LogInner, WalShared},
+    files::segment::{AdoptOutcome, Segments, SegmentsConfig, UnreadableEnd, dirty_bytes_of},
+    shared::log::LogInner,
     sync,
+    threads::spill::SpillParts,
 };
 
 #[cfg(not(test))]
@@ -70,11 +68,12 @@ impl Spill {
             let bytes_max = self.wave_bytes_max();
             let threads = self.threads() as u64;
             // The segment and its index each take an operation.
-            let visit_bytes = 2 * self.shared.disk_cost().operation_bytes();
+            let visit_bytes = 2 * self.shared.disk_load.cost().operation_bytes();
             let (mut wave, mut wave_bytes) = (Vec::new(), dirty_bytes);
             for write in logs.by_ref().filter_map(|log| select_batches(log, pass.pass_start)) {
+                self.requests.logs.remove(&write.log.id);
                 let copied_bytes = write.batch_bytes - write.early_bytes;
-                dirty_bytes += dirty_bytes_of(&self.files, copied_bytes) + visit_bytes;
+                dirty_bytes += dirty_bytes_of(&self.shared.files, copied_bytes) + visit_bytes;
                 wave_bytes += copied_bytes + visit_bytes;
                 wave.push(write);
                 if (wave_bytes / threads).max(dirty_bytes) >= bytes_max {
@@ -111,20 +110,20 @@ impl Spill {
     /// grows as the tail cache fills, so producers slow down gradually before they reach the limit.
     pub(super) fn wave_bytes_max(&self) -> u64 {
         let config = &self.shared.config;
-        if self.shared.is_writer_done() {
+        if self.shared.shutdown.is_writer_done() {
             return config.spill_dirty_bytes_max.max(BACKGROUND_BYTES_MAX);
         }
-        if !self.shared.disk_cost().is_remote() {
+        if !self.shared.disk_load.cost().is_remote() {
             return config.spill_dirty_bytes_max;
         }
         let fill = self.unspilled_bytes() as f64 / config.tail_bytes_max as f64;
         let urgent_bytes = (fill * fill * BACKGROUND_BYTES_MAX as f64) as u64;
-        self.shared.background_bytes_max().max(urgent_bytes)
+        self.shared.disk_load.background_bytes_max().max(urgent_bytes)
     }
 
     pub(super) fn partitions_in_flight_max(&self) -> usize {
         // A node that stops right after its start has not measured its disk.
-        match self.shared.disk_cost().is_remote() || self.shared.is_writer_done() {
+        match self.shared.disk_load.cost().is_remote() || self.shared.shutdown.is_writer_done() {
             true => self.affordable_threads(),
             false => self.threads(),
         }
@@ -140,7 +139,7 @@ impl Spill {
 
     /// A remote disk's budget limits the spill before the processor does.
     fn threads_max(&self) -> usize {
-        match self.shared.disk_cost().is_remote() {
+        match self.shared.disk_load.cost().is_remote() {
             true => 1,
             false => self.shared.config.spill_threads.clamp(1, self.affordable_threads()),
         }
@@ -156,15 +155,15 @@ impl Spill {
 
     /// Returns how many partitions have their turn in a second.
     pub(super) fn visits_per_second(&self) -> f64 {
-        let logs = self.shared.logs().len();
+        let logs = self.shared.logs.lock().len();
         spill_pace::visits_per_second(logs, self.threads_max())
     }
 
     /// Waits while the pass is ahead of its pace.
     pub(super) fn keep_pace(&self, pace: &SpillPace) {
-        let is_ahead = |now| pace.is_ahead(self.shared.disk_cost().written_bytes(), now);
+        let is_ahead = |now| pace.is_ahead(self.shared.disk_load.cost().written_bytes(), now);
         while is_ahead(sync::now()) && self.may_pace(sync::now()) {
-            self.shared.wakers.spill.wait(PACE_WAIT);
+            self.shared.mailbox.waker().wait(PACE_WAIT);
         }
     }
 
@@ -177,7 +176,7 @@ impl Spill {
         eviction: &mut EvictionPace,
     ) -> Result<(), DiskError> {
         let chunk_bytes_max =
-            if self.shared.disk_cost().is_remote() { bytes_max } else { u64::MAX };
+            if self.shared.disk_load.cost().is_remote() { bytes_max } else { u64::MAX };
         let chunked: Vec<_> = wave
             .iter()
             .map(|write| (write, eviction.chunks(&write.selected.entries, chunk_bytes_max)))
@@ -185,7 +184,7 @@ impl Spill {
         let rounds = chunked.iter().map(|(_, chunks)| chunks.len()).max().unwrap_or(0);
         for round in 0..rounds {
             // A remote disk gets all writes through the page cache.
-            if round > 0 && self.files.is_remote() {
+            if round > 0 && self.shared.files.is_remote() {
                 self.sync_segments(wave.iter().map(|write| write.log.id))?;
             }
             self.keep_pace(pace);
@@ -196,7 +195,7 @@ impl Spill {
                 let segments = self.segments.remove(&write.log.id);
                 appends.push(Append { log: &write.log, segments, end, batches: chunks[round] });
             }
-            let run = |append: &mut Append<'_>| append.run(&self.shared, &self.files);
+            let run = |append: &mut Append<'_>| append.run(&self.shared);
             let in_flight_max = self.partitions_in_flight_max();
             let results = concurrently(&*self.shared.fs, in_flight_max, &mut appends, run);
             let mut kept_bytes = 0;
@@ -261,9 +260,7 @@ fn select_batches(log: &Arc<LogInner>, pass_start: PassStart) -> Option<Partitio
         // A stray log's new directory name encodes its last checkpoint entry, so that entry must
         // not change any more.
         let is_final = log.is_stray.load(Ordering::Acquire);
-        let selected = select(&state, pass_start, is_final).filter(|_| !log.is_removed())?;
-        log.is_spill_wanted.store(false, Ordering::Release);
-        selected
+        select(&state, pass_start, is_final).filter(|_| !log.is_removed())?
     };
     let observer = log.observer().filter(|_| selected.wants_snapshot);
     let snapshot = observer.and_then(|observer| observer.snapshot());
@@ -285,7 +282,7 @@ struct Append<'a> {
 }
 
 impl Append<'_> {
-    fn run(&mut self, shared: &WalShared, files: &Arc<FileCache>) -> Result<(), DiskError> {
+    fn run(&mut self, shared: &SpillParts) -> Result<(), DiskError> {
         let log = self.log;
         let (holes_below, damaged) = {
             let state = log.state();
@@ -293,7 +290,7 @@ impl Append<'_> {
         };
         let segments = match &mut self.segments {
             Some(segments) => segments,
-            None => self.segments.insert(open_segments(shared, files, log)?),
+            None => self.segments.insert(open_segments(shared, log)?),
         };
         segments.set_config(SegmentsConfig::from(log.settings()));
         if self.end < segments.start_offset() {
@@ -316,27 +313,23 @@ impl Append<'_> {
         }
         let (end, last) = (segments.end_offset(), self.batches[self.batches.len() - 1].last);
         assert!(last < end, "offset {last} was appended, but the segments end at {end}");
-        shared.spill_writes.fetch_add(1, Ordering::Relaxed);
+        shared.spill_status.writes.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 }
 
-fn open_segments(
-    shared: &WalShared,
-    files: &Arc<FileCache>,
-    log: &LogInner,
-) -> Result<Segments, SegmentError> {
+fn open_segments(shared: &SpillParts, log: &LogInner) -> Result<Segments, SegmentError> {
     let (start, end, holes) = {
         let state = log.state();
         (state.log_start.min(state.spilled_end), state.spilled_end, state.holes_below)
     };
     let (dir, config) = (partition_dir(&shared.config, log.id), log.settings().into());
-    let (segments, _) = Segments::open_compacted(files, &dir, end, start, holes, config)?;
+    let (segments, _) = Segments::open_compacted(&shared.files, &dir, end, start, holes, config)?;
     log.set_reader(Some(segments.reader()));
     Ok(segments)
 }
 
-fn report_unreadable_end(shared: &WalShared, log: &LogInner, lost: &UnreadableEnd) {
+fn report_unreadable_end(shared: &SpillParts, log: &LogInner, lost: &UnreadableEnd) {
     let partition = shared.config.names.partition(log.id);
     let file = lost.file.display();
     match &lost.offsets {

@@ -15,7 +15,7 @@ use crate::{
         early_segments::{EarlyFile, EarlyLocation, PartialBlock},
         file_cache::FileCache,
     },
-    shared::state::QueuedFrame,
+    shared::write_queue::QueuedFrame,
 };
 
 /// The size of the direct I/O buffer of each of several concurrent writes.

@@ -6,6 +6,7 @@ mod early_writes;
 use std::{
     collections::VecDeque,
     io::IoSlice,
+    mem,
     ops::Range,
     sync::{
         Arc,
@@ -15,13 +16,17 @@ use std::{
 };
 
 use tidelog_journal::{
-    chain::{ChainWriter, header_to_copy},
+    chain::{ChainWriter, FilePool, header_to_copy},
     error::{DiskError, Fatal},
 };
 use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset, TopicIdPartition};
 
 use crate::{
-    common::config::Durability,
+    common::{
+        config::{Durability, WalConfig},
+        metrics::WalMetrics,
+        paths::wal_dir,
+    },
     decisions::{
         disk_cost::GroupBytes,
         gathering::Gathering,
@@ -29,7 +34,17 @@ use crate::{
     },
     files::{early_segments::EarlyFilePool, file_cache::FileCache},
     formats::frame::{EarlyRecord, FRAME_HEADER_BYTES, FrameHeader, idle_frame},
-    shared::state::{DiskUser, LogInner, QueuedFrame, WalShared},
+    shared::{
+        disk_load::DiskLoad,
+        disk_space::{DiskSpace, DiskUser},
+        log::LogInner,
+        mailbox::{Mailbox, Sender},
+        memory_reservations::MemoryBudget,
+        requests::{SpillRequests, WriterRequests},
+        shutdown::Shutdown,
+        spill_status::SpillStatus,
+        write_queue::{QueuedFrame, WriteQueue},
+    },
     sync::{self, lock},
     threads::{BACKOFF, Step, writer::early_writes::EarlyWrites},
 };
@@ -38,10 +53,30 @@ use crate::{
 /// separate `IoSlice`. The direct write copies everything again.
 const COPY_BYTES_MAX: usize = 512;
 
+/// The shared parts that the writer may touch.
+#[derive(Debug)]
+pub(crate) struct WriterParts {
+    pub(crate) config: Arc<WalConfig>,
+    pub(crate) metrics: Arc<WalMetrics>,
+    pub(crate) pool: Arc<FilePool>,
+    pub(crate) early_files: Option<Arc<EarlyFilePool>>,
+    pub(crate) budget: Arc<MemoryBudget>,
+    pub(crate) queue: Arc<WriteQueue>,
+    pub(crate) disk_space: Arc<DiskSpace>,
+    pub(crate) disk_load: Arc<DiskLoad>,
+    pub(crate) spill_status: Arc<SpillStatus>,
+    pub(crate) shutdown: Arc<Shutdown>,
+    pub(crate) mailbox: Mailbox<WriterRequests>,
+    pub(crate) spill: Sender<SpillRequests>,
+    pub(crate) preallocator: Sender<()>,
+}
+
 /// The state of the WAL writer thread.
 #[derive(Debug)]
 pub(crate) struct Writer {
-    shared: Arc<WalShared>,
+    shared: WriterParts,
+    /// The requests that are not served yet.
+    requests: WriterRequests,
     chain: ChainWriter,
     /// The frames taken from the queue but not yet written.
     pending: VecDeque<QueuedFrame>,
@@ -90,11 +125,12 @@ enum GroupSlice {
 }
 
 impl Writer {
-    pub(crate) fn new(shared: Arc<WalShared>, chain: ChainWriter, files: &FileCache) -> Writer {
+    pub(crate) fn new(shared: WriterParts, chain: ChainWriter, files: &FileCache) -> Writer {
         Writer {
-            written: shared.durable_sequence(),
+            written: shared.queue.durable_sequence(),
             limits: group_limits(&shared),
             shared,
+            requests: WriterRequests::default(),
             chain,
             pending: VecDeque::new(),
             waiting_since: None,
@@ -114,14 +150,13 @@ impl Writer {
     /// Writes one group, or an idle frame if the queue has been empty for a while.
     pub(crate) fn step(&mut self) -> Result<Step, Fatal> {
         self.wait_for_expected_frames();
+        self.shared.mailbox.receive(&mut self.requests);
         let is_closing = self.take_queue();
         if self.failed_idle.is_some() {
             return self.write_idle();
         }
         if !self.has_write_failed {
-            if self.shared.roll_wanted.swap(false, Ordering::AcqRel)
-                && self.shared.pool.can_roll_to_suitable_file()
-            {
+            if mem::take(&mut self.requests.roll) && self.shared.pool.can_roll_to_suitable_file() {
                 return self.roll_to_suitable_file();
             }
             self.limits = group_limits(&self.shared);
@@ -130,10 +165,10 @@ impl Writer {
         match gather(payloads, self.chain.remaining_bytes(), self.limits) {
             NextGroup::Group { frames, bytes } => {
                 self.quiet_since = None;
-                lock(&self.shared.write_times).start(sync::now());
+                lock(&self.shared.disk_load.write_times).start(sync::now());
                 let all_bytes = self.pending_bytes(frames);
                 let step = self.write_group(frames, bytes);
-                lock(&self.shared.write_times).complete(all_bytes, sync::now());
+                lock(&self.shared.disk_load.write_times).complete(all_bytes, sync::now());
                 step
             }
             NextGroup::NeedsFile { bytes } => self.next_file(bytes),
@@ -147,7 +182,7 @@ impl Writer {
         self.take_queue();
         let has_frames = !self.pending.is_empty();
         if has_frames {
-            lock(&self.shared.write_times).start(sync::now());
+            lock(&self.shared.disk_load.write_times).start(sync::now());
         }
         has_frames
     }
@@ -156,11 +191,11 @@ impl Writer {
     #[cfg(any(test, feature = "test-fs"))]
     pub(crate) fn finish_sync(&mut self) -> Result<(), Fatal> {
         // The steps count as the one write that `begin_sync` started.
-        let mut times = *lock(&self.shared.write_times);
+        let mut times = *lock(&self.shared.disk_load.write_times);
         let bytes = self.pending_bytes(self.pending.len());
         while !self.pending.is_empty() && self.step()? == Step::Worked {}
         times.complete(bytes, sync::now());
-        *lock(&self.shared.write_times) = times;
+        *lock(&self.shared.disk_load.write_times) = times;
         Ok(())
     }
 
@@ -172,18 +207,21 @@ impl Writer {
     /// Lets the clients of the last group join the next one, instead of waiting for its sync.
     fn wait_for_expected_frames(&mut self) {
         while self.pending.is_empty() {
-            let frames = self.shared.queue().frames.len();
+            let frames = self.shared.queue.lock().frames.len();
             let Some(wait) = self.gathering.remaining_wait(frames, sync::now()) else { return };
-            self.shared.awaited_frames.store(self.gathering.expected_frames(), Ordering::SeqCst);
-            self.shared.wakers.writer.wait(wait);
-            self.shared.awaited_frames.store(0, Ordering::SeqCst);
+            self.shared
+                .queue
+                .awaited_frames
+                .store(self.gathering.expected_frames(), Ordering::SeqCst);
+            self.shared.mailbox.waker().wait(wait);
+            self.shared.queue.awaited_frames.store(0, Ordering::SeqCst);
         }
     }
 
     fn take_queue(&mut self) -> bool {
-        let mut queue = self.shared.queue();
+        let mut queue = self.shared.queue.lock();
         if self.pending.is_empty() {
-            std::mem::swap(&mut self.pending, &mut queue.frames);
+            mem::swap(&mut self.pending, &mut queue.frames);
             self.waiting_since = queue.waiting_since.take();
         }
         queue.is_closing
@@ -196,18 +234,17 @@ impl Writer {
             Ok(rolled) => rolled,
         };
         if !rolled {
-            if self.shared.queue().is_closing && self.shared.is_disk_full() {
+            if self.shared.queue.lock().is_closing && self.shared.disk_space.is_full() {
                 return self.abandon_queue();
             }
             if self.is_spill_blocked() {
                 self.shared.pool.allow_extra_file();
             }
-            if self.shared.is_disk_full() {
+            if self.shared.disk_space.is_full() {
                 self.notify_disk_full();
             }
-            self.shared.wakers.preallocator.wake();
-            self.shared.spill_wanted.store(true, Ordering::Release);
-            self.shared.wakers.spill.wake();
+            self.shared.preallocator.wake();
+            self.shared.spill.send(SpillRequests { needs_wal_file: true, ..Default::default() });
             return Ok(Step::Idle);
         }
         self.record_other_write(started);
@@ -216,8 +253,8 @@ impl Writer {
         self.on_synced(self.written);
         self.disk_full_notified_through = 0;
         self.shared.metrics.wal_segments.set(self.shared.pool.live_files().len() as i64);
-        self.shared.wakers.preallocator.wake();
-        self.shared.wakers.spill.wake();
+        self.shared.preallocator.wake();
+        self.shared.spill.wake();
         Ok(Step::Worked)
     }
 
@@ -228,25 +265,25 @@ impl Writer {
         if let DiskError::Fatal(fatal) = error {
             return Err(fatal);
         }
-        if self.shared.queue().is_closing {
+        if self.shared.queue.lock().is_closing {
             return self.abandon_queue();
         }
         self.has_write_failed = true;
-        self.shared.set_disk_full(DiskUser::Writer, Some(bytes));
+        self.shared.disk_space.set_full(DiskUser::Writer, Some(bytes));
         self.notify_disk_full();
         Ok(Step::Idle)
     }
 
     fn on_written(&mut self) {
-        if std::mem::take(&mut self.has_write_failed) {
-            self.shared.set_disk_full(DiskUser::Writer, None);
+        if mem::take(&mut self.has_write_failed) {
+            self.shared.disk_space.set_full(DiskUser::Writer, None);
         }
     }
 
     /// Notifies the logs with queued batches that the disk is full, once per batch. All earlier
     /// writes are synced and reported by now.
     fn notify_disk_full(&mut self) {
-        let queue = self.shared.queue();
+        let queue = self.shared.queue.lock();
         let waiting = self.pending.iter().chain(&queue.frames);
         let unnotified =
             waiting.filter(|queued| queued.header.sequence > self.disk_full_notified_through);
@@ -265,9 +302,9 @@ impl Writer {
         self.chain.sync()?;
         self.on_synced(self.written);
         // Check the shared queue too, because appends may have arrived since it was last drained.
-        if !self.pending.is_empty() || !self.shared.queue().frames.is_empty() {
-            let path = self.shared.wal_dir();
-            *lock(&self.shared.close_error) = Some(DiskError::DiskFull { path });
+        if !self.pending.is_empty() || !self.shared.queue.lock().frames.is_empty() {
+            let path = wal_dir(&self.shared.config);
+            *lock(&self.shared.shutdown.error) = Some(DiskError::DiskFull { path });
         }
         Ok(Step::Done)
     }
@@ -276,7 +313,7 @@ impl Writer {
     /// not spilled, nor is a removed one with a queued frame. Both pin their oldest WAL file until
     /// that frame is written.
     fn is_spill_blocked(&self) -> bool {
-        let queue = self.shared.queue();
+        let queue = self.shared.queue.lock();
         let blocks_spill = |queued: &QueuedFrame| queued.is_truncation() || queued.log.is_removed();
         self.pending.iter().chain(&queue.frames).any(blocks_spill)
     }
@@ -285,7 +322,7 @@ impl Writer {
     /// Without it, recovery could not tell damage in that group from a torn tail. The frame is
     /// delayed briefly, because another request often follows.
     fn on_empty_queue(&mut self, is_closing: bool) -> Result<Step, Fatal> {
-        if self.shared.sync_wanted.swap(false, Ordering::AcqRel) {
+        if mem::take(&mut self.requests.sync) {
             self.sync(sync::now())?;
             self.on_synced(self.written);
         }
@@ -308,7 +345,7 @@ impl Writer {
     fn roll_to_suitable_file(&mut self) -> Result<Step, Fatal> {
         self.idle_due = true;
         let step = self.next_file(tidelog_journal::chain::BLOCK_BYTES)?;
-        self.shared.request_checkpoint();
+        self.shared.spill.request_spill_of_all();
         Ok(step)
     }
 
@@ -319,7 +356,7 @@ impl Writer {
         let sequence = match self.failed_idle.take() {
             Some(sequence) => sequence,
             None => {
-                let mut queue = self.shared.queue();
+                let mut queue = self.shared.queue.lock();
                 if !queue.frames.is_empty() {
                     return Ok(Step::Worked);
                 }
@@ -327,8 +364,8 @@ impl Writer {
                 queue.next_sequence - 1
             }
         };
-        let frame =
-            idle_frame(self.chain.epoch(), sequence, self.shared.durable_sequence()).encode(None);
+        let frame = idle_frame(self.chain.epoch(), sequence, self.shared.queue.durable_sequence())
+            .encode(None);
         let bytes = frame.len() as u64;
         let (copy, started) = (header_to_copy(&frame), sync::now());
         if let Err(error) = self.chain.append(vec![IoSlice::new(&frame)], bytes, copy) {
@@ -352,7 +389,7 @@ impl Writer {
         let slices = self.buffer.slices(&self.pending);
         let staged: usize = slices.iter().map(|slice| slice.len()).sum();
         assert!(staged as u64 == bytes, "a WAL write has {staged} bytes, but {bytes} were planned");
-        let in_flight_max = self.shared.disk_cost().writes_in_flight_max();
+        let in_flight_max = self.shared.disk_load.cost().writes_in_flight_max();
         let written = self.early.write(self.pending.iter().take(frames), in_flight_max);
         let written = written.and_then(|()| self.chain.append(slices, bytes, &self.buffer.headers));
         if let Err(error) = written {
@@ -372,7 +409,7 @@ impl Writer {
         }
         metrics.wal_group_frames.observe(frames as f64);
         self.written = last;
-        let sync_wanted = self.shared.sync_wanted.swap(false, Ordering::AcqRel);
+        let sync_wanted = mem::take(&mut self.requests.sync);
         // Always sync a truncation. If it counted as durable without a sync, a checkpoint could
         // record it while the WAL loses it.
         let has_truncation = self.pending.iter().take(frames).any(QueuedFrame::is_truncation);
@@ -380,8 +417,9 @@ impl Writer {
             self.sync(started)?;
             self.record_cost((bytes, early_bytes), started);
             if self.measures_disk {
-                let wait_max = self.shared.disk_cost().gathering_time_max(sync::elapsed(started));
-                self.gathering.on_synced(frames, self.shared.queue().frames.len(), wait_max);
+                let wait_max =
+                    self.shared.disk_load.cost().gathering_time_max(sync::elapsed(started));
+                self.gathering.on_synced(frames, self.shared.queue.lock().frames.len(), wait_max);
             }
             self.publish_durable(frames, last);
         } else {
@@ -394,7 +432,7 @@ impl Writer {
     /// Under a light load, most of a disk's stalls hit idle frames.
     fn record_other_write(&self, started: Instant) {
         if self.measures_disk {
-            lock(&self.shared.write_times).add_to_summary(sync::elapsed(started));
+            lock(&self.shared.disk_load.write_times).add_to_summary(sync::elapsed(started));
         }
     }
 
@@ -402,14 +440,14 @@ impl Writer {
         // Under page-cache durability, a sync also covers earlier groups.
         if self.measures_disk && self.shared.config.durability == Durability::Synced {
             let now = sync::now();
-            self.shared.record_group(bytes, now - started, now);
+            self.shared.disk_load.record_group(bytes, now - started, now);
         }
     }
 
     /// Encodes the first `frames` pending frames into the group buffer.
     fn encode_group(&mut self, frames: usize) {
         self.buffer.clear();
-        let (epoch, durable_through) = (self.chain.epoch(), self.shared.durable_sequence());
+        let (epoch, durable_through) = (self.chain.epoch(), self.shared.queue.durable_sequence());
         for (index, queued) in self.pending.iter().take(frames).enumerate() {
             let header = FrameHeader {
                 epoch,
@@ -456,19 +494,19 @@ impl Writer {
             "WAL sequence {sequence} was reported as synced, but the last one written is {}",
             self.written
         );
-        self.shared.set_durable_sequence(sequence.max(self.shared.durable_sequence()));
+        self.shared.queue.set_durable_sequence(sequence.max(self.shared.queue.durable_sequence()));
         // Pairs with the spill thread's fence: that thread sets `removal_ahead` and then rereads
         // the durable sequence, so at least one side sees the other.
         fence(Ordering::SeqCst);
-        if self.shared.removal_ahead.swap(false, Ordering::SeqCst) {
-            self.shared.request_log_spills();
+        if self.shared.queue.removal_ahead.swap(false, Ordering::SeqCst) {
+            self.shared.spill.request_checkpoint();
         }
     }
 
     /// Updates the durable end offset of every log in the group. Returns the group's memory size,
     /// and the logs whose offset advanced.
     fn advance_durable_ends(&mut self, frames: usize) -> (u64, Vec<(Arc<LogInner>, Offset)>) {
-        let mut advanced = std::mem::take(&mut self.advanced);
+        let mut advanced = mem::take(&mut self.advanced);
         let mut bytes = 0;
         prefetch_reference_counts(self.pending.range(..frames).flat_map(|queued| &queued.entry));
         for queued in self.pending.drain(..frames) {
@@ -507,15 +545,15 @@ impl Writer {
         }
         advanced.clear();
         self.advanced = advanced;
-        if self.shared.snapshot_ahead.swap(false, Ordering::AcqRel) {
-            self.shared.request_log_spills();
+        if self.shared.queue.snapshot_ahead.swap(false, Ordering::AcqRel) {
+            self.shared.spill.request_checkpoint();
         }
         let (queue, tail) = self.shared.budget.used();
         self.shared.metrics.wal_queue_depth_bytes.set(queue as i64);
         self.shared.metrics.wal_tail_bytes.set(tail as i64);
-        let is_tail_long = tail >= self.shared.spill_due_bytes.load(Ordering::SeqCst);
+        let is_tail_long = tail >= self.shared.spill_status.due_bytes.load(Ordering::SeqCst);
         if is_tail_long || self.shared.budget.pressure().waits_for_tail {
-            self.shared.wakers.spill.wake();
+            self.shared.spill.wake();
         }
     }
 }
@@ -610,11 +648,11 @@ fn prefetch_reference_counts<'a>(entries: impl Iterator<Item = &'a Entry>) {
     std::hint::black_box(entries.filter(|entry| entry.records.is_unique()).count());
 }
 
-fn group_limits(shared: &WalShared) -> GroupLimits {
-    let early_files = shared.early_files.as_ref().map_or(0, EarlyFilePool::in_use);
+fn group_limits(shared: &WriterParts) -> GroupLimits {
+    let early_files = shared.early_files.as_ref().map_or(0, |pool| pool.in_use());
     GroupLimits {
         wal_bytes_max: shared.config.commit_bytes_max,
-        all_bytes_max: shared.disk_cost().group_bytes_max(&shared.config, early_files),
+        all_bytes_max: shared.disk_load.cost().group_bytes_max(&shared.config, early_files),
     }
 }
 
@@ -678,7 +716,7 @@ mod tests {
         node.append(&log, 1, 100, 2);
         node.steppers.preallocator.step().unwrap();
         let shared = Arc::clone(node.wal.shared());
-        assert!(shared.is_disk_full());
+        assert!(shared.disk_space.is_full());
         shared.close();
         assert_eq!(node.steppers.writer.on_empty_queue(false).unwrap(), Step::Done);
         // Space that becomes available now is used only to spill the acknowledged records.

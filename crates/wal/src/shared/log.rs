@@ -1,0 +1,156 @@
+//! One partition's log, as its handles and the threads share it.
+
+use std::{
+    ops::Range,
+    sync::{Arc, Mutex, MutexGuard, atomic::Ordering},
+};
+
+use tidelog_types::{Offset, TopicIdPartition};
+
+use crate::{
+    common::{config::LogSettings, observer::LogObserver},
+    decisions::log_state::LogState,
+    files::segment::SegmentReader,
+    sync::{AtomicBool, AtomicI64, AtomicU64, lock},
+};
+
+/// The maximum number of distinct damaged ranges that are logged for one partition.
+const REPORTED_MAX: usize = 1000;
+
+/// One partition's log, shared by its handles and the threads.
+pub(crate) struct LogInner {
+    pub(crate) id: TopicIdPartition,
+    state: Mutex<LogState>,
+    observer: Mutex<Option<Arc<dyn LogObserver>>>,
+    /// `None` until the log is opened.
+    pub(crate) settings: Mutex<Option<Arc<LogSettings>>>,
+    reader: Mutex<Option<Arc<SegmentReader>>>,
+    /// The damaged ranges that were already logged.
+    reported: Mutex<Vec<Range<Offset>>>,
+    pub(crate) durable_end: AtomicI64,
+    /// The size of the segments. While the log lacks summaries, it is an estimate or 0.
+    pub(crate) segment_bytes: AtomicU64,
+    /// Whether the sizes and ages of the segments from before the start are still to be loaded.
+    pub(crate) lacks_summaries: AtomicBool,
+    pub(crate) is_removed: AtomicBool,
+    /// Whether the metadata does not know this partition, so that its directory is to be renamed as
+    /// stray.
+    pub(crate) is_stray: AtomicBool,
+    /// Whether the log is removed, its memory is freed, and its files are being deleted.
+    is_deleting: AtomicBool,
+    /// Whether the log's files have been deleted.
+    pub(crate) is_deleted: AtomicBool,
+    /// Whether the cleaner or a repair is writing files into the log's directory.
+    pub(crate) is_cleaning: AtomicBool,
+}
+
+impl std::fmt::Debug for LogInner {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LogInner").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+impl LogInner {
+    pub(crate) fn new(id: TopicIdPartition, state: LogState) -> LogInner {
+        LogInner {
+            id,
+            durable_end: AtomicI64::new(state.durable_end.0),
+            state: Mutex::new(state),
+            observer: Mutex::new(None),
+            settings: Mutex::default(),
+            reader: Mutex::new(None),
+            reported: Mutex::default(),
+            segment_bytes: AtomicU64::new(0),
+            lacks_summaries: AtomicBool::new(false),
+
+            is_removed: AtomicBool::new(false),
+            is_stray: AtomicBool::new(false),
+            is_deleting: AtomicBool::new(false),
+            is_deleted: AtomicBool::new(false),
+            is_cleaning: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, LogState> {
+        lock(&self.state)
+    }
+
+    pub(crate) fn observer(&self) -> Option<Arc<dyn LogObserver>> {
+        lock(&self.observer).clone()
+    }
+
+    pub(crate) fn set_observer(&self, observer: Option<Arc<dyn LogObserver>>) {
+        *lock(&self.observer) = observer;
+    }
+
+    pub(crate) fn reader(&self) -> Option<Arc<SegmentReader>> {
+        lock(&self.reader).clone()
+    }
+
+    pub(crate) fn set_reader(&self, reader: Option<Arc<SegmentReader>>) {
+        *lock(&self.reader) = reader;
+    }
+
+    pub(crate) fn has_summaries(&self) -> bool {
+        !self.lacks_summaries.load(Ordering::Acquire)
+    }
+
+    /// Publishes the size of the segments, unless that would read old ones.
+    pub(crate) fn update_segment_bytes(&self) {
+        // The lock keeps an older sum from replacing a newer one.
+        if let Some(reader) = lock(&self.reader).as_ref().filter(|_| self.has_summaries()) {
+            self.segment_bytes.store(reader.bytes(), Ordering::Release);
+        }
+    }
+
+    /// Records that a damaged range is being logged, and returns whether this is the first time.
+    pub(crate) fn mark_reported(&self, range: Range<Offset>) -> bool {
+        let mut reported = lock(&self.reported);
+        let is_new = !reported.contains(&range) && reported.len() < REPORTED_MAX;
+        if is_new {
+            reported.push(range);
+        }
+        is_new
+    }
+
+    /// Lets new damage at these offsets be logged again.
+    pub(crate) fn forget_reported(&self, repaired: &Range<Offset>) {
+        lock(&self.reported).retain(|range| !repaired.contains(&range.start));
+    }
+
+    pub(crate) fn settings(&self) -> LogSettings {
+        lock(&self.settings).as_deref().copied().unwrap_or_default()
+    }
+
+    pub(crate) fn publish(&self, durable_end: Offset) {
+        self.durable_end.store(durable_end.0, Ordering::Release);
+    }
+
+    pub(crate) fn is_removed(&self) -> bool {
+        self.is_removed.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the log is removed or marked as stray.
+    pub(crate) fn is_removed_or_stray(&self) -> bool {
+        self.is_removed() || self.is_stray.load(Ordering::Acquire)
+    }
+
+    /// Marks the log's files as being deleted, and returns whether this call was the first to do
+    /// so.
+    pub(crate) fn begin_deleting(&self) -> bool {
+        assert!(
+            self.is_removed(),
+            "cannot delete the files of partition {}, which was not removed",
+            self.id
+        );
+        !self.is_deleting.swap(true, Ordering::AcqRel)
+    }
+
+    pub(crate) fn is_deleting(&self) -> bool {
+        self.is_deleting.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.is_deleted.load(Ordering::Acquire)
+    }
+}
