@@ -3,11 +3,7 @@
 //! The caller runs the steps, which block on the disk, and supplies the missing batches. The spill
 //! thread begins and ends a repair, because it owns the segments (crash rules 43 to 45).
 
-use std::{
-    ops::Range,
-    path::PathBuf,
-    sync::{Arc, atomic::Ordering},
-};
+use std::{ops::Range, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Entry, Offset};
@@ -17,7 +13,10 @@ use crate::{
     files::segment::{CompactedWriter, discard_output, has_valid_crc},
     formats::batches::empty_batches,
     interface::{partition_log::Log, wal_shared::WalShared},
-    shared::repair_job::{RepairClaim, RepairDone, RepairError, RepairJob, RepairTarget},
+    shared::{
+        directory_claim::DirectoryClaim,
+        repair_job::{RepairClaim, RepairDone, RepairError, RepairJob, RepairTarget},
+    },
 };
 
 /// The most bytes that one step copies.
@@ -56,12 +55,12 @@ impl Log {
         truncation_count: u64,
         done: RepairDone<SegmentRepair>,
     ) {
-        if self.inner.is_cleaning.swap(true, Ordering::SeqCst) {
+        let Some(directory) = DirectoryClaim::new(&self.inner, &self.shared.spill) else {
             return done(Err(RepairError::Busy));
-        }
+        };
         let log = Arc::clone(&self.inner);
         let shared = Arc::downgrade(&self.shared);
-        let claim = RepairClaim { log, truncation_count, spill: self.shared.spill.downgrade() };
+        let claim = RepairClaim { log, truncation_count, _directory: directory };
         // A strong reference in a job that is never run would keep the WAL's memory for ever.
         let on_begun = move |target: Result<RepairTarget, RepairError>| {
             let Some(shared) = shared.upgrade() else { return };

@@ -168,7 +168,7 @@ impl Wal {
         }
         let mut logs = self.shared.logs.lock();
         let inner = match logs.entry(id) {
-            Entry::Occupied(found) if found.get().is_removed_or_stray() => {
+            Entry::Occupied(found) if !found.get().is_open() => {
                 return Err(WalError::Removing { id });
             }
             Entry::Occupied(found) => Arc::clone(found.get()),
@@ -321,7 +321,7 @@ impl Wal {
             // frame.
             let _state = log.state();
             let _queue = self.shared.queue.lock();
-            log.is_removed.store(true, Ordering::Release);
+            log.life.remove();
         }
         log.set_observer(None);
         self.shared.spill.request_checkpoint();
@@ -340,7 +340,7 @@ impl Wal {
             "cannot mark partition {} as stray while it is in use",
             log.id
         );
-        log.is_stray.store(true, Ordering::Release);
+        log.life.mark_stray();
         self.shared.spill.request_spill_of_all();
         Ok(())
     }

@@ -11,6 +11,7 @@ use crate::{
     common::{config::LogSettings, observer::LogObserver},
     decisions::log_state::LogState,
     files::segment::SegmentReader,
+    shared::lifecycle::{Lifecycle, LogLife},
     sync::{AtomicBool, AtomicI64, AtomicU64, lock},
 };
 
@@ -32,16 +33,7 @@ pub(crate) struct LogInner {
     pub(crate) segment_bytes: AtomicU64,
     /// Whether the sizes and ages of the segments from before the start are still to be loaded.
     pub(crate) lacks_summaries: AtomicBool,
-    pub(crate) is_removed: AtomicBool,
-    /// Whether the metadata does not know this partition, so that its directory is to be renamed as
-    /// stray.
-    pub(crate) is_stray: AtomicBool,
-    /// Whether the log is removed, its memory is freed, and its files are being deleted.
-    is_deleting: AtomicBool,
-    /// Whether the log's files have been deleted.
-    pub(crate) is_deleted: AtomicBool,
-    /// Whether the cleaner or a repair is writing files into the log's directory.
-    pub(crate) is_cleaning: AtomicBool,
+    pub(crate) life: LogLife,
 }
 
 impl std::fmt::Debug for LogInner {
@@ -63,11 +55,7 @@ impl LogInner {
             segment_bytes: AtomicU64::new(0),
             lacks_summaries: AtomicBool::new(false),
 
-            is_removed: AtomicBool::new(false),
-            is_stray: AtomicBool::new(false),
-            is_deleting: AtomicBool::new(false),
-            is_deleted: AtomicBool::new(false),
-            is_cleaning: AtomicBool::new(false),
+            life: LogLife::default(),
         }
     }
 
@@ -126,31 +114,13 @@ impl LogInner {
         self.durable_end.store(durable_end.0, Ordering::Release);
     }
 
+    /// Returns whether the log is removed, whether or not its files are deleted yet.
     pub(crate) fn is_removed(&self) -> bool {
-        self.is_removed.load(Ordering::Acquire)
+        self.life.stage() >= Lifecycle::Removed
     }
 
-    /// Returns whether the log is removed or marked as stray.
-    pub(crate) fn is_removed_or_stray(&self) -> bool {
-        self.is_removed() || self.is_stray.load(Ordering::Acquire)
-    }
-
-    /// Marks the log's files as being deleted, and returns whether this call was the first to do
-    /// so.
-    pub(crate) fn begin_deleting(&self) -> bool {
-        assert!(
-            self.is_removed(),
-            "cannot delete the files of partition {}, which was not removed",
-            self.id
-        );
-        !self.is_deleting.swap(true, Ordering::AcqRel)
-    }
-
-    pub(crate) fn is_deleting(&self) -> bool {
-        self.is_deleting.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn is_deleted(&self) -> bool {
-        self.is_deleted.load(Ordering::Acquire)
+    /// Returns whether the log is neither stray nor removed.
+    pub(crate) fn is_open(&self) -> bool {
+        self.life.stage() == Lifecycle::Open
     }
 }

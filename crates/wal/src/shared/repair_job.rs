@@ -1,9 +1,6 @@
 //! The jobs that the repair of a segment sends to the spill thread, and their results.
 
-use std::{
-    ops::Range,
-    sync::{Arc, atomic::Ordering},
-};
+use std::{ops::Range, sync::Arc};
 
 use tidelog_journal::error::DiskError;
 use tidelog_types::Offset;
@@ -12,9 +9,7 @@ use crate::{
     common::{error::ReadError, fs_ops::SegmentError},
     files::segment::CompactedSegment,
     shared::{
-        log::LogInner,
-        mailbox::{Sender, WeakSender},
-        requests::SpillRequests,
+        directory_claim::DirectoryClaim, log::LogInner, mailbox::Sender, requests::SpillRequests,
     },
 };
 
@@ -44,13 +39,13 @@ pub(crate) enum RepairJob {
     Swap(RepairClaim, CompactedSegment, RepairDone<()>),
 }
 
-/// Keeps the cleaner and the deletion of a log out of its directory.
+/// A repair's hold on its log.
 #[derive(Debug)]
 pub(crate) struct RepairClaim {
     pub(crate) log: Arc<LogInner>,
     /// The log's truncation count before the caller checked any batch.
     pub(crate) truncation_count: u64,
-    pub(crate) spill: WeakSender<SpillRequests>,
+    pub(crate) _directory: DirectoryClaim,
 }
 
 /// The segment that the spill thread has prepared for a repair.
@@ -69,16 +64,6 @@ impl RepairClaim {
         state.truncation_count == self.truncation_count
             && state.segment_truncation.is_none()
             && !self.log.is_removed()
-    }
-}
-
-impl Drop for RepairClaim {
-    fn drop(&mut self) {
-        let was_held = self.log.is_cleaning.swap(false, Ordering::SeqCst);
-        assert!(was_held, "the cleaner has worked on a log during its repair");
-        if let Some(spill) = self.spill.upgrade().filter(|_| self.log.is_removed()) {
-            spill.request_checkpoint(); // the deletion has waited for the claim
-        }
     }
 }
 

@@ -6,7 +6,9 @@ pub(crate) mod os;
 pub(crate) mod thread_waker;
 
 #[cfg(not(test))]
-pub(crate) use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, AtomicUsize};
+pub(crate) use std::sync::atomic::{
+    AtomicBool, AtomicI64, AtomicU8, AtomicU32, AtomicU64, AtomicUsize,
+};
 use std::time::{Duration, Instant};
 
 #[cfg(not(test))]

@@ -11,7 +11,7 @@ use tidelog_journal::env::{
 use tidelog_types::{Entry, Offset};
 
 use super::support::*;
-use crate::{Log, LogSettings, WalConfig, threads::Step};
+use crate::{Log, LogSettings, WalConfig, shared::lifecycle::Lifecycle, threads::Step};
 
 const BATCH_BYTES: u64 = 161;
 
@@ -121,7 +121,7 @@ fn the_spill_unlinks_no_segment_of_a_reset_log_and_a_removal_lists_its_folder_on
             node.wal.remove_log(log.id()).unwrap();
             node.spill().unwrap();
             node.remove().unwrap();
-            assert!(log.inner.is_deleted());
+            assert_eq!(log.inner.life.stage(), Lifecycle::Deleted);
         });
         (unlinks, listings)
     });

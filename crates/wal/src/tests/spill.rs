@@ -1,7 +1,7 @@
 //! Tests of which partitions are spilled when memory is short, and how appends wait for the spill.
 
 use std::{
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     task::{Poll, Waker},
 };
 
@@ -9,7 +9,11 @@ use tidelog_journal::env::{FileSystem, mem::MemFileSystem};
 use tidelog_types::Offset;
 
 use super::support::*;
-use crate::{ReserveTicket, WalConfig, threads::Step};
+use crate::{
+    ReserveTicket, WalConfig,
+    shared::{directory_claim::DirectoryClaim, lifecycle::Lifecycle},
+    threads::Step,
+};
 
 /// Opens a node whose WAL files are so large that only memory pressure triggers a spill.
 fn open() -> Node {
@@ -94,7 +98,8 @@ fn no_pass_starts_for_a_removed_log_whose_files_await_deletion() {
     node.wal.remove_log(id(0)).unwrap();
     node.write().unwrap();
     node.spill().unwrap();
-    assert!(node.wal.shared().logs.lock()[&id(0)].is_deleting(), "its memory is given back");
+    let stage = node.wal.shared().logs.lock()[&id(0)].life.stage();
+    assert!(stage >= Lifecycle::Deleting, "its memory is given back");
     let bytes_max = node.wal.shared().config.tail_bytes_max;
     let _reserved = node.wal.try_reserve(bytes_max / 4).unwrap().expect("there is room");
     assert_eq!(node.steppers.spill.step().unwrap(), Step::Idle);
@@ -108,7 +113,7 @@ fn the_spill_does_not_spin_on_a_removed_log_that_the_cleaner_still_uses() {
         node.append(&log, 1, 4000, tag);
         node.write().unwrap();
     }
-    log.inner.is_cleaning.store(true, Ordering::SeqCst);
+    let _claim = DirectoryClaim::new(&log.inner, &node.wal.shared().spill).unwrap();
     node.wal.remove_log(id(0)).unwrap();
     node.write().unwrap();
     spill_if_due(&mut node);

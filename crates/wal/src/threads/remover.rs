@@ -8,7 +8,7 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::Duration,
 };
 
@@ -218,7 +218,7 @@ impl Remover {
     /// Marks a partition's files as deleted. The spill thread then drops the log, after which its
     /// id can be reused.
     fn on_removed(&mut self, log: &LogInner) {
-        log.is_deleted.store(true, Ordering::Release);
+        log.life.finish_deleting();
         self.unreported += 1;
         if self.unreported >= PARTITIONS_PER_REPORT || self.requests.partitions.is_empty() {
             self.unreported = 0;

@@ -151,8 +151,7 @@ impl Scrubber {
         let upper = end.min(state.spilled_end);
         let truncation_count = state.truncation_count;
         drop(state);
-        let Some(reader) = log.reader().filter(|_| from < upper && !log.is_removed_or_stray())
-        else {
+        let Some(reader) = log.reader().filter(|_| from < upper && log.is_open()) else {
             self.cursor.next = end;
             return Some(0);
         };

@@ -23,6 +23,7 @@ macro_rules! atomic {
         #[derive(Debug, Default)]
         pub(crate) struct $name(atomic::$name);
 
+        #[allow(dead_code, reason = "no type needs all of these")]
         impl $name {
             pub(crate) fn new(value: $value) -> $name {
                 $name(atomic::$name::new(value))
@@ -38,7 +39,6 @@ macro_rules! atomic {
                 self.0.$update(value, order)
             })*
 
-            #[allow(dead_code, reason = "some types are only updated")]
             pub(crate) fn load(&self, order: Ordering) -> $value {
                 switch();
                 self.0.load(order)
@@ -49,6 +49,7 @@ macro_rules! atomic {
 
 atomic!(AtomicBool, bool, swap);
 atomic!(AtomicI64, i64,);
+atomic!(AtomicU8, u8,);
 atomic!(AtomicU32, u32, fetch_add);
 atomic!(AtomicU64, u64, swap, fetch_add, fetch_max);
 atomic!(AtomicUsize, usize, fetch_add, fetch_sub, fetch_min);

@@ -245,13 +245,7 @@ impl Cleaner {
             Err(PassError::Disk(DiskError::Fatal(fatal))) => return Err(fatal),
             Err(error) => self.on_failed(run, &error)?,
         }
-        let pass = run.pass.take();
-        let is_removed = pass.as_ref().is_some_and(|pass| pass.log.is_removed());
-        drop(pass);
-        if is_removed {
-            // The deletion of this log's files was waiting for the pass to end.
-            self.shared.spill.request_checkpoint();
-        }
+        run.pass = None;
         Ok(Step::Worked)
     }
 
@@ -418,14 +412,8 @@ impl Cleaner {
         let dirty_log = self.check_dirty(&log, &limits, time.expiry_ms)?;
         let bytes_max = self.interrupted.as_ref().map_or(u64::MAX, |_| INTERRUPTING_DEDUPE_BYTES);
         let keys = OffsetMap::new(self.config.dedupe_bytes.min(bytes_max), secret());
-        let pass =
-            CleanerPass::begin(log, limits, time, self.config.replica_wait_ms, dirty_log, keys);
-        if pass.is_none() {
-            // A concurrent deletion may have seen the `is_cleaning` flag of the aborted pass and be
-            // waiting for it to clear.
-            self.shared.spill.request_checkpoint();
-        }
-        pass
+        let wait_ms = self.config.replica_wait_ms;
+        CleanerPass::begin(log, limits, time, wait_ms, dirty_log, keys, &self.shared.spill)
     }
 
     fn check_dirty(

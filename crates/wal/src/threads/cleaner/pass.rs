@@ -7,10 +7,7 @@
 use std::{
     collections::{BTreeSet, VecDeque},
     path::Path,
-    sync::{
-        Arc,
-        atomic::{Ordering, fence},
-    },
+    sync::Arc,
 };
 
 use tidelog_journal::error::DiskError;
@@ -37,7 +34,9 @@ use crate::{
     files::segment::{CompactedSegment, CompactedWriter, SegmentInfo, SegmentReader},
     formats::batches::batches_in,
     shared::{
+        directory_claim::DirectoryClaim,
         log::LogInner,
+        mailbox::Sender,
         requests::{SpillRequests, SwapJob, SwapOutcome},
     },
     threads::cleaner::CleanerParts,
@@ -60,6 +59,7 @@ pub(super) struct PassContext<'a> {
 /// exists.
 pub(super) struct CleanerPass {
     pub(super) log: Arc<LogInner>,
+    _claim: DirectoryClaim,
     reader: Arc<SegmentReader>,
     /// The partition's truncation count when the pass began.
     pub(super) truncation_count: u64,
@@ -199,8 +199,8 @@ impl<E: Into<DiskError>> From<E> for PassError {
 }
 
 impl CleanerPass {
-    /// Starts a pass over the log's dirty range. Returns `None` if the log is being removed, or if
-    /// the range is no longer stable.
+    /// Starts a pass over the log's dirty range. Returns `None` if the log is removed or under
+    /// repair, or if the range is no longer stable.
     pub(super) fn begin(
         log: Arc<LogInner>,
         limits: CompactionConfig,
@@ -208,6 +208,7 @@ impl CleanerPass {
         replica_wait_ms: i64,
         DirtyLog { truncation_count, dirty, segments }: DirtyLog,
         keys: OffsetMap,
+        spill: &Sender<SpillRequests>,
     ) -> Option<CleanerPass> {
         let (reader, observer) = (log.reader()?, log.observer()?);
         let all_aborts = observer.stable_aborts();
@@ -216,11 +217,8 @@ impl CleanerPass {
             return None;
         }
         let oldest_snapshot = log.state().oldest_snapshot().unwrap_or(Offset(i64::MAX));
-        if log.is_cleaning.swap(true, Ordering::SeqCst) {
-            return None; // a repair is rewriting a segment
-        }
-        fence(Ordering::SeqCst); // the pass sees a removal, or the spill thread sees the pass
-        let pass = CleanerPass {
+        Some(CleanerPass {
+            _claim: DirectoryClaim::new(&log, spill)?,
             truncation_count,
             producers: observer.producers_last_offsets(),
             log,
@@ -249,10 +247,7 @@ impl CleanerPass {
             decompressed: DecompressedBatch::default(),
             hashes: Box::new([None; KEYS_AT_ONCE]),
             keeps: Vec::new(),
-        };
-        // Check for removal after setting `is_cleaning`: either this pass sees the removal, or the
-        // removal sees the flag.
-        (!pass.log.is_removed()).then_some(pass)
+        })
     }
 
     /// Runs one step of the current stage. `swap_outcome` is the spill thread's response, if it has
@@ -702,12 +697,6 @@ impl CleanerPass {
             context.shared.spill.request_spill_of(&self.log);
         }
         PassProgress::Done
-    }
-}
-
-impl Drop for CleanerPass {
-    fn drop(&mut self) {
-        self.log.is_cleaning.store(false, Ordering::SeqCst);
     }
 }
 

@@ -22,13 +22,12 @@ use tidelog_types::{
 };
 
 use super::{Spill, SpillPass, observe_high_watermark};
-#[cfg(test)]
-use crate::tests::interleavings::Race;
 use crate::{
     common::{config::LogSettings, fs_ops::SegmentError, paths::partition_dir},
     decisions::retention::{RetentionCheck, removable_below},
     files::segment::{RollTracker, SegmentAge, Segments, roll_tracker},
     shared::{
+        lifecycle::Lifecycle,
         log::LogInner,
         requests::{DeletedPartition, RemoverRequests},
     },
@@ -219,9 +218,10 @@ impl Spill {
 
     /// Returns whether a checkpoint alone, without a spill, would allow files to be deleted.
     pub(super) fn can_reclaim_space(&self) -> bool {
-        let frees_files = |log: &Arc<LogInner>| match log.is_removed() {
-            true => !log.is_deleting(),
-            false => {
+        let frees_files = |log: &Arc<LogInner>| match log.life.stage() {
+            Lifecycle::Removed => true,
+            Lifecycle::Deleting | Lifecycle::Deleted => false,
+            Lifecycle::Open | Lifecycle::Stray => {
                 let state = log.state();
                 state.segment_truncation.is_some() && !state.has_pending_truncation()
             }
@@ -321,45 +321,53 @@ impl Spill {
         }
         for id in ids {
             let log = &pass.logs[id];
-            let is_cleaning = log.is_cleaning.load(Ordering::SeqCst);
-            #[cfg(test)]
-            let is_cleaning = is_cleaning && !Race::DeletionUnderCleaner.is_planted();
-            if is_cleaning {
-                continue; // the cleaner requests a checkpoint when done
-            }
-            if !log.begin_deleting() {
-                if log.is_deleted() {
+            match log.life.stage() {
+                Lifecycle::Open | Lifecycle::Stray => {
+                    unreachable!("a checkpoint has recorded the removal of {id}, which is in use")
+                }
+                Lifecycle::Removed => {
+                    // If the directory is claimed, the end of the claim requests another
+                    // checkpoint.
+                    if log.life.begin_deleting() {
+                        self.release_removed_log(log)?;
+                    }
+                }
+                Lifecycle::Deleting => {}
+                Lifecycle::Deleted => {
                     lock(&self.shared.logs.tombstones).insert(*id, tombstone_sequence);
                     self.shared.logs.lock().remove(id);
                 }
-                continue;
             }
-            let (bytes, early_files) = {
-                let mut state = log.state();
-                state.end_early_file();
-                (state.tail.clear(), std::mem::take(&mut state.early_files))
-            };
-            self.shared.budget.release(0, bytes);
-            let segments = self.segments.remove(id);
-            self.unneeded_early_files.extend(early_files);
-            self.release_early_files()?;
-            self.evictable.retain(|evictable| {
-                let stays = evictable.log.id != *id;
-                assert!(
-                    stays || evictable.bytes <= self.evictable_bytes,
-                    "cannot release {} cached bytes: only {} are evictable",
-                    evictable.bytes,
-                    self.evictable_bytes
-                );
-                self.evictable_bytes -= if stays { 0 } else { evictable.bytes };
-                stays
-            });
-            let reusable = segments.map(Segments::abandon).unwrap_or_default();
-            let log = Arc::clone(log);
-            let partitions =
-                VecDeque::from([DeletedPartition { log, reusable, names: Vec::new() }]);
-            self.shared.remover.send(RemoverRequests { partitions });
         }
+        Ok(())
+    }
+
+    /// Frees a removed log's memory, and hands its directory to the remover.
+    fn release_removed_log(&mut self, log: &Arc<LogInner>) -> Result<(), Fatal> {
+        let (bytes, early_files) = {
+            let mut state = log.state();
+            state.end_early_file();
+            (state.tail.clear(), std::mem::take(&mut state.early_files))
+        };
+        self.shared.budget.release(0, bytes);
+        let segments = self.segments.remove(&log.id);
+        self.unneeded_early_files.extend(early_files);
+        self.release_early_files()?;
+        self.evictable.retain(|evictable| {
+            let stays = evictable.log.id != log.id;
+            assert!(
+                stays || evictable.bytes <= self.evictable_bytes,
+                "cannot release {} cached bytes: only {} are evictable",
+                evictable.bytes,
+                self.evictable_bytes
+            );
+            self.evictable_bytes -= if stays { 0 } else { evictable.bytes };
+            stays
+        });
+        let reusable = segments.map(Segments::abandon).unwrap_or_default();
+        let log = Arc::clone(log);
+        let partitions = VecDeque::from([DeletedPartition { log, reusable, names: Vec::new() }]);
+        self.shared.remover.send(RemoverRequests { partitions });
         Ok(())
     }
 }

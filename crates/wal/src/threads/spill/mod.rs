@@ -61,6 +61,7 @@ use crate::{
         direct_io_buffers::TailStaging,
         disk_load::DiskLoad,
         disk_space::{DiskSpace, DiskUser},
+        lifecycle::Lifecycle,
         log::LogInner,
         log_table::LogTable,
         mailbox::{Mailbox, Sender},
@@ -416,10 +417,12 @@ impl Spill {
             state.high_watermark = high_watermark.min(state.durable_end);
         }
         let spilled = part.as_ref().map(|part| part.spilled);
-        let disposition = match (log.is_removed(), log.is_stray.load(Ordering::Acquire)) {
-            (true, _) => LogDisposition::Removed,
-            (false, true) => LogDisposition::Stray,
-            (false, false) => LogDisposition::Kept,
+        let disposition = match log.life.stage() {
+            Lifecycle::Open => LogDisposition::Kept,
+            Lifecycle::Stray => LogDisposition::Stray,
+            Lifecycle::Removed | Lifecycle::Deleting | Lifecycle::Deleted => {
+                LogDisposition::Removed
+            }
         };
         let outcome = checkpoint_partition(log.id, &mut state, spilled, disposition, context);
         // Set the flags under the log's lock: the writer checks them after it has recorded what
@@ -552,8 +555,9 @@ impl Spill {
         }
         // A pass that began before the stop has written no combined snapshot, so another follows.
         if pass.pass_start.is_closing {
-            let is_clean =
-                |log: &Arc<LogInner>| log.is_deleting() || log.state().oldest_needed.is_none();
+            let is_clean = |log: &Arc<LogInner>| {
+                log.life.stage() >= Lifecycle::Deleting || log.state().oldest_needed.is_none()
+            };
             // Frames that the writer could not write on a full disk can never be spilled.
             let has_given_up = lock(&self.shared.shutdown.error).is_some();
             self.is_flushed = has_given_up || self.shared.logs.all().iter().all(is_clean);

@@ -1,11 +1,7 @@
 //! Decides when a spill pass runs: in turn, for memory, for WAL files, on request, or because of
 //! age.
 
-use std::{
-    mem::take,
-    sync::{Arc, atomic::Ordering},
-    time::Instant,
-};
+use std::{mem::take, sync::Arc, time::Instant};
 
 use super::Spill;
 use crate::{
@@ -14,7 +10,7 @@ use crate::{
         partition_selection::{SpillCandidate, SpillSizes},
         spill_pace::visits_due,
     },
-    shared::log::LogInner,
+    shared::{lifecycle::Lifecycle, log::LogInner},
     sync,
     threads::Step,
 };
@@ -288,11 +284,12 @@ impl Spill {
         let spillable_through = self.spillable_through();
         self.shared.logs.all().iter().any(|log| {
             let state = log.state();
-            match log.is_removed() {
-                // The cleaner requests a checkpoint when it releases the log.
-                true if log.is_cleaning.load(Ordering::SeqCst) => false,
-                true => !log.is_deleting() && state.last_sequence <= spillable_through,
-                false => state.is_truncation_ready(spillable_through),
+            match log.life.stage() {
+                Lifecycle::Open | Lifecycle::Stray => state.is_truncation_ready(spillable_through),
+                // The end of the claim requests a checkpoint.
+                Lifecycle::Removed if log.life.is_claimed() => false,
+                Lifecycle::Removed => state.last_sequence <= spillable_through,
+                Lifecycle::Deleting | Lifecycle::Deleted => false,
             }
         })
     }

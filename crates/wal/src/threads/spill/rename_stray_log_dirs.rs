@@ -1,15 +1,16 @@
 //! Renames the directories of stray logs, which the metadata does not know. They are kept for the
 //! operator instead of being deleted.
 
-use std::{
-    io::ErrorKind,
-    sync::{Arc, atomic::Ordering},
-};
+use std::{io::ErrorKind, sync::Arc};
 
 use tidelog_journal::error::{DiskError, sync_dir};
 
 use super::{Spill, SpillPass};
-use crate::{common::paths::partition_dir, files::stray_dirs::stray_dir, shared::log::LogInner};
+use crate::{
+    common::paths::partition_dir,
+    files::stray_dirs::stray_dir,
+    shared::{lifecycle::Lifecycle, log::LogInner},
+};
 
 /// The maximum number of stray logs renamed in one pass. Each costs a sync, and nothing is spilled
 /// meanwhile.
@@ -24,12 +25,11 @@ impl Spill {
             // startup marks the logs as stray again.
             return Ok(());
         }
-        let is_wanted =
-            |log: &&Arc<LogInner>| log.is_stray.load(Ordering::Acquire) && !log.is_removed();
+        let is_wanted = |log: &&Arc<LogInner>| log.life.stage() == Lifecycle::Stray;
         for log in pass.logs.values().filter(is_wanted).take(LOGS_PER_PASS) {
             if log.state().oldest_needed.is_none() {
                 self.rename_dir(log)?;
-                log.is_removed.store(true, Ordering::Release);
+                log.life.remove();
             }
             self.shared.mailbox.request_spill_of_all();
         }

@@ -1,8 +1,6 @@
 //! Moves partitions' older aborted transactions from memory to files, and deletes the files that a
 //! partition no longer lists.
 
-use std::sync::atomic::Ordering;
-
 use tidelog_journal::error::DiskError;
 use tidelog_types::transaction_messages::{AbortFile, AbortedTransaction};
 
@@ -19,8 +17,7 @@ impl Spill {
     pub(super) fn store_aborts(&mut self, pass: &SpillPass) -> Result<(), DiskError> {
         let mut has_failed = false;
         for log in pass.logs.values() {
-            let is_kept = !log.is_removed() && !log.is_stray.load(Ordering::Acquire);
-            let Some(observer) = log.observer().filter(|_| is_kept) else { continue };
+            let Some(observer) = log.observer().filter(|_| log.is_open()) else { continue };
             let written = self.write_abort_files(log, &*observer);
             for result in [written, self.remove_unlisted_abort_files(log, &*observer)] {
                 match result {

@@ -153,7 +153,7 @@ fn take_snapshot(log: &LogInner) -> Option<(u64, CombinedEntry)> {
         let state = log.state();
         let has_current = state.own_snapshot_end() >= state.log_end;
         let bytes = state.bytes_since_snapshot + state.tail.unspilled_bytes();
-        (!has_current && !log.is_removed_or_stray()).then_some((state.truncation_count, bytes))?
+        (!has_current && log.is_open()).then_some((state.truncation_count, bytes))?
     };
     let snapshot = log.observer()?.snapshot()?;
     Some((truncation_count, CombinedEntry { snapshot, bytes_since_own }))

@@ -27,7 +27,7 @@ use crate::{
         tail_cache::TailEntry,
     },
     files::segment::{AdoptOutcome, Segments, SegmentsConfig, UnreadableEnd, dirty_bytes_of},
-    shared::log::LogInner,
+    shared::{lifecycle::Lifecycle, log::LogInner},
     sync,
     threads::spill::SpillParts,
 };
@@ -259,7 +259,7 @@ fn select_batches(log: &Arc<LogInner>, pass_start: PassStart) -> Option<Partitio
         let state = log.state();
         // A stray log's new directory name encodes its last checkpoint entry, so that entry must
         // not change any more.
-        let is_final = log.is_stray.load(Ordering::Acquire);
+        let is_final = log.life.stage() == Lifecycle::Stray;
         select(&state, pass_start, is_final).filter(|_| !log.is_removed())?
     };
     let observer = log.observer().filter(|_| selected.wants_snapshot);
