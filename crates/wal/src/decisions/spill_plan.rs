@@ -69,11 +69,11 @@ pub(crate) fn up_to_checkpoint() -> Vec<SpillEffect> {
 /// `head` supplies the directory-wide fields.
 pub(crate) fn from_checkpoint_on(
     head: Checkpoint,
-    tombstones: BTreeMap<TopicIdPartition, u64>,
+    removal_entries: BTreeMap<TopicIdPartition, u64>,
     outcomes: &[PartitionOutcome],
 ) -> Vec<SpillEffect> {
     let durable_sequence = head.durable_sequence;
-    let (oldest_needed, partitions) = entries(outcomes, tombstones, durable_sequence);
+    let (oldest_needed, partitions) = entries(outcomes, removal_entries, durable_sequence);
     let checkpoint = Checkpoint { oldest_needed, partitions, ..head };
     let fresh =
         outcomes.iter().filter(|outcomes| outcomes.is_fresh).map(PartitionOutcome::new_entry);
@@ -92,7 +92,7 @@ pub(crate) fn from_checkpoint_on(
         SpillEffect::TruncateSegments(truncations.collect()),
         // No checkpoint relies on the records below the log start offsets any more (crash rule 10).
         SpillEffect::DropSegments(log_starts.collect()),
-        // The checkpoint now has tombstones for the removed partitions (crash rule 11).
+        // The checkpoint now has removal entries for the removed partitions (crash rule 11).
         SpillEffect::RemovePartitions(removed.collect(), durable_sequence),
         // Recovery now starts after the WAL files being recycled (crash rule 12).
         SpillEffect::RecycleFiles { oldest_needed },
@@ -334,24 +334,24 @@ fn apply_spilled(
 /// Returns the oldest sequence that any partition needs, and all checkpoint entries sorted by id.
 fn entries(
     outcomes: &[PartitionOutcome],
-    mut tombstones: BTreeMap<TopicIdPartition, u64>,
+    mut removal_entries: BTreeMap<TopicIdPartition, u64>,
     durable_sequence: u64,
 ) -> (u64, Vec<(TopicIdPartition, PartitionEntry)>) {
     let mut partitions = Vec::with_capacity(outcomes.len());
     let mut oldest_needed = durable_sequence + 1;
     for outcomes in outcomes {
-        tombstones.remove(&outcomes.id);
+        removal_entries.remove(&outcomes.id);
         if outcomes.is_removed {
-            tombstones.insert(outcomes.id, durable_sequence);
+            removal_entries.insert(outcomes.id, durable_sequence);
             continue;
         }
         oldest_needed = oldest_needed.min(outcomes.oldest_needed.unwrap_or(u64::MAX));
         partitions.push((outcomes.id, outcomes.entry.clone()));
     }
-    // Frames below `oldest_needed` are never replayed, so older tombstones can be dropped.
-    tombstones.retain(|_, through| *through >= oldest_needed);
-    let removed = tombstones.into_iter();
-    partitions.extend(removed.map(|(id, through)| (id, PartitionEntry::tombstone(through))));
+    // Frames below `oldest_needed` are never replayed, so older removal entries can be dropped.
+    removal_entries.retain(|_, through| *through >= oldest_needed);
+    let removed = removal_entries.into_iter();
+    partitions.extend(removed.map(|(id, through)| (id, PartitionEntry::removal(through))));
     partitions.sort_by_key(|(id, _)| *id);
     (oldest_needed, partitions)
 }
@@ -480,7 +480,7 @@ mod tests {
         let settled = [settled(0, false), settled(1, true)];
         let entries: Vec<NewEntry> = settled.iter().map(PartitionOutcome::new_entry).collect();
         let partitions =
-            vec![(id(0), settled[0].entry.clone()), (id(1), PartitionEntry::tombstone(9))];
+            vec![(id(0), settled[0].entry.clone()), (id(1), PartitionEntry::removal(9))];
         let head = Checkpoint { number: 5, durable_sequence: 9, ..Checkpoint::default() };
         let checkpoint = Checkpoint { oldest_needed: 7, partitions, ..head.clone() };
         let effects = from_checkpoint_on(head, BTreeMap::from([(id(2), 6)]), &settled);

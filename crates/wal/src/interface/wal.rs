@@ -540,7 +540,8 @@ impl Wal {
     /// Creates the state of a partition that recovery did not find: it is either new, or was lost
     /// entirely.
     fn new_state(&self, id: TopicIdPartition) -> LogState {
-        let spilled_through = lock(&self.shared.logs.tombstones).remove(&id).unwrap_or_default();
+        let spilled_through =
+            lock(&self.shared.logs.removal_entries).remove(&id).unwrap_or_default();
         let mut state = LogState::from_entry(PartitionEntry::fresh(spilled_through));
         state.is_suspect = self.shared.logs.has_lost_frames.load(Ordering::Acquire);
         state

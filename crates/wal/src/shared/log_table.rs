@@ -17,7 +17,7 @@ use crate::{
 pub(crate) struct LogTable {
     logs: Mutex<BTreeMap<TopicIdPartition, Arc<LogInner>>>,
     /// The removed partitions, each with the last sequence that belongs to the removed log.
-    pub(crate) tombstones: Mutex<BTreeMap<TopicIdPartition, u64>>,
+    pub(crate) removal_entries: Mutex<BTreeMap<TopicIdPartition, u64>>,
     /// Whether recovery has lost frames of unknown partitions, so that a new log is suspect.
     pub(crate) has_lost_frames: AtomicBool,
     /// Not among the spill thread's requests, because a new one ends the pacing within a step.
@@ -40,12 +40,12 @@ impl std::fmt::Debug for LogStartWait {
 impl LogTable {
     pub(crate) fn new(
         logs: Vec<Arc<LogInner>>,
-        tombstones: BTreeMap<TopicIdPartition, u64>,
+        removal_entries: BTreeMap<TopicIdPartition, u64>,
         has_lost_frames: bool,
     ) -> LogTable {
         LogTable {
             logs: Mutex::new(logs.into_iter().map(|log| (log.id, log)).collect()),
-            tombstones: Mutex::new(tombstones),
+            removal_entries: Mutex::new(removal_entries),
             has_lost_frames: AtomicBool::new(has_lost_frames),
             log_start_waits: Mutex::default(),
         }

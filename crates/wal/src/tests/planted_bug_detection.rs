@@ -61,7 +61,7 @@ const NEEDED: [(Rule, FaultMode, u64); 31] = [
     (Rule::EntryCarriedOver, FaultMode::None, 59),
     (Rule::CheckpointBeforeTruncation, FaultMode::None, 34),
     (Rule::LogStartFirst, FaultMode::None, 319),
-    (Rule::Tombstone, FaultMode::None, 1164),
+    (Rule::RemovalEntry, FaultMode::None, 1164),
     (Rule::RecycleBelowOldestNeeded, FaultMode::None, 3),
     (Rule::AckAfterSync, FaultMode::None, 4),
     (Rule::FailedSyncEnds, FaultMode::None, 9),

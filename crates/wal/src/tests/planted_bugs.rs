@@ -68,8 +68,8 @@ pub(crate) enum Rule {
     /// Rule 10: a snapshot covers the producer state below a new log start offset before that
     /// offset is checkpointed.
     ProducersBeforeLogStart,
-    /// Rule 11: removing a replica leaves a tombstone in the checkpoint.
-    Tombstone,
+    /// Rule 11: removing a replica leaves a removal entry in the checkpoint.
+    RemovalEntry,
     /// Rule 12: a WAL file is recycled only after a checkpoint that no longer needs it.
     RecycleAfterCheckpoint,
     /// Rule 12: a WAL file is kept while any partition still needs one of its frames.
@@ -208,12 +208,12 @@ pub(crate) fn open(faults: &FaultFileSystem, config: &WalConfig) -> Result<Node,
 /// Removes from the checkpoint on disk the information that it would lack without the disabled
 /// rule.
 pub(crate) fn strip_checkpoint(mem: &MemFileSystem, config: &WalConfig) {
-    let rules = [Rule::DamageCheckpointed, Rule::ReplayAboveSpilled, Rule::Tombstone];
+    let rules = [Rule::DamageCheckpointed, Rule::ReplayAboveSpilled, Rule::RemovalEntry];
     let Some(rule) = OFF.get().filter(|rule| rules.contains(rule)) else { return };
     let (fs, dir): (Arc<dyn FileSystem>, _) = (Arc::new(mem.clone()), checkpoint_dir(&config.dir));
     let Ok(Some(mut checkpoint)) = Checkpoint::read(&fs, &dir) else { return };
     checkpoint.durable_sequence = checkpoint.proven_durable_through();
-    checkpoint.partitions.retain(|(_, entry)| !entry.is_removed || rule != Rule::Tombstone);
+    checkpoint.partitions.retain(|(_, entry)| !entry.is_removed || rule != Rule::RemovalEntry);
     for (_, entry) in &mut checkpoint.partitions {
         match rule {
             Rule::DamageCheckpointed => (entry.damaged, entry.is_suspect) = (Vec::new(), false),
@@ -407,11 +407,11 @@ pub(crate) fn list_combined_snapshot(state: &mut LogState, mut taken: TakenSnaps
 
 pub(crate) fn from_checkpoint_on(
     head: Checkpoint,
-    tombstones: BTreeMap<TopicIdPartition, u64>,
+    removal_entries: BTreeMap<TopicIdPartition, u64>,
     outcomes: &[PartitionOutcome],
 ) -> Vec<SpillEffect> {
     let durable_sequence = head.durable_sequence;
-    let mut effects = spill_plan::from_checkpoint_on(head, tombstones, outcomes);
+    let mut effects = spill_plan::from_checkpoint_on(head, removal_entries, outcomes);
     if is_off(Rule::RecycleBelowOldestNeeded) {
         for effect in &mut effects {
             match effect {

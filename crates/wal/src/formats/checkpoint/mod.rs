@@ -106,15 +106,15 @@ pub(crate) struct PartitionEntry {
     /// uses in its place.
     pub(crate) tombstones_removed_below: Offset,
     pub(crate) is_suspect: bool,
-    /// Whether this entry is a tombstone for a deleted partition. Frames up to `spilled_through`
-    /// then belong to the deleted log.
+    /// Whether this entry is the removal entry of a deleted partition. Frames up to
+    /// `spilled_through` then belong to the deleted log.
     pub(crate) is_removed: bool,
 }
 
 impl PartitionEntry {
-    /// Creates the tombstone that is kept for a deleted partition while the WAL still has frames of
+    /// Creates the entry that is kept for a deleted partition while the WAL still has frames of
     /// it.
-    pub(crate) fn tombstone(spilled_through: u64) -> PartitionEntry {
+    pub(crate) fn removal(spilled_through: u64) -> PartitionEntry {
         PartitionEntry { spilled_through, is_removed: true, ..PartitionEntry::default() }
     }
 

@@ -64,8 +64,8 @@ fn build_checkpoint(replay: &mut Replay, head: Checkpoint) -> Checkpoint {
         state.install_entry(entry.clone(), needed);
         entries.insert(*id, entry);
     }
-    for (id, spilled_through) in &replay.tombstones {
-        entries.insert(*id, PartitionEntry::tombstone(*spilled_through));
+    for (id, spilled_through) in &replay.removal_entries {
+        entries.insert(*id, PartitionEntry::removal(*spilled_through));
     }
     Checkpoint { oldest_needed, partitions: entries.into_iter().collect(), ..head }
 }

@@ -143,7 +143,7 @@ pub(crate) fn recover(
 
     let files = FileCache::new(Arc::clone(&fs), config.open_files_max);
     let dirs = remove_orphan_dirs(&config, &*fs, &checkpoint)?;
-    tombstone_stray_logs(&config, &*fs, &dirs, &mut checkpoint, &mut replay)?;
+    remove_renamed_logs(&config, &*fs, &dirs, &mut checkpoint, &mut replay)?;
     let mut segments = open_segments(&config, &files, &checkpoint, &dirs, &mut replay, &metrics)?;
     let snapshots = load_snapshots(&config, &*fs, &mut replay)?;
     sync_segments(&config, &files, &checkpoint, &mut segments)?;
@@ -175,18 +175,19 @@ pub(crate) fn recover(
     let (pool, chain, durable_sequence) = resume_wal(chain, idle_from, next_sequence, headers)?;
     let checkpoint_number = clear_closed_flag(&written, &fs, &dir)?;
     pool.recycle_below(written.oldest_needed)?;
-    let unknown_suspect = replay.has_lost_frames();
+    let has_lost_frames = replay.has_lost_frames();
     let partitions = describe(&replay, snapshots, &config.names);
-    let tombstones = std::mem::take(&mut replay.tombstones);
+    let removal_entries = std::mem::take(&mut replay.removal_entries);
     let logs = into_logs(replay, &segments);
     metrics.wal_segments.set(pool.live_files().len() as i64);
     metrics.wal_recovery_seconds.observe(sync::elapsed(started).as_secs_f64());
     let allows_checkpoint_version_4 = written.allows_version_4;
     let counters =
         RecoveredCounters { durable_sequence, next_early_file, allows_checkpoint_version_4 };
-    let logs = LogTable::new(logs, tombstones, unknown_suspect);
+    let logs = LogTable::new(logs, removal_entries, has_lost_frames);
     let shared = WalShared::new(config, files, metrics, pool, logs, counters);
-    let recovered = Recovered { partitions, replayed_bytes, torn_tail, unknown_suspect };
+    let recovered =
+        Recovered { partitions, replayed_bytes, torn_tail, unknown_suspect: has_lost_frames };
     Ok(Recovery {
         shared,
         chain,
@@ -373,7 +374,7 @@ fn remove_orphan_dirs(
 }
 
 /// Marks as removed the logs whose directories were renamed as stray after the last checkpoint.
-fn tombstone_stray_logs(
+fn remove_renamed_logs(
     config: &WalConfig,
     fs: &dyn FileSystem,
     dirs: &BTreeSet<TopicIdPartition>,
@@ -382,9 +383,9 @@ fn tombstone_stray_logs(
 ) -> Result<(), DiskError> {
     for (id, entry) in checkpoint.partitions.iter_mut().filter(|(id, _)| !dirs.contains(id)) {
         if !entry.is_removed && was_renamed_as_stray(fs, &config.dir, *id, entry)? {
-            *entry = PartitionEntry::tombstone(entry.spilled_through);
+            *entry = PartitionEntry::removal(entry.spilled_through);
             replay.partitions.remove(id);
-            replay.tombstones.insert(*id, entry.spilled_through);
+            replay.removal_entries.insert(*id, entry.spilled_through);
         }
     }
     Ok(())

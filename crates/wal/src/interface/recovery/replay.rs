@@ -21,7 +21,7 @@ use crate::{
 pub(crate) struct Replay {
     pub(crate) partitions: BTreeMap<TopicIdPartition, LogState>,
     /// Removed partitions, with the last sequence of the removed log.
-    pub(crate) tombstones: BTreeMap<TopicIdPartition, u64>,
+    pub(crate) removal_entries: BTreeMap<TopicIdPartition, u64>,
     /// The checkpoint's oldest needed sequence. All frames below it are already covered by the
     /// checkpoint.
     oldest_needed: u64,
@@ -45,7 +45,7 @@ impl Replay {
         };
         for (id, entry) in &checkpoint.partitions {
             if entry.is_removed {
-                replay.tombstones.insert(*id, entry.spilled_through);
+                replay.removal_entries.insert(*id, entry.spilled_through);
             } else {
                 replay.partitions.insert(*id, LogState::from_entry(entry.clone()));
             }
@@ -118,7 +118,7 @@ impl Replay {
         if header.kind == FrameKind::Idle || header.sequence < self.oldest_needed {
             return;
         }
-        if self.tombstones.get(&header.id).is_some_and(|through| header.sequence <= *through) {
+        if self.removal_entries.get(&header.id).is_some_and(|through| header.sequence <= *through) {
             return;
         }
         if !self.partitions.contains_key(&header.id) {
@@ -154,7 +154,7 @@ impl Replay {
     /// Adds a partition that is not in the checkpoint: it was created since, or re-created after
     /// its removal.
     fn add_partition(&mut self, id: TopicIdPartition) {
-        let spilled_through = self.tombstones.remove(&id).unwrap_or_default();
+        let spilled_through = self.removal_entries.remove(&id).unwrap_or_default();
         let state = LogState::from_entry(PartitionEntry::fresh(spilled_through));
         if let Some((from, to)) = self.lost.filter(|(_, to)| spilled_through < *to) {
             self.possible_losses.insert(id, (from, to));

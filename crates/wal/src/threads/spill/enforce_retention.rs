@@ -311,12 +311,12 @@ impl Spill {
     pub(super) fn remove_partitions(
         &mut self,
         ids: &[TopicIdPartition],
-        tombstone_sequence: u64,
+        removal_sequence: u64,
         pass: &SpillPass,
     ) -> Result<(), DiskError> {
         fence(Ordering::SeqCst);
         let is_ahead = self.shared.queue.removal_ahead.load(Ordering::SeqCst);
-        if is_ahead && self.shared.queue.durable_sequence() > tombstone_sequence {
+        if is_ahead && self.shared.queue.durable_sequence() > removal_sequence {
             self.shared.mailbox.request_checkpoint(); // the writer may have missed the flag
         }
         for id in ids {
@@ -334,7 +334,7 @@ impl Spill {
                 }
                 Lifecycle::Deleting => {}
                 Lifecycle::Deleted => {
-                    lock(&self.shared.logs.tombstones).insert(*id, tombstone_sequence);
+                    lock(&self.shared.logs.removal_entries).insert(*id, removal_sequence);
                     self.shared.logs.lock().remove(id);
                 }
             }

@@ -350,8 +350,8 @@ impl Spill {
             SpillEffect::InstallEntries(entries) => self.install_entries(entries, pass),
             SpillEffect::TruncateSegments(truncations) => self.truncate_segments(truncations, pass),
             SpillEffect::DropSegments(log_starts) => self.drop_segments(log_starts, pass),
-            SpillEffect::RemovePartitions(ids, tombstone_sequence) => {
-                self.remove_partitions(&ids, tombstone_sequence, pass)?;
+            SpillEffect::RemovePartitions(ids, removal_sequence) => {
+                self.remove_partitions(&ids, removal_sequence, pass)?;
                 self.shared.remover.wake();
                 Ok(())
             }
@@ -374,7 +374,7 @@ impl Spill {
         // Read both before listing the logs, so that a partition opened concurrently is either in
         // the list or covered by these two.
         let has_lost_frames = self.shared.logs.has_lost_frames.load(Ordering::Acquire);
-        let tombstones = lock(&self.shared.logs.tombstones).clone();
+        let removal_entries = lock(&self.shared.logs.removal_entries).clone();
         pass.logs = self.shared.logs.lock().clone();
         let mut parts = std::mem::take(&mut pass.parts);
         let outcomes: Vec<PartitionOutcome> = pass
@@ -400,7 +400,7 @@ impl Spill {
             pairing: self.pairing.clone(),
             ..Checkpoint::default()
         };
-        pass.effects.extend(from_checkpoint_on(head, tombstones, &outcomes));
+        pass.effects.extend(from_checkpoint_on(head, removal_entries, &outcomes));
     }
 
     fn checkpoint_log(
@@ -531,7 +531,7 @@ impl Spill {
     }
 
     fn recycle(&mut self, oldest_needed: u64, pass: &SpillPass) -> Result<(), DiskError> {
-        lock(&self.shared.logs.tombstones).retain(|_, sequence| *sequence >= oldest_needed);
+        lock(&self.shared.logs.removal_entries).retain(|_, sequence| *sequence >= oldest_needed);
         self.shared.pool.recycle_below(oldest_needed)?;
         self.shared.writer.wake();
         self.shared.preallocator.wake();
