@@ -16,7 +16,7 @@ use super::{
     scheduler::{allow_idle_timeouts, random_below, sleep_steps},
 };
 use crate::{
-    LogSettings, Wal, WalConfig,
+    LogSettings, StorageError, Wal, WalConfig,
     common::paths::partition_dir,
     sync::{JoinHandle, spawn_thread},
     tests::support::{Node, id, metrics, read_all, small_config},
@@ -63,7 +63,14 @@ impl Machine {
         scenario(&machine);
         machine.cut_power();
         cutter.join();
-        machine.wal.flush_and_close().expect("the disk has room");
+        if machine.wal.append_error() != Some(StorageError::Closed) {
+            assert!(
+                !machine.wal.shared().shutdown.is_writer_done(),
+                "a closed WAL grants reservations"
+            );
+            machine.wal.flush_and_close().expect("the disk has room");
+        }
+        assert_eq!(machine.wal.shared().metrics.damaged_ranges.get(), 0, "a read reported damage");
         assert_eq!(machine.wal.damaged_logs(), [], "a thread took a race for damage");
         std::mem::take(&mut lock(&machine.power_cuts))
     }

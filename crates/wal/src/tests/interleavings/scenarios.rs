@@ -1,7 +1,8 @@
 //! The scenarios: what the clients do while the WAL's threads run.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
+use tidelog_journal::error::DiskError;
 use tidelog_types::Offset;
 
 use super::{
@@ -10,18 +11,26 @@ use super::{
     scheduler::{allow_idle_timeouts, random_below},
 };
 use crate::{
-    CleanerConfig, CompactionConfig, CompactionTime, LogSettings, StorageError, sync::JoinHandle,
+    CleanerConfig, CompactionConfig, CompactionTime, LogSettings, Scrubber, StorageError,
+    sync::JoinHandle,
 };
 
 /// The time of retention and compaction, long after every record's timestamp.
 const NOW_MS: i64 = 1 << 50;
+
+const ALWAYS: CompactionConfig = CompactionConfig {
+    min_dirty_ratio: 0.0,
+    min_lag_ms: 0,
+    max_lag_ms: i64::MAX,
+    delete_retention_ms: 0,
+};
 
 /// Appends and syncs race with truncations, resets, reads and a close.
 pub(super) fn truncation(machine: &Machine) {
     let follower = machine.open_log(0, LogSettings::default());
     let neighbour = machine.open_log(1, LogSettings::default());
     follower.produce(6);
-    let mut threads = vec![spawn_reader(&follower), spawn_reader(&follower)];
+    let mut threads = vec![spawn_reader(&follower), spawn_reader(&follower), spawn_scrub(machine)];
     threads.push(spawn(move || {
         // Before each truncation, some batches may be queued, in flight or being spilled.
         let result = (0..3).try_for_each(|_| truncate_and_append(&follower));
@@ -63,23 +72,17 @@ fn truncate_and_append(client: &Client) -> Result<(), StorageError> {
 /// A log's removal and its creation under the same id race with the spill, the cleaner, a repair
 /// and reads.
 pub(super) fn removal(machine: &Machine) {
-    let compaction = CompactionConfig {
-        min_dirty_ratio: 0.0,
-        min_lag_ms: 0,
-        max_lag_ms: i64::MAX,
-        delete_retention_ms: 0,
-    };
-    let settings = LogSettings { compaction: Some(compaction), ..LogSettings::default() };
+    let settings = LogSettings { compaction: Some(ALWAYS), ..LogSettings::default() };
     let old = machine.open_log(0, settings);
     old.produce(8);
     old.trim(Offset::ZERO); // spills the log
-    let wal = machine.wal.clone();
-    wal.start_cleaner(Arc::new(OneRecordBatches), CleanerConfig::default()).expect("it starts");
+
     let repairer = old.clone();
     let threads = [
-        spawn(move || wal.run_compaction(CompactionTime::at(NOW_MS))),
+        spawn_compaction(machine),
         spawn(move || repairer.repair()),
         spawn_reader(&old),
+        spawn_scrub(machine),
     ];
     for _ in 0..random_below(3) {
         random_delay();
@@ -99,12 +102,15 @@ pub(super) fn removal(machine: &Machine) {
     machine.wait_until_tidy();
 }
 
-/// Trims that wait for their checkpoints race with retention, the spill, reads and a removal.
+/// Trims that wait for their checkpoints race with retention, the spill, the cleaner, reads and a
+/// removal.
 pub(super) fn trim(machine: &Machine) {
     let retention_ms = if random_below(2) == 0 { 1 } else { -1 };
-    let client = machine.open_log(0, LogSettings { retention_ms, ..LogSettings::default() });
+    let compaction = (random_below(2) == 0).then_some(ALWAYS);
+    let client =
+        machine.open_log(0, LogSettings { retention_ms, compaction, ..LogSettings::default() });
     client.produce(6);
-    let mut threads = vec![spawn_reader(&client)];
+    let mut threads = vec![spawn_reader(&client), spawn_scrub(machine), spawn_compaction(machine)];
     for _ in 0..2 {
         let (admin, wal) = (client.clone(), machine.wal.clone());
         threads.push(spawn(move || admin.trim(Offset(random_below(7) as i64))));
@@ -123,7 +129,8 @@ pub(super) fn trim(machine: &Machine) {
     machine.wait_until_tidy();
 }
 
-/// The disk fills up and gets room again, while the writer, the preallocator and the remover work.
+/// The disk fills up and gets room again, while the writer, the preallocator and the remover work,
+/// or while the WAL closes.
 pub(super) fn full_disk(machine: &Machine) {
     let producer = machine.open_log(0, LogSettings::default());
     let removed = machine.open_log(1, LogSettings::default());
@@ -144,6 +151,13 @@ pub(super) fn full_disk(machine: &Machine) {
         }
     }
     random_delay();
+    if random_below(3) == 0 {
+        let room = spawn(move || disk.set_capacity(u64::MAX));
+        random_delay();
+        let closed = machine.wal.flush_and_close();
+        assert!(matches!(closed, Ok(()) | Err(DiskError::DiskFull { .. })), "{closed:?}");
+        return threads.into_iter().chain([room]).for_each(JoinHandle::join);
+    }
     disk.set_capacity(u64::MAX);
     // A thread that found the disk full just before may still report that.
     wait_for("an accepted append", || producer.append().ok());
@@ -162,6 +176,22 @@ fn spawn_reader(client: &Client) -> JoinHandle {
         for _ in 0..4 {
             reader.read();
             random_delay();
+        }
+    })
+}
+
+fn spawn_compaction(machine: &Machine) -> JoinHandle {
+    let wal = machine.wal.clone();
+    wal.start_cleaner(Arc::new(OneRecordBatches), CleanerConfig::default()).expect("it starts");
+    spawn(move || wal.run_compaction(CompactionTime::at(NOW_MS)))
+}
+
+/// The scrub must not take a segment that is being changed for a damaged one.
+fn spawn_scrub(machine: &Machine) -> JoinHandle {
+    let mut scrubber = Scrubber::open(&machine.wal, Duration::ZERO);
+    spawn(move || {
+        for second in 1..8 {
+            scrubber.step(Duration::from_secs(1), Duration::from_secs(second));
         }
     })
 }

@@ -23,6 +23,9 @@ use crate::tests::model::Random;
 
 /// A timeout of at least this length is an idle timeout. No request may depend on one.
 const IDLE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// After this many steps, all threads get the highest priority. Otherwise threads that keep waking
+/// each other could starve the one that they wait for.
+const STARVED_STEPS_MAX: u64 = 10_000;
 /// A schedule with more steps is taken to loop for ever.
 const STEPS_MAX: u64 = 3_000_000;
 
@@ -199,6 +202,9 @@ impl Execution {
         }
         if self.random.below(self.steps_per_draw) == 0 {
             self.threads[self.running].priority = self.random.next();
+        }
+        if self.steps.is_multiple_of(STARVED_STEPS_MAX) {
+            self.threads.iter_mut().for_each(|thread| thread.priority = u64::MAX);
         }
         let may_have_unlocked = self.threads[self.running].wait != Wait::Lock;
         loop {
