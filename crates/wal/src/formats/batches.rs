@@ -1,4 +1,4 @@
-//! Splits bytes into record batches, and builds empty batches.
+//! Splits bytes into record batches, checks their CRCs, and builds empty batches.
 
 use std::ops::Range;
 
@@ -69,10 +69,14 @@ pub(crate) fn empty_batch(
     Entry { header: header.encode(), records: Bytes::new() }
 }
 
+/// Returns whether a batch's bytes match its CRC.
+pub(crate) fn has_valid_crc(batch: &[u8], batch_header: &BatchHeader) -> bool {
+    crc32c(&[&batch[BATCH_CRC_START..]]) == batch_header.crc
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::segment::has_valid_crc;
 
     #[test]
     fn empty_batches_span_exactly_the_lost_offsets() {

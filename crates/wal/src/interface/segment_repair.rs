@@ -10,8 +10,8 @@ use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Entry, Offset};
 
 use crate::{
     common::{error::ReadError, fs_ops::SegmentError, paths::partition_dir},
-    files::segment::{CompactedWriter, discard_output, has_valid_crc},
-    formats::batches::empty_batches,
+    files::segment::{CompactedWriter, discard_output},
+    formats::batches::{empty_batches, has_valid_crc},
     interface::{partition_log::Log, wal_shared::WalShared},
     shared::{
         directory_claim::DirectoryClaim,

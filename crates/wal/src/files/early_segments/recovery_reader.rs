@@ -21,8 +21,10 @@ use super::{
 };
 use crate::{
     common::fs_ops::write_synced,
-    files::segment::has_valid_crc,
-    formats::frame::{EarlyRecord, FrameHeader, FrameKind},
+    formats::{
+        batches::has_valid_crc,
+        frame::{EarlyRecord, FrameHeader, FrameKind},
+    },
 };
 
 /// Reads and verifies the batches that early frames point to.

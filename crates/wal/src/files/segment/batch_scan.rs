@@ -3,14 +3,16 @@
 
 use std::{io, ops::Range};
 
-use tidelog_journal::{checksum::crc32c, env::File};
+use tidelog_journal::env::File;
 use tidelog_types::{
-    BATCH_HEADER_LEN, BatchHeader, LeaderEpoch, Offset,
-    batch_header::{BATCH_CRC_START, BATCH_OVERHEAD_LEN},
+    BATCH_HEADER_LEN, BatchHeader, LeaderEpoch, Offset, batch_header::BATCH_OVERHEAD_LEN,
 };
 
 use super::unreadable_blocks::UnreadableBlocks;
-use crate::formats::index::{IndexInterval, chain_checksum};
+use crate::formats::{
+    batches::has_valid_crc,
+    index::{IndexInterval, chain_checksum},
+};
 
 /// The number of bytes read at a time during a scan.
 const WINDOW_BYTES: u64 = 256 << 10;
@@ -55,11 +57,6 @@ pub(crate) fn contains_records(mut batches: &[u8]) -> bool {
         batches = &batches[batches.len().min(batch_header.batch_bytes() as usize)..];
     }
     false
-}
-
-/// Returns whether a batch's bytes match its CRC.
-pub(crate) fn has_valid_crc(batch: &[u8], batch_header: &BatchHeader) -> bool {
-    crc32c(&[&batch[BATCH_CRC_START..]]) == batch_header.crc
 }
 
 /// A batch's byte range within a buffer, and its header.

@@ -59,7 +59,7 @@ use crate::{
 
 pub(crate) use self::{
     adopt_early_segment::AdoptOutcome,
-    batch_scan::{Holes, batches_of, contains_records, has_valid_crc, header_at},
+    batch_scan::{Holes, batches_of, contains_records, header_at},
     log_segment::{base_of, paths_of},
     raw_reads_for_repair::DamagedInterval,
 };

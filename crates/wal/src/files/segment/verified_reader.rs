@@ -17,7 +17,7 @@ use tidelog_types::{
 };
 
 use super::{
-    batch_scan::{BatchSpan, batches_of, has_valid_crc},
+    batch_scan::{BatchSpan, batches_of},
     log_segment::Segment,
     read_region::FileRegion,
     unreadable_blocks::is_missing_or_unreadable,
@@ -25,7 +25,7 @@ use super::{
 use crate::{
     common::error::ReadError,
     files::file_cache::FileCache,
-    formats::index::IndexInterval,
+    formats::{batches::has_valid_crc, index::IndexInterval},
     sync::{AtomicI64, read_lock, write_lock},
 };
 

@@ -15,8 +15,8 @@ use tidelog_types::{
 
 use super::scan::ScanItem;
 use crate::{
-    files::segment::{DamagedInterval, Holes, has_valid_crc, header_at},
-    formats::index::chain_checksum,
+    files::segment::{DamagedInterval, Holes, header_at},
+    formats::{batches::has_valid_crc, index::chain_checksum},
 };
 
 const MAGIC: u8 = 2;

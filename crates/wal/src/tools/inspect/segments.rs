@@ -16,8 +16,8 @@ use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Offset, TopicIdPartition};
 
 use super::{VerifyReport, list_or_none, locate_damage, open, segment_files, with_segment};
 use crate::{
-    files::segment::{Holes, batches_of, has_valid_crc, header_at, swap_range_of},
-    formats::{checkpoint::PartitionEntry, index::IndexInterval},
+    files::segment::{Holes, batches_of, header_at, swap_range_of},
+    formats::{batches::has_valid_crc, checkpoint::PartitionEntry, index::IndexInterval},
 };
 
 /// The size of the largest batch that a Kafka client can send.
