@@ -98,7 +98,7 @@ impl Source {
 
     /// Returns the non-test lines: none for a test file, otherwise all lines before the inline test
     /// module.
-    fn product_lines(&self) -> Vec<&str> {
+    pub fn product_lines(&self) -> Vec<&str> {
         let lines: Vec<&str> = self.text.lines().collect();
         if self.is_test() {
             return Vec::new();
