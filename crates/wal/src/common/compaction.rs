@@ -9,9 +9,9 @@
 //! * A commit marker is removed like a tombstone, once no batch or snapshot can open its
 //!   transaction.
 //!
-//! `segment_selection`, `offset_map`, `record_filter`, `transactions` and `throttle` make the
-//! decisions. `cleaner` and `pass` do the I/O, one step at a time on the cleaner's thread. The
-//! spill thread, which owns the segments, swaps in the result.
+//! This module has the settings, and the trait through which the cleaner reads records.
+//! `decisions::compaction` makes the decisions, and `threads::cleaner` does the I/O. The spill
+//! thread, which owns the segments, swaps in the result.
 
 use bytes::Bytes;
 use tidelog_types::{Entry, Offset};

@@ -128,7 +128,7 @@ impl Log {
     }
 
     /// Queues batches for the WAL writer. Their offsets must already be assigned, starting at the
-    /// log end offset. Their size is deducted from `reservation`. [`LogObserver::on_durable`]
+    /// log end offset. Their size is deducted from `reservation`. `LogObserver::on_durable`
     /// reports when they are synced.
     ///
     /// # Errors

@@ -1,5 +1,7 @@
 //! Spawns the WAL's background threads. Each thread loops over a `step()` function, which a test or
 //! the simulator can call directly instead.
+//!
+//! Architecture invariant: no thread's module imports another's. Threads meet only in `shared`.
 
 pub(crate) mod cleaner;
 pub(crate) mod preallocator;

@@ -1,7 +1,7 @@
 //! The spill thread: moves durable batches from the WAL to segments, writes the checkpoint, and
 //! recycles WAL files.
 //!
-//! [`plan`] decides what a pass does and in which order; this module executes it. A truncation
+//! `spill_plan` decides what a pass does and in which order; this module executes it. A truncation
 //! between two effects is detected through the partition's truncation count. Only this thread
 //! writes segments and checkpoints, with short-lived threads that end within one effect.
 

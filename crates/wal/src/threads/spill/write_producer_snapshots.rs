@@ -78,7 +78,7 @@ fn interval(configured: u64, partitions: u64) -> u64 {
 /// sync the file system.
 ///
 /// # Errors
-/// As [`producer_snapshot::write`].
+/// If a file system operation fails.
 fn save_snapshot(
     shared: &SpillParts,
     log: &LogInner,

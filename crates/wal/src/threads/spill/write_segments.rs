@@ -1,7 +1,7 @@
 //! Writes a pass's batches to their partitions' segments, and syncs them.
 //!
 //! A group commit waits behind whatever the spill has in flight. So the spill writes in *waves*: a
-//! few partitions at once, with a bounded number of bytes, and at the [pace](super::pace) of the
+//! few partitions at once, with a bounded number of bytes, and at the pace of the
 //! producers.
 
 use std::{
