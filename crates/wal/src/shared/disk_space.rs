@@ -93,13 +93,16 @@ impl DiskSpace {
             (None, None) => tracing::info!(free, "disk no longer full: appends are accepted"),
             (_, Some(_)) | (Some(_), None) => {}
         }
-        if !self.queue.lock().is_closing {
+        // The queue stays locked, so that this never replaces the rejection that a close sets.
+        let queue = self.queue.lock();
+        if !queue.is_closing {
             self.budget.set_rejection(all_needed.map(|needed| StorageError::DiskFull {
                 free,
                 needed,
                 path: path.clone(),
             }));
         }
+        drop(queue);
         drop(full);
         // Wake the writer, which may hold batches that cannot be written now.
         self.writer.wake();

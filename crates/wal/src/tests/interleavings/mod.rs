@@ -74,6 +74,14 @@ fn appends_resume_after_a_full_disk_in_any_order_of_the_threads() {
 }
 
 #[test]
+fn a_closed_wal_rejects_appends_whatever_a_thread_reports_about_the_disk() {
+    for seed in 0..100 {
+        let failure = run(seed, scenarios::close_during_full_disk_report, None).err();
+        assert_eq!(failure, None, "seed {seed}");
+    }
+}
+
+#[test]
 fn a_planted_lost_wakeup_is_found() {
     assert_found(Race::LostWakeup, scenarios::trim, "no progress");
 }

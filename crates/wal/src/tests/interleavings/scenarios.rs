@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     CleanerConfig, CompactionConfig, CompactionTime, LogSettings, Scrubber, StorageError,
-    sync::JoinHandle,
+    shared::disk_space::DiskUser, sync::JoinHandle,
 };
 
 /// The time of retention and compaction, long after every record's timestamp.
@@ -168,6 +168,20 @@ pub(super) fn full_disk(machine: &Machine) {
     assert!(files.is_empty(), "a removed log has left {files:?}");
     wait_for("the end of the full disk", || machine.wal.append_error().is_none().then_some(()));
     machine.wait_until_tidy();
+}
+
+/// A close races with a thread that reports a full disk, and then its end.
+pub(super) fn close_during_full_disk_report(machine: &Machine) {
+    let disk_space = Arc::clone(&machine.wal.shared().disk_space);
+    let reporter = spawn(move || {
+        for needed in [Some(1), None].repeat(50) {
+            disk_space.set_full(DiskUser::Writer, needed);
+        }
+    });
+    random_delay();
+    machine.wal.flush_and_close().expect("the disk has room");
+    reporter.join();
+    assert_eq!(machine.wal.append_error(), Some(StorageError::Closed));
 }
 
 fn spawn_reader(client: &Client) -> JoinHandle {
