@@ -544,6 +544,7 @@ fn members(
         listener: listeners.controller_listener(&settings.broker).name,
         session: milliseconds(settings.broker.broker_session_timeout_ms),
         silence: milliseconds(settings.broker.broker_silence_timeout_ms),
+        heartbeat_interval: milliseconds(settings.broker.broker_heartbeat_interval_ms),
         tick: Duration::from_millis(settings.raft.tick_ms),
     })
 }

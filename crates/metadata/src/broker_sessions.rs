@@ -15,8 +15,8 @@ use crate::{
     image::{BrokerRegistration, ClusterImage},
 };
 
-/// The time without heartbeats after which a broker's copy may replace it.
-const ORIGINAL_SILENCE_MAX: Duration = Duration::from_secs(5);
+/// The number of heartbeats that a broker must miss before its copy may replace it.
+const HEARTBEATS_MISSED_MIN: u32 = 10;
 
 /// The time of each broker's last contact, measured in this node's running time.
 ///
@@ -31,6 +31,7 @@ pub struct BrokerSessions {
     session_timeout: Duration,
     /// The maximum time that a node may go without link activity.
     silence_max: Duration,
+    heartbeat_interval: Duration,
     check_interval: Duration,
     called_at: Duration,
     ran_for: Duration,
@@ -114,6 +115,7 @@ impl BrokerSessions {
             me,
             session_timeout,
             silence_max: session_timeout,
+            heartbeat_interval: session_timeout,
             check_interval,
             called_at: now,
             ran_for: Duration::ZERO,
@@ -126,6 +128,11 @@ impl BrokerSessions {
     /// Sets the maximum time that a node may go without link activity.
     pub fn set_silence_max(&mut self, silence_max: Duration) {
         self.silence_max = silence_max;
+    }
+
+    /// Sets the interval at which brokers send their heartbeats.
+    pub fn set_heartbeat_interval(&mut self, heartbeat_interval: Duration) {
+        self.heartbeat_interval = heartbeat_interval;
     }
 
     /// Plans the [registration](Controller::register_broker) of another broker, unless its id may
@@ -357,7 +364,7 @@ impl BrokerSessions {
     fn is_running(&self, broker: &BrokerRegistration) -> bool {
         let session = self.sessions.get(&broker.broker_id).copied();
         let session = session.unwrap_or_else(|| Session::new(Duration::ZERO));
-        let wait = self.session_timeout.min(ORIGINAL_SILENCE_MAX);
+        let wait = self.session_timeout.min(self.heartbeat_interval * HEARTBEATS_MISSED_MIN);
         let is_silent = self.ran_for - session.heartbeat_at > wait;
         (!broker.fenced || session.has_contact) && !session.has_died && !is_silent
     }
@@ -470,6 +477,24 @@ mod tests {
         assert!(!is_accepted(&mut sessions, &test), "the original still sends heartbeats");
         sessions.on_death(TWO);
         assert!(is_accepted(&mut sessions, &test));
+    }
+
+    #[test]
+    fn a_copy_waits_for_ten_heartbeats_or_for_the_end_of_the_session() {
+        for (heartbeat_interval, wait) in [(500, 5000), (8000, 60_000)] {
+            let mut test = ControllerTest::with_brokers(3);
+            test.join(2, 2, 0).expect("a valid registration, with a Raft id");
+            test.unfence(2).expect("its present registration");
+            let mut sessions = BrokerSessions::new(BrokerId(1), ms(60_000), ms(100), ms(0));
+            sessions.set_heartbeat_interval(ms(heartbeat_interval));
+            sessions.on_heartbeat(TWO, ms(0));
+            let restarted = registration_from(2, 7, 0);
+            let copy = RegisterBrokerRequest { raft_id: restarted.raft_id + 1000, ..restarted };
+            let accepted_at = (0..100_000).step_by(100).find(|now| {
+                sessions.register(&test.controller, &copy, &test.own, ms(*now)).response.is_ok()
+            });
+            assert_eq!(accepted_at, Some(wait + 100), "heartbeats every {heartbeat_interval} ms");
+        }
     }
 
     #[test]

@@ -44,6 +44,7 @@ pub(crate) struct Members {
     listener: String,
     pub(super) session: Duration,
     pub(super) silence: Duration,
+    heartbeat_interval: Duration,
     started: Instant,
     /// The metadata index at which each broker last registered or changed.
     changed_at: BTreeMap<BrokerId, u64>,
@@ -78,6 +79,8 @@ pub(crate) struct MembersConfig {
     pub session: Duration,
     /// `broker.silence.timeout.ms`
     pub silence: Duration,
+    /// `broker.heartbeat.interval.ms`
+    pub heartbeat_interval: Duration,
     /// The configured Raft tick length, which is also the minimum.
     pub tick: Duration,
 }
@@ -92,6 +95,7 @@ impl Members {
             listener,
             session,
             silence,
+            heartbeat_interval,
             tick: tick_min,
         } = config;
         Members {
@@ -103,6 +107,7 @@ impl Members {
             listener,
             session,
             silence,
+            heartbeat_interval,
             started: Instant::now(),
             changed_at: BTreeMap::new(),
             sessions: None,
@@ -130,6 +135,7 @@ impl Members {
         let interval = check_interval(self.session);
         let mut sessions = BrokerSessions::new(self.me, self.session, interval, self.now());
         sessions.set_silence_max(self.silence_max(image));
+        sessions.set_heartbeat_interval(self.heartbeat_interval);
         let election_timeout = self.tick(image) * ELECTION_TICKS;
         self.liveness.on_activated(&self.cluster.peers, image, &mut sessions, election_timeout);
         self.better_controller = None;

@@ -118,6 +118,7 @@ impl ThreeBrokers {
             listener: LISTENER.to_owned(),
             session: Duration::from_secs(60),
             silence: Duration::from_millis(1500),
+            heartbeat_interval: Duration::from_millis(500),
             tick: Duration::from_millis(10),
         }));
         test.state.on_event(RaftEvent::Leader { term: test.term }).expect("leads");
