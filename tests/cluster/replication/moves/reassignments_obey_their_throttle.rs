@@ -39,6 +39,19 @@ fn a_new_replica_obeys_the_leader_and_follower_throttles() {
 }
 
 #[test]
+fn the_follower_throttle_spares_replicas_that_are_in_sync() {
+    let cluster = Cluster::start(3, options());
+    let mut wire = cluster[1].wire();
+    let rate = "follower.replication.throttled.rate";
+    assert_eq!(alter(&mut wire, ConfigResource::EveryNode, rate, Some("1")), 0);
+    let topic = NewTopic::on("listed", &[&[1, 2]]);
+    topic.set("follower.replication.throttled.replicas", "*").create(&cluster[1]);
+    wait_until_in_sync(&cluster, "listed", 2);
+    fill(&cluster, "listed");
+    assert_eq!(partitions(&cluster[1], "listed").unwrap()[0].isr.len(), 2);
+}
+
+#[test]
 fn the_reassignment_throttle_limits_only_adding_replicas_and_ends_with_them() {
     let mut cluster = Cluster::start(3, options().set("min.insync.replicas", "1"));
     let set_rate = |cluster: &Cluster, resource, rate: usize| {

@@ -593,7 +593,8 @@ impl ReplicationContext {
             && self.replicas.topics().with_id(id.topic_id).is_some_and(|topic| {
                 let named = &topic.settings.follower_replication_throttled_replicas;
                 named.contains(id.partition, self.me)
-            });
+            })
+            && !self.is_in_sync(id); // producers wait for such a replica
         let is_copying =
             reassignment_in.is_limited() && is_copying(&self.image.load(), id, self.me);
         let throttles = [is_listed.then_some(follower), is_copying.then_some(reassignment_in)];
@@ -603,6 +604,11 @@ impl ReplicationContext {
             Some(throttle.blocked_until(now)? - now)
         });
         Some(Instant::now() + delays.max()?.min(THROTTLE_CHECK_INTERVAL))
+    }
+
+    fn is_in_sync(&self, id: TopicIdPartition) -> bool {
+        let image = self.image.load();
+        image.topics().partition(id).is_some_and(|state| state.isr.contains(&self.me))
     }
 }
 
