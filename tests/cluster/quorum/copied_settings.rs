@@ -69,6 +69,8 @@ fn a_forced_promotion_announces_that_it_spares_old_records() {
     create_mirror(&on(&node));
     on(&node).check("tidelog mirror promote old --force --yes", 0, "older than retention.ms");
     on(&node).check("tidelog status -o json", 0, "restored_records_spared");
+    on(&node).succeed(&["tidelog topic alter t -c retention.ms=30d --yes"]);
+    wait_until_fixed(&format!("-b {}", node.bootstrap()), "restored_records_spared");
 }
 
 #[test]

@@ -19,7 +19,7 @@ use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{finish, tidelog, wait_until, wait_with_backoff},
     groups::{commit, group_coordinated_by},
-    status::unwrapped,
+    status::{unwrapped, wait_for_finding},
     topics::{NewTopic, wait_until_in_sync},
     wire::{produce_request, text, topic_name},
 };
@@ -78,7 +78,8 @@ fn a_transaction_that_blocks_readers_is_named_and_aborted() {
         let (_, error, exit) = run(&cluster, &[&["transaction", "abort"], line].concat());
         assert!(exit == code && error.contains(expected), "{line:?}: {exit}, {error}");
     }
-    succeed(&cluster, &["transaction", "abort", ID, "--yes"]);
+    let flags = format!("-b {}", cluster.bootstrap());
+    wait_for_finding(&flags, "transaction_blocks").run_command("--yes");
     assert_eq!(producer.commit(), ResponseError::ProducerFenced.code());
     let later = Batch::new(vec![b"later".to_vec()]).encode().freeze();
     assert_eq!(cluster[LEADER].wire().produce(TOPIC, later).expect("a response"), (0, 4));

@@ -215,6 +215,7 @@ impl Snapshot {
         {
             if !state.listing.topics.contains_key(topic.name()) {
                 self.add_missing(
+                    mirror,
                     topic.topic_id(),
                     &topic.shared_name(),
                     state.hidden.contains(topic.name()),
@@ -345,23 +346,27 @@ impl Snapshot {
         }
     }
 
-    fn add_missing(&mut self, id: TopicId, name: &Arc<str>, is_hidden: bool) {
+    fn add_missing(&mut self, mirror: &str, id: TopicId, name: &Arc<str>, is_hidden: bool) {
         let (cause, remedy) = match is_hidden {
             true => (
                 format!(
                     "topic {name}: the source has no such topic, or the mirror's user may not \
                      describe it"
                 ),
-                "grant the right, or delete or promote the topic in this cluster",
+                "grant the right, or delete or promote the topic in this cluster".to_owned(),
             ),
             false => (
                 format!("topic {name} was deleted at the source"),
-                "delete it in this cluster too, or keep this copy with `tidelog mirror promote \
-                 --force --topics`",
+                // The flag takes a regular expression, in which a dot would match other topics.
+                format!(
+                    "delete it in this cluster too, or keep this copy with `tidelog mirror promote \
+                     {mirror} --force --topics='{}'`",
+                    name.replace('.', "[.]")
+                ),
             ),
         };
         let missing =
-            MirrorProblem::new(MirrorProblemKind::Missing, Some(name), cause).with_remedy(remedy);
+            MirrorProblem::new(MirrorProblemKind::Missing, Some(name), cause).with_remedy(&*remedy);
         let text = missing.detail.clone();
         self.problems.push(missing);
         self.missing.insert(id);

@@ -51,10 +51,25 @@ fn the_runbook_of_node_problem_has_one_row_for_each_of_its_kinds() {
 
 #[test]
 fn every_named_test_exists() {
-    let sources = text_below(&root().join("tests/cluster"));
+    let folders = ["tests/cluster", "crates/broker/tests"];
+    let sources = String::from_iter(folders.map(|folder| text_below(&root().join(folder))));
     for test in rows().filter_map(|row| row.advice_test) {
-        assert!(sources.contains(&format!("\nfn {test}() {{")), "tests/cluster lacks {test}");
+        assert!(sources.contains(&format!("\nfn {test}() {{")), "{folders:?} lack {test}");
     }
+}
+
+#[test]
+fn a_remedy_that_quotes_a_change_names_its_test() {
+    let read_only = ["acl list", "acl preview", "acl why"];
+    let mut untested = Vec::new();
+    for row in rows().filter(|row| row.advice_test.is_none()) {
+        for command in row.remedy.unwrap_or_default().split("`tidelog ").skip(1) {
+            if !read_only.iter().any(|name| command.starts_with(name)) {
+                untested.push(row.name);
+            }
+        }
+    }
+    assert_eq!(untested, [""; 0]);
 }
 
 fn rows() -> impl Iterator<Item = &'static ProblemRow> {

@@ -6,7 +6,7 @@ use tidelog_tests::{
     external_programs::root,
     mirror::{Commands, SourceFiles},
     node::{Node, Options},
-    status::{wait_for_finding, wait_for_findings},
+    status::{wait_for_finding, wait_for_findings, wait_until_fixed},
 };
 
 use crate::disks::lost_transaction_records::Producer;
@@ -90,6 +90,23 @@ fn status_reports_a_commit_that_a_forced_promotion_has_aborted() {
     producer.end(source, true);
     let finding = wait_for_finding(&format!("-b {}", new.0), "mirror_source_written");
     assert!(finding.text.contains("committed records among the offsets 1 to 1"), "{finding:?}");
+}
+
+#[test]
+fn the_advice_for_a_topic_that_the_source_has_deleted_promotes_only_that_topic() {
+    let Pair { old, new, .. } = &Pair::start();
+    for topic in ["eu.sales", "eu-sales"] {
+        old.succeed(&[&format!("echo kept | tidelog produce {topic} --create")]);
+        new.wait_for(&format!("tidelog consume {topic}"), |output| output.contains("kept"));
+    }
+    old.succeed(&["tidelog topic delete eu.sales --yes"]);
+    let flags = format!("-b {}", new.0);
+    let missing = wait_for_finding(&flags, "mirror_topic_missing");
+    missing.run_quoted("tidelog mirror promote", &format!("--yes {flags}"));
+    wait_until_fixed(&flags, "mirror_topic_missing");
+    new.succeed(&["echo own | tidelog produce eu.sales"]);
+    new.check("tidelog consume eu.sales", 0, "kept\nown");
+    new.check("echo own | tidelog produce eu-sales", 1, "mirrored");
 }
 
 impl Pair {

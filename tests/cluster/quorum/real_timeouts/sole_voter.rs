@@ -11,6 +11,7 @@ use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::tidelog,
     node::Options,
+    status::wait_for_finding,
     topics::NewTopic,
 };
 
@@ -48,7 +49,11 @@ fn the_last_of_three_nodes_continues_alone_and_new_ones_join_it() {
     let text = String::from_utf8_lossy(&rejected.stderr).into_owned();
     assert!(!rejected.status.success() && text.contains("in use by another process"), "{text}");
 
-    cluster.kill();
+    cluster[found_later].kill();
+    cluster[lost].kill();
+    let flags = format!("-b {}", cluster[survivor].bootstrap());
+    let majority_lost = wait_for_finding(&flags, "majority_lost");
+    cluster[survivor].kill();
     let aside = cluster.scratch_path("found-later");
     fs::rename(cluster[found_later].dir(), &aside).expect("the same file system");
     cluster[lost].wipe();
@@ -56,8 +61,8 @@ fn the_last_of_three_nodes_continues_alone_and_new_ones_join_it() {
     let unconfirmed = lead_alone(&dir, &[]);
     let text = String::from_utf8_lossy(&unconfirmed.stdout).into_owned();
     assert!(!unconfirmed.status.success() && text.contains("| partitions that node"), "{text}");
-    let done = lead_alone(&dir, &["--yes"]);
-    assert!(done.status.success(), "{done:?}");
+    let flags = format!("--data-dir {} --yes", dir.display());
+    majority_lost.run_quoted("tidelog raft lead-alone", &flags);
 
     cluster[survivor].restart();
     let mut wire = cluster[survivor].wire();

@@ -198,6 +198,12 @@ fn a_misspelled_group_holds_and_shows_in_status_and_in_previews() {
     for change in ["--unset retention.groups", "-c retention.groups.max.ms=1h"] {
         commands.check(&format!("tidelog topic alter t {change} --dry-run"), 0, "holds for biling");
     }
+    commands.succeed(&[
+        "tidelog consume t --group billing --max 1",
+        "tidelog topic alter t -c retention.groups=billing --yes",
+    ]);
+    wait_until_fixed(&format!("-b {}", node.bootstrap()), "hold_without_offset");
+    commands.check("tidelog consume t --group billing", 0, "4\n5\n");
 }
 
 #[test]

@@ -67,11 +67,13 @@ problem_kinds! {
     /// The group coordinator is at `group.memory.max.bytes`.
     GroupMemory: row("coordinator_memory_full", Problem).code(9).exported_as("group_memory")
         .alert("LimitReached")
+        .test("far_above_the_dynamic_limits_only_new_groups_and_transactional_ids_are_rejected")
         .remedy("delete unused groups, or raise group.memory.max.bytes with `tidelog config \
             set`"),
     /// The transaction coordinator is at `transaction.memory.max.bytes`.
     TransactionMemory: row("coordinator_memory_full", Problem).code(10)
         .exported_as("transaction_memory").alert("LimitReached")
+        .test("far_above_the_dynamic_limits_only_new_groups_and_transactional_ids_are_rejected")
         .remedy("make producers reuse their transactional ids, or raise \
             transaction.memory.max.bytes with `tidelog config set`"),
     /// Only clients on the node's own machine can still connect.
@@ -150,6 +152,7 @@ problem_kinds! {
     /// An object in the remote store is missing or damaged.
     RemoteLogDamaged: row("remote_log_damaged", Problem).code(25).exported()
         .alert("RemoteLogDamaged")
+        .test("a_lost_store_is_given_up_with_a_trim_that_deletes_no_local_record")
         .remedy("a replica that has the records uploads them again. If this lasts, put the \
             object back from a copy or an earlier version in the bucket. If there is none, move \
             the groups past the damage with `tidelog group reset` \
@@ -157,6 +160,7 @@ problem_kinds! {
     /// The active controller can't claim an epoch, sweep, or copy objects after a fork.
     RemoteSweepFailing: row("remote_sweep_failing", Problem).code(26).exported()
         .alert("RemoteSweepFailing")
+        .test("a_leftover_hold_is_reported_until_it_is_released")
         .remedy("check the remote store, and that this node may list, read, write and delete \
             its objects. `tidelog backup list` shows whether another cluster has a hold (a \
             marker that blocks deletions in the store). Meanwhile deleted records stay in the \
@@ -169,16 +173,19 @@ problem_kinds! {
             uploaded"),
     /// The last complete restore point is too old.
     BackupsLagging: row("backups_lagging", Problem).code(28).exported().alert("BackupsLagging")
+        .test("an_outage_shows_in_the_report_and_delays_no_write")
         .remedy("`tidelog backup create` names the partitions that fail, or the error of the \
             remote store. Until it succeeds, the backup lacks all records since the last \
             complete restore point"),
     /// A step of a restore fails.
     RestoreFailing: row("restore_failing", Problem).code(29).exported().alert("RestoreFailing")
+        .test("any_node_cancels_a_restore_whose_hold_is_denied")
         .remedy("check the remote store and the node's disk; the restore keeps trying. If an \
             object is lost, run the restore again with --skip-damaged. `tidelog backup cancel` \
             ends the restore (docs/operations/backup.md)"),
     /// An object of the cluster's restore points is missing or damaged.
     BackupDamaged: row("backup_damaged", Problem).code(30).exported().alert("LossRecorded")
+        .test("damage_that_a_verification_finds_is_reported_and_copied_again")
         .remedy("stop whatever changes or deletes objects in the remote store. The next restore \
             point copies the records again; check it with `tidelog backup verify`. Earlier \
             restore points need --skip-damaged (docs/operations/backup.md)"),
@@ -199,6 +206,7 @@ problem_kinds! {
     /// A promoted mirror lacks records that its source has committed.
     MirrorSourceWritten: row("mirror_source_written", Problem).code(40).exported()
         .alert("LossRecorded")
+        .test("a_record_that_is_written_just_before_a_procedures_check_fails_it")
         .remedy("stop the producers at the mirror's source, and keep its topics until this \
             cluster has the records"),
     /// The list of recorded losses has an entry of a later release's kind.
@@ -206,6 +214,7 @@ problem_kinds! {
         .remedy("see the manual of the later release"),
     /// A topic has a stored setting that only another release knows.
     UnknownSetting: row("unknown_setting", Problem).code(42).exported().alert("NodeProblem")
+        .test("a_setting_of_a_later_release_is_reported_and_leaves_the_others_in_effect")
         .remedy("upgrade the node, replace an unreadable policy, or remove a topic's setting \
             with `tidelog topic alter --unset`. That topic's default retention then applies at \
             once"),
@@ -225,6 +234,7 @@ problem_kinds! {
             members. A consumer that has logged a truncation may have gone back by itself"),
     /// Groups that their topics don't name have notes in the list of losses.
     IdleGroupLoss: row("idle_group_loss", Warning).code(52).list(Notes).exported()
+        .test("a_user_without_a_right_on_the_cluster_sees_one_line_for_each_of_its_own_groups")
         .remedy("a note needs no action, and ends after seven days or with a reset. If the \
             group must read every record, reset it, and then add it to the topic's \
             retention.groups"),
@@ -249,6 +259,7 @@ problem_kinds! {
     /// Retention waits for a group that has no offset in the topic, or whose coordinator is silent.
     HoldWithoutOffset: row("hold_without_offset", Warning).code(44).exported()
         .alert("RetentionHoldProblem")
+        .test("a_misspelled_group_holds_and_shows_in_status_and_in_previews")
         .remedy("start the group, or correct retention.groups with `tidelog topic alter`. If \
             the group has offsets there, check its coordinator"),
     /// The disk is so low that retention no longer waits for groups.
@@ -302,7 +313,8 @@ problem_kinds! {
     DefaultsDiffer: row("defaults_differ", Problem)
         .test("a_mirror_takes_the_default_of_the_leader_and_status_reports_brokers_that_differ"),
     /// Retention spares the records of a restored or promoted topic for now.
-    RestoredRecordsSpared: row("restored_records_spared", Warning),
+    RestoredRecordsSpared: row("restored_records_spared", Warning)
+        .test("a_forced_promotion_announces_that_it_spares_old_records"),
     /// The remote store is in a node's data directory.
     RemoteStoreOnDataDisk: row("remote_store_on_data_disk", Warning),
     /// Partitions have no leader.
@@ -336,9 +348,11 @@ problem_kinds! {
     /// A mirror has stopped copying a partition.
     MirrorStopped: row("mirror_stopped", Problem).alert("MirrorProblem"),
     /// A mirror has a topic in only one cluster.
-    MirrorTopicMissing: row("mirror_topic_missing", Problem).alert("MirrorProblem"),
+    MirrorTopicMissing: row("mirror_topic_missing", Problem).alert("MirrorProblem")
+        .test("the_advice_for_a_topic_that_the_source_has_deleted_promotes_only_that_topic"),
     /// A mirror must be verified before its promotion.
-    MirrorUnverified: row("mirror_unverified", Warning).alert("MirrorProblem"),
+    MirrorUnverified: row("mirror_unverified", Warning).alert("MirrorProblem")
+        .test("a_planned_promotion_needs_a_quiet_source_and_after_a_late_gap_a_verification"),
     /// A mirror can't use its source.
     MirrorFailing: row("mirror_failing", Problem).alert("MirrorProblem"),
     /// A mirror's settings or rights differ from its source's.
