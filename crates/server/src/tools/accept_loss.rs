@@ -55,6 +55,14 @@ pub struct AcceptLoss {
     yes: bool,
 }
 
+/// The losses in the selected partitions.
+#[derive(Default)]
+struct FoundLosses {
+    to_accept: Vec<Loss>,
+    /// The names of the replicated partitions that the command leaves unchanged.
+    left_to_replicas: Vec<String>,
+}
+
 /// Runs the command.
 ///
 /// # Errors
@@ -74,61 +82,15 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
     // Print the same warnings about the log as a node's startup would.
     logging::start(Format::Plain, "warn").map_err(anyhow::Error::msg)?;
     let (node_id, image) = (Identity::read(&StdFileSystem, dir)?.node_id, image(dir)?);
-    let known = partitions_of_node(&image, node_id);
-    let metrics = WalMetrics::register(&prometheus::Registry::new())?;
-    let wal_dir = wal_directory::recorded(&StdFileSystem, dir)?;
-    if wal_directory::check(&StdFileSystem, dir, wal_dir.as_deref())? == WalStart::Move {
-        bail!(
-            "{}: this data directory had another path when it last used its wal.dir; start and \
-             stop the node with the current paths, and then repeat this command",
-            dir.display()
-        );
-    }
-    let opened = StoppedLog::open(
-        WalConfig { names: topic_names::for_log(dir.clone()), wal_dir, ..WalConfig::new(dir) },
-        Arc::new(StdFileSystem),
-        metrics,
-        &known,
-    );
-    let mut log = opened.with_context(|| format!("cannot open the log in {}", dir.display()))?;
+    let mut log = open_log(dir, &partitions_of_node(&image, node_id))?;
     let names = topic_names::read(dir);
-    let wanted =
-        select_partitions(&args.partitions, &log.partitions().collect::<Vec<_>>(), &names)?;
-    let (mut losses, mut left_to_replicas) = (Vec::new(), Vec::new());
-    for id in wanted {
-        let name = name_of(id, &names);
-        let found = log.find_loss(id).with_context(|| format!("cannot read {name}"))?;
-        let Some(loss) = found else { continue };
-        let is_replicated = image.topics().partition(id).is_some_and(|it| it.replicas != [node_id]);
-        if is_replicated && args.partitions.is_empty() {
-            left_to_replicas.push(name);
-            continue;
-        }
-        if is_replicated {
-            eprintln!(
-                "note: {name} has other replicas, which may have these records. Go on only if \
-                 `tidelog status` has named it in this command"
-            );
-        }
-        losses.push(loss);
-    }
-    if !left_to_replicas.is_empty() {
-        eprintln!(
-            "note: left unchanged, because they have other replicas: {}. Start the node: it copies \
-             the damaged records again once it finds them. If no replica has them, `tidelog \
-             status` names the partition in its command",
-            abbreviated_list(&left_to_replicas)
-        );
-    }
-    let mut out = io::stdout().lock();
-    ignore_broken_pipe(match args.place.output {
-        Output::Table if losses.is_empty() && !left_to_replicas.is_empty() => {
-            writeln!(out, "nothing is lost in the partitions that have no other replica")
-        }
-        Output::Table if losses.is_empty() => writeln!(out, "{}", nothing_lost(&args.partitions)),
-        Output::Table => print_table(&mut out, &losses, &names),
-        Output::Json => print_json(&mut out, &to_json(&losses, &names)),
-    })?;
+    let is_replicated = |id| match image.topics().partition(id) {
+        Some(partition) => partition.replicas != [node_id],
+        None => false,
+    };
+    let found = find_losses(&mut log, &args.partitions, &names, is_replicated)?;
+    ignore_broken_pipe(print_losses(args, &found, &names))?;
+    let losses = found.to_accept;
     if losses.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
@@ -143,11 +105,88 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
     log.accept(&losses).context("the repair failed; the partitions are unchanged")?;
     if args.place.output == Output::Table {
         ignore_broken_pipe(writeln!(
-            out,
+            io::stdout(),
             "done: start the node; it will serve the remaining records of these partitions"
         ))?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn open_log(dir: &Path, known: &[TopicIdPartition]) -> anyhow::Result<StoppedLog> {
+    let metrics = WalMetrics::register(&prometheus::Registry::new())?;
+    let wal_dir = wal_directory::recorded(&StdFileSystem, dir)?;
+    if wal_directory::check(&StdFileSystem, dir, wal_dir.as_deref())? == WalStart::Move {
+        bail!(
+            "{}: this data directory had another path when it last used its wal.dir; start and \
+             stop the node with the current paths, and then repeat this command",
+            dir.display()
+        );
+    }
+    let names = topic_names::for_log(dir.to_owned());
+    let config = WalConfig { names, wal_dir, ..WalConfig::new(dir) };
+    let opened = StoppedLog::open(config, Arc::new(StdFileSystem), metrics, known);
+    opened.with_context(|| format!("cannot open the log in {}", dir.display()))
+}
+
+/// Reads the named partitions, or all if none is named.
+fn find_losses(
+    log: &mut StoppedLog,
+    named: &[String],
+    names: &BTreeMap<TopicId, String>,
+    is_replicated: impl Fn(TopicIdPartition) -> bool,
+) -> anyhow::Result<FoundLosses> {
+    let mut found = FoundLosses::default();
+    for id in select_partitions(named, &Vec::from_iter(log.partitions()), names)? {
+        let name = name_of(id, names);
+        let loss = log.find_loss(id).with_context(|| format!("cannot read {name}"))?;
+        let Some(loss) = loss else { continue };
+        if !is_replicated(id) {
+            found.to_accept.push(loss);
+        } else if named.is_empty() {
+            found.left_to_replicas.push(name);
+        } else if loss.has_unnoticed_damage() {
+            log.record_damage(&loss).with_context(|| format!("cannot mark {name} as damaged"))?;
+            bail!(
+                "{name} has more damaged records than the node had found, and other replicas may \
+                 have those. Nothing was given up. Start the node, which now asks the others for \
+                 them, and then follow `tidelog status` again"
+            );
+        } else {
+            eprintln!(
+                "note: {name} has other replicas, which may have these records. Go on only if \
+                 `tidelog status` has named it in this command"
+            );
+            found.to_accept.push(loss);
+        }
+    }
+    Ok(found)
+}
+
+fn print_losses(
+    args: &AcceptLoss,
+    found: &FoundLosses,
+    names: &BTreeMap<TopicId, String>,
+) -> io::Result<()> {
+    let FoundLosses { to_accept, left_to_replicas } = found;
+    if !left_to_replicas.is_empty() {
+        eprintln!(
+            "note: left unchanged, because they have other replicas: {}. Start the node: it copies \
+             the damaged records again once it finds them. If no replica has them, `tidelog \
+             status` names the partition in its command",
+            abbreviated_list(left_to_replicas)
+        );
+    }
+    let mut out = io::stdout().lock();
+    match args.place.output {
+        Output::Json => print_json(&mut out, &to_json(to_accept, names)),
+        Output::Table if !to_accept.is_empty() => print_table(&mut out, to_accept, names),
+        Output::Table if left_to_replicas.is_empty() => {
+            writeln!(out, "{}", nothing_lost(&args.partitions))
+        }
+        Output::Table => {
+            writeln!(out, "nothing is lost in the partitions that have no other replica")
+        }
+    }
 }
 
 /// Gives up a lost `wal.dir`. It accepts no partition's loss, because other replicas may still have

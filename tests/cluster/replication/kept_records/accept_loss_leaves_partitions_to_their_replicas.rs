@@ -4,7 +4,7 @@ use std::fs;
 
 use tidelog_tests::{
     cluster::Cluster,
-    status::{run_line, succeed, wait_for_finding, wait_for_findings},
+    status::{Finding, run_line, succeed, wait_for_finding, wait_for_findings},
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
@@ -59,6 +59,31 @@ fn a_follower_that_has_lost_its_wal_copies_its_records_again() {
     assert_node_3_has(&cluster, 1000);
     assert_eq!(cluster[3].wire().list_offset(TOPIC, -1).expect("a response"), (0, 1000));
     assert_eq!(run_line(&format!("tidelog status --wait 1m {}", flags(&cluster))).0, 0);
+}
+
+#[test]
+fn unnoticed_damage_is_not_given_up_with_that_of_all_replicas() {
+    let options = options().small_bounds().keep_leaders().expect_log("damage");
+    let mut cluster = Cluster::start(3, options.expect_log("loss"));
+    NewTopic::on(TOPIC, &[&[3, 2]]).create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, 2);
+    write_numbers(&cluster[3], TOPIC, 0..2 * WRITTEN, ACKS_ALL);
+    damage_record(&cluster[2], TOPIC, 155);
+    damage_record(&cluster[3], TOPIC, 155);
+    damage_record(&cluster[3], TOPIC, 3155);
+    assert_ne!(cluster[3].wire().fetch(TOPIC, 155, 1).expect("a response").error_code, 0);
+    let operands = format!("{} orders-0", cluster[3].dir().display());
+    let advises_node_3 = |finding: &Finding| finding.command.ends_with(&operands);
+    let found = wait_for_findings(&flags(&cluster), |all| all.iter().any(advises_node_3));
+    let advice = found.into_iter().find(advises_node_3).expect("it was waited for");
+    assert!(cluster[3].terminate().success());
+    let (code, text) = run_line(&format!("{} --yes", advice.command));
+    assert!(code == 1 && text.contains("Nothing was given up"), "{text}");
+    cluster[3].spawn();
+    let found = wait_for_findings(&flags(&cluster), |all| {
+        all.iter().any(|it| it.text.contains("broker 2 has records that are damaged here"))
+    });
+    assert!(!found.iter().any(advises_node_3), "{found:?}");
 }
 
 fn accept_loss(cluster: &Cluster, more: &str) -> String {

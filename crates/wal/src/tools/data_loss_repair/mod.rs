@@ -49,6 +49,15 @@ pub struct Loss {
     scan: LossScan,
 }
 
+impl Loss {
+    /// Returns whether some records are damaged that the running node had not found, so that it
+    /// has not asked other replicas for them.
+    #[must_use]
+    pub fn has_unnoticed_damage(&self) -> bool {
+        !self.scan.unnoticed.is_empty()
+    }
+}
+
 /// The locked data directory of a stopped node, opened for repair.
 pub struct StoppedLog {
     config: WalConfig,
@@ -134,6 +143,22 @@ impl StoppedLog {
             let end = repair_partition(self, loss, entry)?;
             *entry = without_loss(entry, loss, end);
         }
+        self.replace_checkpoint(checkpoint)
+    }
+
+    /// Records a partition's unnoticed damage, so that the next start tries to repair it.
+    ///
+    /// # Errors
+    /// If the checkpoint can't be written.
+    pub fn record_damage(&mut self, loss: &Loss) -> Result<(), DiskError> {
+        let mut checkpoint = self.checkpoint.clone();
+        for (_, entry) in checkpoint.partitions.iter_mut().filter(|(id, _)| *id == loss.id) {
+            entry.damaged = scan::merge_ranges([&entry.damaged[..], &loss.scan.unnoticed].concat());
+        }
+        self.replace_checkpoint(checkpoint)
+    }
+
+    fn replace_checkpoint(&mut self, mut checkpoint: Checkpoint) -> Result<(), DiskError> {
         checkpoint.number += 1;
         checkpoint.write(&self.fs, &checkpoint_dir(&self.config.dir))?;
         self.checkpoint = checkpoint;
@@ -235,6 +260,7 @@ mod tests {
         let (first_epoch, last_epoch) = (LeaderEpoch(0), LeaderEpoch(0));
         let scan = LossScan {
             lost: lost.clone(),
+            unnoticed: Vec::new(),
             has_recorded_damage: true,
             segments: Vec::new(),
             first_epoch,

@@ -44,6 +44,8 @@ impl ScanItem {
 pub(super) struct LossScan {
     /// The lost offset ranges, in order.
     pub(super) lost: Vec<Range<Offset>>,
+    /// The unreadable ranges that the checkpoint doesn't list as damaged.
+    pub(super) unnoticed: Vec<Range<Offset>>,
     /// Whether the checkpoint lists damaged ranges, even if they are readable again by now.
     pub(super) has_recorded_damage: bool,
     /// The existing segments that must be rewritten.
@@ -120,6 +122,11 @@ pub(super) fn scan_partition(
     if entry.is_suspect {
         undecided.on_loss();
     }
+    let mut unnoticed = merge_ranges(lost.clone());
+    unnoticed.retain(|range| !range.is_empty());
+    for recorded in &entry.damaged {
+        clear_damage(&mut unnoticed, recorded);
+    }
     let undecided = undecided.finish();
     let bases: BTreeSet<Offset> = undecided.iter().map(|offsets| offsets.start).collect();
     lost.extend(undecided);
@@ -135,6 +142,7 @@ pub(super) fn scan_partition(
     });
     Ok(LossScan {
         lost: merge_ranges(lost),
+        unnoticed,
         has_recorded_damage,
         segments: damaged.collect(),
         first_epoch,
@@ -230,7 +238,7 @@ fn epoch_at(reader: &SegmentReader, offset: Offset) -> Option<LeaderEpoch> {
 }
 
 /// Sorts the ranges and merges those that touch or overlap.
-fn merge_ranges(mut lost: Vec<Range<Offset>>) -> Vec<Range<Offset>> {
+pub(super) fn merge_ranges(mut lost: Vec<Range<Offset>>) -> Vec<Range<Offset>> {
     lost.sort_by_key(|range| range.start);
     lost.dedup_by(|next, before| {
         let touches = next.start <= before.end;
