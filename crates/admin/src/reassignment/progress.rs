@@ -126,11 +126,12 @@ pub fn obstacle(snapshot: &Snapshot, key: &PartitionKey) -> Option<String> {
         return Some(format!("node {id}, which is {state}"));
     }
     copying.into_iter().find_map(|id| {
-        let Some(broker) = snapshot.broker(*id).filter(|broker| broker.is_alive) else {
+        if !snapshot.is_alive(*id) {
             return Some(format!("node {id}, which is down"));
-        };
+        }
         let copied = snapshot.log_dirs.replica_bytes(id.0, key).unwrap_or(0);
-        let lacks_space = broker.free_bytes? < partition.size_bytes.saturating_sub(copied);
+        let lacks_space =
+            snapshot.room_for_copies(*id)? < partition.size_bytes.saturating_sub(copied);
         lacks_space.then(|| format!("free disk space on node {id}"))
     })
 }

@@ -7,6 +7,7 @@ use kafka_protocol::messages::{
 };
 use tidelog_balancer::{Broker, Layout, Partition, Placement};
 use tidelog_client::Cluster;
+use tidelog_protocol::extensions::copy_room;
 use tidelog_types::BrokerId;
 
 use super::{
@@ -134,6 +135,14 @@ impl Snapshot {
 
     pub fn broker(&self, id: BrokerId) -> Option<&Broker> {
         self.layout.brokers.iter().find(|broker| broker.id == id)
+    }
+
+    /// Returns how many bytes of new replicas a broker can take, if that is known.
+    pub fn room_for_copies(&self, id: BrokerId) -> Option<u64> {
+        let dirs = self.log_dirs.brokers.get(&id.0);
+        let room = dirs.and_then(|dirs| copy_room::from_tagged_fields(&dirs.tagged_fields));
+        // Apache Kafka and earlier releases report only the free space.
+        room.or(self.broker(id)?.free_bytes)
     }
 
     pub fn is_alive(&self, id: BrokerId) -> bool {

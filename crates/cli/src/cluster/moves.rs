@@ -1,6 +1,6 @@
 //! `tidelog cluster moves`: shows, throttles and cancels the running reassignments.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, time::Duration};
 
 use clap::Args;
 use tidelog_admin::{
@@ -13,6 +13,7 @@ use tidelog_admin::{
     text::{NONE, bytes, count},
 };
 use tidelog_client::Cluster;
+use tidelog_types::BrokerId;
 
 use crate::{
     cluster_connection::connect,
@@ -26,6 +27,8 @@ use crate::{
         throttle,
     },
 };
+
+const METADATA_LAG_MAX: Duration = Duration::from_secs(2);
 
 pub(super) const HELP: &str = "\
 `cluster rebalance`, `cluster remove` and `topic alter --replicas` start moves. A move copies a
@@ -143,7 +146,38 @@ async fn cancel(
     }
     execute::cancel(cluster, &snapshot.running.keys().cloned().collect::<Vec<_>>()).await?;
     throttle::remove_if_idle(cluster, snapshot.configs.has_decommission()).await?;
+    note_kept_replicas(cluster, snapshot).await?;
     output::text(&format!("cancelled {moves}\n"))
+}
+
+/// Names the new replicas that the controller has kept, because no other has all records.
+async fn note_kept_replicas(cluster: &mut Cluster, before: &Snapshot) -> Result<(), Failure> {
+    // A broker's metadata may not show the cancellation yet.
+    let retries = cluster.retry.start().within(METADATA_LAG_MAX);
+    loop {
+        let kept = kept_replicas(before, &Snapshot::poll(cluster, false).await?);
+        if kept.is_empty() || retries.backoff(()).await.is_err() {
+            for (name, node) in kept {
+                output::note(&format!(
+                    "{name} keeps its new replica on node {node}, because no old one was in sync. \
+                     Remove it later with `tidelog topic move`"
+                ));
+            }
+            return Ok(());
+        }
+    }
+}
+
+/// Returns the replicas that moves were adding and that still exist, with their partitions' names.
+fn kept_replicas(before: &Snapshot, now: &Snapshot) -> Vec<(String, BrokerId)> {
+    let mut kept = Vec::new();
+    for (key, running) in &before.running {
+        let Some(partition) = now.partition(key).filter(|it| it.is_movable) else { continue };
+        for node in running.adding.iter().filter(|node| partition.replicas.contains(node)) {
+            kept.push((partition_name(key), *node));
+        }
+    }
+    kept
 }
 
 fn check_cancellable(snapshot: &Snapshot) -> Result<(), Failure> {
@@ -198,10 +232,19 @@ fn table(snapshot: &Snapshot) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tidelog_admin::reassignment::test_snapshot::{MIB, set_size, snapshot, start_move};
+    use tidelog_admin::reassignment::test_snapshot::{MIB, key, set_size, snapshot, start_move};
     use tidelog_balancer::Placement;
 
     use super::*;
+
+    #[test]
+    fn a_new_replica_that_outlasts_its_cancellation_is_named() {
+        let mut before = snapshot(3, &[&[1], &[1]]);
+        start_move(&mut before, 0, &[2]);
+        start_move(&mut before, 1, &[3]);
+        let kept = kept_replicas(&before, &snapshot(3, &[&[1], &[1, 3]]));
+        assert_eq!(kept, [(partition_name(&key(1)), BrokerId(3))]);
+    }
 
     #[test]
     fn the_list_begins_with_the_moves_that_wait() {

@@ -145,7 +145,7 @@ pub(crate) async fn execute(
     let moves = count(targets.len() as u64, "move");
     if args.no_wait {
         let snapshot = Snapshot::poll(cluster, false).await?;
-        elect(cluster, snapshot, &proposal.scope, false).await?;
+        elect(cluster, snapshot, &proposal.scope, Vec::new(), false).await?;
         throttle::remove_if_idle(cluster, has_decommission).await?;
         let command = for_this_cluster("`tidelog cluster moves`");
         output::text(&format!("started {moves}; {command} shows the progress\n"))?;
@@ -153,7 +153,7 @@ pub(crate) async fn execute(
     }
     let followed = wait(cluster, Awaited::Replicas(targets), has_decommission).await;
     let cleaned = throttle::remove_if_idle(cluster, has_decommission).await;
-    elect_preferred(cluster, followed?, &proposal.scope).await?;
+    elect(cluster, followed?, &proposal.scope, leader_moves(proposal), true).await?;
     output::text(&format!("finished {moves} in {}\n", format_duration(began.elapsed())))?;
     cleaned.and(check_accepted(&rejected))
 }
@@ -191,25 +191,36 @@ pub(crate) async fn elect_preferred(
     snapshot: Snapshot,
     scope: &BTreeSet<PartitionKey>,
 ) -> Result<(), Failure> {
-    elect(cluster, snapshot, scope, true).await
+    elect(cluster, snapshot, scope, Vec::new(), true).await
 }
 
+/// Returns the partitions whose move only makes an in-sync replica the preferred leader, in order.
+fn leader_moves(proposal: &Proposal) -> Vec<PartitionKey> {
+    let mut keys = BTreeSet::new();
+    for planned in &proposal.plan.moves {
+        let key = (planned.topic.clone(), planned.partition);
+        let is_in_sync =
+            |id| proposal.snapshot.partition(&key).is_some_and(|it| it.isr.contains(id));
+        let copies_nothing = planned.to.iter().all(|id| planned.from.contains(id));
+        if copies_nothing && planned.to.first().is_some_and(is_in_sync) {
+            keys.insert(key);
+        }
+    }
+    Vec::from_iter(keys)
+}
+
+/// `partitions` are those whose election counts as requested already.
 async fn elect(
     cluster: &mut Cluster,
     mut snapshot: Snapshot,
     scope: &BTreeSet<PartitionKey>,
+    mut partitions: Vec<PartitionKey>,
     awaits_successor: bool,
 ) -> Result<(), Failure> {
     let mut waiting_since = None;
     let retries = cluster.retry.start().within(ELECTION_TIMEOUT);
     loop {
-        let needs_election = |key: &&PartitionKey| {
-            snapshot.partition(key).is_some_and(|it| {
-                let preferred = it.replicas.first().filter(|id| it.isr.contains(id));
-                it.is_movable && preferred.is_some_and(|id| it.leader.is_some_and(|it| it != *id))
-            })
-        };
-        let partitions: Vec<PartitionKey> = scope.iter().filter(needs_election).cloned().collect();
+        partitions = pending_elections(&snapshot, scope, &partitions)?;
         if partitions.is_empty() {
             return Ok(());
         }
@@ -237,12 +248,57 @@ async fn elect(
     }
 }
 
+/// Returns the partitions whose preferred replica is to lead, in order. An election that was
+/// `requested` stays pending while that replica is out of the ISR, and fails if its node is down.
+fn pending_elections(
+    snapshot: &Snapshot,
+    scope: &BTreeSet<PartitionKey>,
+    requested: &[PartitionKey],
+) -> Result<Vec<PartitionKey>, Failure> {
+    let mut pending = Vec::new();
+    for key in scope {
+        let Some(partition) = snapshot.partition(key) else { continue };
+        let (Some(leader), Some(&preferred)) = (partition.leader, partition.replicas.first())
+        else {
+            continue;
+        };
+        if leader == preferred || !partition.is_movable {
+            continue;
+        }
+        let was_requested = requested.binary_search(key).is_ok();
+        if was_requested && !snapshot.is_alive(preferred) {
+            let name = partition_name(key);
+            let message = format!("node {preferred} went down before it could lead {name}");
+            let tip = "start that node, and run the command again";
+            return Err(Failure::new(Exit::Failed, message).tip(tip));
+        }
+        if was_requested || partition.isr.contains(&preferred) {
+            pending.push(key.clone());
+        }
+    }
+    Ok(pending)
+}
+
 #[cfg(test)]
 mod tests {
     use tidelog_admin::reassignment::test_snapshot::{key, moved, snapshot, start_move};
     use tidelog_balancer::Plan;
 
     use super::*;
+
+    #[test]
+    fn a_requested_election_stays_pending_while_the_preferred_replica_is_out_of_sync() {
+        let scope = [key(0)].into();
+        let mut now = snapshot(2, &[&[1, 2]]);
+        let other = now.layout.partitions[0].replicas[1];
+        now.layout.partitions[0].leader = Some(other);
+        assert_eq!(pending_elections(&now, &scope, &[]).ok(), Some(vec![key(0)]));
+        now.layout.partitions[0].isr = vec![other];
+        assert_eq!(pending_elections(&now, &scope, &[]).ok(), Some(vec![]));
+        assert_eq!(pending_elections(&now, &scope, &[key(0)]).ok(), Some(vec![key(0)]));
+        now.layout.brokers[0].is_alive = false;
+        assert!(pending_elections(&now, &scope, &[key(0)]).is_err());
+    }
 
     #[test]
     fn a_confirmed_plan_does_not_undo_a_change_made_since_its_preview() {

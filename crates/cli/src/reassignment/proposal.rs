@@ -9,7 +9,6 @@ use tidelog_admin::{
     text::{abbreviated_list, bytes, count},
 };
 use tidelog_balancer::{Goal, Partition, Plan, SkipReason};
-use tidelog_protocol::extensions::copy_room;
 use tidelog_types::BrokerId;
 
 /// The moves that a command proposes.
@@ -80,10 +79,7 @@ impl Proposal {
             }
         }
         for (id, needed_bytes) in needed {
-            let Some(dirs) = self.snapshot.log_dirs.brokers.get(&id.0) else { continue };
-            // Apache Kafka and earlier releases report only the free space.
-            let free_bytes = dirs.disk.map(|disk| disk.usable_bytes);
-            let room = copy_room::from_tagged_fields(&dirs.tagged_fields).or(free_bytes);
+            let room = self.snapshot.room_for_copies(id);
             if let Some(room) = room.filter(|room| *room < needed_bytes) {
                 let message = format!(
                     "nothing was changed: node {id} would receive {}, but has room for only {} \

@@ -41,6 +41,8 @@ fn a_move_that_would_fill_its_target_pauses_and_is_cancelled() {
     // Kafka's tools have no preview.
     reassign(&mut cluster[1].wire(), TOPIC, &[1, 3]);
     let paused = wait_for_finding(&flags(&cluster), "move_paused");
+    let moves = tidelog(&cluster, "cluster moves");
+    assert!(moves.contains("free disk space on node 3"), "{moves}");
     write_numbers(&cluster[3], "busy", 0..1000, ACKS_ALL);
     paused.run_command("--yes");
     wait_until_all(&cluster, TOPIC, "where it was", |it| it.replicas == [1, 2]);
