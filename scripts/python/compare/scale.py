@@ -2,8 +2,9 @@
 
 Each cluster runs on this machine, on fresh directories. The script creates its partitions with
 three replicas, writes one record to each, and measures the idle nodes. Then it kills the active
-controller, which also leads its share of the partitions, and restarts it. Last, it kills and
-restarts all nodes. 100,000 partitions need about 8 GB of disk and a million inodes.
+controller, which also leads its share of the partitions, and restarts it. Next it stops and
+starts three nodes, one at a time. Last, it kills and restarts all nodes. 100,000 partitions need
+about 8 GB of disk and a million inodes.
 """
 
 import argparse
@@ -152,6 +153,9 @@ def measure(arguments: argparse.Namespace, nodes: list[Node],
     yield "memory of an idle node, MB", spread([memory_bytes(node) / 1e6 for node in nodes], 0)
     yield "descriptors of an idle node", spread([descriptors(node) for node in nodes], 0)
     yield from fail_over(nodes, partitions)
+    started = time.monotonic()
+    restart_in_turn(nodes)
+    yield "rolling restart of three nodes, s", since(started)
     for node in nodes:
         node.kill()
     started = time.monotonic()
@@ -179,6 +183,15 @@ def fail_over(nodes: list[Node], partitions: Partitions) -> Iterator[tuple[str, 
     victim.start()
     wait_until_ready([victim])
     yield "restart of the killed node until it is in sync, s", since(started)
+
+
+def restart_in_turn(nodes: list[Node]) -> None:
+    for node in nodes[:REPLICAS]:
+        assert node.process, f"node {node.number} is not running"
+        node.process.terminate()
+        node.process.wait(STEP_SECONDS_MAX)
+        node.start()
+        wait_until_ready(nodes)
 
 
 def idle_percent(arguments: argparse.Namespace, nodes: list[Node]) -> str:
