@@ -72,6 +72,7 @@ use crate::{
     mirror::{self, Mirrors, Sources},
     node_context::NodeContext,
     partition::{
+        acknowledged_ends::AcknowledgedEnd,
         compaction_scheduler, housekeeping,
         metrics_sampler::MetricsSampler,
         producer_budget::ProducerBudget,
@@ -112,6 +113,8 @@ pub struct BrokerParts {
     pub wal: Wal,
     /// The partitions that WAL recovery found.
     pub recovered: Vec<RecoveredPartition>,
+    /// What [`Broker::acknowledged_ends`] returned at the node's last clean stop.
+    pub acknowledged_ends: Vec<AcknowledgedEnd>,
     /// The handle to the Raft metadata log.
     pub raft: RaftHandle,
     /// The events that the Raft node emits.
@@ -467,6 +470,7 @@ fn wire(
             ))
             .with_lease_check(move || lease.as_ref().is_some_and(|it| it.is_expired()))
             .with_loss_queue(losses.clone())
+            .with_acknowledged_ends(&parts.acknowledged_ends)
             .with_tiering_link(TieringLink { reader, ..TieringLink::default() })
             .with_open_transactions_max(settings.transaction_partition_max_open as usize);
     let node = NodeContext {

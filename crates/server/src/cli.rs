@@ -97,7 +97,7 @@ pub enum LogCommand {
     Look(WalCommand),
     /// Accepts the loss of a stopped node's damaged records, to make their partitions available.
     AcceptLoss(AcceptLoss),
-    /// Lists, prints or deletes the records that a node truncated after an unclean election.
+    /// Lists, prints or deletes the saved copies of the records that a node has truncated.
     Truncated(Truncated),
     /// Prints the records of segment files as JSON lines, for `tidelog produce --input json`.
     Dump(Dump),

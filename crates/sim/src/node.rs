@@ -378,6 +378,7 @@ impl Node {
         let hanging_aborts = metrics.open_transactions.hanging_aborted.clone();
         let remote_memory_bytes = metrics.remote.memory_bytes.clone();
         let parts = BrokerParts {
+            acknowledged_ends: Vec::new(),
             identity: BrokerIdentity {
                 cluster_id: self.scenario.cluster_id(),
                 node_id: self.id,

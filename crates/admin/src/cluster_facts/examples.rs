@@ -28,6 +28,7 @@ pub fn node(id: i32) -> NodeFacts {
         backups: None,
         spared_topics: Vec::new(),
         deletion_defaults: Vec::new(),
+        has_unreplicated_writes: false,
         has_metadata_leader: true,
         voters: (1..=3).map(BrokerId).collect(),
         problems: Vec::new(),

@@ -158,6 +158,12 @@ impl Broker {
         is_confirmed && others.any(|broker| broker.is_active() && image.serves_clients(broker))
     }
 
+    /// Returns the records of `acks=1` that may not be committed, for the node's next start.
+    #[must_use]
+    pub fn acknowledged_ends(&self) -> Vec<crate::AcknowledgedEnd> {
+        self.replicas.acknowledged_ends()
+    }
+
     /// Waits until the controller has removed this broker. The node must then stop.
     pub async fn decommissioned(&self) {
         let Some(cluster) = &self.cluster else { return pending().await };

@@ -174,7 +174,7 @@ impl LifecycleManager {
                 }),
                 replaying: replaying.clone(),
                 successors_behind,
-                cannot_write: hangs || self.is_disk_full(),
+                cannot_write: self.replicas.yields_to_full_disk(self.is_disk_full()) || hangs,
                 damaged: self.replicas.mark_repairs(self.wal.damaged_logs()),
                 broken_links: Some(broken_links.clone()),
             });
@@ -191,6 +191,8 @@ impl LifecycleManager {
                 match response {
                     Ok(Response::Heartbeat { is_fenced: false, .. }) => {}
                     Ok(Response::Heartbeat { .. }) => return SessionEnd::HandedOver,
+                    // One lost response must not end the wait for a successor.
+                    Err(_) if self.replicas.is_stop_delayed() => {}
                     _ => return SessionEnd::ShutDown,
                 }
             }

@@ -10,6 +10,7 @@ use std::{
 
 use tidelog_base::lock;
 use tidelog_metadata::{Handover, MetadataImage};
+use tidelog_protocol::extensions::node_report::UNREPLICATED_AGE_MAX;
 use tidelog_replica::{
     Leader, SuccessorState,
     replica::SUCCESSOR_WAIT_MAX,
@@ -29,13 +30,11 @@ use super::{
     replica_manager::ReplicaManager,
 };
 
-/// How long a stopping node waits for successors that lack acknowledged records.
+/// How long a node that stops, or whose disk is full, waits for followers that lack acknowledged records.
 pub(crate) const STOP_WAIT_MAX: Duration = Duration::from_secs(20);
 /// How long a leader reports a rejected successor. If the controller still wants the election, it
 /// then asks again, before writes with `acks=1` stop waiting for that successor.
 const REJECTION_LASTS: Duration = SUCCESSOR_WAIT_MAX.checked_div(2).expect("2 is not 0");
-/// The time for which an in-sync follower may lack acknowledged records without a warning.
-const UNREPLICATED_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// How a leader has answered the request to finish its writes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,6 +57,8 @@ struct HandoverState {
     stop_deadline: Option<Duration>,
     /// The partitions for which the stop has waited.
     delayed_stop: BTreeSet<TopicIdPartition>,
+    /// Set while the disk is full.
+    disk_full_since: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -141,12 +142,32 @@ impl ReplicaManager {
     }
 
     /// Returns whether a partition that has delayed the stop has yet to compare its log with the
-    /// new leader's. Only this process knows which of the records that it then truncates were
-    /// acknowledged.
+    /// new leader's. That records any loss, even if the node never starts again.
     pub(crate) fn may_truncate_after_stop(&self) -> bool {
         let delayed = lock(&self.handovers.0).delayed_stop.clone();
         let mut partitions = delayed.into_iter().filter_map(|id| self.local_replica(id));
         partitions.any(|partition| partition.durable_offsets().is_none())
+    }
+
+    /// Returns whether the controller should replace this leader for a full disk. Such a disk has
+    /// no room for a copy of truncated records, so the followers first get time to fetch them.
+    pub(crate) fn yields_to_full_disk(&self, is_disk_full: bool) -> bool {
+        let now = self.clock.elapsed();
+        let mut state = lock(&self.handovers.0);
+        if !is_disk_full {
+            state.disk_full_since = None;
+            return false;
+        }
+        let deadline = *state.disk_full_since.get_or_insert(now) + STOP_WAIT_MAX;
+        drop(state);
+        now >= deadline || !self.has_unreplicated()
+    }
+
+    /// Returns whether an in-sync follower lacks a record that was acknowledged with `acks=1`.
+    pub(crate) fn has_unreplicated(&self) -> bool {
+        let topics = self.topics();
+        let mut led = topics.iter().flat_map(|topic| topic.led_partitions());
+        led.any(|partition| !partition.followers_lacking_acknowledged(Duration::ZERO).is_empty())
     }
 
     /// Describes the acknowledged records that in-sync followers have lacked for a while, if any.
@@ -157,7 +178,7 @@ impl ReplicaManager {
         let (mut partitions, mut followers) = (PartitionNames::default(), BTreeSet::new());
         for topic in self.topics().iter() {
             for partition in topic.led_partitions() {
-                let lacking = partition.followers_lacking_acknowledged();
+                let lacking = partition.followers_lacking_acknowledged(UNREPLICATED_AGE_MAX);
                 if !lacking.is_empty() && is_visible(&topic.name) {
                     partitions.add(&topic.name, partition.id().partition);
                 }
@@ -254,10 +275,10 @@ impl Partition {
         remaining.filter(|_| WritePause::applies_to(&entry.batch_header(), acks))
     }
 
-    /// Returns the in-sync followers that have lacked acknowledged records for a while.
-    pub(super) fn followers_lacking_acknowledged(&self) -> Vec<BrokerId> {
+    /// Returns the in-sync followers that have lacked acknowledged records for at least `age_min`.
+    fn followers_lacking_acknowledged(&self, age_min: Duration) -> Vec<BrokerId> {
         let (now, state) = (self.shared.clock.elapsed(), self.shared.lock());
-        state.replica.followers_lacking_acknowledged(UNREPLICATED_AGE_MAX, now).collect()
+        state.replica.followers_lacking_acknowledged(age_min, now).collect()
     }
 
     fn await_successor(&self, successor: BrokerId) {

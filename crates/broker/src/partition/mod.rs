@@ -4,6 +4,7 @@
 //! afterwards. The lock order is `apply_lock`, `role_lock`, the replica state, the log, and last a
 //! fetch's set of changed partitions or the ISR watch.
 
+pub(crate) mod acknowledged_ends;
 mod append;
 pub(crate) mod backup_cut;
 pub(crate) mod batch_reads;

@@ -24,7 +24,7 @@ use tidelog_metadata::{
 };
 use tidelog_replica::replica::OPEN_TRANSACTIONS_MAX;
 use tidelog_types::{
-    BrokerId, Clock, TopicId, TopicIdPartition, replication_messages::LogSummary,
+    BrokerId, Clock, LeaderEpoch, TopicId, TopicIdPartition, replication_messages::LogSummary,
     topic_settings::TopicSettings,
 };
 use tidelog_wal::{CompactionConfig, LogSettings, RecoveredPartition, Wal, WalError};
@@ -38,6 +38,7 @@ use crate::{
     metrics::{BrokerMetrics, topics::TopicCounters},
     partition::{
         Leadership, Partition,
+        acknowledged_ends::AcknowledgedEnd,
         damaged_partition_report::DamagedPartitions,
         fetcher_assignments::FetcherAssignments,
         handover::WaitingHandovers,
@@ -80,8 +81,8 @@ pub enum Role {
     Follower(LeaderAndEpoch),
     /// The broker has a replica, but the partition has no leader.
     Leaderless,
-    /// The broker has no replica.
-    Absent,
+    /// The broker has no replica. The partition is in this leader epoch.
+    Absent(LeaderEpoch),
     /// Neither the partition's state nor its topic's settings have changed.
     Unchanged,
 }
@@ -158,6 +159,7 @@ pub struct ReplicaManager {
     producer_budget: Arc<ProducerBudget>,
     tiering_link: Arc<TieringLink>,
     truncation_losses: Option<Arc<TruncationLosses>>,
+    acknowledged_before_stop: BTreeMap<TopicIdPartition, AcknowledgedEnd>,
     /// The remote logs according to the metadata that is being applied.
     remote_logs: ArcSwap<RemoteImage>,
     /// The restored topics according to the metadata that is being applied.
@@ -201,6 +203,7 @@ impl ReplicaManager {
             producer_budget: Arc::default(),
             tiering_link: Arc::default(),
             truncation_losses: None,
+            acknowledged_before_stop: BTreeMap::new(),
             remote_logs: ArcSwap::default(),
             restores: ArcSwap::default(),
             mirrors: ArcSwap::default(),
@@ -227,6 +230,12 @@ impl ReplicaManager {
     pub(crate) fn with_loss_queue(self, queue: LossQueue) -> ReplicaManager {
         let losses = TruncationLosses { me: self.me, queue };
         ReplicaManager { truncation_losses: Some(Arc::new(losses)), ..self }
+    }
+
+    /// Sets what the replicas had acknowledged at the node's last clean stop.
+    pub(crate) fn with_acknowledged_ends(self, ends: &[AcknowledgedEnd]) -> ReplicaManager {
+        let acknowledged_before_stop = ends.iter().map(|end| (end.id, *end)).collect();
+        ReplicaManager { acknowledged_before_stop, ..self }
     }
 
     /// Returns what the tiered partitions share.
@@ -455,11 +464,7 @@ impl ReplicaManager {
             let roles = (0..).zip(&spec.partitions).filter(|(_, role)| **role != Role::Unchanged);
             for (partition, role) in roles {
                 match recovered(TopicIdPartition { topic_id: spec.id, partition }) {
-                    // Before its removal, a log with uncommitted records is opened to save them.
-                    Some(found)
-                        if *role == Role::Absent
-                            && found.high_watermark >= found.log_end_offset =>
-                    {
+                    Some(found) if is_removed_unopened(&found, role) => {
                         replicas.insert(found.id, RecoveredReplica::Unopened);
                     }
                     found => to_open.extend(found.map(|found| (found, settings))),
@@ -471,6 +476,10 @@ impl ReplicaManager {
             let opened = Partition::open(&self.wal, found.id, Some(&found), settings, clock);
             // The replay has restored evicted producers, which must not pile up in all partitions.
             let opened = opened.inspect(|it| it.join_producer_budget(&self.producer_budget));
+            if let (Ok(opened), Some(end)) = (&opened, self.acknowledged_before_stop.get(&found.id))
+            {
+                opened.restore_acknowledged_end(end);
+            }
             (found.id, RecoveredReplica::Opened(opened))
         }));
         replicas
@@ -571,8 +580,8 @@ impl ReplicaManager {
                 Ok(HostedPartition::Follower(partition, following))
             }
             Role::Leaderless => self.make_leaderless(change, recovered),
-            Role::Absent => {
-                self.remove_replica(change, recovered.as_ref());
+            Role::Absent(leader_epoch) => {
+                self.remove_replica(change, leader_epoch, recovered.as_ref());
                 Ok(HostedPartition::Elsewhere)
             }
         }
@@ -641,10 +650,17 @@ impl ReplicaManager {
     }
 
     /// Removes a replica that is no longer assigned to this broker, and deletes its log.
-    fn remove_replica(&self, change: &RoleChange<'_>, recovered: Option<&RecoveredReplica>) {
+    fn remove_replica(
+        &self,
+        change: &RoleChange<'_>,
+        leader_epoch: LeaderEpoch,
+        recovered: Option<&RecoveredReplica>,
+    ) {
         match (change.before.log(), recovered) {
-            (Some(partition), _) => partition.resign_for_removal(),
-            (None, Some(RecoveredReplica::Opened(Ok(partition)))) => partition.resign_for_removal(),
+            (Some(partition), _) => partition.resign_for_removal(leader_epoch),
+            (None, Some(RecoveredReplica::Opened(Ok(partition)))) => {
+                partition.resign_for_removal(leader_epoch)
+            }
             (None, Some(RecoveredReplica::Opened(Err(_)) | RecoveredReplica::Unopened)) => {}
             (None, None) => return,
         }
@@ -696,19 +712,28 @@ impl ReplicaManager {
     }
 }
 
+/// Returns whether a recovered log is removed, and needs no replay to rule out a copy.
+fn is_removed_unopened(found: &RecoveredPartition, role: &Role) -> bool {
+    let Role::Absent(leader_epoch) = role else { return false };
+    found.high_watermark >= found.log_end_offset && !leader_epoch.is_unclean_since(LeaderEpoch(0))
+}
+
 /// Returns the open replicas that these changes remove from this broker.
 fn leaving_replicas<'a>(
     specs: &[TopicSpec],
     topics: &'a Topics,
     recovered: &'a BTreeMap<TopicIdPartition, RecoveredReplica>,
-) -> Vec<&'a Partition> {
+) -> Vec<(&'a Partition, LeaderEpoch)> {
     let mut leaving = Vec::new();
     for spec in specs {
-        for (partition, _) in (0..).zip(&spec.partitions).filter(|it| *it.1 == Role::Absent) {
+        for (partition, role) in (0..).zip(&spec.partitions) {
+            let Role::Absent(leader_epoch) = *role else { continue };
             let hosted = topics.with_id(spec.id).and_then(|topic| topic.log(partition));
             match (hosted, recovered.get(&TopicIdPartition { topic_id: spec.id, partition })) {
-                (Some(hosted), _) => leaving.push(&**hosted),
-                (None, Some(RecoveredReplica::Opened(Ok(opened)))) => leaving.push(opened),
+                (Some(hosted), _) => leaving.push((&**hosted, leader_epoch)),
+                (None, Some(RecoveredReplica::Opened(Ok(opened)))) => {
+                    leaving.push((opened, leader_epoch))
+                }
                 (None, _) => {}
             }
         }

@@ -80,11 +80,12 @@ pub(crate) fn save_before_fetches(responses: &[(Arc<Partition>, FetchedPartition
     save_small_copies(&wanted);
 }
 
-/// Like [`save_before_fetches`], for replicas that are about to be removed.
-pub(super) fn save_before_removals(partitions: &[&Partition]) {
+/// Like [`save_before_fetches`], for replicas that are about to be removed. Each comes with its
+/// partition's current leader epoch.
+pub(super) fn save_before_removals(partitions: &[(&Partition, LeaderEpoch)]) {
     let mut wanted = Vec::new();
-    for partition in partitions {
-        if let Some(records) = partition.records_to_save_before_removal() {
+    for (partition, leader_epoch) in partitions {
+        if let Some(records) = partition.records_to_save_before_removal(*leader_epoch) {
             wanted.push((*partition, records));
         }
     }
@@ -187,8 +188,8 @@ impl Partition {
     }
 
     /// Resigns, and saves what no other replica may have, because the log is about to be deleted.
-    pub(super) fn resign_for_removal(&self) {
-        let wanted = self.records_to_save_before_removal(); // it depends on the role
+    pub(super) fn resign_for_removal(&self, leader_epoch: LeaderEpoch) {
+        let wanted = self.records_to_save_before_removal(leader_epoch); // it depends on the role
         self.resign();
         let Some(mut records_to_save) = wanted else { return };
         // A leader may have appended in between.
@@ -199,8 +200,8 @@ impl Partition {
         self.report_copy(&AttemptedCopy { records, acknowledgement, outcome });
     }
 
-    fn records_to_save_before_removal(&self) -> Option<RecordsToSave> {
-        self.shared.lock().replica.save_before_removal(self.log.log_start_offset())
+    fn records_to_save_before_removal(&self, leader_epoch: LeaderEpoch) -> Option<RecordsToSave> {
+        self.shared.lock().replica.save_before_removal(leader_epoch, self.log.log_start_offset())
     }
 
     fn describe_copy(&self, records: &RecordsToSave) -> TruncatedRecords {
@@ -262,7 +263,11 @@ impl TruncationLosses {
         // The topic may have been deleted meanwhile.
         let Some(topic) = self.queue.topic_name(id.topic_id) else { return };
         let kept = match &copy.outcome {
-            Ok(_) => "`tidelog wal truncated` on that node reads those that were intact".to_owned(),
+            Ok(_) => {
+                "That node has saved the intact ones. `tidelog wal truncated` reads them for 7 \
+                      days, unless its disk fills"
+                    .to_owned()
+            }
             Err(error) => format!("It has kept no copy: {error}"),
         };
         let detail = format!(

@@ -26,7 +26,8 @@ use tidelog_client::{
     Cluster, MISSING_RIGHT_REMEDY,
     request_builders::{METADATA_VERSION, metadata_of},
 };
-use tidelog_protocol::extensions::problem_kinds::ProblemKind;
+use tidelog_protocol::extensions::{node_report::UNREPLICATED_AGE_MAX, problem_kinds::ProblemKind};
+use tokio::time::sleep;
 
 use crate::{
     cluster_connection::collect,
@@ -89,7 +90,7 @@ impl Objection {
 
 pub(crate) async fn run(args: &CanStopArgs) -> Result<(), Failure> {
     let node = args.node;
-    let check = async || Ok(objections(&collect_stop_facts(args).await?, node));
+    let check = async || find_objections(args).await;
     let mut objections = args.wait.until(check, |found: &Vec<_>| reason_to_wait(found)).await?;
     for objection in &mut objections {
         if let Some(Remedy::Command(command)) = &mut objection.remedy {
@@ -107,6 +108,18 @@ pub(crate) async fn run(args: &CanStopArgs) -> Result<(), Failure> {
     };
     // A closed pipe exits with 0, which a script would take for permission.
     if objections.is_empty() { printed } else { Err(Failure::Silent(Exit::Unhealthy)) }
+}
+
+async fn find_objections(args: &CanStopArgs) -> Result<Vec<Objection>, Failure> {
+    let facts = collect_stop_facts(args).await?;
+    let found = objections(&facts, args.node);
+    let report = facts.cluster.nodes.get(&args.node).and_then(|node| node.report.as_ref());
+    if !found.is_empty() || !report.is_some_and(|report| report.has_unreplicated_writes) {
+        return Ok(found);
+    }
+    // Any load of acks=1 has such records. Only time shows whether the followers are far behind.
+    sleep(UNREPLICATED_AGE_MAX).await;
+    Ok(objections(&collect_stop_facts(args).await?, args.node))
 }
 
 /// Waiting is useless while any objection needs the operator.

@@ -27,6 +27,10 @@ const FACTS_TAG: i32 = DescribeClusterTag::ProblemFacts as i32;
 /// The response's field with the problems of [`ReportList::Skippable`].
 const WARNINGS_TAG: i32 = DescribeClusterTag::Warnings as i32;
 
+/// How long an in-sync follower may lack a record of `acks=1` before its leader reports
+/// [`ProblemKind::FollowersBehind`].
+pub const UNREPLICATED_AGE_MAX: Duration = Duration::from_secs(1);
+
 /// What a node knows about itself and Kafka's protocol has no field for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeReport {
@@ -65,6 +69,9 @@ pub struct NodeReport {
     pub spared_topics: Vec<(String, i64)>,
     /// Its defaults for the topic settings that delete records, by broker key.
     pub deletion_defaults: Vec<(String, String)>,
+    /// Whether an in-sync follower lacks a record that it has acknowledged with `acks=1`, however
+    /// briefly.
+    pub has_unreplicated_writes: bool,
 }
 
 /// The state of a cluster's backups.
@@ -193,6 +200,7 @@ impl NodeReport {
             });
             out.push(0); // with 1, a command of 0.4.0 or 0.5.0 advises giving up all damage
             put_list(&mut out, &notes, put_problem);
+            out.push(self.has_unreplicated_writes.into());
         }
         let facts = Vec::from_iter(problems.iter().chain(&notes).map(|problem| &problem.facts));
         let mut skippable = Vec::new();
@@ -282,9 +290,11 @@ fn report(reader: &mut Reader<'_>) -> Result<NodeReport> {
         deletion_defaults: reader
             .list(|it| Ok((it.owned_text()?, it.owned_text()?)))
             .unwrap_or_default(),
+        has_unreplicated_writes: false,
     };
     let _unused_flag = reader.int8();
     report.problems.extend(reader.list(problem).unwrap_or_default());
+    report.has_unreplicated_writes = reader.int8().is_ok_and(|flag| flag != 0);
     Ok(report)
 }
 
@@ -351,6 +361,7 @@ mod tests {
             }),
             spared_topics: vec![("s".to_owned(), 1 << 41)],
             deletion_defaults: vec![("k".to_owned(), "v".to_owned())],
+            has_unreplicated_writes: true,
             has_metadata_leader: true,
             voters: vec![BrokerId(1), BrokerId(3)],
             problems: ProblemKind::ALL
@@ -389,6 +400,9 @@ mod tests {
         warned.problems.push(ProblemKind::TokensUnverified.with_detail("issuer"));
         assert_eq!(warned.to_tagged_fields()[&TAG], field);
         assert_eq!(NodeReport::from_tagged_fields(&warned.to_tagged_fields()), Some(warned));
+        let report = NodeReport { has_unreplicated_writes: false, ..report };
+        let field = field.slice(..field.len() - 1);
+        assert_eq!(decode(field.clone()), Some(report.clone()));
         // A note follows all that earlier releases read.
         let mut noted = report.clone();
         noted.problems.push(ProblemKind::UnreadAtRisk.with_detail("soon"));

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use tidelog_types::{BrokerId, Offset};
+use tidelog_types::{BrokerId, LeaderEpoch, Offset};
 
 use super::{Replica, Role};
 
@@ -48,16 +48,34 @@ impl<P, F> Replica<P, F> {
         }
     }
 
-    /// Returns the in-sync followers that lack acknowledged records, and have been behind for more
-    /// than `age_max`.
+    /// Returns the in-sync followers that lack acknowledged records, and have been behind for at
+    /// least `age_min`.
     pub fn followers_lacking_acknowledged(
         &self,
-        age_max: Duration,
+        age_min: Duration,
         now: Duration,
     ) -> impl Iterator<Item = BrokerId> {
         let isr = self.leader().map_or(&[][..], |leader| leader.isr().confirmed());
-        let lacks = move |id: &BrokerId| self.acknowledged_backlog_age(*id, now) > Some(age_max);
+        let lacks = move |id: &BrokerId| self.acknowledged_backlog_age(*id, now) >= Some(age_min);
         isr.iter().copied().filter(lacks)
+    }
+
+    /// Returns the offset after the last record that this replica has acknowledged with `acks=1`,
+    /// unless that record is known to be committed.
+    #[must_use]
+    pub fn uncommitted_acknowledged_end(&self) -> Option<Offset> {
+        (self.acknowledged_end > self.high_watermark).then_some(self.acknowledged_end)
+    }
+
+    /// Adopts what an earlier process has acknowledged, if the log still has the last such record.
+    /// That record was written in `last_epoch`.
+    pub fn restore_acknowledged_end(&mut self, end: Offset, last_epoch: LeaderEpoch) {
+        let has_record = end > Offset::ZERO
+            && end <= self.log_end_offset
+            && self.leader_epochs.epoch_of(end.plus(-1)) == Some(last_epoch);
+        if has_record {
+            self.acknowledged_end = self.acknowledged_end.max(end);
+        }
     }
 
     /// Returns the offset below which a successor must have all records. An earlier leader, or this
@@ -78,6 +96,11 @@ impl<P, F> Replica<P, F> {
         }
         // Only a replica with all committed records is elected, even if it has not reported them.
         let synced_end = progress.durable_end.max(self.high_watermark);
-        (synced_end < self.handover_end()).then(|| progress.behind_for(now))
+        if synced_end >= self.handover_end() {
+            return None;
+        }
+        // The lag is exact between two reports, and the other measure covers a follower's rejoin.
+        let lag = progress.lag(&self.uncommitted_records(leader), now).unwrap_or(Duration::MAX);
+        Some(lag.max(progress.behind_for(now)))
     }
 }

@@ -17,6 +17,7 @@ use crate::{
     error::{AppendRejection, FollowerError, ProducerError},
     follower_progress::{Uncommitted, UncommittedBatch},
     leader_epoch_cache::EpochEnd,
+    leader_isr_tracking::Leader,
     overtaking::Predecessor,
     producer_state::{AppendVerdict, is_later_sequence},
 };
@@ -79,6 +80,14 @@ impl<P, F> Replica<P, F> {
             return Predecessor::Unknown;
         }
         Predecessor::Stored
+    }
+
+    pub(super) fn uncommitted_records(&self, leader: &Leader) -> Uncommitted<'_> {
+        Uncommitted {
+            start_offset: self.high_watermark.max(leader.start_offset()),
+            log_end_offset: self.log_end_offset,
+            batches: &self.uncommitted,
+        }
     }
 }
 
@@ -356,12 +365,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     #[must_use]
     pub fn isr_lag(&self, now: Duration) -> Option<Duration> {
         let leader = self.leader()?;
-        let uncommitted = Uncommitted {
-            start_offset: self.high_watermark.max(leader.start_offset()),
-            log_end_offset: self.log_end_offset,
-            batches: &self.uncommitted,
-        };
-        Some(leader.longest_lag(&uncommitted, now))
+        Some(leader.longest_lag(&self.uncommitted_records(leader), now))
     }
 
     /// Returns whether a follower is ready to join the ISR and no ISR change is in flight.

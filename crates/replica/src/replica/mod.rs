@@ -66,7 +66,8 @@ pub struct Replica<P, F> {
     /// The offset below which all records are synced.
     durable_end_offset: Offset,
     high_watermark: Offset,
-    /// The offset after the last record that this process has acknowledged with `acks=1`.
+    /// The offset after the last record that this replica has acknowledged with `acks=1`. A crash
+    /// forgets it.
     acknowledged_end: Offset,
     /// The offset below which all records are durably deleted.
     durable_log_start: Offset,

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use tidelog_types::{Offset, replication_messages::FetchedPartition};
+use tidelog_types::{LeaderEpoch, Offset, replication_messages::FetchedPartition};
 
 use super::{Replica, Role};
 use crate::{FollowerStep, LeaderLogCheck};
@@ -23,7 +23,7 @@ pub struct RecordsToSave {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acknowledgement {
     /// This replica knows of no acknowledgement, as after an ordinary failover. A replica that has
-    /// restarted has forgotten those that it gave for `acks=1`.
+    /// crashed has forgotten those that it gave for `acks=1`.
     Unknown,
     /// This replica has acknowledged records below `end` with `acks=1`. No other node knows of
     /// their loss, so the replica records it.
@@ -97,9 +97,22 @@ impl<P, F> Replica<P, F> {
         records
     }
 
-    /// Returns what to save before the log is deleted, because the replica has moved away.
+    /// Returns what to save before the log is deleted, because the replica has moved away. The
+    /// partition is now in `leader_epoch`.
     #[must_use]
-    pub fn save_before_removal(&self, log_start_offset: Offset) -> Option<RecordsToSave> {
+    pub fn save_before_removal(
+        &self,
+        leader_epoch: LeaderEpoch,
+        log_start_offset: Offset,
+    ) -> Option<RecordsToSave> {
+        let confirmed_epoch = match self.leader().is_some() || self.is_matched_follower() {
+            true => Some(self.leader_epoch()),
+            false => self.leader_epochs.latest(),
+        };
+        // No leader will compare the logs, and the election may have replaced any part of this one.
+        if confirmed_epoch.is_some_and(|confirmed| leader_epoch.is_unclean_since(confirmed)) {
+            return self.save_from(log_start_offset, Acknowledgement::Committed);
+        }
         if self.leader().is_some() && self.handover_end() <= self.high_watermark {
             return None; // the records above the high watermark were never acknowledged
         }
@@ -123,10 +136,14 @@ impl<P, F> Replica<P, F> {
 
     /// Returns the uncommitted records, unless the leader has confirmed that it has them.
     fn save_unconfirmed(&self, log_start_offset: Offset) -> Option<RecordsToSave> {
-        if matches!(&self.role, Role::Follower(follower) if follower.is_matched) {
+        if self.is_matched_follower() {
             return None;
         }
         self.save_from(self.high_watermark.max(log_start_offset), Acknowledgement::Unknown)
+    }
+
+    fn is_matched_follower(&self) -> bool {
+        matches!(&self.role, Role::Follower(follower) if follower.is_matched)
     }
 
     fn save_from(&self, from: Offset, acknowledgement: Acknowledgement) -> Option<RecordsToSave> {

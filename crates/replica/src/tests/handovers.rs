@@ -147,3 +147,32 @@ fn writes_with_acks_1_wait_for_a_successor_until_it_leaves_the_isr_or_the_time_i
     assert!(!leader.write(Acks::Leader));
     assert_eq!(leader.set_isr(1, &[1, 3]), [30]);
 }
+
+#[test]
+fn a_backlog_ages_between_two_reports_of_the_follower() {
+    let mut leader = TestLeader::new(&[1, 2]);
+    leader.report(0);
+    leader.write(Acks::Leader);
+    leader.now += Duration::from_secs(1);
+    for (age_min, expected) in [(0, &[SUCCESSOR][..]), (1, &[SUCCESSOR]), (2, &[])] {
+        let age_min = Duration::from_secs(age_min);
+        let lacking = leader.replica.followers_lacking_acknowledged(age_min, leader.now);
+        assert_eq!(Vec::from_iter(lacking), expected, "{age_min:?}");
+    }
+}
+
+#[test]
+fn a_stored_acknowledgement_counts_only_if_the_log_still_has_its_record() {
+    for (end, last_epoch, expected) in [
+        (10, EPOCH, Some(Offset(10))),
+        (5, EPOCH, Some(Offset(5))),
+        (11, EPOCH, None),
+        (10, LeaderEpoch(0), None),
+        (i64::MIN, EPOCH, None),
+    ] {
+        let mut leader = TestLeader::new(&[1, 2, 3]);
+        leader.write(Acks::All);
+        leader.replica.restore_acknowledged_end(Offset(end), last_epoch);
+        assert_eq!(leader.replica.uncommitted_acknowledged_end(), expected, "{end} {last_epoch}");
+    }
+}

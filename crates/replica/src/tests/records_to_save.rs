@@ -103,8 +103,22 @@ fn a_replica_that_has_moved_away_saves_what_may_be_acknowledged_and_nowhere_else
         (leader_with([Acks::Leader; 4]), Some(records(0..40, Unknown))),
         (leader_with([Acks::All; 4]), None),
     ] {
-        assert_eq!(replica.save_before_removal(Offset(0)), expected);
+        assert_eq!(replica.save_before_removal(EPOCH, Offset(0)), expected);
     }
+}
+
+#[test]
+fn a_removed_replica_that_has_missed_an_unclean_election_saves_its_whole_log() {
+    let unclean = LeaderEpoch(EPOCH.0 + LeaderEpoch::UNCLEAN_GAP);
+    for replica in [returning_follower(), leader_with([Acks::All; 4])] {
+        let saved = replica.save_before_removal(unclean, Offset(10));
+        assert_eq!(saved, Some(records(10..40, Committed)));
+    }
+    let mut elected = returning_follower();
+    let leadership = leader_metadata((unclean.0, 1), &[1], &[1], 1);
+    let _ = elected.lead(BrokerId(1), &leadership, Duration::ZERO);
+    let _ = elected.on_durable(Offset(40));
+    assert_eq!(elected.save_before_removal(unclean, Offset(10)), None);
 }
 
 #[test]

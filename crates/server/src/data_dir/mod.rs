@@ -1,6 +1,7 @@
 //! The data directory: identity, owner, copies, damage, disk reserve, topic names and `wal.dir`.
 
 pub mod accepted_losses;
+pub mod acknowledged_ends;
 pub mod copy_marker;
 pub mod damage;
 pub mod disk_reserve;

@@ -38,6 +38,7 @@ use crate::{
         foreign_cluster::ForeignClusterCheck,
     },
     data_dir::{
+        acknowledged_ends,
         copy_marker::{self, StandaloneMarker},
         damage::{Damage, reject_lost_metadata},
         disk_reserve,
@@ -63,6 +64,7 @@ const START_BYTES: u64 = 4 << 20;
 pub struct Node {
     /// The broker that handles client requests.
     pub broker: Arc<Broker>,
+    data_dir: PathBuf,
     wal: Wal,
     raft: RaftHandle,
     /// The connections to other nodes; `None` on a standalone node.
@@ -150,6 +152,7 @@ impl NodeParts<'_> {
             },
             wal: wal.clone(),
             recovered: recovered.partitions,
+            acknowledged_ends: acknowledged_ends::read(&dir),
             raft: raft.clone(),
             raft_events,
             peers: peers.clone(),
@@ -180,6 +183,7 @@ impl NodeParts<'_> {
             wal_metrics,
             wal_volume,
             stray_logs: StrayLogs::watch(&dir, &unknown)?,
+            data_dir: dir,
             _refilling: refilling,
         })
     }
@@ -397,11 +401,13 @@ impl Node {
     /// If the metadata log or the WAL cannot be closed cleanly.
     pub fn stop(&self) -> anyhow::Result<()> {
         self.broker.controlled_shutdown();
+        let acknowledged = self.broker.acknowledged_ends();
         self.raft.shutdown()?;
         self.broker.join();
         self.peers.iter().for_each(Peers::stop);
         self.audit.iter().for_each(AuditFiles::close);
         self.wal.flush_and_close()?;
+        acknowledged_ends::store(&self.data_dir, &acknowledged);
         info!("stopped");
         Ok(())
     }

@@ -37,7 +37,8 @@ pub fn run(args: &Dump) -> anyhow::Result<ExitCode> {
 fn print_files(out: &mut impl Write, files: &[PathBuf]) -> anyhow::Result<()> {
     let mut failures = Vec::new();
     for path in files {
-        let printed = print_batches(out, path, partition_of(path), 0);
+        let print = |_, batch| tidelog_cli::write_batch_json(out, partition_of(path), 0, batch);
+        let printed = for_each_batch(path, print);
         if let Err(error) = ignore_broken_pipe(printed.and(out.flush())) {
             failures.push(format!("{}: {error:#}", path.display()));
         }
@@ -51,12 +52,10 @@ fn print_files(out: &mut impl Write, files: &[PathBuf]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints the records of a file of batches, from offset `start` on, as JSON lines.
-pub(super) fn print_batches(
-    out: &mut impl Write,
+/// Passes each batch of a file to `visit`, whole and with its decoded header.
+pub(super) fn for_each_batch(
     path: &Path,
-    partition: (&str, i32),
-    start: i64,
+    mut visit: impl FnMut(BatchHeader, Vec<u8>) -> io::Result<()>,
 ) -> io::Result<()> {
     let fs: Arc<dyn FileSystem> = Arc::new(StdFileSystem);
     let file = File::open(path)?.take(batches_end(&fs, path)?.unwrap_or(u64::MAX));
@@ -66,8 +65,8 @@ pub(super) fn print_batches(
         if header.base_offset.0 < next_offset {
             break;
         }
-        tidelog_cli::write_batch_json(out, partition, start, batch)?;
         next_offset = header.base_offset.0.saturating_add(1);
+        visit(header, batch)?;
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 //! has truncated. The node may be running.
 
 use std::{
+    collections::BTreeMap,
     fs,
     io::{self, BufWriter, Write},
     path::{Path, PathBuf},
@@ -12,13 +13,17 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use serde_json::{Value, json};
 use tidelog_journal::env::os_file_system::StdFileSystem;
+use tidelog_types::{
+    BATCH_HEADER_LEN, Offset, ProducerId,
+    transaction_messages::{EndTxnMarker, TransactionResult},
+};
 use tidelog_wal::TruncatedRecords;
 
 use crate::{
     data_dir::topic_names,
     tools::{
         inspect::{DataDirArgs, Output, ignore_broken_pipe, print_json, table},
-        segment_dump::print_batches,
+        segment_dump::for_each_batch,
     },
 };
 
@@ -37,7 +42,7 @@ pub struct Truncated {
     /// Print the records as JSON lines, which `tidelog produce --input json` reads
     #[arg(long, conflicts_with_all = ["delete", "output"])]
     records: bool,
-    /// Delete the saved copies of the truncated records
+    /// Delete the copies of acknowledged records, or with --topic all copies of that topic
     #[arg(long)]
     delete: bool,
     /// Don't ask for confirmation
@@ -53,6 +58,13 @@ struct KeptFile {
     path: PathBuf,
 }
 
+/// The numbers of a copy's records that are in transactions without a commit marker.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct TransactionalRecords {
+    aborted: i64,
+    undecided: i64,
+}
+
 /// Runs the command.
 ///
 /// # Errors
@@ -62,7 +74,10 @@ pub fn run(args: &Truncated) -> anyhow::Result<ExitCode> {
     let mut out = BufWriter::new(io::stdout().lock());
     if args.records {
         for file in &files {
-            let printed = print_records(&mut out, file).and_then(|()| out.flush());
+            let printed = print_records(&mut out, file).and_then(|counts| {
+                note_transactions(file, &counts);
+                out.flush()
+            });
             if printed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::BrokenPipe) {
                 break;
             }
@@ -106,16 +121,69 @@ fn find(args: &Truncated) -> anyhow::Result<Vec<KeptFile>> {
         let topic = names.get(&topic_id).cloned().unwrap_or_else(|| topic_id.to_string());
         KeptFile { topic, path: records.path(dir), records }
     });
+    // `status` prints `--delete` for the copies that it has counted. The others expire.
+    let needs_known_loss = args.delete && args.topic.is_none();
     let is_chosen = |file: &KeptFile| {
-        args.topic.as_ref().is_none_or(|topic| *topic == file.topic)
+        (file.records.is_known_loss || !needs_known_loss)
+            && args.topic.as_ref().is_none_or(|topic| *topic == file.topic)
             && args.partition.is_none_or(|partition| partition == file.records.id.partition)
     };
     Ok(files.filter(is_chosen).collect())
 }
 
-fn print_records(out: &mut impl Write, file: &KeptFile) -> io::Result<()> {
+/// Prints a copy's records, except those of the transactions that it shows as aborted.
+fn print_records(out: &mut impl Write, file: &KeptFile) -> io::Result<TransactionalRecords> {
     let TruncatedRecords { id, offsets, .. } = &file.records;
-    print_batches(out, &file.path, (&file.topic, id.partition), offsets.start.0)
+    let markers = read_markers(&file.path)?;
+    let mut counts = TransactionalRecords::default();
+    for_each_batch(&file.path, |header, batch| {
+        if header.is_transactional() && !header.is_control() {
+            let producer = header.producer_id;
+            let mut later =
+                markers.range((producer, header.base_offset)..=(producer, Offset(i64::MAX)));
+            match later.next().map(|(_, result)| result) {
+                Some(TransactionResult::Commit) => {}
+                Some(TransactionResult::Abort) => {
+                    counts.aborted += i64::from(header.records_count);
+                    return Ok(());
+                }
+                None => counts.undecided += i64::from(header.records_count),
+            }
+        }
+        tidelog_cli::write_batch_json(out, (&file.topic, id.partition), offsets.start.0, batch)
+    })?;
+    Ok(counts)
+}
+
+/// Returns the result of each transaction marker in a file, by its producer and offset.
+fn read_markers(path: &Path) -> io::Result<BTreeMap<(ProducerId, Offset), TransactionResult>> {
+    let mut markers = BTreeMap::new();
+    for_each_batch(path, |header, batch| {
+        if header.is_control()
+            && let Some(marker) = EndTxnMarker::parse(&batch[BATCH_HEADER_LEN..])
+        {
+            markers.insert((header.producer_id, header.base_offset), marker.result);
+        }
+        Ok(())
+    })?;
+    Ok(markers)
+}
+
+fn note_transactions(file: &KeptFile, counts: &TransactionalRecords) {
+    let partition = format!("{}-{}", file.topic, file.records.id.partition);
+    if counts.aborted > 0 {
+        eprintln!(
+            "note: {partition}: records of aborted transactions, left out: {}",
+            counts.aborted
+        );
+    }
+    if counts.undecided > 0 {
+        eprintln!(
+            "warning: {partition}: records whose transactions may have been aborted, because the \
+             copy has no marker for them: {}. Check them before you produce them again",
+            counts.undecided
+        );
+    }
 }
 
 fn print_table(out: &mut impl Write, files: &[KeptFile]) -> io::Result<()> {
@@ -151,4 +219,56 @@ fn to_json(KeptFile { topic, records, path }: &KeptFile) -> Value {
         "is_known_loss": records.is_known_loss,
         "file": path.display().to_string(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_protocol::batch::builder::{BatchBuilder, marker_batch};
+    use tidelog_types::{
+        Entry, LeaderEpoch, ProducerEpoch, TopicIdPartition, Uuid,
+        transaction_messages::ProducerIdAndEpoch,
+    };
+
+    use super::*;
+
+    fn record(producer: i64, value: &str) -> Entry {
+        let batch = BatchBuilder::new(0).producer(ProducerId(producer), ProducerEpoch(0), 0);
+        batch.transactional().record(0, None, Some(value.as_bytes())).entry()
+    }
+
+    fn marker(producer: i64, result: TransactionResult) -> Entry {
+        let producer = ProducerIdAndEpoch { id: ProducerId(producer), epoch: ProducerEpoch(0) };
+        marker_batch(producer, EndTxnMarker { result, coordinator_epoch: LeaderEpoch(0) }, 0)
+    }
+
+    #[test]
+    fn aborted_records_are_left_out_and_undecided_ones_are_counted() {
+        let batches = [
+            record(1, "aborted"),
+            record(2, "undecided"),
+            marker(1, TransactionResult::Abort),
+            record(1, "committed"),
+            marker(1, TransactionResult::Commit),
+        ];
+        let mut bytes = Vec::new();
+        for (offset, batch) in (0_i64..).zip(&batches) {
+            bytes.extend([&offset.to_be_bytes(), &batch.header[8..], &batch.records].concat());
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("copy.log");
+        fs::write(&path, bytes).unwrap();
+        let records = TruncatedRecords {
+            id: TopicIdPartition { topic_id: Uuid([7; 16]), partition: 0 },
+            offsets: Offset(0)..Offset(5),
+            last_epoch: LeaderEpoch(0),
+            truncated_ms: 0,
+            is_known_loss: true,
+        };
+        let mut out = Vec::new();
+        let counts = print_records(&mut out, &KeptFile { topic: "t".to_owned(), records, path });
+        assert_eq!(counts.unwrap(), TransactionalRecords { aborted: 1, undecided: 1 });
+        let printed = serde_json::Deserializer::from_slice(&out).into_iter::<Value>();
+        let values = Vec::from_iter(printed.map(|record| record.unwrap()["value"].clone()));
+        assert_eq!(values, ["undecided", "committed"]);
+    }
 }

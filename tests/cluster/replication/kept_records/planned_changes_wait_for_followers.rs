@@ -1,8 +1,13 @@
 //! Tests that a working leader hands over only a log whose records of `acks=1` its successor has.
 
+use std::{fs, os::unix::fs::symlink};
+
 use tidelog_tests::{
-    cluster::Cluster,
+    batch::Batch,
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::wait_until,
     network_faults::LinkState,
+    small_disk::SmallDisk,
     status::{wait_for_finding, wait_for_findings},
     topics::{NewTopic, partitions, wait_until_all, wait_until_in_sync},
 };
@@ -62,6 +67,43 @@ fn a_leader_stays_while_its_followers_receive_a_long_response() {
     tidelog(&cluster, "cluster can-stop 2 --wait=1m");
     assert_has_first(&cluster, TOPIC, 3 * BURST);
     assert_eq!(partitions(&cluster[1], TOPIC).expect("a response"), before);
+}
+
+#[test]
+fn can_stop_waits_for_a_backlog_that_has_just_begun() {
+    let mut cluster = with_slow_followers();
+    write_numbers(&cluster[LEADER], TOPIC, 0..3 * BURST, ACKS_LEADER);
+    tidelog(&cluster, "cluster can-stop 2 --wait=1m");
+    cluster[LEADER].kill();
+    cluster[LEADER].restart();
+    assert_nothing_is_lost(&cluster, REPLICAS, 3 * BURST);
+}
+
+#[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
+fn a_leader_whose_disk_is_full_waits() {
+    let disk = SmallDisk::mount(128 << 20);
+    let mut cluster = Cluster::new_linked(3, options().small_bounds().keep_leaders());
+    let data = disk.path().join("data");
+    fs::create_dir(&data).expect("room for a directory");
+    symlink(data, cluster[LEADER].dir()).expect("a place of the test's own");
+    cluster[LEADER].change(|options| options.expect_log("disk full"));
+    cluster.restart();
+    NewTopic::on(TOPIC, &[&[LEADER, 3, 1]]).create(&cluster[1]);
+    NewTopic::on("filler", &[&[LEADER]]).create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    cluster.links().set_replication_links_of(LEADER, SLOW);
+    write_numbers(&cluster[LEADER], TOPIC, 0..3 * BURST, ACKS_LEADER);
+    let ballast = disk.fill(0);
+    let mut wire = cluster[LEADER].wire();
+    let batch = Batch::new(vec![vec![0; 500_000]]).encode().freeze();
+    wait_until("the disk is full", CLUSTER_TIMEOUT, || {
+        wire.produce("filler", batch.clone()).expect("a response").0 != 0
+    });
+    wait_until_all(&cluster, TOPIC, "taken over", |it| it.leader.is_some_and(|id| id != LEADER));
+    fs::remove_file(ballast).expect("the ballast");
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    assert_has_first(&cluster, TOPIC, 3 * BURST);
 }
 
 fn with_slow_followers() -> Cluster {

@@ -1,10 +1,11 @@
 //! Tests that a replica saves the records that it truncates, and reports only a known loss.
 
 use tidelog_tests::{
-    cluster::Cluster,
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::wait_until,
     network_faults::LinkState,
-    status::{Finding, succeed, wait_for_finding, wait_for_findings},
-    topics::{NewTopic, wait_until_all, wait_until_in_sync},
+    status::{Finding, run_line, succeed, wait_for_finding, wait_for_findings},
+    topics::{NewTopic, partitions, wait_until_all, wait_until_in_sync},
 };
 
 use super::{
@@ -69,9 +70,51 @@ fn an_ordinary_failover_keeps_a_copy_and_raises_no_warning() {
     cluster.links().set_replication_links_of(LEADER, LinkState::Open);
     cluster[LEADER].restart();
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    let delete =
+        format!("wal truncated --delete --yes --data-dir {}", cluster[LEADER].dir().display());
+    succeed(&format!("tidelog {delete}"));
     assert!(saved_records(&cluster).contains(&format!("orders {COMMITTED} ")));
     wait_for_findings(&flags(&cluster), <[_]>::is_empty);
     assert!(!tidelog(&cluster, "loss list").contains(TOPIC));
+}
+
+#[test]
+fn a_leader_that_has_stopped_without_a_successor_records_its_loss_after_its_start() {
+    let options = options().keep_leaders().expect_log("truncated acknowledged records");
+    let mut cluster = Cluster::start(5, options);
+    // The first three nodes are the voters.
+    NewTopic::on(TOPIC, &[&[4, 5]]).create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, 2);
+    write_numbers(&cluster[4], TOPIC, 0..COMMITTED, ACKS_ALL);
+    assert!(cluster[5].terminate().success());
+    write_numbers(&cluster[4], TOPIC, COMMITTED..2 * COMMITTED, ACKS_LEADER);
+    assert!(cluster[4].terminate().success());
+    cluster[5].spawn();
+    wait_until_all(&cluster, TOPIC, "taken over", |it| it.leader == Some(5));
+    cluster[4].restart();
+    let lost = wait_for_finding(&flags(&cluster), "records_lost");
+    assert!(lost.text.contains("broker 4 had acknowledged with acks=1"), "{lost:?}");
+}
+
+#[test]
+fn a_replica_that_was_moved_after_an_unclean_election_saves_its_log() {
+    let options = options().keep_leaders().expect_log("truncated acknowledged records");
+    let mut cluster = Cluster::start(5, options.expect_log("unclean").expect_log("may have lost"));
+    NewTopic::on(TOPIC, &[&[4, 5]]).set("min.insync.replicas", "1").create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, 2);
+    assert!(cluster[5].terminate().success());
+    write_numbers(&cluster[4], TOPIC, 0..COMMITTED, ACKS_ALL);
+    assert!(cluster[4].terminate().success());
+    cluster[5].spawn();
+    wait_until("node 5 is elected", CLUSTER_TIMEOUT, || {
+        let _ = run_line(&format!("tidelog cluster recover --yes {}", flags(&cluster)));
+        partitions(&cluster[1], TOPIC).is_ok_and(|all| all[0].leader == Some(5))
+    });
+    tidelog(&cluster, "topic move orders -p 0 --to 5,1 --yes");
+    cluster[4].restart();
+    let truncated = wait_for_finding(&flags(&cluster), "records_truncated");
+    let saved = truncated.run_quoted("tidelog wal truncated", "| grep -o 'orders [0-9]* '");
+    assert!(saved.lines().eq((0..COMMITTED).map(|number| format!("orders {number} "))));
 }
 
 /// The follower is down, and the first batch that it lacks is damaged on the leader.

@@ -89,6 +89,7 @@ impl Broker {
             has_metadata_leader: self.raft.status().leader.is_some(),
             voters: self.voter_ids(&image),
             problems,
+            has_unreplicated_writes: self.replicas.has_unreplicated(),
             peer_tls: self.peer_tls(),
             stalled_groups,
             reassignment_idle: self.reassignment_idle(&image),

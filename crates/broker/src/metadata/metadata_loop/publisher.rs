@@ -413,7 +413,7 @@ fn role(state: &PartitionRegistration, me: BrokerId, min_insync: MinInsync) -> R
             replicas: state.replicas.clone(),
             min_insync_replicas: state.min_insync_replicas(min_insync),
         }),
-        _ if !state.replicas.contains(&me) => Role::Absent,
+        _ if !state.replicas.contains(&me) => Role::Absent(leader_epoch),
         Some(leader) => Role::Follower(LeaderAndEpoch { leader, leader_epoch }),
         None => Role::Leaderless,
     }
