@@ -146,8 +146,8 @@ async fn cancel(
     }
     execute::cancel(cluster, &snapshot.running.keys().cloned().collect::<Vec<_>>()).await?;
     throttle::remove_if_idle(cluster, snapshot.configs.has_decommission()).await?;
-    note_kept_replicas(cluster, snapshot).await?;
-    output::text(&format!("cancelled {moves}\n"))
+    output::text(&format!("cancelled {moves}\n"))?;
+    note_kept_replicas(cluster, snapshot).await
 }
 
 /// Names the new replicas that the controller has kept, because no other has all records.

@@ -80,10 +80,11 @@ fn unnoticed_damage_is_not_given_up_with_that_of_all_replicas() {
     let (code, text) = run_line(&format!("{} --yes", advice.command));
     assert!(code == 1 && text.contains("Nothing was given up"), "{text}");
     cluster[3].spawn();
-    let found = wait_for_findings(&flags(&cluster), |all| {
-        all.iter().any(|it| it.text.contains("broker 2 has records that are damaged here"))
-    });
-    assert!(!found.iter().any(advises_node_3), "{found:?}");
+    cluster[3].wait_for_log("repaired a segment");
+    wait_for_findings(&flags(&cluster), |all| all.iter().any(advises_node_3));
+    assert!(cluster[3].terminate().success());
+    let accepted = succeed(&format!("{} --yes", advice.command));
+    assert!(accepted.contains("100 to 199") && !accepted.contains("3100 to"), "{accepted}");
 }
 
 fn accept_loss(cluster: &Cluster, more: &str) -> String {

@@ -91,6 +91,7 @@ fn a_leader_that_has_stopped_without_a_successor_records_its_loss_after_its_star
     assert!(cluster[4].terminate().success());
     cluster[5].spawn();
     wait_until_all(&cluster, TOPIC, "taken over", |it| it.leader == Some(5));
+    write_numbers(&cluster[5], TOPIC, 0..1, ACKS_LEADER);
     cluster[4].restart();
     let lost = wait_for_finding(&flags(&cluster), "records_lost");
     assert!(lost.text.contains("broker 4 had acknowledged with acks=1"), "{lost:?}");
