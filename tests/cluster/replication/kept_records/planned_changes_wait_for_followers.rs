@@ -1,7 +1,8 @@
 //! Tests that a working leader hands over only a log whose records of `acks=1` its successor has.
 
-use std::{fs, os::unix::fs::symlink};
+use std::{fs, os::unix::fs::symlink, time::Duration};
 
+use rustix::process::Signal;
 use tidelog_tests::{
     batch::Batch,
     cluster::{CLUSTER_TIMEOUT, Cluster},
@@ -19,6 +20,9 @@ const LEADER: usize = 2;
 /// The followers need two seconds for these records.
 const BURST: usize = 2000;
 const SLOW: LinkState = LinkState::Narrow(1_000_000);
+/// A burst then outlasts any delay of an election.
+const VERY_SLOW: LinkState = LinkState::Narrow(50_000);
+const ELECTION_WAITS: &str = "a planned election waits";
 
 #[test]
 fn an_election_and_a_move_wait() {
@@ -43,16 +47,34 @@ fn a_stop_waits() {
 }
 
 #[test]
+fn a_stop_keeps_waiting_after_a_heartbeat_has_failed() {
+    let mut cluster = with_slow_followers();
+    cluster.links().set_replication_links_of(LEADER, VERY_SLOW);
+    write_numbers(&cluster[LEADER], TOPIC, 0..BURST, ACKS_LEADER);
+    cluster[LEADER].signal(Signal::TERM);
+    cluster[LEADER].wait_for_log(ELECTION_WAITS);
+    cluster.links().set_links_of(LEADER, LinkState::Slow(Duration::from_secs(1)));
+    cluster.links().set_replication_links_of(LEADER, VERY_SLOW);
+    cluster[LEADER].wait_for_log("a heartbeat to the controller failed");
+    cluster.links().set_links_of(LEADER, LinkState::Open);
+    assert!(cluster[LEADER].wait_for_exit(CLUSTER_TIMEOUT).success());
+    cluster[LEADER].restart();
+    assert_nothing_is_lost(&cluster, REPLICAS, BURST);
+}
+
+#[test]
 fn a_preferred_leader_that_has_returned_waits() {
     let options = options().set("leader.imbalance.check.interval.seconds", "1");
     let mut cluster = Cluster::start_linked(3, options.set("auto.leader.rebalance.enable", "true"));
-    NewTopic::on(TOPIC, &[&[3, LEADER]]).create(&cluster[1]);
+    NewTopic::on(TOPIC, &[&[3, LEADER]]).set("min.insync.replicas", "2").create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, 2);
     assert!(cluster[3].terminate().success());
     // The ISR is too small, so the high watermark stays at 0, and node 3 rejoins there.
     write_numbers(&cluster[LEADER], TOPIC, 0..2 * BURST, ACKS_LEADER);
-    cluster.links().set_replication_links_of(LEADER, SLOW);
+    cluster.links().set_replication_links_of(LEADER, VERY_SLOW);
     cluster[3].restart();
+    cluster[LEADER].wait_for_log(ELECTION_WAITS);
+    cluster.links().set_replication_links_of(LEADER, LinkState::Open);
     wait_until_all(&cluster, TOPIC, "led by node 3 again", |it| it.leader == Some(3));
     assert_nothing_is_lost(&cluster, 2, 2 * BURST);
 }
