@@ -72,6 +72,8 @@ class TopicLedger:
         self.name = name
         self.logs: dict[int, Log] = defaultdict(Log)
         self.is_compacted = False
+        # A group without a commit in one of these partitions gets its log start as the offset.
+        self.added_partitions: set[int] = set()
         # Retention may have deleted the records that were sent before this time.
         self.expired_before = -math.inf
 
@@ -285,7 +287,8 @@ class GroupLedger:
             where = f"the group {self.name} has offset {offset} in {self.topic.name}-{partition}"
             if offset < committed_before.get(partition, -1):
                 raise Failed(f"{where}, but it has committed {committed_before[partition]}")
-            is_raised = partition in committed_before and self.topic.may_start_at(partition, offset)
+            has_position = partition in committed_before or partition in self.topic.added_partitions
+            is_raised = has_position and self.topic.may_start_at(partition, offset)
             if (partition, offset) not in self.sent and not is_raised:
                 raise Failed(f"{where}, which it has not committed")
 

@@ -96,6 +96,8 @@ class Operator:
 
     def add_partitions(self) -> None:
         application = self.application(lambda each: each.partitions < PARTITIONS_MAX)
+        with application.lock:
+            application.ledger.added_partitions.add(application.partitions)
         with self.disturbed(application.cluster):
             alter(application, f"--partitions={application.partitions + 1}")
         application.partitions += 1

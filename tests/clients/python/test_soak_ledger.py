@@ -209,6 +209,15 @@ class Groups(unittest.TestCase):
         with self.assertRaisesRegex(Failed, "has not committed"):
             self.group.check_offsets({0: 1}, {0: 7})
 
+    def test_only_an_added_partition_has_its_log_start_as_an_offset_without_a_commit(self) -> None:
+        self.topic.on_offsets(send(self.topic, Record(1, 0, "a", "1")), [0])
+        with self.assertRaisesRegex(Failed, "has not committed"):
+            self.group.check_offsets({}, {1: 0})
+        self.topic.added_partitions.add(1)
+        self.group.check_offsets({}, {1: 0})
+        with self.assertRaisesRegex(Failed, "has not committed"):
+            self.group.check_offsets({}, {1: 1})
+
     def test_a_share_group_gets_each_record_until_it_has_accepted_it(self) -> None:
         group = ShareGroupLedger("workers", self.topic)
         for record in at(4, 0, 4, 2, 3):
