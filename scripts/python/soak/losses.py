@@ -159,11 +159,16 @@ def lower_offsets(application: Application, partition: int, end: int) -> None:
               if not isinstance(worker.group, ShareGroupLedger)]
     offsets = {group: committed_offsets(cluster.bootstrap, group, topic, application.partitions)
                .get(partition, 0) for group in groups}
-    beyond = sum(offset > end for offset in offsets.values())
-    application.run.eventually(lambda: len(cluster.losses("offset_expired")) >= beyond, 1)
-    reported = {each["subject"]: each["offsets"][0] for each in cluster.losses("offset_expired")}
+    beyond = {group: [end, offset] for group, offset in offsets.items() if offset > end}
+
+    def ranges() -> dict[str, list[int]]:
+        return {each["subject"]: each["offsets"][0] for each in cluster.losses("offset_expired")}
+
+    # An entry may begin with the group's previous commit, and grow at the coordinator's next check.
+    application.run.eventually(lambda: ranges() == beyond, 1)
+    reported = ranges()
     check_invalidated(offsets, end, reported)
-    application.run.count("offsets_invalidated", beyond)
+    application.run.count("offsets_invalidated", len(beyond))
     for group in reported:
         cluster.command("group", "reset", group, f"--topic={topic}", f"--partition={partition}",
                         f"--to={end}", "--yes")

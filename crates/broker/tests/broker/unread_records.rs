@@ -254,6 +254,15 @@ fn an_offset_beyond_the_end_is_reported_until_the_group_goes_back() {
 }
 
 #[test]
+fn the_note_of_an_invalid_offset_grows_to_the_last_commit() {
+    let test = start(&[]);
+    commit(&test, 15);
+    assert_entries(&test, &["offset_expired 10 to 14"]);
+    commit(&test, 18);
+    assert_entries(&test, &["offset_expired 10 to 17"]);
+}
+
+#[test]
 fn the_loss_of_a_named_group_is_a_problem_at_once_even_without_an_offset() {
     let test = start(NAMED);
     assert_entries(&test, &NOTHING);

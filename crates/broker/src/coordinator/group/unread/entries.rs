@@ -124,7 +124,7 @@ impl<'a> Entries<'a> {
         let is_merged = !self.losses.reports_of(&merged.key).is_empty();
         let is_new = |case: &Case<'_>| !is_merged && self.open(&case.key(kind)).is_empty();
         let is_idle = kind.is_note() && !missed.values().any(|it| it.1.is_in_use());
-        if is_idle && self.is_listed(&cases[0], kind) {
+        if is_idle && kind == DeletedUnreadIdle && self.is_listed(&cases[0], kind) {
             // Or each deletion would cost a write for every abandoned group.
             missed.retain(|_, (_, case)| is_new(case) || !case.observed.is_periodic());
         }
