@@ -55,7 +55,8 @@ use crate::{
     metrics::BrokerMetrics,
     mirror::Mirrors,
     partition::{
-        damaged_partition_report::DamagedPartitions, replica_manager::ReplicaManager, scrape,
+        acknowledged_ends::AcknowledgedEnd, damaged_partition_report::DamagedPartitions,
+        replica_manager::ReplicaManager, scrape,
     },
     remote_store::RemoteStore,
     replication::Replication,
@@ -160,7 +161,7 @@ impl Broker {
 
     /// Returns the records of `acks=1` that may not be committed, for the node's next start.
     #[must_use]
-    pub fn acknowledged_ends(&self) -> Vec<crate::AcknowledgedEnd> {
+    pub fn acknowledged_ends(&self) -> Vec<AcknowledgedEnd> {
         self.replicas.acknowledged_ends()
     }
 

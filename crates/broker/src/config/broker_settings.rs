@@ -119,8 +119,8 @@ settings! {
         /// to the replicas that a topic's `leader.replication.throttled.replicas` names.
         leader_replication_throttled_rate: i64 = "leader.replication.throttled.rate",
             Kind::Long { min: 0, max: i64::MAX }, "9223372036854775807", dynamic;
-        /// Maximum bytes per second that this node copies for replicas that are not in sync. Applies
-        /// to the replicas that a topic's `follower.replication.throttled.replicas` names.
+        /// Maximum bytes per second that this node copies for replicas that are not in sync.
+        /// Applies to the replicas that a topic's `follower.replication.throttled.replicas` names.
         follower_replication_throttled_rate: i64 = "follower.replication.throttled.rate",
             Kind::Long { min: 0, max: i64::MAX }, "9223372036854775807", dynamic;
         /// Maximum bytes per second that this node sends to the replicas that reassignments add,

@@ -30,7 +30,8 @@ use super::{
     replica_manager::ReplicaManager,
 };
 
-/// How long a node that stops, or whose disk is full, waits for followers that lack acknowledged records.
+/// How long a node that stops, or whose disk is full, waits for followers that lack acknowledged
+/// records.
 pub(crate) const STOP_WAIT_MAX: Duration = Duration::from_secs(20);
 /// How long a leader reports a rejected successor. If the controller still wants the election, it
 /// then asks again, before writes with `acks=1` stop waiting for that successor.
