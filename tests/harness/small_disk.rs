@@ -12,6 +12,10 @@ use tempfile::TempDir;
 
 use crate::node::Node;
 
+const MOUNT_TMPFS: &str = "mount -t tmpfs -o size=\"$1\" tmpfs \"$0\"";
+/// The flags of `unshare` with which any user may mount.
+const AS_ROOT: [&str; 2] = ["--user", "--map-root-user"];
+
 /// A mounted test file system, which is unmounted on drop.
 pub struct SmallDisk {
     dir: TempDir,
@@ -38,7 +42,7 @@ impl SmallDisk {
     pub fn mount(bytes: u64) -> SmallDisk {
         SmallDisk::ext4(bytes)
             .or_else(|| SmallDisk::tmpfs(bytes))
-            .or_else(|| SmallDisk::in_namespace(bytes))
+            .or_else(|| SmallDisk::in_namespace(bytes, &AS_ROOT, MOUNT_TMPFS))
             .expect(
                 "no disk to fill: this test mounts one, which takes root or user namespaces \
                  (`unshare --user --mount true` must work); many containers allow neither",
@@ -63,12 +67,28 @@ impl SmallDisk {
         succeeds(&mut mount).then_some(SmallDisk { dir, medium: Medium::Tmpfs })
     }
 
-    fn in_namespace(bytes: u64) -> Option<SmallDisk> {
-        // The process exits when its stdin closes, which also removes the file system.
-        const KEEP_MOUNTED: &str = "mount -t tmpfs -o size=\"$1\" tmpfs \"$0\" && echo && exec cat";
+    /// Mounts overlayfs, as in a container without a volume.
+    ///
+    /// # Panics
+    /// If it can't be mounted.
+    #[must_use]
+    pub fn overlay(bytes: u64) -> SmallDisk {
+        let mount = format!(
+            "{MOUNT_TMPFS} && cd \"$0\" && mkdir lower upper work && \
+             mount -t overlay -o lowerdir=lower,upperdir=upper,workdir=work overlay \"$0\""
+        );
+        SmallDisk::in_namespace(bytes, &[], &mount)
+            .or_else(|| SmallDisk::in_namespace(bytes, &AS_ROOT, &mount))
+            .expect("overlayfs takes root or user namespaces")
+    }
+
+    /// Runs a script that mounts `$1` bytes at `$0`, with these further flags of `unshare`.
+    fn in_namespace(bytes: u64, flags: &[&str], mount: &str) -> Option<SmallDisk> {
         let dir = directory();
         let mut command = Command::new("unshare");
-        command.args(["--user", "--map-root-user", "--mount", "sh", "-c", KEEP_MOUNTED]);
+        command.args(flags);
+        // The process exits when its stdin closes, which also removes the file system.
+        command.args(["--mount", "sh", "-c", &format!("{mount} && echo && exec cat")]);
         command.arg(mount_point(&dir)).arg(bytes.to_string());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut keeper = command.spawn().ok()?;

@@ -3,10 +3,13 @@
 use std::{fs::File, os::fd::AsRawFd as _};
 
 use memmap2::MmapOptions;
+use rustix::fs::{FsWord, fstatfs};
 
 /// The syscall number of `cachestat(2)`, in Linux 6.5 and later. It is the same on all
 /// architectures.
 const SYS_CACHESTAT: libc::c_long = 451;
+/// The type of overlayfs in `statfs(2)`.
+const OVERLAYFS_SUPER_MAGIC: FsWord = 0x794c_7630;
 
 /// `struct cachestat_range`, in bytes.
 #[repr(C)]
@@ -31,7 +34,7 @@ pub(super) fn is_cached(file: &File, position: u64, len: u64) -> bool {
     by_cachestat(file, position, len).or_else(|| by_mincore(file, position, len)) == Some(true)
 }
 
-/// Returns `None` if the kernel lacks the call, or a container refuses it.
+/// Returns `None` if the kernel lacks the call, a container refuses it, or it can't see the pages.
 #[allow(unsafe_code, reason = "no crate we use wraps cachestat")]
 fn by_cachestat(file: &File, position: u64, len: u64) -> Option<bool> {
     let page_bytes = rustix::param::page_size() as u64;
@@ -42,8 +45,16 @@ fn by_cachestat(file: &File, position: u64, len: u64) -> Option<bool> {
     let result = unsafe {
         libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), &raw const range, &raw mut pages, flags)
     };
+    // On overlayfs the pages belong to the file below, which only a mapping reaches.
+    if result != 0 || (pages.cached == 0 && is_on_overlayfs(file)) {
+        return None;
+    }
     let wanted = (position + len).div_ceil(page_bytes) - position / page_bytes;
-    (result == 0).then_some(pages.cached >= wanted)
+    Some(pages.cached >= wanted)
+}
+
+fn is_on_overlayfs(file: &File) -> bool {
+    fstatfs(file).is_ok_and(|file_system| file_system.f_type == OVERLAYFS_SUPER_MAGIC)
 }
 
 /// Works on all kernels, but must map the range.

@@ -1,4 +1,4 @@
-//! Tests the sync guarantees that a node detects on real file system mounts.
+//! Tests the sync guarantees and the cached pages that a node detects on real file system mounts.
 
 use std::{
     fs::{self, File},
@@ -6,8 +6,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rustix::fs::{FallocateFlags, fallocate};
-use tidelog_journal::env::{FileSystem as _, os_file_system::StdFileSystem};
+use rustix::fs::{FallocateFlags, fallocate, fstatfs};
+use tidelog_journal::env::{Caching, FileSystem as _, OpenMode, os_file_system::StdFileSystem};
 use tidelog_tests::{
     node::{Node, Options},
     small_disk::SmallDisk,
@@ -50,6 +50,21 @@ fn a_sync_covers_only_a_fully_written_file_on_the_same_disk_that_takes_direct_wr
         let file = allocated_file(&disk.path(), what, bytes);
         assert_eq!(StdFileSystem.sync_covers(&synced.path(), &file), expected, "{what}");
     }
+}
+
+#[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
+fn cached_pages_are_found_on_overlayfs() {
+    let disk = SmallDisk::overlay(DISK_BYTES);
+    let path = disk.path().join("segment");
+    let written = File::create_new(&path).expect("a new file");
+    assert_eq!(fstatfs(&written).unwrap().f_type, 0x794c_7630, "the type of overlayfs");
+    written.write_all_at(&vec![1; FILE_BYTES], 0).expect("room");
+    // The rest is a hole, which has no pages.
+    written.set_len(DISK_BYTES / 2).expect("room");
+    let file = StdFileSystem.open(&path, OpenMode::Read, Caching::Buffered).expect("it exists");
+    let is_cached = |position| file.if_cached(position, FILE_BYTES / 2).is_some();
+    assert_eq!([5000, DISK_BYTES / 4].map(is_cached), [true, false]);
 }
 
 /// A synced file whose blocks are all allocated and cached, but written only up to `written`.
