@@ -37,6 +37,7 @@ pub use crate::{
     offset_lookup::{Isolation, OffsetRange},
     produce::NewRecord,
     text::{bytes as format_bytes, count, format_json, is_control, parse_pair, printable},
+    topic::last_write::LastWrites,
 };
 
 /// The timeout for a response.
@@ -90,6 +91,11 @@ impl Session {
             row
         });
         Ok(listed.collect())
+    }
+
+    /// Queries the last writes of topics that [`Session::topics`] has just listed.
+    pub async fn last_writes(&mut self, topics: &[String]) -> LastWrites {
+        LastWrites::query(&mut self.cluster, topics).await
     }
 
     /// `tidelog topic describe`.

@@ -57,6 +57,12 @@ fn a_share_groups_offsets_are_deleted_for_a_whole_topic() {
 }
 
 #[test]
+fn the_list_of_topics_names_a_share_group() {
+    let node = queue(Options::default(), "share.delivery.count.limit=2", "a\n");
+    check_all(&node, &[("topic list jobs --long", 0, " workers\n")]);
+}
+
+#[test]
 fn a_session_that_outlives_a_reset_reads_from_the_new_offset() {
     let node = queue(Options::default(), "share.delivery.count.limit=2", "a\n");
     let mut session = Session::open(&node, "a");

@@ -1,5 +1,6 @@
 //! Lists, describes, resets and deletes groups of every type.
 
+pub mod by_topic;
 mod caught_up;
 pub mod delete;
 pub mod holds;

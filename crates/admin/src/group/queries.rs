@@ -35,7 +35,7 @@ const DESCRIBE_GROUPS_VERSION: i16 = 1;
 /// The leader of each partition of this topic coordinates the groups stored in that partition.
 pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// The maximum number of groups whose offsets are fetched concurrently.
-const GROUPS_AT_ONCE: usize = 100;
+pub(super) const GROUPS_AT_ONCE: usize = 100;
 /// The maximum length of a topic's name.
 const TOPIC_BYTES_MAX: u16 = 249;
 /// The memory for a classic group's decoded assignments, enough for 100,000 usual partitions.
@@ -49,7 +49,7 @@ pub struct ListedGroupInfo {
     pub state: String,
     /// The group type: `classic`, `consumer`, `share` or `streams`.
     pub kind: String,
-    coordinator: BrokerId,
+    pub(super) coordinator: BrokerId,
 }
 
 /// A described group, with its members.
@@ -368,7 +368,7 @@ pub async fn lags(
 }
 
 /// Fetches a group's partitions and committed offsets. Returns `None` if the offset fetch fails.
-async fn fetch_positions(
+pub(super) async fn fetch_positions(
     client: &Client,
     version: Option<i16>,
     group: &ListedGroupInfo,

@@ -3,6 +3,7 @@
 pub mod alter;
 pub mod create_delete;
 pub mod describe;
+pub mod last_write;
 pub mod schemas_topic;
 
 use kafka_protocol::messages::metadata_response::MetadataResponsePartition;

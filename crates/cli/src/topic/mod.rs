@@ -3,6 +3,7 @@
 mod alter;
 mod create_delete;
 mod describe;
+mod list;
 mod move_partition;
 mod patterns;
 mod policy;
@@ -10,22 +11,14 @@ mod trim;
 
 use clap::{ArgGroup, Args, Subcommand};
 use tidelog_admin::{
-    command_error::Failure,
-    config::units::parse_setting,
-    log_dirs,
-    offset_argument::Position,
-    text::{NONE, bytes},
-    topic::{ListedTopic, listed},
+    command_error::Failure, config::units::parse_setting, offset_argument::Position,
 };
 
-use self::patterns::{PATTERN_TIP, TopicPatterns, reject_patterns};
 use crate::{
     backup::restore,
-    cluster_connection::connect,
     common_args::{BrokerArgs, Output},
     config::preview::SETTING_LISTS,
     json_preview,
-    output::{self, Align},
     prompt::ChangeArgs,
     reassignment::{MOVE_LISTS, ReassignArgs},
 };
@@ -73,6 +66,7 @@ Examples:
 #[derive(Debug, Subcommand)]
 pub enum TopicCommand {
     /// Lists the topics, with the size of one copy of each
+    #[command(after_help = list::EXAMPLES)]
     List(ListArgs),
     /// Creates topics
     #[command(
@@ -113,6 +107,12 @@ pub struct ListArgs {
     /// Also list internal topics, such as __consumer_offsets
     #[arg(long)]
     pub internal: bool,
+    /// Also show each topic's last write and its groups
+    #[arg(long, short)]
+    pub long: bool,
+    /// The order of the topics
+    #[arg(long, value_name = "KEY", value_enum, default_value_t)]
+    pub sort: list::TopicOrder,
     /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
@@ -270,7 +270,7 @@ pub struct RestoreArgs {
 
 pub(crate) async fn run(command: &TopicCommand) -> Result<(), Failure> {
     match command {
-        TopicCommand::List(args) => list(args).await,
+        TopicCommand::List(args) => list::run(args).await,
         TopicCommand::Create(args) => create_delete::create(args).await,
         TopicCommand::Describe(args) => describe::run(args).await,
         TopicCommand::Alter(args) => {
@@ -289,41 +289,4 @@ pub(crate) async fn run(command: &TopicCommand) -> Result<(), Failure> {
                 .await
         }
     }
-}
-
-async fn list(args: &ListArgs) -> Result<(), Failure> {
-    let patterns = args.regex.then(|| TopicPatterns::parse(&args.topics)).transpose()?;
-    let names = Some(&args.topics[..]).filter(|names| !args.regex && !names.is_empty());
-    names.map(reject_patterns).transpose()?;
-    let mut cluster = connect(&args.brokers).await?;
-    match names {
-        Some(names) => cluster.find_topics(names).await?,
-        None => cluster.refresh(None).await?,
-    }
-    let log_dirs = log_dirs::describe(&mut cluster, names).await;
-    let mut topics = listed(&cluster, args.internal || names.is_some());
-    topics.dedup_by_key(|topic| topic.name);
-    topics.retain(|topic| patterns.as_ref().is_none_or(|it| it.matches(topic.name)));
-    if args.output == Output::Json {
-        return output::json(&topics.iter().map(|topic| topic.to_json(&log_dirs)).collect());
-    }
-    if topics.is_empty() {
-        let none = "no topic yet that this user may see; `tidelog topic create NAME` creates one";
-        let no_match = format!("no topic matches; {PATTERN_TIP}");
-        output::note(if args.regex { &no_match } else { none });
-        return Ok(());
-    }
-    let remote_bytes = |it: &ListedTopic<'_>| log_dirs.remote_bytes(it.name, it.partitions);
-    let is_tiered = topics.iter().any(|it| remote_bytes(it).is_some());
-    let mut columns = vec![("topic", Align::Left)];
-    let sizes: &[&str] = if is_tiered { &["local size", "remote size"] } else { &["size"] };
-    columns.extend(["partitions", "replicas"].iter().chain(sizes).map(|it| (*it, Align::Right)));
-    let row = |it: ListedTopic<'_>| {
-        let names =
-            [it.name.to_owned(), it.partitions.len().to_string(), it.replicas().to_string()];
-        let sizes = [it.bytes(&log_dirs), remote_bytes(&it)];
-        let sizes = sizes.map(|size| size.map_or(NONE.to_owned(), bytes));
-        names.into_iter().chain(sizes).take(columns.len()).collect()
-    };
-    output::table(&columns, topics.into_iter().map(row))
 }

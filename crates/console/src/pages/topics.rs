@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use maud::{Markup, html};
 use serde_json::{Value, json};
-use tidelog_admin::session::count;
+use tidelog_admin::session::{LastWrites, count};
 use tidelog_protocol::extensions::activity::{ActivityQuery, Lag};
 
 use super::{NEEDS_DESCRIBE, NO_SAMPLES, ROWS, THROUGHPUT};
@@ -41,6 +41,16 @@ const TOPICS: Table = Table {
     rows_per_page: ROWS,
     empty: "no topic yet that you may see. `tidelog topic create NAME` creates one",
 };
+/// The columns of the list with `usage=1`, which helps to find topics to delete.
+const USAGE_COLUMNS: &[Column] = &[
+    ("topic", "Topic", Cell::Topic),
+    ("state", "State", Cell::State),
+    ("partitions", "Partitions", Cell::Count),
+    ("replicas", "Replicas", Cell::Count),
+    ("bytes", "Size", Cell::Bytes),
+    ("last_write_order", "Last write", Cell::Custom(last_write)),
+    ("group_names", "Groups", Cell::Group),
+];
 const CHARTS: [TimeChart; 2] = [
     THROUGHPUT,
     TimeChart {
@@ -106,11 +116,21 @@ pub(crate) async fn list(visit: &Visit) -> PageResult {
     let mut session = visit.session().await?;
     let mut topics = session.topics().await?;
     topics.retain(|topic| topic["internal"] == false || visit.query.is_on("internal"));
+    let shows_usage = visit.query.is_on("usage");
+    let mut usage_gaps = Vec::new();
+    if shows_usage {
+        let names = Vec::from_iter(topics.iter().map(|row| string(&row["topic"]).to_owned()));
+        let writes = session.last_writes(&names).await;
+        topics.iter_mut().for_each(|row| set_last_write(row, &writes));
+        usage_gaps = writes.gaps;
+    }
     let activity = session.activity(&rates_and_lags()).await?;
     let (rates, has_rates) = (topic_rates(&activity), activity.may_describe_cluster());
-    let mut by_topic: BTreeMap<&str, Vec<Lag>> = BTreeMap::new();
-    for (topic, lag) in lags(&activity).into_values().flatten() {
-        by_topic.entry(topic).or_default().push(*lag);
+    let mut by_topic: BTreeMap<&str, BTreeMap<&str, Lag>> = BTreeMap::new();
+    for (group, topics) in lags(&activity) {
+        for (topic, lag) in topics {
+            by_topic.entry(topic).or_default().insert(group, *lag);
+        }
     }
     for row in &mut topics {
         let name = string(&row["topic"]);
@@ -118,22 +138,59 @@ pub(crate) async fn list(visit: &Visit) -> PageResult {
         let lags = by_topic.remove(name).unwrap_or_default();
         set_rate(row, has_rates.then_some(rate));
         row["groups"] = lags.len().into();
-        // An unknown lag may be the highest.
-        set_lag(row, lags.into_iter().max_by_key(|lag| lag.records.unwrap_or(i64::MAX)));
-    }
-    let mut data = json!({ "gaps": gaps(&activity) });
-    data["topics"] = topics.into();
-    show(visit, "Topics", Refresh::Live, &data, |visit, data| {
-        let (verb, switch) =
-            if visit.query.is_on("internal") { ("Hide", "") } else { ("Show", "1") };
-        let columns = &with_tiers(TOPICS.columns, &data["topics"]);
-        html! {
-            (layout::heading(visit, "Topics", &[("Create a topic", urls::page("new-topic"))]))
-            (layout::warnings(&data["gaps"]))
-            ((Table { columns, ..TOPICS }).render(visit, &data["topics"]))
-            p { a href=(visit.url_with(&[("internal", switch)])) { (verb) " internal topics" } }
+        if shows_usage {
+            row["group_names"] = lags.keys().copied().collect();
         }
-    })
+        // An unknown lag may be the highest.
+        set_lag(row, lags.into_values().max_by_key(|lag| lag.records.unwrap_or(i64::MAX)));
+    }
+    if shows_usage && !has_rates {
+        usage_gaps.push("the sizes are left out: you lack Describe on the cluster".to_owned());
+    }
+    let mut data = json!({ "gaps": ([gaps(&activity), usage_gaps].concat()) });
+    data["topics"] = topics.into();
+    // The search for the last writes reads from every partition, so it must not repeat by itself.
+    let refresh = if shows_usage { Refresh::Never } else { Refresh::Live };
+    show(visit, "Topics", refresh, &data, list_view)
+}
+
+fn list_view(visit: &Visit, data: &Value) -> Markup {
+    let shows_usage = visit.query.is_on("usage");
+    let (title, columns) = match shows_usage {
+        true => ("Size, last write and groups", USAGE_COLUMNS),
+        false => (TOPICS.title, TOPICS.columns),
+    };
+    let columns = &with_tiers(columns, &data["topics"]);
+    let switch = |field: &str, what: &str| {
+        let (verb, value) = if visit.query.is_on(field) { ("Hide", "") } else { ("Show", "1") };
+        html! { a href=(visit.url_with(&[(field, value)])) { (verb) " " (what) } }
+    };
+    html! {
+        (layout::heading(visit, "Topics", &[("Create a topic", urls::page("new-topic"))]))
+        (layout::warnings(&data["gaps"]))
+        ((Table { title, columns, ..TOPICS }).render(visit, &data["topics"]))
+        @if shows_usage {
+            p.soft {
+                "The last write is the newest timestamp of a topic's records. The groups are \
+                 those that you may describe, and that have committed an offset in the topic."
+            }
+        }
+        p {
+            (switch("internal", "internal topics")) " · "
+            (switch("usage", "last writes and groups"))
+        }
+    }
+}
+
+fn set_last_write(row: &mut Value, writes: &LastWrites) {
+    let write = writes.of(string(&row["topic"]));
+    write.add_to_json(row);
+    row["last_write"] = write.show().into();
+    row["last_write_order"] = write.order().into();
+}
+
+fn last_write(row: &Value) -> Markup {
+    Cell::Name.show(&row["last_write"])
 }
 
 pub(crate) async fn partitions(visit: &Visit, topic: &str) -> PageResult {
