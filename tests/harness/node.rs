@@ -26,6 +26,8 @@ use crate::{
 pub const STANDARD_AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
 /// The timeout for a broker to become ready or to stop.
 pub const NODE_TIMEOUT: Duration = Duration::from_secs(60);
+/// A part of the warning about records that are older than their topic's retention.
+pub const EXPIRED_ON_ARRIVAL: &str = "records arrive already older than retention.ms";
 /// Defaults that make a broker independent of the machine's memory. The tail cache is small, so
 /// that a short load reaches the segments.
 const MEMORY_DEFAULTS: [(&str, &str); 2] = [

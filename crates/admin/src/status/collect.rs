@@ -14,6 +14,7 @@ use super::{
     admin_port::{self, AdminPages},
     blocking_transactions,
     diagnosis::{StatusFacts, Storage, StuckGroup, diagnose, nodes::is_almost_full},
+    size_limits,
 };
 use crate::{
     cluster_facts::{
@@ -59,6 +60,7 @@ pub async fn check(
     let level = Level::of(&mut checks.cluster, responding).await;
     checks.storage().await;
     checks.topic_configs().await;
+    checks.size_limits().await;
     checks.throttle().await;
     checks.own_problems().await;
     checks.losses().await;
@@ -157,6 +159,13 @@ impl Checks {
         let topics = degraded.map(|partition| &partition.topic).chain(sized).map(String::as_str);
         let configs = describe_topic_configs(&self.cluster, cluster, topics.collect()).await;
         self.facts.configs = self.or_default("settings of topics", configs);
+    }
+
+    async fn size_limits(&mut self) {
+        if self.facts.storage.values().any(|storage| storage.disk.is_some()) {
+            let limits = size_limits::describe(&self.cluster, &self.facts.cluster).await;
+            self.facts.size_limits = self.or_default("size limits of topics", limits);
+        }
     }
 
     async fn own_problems(&mut self) {

@@ -5,6 +5,7 @@ mod blocking_transactions;
 pub mod collect;
 pub mod diagnosis;
 pub mod report;
+pub mod size_limits;
 
 use serde_json::Value;
 use tidelog_client::Cluster;

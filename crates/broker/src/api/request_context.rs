@@ -14,6 +14,7 @@ use tidelog_net::{
 };
 use tidelog_protocol::{
     ApiKey, Outgoing, RequestError, RequestHeader,
+    extensions::activity::ClientIdentity,
     response::{self, EncodeError},
 };
 use tidelog_types::{ErrorCode, Groups, Identity, Principal};
@@ -202,6 +203,12 @@ impl RequestContext {
     pub fn client_load(&self) -> Option<&LoadCounters> {
         let Origin::Connection(connection) = &self.origin else { return None };
         connection.state.listed.get().map(|listed| &*listed.load)
+    }
+
+    /// Returns the request's client, if that is listed on this node.
+    pub fn listed_client(&self) -> Option<&Arc<ClientIdentity>> {
+        let Origin::Connection(connection) = &self.origin else { return None };
+        connection.state.listed.get().map(|listed| &listed.identity)
     }
 
     /// As [`Rejections::on_stale_request`]. A forwarded request has no connection to close.

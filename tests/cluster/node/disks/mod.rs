@@ -11,6 +11,7 @@ mod kill_with_large_batches;
 pub(crate) mod lost_transaction_records;
 mod partial_restore;
 mod refused_deletes;
+mod retention_warnings;
 mod tiered_storage;
 mod tiered_storage_reports;
 mod wal_dir;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kafka_protocol::messages::{CreateTopicsRequest, create_topics_request::CreatableTopic};
 use tidelog_tests::{
     batch,
-    node::{Node, Options},
+    node::{EXPIRED_ON_ARRIVAL, Node, Options},
     seeded_random::Random,
     wire::{Wire, topic_name},
 };
@@ -61,6 +61,8 @@ impl World {
                 .set("message.max.bytes", &MESSAGE_BYTES_MAX.to_string())
                 .set("auto.create.topics.enable", "false")
                 .set("log.retention.check.interval.ms", "10")
+                // The marker topic gets records that have expired.
+                .expect_log(EXPIRED_ON_ARRIVAL)
                 // Roll often, to get many segments.
                 .set("log.roll.ms", "10000"),
         );

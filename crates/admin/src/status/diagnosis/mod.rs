@@ -2,6 +2,7 @@
 //!
 //! Architecture invariant: pure. No request, clock or output.
 
+mod disk_limits;
 mod mirrors;
 pub(crate) mod nodes;
 pub(crate) mod partitions;
@@ -19,7 +20,7 @@ use tidelog_protocol::extensions::{
     problem_kinds::{self, ProblemKind as Kind},
 };
 
-use super::blocking_transactions::BlockingTransaction;
+use super::{blocking_transactions::BlockingTransaction, size_limits::ReplicaLimit};
 use crate::{
     cluster_facts::{ClusterFacts, topic_configs::TopicConfig},
     group::streams::SHUTDOWN_REMEDY,
@@ -44,6 +45,8 @@ pub struct StatusFacts {
     pub storage: BTreeMap<i32, Storage>,
     /// The settings of the topics that lack in-sync replicas or fill a disk.
     pub configs: BTreeMap<String, TopicConfig>,
+    /// The known limits on the size of each topic's replicas.
+    pub size_limits: BTreeMap<String, ReplicaLimit>,
     /// The nodes that the controller is removing.
     pub leaving: BTreeSet<i32>,
     /// Whether a throttle limits the reassignments. Queried only if one of them has stalled.
@@ -119,6 +122,7 @@ pub fn diagnose(facts: &StatusFacts) -> Vec<Finding> {
     let mut findings = nodes::findings(facts);
     findings.extend(partitions::findings(facts));
     findings.extend(mirrors::findings(facts));
+    findings.extend(disk_limits::finding(facts));
     let transactions = facts.blocking_transactions.iter().map(BlockingTransaction::to_finding);
     findings.extend(abbreviated(transactions.collect(), "more blocking transaction"));
     let groups = facts.stuck_groups.iter().map(stuck_group);

@@ -32,7 +32,10 @@ use tidelog_types::{Acks, BatchHeader, Entry, ErrorCode, acl::AclOperation};
 pub(crate) use self::decompression::{DecompressionPools, DecompressionUsage};
 use self::{append::start_append, decompression::Decompression};
 use crate::{
-    api::{broker::Broker, pending_reply::timeout, request_context::RequestContext},
+    api::{
+        broker::Broker, pending_reply::timeout, reports::expired_on_arrival::ExpiryRule,
+        request_context::RequestContext,
+    },
     partition::{
         Partition,
         rejected_batches::{BatchSequence, Rejections},
@@ -76,6 +79,8 @@ struct PlannedPartition {
     /// Set while the batch must still be decompressed before it is appended.
     decompression: Option<Decompression>,
     is_recompressed: bool,
+    /// It is applied after decompression, which may correct the batch's timestamp.
+    expiry: ExpiryRule,
 }
 
 /// The error code and messages for a rejected batch.
@@ -239,7 +244,8 @@ fn plan_partition(
             let decompression =
                 Decompression::of(&entry, topic, rules, broker.replicas.validates_compressed());
             let batch = Ok((Arc::clone(partition), detach(entry, context.frame_bytes)));
-            PlannedPartition { decompression, ..PlannedPartition::new(index, batch) }
+            let expiry = ExpiryRule::of(&topic.settings, now_ms);
+            PlannedPartition { decompression, expiry, ..PlannedPartition::new(index, batch) }
         }
         Err(error) => PlannedPartition::failed(index, BatchFailure::of(error)),
     }
@@ -296,6 +302,7 @@ impl PlannedPartition {
             batch,
             decompression: None,
             is_recompressed: false,
+            expiry: ExpiryRule::EXEMPT,
         }
     }
 

@@ -36,7 +36,7 @@ struct ClientTable {
 #[derive(Debug)]
 pub(crate) struct ListedConnection {
     clients: Arc<ConnectedClients>,
-    identity: Arc<ClientIdentity>,
+    pub identity: Arc<ClientIdentity>,
     pub load: Arc<LoadCounters>,
 }
 

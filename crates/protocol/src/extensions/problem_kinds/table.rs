@@ -278,6 +278,14 @@ problem_kinds! {
         .test("a_move_that_would_fill_its_target_pauses_and_is_cancelled")
         .remedy("free space on that disk or grow it, and the moves continue. Or cancel all \
             moves"),
+    /// Clients have written batches that were already older than their topic's `retention.ms`.
+    ExpiredOnArrival: row("expired_on_arrival", Warning).code(100).list(Skippable).exported()
+        .test("records_that_arrive_expired_are_named_and_each_remedy_keeps_the_next")
+        .remedy("correct the producer's timestamps if they are wrong. Otherwise keep records for \
+            longer than their age with `tidelog topic alter TOPIC -c retention.ms=TIME`, or \
+            replace the timestamps of new records with `tidelog topic alter TOPIC -c \
+            message.timestamp.type=LogAppendTime`. Then produce the deleted records again. If \
+            they aren't needed, the warning ends an hour after the last one"),
 
     // The problems that `status` finds itself. Their remedies depend on what else it finds.
     /// A bootstrap server belongs to another cluster.
@@ -303,6 +311,9 @@ problem_kinds! {
     /// Little of a broker's disk is free.
     DiskAlmostFull: row("disk_almost_full", Problem).alert("DiskAlmostFull")
         .test("a_disk_that_is_almost_full_gets_advice_that_frees_space"),
+    /// The size limits of a broker's replicas add up to more than its disk.
+    LimitsExceedDisk: row("limits_exceed_disk", Warning)
+        .test("limits_beyond_the_disk_are_named_and_lowered"),
     /// A clock differs from the others.
     ClockWrong: row("clock_wrong", Problem).alert("ClockSkewed"),
     /// Most voters are in one rack.

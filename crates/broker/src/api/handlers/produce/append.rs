@@ -174,7 +174,8 @@ impl AppendingRequest {
             let placed = planned.batch.and_then(|(partition, entry)| {
                 let reservation =
                     reservation.as_mut().expect("an append must have reserved WAL space");
-                append(
+                let timestamp_ms = entry.batch_header().latest_timestamp();
+                let placed = append(
                     broker,
                     &partition,
                     entry,
@@ -182,7 +183,13 @@ impl AppendingRequest {
                     self.client_retries(),
                     waiter,
                     reservation,
-                )
+                )?;
+                if let Some(age_ms) = planned.expiry.expired_age_ms(timestamp_ms)
+                    && !placed.duplicate
+                {
+                    broker.count_expired_batch(&self.context, partition.id().topic_id, age_ms);
+                }
+                Ok(placed)
             });
             self.response.topics[planned.topic_position].partitions.push(match placed {
                 Ok(placed) => appended(index, placed),
