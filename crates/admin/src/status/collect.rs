@@ -162,9 +162,13 @@ impl Checks {
     }
 
     async fn size_limits(&mut self) {
-        if self.facts.storage.values().any(|storage| storage.disk.is_some()) {
-            let limits = size_limits::describe(&self.cluster, &self.facts.cluster).await;
-            self.facts.size_limits = self.or_default("size limits of topics", limits);
+        if self.facts.storage.values().all(|storage| storage.disk.is_none()) {
+            return;
+        }
+        match size_limits::describe(&self.cluster, &self.facts.cluster).await {
+            Ok(limits) => self.facts.size_limits = limits,
+            // It can find only a warning, so its failure is no problem either.
+            Err(failure) => self.unchecked.push(format!("size limits of topics: {failure}")),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use tidelog_tests::{
+    apache_kafka::ApacheKafka,
     batch::Batch,
     cluster::Cluster,
     console::{Console, column},
@@ -35,12 +36,12 @@ fn write(node: &Node, topic: &str, partition: i32, timestamp_ms: i64, bytes: usi
     let batch = Batch { timestamp_ms, ..Batch::new(vec![vec![7; bytes]]) };
     let mut request = produce_request(topic, batch.encode().freeze(), -1);
     request.topic_data[0].partition_data[0].index = partition;
-    let response = node.wire().call(&request, 9).unwrap();
+    let response = node.wire().call(&request, 9).expect("a response");
     assert_eq!(response.responses[0].partition_responses[0].error_code, 0, "{topic}");
 }
 
 fn listed(node: &Node, flags: &str) -> Value {
-    run(node, &format!("tidelog topic list {flags} -o json 2>/dev/null")).parse().unwrap()
+    run(node, &format!("tidelog topic list {flags} -o json 2>/dev/null")).parse().expect("JSON")
 }
 
 /// Starts a node with one topic for each kind of last write.
@@ -164,4 +165,22 @@ fn a_topic_with_an_unavailable_partition_has_no_last_write_and_comes_last() {
     for note in ["the size of 1 topic is left out", "its leader doesn't respond: partial"] {
         assert!(shown.contains(note), "{shown}");
     }
+}
+
+#[test]
+#[ignore = "needs Apache Kafka"]
+fn last_writes_and_groups_are_listed_on_apache_kafka() {
+    let kafka = ApacheKafka::start("", &[("offsets.topic.replication.factor", "1".to_owned())]);
+    let commands = Commands(kafka.bootstrap());
+    commands.succeed(&[
+        "tidelog topic create written emptied never",
+        "echo a | tidelog produce written",
+        "echo a | tidelog produce emptied",
+        "tidelog topic trim emptied --before end --yes",
+        "tidelog consume written --group billing --max 1",
+    ]);
+    let rows = commands.check("tidelog topic list --sort last-write -o json", 0, "");
+    let rows: Value = rows.parse().unwrap();
+    assert_eq!(column(&rows, "/last_write_state"), ["never", "emptied", "dated"]);
+    assert_eq!(json!(column(&rows, "/groups")), json!([[], [], ["billing"]]));
 }

@@ -36,11 +36,11 @@ fn aged(age_ms: i64) -> Batch {
 }
 
 fn write(wire: &mut Wire, topic: &str, batch: &Batch) {
-    assert_eq!(wire.produce(topic, batch.encode().freeze()).unwrap().0, 0, "{topic}");
+    assert_eq!(wire.produce(topic, batch.encode().freeze()).expect("a response").0, 0, "{topic}");
 }
 
 fn start_offset(wire: &mut Wire, topic: &str) -> i64 {
-    wire.list_offset(topic, -2).unwrap().1
+    wire.list_offset(topic, -2).expect("a response").1
 }
 
 #[test]
