@@ -5,7 +5,7 @@ use tidelog_tests::{
     batch::Batch,
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::wait_until,
-    node::Node,
+    node::{EXPIRED_ON_ARRIVAL, Node},
     replica_comparison::segments,
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
@@ -26,7 +26,7 @@ fn a_clock_30_days_ahead_deletes_nothing_on_a_follower_or_a_leader() {
     let options = options().set("log.retention.check.interval.ms", "50");
     let options = options.set("log.segment.delete.delay.ms", "0");
     let options = options.expect_log("this node's clock differs from the time of a majority");
-    let mut cluster = Cluster::new(3, options);
+    let mut cluster = Cluster::new(3, options.expect_log(EXPIRED_ON_ARRIVAL));
     cluster[AHEAD].change(|options| options.env(CLOCK_AHEAD, &(30 * DAY_MS).to_string()));
     cluster.restart();
     let topics = [("followed", [1, AHEAD, 2]), ("led", [AHEAD, 1, 2]), ("expired", [AHEAD, 1, 2])];
@@ -47,6 +47,10 @@ fn a_clock_30_days_ahead_deletes_nothing_on_a_follower_or_a_leader() {
         });
     }
     assert_eq!(log_start(&cluster[AHEAD], "led"), 0);
+    cluster[AHEAD].wait_for_log(EXPIRED_ON_ARRIVAL);
+    let log = cluster[AHEAD].log();
+    let first_warning = log.iter().find(|line| line.contains(EXPIRED_ON_ARRIVAL)).unwrap();
+    assert!(first_warning.contains("\"expired\""), "{first_warning}");
     let folder = cluster[1].topic_folder("expired").join("0");
     wait_until("the followers delete below the leader's log start", CLUSTER_TIMEOUT, || {
         let segments = [1, 2].map(|node| segments(&cluster[node].dir().join(&folder)));

@@ -27,7 +27,7 @@ use tidelog_protocol::{
     leader_hint::CurrentLeader,
     produce::{PartitionRecords, ProduceRequest, ProduceTopicResponse, RecordError},
 };
-use tidelog_types::{Acks, BatchHeader, Entry, ErrorCode, acl::AclOperation};
+use tidelog_types::{Acks, BatchHeader, ClockReading, Entry, ErrorCode, acl::AclOperation};
 
 pub(crate) use self::decompression::{DecompressionPools, DecompressionUsage};
 use self::{append::start_append, decompression::Decompression};
@@ -186,7 +186,7 @@ fn plan(
     acks: Acks,
 ) -> ProducePlan {
     let topics = broker.replicas.topics();
-    let now_ms = broker.clock.wall_ms();
+    let now = broker.clock.read();
     let rejections = &context.connection().state.rejections;
     let mut plan = ProducePlan::empty(request, acks);
     for (topic_position, (topic, partitions)) in request.topics().enumerate() {
@@ -196,7 +196,7 @@ fn plan(
             let (sent, error) = check_earlier_rejection(rejections, topic, target, records);
             let planned = match error {
                 Some(code) => PlannedPartition::failed(records.index, BatchFailure::new(code)),
-                None => plan_partition(broker, target, records, context, now_ms),
+                None => plan_partition(broker, target, records, context, now),
             };
             plan.partitions.push_back(PlannedPartition { topic_position, sent, ..planned });
         }
@@ -231,20 +231,20 @@ fn plan_partition(
     target: Target<'_>,
     records: &PartitionRecords,
     context: &RequestContext,
-    now_ms: i64,
+    now: ClockReading,
 ) -> PlannedPartition {
     let index = records.index;
     let (topic, partition) = match target {
         Ok(found) => found,
         Err(code) => return PlannedPartition::failed(index, BatchFailure::new(code)),
     };
-    let rules = topic.batch_rules(context.version(), now_ms);
+    let rules = topic.batch_rules(context.version(), now.wall_ms);
     match validation::validate(records.records.clone().unwrap_or_default(), &rules) {
         Ok(entry) => {
             let decompression =
                 Decompression::of(&entry, topic, rules, broker.replicas.validates_compressed());
             let batch = Ok((Arc::clone(partition), detach(entry, context.frame_bytes)));
-            let expiry = ExpiryRule::of(&topic.settings, now_ms);
+            let expiry = ExpiryRule::of(&topic.settings, now.expiry_ms);
             PlannedPartition { decompression, expiry, ..PlannedPartition::new(index, batch) }
         }
         Err(error) => PlannedPartition::failed(index, BatchFailure::of(error)),

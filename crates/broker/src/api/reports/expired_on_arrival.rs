@@ -63,7 +63,8 @@ impl ExpiryRule {
     /// The rule under which no batch has expired.
     pub const EXEMPT: ExpiryRule = ExpiryRule { now_ms: 0, age_max_ms: i64::MAX };
 
-    /// Ignores `local.retention.ms`, because the remote store keeps what that deletes.
+    /// `now_ms` is the time by which records expire, which one wrong clock doesn't advance. The
+    /// rule ignores `local.retention.ms`, because the remote store keeps what that deletes.
     pub fn of(settings: &TopicSettings, now_ms: i64) -> ExpiryRule {
         let expires = settings.retention_ms >= 0 && settings.has_delete_policy();
         // A held record's time counts from its arrival.
