@@ -13,7 +13,7 @@ use tidelog_types::{
     ErrorCode, Offset, TopicId, mirror::OffsetOrigin, transaction_messages::CoordinatorPosition,
 };
 
-use super::unread::suspect::Suspect;
+use super::unread::pending_check::PendingCheck;
 use crate::{
     coordinator::runtime::shard_trait::{Logged, LoggedRecord, Plan, Shard},
     metadata::coordinator_metadata::CoordinatorMetadata,
@@ -81,7 +81,7 @@ impl Shard for GroupShard {
 
     /// A second check could only know less, because replicas forget fetches when they restart.
     fn remove_finished<'a>(value: &[u8], notices: impl Iterator<Item = &'a mut GroupNotice>) {
-        let Some(checked) = Suspect::decode(value) else { return };
+        let Some(checked) = PendingCheck::decode(value) else { return };
         for notice in notices {
             if let GroupNotice::Loaded { positions, .. } = notice
                 && positions.iter().any(|it| checked.is_same_advance(it))

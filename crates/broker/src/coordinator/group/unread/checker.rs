@@ -317,13 +317,13 @@ impl<'a> Checker<'a> {
         cases: Vec<Case<'t>>,
         image: &MetadataImage,
     ) -> Vec<Case<'t>> {
-        let ids = cases.iter().filter(|it| it.is_suspect()).map(|it| it.observed.position.id);
+        let ids = cases.iter().filter(|it| it.may_have_missed()).map(|it| it.observed.position.id);
         let histories = histories::query(self.node, ids.collect()).await;
         let mut judged = Vec::with_capacity(cases.len());
         for case in cases {
             consume_budget().await;
             match histories.get(&case.observed.position.id) {
-                _ if !case.is_suspect() => judged.push(case),
+                _ if !case.may_have_missed() => judged.push(case),
                 Some(it) => judged.push(Case { verdict: self.judge(&case, it, image), ..case }),
                 None => self.retry(case.observed),
             }
@@ -425,7 +425,7 @@ impl<'a> Checker<'a> {
 }
 
 impl Case<'_> {
-    fn is_suspect(&self) -> bool {
+    fn may_have_missed(&self) -> bool {
         let GroupPosition { offset, activity, .. } = self.observed.position;
         self.election.is_some()
             || matches!(activity, Activity::Commits(to) if to > self.log.high_watermark)

@@ -3,7 +3,7 @@
 //! Each check takes all named groups and the next slice of the others, so an idle node's work
 //! doesn't grow with their number. It also takes the offsets that commits have replaced.
 //!
-//! If this node suspects that a commit erases a named group's loss, a reminder stays in the shard's
+//! If a commit may erase a named group's loss, a reminder stays in the shard's
 //! log until the entry is stored. Replicas elsewhere may know more, so the next coordinator also
 //! checks those groups' latest commits again, unless their reminders have ended.
 
@@ -11,7 +11,7 @@ mod checker;
 mod entries;
 mod forecast;
 pub(crate) mod histories;
-pub(super) mod suspect;
+pub(super) mod pending_check;
 
 use std::{
     collections::{HashMap, HashSet},
@@ -31,7 +31,7 @@ use tidelog_types::{
 };
 use tokio::sync::{Notify, oneshot};
 
-use self::{checker::Checker, suspect::Suspect};
+use self::{checker::Checker, pending_check::PendingCheck};
 use super::runtime_adapter::GroupNotice;
 use crate::{
     coordinator::runtime::{reminders::Reminder, shard_trait::Shard},
@@ -42,7 +42,7 @@ use crate::{
 const SLICE_POSITIONS: usize = 2_500;
 /// The most queued changes of one position. The commits that move it farthest stay.
 const CHANGES_MAX: usize = 8;
-/// The size of a check's input from which suspects wait for the next slice.
+/// The size of a check's input from which pending checks wait for the next slice.
 const URGENT_MAX: usize = 10_000;
 /// The most resets and deletions between two checks whose notes are ended a second time.
 const RESETS_MAX: usize = 1_000;
@@ -85,7 +85,7 @@ enum Source {
     Plan,
     /// A loaded commit of this age, which the previous coordinator may have checked.
     Log { age_ms: i64 },
-    /// A [`Suspect`] of this age.
+    /// A [`PendingCheck`] of this age.
     Reminder { age_ms: i64, log_start: Option<Offset> },
 }
 
@@ -173,8 +173,12 @@ impl UnreadCheck {
             GroupNotice::Positions(positions) => {
                 for position in positions {
                     let observed = self.observe(position.clone(), Source::Plan);
-                    match observed.is_named.then(|| Suspect::find(&self.node, position)).flatten() {
-                        Some(suspect) => reminders.push(self.check_now(&suspect)),
+                    match observed
+                        .is_named
+                        .then(|| PendingCheck::find(&self.node, position))
+                        .flatten()
+                    {
+                        Some(pending) => reminders.push(self.check_now(&pending)),
                         None => self.insert(observed),
                     }
                 }
@@ -189,7 +193,7 @@ impl UnreadCheck {
                 observed.filter(|it| it.is_named).for_each(|it| self.insert(it));
             }
             GroupNotice::Recalled(value) => {
-                reminders.extend(Suspect::decode(value).map(|it| self.check_now(&it)))
+                reminders.extend(PendingCheck::decode(value).map(|it| self.check_now(&it)))
             }
             GroupNotice::Loaded { .. } | GroupNotice::Rebalance(_) | GroupNotice::Rewinds(_) => {}
         }
@@ -227,13 +231,13 @@ impl UnreadCheck {
         positions
     }
 
-    /// Starts a check of a suspect, and of the queued changes before it.
-    fn check_now(&self, suspect: &Suspect) -> Reminder {
-        let age_ms = self.node.clock.wall_ms().saturating_sub(suspect.time_ms);
+    /// Starts a pending check, and that of the queued changes before it.
+    fn check_now(&self, pending: &PendingCheck) -> Reminder {
+        let age_ms = self.node.clock.wall_ms().saturating_sub(pending.time_ms);
         let source =
-            Source::Reminder { age_ms, log_start: suspect.missed.as_ref().map(|it| it.end) };
+            Source::Reminder { age_ms, log_start: pending.missed.as_ref().map(|it| it.end) };
         let (sender, done) = oneshot::channel();
-        let observed = self.observe(suspect.position.clone(), source);
+        let observed = self.observe(pending.position.clone(), source);
         let key = observed.key();
         self.insert(Observation { reminder: Some(sender), ..observed });
         let mut input = lock(&self.next_input);
@@ -241,7 +245,7 @@ impl UnreadCheck {
             input.observations.extend(lock(&self.changes).remove(&key).unwrap_or_default());
             self.wake.notify_one();
         }
-        Reminder { value: suspect.encode(), done }
+        Reminder { value: pending.encode(), done }
     }
 
     fn repair_notes(&self, (subject, topic): &GroupReset) {

@@ -13,16 +13,16 @@ const VALUE_VERSION: i16 = 0;
 
 /// A position that must be checked even if this node stops.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Suspect {
+pub(crate) struct PendingCheck {
     pub position: GroupPosition,
     pub time_ms: i64,
     /// The uncommitted offsets that the coordinator's replica had deleted by then.
     pub missed: Option<Range<Offset>>,
 }
 
-impl Suspect {
+impl PendingCheck {
     /// Screens a named group's position by what this node knows, without a request.
-    pub(super) fn find(node: &NodeContext, position: &GroupPosition) -> Option<Suspect> {
+    pub(super) fn find(node: &NodeContext, position: &GroupPosition) -> Option<PendingCheck> {
         let GroupPosition { id, offset, activity, committed_ms, .. } = *position;
         let Activity::Commits(to) = activity else { return None };
         let topics = node.replicas.topics();
@@ -32,12 +32,12 @@ impl Suspect {
         let missed = missed.filter(|it| !it.is_empty());
         // No earlier record shows that the group began at the start of an added partition.
         let is_unscreened = log.is_none() && committed_ms.is_none() && offset == Offset::ZERO;
-        let is_suspect = missed.is_some()
+        let may_have_missed = missed.is_some()
             || is_unscreened
             || log.is_some_and(|it| to != offset && to > it.log_end_offset)
             || elections(&node.image.load(), id).any(|it| it.follows(position));
         let time_ms = node.clock.wall_ms();
-        is_suspect.then(|| Suspect { position: position.clone(), time_ms, missed })
+        may_have_missed.then(|| PendingCheck { position: position.clone(), time_ms, missed })
     }
 
     /// Returns whether both positions belong to the same commit, and it moves the group forward.
@@ -50,7 +50,7 @@ impl Suspect {
 
     /// Omits the offsets that a share group has finished.
     pub fn encode(&self) -> Bytes {
-        let Suspect { position, time_ms, missed } = self;
+        let PendingCheck { position, time_ms, missed } = self;
         let (activity, to) = match position.activity {
             Activity::Commits(to) => (1, to),
             Activity::Expires => (2, Offset::ZERO),
@@ -69,7 +69,7 @@ impl Suspect {
         value.into()
     }
 
-    pub fn decode(value: &[u8]) -> Option<Suspect> {
+    pub fn decode(value: &[u8]) -> Option<PendingCheck> {
         let mut value = value.strip_prefix(&VALUE_VERSION.to_be_bytes())?;
         let topic_id = Uuid(value.try_get_u128().ok()?.to_be_bytes());
         let id = TopicIdPartition { topic_id, partition: value.try_get_i32().ok()? };
@@ -85,7 +85,7 @@ impl Suspect {
         let missed = Offset(value.try_get_i64().ok()?)..Offset(value.try_get_i64().ok()?);
         let stopped = GroupPosition::stopped(&str::from_utf8(value).ok()?.into(), id, offset);
         let position = GroupPosition { committed_ms, leader_epoch, activity, ..stopped };
-        Some(Suspect { position, time_ms, missed: (!missed.is_empty()).then_some(missed) })
+        Some(PendingCheck { position, time_ms, missed: (!missed.is_empty()).then_some(missed) })
     }
 }
 
@@ -103,10 +103,10 @@ mod tests {
         ] {
             let stopped = GroupPosition::stopped(&"g".into(), id, Offset(2));
             let position = GroupPosition { activity, committed_ms, leader_epoch, ..stopped };
-            let suspect = Suspect { position, time_ms: 7, missed };
-            let value = suspect.encode();
-            assert_eq!(Suspect::decode(&value), Some(suspect));
-            assert!((0..value.len() - 1).all(|end| Suspect::decode(&value[..end]).is_none()));
+            let pending = PendingCheck { position, time_ms: 7, missed };
+            let value = pending.encode();
+            assert_eq!(PendingCheck::decode(&value), Some(pending));
+            assert!((0..value.len() - 1).all(|end| PendingCheck::decode(&value[..end]).is_none()));
         }
     }
 }
