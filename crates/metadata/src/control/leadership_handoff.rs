@@ -1,5 +1,7 @@
 //! Moves leadership away from a broker that begins a controlled shutdown or whose disk is full.
 
+use std::collections::BTreeSet;
+
 use tidelog_types::{BrokerEpoch, BrokerId};
 
 use super::replication::BrokerEvent;
@@ -28,7 +30,8 @@ impl Controller {
             .cluster()
             .broker(broker_id)
             .expect("a broker with a valid epoch must be registered");
-        let (mut records, still_led) = self.move_leaderships(broker_id, BrokerEvent::StateChanged);
+        let (mut records, still_led) =
+            self.move_leaderships(broker_id, BrokerEvent::StateChanged, &BTreeSet::new());
         if !broker.in_controlled_shutdown {
             records.push(MetadataRecord::BrokerChange {
                 broker_id,
@@ -42,7 +45,7 @@ impl Controller {
 
     /// Plans moving leadership away from a broker that can't write, wherever another replica can
     /// take over. Returns the number of partitions that only this broker can lead, which it keeps
-    /// serving.
+    /// serving. None of the `unwritable` brokers takes over, because it would hand back at once.
     ///
     /// The condition is not stored in the metadata. Once the broker can write again, it catches up
     /// and regains its preferred leaderships.
@@ -50,11 +53,14 @@ impl Controller {
         &self,
         broker_id: BrokerId,
         broker_epoch: BrokerEpoch,
+        unwritable: &BTreeSet<BrokerId>,
     ) -> ControllerResult<Result<usize, ControllerError>> {
         if let Err(error) = self.check_broker_epoch(broker_id, broker_epoch) {
             return ControllerResult::unchanged(Err(error));
         }
-        let (records, still_led) = self.move_leaderships(broker_id, BrokerEvent::CannotWrite);
+        let (mut records, still_led) =
+            self.move_leaderships(broker_id, BrokerEvent::CannotWrite, unwritable);
+        records.retain(|record| self.moves_from(broker_id, record));
         ControllerResult { records, response: Ok(still_led) }
     }
 
@@ -64,9 +70,13 @@ impl Controller {
         &self,
         broker_id: BrokerId,
         event: BrokerEvent,
+        excluded: &BTreeSet<BrokerId>,
     ) -> (Vec<MetadataRecord>, usize) {
         let mut cluster = self.image.cluster().clone();
         cluster.replay_change(broker_id, None, Some(true));
+        for id in excluded.iter().filter(|id| self.image.cluster().is_active(**id)) {
+            cluster.replay_change(*id, None, Some(true));
+        }
         let mut records = Vec::new();
         self.plan_broker_event(broker_id, event, None, &cluster, &mut records);
         let moved = records.iter().filter(|record| self.moves_from(broker_id, record)).count();
@@ -104,8 +114,11 @@ mod tests {
         };
         let followed: Vec<_> = (0..4).filter(|number| led_by_1(&test, *number)).collect();
         assert_eq!(followed.len(), 2);
+        let all_full = BTreeSet::from([BrokerId(1), BrokerId(2)]);
+        let planned = test.controller.hand_over_leaders(BrokerId(2), epoch, &all_full);
+        assert_eq!((planned.records.len(), planned.response), (0, Ok(4)));
         for records in [2, 0] {
-            let planned = test.controller.hand_over_leaders(BrokerId(2), epoch);
+            let planned = test.controller.hand_over_leaders(BrokerId(2), epoch, &BTreeSet::new());
             assert_eq!(planned.records.len(), records);
             assert_eq!(test.play(planned), Ok(2));
         }
@@ -117,7 +130,10 @@ mod tests {
             assert_eq!(single.leader, Some(single.replicas[0]));
         }
         assert!(test.image.cluster().is_active(BrokerId(2)), "it may lead again");
-        let stale = test.controller.hand_over_leaders(BrokerId(2), BrokerEpoch(0)).response;
+        let stale = test
+            .controller
+            .hand_over_leaders(BrokerId(2), BrokerEpoch(0), &BTreeSet::new())
+            .response;
         assert_eq!(stale, Err(ControllerError::StaleBrokerEpoch { broker_id: BrokerId(2) }));
     }
 }

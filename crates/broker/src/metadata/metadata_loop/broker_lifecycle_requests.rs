@@ -175,6 +175,11 @@ impl RunningLoop {
         controller.reachability_mut().report(broker_id, heartbeat.broken_links.clone());
         controller.reachability_mut().report_replaying(broker_id, heartbeat.replaying.clone());
         let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
+        if cannot_write {
+            members.liveness.unwritable.insert(broker_id);
+        } else {
+            members.liveness.unwritable.remove(&broker_id);
+        }
         let now = members.now();
         let sessions =
             members.sessions.as_mut().expect("the active controller must track heartbeats");
@@ -233,7 +238,9 @@ impl RunningLoop {
         }
         let controller =
             &self.active.as_ref().expect("this node is not the active controller").controller;
-        let records = controller.hand_over_leaders(broker_id, broker_epoch).records;
+        let members = self.inputs.members.as_ref().expect("this node is not in cluster mode");
+        let unwritable = &members.liveness.unwritable;
+        let records = controller.hand_over_leaders(broker_id, broker_epoch, unwritable).records;
         if !records.is_empty() {
             info!(
                 node_id = %broker_id,

@@ -187,7 +187,7 @@ mod tests {
                 None,
                 ElectionReason::ControlledShutdown,
             ),
-            (controller.hand_over_leaders(one, epoch).records, Some(full), full),
+            (controller.hand_over_leaders(one, epoch, &[].into()).records, Some(full), full),
             (reassign(&test, &[two]).records, Some(full), ElectionReason::Reassigned),
             (preferred.records, None, ElectionReason::Preferred),
         ] {
