@@ -7,10 +7,15 @@ use futures_util::future::join_all;
 use kafka_protocol::messages::{BrokerId, ListOffsetsRequest, ListOffsetsResponse};
 use tidelog_client::{
     Client, Cluster, is_retriable_code,
-    request_builders::{METADATA_VERSION, OffsetSpec, list_offsets, metadata_of, topic_name},
+    request_builders::{
+        FETCH_VERSION, METADATA_VERSION, OffsetSpec, fetch, list_offsets, metadata_of, topic_name,
+    },
 };
 use tidelog_types::ErrorCode;
-use tokio::{select, time::sleep};
+use tokio::{
+    select,
+    time::{sleep, timeout},
+};
 
 use crate::{
     command_error::{Exit, Failure, STORAGE_ERROR_TEXT},
@@ -24,6 +29,8 @@ const LIST_OFFSETS_VERSION: i16 = 2;
 const EARLIEST_LOCAL: (i64, i16) = (-4, 8);
 /// The interval at which a lookup without a response checks whether the leader was replaced.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a deletion waits for a new leader to confirm its end offset.
+const NEW_LEADER_WAIT: Duration = Duration::from_secs(3);
 /// Why a leader doesn't report its end offset after an election.
 const NEW_LEADER_TEXT: &str = "the new leader waits until min.insync.replicas replicas are in \
     sync; start the missing nodes, or lower min.insync.replicas";
@@ -70,6 +77,47 @@ pub async fn offset_ranges(
         (partition, OffsetRange { start, end })
     };
     Ok(starts.into_iter().map(range).collect())
+}
+
+/// Returns the ranges that DeleteRecords accepts. A new leader confirms no end offset while its
+/// followers' disks are full, so a range may end at a high watermark that is out of date.
+///
+/// # Errors
+/// As [`offset_ranges`].
+pub async fn deletable_ranges(
+    cluster: &mut Cluster,
+    partitions: &[Partition],
+) -> Result<BTreeMap<Partition, OffsetRange>, Failure> {
+    let isolation = Isolation::ReadUncommitted;
+    if let Ok(ranges) =
+        timeout(NEW_LEADER_WAIT, offset_ranges(cluster, partitions, isolation)).await
+    {
+        return ranges;
+    }
+    let starts = list_with_retries(cluster, partitions, OffsetSpec::Start, isolation).await?;
+    let ends = list_once(cluster, partitions, OffsetSpec::End, isolation).await.offsets;
+    let mut ranges = BTreeMap::new();
+    for (partition, start) in starts {
+        let end = match ends.get(&partition) {
+            Some(end) => Some(*end),
+            None => fetch_high_watermark(cluster, &partition, start).await,
+        };
+        let Some(end) = end else { return offset_ranges(cluster, partitions, isolation).await };
+        ranges.insert(partition, OffsetRange { start, end: start.max(end) });
+    }
+    Ok(ranges)
+}
+
+async fn fetch_high_watermark(
+    cluster: &mut Cluster,
+    (topic, partition): &Partition,
+    start: i64,
+) -> Option<i64> {
+    let request = fetch(topic_name(topic), [(*partition, start)], 1).with_max_wait_ms(0);
+    let client = cluster.broker(cluster.leader(topic, *partition)?).await.ok()?;
+    let response = client.call(&request, FETCH_VERSION).await.ok()?;
+    let fetched = response.responses.first()?.partitions.first()?;
+    (fetched.error_code == 0).then_some(fetched.high_watermark)
 }
 
 /// Returns all partitions of the given topics, with the start and end offsets that are available

@@ -15,7 +15,7 @@ use tidelog_admin::{
     connection_errors::no_leader,
     group::holds::trim_warnings,
     offset_argument::{self, Position, show_time},
-    offset_lookup::{self, Isolation, OffsetRange, select_partitions},
+    offset_lookup::{self, OffsetRange, select_partitions},
     text::{abbreviated_list, count, shell_operand},
     topic::schemas_topic::{SchemasTopic, require_force},
 };
@@ -119,8 +119,7 @@ async fn check_policy(cluster: &Cluster, topic: &str) -> Result<TrimPolicy, Fail
 
 async fn plan(cluster: &mut Cluster, args: &TrimArgs) -> Result<Vec<Trim>, Failure> {
     let partitions = select_partitions(cluster, &args.topic, &args.partition)?;
-    let ranges =
-        offset_lookup::offset_ranges(cluster, &partitions, Isolation::ReadUncommitted).await?;
+    let ranges = offset_lookup::deletable_ranges(cluster, &partitions).await?;
     // Other commands take such an offset for the end. Here a typo would delete everything.
     if let Position::Offset(offset) = args.before
         && let Some(((topic, partition), range)) = ranges.iter().find(|(_, it)| it.end < offset)
