@@ -303,7 +303,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Compaction is falling behind on {{ $labels.instance }}"
-          description: "A partition has been due for compaction for over an hour, so replaced records take disk space."
+          description: "A partition has been due for compaction for over an hour, or its passes keep failing, so replaced records take disk space."
           runbook_url: "docs/operations/runbooks.md#compactionbehind"
       - alert: TombstonesWaitForReplica
         expr: tidelog_log_cleaner_tombstone_wait_seconds{job="tidelog"} > 86400

@@ -460,7 +460,7 @@ tests:
           - exp_labels: {severity: warning, job: tidelog, instance: a, kind: compaction_behind}
             exp_annotations:
               summary: Compaction is falling behind on a
-              description: A partition has been due for compaction for over an hour, so replaced records take disk space.
+              description: A partition has been due for compaction for over an hour, or its passes keep failing, so replaced records take disk space.
               runbook_url: docs/operations/runbooks.md#compactionbehind
       - {alertname: CompactionBehind, eval_time: 9m, exp_alerts: []}
 

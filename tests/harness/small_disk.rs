@@ -67,6 +67,18 @@ impl SmallDisk {
         succeeds(&mut mount).then_some(SmallDisk { dir, medium: Medium::Tmpfs })
     }
 
+    /// Mounts a tmpfs for this many files and directories.
+    ///
+    /// # Panics
+    /// If it can't be mounted.
+    #[must_use]
+    pub fn with_inodes(bytes: u64, inodes: u64) -> SmallDisk {
+        let mount = format!("{MOUNT_TMPFS} -o nr_inodes={inodes}");
+        SmallDisk::in_namespace(bytes, &[], &mount)
+            .or_else(|| SmallDisk::in_namespace(bytes, &AS_ROOT, &mount))
+            .expect("a tmpfs takes root or user namespaces")
+    }
+
     /// Mounts overlayfs, as in a container without a volume.
     ///
     /// # Panics

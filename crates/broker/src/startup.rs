@@ -373,7 +373,7 @@ fn start_timer_threads(node: &NodeContext) -> io::Result<Vec<TimerThread>> {
     let settings = &node.settings.broker;
     let compaction = compaction_scheduler::start(&wal, Arc::clone(&clock), settings)?;
     let housekeeping = housekeeping::start(wal.clone(), Arc::clone(&replicas))?;
-    let retention = Retention { wal, clock }.start(settings.log_retention_check_interval_ms)?;
+    let retention = Retention { wal, clock }.start(settings)?;
     let sampler = MetricsSampler {
         replicas,
         metrics,

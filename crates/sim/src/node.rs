@@ -73,6 +73,8 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 const REPLICA_WAIT_MS: i64 = 500;
 /// Time between two rounds of retention and compaction.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(200);
+/// `log.erasure.interval.ms`
+const ERASURE_INTERVAL: Duration = Duration::from_secs(5);
 /// `remote.log.manager.task.interval.ms`
 const TIERING_INTERVAL_MS: i64 = 50;
 /// Time between two pings on an idle connection, as in `tidelog_peers`.
@@ -202,6 +204,7 @@ pub struct Running {
     watch: Timer,
     background: Timer,
     cleanup: Timer,
+    erasure: Timer,
     scrub: Timer,
     ping: Timer,
 }
@@ -426,6 +429,7 @@ impl Node {
             watch: Timer::default(),
             background: Timer::default(),
             cleanup: Timer::default(),
+            erasure: Timer::default(),
             scrub: Timer::default(),
             ping: Timer::default(),
         });
@@ -509,6 +513,9 @@ impl Running {
             self.wal.wal().store_high_watermarks();
             self.broker.run_retention();
             self.broker.run_compaction();
+        }
+        if self.erasure.is_due(disk.now, ERASURE_INTERVAL) {
+            self.wal.wal().run_erasure();
         }
         if self.wal.wal().write_in_flight_for().is_some_and(|taken| taken > self.sync_timeout) {
             reach(Situation::SyncOverdue);

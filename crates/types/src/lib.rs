@@ -34,6 +34,7 @@ pub mod retention_hold;
 pub mod schema_ids;
 pub mod scram_credential;
 pub mod secret;
+mod segment_size;
 pub mod setting_definition;
 pub mod share_messages;
 pub mod streams_messages;

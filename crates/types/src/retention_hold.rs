@@ -9,6 +9,10 @@ pub(crate) const GROUPS_MAX: usize = 32;
 /// The longest id of such a group.
 pub(crate) const GROUP_ID_BYTES_MAX: usize = 255;
 
+/// Retention is reported as blocked by a record that is dated more than this ahead. It is the
+/// default of `message.timestamp.after.max.ms`.
+pub const FUTURE_DATE_MIN_MS: i64 = 3_600_000;
+
 /// The limits beyond which retention deletes a partition's oldest records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetentionLimits {

@@ -19,7 +19,8 @@ settings! {
     /// The effective settings of one topic.
     pub struct TopicSettings {
         /// What happens to old records: `delete` removes whole segments, `compact` keeps the last
-        /// record of each key. Both can be set; empty keeps everything.
+        /// record of each key. With both, a merged segment expires with its newest record. Empty keeps
+        /// everything.
         cleanup_policy: String = "cleanup.policy", Kind::List(&["delete", "compact"]), "delete";
         /// Level of gzip when the broker compresses; -1 is gzip's default. Higher levels are slower
         /// and save more space.
@@ -41,8 +42,9 @@ settings! {
         /// Lets share groups write records that they could not deliver to this topic (KIP-1191).
         errors_deadletterqueue_group_enable: bool =
             "errors.deadletterqueue.group.enable", Kind::Boolean, "false";
-        /// Minimum time that the files of a deleted segment stay on disk, in milliseconds. Some
-        /// stay for five minutes more, for reuse.
+        /// Minimum time that the files of a deleted segment stay on disk, in milliseconds. Some are
+        /// then reused, and keep old records until those are overwritten or erased
+        /// (`log.erasure.interval.ms`).
         file_delete_delay_ms: i64 = "file.delete.delay.ms", COUNT_LONG, "60000";
         /// Records after which Kafka syncs the log.
         flush_messages: i64 =
@@ -129,8 +131,9 @@ settings! {
         retention_groups_max_ms: i64 = "retention.groups.max.ms", COUNT_LONG, "604800000";
         /// How long records are kept, in milliseconds; -1 keeps them forever.
         retention_ms: i64 = "retention.ms", COUNT_OR_UNLIMITED, "604800000";
-        /// Size at which the active segment is rolled, in bytes. Old records are deleted by whole
-        /// segments, so smaller ones free space sooner.
+        /// Size at which the active segment is rolled, in bytes. Space is freed by whole segments.
+        /// Unless this is set, they take at most a quarter of `retention.bytes` and 1/256 of the
+        /// disk, but at least 1 MiB.
         segment_bytes: u32 =
             "segment.bytes", Kind::Int { min: 1024, max: i32::MAX as i64 }, "1073741824";
         /// Largest size of a segment's index, in bytes.

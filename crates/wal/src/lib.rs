@@ -30,23 +30,27 @@
 //!
 //! # Threads
 //!
-//! A thread's `…Parts` struct lists all that it may touch. Its requests are one value in
-//! `shared/requests.rs`, and sending one wakes it. An idle thread also steps once a second.
+//! A thread's `…Parts` struct lists the shared parts that it may touch. Its requests, if it takes
+//! any, are one value in `shared/requests.rs`, and sending one wakes it. So does closing the WAL.
+//! The first five also step once a second when idle, and after 20 ms in `Step::Backoff`.
 //!
 //! | thread | owns | is woken by |
 //! |---|---|---|
-//! | writer | the newest WAL file, the group in flight | `WriterRequests`, a queued frame, (1) |
+//! | writer | writes to the WAL and early files, the group | `WriterRequests`, a new frame, (1) |
 //! | spill | all `Segments`, the checkpoint, snapshots | `SpillRequests`, a WAL roll, (2) |
 //! | preallocator | the size of new WAL files | a WAL roll, a checkpoint, (3) |
-//! | remover | the directories to delete | `RemoverRequests`, a checkpoint, a swap |
-//! | cleaner | the compaction run and its new segment | `CleanerRequests` |
-//! | readers | the read-ahead | a job in `ReadJobs` |
+//! | remover | the directories to delete | `RemoverRequests`, a checkpoint, a swap, an erasure |
+//! | cleaner | the run, its new segment, the logs' schedules | `CleanerRequests` |
+//! | readers | the read-ahead | a job in `ReadJobs`, another reader, a poll while jobs wait |
 //! | summary loader | the old segments left to read | nothing: it ends with its work |
 //! | scrubber | the scrub's cursor | the timer of the broker, which steps it |
 //!
 //! 1. Also a new WAL file, a checkpoint, and the start or the end of a full disk.
-//! 2. Also a long tail cache, and an append that waits for memory.
-//! 3. Also a writer that lacks a WAL file, and an append that wants an early file.
+//! 2. Also a long tail cache, an append that waits for memory, and expired WAL files.
+//! 3. Also a writer that lacks a WAL file, expired WAL files, and an append that wants an early
+//!    file.
+//!
+//! Any thread that reads a segment may rebuild its damaged index, under that segment's lock.
 //!
 //! # Locks
 //!
@@ -64,12 +68,25 @@
 //! | WAL files | the `FilePool` | writer, spill, preallocator |
 //! | early files | the `EarlyFilePool` | a large append; all but the loader and the scrubber |
 //! | file cache | descriptors, files to delete | all but the writer and the preallocator |
+//! | reports | `CleanupReports` | spill, cleaner |
+//! | log fields | observer, settings, reader, logged damage | all but preallocator and remover |
+//! | segment | one `Segment`'s extent and caches | spill, cleaner, readers, loader, scrubber |
+//! | early file | one `EarlyFile`'s descriptors | writer, spill, preallocator, remover |
+//! | reuse | a file between the deletion queue and a pool | spill, remover |
+//! | log start waits, removals | two lists in `LogTable` | spill |
+//! | damage | the logs in `DamageReports` | cleaner, readers, scrubber |
+//! | read-ahead | `ReadStreams` | readers |
+//! | shutdown | the error of the close | writer, spill |
+//! | counting | the count of truncated copies | preallocator |
 //! | mailbox | one thread's requests | that thread, and each sender |
 //!
 //! The other calls of `Wal` and `Log` take these locks on the caller's thread.
 //!
-//! The lock order is table, log, queue, budget; disk space also comes before the queue. No thread
-//! holds two logs. The life's lock and a mailbox's lock come last.
+//! The lock order is table, log, queue, budget. Disk space also comes before the queue, and the log
+//! start waits before a log. The early files and a log's settings come after the queue, and the
+//! removals after the table. For files, the order is a log's reader, segment list, segment, file
+//! cache; reuse comes before the file cache and the early files. No thread holds two logs. The
+//! locks of a life, a report and a mailbox come last.
 
 mod common;
 mod decisions;
@@ -99,7 +116,7 @@ pub use files::segment::{
 pub use interface::threadless_wal::{SteppedCleaner, SteppedWal};
 pub use interface::{
     header_scan::BatchHeaders,
-    partition_log::{self, Log, LogDamage, ReadOutcome},
+    partition_log::{self, Log, LogDamage, ReadOutcome, Reclaimable},
     recovery::report::{Recovered, RecoveredPartition, TornTailReport},
     segment_repair::{RepairStep, SegmentRepair},
     truncated_records::{RecordsCopy, SaveTruncatedError, TruncatedRecords, save_truncated},
@@ -107,6 +124,7 @@ pub use interface::{
     wal_directory,
 };
 pub use shared::{
+    cleanup_reports::{BacklogCause, BlockedRetention, CompactionBacklog},
     cold_read::{ColdRead, ColdReply, ReadDone, SearchDone, SendDone, SendableBatches},
     memory_reservations::{Reservation, ReserveTicket},
     repair_job::{RepairDone, RepairError},

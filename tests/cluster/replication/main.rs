@@ -23,6 +23,7 @@ mod consumers_read_in_their_rack;
 mod damaged_replicas_are_repaired;
 mod deleted_keys_stay_deleted;
 mod deleted_records_stay_deleted;
+mod disks;
 mod failover;
 mod followers_respond_as_kafkas_do;
 mod groups;

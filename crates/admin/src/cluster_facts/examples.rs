@@ -29,6 +29,7 @@ pub fn node(id: i32) -> NodeFacts {
         spared_topics: Vec::new(),
         deletion_defaults: Vec::new(),
         has_unreplicated_writes: false,
+        disk_users: None,
         has_metadata_leader: true,
         voters: (1..=3).map(BrokerId).collect(),
         problems: Vec::new(),

@@ -13,7 +13,7 @@ use super::{
     Status,
     admin_port::{self, AdminPages},
     blocking_transactions,
-    diagnosis::{StatusFacts, Storage, StuckGroup, diagnose, nodes::is_almost_full},
+    diagnosis::{StatusFacts, Storage, StuckGroup, diagnose, full_disks::is_almost_full},
     size_limits,
 };
 use crate::{

@@ -289,8 +289,9 @@ settings! {
         /// seeds, the default is 2 for partitions with three or more replicas.
         min_insync_replicas: i32 = "min.insync.replicas",
             Kind::Int { min: 1, max: INT_MAX }, "1", dynamic;
-        /// Size at which the active segment is rolled, in bytes. Old records are deleted by whole
-        /// segments, so smaller ones free space sooner.
+        /// Size at which the active segment is rolled, in bytes. Space is freed by whole segments.
+        /// Unless this is set, they take at most a quarter of `retention.bytes` and 1/256 of the
+        /// disk, but at least 1 MiB.
         log_segment_bytes: i32 = "log.segment.bytes",
             Kind::Int { min: 1024, max: INT_MAX }, "1073741824", dynamic;
         /// Bytes of records between two entries of a segment's index. Smaller values speed up small
@@ -396,9 +397,13 @@ settings! {
         mirror_memory_max_bytes: i64 = "mirror.memory.max.bytes",
             Kind::Long { min: 1 << 20, max: 1 << 40 }, "268435456";
         /// Interval between checks for records to delete, because of their age or because of their
-        /// partition's size, in milliseconds.
+        /// partition's size, in milliseconds. A disk that is 95 % full is checked every 5 s.
         log_retention_check_interval_ms: i64 = "log.retention.check.interval.ms",
             Kind::Long { min: 1, max: i64::MAX }, "300000";
+        /// Interval at which the node erases the deleted records that remain in the write-ahead log
+        /// and in reused files, in milliseconds. Each time, it replaces the files that it has used.
+        log_erasure_interval_ms: i64 = "log.erasure.interval.ms",
+            Kind::Long { min: 1000, max: i64::MAX }, "600000";
         /// Free part of the disk below which retention no longer waits for `retention.groups`.
         hold_free_percent_min: i32 = "log.retention.groups.min.free.percent",
             Kind::Int { min: 0, max: 100 }, "15";
@@ -406,8 +411,9 @@ settings! {
         /// milliseconds. Damage that it finds is repaired from another replica.
         log_scrub_interval_ms: i64 = "log.scrub.interval.ms",
             Kind::Long { min: 1000, max: i64::MAX }, "1209600000", dynamic;
-        /// Minimum time that the files of a deleted segment stay on disk, in milliseconds. Some
-        /// stay for five minutes more, for reuse.
+        /// Minimum time that the files of a deleted segment stay on disk, in milliseconds. Some are
+        /// then reused, and keep old records until those are overwritten or erased
+        /// (`log.erasure.interval.ms`).
         log_segment_delete_delay_ms: i64 = "log.segment.delete.delay.ms",
             Kind::Long { min: 0, max: i64::MAX }, "60000", dynamic;
         /// What happens to old records: `delete` removes whole segments, `compact` keeps the last

@@ -187,6 +187,22 @@ impl Partition {
         Ok(self.position().map_or(ApplyOutcome::Ignored, ApplyOutcome::FetchFrom))
     }
 
+    /// Deletes the records below the log start offset of the leader of this epoch.
+    pub(crate) fn follow_log_start(&self, leader_epoch: LeaderEpoch, log_start_offset: Offset) {
+        // A response that is being applied may truncate the log, and has its own log start offset.
+        let Ok(_in_order) = self.shared.apply_lock.try_lock() else { return };
+        if !self.follows_in(leader_epoch) {
+            return;
+        }
+        let mut state = self.shared.lock();
+        state.replica.on_leader_log_start(log_start_offset);
+        let leaders_start = state.replica.log_start_to_follow();
+        drop(state);
+        if leaders_start > self.log.log_start_offset() {
+            self.log.advance_log_start(leaders_start, Box::new(|| {}));
+        }
+    }
+
     /// Truncates a damaged log fully, so that it is replicated again from the leader whose log
     /// `check` has read. Only for a replica that is not in sync: an in-sync replica may have the
     /// last copy of its records. Blocks on the disk.

@@ -44,6 +44,8 @@ struct PoolFiles {
     ready: VecDeque<FreeFile>,
     /// The files with blocks that are only allocated. A sync of such a block also writes metadata.
     without_zeros: BTreeSet<PathBuf>,
+    /// The files that are replaced, so that the records in them are gone.
+    expired: BTreeSet<PathBuf>,
     /// The size of new files, up to the configured one.
     file_bytes: u64,
     /// The number of files being zero-filled. They count towards `files_max`.
@@ -74,7 +76,14 @@ impl PoolFiles {
     /// Returns the index of the ready file to write next: the oldest of those that suit best.
     fn next_ready(&self, bytes_min: u64) -> Option<usize> {
         let fitting = self.ready.iter().enumerate().filter(|(_, file)| file.bytes >= bytes_min);
-        Some(fitting.min_by_key(|(_, file)| self.without_zeros.contains(&file.path))?.0)
+        let flaws = |path| (self.expired.contains(path), self.without_zeros.contains(path));
+        Some(fitting.min_by_key(|(_, file)| flaws(&file.path))?.0)
+    }
+
+    /// Forgets a file that is about to be deleted.
+    fn forget(&mut self, path: &Path) {
+        self.without_zeros.remove(path);
+        self.expired.remove(path);
     }
 
     fn missing_oversized_bytes(&self) -> Option<u64> {
@@ -186,7 +195,34 @@ impl FilePool {
         state.exceeded = state.exceeded.max(state.files().saturating_sub(self.config.files_max));
     }
 
-    /// Deletes one ready file that is too large or lacks zeros, and returns whether it did.
+    /// Marks every file that may hold records as expired. Such a file is still used while no other
+    /// is ready, and is deleted as soon as the pool can spare it.
+    pub fn expire_used_files(&self) {
+        let mut state = self.lock();
+        let live = state.live.iter().map(|file| &file.path);
+        let ready = state.ready.iter().filter(|file| !file.is_blank).map(|file| &file.path);
+        state.expired = live.chain(ready).cloned().collect();
+    }
+
+    /// Returns whether an expired file waits to be recycled.
+    #[must_use]
+    pub fn has_expired_older_file(&self) -> bool {
+        let state = self.lock();
+        let mut older = state.live.iter().rev().skip(1);
+        older.any(|file| state.expired.contains(&file.path))
+    }
+
+    /// Returns whether any file is too large, lacks zeros or has expired.
+    #[must_use]
+    pub fn has_unsuitable_file(&self) -> bool {
+        let state = self.lock();
+        let live = state.live.iter().map(|file| (file.bytes, &file.path));
+        let ready = state.ready.iter().map(|file| (file.bytes, &file.path));
+        live.chain(ready).any(|(bytes, path)| !self.suits(&state, bytes, path))
+    }
+
+    /// Deletes one ready file that is too large, lacks zeros or has expired, and returns whether it
+    /// did.
     ///
     /// # Errors
     /// If the file cannot be deleted.
@@ -199,27 +235,35 @@ impl FilePool {
         }
         // A file without zeros is better than none, so these are replaced one at a time.
         let is_spare = state.ready_full_size() >= self.config.files_ready;
+        // An expired file can't wait for a spare one, which a busy log may never have.
+        let is_stocked = !state.wants_file(&self.config);
         let index = state.ready.iter().position(|file| {
             self.is_too_large(&state, file.bytes)
                 || is_spare && self.lacks_zeros(&state, &file.path)
+                || is_stocked && state.expired.contains(&file.path)
         });
         let Some(file) = index.and_then(|index| state.ready.remove(index)) else {
             return Ok(false);
         };
-        state.without_zeros.remove(&file.path);
+        state.forget(&file.path);
         drop(state);
         remove_if_there(&*self.fs, &file.path).map(|()| true)
     }
 
-    /// Returns whether the file being written is too large or lacks zeros, unlike the next one.
+    /// Returns whether the file being written is unsuitable, unlike the next one.
     #[must_use]
     pub fn can_roll_to_suitable_file(&self) -> bool {
         let state = self.lock();
-        let suits =
-            |bytes, path| !self.is_too_large(&state, bytes) && !self.lacks_zeros(&state, path);
+        let suits = |bytes, path| self.suits(&state, bytes, path);
         let next = state.next_ready(0).map(|index| &state.ready[index]);
         state.live.back().is_some_and(|file| !suits(file.bytes, &file.path))
             && next.is_some_and(|file| suits(file.bytes, &file.path))
+    }
+
+    fn suits(&self, state: &PoolFiles, bytes: u64, path: &Path) -> bool {
+        !self.is_too_large(state, bytes)
+            && !self.lacks_zeros(state, path)
+            && !state.expired.contains(path)
     }
 
     fn is_too_large(&self, state: &PoolFiles, bytes: u64) -> bool {
@@ -372,7 +416,7 @@ impl FilePool {
             {
                 state.ready.push_back(FreeFile::of(&file));
             } else {
-                state.without_zeros.remove(&file.path);
+                state.forget(&file.path);
                 drop(state);
                 remove_if_there(&*self.fs, &file.path)?;
             }
@@ -571,7 +615,7 @@ impl FilePool {
         if !has_zeros {
             self.lock().without_zeros.insert(path.to_owned());
         }
-        Ok(Some(FreeFile { path: path.to_owned(), bytes, file, is_stamped: true }))
+        Ok(Some(FreeFile { path: path.to_owned(), bytes, file, is_stamped: true, is_blank: true }))
     }
 
     /// Fills a file with zeros, unless that is cancelled. Uses direct I/O if possible, because such

@@ -307,7 +307,7 @@ impl SlotFile {
 
     fn into_free_file(self) -> FreeFile {
         let SlotFile { header, path, bytes, file, .. } = self;
-        FreeFile { path, bytes, file, is_stamped: header.is_some() }
+        FreeFile { path, bytes, file, is_stamped: header.is_some(), is_blank: false }
     }
 }
 

@@ -167,6 +167,8 @@ pub struct FreeFile {
     file: Arc<dyn File>,
     /// Whether the header block has a stamp: the blank marker or the header of an earlier use.
     is_stamped: bool,
+    /// Whether this process has created the file and never written a record to it.
+    is_blank: bool,
 }
 
 impl FreeFile {
@@ -178,7 +180,7 @@ impl FreeFile {
             file.header.number
         );
         let (path, bytes) = (file.path.clone(), file.bytes);
-        FreeFile { path, bytes, file: Arc::clone(&file.file), is_stamped: true }
+        FreeFile { path, bytes, file: Arc::clone(&file.file), is_stamped: true, is_blank: false }
     }
 }
 

@@ -5,6 +5,8 @@
 //!
 //! Each piece is allocated by a call of its own. On btrfs, one call makes one extent, which is
 //! freed only once all of it is unused.
+//!
+//! A few empty files reserve inodes, for a start and for the checkpoints that let files be deleted.
 
 use ::std::{
     fs,
@@ -34,6 +36,10 @@ const DISK_SHARE: u64 = 16;
 /// The space released per retry. It is small, because other writers may take what the retried write
 /// leaves.
 const PIECE_BYTES: u64 = 512 << 10;
+/// The directory of the empty files.
+const INODES_DIR: &str = "reserve-inodes";
+/// The number of empty files. A checkpoint needs two.
+const INODES: usize = 8;
 
 /// A file system whose essential writes fall back on the reserve of one data directory.
 #[derive(Debug, Clone)]
@@ -44,6 +50,7 @@ pub struct ReserveFileSystem {
 
 #[derive(Debug)]
 struct Reserve {
+    fs: Arc<dyn FileSystem>,
     dir: PathBuf,
     /// Whether the WAL is still recovering. Afterwards its checkpoints may not use the reserve,
     /// because the spill would consume the space that each one releases, until none is left.
@@ -58,8 +65,12 @@ impl ReserveFileSystem {
     /// reserve.
     #[must_use]
     pub fn new(inner: Arc<dyn FileSystem>, dir: &Path) -> ReserveFileSystem {
-        let (is_recovering, is_renewed) = (AtomicBool::new(true), Mutex::new(false));
-        let reserve = Arc::new(Reserve { dir: dir.to_owned(), is_recovering, is_renewed });
+        let reserve = Arc::new(Reserve {
+            fs: Arc::clone(&inner),
+            dir: dir.to_owned(),
+            is_recovering: AtomicBool::new(true),
+            is_renewed: Mutex::new(false),
+        });
         ReserveFileSystem { inner, reserve }
     }
 
@@ -76,6 +87,26 @@ impl ReserveFileSystem {
     /// # Errors
     /// Any operating system error. Some file systems cannot preallocate space.
     pub fn refill(&self) -> io::Result<()> {
+        self.refill_bytes()?;
+        self.refill_inodes()
+    }
+
+    fn refill_inodes(&self) -> io::Result<()> {
+        let _resizing = lock(&self.reserve.is_renewed);
+        let dir = self.reserve.dir.join(INODES_DIR);
+        for path in (0..INODES).map(|number| dir.join(number.to_string())) {
+            if path.exists() {
+                continue;
+            }
+            match fs::create_dir_all(&dir).and_then(|()| fs::File::create(path)) {
+                Err(error) if classify(&error) == FsErrorClass::DiskFull => break,
+                created => drop(created?),
+            }
+        }
+        Ok(())
+    }
+
+    fn refill_bytes(&self) -> io::Result<()> {
         let Reserve { dir, is_renewed, .. } = &*self.reserve;
         let mut is_renewed = lock(is_renewed);
         let path = dir.join(FILE);
@@ -115,7 +146,12 @@ impl Reserve {
             let result = operation();
             let is_full =
                 result.as_ref().is_err_and(|error| classify(error) == FsErrorClass::DiskFull);
-            if !(is_full && self.covers(path) && self.release().unwrap_or(false)) {
+            if !is_full || !self.covers(path) {
+                return result;
+            }
+            // The metadata log would keep the inodes, so that no topic could be deleted.
+            let may_take_inodes = self.is_recovering.load(Ordering::Relaxed);
+            if !self.release(may_take_inodes) {
                 return result;
             }
         }
@@ -131,10 +167,21 @@ impl Reserve {
         }
     }
 
-    /// Releases one piece of the reserve to the file system. Returns `false` if the reserve is
-    /// empty.
-    fn release(&self) -> io::Result<bool> {
+    /// Releases what the file system lacks: an inode or a piece. Returns `false` if there is none.
+    fn release(&self, may_take_inodes: bool) -> bool {
         let _resizing = lock(&self.is_renewed);
+        if self.fs.is_out_of_inodes(&self.dir) {
+            return may_take_inodes && self.release_inode();
+        }
+        self.release_piece().unwrap_or(false)
+    }
+
+    fn release_inode(&self) -> bool {
+        let dir = self.dir.join(INODES_DIR);
+        (0..INODES).any(|number| fs::remove_file(dir.join(number.to_string())).is_ok())
+    }
+
+    fn release_piece(&self) -> io::Result<bool> {
         let file = fs::File::options().write(true).open(self.dir.join(FILE))?;
         let bytes = file.metadata()?.len();
         if bytes == 0 {
@@ -243,8 +290,12 @@ impl FileSystem for ReserveFileSystem {
         self.inner.total_bytes(path)
     }
 
+    fn is_out_of_inodes(&self, path: &Path) -> bool {
+        self.inner.is_out_of_inodes(path)
+    }
+
     fn release_reserve(&self) -> bool {
-        self.reserve.release().unwrap_or(false)
+        self.reserve.release(true)
     }
 
     fn random(&self) -> io::Result<u64> {

@@ -320,6 +320,10 @@ impl FileSystem for FaultFileSystem {
         self.inner.total_bytes(path)
     }
 
+    fn is_out_of_inodes(&self, path: &Path) -> bool {
+        self.inner.is_out_of_inodes(path)
+    }
+
     fn random(&self) -> io::Result<u64> {
         self.inner.random()
     }

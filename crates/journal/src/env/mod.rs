@@ -180,13 +180,20 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
         Ok(self.total_bytes(path)?.saturating_sub(self.free_bytes(path)?))
     }
 
+    /// Returns whether that file system has reached its limit on the number of files. False if it
+    /// has no such limit, or doesn't report it.
+    fn is_out_of_inodes(&self, path: &Path) -> bool {
+        let _ = path;
+        false
+    }
+
     /// Calls `job` once with each index below `count`, up to `in_flight_max` at once and in any
     /// order. Callers use [`concurrently`].
     fn run_jobs(&self, count: usize, in_flight_max: usize, job: &(dyn Fn(usize) + Sync)) {
         concurrent_jobs::run_on_threads(count, in_flight_max, job);
     }
-    /// Releases a piece of the disk reserve for a write that allows files to be deleted. Returns
-    /// `false` if there is no reserve, or if it is empty.
+    /// Releases bytes or an inode of the disk reserve, for a write that allows files to be deleted.
+    /// Returns `false` if there is no reserve, or if it is empty.
     fn release_reserve(&self) -> bool {
         false
     }

@@ -30,6 +30,9 @@ use super::{
     other_open_handles::is_only_opener, page_cache_residency::is_cached,
 };
 
+/// With less free space than this, a lack of inodes counts as a lack of bytes.
+const INODES_BYTES_MIN: u64 = 1 << 20;
+
 /// The real file system, accessed through system calls.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct StdFileSystem;
@@ -149,6 +152,15 @@ impl FileSystem for StdFileSystem {
     fn total_bytes(&self, path: &Path) -> io::Result<u64> {
         let stat = statvfs(path)?;
         Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
+    }
+
+    fn is_out_of_inodes(&self, path: &Path) -> bool {
+        // btrfs reports no inodes at all. XFS makes them from free blocks, so it has none left
+        // whenever it has no blocks.
+        statvfs(path).is_ok_and(|stat| {
+            let free_bytes = stat.f_bavail.saturating_mul(stat.f_frsize);
+            stat.f_files > 0 && stat.f_favail == 0 && free_bytes >= INODES_BYTES_MIN
+        })
     }
 }
 

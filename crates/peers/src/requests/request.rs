@@ -78,9 +78,9 @@ pub enum Request {
     /// A node requests a voter's time of day.
     Time,
     /// Queries the offsets of partitions that the receiving broker leads, so that a group
-    /// coordinator can measure lag.
+    /// coordinator can measure lag, or a follower with a full disk can delete records.
     LogOffsets(Vec<OffsetsQuery>),
-    /// A group coordinator suspects that a group has missed records of these partitions.
+    /// A group coordinator checks whether a group has missed records of these partitions.
     ReadHistories(Vec<TopicIdPartition>),
     /// A group coordinator or a follower reports what decides the holds of a leader's partitions.
     ReportHolds(Vec<HoldReport>),

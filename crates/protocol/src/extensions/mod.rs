@@ -4,6 +4,7 @@ pub mod activity;
 pub mod authorizer;
 pub mod backup;
 pub mod copy_room;
+pub mod disk_users;
 pub mod group_reset;
 pub mod loss;
 pub mod lost_records;

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use tidelog_types::{BrokerId, LeaderEpoch, Offset};
 
 use super::{
+    disk_users::DiskUser,
     mirror::{decode, encode},
     problem_facts::ProblemFacts,
     problem_kinds::{ProblemKind, ReportList},
@@ -26,6 +27,8 @@ const TAG: i32 = DescribeClusterTag::NodeReport as i32;
 const FACTS_TAG: i32 = DescribeClusterTag::ProblemFacts as i32;
 /// The response's field with the problems of [`ReportList::Skippable`].
 const WARNINGS_TAG: i32 = DescribeClusterTag::Warnings as i32;
+/// The response's field with the [`DiskUser`]s, as a JSON list.
+const DISK_USERS_TAG: i32 = DescribeClusterTag::DiskUsers as i32;
 
 /// How long an in-sync follower may lack a record of `acks=1` before its leader reports
 /// [`ProblemKind::FollowersBehind`].
@@ -72,6 +75,8 @@ pub struct NodeReport {
     /// Whether an in-sync follower lacks a record that it has acknowledged with `acks=1`, however
     /// briefly.
     pub has_unreplicated_writes: bool,
+    /// Its largest topics, if its disk is almost full. `None` if its release does not report them.
+    pub disk_users: Option<Vec<DiskUser>>,
 }
 
 /// The state of a cluster's backups.
@@ -202,13 +207,15 @@ impl NodeReport {
             put_list(&mut out, &notes, put_problem);
             out.push(self.has_unreplicated_writes.into());
         }
-        let facts = Vec::from_iter(problems.iter().chain(&notes).map(|problem| &problem.facts));
+        let in_order = problems.iter().chain(&notes).chain(&warnings);
+        let facts = Vec::from_iter(in_order.map(|problem| &problem.facts));
         let mut skippable = Vec::new();
         put_list(&mut skippable, &warnings, put_problem);
         BTreeMap::from([
             (TAG, out.into()),
             (FACTS_TAG, encode(&facts)),
             (WARNINGS_TAG, skippable.into()),
+            (DISK_USERS_TAG, encode(&self.disk_users)),
         ])
     }
 
@@ -217,15 +224,18 @@ impl NodeReport {
     #[must_use]
     pub fn from_tagged_fields(fields: &BTreeMap<i32, Bytes>) -> Option<NodeReport> {
         let mut report = report(&mut Reader::new(fields.get(&TAG)?)).ok()?;
+        let known = report.problems.len();
+        let warnings = fields.get(&WARNINGS_TAG).and_then(|it| Reader::new(it).list(problem).ok());
+        report.problems.extend(warnings.into_iter().flatten());
         let sent: Option<Vec<ProblemFacts>> = fields.get(&FACTS_TAG).and_then(|json| decode(json));
         let mut sent = sent.unwrap_or_default().into_iter();
         for NodeProblem { detail, facts, .. } in &mut report.problems {
             *facts = sent.next().unwrap_or_else(|| ProblemFacts::of_older_node(detail));
         }
-        let warnings = fields.get(&WARNINGS_TAG).and_then(|it| Reader::new(it).list(problem).ok());
-        report
-            .problems
-            .extend(warnings.into_iter().flatten().filter(|it| it.kind != ProblemKind::Unknown));
+        let mut warnings = report.problems.split_off(known);
+        warnings.retain(|warning| warning.kind != ProblemKind::Unknown);
+        report.problems.extend(warnings);
+        report.disk_users = fields.get(&DISK_USERS_TAG).and_then(|json| decode(json)).flatten();
         Some(report)
     }
 }
@@ -291,6 +301,7 @@ fn report(reader: &mut Reader<'_>) -> Result<NodeReport> {
             .list(|it| Ok((it.owned_text()?, it.owned_text()?)))
             .unwrap_or_default(),
         has_unreplicated_writes: false,
+        disk_users: None,
     };
     let _unused_flag = reader.int8();
     report.problems.extend(reader.list(problem).unwrap_or_default());
@@ -362,6 +373,7 @@ mod tests {
             spared_topics: vec![("s".to_owned(), 1 << 41)],
             deletion_defaults: vec![("k".to_owned(), "v".to_owned())],
             has_unreplicated_writes: true,
+            disk_users: None,
             has_metadata_leader: true,
             voters: vec![BrokerId(1), BrokerId(3)],
             problems: ProblemKind::ALL

@@ -26,6 +26,27 @@ pub struct ProblemFacts {
     /// An empty list stands for all that have one replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub accept_loss_operands: Option<Vec<String>>,
+    /// Whether a full disk lacks inodes rather than bytes.
+    pub is_out_of_inodes: bool,
+    /// The record that has stopped retention.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub future_date: Option<Box<FutureDate>>,
+}
+
+/// A record with a future date, at which a partition's retention has stopped.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FutureDate {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition's index.
+    pub partition: i32,
+    /// The record's timestamp, in milliseconds since 1970.
+    pub date_ms: i64,
+    /// The offset of a trim after which retention continues.
+    pub trim_offset: i64,
+    /// Whether the records below that offset have expired by the age of their files. That is
+    /// unknown in the remote store.
+    pub have_expired: bool,
 }
 
 impl ProblemFacts {

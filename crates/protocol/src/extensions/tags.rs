@@ -14,6 +14,8 @@ pub(super) enum DescribeClusterTag {
     ProblemFacts = 10_005,
     /// Likewise.
     Warnings = 10_006,
+    /// Likewise.
+    DiskUsers = 10_007,
     Loss = 10_010,
     RegistryTopic = 10_014,
     GroupReset = 10_062,

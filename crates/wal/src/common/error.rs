@@ -22,7 +22,7 @@ pub enum WalError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
     /// The disk is full. Appends resume automatically once space is available.
-    #[error("disk full: {needed} bytes needed and {free} free at {}", path.display())]
+    #[error("disk full: {} at {}", describe_shortage(*needed, *free, *is_out_of_inodes), path.display())]
     DiskFull {
         /// The free bytes when the condition was detected.
         free: u64,
@@ -30,6 +30,8 @@ pub enum StorageError {
         needed: u64,
         /// The data directory, or `wal.dir` if its volume is the full one.
         path: PathBuf,
+        /// Whether the file system has bytes left, but can hold no more files.
+        is_out_of_inodes: bool,
     },
     /// The partition may have lost records and must be restored from another replica.
     #[error("the partition may have lost records")]
@@ -100,4 +102,12 @@ pub enum ReadError {
         #[source]
         source: io::Error,
     },
+}
+
+fn describe_shortage(needed: u64, free: u64, is_out_of_inodes: bool) -> String {
+    if is_out_of_inodes {
+        "the file system has no inodes left for new files".to_owned()
+    } else {
+        format!("{needed} bytes needed and {free} free")
+    }
 }

@@ -82,7 +82,7 @@ pub(crate) struct LogState {
     pub(crate) bytes_since_snapshot: u64,
     /// Whether the next spill should write a producer snapshot, however few bytes were spilled.
     pub(crate) is_snapshot_wanted: bool,
-    /// Whether the next spill should seal the active segment, so that it can be compacted.
+    /// Whether the next spill should seal the active segment, for compaction or retention.
     pub(crate) is_seal_wanted: bool,
     /// The files of aborted transactions on disk, whether or not the partition lists them.
     pub(crate) abort_files: BTreeSet<AbortFile>,
@@ -412,6 +412,16 @@ impl LogState {
             self.spilled_end
         );
         self.holes_below = self.holes_below.max(end);
+    }
+
+    /// Returns whether a checkpoint now would record holes or removed tombstones that the last one
+    /// lacks. Compaction replaces no segment before that.
+    pub(crate) fn is_compaction_waiting(&self) -> bool {
+        let is_recorded = |now: Offset, recorded: Offset| now.min(self.spilled_end) <= recorded;
+        let entry = &self.entry;
+        self.is_exact()
+            && !(is_recorded(self.holes_below, entry.holes_below)
+                && is_recorded(self.tombstones_removed_below, entry.tombstones_removed_below))
     }
 
     /// Records that tombstones below `end` are removed, or about to be. Durable with the next

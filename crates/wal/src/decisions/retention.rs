@@ -90,6 +90,23 @@ pub(crate) fn removable_below<E>(
     Ok(end)
 }
 
+/// Returns the size of the oldest segments that a `retention.bytes` of `limit` deletes.
+pub(crate) fn excess_bytes(
+    segment_sizes: impl IntoIterator<Item = u64>,
+    total_bytes: u64,
+    limit: u64,
+) -> u64 {
+    let excess_max = total_bytes.saturating_sub(limit);
+    let mut deleted = 0;
+    for bytes in segment_sizes {
+        if deleted + bytes > excess_max {
+            break;
+        }
+        deleted += bytes;
+    }
+    deleted
+}
+
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
@@ -158,6 +175,8 @@ mod tests {
         ];
         for (retention_bytes, expected) in kept {
             assert_eq!(removable(&newest, 1000, (-1, retention_bytes)), expected);
+            let limit = u64::try_from(retention_bytes).unwrap_or(u64::MAX);
+            assert_eq!(excess_bytes([100; 4], 400, limit), 10 * expected.unwrap_or(0) as u64);
         }
     }
 

@@ -30,6 +30,7 @@ const DELETED_EXTENSION: &str = "deleted";
 #[derive(Debug, Default)]
 pub(crate) struct DeletionQueue {
     queue: Mutex<PendingDeletions>,
+    reuse: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -102,6 +103,17 @@ impl DeletionQueue {
         let number = queue.next;
         queue.next += 1;
         queue.files.insert((due, number), DeletedFile { path, is_reusable });
+    }
+
+    /// Locks out [`DeletionQueue::forbid_reuse`] while a file moves from this queue to a pool.
+    pub(crate) fn lock_reuse(&self) -> MutexGuard<'_, ()> {
+        lock(&self.reuse)
+    }
+
+    /// Rules out the reuse of all files that are queued now. Each earlier one is in a pool or gone.
+    pub(crate) fn forbid_reuse(&self) {
+        let _reuse = self.lock_reuse();
+        self.queue().files.values_mut().for_each(|file| file.is_reusable = false);
     }
 
     /// Returns the number of files that await deletion.

@@ -6,5 +6,6 @@ pub(crate) mod early_segments;
 pub(crate) mod file_cache;
 pub(crate) mod file_deletion;
 pub(crate) mod recycled_segments;
+pub(crate) mod reuse_eviction;
 pub mod segment;
 pub(crate) mod stray_dirs;

@@ -16,7 +16,10 @@ use crate::{
         error::{ReadError, StorageError},
         paths::partition_dir,
     },
-    decisions::log_state::LogState,
+    decisions::{
+        compaction::segment_selection::uncompacted_bytes, log_state::LogState,
+        retention::excess_bytes,
+    },
     formats::{
         frame::{EARLY_RECORD_BYTES, FrameKind, frame_bytes},
         producer_snapshot,
@@ -48,6 +51,15 @@ pub struct LogDamage {
     pub is_suspect: bool,
     /// The offset ranges for which reads fail, in order.
     pub ranges: Vec<Range<Offset>>,
+}
+
+/// The parts of a log's segments whose space could be freed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Reclaimable {
+    /// The size of the whole segments that a limit would delete.
+    pub above_limit_bytes: u64,
+    /// The size of the segments that compaction has not read.
+    pub uncompacted_bytes: u64,
 }
 
 /// One partition's log. Clones share it.
@@ -482,11 +494,34 @@ impl Log {
         self.search(ColdJob::FindMaxTimestamp { log, from, upper, done });
     }
 
+    /// Returns whether the log's settings enable compaction.
+    #[must_use]
+    pub fn is_compacted(&self) -> bool {
+        self.inner.settings().compaction.is_some()
+    }
+
     /// Returns the size of all readable batches. It is too low just after startup, until the
     /// segments have been measured in the background.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
-        self.inner.segment_bytes.load(Ordering::Acquire) + self.inner.state().tail.unspilled_bytes()
+        self.inner.size_bytes()
+    }
+
+    /// Returns the bytes that a `retention.bytes` of `limit` would free, and those that compaction
+    /// has yet to read. `None` until the segments have been measured after a start.
+    #[must_use]
+    pub fn reclaimable(&self, limit: u64) -> Option<Reclaimable> {
+        if !self.inner.has_summaries() {
+            return None;
+        }
+        let Some(reader) = self.inner.reader() else { return Some(Reclaimable::default()) };
+        let segments = reader.segment_infos(&self.shared.files, (None, false)).ok()?;
+        let clean_below = self.inner.state().clean_below;
+        let sizes = segments.iter().map(|segment| segment.bytes);
+        Some(Reclaimable {
+            above_limit_bytes: excess_bytes(sizes, self.size_bytes(), limit),
+            uncompacted_bytes: uncompacted_bytes(&segments, clean_below),
+        })
     }
 
     /// Returns a lower bound on the size of the batches from `offset` on: a segment that starts

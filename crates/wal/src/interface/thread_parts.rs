@@ -52,6 +52,7 @@ impl WalShared {
             disk_load: Arc::clone(&self.disk_load),
             spill_status: Arc::clone(&self.spill_status),
             shutdown: Arc::clone(&self.shutdown),
+            reports: Arc::clone(&self.reports),
             mailbox: self.spill.clone(),
             writer: self.writer.sender(),
             preallocator: self.preallocator.sender(),
@@ -85,6 +86,7 @@ impl WalShared {
             disk_space: Arc::clone(&self.disk_space),
             shutdown: Arc::clone(&self.shutdown),
             mailbox: self.remover.clone(),
+            cleaner: self.cleaner.sender(),
             spill: self.spill.sender(),
         }
     }
@@ -102,7 +104,9 @@ impl WalShared {
             damage: Arc::clone(&self.damage),
             aborts: self.abort_reader(),
             shutdown: Arc::clone(&self.shutdown),
+            reports: Arc::clone(&self.reports),
             mailbox: self.cleaner.clone(),
+            remover: self.remover.sender(),
             spill: self.spill.sender(),
         }
     }

@@ -39,9 +39,10 @@ use crate::{
         wal_shared::WalShared,
     },
     shared::{
+        cleanup_reports::{BlockedRetention, CompactionBacklog},
         log::LogInner,
         memory_reservations::{Reservation, ReserveTicket},
-        requests::{CleanerRequests, SpillRequests},
+        requests::{CleanerRequests, SpillRequests, WriterRequests},
     },
     sync::{self, JoinHandle, lock},
     threads::{
@@ -113,9 +114,10 @@ impl Wal {
         let dir = config.dir.clone();
         let (wal, recovered, steppers) = Wal::open_stepped(config, fs, metrics)?;
         steppers.preallocator.check_free_space();
-        wal.start(steppers).map_err(|error| {
-            DiskError::of("cannot start threads for the data directory", &dir, error)
-        })?;
+        if let Err(error) = wal.start(steppers) {
+            let _ = wal.flush_and_close(); // the first error is the cause of any other
+            return Err(DiskError::of("cannot start threads for the data directory", &dir, error));
+        }
         Ok((wal, recovered))
     }
 
@@ -238,6 +240,19 @@ impl Wal {
         self.shared.spill.send(SpillRequests { retention, ..Default::default() });
     }
 
+    /// Returns the logs whose retention a future date has stopped, as of their last check.
+    #[must_use]
+    pub fn blocked_retention(&self) -> Vec<(TopicIdPartition, BlockedRetention)> {
+        lock(&self.shared.reports.blocked_retention).clone().into_iter().collect()
+    }
+
+    /// Starts to remove all deleted records that the WAL's files and reused segment files hold now.
+    /// Returns immediately.
+    pub fn run_erasure(&self) {
+        self.shared.writer.send(WriterRequests { erase: true, ..Default::default() });
+        self.shared.spill.send(SpillRequests { erase: true, ..Default::default() });
+    }
+
     /// Requests a checkpoint if a partition's high watermark is above the stored one. Returns
     /// without waiting for it.
     pub fn store_high_watermarks(&self) {
@@ -284,13 +299,13 @@ impl Wal {
 
     /// Starts a scan for logs that are due for compaction. Returns immediately.
     pub fn run_compaction(&self, time: CompactionTime) {
-        self.shared.cleaner.send(CleanerRequests { compaction: Some(time), swap_outcome: None });
+        self.shared.cleaner.send(CleanerRequests { compaction: Some(time), ..Default::default() });
     }
 
-    /// Returns the longest time for which a log has been due for compaction.
+    /// Returns the log whose compaction is most behind, if any is due.
     #[must_use]
-    pub fn compaction_delay(&self) -> Duration {
-        Duration::from_secs(self.shared.metrics.cleaner_delay.get().unsigned_abs())
+    pub fn compaction_backlog(&self) -> Option<CompactionBacklog> {
+        lock(&self.shared.reports.compaction_backlog).clone()
     }
 
     /// Changes a partition's settings, effective from its next batch and its next retention check.
@@ -393,11 +408,7 @@ impl Wal {
     /// Returns whether less than `percent` of the data disk is free, as `df` counts. Blocks.
     #[must_use]
     pub fn has_less_free_than(&self, percent: u64) -> bool {
-        assert!(percent <= 100, "{percent} % of a disk can't be free");
-        let (fs, dir) = (&self.shared.fs, &self.shared.config.dir);
-        let space = fs.free_bytes(dir).ok().zip(fs.used_bytes(dir).ok());
-        self.shared.disk_space.is_data_volume_full()
-            || space.is_some_and(|(free, used)| free < free.saturating_add(used) / 100 * percent)
+        self.shared.disk_space.has_less_free_than(percent)
     }
 
     /// Returns the error with which appends are currently rejected, if any: the disk is full, or

@@ -14,6 +14,7 @@ use crate::{
     },
     files::{early_segments::EarlyFilePool, file_cache::FileCache},
     shared::{
+        cleanup_reports::CleanupReports,
         damage_report::DamageReports,
         direct_io_buffers::TailStaging,
         disk_load::DiskLoad,
@@ -49,6 +50,7 @@ pub(crate) struct WalShared {
     pub(crate) damage: Arc<DamageReports>,
     pub(crate) read_jobs: Arc<ReadJobs>,
     pub(crate) spill_status: Arc<SpillStatus>,
+    pub(crate) reports: Arc<CleanupReports>,
     pub(crate) shutdown: Arc<Shutdown>,
     /// Whether the folder of truncated records may have files. If not, it is never listed.
     pub(crate) may_have_truncated: AtomicBool,
@@ -116,6 +118,7 @@ impl WalShared {
             damage: Arc::new(damage),
             read_jobs: Arc::new(ReadJobs::new(Arc::clone(&config), Arc::clone(&disk_load))),
             spill_status: Arc::new(SpillStatus::new(recovered.allows_checkpoint_version_4)),
+            reports: Arc::default(),
             shutdown: Arc::default(),
             may_have_truncated: AtomicBool::new(false),
             preallocator: Mailbox::default(),

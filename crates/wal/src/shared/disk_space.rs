@@ -1,8 +1,8 @@
 //! Which threads have found the disk full. Appends are rejected while any has.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, atomic::Ordering};
 
-use tidelog_journal::env::FileSystem;
+use tidelog_journal::{env::FileSystem, error::DiskError};
 
 use crate::{
     common::{config::WalConfig, error::StorageError, metrics::WalMetrics},
@@ -10,7 +10,7 @@ use crate::{
         mailbox::Sender, memory_reservations::MemoryBudget, requests::WriterRequests,
         write_queue::WriteQueue,
     },
-    sync::lock,
+    sync::{AtomicU64, lock},
 };
 
 /// The state of a full disk.
@@ -23,6 +23,8 @@ pub(crate) struct DiskSpace {
     budget: Arc<MemoryBudget>,
     writer: Sender<WriterRequests>,
     disk_full: Mutex<SpaceNeeded>,
+    /// The bytes that only compaction may use. No other data depends on it.
+    compaction_room: AtomicU64,
 }
 
 /// The thread that found the disk full.
@@ -52,7 +54,44 @@ impl DiskSpace {
         budget: Arc<MemoryBudget>,
         writer: Sender<WriterRequests>,
     ) -> DiskSpace {
-        DiskSpace { config, fs, metrics, queue, budget, writer, disk_full: Mutex::default() }
+        DiskSpace {
+            config,
+            fs,
+            metrics,
+            queue,
+            budget,
+            writer,
+            disk_full: Mutex::default(),
+            compaction_room: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the free bytes of the data directory's disk. An unknown amount counts as enough.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.fs.free_bytes(&self.config.dir).unwrap_or(u64::MAX)
+    }
+
+    /// Returns whether less than `percent` of the data disk is free, as `df` counts.
+    pub(crate) fn has_less_free_than(&self, percent: u64) -> bool {
+        assert!(percent <= 100, "{percent} % of a disk can't be free");
+        let (fs, dir) = (&self.fs, &self.config.dir);
+        let space = fs.free_bytes(dir).ok().zip(fs.used_bytes(dir).ok());
+        self.is_data_volume_full()
+            || space.is_some_and(|(free, used)| free < free.saturating_add(used) / 100 * percent)
+    }
+
+    /// Sets the bytes that the spill and the preallocator leave to compaction.
+    pub(crate) fn set_compaction_room(&self, bytes: u64) {
+        self.compaction_room.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Checks that a write of `bytes` to the data directory leaves compaction its room.
+    pub(crate) fn check_room_beside_compaction(&self, bytes: u64) -> Result<(), DiskError> {
+        let room = self.compaction_room.load(Ordering::Relaxed);
+        if room > 0 && self.free_bytes() < bytes.saturating_add(room) {
+            return Err(DiskError::DiskFull { path: self.config.dir.clone() });
+        }
+        Ok(())
     }
 
     /// Returns whether any thread is currently blocked by a full disk.
@@ -83,11 +122,13 @@ impl DiskSpace {
         let wal_dir = self.config.wal_dir.as_ref().filter(|_| full.preallocator.is_some());
         let path = wal_dir.unwrap_or(&self.config.dir);
         let free = self.fs.free_bytes(path).unwrap_or_default();
-        let all_needed = full.needed();
+        let room = if wal_dir.is_none() { self.compaction_room.load(Ordering::Relaxed) } else { 0 };
+        let all_needed = full.needed().map(|needed| needed.saturating_add(room));
+        let is_out_of_inodes = all_needed.is_some() && self.fs.is_out_of_inodes(path);
         self.metrics.disk_full.set(i64::from(all_needed.is_some()));
         match (needed, all_needed) {
             (Some(_), Some(needed)) => tracing::error!(
-                path = %path.display(), free, needed,
+                path = %path.display(), free, needed, is_out_of_inodes,
                 "disk full: appends are refused until there is room"
             ),
             (None, None) => tracing::info!(free, "disk no longer full: appends are accepted"),
@@ -100,6 +141,7 @@ impl DiskSpace {
                 free,
                 needed,
                 path: path.clone(),
+                is_out_of_inodes,
             }));
         }
         drop(queue);

@@ -91,6 +91,11 @@ impl LogInner {
         }
     }
 
+    /// Returns the size of all readable batches.
+    pub(crate) fn size_bytes(&self) -> u64 {
+        self.segment_bytes.load(Ordering::Acquire) + self.state().tail.unspilled_bytes()
+    }
+
     /// Records that a damaged range is being logged, and returns whether this is the first time.
     pub(crate) fn mark_reported(&self, range: Range<Offset>) -> bool {
         let mut reported = lock(&self.reported);

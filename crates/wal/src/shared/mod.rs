@@ -3,6 +3,7 @@
 //! Architecture invariant: nothing here knows a thread's own state.
 
 pub(crate) mod abort_reader;
+pub(crate) mod cleanup_reports;
 pub(crate) mod cold_read;
 pub(crate) mod damage_report;
 pub(crate) mod direct_io_buffers;

@@ -27,6 +27,8 @@ pub(crate) struct WriterRequests {
     pub(crate) sync: bool,
     /// Leave the WAL file for one that suits the load.
     pub(crate) roll: bool,
+    /// Have the WAL files that hold records replaced.
+    pub(crate) erase: bool,
 }
 
 /// What the other threads have asked of the spill thread.
@@ -43,6 +45,8 @@ pub(crate) struct SpillRequests {
     /// The writer has found no WAL file ready.
     pub(crate) needs_wal_file: bool,
     pub(crate) retention: Option<RetentionCheck>,
+    /// Remove the deleted records that reused segment files still hold.
+    pub(crate) erase: bool,
     /// The cleaner waits for each swap's outcome before it sends the next.
     pub(crate) swap: Option<SwapJob>,
     /// At most one for each log.
@@ -56,12 +60,16 @@ pub(crate) struct CleanerRequests {
     pub(crate) compaction: Option<CompactionTime>,
     /// The spill thread's response to [`SpillRequests::swap`].
     pub(crate) swap_outcome: Option<SwapOutcome>,
+    /// The remover's response to [`RemoverRequests::release_space`].
+    pub(crate) is_space_released: bool,
 }
 
-/// What the spill thread has asked of the remover. Single files are in the `DeletionQueue`.
+/// What the other threads have asked of the remover. Single files are in the `DeletionQueue`.
 #[derive(Debug, Default)]
 pub(crate) struct RemoverRequests {
     pub(crate) partitions: VecDeque<DeletedPartition>,
+    /// Delete the files that await deletion or reuse now, because compaction needs their space.
+    pub(crate) release_space: bool,
 }
 
 /// A request to swap a compacted segment into its log.
@@ -86,15 +94,14 @@ pub(crate) enum SwapOutcome {
 #[derive(Debug)]
 pub(crate) struct DeletedPartition {
     pub(crate) log: Arc<LogInner>,
-    /// The partition's segment files that may be recycled.
-    pub(crate) reusable: Vec<PathBuf>,
     /// The files that remain, once the directory has been listed.
     pub(crate) names: Vec<PathBuf>,
 }
 
 impl Requests for WriterRequests {
     fn merge(&mut self, later: WriterRequests) {
-        let WriterRequests { sync, roll } = later;
+        let WriterRequests { sync, roll, erase } = later;
+        self.erase |= erase;
         self.sync |= sync;
         self.roll |= roll;
     }
@@ -109,9 +116,11 @@ impl Requests for SpillRequests {
             is_client_waiting,
             needs_wal_file,
             retention,
+            erase,
             swap,
             repairs,
         } = later;
+        self.erase |= erase;
         self.spill_all |= spill_all;
         self.checkpoint |= checkpoint;
         self.logs.extend(logs);
@@ -132,7 +141,8 @@ impl Requests for SpillRequests {
 
 impl Requests for CleanerRequests {
     fn merge(&mut self, later: CleanerRequests) {
-        let CleanerRequests { compaction, swap_outcome } = later;
+        let CleanerRequests { compaction, swap_outcome, is_space_released } = later;
+        self.is_space_released |= is_space_released;
         self.compaction = compaction.or(self.compaction);
         if swap_outcome.is_some() {
             assert!(
@@ -146,7 +156,8 @@ impl Requests for CleanerRequests {
 
 impl Requests for RemoverRequests {
     fn merge(&mut self, later: RemoverRequests) {
-        let RemoverRequests { partitions } = later;
+        let RemoverRequests { partitions, release_space } = later;
+        self.release_space |= release_space;
         self.partitions.extend(partitions);
     }
 }

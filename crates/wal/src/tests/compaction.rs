@@ -4,7 +4,9 @@
 //! The newest value of every key must survive, no offset may change, and tombstones must be
 //! retained exactly as long as required.
 
+mod deadlines;
 mod edge_cases;
+mod full_disk;
 mod priorities;
 mod stored_aborts;
 mod tombstone_retention;

@@ -254,3 +254,24 @@ fn the_wal_closes_on_a_full_disk_with_frames_still_queued() {
     let node = Node::open(&fs, small_config()).unwrap();
     assert_eq!(node.log(1).0.log_end_offset(), acknowledged);
 }
+
+#[test]
+fn a_checkpoint_that_frees_no_file_does_not_wake_a_writer_that_waits_on_a_full_disk() {
+    let (mem, fs) = mem_file_system();
+    let mut node = Node::open(&fs, small_config()).unwrap();
+    mem.set_capacity(used_bytes(&mem) + 23_000); // for the spill, but not for a WAL file
+    let (log, _) = node.log(1);
+    while is_written(&node) {
+        node.append(&log, 1, 100, 1);
+        node.write().unwrap();
+    }
+    node.steppers.preallocator.step().unwrap();
+    node.spill().unwrap();
+    let shared = Arc::clone(node.wal.shared());
+    assert!(shared.disk_space.is_full());
+    shared.writer.waker().take_signal();
+    let checkpoints = shared.metrics.checkpoints.get();
+    node.spill().unwrap();
+    assert_eq!(shared.metrics.checkpoints.get(), checkpoints + 1);
+    assert!(!shared.writer.waker().take_signal());
+}

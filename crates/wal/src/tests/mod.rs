@@ -10,6 +10,7 @@ mod descriptor_exhaustion;
 mod direct_io_buffers;
 mod disk_full;
 mod early_files;
+mod erasure;
 mod file_sizes;
 mod follower_log;
 mod fuzz_corpus;

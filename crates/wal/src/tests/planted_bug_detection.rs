@@ -19,6 +19,7 @@ use super::{
     checkpoint::a_lost_frame_leaves_idle_partitions_alone,
     combined_snapshots::a_truncation_voids_the_entry,
     data_loss_repair::{an_accepted_loss_stays_accepted, no_acknowledged_offset_is_reused},
+    erasure::an_erasure_spares_the_batches_that_frames_point_to,
     file_sizes::a_failed_roll_keeps_the_listed_file,
     model::FaultMode,
     planted_bugs::{Rule, without},
@@ -107,7 +108,7 @@ type Case = fn(bool) -> bool;
 /// whether the rule is enabled, and returns whether the WAL behaved correctly.
 #[test]
 fn disabling_any_defence_breaks_its_dedicated_case() {
-    let defences: [(&str, Case); 18] = [
+    let defences: [(&str, Case); 19] = [
         ("the epoch of a frame", a_forged_frame_is_rejected),
         ("what the checkpoint proves", lost_checkpointed_offsets_are_reported),
         ("the checkpoint's name synced again", startup_syncs_the_checkpoint_before_using_it),
@@ -126,6 +127,13 @@ fn disabling_any_defence_breaks_its_dedicated_case() {
         }),
         ("the truncation count of such an entry", |is_kept| {
             unless(is_kept, Rule::CombinedPredatesTruncation, || a_truncation_voids_the_entry(2))
+        }),
+        ("the frames before a trim", |is_kept| {
+            unless(
+                is_kept,
+                Rule::TrimWaitsForFrames,
+                an_erasure_spares_the_batches_that_frames_point_to,
+            )
         }),
         ("the checkpoint that accepts a loss", an_accepted_loss_stays_accepted),
         ("the end above all that was told", no_acknowledged_offset_is_reused),

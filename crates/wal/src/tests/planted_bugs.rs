@@ -118,6 +118,8 @@ pub(crate) enum Rule {
     TruncateDropsCombined,
     /// Rule 41: such an entry is listed only if no truncation came after it was taken.
     CombinedPredatesTruncation,
+    /// Rule 46: a reused file is not trimmed while frames point beyond its indexed batches.
+    TrimWaitsForFrames,
 }
 
 thread_local! {
@@ -138,6 +140,10 @@ pub(crate) fn without<T>(rule: Rule, body: impl FnOnce() -> T) -> T {
 
 fn is_off(rule: Rule) -> bool {
     OFF.get() == Some(rule)
+}
+
+pub(crate) fn is_trim_blocked(is_blocked: bool) -> bool {
+    is_blocked && !is_off(Rule::TrimWaitsForFrames)
 }
 
 /// A substring of the path of every WAL file, including its temporary name during creation.

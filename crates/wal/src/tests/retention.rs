@@ -8,15 +8,18 @@ use std::{
 };
 
 use tidelog_base::lock;
-use tidelog_journal::env::{
-    FileSystem,
-    fault_injection::{Call, Fault, FaultFileSystem},
-    mem::MemFileSystem,
+use tidelog_journal::{
+    checksum::crc32c,
+    env::{
+        FileSystem,
+        fault_injection::{Call, Fault, FaultFileSystem},
+        mem::MemFileSystem,
+    },
 };
-use tidelog_types::Offset;
+use tidelog_types::{BatchHeader, Offset};
 
 use super::support::*;
-use crate::{Log, LogSettings, WalConfig, threads::Step};
+use crate::{BlockedRetention, Log, LogSettings, WalConfig, threads::Step};
 
 struct Test {
     mem: MemFileSystem,
@@ -561,4 +564,35 @@ fn a_stray_partition_keeps_all_its_durable_records_in_its_segments() {
     assert_eq!(segments.concat(), expected);
     let [folder] = &folders.into_iter().collect::<Vec<_>>()[..] else { panic!("one folder") };
     assert!(folder.to_string_lossy().contains("/0-stray."), "{}", folder.display());
+}
+
+#[test]
+fn a_future_date_is_reported_once_its_file_has_expired_with_a_trim_that_keeps_the_rest() {
+    const HOUR_MS: i64 = 3_600_000;
+    let mut test = Test::new();
+    let mut future = with_records(Offset(0), 10, vec![0; 900]);
+    let mut header = BatchHeader { max_timestamp: 9 * HOUR_MS, ..future.batch_header() };
+    header.crc = crc32c(&[&header.encode()[21..], &future.records]);
+    future.header = header.encode();
+    let reserved = test.node.wal.try_reserve(future.len() as u64).unwrap();
+    test.log.append(EPOCH, vec![future], &mut reserved.expect("room")).unwrap();
+    test.node.write().unwrap();
+    test.node.spill().unwrap();
+    test.set_retention(100, -1, Duration::ZERO);
+    test.retain(0);
+    [10, 20, 200].into_iter().for_each(|timestamp_ms| test.append(timestamp_ms));
+    test.node.spill().unwrap();
+    assert_eq!(test.segments(), ["0.log", "10.log", "30.log"], "the first one was sealed");
+    let first =
+        test.mem.files().into_iter().find(|it| it.extension().is_some_and(|it| it == "log"));
+    test.mem.set_modified_ms(&first.unwrap(), 50).unwrap();
+    let blocked = BlockedRetention { date_ms: 9 * HOUR_MS, expired_below: Offset(30) };
+    for (now_ms, expected) in [(150, vec![]), (151, vec![(id(0), blocked)])] {
+        assert_eq!(test.retain(now_ms), Offset(0));
+        assert_eq!(test.node.wal.blocked_retention(), expected, "{now_ms}");
+    }
+    test.log.advance_log_start(blocked.expired_below, Box::new(|| {}));
+    test.node.spill().unwrap();
+    assert_eq!((test.retain(151), test.node.wal.blocked_retention()), (Offset(30), vec![]));
+    assert_eq!(test.retain(301), Offset(40));
 }

@@ -26,7 +26,7 @@ const BATCH: usize = 961;
 
 impl Test {
     /// Creates a node whose next early file is a large recycled file.
-    fn with_recycled_file() -> (Test, Arc<dyn File>) {
+    pub(super) fn with_recycled_file() -> (Test, Arc<dyn File>) {
         let test = Test::new();
         let file =
             test.mem.open(&test.files("early/")[0], OpenMode::Write, Caching::Buffered).unwrap();

@@ -1,5 +1,5 @@
 //! The preallocator thread: creates zeroed WAL files, so that the writer never waits for one to be
-//! created, and replaces those that are too large or lack zeros when the load has dropped.
+//! created, and replaces those that are too large, lack zeros or have expired.
 
 use std::{fmt, sync::Arc, time::Instant};
 
@@ -66,19 +66,28 @@ impl Preallocator {
         let bytes = self.file_size.update(pool.written_bytes(), now);
         pool.set_file_bytes(bytes);
         pool.set_skips_zeros(self.shared.disk_load.cost().are_zeros_costly(now));
+        self.step()
+    }
+
+    /// Makes the writer leave an unsuitable file, and deletes one that is free. Returns whether it
+    /// deleted one.
+    fn replace_unsuitable_files(&self) -> Result<bool, Fatal> {
+        let pool = &self.shared.pool;
         // On a full disk, the WAL might not get the space back.
-        if !self.shared.disk_space.is_full() && pool.has_space() {
-            if pool.can_roll_to_suitable_file() {
-                self.shared.writer.send(WriterRequests { roll: true, ..Default::default() });
-            }
-            match pool.delete_unsuitable_file() {
-                Ok(true) => return Ok(Step::Backoff),
-                Ok(false) => {}
-                Err(DiskError::Fatal(fatal)) => return Err(fatal),
-                Err(error) => tracing::warn!(%error, "cannot delete an unused WAL file"),
+        if !pool.has_unsuitable_file() || self.shared.disk_space.is_full() || !pool.has_space() {
+            return Ok(false);
+        }
+        if pool.can_roll_to_suitable_file() {
+            self.shared.writer.send(WriterRequests { roll: true, ..Default::default() });
+        }
+        match pool.delete_unsuitable_file() {
+            Ok(is_deleted) => Ok(is_deleted),
+            Err(DiskError::Fatal(fatal)) => Err(fatal),
+            Err(error) => {
+                tracing::warn!(%error, "cannot delete an unused WAL file");
+                Ok(false)
             }
         }
-        self.step()
     }
 
     /// Rejects appends if a WAL file is needed and the disk has no space for it. Runs before
@@ -95,12 +104,15 @@ impl Preallocator {
         if self.shared.queue.lock().is_closing && self.shared.shutdown.is_writer_done() {
             return Ok(Step::Done);
         }
+        if self.replace_unsuitable_files()? {
+            return Ok(Step::Backoff);
+        }
         self.shared.spare_files.delete_if_space_is_low();
         if self.shared.disk_space.is_full() {
             // Appends are rejected until a WAL file is available again, so do not delay.
             self.shared.pool.unthrottle();
         }
-        match self.shared.pool.fill_throttled() {
+        match self.fill() {
             Ok(is_created) => {
                 self.shared.disk_space.set_full(DiskUser::Preallocator, None);
                 if is_created {
@@ -120,6 +132,15 @@ impl Preallocator {
                 Ok(Step::Idle)
             }
         }
+    }
+
+    /// Creates a WAL file if one is needed, but not in the space that compaction needs.
+    fn fill(&self) -> Result<bool, DiskError> {
+        let pool = &self.shared.pool;
+        if self.shared.config.wal_dir.is_none() && pool.wants_file() {
+            self.shared.disk_space.check_room_beside_compaction(pool.free_bytes_needed())?;
+        }
+        pool.fill_throttled()
     }
 
     /// Creates an early file if the pool needs one. No append waits for this.

@@ -7,6 +7,7 @@
 //! still be sending it to a client (`docs/adr/0005`).
 
 use std::{
+    mem,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -24,12 +25,15 @@ use crate::{
         metrics::WalMetrics,
         paths::partition_dir,
     },
-    files::{early_segments::EarlyFilePool, file_cache::FileCache, file_deletion::DeletedFile},
+    files::{
+        early_segments::EarlyFilePool, file_cache::FileCache, file_deletion::DeletedFile,
+        reuse_eviction::evict_reusable_files,
+    },
     shared::{
         disk_space::DiskSpace,
         log::LogInner,
         mailbox::{Mailbox, Sender},
-        requests::{DeletedPartition, RemoverRequests, SpillRequests},
+        requests::{CleanerRequests, DeletedPartition, RemoverRequests, SpillRequests},
         shutdown::Shutdown,
     },
     threads::Step,
@@ -45,6 +49,9 @@ const STEPS_MAX: u64 = 250;
 /// queued.
 const PARTITIONS_PER_REPORT: u64 = 256;
 
+/// With less of the disk free, `status` warns, and so no file waits for its delay or for reuse.
+const FREE_PERCENT_MIN: u64 = 5;
+
 /// The shared parts that the remover may touch.
 #[derive(Debug)]
 pub(crate) struct RemoverParts {
@@ -57,6 +64,7 @@ pub(crate) struct RemoverParts {
     pub(crate) shutdown: Arc<Shutdown>,
     pub(crate) mailbox: Mailbox<RemoverRequests>,
     pub(crate) spill: Sender<SpillRequests>,
+    pub(crate) cleaner: Sender<CleanerRequests>,
 }
 
 /// The state of the thread that deletes files in the background.
@@ -89,7 +97,11 @@ impl Remover {
             return Ok(Step::Done);
         }
         self.shared.mailbox.receive(&mut self.requests);
-        match self.remove_some() {
+        let removed = self.remove_some();
+        if removed.is_err() {
+            self.on_space_released(); // the cleaner must not wait for a file that stays
+        }
+        match removed {
             Ok(step) => {
                 let waiting =
                     self.shared.files.removals().waiting() + self.requests.partitions.len();
@@ -112,26 +124,26 @@ impl Remover {
         if self.is_partitions_turn && !self.requests.partitions.is_empty() {
             return self.remove_partitions();
         }
-        let is_urgent = self.shared.disk_space.is_data_volume_full();
-        for recycled in self.shared.files.recycled_segments().evict(is_urgent) {
-            self.shared.files.removals().add(recycled, Duration::ZERO);
-        }
-        if let Some(early_files) = &self.shared.early_files {
-            let (fs, removals) = (&*self.shared.fs, self.shared.files.removals());
-            let idle = early_files.evict(is_urgent).into_iter();
-            let scheduled = idle.map(|path| removals.schedule_delete(fs, &path, Duration::ZERO));
-            scheduled.fold(Ok(()), Result::and)?; // the next startup deletes leftovers
-        }
+        let disk = &self.shared.disk_space;
+        let is_urgent = self.requests.release_space
+            || disk.is_data_volume_full()
+            || (self.shared.files.removals().waiting() > 0
+                && disk.has_less_free_than(FREE_PERCENT_MIN));
+        evict_reusable_files(&self.shared.files, self.shared.early_files.as_deref(), is_urgent)?;
         let mut budget = self.step_budget(self.shared.files.removals().files_due());
+        let files = Arc::clone(&self.shared.files);
         for _ in 0..FILES_PER_STEP {
-            let Some(DeletedFile { path, is_reusable }) =
-                self.shared.files.removals().next_file(is_urgent)
+            let reuse = files.removals().lock_reuse();
+            let Some(DeletedFile { path, is_reusable }) = files.removals().next_file(is_urgent)
             else {
+                drop(reuse);
+                self.on_space_released();
                 return self.remove_partitions();
             };
             if is_reusable && !is_urgent && self.try_recycle(&path)? {
                 continue;
             }
+            drop(reuse);
             let removed = match is_urgent {
                 true => remove_if_exists(&*self.shared.fs, &path).map(|()| true),
                 false => budget.remove(&*self.shared.fs, &path),
@@ -142,6 +154,14 @@ impl Remover {
             }
         }
         Ok(Step::Backoff)
+    }
+
+    fn on_space_released(&mut self) {
+        if mem::take(&mut self.requests.release_space) {
+            self.shared
+                .cleaner
+                .send(CleanerRequests { is_space_released: true, ..Default::default() });
+        }
     }
 
     /// Offers a file for recycling, as an early file or a segment, and returns whether it was
@@ -167,17 +187,12 @@ impl Remover {
     }
 
     /// Deletes one partition's directory, or some of its files. Partitions without any files are
-    /// completed several per step.
+    /// completed several per step. No file is reused, because a deleted topic must leave no records.
     fn remove_partitions(&mut self) -> Result<Step, DiskError> {
         for _ in 0..FILES_PER_STEP {
-            let Some(DeletedPartition { log, reusable, names }) =
-                self.requests.partitions.pop_front()
-            else {
+            let Some(DeletedPartition { log, names }) = self.requests.partitions.pop_front() else {
                 return Ok(Step::Idle);
             };
-            for path in reusable {
-                self.try_recycle_as_early(&path)?;
-            }
             let dir = partition_dir(&self.shared.config, log.id);
             let fs = &*self.shared.fs;
             let listed = if names.is_empty() { fs.list(&dir) } else { Ok(names) };
@@ -185,11 +200,7 @@ impl Remover {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
                 listed => listed.map_err(|error| {
                     let log = Arc::clone(&log);
-                    self.requests.partitions.push_back(DeletedPartition {
-                        log,
-                        reusable: Vec::new(),
-                        names: Vec::new(),
-                    });
+                    self.requests.partitions.push_back(DeletedPartition { log, names: Vec::new() });
                     write_error("cannot list", &dir, error)
                 })?,
             };
@@ -202,7 +213,7 @@ impl Remover {
             match removed {
                 Ok(true) => self.on_removed(&log),
                 Ok(false) | Err(_) => {
-                    let rest = DeletedPartition { log, reusable: Vec::new(), names };
+                    let rest = DeletedPartition { log, names };
                     self.requests.partitions.push_back(rest);
                 }
             }

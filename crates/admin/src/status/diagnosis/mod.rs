@@ -3,6 +3,7 @@
 //! Architecture invariant: pure. No request, clock or output.
 
 mod disk_limits;
+pub(crate) mod full_disks;
 mod mirrors;
 pub(crate) mod nodes;
 pub(crate) mod partitions;

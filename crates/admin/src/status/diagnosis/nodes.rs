@@ -11,20 +11,18 @@ use tidelog_protocol::extensions::{
 };
 use tidelog_types::{deletion_settings::keeps_most, recorded_loss::LossKind};
 
-use super::{Finding, StatusFacts, alter_command};
+use super::{
+    Finding, StatusFacts,
+    full_disks::{CANCEL_MOVES, NO_INODES_REMEDY, almost_full_disk, blocked_retention, make_room},
+};
 use crate::{
-    cluster_facts::{
-        ClusterFacts, Contact, NodeFacts, NodeState, QuorumFacts, topic_configs::SizeLimit,
-    },
+    cluster_facts::{ClusterFacts, Contact, NodeFacts, NodeState, QuorumFacts},
     group::losses::reset_command,
-    log_dirs::DiskSpace,
     offset_argument::local_time,
-    text::{abbreviated_list, bytes, count, shell_word},
+    text::{abbreviated_list, count, shell_word},
     transaction::show_age,
 };
 
-/// The free share of a disk below which it is almost full, as in `operations/alerts.yml`.
-const FREE_PERCENT_MIN: u64 = 5;
 /// The difference from which a clock is wrong, as in `operations/alerts.yml`.
 const CLOCK_SKEW_MAX_MS: u64 = 30_000;
 
@@ -35,7 +33,6 @@ const LOST_STORE_REMEDY: &str = "check remote.storage.url and the mount. If the 
      and wait until the leaders have uploaded their records again";
 const PRODUCE_AGAIN_REMEDY: &str = "tell the topic's owners, and produce the lost records again if \
      you need them";
-const CANCEL_MOVES: &str = "tidelog cluster moves --cancel";
 
 /// Returns the findings about nodes. Those that can cause the others come first.
 pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
@@ -268,6 +265,7 @@ fn reported(
     let loss_kind = problem_facts.loss.as_ref().map(|loss| loss.loss_kind());
     Some(match (kind, &problem_facts.accept_loss_operands) {
         (Kind::AclsNotEnforced, _) => return None, // one finding covers all nodes
+        (Kind::DiskFull, _) if problem_facts.is_out_of_inodes => with_remedy(NO_INODES_REMEDY),
         // Deleting records frees no space in `wal.dir`.
         (Kind::DiskFull, _) if node.problems().all(|it| it.kind != Kind::WalDiskTooSmall) => {
             make_room(facts, id, *kind, text.clone())
@@ -283,6 +281,9 @@ fn reported(
             with_remedy(FINAL_DAMAGE_REMEDY).with_command(command)
         }
         (Kind::UnreadableRecords, _) => usual.with_command(tool("verify")),
+        (Kind::RetentionBlocked, _) => {
+            problem_facts.future_date.as_deref().map_or(usual, blocked_retention)
+        }
         (Kind::MovePaused, _) => usual.with_command(CANCEL_MOVES.to_owned()),
         (Kind::RemoteLogDamaged | Kind::RemoteSweepFailing, _)
             if has_lost_store(&facts.cluster) =>
@@ -310,65 +311,6 @@ fn with_operands(command: &str, operands: &[String]) -> String {
 
 fn has_lost_store(cluster: &ClusterFacts) -> bool {
     cluster.nodes.values().flat_map(NodeFacts::problems).any(|problem| problem.facts.is_store_lost)
-}
-
-fn almost_full_disk(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
-    let disk = facts.storage.get(&id)?.disk.filter(is_almost_full)?;
-    if node.problems().any(|problem| problem.kind == Kind::DiskFull) {
-        return None;
-    }
-    let (free, total) = (bytes(disk.usable_bytes), bytes(disk.total_bytes));
-    let text = format!("the disk of broker {id} is almost full: {free} of {total} are free");
-    Some(make_room(facts, id, Kind::DiskAlmostFull, text))
-}
-
-pub(in crate::status) fn is_almost_full(disk: &DiskSpace) -> bool {
-    disk.usable_bytes < disk.total_bytes / 100 * FREE_PERCENT_MIN
-}
-
-/// Suggests cancelling the moves to the node, or else halving its largest topic, unless that would
-/// free too little of the disk to matter.
-fn make_room(facts: &StatusFacts, id: i32, kind: Kind, text: String) -> Finding {
-    let remedy = "grow the disk, or remove files of other programs from it";
-    let mut partitions = facts.cluster.partitions.iter();
-    if partitions.any(|partition| partition.adding.contains(&id)) {
-        let remedy =
-            format!("{remedy}. Or cancel all moves, which deletes the node's new replicas");
-        return Finding::new(kind, text, remedy).with_command(CANCEL_MOVES.to_owned());
-    }
-    let largest = facts.storage.get(&id).and_then(|storage| {
-        let bytes_min = storage.disk?.total_bytes / 100 * FREE_PERCENT_MIN;
-        let topics = storage.topics.iter().filter_map(|(name, size)| {
-            let config = facts.configs.get(name)?;
-            let limit = config.size_limit?;
-            // Retention deletes only whole segments, and never keeps less than its limit.
-            let has_old_segment = size.largest_replica_bytes / 2 >= config.segment_bytes;
-            let frees_space = has_old_segment
-                && (limit == SizeLimit::Retention || can_offload(&facts.cluster, id));
-            (size.bytes / 2 >= bytes_min && frees_space).then_some((name, size, limit))
-        });
-        topics.max_by_key(|(_, size, _)| size.bytes)
-    });
-    let Some((topic, size, limit)) = largest else { return Finding::new(kind, text, remedy) };
-    let (action, key) = match limit {
-        SizeLimit::Retention => ("delete", "retention.bytes"),
-        SizeLimit::LocalRetention => ("delete the local copy of", "local.retention.bytes"),
-    };
-    let remedy = format!(
-        "{remedy}. Or {action} the older half of topic {topic}, which takes {} on that disk",
-        bytes(size.bytes)
-    );
-    let flags = format!("-c {key}={}", size.largest_replica_bytes / 2);
-    Finding::new(kind, text, remedy).with_command(alter_command(&[topic], &flags))
-}
-
-/// Returns whether a lower local retention would free space on this node's disk.
-fn can_offload(cluster: &ClusterFacts, id: i32) -> bool {
-    let report = cluster.nodes.get(&id).and_then(|node| node.report.as_ref());
-    report.is_none_or(|report| {
-        let fails = |kind| matches!(kind, Kind::NoRemoteStore | Kind::RemoteStoreFailing);
-        !report.is_store_on_data_disk && !report.problems.iter().any(|it| fails(it.kind))
-    })
 }
 
 /// Compares each clock with the median of all, this machine's included.

@@ -2,9 +2,10 @@
 
 use serde_json::json;
 use tidelog_protocol::extensions::{
+    disk_users::{DiskUser, Relief},
     mirror::{Difference, MirrorProblem, MirrorProblemKind},
     node_report::{NodeProblem, NodeReport},
-    problem_facts::ProblemFacts,
+    problem_facts::{FutureDate, ProblemFacts},
     problem_kinds::ProblemKind as Kind,
 };
 use tidelog_types::Offset;
@@ -182,6 +183,69 @@ fn retention_is_suggested_only_where_it_frees_the_disk() {
     ]);
 }
 
+/// Lets the node report topic `t` with this relief, and a larger topic that only a trim relieves.
+fn report_relief(facts: &mut StatusFacts, relief: Relief) {
+    fill_disk(facts, 49, 800);
+    let user = |topic: &str, bytes, relief| DiskUser { topic: topic.to_owned(), bytes, relief };
+    let users = vec![user("-large", 600, Relief::Trim), user("t", 300, relief)];
+    facts.cluster.report_mut(2).disk_users = Some(users);
+}
+
+fn report_future_date(facts: &mut StatusFacts) {
+    let topic = "t".to_owned();
+    let date = FutureDate {
+        topic,
+        partition: 3,
+        date_ms: 4_086_000_000_000,
+        trim_offset: 17,
+        have_expired: true,
+    };
+    let mut problem = Kind::RetentionBlocked.with_detail("DETAIL");
+    problem.facts.future_date = Some(Box::new(date));
+    facts.cluster.report_mut(1).problems.push(problem);
+}
+
+#[test]
+fn a_full_disk_gets_the_remedy_that_destroys_least() {
+    const LIMIT: Relief = Relief::Limit { is_local: false, limit: 150, freed_bytes: 100 };
+    const COMPACTION: Relief = Relief::Compaction { uncompacted_bytes: 200 };
+    check(&[
+        (
+            |it| report_relief(it, LIMIT),
+            "disk_almost_full",
+            &["frees 100 B of its 300 B", "$ tidelog topic alter t -c retention.bytes=150\n"],
+        ),
+        (|it| report_relief(it, COMPACTION), "disk_almost_full", &["compacts topic t", "$ none"]),
+        (
+            |it| report_relief(it, Relief::NoCompactionLag { uncompacted_bytes: 200 }),
+            "disk_almost_full",
+            &["$ tidelog topic alter t -c min.compaction.lag.ms=0\n"],
+        ),
+        (
+            |it| {
+                report_relief(it, COMPACTION);
+                it.cluster.add_problem(2, Kind::CompactionBehind);
+            },
+            "disk_almost_full (compaction_behind)",
+            &[
+                "delete ALL records of topic -large",
+                "$ tidelog topic trim --before end -- -large\n",
+            ],
+        ),
+        (
+            |it| {
+                report_relief(it, LIMIT);
+                report_future_date(it);
+            },
+            "disk_almost_full (retention_blocked)",
+            &[
+                "stopped its retention\n$ none",
+                "$ tidelog topic trim t --partition 3 --before 17\n",
+            ],
+        ),
+    ]);
+}
+
 fn fill_disk_with_tiered_topic(facts: &mut StatusFacts) {
     fill_disk(facts, 49, 800);
     facts.configs.values_mut().for_each(|it| it.size_limit = Some(SizeLimit::LocalRetention));
@@ -201,7 +265,7 @@ fn a_full_disk_never_suggests_deleting_the_history_of_a_tiered_topic() {
                 it.cluster.add_problem(2, Kind::RemoteStoreFailing);
             },
             "disk_almost_full remote_store_failing",
-            &["programs from it\n$ none"],
+            &["which topics you could delete\n$ none"],
         ),
         (
             |it| {
@@ -209,7 +273,7 @@ fn a_full_disk_never_suggests_deleting_the_history_of_a_tiered_topic() {
                 it.cluster.report_mut(2).is_store_on_data_disk = true;
             },
             "disk_almost_full (remote_store_on_data_disk)",
-            &["programs from it\n$ none", "in the data directory of broker 2"],
+            &["which topics you could delete\n$ none", "in the data directory of broker 2"],
         ),
     ]);
 }

@@ -10,6 +10,7 @@ use tidelog_protocol::extensions::{
 };
 use tidelog_security::sasl::TokenGap;
 use tidelog_types::{BrokerId, TopicIdPartition, acl::Resource, recorded_loss::LossKind};
+use tidelog_wal::StorageError;
 
 use super::node_limits::NodeLimit;
 use crate::{
@@ -21,8 +22,6 @@ use crate::{
 
 /// The not-ready reason for a disk that hangs without returning an error.
 pub const DISK_HANGS: &str = "a write to the metadata log is overdue: the disk hangs or is full";
-/// How long a partition may be due for compaction before the node reports that.
-const COMPACTION_DELAY_MAX: Duration = Duration::from_hours(1);
 
 /// The part of a node's report that comes from the process around the broker.
 pub struct ProcessInfo {
@@ -52,7 +51,10 @@ impl Broker {
     #[must_use]
     pub fn unready_problem(&self) -> Option<NodeProblem> {
         if let Some(error) = self.wal.append_error() {
-            return Some(Kind::DiskFull.with_detail(error.to_string()));
+            let mut problem = Kind::DiskFull.with_detail(error.to_string());
+            problem.facts.is_out_of_inodes =
+                matches!(error, StorageError::DiskFull { is_out_of_inodes: true, .. });
+            return Some(problem);
         }
         if self.raft.status().is_sync_overdue {
             return Some(Kind::DiskHangs.with_detail(DISK_HANGS));
@@ -81,6 +83,7 @@ impl Broker {
         let unreplicated = self.replicas.describe_unreplicated(&is_visible);
         problems.extend(unreplicated.map(|it| Kind::FollowersBehind.with_detail(it)));
         problems.extend(self.paused_moves(&image));
+        problems.extend(self.blocked_retention(&image, &is_visible));
         problems.extend(self.group_problems(context));
         NodeReport {
             node_id: self.identity.node_id,
@@ -90,6 +93,7 @@ impl Broker {
             voters: self.voter_ids(&image),
             problems,
             has_unreplicated_writes: self.replicas.has_unreplicated(),
+            disk_users: Some(self.disk_users(&is_visible)),
             peer_tls: self.peer_tls(),
             stalled_groups,
             reassignment_idle: self.reassignment_idle(&image),
@@ -184,7 +188,7 @@ impl Broker {
             problems.push(Kind::SlowFollower.with_detail(detail));
         }
         problems.extend(self.slow_disk().into_iter().chain(self.unsynced_writes()));
-        problems.extend(self.replaying().into_iter().chain(self.compaction_behind()));
+        problems.extend(self.replaying().into_iter().chain(self.compaction_behind(is_visible)));
         if self.has_authorizer() && self.metrics.authorizer.observing.get() == 1 {
             problems.push(Kind::AclsNotEnforced.with_detail("authorizer.mode is observe"));
         }
@@ -239,13 +243,6 @@ impl Broker {
              so it could not take them over at once"
         );
         (count > 0).then(|| Kind::CoordinatorReplaying.with_detail(detail))
-    }
-
-    fn compaction_behind(&self) -> Option<NodeProblem> {
-        let delay = Some(self.wal.compaction_delay()).filter(|it| *it >= COMPACTION_DELAY_MAX)?;
-        let minutes = delay.as_secs() / 60;
-        let detail = format!("a partition has been due for compaction for {minutes} minutes");
-        Some(Kind::CompactionBehind.with_detail(detail))
     }
 
     fn unsynced_writes(&self) -> Option<NodeProblem> {

@@ -85,6 +85,10 @@ pub(crate) struct Publisher {
     pub(super) image: Arc<MetadataImage>,
     /// The topic defaults according to `image`.
     topic_defaults: TopicSettings,
+    /// Whether `log.segment.bytes` is set, according to `image`.
+    has_segment_size: bool,
+    /// The size of the data directory's disk at the start.
+    disk_bytes: Option<u64>,
     /// This broker's dynamic settings according to `image`.
     overrides: DynamicOverrides,
     is_registered: bool,
@@ -99,6 +103,8 @@ impl Publisher {
         parts.replicas.configure(&parts.settings.broker);
         Publisher {
             topic_defaults: topic_defaults(&parts.settings),
+            has_segment_size: parts.settings.is_explicit("log.segment.bytes"),
+            disk_bytes: parts.wal.disk_bytes().0,
             parts,
             me: registration.broker_id,
             incarnation_id: registration.incarnation_id,
@@ -253,7 +259,11 @@ impl Publisher {
         self.parts.replicas.configure(&settings.broker);
         let is_other_minimum = before.min_insync() != self.overrides.min_insync();
         let before = mem::replace(&mut self.topic_defaults, topic_defaults(&settings));
-        before != self.topic_defaults || is_other_minimum
+        let had_segment_size =
+            mem::replace(&mut self.has_segment_size, settings.is_explicit("log.segment.bytes"));
+        before != self.topic_defaults
+            || is_other_minimum
+            || had_segment_size != self.has_segment_size
     }
 
     /// Applies `cluster.plaintext.allowed`. Only for a registered broker: an image that is replayed
@@ -389,6 +399,10 @@ impl Publisher {
             settings.local_retention_ms =
                 if is_uploaded { settings.effective_local_retention_ms() } else { -1 };
             settings.retention_ms = -1;
+        }
+        let mut overrides = self.image.configs().topic(topic.name());
+        if !self.has_segment_size && overrides.all(|(key, _)| key != "segment.bytes") {
+            settings.segment_bytes = settings.fitted_segment_bytes(self.disk_bytes);
         }
         let min_insync =
             self.image.configs().min_insync(topic.name(), settings.min_insync_replicas);

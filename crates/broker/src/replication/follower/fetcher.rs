@@ -13,7 +13,7 @@ use std::{
 };
 
 use tidelog_base::Backoff;
-use tidelog_peers::{Request, Response, RpcError};
+use tidelog_peers::{OffsetsQuery, Request, Response, RpcError};
 use tidelog_replica::{LeaderLogCheck, LeaderLogVerdict};
 use tidelog_types::{
     BrokerEpoch, ErrorCode, TopicIdPartition,
@@ -44,6 +44,8 @@ use crate::{
 pub(crate) const MAX_WAIT: Duration = Duration::from_millis(500);
 /// The timeout for a fetch response, in addition to the leader's wait.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for the leader's log start offsets. No fetch begins meanwhile.
+const LOG_STARTS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The response size limit after an idle period, in bytes. It doubles while responses are full.
 const WINDOW_MIN: usize = 64 << 10;
 /// Backoff for a partition whose leader epoch is ahead of the published metadata.
@@ -140,6 +142,9 @@ pub(crate) async fn run_fetcher(
         if let Err(lost) = fetcher.step().await {
             fetcher.reset_session();
             debug!(leader = %assignment.leader, %lost, "restarting the replica fetch session");
+            if matches!(lost, SessionFailure::Storage(StorageError::DiskFull { .. })) {
+                fetcher.follow_log_starts().await;
+            }
             let retry_at = Instant::now() + fetcher.session_backoff.delay();
             tokio::select! {
                 biased;
@@ -228,6 +233,28 @@ impl Fetcher {
             Ok(Ok(other)) => Err(SessionFailure::Other(format!("{other:?}"))),
             Ok(Err(error)) => Err(error.into()),
             Err(error) => Err(SessionFailure::Other(error.to_string())),
+        }
+    }
+
+    /// Adopts the leader's log start offsets without a fetch. So a trim or the leader's retention
+    /// also frees a disk that is too full for fetched records.
+    async fn follow_log_starts(&self) {
+        let mut followed = Vec::new();
+        let mut queries = Vec::new();
+        for PartitionFetchState { partition, .. } in self.partitions.values() {
+            let Some(position) = partition.position() else { continue };
+            followed.push((partition, position.leader_epoch));
+            queries.push(OffsetsQuery { id: position.id, search_from: None });
+        }
+        let deadline = Instant::now() + LOG_STARTS_TIMEOUT;
+        let peers = &self.context.cluster.peers;
+        let response = peers.send(self.assignment.leader, Request::LogOffsets(queries), deadline);
+        // The next failed session repeats the request.
+        let Ok(Response::LogOffsets(results)) = response.await else { return };
+        for ((partition, leader_epoch), offsets) in followed.into_iter().zip(results) {
+            if let Some(offsets) = offsets {
+                partition.follow_log_start(leader_epoch, offsets.log_start_offset);
+            }
         }
     }
 

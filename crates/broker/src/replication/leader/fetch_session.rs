@@ -100,8 +100,8 @@ pub(crate) struct SessionPartitions {
 pub(crate) struct SessionPartition {
     pub partition: Arc<Partition>,
     pub position: FetchPosition,
-    /// The high watermark and log start offset that were last sent to the follower.
-    pub sent_offsets: Option<(Offset, Offset)>,
+    /// The high watermark, log start offset and lowest end of a replica that were last sent.
+    pub sent_offsets: Option<(Offset, Offset, Offset)>,
     watch: Option<Watch>,
     disk_read: Option<Box<DiskRead>>,
     is_queued: bool,
@@ -279,7 +279,7 @@ impl SessionGuard {
             self.remove(id);
         } else if read.is_behind {
             self.partitions.enqueue(slot);
-        } else if read.has_uncommitted && !mem::replace(&mut state.has_stale_offsets, true) {
+        } else if read.may_offsets_rise && !mem::replace(&mut state.has_stale_offsets, true) {
             self.partitions.stale_offsets.push(slot);
         }
         Some(read)

@@ -21,8 +21,8 @@ pub(crate) struct FollowerRead {
     pub bytes: usize,
     /// Whether more records are available immediately.
     pub is_behind: bool,
-    /// Whether the high watermark is about to rise, because some records are not committed yet.
-    pub has_uncommitted: bool,
+    /// Whether the offsets that the follower needs may rise without an append.
+    pub may_offsets_rise: bool,
     /// Whether the partition leaves the session, because this broker doesn't lead it or can't read
     /// it.
     pub leaves: bool,
@@ -36,7 +36,7 @@ impl FollowerRead {
     /// Returns a result that removes the partition from the session.
     fn last(outcome: FetchOutcome) -> FollowerRead {
         let outcome = Some(outcome);
-        FollowerRead { outcome, bytes: 0, is_behind: false, has_uncommitted: false, leaves: true }
+        FollowerRead { outcome, bytes: 0, is_behind: false, may_offsets_rise: false, leaves: true }
     }
 }
 
@@ -150,7 +150,7 @@ fn advance(
     };
     let bytes = batches.iter().map(Bytes::len).sum();
     state.position.fetch_offset = next;
-    let offsets = (high_watermark, log_start_offset);
+    let offsets = (high_watermark, log_start_offset, min_replica_offset);
     let has_changed = bytes > 0 || state.sent_offsets != Some(offsets);
     state.sent_offsets = Some(offsets);
     let outcome = has_changed.then_some(FetchOutcome::Records {
@@ -160,8 +160,10 @@ fn advance(
         batches,
     });
     let is_behind = bytes > 0 && state.position.fetch_offset < log_end_offset;
-    let has_uncommitted = high_watermark < log_end_offset;
-    FollowerRead { outcome, bytes, is_behind, has_uncommitted, leaves: false }
+    // A follower keeps its tombstones until it learns that every replica has them.
+    let may_offsets_rise = high_watermark < log_end_offset
+        || (min_replica_offset < log_end_offset && state.partition.log().is_compacted());
+    FollowerRead { outcome, bytes, is_behind, may_offsets_rise, leaves: false }
 }
 
 /// Concatenates the batches into one buffer.

@@ -187,6 +187,10 @@ impl FileSystem for HeldFileSystem {
     fn total_bytes(&self, path: &Path) -> io::Result<u64> {
         StdFileSystem.total_bytes(path)
     }
+
+    fn is_out_of_inodes(&self, path: &Path) -> bool {
+        StdFileSystem.is_out_of_inodes(path)
+    }
 }
 
 impl HeldWrites {

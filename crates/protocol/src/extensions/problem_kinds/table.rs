@@ -131,12 +131,16 @@ problem_kinds! {
     /// The node could not take over some groups or transactions at once yet.
     CoordinatorReplaying: row("coordinator_replaying", Warning).code(82).list(Skippable).exported()
         .remedy("wait before you stop another node"),
-    /// A partition has been due for compaction for a long time.
+    /// A partition has been due for compaction for a long time, or its passes keep failing.
     CompactionBehind: row("compaction_behind", Warning).code(83).list(Skippable).exported()
         .alert("CompactionBehind")
-        .remedy("check the node's free disk space, and raise \
-            log.cleaner.io.max.bytes.per.second and log.cleaner.dedupe.buffer.size, or move \
-            compacted partitions to other nodes"),
+        .remedy("remove that cause. A cleaner that is too slow needs a higher \
+            log.cleaner.io.max.bytes.per.second or log.cleaner.dedupe.buffer.size, or fewer \
+            compacted partitions on its node"),
+    /// A record with a future date keeps `retention.ms` from deleting expired records.
+    RetentionBlocked: row("retention_blocked", Warning).code(101).list(Skippable)
+        .test("a_future_date_fills_the_disks_until_the_printed_trims_are_run")
+        .remedy("if that date is wrong, correct the producer, and trim the partition"),
     /// The volume of `wal.dir` has no room for `wal.max.bytes`.
     WalDiskTooSmall: row("wal_disk_too_small", Problem).code(22).exported().alert("NodeProblem")
         .remedy("grow that disk, remove files of other programs from it, or lower wal.max.bytes"),

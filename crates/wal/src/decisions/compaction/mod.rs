@@ -2,6 +2,8 @@
 
 pub(crate) mod offset_map;
 pub(crate) mod record_filter;
+pub(crate) mod room;
+pub(crate) mod schedule;
 pub(crate) mod segment_selection;
 pub(crate) mod throttle;
 pub(crate) mod transactions;

@@ -52,9 +52,9 @@ impl DirtyRange {
     }
 }
 
-/// Returns the log's dirty, cleanable range, or `None` if there is none. `segments` includes the
-/// active segment.
-pub(crate) fn dirty_range(
+/// Returns the dirty range of the log's cleanable segments, or `None` if there are none. The range
+/// is empty if they are all compacted. `segments` includes the active segment.
+pub(crate) fn cleanable_range(
     segments: &[SegmentInfo],
     bounds: &CleanableBounds,
     limits: &CompactionConfig,
@@ -74,9 +74,7 @@ pub(crate) fn dirty_range(
     };
     let cleanable: Vec<&SegmentInfo> = segments.iter().take_while(is_cleanable).collect();
     let upper = cleanable.last()?.end;
-    if upper <= from {
-        return None;
-    }
+    let from = from.min(upper);
     let bytes = |is_dirty: bool| -> u64 {
         let of_kind = cleanable.iter().filter(|segment| (segment.end > from) == is_dirty);
         of_kind.map(|segment| segment.bytes).sum()
@@ -85,9 +83,14 @@ pub(crate) fn dirty_range(
     let oldest_ms = cleanable.iter().find(|segment| segment.end > from).and_then(|p| p.first_ms);
     let is_overdue =
         oldest_ms.is_some_and(|oldest_ms| now_ms.saturating_sub(oldest_ms) > limits.max_lag_ms);
-    assert!(from < upper, "the dirty offset range to compact, {from}..{upper}, is empty");
     let ratio = dirty as f64 / (clean + dirty).max(1) as f64;
     Some(DirtyRange { from, upper, bytes: dirty, ratio, is_overdue })
+}
+
+/// Returns the size of the segments that have records from `clean_below` on.
+pub(crate) fn uncompacted_bytes(segments: &[SegmentInfo], clean_below: Offset) -> u64 {
+    let uncompacted = segments.iter().filter(|segment| segment.end > clean_below);
+    uncompacted.map(|segment| segment.bytes).sum()
 }
 
 /// Groups adjacent segments that start below `end`, so that each group fits in one segment.
@@ -125,6 +128,15 @@ mod tests {
     use super::*;
 
     const NOW_MS: i64 = 1_000_000;
+
+    fn dirty_range(
+        segments: &[SegmentInfo],
+        bounds: &CleanableBounds,
+        limits: &CompactionConfig,
+        now_ms: i64,
+    ) -> Option<DirtyRange> {
+        cleanable_range(segments, bounds, limits, now_ms).filter(|range| range.from < range.upper)
+    }
 
     const LIMITS: CompactionConfig = CompactionConfig {
         min_dirty_ratio: 0.5,

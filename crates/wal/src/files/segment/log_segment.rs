@@ -71,8 +71,7 @@ pub(crate) struct Segment {
     /// The furthest position that a large read has reached.
     scanned_to: AtomicU64,
     verified: Mutex<VerifiedRanges>,
-    /// Whether any part of the file was handed to `sendfile`.
-    was_sent: AtomicBool,
+    is_reuse_forbidden: AtomicBool,
     /// The unreadable blocks of the log file.
     pub(super) unreadable: UnreadableBlocks,
     /// The unreadable blocks of the index file.
@@ -183,7 +182,7 @@ impl Segment {
             appended_timestamp_ms: OnceLock::new(),
             scanned_to: AtomicU64::new(0),
             verified: Mutex::default(),
-            was_sent: AtomicBool::new(false),
+            is_reuse_forbidden: AtomicBool::new(false),
             unreadable: UnreadableBlocks::default(),
             unreadable_index: UnreadableBlocks::default(),
             early: OnceLock::new(),
@@ -455,15 +454,15 @@ impl Segment {
         self.has_holes.store(true, Ordering::Relaxed);
     }
 
-    /// Records that part of the file was handed to `sendfile`.
-    pub(crate) fn mark_sent(&self) {
-        self.was_sent.store(true, Ordering::Relaxed);
+    /// Rules out the file's reuse: `sendfile` has had a part of it, or its stale bytes must go.
+    pub(crate) fn forbid_reuse(&self) {
+        self.is_reuse_forbidden.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether the segment's file may be recycled after deletion. A file handed to
     /// `sendfile` may not, because its pages stay in flight for as long as a client delays reading.
     pub(crate) fn is_reusable(&self) -> bool {
-        !self.was_sent.load(Ordering::Relaxed) && !self.unreadable.has_any()
+        !self.is_reuse_forbidden.load(Ordering::Relaxed) && !self.unreadable.has_any()
     }
 
     /// Returns whether the batches in a byte range were verified while in the page cache.

@@ -253,7 +253,7 @@ impl Segments {
     }
 
     /// Closes the last segment, so that it can be compacted. The next append rolls a new one. A
-    /// truncation or a restart reopens it.
+    /// restart reopens it, and so does a truncation of its batches.
     ///
     /// # Errors
     /// See [`SegmentError`].

@@ -1,13 +1,6 @@
 //! Opens, truncates, resets and deletes a partition's segments.
 
-use std::{
-    collections::BTreeSet,
-    io,
-    ops::Range,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, io, ops::Range, path::Path, sync::Arc, time::Duration};
 
 use tidelog_journal::{env::OpenMode, error::Fatal};
 use tidelog_types::Offset;
@@ -193,7 +186,9 @@ impl Segments {
         // Block appends to the last segment until its new end is known, in case this call fails
         // midway.
         self.must_roll = true;
-        view.sealed_below = Offset::ZERO;
+        if to < view.sealed_below {
+            view.sealed_below = Offset::ZERO;
+        }
         while let Some(last) = view.segments.pop_if(|segment| segment.base >= to) {
             self.reader.set_end(last.base);
             self.unlink(&last)?;
@@ -203,7 +198,7 @@ impl Segments {
             last.close_descriptors(&self.files);
             let truncated = self.truncate_segment(last, to, to)?;
             self.sync()?;
-            self.must_roll = !truncated.can_append;
+            self.must_roll = !truncated.can_append || last.base < view.sealed_below;
         } else {
             self.must_roll = false;
         }
@@ -279,14 +274,11 @@ impl Segments {
     }
 
     /// Closes the segments for reading and writing, before the partition's directory is deleted.
-    /// Returns the files that may be recycled.
-    pub(crate) fn abandon(self) -> Vec<PathBuf> {
+    pub(crate) fn abandon(self) {
         let mut view = self.reader.view_mut();
         view.is_removed = true;
         let segments = std::mem::take(&mut view.segments);
         segments.iter().for_each(|segment| segment.close_descriptors(&self.files));
-        let reusable = segments.iter().filter(|segment| segment.is_reusable());
-        reusable.map(|segment| segment.log.clone()).collect()
     }
 
     /// Returns each segment's end offset, size and age, oldest first. Reads the disk lazily, and

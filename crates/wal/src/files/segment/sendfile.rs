@@ -117,7 +117,7 @@ impl SegmentReader {
         }
         let file = self.files().read(segment.log_id, &segment.log).ok()?;
         let bytes = self.files().send(&*file, start, len)?;
-        segment.mark_sent();
+        segment.forbid_reuse();
         Some((bytes, next))
     }
 }

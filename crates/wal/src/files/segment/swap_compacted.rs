@@ -414,7 +414,7 @@ impl Segments {
             "the compacted segment is not at index {index} of the log's segment list"
         );
         if !swap.segment.is_reusable() {
-            named.mark_sent();
+            named.forbid_reuse();
         }
         swap.segment.close_descriptors(&self.files);
         view.segments[index] = Arc::new(named);

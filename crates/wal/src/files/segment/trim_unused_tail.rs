@@ -59,11 +59,18 @@ impl Segments {
         }
     }
 
-    /// Queues the active segment's file for trimming too, because the disk is full.
+    /// Queues the active segment's file for trimming too.
     pub(crate) fn trim_last(&mut self) {
         if let Some(last) = self.last().filter(|last| self.may_be_oversized(last)) {
             self.trim_if_end_known(last);
         }
+    }
+
+    /// Queues every oversized file for trimming, because its stale bytes are deleted records. One
+    /// that retention drops before that must not carry them into another segment.
+    pub(crate) fn trim_for_erasure(&mut self) {
+        self.trim_last();
+        self.untrimmed.iter().for_each(|segment| segment.forbid_reuse());
     }
 
     /// Queues the last segment for trimming, unless damage makes its end uncertain.
@@ -165,10 +172,14 @@ pub(super) fn damaged_tail_start(damaged: &[Range<Offset>], base: Offset, end: O
 }
 
 /// Returns whether WAL frames may need the bytes after a segment's batches, so that its file cannot
-/// be trimmed yet.
+/// be trimmed yet (crash rule 46).
 fn is_trim_blocked(segment: &Arc<Segment>) -> bool {
     let bytes = segment.known_extent().bytes();
-    segment
+    let is_blocked = segment
         .early()
-        .is_some_and(|file| file.is_pinned() && (!file.is_done() || file.filled() > bytes))
+        .is_some_and(|file| file.is_pinned() && (!file.is_done() || file.filled() > bytes));
+    // Tests can plant a bug by disabling this crash rule.
+    #[cfg(test)]
+    let is_blocked = crate::tests::planted_bugs::is_trim_blocked(is_blocked);
+    is_blocked
 }

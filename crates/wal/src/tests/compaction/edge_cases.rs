@@ -87,27 +87,6 @@ fn empty_batches_are_returned_together_with_the_following_records() {
     assert!(bytes <= 1 << 20, "no more than was asked for");
 }
 
-#[test]
-fn compaction_does_not_fill_a_nearly_full_disk() {
-    let mut world = World::new(3);
-    world.open().unwrap();
-    (0..60).for_each(|_| world.append(false).unwrap());
-    let Some((node, ..)) = world.node.as_mut() else { unreachable!() };
-    node.spill().unwrap();
-    world.mem.set_capacity(u64::MAX - 1);
-    let used = u64::MAX - 1 - world.mem.free_bytes(std::path::Path::new("")).unwrap();
-    let spare = 2 * small_config().file_bytes;
-    world.mem.set_capacity(used + spare);
-    world.compact().unwrap();
-    assert_eq!(world.passes(), 0, "what is spare is the producers'");
-    let read = |world: &World| metrics_of(world).cleaner_read_bytes.get();
-    assert_eq!(read(&world), 0, "no key is learned in vain");
-    world.mem.set_capacity(u64::MAX);
-    world.compact().unwrap();
-    assert!(world.passes() > 0 && read(&world) > 0);
-    world.check(true).unwrap();
-}
-
 /// Deletes the indexes of compacted segments, so that they are rebuilt from log files with holes.
 fn rebuild_compacted_indexes(are_holes_checkpointed: bool) -> CheckResult {
     let mut world = World::new(3);
@@ -148,7 +127,7 @@ fn holes_recorded_in_the_checkpoint_are_not_damage() {
 }
 
 /// Appends a one-record batch, always with the same key, and spills only when the WAL requires it.
-fn write(world: &mut World, timestamp_ms: i64) {
+pub(super) fn write(world: &mut World, timestamp_ms: i64) {
     let Some((node, log, ..)) = world.node.as_mut() else { unreachable!() };
     let mut record = [7; RECORD_BYTES];
     record[..6].copy_from_slice(&[0, 0, 0, 0, 1, 1]);
@@ -166,7 +145,7 @@ fn write(world: &mut World, timestamp_ms: i64) {
 
 /// Runs one compaction scan at `now_ms`, and steps the cleaner and the spill thread until they are
 /// idle.
-fn run_cleaner(world: &mut World, now_ms: i64) {
+pub(super) fn run_cleaner(world: &mut World, now_ms: i64) {
     let Some((node, _, _, cleaner)) = world.node.as_mut() else { unreachable!() };
     node.wal.run_compaction(CompactionTime::at(now_ms));
     let started = Instant::now();

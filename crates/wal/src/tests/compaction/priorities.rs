@@ -8,7 +8,9 @@ fn dirty_log(node: &mut Node, partition: i32, segments: i64, is_internal: bool) 
     let settings = LogSettings { segment_bytes: 1, is_internal, ..settings(ALWAYS) };
     let log = node.wal.open_log(id(partition), settings, observer.clone()).unwrap();
     for offset in (0..segments).map(Offset) {
-        let entry = with_records(offset, 1, vec![0; RECORD_BYTES]);
+        let mut record = vec![0; RECORD_BYTES];
+        record[5] = 1; // no tombstone
+        let entry = with_records(offset, 1, record);
         let mut reservation = node.wal.try_reserve(entry.memory_bytes()).unwrap().unwrap();
         log.append(EPOCH, [entry], &mut reservation).unwrap();
         while node.steppers.preallocator.step().unwrap() == Step::Worked {}
@@ -39,10 +41,10 @@ fn an_internal_topic_goes_first_and_interrupts_a_long_pass_at_any_step() {
             assert_ne!(step(&mut node), Step::Idle);
         }
         assert!(!is_clean(&large), "after {earlier_steps} steps");
-        let hours = node.wal.compaction_delay().as_secs() / 3600;
+        let hours = node.wal.compaction_backlog().map_or(0, |it| it.delay.as_secs() / 3600);
         assert_eq!(hours, if earlier_steps == 0 { 0 } else { 2 });
         while step(&mut node) != Step::Idle {}
-        assert!(is_clean(&large) && node.wal.compaction_delay().is_zero());
+        assert!(is_clean(&large) && node.wal.compaction_backlog().is_none());
         assert_eq!(node.wal.shared().metrics.cleaner_removed_records.get(), 8 + 1);
     }
 }

@@ -78,7 +78,9 @@ pub(super) fn removal(machine: &Machine) {
     old.trim(Offset::ZERO); // spills the log
 
     let repairer = old.clone();
+    let wal = machine.wal.clone();
     let threads = [
+        spawn(move || wal.run_erasure()),
         spawn_compaction(machine),
         spawn(move || repairer.repair()),
         spawn_reader(&old),
@@ -129,10 +131,11 @@ pub(super) fn trim(machine: &Machine) {
     machine.wait_until_tidy();
 }
 
-/// The disk fills up and gets room again, while the writer, the preallocator and the remover work,
-/// or while the WAL closes.
+/// The disk fills up and gets room again, while the writer, the preallocator, the remover and the
+/// cleaner work, or while the WAL closes.
 pub(super) fn full_disk(machine: &Machine) {
-    let producer = machine.open_log(0, LogSettings::default());
+    let compaction = (random_below(2) == 0).then_some(ALWAYS);
+    let producer = machine.open_log(0, LogSettings { compaction, ..LogSettings::default() });
     let removed = machine.open_log(1, LogSettings::default());
     removed.produce(4);
     // No thread is notified when the disk has room again.
@@ -142,7 +145,8 @@ pub(super) fn full_disk(machine: &Machine) {
     let used_bytes: u64 = disk.files().iter().map(file_bytes).sum();
     disk.set_capacity(used_bytes + random_below(8192));
     let remover = removed.clone();
-    let threads = [spawn(move || remover.remove()), spawn_reader(&producer)];
+    let threads =
+        [spawn(move || remover.remove()), spawn_reader(&producer), spawn_compaction(machine)];
     for _ in 0..12 {
         match producer.append() {
             Ok(()) => random_delay(),

@@ -39,6 +39,9 @@ impl World {
     pub(super) fn step(&mut self) -> Result<(), StopReason> {
         let index = self.random.below(PARTITIONS as u64) as usize;
         self.toggle_resource_limit();
+        if self.has_erasures && self.random.percent(10) {
+            self.node().wal.run_erasure();
+        }
         if self.config.early_bytes_min < u64::MAX && self.random.percent(30) {
             let _ = self.node().steppers.preallocator.step()?;
         }

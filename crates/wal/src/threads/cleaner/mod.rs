@@ -4,11 +4,12 @@
 //! Coordinators replay the internal topics, so those go first. They also interrupt a run, which may
 //! take hours.
 
+mod due_logs;
 mod pass;
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    io,
+    mem,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -19,41 +20,33 @@ use tidelog_journal::{
 };
 use tidelog_types::{Offset, TopicIdPartition};
 
+use self::{
+    due_logs::sealed_end,
+    pass::{CleanerPass, PassContext, PassError, PassProgress, WaitingTombstones},
+};
 use crate::{
     common::{
-        compaction::{BatchRewriter, CleanerConfig, CompactionConfig, CompactionTime},
+        compaction::{BatchRewriter, CleanerConfig, CompactionTime},
         config::WalConfig,
         metrics::WalMetrics,
-        paths::partition_dir,
     },
-    decisions::compaction::{
-        offset_map::OffsetMap,
-        segment_selection::{CleanableBounds, dirty_range},
-        throttle::Throttle,
-    },
-    files::{
-        file_cache::FileCache,
-        segment::{SegmentInfo, roll_tracker},
-    },
+    decisions::compaction::{offset_map::OffsetMap, schedule::LogSchedule, throttle::Throttle},
+    files::file_cache::FileCache,
     shared::{
         abort_reader::AbortReader,
+        cleanup_reports::{BacklogCause, CleanupReports, CompactionBacklog},
         damage_report::DamageReports,
         disk_load::DiskLoad,
         disk_space::DiskSpace,
         log::LogInner,
         log_table::LogTable,
         mailbox::{Mailbox, Sender},
-        requests::{CleanerRequests, SpillRequests},
+        requests::{CleanerRequests, RemoverRequests, SpillRequests},
         shutdown::Shutdown,
         write_queue::WriteQueue,
     },
-    sync,
-    threads::{
-        Step,
-        cleaner::pass::{
-            CleanerPass, DirtyLog, PassContext, PassError, PassProgress, WaitingTombstones,
-        },
-    },
+    sync::{self, lock},
+    threads::Step,
 };
 
 /// The most memory for the offset map of a pass that interrupts another, which keeps its own.
@@ -73,7 +66,9 @@ pub(crate) struct CleanerParts {
     pub(crate) damage: Arc<DamageReports>,
     pub(crate) aborts: AbortReader,
     pub(crate) shutdown: Arc<Shutdown>,
+    pub(crate) reports: Arc<CleanupReports>,
     pub(crate) mailbox: Mailbox<CleanerRequests>,
+    pub(crate) remover: Sender<RemoverRequests>,
     pub(crate) spill: Sender<SpillRequests>,
 }
 
@@ -101,6 +96,13 @@ pub(crate) struct Cleaner {
     uncleanable: BTreeMap<TopicIdPartition, u64>,
     /// Logs whose last pass retained tombstones because a replica had not fetched them.
     waiting: BTreeMap<TopicIdPartition, WaitingTombstones>,
+    schedules: BTreeMap<TopicIdPartition, LogSchedule>,
+    /// The due logs whose passes keep failing.
+    failing: BTreeMap<TopicIdPartition, BacklogCause>,
+    /// The disk's free space at the last scan, or 0 if it was full.
+    free_bytes: u64,
+    /// Whether a pass waits for the remover to release space.
+    awaits_space: bool,
 }
 
 /// One compaction run: the logs that a scan found to be due, and the pass in progress.
@@ -113,6 +115,14 @@ struct CleanerRun {
     due: VecDeque<Arc<LogInner>>,
     pass: Option<CleanerPass>,
     /// The logs whose active segment the spill thread is to seal, with their earlier sealed end.
+    sealing: Vec<(TopicIdPartition, Offset)>,
+}
+
+/// What a scan of all logs has found.
+#[derive(Default)]
+struct LogScan {
+    /// The due logs, each with its dirty ratio.
+    due: Vec<(f64, Arc<LogInner>)>,
     sealing: Vec<(TopicIdPartition, Offset)>,
 }
 
@@ -147,6 +157,10 @@ impl Cleaner {
             paused: None,
             uncleanable: BTreeMap::new(),
             waiting: BTreeMap::new(),
+            schedules: BTreeMap::new(),
+            failing: BTreeMap::new(),
+            free_bytes: u64::MAX,
+            awaits_space: false,
         }
     }
 
@@ -159,7 +173,10 @@ impl Cleaner {
         self.shared.mailbox.receive(&mut self.requests);
         self.observe_load(began);
         self.on_request();
-        if self.throttle.is_throttled(began) {
+        if mem::take(&mut self.requests.is_space_released) {
+            self.awaits_space = false;
+        }
+        if self.awaits_space || self.throttle.is_throttled(began) {
             return Ok(Step::Backoff);
         }
         let run = self.run.take().or_else(|| self.begin_run()).or_else(|| self.resume_run());
@@ -207,7 +224,9 @@ impl Cleaner {
         }
         if pass.is_some_and(|pass| !pass.log.settings().is_internal) {
             let mut due = VecDeque::from(self.shared.logs.all());
-            due.retain(|log| log.settings().is_internal && self.is_due(log, time.expiry_ms));
+            due.retain(|log| {
+                log.settings().is_internal && self.find_due(log, time.expiry_ms).is_some()
+            });
             let began = sync::elapsed(self.started);
             assert!(self.interrupted.is_none(), "a compaction run was interrupted twice");
             let run = CleanerRun { time, began, due, pass: None, sealing: Vec::new() };
@@ -218,9 +237,17 @@ impl Cleaner {
     }
 
     fn export_delay(&self, time: CompactionTime) {
-        let oldest_ms = self.due_since_ms.values().min();
-        let delay_ms = oldest_ms.map_or(0, |ms| time.expiry_ms.saturating_sub(*ms).max(0));
-        self.shared.metrics.cleaner_delay.set(delay_ms / 1000);
+        let delay_ms = |since_ms: &i64| time.expiry_ms.saturating_sub(*since_ms).max(0);
+        let longest_ms = self.due_since_ms.values().map(delay_ms).max();
+        self.shared.metrics.cleaner_delay.set(longest_ms.unwrap_or(0) / 1000);
+        let due = self.due_since_ms.iter();
+        let worst = due.max_by_key(|(id, since)| (self.failing.contains_key(id), delay_ms(since)));
+        let backlog = worst.map(|(id, since_ms)| CompactionBacklog {
+            id: *id,
+            delay: Duration::from_millis(delay_ms(since_ms).unsigned_abs()),
+            cause: self.failing.get(id).cloned().unwrap_or(BacklogCause::Workload),
+        });
+        *lock(&self.shared.reports.compaction_backlog) = backlog;
     }
 
     fn handle_progress(
@@ -237,11 +264,23 @@ impl Cleaner {
                 return Ok(Step::Worked);
             }
             Ok(PassProgress::Waiting) => return Ok(Step::Backoff),
-            Ok(PassProgress::Done) => self.on_done(
-                run.pass
-                    .as_ref()
-                    .expect("a compaction pass must be in progress when it reports completion"),
-            ),
+            Ok(PassProgress::NeedsSpace) => {
+                self.awaits_space = true;
+                let requests = RemoverRequests { release_space: true, ..Default::default() };
+                self.shared.remover.send(requests);
+                return Ok(Step::Backoff);
+            }
+            Ok(PassProgress::Done) => {
+                let pass = run.pass.as_ref().expect("only a pass in progress can complete");
+                self.shared.metrics.cleaner_passes.inc();
+                self.waiting.remove(&pass.log.id);
+                self.waiting.extend(pass.expired.waiting.map(|waiting| (pass.log.id, waiting)));
+                self.on_done(pass, pass.covers_dirty_range());
+            }
+            Ok(PassProgress::NothingToRemove) => {
+                let pass = run.pass.as_ref().expect("only a pass in progress can complete");
+                self.on_done(pass, true);
+            }
             Err(PassError::Disk(DiskError::Fatal(fatal))) => return Err(fatal),
             Err(error) => self.on_failed(run, &error)?,
         }
@@ -249,13 +288,15 @@ impl Cleaner {
         Ok(Step::Worked)
     }
 
-    fn on_done(&mut self, pass: &CleanerPass) {
-        self.shared.metrics.cleaner_passes.inc();
-        if pass.covers_dirty_range() {
-            self.due_since_ms.remove(&pass.log.id);
+    fn on_done(&mut self, pass: &CleanerPass, is_caught_up: bool) {
+        let id = pass.log.id;
+        if is_caught_up {
+            self.due_since_ms.remove(&id);
         }
-        self.waiting.remove(&pass.log.id);
-        self.waiting.extend(pass.expired.waiting.map(|waiting| (pass.log.id, waiting)));
+        self.failing.remove(&id);
+        if let Some(schedule) = self.schedules.get_mut(&id) {
+            schedule.on_pass_done(pass.kept_tombstones, pass.began_ms());
+        }
     }
 
     fn on_failed(&mut self, run: &mut CleanerRun, error: &PassError) -> Result<(), Fatal> {
@@ -273,6 +314,14 @@ impl Cleaner {
                 metrics.cleaner_failures.inc();
                 let partition = partition();
                 tracing::warn!(partition, %error, "cannot compact a log now; trying again");
+                let schedule = self.schedules.get_mut(&pass.log.id);
+                if schedule.is_some_and(LogSchedule::on_pass_failed) {
+                    let cause = match error {
+                        DiskError::DiskFull { .. } => BacklogCause::NoRoom,
+                        other => BacklogCause::Failure(other.to_string()),
+                    };
+                    self.failing.insert(pass.log.id, cause);
+                }
             }
             PassError::Unreadable(error) => {
                 metrics.cleaner_failures.inc();
@@ -319,38 +368,49 @@ impl Cleaner {
         let began = sync::elapsed(self.started);
         self.prune_uncleanable();
         self.measure_tombstone_wait(time.expiry_ms);
-        let mut due: Vec<(f64, Arc<LogInner>)> = Vec::new();
-        let mut max_ratio = 0.0_f64;
-        let mut backlog = 0_u64;
-        let mut sealing = Vec::new();
-        for log in self.shared.logs.all() {
-            let Some(limits) = self.config_if_cleanable(&log) else { continue };
-            let sealed_end = sealed_end(&log);
-            let is_rolling = self.would_spill_roll(&log);
-            if self.request_seal_if_overdue(&log, &limits, time.expiry_ms) || is_rolling {
-                sealing.push((log.id, sealed_end));
-            }
-            let Some(DirtyLog { dirty, .. }) = self.check_dirty(&log, &limits, time.expiry_ms)
-            else {
-                continue;
-            };
-            max_ratio = max_ratio.max(dirty.ratio);
-            if dirty.is_due(&limits) {
-                backlog = backlog.saturating_add(dirty.bytes);
-                due.push((dirty.ratio, log));
-            }
-        }
+        let disk = &self.shared.disk_space;
+        self.free_bytes = if disk.is_data_volume_full() { 0 } else { disk.free_bytes() };
+        let LogScan { mut due, sealing } = self.scan_logs(time.expiry_ms);
         if !sealing.is_empty() {
             self.shared.spill.send(SpillRequests::of_logs(sealing.iter().map(|(id, _)| *id)));
         }
-        self.throttle.on_scan(backlog);
         due.sort_by(|(a, _), (b, _)| b.total_cmp(a));
-        self.shared.metrics.cleaner_dirty_ratio.set(max_ratio);
         due.sort_by_key(|(_, log)| !log.settings().is_internal);
-        let due: VecDeque<_> = due.into_iter().map(|(_, log)| log).collect();
+        let mut due: VecDeque<_> = due.into_iter().map(|(_, log)| log).collect();
         let since_ms = |id| (id, self.due_since_ms.get(&id).copied().unwrap_or(time.expiry_ms));
         self.due_since_ms = due.iter().map(|log| since_ms(log.id)).collect();
+        self.failing.retain(|id, _| self.due_since_ms.contains_key(id));
+        due.retain(|log| !self.schedules.get_mut(&log.id).is_some_and(LogSchedule::skips_run));
         Some(CleanerRun { time, began, due, pass: None, sealing })
+    }
+
+    fn scan_logs(&mut self, now_ms: i64) -> LogScan {
+        let mut scan = LogScan::default();
+        let mut max_ratio = 0.0_f64;
+        let mut backlog_bytes = 0_u64;
+        let earlier_schedules = mem::take(&mut self.schedules);
+        for log in self.shared.logs.all() {
+            let Some(limits) = self.config_if_cleanable(&log) else { continue };
+            let earlier = earlier_schedules.get(&log.id).copied();
+            self.schedules.insert(log.id, earlier.unwrap_or(LogSchedule::new(now_ms)));
+            let sealed_end = sealed_end(&log);
+            let survey = self.survey(&log, &limits, now_ms);
+            if self.needs_seal(&log, survey.as_ref(), &limits, now_ms) {
+                log.state().is_seal_wanted = true;
+                scan.sealing.push((log.id, sealed_end));
+            } else if self.would_spill_roll(&log) {
+                scan.sealing.push((log.id, sealed_end));
+            }
+            let Some(survey) = survey else { continue };
+            max_ratio = max_ratio.max(survey.cleanable.map_or(0.0, |dirty| dirty.ratio));
+            if let Some(due) = self.if_due(&log, survey, limits, now_ms) {
+                backlog_bytes = backlog_bytes.saturating_add(due.dirty.bytes);
+                scan.due.push((due.dirty.ratio, log));
+            }
+        }
+        self.throttle.on_scan(backlog_bytes);
+        self.shared.metrics.cleaner_dirty_ratio.set(max_ratio);
+        scan
     }
 
     /// Continues the paused run with the logs that have become due by being sealed.
@@ -362,7 +422,7 @@ impl Cleaner {
             let Some(log) = self.shared.logs.lock().get(id).cloned() else { return false };
             let sealed_end = sealed_end(&log);
             let is_sealed = *earlier_end < sealed_end && sealed_end <= log.state().spilled_end;
-            if is_sealed && self.is_due(&log, now_ms) {
+            if is_sealed && self.find_due(&log, now_ms).is_some() {
                 run.due.push_back(log);
             }
             !is_sealed
@@ -372,11 +432,6 @@ impl Cleaner {
             return None;
         }
         Some(run)
-    }
-
-    fn is_due(&self, log: &LogInner, now_ms: i64) -> bool {
-        let Some(limits) = self.config_if_cleanable(log) else { return false };
-        self.check_dirty(log, &limits, now_ms).is_some_and(|found| found.dirty.is_due(&limits))
     }
 
     /// Drops logs from the uncleanable set once they have been deleted, truncated or repaired.
@@ -407,118 +462,17 @@ impl Cleaner {
 
     fn next_pass(&self, run: &mut CleanerRun) -> Option<CleanerPass> {
         let log = run.due.pop_front()?;
-        let limits = self.config_if_cleanable(&log)?;
         let time = run.time_at(sync::elapsed(self.started));
-        let dirty_log = self.check_dirty(&log, &limits, time.expiry_ms)?;
+        let due = self.find_due(&log, time.expiry_ms)?;
         let bytes_max = self.interrupted.as_ref().map_or(u64::MAX, |_| INTERRUPTING_DEDUPE_BYTES);
         let keys = OffsetMap::new(self.config.dedupe_bytes.min(bytes_max), secret());
         let wait_ms = self.config.replica_wait_ms;
-        CleanerPass::begin(log, limits, time, wait_ms, dirty_log, keys, &self.shared.spill)
-    }
-
-    fn check_dirty(
-        &self,
-        log: &LogInner,
-        limits: &CompactionConfig,
-        now_ms: i64,
-    ) -> Option<DirtyLog> {
-        find_dirty_range(log, &self.shared.files, limits, now_ms).unwrap_or_else(|error| {
-            self.shared.metrics.cleaner_failures.inc();
-            tracing::warn!(
-                partition = self.shared.config.names.partition(log.id),
-                %error,
-                "cannot compute the dirty ratio of a log"
-            );
-            None
-        })
-    }
-
-    fn config_if_cleanable(&self, log: &LogInner) -> Option<CompactionConfig> {
-        let is_excluded =
-            log.is_removed() || !log.has_summaries() || self.uncleanable.contains_key(&log.id);
-        log.settings().compaction.filter(|_| !is_excluded)
-    }
-
-    /// Returns whether the log's unspilled batches would roll the active segment. After a spill,
-    /// this run can then compact that segment.
-    fn would_spill_roll(&self, log: &LogInner) -> bool {
-        if log.state().tail.unspilled().next().is_none() {
-            return false;
-        }
-        let dir = partition_dir(&self.shared.config, log.id);
-        let settings = log.settings().into();
-        // A read error is ignored here; the next run tries again.
-        let Ok(mut roll_tracker) =
-            roll_tracker(log.reader().as_deref(), &self.shared.files, &dir, &settings)
-        else {
-            return false;
-        };
-        let state = log.state();
-        roll_tracker.would_roll(state.tail.unspilled().map(|entry| entry.entry.batch_header()))
-    }
-
-    /// Makes the log's next spill seal its active segment, if a record there or in the tail cache
-    /// has exceeded `max.compaction.lag.ms`. Returns whether the caller must request that spill.
-    fn request_seal_if_overdue(
-        &self,
-        log: &LogInner,
-        limits: &CompactionConfig,
-        now_ms: i64,
-    ) -> bool {
-        if limits.max_lag_ms == i64::MAX {
-            return false;
-        }
-        // The check for a dirty range reports a read error.
-        let active_ms =
-            log.reader().and_then(|reader| reader.active_since_ms(&self.shared.files).ok()?);
-        let mut state = log.state();
-        let active_ms = active_ms.filter(|_| state.clean_below < state.spilled_end);
-        let unspilled = state.tail.unspilled().next().map(|first| first.entry.batch_header());
-        let unspilled_ms = unspilled.map(|batch| batch.latest_timestamp()).filter(|ms| *ms >= 0);
-        let mut times = active_ms.into_iter().chain(unspilled_ms);
-        let is_overdue = times.any(|ms| now_ms.saturating_sub(ms) > limits.max_lag_ms);
-        if is_overdue {
-            state.is_seal_wanted = true;
-        }
-        is_overdue
+        CleanerPass::begin(log, time, wait_ms, due, keys, &self.shared.spill)
     }
 
     fn context(&self) -> PassContext<'_> {
         PassContext { shared: &self.shared, rewriter: &*self.rewriter }
     }
-}
-
-fn sealed_end(log: &LogInner) -> Offset {
-    log.reader().map_or_else(|| log.state().spilled_end, |reader| reader.sealed_end())
-}
-
-/// Returns a log's dirty range and its segments, or `None` if nothing can be compacted now.
-fn find_dirty_range(
-    log: &LogInner,
-    files: &FileCache,
-    limits: &CompactionConfig,
-    now_ms: i64,
-) -> io::Result<Option<DirtyLog>> {
-    let (Some(reader), Some(observer)) = (log.reader(), log.observer()) else { return Ok(None) };
-    let stable = observer.stable_offset();
-    let (truncation_count, bounds) = {
-        let state = log.state();
-        if state.is_suspect || state.segment_truncation.is_some() || state.has_pending_truncation()
-        {
-            return Ok(None);
-        }
-        let damage = state.damage_above_start().next().map(|range| range.start);
-        let damage = damage.unwrap_or(state.spilled_end);
-        let stable = stable.min(state.durable_end).min(state.spilled_end).min(damage);
-        let (log_start, clean_below) = (state.log_start, state.clean_below);
-        (state.truncation_count, CleanableBounds { log_start, clean_below, stable })
-    };
-    let first_dirty = bounds.clean_below.max(bounds.log_start);
-    let wants_times =
-        ((limits.max_lag_ms < i64::MAX).then_some(first_dirty), limits.min_lag_ms > 0);
-    let segments: Vec<SegmentInfo> = reader.segment_infos(files, wants_times)?;
-    let found = dirty_range(&segments, &bounds, limits, now_ms);
-    Ok(found.map(|dirty| DirtyLog { truncation_count, dirty, segments }))
 }
 
 /// Returns a random hash key, so that clients cannot predict which record keys collide.

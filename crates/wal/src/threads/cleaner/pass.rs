@@ -6,7 +6,6 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
-    path::Path,
     sync::Arc,
 };
 
@@ -19,6 +18,7 @@ use crate::{
             BatchRewriter, CompactionConfig, CompactionTime, DecompressedBatch, DecompressedRecord,
         },
         error::ReadError,
+        fs_ops::SegmentError,
         metrics::WalMetrics,
         observer::StableAborts,
         paths::partition_dir,
@@ -28,10 +28,14 @@ use crate::{
         record_filter::{
             BatchAction, MarkerAction, RecordAction, RecordFilter, RecordInfo, TombstoneRules,
         },
+        room::free_bytes_needed,
+        schedule::KeptTombstones,
         segment_selection::{DirtyRange, SegmentGroup, groups},
         transactions::{AbortedRanges, UnendedTransactions},
     },
-    files::segment::{CompactedSegment, CompactedWriter, SegmentInfo, SegmentReader},
+    files::segment::{
+        CompactedSegment, CompactedWriter, SegmentInfo, SegmentReader, discard_output,
+    },
     formats::batches::batches_in,
     shared::{
         directory_claim::DirectoryClaim,
@@ -67,6 +71,8 @@ pub(super) struct CleanerPass {
     horizon_ms: i64,
     tombstones: TombstoneRules,
     pub(super) expired: ExpiredTombstones,
+    /// The tombstones that a later pass can remove.
+    pub(super) kept_tombstones: KeptTombstones,
     all_aborts: StableAborts,
     /// The aborted transactions that overlap the batches of the current step.
     aborts: AbortedRanges,
@@ -125,7 +131,8 @@ pub(super) struct WaitingTombstones {
 }
 
 enum PassStage {
-    CheckingSpace,
+    /// Reading the compacted part from this offset on, to see whether a pass is needed at all.
+    FindingTombstones(Offset),
     BuildingOffsetMap,
     /// Waiting for a checkpoint to record that the log may have holes.
     AwaitingCheckpoint,
@@ -140,10 +147,15 @@ struct SegmentRewrite {
     next: Offset,
     /// Whether the output differs from the original segments, so that a swap is needed.
     has_changed: bool,
+    /// Whether the remover has deleted the waiting files for this output.
+    has_released_space: bool,
 }
 
-/// A log that has a dirty range to compact.
-pub(super) struct DirtyLog {
+/// A log that is due for a pass.
+pub(super) struct DueLog {
+    pub(super) limits: CompactionConfig,
+    /// Whether the pass is needed only if the log has a removable tombstone, which is unknown.
+    pub(super) looks_for_tombstones: bool,
     /// The log's truncation count, read before the other fields were computed.
     pub(super) truncation_count: u64,
     pub(super) dirty: DirtyRange,
@@ -157,6 +169,10 @@ pub(super) enum PassProgress {
     Worked(u64),
     /// The pass is waiting for the spill thread.
     Waiting,
+    /// The pass continues once the files that await deletion are gone.
+    NeedsSpace,
+    /// The pass has ended without a write, because no tombstone is due.
+    NothingToRemove,
     /// The log is compacted up to the end of the offset map.
     Done,
 }
@@ -203,13 +219,13 @@ impl CleanerPass {
     /// repair, or if the range is no longer stable.
     pub(super) fn begin(
         log: Arc<LogInner>,
-        limits: CompactionConfig,
         time: CompactionTime,
         replica_wait_ms: i64,
-        DirtyLog { truncation_count, dirty, segments }: DirtyLog,
+        due: DueLog,
         keys: OffsetMap,
         spill: &Sender<SpillRequests>,
     ) -> Option<CleanerPass> {
+        let DueLog { limits, looks_for_tombstones, truncation_count, dirty, segments } = due;
         let (reader, observer) = (log.reader()?, log.observer()?);
         let all_aborts = observer.stable_aborts();
         // A truncation since the scan may have removed an abort and reopened its transaction.
@@ -217,6 +233,10 @@ impl CleanerPass {
             return None;
         }
         let oldest_snapshot = log.state().oldest_snapshot().unwrap_or(Offset(i64::MAX));
+        let stage = match looks_for_tombstones {
+            true => PassStage::FindingTombstones(reader.start_offset()),
+            false => PassStage::BuildingOffsetMap,
+        };
         Some(CleanerPass {
             _claim: DirectoryClaim::new(&log, spill)?,
             truncation_count,
@@ -231,6 +251,7 @@ impl CleanerPass {
                 replica_wait_ms,
             },
             expired: ExpiredTombstones::default(),
+            kept_tombstones: KeptTombstones::Absent,
             all_aborts,
             aborts: AbortedRanges::default(),
             transactions: UnendedTransactions::default(),
@@ -243,7 +264,7 @@ impl CleanerPass {
             end: dirty.from,
             groups: VecDeque::new(),
             has_unreadable_batch: false,
-            stage: PassStage::CheckingSpace,
+            stage,
             decompressed: DecompressedBatch::default(),
             hashes: Box::new([None; KEYS_AT_ONCE]),
             keeps: Vec::new(),
@@ -264,7 +285,7 @@ impl CleanerPass {
             return Err(PassError::Changed);
         }
         match std::mem::replace(&mut self.stage, PassStage::BuildingOffsetMap) {
-            PassStage::CheckingSpace => self.check_initial_space(context),
+            PassStage::FindingTombstones(from) => self.find_tombstones(from, context),
             PassStage::BuildingOffsetMap => self.build_offset_map(context),
             PassStage::AwaitingCheckpoint => self.await_checkpoint(context),
             PassStage::Writing(writing) => self.write(writing, context),
@@ -277,6 +298,10 @@ impl CleanerPass {
         matches!(self.stage, PassStage::AwaitingSwap)
     }
 
+    pub(super) fn began_ms(&self) -> i64 {
+        self.tombstones.now_ms
+    }
+
     /// Returns whether the offset map had room for the whole dirty range.
     pub(super) fn covers_dirty_range(&self) -> bool {
         self.end >= self.upper
@@ -286,7 +311,7 @@ impl CleanerPass {
     pub(super) fn abandon(&mut self) -> Result<(), DiskError> {
         match std::mem::replace(&mut self.stage, PassStage::BuildingOffsetMap) {
             PassStage::Writing(writing) => Ok(writing.writer.discard()?),
-            PassStage::CheckingSpace
+            PassStage::FindingTombstones(_)
             | PassStage::BuildingOffsetMap
             | PassStage::AwaitingCheckpoint
             | PassStage::AwaitingSwap => Ok(()),
@@ -314,19 +339,38 @@ impl CleanerPass {
         Ok((batches, bytes))
     }
 
-    // ---- stage 1: build the offset map
-
-    /// Fails early if the disk has no space for the first rewritten segment, because building a
-    /// large log's offset map is slow and would be wasted.
-    fn check_initial_space(
+    /// Reads one step of the compacted part. Only a batch with a delete horizon has tombstones
+    /// there.
+    fn find_tombstones(
         &mut self,
+        from: Offset,
         context: &PassContext<'_>,
     ) -> Result<PassProgress, PassError> {
-        if let Some(first) = groups(&self.segments, self.upper, self.segment_bytes()).first() {
-            self.check_space(*first, &partition_dir(&context.shared.config, self.log.id), context)?;
+        if self.kept_tombstones.may_be_removable(&self.tombstones) {
+            self.kept_tombstones = KeptTombstones::Absent; // the rewrite finds them again
+            return Ok(PassProgress::Worked(0));
         }
-        Ok(PassProgress::Worked(0))
+        if from >= self.end {
+            return Ok(PassProgress::NothingToRemove);
+        }
+        let (batches, bytes) = self.read_step(from, self.end, context)?;
+        metrics(context).cleaner_read_bytes.inc_by(bytes);
+        for batch in batches {
+            let header = batch.batch_header();
+            self.stage = PassStage::FindingTombstones(header.next_offset());
+            if let Some(horizon_ms) = header.delete_horizon_ms()
+                && !header.is_control()
+                && self.decompress(&batch, context)
+                && let Some(first) = self.decompressed.records.iter().find(|it| !it.has_value)
+            {
+                let offset = header.base_offset.plus(i64::from(first.offset_delta));
+                self.kept_tombstones.add(offset, horizon_ms);
+            }
+        }
+        Ok(PassProgress::Worked(bytes))
     }
+
+    // ---- stage 1: build the offset map
 
     fn build_offset_map(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
         if self.end >= self.upper {
@@ -403,7 +447,6 @@ impl CleanerPass {
         while self.groups.pop_front_if(|group| group.end <= start).is_some() {}
         let Some(group) = self.groups.pop_front() else { return Ok(self.finish(context)) };
         let dir = partition_dir(&context.shared.config, self.log.id);
-        self.check_space(group, &dir, context)?;
         let interval_bytes = self.log.settings().index_interval();
         let (base, end) = (group.base, group.end);
         let writer =
@@ -411,33 +454,15 @@ impl CleanerPass {
         let next = base.max(start);
         let has_changed =
             self.segments.iter().all(|segment| segment.base != base || segment.end != end);
-        self.stage =
-            PassStage::Writing(Box::new(SegmentRewrite { group, writer, next, has_changed }));
+        let rewrite =
+            SegmentRewrite { group, writer, next, has_changed, has_released_space: false };
+        self.stage = PassStage::Writing(Box::new(rewrite));
         Ok(PassProgress::Worked(0))
     }
 
     /// Returns the maximum size of a rewritten segment.
     fn segment_bytes(&self) -> u64 {
         self.log.settings().segment_bytes.min(i32::MAX as u64)
-    }
-
-    /// Checks that the disk can hold the rewritten group and still has two WAL files' worth of
-    /// space left for producers.
-    fn check_space(
-        &self,
-        group: SegmentGroup,
-        dir: &Path,
-        context: &PassContext<'_>,
-    ) -> Result<(), PassError> {
-        let inside = |segment: &&SegmentInfo| (group.base..group.end).contains(&segment.base);
-        let needed: u64 = self.segments.iter().filter(inside).map(|segment| segment.bytes).sum();
-        let reserve = 2 * context.shared.config.file_bytes;
-        // If the file system does not report free space, just try the write.
-        let free = context.shared.fs.free_bytes(dir).unwrap_or(u64::MAX);
-        match context.shared.disk_space.is_full() || free < needed.saturating_add(reserve) {
-            true => Err(DiskError::DiskFull { path: dir.to_owned() }.into()),
-            false => Ok(()),
-        }
     }
 
     fn write(
@@ -454,10 +479,12 @@ impl CleanerPass {
             return self.request_swap(*writing, context);
         }
         let before = writing.writer.bytes();
-        let done = match context.shared.disk_space.is_full() {
-            true => Err(DiskError::DiskFull { path: context.shared.config.dir.clone() }.into()),
-            false => self.write_some(&mut writing, context),
-        };
+        if !writing.has_released_space && !has_room(before, STEP_BYTES, context) {
+            writing.has_released_space = true;
+            self.stage = PassStage::Writing(writing);
+            return Ok(PassProgress::NeedsSpace);
+        }
+        let done = self.write_some(&mut writing, context);
         let written = writing.writer.bytes() - before;
         // Restore the stage before returning an error, so that `abandon` can delete the partial
         // segment.
@@ -476,6 +503,7 @@ impl CleanerPass {
         let end = writing.group.end;
         let (batches, bytes) = self.read_step(writing.next, end, context)?;
         let in_flight_max = context.shared.disk_load.background_bytes_max();
+        let mut output = Vec::new();
         for batch in batches {
             let batch_header = batch.batch_header();
             let ends_segment = batch_header.next_offset() == end;
@@ -488,9 +516,17 @@ impl CleanerPass {
                     batch_header.next_offset(),
                     retained.batch_header().next_offset()
                 );
-                writing.writer.add(retained)?;
+                output.push(retained);
             }
             writing.next = batch_header.next_offset();
+        }
+        let output_bytes = output.iter().map(|batch| batch.len() as u64).sum();
+        if output_bytes > 0 && !has_room(writing.writer.bytes(), output_bytes, context) {
+            let path = partition_dir(&context.shared.config, self.log.id);
+            return Err(DiskError::DiskFull { path }.into());
+        }
+        for batch in output {
+            writing.writer.add(batch)?;
             writing.writer.pace(in_flight_max)?;
         }
         Ok(bytes)
@@ -604,7 +640,8 @@ impl CleanerPass {
     /// Decides which records of the decompressed batch to keep. Returns how many are kept, and
     /// whether the batch needs a delete horizon for a tombstone.
     fn select_records(&mut self, base: Offset, delete_horizon_ms: Option<i64>) -> (usize, bool) {
-        let CleanerPass { decompressed, keys, hashes, keeps, expired, .. } = self;
+        let CleanerPass { decompressed, keys, hashes, keeps, expired, kept_tombstones, .. } = self;
+        let horizon_ms = delete_horizon_ms.unwrap_or(self.horizon_ms);
         let (end, tombstones, keeps_tombstones) =
             (self.end, self.tombstones, self.has_unreadable_batch);
         let retain = RecordFilter { keys, end, tombstones, keeps_tombstones };
@@ -622,6 +659,9 @@ impl CleanerPass {
                 expired.record(candidate.offset, action);
                 let is_kept = action.keeps();
                 starts_horizon |= is_kept && retain.starts_horizon(&candidate, delete_horizon_ms);
+                if is_kept && !record.has_value && candidate.offset < end && !keeps_tombstones {
+                    kept_tombstones.add(candidate.offset, horizon_ms);
+                }
                 keeps.push(is_kept);
             }
         }
@@ -665,7 +705,16 @@ impl CleanerPass {
             writing.writer.discard()?;
             return self.next_group(context);
         }
-        let compacted: CompactedSegment = writing.writer.finish()?;
+        let SegmentGroup { base, end } = writing.group;
+        let compacted: CompactedSegment = match writing.writer.finish() {
+            Ok(compacted) => compacted,
+            Err(error @ SegmentError::Fatal(_)) => return Err(error.into()),
+            Err(error) => {
+                let dir = partition_dir(&context.shared.config, self.log.id);
+                discard_output(&*context.shared.fs, &dir, base..end)?;
+                return Err(error.into());
+            }
+        };
         let (log, truncation_count) = (Arc::clone(&self.log), self.truncation_count);
         let swap = Some(SwapJob { log, truncation_count, compacted });
         context.shared.spill.send(SpillRequests { swap, ..Default::default() });
@@ -698,6 +747,13 @@ impl CleanerPass {
         }
         PassProgress::Done
     }
+}
+
+/// Returns whether the disk has room for `next_bytes` of output after `written_bytes`.
+fn has_room(written_bytes: u64, next_bytes: u64, context: &PassContext<'_>) -> bool {
+    let wal_bytes = 2 * context.shared.config.file_bytes;
+    context.shared.disk_space.free_bytes()
+        >= free_bytes_needed(written_bytes, next_bytes, wal_bytes)
 }
 
 /// Hashes the keys of one chunk of a batch's records into `hashes`.

@@ -6,6 +6,7 @@
 //! offset on.
 
 use std::{
+    cell::Cell,
     collections::VecDeque,
     io,
     sync::{
@@ -18,15 +19,16 @@ use tidelog_journal::error::{DiskError, Fatal};
 use tidelog_types::{
     BatchHeader, Offset, TopicIdPartition,
     backup::SparedRecords,
-    retention_hold::{Hold, RetentionLimits},
+    retention_hold::{FUTURE_DATE_MIN_MS, Hold, RetentionLimits},
 };
 
 use super::{Spill, SpillPass, observe_high_watermark};
 use crate::{
-    common::{config::LogSettings, fs_ops::SegmentError, paths::partition_dir},
+    common::{config::LogSettings, paths::partition_dir},
     decisions::retention::{RetentionCheck, removable_below},
     files::segment::{RollTracker, SegmentAge, Segments, roll_tracker},
     shared::{
+        cleanup_reports::BlockedRetention,
         lifecycle::Lifecycle,
         log::LogInner,
         requests::{DeletedPartition, RemoverRequests},
@@ -57,6 +59,22 @@ struct LogEndSnapshot {
     /// durable end offset.
     bound: Offset,
     unspilled: UnspilledSegments,
+}
+
+/// A log as one retention check sees it.
+struct RetentionView<'a> {
+    segments: Option<&'a Segments>,
+    log_end: &'a LogEndSnapshot,
+    hold: Option<Hold>,
+    now_ms: i64,
+}
+
+/// The result of a retention check.
+#[derive(Clone, Copy)]
+struct Removable {
+    /// The end of the last segment that may be deleted.
+    below: Option<Offset>,
+    first_kept: Option<SegmentAge>,
 }
 
 /// A log's unspilled batches, grouped by the segments that they will be written to.
@@ -115,6 +133,11 @@ impl Spill {
     fn apply_retention(&self, log: &Arc<LogInner>, check: RetentionCheck) {
         let (settings, now_ms) = (log.settings(), check.now_ms);
         let limits = self.limits_of(log, &settings);
+        let checks_dates =
+            limits.retention_ms >= 0 && !settings.is_uploaded && settings.restored_ms.is_none();
+        if !checks_dates {
+            self.report_blocked(log, None);
+        }
         if !limits.is_limited() || log.is_removed() {
             return;
         }
@@ -131,16 +154,23 @@ impl Spill {
                 // The cap counts from the time of their file.
                 self.shared.mailbox.request_spill_of(log);
             }
-            let check = |limits| removable(segments, &log_end, limits, hold, &settings, now_ms);
+            // As in Kafka, a future date doesn't keep uploaded records on the disk (KAFKA-20609).
+            let timestamp_max_ms = if settings.is_uploaded { now_ms } else { i64::MAX };
+            let view = RetentionView { segments, log_end: &log_end, hold, now_ms };
+            let check = |limits| view.removable(limits, timestamp_max_ms);
             let spared = settings.restored_ms.map(|restored_ms| {
                 let end_offset = log.observer().and_then(|it| it.restored_end_offset());
                 SparedRecords { restored_ms, end_offset }
             });
-            let to = match check(limits)? {
+            let removable = check(limits)?;
+            if checks_dates {
+                self.check_future_date(log, &view, limits, removable)?;
+            }
+            let to = match removable.below {
                 Some(to)
                     if spared.is_some_and(|it| it.must_stay(to, limits.retention_ms, now_ms)) =>
                 {
-                    check(RetentionLimits { retention_ms: -1, ..limits })?
+                    check(RetentionLimits { retention_ms: -1, ..limits })?.below
                 }
                 to => to,
             };
@@ -169,8 +199,54 @@ impl Spill {
         }
     }
 
+    /// Reports a future date at which retention has stopped, once the records around it have
+    /// expired by the age of their files.
+    fn check_future_date(
+        &self,
+        log: &LogInner,
+        view: &RetentionView<'_>,
+        limits: RetentionLimits,
+        removable: Removable,
+    ) -> io::Result<()> {
+        let future_ms = view.now_ms.saturating_add(FUTURE_DATE_MIN_MS);
+        let date_ms = removable.first_kept.and_then(|segment| segment.newest_ms);
+        let Some(date_ms) = date_ms.filter(|date_ms| *date_ms > future_ms) else {
+            self.report_blocked(log, None);
+            return Ok(());
+        };
+        // No later record exceeds `segment.ms` in such a segment, so its file would never age.
+        let sealed_end = log.reader().map(|reader| reader.sealed_end());
+        if removable.first_kept.map(|segment| segment.end) > sealed_end {
+            log.state().is_seal_wanted = true;
+            self.shared.mailbox.request_spill_of(log);
+        }
+        let by_files = view.removable(limits, future_ms)?.below;
+        let expired_below = by_files.filter(|below| Some(*below) > removable.below);
+        let blocked =
+            expired_below.map(|expired_below| BlockedRetention { date_ms, expired_below });
+        self.report_blocked(log, blocked);
+        Ok(())
+    }
+
+    fn report_blocked(&self, log: &LogInner, blocked: Option<BlockedRetention>) {
+        let mut all = lock(&self.shared.reports.blocked_retention);
+        let Some(blocked) = blocked else {
+            all.remove(&log.id);
+            return;
+        };
+        let is_new = all.insert(log.id, blocked).is_none();
+        drop(all);
+        if is_new {
+            tracing::warn!(
+                partition = self.shared.config.names.partition(log.id),
+                timestamp_ms = blocked.date_ms,
+                "retention has stopped at a record with a future date; `tidelog status` prints a trim"
+            );
+        }
+    }
+
     /// Returns the limits that a replica applies itself. A follower leaves the others to its
-    /// leader, but on a full disk it doesn't fetch, so it never learns the leader's log start.
+    /// leader, unless its disk is full: the leader may be down, or have room to wait.
     fn limits_of(&self, log: &LogInner, settings: &LogSettings) -> RetentionLimits {
         let is_leader = log.observer().is_some_and(|observer| observer.is_leader());
         let applies = is_leader
@@ -214,51 +290,6 @@ impl Spill {
         );
         self.shared.logs.wait_for_log_start(log, to, Box::new(|| {}));
         self.shared.mailbox.request_spill_of(log);
-    }
-
-    /// Returns whether a checkpoint alone, without a spill, would allow files to be deleted.
-    pub(super) fn can_reclaim_space(&self) -> bool {
-        let frees_files = |log: &Arc<LogInner>| match log.life.stage() {
-            Lifecycle::Removed => true,
-            Lifecycle::Deleting | Lifecycle::Deleted => false,
-            Lifecycle::Open | Lifecycle::Stray => {
-                let state = log.state();
-                state.segment_truncation.is_some() && !state.has_pending_truncation()
-            }
-        };
-        !self.shared.shutdown.is_writer_done()
-            && (self.has_undropped
-                || self.shared.logs.has_log_start_waits()
-                || self.shared.logs.all().iter().any(frees_files))
-    }
-
-    /// Truncates the batches that a pass wrote before the disk filled up. They will be written
-    /// again anyway, and they occupy space needed for the checkpoint that lets other files be
-    /// deleted.
-    pub(super) fn undo_partial_spill(&mut self) -> Result<(), Fatal> {
-        for log in self.shared.logs.all() {
-            let Some(segments) = self.segments.get_mut(&log.id) else { continue };
-            let (spilled_end, is_truncating) = {
-                let state = log.state();
-                (state.spilled_end, state.segment_truncation.is_some())
-            };
-            // Skip logs with a pending segment truncation: their extra batches can go only once the
-            // checkpoint no longer relies on them.
-            let has_more = (segments.start_offset()..segments.end_offset()).contains(&spilled_end);
-            if is_truncating || !has_more {
-                continue;
-            }
-            match segments.truncate(spilled_end) {
-                Err(SegmentError::Fatal(fatal)) => return Err(fatal),
-                Err(error) => tracing::warn!(
-                    partition = self.shared.config.names.partition(log.id),
-                    %error,
-                    "cannot free disk space now: truncating the partition's segments failed"
-                ),
-                Ok(()) => {}
-            }
-        }
-        Ok(())
     }
 
     /// Deletes the segments below these log start offsets. Skips logs that have been truncated
@@ -364,10 +395,13 @@ impl Spill {
             self.evictable_bytes -= if stays { 0 } else { evictable.bytes };
             stays
         });
-        let reusable = segments.map(Segments::abandon).unwrap_or_default();
+        if let Some(segments) = segments {
+            segments.abandon();
+        }
+        self.report_blocked(log, None);
         let log = Arc::clone(log);
-        let partitions = VecDeque::from([DeletedPartition { log, reusable, names: Vec::new() }]);
-        self.shared.remover.send(RemoverRequests { partitions });
+        let partitions = VecDeque::from([DeletedPartition { log, names: Vec::new() }]);
+        self.shared.remover.send(RemoverRequests { partitions, ..Default::default() });
         Ok(())
     }
 }
@@ -433,31 +467,32 @@ impl UnspilledSegments {
     }
 }
 
-fn removable(
-    segments: Option<&Segments>,
-    snapshot: &LogEndSnapshot,
-    limits: RetentionLimits,
-    hold: Option<Hold>,
-    settings: &LogSettings,
-    now_ms: i64,
-) -> io::Result<Option<Offset>> {
-    let total_bytes = segments.map_or(0, Segments::bytes) + snapshot.unspilled.bytes();
-    // As in Kafka, a future timestamp doesn't keep uploaded records on the disk (KAFKA-20609).
-    let timestamp_max_ms = if settings.is_uploaded { now_ms } else { i64::MAX };
-    let ages = segments
-        .map(|it| it.ages(limits.retention_ms >= 0, hold.map(|it| it.from), timestamp_max_ms));
-    let on_disk = ages.as_ref().map_or(0, ExactSizeIterator::len);
-    let candidates = (1..).zip(ages.into_iter().flatten()).map(|(number, age)| {
-        let segment = age?;
-        let extension = snapshot.unspilled.first.filter(|_| number == on_disk);
-        Ok(extension.map_or(segment, |more| segment.merge(more)))
-    });
-    let count = on_disk + snapshot.unspilled.rest.len();
-    let candidates = candidates.chain(snapshot.unspilled.rest.iter().copied().map(Ok));
-    // A damaged range after the last batch counts as part of the last segment.
-    let candidates = (1..).zip(candidates).map(|(number, segment)| match segment {
-        Ok(segment) if number == count => Ok(SegmentAge { end: snapshot.log_end, ..segment }),
-        segment => segment,
-    });
-    removable_below(candidates, total_bytes, snapshot.bound, limits, hold, now_ms)
+impl RetentionView<'_> {
+    /// A segment with a timestamp above `timestamp_max_ms` has the age of its file.
+    fn removable(&self, limits: RetentionLimits, timestamp_max_ms: i64) -> io::Result<Removable> {
+        let RetentionView { segments, log_end: snapshot, hold, now_ms } = *self;
+        let total_bytes = segments.map_or(0, Segments::bytes) + snapshot.unspilled.bytes();
+        let ages = segments
+            .map(|it| it.ages(limits.retention_ms >= 0, hold.map(|it| it.from), timestamp_max_ms));
+        let on_disk = ages.as_ref().map_or(0, ExactSizeIterator::len);
+        let candidates = (1..).zip(ages.into_iter().flatten()).map(|(number, age)| {
+            let segment = age?;
+            let extension = snapshot.unspilled.first.filter(|_| number == on_disk);
+            Ok(extension.map_or(segment, |more| segment.merge(more)))
+        });
+        let count = on_disk + snapshot.unspilled.rest.len();
+        let candidates = candidates.chain(snapshot.unspilled.rest.iter().copied().map(Ok));
+        // A damaged range after the last batch counts as part of the last segment.
+        let candidates = (1..).zip(candidates).map(|(number, segment)| match segment {
+            Ok(segment) if number == count => Ok(SegmentAge { end: snapshot.log_end, ..segment }),
+            segment => segment,
+        });
+        let last_seen = Cell::new(None);
+        let candidates = candidates.inspect(|segment: &io::Result<SegmentAge>| {
+            last_seen.set(segment.as_ref().ok().copied())
+        });
+        let below = removable_below(candidates, total_bytes, snapshot.bound, limits, hold, now_ms)?;
+        let first_kept = last_seen.get().filter(|segment| Some(segment.end) > below);
+        Ok(Removable { below, first_kept })
+    }
 }

@@ -6,6 +6,8 @@
 //! writes segments and checkpoints, with short-lived threads that end within one effect.
 
 mod enforce_retention;
+mod erase_stale_records;
+mod full_disk;
 mod pass_schedule;
 mod rename_stray_log_dirs;
 mod store_aborts;
@@ -32,6 +34,7 @@ use tidelog_types::{Offset, TopicIdPartition};
 
 use self::{
     enforce_retention::RetentionScan,
+    erase_stale_records::StaleEarlyFile,
     pass_schedule::PassSchedule,
     tail_cache_eviction::{Evictable, MemoryPeaks},
     write_combined_snapshot::CombinedFiles,
@@ -58,6 +61,7 @@ use crate::{
     },
     formats::checkpoint::{Checkpoint, pairing::Pairing},
     shared::{
+        cleanup_reports::CleanupReports,
         direct_io_buffers::TailStaging,
         disk_load::DiskLoad,
         disk_space::{DiskSpace, DiskUser},
@@ -101,6 +105,7 @@ pub(crate) struct SpillParts {
     pub(crate) disk_space: Arc<DiskSpace>,
     pub(crate) disk_load: Arc<DiskLoad>,
     pub(crate) spill_status: Arc<SpillStatus>,
+    pub(crate) reports: Arc<CleanupReports>,
     pub(crate) shutdown: Arc<Shutdown>,
     pub(crate) mailbox: Mailbox<SpillRequests>,
     pub(crate) writer: Sender<WriterRequests>,
@@ -119,6 +124,8 @@ pub(crate) struct Spill {
     segments: BTreeMap<TopicIdPartition, Segments>,
     /// The early files that no frame needs but that could not be unlinked yet.
     unneeded_early_files: Vec<Arc<EarlyFile>>,
+    /// The early files that the last erasure waits for.
+    stale_early_files: Vec<StaleEarlyFile>,
     /// The partitions that have oversized segment files to trim.
     untrimmed: BTreeSet<TopicIdPartition>,
     /// The partition that was trimmed last, for round-robin order.
@@ -214,6 +221,7 @@ impl Spill {
             requests: SpillRequests::default(),
             segments,
             unneeded_early_files: Vec::new(),
+            stale_early_files: Vec::new(),
             pass: None,
             retention_scan: None,
             evictable: VecDeque::new(),
@@ -236,6 +244,7 @@ impl Spill {
             Some(pass) => pass,
             None if self.swap_in_compacted()? || self.run_repair_job()? => return Ok(Step::Worked),
             None => {
+                self.begin_erasure()?;
                 let is_scanning = !self.shared.shutdown.is_writer_done() && self.step_retention();
                 // The logs' observers may have sent requests during the retention check.
                 self.shared.mailbox.receive(&mut self.requests);
@@ -271,6 +280,7 @@ impl Spill {
         self.evict(0);
         if matches!(error, DiskError::DiskFull { .. }) {
             self.undo_partial_spill()?;
+            self.seal_all_wanted()?;
             self.trim_all()?;
             let (_, tail_bytes) = self.shared.budget.used();
             let unspilled = tail_bytes.saturating_sub(self.evictable_bytes);
@@ -336,7 +346,10 @@ impl Spill {
 
     fn execute(&mut self, effect: SpillEffect, pass: &mut SpillPass) -> Result<(), DiskError> {
         match effect {
-            SpillEffect::WriteSegments => self.write_segments(pass),
+            SpillEffect::WriteSegments => {
+                self.check_room(pass)?;
+                self.write_segments(pass)
+            }
             SpillEffect::WriteSnapshots => {
                 self.write_snapshots(pass)?;
                 Ok(self.write_combined_snapshot(pass)?)
@@ -501,7 +514,9 @@ impl Spill {
                 observer.on_log_start(wait.to);
             }
         }
-        Ok(self.release_early_files()?)
+        self.release_early_files()?;
+        self.continue_erasure();
+        Ok(())
     }
 
     fn truncate_segments(
@@ -532,8 +547,11 @@ impl Spill {
 
     fn recycle(&mut self, oldest_needed: u64, pass: &SpillPass) -> Result<(), DiskError> {
         lock(&self.shared.logs.removal_entries).retain(|_, sequence| *sequence >= oldest_needed);
-        self.shared.pool.recycle_below(oldest_needed)?;
-        self.shared.writer.wake();
+        let recycled = self.shared.pool.recycle_below(oldest_needed)?;
+        // A writer without a file requests the next checkpoint, which a full disk makes useless.
+        if recycled > 0 || !self.shared.disk_space.is_full() {
+            self.shared.writer.wake();
+        }
         self.shared.preallocator.wake();
         self.trim_some()?; // in case the spill thread is never idle
         if pass.is_reclaim {

@@ -256,8 +256,10 @@ impl Spill {
         self.shared.logs.all().into_iter().filter_map(with_candidate).unzip()
     }
 
+    /// Returns whether the oldest WAL file should go, because of the WAL's size or for an erasure.
     fn is_wal_long(&self) -> bool {
-        self.shared.pool.live_bytes() > self.schedule.wal_bytes_due
+        let pool = &self.shared.pool;
+        (pool.live_bytes() > self.schedule.wal_bytes_due || pool.has_expired_older_file())
             && self.shared.queue.durable_sequence() > self.last_pass
     }
 

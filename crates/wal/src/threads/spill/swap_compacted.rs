@@ -23,7 +23,9 @@ impl Spill {
             Err(DiskError::Fatal(fatal)) => return Err(fatal),
             Err(error) => SwapOutcome::Failed(error),
         };
-        self.shared.cleaner.send(CleanerRequests { swap_outcome: Some(outcome), compaction: None });
+        self.shared
+            .cleaner
+            .send(CleanerRequests { swap_outcome: Some(outcome), ..Default::default() });
         Ok(true)
     }
 

@@ -241,15 +241,17 @@ impl Spill {
         Ok(PartitionSpill { spilled, evictable, early_bytes, snapshot })
     }
 
-    /// Seals the log's active segment if the cleaner has requested that. After an error, the
-    /// cleaner's next run repeats the request.
-    fn seal_if_wanted(&mut self, log: &LogInner) -> Result<(), DiskError> {
-        let is_wanted = std::mem::take(&mut log.state().is_seal_wanted);
-        if is_wanted && let Some(segments) = self.segments.get_mut(&log.id) {
+    /// Seals the log's active segment if that is requested. After an error, the request stays.
+    pub(super) fn seal_if_wanted(&mut self, log: &LogInner) -> Result<(), DiskError> {
+        if !log.state().is_seal_wanted {
+            return Ok(());
+        }
+        if let Some(segments) = self.segments.get_mut(&log.id) {
             log.state().end_early_file();
             segments.seal()?;
             self.untrimmed.insert(log.id);
         }
+        log.state().is_seal_wanted = false;
         Ok(())
     }
 }

@@ -85,6 +85,9 @@ pub(crate) struct Writer {
     buffer: GroupBuffer,
     /// The highest sequence written.
     written: u64,
+    /// Whether records were written since the WAL files last expired. So an idle node keeps its
+    /// files.
+    has_new_records: bool,
     /// Whether frames were written since the last idle frame.
     idle_due: bool,
     /// When the queue was first found empty after the last group.
@@ -128,6 +131,8 @@ impl Writer {
     pub(crate) fn new(shared: WriterParts, chain: ChainWriter, files: &FileCache) -> Writer {
         Writer {
             written: shared.queue.durable_sequence(),
+            // A new directory has only the idle frame of its start.
+            has_new_records: shared.queue.durable_sequence() > 1,
             limits: group_limits(&shared),
             shared,
             requests: WriterRequests::default(),
@@ -151,6 +156,11 @@ impl Writer {
     pub(crate) fn step(&mut self) -> Result<Step, Fatal> {
         self.wait_for_expected_frames();
         self.shared.mailbox.receive(&mut self.requests);
+        if mem::take(&mut self.requests.erase) && mem::take(&mut self.has_new_records) {
+            self.shared.pool.expire_used_files();
+            self.shared.preallocator.wake();
+            self.shared.spill.wake();
+        }
         let is_closing = self.take_queue();
         if self.failed_idle.is_some() {
             return self.write_idle();
@@ -340,7 +350,7 @@ impl Writer {
         })
     }
 
-    /// Leaves a file that doesn't suit the load. The next group or an idle frame then syncs the new
+    /// Leaves an unsuitable file. The next group or an idle frame then syncs the new
     /// file's header, and a checkpoint frees the old file.
     fn roll_to_suitable_file(&mut self) -> Result<Step, Fatal> {
         self.idle_due = true;
@@ -389,6 +399,7 @@ impl Writer {
         let slices = self.buffer.slices(&self.pending);
         let staged: usize = slices.iter().map(|slice| slice.len()).sum();
         assert!(staged as u64 == bytes, "a WAL write has {staged} bytes, but {bytes} were planned");
+        self.has_new_records = true;
         let in_flight_max = self.shared.disk_load.cost().writes_in_flight_max();
         let written = self.early.write(self.pending.iter().take(frames), in_flight_max);
         let written = written.and_then(|()| self.chain.append(slices, bytes, &self.buffer.headers));
