@@ -22,7 +22,15 @@ from pathlib import Path
 
 from power_disk import MIB, MKFS, compile_device
 from power_rig import Rig, Setup
-from power_scenarios import ACTIVITIES, control, first_starts, full_disk, under_load, warning
+from power_scenarios import (
+    ACTIVITIES,
+    compaction_without_room,
+    control,
+    first_starts,
+    full_disk,
+    under_load,
+    warning,
+)
 
 # A complete run fails without these, because it would then prove too little.
 REQUIRED_COUNTS = ["cuts that dropped writes", *(f"rounds with {name}" for name in ACTIVITIES)]
@@ -44,6 +52,8 @@ CASES = {
     "control": Case(control, 20, settings=["wal.durability=page-cache"]),
     "warning": Case(warning, 0, file_systems=list(MKFS)),
     "full-disk": Case(full_disk, 4),
+    "compaction": Case(compaction_without_room, 10, settings=[f"wal.file.bytes={MIB}"],
+                       file_systems=("ext4", "xfs")),
     "first-start": Case(first_starts, 10),
     "first-start-wal-dir": Case(first_starts, 6, has_wal_disk=True),
     "first-start-cluster": Case(first_starts, 8, nodes=3),

@@ -185,6 +185,13 @@ class Compacted(Records):
         return write
 
 
+class BulkyCompacted(Compacted):
+    """Its replaced segments stay until compaction needs their space."""
+
+    value_bytes_max, segment_bytes = 16 * KIB, 256 * KIB
+    topic_config = {**Compacted.topic_config, "file.delete.delay.ms": 3_600_000}
+
+
 class Trimmed(Records):
     """Deletes all but the newest records. The deleted ones must not return."""
 

@@ -15,12 +15,13 @@ from harness.run import Run
 from power_disk import KIB, MIB, Disk, run
 
 POLL_SECONDS = 0.03
-# With these, spills, checkpoints, rolls, compactions and snapshots happen every few seconds.
+# With these, spills, checkpoints, rolls, compactions, erasures and snapshots happen every few seconds.
 SETTINGS = [f"{key}={value}" for key, value in {
     "node.memory.bytes": 1024 * MIB,
     "auto.create.topics.enable": "false",
     "log.retention.check.interval.ms": 300,
     "log.cleaner.backoff.ms": 300,
+    "log.erasure.interval.ms": 1000,
     "log.segment.delete.delay.ms": 0,
     "wal.file.bytes": 4 * MIB,
     "wal.first.file.bytes": MIB,

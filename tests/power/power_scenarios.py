@@ -7,8 +7,8 @@ from functools import partial
 from threading import Event
 
 from harness.checks import Failed
-from power_disk import MIB, Disk
-from power_loads import PAYLOAD, Large, Load, Offsets, Records, mixed_load
+from power_disk import KIB, MIB, Disk
+from power_loads import PAYLOAD, BulkyCompacted, Large, Load, Offsets, Records, mixed_load
 from power_rig import POLL_SECONDS, Machine, Rig
 
 # A file system writes these texts when the node writes records, or changes files with such names.
@@ -120,6 +120,32 @@ def full_disk(rig: Rig, cuts: int) -> None:
     rig.check_nodes()
 
 
+def compaction_without_room(rig: Rig, cuts: int) -> None:
+    """Cuts the power while compaction runs on a disk that has at most 3 MiB left."""
+    machine, disk = rig.machines[0], rig.disks[0]
+    machine.expected_errors.append(".*disk (is )?full")
+    rig.start(rig.machines)
+    loads = [BulkyCompacted(rig, "compacted"), Offsets(rig, "commits")]
+    while rig.counts["cuts"] < cuts:
+        ballast = disk.fill()
+        os.truncate(ballast, ballast.stat().st_size - rig.random.randint(1536, 3072) * KIB)
+        disk.sync()
+        stop = Event()
+        threads = rig.spawn([partial(load.run_until, stop) for load in loads])
+        wait_for_progress(rig, loads)
+        rig.wait_until("compaction writes",
+                       lambda: machine.metrics().get("log_cleaner_written_bytes_total", 0) > 0)
+        cut_load(rig, rig.machines, [".cleaned", ".cleaned", ".swap", ".deleted", "checkpoint"])
+        stop.set()
+        rig.start(rig.machines)
+        rig.join(threads)
+        rig.join(rig.spawn([load.check for load in loads]))
+        machine.check_log()
+    disk.fill().unlink()
+    disk.sync()
+    rig.check_nodes()
+
+
 def warning(rig: Rig, _cuts: int) -> None:
     """The node must warn of ext4 without a journal, and of none of the other file systems."""
     rig.start(rig.machines)
@@ -151,9 +177,9 @@ def cut_all(rig: Rig, loads: Sequence[Load]) -> None:
         cut_load(rig, rig.running())
 
 
-def cut_load(rig: Rig, machines: Sequence[Machine]) -> None:
+def cut_load(rig: Rig, machines: Sequence[Machine], aims: Sequence[str] = AIMS) -> None:
     disks = [disk for machine in machines for disk in machine.disks]
-    aim = rig.random.choice(AIMS)
+    aim = rig.random.choice(aims)
     for disk in disks:
         disk.hang(1 if aim == PAYLOAD else rig.random.randint(1, 8), aim)
     if not rig.eventually(lambda: any(map(Disk.hangs, disks)), POLL_SECONDS, AIM_SECONDS_MAX):
