@@ -24,6 +24,7 @@ from power_disk import MIB, MKFS, compile_device
 from power_rig import Rig, Setup
 from power_scenarios import (
     ACTIVITIES,
+    SMALL_WAL_BYTES,
     compaction_without_room,
     control,
     first_starts,
@@ -52,8 +53,8 @@ CASES = {
     "control": Case(control, 20, settings=["wal.durability=page-cache"]),
     "warning": Case(warning, 0, file_systems=list(MKFS)),
     "full-disk": Case(full_disk, 4),
-    "compaction": Case(compaction_without_room, 10, settings=[f"wal.file.bytes={MIB}"],
-                       file_systems=("ext4", "xfs")),
+    "compaction": Case(compaction_without_room, 10, file_systems=("ext4", "xfs"),
+                       settings=[f"wal.file.bytes={MIB}", f"wal.max.bytes={SMALL_WAL_BYTES}"]),
     "first-start": Case(first_starts, 10),
     "first-start-wal-dir": Case(first_starts, 6, has_wal_disk=True),
     "first-start-cluster": Case(first_starts, 8, nodes=3),

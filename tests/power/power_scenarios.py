@@ -11,6 +11,7 @@ from power_disk import KIB, MIB, Disk
 from power_loads import PAYLOAD, BulkyCompacted, Large, Load, Offsets, Records, mixed_load
 from power_rig import POLL_SECONDS, Machine, Rig
 
+SMALL_WAL_BYTES = 4 * MIB
 # A file system writes these texts when the node writes records, or changes files with such names.
 AIMS = ["", PAYLOAD, PAYLOAD, "checkpoint", "checkpoint", ".deleted", ".seek", ".swap", ".tmp"]
 # The text may never be written, so the cut then comes at the next flush.
@@ -121,14 +122,15 @@ def full_disk(rig: Rig, cuts: int) -> None:
 
 
 def compaction_without_room(rig: Rig, cuts: int) -> None:
-    """Cuts the power while compaction runs on a disk that has at most 3 MiB left."""
+    """Cuts the power while compaction runs on a disk that has at most 3 MiB beside its WAL."""
     machine, disk = rig.machines[0], rig.disks[0]
     machine.expected_errors.append(".*disk (is )?full")
     rig.start(rig.machines)
     loads = [BulkyCompacted(rig, "compacted"), Offsets(rig, "commits")]
     while rig.counts["cuts"] < cuts:
         ballast = disk.fill()
-        os.truncate(ballast, ballast.stat().st_size - rig.random.randint(1536, 3072) * KIB)
+        room = rig.random.randint(1536, 3072) * KIB + SMALL_WAL_BYTES - wal_bytes(machine)
+        os.truncate(ballast, ballast.stat().st_size - room)
         disk.sync()
         stop = Event()
         threads = rig.spawn([partial(load.run_until, stop) for load in loads])
@@ -144,6 +146,11 @@ def compaction_without_room(rig: Rig, cuts: int) -> None:
     disk.fill().unlink()
     disk.sync()
     rig.check_nodes()
+
+
+def wal_bytes(machine: Machine) -> int:
+    """Returns the size of the WAL, each of whose files has 1 MiB."""
+    return min(len(list(machine.directory.glob("wal/*.wal"))) * MIB, SMALL_WAL_BYTES)
 
 
 def warning(rig: Rig, _cuts: int) -> None:

@@ -2,7 +2,7 @@
 
 use tidelog_types::{
     Offset,
-    retention_hold::{Hold, RetentionLimits},
+    retention_hold::{FUTURE_DATE_MIN_MS, Hold, RetentionLimits},
 };
 
 use crate::Extent;
@@ -34,6 +34,27 @@ impl Retention {
     #[must_use]
     pub fn is_expired(&self, newest_ms: i64) -> bool {
         self.retention_ms >= 0 && self.now_ms.saturating_sub(newest_ms) > self.retention_ms
+    }
+
+    /// Returns whether records of this time could keep later ones from expiring for a long time.
+    #[must_use]
+    pub fn is_future(&self, newest_ms: i64) -> bool {
+        self.retention_ms >= 0 && newest_ms > self.now_ms.saturating_add(FUTURE_DATE_MIN_MS)
+    }
+
+    /// Returns the end of the expired extents that stay only because earlier ones have a future
+    /// date. `extents` are those that retention has kept.
+    #[must_use]
+    pub fn blocked_below(&self, extents: &[Extent]) -> Option<Offset> {
+        let mut below = None;
+        for extent in extents {
+            if self.up_to(extent.end).is_expired(extent.newest_ms) {
+                below = Some(extent.end);
+            } else if !self.is_future(extent.newest_ms) {
+                break;
+            }
+        }
+        below.filter(|_| self.is_future(extents[0].newest_ms))
     }
 
     /// Returns whether a partition of this size is above its limit.

@@ -19,8 +19,8 @@ settings! {
     /// The effective settings of one topic.
     pub struct TopicSettings {
         /// What happens to old records: `delete` removes whole segments, `compact` keeps the last
-        /// record of each key. With both, a merged segment expires with its newest record. Empty keeps
-        /// everything.
+        /// record of each key. With both, a merged segment expires with its newest record. Empty
+        /// keeps everything.
         cleanup_policy: String = "cleanup.policy", Kind::List(&["delete", "compact"]), "delete";
         /// Level of gzip when the broker compresses; -1 is gzip's default. Higher levels are slower
         /// and save more space.

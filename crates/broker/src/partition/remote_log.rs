@@ -40,6 +40,8 @@ pub(super) struct Tier {
     requested_start: Offset,
     /// The offsets whose objects are recorded as damaged. Local retention keeps them.
     damage: Vec<Range<Offset>>,
+    /// The end of the expired remote records that a future date kept at the last check.
+    blocked_below: Option<Offset>,
     /// Whether this follower's empty log waits to restart at the remote end.
     awaits_restart: bool,
     /// The log's truncation count when it last got the state of a manifest.
@@ -218,6 +220,15 @@ impl Partition {
     /// Sets the offsets that local retention must keep, because the store lacks them.
     pub(crate) fn set_remote_damage(&self, damage: &[Range<Offset>]) {
         self.shared.lock().tier.iter_mut().for_each(|tier| damage.clone_into(&mut tier.damage));
+    }
+
+    pub(crate) fn set_remote_blocked_below(&self, offset: Option<Offset>) {
+        self.shared.lock().tier.iter_mut().for_each(|tier| tier.blocked_below = offset);
+    }
+
+    /// Returns the end of the expired remote records that a future date kept at the last check.
+    pub(crate) fn remote_blocked_below(&self) -> Option<Offset> {
+        self.shared.lock().tier.as_ref()?.blocked_below
     }
 
     /// Returns the offsets of the remote log that this replica has too.
@@ -417,6 +428,7 @@ impl Tier {
             deletable_below: Offset::ZERO,
             requested_start: Offset::ZERO,
             damage: Vec::new(),
+            blocked_below: None,
             awaits_restart: false,
             merged_at: None,
             merge_deadline: None,

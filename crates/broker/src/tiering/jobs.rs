@@ -123,6 +123,7 @@ impl<'a> LedPartition<'a> {
             let by_size = Retention { retention_ms: -1, ..retention };
             (start, extents) = retained(&reader, by_size, pending_bytes).await?;
         }
+        self.partition.set_remote_blocked_below(retention.blocked_below(&extents));
         let records = log.records.and_then(|records| summarize(records, &extents));
         let next = RemoteLog { start, records };
         if next == log { Ok(()) } else { self.commit(next).await }

@@ -287,7 +287,8 @@ impl Schedule {
         is_due
     }
 
-    /// Returns whether retention may delete remote records, or DeleteRecords has.
+    /// Returns whether retention may delete remote records or be blocked, or DeleteRecords has
+    /// deleted some.
     fn is_retention_due(
         &mut self,
         tiering: &Tiering,
@@ -308,6 +309,7 @@ impl Schedule {
             && (is_held || self.size_checked.replace(sizes) != Some(sizes));
         may_be_too_large
             || retention.is_expired(records.first_chunk_ms)
+            || retention.is_future(records.first_chunk_ms)
             || records.first_chunk_end <= status.log.start
     }
 }

@@ -30,6 +30,8 @@ use super::{
     other_open_handles::is_only_opener, page_cache_residency::is_cached,
 };
 
+/// Fewer free inodes count as none, because a start and a failed spill each free a few.
+const INODES_MIN: u64 = 16;
 /// With less free space than this, a lack of inodes counts as a lack of bytes.
 const INODES_BYTES_MIN: u64 = 1 << 20;
 
@@ -159,7 +161,7 @@ impl FileSystem for StdFileSystem {
         // whenever it has no blocks.
         statvfs(path).is_ok_and(|stat| {
             let free_bytes = stat.f_bavail.saturating_mul(stat.f_frsize);
-            stat.f_files > 0 && stat.f_favail == 0 && free_bytes >= INODES_BYTES_MIN
+            stat.f_files > 0 && stat.f_favail < INODES_MIN && free_bytes >= INODES_BYTES_MIN
         })
     }
 }

@@ -33,7 +33,7 @@ pub enum Relief {
     },
     /// A lower size limit deletes the oldest segments.
     Limit {
-        /// Whether the limit is `local.retention.bytes`, so that the remote store keeps the records.
+        /// Whether the limit is `local.retention.bytes`, which deletes no record.
         is_local: bool,
         /// Half the size of the largest replica.
         limit: u64,

@@ -44,9 +44,8 @@ pub struct FutureDate {
     pub date_ms: i64,
     /// The offset of a trim after which retention continues.
     pub trim_offset: i64,
-    /// Whether the records below that offset have expired by the age of their files. That is
-    /// unknown in the remote store.
-    pub have_expired: bool,
+    /// Whether those records are on the nodes' disks, and not in the remote store.
+    pub is_local: bool,
 }
 
 impl ProblemFacts {

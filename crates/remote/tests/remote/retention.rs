@@ -55,6 +55,22 @@ fn a_chunk_is_deleted_if_the_other_chunks_and_the_pending_bytes_still_reach_the_
 }
 
 #[test]
+fn a_future_date_blocks_only_the_chunks_that_have_expired() {
+    let retention =
+        Retention { retention_ms: 500, retention_bytes: -1, now_ms: NOW_MS, hold: None };
+    for (times, expected) in [
+        ([i64::MAX, 900, 900], None),
+        ([i64::MAX, 900, 100], None),
+        ([i64::MAX, 100, 900], Some(20)),
+        ([i64::MAX, 100, i64::MAX], Some(20)),
+        ([i64::MAX, i64::MAX, 100], Some(30)),
+        ([100, 100, 900], None),
+    ] {
+        assert_eq!(retention.blocked_below(&chunks(times)).map(|it| it.0), expected, "{times:?}");
+    }
+}
+
+#[test]
 fn either_limit_deletes_a_chunk() {
     assert_eq!(new_start(&chunks([900, 100, 900]), (500, 200), 0), Some(20));
 }

@@ -22,7 +22,11 @@ pub enum WalError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
     /// The disk is full. Appends resume automatically once space is available.
-    #[error("disk full: {} at {}", describe_shortage(*needed, *free, *is_out_of_inodes), path.display())]
+    #[error(
+        "disk full: {} at {}",
+        describe_shortage(*needed, *free, *is_out_of_inodes),
+        path.display()
+    )]
     DiskFull {
         /// The free bytes when the condition was detected.
         free: u64,

@@ -508,19 +508,21 @@ impl Log {
     }
 
     /// Returns the bytes that a `retention.bytes` of `limit` would free, and those that compaction
-    /// has yet to read. `None` until the segments have been measured after a start.
+    /// can read next. `None` until the segments have been measured after a start.
     #[must_use]
     pub fn reclaimable(&self, limit: u64) -> Option<Reclaimable> {
         if !self.inner.has_summaries() {
             return None;
         }
         let Some(reader) = self.inner.reader() else { return Some(Reclaimable::default()) };
-        let segments = reader.segment_infos(&self.shared.files, (None, false)).ok()?;
+        let segments = reader.segment_infos(&self.shared.files, (None, None)).ok()?;
         let clean_below = self.inner.state().clean_below;
+        let stable = self.inner.observer().map_or(Offset::ZERO, |it| it.stable_offset());
+        let decided = segments.partition_point(|segment| segment.end <= stable);
         let sizes = segments.iter().map(|segment| segment.bytes);
         Some(Reclaimable {
             above_limit_bytes: excess_bytes(sizes, self.size_bytes(), limit),
-            uncompacted_bytes: uncompacted_bytes(&segments, clean_below),
+            uncompacted_bytes: uncompacted_bytes(&segments[..decided], clean_below),
         })
     }
 

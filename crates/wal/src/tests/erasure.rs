@@ -94,6 +94,18 @@ fn an_idle_node_writes_nothing_for_further_erasures() {
     assert_eq!(writes, [writes[0]; 3]);
 }
 
+#[test]
+fn an_erasure_prepares_no_early_files_for_appends_that_have_ended() {
+    let mut test = Test::new();
+    write_secrets(&mut test);
+    let files = [(); 2].map(|()| {
+        test.node.wal.run_erasure();
+        settle(&mut test.node);
+        test.mem.files()
+    });
+    assert_eq!(files[0], files[1]);
+}
+
 /// Crash rule 46. A batch becomes durable in the reused file after the spill has chosen its work.
 pub(super) fn an_erasure_spares_the_batches_that_frames_point_to() -> bool {
     let (mut test, file) = Test::with_recycled_file();

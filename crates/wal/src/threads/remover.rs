@@ -187,7 +187,7 @@ impl Remover {
     }
 
     /// Deletes one partition's directory, or some of its files. Partitions without any files are
-    /// completed several per step. No file is reused, because a deleted topic must leave no records.
+    /// completed several per step. No file is reused, so that none of their records stays.
     fn remove_partitions(&mut self) -> Result<Step, DiskError> {
         for _ in 0..FILES_PER_STEP {
             let Some(DeletedPartition { log, names }) = self.requests.partitions.pop_front() else {

@@ -117,6 +117,31 @@ fn a_future_date_fills_the_disks_until_the_printed_trims_are_run() {
 
 #[test]
 #[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
+fn a_lower_local_limit_is_offered_only_for_uploaded_records() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let (store, away) = (folder.path().join("store"), folder.path().join("away"));
+    fs::create_dir(&store).expect("a place of the test's own");
+    let options = options()
+        .set("remote.storage.url", &format!("file://{}", store.display()))
+        .set("remote.log.manager.task.interval.ms", "500")
+        .set("log.retention.check.interval.ms", "1000")
+        .expect_log("an operation on the remote store failed");
+    let rig =
+        Rig::start(options, NewTopic::new(BULKY, 1, REPLICAS).set("remote.storage.enable", "true"));
+    fs::rename(&store, &away).and_then(|()| fs::write(&store, "")).expect("the store is replaced");
+    rig.fill(1, large_batch);
+    let findings =
+        wait_for_findings(&flags(&rig.cluster), |all| all.iter().any(|it| it.kind == "disk_full"));
+    assert!(!findings.iter().any(|it| it.command.contains("retention.bytes")), "{findings:?}");
+    fs::remove_file(&store).and_then(|()| fs::rename(&away, &store)).expect("the store is back");
+    let finding = rig.wait_for_advice("delete the local copies of the oldest records");
+    finding.run_command("--yes");
+    rig.assert_recovers(1);
+    assert_eq!(read(&rig.cluster, BULKY, 0)[0].0, 0);
+}
+
+#[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
 fn a_stalled_named_group_fills_the_disks_only_until_retention_stops_waiting() {
     let topic = NewTopic::new(BULKY, 1, REPLICAS).set("retention.ms", "1000");
     let options = options().set("group.check.interval.ms", "200").expect_log("deleted");
@@ -163,13 +188,22 @@ fn a_disk_without_inodes_is_named_and_a_deleted_topic_frees_some() {
         try_to_write(&cluster, PRECIOUS, 0, &large_batch(0)).is_none()
     });
     take_inodes();
-    let finding = wait_for_finding(&flags(&cluster), "disk_full");
-    assert!(
-        finding.text.contains("no inodes") && finding.remedy.contains("delete a topic"),
-        "{finding:?}"
-    );
+    assert_inodes_are_named(&cluster);
+    cluster[1].kill();
+    cluster[1].restart();
+    // A start may free enough inodes for a few writes.
+    wait_with_backoff("the node refuses writes again", CLUSTER_TIMEOUT, || {
+        try_to_write(&cluster, BULKY, 0, &large_batch(0)).is_none()
+            && cluster[1].metric("tidelog_wal_disk_full").ok() == Some(1.0)
+    });
+    assert_inodes_are_named(&cluster);
     succeed(&format!("tidelog topic delete {BULKY} --yes {}", flags(&cluster)));
     write(&cluster, PRECIOUS, 0, &large_batch(0));
+}
+
+fn assert_inodes_are_named(cluster: &Cluster) {
+    let Finding { text, remedy, .. } = wait_for_finding(&flags(cluster), "disk_full");
+    assert!(text.contains("no inodes") && remedy.contains("delete a topic"), "{text}: {remedy}");
 }
 
 fn large_batch(number: u64) -> Batch {

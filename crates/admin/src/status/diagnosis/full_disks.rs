@@ -54,7 +54,7 @@ pub(super) fn make_room(facts: &StatusFacts, id: i32, kind: Kind, text: String) 
         ));
     }
     let Some(user) = users.first() else { return finding(String::new()) };
-    let (remedy, command) = relieve(user);
+    let (remedy, command) = relieve(user, &hosted_partitions(facts, id, &user.topic));
     finding(remedy).with_command(command)
 }
 
@@ -69,8 +69,15 @@ fn severity(relief: Relief) -> u8 {
     }
 }
 
+/// Returns the topic's partitions that have a replica on the node, or none if all have one.
+fn hosted_partitions(facts: &StatusFacts, id: i32, topic: &str) -> Vec<i32> {
+    let of_topic = facts.cluster.partitions.iter().filter(|partition| partition.topic == topic);
+    let (hosted, others): (Vec<_>, Vec<_>) = of_topic.partition(|it| it.replicas.contains(&id));
+    if others.is_empty() { Vec::new() } else { hosted.iter().map(|it| it.index).collect() }
+}
+
 /// Returns the remedy's text after the usual one, and its command.
-fn relieve(user: &DiskUser) -> (String, Option<String>) {
+fn relieve(user: &DiskUser, hosted: &[i32]) -> (String, Option<String>) {
     let topic = user.topic.as_str();
     let size = bytes(user.bytes);
     match user.relief {
@@ -103,11 +110,13 @@ fn relieve(user: &DiskUser) -> (String, Option<String>) {
             (remedy, Some(alter_command(&[topic], &format!("-c {key}={limit}"))))
         }
         Relief::Trim => {
+            let which = if hosted.is_empty() { "" } else { "this node's partitions of " };
+            let flags = String::from_iter(hosted.iter().map(|index| format!("-p {index} ")));
             let remedy = format!(
-                ". Or delete ALL records of topic {topic}, which frees {size} on that disk. Its \
-                 partitions have too few segments for a smaller step"
+                ". Or delete ALL records of {which}topic {topic}, which frees {size} on that \
+                 disk. Its partitions have too few segments for a smaller step"
             );
-            (remedy, Some(trim_command(topic, "--before end")))
+            (remedy, Some(trim_command(topic, &format!("{flags}--before end"))))
         }
         Relief::Nothing => {
             let remedy = format!(
@@ -172,24 +181,19 @@ fn can_offload(cluster: &ClusterFacts, id: i32) -> bool {
 fn has_future_date(facts: &StatusFacts, user: &DiskUser) -> bool {
     let problems = facts.cluster.nodes.values().flat_map(NodeFacts::problems);
     let mut dates = problems.filter_map(|problem| problem.facts.future_date.as_deref());
-    dates.any(|date| date.topic == user.topic && date.have_expired)
+    dates.any(|date| date.topic == user.topic && date.is_local)
 }
 
 /// Offers a trim by offset, because one by time would stop at the same record.
 pub(super) fn blocked_retention(date: &FutureDate) -> Finding {
-    let FutureDate { topic, partition, date_ms, trim_offset, have_expired } = date;
+    let FutureDate { topic, partition, date_ms, trim_offset, .. } = date;
     let text = format!(
         "retention.ms deletes nothing in {topic}-{partition}, because one of its oldest records is \
          dated {}",
         local_time(*date_ms)
     );
-    let deleted = match have_expired {
-        true => "the records that were written longer ago than retention.ms",
-        false => "the records that were uploaded with it, whatever their age",
-    };
-    let remedy = format!(
-        "if that date is wrong, correct the producer, and delete that record and {deleted}"
-    );
+    let remedy = "if that date is wrong, correct the producer, and delete that record and those \
+         that were written longer ago than retention.ms";
     let command = trim_command(topic, &format!("--partition {partition} --before {trim_offset}"));
     Finding::new(Kind::RetentionBlocked, text, remedy).with_command(command)
 }

@@ -198,7 +198,7 @@ fn report_future_date(facts: &mut StatusFacts) {
         partition: 3,
         date_ms: 4_086_000_000_000,
         trim_offset: 17,
-        have_expired: true,
+        is_local: true,
     };
     let mut problem = Kind::RetentionBlocked.with_detail("DETAIL");
     problem.facts.future_date = Some(Box::new(date));
@@ -231,6 +231,15 @@ fn a_full_disk_gets_the_remedy_that_destroys_least() {
                 "delete ALL records of topic -large",
                 "$ tidelog topic trim --before end -- -large\n",
             ],
+        ),
+        (
+            |it| {
+                report_relief(it, Relief::Nothing);
+                let on = |index, id| PartitionFacts { index, ..partition("-large", &[id], &[id]) };
+                it.cluster.partitions = vec![on(0, 2), on(1, 3), on(2, 2)];
+            },
+            "disk_almost_full",
+            &["$ tidelog topic trim -p 0 -p 2 --before end -- -large\n"],
         ),
         (
             |it| {

@@ -12,7 +12,10 @@ use tidelog_protocol::extensions::{
 use tidelog_types::{TopicIdPartition, retention_hold::FUTURE_DATE_MIN_MS};
 use tidelog_wal::{BacklogCause, BlockedRetention, CompactionBacklog};
 
-use crate::{api::broker::Broker, partition::replica_manager::Topic};
+use crate::{
+    api::broker::Broker,
+    partition::replica_manager::{Topic, Topics},
+};
 
 /// How long a partition may be due for compaction before the node reports that.
 const COMPACTION_DELAY_MAX: Duration = Duration::from_hours(1);
@@ -49,13 +52,19 @@ impl Broker {
 
     /// Returns the mildest way to free `wanted_bytes` of a topic that has `bytes` on this disk.
     fn relief(&self, topic: &Topic, bytes: u64, wanted_bytes: u64) -> Relief {
-        let logs = || topic.local_partitions().map(|partition| partition.log());
-        let limit = logs().map(|log| log.size_bytes()).max().unwrap_or(0) / 2;
+        let limit = topic.local_partitions().map(|it| it.log().size_bytes()).max().unwrap_or(0) / 2;
         let mut freed_bytes = 0;
         let mut uncompacted_bytes = 0;
-        for log in logs() {
+        for partition in topic.local_partitions() {
+            let log = partition.log();
             let Some(reclaimable) = log.reclaimable(limit) else { return Relief::Nothing };
-            freed_bytes += reclaimable.above_limit_bytes;
+            // A tiered topic keeps what it has not uploaded, and the store may be down.
+            let mut deletable_bytes = log.size_bytes();
+            if topic.settings.is_uploaded() {
+                let pending_bytes = log.min_bytes_from(partition.uploaded_offsets().end);
+                deletable_bytes = deletable_bytes.saturating_sub(pending_bytes);
+            }
+            freed_bytes += reclaimable.above_limit_bytes.min(deletable_bytes);
             uncompacted_bytes += reclaimable.uncompacted_bytes;
         }
         let settings = &topic.settings;
@@ -113,8 +122,8 @@ impl Broker {
         is_visible: &dyn Fn(&str) -> bool,
     ) -> Vec<NodeProblem> {
         let mut blocked = self.wal.blocked_retention();
-        blocked.extend(blocked_remote_logs(image, self.clock.expiry_ms()));
         let topics = self.replicas.topics();
+        blocked.extend(blocked_remote_logs(image, &topics, self.clock.expiry_ms()));
         let mut problems = Vec::new();
         for (id, BlockedRetention { date_ms, expired_below }) in blocked {
             let Some(topic) = topics.with_id(id.topic_id) else { continue };
@@ -134,7 +143,7 @@ impl Broker {
                 partition: id.partition,
                 date_ms,
                 trim_offset: expired_below.0,
-                have_expired: !topic.settings.remote_storage_enable,
+                is_local: !topic.settings.remote_storage_enable,
             }));
             problems.push(problem);
         }
@@ -143,18 +152,22 @@ impl Broker {
     }
 }
 
-/// Returns the remote logs whose first chunk has a future date, each with that chunk's end.
+/// Returns the remote logs whose first chunk has a future date, and keeps expired ones.
 fn blocked_remote_logs(
     image: &MetadataImage,
+    topics: &Topics,
     now_ms: i64,
 ) -> Vec<(TopicIdPartition, BlockedRetention)> {
     let mut blocked = Vec::new();
     for (id, log) in image.remote().logs() {
         let Some(records) = log.records else { continue };
-        if records.first_chunk_ms > now_ms.saturating_add(FUTURE_DATE_MIN_MS) {
-            let date_ms = records.first_chunk_ms;
-            blocked
-                .push((id, BlockedRetention { date_ms, expired_below: records.first_chunk_end }));
+        let date_ms = records.first_chunk_ms;
+        if date_ms > now_ms.saturating_add(FUTURE_DATE_MIN_MS)
+            && let Some(topic) = topics.with_id(id.topic_id)
+            && let Ok(partition) = topic.partition(id.partition)
+            && let Some(expired_below) = partition.remote_blocked_below()
+        {
+            blocked.push((id, BlockedRetention { date_ms, expired_below }));
         }
     }
     blocked

@@ -1,8 +1,9 @@
 //! Tests of retention, DeleteRecords and disabling in tiered topics.
 
+use tidelog_protocol::extensions::problem_kinds::ProblemKind;
 use tidelog_types::ErrorCode;
 
-use super::{memory_store::Availability, *};
+use super::{backups::report, memory_store::Availability, *};
 use crate::admin_apis::delete_records;
 
 /// Redpanda 8945.
@@ -37,6 +38,28 @@ fn retention_by_time_deletes_only_the_expired_chunks_of_a_page() {
         let bytes = (5 - start) as f64 * record(0).len() as f64;
         wait_until("the size shrinks", || test.metric("tidelog_remote_log_size_bytes") == bytes);
     }
+}
+
+#[test]
+fn a_future_date_is_reported_with_a_trim_of_only_the_expired_records() {
+    let any_date = ("message.timestamp.after.max.ms", "9000000000000");
+    let (test, _store) = with_topic(&[("retention.ms", "60000"), any_date]);
+    for (offset, timestamp_ms) in (0..).zip([2 * NOW_MS, NOW_MS, NOW_MS + 30_000]) {
+        assert_eq!(produce(&test, "topic", record(timestamp_ms)), (0, offset));
+        await_remote_only(&test, offset + 1);
+    }
+    let trim_offset = || {
+        let problems = report(&test).problems;
+        let blocked = problems.into_iter().find(|it| it.kind == ProblemKind::RetentionBlocked);
+        blocked.and_then(|it| it.facts.future_date).map(|date| date.trim_offset)
+    };
+    assert_eq!(trim_offset(), None, "nothing has expired");
+    test.advance_ms(60_001);
+    wait_until("the date is reported", || trim_offset() == Some(2));
+    assert_eq!(delete_records(&test, "topic", 2), (0, 2));
+    assert_eq!(trim_offset(), None);
+    test.advance_ms(30_000);
+    wait_until("retention goes on", || offset(&test, EARLIEST) == 3);
 }
 
 /// KAFKA-15479 and KAFKA-17062.

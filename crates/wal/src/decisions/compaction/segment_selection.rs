@@ -81,10 +81,15 @@ pub(crate) fn cleanable_range(
     };
     let (clean, dirty) = (bytes(false), bytes(true));
     let oldest_ms = cleanable.iter().find(|segment| segment.end > from).and_then(|p| p.first_ms);
-    let is_overdue =
-        oldest_ms.is_some_and(|oldest_ms| now_ms.saturating_sub(oldest_ms) > limits.max_lag_ms);
+    let is_overdue = oldest_ms.is_some_and(|oldest_ms| is_overdue(oldest_ms, limits, now_ms));
     let ratio = dirty as f64 / (clean + dirty).max(1) as f64;
     Some(DirtyRange { from, upper, bytes: dirty, ratio, is_overdue })
+}
+
+/// Returns whether a record of this time has exceeded `max.compaction.lag.ms`. So has one without a
+/// date or with one as far ahead, because it would otherwise delay the records behind it.
+pub(crate) fn is_overdue(record_ms: i64, limits: &CompactionConfig, now_ms: i64) -> bool {
+    record_ms < 0 || now_ms.abs_diff(record_ms) > limits.max_lag_ms.unsigned_abs()
 }
 
 /// Returns the size of the segments that have records from `clean_below` on.

@@ -112,12 +112,12 @@ impl SegmentReader {
     }
 
     /// Returns a summary of each segment, oldest first. Reads their sizes from disk, and the
-    /// timestamps of their newest records only if requested. Only the segment that contains
-    /// `first_dirty` gets its first timestamp.
+    /// timestamps of their newest records only if `now_ms` is given: the file's time replaces a
+    /// later one. Only the segment that contains `first_dirty` gets its first timestamp.
     pub(crate) fn segment_infos(
         &self,
         files: &FileCache,
-        (mut first_dirty, wants_newest): (Option<Offset>, bool),
+        (mut first_dirty, now_ms): (Option<Offset>, Option<i64>),
     ) -> io::Result<Vec<SegmentInfo>> {
         let view = self.view();
         let ends = view.segments.iter().skip(1).map(|segment| segment.base);
@@ -128,7 +128,11 @@ impl SegmentReader {
                 true => first_ms(segment, files, end)?,
                 false => None,
             };
-            let newest_ms = if wants_newest { segment.newest_ms(files, end)? } else { None };
+            let mut newest_ms =
+                if now_ms.is_some() { segment.newest_ms(files, end)? } else { None };
+            if newest_ms > now_ms {
+                newest_ms = segment.modified_ms(files)?.or(newest_ms);
+            }
             let bytes = segment.bytes(files)?;
             let is_last = infos.len() + 1 == view.segments.len();
             let is_active = is_last && segment.base >= view.sealed_below;
@@ -191,10 +195,12 @@ pub(crate) fn roll_tracker(
 }
 
 /// Returns the timestamp of a segment's first batch, or else of its first index interval with one.
+/// Without either it is -1, and `None` for an empty segment.
 fn first_ms(segment: &Arc<Segment>, files: &FileCache, end: Offset) -> io::Result<Option<i64>> {
     if let Some(first_ms) = segment.first_timestamp_ms(files)? {
         return Ok(Some(first_ms));
     }
     let first = segment.first_interval(files, end, |interval| interval.max_timestamp >= 0)?;
-    Ok(first.map(|interval| interval.max_timestamp))
+    let undated = (segment.base < end).then_some(-1);
+    Ok(first.map(|interval| interval.max_timestamp).or(undated))
 }

@@ -19,6 +19,17 @@ fn late_records_start_one_pass_in_each_lag() {
     assert_eq!(passes, [1, 1, 1, 1, 2, 2]);
 }
 
+#[test]
+fn a_record_without_a_date_or_with_a_future_one_does_not_stop_the_lag() {
+    for timestamp_ms in [-1, 1000 * LAG_MS] {
+        let mut world = World { max_lag_ms: LAG_MS, ..World::new(3) };
+        world.open().unwrap();
+        write(&mut world, timestamp_ms);
+        run_cleaner(&mut world, 10 * LAG_MS);
+        assert_eq!(world.passes(), 1, "{timestamp_ms}");
+    }
+}
+
 /// Returns a quiet log in which a pass at `2 * LAG_MS` has left only this record.
 fn compacted_log(has_value: bool) -> World {
     let mut world = World { max_lag_ms: LAG_MS, ..World::new(4) };

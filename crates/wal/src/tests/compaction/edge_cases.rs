@@ -211,7 +211,8 @@ fn a_segment_without_records_keeps_the_age_of_those_it_replaces() {
         world.compact().unwrap();
         let (node, log, ..) = world.node.as_ref().unwrap();
         let inner = Arc::clone(&node.wal.shared().logs.lock()[&log.id()]);
-        let segments = inner.reader().unwrap().segment_infos(&files, (None, true)).unwrap();
+        let segments =
+            inner.reader().unwrap().segment_infos(&files, (None, Some(i64::MAX))).unwrap();
         assert!(segments.len() > 1, "{segments:?}");
         for segment in segments {
             assert_eq!(segment.newest_ms, Some(segment.end.0 - 1), "{segment:?}");

@@ -12,6 +12,7 @@ struct Test {
     mem: MemFileSystem,
     node: Node,
     log: Log,
+    partition: Arc<Partition>,
     cleaner: Cleaner,
     batches: u8,
 }
@@ -26,9 +27,10 @@ impl Test {
             file_delete_delay: Duration::from_secs(86_400),
             ..settings(CompactionConfig { min_dirty_ratio, ..ALWAYS })
         };
-        let log = node.wal.open_log(id(0), settings, Arc::new(Partition::default())).unwrap();
+        let partition = Arc::new(Partition::default());
+        let log = node.wal.open_log(id(0), settings, Arc::clone(&partition) as _).unwrap();
         let cleaner = node.wal.cleaner(Arc::new(Codec), CleanerConfig::default());
-        Test { mem, node, log, cleaner, batches: 0 }
+        Test { mem, node, log, partition, cleaner, batches: 0 }
     }
 
     /// Writes a batch with the keys from `first_key` on, unless the disk is full.
@@ -118,6 +120,16 @@ fn a_pass_without_room_leaves_the_rest_of_the_disk_and_backs_off_and_is_reported
         (test.metrics().cleaner_passes.get(), test.node.wal.compaction_backlog()),
         (1, None)
     );
+}
+
+#[test]
+fn records_behind_an_open_transaction_are_not_offered_as_compactable() {
+    let mut test = Test::new(2000, 0.0);
+    (0..4).for_each(|_| assert!(test.append(0)));
+    let compactable = || test.log.reclaimable(0).expect("measured").uncompacted_bytes;
+    assert_eq!(compactable(), test.log.size_bytes());
+    *lock(&test.partition.first_unstable) = Some(Offset(RECORDS as i64));
+    assert_eq!(compactable(), test.log.size_bytes() / 4);
 }
 
 /// Neither the dirty ratio nor a roll would start a pass here.

@@ -11,7 +11,9 @@ use crate::{
         record_filter::TombstoneRules,
         room::is_urgent,
         schedule::KeptTombstones,
-        segment_selection::{CleanableBounds, DirtyRange, cleanable_range, uncompacted_bytes},
+        segment_selection::{
+            CleanableBounds, DirtyRange, cleanable_range, is_overdue, uncompacted_bytes,
+        },
     },
     files::{
         file_cache::FileCache,
@@ -162,9 +164,9 @@ impl Cleaner {
         let state = log.state();
         let active_ms = active_ms.filter(|_| state.clean_below < state.spilled_end);
         let unspilled = state.tail.unspilled().next().map(|first| first.entry.batch_header());
-        let unspilled_ms = unspilled.map(|batch| batch.latest_timestamp()).filter(|ms| *ms >= 0);
+        let unspilled_ms = unspilled.map(|batch| batch.latest_timestamp());
         let mut times = active_ms.into_iter().chain(unspilled_ms);
-        times.any(|ms| now_ms.saturating_sub(ms) > limits.max_lag_ms)
+        times.any(|ms| is_overdue(ms, limits, now_ms))
     }
 }
 
@@ -193,8 +195,10 @@ fn survey(
         (state.truncation_count, CleanableBounds { log_start, clean_below, stable })
     };
     let first_dirty = bounds.clean_below.max(bounds.log_start);
-    let wants_times =
-        ((limits.max_lag_ms < i64::MAX).then_some(first_dirty), limits.min_lag_ms > 0);
+    let wants_times = (
+        (limits.max_lag_ms < i64::MAX).then_some(first_dirty),
+        (limits.min_lag_ms > 0).then_some(now_ms),
+    );
     let segments: Vec<SegmentInfo> = reader.segment_infos(files, wants_times)?;
     let cleanable = cleanable_range(&segments, &bounds, limits, now_ms);
     Ok(Some(LogSurvey { truncation_count, bounds, segments, cleanable }))

@@ -6,6 +6,7 @@
 
 mod due_logs;
 mod pass;
+mod pass_outcome;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -22,7 +23,8 @@ use tidelog_types::{Offset, TopicIdPartition};
 
 use self::{
     due_logs::sealed_end,
-    pass::{CleanerPass, PassContext, PassError, PassProgress, WaitingTombstones},
+    pass::{CleanerPass, PassContext, WaitingTombstones},
+    pass_outcome::{PassError, PassProgress},
 };
 use crate::{
     common::{

@@ -240,7 +240,7 @@ impl Spill {
             tracing::warn!(
                 partition = self.shared.config.names.partition(log.id),
                 timestamp_ms = blocked.date_ms,
-                "retention has stopped at a record with a future date; `tidelog status` prints a trim"
+                "retention has stopped at a record with a future date; see `tidelog status`"
             );
         }
     }

@@ -165,7 +165,7 @@ fn read_point(test: &BrokerTest, point: &PointSummary) -> Verified {
     all
 }
 
-fn report(test: &BrokerTest) -> NodeReport {
+pub(super) fn report(test: &BrokerTest) -> NodeReport {
     let request = DescribeClusterRequest::default();
     let request = request.with_unknown_tagged_fields(NodeReport::request_fields());
     NodeReport::from_tagged_fields(&test.call(0, &request).unknown_tagged_fields).expect("a report")
