@@ -1,6 +1,6 @@
 //! What a shard knows about the cluster: its topics, and the settings of its groups.
 
-use std::{fmt, ops::Deref, sync::Arc};
+use std::{collections::BTreeSet, fmt, ops::Deref, sync::Arc};
 
 use tidelog_types::{
     LeaderEpoch, Offset, TopicId,
@@ -29,6 +29,11 @@ pub trait ClusterMetadata: Send + Sync {
     /// Returns whether a topic's retention waits for this group.
     fn is_held_for(&self, _topic: &str, _group_id: &str) -> bool {
         false
+    }
+
+    /// Returns the groups for which the retention of any topic waits.
+    fn named_groups(&self) -> BTreeSet<&str> {
+        BTreeSet::new()
     }
 
     /// Returns the state of a partition that is or was mirrored.

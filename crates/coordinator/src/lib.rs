@@ -25,12 +25,14 @@ pub mod transaction;
 
 mod assignor;
 mod cluster_metadata;
+mod eviction;
 mod group;
 mod memory_estimate;
 #[cfg(test)]
 mod tests;
 
 pub use cluster_metadata::{ClusterMetadata, MirroredPartition};
+pub use eviction::Evictable;
 pub use group::streams::check_heartbeat as check_streams_heartbeat;
 pub use memory_estimate::MemoryGrowth;
 pub use partitioner::partition_for;

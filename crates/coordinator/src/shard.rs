@@ -1,6 +1,7 @@
 //! The groups of one partition of the offsets topic.
 
 mod added_partitions;
+mod eviction;
 mod group_entry;
 mod mirrored_offsets;
 mod modern_groups;

@@ -1,6 +1,6 @@
 //! Presents a metadata image to the coordinators' shards, which don't know the metadata crate.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use tidelog_coordinator::{ClusterMetadata, MirroredPartition};
 use tidelog_metadata::MetadataImage;
@@ -39,6 +39,13 @@ impl ClusterMetadata for CoordinatorMetadata {
     fn is_held_for(&self, topic: &str, group_id: &str) -> bool {
         let named = self.image.configs().topic(topic).find(|(key, _)| *key == RETENTION_GROUPS);
         named.is_some_and(|(_, list)| group_ids(list).any(|id| id == group_id))
+    }
+
+    fn named_groups(&self) -> BTreeSet<&str> {
+        let topics = self.image.topics().iter();
+        let configs = topics.flat_map(|topic| self.image.configs().topic(topic.name()));
+        let lists = configs.filter(|(key, _)| *key == RETENTION_GROUPS);
+        lists.flat_map(|(_, list)| group_ids(list)).collect()
     }
 
     fn mirrored(&self, topic: &str, partition: i32) -> Option<MirroredPartition> {

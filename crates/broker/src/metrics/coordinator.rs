@@ -34,6 +34,8 @@ pub struct CoordinatorMetrics {
     pub batches: IntCounter,
     /// The number of shard reloads after a failed append.
     pub lost: IntCounter,
+    /// The number of idle groups or transactional ids that were removed to make room.
+    pub evictions: IntCounter,
     /// The number of requests rejected for lack of memory.
     pub memory_refusals: IntCounter,
     /// The memory that the last of those requests needed. It is not exported.
@@ -99,6 +101,10 @@ impl CoordinatorMetrics {
                 format!(
                     "Times that a partition of {topic} was loaded again because it refused a write."
                 ),
+            )?,
+            evictions: counter(
+                "evictions_total",
+                format!("Idle entries of {topic} that were removed to make room for new ones."),
             )?,
             replaying: Mutex::default(),
             refused_bytes: AtomicU64::new(0),

@@ -4,8 +4,11 @@ use tidelog_net::Transport;
 use tidelog_protocol::{
     extensions::{node_report::NodeReport, problem_kinds::ProblemKind},
     kafka_protocol::messages::{
-        DescribeClusterRequest, DescribeGroupsRequest, FindCoordinatorRequest,
-        InitProducerIdRequest,
+        AlterShareGroupOffsetsRequest, DescribeClusterRequest, DescribeGroupsRequest,
+        FindCoordinatorRequest, InitProducerIdRequest, ListGroupsRequest,
+        alter_share_group_offsets_request::{
+            AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
+        },
     },
 };
 use tidelog_types::Principal;
@@ -106,6 +109,64 @@ fn one_user_leaves_room_for_the_groups_and_transactional_ids_of_another() {
         test.transport = Transport::Tls { certificate: Some(Principal::user("b")) };
         assert_eq!(create(&test, 100), 0);
     }
+}
+
+#[test]
+fn finished_transactional_ids_make_room_and_a_quiet_producer_keeps_its_id() {
+    let test = start(&[(TRANSACTION_MEMORY, MIB)]);
+    transactional_producer::find_coordinator(&test);
+    let mut quiet = Producer::init(&test, V1);
+    let init = |checkpoint: i32| {
+        let id = text(&format!("{}-0-{checkpoint}", "sink".repeat(2_000)));
+        let request = InitProducerIdRequest::default().with_transactional_id(Some(id.into()));
+        test.call(4, &request.with_transaction_timeout_ms(60_000)).error_code
+    };
+    let refused = (0..200).find(|checkpoint| init(*checkpoint) == REJECTED).expect("a full node");
+    assert_eq!(test.metric("tidelog_transaction_evictions_total"), 0.0);
+
+    test.advance_ms(16 * 60_000);
+    until("a new id fits", || init(refused) == 0);
+    assert!(test.metric("tidelog_transaction_evictions_total") > 0.0);
+    until("the node reports no problem", || report(&test).problems.is_empty());
+    quiet.write(&test, "topic", 0);
+    quiet.commit();
+}
+
+/// Creates a share group without members, which has read nothing of "topic".
+fn new_share_group(test: &BrokerTest, id: &str) -> i16 {
+    let topic = AlterShareGroupOffsetsRequestTopic::default()
+        .with_topic_name(text("topic").into())
+        .with_partitions(vec![AlterShareGroupOffsetsRequestPartition::default()]);
+    let request = AlterShareGroupOffsetsRequest::default().with_group_id(group(id));
+    test.call(0, &request.with_topics(vec![topic])).error_code
+}
+
+#[test]
+fn the_longest_idle_share_groups_make_room_with_a_note_unless_they_are_named() {
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let _timers = runtime.enter();
+    let test = start(&[(GROUP_MEMORY, MIB), ("offsets.retention.minutes", "1")]);
+    test.create_topic("other", 1, &[("retention.groups", "named")]);
+    assert_eq!(["named", "oldest"].map(|id| new_share_group(&test, id)), [0, 0]);
+    let exists = |id: &str| {
+        let groups = test.call(4, &ListGroupsRequest::default()).groups;
+        groups.iter().any(|listed| listed.group_id == group(id))
+    };
+    test.advance_ms(120_000);
+    next_report(&test);
+    assert!(exists("oldest"), "memory is not short");
+
+    for number in 0..120 {
+        new_share_group(&test, &format!("workers-{number}"));
+    }
+    until("the oldest group has a note", || {
+        let problems = next_report(&test).problems;
+        problems.iter().any(|problem| problem.kind == ProblemKind::IdleGroupLoss)
+    });
+    assert_eq!(["named", "oldest"].map(exists), [true, false]);
+    test.advance_ms(60_000);
+    until("a new group fits", || new_share_group(&test, "new") == 0);
+    assert!(exists("named"));
 }
 
 #[test]

@@ -8,6 +8,7 @@ use tidelog_types::transaction_messages::{ProducerIdAndEpoch, TransactionResult}
 use tidelog_types::{ProducerEpoch, ProducerId};
 
 use super::*;
+use crate::modern_request::ShareOffsetsRequest;
 use crate::record::OffsetCommitValue;
 use crate::{ClusterMetadata, MirroredPartition};
 
@@ -259,4 +260,20 @@ fn a_commit_waits_for_the_cut_over_of_a_forced_promotion() {
         (test.commit(commit_of(101)), offset(&mut test)),
         (vec![ErrorCode::None], Some(101))
     );
+}
+
+#[test]
+fn a_share_group_of_a_mirrored_topic_is_evictable_only_a_retention_after_the_promotion() {
+    let mut test = copying();
+    let id = TopicIdPartition { topic_id: TOPIC_ID, partition: 0 };
+    let offsets = vec![(id, Offset(3), LeaderEpoch(0))];
+    test.call(GroupRequest::ShareOffsets(GROUP.into(), ShareOffsetsRequest::Alter(offsets)));
+    let evictable =
+        |test: &GroupTest| GroupShard::choose_evictions(&[&test.shard], 1, test.now).len();
+    test.pass(RETENTION);
+    assert_eq!(evictable(&test), 0);
+    promote(&mut test);
+    assert_eq!(evictable(&test), 0);
+    test.pass(RETENTION);
+    assert_eq!(evictable(&test), 1);
 }

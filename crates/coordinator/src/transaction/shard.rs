@@ -1,5 +1,7 @@
 //! The transactional ids of one partition of `__transaction_state`, with their timers and indexes.
 
+pub(super) mod eviction;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;

@@ -4,8 +4,8 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tidelog_coordinator::{
-    Event, GroupRecord, GroupRequest, GroupResponse, GroupSettings, GroupShard, Now, Planned,
-    Rebalance, RequestId,
+    Event, Evictable, GroupRecord, GroupRequest, GroupResponse, GroupSettings, GroupShard, Now,
+    Planned, Rebalance, RequestId,
     record::modern::ModernRecord,
     shard::positions::{Activity, GroupPosition},
 };
@@ -175,6 +175,16 @@ impl Shard for GroupShard {
 
     fn entry_memory(&self, id: &str) -> Option<(&Arc<str>, usize)> {
         self.memory_of(id)
+    }
+
+    fn choose_evictions(shards: &[&Self], bytes: usize, now: Now) -> Vec<Evictable> {
+        GroupShard::choose_evictions(shards, bytes, now)
+    }
+
+    /// A group with unread records gets the note of an expired offset.
+    fn plan_eviction(&self, ids: &[Arc<str>], _: Now, _: CoordinatorPosition) -> Plan<Self> {
+        let (planned, positions) = GroupShard::plan_eviction(self, ids);
+        with_positions(positions, planned)
     }
 
     fn plan_reconcile(&self, topics: &Topics) -> Plan<GroupShard> {

@@ -170,6 +170,16 @@ impl<S: Shard> ActiveShard<S> {
         self.exceeds_limits(1)
     }
 
+    /// Returns whether the log would take further records now.
+    pub fn is_writable(&self) -> bool {
+        !self.is_full() && self.append_error().is_none()
+    }
+
+    /// Removes the entries that [`Shard::choose_evictions`] has just chosen.
+    pub fn evict(&mut self, ids: &[Arc<str>], now: Now) {
+        self.run(|it| it.shard.plan_eviction(ids, now, it.position()), now);
+    }
+
     /// Returns whether the shard's state includes records that are not committed yet.
     pub fn has_uncommitted_records(&self) -> bool {
         let newest = self.in_flight.back();
@@ -243,7 +253,7 @@ impl<S: Shard> ActiveShard<S> {
         if self.next_timer().is_none_or(|deadline| deadline + grace > now.elapsed) {
             return;
         }
-        if self.is_full() || self.append_error().is_some() {
+        if !self.is_writable() {
             self.timers_paused_until = now.elapsed + APPEND_BACKOFF;
             return;
         }

@@ -3,6 +3,8 @@
 //! One thread runs all shards. Fifty idle shards cost only fifty deadline checks. A burst of
 //! requests is planned without a lock and appended together.
 
+mod eviction;
+
 use std::{
     collections::BTreeMap,
     future::poll_fn,
@@ -156,6 +158,8 @@ struct Shards<S: Shard> {
     /// The number of requests that the memory limit had rejected at the last warning.
     warned_refusals: u64,
     next_warning_at: Duration,
+    /// No search for idle entries begins before this time.
+    next_eviction_at: Duration,
     /// Whether more requests are queued than the last turn took.
     is_behind: bool,
 }
@@ -170,6 +174,7 @@ impl<S: Shard> Shards<S> {
             memory,
             warned_refusals: 0,
             next_warning_at: Duration::ZERO,
+            next_eviction_at: Duration::ZERO,
             is_behind: false,
         }
     }
@@ -273,6 +278,7 @@ impl<S: Shard> Shards<S> {
         let grace = if self.is_behind { OVERDUE_MAX } else { Duration::ZERO };
         self.owned.values_mut().for_each(|owned| owned.advance(now, grace));
         self.update_memory_use();
+        self.make_room(now);
         self.standby.evict_down_to(self.memory.bytes_max().saturating_sub(self.memory.used_bytes));
         self.standby.advance(now.elapsed);
         self.warn_of_memory_refusals(now.elapsed);

@@ -18,6 +18,13 @@ const NEW_ENTRY_FACTOR: usize = 7;
 const CEILING_FACTOR: usize = 4;
 /// The ceiling is at least the node's memory divided by this.
 const CEILING_DIVISOR: usize = 4;
+/// Idle entries are evicted above this share of the limit. The alert LimitAlmostReached begins at
+/// 72 %, so it fires only if eviction doesn't help.
+const EVICTION_START_PERCENT: usize = 70;
+/// Eviction frees memory down to this share of the limit.
+const EVICTION_END_PERCENT: usize = 65;
+/// One round evicts at most this share of the limit, which bounds its tombstones.
+const EVICTION_ROUND_PERCENT: usize = 25;
 
 /// The memory that a coordinator's shards use, and its limit.
 #[derive(Debug, Default)]
@@ -65,6 +72,16 @@ impl MemoryBudget {
     /// Returns whether this many additional bytes would come from the reserve.
     pub fn needs_reserve(&self, bytes: usize) -> bool {
         self.used_bytes.saturating_add(bytes) > self.bytes_max() - self.bytes_max() / 10
+    }
+
+    /// Returns how much memory the eviction of idle entries should free now.
+    pub fn bytes_to_evict(&self) -> usize {
+        let percent = self.bytes_max() / 100;
+        if self.used_bytes <= EVICTION_START_PERCENT * percent {
+            return 0;
+        }
+        let excess = self.used_bytes - EVICTION_END_PERCENT * percent;
+        excess.min(EVICTION_ROUND_PERCENT * percent)
     }
 
     /// Returns whether the memory fits that a request adds to the entry `id`.
@@ -195,6 +212,13 @@ mod tests {
             fill(&mut memory, Some(&user.to_string()), None);
         }
         assert_eq!(fill(&mut memory, None, Some("g")), 66);
+    }
+
+    #[test]
+    fn eviction_begins_at_70_percent_and_frees_a_bounded_amount() {
+        for (used_bytes, expected) in [(700, 0), (701, 51), (900, 250), (3000, 250)] {
+            assert_eq!(loaded(used_bytes).bytes_to_evict(), expected, "{used_bytes}");
+        }
     }
 
     #[test]

@@ -96,6 +96,14 @@ impl<S: Shard> OwnedShard<S> {
         }
     }
 
+    /// As [`OwnedShard::serving`], for a change.
+    pub fn serving_mut(&mut self) -> Option<&mut ActiveShard<S>> {
+        match &mut self.phase {
+            Phase::Serving(serving) => Some(serving),
+            Phase::Loading { .. } | Phase::Failed { .. } => None,
+        }
+    }
+
     /// Returns the shard's estimated memory use.
     pub fn memory_bytes(&self) -> usize {
         match &self.phase {

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tidelog_coordinator::{MemoryGrowth, Now, RequestId};
+use tidelog_coordinator::{Evictable, MemoryGrowth, Now, RequestId};
 use tidelog_types::{
     ErrorCode, Offset, TopicId,
     transaction_messages::{CoordinatorPosition, EndTxnMarker, ProducerIdAndEpoch},
@@ -107,6 +107,17 @@ pub(crate) trait Shard: Send + 'static {
 
     /// Returns the shard's copy of such an id, and the entry's estimated memory use.
     fn entry_memory(&self, id: &str) -> Option<(&Arc<str>, usize)>;
+
+    /// Chooses idle entries of these shards that together free `bytes`, if there are enough.
+    fn choose_evictions(shards: &[&Self], bytes: usize, now: Now) -> Vec<Evictable>;
+
+    /// Plans the removal of the entries that [`Shard::choose_evictions`] has just chosen.
+    fn plan_eviction(
+        &self,
+        ids: &[Arc<str>],
+        now: Now,
+        position: CoordinatorPosition,
+    ) -> Plan<Self>;
 
     /// Plans the removal of state for topics that no longer exist.
     fn plan_reconcile(&self, topics: &Topics) -> Plan<Self>;

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tidelog_coordinator::{
-    Now, RequestId,
+    Evictable, Now, RequestId,
     transaction::{
         TransactionEvent, TransactionNotice, TransactionPlan, TransactionRecord,
         TransactionRequest, TransactionResponse, TransactionSettings, TransactionShard,
@@ -96,6 +96,19 @@ impl Shard for TransactionShard {
 
     fn entry_memory(&self, id: &str) -> Option<(&Arc<str>, usize)> {
         self.memory_of(id)
+    }
+
+    fn choose_evictions(shards: &[&Self], bytes: usize, now: Now) -> Vec<Evictable> {
+        TransactionShard::choose_evictions(shards, bytes, now)
+    }
+
+    fn plan_eviction(
+        &self,
+        ids: &[Arc<str>],
+        now: Now,
+        position: CoordinatorPosition,
+    ) -> Plan<Self> {
+        TransactionShard::plan_eviction(self, ids, now, position).into()
     }
 
     /// A deleted topic stays in its transactions, and gets no markers when they end.

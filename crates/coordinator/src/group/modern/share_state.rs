@@ -77,7 +77,9 @@ impl ModernPlanner<'_> {
                 return Err(GroupError::new(ErrorCode::NonEmptyGroup, message));
             }
             ShareOffsetsRequest::Alter(offsets) => {
-                self.set_share_offsets(offsets, OffsetOrigin::Client)?
+                self.set_share_offsets(offsets, OffsetOrigin::Client)?;
+                // The assignment's timestamp says since when the group is idle.
+                self.assign();
             }
             ShareOffsetsRequest::Delete(topics) => {
                 let deleted = self.group.share_tombstones(|topic_id| topics.contains(&topic_id));

@@ -154,3 +154,44 @@ fn a_position_has_the_finished_records_and_ends_with_a_reset_or_its_topic() {
         assert_eq!(test.load_state(0, 0).is_ok(), partitions == 1);
     }
 }
+
+impl GroupTest {
+    fn evictable(&self) -> Vec<Arc<str>> {
+        let chosen = GroupShard::choose_evictions(&[&self.shard], usize::MAX, self.now);
+        chosen.into_iter().map(|evictable| evictable.id).collect()
+    }
+}
+
+#[test]
+fn a_share_group_is_evictable_a_retention_after_its_last_member_or_reset() {
+    let mut test = with_partitions(1);
+    let retention = test.settings.offsets_retention;
+    test.share("a", 0).unwrap();
+    test.pass(retention);
+    assert_eq!(test.evictable(), [], "it has a member");
+    test.share("a", 0).unwrap();
+    test.share("a", LEAVE_EPOCH).unwrap();
+    test.advance(retention / 2);
+    assert_eq!(test.evictable(), []);
+    test.reset(3).unwrap();
+    test.advance(retention / 2);
+    assert_eq!(test.evictable(), []);
+    test.advance(retention / 2);
+    test.restart();
+    assert_eq!(test.evictable(), [GROUP.into()]);
+
+    let (planned, positions) = test.shard.plan_eviction(&test.evictable());
+    let lost = GroupPosition::stopped(&GROUP.into(), id(0), Offset(3));
+    assert_eq!(positions, [GroupPosition { activity: Activity::Expires, ..lost }]);
+    test.apply_plan(planned);
+    assert_eq!(test.shard.memory_bytes(), 0);
+}
+
+#[test]
+fn no_other_type_of_group_is_evictable() {
+    let mut test = with_partitions(1);
+    test.beat(full("a", 0, &[])).unwrap();
+    test.beat(full("a", LEAVE_EPOCH, &[])).unwrap();
+    test.pass(test.settings.offsets_retention);
+    assert_eq!(test.evictable(), []);
+}

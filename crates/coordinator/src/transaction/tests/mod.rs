@@ -2,6 +2,7 @@
 
 mod end_txn;
 mod epoch_exhaustion;
+mod eviction;
 mod held_requests;
 mod init_and_add;
 mod queries;

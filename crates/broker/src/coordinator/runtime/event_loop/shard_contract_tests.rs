@@ -146,6 +146,14 @@ impl Shard for Recorder {
         None
     }
 
+    fn choose_evictions(_: &[&Self], _: usize, _: Now) -> Vec<tidelog_coordinator::Evictable> {
+        Vec::new()
+    }
+
+    fn plan_eviction(&self, _: &[Arc<str>], _: Now, _: CoordinatorPosition) -> Plan<Self> {
+        unreachable!("no entry was chosen")
+    }
+
     fn plan_reconcile(&self, _: &Topics) -> Plan<Self> {
         Recorder::plan_logging(&[], CoordinatorPosition::default())
     }
