@@ -6,6 +6,7 @@ pub(crate) mod coordinator;
 pub(crate) mod groups;
 pub(crate) mod logins;
 pub mod mirrors;
+mod rebalance_history;
 pub mod remote;
 pub(crate) mod series_table;
 pub mod share_groups;

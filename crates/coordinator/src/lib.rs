@@ -28,6 +28,7 @@ mod cluster_metadata;
 mod eviction;
 mod group;
 mod memory_estimate;
+mod rebalance_member;
 #[cfg(test)]
 mod tests;
 
@@ -36,6 +37,7 @@ pub use eviction::Evictable;
 pub use group::streams::check_heartbeat as check_streams_heartbeat;
 pub use memory_estimate::MemoryGrowth;
 pub use partitioner::partition_for;
+pub use rebalance_member::RebalanceMember;
 pub use record::{GroupRecord, RecordError};
 pub use request::{GroupRequest, GroupResponse, Now, RequestId};
 pub use settings::{GroupSettings, MigrationPolicy, RebalanceProtocols};

@@ -32,6 +32,7 @@ use crate::group::modern::classic_partitions;
 use crate::group::{Group, offsets};
 use crate::memory_estimate::{GROUP_BYTES, MemoryGrowth};
 use crate::modern_request::GroupKind;
+use crate::rebalance_member::RebalanceMember;
 use crate::record::{GroupRecord, modern::ModernRecord, streams::StreamsRecord};
 use crate::request::{
     CommitOffsets, DeleteOffsets, GroupRequest, GroupResponse, JoinGroup, LeaveGroup,
@@ -95,6 +96,8 @@ pub struct Rebalance {
     pub generation_id: i32,
     /// The event that triggered the rebalance.
     pub cause: RebalanceCause,
+    /// The member that caused it, if one did. Of several that were removed, the first.
+    pub member: Option<RebalanceMember>,
     /// The reason given by the client that triggered the rebalance, truncated if too long.
     pub reason: Option<String>,
 }

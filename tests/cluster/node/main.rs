@@ -5,6 +5,7 @@ mod commands;
 mod disks;
 mod documentation;
 mod group_positions;
+mod group_rebalances;
 mod harness;
 mod housekeeping;
 mod kafka_config_compatibility;

@@ -9,6 +9,7 @@ pub mod losses;
 pub mod oldest_unread;
 pub mod progress;
 pub mod queries;
+pub mod rebalances;
 pub mod reset;
 pub mod running_reset;
 pub mod share;

@@ -15,6 +15,7 @@ use super::{
     losses,
     oldest_unread::{self, OldestUnread},
     queries::{self, Group, Member},
+    rebalances,
     running_reset::{self, ResetReport},
     streams,
 };
@@ -203,6 +204,7 @@ impl GroupProgress {
             "partitions_without_commit": rows.iter().filter(|row| row.lacks_commit()).count(),
             "losses": self.losses.as_ref().map(|it| &it.recorded),
             "warnings": self.warnings(),
+            "rebalances": rebalances::to_json(&self.last_reset.rebalances),
             "resets": self.resets(),
             "members": self.group.members.iter().map(member).collect::<Vec<_>>(),
             "partitions": rows.iter().map(partition).collect::<Vec<_>>(),

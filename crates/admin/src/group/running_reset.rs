@@ -46,7 +46,7 @@ pub async fn describe(cluster: &mut Cluster, group: &str) -> Result<ResetReport,
 }
 
 /// As [`describe`], but returns `None` for Kafka and earlier releases.
-pub(super) async fn last_reset(
+pub(crate) async fn last_reset(
     cluster: &mut Cluster,
     group: &str,
 ) -> Result<Option<ResetReport>, Failure> {

@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use chrono::Utc;
 use kafka_protocol::messages::BrokerId;
 use tidelog_client::{Cluster, PageError};
 use tidelog_protocol::extensions::{lost_records::LossReport, problem_kinds::ProblemKind};
@@ -25,6 +26,7 @@ use crate::{
     group::{
         losses,
         queries::{self, ListedGroupInfo, Listing},
+        rebalances, running_reset,
         streams::{self, NOT_READY, STREAMS},
     },
     log_dirs::{self, BrokerLogDirs},
@@ -261,9 +263,24 @@ impl Checks {
             let is_rebalancing = !["Stable", "Empty", NOT_READY].contains(&group.state.as_str());
             if member.is_some() || is_rebalancing {
                 let member = member.map(queries::Member::show);
-                self.facts.stuck_groups.push(StuckGroup { stall, member });
+                // A stable group's earlier rebalances say nothing about this stall.
+                let age_max = if is_rebalancing { Duration::MAX } else { stall.duration };
+                let rebalances = self.last_rebalances(&stall.group_id, age_max).await;
+                self.facts.stuck_groups.push(StuckGroup { stall, member, rebalances });
             }
         }
+    }
+
+    /// Describes a group's last few rebalances. The finding that quotes them is valid without them.
+    async fn last_rebalances(&mut self, group_id: &str, age_max: Duration) -> Vec<String> {
+        const DESCRIBED_MAX: usize = 3;
+        let Ok(Some(report)) = running_reset::last_reset(&mut self.cluster, group_id).await else {
+            return Vec::new();
+        };
+        let age_max_ms = i64::try_from(age_max.as_millis()).unwrap_or(i64::MAX);
+        let since_ms = Utc::now().timestamp_millis().saturating_sub(age_max_ms);
+        let recent = report.rebalances.iter().filter(|rebalance| rebalance.time_ms >= since_ms);
+        recent.take(DESCRIBED_MAX).map(rebalances::describe).collect()
     }
 
     async fn unready_groups(&mut self, groups: &[ListedGroupInfo]) {

@@ -13,6 +13,7 @@ use tidelog_protocol::extensions::node_report::StalledGroup;
 use super::{
     activity::lag_history::LagHistory,
     coordinator::CoordinatorMetrics,
+    rebalance_history::RebalanceHistory,
     series_table::{SeriesTable, gauge_table},
     share_groups::ShareMetrics,
 };
@@ -78,6 +79,7 @@ pub struct GroupMetrics {
     /// The most urgent partition of each group in each topic, the most urgent first.
     pub(crate) at_risk: Mutex<Vec<UnreadRisk>>,
     pub(crate) overwritten_resets: Mutex<Vec<OverwrittenReset>>,
+    pub(crate) rebalance_history: Mutex<RebalanceHistory>,
     retention_left: SeriesTable<2>,
     pub(crate) unread_checks: IntCounter,
     pub(crate) deleted_unread: IntGauge,
@@ -118,6 +120,7 @@ impl GroupMetrics {
             lag_history: Mutex::default(),
             at_risk: Mutex::default(),
             overwritten_resets: Mutex::default(),
+            rebalance_history: Mutex::default(),
             retention_left: gauge_table(
                 registry,
                 "tidelog_group_retention_left_seconds",

@@ -8,7 +8,7 @@ use tidelog_admin::{
         lag,
         progress::{GroupProgress, Row, count_unknown, is_complete},
         queries::{Group, Member},
-        running_reset,
+        rebalances, running_reset,
         streams::{not_ready_reason, task_names},
     },
     text::{NONE, abbreviated_list, count, format_json, printable},
@@ -85,6 +85,7 @@ fn to_text(progress: &GroupProgress) -> String {
     if !idle.is_empty() {
         text += &format!("members without a partition: {}\n", idle.join(", "));
     }
+    text += &rebalances::to_text(&progress.last_reset.rebalances);
     if rows.is_empty() {
         return text;
     }

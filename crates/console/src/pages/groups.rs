@@ -77,6 +77,21 @@ const TASKS: Table = Table {
     empty: "no instance of the application is running",
     ..MEMBERS
 };
+const REBALANCES: Table = Table {
+    id: "rebalances",
+    title: "Last rebalances",
+    columns: &[
+        ("time_ms", "Time", Cell::Time),
+        ("cause", "Cause", Cell::Name),
+        ("client_id", "Client id", Cell::Name),
+        ("host", "Host", Cell::Name),
+        ("member", "Member id", Cell::Name),
+        ("reason", "Client's reason", Cell::Name),
+    ],
+    sort: "-time_ms",
+    empty: "the group's coordinator remembers no rebalance",
+    ..MEMBERS
+};
 const PARTITIONS: Table = Table {
     id: "partitions",
     title: "Partitions",
@@ -153,6 +168,7 @@ pub(crate) async fn group(visit: &Visit, group: &str) -> PageResult {
             (MEMBERS.render(visit, &data["members"]))
             @if data["type"] == "streams" { (TASKS.render(visit, &data["members"])) }
             (PARTITIONS.render(visit, &data["partitions"]))
+            (REBALANCES.render(visit, &data["rebalances"]))
         }
     })
 }

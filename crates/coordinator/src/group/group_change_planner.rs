@@ -10,6 +10,7 @@ use super::in_memory_change::GroupChange;
 use super::subscription::{CONSUMER, Subscription};
 use crate::ClusterMetadata;
 use crate::memory_estimate::MemoryGrowth;
+use crate::rebalance_member::RebalanceMember;
 use crate::record::{AssignmentNotes, GroupMetadataValue, GroupRecord};
 use crate::request::{GroupResponse, Now, RequestId};
 use crate::settings::GroupSettings;
@@ -29,6 +30,8 @@ pub(crate) struct PlanBuilder<'a> {
     pub(crate) is_plain_heartbeat: bool,
     /// The memory of the group before planning.
     initial_bytes: usize,
+    /// The member to which the plan's next rebalance is attributed.
+    changed_member: Option<RebalanceMember>,
     planned: Planned,
 }
 
@@ -50,6 +53,7 @@ impl<'a> PlanBuilder<'a> {
             group,
             is_plain_heartbeat: false,
             initial_bytes,
+            changed_member: None,
             planned,
         }
     }
@@ -73,6 +77,19 @@ impl<'a> PlanBuilder<'a> {
     }
 
     pub(crate) fn change(&mut self, change: GroupChange) {
+        match &change {
+            GroupChange::Joined { member, .. } => {
+                self.note_stored_member(RebalanceMember::classic(member));
+            }
+            GroupChange::Rejoined(rejoined) => {
+                let member = &self.group.members[&rejoined.member_id];
+                self.note_stored_member(RebalanceMember::classic(member));
+            }
+            GroupChange::Removed { member_id } => {
+                self.note_removed_member(RebalanceMember::classic(&self.group.members[member_id]));
+            }
+            _ => {}
+        }
         self.group.apply(&change);
         self.planned.events.push(volatile(&self.group_id, change));
     }
@@ -122,6 +139,19 @@ impl<'a> PlanBuilder<'a> {
         self.planned.replies.push((id, response));
     }
 
+    /// Attributes the next rebalance to a new or changed member. It takes precedence over the
+    /// members that the plan has removed or converted for it.
+    pub(crate) fn note_stored_member(&mut self, member: RebalanceMember) {
+        self.changed_member = Some(member);
+    }
+
+    /// Attributes the next rebalance to a removed member, unless the plan has changed another.
+    pub(crate) fn note_removed_member(&mut self, member: RebalanceMember) {
+        if self.changed_member.is_none() {
+            self.changed_member = Some(member);
+        }
+    }
+
     /// Adds the cause of a new rebalance to the plan, for metrics and logs.
     pub(crate) fn note_rebalance(&mut self, cause: RebalanceCause) {
         self.note_rebalance_of(self.group.generation_id, cause);
@@ -130,7 +160,16 @@ impl<'a> PlanBuilder<'a> {
     /// As [`PlanBuilder::note_rebalance`], with the generation or group epoch that ends.
     pub(crate) fn note_rebalance_of(&mut self, generation_id: i32, cause: RebalanceCause) {
         let group_id = self.group_id.clone();
-        self.planned.rebalances.push(Rebalance { group_id, generation_id, cause, reason: None });
+        let changed_member = self.changed_member.take();
+        // A reset removes all members, and none of them has caused that.
+        let member = if cause == RebalanceCause::OffsetsReset { None } else { changed_member };
+        self.planned.rebalances.push(Rebalance {
+            group_id,
+            generation_id,
+            cause,
+            member,
+            reason: None,
+        });
     }
 
     /// Returns the deadline that is `duration` from now.

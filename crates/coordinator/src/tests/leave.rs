@@ -120,7 +120,12 @@ fn a_rebalance_reports_the_reason_of_the_triggering_client() {
         (GroupRequest::Join(join), RebalanceCause::MemberJoined, &within_bounds),
     ] {
         let reason = Some(reason.to_owned());
-        let expected = Rebalance { group_id: GROUP.into(), generation_id: 1, cause, reason };
-        assert_eq!(test.plan(&request).rebalances, [expected]);
+        let rebalances = test.plan(&request).rebalances;
+        let member = rebalances[0].member.clone();
+        let is_existing = *member.as_ref().unwrap().member_id == *members[0];
+        assert_eq!(is_existing, cause == RebalanceCause::MemberLeft);
+        let expected =
+            Rebalance { group_id: GROUP.into(), generation_id: 1, cause, member, reason };
+        assert_eq!(rebalances, [expected]);
     }
 }

@@ -59,6 +59,8 @@ struct GroupTest {
     response_count: u64,
     abandoned: Vec<RequestId>,
     rebalances: Vec<RebalanceCause>,
+    /// The id of the member that caused the last rebalance.
+    rebalanced_by: Option<Arc<str>>,
 }
 
 impl GroupTest {
@@ -81,6 +83,7 @@ impl GroupTest {
             response_count: 0,
             abandoned: Vec::new(),
             rebalances: Vec::new(),
+            rebalanced_by: None,
         };
         test.apply_plan(test.shard.plan_loaded(now));
         test
@@ -124,6 +127,9 @@ impl GroupTest {
             self.response_count += 1;
             let before = self.responses.insert(id, response);
             assert_eq!(before, None, "{id:?} is answered once");
+        }
+        if let Some(last) = planned.rebalances.last() {
+            self.rebalanced_by = last.member.as_ref().map(|member| member.member_id.clone());
         }
         self.rebalances.extend(planned.rebalances.iter().map(|rebalance| rebalance.cause));
     }

@@ -34,7 +34,7 @@ pub struct PartitionReset {
     pub to: i64,
 }
 
-/// A group, and its last reset within a day.
+/// A group, its last reset within a day, and its last rebalances.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResetReport {
     /// The number of members now.
@@ -47,4 +47,32 @@ pub struct ResetReport {
     pub offsets: Vec<PartitionReset>,
     /// The partitions in which the next commit came from a client that is not a member.
     pub overwritten: Vec<(String, i32)>,
+    /// The last rebalances that the coordinator remembers, the newest first. Releases before 0.6.0
+    /// send none.
+    #[serde(default)]
+    pub rebalances: Vec<PastRebalance>,
+}
+
+/// Why a group began to rebalance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PastRebalance {
+    /// When it began, in milliseconds since 1970.
+    pub time_ms: i64,
+    /// The label `cause` of `tidelog_group_rebalances_total`.
+    pub cause: String,
+    /// The member that caused it, if one did.
+    pub member: Option<PastRebalanceMember>,
+    /// The reason that its client gave.
+    pub reason: Option<String>,
+}
+
+/// The member that caused a rebalance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PastRebalanceMember {
+    /// The member id.
+    pub id: String,
+    /// Its `client.id`.
+    pub client_id: String,
+    /// Its address.
+    pub host: String,
 }

@@ -94,6 +94,8 @@ pub struct StuckGroup {
     pub stall: StalledGroup,
     /// The member that has the partition, or `None` during a rebalance.
     pub member: Option<String>,
+    /// Descriptions of the rebalances that may explain the stall, the newest first.
+    pub rebalances: Vec<String>,
 }
 
 /// Something that is wrong or at risk.
@@ -207,13 +209,16 @@ fn unready_group(name: &str, reason: &str) -> Finding {
         .with_command(format!("tidelog group describe {}", shell_operand(name)))
 }
 
-fn stuck_group(StuckGroup { stall, member }: &StuckGroup) -> Finding {
+fn stuck_group(StuckGroup { stall, member, rebalances }: &StuckGroup) -> Finding {
     let StalledGroup { group_id, topic, partition, offset, duration } = stall;
     let (offset, duration_text) = (offset.0, show_age(*duration));
-    let text = format!(
+    let mut text = format!(
         "group {group_id} is stuck at offset {offset} of {topic}-{partition}: it has members and \
          unread records, but has committed nothing there for {duration_text}"
     );
+    if !rebalances.is_empty() {
+        text += &format!(". Its last rebalances: {}", rebalances.join("; "));
+    }
     let finding = match member {
         None => Finding::new(
             Kind::GroupStuck,

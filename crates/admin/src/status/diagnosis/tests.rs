@@ -415,7 +415,8 @@ fn a_move_is_a_problem_only_if_it_stands_still() {
 fn stall_group(facts: &mut StatusFacts, duration: Duration, member: Option<&str>) {
     let (group_id, topic) = ("-a b".to_owned(), "t".to_owned());
     let stall = StalledGroup { group_id, topic, partition: 0, offset: Offset(7), duration };
-    facts.stuck_groups.push(StuckGroup { stall, member: member.map(str::to_owned) });
+    let rebalances = vec!["12:00: session expired, app at host".to_owned()];
+    facts.stuck_groups.push(StuckGroup { stall, member: member.map(str::to_owned), rebalances });
 }
 
 #[test]
@@ -426,7 +427,11 @@ fn a_stuck_group_is_a_problem_once_a_poll_would_have_ended() {
             "(group_stuck)",
             &["app at host", "group reset --topic=t --partition=0 --skip=7 --running -- '-a b'\n"],
         ),
-        (|it| stall_group(it, 5 * MINUTE, None), "group_stuck", &["group is rebalancing"]),
+        (
+            |it| stall_group(it, 5 * MINUTE, None),
+            "group_stuck",
+            &["group is rebalancing", "last rebalances: 12:00: session expired, app at host"],
+        ),
         (
             |it| (0..8).for_each(|_| stall_group(it, 5 * MINUTE, None)),
             "group_stuck group_stuck group_stuck group_stuck group_stuck group_stuck",

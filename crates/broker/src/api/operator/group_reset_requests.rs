@@ -86,7 +86,9 @@ async fn execute(
             .require(&context, AclOperation::Describe, Resource::group(group))
             .map_err(rejection)?;
         let describe = GroupRequest::DescribeReset(group.clone());
-        return Ok(encode(&call(&broker, &context, group, describe).await?));
+        let mut report = call(&broker, &context, group, describe).await?;
+        report.rebalances = lock(&broker.metrics.coordinator.rebalance_history).of_group(group);
+        return Ok(encode(&report));
     }
     let mut reset = check(&broker, &context, &request)?;
     if !broker.mirrors.lower_commits(&mut reset.commit.offsets).await.is_empty() {

@@ -7,6 +7,7 @@ pub(crate) mod expired_on_arrival;
 pub(crate) mod loss_report;
 pub(crate) mod node_limits;
 pub(crate) mod node_report;
+mod oversized_groups;
 mod remote_store_report;
 pub(crate) mod retention_holds;
 pub(crate) mod stalls;

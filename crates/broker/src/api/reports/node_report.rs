@@ -85,6 +85,7 @@ impl Broker {
         problems.extend(self.paused_moves(&image));
         problems.extend(self.blocked_retention(&image, &is_visible));
         problems.extend(self.group_problems(context));
+        problems.extend(self.oversized_group_problems(&|group| self.may_list(context, group)));
         NodeReport {
             node_id: self.identity.node_id,
             version: self.process.get().map_or("", |process| process.version).to_owned(),
@@ -143,6 +144,7 @@ impl Broker {
         let (limits, logs) = (self.limits(), &self.metrics.logs);
         let problems = self.problems(&limits, &|_| false);
         let mut kinds = Vec::from_iter(problems.iter().map(|problem| problem.kind));
+        kinds.extend(self.oversized_group_problems(&|_| true).iter().map(|problem| problem.kind));
         kinds.extend(self.reset_problems(&|_| true).iter().map(|problem| problem.kind));
         kinds.extend(self.hold_problems(&|_| true).iter().map(|problem| problem.kind));
         if logs.unavailable.get() + logs.damaged.get() > 0 {

@@ -11,6 +11,7 @@ pub(crate) mod unread;
 
 use std::{io, sync::Arc, time::Duration};
 
+use tidelog_base::lock;
 use tidelog_coordinator::{GroupRequest, GroupResponse, GroupSettings, GroupShard, Rebalance};
 use tracing::info;
 
@@ -111,13 +112,15 @@ pub(crate) fn coordinator(
     (handle, parts)
 }
 
-/// Passes changed positions to the holds and to the check, and counts and logs each rebalance.
+/// Passes changed positions to the holds and to the check, and records each rebalance.
 fn notice_reporter(node: &NodeContext, unread: Arc<UnreadCheck>) -> Reporter<GroupShard> {
     let (holds, metrics) = (HoldReporter::of(node), Arc::clone(&node.metrics.coordinator));
+    let clock = Arc::clone(&node.clock);
     Arc::new(move |notice: &GroupNotice| {
         holds.report_rewinds(notice);
         let GroupNotice::Rebalance(rebalance) = notice else { return unread.on_notice(notice) };
-        let Rebalance { group_id, generation_id, cause, reason } = rebalance;
+        let Rebalance { group_id, generation_id, cause, reason, .. } = rebalance;
+        lock(&metrics.rebalance_history).add(rebalance, clock.wall_ms());
         metrics.count_rebalance(*cause);
         let group = &group_id[..group_id.floor_char_boundary(LOGGED_ID_BYTES_MAX)];
         let (cause, reason) = (cause.name(), reason.as_deref());
@@ -145,6 +148,7 @@ fn stats_reporter(meter: LagMeter) -> io::Result<StatsReporter<GroupShard>> {
             members += group.members;
         }
         metrics.set_groups(&counts);
+        lock(&metrics.rebalance_history).update_oversized(&groups);
         metrics.members.set(i64::try_from(members).unwrap_or(i64::MAX));
         metrics.memory_bytes.set(i64::try_from(memory_bytes).unwrap_or(i64::MAX));
         let (now, now_ms) = (clock.elapsed(), clock.wall_ms());

@@ -12,6 +12,7 @@ use crate::group::group_change_planner::PlanBuilder;
 use crate::group::member::from_ms;
 use crate::group::member_deadlines::{MemberTimeouts, millis};
 use crate::modern_request::{GroupError, GroupKind};
+use crate::rebalance_member::RebalanceMember;
 use crate::record::GroupRecord;
 use crate::record::modern::{MemberSubscription, ModernRecord};
 use crate::shard::{Planned, RebalanceCause};
@@ -97,6 +98,13 @@ impl<'a> ModernPlanner<'a> {
     }
 
     pub(super) fn record(&mut self, record: ModernRecord) {
+        if let ModernRecord::Member(member_id, stored) = &record {
+            if let Some(member) = stored {
+                self.base.note_stored_member(RebalanceMember::modern(member_id, member));
+            } else if let Some(member) = self.group.members.get(member_id) {
+                self.base.note_removed_member(RebalanceMember::modern(member_id, member));
+            }
+        }
         self.group.replay(&record);
         let (kind, group_id) = (self.group.kind, self.base.group_id.clone());
         self.base.push(Event::Record(GroupRecord::Modern { kind, group_id, record }));

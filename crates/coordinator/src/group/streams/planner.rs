@@ -10,6 +10,7 @@ use crate::cluster_metadata::ClusterMetadata;
 use crate::group::group_change_planner::PlanBuilder;
 use crate::group::member::from_ms;
 use crate::group::member_deadlines::{MemberTimeouts, millis};
+use crate::rebalance_member::RebalanceMember;
 use crate::record::{GroupRecord, streams::StreamsRecord};
 use crate::shard::{Planned, RebalanceCause};
 use crate::state_change_events::{Event, ShardChange, Volatile};
@@ -112,6 +113,13 @@ impl<'a> StreamsPlanner<'a> {
     }
 
     pub(super) fn record(&mut self, record: StreamsRecord) {
+        if let StreamsRecord::Member(member_id, stored) = &record {
+            if let Some(member) = stored {
+                self.base.note_stored_member(RebalanceMember::streams(member_id, member));
+            } else if let Some(member) = self.group.members.get(member_id) {
+                self.base.note_removed_member(RebalanceMember::streams(member_id, member));
+            }
+        }
         self.group.replay(&record);
         let group_id = self.base.group_id.clone();
         self.base.push(Event::Record(GroupRecord::Streams { group_id, record }));

@@ -195,3 +195,17 @@ fn no_other_type_of_group_is_evictable() {
     test.pass(test.settings.offsets_retention);
     assert_eq!(test.evictable(), []);
 }
+
+#[test]
+fn a_rebalance_of_a_consumer_or_share_group_names_the_member_that_caused_it() {
+    for kind in [GroupKind::Consumer, GroupKind::Share] {
+        let mut test = with_partitions(1);
+        for (member_id, epoch) in [("a", 0), ("b", 0), ("a", LEAVE_EPOCH)] {
+            test.send_heartbeat(kind, full(member_id, epoch, &[])).unwrap();
+            assert_eq!(test.rebalanced_by.as_deref(), Some(member_id), "{kind:?}");
+        }
+        test.advance(MODERN_SESSION);
+        assert_eq!(test.rebalances.last(), Some(&RebalanceCause::SessionExpired));
+        assert_eq!(test.rebalanced_by.as_deref(), Some("b"), "{kind:?}");
+    }
+}

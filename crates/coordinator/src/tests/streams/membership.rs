@@ -43,6 +43,7 @@ fn a_member_that_does_not_revoke_in_time_is_removed() {
         test.group.advance(Duration::from_secs(10));
     }
     assert_eq!(test.group.rebalances.last(), Some(&RebalanceCause::RevocationExpired));
+    assert_eq!(test.group.rebalanced_by.as_deref(), Some("a"));
     test.expect_steps(&[("b", 3, "", 4, Some("01"))]);
 }
 

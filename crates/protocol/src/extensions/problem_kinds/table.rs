@@ -251,6 +251,11 @@ problem_kinds! {
     ResetOverwritten: row("reset_overwritten", Warning).code(54).list(Notes).exported()
         .remedy("unless that client started after the reset, stop it and reset again. The \
             warning ends a day after the reset"),
+    /// A classic group's record exceeds `max.message.bytes` of `__consumer_offsets`.
+    GroupTooLarge: row("group_too_large", Warning).code(120).list(Skippable).exported()
+        .test("a_group_whose_record_is_too_large_is_named_until_the_limit_is_raised")
+        .remedy("raise that limit, as in `tidelog topic alter __consumer_offsets -c \
+            max.message.bytes=8388608`, or use fewer members or topics"),
     /// An earlier release has stored `Group:` ACLs, which don't apply yet.
     GroupAclsInactive: row("group_acls_inactive", Problem).code(60).exported().alert("NodeProblem")
         .remedy("review them with `tidelog acl list`. Delete them, or upgrade all nodes and add \
