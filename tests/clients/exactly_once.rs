@@ -120,6 +120,50 @@ fn flinks_sink_copies_exactly_once() {
 
 #[test]
 #[ignore = "slow, or needs the applications"]
+fn flinks_checkpoints_outlast_the_smallest_memory_for_transactional_ids() {
+    /// At least the ids that fit into 1 MiB, at about 400 bytes each.
+    const IDS_THAT_FIT: f64 = 2_400.0;
+    /// Long enough for a restart of the job, and short enough for its recent ids to fit.
+    const TIMEOUT_MS: &str = "40000";
+    expect_jvms(1);
+    let node = Node::start(
+        options()
+            .set("transaction.memory.max.bytes", "1048576")
+            .set("transaction.state.log.num.partitions", "5")
+            .set("transaction.max.timeout.ms", TIMEOUT_MS),
+    );
+    NewTopic::new("quiet", 1, 1).create(&node);
+    let mut quiet = python("tests/clients/python/quiet_producer.py");
+    quiet.arg(node.bootstrap());
+    let mut quiet = Running::start(quiet);
+    quiet.wait_for_lines(1);
+
+    let flink = || {
+        let mut command = java("flink", "FlinkCopier");
+        command.env("SUBTASKS", "4").env("CHECKPOINT_INTERVAL", "100 ms");
+        command.env("TIMEOUT_MS", TIMEOUT_MS);
+        command
+    };
+    let mut job = Job::start(flink, &node, vec![node.port()]);
+    let metric = |name| node.metric(name).expect("a metric");
+    for quarters in 1..=12 {
+        job.feed_until_busy();
+        wait_until("the job takes more ids", PROGRAM_TIMEOUT, || {
+            job.assert_running();
+            let evicted = metric("tidelog_transaction_evictions_total");
+            evicted + metric("tidelog_transactional_ids")
+                >= IDS_THAT_FIT * f64::from(quarters) / 4.0
+        });
+    }
+    job.feed_until_busy();
+    job.restart_program();
+    job.finish();
+    assert_eq!(metric("tidelog_transaction_memory_refusals_total"), 0.0);
+    assert_eq!(quiet.finish(), "committed\ncommitted\n");
+}
+
+#[test]
+#[ignore = "slow, or needs the applications"]
 fn spring_kafka_copies_exactly_once() {
     on_both(|| java("spring", "SpringCopier"));
 }

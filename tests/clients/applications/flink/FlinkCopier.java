@@ -26,16 +26,18 @@ import org.apache.kafka.clients.consumer.ConsumerRecord;
  *
  * <p>Further arguments are settings as key=value. Besides Flink's, {@code sink.uid} names the sink's
  * state, and {@code savepoint=true} stops the job with a savepoint when the standard input ends.
+ * The environment may set {@code SUBTASKS}, {@code CHECKPOINT_INTERVAL} and {@code TIMEOUT_MS}.
  */
 public final class FlinkCopier {
     public static void main(String[] arguments) throws Exception {
         Path checkpoints = Files.createDirectories(Path.of(arguments[1]));
         Map<String, String> settings = new HashMap<>(Map.of(
-            "parallelism.default", "1",
+            "parallelism.default", System.getenv().getOrDefault("SUBTASKS", "1"),
             "rest.bind-address", "127.0.0.1",
             "jobmanager.bind-host", "127.0.0.1",
             "taskmanager.bind-host", "127.0.0.1",
-            "execution.checkpointing.interval", "500 ms",
+            "execution.checkpointing.interval",
+            System.getenv().getOrDefault("CHECKPOINT_INTERVAL", "500 ms"),
             "execution.checkpointing.dir", checkpoints.toUri().toString(),
             "execution.checkpointing.externalized-checkpoint-retention", "RETAIN_ON_CANCELLATION"));
         Arrays.stream(arguments).skip(2).map(setting -> setting.split("=", 2))
@@ -60,7 +62,7 @@ public final class FlinkCopier {
             .setRecordSerializer(serializer)
             .setDeliveryGuarantee(DeliveryGuarantee.EXACTLY_ONCE)
             .setTransactionalIdPrefix("copier")
-            .setProperty("transaction.timeout.ms", "900000")
+            .setProperty("transaction.timeout.ms", System.getenv().getOrDefault("TIMEOUT_MS", "900000"))
             .build();
         flink.fromSource(source, WatermarkStrategy.noWatermarks(), "input").uid("source")
             .sinkTo(sink).uid(settings.getOrDefault("sink.uid", "sink"));
