@@ -271,6 +271,25 @@ pub enum ProducerError {
         /// The epoch in which this broker leads.
         leader_epoch: LeaderEpoch,
     },
+    /// The batch is committed, but older than those whose offsets the leader remembers.
+    #[error("sequence {base_sequence} of producer {} is already stored", .producer_id.0)]
+    OldDuplicate {
+        /// The producer id in the batch.
+        producer_id: ProducerId,
+        /// The base sequence in the batch.
+        base_sequence: i32,
+    },
+    /// As [`ProducerError::OldDuplicate`], but the original may not be committed yet.
+    #[error(
+        "sequence {base_sequence} of producer {} is appended, but not committed yet; retry",
+        .producer_id.0
+    )]
+    UncommittedDuplicate {
+        /// The producer id in the batch.
+        producer_id: ProducerId,
+        /// The base sequence in the batch.
+        base_sequence: i32,
+    },
     /// A transaction that has ended used the batch's first sequence. The batch is either a delayed
     /// retry or has new records, so the leader may neither append nor acknowledge it.
     #[error(
@@ -313,6 +332,8 @@ impl ProducerError {
             ProducerError::BudgetFull => ErrorCode::NotEnoughReplicas, // every client retries it
             ProducerError::InvalidEpoch { .. } => ErrorCode::InvalidProducerEpoch,
             ProducerError::MayHaveOvertaken { .. } => ErrorCode::NotLeaderOrFollower,
+            ProducerError::OldDuplicate { .. } => ErrorCode::DuplicateSequenceNumber,
+            ProducerError::UncommittedDuplicate { .. } => ErrorCode::NotEnoughReplicasAfterAppend,
             // librdkafka aborts and bumps its epoch. A sequence error would be fatal to it.
             ProducerError::ReusedSequence { .. } => ErrorCode::UnknownProducerId,
             // On this error a producer bumps its epoch or fails. It never retries on the assumption

@@ -50,6 +50,7 @@ pub use isr::Isr;
 pub use leader_epoch_cache::{EpochEnd, LeaderEpochCache};
 pub use leader_isr_tracking::{Leader, Leadership};
 pub use leader_log_check::{LeaderLogCheck, LeaderLogVerdict};
+pub use overtaking::ClientRetries;
 pub use producer_epoch_snapshot::PartitionSnapshot;
 pub use producer_state::{ActiveProducer, AppendVerdict, ProducerState};
 pub use purgatory::{OffsetWaits, Purgatory, Ticket, Watchers};

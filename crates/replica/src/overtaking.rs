@@ -5,8 +5,9 @@
 //! If the leader reported a sequence gap, the client would bump its epoch and write stored batches
 //! again. After a retriable error, it sends both batches in order.
 //!
-//! The leader counts rejections instead of time, because an idle client learns of an election
-//! minutes later. The counts belong to the partition, because some clients reconnect to retry.
+//! If the leader knows that the predecessor is missing, librdkafka retries until it has sent it.
+//! Otherwise the leader counts rejections instead of time, because an idle client learns of an
+//! election minutes later. The counts belong to the partition, because some clients reconnect.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +19,25 @@ use crate::producer_state::{BATCHES_PER_PRODUCER, EVICTABLE_AFTER_MS, is_later_s
 /// retries by default, still gets that report.
 const GAP_REJECTIONS_MAX: usize = 3;
 
+/// What a client does with a batch that gets a retriable error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClientRetries {
+    /// It may drop or reorder the batch, so the leader sends none back as a precaution.
+    Unreliable,
+    /// It sends its unacknowledged batches again, in order, but perhaps only a few times.
+    InOrder,
+    /// It retries until the batch times out, and starts a new epoch if it gives one up. A retry may
+    /// be delayed for any time. This is librdkafka.
+    Unlimited,
+}
+
 /// What a leader knows about the batch that a producer has sent before the current one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Predecessor {
     /// It is in the log, or there is none.
     Stored,
-    /// It is not in the log.
-    Missing,
+    /// It is not in the log, where this sequence must come next.
+    Missing { expected: i32 },
     /// The leader can't tell, for example because it has forgotten the producer.
     Unknown,
 }
@@ -57,7 +70,7 @@ impl RequestedRetries {
         let mut retry = earlier.unwrap_or(first);
         let must_retry = match predecessor {
             Predecessor::Stored => false,
-            Predecessor::Missing => retry.rejections < GAP_REJECTIONS_MAX,
+            Predecessor::Missing { .. } => retry.rejections < GAP_REJECTIONS_MAX,
             // A client retries in order, so no batch precedes the earliest one that it repeats.
             // The limit is for a client that has given up on that batch.
             Predecessor::Unknown => {
@@ -106,8 +119,8 @@ mod tests {
         // Columns: the predecessor, the batches' sequences, and how many of them are rejected.
         for (predecessor, sequences, rejected) in [
             (Stored, &[5][..], 0),
-            (Missing, &[5, 5, 5, 5, 6], 3),
-            (Missing, &[5, 6, 7, 8], 3),
+            (Missing { expected: 4 }, &[5, 5, 5, 5, 6], 3),
+            (Missing { expected: 4 }, &[5, 6, 7, 8], 3),
             (Unknown, &[5, 5], 1),
             (Unknown, &[5, 6, 7, 8, 9, 5], 5),
             (Unknown, &[6, 5, 6, 5], 3),

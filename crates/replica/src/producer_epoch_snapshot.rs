@@ -371,7 +371,8 @@ mod tests {
             batches[..split].iter().for_each(|batch| part.producers.replay(batch, None, 5));
             let mut restored = PartitionSnapshot::decode(&part.encode()).unwrap();
             batches[split..].iter().for_each(|batch| restored.producers.replay(batch, None, 5));
-            prop_assert_eq!(restored.producers, whole);
+            let whole = PartitionSnapshot { producers: whole, ..PartitionSnapshot::default() };
+            prop_assert_eq!(restored.encode(), whole.encode());
         }
     }
 }

@@ -1,6 +1,8 @@
 //! The state of a partition's idempotent producers, used to detect duplicate and out-of-order
 //! batches (KIP-98, KIP-360).
 
+mod history;
+
 use std::collections::BTreeMap;
 
 use tidelog_types::{
@@ -8,6 +10,7 @@ use tidelog_types::{
     transaction_messages::EndTxnMarker,
 };
 
+use self::history::{EarlierBatches, HistoryLimits};
 use crate::{error::ProducerError, transactions::Transactions};
 
 /// The number of batches retained for each producer, which equals the maximum that a client may
@@ -34,6 +37,8 @@ pub struct ProducerState {
     /// The unreadable part of the log, if any. Not stored in snapshots, because recovery detects it
     /// again.
     lost: Option<LostBatches>,
+    /// What this state may have forgotten or missed. Not stored in snapshots either.
+    limits: HistoryLimits,
 }
 
 /// A range of unreadable batches whose producers are unknown, so the producer state may be
@@ -57,6 +62,8 @@ pub(crate) struct ProducerEntry {
     pub(crate) last_marker: Option<MarkerMetadata>,
     /// Whether the producer has an open transaction.
     is_pinned: bool,
+    /// What precedes `batches`. Not stored in snapshots.
+    earlier: EarlierBatches,
 }
 
 /// The metadata of a producer's last marker.
@@ -112,7 +119,12 @@ pub enum AppendVerdict {
 
 impl Default for ProducerState {
     fn default() -> Self {
-        ProducerState { producers: BTreeMap::new(), expiration_ms: EXPIRATION_MS, lost: None }
+        ProducerState {
+            producers: BTreeMap::new(),
+            expiration_ms: EXPIRATION_MS,
+            lost: None,
+            limits: HistoryLimits::UNSURE,
+        }
     }
 }
 
@@ -157,6 +169,7 @@ impl ProducerState {
     /// which is nearly always a new producer.
     pub fn mark_batches_lost(&mut self, below: Offset, now_ms: i64) {
         self.lost = Some(LostBatches { below, found_ms: now_ms });
+        self.mark_unseen_below(below);
     }
 
     pub(crate) fn lost_below(&self) -> Option<Offset> {
@@ -183,7 +196,13 @@ impl ProducerState {
         }
         let producer = self.producers.entry(batch.producer_id);
         let producer = producer.or_insert_with(|| ProducerEntry::new(batch.producer_epoch, now_ms));
+        let begins_epoch = marker.is_some()
+            && batch.producer_epoch > producer.epoch
+            && self.limits.has_seen_all_after(producer);
         producer.replay(batch, marker, now_ms);
+        if begins_epoch {
+            producer.earlier = EarlierBatches::NONE;
+        }
     }
 
     /// Removes the expired producers, and returns how many.
@@ -213,6 +232,7 @@ impl ProducerState {
         });
         if is_outdated {
             self.producers.remove(&batch.producer_id);
+            self.limits.on_forgotten(batch.producer_id);
         }
     }
 
@@ -229,6 +249,7 @@ impl ProducerState {
 
     /// Takes from `other` the producers of which it knows later batches or markers.
     pub(crate) fn merge(&mut self, other: ProducerState) {
+        self.mark_any_forgotten();
         for (producer_id, theirs) in other.producers {
             let own = self.producers.get(&producer_id);
             if own.is_none_or(|own| own.last_offset() < theirs.last_offset()) {
@@ -243,6 +264,7 @@ impl ProducerState {
     /// marker is truncated, which [`Transactions`] detects.
     #[must_use]
     pub fn truncate_from_end(&mut self, log_end_offset: Offset) -> usize {
+        self.limits.on_truncated(log_end_offset);
         let before = self.producers.len();
         self.producers.retain(|_, producer| {
             let had_batches = producer.len > 0;
@@ -254,12 +276,16 @@ impl ProducerState {
 
     /// Forgets the batches and markers below this offset, and the producers that have no others.
     pub(crate) fn forget_below(&mut self, offset: Offset) {
-        self.producers.retain(|_, producer| {
+        self.producers.retain(|producer_id, producer| {
             let before = *producer;
             producer.truncate_from_end(Offset::ZERO);
             let kept = before.batches().iter().filter(|batch| batch.last_offset() >= offset);
             kept.for_each(|batch| producer.push(*batch));
             producer.last_marker.take_if(|marker| marker.offset < offset);
+            producer.earlier = EarlierBatches::UNKNOWN;
+            if *producer != (ProducerEntry { earlier: producer.earlier, ..before }) {
+                self.limits.on_forgotten(*producer_id);
+            }
             producer.last_offset().is_some() || producer.is_pinned
         });
     }
@@ -326,7 +352,13 @@ impl ProducerState {
 
     fn remove_idle(&mut self, idle_ms: i64, now_ms: i64) -> usize {
         let before = self.producers.len();
-        self.producers.retain(|_, producer| !producer.is_idle_for(idle_ms, now_ms));
+        self.producers.retain(|producer_id, producer| {
+            let is_idle = producer.is_idle_for(idle_ms, now_ms);
+            if is_idle {
+                self.limits.on_forgotten(*producer_id);
+            }
+            !is_idle
+        });
         before - self.producers.len()
     }
 
@@ -358,7 +390,15 @@ impl ProducerState {
 impl ProducerEntry {
     fn new(epoch: ProducerEpoch, last_write_ms: i64) -> ProducerEntry {
         let batches = [BatchMetadata::default(); BATCHES_PER_PRODUCER];
-        ProducerEntry { epoch, last_write_ms, batches, len: 0, last_marker: None, is_pinned: false }
+        ProducerEntry {
+            epoch,
+            last_write_ms,
+            batches,
+            len: 0,
+            last_marker: None,
+            is_pinned: false,
+            earlier: EarlierBatches::UNKNOWN,
+        }
     }
 
     /// Builds a producer entry from snapshot fields. Returns `None` if they violate an invariant.
@@ -474,6 +514,9 @@ impl ProducerEntry {
             let (offset, timestamp) = (batch.base_offset, batch.max_timestamp);
             self.last_marker = Some(MarkerMetadata { coordinator_epoch, offset, timestamp });
             self.is_pinned = false;
+            if self.len > 0 {
+                self.earlier = EarlierBatches::UNKNOWN; // the client may reuse their sequences
+            }
             return;
         }
         self.is_pinned |= batch.is_transactional();
@@ -484,8 +527,15 @@ impl ProducerEntry {
 
     fn push(&mut self, batch: BatchMetadata) {
         if usize::from(self.len) == BATCHES_PER_PRODUCER {
+            let oldest = self.batches[0];
+            if !self.precedes_last_marker(&oldest) {
+                self.earlier.add(oldest.base_sequence);
+            }
             self.batches.rotate_left(1);
             self.len -= 1;
+        }
+        if self.len == 0 {
+            self.earlier = EarlierBatches::UNKNOWN;
         }
         self.batches[usize::from(self.len)] = batch;
         self.len += 1;

@@ -6,10 +6,11 @@ use std::{collections::VecDeque, iter, sync::Arc, time::Duration};
 
 use rand::{Rng as _, rngs::StdRng};
 use tidelog_broker::partition::{
-    AppendError, ClientRetries,
+    AppendError,
     purgatory::{ProduceWait, ProduceWaiter},
     rejected_batches::{BatchSequence, RejectedBatches},
 };
+use tidelog_replica::ClientRetries;
 use tidelog_types::{
     Acks, BrokerId, Entry, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
     TopicIdPartition, Uuid,

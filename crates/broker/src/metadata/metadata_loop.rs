@@ -198,6 +198,7 @@ impl RunningLoop {
                 recv(ticks) -> _ => self.on_tick(),
                 default(Pulse::INTERVAL) => {}
             }
+            self.producer_ids.check_renewal(self.inputs.clock.elapsed());
             self.inputs.metrics.metadata_pulse.beat();
         }
     }
@@ -309,7 +310,7 @@ impl RunningLoop {
             active.parked.into_iter().for_each(|parked| parked.fail(PlanFailure::LeadershipLost));
             self.fail_held(active.held);
         }
-        self.producer_ids.fail_all(ErrorCode::NotController);
+        self.producer_ids.end_request(ErrorCode::NotController);
     }
 
     /// Handles proposals that Raft dropped. Later proposals were planned on top of them and fail
@@ -435,7 +436,9 @@ impl RunningLoop {
             match reply {
                 OnCommit::ToClient(complete) => completions.push(complete),
                 OnCommit::ToBroker(complete) => complete(Ok(self.image.index())),
-                OnCommit::ProducerIds(block) => self.producer_ids.refill(block),
+                OnCommit::ProducerIds(block) => {
+                    self.producer_ids.refill(block, self.inputs.clock.elapsed());
+                }
                 OnCommit::Elections(changes) => leader_change_logging::log_elections(&changes),
             }
         }
@@ -457,7 +460,8 @@ impl RunningLoop {
     }
 
     fn next_producer_id(&mut self, reply: ReplyTo<ProducerId>) {
-        if !self.producer_ids.allocate(reply, self.image.producer_ids().next()) {
+        let unallocated = self.image.producer_ids().next();
+        if !self.producer_ids.allocate(reply, unallocated, self.inputs.clock.elapsed()) {
             return;
         }
         let me = self.inputs.registration.broker_id;
@@ -467,7 +471,7 @@ impl RunningLoop {
                 (Some(members), Some(registered)) => {
                     members.request_producer_ids(registered.broker_epoch);
                 }
-                _ => self.producer_ids.fail_all(ErrorCode::NotController),
+                _ => self.producer_ids.end_request(ErrorCode::NotController),
             }
             return;
         };
@@ -479,9 +483,9 @@ impl RunningLoop {
                 self.propose(records, vec![OnCommit::ProducerIds(block)]);
             }
             Some(ControllerResult { response: Err(error), .. }) => {
-                self.producer_ids.fail_all(error.error_code());
+                self.producer_ids.end_request(error.error_code());
             }
-            None => self.producer_ids.fail_all(ErrorCode::NotController),
+            None => self.producer_ids.end_request(ErrorCode::NotController),
         }
     }
 
@@ -576,7 +580,7 @@ impl RunningLoop {
         }
         let code = propose_error_code(error);
         if replies.iter().any(|reply| matches!(reply, OnCommit::ProducerIds(_))) {
-            self.producer_ids.fail_all(code);
+            self.producer_ids.end_request(code);
         }
         replies.into_iter().for_each(|reply| reply.fail(PlanFailure::NotProposed(code)));
     }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use tidelog_protocol::batch::builder::marker_batch;
 use tidelog_replica::{
-    AppendRejection, AppendVerdict, ProducerError, Replica, TransactionError, VerificationGuard,
-    write_pause::WritePause,
+    AppendRejection, AppendVerdict, ClientRetries, ProducerError, Replica, TransactionError,
+    VerificationGuard, write_pause::WritePause,
 };
 use tidelog_types::{
-    Acks, BatchHeader, ClockReading, Entry, ErrorCode, LeaderEpoch, Offset,
+    Acks, BatchHeader, ClockReading, Entry, ErrorCode, LeaderEpoch, Offset, ProducerId,
     transaction_messages::{
         CoordinatorPosition, EndTxnMarker, MarkerRequest, OpenTransaction, ProducerIdAndEpoch,
         TransactionResult, TransactionVersion,
@@ -38,15 +38,6 @@ pub struct AppendInfo {
     pub duplicate: bool,
 }
 
-/// What a client does with a batch that gets a retriable error.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClientRetries {
-    /// It sends its unacknowledged batches again, in order.
-    InOrder,
-    /// It may drop or reorder the batch, so the leader sends none back as a precaution.
-    Unreliable,
-}
-
 /// A leader's log and replica state, while it holds the partition's lock for one append.
 struct Appender<'a> {
     log: &'a Log,
@@ -58,6 +49,8 @@ struct Appender<'a> {
     now: Duration,
     /// Whether the budget for producer state has room for a new producer.
     has_room: bool,
+    /// The cluster's first unallocated producer id.
+    unallocated_id: ProducerId,
     /// Whether a handover has paused the writes that a retry would double.
     is_paused: bool,
     /// The follower fetches to wake once the lock is released.
@@ -271,6 +264,7 @@ impl Partition {
         }
         state.check_ready_to_append(now)?;
         let has_room = state.producer_account.has_room();
+        let unallocated_id = state.producer_account.unallocated_id();
         let is_paused = state.remaining_pause(now).is_some();
         let log_start_offset = state.log_start_offset(&self.log);
         let (log, replica, followers) = (&*self.log, &mut state.replica, Vec::new());
@@ -282,6 +276,7 @@ impl Partition {
             expiry_ms,
             now,
             has_room,
+            unallocated_id,
             is_paused,
             followers,
         };
@@ -342,9 +337,7 @@ impl Appender<'_> {
             if !self.has_room && self.replica.is_new_producer(batch) {
                 return Err(ProducerError::BudgetFull.into());
             }
-            if retries == ClientRetries::InOrder {
-                self.replica.check_overtaking(batch, self.expiry_ms)?;
-            }
+            self.replica.check_order(batch, retries, self.unallocated_id, self.expiry_ms)?;
         }
         let (_, verdict) = checked?;
         Ok(verdict)

@@ -63,7 +63,7 @@ use tidelog_wal::{Log, ReadError, ReadOutcome};
 
 pub(crate) use self::restored_log::LoadError;
 pub use self::{
-    append::{AppendInfo, ClientRetries},
+    append::AppendInfo,
     error::{AppendError, ApplyError, DeleteRecordsError, LeaderError},
     fetch_watch::Watch,
     follower::ApplyOutcome,

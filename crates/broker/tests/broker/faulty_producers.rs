@@ -1,5 +1,6 @@
 //! Tests of producers that reuse a sequence or send batches out of order, as librdkafka can.
 
+use kafka_protocol::messages::InitProducerIdRequest;
 use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::{ErrorCode, ProducerEpoch, ProducerId};
 
@@ -7,7 +8,7 @@ use crate::{
     harness::{BrokerTest, NOW_MS, resolve},
     record_helpers::{first, idempotent, produce, produce_request, produced},
     three_broker_cluster::wait_until,
-    transactional_producer::{Producer, V1, aborts_once_stable, retry, transactional_id},
+    transactional_producer::{Producer, V1, V2, aborts_once_stable, retry, transactional_id},
     transactions_in_a_cluster::{create_topic, start},
 };
 
@@ -95,6 +96,55 @@ fn batches_that_overtook_another_are_sent_back_after_a_failover() {
 }
 
 #[test]
+fn librdkafkas_batches_wait_for_their_predecessors_without_a_limit() {
+    let test = with_topic(&[]);
+    test.software.set("librdkafka 2.12.1".into()).expect("not named before");
+    let id = new_producer_id(&test);
+    for sequence in 0..2 {
+        assert_eq!([(); 20].map(|()| send(&test, id, sequence + 1)), [SENT_BACK; 20]);
+        assert_eq!(send(&test, id, sequence), (0, sequence.into()));
+    }
+}
+
+#[test]
+fn a_transactions_second_batch_is_never_stored_before_its_first() {
+    for version in [V1, V2] {
+        let test = with_topic(&[]);
+        test.software.set("librdkafka 2.12.1".into()).expect("not named before");
+        let producer = Producer::init(&test, version);
+        producer.add("topic");
+        wait_until("the partition is verified", || {
+            producer.produce(&test, "topic", 1) == SENT_BACK
+        });
+        assert_eq!([(); 20].map(|()| producer.produce(&test, "topic", 1)), [SENT_BACK; 20]);
+        assert_eq!([0, 1].map(|sequence| producer.write(&test, "topic", sequence)), [0, 1]);
+    }
+}
+
+#[test]
+fn only_a_producer_that_is_older_than_its_topic_may_continue_a_sequence_there() {
+    let test = with_topic(&[]);
+    let old = new_producer_id(&test);
+    test.create_topic("later", 1, &[]);
+    test.advance_ms(10_000);
+    let new = new_producer_id(&test);
+    let attempts = |id| [(); 4].map(|()| produce(&test, "later", idempotent(id, 0, 5, &["value"])));
+    assert_eq!(attempts(old), [SENT_BACK, (0, 0), (0, 0), (0, 0)]);
+    let gap = (ErrorCode::OutOfOrderSequenceNumber.code(), -1);
+    assert_eq!(attempts(new), [SENT_BACK, SENT_BACK, SENT_BACK, gap]);
+}
+
+#[test]
+fn a_retry_after_five_later_batches_is_confirmed_and_not_stored_again() {
+    let test = with_topic(&[]);
+    for sequence in 0..8 {
+        assert_eq!(send(&test, 1000, sequence), (0, sequence.into()));
+    }
+    assert_eq!(send(&test, 1000, 1), (ErrorCode::DuplicateSequenceNumber.code(), -1));
+    assert_eq!(send(&test, 1000, 8), (0, 8));
+}
+
+#[test]
 fn a_forgotten_producer_continues_in_order_after_one_retry_on_any_connection() {
     for reconnects in [false, true] {
         let mut test = with_topic(&[]);
@@ -160,6 +210,18 @@ fn with_topic(settings: &[(&str, &str)]) -> BrokerTest {
         BrokerTest::with(&[settings, &[("transaction.state.log.num.partitions", "1")]].concat());
     test.create_topic("topic", 1, &[]);
     test
+}
+
+/// Returns an id whose block the partitions know as allocated.
+fn new_producer_id(test: &BrokerTest) -> i64 {
+    let request = InitProducerIdRequest::default().with_transactional_id(None);
+    let id = retry(|| {
+        let response = test.call(4, &request);
+        (response.error_code, response.producer_id.0)
+    });
+    // The response may precede the block's publication, but that of a later change doesn't.
+    test.create_topic(&format!("after-{id}"), 1, &[]);
+    id
 }
 
 fn send(leader: &BrokerTest, producer_id: i64, sequence: i32) -> (i16, i64) {

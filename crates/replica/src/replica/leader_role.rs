@@ -18,8 +18,7 @@ use crate::{
     follower_progress::{Uncommitted, UncommittedBatch},
     leader_epoch_cache::EpochEnd,
     leader_isr_tracking::Leader,
-    overtaking::Predecessor,
-    producer_state::{AppendVerdict, is_later_sequence},
+    producer_state::AppendVerdict,
 };
 
 impl<P, F> Replica<P, F> {
@@ -34,52 +33,6 @@ impl<P, F> Replica<P, F> {
             return Err(AppendRejection::NotEnoughReplicas);
         }
         Ok(leader.leader_epoch())
-    }
-
-    /// Decides whether a batch is sent back before it is appended or gets its sequence error.
-    ///
-    /// # Errors
-    /// If the batch may have overtaken another, and its producer hasn't retried often enough.
-    pub fn check_overtaking(
-        &mut self,
-        batch: &BatchHeader,
-        now_ms: i64,
-    ) -> Result<(), ProducerError> {
-        let BatchHeader { producer_id, base_sequence, .. } = *batch;
-        if producer_id.0 < 0 {
-            return Ok(());
-        }
-        let predecessor = self.predecessor_of(batch, now_ms);
-        if self.requested_retries.must_retry(batch, predecessor, now_ms) {
-            let leader_epoch = self.leader_epoch();
-            return Err(ProducerError::MayHaveOvertaken {
-                producer_id,
-                base_sequence,
-                leader_epoch,
-            });
-        }
-        Ok(())
-    }
-
-    fn predecessor_of(&self, batch: &BatchHeader, now_ms: i64) -> Predecessor {
-        let BatchHeader { producer_id, producer_epoch, base_sequence, .. } = *batch;
-        let known = self.producers.get(producer_id, now_ms);
-        let known = known.filter(|producer| producer.epoch == producer_epoch);
-        let last = known.and_then(|producer| producer.batches().last());
-        let Some((producer, last)) = known.zip(last) else {
-            return if base_sequence == 0 { Predecessor::Stored } else { Predecessor::Unknown };
-        };
-        if is_later_sequence(base_sequence, producer.next_sequence()) {
-            return Predecessor::Missing;
-        }
-        // The client may have reused the aborted sequence, in a batch for the previous leader.
-        if batch.is_transactional()
-            && self.leader().is_some_and(|leader| last.base_offset < leader.start_offset())
-            && self.transactions.may_be_aborted(producer_id, last.base_offset)
-        {
-            return Predecessor::Unknown;
-        }
-        Predecessor::Stored
     }
 
     pub(super) fn uncommitted_records(&self, leader: &Leader) -> Uncommitted<'_> {

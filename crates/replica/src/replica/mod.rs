@@ -1,5 +1,6 @@
 //! `Replica`, which owns all replication state of one partition on one broker.
 
+mod batch_order;
 mod elected_role;
 mod follower_role;
 mod handover;
@@ -61,6 +62,8 @@ const UNCOMMITTED_MAX: usize = 4096;
 #[derive(Debug)]
 pub struct Replica<P, F> {
     role: Role,
+    /// The last epoch in which this replica has led or followed since it was opened.
+    latest_leader_epoch: LeaderEpoch,
     /// The offset that the next record gets.
     log_end_offset: Offset,
     /// The offset below which all records are synced.
@@ -77,6 +80,8 @@ pub struct Replica<P, F> {
     /// Equals the log end offset, except during recovery.
     replayed_end_offset: Offset,
     producers: ProducerState,
+    /// Whether recovery started at the first offset, or from a snapshot of all deleted batches.
+    has_recovered_all_producers: bool,
     requested_retries: RequestedRetries,
     recent_aborts: RecentAborts,
     transactions: Transactions,
@@ -128,6 +133,7 @@ impl<P, F> Default for Replica<P, F> {
     fn default() -> Self {
         Replica {
             role: Role::Inactive,
+            latest_leader_epoch: LeaderEpoch::NONE,
             marker_runs: MarkerRuns::default(),
             records_end: Offset::ZERO,
             deleted_without_records: Range::default(),
@@ -139,6 +145,7 @@ impl<P, F> Default for Replica<P, F> {
             remote_start: None,
             replayed_end_offset: Offset::ZERO,
             producers: ProducerState::default(),
+            has_recovered_all_producers: false,
             requested_retries: RequestedRetries::default(),
             recent_aborts: RecentAborts::default(),
             transactions: Transactions::default(),
@@ -173,11 +180,13 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
             return self.advance_watermarks();
         }
         let failed = self.resign();
+        self.track_election(leadership.leader_epoch);
         self.clear_followers_ahead();
         self.leader_epochs.assign(leadership.leader_epoch, self.log_end_offset);
         let leader = Leader::new(me, leadership, self.log_end_offset, now);
-        if leader.followers().next().is_none() {
-            self.startup_check = None; // no follower log to compare with
+        if leader.followers().next().is_none() && self.startup_check.take().is_some() {
+            // No follower's log can show whether an offline repair or an old copy has lost batches.
+            self.producers.mark_unseen_below(self.log_end_offset);
         }
         self.role = Role::Leader(leader);
         self.forget_deleted_transactions(self.durable_log_start);
@@ -197,6 +206,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
             return Wakes::NONE;
         }
         let failed = self.resign();
+        self.track_election(leader_epoch);
         self.role = Role::Follower(Follower::new(leader_epoch, self.high_watermark));
         failed
     }
@@ -486,6 +496,9 @@ impl<P, F> Replica<P, F> {
         marker: Option<EndTxnMarker>,
         now_ms: i64,
     ) {
+        if batch.base_offset > self.log_end_offset {
+            self.producers.mark_unseen_below(batch.base_offset); // compaction has left a gap
+        }
         self.log_end_offset = batch.next_offset();
         self.replayed_end_offset = self.log_end_offset;
         self.producers.replay(batch, marker, now_ms);

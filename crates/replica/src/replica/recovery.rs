@@ -42,6 +42,7 @@ impl<P, F> Replica<P, F> {
     pub fn restore(log: RecoveredLog) -> Replica<P, F> {
         let RecoveredLog { log_start_offset, log_end_offset, high_watermark, snapshot, is_tiered } =
             log;
+        let covered_end = snapshot.as_ref().map_or(Offset::ZERO, |(offset, _)| *offset);
         let (snapshot_offset, snapshot) =
             snapshot.unwrap_or_else(|| (log_start_offset, PartitionSnapshot::default()));
         assert!(
@@ -70,6 +71,7 @@ impl<P, F> Replica<P, F> {
             durable_log_start: log_start_offset,
             replayed_end_offset: snapshot_offset,
             producers,
+            has_recovered_all_producers: covered_end >= log_start_offset,
             transactions,
             leader_epochs,
             ..Replica::default()

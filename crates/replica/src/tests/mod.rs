@@ -1,6 +1,7 @@
 //! Tests of replicas as leaders and followers: individual rules, and randomized cluster
 //! simulations.
 
+mod batch_order;
 mod cluster;
 mod copied_logs;
 mod follower_log;

@@ -10,7 +10,7 @@ use tidelog_protocol::{
     leader_hint::CurrentLeader,
     produce::{ProducePartitionResponse, ProduceResponse},
 };
-use tidelog_replica::ProducerError;
+use tidelog_replica::{ClientRetries, ProducerError};
 use tidelog_types::{Acks, Entry, ErrorCode};
 use tidelog_wal::{Reservation, ReserveTicket, StorageError};
 
@@ -25,7 +25,7 @@ use crate::{
         routing::silent_brokers::is_librdkafka,
     },
     partition::{
-        AppendError, AppendInfo, ClientRetries, Partition, error_codes,
+        AppendError, AppendInfo, Partition, error_codes,
         purgatory::{OrderedBatches, ProduceWait, ProduceWaiter},
         rejected_batches::Rejections,
     },
@@ -118,9 +118,11 @@ impl AppendingRequest {
 
     /// With `acks=0` a client sees no error, so it can't retry.
     fn client_retries(&self) -> ClientRetries {
-        let keeps_order = self.context.version() >= ORDERED_RETRIES_FROM
-            || self.context.client_software().is_some_and(is_librdkafka);
-        if keeps_order && self.acks != Acks::None {
+        if self.acks == Acks::None {
+            ClientRetries::Unreliable
+        } else if self.context.client_software().is_some_and(is_librdkafka) {
+            ClientRetries::Unlimited
+        } else if self.context.version() >= ORDERED_RETRIES_FROM {
             ClientRetries::InOrder
         } else {
             ClientRetries::Unreliable
