@@ -33,7 +33,10 @@ use crate::{
         fetch_sessions::FetchSessions,
         handlers::produce::DecompressionPools,
         large_responses::LargeResponses,
-        operator::{console_relay::ConsoleRelay, loss_recorder::LossRecorder},
+        operator::{
+            console_relay::ConsoleRelay, deletion_recorder::DeletionRecorder,
+            loss_recorder::LossRecorder,
+        },
         peer_service::{ClusterService, PeerServices},
         policy_defaults::controller_for_clients,
         reports::expired_on_arrival::ExpiredArrivals,
@@ -323,6 +326,7 @@ impl Wiring {
         let losses = LossRecorder::start(node.clone(), &mut tasks);
         tasks.spawn(run_repairs(node.clone()));
         tasks.spawn(Arc::clone(&self.unread).run());
+        let deletions = DeletionRecorder::start(Arc::clone(&losses), groups.clone(), &mut tasks);
         if let Some(service) = service {
             service.accept_requests(PeerServices {
                 transactions: Arc::downgrade(&transactions),
@@ -330,6 +334,7 @@ impl Wiring {
                 backups: backups.as_ref().map(Arc::downgrade).unwrap_or_default(),
                 mirrors: Arc::downgrade(&mirrors),
                 losses: Arc::downgrade(&losses),
+                deletions: Arc::downgrade(&deletions),
             });
         }
         Services { transactions, tasks, backups, mirrors, shares, losses }

@@ -1,4 +1,6 @@
 //! Decides which offsets a group has missed. Only its commits count, because no fetch names it.
+//!
+//! The deletions that a named group misses are not judged here: their leader records them first.
 
 use std::ops::Range;
 
@@ -8,8 +10,8 @@ use tidelog_types::{LeaderEpoch, Offset};
 
 use crate::shard::positions::{Activity, GroupPosition};
 
-/// The longest range that counts as markers if no replica remembers what it had.
-const ASSUMED_MARKERS_MAX: u32 = 16;
+/// The longest range that counts as markers if no search has found a record in it.
+const ASSUMED_MARKERS_MAX: i64 = 16;
 /// How long after its fetch a consumer may commit. Flink commits only with its checkpoints.
 const COMMIT_DELAY_MAX_MS: i64 = 15 * 60_000;
 
@@ -20,18 +22,16 @@ pub struct Evidence<'a> {
     pub position: &'a GroupPosition,
     /// Whether the topic has the group in `retention.groups`.
     pub is_named: bool,
-    /// When the group had this position, on the clock of the replicas' log starts.
-    pub time_us: i64,
-    /// The log start at that time, if the replicas' histories are not needed for it.
-    pub known_start: Option<Offset>,
+    /// A log start that the partition had reached when the group had this position.
+    pub deleted_below: Offset,
     /// The offsets that consumers can read now.
     pub readable: Range<Offset>,
     /// Where a search from the position has ended, behind markers and aborted records.
     pub first_unread: Offset,
     /// Whether that search has found a record there.
     pub has_found_record: bool,
-    /// The histories of the replicas that respond.
-    pub replicas: &'a [ReplicaHistory],
+    /// The history of the partition's leader.
+    pub leader: &'a ReplicaHistory,
     /// Whether the partition may ever have had a transaction.
     pub may_have_markers: bool,
     /// The first unclean election that follows the position.
@@ -87,16 +87,15 @@ impl Evidence<'_> {
 
     fn deleted(&self) -> Vec<Range<Offset>> {
         let GroupPosition { offset, activity, committed_ms, ref finished, .. } = *self.position;
-        // Retention deletes held records soon after their commit, and so does Streams.
-        let starts = self.replicas.iter().flat_map(|it| &it.starts);
-        let then = starts.filter(|it| it.since_us <= self.time_us).map(|it| it.offset).max();
-        let mut end = then.unwrap_or_default().min(self.readable.start);
-        end = end.max(self.known_start.unwrap_or_default());
+        if self.is_named {
+            return Vec::new();
+        }
+        let mut end = self.deleted_below.min(self.readable.start);
         if let Activity::Commits(to) = activity {
             end = end.min(to);
         }
         // Even a deleted marker makes a new member apply `auto.offset.reset`.
-        let may_jump = activity == Activity::Joins && committed_ms.is_some() && !self.is_named;
+        let may_jump = activity == Activity::Joins && committed_ms.is_some();
         if may_jump && !self.readable.is_empty() {
             return subtract(vec![offset..end], finished);
         }
@@ -112,7 +111,8 @@ impl Evidence<'_> {
         }
         self.position.committed_ms?; // a share group goes back by itself
         let offset = self.position.offset;
-        let (end, cuts) = self.replicas.iter().find_map(|it| Some((it.leader_end?, &it.cuts)))?;
+        let end = self.leader.leader_end?;
+        let cuts = &self.leader.cuts;
         let first = self.election.and_then(|it| cuts.iter().find(|cut| cut.0 >= it.leader_epoch));
         // A consumer may commit its position in the lost records only after the election.
         let last = cuts.last().filter(|cut| cut.0.is_unclean_since(LeaderEpoch(0)));
@@ -127,23 +127,17 @@ impl Evidence<'_> {
         (from < offset).then_some((from..offset, cause))
     }
 
-    /// Returns whether these offsets are more than markers and aborted records.
+    /// Estimates whether these offsets are more than markers and aborted records.
     fn has_records(&self, offsets: &Range<Offset>) -> bool {
-        let covers = |it: &Range<Offset>| it.start <= offsets.start && offsets.end <= it.end;
-        if self.replicas.iter().any(|it| covers(&it.without_records)) {
-            return false;
-        }
-        let counted = self.replicas.iter().map(|it| &it.markers).find(|it| covers(&it.offsets));
-        let assumed = if self.may_have_markers { ASSUMED_MARKERS_MAX } else { 0 };
-        let markers_max = counted.map_or(assumed, |it| it.longest);
+        let markers_max = if self.may_have_markers { ASSUMED_MARKERS_MAX } else { 0 };
         (self.has_found_record && offsets.contains(&self.first_unread))
-            || offsets.end.0.saturating_sub(offsets.start.0) > markers_max.into()
+            || offsets.end.0.saturating_sub(offsets.start.0) > markers_max
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tidelog_types::{TopicId, TopicIdPartition, replica_history::LogStart};
+    use tidelog_types::{TopicId, TopicIdPartition};
 
     use super::*;
 
@@ -153,83 +147,60 @@ mod tests {
         GroupPosition { activity, committed_ms: Some(0), ..stopped }
     }
 
-    /// The log has had the offsets from 90 to 100 since microsecond 5.
-    fn history(change: impl FnOnce(&mut ReplicaHistory)) -> [ReplicaHistory; 1] {
-        let mut leader = ReplicaHistory { leader_end: Some(Offset(100)), ..Default::default() };
-        LogStart { offset: Offset(90), since_us: 5 }.add_to(&mut leader.starts);
+    /// The log has the offsets from 90 to 100.
+    fn history(change: impl FnOnce(&mut ReplicaHistory)) -> ReplicaHistory {
+        let mut leader = ReplicaHistory { leader_end: Some(Offset(100)), cuts: Vec::new() };
         change(&mut leader);
-        [leader]
+        leader
     }
 
-    fn evidence<'a>(position: &'a GroupPosition, replicas: &'a [ReplicaHistory]) -> Evidence<'a> {
+    fn evidence<'a>(position: &'a GroupPosition, leader: &'a ReplicaHistory) -> Evidence<'a> {
         Evidence {
             position,
             is_named: true,
-            time_us: 9,
-            known_start: None,
+            deleted_below: Offset(90),
             readable: Offset(90)..Offset(100),
             first_unread: position.offset,
             has_found_record: false,
-            replicas,
+            leader,
             may_have_markers: true,
             election: None,
         }
     }
 
     #[test]
-    fn only_offsets_that_were_deleted_before_their_commit_are_missed() {
+    fn only_offsets_that_were_deleted_before_their_commit_get_a_note() {
         use Activity::{Commits, Consuming, Stopped};
-        for (activity, time_us, known_start, missed_end) in [
-            (Stopped, 9, None, Some(90)),
-            (Consuming, 9, None, Some(90)),
-            (Commits(Offset(100)), 9, None, Some(90)),
-            (Commits(Offset(30)), 9, None, Some(30)),
-            (Commits(Offset(100)), 4, None, None),
-            (Commits(Offset(100)), 4, Some(Offset(50)), Some(50)),
+        for (activity, is_named, deleted_below, missed_end) in [
+            (Stopped, false, 90, Some(90)),
+            (Stopped, true, 90, None),
+            (Consuming, false, 90, Some(90)),
+            (Commits(Offset(100)), false, 90, Some(90)),
+            (Commits(Offset(30)), false, 90, Some(30)),
+            (Commits(Offset(100)), false, 0, None),
+            (Commits(Offset(100)), false, 50, Some(50)),
         ] {
             let (position, history) = (position(10, activity), history(|_| ()));
-            let it = Evidence { time_us, known_start, ..evidence(&position, &history) };
+            let deleted_below = Offset(deleted_below);
+            let it = Evidence { is_named, deleted_below, ..evidence(&position, &history) };
             let deleted = Vec::from_iter(missed_end.map(|end| Offset(10)..Offset(end)));
             assert_eq!(it.verdict(), Verdict { deleted, skipped: None }, "{it:?}");
         }
     }
 
     #[test]
-    fn a_deleted_marker_counts_only_when_a_member_of_an_unnamed_group_starts_there() {
+    fn a_few_offsets_that_may_be_markers_count_only_when_a_member_starts_there() {
         use Activity::{Joins, Stopped};
-        let history = history(|it| it.without_records = Offset(50)..Offset(90));
-        for (offset, activity, is_named, is_missed) in [
-            (50, Joins, false, true),
-            (50, Joins, true, false),
-            (50, Stopped, false, false),
-            (49, Stopped, true, true),
+        for (activity, may_have_markers, has_found_record, is_missed) in [
+            (Stopped, true, false, false),
+            (Stopped, false, false, true),
+            (Stopped, true, true, true),
+            (Joins, true, false, true),
         ] {
-            let position = position(offset, activity);
-            let it = Evidence { is_named, ..evidence(&position, &history) };
+            let (position, history) = (position(88, activity), history(|_| ()));
+            let named = evidence(&position, &history);
+            let it = Evidence { is_named: false, may_have_markers, has_found_record, ..named };
             assert_eq!(!it.verdict().deleted.is_empty(), is_missed, "{it:?}");
-        }
-    }
-
-    #[test]
-    fn a_rest_of_markers_is_no_loss() {
-        // The replica has appended from some offset on, and the last offsets were markers.
-        for (appended_from, markers, may_have_markers, has_found_record, is_loss) in [
-            (0, 0, true, false, true),
-            (0, 1, true, false, true),
-            (0, 2, true, false, false),
-            (89, 0, true, false, false),
-            (89, 0, false, false, true),
-            (89, 0, true, true, true),
-        ] {
-            let history = history(|it| {
-                for n in appended_from..90 {
-                    it.markers.on_batch(Offset(n)..Offset(n + 1), n >= 90 - markers);
-                }
-            });
-            let position = position(88, Activity::Stopped);
-            let it =
-                Evidence { may_have_markers, has_found_record, ..evidence(&position, &history) };
-            assert_eq!(!it.verdict().deleted.is_empty(), is_loss, "{appended_from}, {markers}");
         }
     }
 

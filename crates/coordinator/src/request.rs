@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use tidelog_types::backup::RestoredOffsets;
 use tidelog_types::mirror::{LocalOffsets, MirroredOffsets};
+use tidelog_types::retention_hold::GroupProgress;
 use tidelog_types::share_messages::{ShareSnapshot, ShareStateRequest};
 use tidelog_types::streams_messages::{
     DescribedStreamsGroup, StreamsHeartbeat, StreamsHeartbeatResult,
@@ -64,6 +65,8 @@ pub enum GroupRequest {
     ResetOffsets(ResetOffsets),
     /// Gets [`GroupResponse::LastReset`] for the group with this id.
     DescribeReset(String),
+    /// A partition leader's query for what a named group has committed there.
+    Progress(String, TopicIdPartition),
     /// OffsetFetch.
     FetchOffsets(FetchOffsets),
     /// OffsetDelete.
@@ -151,6 +154,8 @@ pub enum GroupResponse {
     /// The DescribeGroups response. `Err` is GROUP_ID_NOT_FOUND, which old API versions report as a
     /// group in state `Dead`.
     Describe(Result<DescribedGroup, ErrorCode>),
+    /// What a named group has committed in one partition.
+    Progress(GroupProgress),
     /// The DeleteGroups response's error code.
     Delete(ErrorCode),
     /// The ConsumerGroupHeartbeat or ShareGroupHeartbeat response.

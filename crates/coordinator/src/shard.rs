@@ -312,6 +312,9 @@ impl GroupShard {
             GroupRequest::DescribeReset(group_id) => {
                 self.respond(id, GroupResponse::LastReset(Ok(self.last_reset(group_id, now))))
             }
+            GroupRequest::Progress(group_id, partition) => {
+                self.respond(id, GroupResponse::Progress(self.progress(group_id, *partition)))
+            }
             GroupRequest::FetchOffsets(request) => {
                 self.respond(id, GroupResponse::FetchOffsets(self.fetch_offsets(request)))
             }

@@ -22,6 +22,7 @@ pub mod leader_epoch_cache;
 pub mod leader_isr_tracking;
 pub mod leader_log_check;
 pub mod mirror_fetch;
+pub mod pending_deletion;
 pub mod producer_epoch_snapshot;
 pub mod producer_state;
 pub mod purgatory;

@@ -65,6 +65,11 @@ impl RetentionHold {
         lowest.filter(|_| now >= self.suspended_until)
     }
 
+    /// Returns each named group, with the offset of its last report. That may have expired.
+    pub fn groups(&self) -> impl Iterator<Item = (&str, Option<Offset>)> {
+        self.groups.iter().map(|(id, position)| (id.as_str(), position.offset))
+    }
+
     /// Returns the groups that have no offset in the topic, or whose coordinator reports nothing.
     pub fn silent_groups(&self, now: Duration) -> impl Iterator<Item = &str> {
         self.groups.iter().filter(move |(_, it)| now >= it.expires_at).map(|(id, _)| id.as_str())

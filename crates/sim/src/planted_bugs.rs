@@ -143,10 +143,10 @@ pub enum PlantedBug {
     OffsetCommitLost,
     /// A leader takes a named group's offset for the report of a low disk.
     HoldIgnored,
-    /// The controller confirms a coordinator's losses, and doesn't store them.
+    /// The controller confirms a leader's losses, and doesn't store them.
     GroupLossDropped,
-    /// Replicas report that they have always had their log start.
-    DeletionBackdated,
+    /// A coordinator tells a leader that a named group has not committed its last record.
+    CommitOverlooked,
     /// A coordinator takes a partition for released as soon as its owner knows of the revocation.
     RevocationNotAwaited,
     /// A coordinator confirms a share group's snapshot, but stores only its start offset.
@@ -287,7 +287,7 @@ impl PlantedBug {
             PlantedBug::OffsetCommitLost => (GroupOffsets, &[]),
             PlantedBug::HoldIgnored => (HeldRecords, &[]),
             PlantedBug::GroupLossDropped => (GroupLossRecorded, &[]),
-            PlantedBug::DeletionBackdated => (NoFalseLoss, &[]),
+            PlantedBug::CommitOverlooked => (NoFalseLoss, &[]),
             PlantedBug::RevocationNotAwaited => (OneOwner, &[]),
             PlantedBug::AcknowledgementsNotStored => (FinalAcknowledgement, &[]),
             PlantedBug::DeletedBeforeCommit => (LocalDeletion, &[Retention]),

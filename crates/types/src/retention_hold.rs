@@ -1,6 +1,8 @@
 //! The settings and messages by which retention waits for the groups that a topic names.
 
-use crate::{Offset, TopicIdPartition, TopicSettings};
+use std::ops::Range;
+
+use crate::{Offset, TopicIdPartition, TopicSettings, offset_ranges::subtract};
 
 /// The key of the setting that names the groups.
 pub const RETENTION_GROUPS: &str = "retention.groups";
@@ -65,9 +67,31 @@ pub enum HoldFact {
     Rewind(Offset),
 }
 
+/// What a named group has committed in one partition. Its coordinator has replicated all of it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct GroupProgress {
+    /// The lowest offset that it can have after its open transactions, if it has one.
+    pub offset: Option<Offset>,
+    /// The later offsets that a share group has finished.
+    pub finished: Vec<Range<Offset>>,
+    /// Whether an open transaction may still change the offset.
+    pub is_pending: bool,
+    /// Whether it has members that apply `auto.offset.reset` when their position is deleted.
+    pub has_consumers: bool,
+}
+
 /// Splits a value of [`RETENTION_GROUPS`].
 pub fn group_ids(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|id| !id.is_empty())
+}
+
+impl GroupProgress {
+    /// Returns those of these offsets that the group has not committed.
+    #[must_use]
+    pub fn uncommitted(&self, offsets: Range<Offset>) -> Vec<Range<Offset>> {
+        let from = self.offset.unwrap_or(Offset::ZERO).max(offsets.start);
+        subtract(vec![from..offsets.end], &self.finished)
+    }
 }
 
 impl RetentionLimits {

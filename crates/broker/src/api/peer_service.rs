@@ -15,15 +15,15 @@ use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Rep
 use tidelog_peers::{ClientRequest, NodeInfo, OffsetsQuery, PeerService, Request, Response};
 use tidelog_protocol::Outgoing;
 use tidelog_types::{
-    ErrorCode, Identity, Principal, backup::PeerBackupRequest, mirror::PeerMirrorRequest,
-    retention_hold::HoldReport,
+    ErrorCode, Identity, Principal, TopicIdPartition, backup::PeerBackupRequest,
+    mirror::PeerMirrorRequest, retention_hold::HoldReport,
 };
 use tokio::{sync::oneshot, time::timeout_at};
 
 use super::{
     broker::Broker,
     dispatch,
-    operator::{console_relay, loss_recorder::LossRecorder},
+    operator::{console_relay, deletion_recorder::DeletionRecorder, loss_recorder::LossRecorder},
     routing::forwarding::is_for_next_controller,
 };
 use crate::{
@@ -59,6 +59,7 @@ pub(crate) struct PeerServices {
     pub backups: Weak<Backups>,
     pub mirrors: Weak<Mirrors>,
     pub losses: Weak<LossRecorder>,
+    pub deletions: Weak<DeletionRecorder>,
 }
 
 impl ClusterService {
@@ -140,6 +141,7 @@ async fn handle_peer_request(
             Some(it) => Response::ReadHistories(histories::look_up(it.replicas(), &ids)),
             None => rejection(ErrorCode::NotLeaderOrFollower, "the broker is starting".to_owned()),
         },
+        (Request::ReadProgress { group_id, id }, _) => read_progress(service, group_id, id).await,
         (Request::DiskUsage, _) => disk_usage(service).await,
         (Request::FinishWrites { epochs, is_disk_slow, successors }, _) => {
             finish_writes(service, Handover { epochs, successors }, is_disk_slow).await
@@ -208,6 +210,18 @@ async fn report_holds(service: &ClusterService, reports: Vec<HoldReport>) -> Res
         }
     }
     Response::HoldsReported
+}
+
+async fn read_progress(
+    service: &ClusterService,
+    group_id: String,
+    id: TopicIdPartition,
+) -> Response {
+    let progress = match service.services.get().and_then(|it| it.deletions.upgrade()) {
+        Some(deletions) => deletions.local_progress(&group_id, id).await,
+        None => Err(ErrorCode::CoordinatorNotAvailable),
+    };
+    progress.map_or_else(|code| rejection(code, code.text().to_owned()), Response::Progress)
 }
 
 /// Measures the disk usage on a blocking thread of the client runtime.
@@ -372,6 +386,7 @@ async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Re
         | Request::DescribeLogs { .. }
         | Request::DiskUsage
         | Request::ReportHolds(_)
+        | Request::ReadProgress { .. }
         | Request::FinishWrites { .. }
         | Request::Repair(_)
         | Request::ShareState(_)

@@ -25,6 +25,7 @@ pub(crate) mod log_conflict_queue;
 pub(crate) mod metrics_sampler;
 mod mirrored_log;
 mod open_and_recover;
+pub(crate) mod pending_deletion;
 pub(crate) mod producer_budget;
 pub mod purgatory;
 mod range_repair;
@@ -56,8 +57,7 @@ use tidelog_replica::{ActiveProducer, EpochEnd, Replica, Wakes, write_pause::Wri
 pub use tidelog_replica::{Leadership, TransactionError, VerificationGuard};
 use tidelog_types::{
     Acks, BatchHeader, BrokerId, Clock, ErrorCode, LeaderEpoch, Offset, TopicIdPartition,
-    replica_history::LogStart, replication_messages::DurableOffsets,
-    transaction_messages::OpenTransaction,
+    replication_messages::DurableOffsets, transaction_messages::OpenTransaction,
 };
 use tidelog_wal::{Log, ReadError, ReadOutcome};
 
@@ -130,8 +130,6 @@ struct PartitionInner {
     /// lock.
     may_be_paused: AtomicBool,
     state: Mutex<LockedReplica>,
-    /// The recent log start offsets. No other lock is taken under this one.
-    log_starts: Mutex<Vec<LogStart>>,
 }
 
 /// A callback that receives a follower's durable offsets, to be reported to its leader.
@@ -158,6 +156,8 @@ struct LockedReplica {
     was_tiered: bool,
     /// Set while the topic names groups for which retention waits.
     hold: Option<Box<retention_hold::PartitionHold>>,
+    /// Set once the topic has named groups.
+    deletions: Option<Box<pending_deletion::DeletionGate>>,
     /// Set while a backup needs something of this leader.
     backup: Option<Box<backup_cut::BackupState>>,
     /// Set while a truncation is due whose records were saved together with other partitions'.
@@ -375,10 +375,19 @@ impl LockedReplica {
     fn end_role(&mut self) {
         self.tier.iter_mut().for_each(|tier| tier.end_role());
         self.backup = None;
+        self.deletions.iter_mut().for_each(|gate| gate.pending.end_role());
+    }
+
+    /// Raises a leader's log start offset, now or once the losses of named groups are recorded.
+    fn advance_log_start(&mut self, log: &Log, to: Offset) -> Wakes<ProduceWaiter, FetchWaiter> {
+        if to > self.log_start_offset(log) && self.defers_trim(to) {
+            return Wakes::NONE;
+        }
+        self.delete_below(log, to)
     }
 
     /// Raises a leader's log start offset, now or once a tier or a backup allows it.
-    fn advance_log_start(&mut self, log: &Log, to: Offset) -> Wakes<ProduceWaiter, FetchWaiter> {
+    fn delete_below(&mut self, log: &Log, to: Offset) -> Wakes<ProduceWaiter, FetchWaiter> {
         if let Some(tier) = &mut self.tier {
             tier.request_start(to); // the log follows once that is committed
             Wakes::NONE

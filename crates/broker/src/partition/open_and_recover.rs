@@ -31,7 +31,6 @@ impl Partition {
             log: OnceLock::new(),
             apply_lock: Mutex::default(),
             role_lock: Mutex::default(),
-            log_starts: Mutex::default(),
             is_throttling: AtomicBool::new(false),
             may_be_paused: AtomicBool::new(false),
             state: Mutex::new(LockedReplica {
@@ -44,7 +43,6 @@ impl Partition {
         let log = Arc::new(wal.open_log(id, settings, observer)?);
         assert!(shared.log.set(Arc::downgrade(&log)).is_ok(), "partition {id} was opened twice");
         replay(&mut shared.lock().replica, &log, now_ms);
-        shared.note_log_start(shared.lock().log_start_offset(&log));
         Ok(Partition {
             log,
             shared,

@@ -84,6 +84,12 @@ impl Partition {
     ) {
         let mut state = self.shared.lock();
         state.was_tiered = was_tiered;
+        if let Some(remote) = state.remote_log()
+            && !settings.is_tiered
+            && remote.start < self.log.log_start_offset()
+        {
+            state.on_unrecorded_deletion(remote.start);
+        }
         match &mut state.tier {
             None if !settings.is_tiered => return,
             tier if !settings.is_tiered => {
@@ -104,7 +110,6 @@ impl Partition {
         let (mut state, now) = (self.shared.lock(), self.shared.clock.elapsed());
         let log = log.filter(|_| state.tier.is_some());
         state.tier.iter_mut().for_each(|tier| tier.log = log);
-        self.shared.note_log_start(state.log_start_offset(&self.log));
         let wakes =
             state.replica.set_remote_start(log.map(|it| it.start), self.log.log_start_offset());
         state.request_remote_state(&self.log, now);
@@ -371,7 +376,7 @@ impl LockedReplica {
         let start = self.was_tiered.then(|| self.replica.highest_follower_start()).flatten();
         let Some(start) = start.filter(|start| *start > log.log_start_offset()) else { return };
         assert!(self.tier.is_none(), "a tiered log would start at a follower's offset {start}");
-        if !self.defers_log_start(start) {
+        if !self.defers_trim(start) && !self.defers_log_start(start) {
             log.advance_log_start(start, Box::new(|| {}));
         }
     }

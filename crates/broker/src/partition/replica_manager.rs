@@ -134,6 +134,7 @@ pub struct ReplicaManager {
     pub(crate) me: BrokerId,
     pub(crate) hold_problems: Mutex<HoldProblems>,
     pub(crate) rewinds: UnconfirmedRewinds,
+    pub(crate) deletions: Arc<super::pending_deletion::DeletionQueue>,
     pub(super) is_lease_expired: LeaseCheck,
     wal: Wal,
     pub(super) clock: Arc<dyn Clock>,
@@ -187,6 +188,7 @@ impl ReplicaManager {
             topics,
             hold_problems: Mutex::default(),
             rewinds: UnconfirmedRewinds::default(),
+            deletions: Arc::default(),
             is_lease_expired: Arc::new(|| false),
             assignments: Arc::default(),
             isr_watch: Arc::default(),
@@ -627,7 +629,7 @@ impl ReplicaManager {
 
     fn apply_settings(&self, partition: &Partition, change: &RoleChange<'_>) {
         // The hold must begin before a shorter retention applies.
-        partition.reset_hold(change.topic_settings, &self.is_lease_expired);
+        partition.reset_hold(change.topic_settings, self);
         self.wal.update_settings(change.id, change.settings);
         let log = self.remote_logs.load().log(change.id);
         partition.set_tiering(&self.tiering_link, &change.settings, change.was_tiered, log);

@@ -9,18 +9,20 @@ use tidelog_base::lock;
 use tidelog_replica::retention_hold::RetentionHold;
 use tidelog_types::{
     Offset, TopicId, TopicSettings,
-    retention_hold::{Hold, HoldReport},
+    retention_hold::{Hold, HoldFact, HoldReport},
 };
 use tokio::sync::watch;
 
-use super::{Partition, PartitionInner, replica_manager::ReplicaManager};
+use super::{
+    Partition, PartitionInner, pending_deletion::DeletionGate, replica_manager::ReplicaManager,
+};
 
 /// Returns whether this broker's lease has expired, so that others may lead its partitions.
 pub(super) type LeaseCheck = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// The reports about a partition's named groups, and the lease without which they don't count.
 pub(super) struct PartitionHold {
-    reports: RetentionHold,
+    pub reports: RetentionHold,
     is_lease_expired: LeaseCheck,
 }
 
@@ -86,6 +88,11 @@ impl ReplicaManager {
         self
     }
 
+    /// Returns whether other brokers may have taken over this one's partitions.
+    pub(crate) fn may_be_deposed(&self) -> bool {
+        (self.is_lease_expired)()
+    }
+
     /// Returns whether a topic has this group in `retention.groups`.
     pub(crate) fn is_held_for(&self, topic_id: TopicId, group_id: &str) -> bool {
         let topics = self.topics();
@@ -103,18 +110,27 @@ impl ReplicaManager {
             let (mut state, now) = (partition.shared.lock(), partition.shared.clock.elapsed());
             let log_end = state.replica.log_end_offset();
             state.hold.iter_mut().for_each(|hold| hold.reports.on_report(fact, log_end, now));
+            if let (HoldFact::Rewind(to), Some(gate)) = (fact, &mut state.deletions) {
+                gate.pending.on_rewind(*to);
+            }
         }
     }
 }
 
 impl Partition {
     /// Forgets all reports, because the groups or this replica's role may have changed.
-    pub(super) fn reset_hold(&self, settings: &TopicSettings, is_lease_expired: &LeaseCheck) {
+    pub(super) fn reset_hold(&self, settings: &TopicSettings, replicas: &ReplicaManager) {
         let new = || PartitionHold {
             reports: RetentionHold::new(settings.holding_groups(), self.shared.clock.elapsed()),
-            is_lease_expired: Arc::clone(is_lease_expired),
+            is_lease_expired: Arc::clone(&replicas.is_lease_expired),
         };
-        self.shared.lock().hold = settings.hold_cap().map(|_| Box::new(new()));
+        let mut state = self.shared.lock();
+        state.hold = settings.hold_cap().map(|_| Box::new(new()));
+        if let Some(gate) = &mut state.deletions {
+            gate.pending.invalidate();
+        } else if state.hold.is_some() {
+            state.deletions = Some(Box::new(DeletionGate::new(self.id(), &replicas.deletions)));
+        }
     }
 
     /// Returns the records that wait for groups under these settings.

@@ -113,14 +113,19 @@ impl LogObserver for PartitionInner {
     }
 
     fn defers_log_start(&self, to: Offset) -> bool {
-        self.lock().defers_log_start(to)
+        let now = self.clock.elapsed();
+        let is_disk_full = self.log().is_some_and(|log| log.is_disk_full());
+        let mut state = self.lock();
+        if state.hold.is_some() && state.replica.leader().is_none() && !is_disk_full {
+            return true; // the check began before this replica resigned
+        }
+        state.defers_retention(to, now) || state.defers_log_start(to)
     }
 
     fn on_log_start(&self, on_disk: Offset) {
         let Some(log) = self.log() else { return };
         let mut state = self.lock();
         let log_start_offset = log.log_start_offset();
-        self.note_log_start(state.log_start_offset(&log));
         let wakes = state.replica.on_log_start(log_start_offset);
         // The log may since have been fully truncated to a lower offset.
         let deleted = state.replica.on_durable_log_start(on_disk.min(log_start_offset));

@@ -6,10 +6,11 @@
 use std::{mem, sync::Arc, time::Duration};
 
 use tidelog_base::lock;
+use tidelog_metadata::record::ConfigResource;
 use tidelog_replica::{EpochEnd, share_partition::SharePartition};
 use tidelog_types::{
     ErrorCode, Offset,
-    group_config::AutoOffsetReset,
+    group_config::{AutoOffsetReset, ReadFromStart},
     share_messages::{ShareSnapshot, ShareStateOperation},
 };
 use tokio::time::timeout;
@@ -115,7 +116,11 @@ async fn load(shares: &ShareGroups, led: &LedPartition) -> Result<ShareSnapshot,
 async fn initial_offset(shares: &ShareGroups, led: &LedPartition) -> Result<Offset, ErrorCode> {
     let view = led.offsets()?;
     let (start, end) = (view.log_start_offset, view.high_watermark);
-    match shares.config(&led.group_id).share_auto_offset_reset {
+    let config = shares.config(&led.group_id);
+    if config.consumer_read_from_start != ReadFromStart::None && is_held_from_start(shares, led) {
+        return Ok(start);
+    }
+    match config.share_auto_offset_reset {
         AutoOffsetReset::Earliest => Ok(start),
         _ if !view.is_high_watermark_current => Err(ErrorCode::OffsetNotAvailable),
         AutoOffsetReset::Latest => Ok(end),
@@ -130,6 +135,14 @@ async fn initial_offset(shares: &ShareGroups, led: &LedPartition) -> Result<Offs
             Ok(batches.first().map_or(end, |batch| batch.batch_header().base_offset.max(start)))
         }
     }
+}
+
+/// Returns whether the topic names the group, and the group has no explicit reset of its own.
+fn is_held_from_start(shares: &ShareGroups, led: &LedPartition) -> bool {
+    let image = shares.node.image.load();
+    let overrides = image.configs().get(&ConfigResource::Group(led.group_id.clone()));
+    let has_reset = overrides.is_some_and(|it| it.contains_key("share.auto.offset.reset"));
+    !has_reset && shares.node.replicas.is_held_for(led.partition.id().topic_id, &led.group_id)
 }
 
 /// Releases the expired locks, and returns the time until the next one expires.

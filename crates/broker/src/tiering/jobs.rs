@@ -66,7 +66,14 @@ impl Job {
             Job::RaiseStart => {
                 let led = led()?;
                 let start = led.status.start_to_commit(&led.topic.settings);
-                led.commit(led.status.log.starting_at(start.ok_or(JobError::Outdated)?)).await
+                let mut start = start.ok_or(JobError::Outdated)?;
+                if start > led.status.requested_start && partition.defers_retention(start) {
+                    start = led.status.requested_start;
+                }
+                if start <= led.status.log.start {
+                    return Err(JobError::Outdated);
+                }
+                led.commit(led.status.log.starting_at(start)).await
             }
             Job::ApplyManifest => apply_manifest(tiering, partition).await,
             Job::Repair => repair::run(tiering, partition).await,
@@ -124,6 +131,11 @@ impl<'a> LedPartition<'a> {
             (start, extents) = retained(&reader, by_size, pending_bytes).await?;
         }
         self.partition.set_remote_blocked_below(retention.blocked_below(&extents));
+        if start > log.start && self.partition.defers_retention(start) {
+            // The gate requests this start once the losses of named groups are recorded.
+            start = log.start;
+            extents = reader.extents_from(start).await?;
+        }
         let records = log.records.and_then(|records| summarize(records, &extents));
         let next = RemoteLog { start, records };
         if next == log { Ok(()) } else { self.commit(next).await }

@@ -3,9 +3,10 @@
 use tidelog_protocol::{
     extensions::loss::{GroupLosses, ListedLoss, LossRequest, TAG, decode, encode},
     kafka_protocol::messages::{
-        DeleteGroupsRequest, DescribeClusterRequest, OffsetFetchRequest, ShareFetchRequest,
-        ShareGroupHeartbeatRequest, offset_fetch_request::OffsetFetchRequestTopic,
-        share_fetch_request::FetchTopic,
+        ConsumerGroupHeartbeatRequest, DeleteGroupsRequest, DescribeClusterRequest,
+        OffsetFetchRequest, ShareFetchRequest, ShareGroupHeartbeatRequest,
+        offset_fetch_request::OffsetFetchRequestTopic,
+        share_fetch_request::{AcknowledgementBatch, FetchTopic},
     },
 };
 
@@ -159,13 +160,17 @@ fn a_named_group_loses_exactly_what_is_deleted_before_its_commit() {
         ("commit trim", &NOTHING),
         ("trim commit restart", lost),
         ("commit trim restart", &NOTHING),
+        ("restart trim commit", lost),
     ] {
         let mut test = start(NAMED);
         commit(&test, 3);
         for step in steps.split(' ') {
             match step {
                 "fetch" => drop(Fetch { offset: 3, ..Fetch::default() }.call(&test)),
-                "restart" => test = test.restart(),
+                "restart" => {
+                    test = test.restart();
+                    wait_until_loaded(&test);
+                }
                 "trim" => trim(&test, 8),
                 _ => commit(&test, 10),
             }
@@ -175,8 +180,8 @@ fn a_named_group_loses_exactly_what_is_deleted_before_its_commit() {
 }
 
 #[test]
-fn only_a_named_group_resumes_at_the_log_start_and_a_listing_shows_its_commit() {
-    for (configs, expected) in [(NAMED, [8, 0]), (&[], [3, -1])] {
+fn only_a_named_group_starts_and_resumes_at_the_log_start_and_a_listing_shows_its_commit() {
+    for (configs, first, expected) in [(NAMED, [0, 0], [8, 0]), (&[], [-1, -1], [3, -1])] {
         let test = start(configs);
         let topic = OffsetFetchRequestTopic::default().with_name(text("topic").into());
         let both = Some(vec![topic.with_partition_indexes(vec![0, 1])]);
@@ -185,7 +190,7 @@ fn only_a_named_group_resumes_at_the_log_start_and_a_listing_shows_its_commit() 
             let topic = test.call(7, &request.with_topics(topics)).topics.remove(0);
             Vec::from_iter(topic.partitions.iter().map(|it| it.committed_offset))
         };
-        assert_eq!(offsets(both.clone()), [-1, -1]);
+        assert_eq!(offsets(both.clone()), first);
         commit(&test, 3);
         trim(&test, 8);
         assert_eq!((offsets(both), offsets(None)), (expected.to_vec(), vec![3]));
@@ -265,8 +270,9 @@ fn the_note_of_an_invalid_offset_grows_to_the_last_commit() {
 #[test]
 fn the_loss_of_a_named_group_is_a_problem_at_once_even_without_an_offset() {
     let test = start(NAMED);
-    assert_entries(&test, &NOTHING);
     trim(&test, 8);
+    let stored = Vec::from_iter(losses(&test).recorded.into_iter().map(|it| it.id.is_some()));
+    assert_eq!(stored, [true], "the entry precedes the deletion");
     assert_entries(&test, &["deleted_unread 0 to 7"]);
     commit(&test, 8);
     trim(&test, 9);
@@ -293,8 +299,54 @@ fn a_named_groups_commit_beyond_the_end_is_reported_before_the_next_check() {
 }
 
 #[test]
+fn the_entry_of_a_group_with_members_says_that_they_may_have_jumped() {
+    let test = start(NAMED);
+    commit(&test, 3);
+    trim(&test, 4);
+    assert!(!losses(&test).recorded[0].detail.contains("jumped"));
+    let join = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group("group"))
+        .with_member_id(text("member"))
+        .with_rebalance_timeout_ms(60_000)
+        .with_topic_partitions(Some(Vec::new()))
+        .with_subscribed_topic_names(Some(vec![text("topic").into()]));
+    assert_eq!(test.call(1, &join).error_code, 0);
+    trim(&test, 5);
+    let detail = losses(&test).recorded.remove(0).detail;
+    assert!(detail.starts_with("2 offsets of topic-0") && detail.contains("jumped"), "{detail}");
+}
+
+#[test]
 fn a_share_group_that_passes_deleted_records_has_an_entry() {
     let test = start(&[]);
+    let fetch = join_share_group(&test);
+    test.call(1, &fetch);
+    assert_entries(&test, &NOTHING);
+    produce(&test, "topic", batch(&["a"; 10]));
+    trim(&test, 15);
+    test.call(1, &fetch.with_share_session_epoch(1));
+    assert_entries(&test, &["deleted_unread_idle 10 to 14"]);
+}
+
+#[test]
+fn a_named_share_group_starts_at_the_log_start_and_loses_only_unfinished_records() {
+    let test = start(NAMED);
+    let mut fetch = join_share_group(&test).with_max_records(10).with_max_wait_ms(10_000);
+    let response = test.call(1, &fetch);
+    let acquired = &response.responses[0].partitions[0].acquired_records[0];
+    assert_eq!((acquired.first_offset, acquired.last_offset), (0, 9));
+    let accepted = AcknowledgementBatch::default()
+        .with_first_offset(2)
+        .with_last_offset(5)
+        .with_acknowledge_types(vec![1]);
+    fetch.topics[0].partitions[0].acknowledgement_batches.push(accepted);
+    test.call(1, &fetch.with_share_session_epoch(1).with_max_wait_ms(0));
+    trim(&test, 8);
+    assert_eq!(losses(&test).recorded[0].offsets, [(0, 2), (6, 8)]);
+}
+
+/// Returns the member's first fetch.
+fn join_share_group(test: &BrokerTest) -> ShareFetchRequest {
     let id = test.metadata(12).topics.into_iter().find(|it| !it.is_internal).unwrap().topic_id;
     let join = ShareGroupHeartbeatRequest::default()
         .with_group_id(group("group"))
@@ -302,16 +354,10 @@ fn a_share_group_that_passes_deleted_records_has_an_entry() {
         .with_subscribed_topic_names(Some(vec![text("topic").into()]));
     until("the member joins", || test.call(1, &join).error_code == 0);
     let topic = FetchTopic::default().with_topic_id(id).with_partitions(vec![Default::default()]);
-    let fetch = ShareFetchRequest::default()
+    ShareFetchRequest::default()
         .with_group_id(Some(group("group")))
         .with_member_id(Some(text("member")))
         .with_max_records(1)
         .with_max_bytes(1000)
-        .with_topics(vec![topic]);
-    test.call(1, &fetch);
-    assert_entries(&test, &NOTHING);
-    produce(&test, "topic", batch(&["a"; 10]));
-    trim(&test, 15);
-    test.call(1, &fetch.with_share_session_epoch(1));
-    assert_entries(&test, &["deleted_unread_idle 10 to 14"]);
+        .with_topics(vec![topic])
 }

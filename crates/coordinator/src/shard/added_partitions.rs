@@ -26,21 +26,22 @@ impl GroupShard {
             |topic: &str, index| offsets::fetch(entry.map(|it| &it.offsets), request, topic, index);
         let named = request.partitions.iter().flatten();
         let mut fetched = Vec::from_iter(named.map(|(topic, index)| fetch(topic, *index)));
-        let Some(entry) = entry else { return Ok(fetched) };
-        entry.check_fetch(request)?;
-        if request.partitions.is_none() {
-            let committed = entry.offsets.iter().map(|(topic, index, _)| (topic, index));
-            let added = entry.added_partitions(&request.group_id, &*self.metadata);
-            let all = BTreeSet::from_iter(committed.chain(added));
-            fetched.extend(all.into_iter().map(|(topic, index)| fetch(topic, index)));
+        if let Some(entry) = entry {
+            entry.check_fetch(request)?;
+            if request.partitions.is_none() {
+                let committed = entry.offsets.iter().map(|(topic, index, _)| (topic, index));
+                let added = entry.added_partitions(&request.group_id, &*self.metadata);
+                let all = BTreeSet::from_iter(committed.chain(added));
+                fetched.extend(all.into_iter().map(|(topic, index)| fetch(topic, index)));
+            }
         }
         let rule = self.metadata.group_config(&request.group_id).consumer_read_from_start;
         if rule != ReadFromStart::None {
             for it in fetched.iter_mut().filter(|it| it.error_code == ErrorCode::None) {
                 if request.partitions.is_some() {
-                    self.mark_held(entry, &request.group_id, it);
+                    self.mark_held(&request.group_id, it);
                 }
-                if it.offset.is_none() {
+                if let Some(entry) = entry.filter(|_| it.offset.is_none()) {
                     self.mark_added(entry, request, rule, it);
                 }
             }
@@ -48,16 +49,22 @@ impl GroupShard {
         Ok(fetched)
     }
 
-    /// Lets a named group that has committed in a topic resume at the first record held for it.
-    fn mark_held(&self, entry: &GroupEntry, group_id: &str, fetched: &mut FetchedOffset) {
-        if self.metadata.is_held_for(&fetched.topic, group_id)
-            && let Some((topic_id, count)) = self.metadata.topic(&fetched.topic)
-            && (0..count).contains(&fetched.partition)
-            && [TopicId::ZERO, topic_id].contains(&fetched.topic_id)
-            && entry.offsets.of_topic(&fetched.topic, topic_id).next().is_some()
-        {
-            (fetched.needs_log_start, fetched.topic_id) = (true, topic_id);
+    /// Lets a named group start or resume at the first record held for it.
+    fn mark_held(&self, group_id: &str, fetched: &mut FetchedOffset) {
+        if !self.metadata.is_held_for(&fetched.topic, group_id) {
+            return;
         }
+        let Some((topic_id, count)) = self.metadata.topic(&fetched.topic) else { return };
+        if !(0..count).contains(&fetched.partition) {
+            return;
+        }
+        if ![TopicId::ZERO, topic_id].contains(&fetched.topic_id) {
+            // The offset belongs to a deleted topic with the same name.
+            fetched.offset = None;
+            fetched.metadata.clear();
+        }
+        fetched.needs_log_start = true;
+        fetched.topic_id = topic_id;
     }
 
     fn mark_added(

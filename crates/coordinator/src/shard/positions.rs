@@ -3,9 +3,10 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use tidelog_types::retention_hold::GroupProgress;
 use tidelog_types::share_messages::{DeliveryState, ShareSnapshot};
 use tidelog_types::transaction_messages::TransactionResult;
-use tidelog_types::{LeaderEpoch, Offset, ProducerId, TopicIdPartition};
+use tidelog_types::{LeaderEpoch, Offset, ProducerId, TopicId, TopicIdPartition};
 
 use super::{GroupShard, GroupSummary, Planned};
 use crate::record::{GroupRecord, OffsetCommitValue, modern::ModernRecord};
@@ -91,6 +92,30 @@ impl GroupShard {
     #[must_use]
     pub fn metadata_version(&self) -> u64 {
         self.metadata.version()
+    }
+
+    /// Returns what a group of any type has committed in one partition.
+    pub(super) fn progress(&self, group_id: &str, id: TopicIdPartition) -> GroupProgress {
+        let mut progress = GroupProgress::default();
+        let Some((group_id, entry)) = self.groups.get_key_value(group_id) else { return progress };
+        if let Some(state) = entry.modern().and_then(|group| group.share_states.get(&id)) {
+            if let Some(position) = shared(group_id, id, state) {
+                progress.offset = Some(position.offset);
+                progress.finished = position.finished;
+            }
+            return progress;
+        }
+        let Some(topic) = self.metadata.topic_name(id.topic_id) else { return progress };
+        let pending = &entry.offsets.pending;
+        let commit = entry.offsets.get(topic, id.partition);
+        if let Some(commit) =
+            commit.filter(|it| [TopicId::ZERO, id.topic_id].contains(&it.topic_id))
+        {
+            progress.offset = Some(pending.lowest(&topic.into(), id.partition, commit.offset));
+        }
+        progress.is_pending = pending.contains(topic, id.partition);
+        progress.has_consumers = entry.member_count() > 0;
+        progress
     }
 
     /// Returns the positions that a plan replaces or deletes, and those from which a group's first

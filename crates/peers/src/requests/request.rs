@@ -14,7 +14,7 @@ use tidelog_types::{
         BrokenLinks, DamagedReplica, DiskReport, DurableOffsets, FetchRecords, FetchedPartition,
         IsrRequest, IsrResponse, LogConflict, LogSummary, RepairRequest, RepairResponse, Successor,
     },
-    retention_hold::HoldReport,
+    retention_hold::{GroupProgress, HoldReport},
     schema_ids::IdBound,
     share_messages::{ShareSnapshot, ShareStateRequest},
     transaction_messages::{CoordinatorPosition, MarkerRequest, TransactionQuery, VerifyRequest},
@@ -80,10 +80,17 @@ pub enum Request {
     /// Queries the offsets of partitions that the receiving broker leads, so that a group
     /// coordinator can measure lag, or a follower with a full disk can delete records.
     LogOffsets(Vec<OffsetsQuery>),
-    /// A group coordinator checks whether a group has missed records of these partitions.
+    /// A group coordinator checks whether offsets in these partitions are still valid.
     ReadHistories(Vec<TopicIdPartition>),
     /// A group coordinator or a follower reports what decides the holds of a leader's partitions.
     ReportHolds(Vec<HoldReport>),
+    /// A leader that is about to delete records queries the coordinator of a named group.
+    ReadProgress {
+        /// The named group.
+        group_id: String,
+        /// The leader's partition.
+        id: TopicIdPartition,
+    },
     /// A broker checks with the controller that its metadata is current.
     MetadataIndex,
     /// The controller compares the logs of partitions that have no leader.
@@ -296,6 +303,8 @@ pub enum Response {
     ReadHistories(Vec<Option<ReplicaHistory>>),
     /// The leader has applied the reports.
     HoldsReported,
+    /// What the group has committed in the partition.
+    Progress(GroupProgress),
     /// The index of the controller's newest metadata image.
     MetadataIndex(u64),
     /// One summary for each partition, in the order of the request.

@@ -8,6 +8,7 @@ use std::{
 use tidelog_types::{
     BrokerEpoch, BrokerId, Groups, Identity, LeaderEpoch, Offset, Principal, TopicIdPartition,
     recorded_loss::{LossChange, LossKind, LossReport},
+    replica_history::ReplicaHistory,
     replication_messages::Successor,
 };
 
@@ -58,6 +59,20 @@ fn successors_are_sent_only_from_version_7_on() {
     }
     let response = RpcResponse::Response(Response::SuccessorsBehind(vec![successor]));
     assert_eq!(RpcResponse::parse(&response.frame_in(7, 1).unwrap(), 7).unwrap(), (1, response));
+}
+
+#[test]
+fn a_history_keeps_the_layout_of_earlier_versions() {
+    let history = ReplicaHistory { leader_end: Some(Offset(7)), cuts: Vec::new() };
+    let response = RpcResponse::Response(Response::ReadHistories(vec![Some(history)]));
+    let bytes_in = |version| {
+        let frame = response.frame_in(version, 1).unwrap();
+        assert_eq!(RpcResponse::parse(&frame, version).unwrap(), (1, response.clone()));
+        frame.body.len()
+    };
+    // Three empty lists, the time and the markers; version 6 also has a range at the end.
+    let retired = 3 * 4 + 8 + 24;
+    assert_eq!([bytes_in(5), bytes_in(6)], [bytes_in(7) + retired, bytes_in(7) + retired + 16]);
 }
 
 #[tokio::test]

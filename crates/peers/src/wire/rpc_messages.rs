@@ -1,8 +1,10 @@
 //! The wire encoding of RPC requests and responses between nodes.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use tidelog_types::{
-    LeaderEpoch,
+    LeaderEpoch, Offset,
     backup::{
         CopyRequest, DamagedRange, PackRange, PeerBackupRequest, PeerBackupResponse, PointName,
         RestoreSource, RestoredOffset, RestoredOffsets,
@@ -13,13 +15,13 @@ use tidelog_types::{
     },
     recorded_loss::{LossChange, LossKey, LossKind, LossReport},
     remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords, SweepEpoch},
-    replica_history::{LogStart, MarkerRuns, ReplicaHistory},
+    replica_history::ReplicaHistory,
     replication_messages::{
         BrokenLinks, DamagedReplica, DiskReport, DurableOffsets, FetchOutcome, FetchPosition,
         FetchRecords, FetchedPartition, IsrRequest, IsrResponse, IsrState, LogConflict, LogSummary,
         RecentSyncs, RepairRequest, RepairResponse, Successor,
     },
-    retention_hold::{HoldFact, HoldReport},
+    retention_hold::{GroupProgress, HoldFact, HoldReport},
     schema_ids::IdBound,
     share_messages::{
         DeliveryState, ShareSnapshot, ShareStateOperation, ShareStateRequest, StateBatch,
@@ -148,6 +150,7 @@ enums! {
         25 @ 4 => LogOffsets(queries),
         28 @ 5 => ReadHistories(ids),
         26 @ 5 => ReportHolds(reports),
+        83 @ 7 => ReadProgress { group_id, id },
         29 @ 5 => MetadataIndex,
         15 @ 4 => DescribeLogs { metadata_index, partitions },
         16 @ 4 => ReportLogConflicts { broker_id, broker_epoch, conflicts },
@@ -188,6 +191,7 @@ enums! {
         25 @ 4 => LogOffsets(offsets),
         28 @ 5 => ReadHistories(histories),
         26 @ 5 => HoldsReported,
+        83 @ 7 => Progress(progress),
         29 @ 5 => MetadataIndex(index),
         15 @ 4 => Logs(logs),
         16 @ 4 => LogConflictsReported,
@@ -333,11 +337,7 @@ structs! {
     IsrResponse { id, result }
     OffsetsQuery { id, search_from }
     LogOffsets { log_start_offset, high_watermark, next_record, size_bytes @ 5 }
-    ReplicaHistory {
-        delivered, refused, starts, now_us, markers, leader_end, cuts, without_records @ 6
-    }
-    LogStart { offset, since_us }
-    MarkerRuns { offsets, last, longest }
+    GroupProgress { offset, finished, is_pending, has_consumers }
     NextRecord { offset, timestamp_ms, is_stable }
     LogConflict { id, leader_epoch }
     LogSummary { log_start_offset, log_end_offset, epochs, highest_epoch, is_damaged, is_suspect }
@@ -364,6 +364,37 @@ structs! {
     DamagedRange { id, start, end }
     RestoredOffsets { group_id, is_share_group, offsets }
     RestoredOffset { id, offset, metadata }
+}
+
+/// What a history had before version 7: two lists of fetched offsets, the log starts with their
+/// times, the time of the response, and counts of markers. Empty values report no deletion.
+type RetiredHistory = (
+    (Vec<Range<Offset>>, Vec<Range<Offset>>),
+    ((Vec<(Offset, i64)>, i64), (Range<Offset>, (u32, u32))),
+);
+
+impl Field for ReplicaHistory {
+    fn write(&self, out: &mut FieldWriter) {
+        if out.version < 7 {
+            RetiredHistory::default().write(out);
+        }
+        self.leader_end.write(out);
+        self.cuts.write(out);
+        if out.version == 6 {
+            Range::<Offset>::default().write(out); // the deleted offsets without records
+        }
+    }
+
+    fn read(from: &mut FieldReader) -> Option<ReplicaHistory> {
+        if from.version < 7 {
+            RetiredHistory::read(from)?;
+        }
+        let history = ReplicaHistory { leader_end: Field::read(from)?, cuts: Field::read(from)? };
+        if from.version == 6 {
+            Range::<Offset>::read(from)?;
+        }
+        Some(history)
+    }
 }
 
 impl Field for LossKind {

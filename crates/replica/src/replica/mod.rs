@@ -15,14 +15,12 @@ mod startup_log_comparison;
 mod tombstone_retention;
 mod transaction_rules;
 
-use std::{collections::VecDeque, ops::Range, time::Duration};
+use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use tidelog_types::{
-    BatchHeader, BrokerId, ErrorCode, LeaderEpoch, Offset,
-    mirror::PartitionMirror,
-    replica_history::MarkerRuns,
-    transaction_messages::{EndTxnMarker, TransactionResult},
+    BatchHeader, BrokerId, ErrorCode, LeaderEpoch, Offset, mirror::PartitionMirror,
+    transaction_messages::EndTxnMarker,
 };
 
 use self::startup_log_comparison::StartupCheck;
@@ -85,11 +83,6 @@ pub struct Replica<P, F> {
     requested_retries: RequestedRetries,
     recent_aborts: RecentAborts,
     transactions: Transactions,
-    marker_runs: MarkerRuns,
-    /// From here on, the log has only markers and the records of aborted or open transactions.
-    records_end: Offset,
-    /// The latest deleted offsets that had only markers and aborted records.
-    deleted_without_records: Range<Offset>,
     verifications: Verifications,
     /// The number of open transactions at which a leader rejects new ones.
     open_transactions_max: usize,
@@ -134,9 +127,6 @@ impl<P, F> Default for Replica<P, F> {
         Replica {
             role: Role::Inactive,
             latest_leader_epoch: LeaderEpoch::NONE,
-            marker_runs: MarkerRuns::default(),
-            records_end: Offset::ZERO,
-            deleted_without_records: Range::default(),
             log_end_offset: Offset::ZERO,
             durable_end_offset: Offset::ZERO,
             high_watermark: Offset::ZERO,
@@ -245,11 +235,6 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
 
     /// Handles an increase of the log start offset, and wakes the waiting fetches.
     pub fn on_log_start(&mut self, log_start_offset: Offset) -> Wakes<P, F> {
-        let known_end = log_start_offset.min(self.marker_runs.offsets.end);
-        let decided_end = self.transactions.last_stable_offset(known_end);
-        if self.records_end < decided_end {
-            self.deleted_without_records = self.records_end..decided_end;
-        }
         self.leader_epochs.truncate_from_start(self.lowest_start(log_start_offset));
         self.damaged_below = self.damaged_below.filter(|below| *below > log_start_offset);
         self.forget_deleted_transactions(log_start_offset);
@@ -477,18 +462,6 @@ impl<P, F> Replica<P, F> {
         self.remote_start.map_or(local_start, |start| start.min(local_start))
     }
 
-    /// Returns how many consecutive markers this replica has appended since it was opened.
-    #[must_use]
-    pub fn marker_runs(&self) -> &MarkerRuns {
-        &self.marker_runs
-    }
-
-    /// Returns deleted offsets that are known to have had only markers and aborted records.
-    #[must_use]
-    pub fn deleted_without_records(&self) -> Range<Offset> {
-        self.deleted_without_records.clone()
-    }
-
     /// Advances the log end offset, the producer state and the transactions past an appended batch.
     fn track_appended_batch(
         &mut self,
@@ -503,16 +476,6 @@ impl<P, F> Replica<P, F> {
         self.replayed_end_offset = self.log_end_offset;
         self.producers.replay(batch, marker, now_ms);
         self.transactions.replay(batch, marker);
-        if batch.base_offset != self.marker_runs.offsets.end {
-            self.records_end = batch.base_offset;
-            self.deleted_without_records = Range::default();
-        } else if marker.is_some_and(|it| it.result == TransactionResult::Commit) {
-            self.records_end = batch.base_offset.plus(-i64::from(self.marker_runs.last));
-        }
-        if !batch.is_transactional() {
-            self.records_end = self.log_end_offset;
-        }
-        self.marker_runs.on_batch(batch.base_offset..self.log_end_offset, batch.is_control());
     }
 }
 

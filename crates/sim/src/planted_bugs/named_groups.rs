@@ -16,10 +16,9 @@ pub(super) fn tamper_request(request: &mut Request) {
 }
 
 pub(super) fn tamper_response(response: &mut Response) {
-    if let Response::ReadHistories(histories) = response
-        && is_enabled(PlantedBug::DeletionBackdated)
+    if let Response::Progress(progress) = response
+        && is_enabled(PlantedBug::CommitOverlooked)
     {
-        let starts = histories.iter_mut().flatten().flat_map(|it| &mut it.starts);
-        starts.for_each(|start| start.since_us = i64::MIN);
+        progress.offset = progress.offset.map(|offset| offset.plus(-1));
     }
 }

@@ -326,6 +326,12 @@ impl Log {
         })
     }
 
+    /// Returns whether the disk with this log's segments is full.
+    #[must_use]
+    pub fn is_disk_full(&self) -> bool {
+        self.shared.is_data_disk_full()
+    }
+
     /// Raises the log start offset, at most to the durable end; `done` is called when that is
     /// durable (KIP-107). Segments wholly below it are unlinked afterwards.
     pub fn advance_log_start(&self, to: Offset, done: Box<dyn FnOnce() + Send>) {

@@ -1,19 +1,22 @@
 //! Tests that a named group's loss is recorded although nodes stop right after the commit that
-//! passes it, and that transactions and offline partitions cause none.
+//! passes it, and that a deletion waits for the group's coordinator and transactions.
 
-use std::time::Duration;
+use std::{fs, os::unix::fs::symlink, time::Duration};
 
 use kafka_protocol::messages::{
-    InitProducerIdRequest, TxnOffsetCommitRequest,
+    DeleteRecordsRequest, InitProducerIdRequest, TxnOffsetCommitRequest,
+    delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic},
     txn_offset_commit_request::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
 };
 use tidelog_tests::{
+    batch::Batch,
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::wait_until,
     groups::{commit_request, committed, group_coordinated_by, group_id},
     mirror::Commands,
     network_faults::LinkState,
-    node::Node,
+    node::{Node, Options},
+    small_disk::SmallDisk,
     tiered_log::{TieredLog, list_offset},
     topics::NewTopic,
     wire::{text, topic_name},
@@ -22,6 +25,9 @@ use tidelog_tests::{
 use crate::options;
 
 const EARLIEST: i64 = -2;
+const REQUEST_TIMED_OUT: i16 = 7;
+const KAFKA_STORAGE_ERROR: i16 = 56;
+const MIB: u64 = 1 << 20;
 
 /// Three nodes, of which the first is the group's coordinator.
 struct GroupTest {
@@ -64,7 +70,7 @@ fn deleted_records_are_reported_after_a_commit_without_a_quorum_and_a_crash_of_a
 }
 
 #[test]
-fn an_invalid_offset_is_reported_after_the_next_commit_and_a_crash_of_the_coordinator() {
+fn an_invalid_offset_is_reported_although_the_next_commit_has_replaced_it() {
     let mut test = GroupTest::start();
     NewTopic::on("t", &[&[2, 3]]).set("retention.groups", &test.group).create(&test.cluster[1]);
     test.commands.succeed(&["seq 2 | tidelog produce t"]);
@@ -76,8 +82,6 @@ fn an_invalid_offset_is_reported_after_the_next_commit_and_a_crash_of_the_coordi
     test.commands.wait_for("tidelog cluster recover t --yes", |it| it.contains("has a new leader"));
     test.commands.succeed(&["seq 7 | tidelog produce t"]);
     test.commit("t", 1, 9);
-    test.cluster[1].kill();
-    test.cluster[1].restart();
     test.wait_for_losses(&["has cut the log at offset 2"]);
 }
 
@@ -104,7 +108,7 @@ fn a_transaction_that_moves_a_named_group_back_holds_its_records_at_once() {
 }
 
 #[test]
-fn a_transactions_offset_counts_from_its_arrival() {
+fn the_offset_of_a_transaction_that_stays_open_hides_no_loss() {
     let test = GroupTest::start();
     NewTopic::on("t", &[&[2]]).set("retention.groups", &test.group).create(&test.cluster[1]);
     test.commit("t", 1, 0);
@@ -114,8 +118,50 @@ fn a_transactions_offset_counts_from_its_arrival() {
         test.cluster[1].wire().call(&advance, 5).unwrap().topics[0].partitions[0].error_code == 0
     });
     test.commands.succeed(&["tidelog topic trim t --before 9 --yes"]);
-    wait_for_checks(&test.cluster[1]);
+    test.wait_for_losses(&["9 offsets of t-0"]);
+}
+
+#[test]
+fn a_trim_waits_for_the_coordinator_and_then_records_the_loss() {
+    let mut test = GroupTest::start();
+    NewTopic::on("t", &[&[2]]).set("retention.groups", &test.group).create(&test.cluster[1]);
+    test.commands.succeed(&["seq 9 | tidelog produce t"]);
+    test.commit("t", 1, 3);
+    test.cluster[1].kill();
+    let response = test.cluster[2].wire().call(&brief_trim("t", 5), 2).expect("a response");
+    assert_eq!(response.topics[0].partitions[0].error_code, REQUEST_TIMED_OUT);
+    assert_eq!(list_offset(&test.cluster[2], "t", 0, EARLIEST), Some(0));
+    test.cluster[1].restart();
+    wait_until("the trim takes effect", CLUSTER_TIMEOUT, || {
+        list_offset(&test.cluster[2], "t", 0, EARLIEST) == Some(5)
+    });
     test.wait_for_losses(&["2 offsets of t-0"]);
+}
+
+#[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
+fn a_full_disk_is_trimmed_without_the_coordinator() {
+    let disk = SmallDisk::mount(256 * MIB);
+    let mut cluster = Cluster::new(3, group_options().small_bounds().expect_log("ERROR"));
+    fs::create_dir(disk.path().join("data")).unwrap();
+    symlink(disk.path().join("data"), cluster[2].dir()).unwrap();
+    cluster.restart();
+    let mut test = GroupTest::on(cluster);
+    NewTopic::on("t", &[&[2]]).set("retention.groups", &test.group).create(&test.cluster[1]);
+    test.commands.succeed(&["seq 9 | tidelog produce t"]);
+    test.cluster[1].kill();
+    disk.fill_last_blocks(&disk.fill(0));
+    let mut wire = test.cluster[2].wire();
+    wait_until("the disk is full", CLUSTER_TIMEOUT, || {
+        let batch = Batch::new(vec![vec![0; 500_000]]).encode().freeze();
+        wire.produce("t", batch).expect("a response").0 == KAFKA_STORAGE_ERROR
+    });
+    wire.call(&brief_trim("t", 5), 2).expect("a response");
+    wait_until("the trim takes effect", CLUSTER_TIMEOUT, || {
+        list_offset(&test.cluster[2], "t", 0, EARLIEST) == Some(5)
+    });
+    test.commands = Commands(test.cluster[2].bootstrap());
+    test.wait_for_losses(&["5 offsets of t-0"]);
 }
 
 #[test]
@@ -139,14 +185,10 @@ fn a_new_coordinator_knows_the_log_start_of_an_offline_partition() {
 
 impl GroupTest {
     fn start() -> GroupTest {
-        let options = options()
-            .set("min.insync.replicas", "1")
-            .set("offsets.topic.replication.factor", "1")
-            .set("transaction.state.log.replication.factor", "1")
-            .set("transaction.state.log.min.isr", "1")
-            .set("log.retention.groups.min.free.percent", "0")
-            .set("log.retention.check.interval.ms", "100");
-        let cluster = Cluster::start_linked(3, options.expect_log("WARN"));
+        GroupTest::on(Cluster::start_linked(3, group_options()))
+    }
+
+    fn on(cluster: Cluster) -> GroupTest {
         NewTopic::on("__consumer_offsets", &[&[1]]).create(&cluster[1]);
         let group = group_coordinated_by(&mut cluster[1].wire(), 1);
         GroupTest { commands: Commands(cluster[1].bootstrap()), cluster, group }
@@ -184,6 +226,25 @@ impl GroupTest {
         let has_all = |list: &str| details.iter().all(|it| list.contains(it));
         self.commands.wait_for("tidelog loss list -o json", has_all);
     }
+}
+
+fn group_options() -> Options {
+    options()
+        .set("min.insync.replicas", "1")
+        .set("offsets.topic.replication.factor", "1")
+        .set("transaction.state.log.replication.factor", "1")
+        .set("transaction.state.log.min.isr", "1")
+        .set("log.retention.groups.min.free.percent", "0")
+        .set("log.retention.check.interval.ms", "100")
+        .expect_log("WARN")
+}
+
+/// Returns a request with a short timeout.
+fn brief_trim(topic: &str, before: i64) -> DeleteRecordsRequest {
+    let partition = DeleteRecordsPartition::default().with_offset(before);
+    let topic = DeleteRecordsTopic::default().with_name(topic_name(topic));
+    let topics = vec![topic.with_partitions(vec![partition])];
+    DeleteRecordsRequest::default().with_topics(topics).with_timeout_ms(500)
 }
 
 /// Waits for two checks, since one may have begun already.

@@ -156,7 +156,7 @@ impl PendingReply for DeleteRecords {
             let pending = slots.filter(|(slot, _)| self.wait.is_pending(*slot));
             pending
                 .filter_map(|(_, it)| it.as_ref())
-                .any(|(it, start)| it.have_followers_deleted(*start))
+                .any(|(it, start)| it.have_followers_deleted(*start) && it.due_deletion().is_none())
         });
         if self.deadline.is_some() { Poll::Pending } else { Poll::Ready(self.finish()) }
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod backup_requests;
 pub(crate) mod console_relay;
+pub(crate) mod deletion_recorder;
 pub(crate) mod group_reset_requests;
 pub(crate) mod loss_recorder;
 pub(crate) mod loss_requests;

@@ -79,8 +79,9 @@ impl Broker {
     pub async fn flush_losses(&self) {
         let queue = self.losses.queue();
         let _ = timeout(FLUSH_TIMEOUT, queue.wait_until_stored()).await;
-        // The next coordinator finds a group's loss again.
-        for report in queue.pending().iter().filter(|it| !it.key.kind.is_of_group()) {
+        // The next coordinator finds notes and invalid offsets again.
+        let is_forgotten = |kind: LossKind| kind == LossKind::DeletedUnread || !kind.is_of_group();
+        for report in queue.pending().iter().filter(|it| is_forgotten(it.key.kind)) {
             warn!(
                 kind = report.key.kind.name(),
                 loss = describe(&to_listed(report)),

@@ -6,7 +6,7 @@
 
 use std::{
     collections::BTreeMap,
-    io, mem,
+    io,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -61,9 +61,6 @@ pub(super) struct HoldReporter {
     free_percent_min: u64,
 }
 
-/// The offset that each named group had in each partition at the previous report.
-type PreviousOffsets = BTreeMap<(TopicIdPartition, String), Option<Offset>>;
-
 /// Starts the thread that ends holds at their caps and on a low disk, without waiting for
 /// `log.retention.check.interval.ms`.
 ///
@@ -85,10 +82,8 @@ impl HoldReporter {
         }
     }
 
-    /// Reports a higher offset one interval late. The commit is replicated by then, and the next
-    /// coordinator finds that it preceded the deletion even if the clocks differ a little.
-    pub fn report_offsets(&self, groups: &[GroupSummary<'_>], previous: &mut PreviousOffsets) {
-        let before = mem::take(previous);
+    /// Reports the offsets of the named groups among these.
+    pub fn report_offsets(&self, groups: &[GroupSummary<'_>]) {
         let (topics, mut by_group) = (self.held_topics(), BTreeMap::<&str, Vec<&Topic>>::new());
         if topics.is_empty() {
             return;
@@ -104,9 +99,6 @@ impl HoldReporter {
         let skipped = self.first_skipped();
         for HoldReport { id, fact } in &mut reports {
             let HoldFact::Group { group_id, offset } = fact else { continue };
-            let key = (*id, group_id.clone());
-            previous.insert(key.clone(), *offset);
-            *offset = before.get(&key).copied().flatten().min(*offset);
             for partition in [Some(id.partition), None] {
                 let first = skipped.get(&(id.topic_id, partition, group_id.clone()));
                 *offset = first.map_or(*offset, |first| Some(*first).min(*offset));
@@ -120,9 +112,7 @@ impl HoldReporter {
     pub fn report_rewinds(&self, notice: &GroupNotice) {
         let positions: &[GroupPosition] = match notice {
             GroupNotice::Positions(positions) | GroupNotice::Rewinds(positions) => positions,
-            // The previous coordinator may have stopped before the leaders confirmed.
-            GroupNotice::Loaded { positions, .. } => positions,
-            GroupNotice::Rebalance(_) | GroupNotice::Recalled(_) => return,
+            GroupNotice::Rebalance(_) => return,
         };
         for of_group in positions.chunk_by(|a, b| a.group_id == b.group_id) {
             let reports = Vec::from_iter(of_group.iter().filter_map(|it| {

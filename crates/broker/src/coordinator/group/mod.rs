@@ -85,11 +85,11 @@ pub(crate) fn coordinator(
     let settings = &node.settings.broker;
     let (handle, commands) = commands();
     let (check, mut next_group) = (Arc::clone(unread), 0);
-    let (holds, mut reported) = (HoldReporter::of(node), Default::default());
+    let holds = HoldReporter::of(node);
     let report_stats: StatsReporter<GroupShard> = Box::new(move |shards| {
         let shards = Vec::from_iter(shards);
         let groups = Vec::from_iter(shards.iter().flat_map(|shard| shard.groups()));
-        holds.report_offsets(&groups, &mut reported);
+        holds.report_offsets(&groups);
         check.trigger(&groups, shards.len(), &mut next_group);
         report(&mut shards.into_iter());
     });
@@ -118,14 +118,17 @@ fn notice_reporter(node: &NodeContext, unread: Arc<UnreadCheck>) -> Reporter<Gro
     let clock = Arc::clone(&node.clock);
     Arc::new(move |notice: &GroupNotice| {
         holds.report_rewinds(notice);
-        let GroupNotice::Rebalance(rebalance) = notice else { return unread.on_notice(notice) };
+        let rebalance = match notice {
+            GroupNotice::Rebalance(rebalance) => rebalance,
+            GroupNotice::Positions(positions) => return unread.on_changes(positions),
+            GroupNotice::Rewinds(_) => return,
+        };
         let Rebalance { group_id, generation_id, cause, reason, .. } = rebalance;
         lock(&metrics.rebalance_history).add(rebalance, clock.wall_ms());
         metrics.count_rebalance(*cause);
         let group = &group_id[..group_id.floor_char_boundary(LOGGED_ID_BYTES_MAX)];
         let (cause, reason) = (cause.name(), reason.as_deref());
         info!(group, generation = generation_id, cause, reason, "a group is rebalancing");
-        Vec::new()
     })
 }
 

@@ -2,18 +2,14 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use tidelog_coordinator::{
     Event, Evictable, GroupRecord, GroupRequest, GroupResponse, GroupSettings, GroupShard, Now,
     Planned, Rebalance, RequestId,
     record::modern::ModernRecord,
     shard::positions::{Activity, GroupPosition},
 };
-use tidelog_types::{
-    ErrorCode, Offset, TopicId, mirror::OffsetOrigin, transaction_messages::CoordinatorPosition,
-};
+use tidelog_types::{ErrorCode, Offset, TopicId, transaction_messages::CoordinatorPosition};
 
-use super::unread::pending_check::PendingCheck;
 use crate::{
     coordinator::runtime::shard_trait::{Logged, LoggedRecord, Plan, Shard},
     metadata::coordinator_metadata::CoordinatorMetadata,
@@ -28,15 +24,8 @@ pub(crate) enum GroupNotice {
     Rebalance(Rebalance),
     /// See [`GroupShard::positions_before`].
     Positions(Vec<GroupPosition>),
-    /// The positions that a record has moved or deleted shortly before the shard was loaded.
-    Loaded {
-        positions: Box<[GroupPosition]>,
-        written_ms: i64,
-    },
     /// The positions that a client deletes, or that an open transaction may move back.
     Rewinds(Vec<GroupPosition>),
-    /// The value of a reminder whose check the previous coordinator has not finished.
-    Recalled(Bytes),
 }
 
 impl Shard for GroupShard {
@@ -58,39 +47,6 @@ impl Shard for GroupShard {
     fn load(&mut self, logged: Logged, offset: Offset) -> Result<(), String> {
         GroupShard::replay(self, &decode(logged, offset)?);
         Ok(())
-    }
-
-    fn load_recent(
-        &mut self,
-        logged: Logged,
-        offset: Offset,
-        written_ms: i64,
-    ) -> Result<Option<GroupNotice>, String> {
-        let planned = Planned { events: vec![decode(logged, offset)?], ..Planned::default() };
-        let (event, mut positions) = (&planned.events[0], self.positions_before(&planned));
-        GroupShard::replay(self, event);
-        positions.retain(|it| it.activity != Activity::Commits(it.offset));
-        positions.extend(deleted_share_states(&planned));
-        let needs_check = !positions.is_empty() && !may_be_copied(event);
-        Ok(needs_check.then(|| GroupNotice::Loaded { positions: positions.into(), written_ms }))
-    }
-
-    fn recall(value: Bytes) -> Option<GroupNotice> {
-        Some(GroupNotice::Recalled(value))
-    }
-
-    /// A second check could only know less, because replicas forget fetches when they restart.
-    fn remove_finished<'a>(value: &[u8], notices: impl Iterator<Item = &'a mut GroupNotice>) {
-        let Some(checked) = PendingCheck::decode(value) else { return };
-        for notice in notices {
-            if let GroupNotice::Loaded { positions, .. } = notice
-                && positions.iter().any(|it| checked.is_same_advance(it))
-            {
-                let others = positions.iter().filter(|it| !checked.is_same_advance(it));
-                *positions = others.cloned().collect();
-                return;
-            }
-        }
     }
 
     fn events_for_reload(&self) -> Vec<Event> {
@@ -239,6 +195,7 @@ impl Shard for GroupShard {
             | GroupRequest::FetchOffsets(_)
             | GroupRequest::DeleteOffsets(_)
             | GroupRequest::DescribeReset(_)
+            | GroupRequest::Progress(..)
             | GroupRequest::List(_)
             | GroupRequest::Describe { .. }
             | GroupRequest::Delete { .. } => ErrorCode::UnknownServerError,
@@ -289,18 +246,6 @@ fn decode(logged: Logged, offset: Offset) -> Result<Event, String> {
         }
         Logged::Marker { producer, marker } => Event::Marker { producer, marker, offset },
     })
-}
-
-/// Returns whether a mirror may have written this offset, for a group that reads at its source.
-fn may_be_copied(event: &Event) -> bool {
-    let Event::Record(record) = event else { return false };
-    match record {
-        GroupRecord::OffsetCommit { value: Some(it), .. } => it.origin == OffsetOrigin::Mirror,
-        GroupRecord::Modern { record: ModernRecord::ShareState(_, Some(it)), .. } => {
-            it.state_epoch < 0
-        }
-        _ => false,
-    }
 }
 
 fn with_positions(positions: Vec<GroupPosition>, planned: Planned) -> Plan<GroupShard> {

@@ -5,13 +5,14 @@
 //! in-sync replicas.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     mem,
     sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll, ready},
     time::Duration,
 };
 
+use bytes::Bytes;
 use tidelog_coordinator::{Now, RequestId};
 use tidelog_types::{
     Acks, ErrorCode, LeaderEpoch, Offset, transaction_messages::CoordinatorPosition,
@@ -22,10 +23,9 @@ use super::{
     batch_accumulator::{BatchAccumulator, fit_one_batch, fits},
     command_queue::{ReplyTo, ShardRequest},
     memory_limit::{Charge, MemoryBudget},
-    reminders::OpenReminders,
     shard_context::ShardContext,
     shard_loader::LoadedShard,
-    shard_trait::{Plan, Shard},
+    shard_trait::{Logged, LoggedRecord, Plan, Shard},
 };
 use crate::partition::{
     AppendError, Partition, error_codes,
@@ -84,7 +84,8 @@ pub(crate) struct ActiveShard<S: Shard> {
     pending: BatchAccumulator,
     /// The responses and effects that wait for the pending records.
     pending_outputs: Outputs<S>,
-    reminders: OpenReminders,
+    /// The keys of an earlier release's reminders, until the log accepts their tombstones.
+    old_reminders: BTreeSet<Bytes>,
     /// The appends that are not yet committed, oldest first.
     in_flight: VecDeque<InFlightAppend<S>>,
     /// The shard's position in the queue for WAL memory.
@@ -114,7 +115,7 @@ impl<S: Shard> ActiveShard<S> {
     /// not be committed yet, so all responses and effects wait until they are.
     pub fn start(
         context: Arc<ShardContext<S>>,
-        LoadedShard { mut shard, end_offset, reminders }: LoadedShard<S>,
+        LoadedShard { mut shard, end_offset, old_reminders }: LoadedShard<S>,
         partition: Arc<Partition>,
         leader_epoch: LeaderEpoch,
         batch_bytes_max: usize,
@@ -137,14 +138,14 @@ impl<S: Shard> ActiveShard<S> {
             waiting: BTreeMap::new(),
             pending: BatchAccumulator::default(),
             pending_outputs: Outputs::default(),
-            reminders,
+            old_reminders,
             in_flight: VecDeque::from([loaded]),
             ticket: ReserveTicket::default(),
             retry_append_at: None,
             timers_paused_until: Duration::ZERO,
             is_reconciled: false,
         };
-        active.run(|it| it.shard.plan_loaded(now, it.position()), now);
+        active.run(active.shard.plan_loaded(now, active.position()), now);
         active
     }
 
@@ -209,8 +210,7 @@ impl<S: Shard> ActiveShard<S> {
         }
         let id = RequestId(self.next_request);
         self.next_request += 1;
-        let planner = |it: &Self| it.shard.plan(id, request, now, it.position());
-        let plan = planner(self);
+        let plan = self.shard.plan(id, request, now, self.position());
         if let Some(code) = self.check_writable(request, &plan, append_error) {
             // The request may have been a heartbeat, whose member must not expire for this.
             if append_error.is_some() {
@@ -225,7 +225,7 @@ impl<S: Shard> ActiveShard<S> {
             return reply.respond(Err(RETRY));
         }
         self.waiting.insert(id, reply);
-        let plan = self.report(plan, planner, now);
+        self.report(&plan);
         let is_charged = plan.growth.bytes > 0 && memory.needs_reserve(plan.growth.bytes);
         if S::needs_one_batch(request) {
             self.pending.close_batch();
@@ -257,7 +257,7 @@ impl<S: Shard> ActiveShard<S> {
             self.timers_paused_until = now.elapsed + APPEND_BACKOFF;
             return;
         }
-        self.run(|it| it.shard.plan_due(now, it.position()), now);
+        self.run(self.shard.plan_due(now, self.position()), now);
     }
 
     /// Records that topics were deleted or promoted, so that the shard follows before it plans.
@@ -271,8 +271,9 @@ impl<S: Shard> ActiveShard<S> {
         if let Some(append) = self.in_flight.pop_front_if(|it| it.wait.poll(task).is_ready()) {
             return Poll::Ready(self.complete(append));
         }
-        if !self.reminders.is_empty() && self.append_error().is_none() {
-            while let Some(tombstone) = self.reminders.poll_done(task) {
+        if !self.old_reminders.is_empty() && self.append_error().is_none() {
+            while let Some(key) = self.old_reminders.pop_first() {
+                let tombstone = Logged::Record(LoggedRecord { key, value: None, producer: None });
                 self.pending.push(&tombstone, now.wall_ms, self.batch_bytes_max);
             }
         }
@@ -305,7 +306,8 @@ impl<S: Shard> ActiveShard<S> {
     /// that made this broker the leader is newer than any with which earlier leaders wrote. If
     /// there was a later leader, the append fails on its leader epoch.
     fn reconcile(&mut self, now: Now) {
-        self.run(|it| it.shard.plan_reconcile(&it.context.replicas.topics()), now);
+        let plan = self.shard.plan_reconcile(&self.context.replicas.topics());
+        self.run(plan, now);
         self.is_reconciled = true;
     }
 
@@ -354,30 +356,14 @@ impl<S: Shard> ActiveShard<S> {
         }
     }
 
-    /// Makes and applies a plan that can't be rejected.
-    fn run(&mut self, planner: impl Fn(&Self) -> Plan<S>, now: Now) {
-        let plan = self.report(planner(self), planner, now);
+    /// Applies a plan that can't be rejected.
+    fn run(&mut self, plan: Plan<S>, now: Now) {
+        self.report(&plan);
         self.apply_plan(plan, now);
     }
 
-    /// Reports a plan's notices, and writes their reminders. Those move the plan to later offsets,
-    /// so it is then made again.
-    fn report(&mut self, plan: Plan<S>, planner: impl Fn(&Self) -> Plan<S>, now: Now) -> Plan<S> {
-        let reminders = Vec::from_iter(plan.notices.iter().flat_map(&*self.context.reporter));
-        if reminders.is_empty() {
-            return plan;
-        }
-        // A pending record would make a shard with a blocked log reject even reads.
-        if self.append_error().is_some() && plan.events.iter().all(|it| S::logged(it).is_none()) {
-            return plan;
-        }
-        for reminder in reminders {
-            let record = self.reminders.open(reminder, self.position().offset);
-            if let Some(record) = record.filter(|it| fits(it, self.batch_bytes_max)) {
-                self.pending.push(&record, now.wall_ms, self.batch_bytes_max);
-            }
-        }
-        planner(self)
+    fn report(&self, plan: &Plan<S>) {
+        plan.notices.iter().for_each(&*self.context.reporter);
     }
 
     /// Replays a plan, and parks its responses and effects until all records that it could have

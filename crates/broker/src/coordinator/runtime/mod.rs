@@ -11,7 +11,6 @@ pub(crate) mod coordinator_thread;
 pub(crate) mod event_loop;
 pub(crate) mod memory_limit;
 mod owned_shard;
-pub(crate) mod reminders;
 mod shard_context;
 pub(crate) mod shard_loader;
 pub(crate) mod shard_trait;

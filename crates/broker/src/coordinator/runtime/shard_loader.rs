@@ -1,7 +1,7 @@
 //! Loads a coordinator shard by replaying its partition's log in chunks, on a leader or a follower.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::BTreeSet,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -21,7 +21,6 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::{
-    reminders::{OpenReminders, is_reminder},
     shard_context::ShardContext,
     shard_trait::{Logged, LoggedRecord, Shard},
 };
@@ -29,10 +28,8 @@ use crate::partition::Partition;
 
 /// The maximum decompressed size of a batch. The coordinator's own batches are not compressed.
 const DECOMPRESSED_BYTES_MAX: usize = 64 << 20;
-/// The age up to which a record goes to [`Shard::load_recent`]. It covers a failover.
-const RECENT_MS: i64 = 60_000;
-/// The most notices that a loader keeps. The newest stay.
-const NOTICES_MAX: usize = 4_096;
+/// The key version of the reminders that 0.4.0 and 0.5.0 wrote for their check of lost records.
+const REMINDER_KEY_VERSION: [u8; 2] = 10_000_i16.to_be_bytes();
 
 /// The reason why a shard's log can't be read to its end.
 #[derive(Debug, thiserror::Error)]
@@ -72,21 +69,15 @@ pub(crate) struct ShardLoader<S: Shard> {
     /// The log's removals when the shard was last known to match the log.
     removals: LogRemovals,
     reading: Option<oneshot::Receiver<Result<Vec<Bytes>, ReadError>>>,
-    notices: VecDeque<RecentNotice<S>>,
-    /// The values of the open reminders by key, which is their order in the log.
-    reminders: BTreeMap<Bytes, Bytes>,
+    /// The keys of the reminders without a tombstone.
+    old_reminders: BTreeSet<Bytes>,
 }
 
 /// A shard that has replayed its whole log.
 pub(crate) struct LoadedShard<S> {
     pub shard: S,
     pub end_offset: Offset,
-    pub reminders: OpenReminders,
-}
-
-struct RecentNotice<S: Shard> {
-    written_ms: i64,
-    notice: S::Notice,
+    pub old_reminders: BTreeSet<Bytes>,
 }
 
 /// The removals from a log after which a replayed prefix may differ from a new replay.
@@ -116,8 +107,7 @@ impl<S: Shard> ShardLoader<S> {
             end: next,
             removals,
             reading: None,
-            notices: VecDeque::new(),
-            reminders: BTreeMap::new(),
+            old_reminders: BTreeSet::new(),
         };
         loader.end = loader.target_offset();
         loader
@@ -126,8 +116,6 @@ impl<S: Shard> ShardLoader<S> {
     /// Continues to where `target` is now. Restarts if the shard no longer matches the log.
     pub fn set_target(&mut self, target: LoadTarget) {
         self.target = target;
-        let since_ms = self.recent_since_ms();
-        while self.notices.pop_front_if(|it| it.written_ms < since_ms).is_some() {}
         if !self.restart_if_stale() {
             self.end = self.target_offset();
         }
@@ -168,26 +156,13 @@ impl<S: Shard> ShardLoader<S> {
         self.shard.memory_bytes()
     }
 
-    /// Restarts the previous coordinator's work. The whole log must have been replayed.
+    /// Returns the shard. The whole log must have been replayed.
     pub fn finish(self) -> LoadedShard<S> {
         assert!(
             self.target == LoadTarget::LogEnd && self.is_complete(),
             "the coordinator has not loaded its partition up to the log end offset"
         );
-        for RecentNotice { notice, .. } in &self.notices {
-            (self.context.reporter)(notice);
-        }
-        let mut reminders = OpenReminders::default();
-        for (key, value) in self.reminders {
-            if let Some(work) = S::recall(value).and_then(|it| (self.context.reporter)(&it).pop()) {
-                reminders.watch(key, work.done);
-            }
-        }
-        LoadedShard { shard: self.shard, end_offset: self.end, reminders }
-    }
-
-    fn recent_since_ms(&self) -> i64 {
-        self.context.clock.wall_ms() - RECENT_MS
+        LoadedShard { shard: self.shard, end_offset: self.end, old_reminders: self.old_reminders }
     }
 
     fn target_offset(&self) -> Offset {
@@ -242,14 +217,12 @@ impl<S: Shard> ShardLoader<S> {
     fn load_batch(&mut self, entry: &Entry) {
         let header = entry.batch_header();
         self.next = header.next_offset();
-        let is_recent = header.max_timestamp >= self.recent_since_ms();
         read_logged(entry, |offset, logged| {
             let loaded = logged.and_then(|logged| match logged {
-                Logged::Record(record) if is_reminder(&record) => {
+                Logged::Record(record) if record.key.starts_with(&REMINDER_KEY_VERSION) => {
                     self.load_reminder(&record);
                     Ok(())
                 }
-                _ if is_recent => self.load_recent(logged, offset, header.max_timestamp),
                 _ => self.shard.load(logged, offset),
             });
             if let Err(why) = loaded {
@@ -258,28 +231,13 @@ impl<S: Shard> ShardLoader<S> {
         });
     }
 
-    /// Copies the bytes, which would otherwise keep their whole chunk in memory.
+    /// Copies the key, which would otherwise keep its whole chunk in memory.
     fn load_reminder(&mut self, LoggedRecord { key, value, .. }: &LoggedRecord) {
-        if let Some(value) = value {
-            self.reminders.insert(key.to_vec().into(), value.to_vec().into());
-        } else if let Some(finished) = self.reminders.remove(key) {
-            S::remove_finished(&finished, self.notices.iter_mut().rev().map(|it| &mut it.notice));
+        if value.is_some() {
+            self.old_reminders.insert(Bytes::copy_from_slice(key));
+        } else {
+            self.old_reminders.remove(key);
         }
-    }
-
-    fn load_recent(
-        &mut self,
-        logged: Logged,
-        offset: Offset,
-        written_ms: i64,
-    ) -> Result<(), String> {
-        if let Some(notice) = self.shard.load_recent(logged, offset, written_ms)? {
-            if self.notices.len() == NOTICES_MAX {
-                self.notices.pop_front();
-            }
-            self.notices.push_back(RecentNotice { written_ms, notice });
-        }
-        Ok(())
     }
 
     /// Skips an unreadable record, as Kafka does, so that the rest of the log can still be loaded.

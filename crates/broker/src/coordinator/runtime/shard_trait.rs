@@ -9,7 +9,6 @@ use tidelog_types::{
     transaction_messages::{CoordinatorPosition, EndTxnMarker, ProducerIdAndEpoch},
 };
 
-use super::reminders::Reminder;
 use crate::{
     metadata::coordinator_metadata::CoordinatorMetadata, partition::replica_manager::Topics,
 };
@@ -48,26 +47,6 @@ pub(crate) trait Shard: Send + 'static {
     /// # Errors
     /// Returns a description if the record can't be decoded. The shard is then unchanged.
     fn load(&mut self, logged: Logged, offset: Offset) -> Result<(), String>;
-
-    /// As [`Shard::load`], for a recent record, whose notice the previous coordinator may not have
-    /// acted on. The result goes to the [`Reporter`] if this shard begins to serve soon.
-    fn load_recent(
-        &mut self,
-        logged: Logged,
-        offset: Offset,
-        _written_ms: i64,
-    ) -> Result<Option<Self::Notice>, String> {
-        self.load(logged, offset).map(|()| None)
-    }
-
-    /// Returns the notice that restarts the work of a loaded [`Reminder`].
-    fn recall(_value: Bytes) -> Option<Self::Notice> {
-        None
-    }
-
-    /// Removes the work of a finished [`Reminder`] from the notices of [`Shard::load_recent`]. The
-    /// newest notice comes first.
-    fn remove_finished<'a>(_value: &[u8], _notices: impl Iterator<Item = &'a mut Self::Notice>) {}
 
     /// Returns the in-memory state that must last as long as the leader epoch. If an append fails,
     /// these events are replayed after the reload, which may lack the newest records.
@@ -149,8 +128,8 @@ pub(crate) trait Shard: Send + 'static {
     fn finishes_work(request: &Self::Request) -> bool;
 }
 
-/// Counts and logs the notices of applied plans. Returns the work that must outlast this node.
-pub(crate) type Reporter<S> = Arc<dyn Fn(&<S as Shard>::Notice) -> Vec<Reminder> + Send + Sync>;
+/// Counts and logs the notices of applied plans.
+pub(crate) type Reporter<S> = Arc<dyn Fn(&<S as Shard>::Notice) + Send + Sync>;
 
 /// Receives the effects of committed plans in order, each with its shard's partition. It runs on
 /// the coordinator's thread, so it must not block.

@@ -117,10 +117,7 @@ fn outcome_reporter(metrics: Arc<TransactionCoordinatorMetrics>) -> Reporter<Tra
             debug!(transactional_id = shortened(transactional_id), "a transactional id expired");
         }
     };
-    Arc::new(move |notice| {
-        report(notice);
-        Vec::new()
-    })
+    Arc::new(report)
 }
 
 fn shortened(transactional_id: &str) -> &str {

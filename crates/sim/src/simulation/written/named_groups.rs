@@ -1,12 +1,14 @@
-//! Scenarios in which retention waits for a Streams group, and then passes it at the cap.
+//! Scenarios in which retention waits for a Streams group, and the cap or a trim passes it.
 
 use std::ops::Range;
 
 use rand::Rng as _;
+use tidelog_broker::partition::purgatory::{ProduceWait, ProduceWaiter};
 use tidelog_coordinator::{GroupRequest, GroupResponse, request::CommitOffsets};
 use tidelog_metadata::record::ConfigResource;
 use tidelog_types::{
     ErrorCode, Offset,
+    offset_ranges::{subtract, unite},
     recorded_loss::LossKind,
     streams_messages::{StreamsHeartbeat, Subtopology, Tasks, Topology},
 };
@@ -15,11 +17,12 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::{WrittenScenario, steps::ms};
 use crate::{
     committed_log::CommittedLog,
+    consumer::leader_partition,
     consumer_group::{self, OFFSETS_TOPIC},
     fault_plan::FaultKind::*,
     planted_bugs::PlantedBug::*,
     scenario_config::{Cleanup, NAMED_GROUP, RETENTION, Scenario, TOPIC},
-    simulation::Simulation,
+    simulation::{CONVERGENCE_TIMEOUT, Simulation},
     violation::{Check, ensure},
 };
 
@@ -28,7 +31,7 @@ const MEMBER: &str = "instance";
 pub const SCENARIOS: &[WrittenScenario] = &[
     WrittenScenario {
         name: "named-group-lags-through-failovers",
-        planted_bugs: &[HoldIgnored, DeletionBackdated],
+        planted_bugs: &[HoldIgnored],
         cluster: |plain| cluster(plain).placed_on(&[2, 3, 1], &[3, 1, 2]),
         steps: lag_through_failovers,
     },
@@ -44,7 +47,31 @@ pub const SCENARIOS: &[WrittenScenario] = &[
         cluster: |plain| cluster(plain).placed_on(&[2, 1], &[3, 2, 1]),
         steps: pass_the_cap,
     },
+    WrittenScenario {
+        name: "trims-of-committed-records-through-restarts",
+        planted_bugs: &[CommitOverlooked],
+        cluster,
+        steps: trim_committed_records,
+    },
+    WrittenScenario {
+        name: "trims-past-a-named-group-through-restarts",
+        planted_bugs: &[GroupLossDropped],
+        cluster,
+        steps: trim_uncommitted_records,
+    },
 ];
+
+/// The role of the node that fails during a trim.
+#[derive(Clone, Copy)]
+enum Victim {
+    Nobody,
+    Leader,
+    Coordinator,
+    Controller,
+}
+
+const VICTIMS: [Victim; 4] =
+    [Victim::Nobody, Victim::Controller, Victim::Coordinator, Victim::Leader];
 
 /// The controller, the leader and the coordinator are three nodes.
 fn cluster(plain: Scenario) -> Scenario {
@@ -87,7 +114,84 @@ fn pass_the_cap(world: &mut Simulation) {
     });
 }
 
+fn trim_committed_records(world: &mut Simulation) {
+    for victim in VICTIMS {
+        world.wait_for_records();
+        let committed = world.commit_all();
+        world.trim(committed, victim, |world| world.check_no_false_loss(&[]));
+    }
+}
+
+fn trim_uncommitted_records(world: &mut Simulation) {
+    let mut lost = Vec::new();
+    for victim in VICTIMS {
+        let committed = world.commit_all();
+        world.wait_for_records();
+        let to = world.log().high_watermark;
+        lost.push(committed..to);
+        world.trim(to, victim, |world| {
+            world.check_no_false_loss(&lost);
+            let start = world.log().log_start_offset;
+            let deleted = lost.iter().map(|it| it.start..it.end.min(start));
+            let hidden = subtract(deleted.collect(), &world.recorded_offsets());
+            ensure!(Check::GroupLossRecorded, hidden.is_empty(), "{hidden:?} have no entry");
+        });
+    }
+}
+
 impl Simulation {
+    /// Repeats DeleteRecords until the log starts at `to`, and checks the cluster after each step.
+    /// The seed decides when the victim fails: before, during or just after the deletion.
+    fn trim(&mut self, to: Offset, victim: Victim, check: impl Fn(&Simulation)) {
+        let id = self.first_partition(TOPIC);
+        let log = self.model.committed_log(id);
+        log.deletable_below = log.deletable_below.max(to);
+        let mut fails_at = Some(self.now + ms(self.random.random_range(0..40)));
+        let mut sends_at = self.now + ms(10);
+        let end = self.now + CONVERGENCE_TIMEOUT;
+        while fails_at.is_some() || self.log().log_start_offset < to {
+            ensure!(Check::ScenarioSteps, self.now < end, "the log doesn't start at {to}");
+            if fails_at.take_if(|at| *at <= self.now).is_some() {
+                match victim {
+                    Victim::Nobody => {}
+                    Victim::Leader => self.fail_leader_of(TOPIC),
+                    Victim::Coordinator => self.fail_leader_of(OFFSETS_TOPIC),
+                    Victim::Controller => self.fail(self.controller()),
+                }
+            }
+            if sends_at <= self.now {
+                sends_at = self.now + ms(500);
+                self.send_trim(to);
+            }
+            self.step();
+            check(self);
+        }
+        // The coordinator's periodic check must not add anything either.
+        self.run_for(ms(2500));
+        self.wait_until_in_sync();
+        check(self);
+    }
+
+    fn send_trim(&self, to: Offset) {
+        for node in self.nodes.iter().filter(|node| !node.is_paused(self.now)) {
+            node.clock.install(self.now);
+            if let Some(partition) = leader_partition(node, self.first_partition(TOPIC)) {
+                let waiter = ProduceWaiter { wait: ProduceWait::new(1), slot: 0 };
+                let _ = partition.delete_records(Some(to), waiter); // the caller repeats it
+            }
+        }
+    }
+
+    fn check_no_false_loss(&self, lost: &[Range<Offset>]) {
+        let invented = subtract(self.recorded_offsets(), &unite(lost.to_vec()));
+        ensure!(Check::NoFalseLoss, invented.is_empty(), "{invented:?} were committed in time");
+    }
+
+    fn wait_for_records(&mut self) {
+        let before = self.log().high_watermark;
+        self.wait_until("the log has new records", |world| world.log().high_watermark > before);
+    }
+
     fn log(&self) -> &CommittedLog {
         &self.model.partitions[&self.first_partition(TOPIC)]
     }
@@ -100,9 +204,13 @@ impl Simulation {
         losses.flat_map(|it| it.report.offsets.clone()).collect()
     }
 
-    /// The seed decides how the node fails.
     fn fail_leader_of(&mut self, topic: &str) {
-        let (node, down) = (self.in_sync(topic)[0], ms(self.random.random_range(50..2000)));
+        self.fail(self.in_sync(topic)[0]);
+    }
+
+    /// The seed decides how the node fails.
+    fn fail(&mut self, node: usize) {
+        let down = ms(self.random.random_range(50..2000));
         let faults = [Kill { node, down }, PowerLoss { node, down }, SilentDeath { node, down }];
         let fault = faults[self.random.random_range(0..faults.len())];
         self.inject(fault);

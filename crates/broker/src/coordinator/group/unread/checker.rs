@@ -1,10 +1,9 @@
 //! Runs one check: queries the leaders, and reports the verdicts and forecasts.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::HashMap,
     hash::{BuildHasher, Hash, RandomState},
     ops::Range,
-    slice,
     sync::Arc,
 };
 
@@ -18,7 +17,7 @@ use tidelog_metadata::MetadataImage;
 use tidelog_peers::{LogOffsets, NextRecord, OffsetsQuery};
 use tidelog_types::{
     LeaderEpoch, Offset, TopicId, TopicIdPartition,
-    recorded_loss::{LossChange, LossKey, LossKind, LossReport},
+    recorded_loss::{LossChange, LossKind, LossReport},
     replica_history::ReplicaHistory,
 };
 use tokio::task::coop::consume_budget;
@@ -31,8 +30,8 @@ use super::{
 };
 use crate::{
     coordinator::{
-        group::lag_offset_lookup::query_only_leaders, internal_topics::group_shard_of,
-        runtime::shard_trait::Shard, transaction::TRANSACTION_STATE_TOPIC,
+        group::lag_offset_lookup::query_only_leaders, runtime::shard_trait::Shard,
+        transaction::TRANSACTION_STATE_TOPIC,
     },
     metrics::groups::{RiskRank, UnreadRisk},
     node_context::NodeContext,
@@ -50,13 +49,9 @@ pub(super) struct Checker<'a> {
     /// The first record from each offset on. It outlasts the deletion of that offset.
     first_unread: PassCache<(TopicIdPartition, Offset), NextRecord>,
     high_watermarks: PassCache<TopicIdPartition, Offset>,
-    /// Where a named group's records begin in a partition without a commit.
-    first_seen_starts: PassCache<GroupPartition, Offset>,
     trends: PassCache<GroupPartition, (Trend, Option<UnreadRisk>)>,
     /// How many notes of each kind had no room in this pass.
     refused: HashMap<LossKind, u64>,
-    /// The judged observations whose reminders stay until their entries are stored.
-    unstored: Vec<Observation>,
 }
 
 /// An observation in a partition that responds.
@@ -81,10 +76,8 @@ impl<'a> Checker<'a> {
             node: &shared.node,
             first_unread: PassCache(HashMap::new()),
             high_watermarks: PassCache(HashMap::new()),
-            first_seen_starts: PassCache(HashMap::new()),
             trends: PassCache(HashMap::new()),
             refused: HashMap::new(),
-            unstored: Vec::new(),
         }
     }
 
@@ -106,17 +99,8 @@ impl<'a> Checker<'a> {
                 self.retry(observed);
                 continue;
             };
-            let lacks_commit =
-                observed.position.offset == NO_COMMIT && observed.position.committed_ms.is_none();
-            if lacks_commit {
-                let seen = self.first_seen_starts.get(&observed.key());
-                observed.position.offset = *seen.unwrap_or(&log.log_start_offset);
-                self.first_seen_starts.insert(observed.key(), observed.position.offset);
-            }
-            if observed.is_named
-                && (observed.position.activity != Activity::Stopped || !lacks_commit)
-            {
-                self.first_seen_starts.0.remove(&observed.key());
+            if observed.position.offset == NO_COMMIT && observed.position.committed_ms.is_none() {
+                observed.position.offset = log.log_start_offset;
             }
             let election = elections(&image, id).filter(|it| it.follows(&observed.position)).min();
             let verdict = Verdict::default();
@@ -129,7 +113,6 @@ impl<'a> Checker<'a> {
         resets.iter().for_each(|reset| self.shared.repair_notes(reset));
         let risks = self.trends.0.values().filter_map(|it| it.0.1.as_ref());
         self.node.metrics.coordinator.set_at_risk(risks.collect());
-        self.end_reminders();
         if ends_pass {
             self.learn_held_starts().await;
             self.end_pass();
@@ -150,18 +133,6 @@ impl<'a> Checker<'a> {
         self.query(queries).await;
     }
 
-    fn end_reminders(&mut self) {
-        let pending = self.node.losses.pending();
-        let keys = pending.iter().map(|it| &it.key);
-        let keys = keys.filter(|it| it.kind.is_of_group() && !it.kind.is_note());
-        let is_overflowing = keys.clone().any(LossKey::is_overflow);
-        let groups: HashSet<&str> = keys.map(|it| it.subject.as_str()).collect();
-        self.unstored.retain(|it| {
-            let group = LossKey::group_subject(&it.position.group_id);
-            it.has_reminder() && (is_overflowing || groups.contains(group))
-        });
-    }
-
     /// The other groups of a mirrored partition read from its source.
     fn is_read_here(&self, position: &GroupPosition) -> bool {
         let is_in_use = matches!(position.activity, Activity::Consuming | Activity::Commits(_));
@@ -170,7 +141,6 @@ impl<'a> Checker<'a> {
     }
 
     fn retry(&mut self, observed: Observation) {
-        self.first_seen_starts.get(&observed.key());
         self.first_unread.get(&(observed.position.id, observed.position.offset));
         if !observed.is_periodic() {
             self.shared.insert(observed);
@@ -317,13 +287,13 @@ impl<'a> Checker<'a> {
         cases: Vec<Case<'t>>,
         image: &MetadataImage,
     ) -> Vec<Case<'t>> {
-        let ids = cases.iter().filter(|it| it.may_have_missed()).map(|it| it.observed.position.id);
+        let ids = cases.iter().filter(|it| it.needs_verdict()).map(|it| it.observed.position.id);
         let histories = histories::query(self.node, ids.collect()).await;
         let mut judged = Vec::with_capacity(cases.len());
         for case in cases {
             consume_budget().await;
             match histories.get(&case.observed.position.id) {
-                _ if !case.may_have_missed() => judged.push(case),
+                _ if !case.needs_verdict() => judged.push(case),
                 Some(it) => judged.push(Case { verdict: self.judge(&case, it, image), ..case }),
                 None => self.retry(case.observed),
             }
@@ -334,7 +304,7 @@ impl<'a> Checker<'a> {
     fn judge(
         &mut self,
         case: &Case<'_>,
-        replicas: &[ReplicaHistory],
+        leader: &ReplicaHistory,
         image: &MetadataImage,
     ) -> Verdict {
         let Case { observed: observed @ Observation { position, .. }, log, .. } = case;
@@ -343,48 +313,23 @@ impl<'a> Checker<'a> {
         let evidence = Evidence {
             position,
             is_named: observed.is_named,
-            time_us: observed.time_us(),
-            known_start: self.known_start(case, replicas, image),
+            deleted_below: match observed.source {
+                Source::Slice => log.log_start_offset,
+                Source::Plan { log_start } => log_start,
+            },
             readable: log.log_start_offset..log.high_watermark,
             first_unread: first_unread.map_or(position.offset, |it| it.offset),
             has_found_record: first_unread.is_some_and(|it| it.timestamp_ms.is_some()),
-            replicas,
+            leader,
             // A restore or a mirror copies the markers of another cluster.
             may_have_markers: image.topics().get(TRANSACTION_STATE_TOPIC).is_some()
                 || state.is_some_and(|it| it.leader_epoch.0 >= LeaderEpoch::JUMP),
             election: case.election,
         };
         let mut verdict = evidence.verdict();
-        // A later reset may have ended the entry, and a mirror may still copy the records.
+        // A mirror may still copy the records.
+        verdict.skipped.take_if(|_| self.node.replicas.is_mirrored(position.id));
         verdict
-            .skipped
-            .take_if(|_| observed.is_loaded() || self.node.replicas.is_mirrored(position.id));
-        verdict
-    }
-
-    /// Returns the log start that a named group's commit has met, where no history is needed or
-    /// left. If no node can tell any more, a commit from below the log start to above it counts.
-    fn known_start(
-        &self,
-        case: &Case<'_>,
-        histories: &[ReplicaHistory],
-        image: &MetadataImage,
-    ) -> Option<Offset> {
-        let Case { observed: observed @ Observation { position, .. }, log, .. } = case;
-        let replicas_of = |id| image.topics().partition(id).map_or(&[][..], |it| &it.replicas[..]);
-        let coordinators = match observed.source {
-            Source::Slice => return None,
-            Source::Reminder { log_start: Some(start), .. } => return Some(start),
-            Source::Plan => slice::from_ref(&self.node.me),
-            _ => replicas_of(group_shard_of(image, &position.group_id)?),
-        };
-        let age_us =
-            (self.node.clock.elapsed().as_micros() as i64).saturating_sub(observed.time_us());
-        let is_unknown = coordinators.iter().any(|it| !replicas_of(position.id).contains(it))
-            && histories.iter().all(|it| it.now_us < age_us);
-        let crosses =
-            matches!(position.activity, Activity::Commits(to) if to > log.log_start_offset);
-        (observed.is_named && is_unknown && crosses).then_some(log.log_start_offset)
     }
 
     async fn record(&mut self, mut cases: Vec<Case<'_>>) {
@@ -398,14 +343,11 @@ impl<'a> Checker<'a> {
             entries.record(of_group);
         }
         entries.refused.into_iter().for_each(|kind| *self.refused.entry(kind).or_default() += 1);
-        self.unstored
-            .extend(cases.into_iter().map(|it| it.observed).filter(Observation::has_reminder));
     }
 
     fn end_pass(&mut self) {
         self.first_unread.end_pass();
         self.high_watermarks.end_pass();
-        self.first_seen_starts.end_pass();
         self.trends.end_pass();
         let (image, now_ms) = (self.node.image.load(), self.node.clock.wall_ms());
         lock(&self.shared.log_starts).retain(|id, _| image.topics().partition(*id).is_some());
@@ -425,11 +367,12 @@ impl<'a> Checker<'a> {
 }
 
 impl Case<'_> {
-    fn may_have_missed(&self) -> bool {
+    fn needs_verdict(&self) -> bool {
         let GroupPosition { offset, activity, .. } = self.observed.position;
         self.election.is_some()
             || matches!(activity, Activity::Commits(to) if to > self.log.high_watermark)
-            || !(self.log.log_start_offset..=self.log.high_watermark).contains(&offset)
+            || offset > self.log.high_watermark
+            || (offset < self.log.log_start_offset && !self.observed.is_named)
             || (offset < self.log.high_watermark && activity == Activity::Expires)
     }
 

@@ -93,22 +93,25 @@ impl<'a> Entries<'a> {
     }
 
     fn unacknowledged(&self, case: &Case<'_>) -> Vec<(LossKind, Vec<Range<Offset>>)> {
-        let (kind, other_kind, skip_kind) = match case.observed.is_named {
-            true => (DeletedUnread, DeletedUnreadIdle, OffsetInvalid),
+        let skip_kind = match case.observed.is_named {
+            true => OffsetInvalid,
             false if case.precedes(self.acknowledged_ms.get(case.subject())) => return Vec::new(),
-            false => (DeletedUnreadIdle, DeletedUnread, OffsetExpired),
+            false => OffsetExpired,
         };
         let mut deleted = case.verdict.deleted.clone();
         if !deleted.is_empty() {
-            // Naming a group, or removing its name, reports nothing a second time.
-            let keys = [kind, other_kind].map(|kind| case.key(kind));
+            // Removing a group's name reports nothing a second time.
+            let keys = [DeletedUnreadIdle, DeletedUnread].map(|kind| case.key(kind));
             deleted = subtract(deleted, &self.open(&keys[1]));
             for known in keys.iter().filter_map(|key| self.image.acknowledged_loss(key)) {
                 deleted = subtract(deleted, &known.report.offsets);
             }
         }
         let skipped = Vec::from_iter(case.verdict.skipped.clone().map(|it| it.0));
-        [(kind, deleted), (skip_kind, skipped)].into_iter().filter(|it| !it.1.is_empty()).collect()
+        [(DeletedUnreadIdle, deleted), (skip_kind, skipped)]
+            .into_iter()
+            .filter(|it| !it.1.is_empty())
+            .collect()
     }
 
     fn report(&mut self, kind: LossKind, mut missed: Missed<'_>, cases: &[Case<'_>]) {
@@ -207,7 +210,7 @@ impl Case<'_> {
             _ => self.observed.position.offset,
         };
         let next = offset.max(self.log.log_start_offset);
-        !self.observed.is_loaded() && skipped.first().is_some_and(|it| next <= it.start)
+        skipped.first().is_some_and(|it| next <= it.start)
     }
 }
 

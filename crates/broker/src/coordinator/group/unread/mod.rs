@@ -3,15 +3,13 @@
 //! Each check takes all named groups and the next slice of the others, so an idle node's work
 //! doesn't grow with their number. It also takes the offsets that commits have replaced.
 //!
-//! If a commit may erase a named group's loss, a reminder stays in the shard's
-//! log until the entry is stored. Replicas elsewhere may know more, so the next coordinator also
-//! checks those groups' latest commits again, unless their reminders have ended.
+//! For a named group, it records only invalid offsets. A leader records what such a group loses
+//! before it deletes (`api/operator/deletion_recorder.rs`).
 
 mod checker;
 mod entries;
 mod forecast;
 pub(crate) mod histories;
-pub(super) mod pending_check;
 
 use std::{
     collections::{HashMap, HashSet},
@@ -29,20 +27,18 @@ use tidelog_types::{
     LeaderEpoch, Offset, TopicIdPartition,
     recorded_loss::{LossChange, LossKey},
 };
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 
-use self::{checker::Checker, pending_check::PendingCheck};
-use super::runtime_adapter::GroupNotice;
+use self::{checker::Checker, entries::elections};
 use crate::{
-    coordinator::runtime::{reminders::Reminder, shard_trait::Shard},
-    node_context::NodeContext,
+    coordinator::runtime::shard_trait::Shard, node_context::NodeContext, partition::OffsetSnapshot,
 };
 
 /// The number of positions at which a slice ends. A group is never split.
 const SLICE_POSITIONS: usize = 2_500;
 /// The most queued changes of one position. The commits that move it farthest stay.
 const CHANGES_MAX: usize = 8;
-/// The size of a check's input from which pending checks wait for the next slice.
+/// The size of a check's input from which urgent changes wait for the next slice.
 const URGENT_MAX: usize = 10_000;
 /// The most resets and deletions between two checks whose notes are ended a second time.
 const RESETS_MAX: usize = 1_000;
@@ -72,21 +68,15 @@ struct Observation {
     /// The time on this node's monotonic clock.
     time: Duration,
     source: Source,
-    /// Dropping it ends the reminder.
-    reminder: Option<oneshot::Sender<()>>,
 }
 
 /// Where an observation comes from.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
     /// A slice, which the next pass repeats.
     Slice,
-    /// A plan of this coordinator.
-    Plan,
-    /// A loaded commit of this age, which the previous coordinator may have checked.
-    Log { age_ms: i64 },
-    /// A [`PendingCheck`] of this age.
-    Reminder { age_ms: i64, log_start: Option<Offset> },
+    /// A plan of this coordinator, with the log start that this node knew of then.
+    Plan { log_start: Offset },
 }
 
 #[derive(Default)]
@@ -128,11 +118,8 @@ impl UnreadCheck {
 
     /// Returns the log start offset of the last check or of this node's replica, or else 0.
     pub fn last_log_start(&self, id: TopicIdPartition) -> Offset {
-        let topics = self.node.replicas.topics();
-        let replica = topics.with_id(id.topic_id).and_then(|it| it.log(id.partition));
-        let local = replica.and_then(|it| it.local_offsets(LeaderEpoch::NONE).ok());
         let checked = lock(&self.log_starts).get(&id).copied();
-        checked.max(local.map(|it| it.log_start_offset)).unwrap_or_default()
+        checked.max(self.local_log(id).map(|it| it.log_start_offset)).unwrap_or_default()
     }
 
     /// Starts the check of the slice that begins at `next_group`, unless one is waiting already.
@@ -166,38 +153,18 @@ impl UnreadCheck {
         self.wake.notify_one();
     }
 
-    /// Queues the positions of a notice. Returns a reminder for each that could erase a loss.
-    pub(super) fn on_notice(&self, notice: &GroupNotice) -> Vec<Reminder> {
-        let (now_ms, mut reminders) = (self.node.clock.wall_ms(), Vec::new());
-        match notice {
-            GroupNotice::Positions(positions) => {
-                for position in positions {
-                    let observed = self.observe(position.clone(), Source::Plan);
-                    match observed
-                        .is_named
-                        .then(|| PendingCheck::find(&self.node, position))
-                        .flatten()
-                    {
-                        Some(pending) => reminders.push(self.check_now(&pending)),
-                        None => self.insert(observed),
-                    }
-                }
+    /// Queues the positions that a plan changes.
+    pub(super) fn on_changes(&self, positions: &[GroupPosition]) {
+        for position in positions {
+            let log_start = self.last_log_start(position.id);
+            let observed = self.observe(position.clone(), Source::Plan { log_start });
+            let is_urgent = observed.is_named && self.may_be_invalid(position);
+            let key = observed.key();
+            self.insert(observed);
+            if is_urgent {
+                self.check_now(&key);
             }
-            // A standalone node has all replicas, so its reminders are complete.
-            GroupNotice::Loaded { positions, written_ms } if self.node.cluster.is_some() => {
-                let age_ms = now_ms.saturating_sub(*written_ms);
-                let advances = positions
-                    .iter()
-                    .filter(|it| matches!(it.activity, Activity::Commits(to) if to > it.offset));
-                let observed = advances.map(|it| self.observe(it.clone(), Source::Log { age_ms }));
-                observed.filter(|it| it.is_named).for_each(|it| self.insert(it));
-            }
-            GroupNotice::Recalled(value) => {
-                reminders.extend(PendingCheck::decode(value).map(|it| self.check_now(&it)))
-            }
-            GroupNotice::Loaded { .. } | GroupNotice::Rebalance(_) | GroupNotice::Rewinds(_) => {}
         }
-        reminders
     }
 
     /// Returns the position of each of this node's named groups in every partition held for it.
@@ -231,21 +198,27 @@ impl UnreadCheck {
         positions
     }
 
-    /// Starts a pending check, and that of the queued changes before it.
-    fn check_now(&self, pending: &PendingCheck) -> Reminder {
-        let age_ms = self.node.clock.wall_ms().saturating_sub(pending.time_ms);
-        let source =
-            Source::Reminder { age_ms, log_start: pending.missed.as_ref().map(|it| it.end) };
-        let (sender, done) = oneshot::channel();
-        let observed = self.observe(pending.position.clone(), source);
-        let key = observed.key();
-        self.insert(Observation { reminder: Some(sender), ..observed });
+    /// Returns whether a commit may pass the log's end or an unclean election. New records or a
+    /// restart of this node would hide that.
+    fn may_be_invalid(&self, position: &GroupPosition) -> bool {
+        let Activity::Commits(to) = position.activity else { return false };
+        let log = self.local_log(position.id);
+        log.is_some_and(|log| to != position.offset && to > log.log_end_offset)
+            || elections(&self.node.image.load(), position.id).any(|it| it.follows(position))
+    }
+
+    /// Starts a check of one position's queued changes.
+    fn check_now(&self, key: &GroupPartition) {
         let mut input = lock(&self.next_input);
         if input.observations.len() < URGENT_MAX {
-            input.observations.extend(lock(&self.changes).remove(&key).unwrap_or_default());
+            input.observations.extend(lock(&self.changes).remove(key).unwrap_or_default());
             self.wake.notify_one();
         }
-        Reminder { value: pending.encode(), done }
+    }
+
+    fn local_log(&self, id: TopicIdPartition) -> Option<OffsetSnapshot> {
+        let topics = self.node.replicas.topics();
+        topics.with_id(id.topic_id)?.log(id.partition)?.local_offsets(LeaderEpoch::NONE).ok()
     }
 
     fn repair_notes(&self, (subject, topic): &GroupReset) {
@@ -260,23 +233,18 @@ impl UnreadCheck {
 
     fn observe(&self, position: GroupPosition, source: Source) -> Observation {
         let is_named = self.node.replicas.is_held_for(position.id.topic_id, &position.group_id);
-        Observation { position, is_named, time: self.node.clock.elapsed(), source, reminder: None }
+        Observation { position, is_named, time: self.node.clock.elapsed(), source }
     }
 
     fn insert(&self, new: Observation) {
         let mut all = lock(&self.changes);
         let changes = all.entry(new.key()).or_default();
-        changes.retain(|it| {
-            (&it.position, &it.source) != (&new.position, &new.source)
-                || it.time > new.time
-                || it.has_reminder()
-        });
+        changes.retain(|it| it.position != new.position || it.time > new.time);
         changes.reserve_exact(1);
         changes.insert(changes.partition_point(|it| it.time <= new.time), new);
         // The first stays, because only its commit may precede an unclean election.
-        let spare = (1..changes.len()).filter(|index| !changes[*index].has_reminder());
-        if spare.clone().count() >= CHANGES_MAX {
-            let nearest = spare.min_by_key(|index| changes[*index].distance());
+        if changes.len() > CHANGES_MAX {
+            let nearest = (1..changes.len()).min_by_key(|index| changes[*index].distance());
             changes.remove(nearest.expect("the queue is not empty"));
         }
     }
@@ -287,25 +255,8 @@ impl Observation {
         (Arc::clone(&self.position.group_id), self.position.id)
     }
 
-    fn has_reminder(&self) -> bool {
-        self.reminder.as_ref().is_some_and(|it| !it.is_closed())
-    }
-
     fn is_periodic(&self) -> bool {
         self.source == Source::Slice
-    }
-
-    fn is_loaded(&self) -> bool {
-        matches!(self.source, Source::Log { .. })
-    }
-
-    /// Returns when the group had the position. That may be before this node's clock began.
-    fn time_us(&self) -> i64 {
-        let age_ms = match self.source {
-            Source::Log { age_ms } | Source::Reminder { age_ms, .. } => age_ms.max(0),
-            Source::Slice | Source::Plan => 0,
-        };
-        (self.time.as_micros() as i64).saturating_sub(age_ms.saturating_mul(1000))
     }
 
     fn distance(&self) -> u64 {

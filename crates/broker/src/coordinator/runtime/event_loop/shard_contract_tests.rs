@@ -215,7 +215,7 @@ impl Fixture {
             wal,
             clock: clock.clone(),
             metrics: Arc::clone(&metrics.coordinator.runtime),
-            reporter: Arc::new(|()| Vec::new()),
+            reporter: Arc::new(|()| {}),
             effects: Arc::new(move |index, effect| sink.lock().unwrap().push((index, effect))),
         });
         let shards = Shards::new(Arc::clone(&context), MemoryBudget::new(1 << 30, -1));

@@ -30,10 +30,7 @@ use crate::{
             lag::{LagMeter, UnreadCache},
             lag_selection::{GroupOffset, Reader},
         },
-        runtime::{
-            command_queue::{ReplyTo, ResponseReceiver},
-            reminders::Reminder,
-        },
+        runtime::command_queue::{ReplyTo, ResponseReceiver},
     },
     metrics::{BrokerMetrics, groups::GroupMetrics},
     partition::{
@@ -60,10 +57,6 @@ struct ShardsTest {
 
 impl ShardsTest {
     fn new() -> ShardsTest {
-        ShardsTest::with_reporter(Arc::new(|_| Vec::new()))
-    }
-
-    fn with_reporter(reporter: Reporter<GroupShard>) -> ShardsTest {
         let registry = Registry::new();
         let metrics = WalMetrics::register(&registry).expect("new names");
         let mut config = WalConfig { aborts_per_file: 1, ..WalConfig::new("/data") };
@@ -86,7 +79,7 @@ impl ShardsTest {
             wal,
             clock,
             metrics: Arc::clone(&metrics.coordinator.runtime),
-            reporter,
+            reporter: Arc::new(|_| {}),
             effects: Arc::new(|_, _| {}),
         };
         let shards = Shards::new(Arc::new(context), MemoryBudget::new(1 << 20, -1));
@@ -232,49 +225,19 @@ fn commit_of(topic: &str, topic_id: TopicId, offset: Offset) -> CommitOffsets {
     }
 }
 
-type Notice = <GroupShard as Shard>::Notice;
-
 #[test]
-fn the_next_coordinator_reports_the_recent_moves_in_both_directions_and_deletions() {
-    let (sender, replaced) = crossbeam::channel::bounded(6);
-    let mut test = ShardsTest::with_reporter(Arc::new(move |notice| {
-        if let Notice::Loaded { positions, .. } = notice {
-            sender.send(positions[0].offset.0).expect("a receiver");
-        }
-        Vec::new()
-    }));
-    [3, 10, 10, 5, 7].into_iter().for_each(|offset| test.commit("topic", offset));
-    test.call(GroupRequest::Delete { group_id: "group".into() }).expect("a response");
-    test.lead_in(1);
-    test.apply_metadata();
-    assert_eq!(Vec::from_iter(replaced.try_iter()), [3, 10, 5, 7]);
-}
-
-#[test]
-fn a_reminder_delays_no_commit_and_reaches_each_coordinator_until_its_work_is_done() {
-    let (sender, started) = crossbeam::channel::bounded(5);
-    let mut test = ShardsTest::with_reporter(Arc::new(move |notice| {
-        let value = match notice {
-            Notice::Positions(positions) => positions[0].offset.to_string().into(),
-            Notice::Recalled(value) => value.clone(),
-            _ => return Vec::new(),
-        };
-        let (work, done) = oneshot::channel();
-        sender.send((value.to_vec(), work)).expect("a receiver");
-        vec![Reminder { value, done }]
-    }));
-    [3, 5, 7].into_iter().for_each(|offset| test.commit("topic", offset));
-    test.run_until_idle();
-    for (next_epoch, expected) in [(1, "35"), (2, "3"), (3, "")] {
-        let (values, mut work): (Vec<_>, Vec<_>) = started.try_iter().unzip();
-        assert_eq!(values.concat(), expected.as_bytes());
-        work.pop();
-        test.step();
-        test.run_until_idle();
-        test.lead_in(next_epoch);
+fn a_reminder_of_an_earlier_release_gets_one_tombstone() {
+    let mut test = ShardsTest::new();
+    let key = [&10_000_i16.to_be_bytes()[..], &0_i64.to_be_bytes()].concat();
+    let reminder = BatchBuilder::new(0).record(0, Some(&key), Some(b"value")).entry();
+    let mut reservation = test.shards.context.wal.try_reserve(1 << 10).unwrap().expect("memory");
+    test.partition.append(reminder, Acks::Leader, None, &mut reservation).expect("a leader");
+    for leader_epoch in [1, 2] {
+        test.lead_in(leader_epoch);
         test.apply_metadata();
+        test.run_until_idle();
+        assert_eq!(test.partition.log().log_end_offset(), Offset(2));
     }
-    assert_eq!(test.offsets(), [("topic", 7)]);
 }
 
 /// FindCoordinator responds from the image, which a client may see before the loop is notified.
