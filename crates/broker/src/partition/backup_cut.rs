@@ -181,7 +181,12 @@ impl LockedReplica {
         if backup.tombstone_hold.is_none() {
             self.backup = None;
         }
-        if deferred_start > Offset::ZERO {
+        if deferred_start == Offset::ZERO {
+            return;
+        }
+        // A named group may have gone back since the deletion has passed the gate.
+        let needs_check = deferred_start > self.log_start_offset(log);
+        if !needs_check || !self.defers_trim(deferred_start) {
             log.advance_log_start(deferred_start, Box::new(|| {}));
         }
     }

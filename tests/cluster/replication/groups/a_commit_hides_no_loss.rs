@@ -248,7 +248,7 @@ fn brief_trim(topic: &str, before: i64) -> DeleteRecordsRequest {
 }
 
 /// Waits for two checks, since one may have begun already.
-fn wait_for_checks(node: &Node) {
+pub(super) fn wait_for_checks(node: &Node) {
     let checks = || node.metric("tidelog_group_unread_checks_total").expect("a metric");
     let before = checks();
     wait_until("the groups are checked", CLUSTER_TIMEOUT, || checks() > before + 1.0);

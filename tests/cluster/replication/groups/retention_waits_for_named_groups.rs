@@ -21,6 +21,7 @@ use tidelog_tests::{
     topics::{NewTopic, leader_of, wait_until_all, wait_until_in_sync},
 };
 
+use super::a_commit_hides_no_loss::wait_for_checks;
 use crate::{REPLICAS, options, requests::elect_preferred};
 
 const EARLIEST: i64 = -2;
@@ -214,7 +215,7 @@ fn a_partition_without_a_leader_gets_its_last_known_log_start() {
     commit_anywhere(&cluster, &group, "t", 0);
     Commands(cluster.bootstrap())
         .succeed(&["seq 9 | tidelog produce t", "tidelog topic trim t --before 4 --yes"]);
-    wait_for_loss(&cluster, 4);
+    wait_for_checks(&cluster[1]);
     cluster[3].kill();
     assert_eq!(committed(&mut cluster[1].wire(), &group, "t"), Some(4));
 }
