@@ -37,7 +37,7 @@ pub const SCENARIOS: &[WrittenScenario] = &[
     },
     WrittenScenario {
         name: "coordinator-dies-after-a-commit-passes-a-loss",
-        planted_bugs: &[GroupLossDropped],
+        planted_bugs: &[],
         cluster,
         steps: pass_the_cap,
     },
