@@ -63,6 +63,8 @@ fn observed_acls_are_enforced() {
 #[test]
 fn a_group_that_has_jumped_over_records_is_reset_to_the_rest() {
     let options = options().set("group.check.interval.ms", "200").expect_log("deleted");
+    // The host's disk may be nearly full.
+    let options = options.set("log.retention.groups.min.free.percent", "0");
     let cluster = with_healthy_topic(Cluster::start(1, options), &[1]);
     NewTopic::on("read", &[&[1]]).set("retention.groups", "g").create(&cluster[1]);
     write_numbers(&cluster[1], "read", 0..10, ACKS_ALL);
