@@ -103,7 +103,8 @@ fn limit_of<'a>(value: impl Fn(&str) -> Option<&'a str>) -> Option<ReplicaLimit>
         // A time limits the local log, and `retention.bytes` is meant for the remote store.
         return None;
     };
-    Some(ReplicaLimit { bytes: u64::try_from(bytes).ok()?, setting })
+    // Some tools write the largest number instead of -1.
+    (0..i64::MAX).contains(&bytes).then(|| ReplicaLimit { bytes: bytes.unsigned_abs(), setting })
 }
 
 #[cfg(test)]
@@ -123,6 +124,7 @@ mod tests {
         for (changes, expected) in [
             (&[][..], Some((900, total))),
             (&[(RETENTION_BYTES, "-1")], None),
+            (&[(RETENTION_BYTES, "9223372036854775807")], None),
             (&[(RETENTION_BYTES, "")], None),
             (&[(CLEANUP_POLICY, "compact")], None),
             (&[(CLEANUP_POLICY, "compact,delete")], Some((900, total))),

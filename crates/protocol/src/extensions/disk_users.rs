@@ -41,7 +41,10 @@ pub enum Relief {
         freed_bytes: u64,
     },
     /// The replicas have too few segments for a limit, so only deleting all records frees space.
-    Trim,
+    Trim {
+        /// The size of the segments below the high watermark.
+        freed_bytes: u64,
+    },
     /// Only deleting the topic does, or nothing.
     Nothing,
 }

@@ -60,6 +60,8 @@ pub struct Reclaimable {
     pub above_limit_bytes: u64,
     /// The size of the segments that compaction has not read.
     pub uncompacted_bytes: u64,
+    /// The size of the segments with records above the high watermark, which no trim frees.
+    pub uncommitted_bytes: u64,
 }
 
 /// One partition's log. Clones share it.
@@ -525,10 +527,13 @@ impl Log {
         let clean_below = self.inner.state().clean_below;
         let stable = self.inner.observer().map_or(Offset::ZERO, |it| it.stable_offset());
         let decided = segments.partition_point(|segment| segment.end <= stable);
+        let committed = self.inner.observer().map_or(Offset::ZERO, |it| it.high_watermark());
+        let uncommitted = segments.iter().filter(|segment| segment.end > committed);
         let sizes = segments.iter().map(|segment| segment.bytes);
         Some(Reclaimable {
             above_limit_bytes: excess_bytes(sizes, self.size_bytes(), limit),
             uncompacted_bytes: uncompacted_bytes(&segments[..decided], clean_below),
+            uncommitted_bytes: uncommitted.map(|segment| segment.bytes).sum(),
         })
     }
 

@@ -64,7 +64,7 @@ fn severity(relief: Relief) -> u8 {
         Relief::Compaction { .. } | Relief::Limit { is_local: true, .. } => 0,
         Relief::NoCompactionLag { .. } => 1,
         Relief::Limit { is_local: false, .. } => 2,
-        Relief::Trim => 3,
+        Relief::Trim { .. } => 3,
         Relief::Nothing => 4,
     }
 }
@@ -109,7 +109,8 @@ fn relieve(user: &DiskUser, hosted: &[i32]) -> (String, Option<String>) {
             );
             (remedy, Some(alter_command(&[topic], &format!("-c {key}={limit}"))))
         }
-        Relief::Trim => {
+        Relief::Trim { freed_bytes } => {
+            let size = bytes(freed_bytes);
             let which = if hosted.is_empty() { "" } else { "this node's partitions of " };
             let flags = String::from_iter(hosted.iter().map(|index| format!("-p {index} ")));
             let remedy = format!(
@@ -139,7 +140,7 @@ fn disk_users(facts: &StatusFacts, id: i32) -> Vec<DiskUser> {
         let works = match user.relief {
             Relief::Limit { is_local: true, .. } => can_offload(&facts.cluster, id),
             Relief::Compaction { .. } | Relief::NoCompactionLag { .. } => !is_compaction_behind,
-            Relief::Limit { is_local: false, .. } | Relief::Trim | Relief::Nothing => true,
+            Relief::Limit { is_local: false, .. } | Relief::Trim { .. } | Relief::Nothing => true,
         };
         if !works {
             user.relief = Relief::Nothing;

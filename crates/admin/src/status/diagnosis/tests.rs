@@ -187,7 +187,8 @@ fn retention_is_suggested_only_where_it_frees_the_disk() {
 fn report_relief(facts: &mut StatusFacts, relief: Relief) {
     fill_disk(facts, 49, 800);
     let user = |topic: &str, bytes, relief| DiskUser { topic: topic.to_owned(), bytes, relief };
-    let users = vec![user("-large", 600, Relief::Trim), user("t", 300, relief)];
+    let users =
+        vec![user("-large", 600, Relief::Trim { freed_bytes: 600 }), user("t", 300, relief)];
     facts.cluster.report_mut(2).disk_users = Some(users);
 }
 

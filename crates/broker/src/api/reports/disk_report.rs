@@ -55,6 +55,7 @@ impl Broker {
         let limit = topic.local_partitions().map(|it| it.log().size_bytes()).max().unwrap_or(0) / 2;
         let mut freed_bytes = 0;
         let mut uncompacted_bytes = 0;
+        let mut trimmed_bytes = bytes;
         for partition in topic.local_partitions() {
             let log = partition.log();
             let Some(reclaimable) = log.reclaimable(limit) else { return Relief::Nothing };
@@ -66,6 +67,7 @@ impl Broker {
             }
             freed_bytes += reclaimable.above_limit_bytes.min(deletable_bytes);
             uncompacted_bytes += reclaimable.uncompacted_bytes;
+            trimmed_bytes = trimmed_bytes.saturating_sub(reclaimable.uncommitted_bytes);
         }
         let settings = &topic.settings;
         if settings.is_compacted() && uncompacted_bytes >= wanted_bytes {
@@ -84,8 +86,8 @@ impl Broker {
             && !self.image.load().mirrors().is_mirrored(topic.id);
         if may_delete && freed_bytes >= wanted_bytes {
             Relief::Limit { is_local: false, limit, freed_bytes }
-        } else if may_delete && bytes >= wanted_bytes {
-            Relief::Trim
+        } else if may_delete && trimmed_bytes >= wanted_bytes {
+            Relief::Trim { freed_bytes: trimmed_bytes }
         } else {
             Relief::Nothing
         }
@@ -108,10 +110,12 @@ impl Broker {
             name if is_visible(name) => format!("partition {name}-{}", id.partition),
             _ => "a partition".to_owned(),
         };
-        let minutes = delay.as_secs() / 60;
-        let detail = format!(
-            "{partition} has been due for compaction for {minutes} minutes, because {cause}"
-        );
+        let detail = match delay.as_secs() / 60 {
+            0 | 1 => format!("{partition} is not compacted, because {cause}"),
+            minutes => format!(
+                "{partition} has been due for compaction for {minutes} minutes, because {cause}"
+            ),
+        };
         Some(Kind::CompactionBehind.with_detail(detail))
     }
 

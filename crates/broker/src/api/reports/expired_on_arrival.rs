@@ -99,7 +99,7 @@ impl Broker {
         let Some(topic) = topics.with_id(id) else { return };
         warn!(
             topic = &*topic.name,
-            client = %describe_client(arrivals.client.as_deref()),
+            sender = %describe_client(arrivals.client.as_deref()),
             age = %show_ms(age_ms),
             retention = %show_ms(topic.settings.retention_ms),
             "records arrive already older than retention.ms, so retention may delete them at its \

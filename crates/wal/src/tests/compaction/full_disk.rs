@@ -132,6 +132,16 @@ fn records_behind_an_open_transaction_are_not_offered_as_compactable() {
     assert_eq!(compactable(), test.log.size_bytes() / 4);
 }
 
+#[test]
+fn a_segment_with_uncommitted_records_is_not_offered_for_a_trim() {
+    let mut test = Test::new(2000, 0.0);
+    (0..4).for_each(|_| assert!(test.append(0)));
+    let uncommitted = || test.log.reclaimable(0).expect("measured").uncommitted_bytes;
+    assert_eq!(uncommitted(), 0);
+    *lock(&test.partition.high_watermark) = test.log.log_end_offset().plus(-1);
+    assert_eq!(uncommitted(), test.log.size_bytes() / 4);
+}
+
 /// Neither the dirty ratio nor a roll would start a pass here.
 #[test]
 fn compaction_empties_a_disk_that_its_log_has_filled() {
