@@ -347,7 +347,8 @@ fn a_named_share_group_starts_at_the_log_start_and_loses_only_unfinished_records
 
 /// Returns the member's first fetch.
 fn join_share_group(test: &BrokerTest) -> ShareFetchRequest {
-    let id = test.metadata(12).topics.into_iter().find(|it| !it.is_internal).unwrap().topic_id;
+    let id =
+        test.metadata(12).topics.into_iter().find(|it| !it.is_internal).expect("a topic").topic_id;
     let join = ShareGroupHeartbeatRequest::default()
         .with_group_id(group("group"))
         .with_member_id(text("member"))

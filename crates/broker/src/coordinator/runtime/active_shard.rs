@@ -178,7 +178,7 @@ impl<S: Shard> ActiveShard<S> {
 
     /// Removes the entries that [`Shard::choose_evictions`] has just chosen.
     pub fn evict(&mut self, ids: &[Arc<str>], now: Now) {
-        self.run(|it| it.shard.plan_eviction(ids, now, it.position()), now);
+        self.run(self.shard.plan_eviction(ids, now, self.position()), now);
     }
 
     /// Returns whether the shard's state includes records that are not committed yet.
