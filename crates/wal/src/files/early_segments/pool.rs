@@ -210,13 +210,15 @@ impl EarlyFilePool {
     pub(crate) fn evict(&self, all: bool) -> Vec<PathBuf> {
         let evicts_all = all || !self.has_space() || !self.is_in_demand();
         let mut ready = self.ready();
-        if all {
-            ready.last_request = None; // only another append has the pool refilled
-        }
         let kept = if evicts_all { 0 } else { ready.files.len().min(FILES_MAX) };
         let files = ready.files.split_off(kept);
         drop(ready); // appends don't wait while the files are closed
         files.iter().map(|file| file.path.clone()).collect()
+    }
+
+    /// Stops refilling the pool until another append requests a file.
+    pub(crate) fn forget_demand(&self) {
+        self.ready().last_request = None;
     }
 
     fn is_wanted(&self) -> bool {

@@ -24,6 +24,7 @@ impl Spill {
         }
         let shared = Arc::clone(&self.shared);
         shared.files.removals().forbid_reuse();
+        shared.early_files.iter().for_each(|pool| pool.forget_demand());
         let evicted = evict_reusable_files(&shared.files, shared.early_files.as_deref(), true);
         match evicted.map_err(DiskError::from) {
             Ok(()) => {}
