@@ -26,6 +26,7 @@ const DELETED: &[u8] = b"record-of-the-deleted-topic";
 fn a_quiet_cluster_erases_a_key_and_a_topic() {
     let cluster = cluster_with_secrets();
     erase(&cluster);
+    set_deadline(&cluster);
     wait_until_erased(&cluster);
 }
 
@@ -44,6 +45,7 @@ fn a_busy_cluster_erases_a_key_and_a_topic() {
         });
         let erased = scope.spawn(|| {
             erase(&cluster);
+            set_deadline(&cluster);
             wait_until_erased(&cluster);
         });
         let outcome = erased.join();
@@ -59,6 +61,7 @@ fn a_leader_that_dies_after_the_tombstone_erases_it_once_it_is_back() {
     cluster[3].kill();
     wait_until_all(&cluster, "people", "led by another node", |it| it.leader == Some(2));
     assert!(!files_with(&cluster, 3, VALUE).is_empty());
+    set_deadline(&cluster);
     wait_with_backoff("the running nodes have erased the values", CLUSTER_TIMEOUT, || {
         let secrets = [(1, VALUE), (2, VALUE), (1, DELETED), (2, DELETED)];
         secrets.iter().all(|(node, secret)| files_with(&cluster, *node, secret).is_empty())
@@ -78,10 +81,7 @@ fn cluster_with_secrets() -> Cluster {
     let cluster = Cluster::start(3, options);
     let topic = |name| NewTopic::on(name, &[&[3, 2, 1]]);
     let people = topic("people").set("cleanup.policy", "compact");
-    people
-        .set("max.compaction.lag.ms", "2000")
-        .set("delete.retention.ms", "1000")
-        .create(&cluster[1]);
+    people.set("delete.retention.ms", "1000").create(&cluster[1]);
     topic("former").create(&cluster[1]);
     topic("busy").set("retention.bytes", "20000000").create(&cluster[1]);
     for name in ["people", "former", "busy"] {
@@ -100,7 +100,10 @@ fn cluster_with_secrets() -> Cluster {
     );
     for node in cluster.numbers() {
         for secret in [KEY, VALUE, DELETED] {
-            assert!(!files_with(&cluster, node, secret).is_empty(), "the search finds nothing");
+            // A search can miss a record that moves from the WAL to a segment meanwhile.
+            wait_with_backoff("the search finds the secret", CLUSTER_TIMEOUT, || {
+                !files_with(&cluster, node, secret).is_empty()
+            });
         }
     }
     cluster
@@ -111,6 +114,11 @@ fn erase(cluster: &Cluster) {
     let tombstone =
         Batch { keys: vec![KEY.to_vec()], are_tombstones: true, ..Batch::new(vec![Vec::new()]) };
     write(cluster, "people", 0, &tombstone);
+}
+
+fn set_deadline(cluster: &Cluster) {
+    let flags = flags(cluster);
+    succeed(&format!("tidelog topic alter people -c max.compaction.lag.ms=2000 --yes {flags}"));
 }
 
 fn wait_until_erased(cluster: &Cluster) {

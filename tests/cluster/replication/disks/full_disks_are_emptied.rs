@@ -190,7 +190,7 @@ fn a_disk_without_inodes_is_named_and_a_deleted_topic_frees_some() {
     take_inodes();
     assert_inodes_are_named(&cluster);
     cluster[1].kill();
-    cluster[1].restart();
+    cluster[1].spawn();
     // A start may free enough inodes for a few writes.
     wait_with_backoff("the node refuses writes again", CLUSTER_TIMEOUT, || {
         try_to_write(&cluster, BULKY, 0, &large_batch(0)).is_none()

@@ -126,8 +126,14 @@ pub fn diagnose(facts: &StatusFacts) -> Vec<Finding> {
     findings.extend(partitions::findings(facts));
     findings.extend(mirrors::findings(facts));
     findings.extend(disk_limits::finding(facts));
-    let transactions = facts.blocking_transactions.iter().map(BlockingTransaction::to_finding);
-    findings.extend(abbreviated(transactions.collect(), "more blocking transaction"));
+    let mut transactions =
+        Vec::from_iter(facts.blocking_transactions.iter().map(BlockingTransaction::to_finding));
+    if findings.iter().any(|finding| finding.kind == Kind::DiskFull) {
+        for finding in &mut transactions {
+            finding.remedy.insert_str(0, "no transaction ends on a full disk, so make room. Then ");
+        }
+    }
+    findings.extend(abbreviated(transactions, "more blocking transaction"));
     let groups = facts.stuck_groups.iter().map(stuck_group);
     findings.extend(abbreviated(groups.collect(), "more stuck group"));
     let groups = facts.unready_groups.iter().map(|(name, reason)| unready_group(name, reason));

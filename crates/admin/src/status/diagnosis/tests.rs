@@ -11,10 +11,13 @@ use tidelog_protocol::extensions::{
 use tidelog_types::Offset;
 
 use super::*;
-use crate::cluster_facts::{
-    Contact, PartitionFacts, QuorumFacts,
-    examples::{partition, three_nodes},
-    topic_configs::SizeLimit,
+use crate::{
+    cluster_facts::{
+        Contact, PartitionFacts, QuorumFacts,
+        examples::{partition, three_nodes},
+        topic_configs::SizeLimit,
+    },
+    transaction::open_in_partitions::OpenTransaction,
 };
 
 const MINUTE: Duration = Duration::from_mins(1);
@@ -179,6 +182,20 @@ fn retention_is_suggested_only_where_it_frees_the_disk() {
             },
             "disk_full",
             &["broker 2 is not ready: DETAIL", "$ none"],
+        ),
+        (
+            |it| {
+                it.cluster.add_problem(2, Kind::DiskFull);
+                it.blocking_transactions.push(BlockingTransaction::Hanging(OpenTransaction {
+                    partition: ("t".to_owned(), 0),
+                    first_offset: 0,
+                    producer_id: 1,
+                    producer_epoch: 0,
+                    coordinator_epoch: 0,
+                }));
+            },
+            "disk_full transaction_blocks",
+            &["no transaction ends on a full disk"],
         ),
     ]);
 }
