@@ -4,7 +4,11 @@ use std::sync::Arc;
 
 use tidelog_base::lock;
 use tidelog_journal::{
-    env::{FileSystem, mem::MemFileSystem},
+    env::{
+        FileSystem,
+        fault_injection::{Call, Fault},
+        mem::MemFileSystem,
+    },
     error::DiskError,
 };
 use tidelog_types::Offset;
@@ -274,4 +278,20 @@ fn a_checkpoint_that_frees_no_file_does_not_wake_a_writer_that_waits_on_a_full_d
     node.spill().unwrap();
     assert_eq!(shared.metrics.checkpoints.get(), checkpoints + 1);
     assert!(!shared.writer.waker().take_signal());
+}
+
+#[test]
+fn a_close_repeats_an_earlier_spill_that_found_the_disk_full() {
+    let mut test = super::early_files::Test::new();
+    test.append(1);
+    let shared = Arc::clone(test.node.wal.shared());
+    shared.spill.request_spill_of_all();
+    assert_eq!(test.node.steppers.spill.step().unwrap(), Step::Worked);
+    shared.close();
+    while test.node.steppers.writer.step().unwrap() != Step::Done {}
+    shared.set_writer_done();
+    test.faults.inject(Fault::enospc(Call::Write).times(1));
+    while test.node.steppers.spill.step().unwrap() != Step::Done {}
+    assert_eq!(test.faults.faults_triggered(), 1);
+    test.node.wal.finish_close().unwrap();
 }

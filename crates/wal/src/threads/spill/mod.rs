@@ -270,13 +270,13 @@ impl Spill {
                 Ok(Step::Worked)
             }
             Err(DiskError::Fatal(fatal)) => Err(fatal),
-            Err(error) => self.on_disk_error(error, pass.is_reclaim),
+            Err(error) => self.on_disk_error(error, &pass),
         }
     }
 
-    /// Handles a retriable disk error. On a full disk, frees what it can and retries later; during
-    /// shutdown, reports the error instead.
-    fn on_disk_error(&mut self, error: DiskError, was_reclaim: bool) -> Result<Step, Fatal> {
+    /// Handles a retriable disk error. On a full disk, frees what it can and retries later. If the
+    /// pass began during shutdown, reports the error instead.
+    fn on_disk_error(&mut self, error: DiskError, failed: &SpillPass) -> Result<Step, Fatal> {
         self.evict(0);
         if matches!(error, DiskError::DiskFull { .. }) {
             self.undo_partial_spill()?;
@@ -285,7 +285,7 @@ impl Spill {
             let (_, tail_bytes) = self.shared.budget.used();
             let unspilled = tail_bytes.saturating_sub(self.evictable_bytes);
             self.shared.disk_space.set_full(DiskUser::Spill, Some(unspilled));
-            if !was_reclaim && self.can_reclaim_space() {
+            if !failed.is_reclaim && self.can_reclaim_space() {
                 let mut reclaim =
                     self.new_pass(BTreeMap::new(), vec![SpillEffect::PrepareCheckpoint]);
                 reclaim.is_reclaim = true;
@@ -295,11 +295,13 @@ impl Spill {
         } else {
             tracing::warn!(%error, "cannot flush the WAL to segments now; trying again");
         }
-        if self.shared.shutdown.is_writer_done() {
+        self.requests.spill_all = true;
+        if failed.pass_start.is_closing {
             *lock(&self.shared.shutdown.error) = Some(error);
             self.is_flushed = true;
+        } else if self.shared.shutdown.is_writer_done() {
+            return Ok(Step::Worked); // the disk may have room by now
         }
-        self.requests.spill_all = true;
         Ok(Step::Idle)
     }
 
