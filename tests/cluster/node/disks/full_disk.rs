@@ -163,8 +163,9 @@ fn retention_frees_space_on_a_full_disk_without_an_operator() {
     let created = wire.create_topic(TOPIC, &settings);
     assert_eq!(created.expect("a response"), 0);
     let mut acknowledged = Acknowledged::default();
-    let mut refused = 0;
+    let (mut refused, mut least_free) = (0, DISK_BYTES);
     while acknowledged.batches.len() < 2 * (DISK_BYTES / 100_000) as usize {
+        least_free = least_free.min(disk.free_bytes());
         match acknowledged.produce(&mut wire, TOPIC) {
             0 => {}
             KAFKA_STORAGE_ERROR => {
@@ -177,7 +178,8 @@ fn retention_frees_space_on_a_full_disk_without_an_operator() {
     let (_, earliest) = wire.list_offset(TOPIC, -2).expect("a response");
     let (_, latest) = wire.list_offset(TOPIC, -1).expect("a response");
     eprintln!("refused {refused} times; offsets {earliest} to {latest} of a disk twice full");
-    assert!(refused > 0, "the disk was never full: this shows nothing");
+    // The node deletes the waiting files once 5 % are left, so it may refuse nothing.
+    assert!(refused > 0 || least_free < DISK_BYTES / 10, "space was never short: {least_free}");
     assert!(latest - earliest >= (8 * MIB / 100_000) as i64, "retention.bytes are kept");
     assert!(latest - earliest < (DISK_BYTES / 100_000) as i64, "and not much more");
     acknowledged.verify(&mut wire, earliest.max(latest - 50));

@@ -19,6 +19,8 @@ const LOOKUPS_AT_ONCE: usize = 4;
 const MESSAGE_TOO_LARGE: i16 = 10;
 const INVALID_RECORD: i16 = 87;
 const START_MS: i64 = 1_700_000_000_000;
+/// Otherwise the node would warn that records of that time arrive expired.
+const KEEP_OLD: (&str, &str) = ("retention.ms", "-1");
 
 #[test]
 fn a_small_batch_that_unpacks_to_256_mib_costs_little_memory() {
@@ -31,7 +33,7 @@ fn a_small_batch_that_unpacks_to_256_mib_costs_little_memory() {
     ] {
         let node = Node::start(Options::default());
         let mut wire = node.wire();
-        let settings = [("max.message.bytes", "2000000")];
+        let settings = [("max.message.bytes", "2000000"), KEEP_OLD];
         assert_eq!(wire.create_topic("bomb", &settings).expect("a response"), 0);
         let idle = node.resident_bytes();
         let batches = [2, 3].map(|count| with_records(attributes, count, &packed));
@@ -61,7 +63,7 @@ fn a_small_node_stores_requests_of_many_connections_that_expand_beyond_its_memor
     const BATCHES: usize = 80;
     let node = Node::start(Options::default().set("node.memory.bytes", &(256 * MIB).to_string()));
     for codec in ["uncompressed", "producer"] {
-        let created = node.wire().create_topic(codec, &[("compression.type", codec)]);
+        let created = node.wire().create_topic(codec, &[("compression.type", codec), KEEP_OLD]);
         assert_eq!(created.expect("a response"), 0);
     }
     let plain = Batch::new(vec![vec![0; 900_000]]).encode();
@@ -91,7 +93,7 @@ fn a_small_node_stores_requests_of_many_connections_that_expand_beyond_its_memor
 fn a_small_node_keeps_no_memory_of_large_batches() {
     let node = Node::start(Options::default().set("node.memory.bytes", &(256 * MIB).to_string()));
     let mut wire = node.wire();
-    let settings = [("compression.type", "lz4"), ("max.message.bytes", "2000000")];
+    let settings = [("compression.type", "lz4"), ("max.message.bytes", "2000000"), KEEP_OLD];
     assert_eq!(wire.create_topic("large", &settings).expect("a response"), 0);
     let plain = Batch::new(vec![vec![0; 30_000_000]]).encode();
     let packed = snap::raw::Encoder::new().compress_vec(&plain[batch::HEADER_BYTES..]);
