@@ -256,7 +256,7 @@ fn a_full_disk_gets_the_remedy_that_destroys_least() {
                 let on = |index, id| PartitionFacts { index, ..partition("-large", &[id], &[id]) };
                 it.cluster.partitions = vec![on(0, 2), on(1, 3), on(2, 2)];
             },
-            "disk_almost_full",
+            "disk_almost_full (single_copy)",
             &["$ tidelog topic trim -p 0 -p 2 --before end -- -large\n"],
         ),
         (
