@@ -14,7 +14,8 @@ use crate::commands::{
     names_stay_text::{NAME, SHOWN, shell},
 };
 
-const MONTH_MS: i64 = 30 * 86_400_000;
+/// 30 days and an hour: the node's clock for retention may lag a little, and it rounds ages down.
+const MONTH_MS: i64 = 30 * 86_400_000 + 3_600_000;
 const EXPIRED: &str = "expired_on_arrival";
 const EXCEEDED: &str = "limits_exceed_disk";
 
