@@ -52,7 +52,8 @@ const TERMINAL_AND_PROCESS: &[&str] =
 const MUTABLE: &[&str] = &["mut ", "Atomic", "Cell", "Mutex", "OnceLock", "RwLock"];
 
 /// Crates without clocks, threads, files or sockets, whose iteration order must be deterministic.
-const PURE: &[&str] = &["types", "protocol", "balancer", "metadata", "replica", "coordinator"];
+const PURE: &[&str] =
+    &["types", "protocol", "balancer", "metadata", "replica", "remote", "mirror", "coordinator"];
 
 const LINES_BEFORE_TESTS_MAX: usize = 800;
 const COLUMNS_MAX: usize = 100;
