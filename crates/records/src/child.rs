@@ -36,7 +36,9 @@ struct Setup {
 /// uses a [`crate::SchemaCodec`] must call this first.
 #[must_use]
 pub fn run_if_decoder() -> Option<ExitCode> {
-    env::args_os().nth(1).filter(|first| first == ARGUMENT)?;
+    if env::args_os().nth(1)? != ARGUMENT {
+        return None;
+    }
     // The loop ends with an error when the parent closes the socket.
     let _ = serve();
     Some(ExitCode::SUCCESS)
@@ -66,18 +68,23 @@ fn serve() -> io::Result<()> {
         "" => Ok(Source::Parent(&ask)),
         _ => RegistryClient::with_variables(&settings, variables).map(Source::Http),
     };
-    let (registry, mut cache, mut cached_for) = (source.map(Registry), SchemaCache::new(), 0);
+    let registry = source.map(Registry);
+    let mut cache = SchemaCache::new();
+    let mut cached_session = 0;
     loop {
         // The parent reads no reply before it has sent the whole request.
         let (session, jobs) = read_request(&mut *input.borrow_mut())?;
-        if session != cached_for {
+        if session != cached_session {
             cache = SchemaCache::new();
-            cached_for = session;
+            cached_session = session;
         }
         for job in jobs {
             let fetches_before = cache.fetches;
-            let registry = registry.as_ref().map_err(String::clone);
-            let reply = registry.and_then(|it| schemas::run(&mut cache, it, &job));
+            let reply = match &registry {
+                Ok(registry) => schemas::run(&mut cache, registry, &job),
+                // Wrong settings fail each job, so that the user sees the reason.
+                Err(why) => Err(why.clone()),
+            };
             write_reply(&mut *output.borrow_mut(), &reply)?;
             // A failure or a fetch may have taken long, and the parent's timeout is running.
             if reply.is_err() || cache.fetches > fetches_before {

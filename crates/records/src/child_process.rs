@@ -50,7 +50,11 @@ impl ChildProcess {
         // This path leads to the running binary, even after an upgrade has replaced its file.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("tidelog").arg(argument).env_clear();
-        command.envs(INHERITED_VARIABLES.iter().filter_map(|it| Some((it, env::var_os(it)?))));
+        for name in INHERITED_VARIABLES {
+            if let Some(value) = env::var_os(name) {
+                command.env(name, value);
+            }
+        }
         command.env(MEMORY_VARIABLE, memory_bytes_max.to_string());
         command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).stderr(Stdio::null());
         // Ctrl-C is for the parent, which may still have records to print.
@@ -86,8 +90,8 @@ impl Drop for ChildProcess {
 pub fn become_child(name: &CStr) -> io::Result<net::UnixStream> {
     let inherited = getrlimit(Resource::Data).current.unwrap_or(u64::MAX);
     let given = env::var(MEMORY_VARIABLE).ok().and_then(|text| text.parse().ok());
-    let bytes = Some(inherited.min(given.ok_or(io::ErrorKind::InvalidInput)?));
-    setrlimit(Resource::Data, Rlimit { current: bytes, maximum: bytes })?;
+    let bytes = inherited.min(given.ok_or(io::ErrorKind::InvalidInput)?);
+    setrlimit(Resource::Data, Rlimit { current: Some(bytes), maximum: Some(bytes) })?;
     // A sandbox may deny the others, and the limits hold without them.
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
     let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);

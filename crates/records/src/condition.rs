@@ -1,10 +1,10 @@
 //! A search's condition on one field, such as `value.total>=12.5`.
 
-use std::{borrow::Cow, cmp::Ordering};
+use std::cmp::Ordering;
 
 use chrono::{DateTime, FixedOffset};
 
-use crate::{Content, DecodedRecord, RecordPart, decimal::Decimal, filter::parse_hex, json};
+use crate::{Content, DecodedRecord, Field, RecordPart, decimal::Decimal, filter::parse_hex, json};
 
 /// Each operator, after those that begin with it, and the orderings that satisfy it.
 const OPERATORS: [(&str, Operator); 7] = [
@@ -51,10 +51,17 @@ enum Operator {
     Ordered(fn(Ordering) -> bool),
 }
 
+/// A search that is split at its first operator.
+struct Operands<'a> {
+    name: &'a str,
+    operator: Operator,
+    wanted: &'a str,
+}
+
 impl Condition {
     /// Parses a search. Returns `None` if it isn't a condition.
     pub fn parse(text: &str) -> Option<Condition> {
-        let (name, (operator, wanted)) = split(text)?;
+        let Operands { name, operator, wanted } = split(text)?;
         let target = match name.split_once('.').unwrap_or((name, "")) {
             ("key", path) => Target::Field(RecordPart::Key, json::escape(path)),
             ("value", path) => Target::Field(RecordPart::Value, json::escape(path)),
@@ -62,8 +69,10 @@ impl Condition {
             _ => return None,
         };
         let quoted = unquote(wanted);
-        let (is_quoted, wanted) = (quoted.is_some(), quoted.unwrap_or_else(|| wanted.to_owned()));
-        let (number, time) = (Decimal::parse(&wanted), parse_time(&wanted));
+        let is_quoted = quoted.is_some();
+        let wanted = quoted.unwrap_or_else(|| wanted.to_owned());
+        let number = Decimal::parse(&wanted);
+        let time = parse_time(&wanted);
         Some(Condition { target, operator, wanted, number, time, is_quoted })
     }
 
@@ -73,38 +82,52 @@ impl Condition {
     }
 
     pub fn holds(&self, record: &DecodedRecord<'_>) -> bool {
-        let (field, path) = match &self.target {
-            Target::Field(part, path) => (record.field(*part), path),
+        match &self.target {
+            Target::Field(part, path) => match record.field(*part) {
+                Some(field) => self.accepts_field(field, path),
+                None => path.is_empty() && self.accepts("null"),
+            },
             Target::Header(wanted) => {
-                let named = record.raw.headers.iter().filter(|it| it.0 == wanted.as_bytes());
+                let named = record.raw.headers.iter().filter(|(name, _)| name == wanted.as_bytes());
                 let mut values = named.filter_map(|(_, value)| value);
-                return values.any(|it| self.accepts_text(&String::from_utf8_lossy(&it)));
+                values.any(|value| self.accepts_text(&String::from_utf8_lossy(&value)))
             }
-        };
-        match field.map(|field| (&field.content, field.bytes)) {
-            Some((Content::Json(json), _)) => json::has_field(json, path, &|it| self.accepts(it)),
+        }
+    }
+
+    fn accepts_field(&self, field: &Field<'_>, path: &str) -> bool {
+        match &field.content {
+            Content::Json(json) => json::has_field(json, path, &|token| self.accepts(token)),
+            // Only JSON has anything at a path.
             _ if !path.is_empty() => false,
-            Some((Content::Text(text), _)) => self.accepts_text(text),
-            Some((Content::Integer(number), _)) => self.accepts(&number.to_string()),
-            Some((Content::Hex, bytes)) => {
-                let is_equal = parse_hex(&self.wanted).as_deref() == Some(bytes);
+            Content::Text(text) => self.accepts_text(text),
+            Content::Integer(number) => self.accepts(&number.to_string()),
+            Content::Hex => {
+                let is_equal = parse_hex(&self.wanted).as_deref() == Some(field.bytes);
                 self.operator.accepts_unordered(is_equal)
             }
-            None => self.accepts("null"),
         }
     }
 
     /// Tests the first token of a JSON value.
     fn accepts(&self, token: &str) -> bool {
         if let Some(inner) = token.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
-            let unescaped = inner.contains('\\').then(|| serde_json::from_str(token).ok());
-            return self.accepts_text(&unescaped.flatten().map_or(inner.into(), Cow::<str>::Owned));
+            // Only a string with an escape is copied.
+            if inner.contains('\\')
+                && let Ok(unescaped) = serde_json::from_str::<String>(token)
+            {
+                return self.accepts_text(&unescaped);
+            }
+            return self.accepts_text(inner);
         }
-        match (token, self.compare_number(token)) {
-            // An array's items are tested one by one.
-            ("[", _) => self.wanted == "null" && self.operator.accepts_unordered(false),
-            (_, Some(ordering)) => self.operator.accepts(ordering),
-            (_, None) => self.operator.accepts_unordered(token != "{" && token == self.wanted),
+        match token {
+            // An array's items are tested one by one. The array itself meets only `!=null`.
+            "[" => self.wanted == "null" && self.operator.accepts_unordered(false),
+            "{" => self.operator.accepts_unordered(false),
+            _ => match self.compare_number(token) {
+                Some(ordering) => self.operator.accepts(ordering),
+                None => self.operator.accepts_unordered(token == self.wanted),
+            },
         }
     }
 
@@ -112,18 +135,25 @@ impl Condition {
     fn accepts_text(&self, text: &str) -> bool {
         if self.number.is_some() && !self.is_quoted {
             // Hashes and ids such as 12e3 are no numbers.
-            return match self.compare_number(text).filter(|_| !text.contains(['e', 'E'])) {
-                Some(ordering) => self.operator.accepts(ordering),
-                None => self.operator.accepts_unordered(text == self.wanted),
-            };
+            if let Some(ordering) = self.compare_number(text)
+                && !text.contains(['e', 'E'])
+            {
+                return self.operator.accepts(ordering);
+            }
+            return self.operator.accepts_unordered(text == self.wanted);
         }
-        let by_time =
-            self.time.and_then(|it| Some(DateTime::parse_from_rfc3339(text).ok()?.cmp(&it)));
-        self.operator.accepts(by_time.unwrap_or_else(|| text.cmp(&self.wanted)))
+        if let Some(wanted) = &self.time
+            && let Ok(time) = DateTime::parse_from_rfc3339(text)
+        {
+            return self.operator.accepts(time.cmp(wanted));
+        }
+        self.operator.accepts(text.cmp(&self.wanted))
     }
 
+    /// Returns `None` unless both the text and the wanted value are numbers.
     fn compare_number(&self, text: &str) -> Option<Ordering> {
-        self.number.as_ref().and_then(|wanted| Some(Decimal::parse(text)?.compare(wanted)))
+        let wanted = self.number.as_ref()?;
+        Some(Decimal::parse(text)?.compare(wanted))
     }
 }
 
@@ -146,60 +176,89 @@ impl Operator {
 
 /// Parses a time with its zone, whose seconds may be left out.
 fn parse_time(text: &str) -> Option<DateTime<FixedOffset>> {
-    let with_seconds = || {
-        let (minutes, zone) = text.split_at_checked("2026-12-22T12:00".len())?;
-        DateTime::parse_from_rfc3339(&format!("{minutes}:00{zone}")).ok()
-    };
-    DateTime::parse_from_rfc3339(text).ok().or_else(with_seconds)
+    if let Ok(time) = DateTime::parse_from_rfc3339(text) {
+        return Some(time);
+    }
+    let (minutes, zone) = text.split_at_checked("2026-12-22T12:00".len())?;
+    DateTime::parse_from_rfc3339(&format!("{minutes}:00{zone}")).ok()
 }
 
-/// Splits at the first operator.
-fn split(text: &str) -> Option<(&str, (Operator, &str))> {
+fn split(text: &str) -> Option<Operands<'_>> {
     let (name, rest) = text.split_at(text.find(OPERATOR_STARTS)?);
-    let after = |(sign, operator): &(&str, _)| Some((*operator, rest.strip_prefix(sign)?.trim()));
-    Some((name.trim(), OPERATORS.iter().find_map(after)?))
+    for (sign, operator) in OPERATORS {
+        if let Some(wanted) = rest.strip_prefix(sign) {
+            return Some(Operands { name: name.trim(), operator, wanted: wanted.trim() });
+        }
+    }
+    None
 }
 
+/// Returns the content of a JSON string, or of a text in single quotes.
 fn unquote(text: &str) -> Option<String> {
-    let single = || text.strip_prefix('\'')?.strip_suffix('\'').filter(|it| !it.contains('\''));
-    serde_json::from_str(text).ok().or_else(|| single().map(str::to_owned))
+    if let Ok(content) = serde_json::from_str(text) {
+        return Some(content);
+    }
+    let content = text.strip_prefix('\'')?.strip_suffix('\'')?;
+    if content.contains('\'') { None } else { Some(content.to_owned()) }
 }
 
 /// Explains what is wrong with a search that begins like a condition, but seems to use the syntax
 /// of another language.
 pub(crate) fn mistake(text: &str) -> Option<&'static str> {
     let text = text.trim();
-    let rest = ["key", "value", "headers", "header"].iter().find_map(|it| text.strip_prefix(it))?;
+    let parts = ["key", "value", "headers", "header"];
+    let rest = parts.iter().find_map(|part| text.strip_prefix(part))?;
     let has_path = rest.starts_with(['.', '[']);
-    let Some((name, (_, wanted))) = split(text) else {
-        let has_word = rest.split(' ').nth(1).is_some_and(|word| {
-            OPERATOR_WORDS.iter().any(|operator| operator.eq_ignore_ascii_case(word))
-        });
-        return (has_path && (has_word || rest.contains([':', '~']))).then_some(USE_OPERATORS);
+    let Some(Operands { name, wanted, .. }) = split(text) else {
+        return (has_path && has_foreign_operator(rest)).then_some(USE_OPERATORS);
     };
+    // A text such as `keyboard=de` only happens to begin with the name of a part.
     if !has_path && !rest.trim_start().starts_with(OPERATOR_STARTS) {
         return None;
     }
+    // Nothing in quotes is a mistake.
     let bare = if unquote(wanted).is_some() { "" } else { wanted };
-    let is_joint = |word: &str| ["and", "or"].iter().any(|it| it.eq_ignore_ascii_case(word));
-    let is_listed = bare.split([',', ';']).skip(1).any(|it| Condition::parse(it).is_some());
-    let is_joined =
-        is_listed || bare.contains("&&") || bare.contains("||") || bare.split(' ').any(is_joint);
     if name.contains(['[', '(', '*']) {
         Some(USE_DOTS)
     } else if name.ends_with(['~', ':', '^']) || bare.starts_with(['=', '<', '>', '~']) {
         Some(USE_OPERATORS)
+    } else if has_further_condition(bare) {
+        Some(USE_ONE)
     } else {
-        (is_joined && bare.contains(OPERATOR_STARTS)).then_some(USE_ONE)
+        None
     }
+}
+
+/// Detects a search such as `value.a like b` or `value.a: b`.
+fn has_foreign_operator(text: &str) -> bool {
+    let second_word = text.split(' ').nth(1).unwrap_or_default();
+    text.contains([':', '~']) || is_one_of(second_word, &OPERATOR_WORDS)
+}
+
+/// Detects a wanted value such as `1 AND value.b=2`.
+fn has_further_condition(wanted: &str) -> bool {
+    let is_listed = wanted.split([',', ';']).skip(1).any(|item| Condition::parse(item).is_some());
+    let has_sign = wanted.contains("&&") || wanted.contains("||");
+    let has_word = wanted.split(' ').any(|word| is_one_of(word, &["and", "or"]));
+    (is_listed || has_sign || has_word) && wanted.contains(OPERATOR_STARTS)
+}
+
+fn is_one_of(word: &str, words: &[&str]) -> bool {
+    words.iter().any(|known| known.eq_ignore_ascii_case(word))
 }
 
 /// Returns the condition that a search such as `status=paid` or `$.total>5` may have meant.
 pub(crate) fn with_part(text: &str) -> Option<String> {
     let text = text.trim().trim_start_matches(['$', '.']);
-    let (name, (_, wanted)) = split(text)?;
-    let is_path = name.chars().all(|it| it.is_alphanumeric() || matches!(it, '_' | '.' | '-'));
+    let Operands { name, wanted, .. } = split(text)?;
+    let is_path =
+        name.chars().all(|letter| letter.is_alphanumeric() || matches!(letter, '_' | '.' | '-'));
+    // Base64 may end with `=`.
     let has_operands = !name.is_empty() && !wanted.trim_matches('=').is_empty();
-    let text = ["Value.", "payload."].iter().find_map(|it| text.strip_prefix(it)).unwrap_or(text);
-    (is_path && has_operands).then(|| format!("value.{text}"))
+    if !is_path || !has_operands {
+        return None;
+    }
+    // Other tools have these names for the value.
+    let condition = text.strip_prefix("Value.").or(text.strip_prefix("payload.")).unwrap_or(text);
+    Some(format!("value.{condition}"))
 }

@@ -23,18 +23,25 @@ impl Decimal {
 
     /// Parses a number as JSON spells it. So `007` is none.
     pub fn parse(text: &str) -> Option<Decimal> {
-        let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit());
+        if text.len() as u64 > SIZE_MAX {
+            return None;
+        }
+        let is_digits =
+            |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         let (number, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-        let (whole, fraction) =
-            number.split_once('.').map_or((number, None), |it| (it.0, Some(it.1)));
+        let (whole, fraction) = match number.split_once('.') {
+            Some((whole, fraction)) if is_digits(fraction) => (whole, fraction),
+            Some(_) => return None,
+            None => (number, ""),
+        };
         let magnitude = whole.strip_prefix('-').unwrap_or(whole);
-        let is_valid = text.len() as u64 <= SIZE_MAX
-            && is_digits(magnitude)
-            && fraction.is_none_or(is_digits)
-            && (magnitude == "0" || !magnitude.starts_with('0'));
-        let fraction = is_valid.then(|| fraction.unwrap_or_default())?;
-        let scale = fraction.len() as i64 - i64::from(exponent.parse::<i32>().ok()?);
-        Decimal::new([whole, fraction].concat().parse().ok()?, scale)
+        let has_leading_zero = magnitude.starts_with('0') && magnitude != "0";
+        if !is_digits(magnitude) || has_leading_zero {
+            return None;
+        }
+        let exponent = exponent.parse::<i32>().ok()?;
+        let unscaled = [whole, fraction].concat().parse().ok()?;
+        Decimal::new(unscaled, fraction.len() as i64 - i64::from(exponent))
     }
 
     /// Returns the unscaled value for another scale, unless that needs rounding.
@@ -58,7 +65,8 @@ impl Decimal {
 
     fn aligned_with(&self, other: &Decimal) -> [BigInt; 2] {
         let scale = self.scale.max(other.scale);
-        [self, other].map(|it| it.unscaled_at(scale).expect("a larger scale needs no rounding"))
+        [self, other]
+            .map(|decimal| decimal.unscaled_at(scale).expect("a larger scale needs no rounding"))
     }
 }
 

@@ -6,9 +6,9 @@ use serde::Serialize;
 use tidelog_protocol::batch::record_iterator::KeyedRecord;
 
 use crate::{
-    job::{Action, Job, Reply, SCHEMA_TYPES},
+    job::{Action, Job, Reply},
     json,
-    schema_codec::{PlainParts, SchemaCodec},
+    schema_codec::{Conversation, PlainParts, SchemaCodec},
     schema_id::{Framed, RecordPart, SchemaId},
 };
 
@@ -106,53 +106,92 @@ pub async fn decode_each(
     let subjects = RecordPart::BOTH.map(|part| part.subject(topic));
     let jobs = Vec::from_iter(records.iter().map(|record| jobs_of(record, formats, &subjects)));
     let queue = Vec::from_iter(jobs.iter().flatten().flatten());
-    let (plain, mut conversation) = match schemas.filter(|_| !queue.is_empty()) {
-        Some(schemas) => (schemas.plain_parts(topic).await, Some(schemas.converse(&queue).await)),
-        None => (PlainParts::default(), None),
-    };
-    for (index, (raw, jobs)) in records.iter().zip(&jobs).enumerate() {
-        let mut fields = [None, None];
-        let parts = [(&raw.key, formats.key, plain.key), (&raw.value, formats.value, plain.value)];
-        for ((field, job), (bytes, format, is_plain)) in fields.iter_mut().zip(jobs).zip(parts) {
-            let Some(bytes) = bytes else { continue };
-            let framed = job.as_ref().and_then(|job| Some((job.action, job.id?)));
-            *field = Some(match (framed, &mut conversation) {
-                (Some((_, id)), Some(child)) => match child.next().await {
-                    Err(_) if is_plain => Field::new(bytes, format),
-                    reply => Field::of_reply(bytes, id, reply),
-                },
-                (None | Some((Action::DecodeShortKeyOfPlainValue, _)), _) => {
-                    Field::new(bytes, format)
-                }
-                (Some((_, id)), None) => Field::without_registry(bytes, id),
-            });
+    let mut plain = PlainParts::default();
+    let mut child = None;
+    // Records without schema ids neither start the child nor wait for it.
+    if let Some(schemas) = schemas
+        && !queue.is_empty()
+    {
+        plain = schemas.plain_parts(topic).await;
+        child = Some(schemas.converse(&queue).await);
+    }
+    for (index, (raw, [key_job, value_job])) in records.iter().zip(&jobs).enumerate() {
+        // The child replies in the order of the queue, in which a key precedes its value.
+        let mut key = None;
+        if let Some(bytes) = &raw.key {
+            let job = key_job.as_ref();
+            key = Some(read_field(bytes, formats.key, job, plain.key, &mut child).await);
         }
-        let has_schema = fields.iter().flatten().any(|field| field.schema.is_some());
-        let ([key, value], lacks_registry) = (fields, has_schema && schemas.is_none());
+        let mut value = None;
+        if let Some(bytes) = &raw.value {
+            let job = value_job.as_ref();
+            value = Some(read_field(bytes, formats.value, job, plain.value, &mut child).await);
+        }
+        let has_schema = key.iter().chain(&value).any(|field| field.schema.is_some());
+        let lacks_registry = has_schema && schemas.is_none();
         visit(index, &DecodedRecord { raw, key, value, lacks_registry });
+    }
+}
+
+/// Reads a key or value. If it has a job and there is a child, it takes the child's next reply.
+/// With `is_plain`, the registry has no subject for this part of the topic's records.
+async fn read_field<'a>(
+    bytes: &'a [u8],
+    format: Format,
+    job: Option<&Job>,
+    is_plain: bool,
+    child: &mut Option<Conversation<'_>>,
+) -> Field<'a> {
+    let Some(&Job { action, id: Some(id), .. }) = job else { return Field::new(bytes, format) };
+    match child {
+        Some(child) => match child.next().await {
+            // The bytes only happen to begin like a schema id.
+            Err(_) if is_plain => Field::new(bytes, format),
+            reply => Field::of_reply(bytes, id, reply),
+        },
+        // Beside a value without a schema, a key of eight bytes is taken for a Java long.
+        None if action == Action::DecodeShortKeyOfPlainValue => Field::new(bytes, format),
+        None => Field::without_registry(bytes, id),
     }
 }
 
 /// Returns the jobs that decode a record's key and value.
 fn jobs_of(record: &KeyedRecord, formats: Formats, subjects: &[Arc<str>; 2]) -> [Option<Job>; 2] {
     let [key, value] = Framed::of(record);
-    let key_action = match key.as_ref().is_some_and(|it| it.may_be_long) {
+    let [key_subject, value_subject] = subjects;
+    let key_action = match key.as_ref().is_some_and(|key| key.may_be_long) {
         true if value.is_none() => Action::DecodeShortKeyOfPlainValue,
         true => Action::DecodeShortKey,
         false => Action::Decode,
     };
-    let parts = [(key, formats.key, key_action, 0), (value, formats.value, Action::Decode, 1)];
-    parts.map(|(framed, format, action, index)| {
-        let Framed { id, content, .. } = framed.filter(|_| format == Format::Auto)?;
-        Some(Job { action, subject: Arc::clone(&subjects[index]), id: Some(id), content })
-    })
+    [
+        job_of(key, formats.key, key_action, key_subject),
+        job_of(value, formats.value, Action::Decode, value_subject),
+    ]
+}
+
+fn job_of(
+    framed: Option<Framed>,
+    format: Format,
+    action: Action,
+    subject: &Arc<str>,
+) -> Option<Job> {
+    // A format that the user has chosen replaces the schema.
+    if format != Format::Auto {
+        return None;
+    }
+    let Framed { id, content, .. } = framed?;
+    Some(Job { action, subject: Arc::clone(subject), id: Some(id), content })
 }
 
 impl<'a> DecodedRecord<'a> {
     /// Returns the key or the value, unless it is null.
     #[must_use]
     pub fn field(&self, part: RecordPart) -> Option<&Field<'a>> {
-        [&self.key, &self.value][part as usize].as_ref()
+        match part {
+            RecordPart::Key => self.key.as_ref(),
+            RecordPart::Value => self.value.as_ref(),
+        }
     }
 
     /// Returns the reasons why the key or the value could not be decoded.
@@ -162,7 +201,8 @@ impl<'a> DecodedRecord<'a> {
 
     /// Returns the parts that have a schema id and are not decoded.
     pub fn undecoded(&self) -> impl Iterator<Item = (RecordPart, &Field<'a>)> {
-        let fields = RecordPart::BOTH.into_iter().filter_map(|it| Some((it, self.field(it)?)));
+        let fields =
+            RecordPart::BOTH.into_iter().filter_map(|part| Some((part, self.field(part)?)));
         fields.filter(|(_, field)| field.schema.is_some() && field.content == Content::Hex)
     }
 }
@@ -191,7 +231,7 @@ impl<'a> Field<'a> {
             // It is a Java long.
             Ok(None) => return Field::new(bytes, Format::Auto),
             Ok(Some(output)) => {
-                schema.format = Some(SCHEMA_TYPES[output.schema_type]);
+                schema.format = Some(output.schema_type.name());
                 schema.type_name = Some(output.name).filter(|name| !name.is_empty());
                 let json = String::from_utf8(output.body).map(|json| Content::Json(json.into()));
                 json.map_err(|_| "the schema decoder process returned invalid JSON".to_owned())
@@ -211,8 +251,10 @@ impl<'a> Field<'a> {
     }
 
     fn converted(bytes: &'a [u8], content: Result<Content<'a>, String>) -> Field<'a> {
-        let (content, problem) =
-            content.map_or_else(|why| (Content::Hex, Some(why)), |it| (it, None));
+        let (content, problem) = match content {
+            Ok(content) => (content, None),
+            Err(why) => (Content::Hex, Some(why)),
+        };
         Field { bytes, content, schema: None, problem, is_converted: true }
     }
 
@@ -234,7 +276,8 @@ fn detect(bytes: &[u8]) -> Content<'_> {
         return Content::Json(json);
     }
     let start = &bytes[..bytes.len().min(CHECKED_BYTES_MAX)];
-    let controls = start.iter().filter(|it| it.is_ascii_control() && !it.is_ascii_whitespace());
+    let controls =
+        start.iter().filter(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace());
     if bytes.starts_with(&[0]) || controls.count() * BYTES_PER_CONTROL_MIN > start.len() {
         return Content::Hex;
     }
@@ -278,7 +321,10 @@ impl FromStr for Format {
 
     fn from_str(text: &str) -> Result<Format, String> {
         let found = Format::ALL.iter().find(|(name, _)| name.eq_ignore_ascii_case(text));
-        found.map(|it| it.1).ok_or_else(|| "expected auto, text, json, hex or integer".to_owned())
+        match found {
+            Some((_, format)) => Ok(*format),
+            None => Err("expected auto, text, json, hex or integer".to_owned()),
+        }
     }
 }
 

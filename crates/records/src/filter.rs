@@ -65,7 +65,10 @@ impl Filter {
     /// Returns a message for an empty result, if the text may have been meant as a condition.
     #[must_use]
     pub fn suggestion(&self) -> Option<String> {
-        let meant = condition::with_part(&self.text).filter(|_| self.condition.is_none())?;
+        if self.condition.is_some() {
+            return None;
+        }
+        let meant = condition::with_part(&self.text)?;
         Some(format!("{} was searched as text; to compare a field, write {meant}", self.text))
     }
 
@@ -79,15 +82,16 @@ impl Filter {
     /// contain `key=a` too.
     #[must_use]
     pub fn matches(&self, record: &DecodedRecord<'_>) -> bool {
-        let is_in = |bytes: &[u8]| self.is_in(&Field::new(bytes, Format::Auto));
         self.is_empty()
             || self.condition.as_ref().is_some_and(|condition| condition.holds(record))
             || record.key.iter().chain(&record.value).any(|field| self.is_in(field))
-            || record
-                .raw
-                .headers
-                .iter()
-                .any(|(name, value)| is_in(&name) || value.is_some_and(|value| is_in(&value)))
+            || self.is_in_headers(record)
+    }
+
+    fn is_in_headers(&self, record: &DecodedRecord<'_>) -> bool {
+        let is_in = |bytes: &[u8]| self.is_in(&Field::new(bytes, Format::Auto));
+        let mut headers = record.raw.headers.iter();
+        headers.any(|(name, value)| is_in(&name) || value.is_some_and(|value| is_in(&value)))
     }
 
     fn is_in(&self, field: &Field<'_>) -> bool {
@@ -116,23 +120,33 @@ fn unescape(text: &str) -> String {
     let mut parts = text.split('\\');
     let mut plain = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let by_code = || {
-            let (code, rest) = part.strip_prefix("u{")?.split_once('}')?;
-            Some((char::from_u32(u32::from_str_radix(code, 16).ok()?)?, rest))
-        };
-        let carriage_return = part.strip_prefix('r').map(|rest| ('\r', rest));
-        let (letter, rest) = carriage_return.or_else(by_code).unwrap_or(('\\', part));
+        // Any other backslash stands for itself.
+        let (letter, rest) = split_escape(part).unwrap_or(('\\', part));
         plain.push(letter);
         plain += rest;
     }
     plain
 }
 
+/// Returns the character that the text after a backslash stands for, and the rest.
+fn split_escape(text: &str) -> Option<(char, &str)> {
+    if let Some(rest) = text.strip_prefix('r') {
+        return Some(('\r', rest));
+    }
+    let (digits, rest) = text.strip_prefix("u{")?.split_once('}')?;
+    let code = u32::from_str_radix(digits, 16).ok()?;
+    Some((char::from_u32(code)?, rest))
+}
+
+/// Parses pairs of hex digits, with any whitespace between the digits.
 pub(crate) fn parse_hex(text: &str) -> Option<Vec<u8>> {
-    let digits = text.chars().filter(|letter| !letter.is_whitespace()).map(|it| it.to_digit(16));
-    let digits: Vec<u32> = digits.collect::<Option<_>>()?;
-    let (pairs, odd) = digits.as_chunks();
-    odd.is_empty().then(|| pairs.iter().map(|[high, low]| (16 * high + low) as u8).collect())
+    let mut digits = text.chars().filter(|letter| !letter.is_whitespace());
+    let mut bytes = Vec::new();
+    while let Some(high) = digits.next() {
+        let low = digits.next()?;
+        bytes.push((16 * high.to_digit(16)? + low.to_digit(16)?) as u8);
+    }
+    Some(bytes)
 }
 
 #[cfg(test)]

@@ -19,9 +19,9 @@ use crate::schema_id::SchemaId;
 
 /// The size limit of a key or value, both as bytes and as JSON.
 pub(crate) const FIELD_BYTES_MAX: usize = 16 << 20;
-/// The names of the schema types. A reply's tag is an index here, or one of the three below.
-pub(crate) const SCHEMA_TYPES: [&str; 3] = ["Avro", "Protobuf", "JSON Schema"];
-/// The tag with which the child asks for the path in the name.
+
+/// A reply's tag is a [`SchemaType`] or one of these. With this one, the child asks for the path
+/// in the name.
 pub(crate) const REGISTRY_REQUEST_TAG: u8 = u8::MAX - 2;
 const ABSENT: u8 = u8::MAX - 1;
 const FAILED: u8 = u8::MAX;
@@ -67,10 +67,31 @@ pub(crate) type Reply = Result<Option<Output>, String>;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Output {
-    /// An index in [`SCHEMA_TYPES`].
-    pub schema_type: usize,
+    pub schema_type: SchemaType,
     pub name: String,
     pub body: Vec<u8>,
+}
+
+/// The tag of a reply that has an [`Output`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum SchemaType {
+    #[default]
+    Avro,
+    Protobuf,
+    Json,
+}
+
+impl SchemaType {
+    const ALL: [SchemaType; 3] = [SchemaType::Avro, SchemaType::Protobuf, SchemaType::Json];
+
+    /// Returns the name that users see.
+    pub fn name(self) -> &'static str {
+        match self {
+            SchemaType::Avro => "Avro",
+            SchemaType::Protobuf => "Protobuf",
+            SchemaType::Json => "JSON Schema",
+        }
+    }
 }
 
 impl Action {
@@ -90,27 +111,33 @@ impl Action {
 pub(crate) fn write_request(out: &mut impl Write, session: u32, jobs: &[&Job]) -> io::Result<()> {
     out.write_all(&session.to_be_bytes())?;
     out.write_all(&(jobs.len() as u32).to_be_bytes())?;
-    jobs.iter().try_for_each(|job| {
+    for job in jobs {
         let id = job.id.map(SchemaId::prefix).unwrap_or_default();
-        write_parts(out, job.action as u8, [job.subject.as_bytes(), &id, &job.content])
-    })
+        write_parts(out, job.action as u8, [job.subject.as_bytes(), &id, &job.content])?;
+    }
+    Ok(())
 }
 
+/// Returns the session's number and the jobs.
 pub(crate) fn read_request(input: &mut impl Read) -> io::Result<(u32, Vec<Job>)> {
     let session = u32::from_be_bytes(read_array(input)?);
     let count = u32::from_be_bytes(read_array(input)?);
-    let read_job = |_| {
-        let [code] = read_array(input)?;
-        let action = Action::ALL.into_iter().find(|it| *it as u8 == code);
-        let (subject, id, content) = (read_part(input)?, read_part(input)?, read_part(input)?);
-        Ok(Job {
-            action: action.ok_or(io::ErrorKind::InvalidData)?,
-            subject: String::from_utf8_lossy(&subject).into(),
-            id: SchemaId::split(&id).map(|(id, _)| id),
-            content: content.into(),
-        })
-    };
-    Ok((session, (0..count).map(read_job).collect::<io::Result<_>>()?))
+    let jobs = (0..count).map(|_| read_job(input)).collect::<io::Result<_>>()?;
+    Ok((session, jobs))
+}
+
+fn read_job(input: &mut impl Read) -> io::Result<Job> {
+    let [code] = read_array(input)?;
+    let action = Action::ALL.into_iter().find(|action| *action as u8 == code);
+    let subject = read_part(input)?;
+    let id = read_part(input)?;
+    let content = read_part(input)?;
+    Ok(Job {
+        action: action.ok_or(io::ErrorKind::InvalidData)?,
+        subject: String::from_utf8_lossy(&subject).into(),
+        id: SchemaId::split(&id).map(|(id, _)| id),
+        content: content.into(),
+    })
 }
 
 /// Returns the status and the body with which the parent's registry responds to a GET request.
@@ -121,12 +148,16 @@ pub(crate) fn ask_parent(
 ) -> io::Result<(u16, Vec<u8>)> {
     write_parts(out, REGISTRY_REQUEST_TAG, [path.as_bytes(), &[]])?;
     out.flush()?;
-    Ok((u32::from_be_bytes(read_array(input)?) as u16, read_part(input)?))
+    let status = u32::from_be_bytes(read_array(input)?) as u16;
+    let body = read_part(input)?;
+    Ok((status, body))
 }
 
 pub(crate) fn write_reply(out: &mut impl Write, reply: &Reply) -> io::Result<()> {
     match reply {
-        Ok(Some(it)) => write_parts(out, it.schema_type as u8, [it.name.as_bytes(), &it.body]),
+        Ok(Some(output)) => {
+            write_parts(out, output.schema_type as u8, [output.name.as_bytes(), &output.body])
+        }
         Ok(None) => write_parts(out, ABSENT, [&[], &[]]),
         Err(why) => {
             let why = &why[..why.floor_char_boundary(REASON_BYTES_MAX)];
@@ -137,11 +168,14 @@ pub(crate) fn write_reply(out: &mut impl Write, reply: &Reply) -> io::Result<()>
 
 /// Builds a reply from what [`write_reply`] has written.
 pub(crate) fn reply_of(tag: u8, name: &[u8], body: Vec<u8>) -> Reply {
-    let (schema_type, name) = (usize::from(tag), String::from_utf8_lossy(name).into_owned());
-    match tag {
-        ABSENT => Ok(None),
-        _ if schema_type < SCHEMA_TYPES.len() => Ok(Some(Output { schema_type, name, body })),
-        _ => Err(name),
+    if tag == ABSENT {
+        return Ok(None);
+    }
+    let name = String::from_utf8_lossy(name).into_owned();
+    match SchemaType::ALL.into_iter().find(|schema_type| *schema_type as u8 == tag) {
+        Some(schema_type) => Ok(Some(Output { schema_type, name, body })),
+        // A failure has its reason in place of the name.
+        None => Err(name),
     }
 }
 
@@ -155,10 +189,12 @@ fn write_parts<const N: usize>(out: &mut impl Write, tag: u8, parts: [&[u8]; N])
 
 fn read_array<const N: usize>(input: &mut impl Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    input.read_exact(&mut bytes).map(|()| bytes)
+    input.read_exact(&mut bytes)?;
+    Ok(bytes)
 }
 
 pub(crate) fn read_part(input: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut part = vec![0; u32::from_be_bytes(read_array(input)?) as usize];
-    input.read_exact(&mut part).map(|()| part)
+    input.read_exact(&mut part)?;
+    Ok(part)
 }

@@ -25,8 +25,8 @@ pub fn tokens(mut json: &str) -> impl Iterator<Item = &str> {
                 bytes.iter().position(ends).unwrap_or(bytes.len())
             }
         };
-        let token;
-        (token, json) = json.split_at(length);
+        let (token, rest) = json.split_at(length);
+        json = rest;
         Some(token)
     })
 }
@@ -45,6 +45,7 @@ fn string_length(bytes: &[u8]) -> usize {
         if bytes[position + found] == b'"' {
             return position + found + 1;
         }
+        // Skips the backslash and the character that it escapes.
         position += found + 2;
     }
     bytes.len()
@@ -53,10 +54,14 @@ fn string_length(bytes: &[u8]) -> usize {
 /// Indents compact JSON, or its beginning.
 #[must_use]
 pub fn indent(json: &str) -> String {
-    let (mut indented, mut depth, mut previous) = (String::new(), 0_usize, "");
+    let mut indented = String::new();
+    let mut depth = 0_usize;
+    let mut previous = "";
     for token in tokens(json) {
-        let (has_opened, closes) = (matches!(previous, "{" | "["), matches!(token, "}" | "]"));
+        let has_opened = matches!(previous, "{" | "[");
+        let closes = matches!(token, "}" | "]");
         depth = (depth + usize::from(has_opened)).saturating_sub(closes.into());
+        // An empty object or array stays on one line.
         if has_opened != closes || previous == "," {
             indented.push('\n');
             indented.extend(iter::repeat_n("  ", depth.min(INDENT_MAX)));
@@ -95,11 +100,16 @@ pub fn canonical(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
 /// quoted name.
 #[must_use]
 pub fn children(json: &str) -> Vec<&str> {
-    let (mut found, mut depth, mut start, mut position) = (Vec::new(), 0, 1, 0);
+    let mut found = Vec::new();
+    let mut depth = 0;
+    let mut start = "{".len();
+    let mut position = 0;
     for token in tokens(json) {
         let end = position + token.len();
         if depth == 1 && matches!(token, "," | ":" | "}" | "]") {
-            found.extend((start < position).then(|| &json[start..position]));
+            if start < position {
+                found.push(&json[start..position]);
+            }
             start = end;
         }
         depth += nesting_change(token);
@@ -121,7 +131,8 @@ fn nesting_change(token: &str) -> isize {
 /// Rewrites a part of a document as [`canonical`] would. Spaces between two words stay.
 pub(crate) fn canonical_part(part: &str) -> String {
     let all = Vec::from_iter(tokens(part));
-    let is_word = |index: usize| all.get(index).is_some_and(|it| !is_punctuation(it.as_bytes()[0]));
+    let is_word =
+        |index: usize| all.get(index).is_some_and(|token| !is_punctuation(token.as_bytes()[0]));
     let kept = all.iter().enumerate().filter(|(index, token)| {
         !is_space(token) || (*index > 0 && is_word(index - 1) && is_word(index + 1))
     });
@@ -132,10 +143,14 @@ fn canonical_token(token: &str) -> Cow<'_, str> {
     if !token.starts_with('"') || !token.contains('\\') {
         return token.into();
     }
-    let parse = |text: &str| serde_json::from_str::<String>(text).ok();
-    let closed = parse(token).map(|text| format!("\"{}\"", escape(&text)));
-    let open = || parse(&format!("{token}\"")).map(|text| format!("\"{}", escape(&text)));
-    closed.or_else(open).map_or(token.into(), Cow::Owned)
+    if let Ok(text) = serde_json::from_str::<String>(token) {
+        return format!("\"{}\"", escape(&text)).into();
+    }
+    // A part of a document may end inside a string.
+    if let Ok(text) = serde_json::from_str::<String>(&format!("{token}\"")) {
+        return format!("\"{}", escape(&text)).into();
+    }
+    token.into()
 }
 
 /// Returns text as it appears between the quotes of a canonical string.
@@ -148,33 +163,40 @@ pub(crate) fn escape(text: &str) -> String {
 /// An array's index may be left out, which selects every item.
 pub(crate) fn has_field(json: &str, path: &str, is_wanted: &dyn Fn(&str) -> bool) -> bool {
     let mut rest = tokens(json).filter(|token| !matches!(*token, "," | ":"));
-    rest.next().is_some_and(|first| find(first, &mut rest, (path, 0), is_wanted))
+    rest.next().is_some_and(|first| find(first, &mut rest, path, 0, is_wanted))
 }
 
 /// Goes through the value that begins with `first`, and stops early at a match.
 fn find<'a>(
     first: &str,
     rest: &mut impl Iterator<Item = &'a str>,
-    (path, depth): (&str, usize),
+    path: &str,
+    depth: usize,
     is_wanted: &dyn Fn(&str) -> bool,
 ) -> bool {
-    let is_found = path.is_empty() && is_wanted(first);
-    if is_found || !matches!(first, "{" | "[") {
-        return is_found;
+    if path.is_empty() && is_wanted(first) {
+        return true;
+    }
+    if !matches!(first, "{" | "[") {
+        return false;
     }
     let mut index = 0_usize;
-    while let Some(token) = rest.next().filter(|token| !matches!(*token, "}" | "]")) {
-        let (value, inner) = if first == "{" {
+    while let Some(token) = rest.next()
+        && !matches!(token, "}" | "]")
+    {
+        let (child, child_path) = if first == "{" {
             let key = token.get(1..token.len() - 1).unwrap_or_default();
-            (rest.next().unwrap_or_default(), below(path, key))
+            (rest.next().unwrap_or_default(), below_member(path, key))
         } else {
-            let (segment, after) = path.split_once('.').unwrap_or((path, ""));
-            (token, Some(if segment.parse() == Ok(index) { after } else { path }))
+            (token, Some(below_item(path, index)))
         };
-        match inner.filter(|_| depth < DEPTH_MAX) {
-            Some(inner) if find(value, rest, (inner, depth + 1), is_wanted) => return true,
-            Some(_) => {}
-            None => skip(value, rest),
+        match child_path {
+            Some(child_path) if depth < DEPTH_MAX => {
+                if find(child, rest, child_path, depth + 1, is_wanted) {
+                    return true;
+                }
+            }
+            _ => skip(child, rest),
         }
         index += 1;
     }
@@ -182,9 +204,18 @@ fn find<'a>(
 }
 
 /// Returns the rest of a path that begins with this key, which may contain dots itself.
-fn below<'a>(path: &'a str, key: &str) -> Option<&'a str> {
-    let rest = path.strip_prefix(key).filter(|_| !path.is_empty())?;
+fn below_member<'a>(path: &'a str, key: &str) -> Option<&'a str> {
+    if path.is_empty() {
+        return None;
+    }
+    let rest = path.strip_prefix(key)?;
     if rest.is_empty() { Some(rest) } else { rest.strip_prefix('.') }
+}
+
+/// Returns the rest of a path that begins with this index, and otherwise the whole path.
+fn below_item(path: &str, index: usize) -> &str {
+    let (segment, rest) = path.split_once('.').unwrap_or((path, ""));
+    if segment.parse() == Ok(index) { rest } else { path }
 }
 
 fn skip<'a>(first: &str, rest: &mut impl Iterator<Item = &'a str>) {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use tidelog_protocol::batch::record_iterator::KeyedRecord;
 
-use crate::{Content, DecodedRecord};
+use crate::{Content, DecodedRecord, Field, RecordPart};
 
 /// The length of the longest escape of one byte, such as `\u0001`.
 const ESCAPED_BYTES_MAX: usize = 6;
@@ -28,31 +28,48 @@ pub fn json_line(
     fields.insert("timestamp".to_owned(), json!(record.info.timestamp_ms));
     put_bytes(&mut fields, "key", record.key.as_ref());
     put_bytes(&mut fields, "value", record.value.as_ref());
-    let header = |(name, value): (Bytes, Option<Bytes>)| {
+    let object = Value::Object(fields).to_string();
+    let members = &object[1..object.len() - 1];
+    let mut line = format!("{{\"headers\":[{}],{members}", header_items(record));
+    if let Some(decoded) = decoded {
+        for part in RecordPart::BOTH {
+            if let Some(field) = decoded.field(part) {
+                push_decoded(&mut line, part.name(), field);
+            }
+        }
+    }
+    line + "}"
+}
+
+/// Formats one header at a time, because a record may have millions.
+fn header_items(record: &KeyedRecord) -> String {
+    let mut items = String::new();
+    for (name, value) in record.headers.iter() {
         let mut header = Map::new();
         header.insert("name".to_owned(), json!(String::from_utf8_lossy(&name)));
         put_bytes(&mut header, "value", value.as_ref());
-        Value::Object(header)
-    };
-    // One at a time, because a record may have millions.
-    let headers = String::from_iter(record.headers.iter().map(|it| format!("{},", header(it))));
-    let others = Value::Object(fields).to_string();
-    let (headers, others) = (headers.trim_end_matches(','), &others[1..others.len() - 1]);
-    let mut line = format!("{{\"headers\":[{headers}],{others}");
-    let parts = decoded.into_iter().flat_map(|it| [("key", &it.key), ("value", &it.value)]);
-    for (name, field) in parts {
-        let Some(field) = field else { continue };
-        let Some(text) = field.converted_text() else { continue };
-        if let Some(schema) = field.schema.as_ref().filter(|_| field.problem.is_none()) {
-            line += &format!(",\"{name}_schema\":{}", json!(schema));
+        if !items.is_empty() {
+            items.push(',');
         }
-        line += &match (&field.problem, &field.content) {
-            (Some(problem), _) => format!(",\"{name}_error\":{}", json!(problem)),
-            (None, Content::Json(_) | Content::Integer(_)) => format!(",\"{name}_decoded\":{text}"),
-            (None, _) => format!(",\"{name}_decoded\":{}", json!(text)),
-        };
+        items += &Value::Object(header).to_string();
     }
-    line + "}"
+    items
+}
+
+/// Appends the members that say what a key or value was decoded to, or why it was not.
+fn push_decoded(line: &mut String, name: &str, field: &Field<'_>) {
+    let Some(text) = field.converted_text() else { return };
+    if let Some(problem) = &field.problem {
+        *line += &format!(",\"{name}_error\":{}", json!(problem));
+        return;
+    }
+    if let Some(schema) = &field.schema {
+        *line += &format!(",\"{name}_schema\":{}", json!(schema));
+    }
+    *line += &match field.content {
+        Content::Json(_) | Content::Integer(_) => format!(",\"{name}_decoded\":{text}"),
+        Content::Text(_) | Content::Hex => format!(",\"{name}_decoded\":{}", json!(text)),
+    };
 }
 
 /// Returns whether a record's bytes and headers fit into a line of `bytes_max`, even if every byte
@@ -68,10 +85,12 @@ pub fn fits_json_line(record: &KeyedRecord, bytes_max: usize) -> bool {
 }
 
 fn put_bytes(fields: &mut Map<String, Value>, name: &str, bytes: Option<&Bytes>) {
-    let (name, value) = match bytes.map(|bytes| (bytes, str::from_utf8(bytes))) {
-        None => (name.to_owned(), Value::Null),
-        Some((_, Ok(text))) => (name.to_owned(), json!(text)),
-        Some((bytes, Err(_))) => (format!("{name}_base64"), json!(BASE64_STANDARD.encode(bytes))),
+    let Some(bytes) = bytes else {
+        fields.insert(name.to_owned(), Value::Null);
+        return;
     };
-    fields.insert(name, value);
+    match str::from_utf8(bytes) {
+        Ok(text) => fields.insert(name.to_owned(), json!(text)),
+        Err(_) => fields.insert(format!("{name}_base64"), json!(BASE64_STANDARD.encode(bytes))),
+    };
 }

@@ -114,7 +114,8 @@ impl Registry<'_> {
         subject: &str,
         with_json_references: bool,
     ) -> Result<(RegisteredSchema, References), FetchError> {
-        let (mut budget, mut references) = (FetchBudget::new(), References::new());
+        let mut budget = FetchBudget::new();
+        let mut references = References::new();
         let in_context = format!("{}?subject={}", id.path(), encode_subject(subject));
         let mut root: RegisteredSchema = match self.get(&in_context, &mut budget) {
             // Some registries find an id only under a subject that has it.
@@ -155,7 +156,7 @@ impl Registry<'_> {
         let prefix = encode_subject(&format!(":*:{topic}-"));
         let path = format!("/subjects?deleted=true&subjectPrefix={prefix}");
         match self.get::<Vec<String>>(&path, &mut FetchBudget::new()) {
-            Ok(subjects) => Ok(subjects.into_iter().find(|it| is_related(it, usual))),
+            Ok(subjects) => Ok(subjects.into_iter().find(|subject| is_related(subject, usual))),
             Err(error @ FetchError::Unavailable(_)) => Err(error),
             // Not every registry lets every user list subjects.
             Err(_) => Ok(None),
@@ -175,7 +176,8 @@ impl Registry<'_> {
                 _ => subject.clone(),
             };
             let key = (subject.clone(), *version);
-            if budget.requested.contains(&key) || found.iter().any(|it| it.0 == *name) {
+            let is_found = found.iter().any(|(known, _)| known == name);
+            if is_found || budget.requested.contains(&key) {
                 continue;
             }
             if budget.requested.len() == REFERENCES_MAX {
@@ -199,21 +201,39 @@ impl Registry<'_> {
         path: &str,
         budget: &mut FetchBudget,
     ) -> Result<T, FetchError> {
-        let (name, is_built_in, response) = match &self.0 {
+        let (status, body) =
+            self.send(path, budget).map_err(|error| self.explain_failure(error))?;
+        if status != 200 {
+            return Err(self.explain_status(status, &body, path));
+        }
+        budget.bytes = budget.bytes.saturating_sub(body.len() as u64);
+        serde_json::from_slice(&body).map_err(|_| {
+            let advice = "the body is not a schema; check the URL";
+            FetchError::Refused(format!("{} responds with {status}: {advice}", self.name()))
+        })
+    }
+
+    /// Returns the status and the body of the response.
+    fn send(&self, path: &str, budget: &FetchBudget) -> Result<(u16, Vec<u8>), SendError> {
+        match &self.0 {
             Source::Http(client) => {
                 let time_left = budget.deadline.saturating_duration_since(Instant::now());
-                let response = client.send(("GET", path), None, time_left, budget.bytes);
-                (format!("the registry at {}", client.url), client.is_built_in, response)
+                client.send(("GET", path), None, time_left, budget.bytes)
             }
             Source::Parent(get) => {
-                let response = get(path).map_err(|why| SendError::Unreachable(why.to_string()));
-                let fits = |it: &(u16, Vec<u8>)| it.1.len() as u64 <= budget.bytes;
-                let response =
-                    response.and_then(|it| Some(it).filter(fits).ok_or(SendError::TooLarge));
-                ("the registry".to_owned(), true, response)
+                let (status, body) =
+                    get(path).map_err(|why| SendError::Unreachable(why.to_string()))?;
+                if body.len() as u64 > budget.bytes {
+                    return Err(SendError::TooLarge);
+                }
+                Ok((status, body))
             }
-        };
-        let (status, body) = response.map_err(|error| match error {
+        }
+    }
+
+    fn explain_failure(&self, error: SendError) -> FetchError {
+        let name = self.name();
+        match error {
             SendError::TooLarge => FetchError::Rejected(format!(
                 "the schema is larger than {} MiB with its references",
                 FETCHED_BYTES_MAX >> 20
@@ -225,32 +245,45 @@ impl Registry<'_> {
             SendError::Unreachable(why) => {
                 FetchError::Unavailable(format!("cannot reach {name}: {why}"))
             }
-        })?;
-        let error = (status != 200).then(|| serde_json::from_slice::<Value>(&body).ok());
-        let error = error.flatten().unwrap_or_default();
-        // Tidelog's registry says what to do.
-        let message = error["message"].as_str().filter(|_| is_built_in && status != 404);
-        let refusal = |advice: String| {
-            format!("{name} responds with {status}: {}", message.unwrap_or(&advice))
+        }
+    }
+
+    fn explain_status(&self, status: u16, body: &[u8], target: &str) -> FetchError {
+        let error: Value = serde_json::from_slice(body).unwrap_or_default();
+        let refusal = |advice: &str| {
+            let advice = match error["message"].as_str() {
+                // Tidelog's registry says what to do.
+                Some(message) if self.is_built_in() && status != 404 => message,
+                _ => advice,
+            };
+            format!("{} responds with {status}: {advice}", self.name())
         };
-        let path = path.split('?').next().unwrap_or_default();
+        let path = target.split('?').next().unwrap_or_default();
         match (status, error["error_code"].as_u64()) {
-            (200, _) => {}
-            (401, _) => return Err(FetchError::Unavailable(refusal(format!("check {LOGIN_KEY}")))),
-            (403, _) => return Err(FetchError::Refused(refusal(format!("permit reading {path}")))),
+            (401, _) => FetchError::Unavailable(refusal(&format!("check {LOGIN_KEY}"))),
+            (403, _) => FetchError::Refused(refusal(&format!("permit reading {path}"))),
             (404, Some(NO_SUBJECT | NO_VERSION | NO_SCHEMA)) => {
-                return Err(FetchError::Missing(refusal(format!("it has no {path}"))));
+                FetchError::Missing(refusal(&format!("it has no {path}")))
             }
             (404, _) => {
-                let advice = format!("it doesn't serve {path}; check the URL");
-                return Err(FetchError::Refused(refusal(advice)));
+                FetchError::Refused(refusal(&format!("it doesn't serve {path}; check the URL")))
             }
-            _ => return Err(FetchError::Refused(refusal("check its URL and its log".to_owned()))),
+            _ => FetchError::Refused(refusal("check its URL and its log")),
         }
-        budget.bytes = budget.bytes.saturating_sub(body.len() as u64);
-        serde_json::from_slice(&body).map_err(|_| {
-            FetchError::Refused(refusal("the body is not a schema; check the URL".to_owned()))
-        })
+    }
+
+    fn name(&self) -> String {
+        match &self.0 {
+            Source::Http(client) => format!("the registry at {}", client.url),
+            Source::Parent(_) => "the registry".to_owned(),
+        }
+    }
+
+    fn is_built_in(&self) -> bool {
+        match &self.0 {
+            Source::Http(client) => client.is_built_in,
+            Source::Parent(_) => true,
+        }
     }
 }
 
@@ -262,7 +295,8 @@ fn version_path(subject: &str, version: &str) -> String {
 fn is_related(subject: &str, usual: &str) -> bool {
     let subject = &subject[context_of(subject).len()..];
     let record = usual.strip_suffix("value").and_then(|prefix| subject.strip_prefix(prefix));
-    let is_full_name = |it: &str| it.contains('.') && !it.contains('-') && !it.ends_with(".proto");
+    let is_full_name =
+        |name: &str| name.contains('.') && !name.contains('-') && !name.ends_with(".proto");
     subject == usual || record.is_some_and(is_full_name)
 }
 

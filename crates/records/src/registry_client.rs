@@ -67,6 +67,15 @@ struct FileSettings {
     tls: TlsSettings,
 }
 
+/// A registry's URL, taken apart.
+struct ParsedUrl {
+    without_login: String,
+    /// The user and the password, still percent-encoded. It may be empty.
+    login: Secret,
+    has_tls: bool,
+    is_loopback: bool,
+}
+
 /// Why a request has no response.
 #[derive(Debug)]
 pub enum SendError {
@@ -92,10 +101,10 @@ impl RegistrySettings {
     pub(crate) fn referenced_variables(&self) -> Vec<(OsString, OsString)> {
         let text = self.file.as_deref().and_then(|path| text_file::read(path).ok());
         let (mut entries, _) = properties::read(&text.unwrap_or_default());
-        entries.retain(|it| {
+        entries.retain(|entry| {
             self.is_built_in
-                || [LOGIN_KEY, TOKEN_KEY].contains(&it.key.as_str())
-                || it.key.starts_with(PREFIX)
+                || [LOGIN_KEY, TOKEN_KEY].contains(&entry.key.as_str())
+                || entry.key.starts_with(PREFIX)
         });
         let referenced = env::vars_os().filter(|(name, _)| {
             let end = format!(":{}}}", name.display());
@@ -119,52 +128,35 @@ impl RegistryClient {
         settings: &RegistrySettings,
         variables: Vec<(OsString, OsString)>,
     ) -> Result<RegistryClient, String> {
-        let text = settings.url.expose().trim();
-        if has_misplaced_login(text) {
-            return Err(MISPLACED_LOGIN.to_owned());
-        }
-        let uri: Uri = text.parse().map_err(|_| EXPECTED_URL)?;
-        let (Some(scheme @ ("http" | "https")), Some(authority), None) =
-            (uri.scheme_str(), uri.authority().map(|it| it.as_str()), uri.query())
-        else {
-            return Err(EXPECTED_URL.to_owned());
-        };
-        let (in_url, address) = authority.rsplit_once('@').unwrap_or(("", authority));
-        let url = format!("{scheme}://{address}{}", uri.path().trim_end_matches('/'));
-        if address.is_empty() || url.contains(',') {
-            return Err(EXPECTED_URL.to_owned());
-        }
-        let (is_built_in, has_tls) = (settings.is_built_in, scheme == "https");
-        let in_file = |path: &Path, why| format!("{}: {why}", path.display());
-        let mut file = FileSettings::default();
+        let url = ParsedUrl::parse(settings.url.expose().trim())?;
+        // The file has either the settings for brokers or those for another registry.
         let mut brokers = ClientSecurity::default();
-        match &settings.file {
-            Some(path) if is_built_in => {
-                let parsed =
-                    read_text(path).and_then(|it| ClientSecurity::parse_with(&it, variables));
-                brokers = parsed.map_err(|why| in_file(path, why))?
+        let mut file = FileSettings::default();
+        if let Some(path) = &settings.file {
+            let in_file = |why: String| format!("{}: {why}", path.display());
+            let text = read_text(path).map_err(in_file)?;
+            if settings.is_built_in {
+                brokers = ClientSecurity::parse_with(&text, variables).map_err(in_file)?;
+            } else {
+                file = parse_file(&text, variables).map_err(in_file)?;
             }
-            Some(path) => file = read_file(path, variables).map_err(|why| in_file(path, why))?,
-            None => {}
         }
-        let ClientSecurity { tls, sasl, .. } = brokers;
-        let login = match in_url {
-            "" => file.login.expose().as_bytes().to_vec(),
-            _ => percent_decode_str(in_url).collect(),
+        let tls = match brokers.tls {
+            _ if !url.has_tls => None,
+            Some(of_brokers) => Some(of_brokers),
+            None => {
+                let of_file = tls::client_config(&file.tls);
+                Some(of_file.map_err(|error| format!("the {PREFIX}ssl.* settings: {error}"))?)
+            }
         };
-        let bearer = file.token.map(|token| Secret::new(format!("Bearer {}", token.expose())));
-        let basic = || Secret::new(format!("Basic {}", BASE64_STANDARD.encode(&login)));
-        let tls = has_tls.then(|| tls.map_or_else(|| tls::client_config(&file.tls), Ok));
-        let tls =
-            tls.transpose().map_err(|error| format!("the {PREFIX}ssl.* settings: {error}"))?;
-        let is_private = has_tls || is_loopback(uri.host().unwrap_or_default());
+        let is_private = url.has_tls || url.is_loopback;
         Ok(RegistryClient {
             // Each request has its own timeout.
             agent: tls::http_agent(tls, Duration::ZERO),
-            url,
-            is_built_in,
-            authorization: (!login.is_empty()).then(basic).or(bearer),
-            sasl: sasl.filter(|_| is_private),
+            authorization: authorization(&url, &file),
+            url: url.without_login,
+            is_built_in: settings.is_built_in,
+            sasl: if is_private { brokers.sasl } else { None },
         })
     }
 
@@ -180,9 +172,11 @@ impl RegistryClient {
         bytes_max: u64,
     ) -> Result<(u16, Vec<u8>), SendError> {
         let mut request = Request::builder().method(method).uri(format!("{}{path}", self.url));
-        let login = self.sasl.as_ref().map(|sasl| sasl.http_authorization()).transpose();
-        let login = login.map_err(|why| SendError::Unreachable(why.to_string()))?;
-        if let Some(authorization) = login.as_ref().or(self.authorization.as_ref()) {
+        if let Some(sasl) = &self.sasl {
+            let login =
+                sasl.http_authorization().map_err(|why| SendError::Unreachable(why.to_string()))?;
+            request = request.header("authorization", login.expose());
+        } else if let Some(authorization) = &self.authorization {
             request = request.header("authorization", authorization.expose());
         }
         let mut response = match json {
@@ -206,6 +200,32 @@ impl RegistryClient {
     }
 }
 
+impl ParsedUrl {
+    fn parse(text: &str) -> Result<ParsedUrl, &'static str> {
+        if has_misplaced_login(text) {
+            return Err(MISPLACED_LOGIN);
+        }
+        let uri: Uri = text.parse().map_err(|_| EXPECTED_URL)?;
+        let scheme = uri.scheme_str().ok_or(EXPECTED_URL)?;
+        let authority = uri.authority().ok_or(EXPECTED_URL)?.as_str();
+        if !matches!(scheme, "http" | "https") || uri.query().is_some() {
+            return Err(EXPECTED_URL);
+        }
+        let (login, address) = authority.rsplit_once('@').unwrap_or(("", authority));
+        let without_login = format!("{scheme}://{address}{}", uri.path().trim_end_matches('/'));
+        // Confluent's clients take a list of URLs.
+        if address.is_empty() || without_login.contains(',') {
+            return Err(EXPECTED_URL);
+        }
+        Ok(ParsedUrl {
+            without_login,
+            login: Secret::new(login),
+            has_tls: scheme == "https",
+            is_loopback: is_loopback(uri.host().unwrap_or_default()),
+        })
+    }
+}
+
 impl From<ureq::Error> for SendError {
     fn from(error: ureq::Error) -> SendError {
         match &error {
@@ -225,6 +245,19 @@ pub fn encode_subject(subject: &str) -> String {
     utf8_percent_encode(subject, ENCODED).to_string()
 }
 
+/// Returns the header for the first that is given: the URL's login, the file's login, its token.
+fn authorization(url: &ParsedUrl, file: &FileSettings) -> Option<Secret> {
+    let login = match url.login.expose() {
+        "" => file.login.expose().as_bytes().to_vec(),
+        encoded => percent_decode_str(encoded).collect(),
+    };
+    if !login.is_empty() {
+        return Some(Secret::new(format!("Basic {}", BASE64_STANDARD.encode(&login))));
+    }
+    let token = file.token.as_ref()?;
+    Some(Secret::new(format!("Bearer {}", token.expose())))
+}
+
 fn is_loopback(host: &str) -> bool {
     let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
     host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
@@ -232,22 +265,22 @@ fn is_loopback(host: &str) -> bool {
 
 /// Says why a request has got no response.
 fn explain(error: &ureq::Error) -> String {
-    let cause = if let ureq::Error::Io(cause) = error { Some(cause) } else { None };
-    let of_tls = cause.and_then(|it| it.get_ref()?.downcast_ref()).map(tls::remedy);
-    if let Some(remedy) = of_tls {
-        let remedy = remedy.unwrap_or("check that the port has TLS");
-        return format!("TLS has failed; {remedy}. Use the {PREFIX}ssl.* settings");
+    if let ureq::Error::Io(cause) = error {
+        if let Some(tls_error) = cause.get_ref().and_then(|inner| inner.downcast_ref()) {
+            let remedy = tls::remedy(tls_error).unwrap_or("check that the port has TLS");
+            return format!("TLS has failed; {remedy}. Use the {PREFIX}ssl.* settings");
+        }
+        if cause.kind() == io::ErrorKind::ConnectionRefused {
+            return "nothing listens on that port".to_owned();
+        }
     }
-    match (error, cause.map(io::Error::kind)) {
-        (_, Some(io::ErrorKind::ConnectionRefused)) => "nothing listens on that port".to_owned(),
-        // The resolver's errors have no kind.
-        _ if matches!(error, ureq::Error::HostNotFound) || error.to_string().contains("lookup") => {
-            "its host name is unknown".to_owned()
-        }
-        (ureq::Error::Protocol(_), _) => {
-            "its response is not HTTP; check the scheme and the port".to_owned()
-        }
-        _ => "the connection has failed; check the scheme, the host and the port".to_owned(),
+    // The resolver's errors have no kind.
+    if matches!(error, ureq::Error::HostNotFound) || error.to_string().contains("lookup") {
+        "its host name is unknown".to_owned()
+    } else if matches!(error, ureq::Error::Protocol(_)) {
+        "its response is not HTTP; check the scheme and the port".to_owned()
+    } else {
+        "the connection has failed; check the scheme, the host and the port".to_owned()
     }
 }
 
@@ -262,9 +295,8 @@ fn has_misplaced_login(url: &str) -> bool {
 }
 
 /// Reads the login and the TLS settings, by the keys of Confluent's clients. Ignores other keys.
-fn read_file(path: &Path, variables: Vec<(OsString, OsString)>) -> Result<FileSettings, String> {
-    let text = read_text(path)?;
-    let (entries, errors) = properties::read(&text);
+fn parse_file(text: &str, variables: Vec<(OsString, OsString)>) -> Result<FileSettings, String> {
+    let (entries, errors) = properties::read(text);
     if let Some(error) = errors.first() {
         return Err(format!("line {}: {}", error.line, error.what));
     }
@@ -276,12 +308,14 @@ fn read_file(path: &Path, variables: Vec<(OsString, OsString)>) -> Result<FileSe
             Ok(resolved) => Ok(resolved.unwrap_or_else(|| value.to_owned())),
             Err(error) => Err(format!("{key}: {error}")),
         };
-        let short = key.strip_prefix(PREFIX);
-        if short.unwrap_or(key) == LOGIN_KEY {
+        let short = key.strip_prefix(PREFIX).unwrap_or(key);
+        if short == LOGIN_KEY {
             file.login = Secret::new(resolved()?);
-        } else if short.unwrap_or(key) == TOKEN_KEY {
-            file.token = Some(resolved()?).filter(|it| !it.is_empty()).map(Secret::new);
-        } else if let Some(short) = short.filter(|it| it.starts_with("ssl.")) {
+        } else if short == TOKEN_KEY {
+            let token = resolved()?;
+            file.token = if token.is_empty() { None } else { Some(Secret::new(token)) };
+        } else if key.starts_with(PREFIX) && short.starts_with("ssl.") {
+            // Without the prefix, the key would be for brokers.
             file.tls.set(short, &resolved()?).map_err(|error| format!("{key}: {error}"))?;
         }
     }

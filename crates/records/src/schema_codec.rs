@@ -185,7 +185,7 @@ impl SchemaCodec {
         id: SchemaId,
     ) -> Result<(String, Vec<(String, String)>), String> {
         let texts = self.texts(part.subject(topic), id).await?;
-        let texts = texts.and_then(|it| serde_json::from_slice(&it.body).ok());
+        let texts = texts.and_then(|output| serde_json::from_slice(&output.body).ok());
         texts.ok_or_else(|| "the schema decoder process returned no schema".to_owned())
     }
 
@@ -202,8 +202,9 @@ impl SchemaCodec {
     pub(crate) async fn converse<'a>(&'a self, queue: &'a [&'a Job]) -> Conversation<'a> {
         let mut shared = self.shared.lock().await;
         if let Some(user) = self.local.as_ref().map(|local| local.user()) {
-            let is_cached =
-                |it: &SessionUser| it.user == user && it.since.elapsed() < SESSION_TIME_MAX;
+            let is_cached = |cached: &SessionUser| {
+                cached.user == user && cached.since.elapsed() < SESSION_TIME_MAX
+            };
             if !shared.cached_for.as_ref().is_some_and(is_cached) {
                 shared.session = shared.session.wrapping_add(1);
                 shared.cached_for = Some(SessionUser { user, since: Instant::now() });
@@ -247,12 +248,18 @@ impl Conversation<'_> {
         }
         if !self.has_failed {
             let queue = self.queue;
+            // A busy child has this job already.
             let unsent = if self.busy.is_some() { 0 } else { self.request_length() };
             match self.exchange(&queue[..unsent]).await {
                 Ok(reply) => return reply,
                 Err(_) => self.has_failed = true,
             }
         }
+        self.run_alone(job).await
+    }
+
+    /// Loads the job's schema before it runs the job, to find out which of the two ends a child.
+    async fn run_alone(&mut self, job: &Job) -> Reply {
         let load = Job { action: Action::Load, content: Bytes::new(), ..job.clone() };
         // A child that didn't start says nothing about the schema.
         if job.id.is_some()
@@ -299,8 +306,11 @@ impl Conversation<'_> {
         let exchange = process.exchange(self.shared.session, jobs, self.codec.local.as_deref());
         match timeout(FIELD_TIME_MAX, exchange).await {
             Ok(Ok(reply)) => {
-                let place = if process.owed == 0 { &mut self.shared.idle } else { &mut self.busy };
-                *place = Some(process);
+                if process.owed == 0 {
+                    self.shared.idle = Some(process);
+                } else {
+                    self.busy = Some(process);
+                }
                 Ok(reply)
             }
             Ok(Err(_)) => Err(ChildError::Ended(format!(
@@ -346,10 +356,12 @@ impl DecoderProcess {
                 self.owed -= 1;
                 return Ok(reply_of(tag, &name, body));
             }
+            // The child needs a schema from this process before it can reply.
             let local = local.ok_or(io::ErrorKind::InvalidData)?;
             let (status, body) = local.get(&String::from_utf8_lossy(&name)).await;
-            let numbers = [status.into(), body.len() as u32].map(u32::to_be_bytes);
-            child.socket.write_all(&[numbers.as_flattened(), body.as_bytes()].concat()).await?;
+            let status = u32::from(status).to_be_bytes();
+            let length = (body.len() as u32).to_be_bytes();
+            child.socket.write_all(&[&status, &length, body.as_bytes()].concat()).await?;
         }
     }
 }

@@ -60,7 +60,8 @@ impl RecordSample {
         if let Some(id) = decoded {
             return Ok(Some(SchemaEvidence::Decoded(id)));
         }
-        if let Some(codec) = codec.filter(|_| !has_plain)
+        if let Some(codec) = codec
+            && !has_plain
             && let Some(subject) = codec.related_subject(topic, part).await?
         {
             return Ok(Some(SchemaEvidence::Subject(subject)));
@@ -91,10 +92,10 @@ impl SchemaEvidence {
             Self::Decoded(id) | Self::Undecoded(id) => {
                 format!("a recent {} of {topic} has {id}", part.name())
             }
-            Self::Subject(it) if **it == *part.subject(topic) => {
-                format!("the subject {it} is soft-deleted")
+            Self::Subject(subject) if **subject == *part.subject(topic) => {
+                format!("the subject {subject} is soft-deleted")
             }
-            Self::Subject(it) => format!("the registry has the subject {it}"),
+            Self::Subject(subject) => format!("the registry has the subject {subject}"),
         }
     }
 
@@ -104,7 +105,9 @@ impl SchemaEvidence {
         match self {
             Self::Decoded(SchemaId::Number(id)) => format!("{id}, another id or a subject"),
             Self::Decoded(_) | Self::Undecoded(_) => "a schema's id or subject".to_owned(),
-            Self::Subject(it) => format!("an id of {it}, which `tidelog schema describe` lists"),
+            Self::Subject(subject) => {
+                format!("an id of {subject}, which `tidelog schema describe` lists")
+            }
         }
     }
 }

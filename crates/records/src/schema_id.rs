@@ -47,21 +47,33 @@ impl RecordPart {
     /// Returns `key` or `value`.
     #[must_use]
     pub fn name(self) -> &'static str {
-        ["key", "value"][self as usize]
+        match self {
+            RecordPart::Key => "key",
+            RecordPart::Value => "value",
+        }
     }
 
     /// Returns the name of the header that may have this part's schema id.
     #[must_use]
     pub fn header(self) -> &'static str {
-        ["__key_schema_id", "__value_schema_id"][self as usize]
+        match self {
+            RecordPart::Key => "__key_schema_id",
+            RecordPart::Value => "__value_schema_id",
+        }
     }
 
     /// Returns the schema id that a new key or value has already.
     #[must_use]
     pub fn id_in(self, bytes: &[u8], headers: &[(String, Option<Vec<u8>>)]) -> Option<SchemaId> {
-        let mut named = headers.iter().rev().filter(|it| it.0 == self.header());
-        let in_header = named.find_map(|it| SchemaId::split(it.1.as_ref()?));
-        in_header.or_else(|| SchemaId::of_prefix(bytes)).map(|(id, _)| id)
+        for (name, value) in headers.iter().rev() {
+            if name == self.header()
+                && let Some(value) = value
+                && let Some((id, _)) = SchemaId::split(value)
+            {
+                return Some(id);
+            }
+        }
+        SchemaId::of_prefix(bytes).map(|(id, _)| id)
     }
 
     /// Returns the subject that serializers use by default.
@@ -113,23 +125,30 @@ impl SchemaId {
 impl Framed {
     /// Returns the record's key and value, if they have a schema id. A header takes precedence.
     pub fn of(record: &KeyedRecord) -> [Option<Framed>; 2] {
-        let mut headers = [None, None];
+        let mut key_header = None;
+        let mut value_header = None;
+        // The last header of a name counts.
         for (name, value) in record.headers.iter() {
-            if let Some(part) = RecordPart::BOTH.iter().find(|it| name == it.header()) {
-                headers[*part as usize] = value;
+            if name == RecordPart::Key.header() {
+                key_header = value;
+            } else if name == RecordPart::Value.header() {
+                value_header = value;
             }
         }
-        [(&record.key, &headers[0]), (&record.value, &headers[1])].map(|(bytes, header)| {
-            let bytes = bytes.as_ref()?;
-            let Some(header) = header else {
-                let (id, content) = SchemaId::of_prefix(bytes)?;
-                let may_be_long = bytes.len() == size_of::<i64>();
-                return Some(Framed { id, content: bytes.slice_ref(content), may_be_long });
-            };
-            // Protobuf's message indexes follow the id.
-            let (id, indexes) = SchemaId::split(header)?;
-            Some(Framed { id, content: [indexes, bytes].concat().into(), may_be_long: false })
-        })
+        let key = record.key.as_ref().and_then(|bytes| Framed::of_part(bytes, key_header));
+        let value = record.value.as_ref().and_then(|bytes| Framed::of_part(bytes, value_header));
+        [key, value]
+    }
+
+    fn of_part(bytes: &Bytes, header: Option<Bytes>) -> Option<Framed> {
+        let Some(header) = header else {
+            let (id, content) = SchemaId::of_prefix(bytes)?;
+            let may_be_long = bytes.len() == size_of::<i64>();
+            return Some(Framed { id, content: bytes.slice_ref(content), may_be_long });
+        };
+        // Protobuf's message indexes follow the id.
+        let (id, indexes) = SchemaId::split(&header)?;
+        Some(Framed { id, content: [indexes, bytes].concat().into(), may_be_long: false })
     }
 }
 

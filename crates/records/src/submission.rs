@@ -26,11 +26,10 @@ pub const REGISTRY_MODES: [&str; 4] = ["READWRITE", "READONLY", "READONLY_OVERRI
 /// # Errors
 /// If the text has another form.
 pub fn parse_reference(text: &str) -> Result<Value, String> {
-    let parts = text
-        .rsplit_once(':')
-        .and_then(|(rest, version)| Some((rest.split_once('=')?, version.parse::<i32>().ok()?)));
-    let ((name, subject), version) =
-        parts.ok_or("expected NAME=SUBJECT:VERSION, such as money.proto=money:1")?;
+    let expected = "expected NAME=SUBJECT:VERSION, such as money.proto=money:1";
+    let (rest, version) = text.rsplit_once(':').ok_or(expected)?;
+    let (name, subject) = rest.split_once('=').ok_or(expected)?;
+    let version: i32 = version.parse().map_err(|_| expected)?;
     Ok(json!({ "name": name, "subject": subject, "version": version }))
 }
 
@@ -40,7 +39,10 @@ impl SchemaCodec {
     pub async fn warning_for(&self, subject: &str, body: &Value) -> Option<String> {
         if body["schemaType"] != "PROTOBUF" {
             // A registry removes comments from JSON, so the decoder would get another text.
-            canonical(body["schema"].as_str()?.as_bytes()).ok()?;
+            let text = body["schema"].as_str()?;
+            if canonical(text.as_bytes()).is_err() {
+                return None;
+            }
         }
         let subject = subject.into();
         let content = body.to_string().into();

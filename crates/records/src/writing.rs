@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     SchemaCodec,
-    job::{Action, Job, Output, SCHEMA_TYPES},
+    job::{Action, Job, Output, SchemaType},
     schema_id::{RecordPart, SchemaId},
 };
 
@@ -34,8 +34,14 @@ pub enum SchemaChoice {
 pub struct WriterSchema {
     subject: Arc<str>,
     id: SchemaId,
-    /// Its type and version, unless the user has chosen it by its id.
-    registered: Option<(&'static str, String)>,
+    /// `None` if the user has chosen the schema by its id.
+    registered: Option<RegisteredVersion>,
+}
+
+#[derive(Debug, Clone)]
+struct RegisteredVersion {
+    schema_type: SchemaType,
+    version: String,
 }
 
 impl SchemaChoice {
@@ -54,7 +60,11 @@ impl SchemaChoice {
         bytes: &[u8],
         headers: &[(String, Option<Vec<u8>>)],
     ) -> bool {
-        self.is_explicit() || *self == SchemaChoice::Auto && part.id_in(bytes, headers).is_none()
+        match self {
+            SchemaChoice::None => false,
+            SchemaChoice::Auto => part.id_in(bytes, headers).is_none(),
+            SchemaChoice::Latest | SchemaChoice::Id(_) | SchemaChoice::Version(..) => true,
+        }
     }
 }
 
@@ -63,18 +73,29 @@ impl FromStr for SchemaChoice {
 
     fn from_str(text: &str) -> Result<SchemaChoice, String> {
         let is_number = |text: &str| text.parse::<i64>().is_ok();
-        let positive = |text: &str| text.parse().ok().filter(|it: &i32| *it > 0).ok_or(EXPECTED);
-        // A subject in a context has colons too.
-        let split = text.rsplit_once(':').filter(|it| it.1 == LATEST || is_number(it.1));
-        Ok(match (text, split.unwrap_or((text, LATEST))) {
-            ("auto", _) => SchemaChoice::Auto,
-            ("none", _) => SchemaChoice::None,
-            (LATEST, _) => SchemaChoice::Latest,
-            _ if is_number(text) => SchemaChoice::Id(positive(text)?),
-            (_, ("", _)) => return Err(EXPECTED.to_owned()),
-            (_, (subject, LATEST)) => SchemaChoice::Version(subject.into(), LATEST.into()),
-            (_, (subject, it)) => SchemaChoice::Version(subject.into(), positive(it)?.to_string()),
-        })
+        let positive = |text: &str| match text.parse::<i32>() {
+            Ok(number @ 1..) => Ok(number),
+            _ => Err(EXPECTED),
+        };
+        match text {
+            "auto" => return Ok(SchemaChoice::Auto),
+            "none" => return Ok(SchemaChoice::None),
+            LATEST => return Ok(SchemaChoice::Latest),
+            _ if is_number(text) => return Ok(SchemaChoice::Id(positive(text)?)),
+            _ => {}
+        }
+        let (subject, version) = match text.rsplit_once(':') {
+            Some((subject, LATEST)) => (subject, LATEST.to_owned()),
+            Some((subject, number)) if is_number(number) => {
+                (subject, positive(number)?.to_string())
+            }
+            // A subject in a context has colons too.
+            _ => (text, LATEST.to_owned()),
+        };
+        if subject.is_empty() {
+            return Err(EXPECTED.to_owned());
+        }
+        Ok(SchemaChoice::Version(subject.to_owned(), version))
     }
 }
 
@@ -93,7 +114,8 @@ impl SchemaCodec {
         let (subject, version) = match choice {
             SchemaChoice::None => return Ok(None),
             SchemaChoice::Id(id) => {
-                let (subject, id) = (part.subject(topic), SchemaId::Number(*id));
+                let subject = part.subject(topic);
+                let id = SchemaId::Number(*id);
                 return Ok(Some(WriterSchema { subject, id, registered: None }));
             }
             SchemaChoice::Auto | SchemaChoice::Latest => (part.subject(topic), LATEST),
@@ -117,7 +139,8 @@ impl SchemaCodec {
                 )
             })?;
         }
-        let registered = Some((SCHEMA_TYPES[found.schema_type], found.name));
+        let registered =
+            Some(RegisteredVersion { schema_type: found.schema_type, version: found.name });
         Ok(Some(WriterSchema { subject, id, registered }))
     }
 
@@ -134,7 +157,8 @@ impl SchemaCodec {
         id: SchemaId,
     ) -> Result<bool, String> {
         let Ok(meant) = self.texts(part.subject(source), id).await else { return Ok(false) };
-        self.require_meaning(topic, part, id, meant).await.map(|()| true)
+        self.require_meaning(topic, part, id, meant).await?;
+        Ok(true)
     }
 
     /// A record has only the id, which readers look up under the topic's subject.
@@ -183,7 +207,9 @@ impl fmt::Display for WriterSchema {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let WriterSchema { subject, id, registered } = self;
         match registered {
-            Some((kind, version)) => write!(f, "{id} ({kind}, version {version} of {subject})"),
+            Some(RegisteredVersion { schema_type, version }) => {
+                write!(f, "{id} ({}, version {version} of {subject})", schema_type.name())
+            }
             None => id.fmt(f),
         }
     }

@@ -28,9 +28,8 @@ const OUTAGE_TIME: Duration = Duration::from_secs(10);
 /// The schemas that were used last.
 pub(crate) struct SchemaCache {
     entries: LruCache<SchemaKey, CacheEntry>,
-    subjects: LruCache<String, (Instant, Option<bool>)>,
-    /// When the registry was last unavailable, and why.
-    outage: Option<(Instant, String)>,
+    subjects: LruCache<String, SubjectEntry>,
+    last_outage: Option<Outage>,
     /// The number of fetches so far.
     pub fetches: u64,
 }
@@ -49,10 +48,33 @@ struct CacheEntry {
     bytes: usize,
 }
 
+struct SubjectEntry {
+    existence: Existence,
+    fetched: Instant,
+}
+
+/// What the registry says about a subject.
+#[derive(Clone, Copy)]
+pub(super) enum Existence {
+    Exists,
+    Missing,
+    /// The registry refuses to say.
+    Unknown,
+}
+
+struct Outage {
+    noticed: Instant,
+    reason: String,
+}
+
 impl SchemaCache {
     pub fn new() -> SchemaCache {
-        let (entries, subjects) = (LruCache::new(ENTRIES_MAX), LruCache::new(ENTRIES_MAX));
-        SchemaCache { entries, subjects, outage: None, fetches: 0 }
+        SchemaCache {
+            entries: LruCache::new(ENTRIES_MAX),
+            subjects: LruCache::new(ENTRIES_MAX),
+            last_outage: None,
+            fetches: 0,
+        }
     }
 
     pub(super) fn schema(
@@ -61,20 +83,23 @@ impl SchemaCache {
         now: Instant,
         fetch: impl FnOnce() -> Result<(RegisteredSchema, References), FetchError>,
     ) -> Result<&Schema, FetchError> {
-        let is_valid = |it: &CacheEntry| it.schema.is_ok() || now < it.fetched + MISS_TIME;
+        let is_valid = |entry: &CacheEntry| entry.schema.is_ok() || now < entry.fetched + MISS_TIME;
         if !self.entries.get(&key).is_some_and(is_valid) {
             let (schema, bytes) = match self.request(now, fetch) {
                 Ok((root, references)) => {
-                    let texts = references.iter().map(|it| it.1.len()).sum::<usize>();
+                    let texts = references.iter().map(|(_, text)| text.len()).sum::<usize>();
                     let bytes = SCHEMA_OVERHEAD_BYTES + root.schema.len() + texts;
                     let compiled = Schema::compile(root, references, key.is_for_writing);
                     (compiled.map_err(FetchError::Rejected), bytes)
                 }
+                // An outage says nothing about this schema.
                 Err(error @ FetchError::Unavailable(_)) => return Err(error),
                 Err(error) => (Err(error), 0),
             };
             self.entries.put(key.clone(), CacheEntry { schema, fetched: now, bytes });
-            while self.entries.iter().map(|(_, it)| it.bytes).sum::<usize>() > CACHED_BYTES_MAX {
+            while self.entries.iter().map(|(_, entry)| entry.bytes).sum::<usize>()
+                > CACHED_BYTES_MAX
+            {
                 self.entries.pop_lru();
             }
         }
@@ -82,22 +107,26 @@ impl SchemaCache {
         entry.schema.as_ref().map_err(FetchError::clone)
     }
 
-    /// Returns whether a subject exists, or `None` if the registry refuses to say.
-    pub(super) fn has_subject(
+    /// `fetch` returns whether the subject exists.
+    pub(super) fn subject(
         &mut self,
         subject: &str,
         now: Instant,
         fetch: impl FnOnce() -> Result<bool, FetchError>,
-    ) -> Result<Option<bool>, FetchError> {
-        if let Some((_, exists)) = self.subjects.get(subject).filter(|it| now < it.0 + MISS_TIME) {
-            return Ok(*exists);
+    ) -> Result<Existence, FetchError> {
+        if let Some(entry) = self.subjects.get(subject)
+            && now < entry.fetched + MISS_TIME
+        {
+            return Ok(entry.existence);
         }
-        let exists = match self.request(now, fetch) {
+        let existence = match self.request(now, fetch) {
+            Ok(true) => Existence::Exists,
+            Ok(false) => Existence::Missing,
             Err(error @ FetchError::Unavailable(_)) => return Err(error),
-            response => response.ok(),
+            Err(_) => Existence::Unknown,
         };
-        self.subjects.put(subject.to_owned(), (now, exists));
-        Ok(exists)
+        self.subjects.put(subject.to_owned(), SubjectEntry { existence, fetched: now });
+        Ok(existence)
     }
 
     /// Sends a request, unless the registry has just been unavailable.
@@ -106,15 +135,19 @@ impl SchemaCache {
         now: Instant,
         send: impl FnOnce() -> Result<T, FetchError>,
     ) -> Result<T, FetchError> {
-        if let Some((_, why)) = self.outage.as_ref().filter(|it| now < it.0 + OUTAGE_TIME) {
-            return Err(FetchError::Unavailable(why.clone()));
+        if let Some(outage) = &self.last_outage
+            && now < outage.noticed + OUTAGE_TIME
+        {
+            return Err(FetchError::Unavailable(outage.reason.clone()));
         }
         self.fetches += 1;
-        send().inspect_err(|error| {
-            if let FetchError::Unavailable(why) = error {
-                self.outage = Some((now.max(Instant::now()), why.clone()));
-            }
-        })
+        let response = send();
+        if let Err(FetchError::Unavailable(reason)) = &response {
+            // The request may have taken seconds to fail.
+            let noticed = now.max(Instant::now());
+            self.last_outage = Some(Outage { noticed, reason: reason.clone() });
+        }
+        response
     }
 }
 

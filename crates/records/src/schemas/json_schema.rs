@@ -20,14 +20,46 @@ const NESTING_MAX: usize = 4 * DEPTH_MAX;
 
 pub(super) struct JsonSchema {
     root: Json,
-    /// The documents and subschemas by name, `$id` or anchor, each with its parent's base URI.
-    targets: BTreeMap<String, (Json, String)>,
+    /// The documents and subschemas by name, `$id` or anchor.
+    targets: BTreeMap<String, Target>,
     /// The keyword for a URI, which draft 4 spells differently.
     id_keyword: &'static str,
     /// Whether a `$ref` replaces the keywords beside it, as it does up to draft 7.
     ref_is_exclusive: bool,
     patterns: RefCell<BTreeMap<String, Option<Regex>>>,
 }
+
+/// A schema that a `$ref` may name.
+struct Target {
+    schema: Json,
+    /// The base URI of its parent.
+    outer_base: String,
+}
+
+/// One member of a schema.
+#[derive(Clone, Copy)]
+struct Keyword<'a> {
+    name: &'a str,
+    operand: &'a Json,
+    /// The whole schema. Some keywords depend on those beside them.
+    schema: &'a Json,
+}
+
+/// What a pair of keywords such as `minItems` and `maxItems` counts.
+struct Counted {
+    /// What follows `min` or `max`.
+    suffix: &'static str,
+    /// The word in a message.
+    unit: &'static str,
+}
+
+const CHARACTERS: Counted = Counted { suffix: "Length", unit: "characters" };
+const ITEMS: Counted = Counted { suffix: "Items", unit: "items" };
+const CONTAINED_ITEMS: Counted =
+    Counted { suffix: "Contains", unit: "items that fit \"contains\"" };
+const PROPERTIES: Counted = Counted { suffix: "Properties", unit: "fields" };
+
+type Verdict = Result<(), SchemaMismatch>;
 
 /// One schema being applied, and the URI against which its references are resolved.
 #[derive(Clone, Copy)]
@@ -69,7 +101,8 @@ impl JsonSchema {
     }
 
     fn add_document(&mut self, name: &str, document: &Json) {
-        self.targets.insert(name.to_owned(), (document.clone(), name.to_owned()));
+        let target = Target { schema: document.clone(), outer_base: name.to_owned() };
+        self.targets.insert(name.to_owned(), target);
         self.add_targets(name, document);
     }
 
@@ -78,98 +111,99 @@ impl JsonSchema {
         let base = id.as_deref().map_or(outer, without_fragment);
         let anchor = schema.text_of("$anchor").map(|anchor| format!("{base}#{anchor}"));
         for name in id.iter().chain(&anchor) {
-            let name = name.trim_end_matches('#').to_owned();
-            self.targets.insert(name, (schema.clone(), outer.to_owned()));
+            let target = Target { schema: schema.clone(), outer_base: outer.to_owned() };
+            self.targets.insert(name.trim_end_matches('#').to_owned(), target);
         }
-        let members = schema.members().into_iter().flatten();
-        let members = members.filter(|it| !matches!(&**it.0, "const" | "enum" | "examples"));
-        for inner in members.map(|it| it.1).chain(schema.items().into_iter().flatten()) {
-            self.add_targets(base, inner);
+        for (name, value) in schema.each_member() {
+            // These have data, in which an `$id` means nothing.
+            if !matches!(name.as_str(), "const" | "enum" | "examples") {
+                self.add_targets(base, value);
+            }
+        }
+        for item in schema.items().unwrap_or_default() {
+            self.add_targets(base, item);
         }
     }
 
     fn id_of<'a>(&self, schema: &'a Json) -> Option<&'a str> {
-        let is_ignored = self.ref_is_exclusive && schema.get("$ref").is_some();
-        schema.text_of(self.id_keyword).filter(|_| !is_ignored)
+        if self.ref_is_exclusive && schema.get("$ref").is_some() {
+            return None;
+        }
+        schema.text_of(self.id_keyword)
     }
 
     /// Returns the schema that a `$ref` names, and the base URI around it.
     fn resolve(&self, base: &str, reference: &str) -> Option<(&Json, String)> {
         // A registry's reference is named as the `$ref` spells it, whatever the base.
-        [join(base, reference), join("", reference)].iter().find_map(|uri| {
-            let (name, pointer) =
-                uri.split_once("#/").map_or((&**uri, None), |it| (it.0, Some(it.1)));
-            let (target, outer) = self.targets.get(name.trim_end_matches('#'))?;
-            let (mut target, mut outer) = (target, outer.clone());
-            for step in pointer.into_iter().flat_map(|it| it.split('/')) {
-                let step = percent_decode_str(step).decode_utf8_lossy();
-                let step = step.replace("~1", "/").replace("~0", "~");
-                outer = self.id_of(target).map_or(outer.clone(), |id| join(&outer, id));
-                let by_index = || target.items().ok()?.get(step.parse::<usize>().ok()?);
-                target = target.get(&step).or_else(by_index)?;
+        self.find(&join(base, reference)).or_else(|| self.find(&join("", reference)))
+    }
+
+    fn find(&self, uri: &str) -> Option<(&Json, String)> {
+        let (name, pointer) = uri.split_at(uri.find("#/").unwrap_or(uri.len()));
+        let target = self.targets.get(name.trim_end_matches('#'))?;
+        let mut schema = &target.schema;
+        let mut outer_base = target.outer_base.clone();
+        // The steps of the JSON Pointer follow the `#`.
+        for step in pointer.split('/').skip(1) {
+            let step = percent_decode_str(step).decode_utf8_lossy();
+            let step = step.replace("~1", "/").replace("~0", "~");
+            if let Some(id) = self.id_of(schema) {
+                outer_base = join(&outer_base, id);
             }
-            Some((target, outer))
-        })
+            schema = match schema {
+                Json::Array(items) => items.get(step.parse::<usize>().ok()?)?,
+                _ => schema.get(&step)?,
+            };
+        }
+        Some((schema, outer_base))
     }
 }
 
 impl Scope<'_> {
-    fn check(self, schema: &Json, value: &Json) -> Result<(), SchemaMismatch> {
+    fn check(self, schema: &Json, value: &Json) -> Verdict {
         if self.nesting == NESTING_MAX || self.unchecked.get().is_some() {
-            return self.give_up("a $ref that leads to itself".to_owned());
+            return Err(self.give_up("a $ref that leads to itself".to_owned()));
         }
-        let Ok(keywords) = schema.members() else {
-            let is_false = matches!(schema, Json::Bool(false));
-            return if is_false {
-                Err(SchemaMismatch::new("the schema allows no value here"))
-            } else {
-                Ok(())
-            };
+        let keywords = match schema {
+            Json::Object(keywords) => keywords,
+            Json::Bool(false) => {
+                return Err(SchemaMismatch::new("the schema allows no value here"));
+            }
+            _ => return Ok(()),
         };
         let own_base = self.document.id_of(schema).map(|id| join(self.base, id));
         let base = own_base.as_deref().unwrap_or(self.base);
         let scope = Scope { base, nesting: self.nesting + 1, ..self };
         if let Some(reference) = schema.text_of("$ref") {
             let Some((target, base)) = self.document.resolve(base, reference) else {
-                return self.give_up(format!("the $ref {reference}, which is not registered"));
+                return Err(self.give_up(format!("the $ref {reference}, which is not registered")));
             };
             Scope { base: &base, ..scope }.check(target, value)?;
             if self.document.ref_is_exclusive {
                 return Ok(());
             }
         }
-        keywords.iter().try_for_each(|(keyword, operand)| {
-            scope.check_any(schema, (keyword, operand), value)?;
+        for (name, operand) in keywords.iter() {
+            let keyword = Keyword { name, operand, schema };
+            scope.check_any(keyword, value)?;
             match value {
-                Json::Number(_) => check_number(schema, (keyword, operand), value),
-                Json::String(text) => match (keyword.as_str(), operand.text()) {
-                    ("pattern", Ok(pattern)) if !scope.is_match(pattern, text) => {
-                        Err(value.expected(format_args!("a match of {pattern}")))
-                    }
-                    _ => check_count(("Length", "characters"), (keyword, operand), || {
-                        text.chars().count()
-                    }),
-                },
-                Json::Array(items) => scope.check_array(schema, (keyword, operand), items),
-                Json::Object(members) => {
-                    scope.check_object(schema, (keyword, operand), (value, members))
-                }
-                Json::Null | Json::Bool(_) => Ok(()),
+                Json::Number(_) => check_number(keyword, value)?,
+                Json::String(text) => scope.check_string(keyword, value, text)?,
+                Json::Array(items) => scope.check_array(keyword, items)?,
+                Json::Object(members) => scope.check_object(keyword, value, members)?,
+                Json::Null | Json::Bool(_) => {}
             }
-        })
+        }
+        Ok(())
     }
 
     /// Applies a keyword that concerns every type of value.
-    fn check_any(
-        self,
-        schema: &Json,
-        (keyword, operand): (&str, &Json),
-        value: &Json,
-    ) -> Result<(), SchemaMismatch> {
+    fn check_any(self, keyword: Keyword<'_>, value: &Json) -> Verdict {
+        let Keyword { name, operand, schema } = keyword;
         let operands = operand.items().unwrap_or(std::slice::from_ref(operand));
-        match keyword {
+        match name {
             "type" if !operands.iter().any(|name| has_type(value, name)) => {
-                let names = Vec::from_iter(operands.iter().filter_map(|it| it.text().ok()));
+                let names = Vec::from_iter(operands.iter().filter_map(|name| name.text().ok()));
                 Err(value.expected(format_args!("the type {}", names.join(" or "))))
             }
             "enum" if !operands.contains(value) => {
@@ -178,146 +212,226 @@ impl Scope<'_> {
             "const" if operand != value => {
                 Err(value.expected(format_args!("the constant {operand}")))
             }
-            "allOf" => operands.iter().try_for_each(|it| self.check(it, value)),
+            "allOf" => operands.iter().try_for_each(|part| self.check(part, value)),
             "anyOf" | "oneOf" => {
-                let mismatches =
-                    Vec::from_iter(operands.iter().filter_map(|it| self.check(it, value).err()));
-                match operands.len() - mismatches.len() {
-                    // The deepest mismatch is that of the alternative which the user has meant.
-                    0 => Err(mismatches
-                        .into_iter()
-                        .max_by_key(SchemaMismatch::depth)
-                        .unwrap_or_else(|| {
-                            SchemaMismatch::new("the schema's anyOf or oneOf is empty")
-                        })),
-                    2.. if keyword == "oneOf" => {
-                        Err(SchemaMismatch::new("the value matches several schemas of a oneOf"))
-                    }
-                    _ => Ok(()),
+                let fitting = self.count_fitting(operands, value)?;
+                if name == "oneOf" && fitting > 1 {
+                    return Err(SchemaMismatch::new(
+                        "the value matches several schemas of a oneOf",
+                    ));
                 }
+                Ok(())
             }
             "not" if self.check(operand, value).is_ok() => {
                 Err(SchemaMismatch::new(format!("the schema's \"not\" excludes {value}")))
             }
             "if" => {
                 let branch = if self.check(operand, value).is_ok() { "then" } else { "else" };
-                schema.get(branch).map_or(Ok(()), |it| self.check(it, value))
+                schema.get(branch).map_or(Ok(()), |branch| self.check(branch, value))
             }
-            _ if UNSUPPORTED.contains(&keyword) && *operand != Json::Bool(true) => {
-                self.give_up(format!("the keyword {keyword}"))
+            _ if UNSUPPORTED.contains(&name) && *operand != Json::Bool(true) => {
+                Err(self.give_up(format!("the keyword {name}")))
             }
             _ => Ok(()),
         }
     }
 
-    fn check_array(
-        self,
-        schema: &Json,
-        (keyword, operand): (&str, &Json),
-        items: &[Json],
-    ) -> Result<(), SchemaMismatch> {
-        let check_item =
-            |(index, item), schema| self.check(schema, item).map_err(|it| it.within(index));
-        let check_from =
-            |start| items.iter().enumerate().skip(start).try_for_each(|it| check_item(it, operand));
-        let length_of = |keyword| Some(schema.get(keyword)?.items().ok()?.len());
-        match (keyword, operand) {
-            ("items" | "prefixItems", Json::Array(schemas)) => items
-                .iter()
-                .enumerate()
-                .zip(schemas.iter())
-                .try_for_each(|(it, schema)| check_item(it, schema)),
-            ("items", _) => check_from(length_of("prefixItems").unwrap_or(0)),
-            ("additionalItems", _) => length_of("items").map_or(Ok(()), check_from),
-            ("contains", _) => {
-                let found = items.iter().filter(|item| self.check(operand, item).is_ok()).count();
-                let one = Json::Number("1".to_owned());
-                let limits = [("minContains", Some(&one)), ("maxContains", None)];
-                limits.into_iter().try_for_each(|(keyword, default)| {
-                    let limit = schema.get(keyword).or(default).unwrap_or(&Json::Null);
-                    check_count(
-                        ("Contains", "items that fit \"contains\""),
-                        (keyword, limit),
-                        || found,
-                    )
-                })
+    /// Returns how many of the alternatives a value fits. Fails if it fits none.
+    fn count_fitting(self, alternatives: &[Json], value: &Json) -> Result<usize, SchemaMismatch> {
+        let mut mismatches = Vec::new();
+        for alternative in alternatives {
+            if let Err(mismatch) = self.check(alternative, value) {
+                mismatches.push(mismatch);
             }
-            ("uniqueItems", Json::Bool(true)) => {
-                let repeated =
-                    (0..items.len()).find(|index| items[..*index].contains(&items[*index]));
-                repeated
-                    .map_or(Ok(()), |it| Err(SchemaMismatch::new("it repeats an item").within(it)))
+        }
+        if mismatches.len() < alternatives.len() {
+            return Ok(alternatives.len() - mismatches.len());
+        }
+        // The deepest mismatch is that of the alternative which the user has meant.
+        let deepest = mismatches.into_iter().max_by_key(SchemaMismatch::depth);
+        Err(deepest.unwrap_or_else(|| SchemaMismatch::new("the schema's anyOf or oneOf is empty")))
+    }
+
+    fn check_string(self, keyword: Keyword<'_>, value: &Json, text: &str) -> Verdict {
+        match (keyword.name, keyword.operand) {
+            ("pattern", Json::String(pattern)) if !self.is_match(pattern, text) => {
+                Err(value.expected(format_args!("a match of {pattern}")))
             }
-            _ => check_count(("Items", "items"), (keyword, operand), || items.len()),
+            _ => CHARACTERS.check(keyword.name, keyword.operand, || text.chars().count()),
         }
     }
 
-    fn check_object(
-        self,
-        schema: &Json,
-        (keyword, operand): (&str, &Json),
-        (value, members): (&Json, &Members),
-    ) -> Result<(), SchemaMismatch> {
-        let check_member = |schema, name: &String| {
-            self.check(schema, &members[name]).map_err(|it| it.within(name))
+    fn check_array(self, keyword: Keyword<'_>, items: &[Json]) -> Verdict {
+        let Keyword { name, operand, schema } = keyword;
+        let tuple_length = |name| match schema.get(name) {
+            Some(Json::Array(tuple)) => Some(tuple.len()),
+            _ => None,
         };
-        let require = |names: &[Json]| {
-            let missing =
-                names.iter().filter_map(|it| it.text().ok()).find(|it| !members.contains_key(*it));
-            missing.map_or(Ok(()), |name| Err(SchemaMismatch::missing(name)))
-        };
-        let names_in = |keyword| {
-            schema.get(keyword).and_then(|it| it.members().ok()).into_iter().flat_map(Members::keys)
-        };
-        let mut present =
-            operand.members().into_iter().flatten().filter(|it| members.contains_key(it.0));
-        match keyword {
-            "required" => require(operand.items().unwrap_or_default()),
-            "properties" => present.try_for_each(|(name, schema)| check_member(schema, name)),
-            "patternProperties" => {
-                operand.members().into_iter().flatten().try_for_each(|(pattern, schema)| {
-                    let mut matching = members.keys().filter(|name| self.is_match(pattern, name));
-                    matching.try_for_each(|name| check_member(schema, name))
-                })
-            }
-            "additionalProperties" => members.keys().try_for_each(|name| {
-                let is_declared = schema.get("properties").is_some_and(|it| it.get(name).is_some())
-                    || names_in("patternProperties").any(|pattern| self.is_match(pattern, name));
-                match operand {
-                    _ if is_declared => Ok(()),
-                    Json::Bool(false) => Err(SchemaMismatch::unknown(name, names_in("properties"))),
-                    _ => check_member(operand, name),
+        match (name, operand) {
+            ("items" | "prefixItems", Json::Array(tuple)) => {
+                for (index, (schema, item)) in tuple.iter().zip(items).enumerate() {
+                    self.check_inner(schema, item, index)?;
                 }
-            }),
-            "propertyNames" => members.keys().try_for_each(|name| {
-                self.check(operand, &Json::String(name.clone())).map_err(|it| it.within(name))
-            }),
-            "dependencies" | "dependentRequired" | "dependentSchemas" => present
-                .try_for_each(|(_, it)| it.items().map_or_else(|_| self.check(it, value), require)),
-            _ => check_count(("Properties", "fields"), (keyword, operand), || members.len()),
+                Ok(())
+            }
+            ("items", _) => {
+                self.check_items(operand, items, tuple_length("prefixItems").unwrap_or(0))
+            }
+            ("additionalItems", _) => match tuple_length("items") {
+                Some(length) => self.check_items(operand, items, length),
+                // Without a tuple, no item is additional.
+                None => Ok(()),
+            },
+            ("contains", _) => self.check_contains(keyword, items),
+            ("uniqueItems", Json::Bool(true)) => {
+                match (0..items.len()).find(|index| items[..*index].contains(&items[*index])) {
+                    Some(index) => Err(SchemaMismatch::new("it repeats an item").within(index)),
+                    None => Ok(()),
+                }
+            }
+            _ => ITEMS.check(name, operand, || items.len()),
         }
+    }
+
+    fn check_items(self, schema: &Json, items: &[Json], first_index: usize) -> Verdict {
+        for (index, item) in items.iter().enumerate().skip(first_index) {
+            self.check_inner(schema, item, index)?;
+        }
+        Ok(())
+    }
+
+    fn check_contains(self, keyword: Keyword<'_>, items: &[Json]) -> Verdict {
+        let Keyword { operand, schema, .. } = keyword;
+        let count = items.iter().filter(|item| self.check(operand, item).is_ok()).count();
+        let one = Json::Number("1".to_owned());
+        CONTAINED_ITEMS
+            .check("minContains", schema.get("minContains").unwrap_or(&one), || count)?;
+        match schema.get("maxContains") {
+            Some(limit) => CONTAINED_ITEMS.check("maxContains", limit, || count),
+            None => Ok(()),
+        }
+    }
+
+    fn check_object(self, keyword: Keyword<'_>, value: &Json, members: &Members) -> Verdict {
+        let operand = keyword.operand;
+        match keyword.name {
+            "required" => require(operand.items().unwrap_or_default(), members)?,
+            "properties" => {
+                for (name, schema) in operand.each_member() {
+                    let Some(member) = members.get(name) else { continue };
+                    self.check_inner(schema, member, name)?;
+                }
+            }
+            "patternProperties" => {
+                for (pattern, schema) in operand.each_member() {
+                    for (name, member) in members {
+                        if self.is_match(pattern, name) {
+                            self.check_inner(schema, member, name)?;
+                        }
+                    }
+                }
+            }
+            "additionalProperties" => self.check_additional(keyword, members)?,
+            "propertyNames" => {
+                for name in members.keys() {
+                    self.check_inner(operand, &Json::String(name.clone()), name)?;
+                }
+            }
+            "dependencies" | "dependentRequired" | "dependentSchemas" => {
+                for (name, dependency) in operand.each_member() {
+                    match dependency {
+                        _ if !members.contains_key(name) => {}
+                        Json::Array(names) => require(names, members)?,
+                        schema => self.check(schema, value)?,
+                    }
+                }
+            }
+            _ => PROPERTIES.check(keyword.name, operand, || members.len())?,
+        }
+        Ok(())
+    }
+
+    /// Checks the members that neither `properties` nor `patternProperties` covers.
+    fn check_additional(self, keyword: Keyword<'_>, members: &Members) -> Verdict {
+        let properties = keyword.schema.get("properties").unwrap_or(&Json::Null);
+        let patterns = keyword.schema.get("patternProperties").unwrap_or(&Json::Null);
+        for (name, member) in members {
+            let is_declared = properties.get(name).is_some()
+                || patterns.each_member().any(|(pattern, _)| self.is_match(pattern, name));
+            if is_declared {
+                continue;
+            }
+            if matches!(keyword.operand, Json::Bool(false)) {
+                let known = properties.each_member().map(|(name, _)| name);
+                return Err(SchemaMismatch::unknown(name, known));
+            }
+            self.check_inner(keyword.operand, member, name)?;
+        }
+        Ok(())
+    }
+
+    /// Checks an item or a member, and adds its index or name to a mismatch.
+    fn check_inner(self, schema: &Json, value: &Json, place: impl ToString) -> Verdict {
+        self.check(schema, value).map_err(|mismatch| mismatch.within(place))
     }
 
     fn is_match(self, pattern: &str, text: &str) -> bool {
         let mut patterns = self.document.patterns.borrow_mut();
-        match patterns
-            .entry(pattern.to_owned())
-            .or_insert_with(|| Regex::new(&translate(pattern)).ok())
-        {
+        let compile = || Regex::new(&translate(pattern)).ok();
+        match patterns.entry(pattern.to_owned()).or_insert_with(compile) {
             Some(regex) => regex.is_match(text),
-            None => self.give_up(format!("the pattern {pattern}")).is_ok(),
+            None => {
+                self.give_up(format!("the pattern {pattern}"));
+                false
+            }
         }
     }
 
-    fn give_up(self, what: String) -> Result<(), SchemaMismatch> {
-        Err(SchemaMismatch::new(self.unchecked.get_or_init(|| what)))
+    /// Makes the whole check fail, whatever the caller does with the mismatch.
+    fn give_up(self, what: String) -> SchemaMismatch {
+        SchemaMismatch::new(self.unchecked.get_or_init(|| what))
     }
+}
+
+impl Counted {
+    /// Applies a keyword if it is this count's minimum or maximum. Only then is `count` called.
+    fn check(&self, keyword: &str, operand: &Json, count: impl FnOnce() -> usize) -> Verdict {
+        let (words, refused) = match keyword.strip_suffix(self.suffix) {
+            Some("min") => ("at least", Ordering::Less),
+            Some("max") => ("at most", Ordering::Greater),
+            _ => return Ok(()),
+        };
+        // A limit that is not a count restricts nothing.
+        let Some(integer) = operand.number().and_then(|limit| limit.unscaled_at(0)) else {
+            return Ok(());
+        };
+        let Ok(limit) = usize::try_from(integer) else { return Ok(()) };
+        let count = count();
+        if count.cmp(&limit) == refused {
+            let why = format!("expected {words} {limit} {}, not {count}", self.unit);
+            return Err(SchemaMismatch::new(why));
+        }
+        Ok(())
+    }
+}
+
+fn require(names: &[Json], members: &Members) -> Verdict {
+    for name in names {
+        if let Json::String(name) = name
+            && !members.contains_key(name)
+        {
+            return Err(SchemaMismatch::missing(name));
+        }
+    }
+    Ok(())
 }
 
 /// Escapes what is literal in Java and JavaScript, but has a meaning in Rust's patterns.
 fn translate(pattern: &str) -> String {
-    let (mut out, mut letters) = (String::new(), pattern.chars());
-    let (mut is_in_class, mut is_dash_literal) = (false, false);
+    let mut out = String::new();
+    let mut letters = pattern.chars();
+    let mut is_in_class = false;
+    let mut is_dash_literal = false;
     while let Some(letter) = letters.next() {
         let escaped = if letter == '\\' { letters.next() } else { None };
         match (letter, escaped) {
@@ -326,15 +440,17 @@ fn translate(pattern: &str) -> String {
             ('-', _) if is_in_class && is_dash_literal => out += "\\-",
             _ => out.push(letter),
         }
-        is_in_class = letter == '[' || is_in_class && letter != ']';
-        is_dash_literal = letter == '-' || escaped.is_some_and(|it| "dDsSwW".contains(it));
+        is_in_class = letter == '[' || (is_in_class && letter != ']');
+        // No range begins with a dash or with a class such as `\d`.
+        is_dash_literal =
+            letter == '-' || escaped.is_some_and(|escaped| "dDsSwW".contains(escaped));
     }
     out
 }
 
 fn has_type(value: &Json, name: &Json) -> bool {
     match (name.text().unwrap_or_default(), value) {
-        ("integer", _) => value.number().is_some_and(|it| it.unscaled_at(0).is_some()),
+        ("integer", _) => value.number().is_some_and(|number| number.unscaled_at(0).is_some()),
         ("null", Json::Null)
         | ("boolean", Json::Bool(_))
         | ("number", Json::Number(_))
@@ -345,14 +461,11 @@ fn has_type(value: &Json, name: &Json) -> bool {
     }
 }
 
-fn check_number(
-    schema: &Json,
-    (keyword, operand): (&str, &Json),
-    value: &Json,
-) -> Result<(), SchemaMismatch> {
+fn check_number(keyword: Keyword<'_>, value: &Json) -> Verdict {
+    let Keyword { name, operand, schema } = keyword;
     // Draft 4 has a flag beside the limit.
     let is_exclusive = |flag| schema.get(flag) == Some(&Json::Bool(true));
-    let (words, accepts): (_, fn(Ordering) -> bool) = match keyword {
+    let (words, accepts): (_, fn(Ordering) -> bool) = match name {
         "minimum" if !is_exclusive("exclusiveMinimum") => ("at least", Ordering::is_ge),
         "maximum" if !is_exclusive("exclusiveMaximum") => ("at most", Ordering::is_le),
         "minimum" | "exclusiveMinimum" => ("more than", Ordering::is_gt),
@@ -362,30 +475,9 @@ fn check_number(
     };
     let Some(limit) = operand.number() else { return Ok(()) };
     let fits = value.number().is_some_and(|number| {
-        accepts(number.compare(&limit))
-            && (keyword != "multipleOf" || number.is_multiple_of(&limit))
+        accepts(number.compare(&limit)) && (name != "multipleOf" || number.is_multiple_of(&limit))
     });
     if fits { Ok(()) } else { Err(value.expected(format_args!("{words} {operand}"))) }
-}
-
-/// Applies the keyword if it is `min` or `max` followed by `suffix`.
-fn check_count(
-    (suffix, unit): (&str, &str),
-    (keyword, operand): (&str, &Json),
-    count: impl FnOnce() -> usize,
-) -> Result<(), SchemaMismatch> {
-    let (words, refused) = match keyword.strip_suffix(suffix) {
-        Some("min") => ("at least", Ordering::Less),
-        Some("max") => ("at most", Ordering::Greater),
-        _ => return Ok(()),
-    };
-    let (count, limit) = (count(), operand.number().and_then(|it| it.unscaled_at(0)));
-    match limit.and_then(|it| usize::try_from(it).ok()).filter(|it| count.cmp(it) == refused) {
-        Some(limit) => {
-            Err(SchemaMismatch::new(format!("expected {words} {limit} {unit}, not {count}")))
-        }
-        None => Ok(()),
-    }
 }
 
 fn without_fragment(uri: &str) -> &str {
@@ -394,11 +486,13 @@ fn without_fragment(uri: &str) -> &str {
 
 /// Resolves a URI reference against a base.
 fn join(base: &str, reference: &str) -> String {
-    let (base, path) = (without_fragment(base), without_fragment(reference));
+    let base = without_fragment(base);
+    let path = without_fragment(reference);
     if path.is_empty() {
         return format!("{base}{reference}");
     }
-    if path.split('/').next().is_some_and(|first| first.contains(':')) {
+    let has_scheme = path.split('/').next().is_some_and(|first| first.contains(':'));
+    if has_scheme {
         return reference.to_owned();
     }
     let mut segments = Vec::from_iter(base.split('/'));

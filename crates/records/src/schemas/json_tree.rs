@@ -59,6 +59,11 @@ impl Json {
         self.members().ok()?.get(name)
     }
 
+    /// Returns the names and values of an object. Any other value has none.
+    pub fn each_member(&self) -> impl Iterator<Item = (&String, &Json)> {
+        self.members().into_iter().flatten()
+    }
+
     /// Returns the member with this name, if it is a string.
     pub fn text_of(&self, name: &str) -> Option<&str> {
         self.get(name)?.text().ok()
@@ -103,7 +108,10 @@ impl Json {
 
     /// Reads a decimal from a number or a string.
     pub fn decimal(&self) -> Result<Decimal, SchemaMismatch> {
-        self.number().map_or_else(|| self.parsed("a decimal such as 12.50", Decimal::parse), Ok)
+        match self.number() {
+            Some(number) => Ok(number),
+            None => self.parsed("a decimal such as 12.50", Decimal::parse),
+        }
     }
 
     /// Reads a number that is written without a fraction.
@@ -117,7 +125,9 @@ impl Json {
 
     pub fn float<T: FromStr + Copy + Into<f64>>(&self) -> Result<T, SchemaMismatch> {
         let parsed = match self {
-            Json::Number(text) => text.parse().ok().filter(|it: &T| (*it).into().is_finite()),
+            Json::Number(text) => {
+                text.parse().ok().filter(|number: &T| (*number).into().is_finite())
+            }
             Json::String(text) if matches!(&**text, "NaN" | "Infinity" | "-Infinity") => {
                 text.parse().ok()
             }
@@ -142,7 +152,9 @@ fn build<'a>(
         }
         "{" => {
             let mut members = Members::new();
-            while let Some(name) = rest.next().filter(|token| *token != "}") {
+            while let Some(name) = rest.next()
+                && name != "}"
+            {
                 let value = build(rest.next().unwrap_or_default(), rest, depth + 1, allows_repeats);
                 if members.insert(string(name)?, value?).is_some() && !allows_repeats {
                     return Err(format!("an object has the field {name} twice"));
@@ -152,7 +164,9 @@ fn build<'a>(
         }
         "[" => {
             let mut items = Vec::new();
-            while let Some(token) = rest.next().filter(|token| *token != "]") {
+            while let Some(token) = rest.next()
+                && token != "]"
+            {
                 items.push(build(token, rest, depth + 1, allows_repeats)?);
             }
             Json::Array(items.into())
@@ -173,7 +187,10 @@ impl PartialEq for Json {
             (Json::String(own), Json::String(other)) => own == other,
             (Json::Array(own), Json::Array(other)) => own == other,
             (Json::Object(own), Json::Object(other)) => own == other,
-            _ => self.number().zip(other.number()).is_some_and(|(a, b)| a.compare(&b).is_eq()),
+            _ => match (self.number(), other.number()) {
+                (Some(own), Some(other)) => own.compare(&other).is_eq(),
+                _ => false,
+            },
         }
     }
 }
@@ -234,9 +251,10 @@ impl From<SchemaMismatch> for String {
 
 /// Lists the first names, separated by commas.
 pub(super) fn list(names: impl IntoIterator<Item = impl fmt::Display>) -> String {
-    let mut names = Vec::from_iter(names.into_iter().take(LISTED_MAX + 1).map(|it| it.to_string()));
-    if let Some(last) = names.get_mut(LISTED_MAX) {
-        "...".clone_into(last);
+    let mut names =
+        Vec::from_iter(names.into_iter().take(LISTED_MAX + 1).map(|name| name.to_string()));
+    if names.len() > LISTED_MAX {
+        names[LISTED_MAX] = "...".to_owned();
     }
     if names.is_empty() { "none".to_owned() } else { names.join(", ") }
 }

@@ -17,11 +17,15 @@ use serde_json::json;
 pub(crate) use self::cache::SchemaCache;
 pub use self::protobuf::built_in_protobuf_files;
 use self::{
-    avro::AvroSchema, cache::SchemaKey, json_schema::JsonSchema, json_tree::Json,
-    json_writer::JsonWriter, protobuf::ProtobufSchema,
+    avro::AvroSchema,
+    cache::{Existence, SchemaKey},
+    json_schema::JsonSchema,
+    json_tree::Json,
+    json_writer::JsonWriter,
+    protobuf::ProtobufSchema,
 };
 use crate::{
-    job::{Action, FIELD_BYTES_MAX, Job, Output, Reply},
+    job::{Action, FIELD_BYTES_MAX, Job, Output, Reply, SchemaType},
     json,
     registry::{FetchError, References, RegisteredSchema, Registry},
     schema_id::SchemaId,
@@ -34,27 +38,35 @@ enum Schema {
     Json(Option<JsonSchema>),
 }
 
+/// What a key of eight bytes is, according to the topic's subjects.
+enum ShortKey {
+    JavaLong,
+    HasSchema,
+    /// It has a schema if it decodes by that schema.
+    Undecided,
+}
+
 /// Runs one job.
 pub(crate) fn run(cache: &mut SchemaCache, registry: &Registry<'_>, job: &Job) -> Reply {
-    let (subject, now) = (&job.subject, Instant::now());
     let Some(id) = job.id else {
         return run_on_subject(cache, registry, job);
     };
+    let subject = &job.subject;
+    let now = Instant::now();
     if job.action == Action::Describe {
         let (root, references) = cache.request(now, || registry.fetch(id, subject, true))?;
         let texts = json!([root.schema, references]).to_string();
-        let schema_type = type_index(&root).unwrap_or_default();
+        let schema_type = type_of(&root).unwrap_or_default();
         return Ok(Some(Output { schema_type, body: texts.into_bytes(), ..Output::default() }));
     }
-    let may_be_long = match job.action {
-        Action::DecodeShortKey | Action::DecodeShortKeyOfPlainValue => {
-            match is_long(cache, registry, job, now)? {
-                Some(true) => return Ok(None),
-                verdict => verdict.is_none(),
-            }
+    let mut may_be_long = false;
+    if matches!(job.action, Action::DecodeShortKey | Action::DecodeShortKeyOfPlainValue) {
+        match classify_short_key(cache, registry, job, now)? {
+            ShortKey::JavaLong => return Ok(None),
+            ShortKey::HasSchema => {}
+            ShortKey::Undecided => may_be_long = true,
         }
-        _ => false,
-    };
+    }
     let is_for_writing = job.action == Action::Encode;
     let key = SchemaKey { subject: Arc::clone(subject), id, is_for_writing };
     let schema = match cache.schema(key, now, || registry.fetch(id, subject, is_for_writing)) {
@@ -67,8 +79,11 @@ pub(crate) fn run(cache: &mut SchemaCache, registry: &Registry<'_>, job: &Job) -
             let body = schema.encode(&job.content)?;
             Ok(Some(Output { body, ..Output::default() }))
         }
-        _ if may_be_long => Ok(schema.decode(&job.content).ok()),
-        _ => schema.decode(&job.content).map(Some),
+        _ => match schema.decode(&job.content) {
+            Ok(output) => Ok(Some(output)),
+            Err(_) if may_be_long => Ok(None),
+            Err(why) => Err(why),
+        },
     }
 }
 
@@ -86,51 +101,66 @@ fn run_on_subject(cache: &mut SchemaCache, registry: &Registry<'_>, job: &Job) -
                 serde_json::from_slice(&job.content).map_err(|why| why.to_string())?;
             root.subject = Some(subject.to_owned());
             let references = cache.request(now, || registry.references(&root))?;
-            Schema::compile(root, references, true).map(|_| None)
+            Schema::compile(root, references, true)?;
+            Ok(None)
         }
         _ => {
             let version = String::from_utf8_lossy(&job.content);
-            let found = cache.request(now, || registry.version(subject, &version))?;
-            found.map(|it| resolved(&it, subject)).transpose()
+            match cache.request(now, || registry.version(subject, &version))? {
+                Some(found) => Ok(Some(resolved(&found, subject)?)),
+                None => Ok(None),
+            }
         }
     }
 }
 
-/// A Java long from 2^24 on begins like a schema id, and may even fit that schema. Decides by the
-/// topic's subjects which one a key of eight bytes is. Returns `None` if they don't say.
-fn is_long(
+/// A Java long from 2^24 on begins like a schema id, and may even fit that schema.
+fn classify_short_key(
     cache: &mut SchemaCache,
     registry: &Registry<'_>,
     job: &Job,
     now: Instant,
-) -> Result<Option<bool>, FetchError> {
-    let mut exists = |subject: &str| {
-        cache.has_subject(subject, now, || {
-            registry.version(subject, "latest").map(|it| it.is_some())
-        })
+) -> Result<ShortKey, FetchError> {
+    let mut existence = |subject: &str| {
+        cache.subject(subject, now, || Ok(registry.version(subject, "latest")?.is_some()))
     };
-    let of_values = format!("{}-value", job.subject.strip_suffix("-key").unwrap_or_default());
-    Ok(match exists(&job.subject)? {
-        Some(true) => Some(false),
-        _ if job.action == Action::DecodeShortKeyOfPlainValue => Some(true),
-        Some(false) => exists(&of_values)?.filter(|exists| *exists),
-        None => None,
+    Ok(match existence(&job.subject)? {
+        Existence::Exists => ShortKey::HasSchema,
+        _ if job.action == Action::DecodeShortKeyOfPlainValue => ShortKey::JavaLong,
+        Existence::Unknown => ShortKey::Undecided,
+        Existence::Missing => {
+            // Serializers that use the usual subject for values would use it for keys too.
+            let topic = job.subject.strip_suffix("-key").unwrap_or_default();
+            match existence(&format!("{topic}-value"))? {
+                Existence::Exists => ShortKey::JavaLong,
+                Existence::Missing | Existence::Unknown => ShortKey::Undecided,
+            }
+        }
     })
 }
 
 fn resolved(found: &RegisteredSchema, requested: &str) -> Result<Output, String> {
-    let (id, version) = found.id.zip(found.version).ok_or("the registry has sent no schema id")?;
-    // An alias leads to another subject. A response never spells out the default context.
-    let subject = found.subject.as_deref().filter(|it| requested.strip_prefix(":.:") != Some(*it));
-    let body = [SchemaId::Number(id).prefix(), subject.unwrap_or(requested).into()].concat();
-    Ok(Output { schema_type: type_index(found)?, name: version.to_string(), body })
+    let (Some(id), Some(version)) = (found.id, found.version) else {
+        return Err("the registry has sent no schema id".to_owned());
+    };
+    let subject = match found.subject.as_deref() {
+        // A response never spells out the default context.
+        Some(subject) if requested.strip_prefix(":.:") == Some(subject) => requested,
+        // An alias leads to another subject.
+        Some(subject) => subject,
+        None => requested,
+    };
+    let body = [SchemaId::Number(id).prefix(), subject.into()].concat();
+    Ok(Output { schema_type: type_of(found)?, name: version.to_string(), body })
 }
 
-/// Returns the index in [`crate::job::SCHEMA_TYPES`].
-fn type_index(schema: &RegisteredSchema) -> Result<usize, String> {
-    let name = schema.schema_type.as_deref().unwrap_or("AVRO");
-    let index = ["AVRO", "PROTOBUF", "JSON"].iter().position(|it| *it == name);
-    index.ok_or_else(|| format!("the schema type {name} is not AVRO, PROTOBUF or JSON"))
+fn type_of(schema: &RegisteredSchema) -> Result<SchemaType, String> {
+    match schema.schema_type.as_deref() {
+        None | Some("AVRO") => Ok(SchemaType::Avro),
+        Some("PROTOBUF") => Ok(SchemaType::Protobuf),
+        Some("JSON") => Ok(SchemaType::Json),
+        Some(name) => Err(format!("the schema type {name} is not AVRO, PROTOBUF or JSON")),
+    }
 }
 
 impl Schema {
@@ -142,14 +172,14 @@ impl Schema {
         if is_for_writing && root.has_rules() {
             return Err("Tidelog can't apply schema rules, such as field encryption".into());
         }
-        let compiled = match type_index(&root)? {
-            0 => AvroSchema::compile(&root.schema, &references).map(Schema::Avro),
-            1 => ProtobufSchema::compile(root.schema, references).map(Schema::Protobuf),
-            _ => {
-                let compiled =
-                    is_for_writing.then(|| JsonSchema::compile(&root.schema, &references));
-                compiled.transpose().map(Schema::Json)
+        let compiled = match type_of(&root)? {
+            SchemaType::Avro => AvroSchema::compile(&root.schema, &references).map(Schema::Avro),
+            SchemaType::Protobuf => {
+                ProtobufSchema::compile(root.schema, references).map(Schema::Protobuf)
             }
+            SchemaType::Json if is_for_writing => JsonSchema::compile(&root.schema, &references)
+                .map(|schema| Schema::Json(Some(schema))),
+            SchemaType::Json => Ok(Schema::Json(None)),
         };
         compiled.map_err(|why| format!("the schema is invalid: {why}"))
     }
@@ -157,10 +187,12 @@ impl Schema {
     fn decode(&self, bytes: &[u8]) -> Result<Output, String> {
         let mut writer = JsonWriter::default();
         let (schema_type, name) = match self {
-            Schema::Avro(schema) => (0, schema.decode(bytes, &mut writer)),
-            Schema::Protobuf(schema) => (1, schema.decode(bytes, &mut writer)),
+            Schema::Avro(schema) => (SchemaType::Avro, schema.decode(bytes, &mut writer)),
+            Schema::Protobuf(schema) => (SchemaType::Protobuf, schema.decode(bytes, &mut writer)),
             Schema::Json(_) => {
-                (2, json::canonical(bytes).and_then(|it| writer.raw(&it)).map(|()| String::new()))
+                let written = json::canonical(bytes).and_then(|json| writer.raw(&json));
+                // JSON has no named type.
+                (SchemaType::Json, written.map(|()| String::new()))
             }
         };
         let name = name.map_err(|why| format!("cannot decode the record: {why}"))?;

@@ -31,7 +31,7 @@ impl TimeType {
         Some(match self {
             TimeType::Date => instant(ticks.checked_mul(DAY_SECONDS)?, 1)?.date_naive().to_string(),
             TimeType::TimeOfDay(per_second) => {
-                let is_today = |it: &DateTime<Utc>| (0..DAY_SECONDS).contains(&it.timestamp());
+                let is_today = |time: &DateTime<Utc>| (0..DAY_SECONDS).contains(&time.timestamp());
                 instant(ticks, per_second).filter(is_today)?.time().to_string()
             }
             TimeType::Timestamp(per_second) => format_instant(instant(ticks, per_second)?),
@@ -46,7 +46,7 @@ impl TimeType {
         let (time, per_second) = match self {
             TimeType::Date => {
                 let date: NaiveDate =
-                    json.parsed("a date such as 2026-12-22", |it| it.parse().ok())?;
+                    json.parsed("a date such as 2026-12-22", |text| text.parse().ok())?;
                 return Ok(date.and_time(NaiveTime::MIN).and_utc().timestamp() / DAY_SECONDS);
             }
             TimeType::TimeOfDay(per_second) => {
@@ -79,15 +79,18 @@ pub(super) fn format_instant(time: DateTime<Utc>) -> String {
 }
 
 pub(super) fn parse_instant(json: &Json) -> Result<DateTime<Utc>, SchemaMismatch> {
-    let parse = |text: &str| exactly(text).filter(|it| !is_leap_second(it));
+    let parse = |text: &str| exactly(text).filter(|time| !is_leap_second(time));
     json.parsed("a timestamp such as 2026-12-22T12:00:00Z", parse)
 }
 
 /// Parses a time, unless it is finer than a nanosecond.
 fn exactly<T: FromStr>(text: &str) -> Option<T> {
     let fraction = text.split_once('.').map_or("", |(_, fraction)| fraction);
-    let is_exact = fraction.bytes().take_while(u8::is_ascii_digit).skip(9).all(|it| it == b'0');
-    text.parse().ok().filter(|_| is_exact)
+    let mut finer_digits = fraction.bytes().take_while(u8::is_ascii_digit).skip(9);
+    if finer_digits.any(|digit| digit != b'0') {
+        return None;
+    }
+    text.parse().ok()
 }
 
 /// Neither Avro nor Protobuf can store one.

@@ -18,20 +18,22 @@ struct Input<'a>(&'a [u8]);
 impl AvroSchema {
     /// Returns the name of the record's type, or nothing if the type has none.
     pub fn decode(&self, bytes: &[u8], out: &mut JsonWriter) -> Result<String, String> {
-        let root = match &self.root {
-            // Confluent's serializers write these without their length.
-            Type::Bytes(bytes_type) => {
-                return write_bytes(*bytes_type, bytes, out).map(|()| String::new());
-            }
-            Type::Union(branches) => Input(bytes).choose(branches)?,
-            root => root,
-        };
+        // Confluent's serializers write these without their length.
+        if let Type::Bytes(bytes_type) = &self.root {
+            write_bytes(*bytes_type, bytes, out)?;
+            return Ok(String::new());
+        }
         let mut input = Input(bytes);
         self.write(&self.root, &mut input, out)?;
         if !input.0.is_empty() {
             return Err(format!("{} bytes follow the end of the Avro data", input.0.len()));
         }
-        Ok(self.record(root).map_or("", |(name, _)| name).to_owned())
+        // The type of a union's record is the branch whose index comes first in the bytes.
+        let written_type = match &self.root {
+            Type::Union(branches) => Input(bytes).choose(branches)?,
+            root => root,
+        };
+        Ok(self.record(written_type).map_or("", |(name, _)| name).to_owned())
     }
 
     fn write(&self, avro_type: &Type, input: &mut Input<'_>, out: &mut JsonWriter) -> Written {
@@ -55,10 +57,13 @@ impl AvroSchema {
             }),
             Type::Union(branches) => {
                 let branch = input.choose(branches)?;
-                let is_ambiguous = || branches.iter().filter(|it| self.is_object(it)).count() > 1;
-                match self.record(branch).filter(|_| is_ambiguous()) {
-                    Some((name, fields)) => self.write_record(Some(name), fields, input, out),
-                    None => self.write(branch, input, out),
+                let object_count = || branches.iter().filter(|other| self.is_object(other)).count();
+                match self.record(branch) {
+                    // Only its name tells the record from the union's other objects.
+                    Some((name, fields)) if object_count() > 1 => {
+                        self.write_record(Some(name), fields, input, out)
+                    }
+                    _ => self.write(branch, input, out),
                 }
             }
             Type::Named(index) => self.write_named(&self.named[*index], input, out),
@@ -88,10 +93,13 @@ impl AvroSchema {
         out: &mut JsonWriter,
     ) -> Written {
         out.object(|out| {
-            shown_type.map_or(Ok(()), |name| out.member(TYPE_MEMBER)?.scalar(name))?;
-            fields
-                .iter()
-                .try_for_each(|it| self.write(&it.field_type, input, out.member(&it.name)?))
+            if let Some(name) = shown_type {
+                out.member(TYPE_MEMBER)?.scalar(name)?;
+            }
+            for field in fields {
+                self.write(&field.field_type, input, out.member(&field.name)?)?;
+            }
+            Ok(())
         })
     }
 }
@@ -111,9 +119,10 @@ fn write_bytes(bytes_type: BytesType, bytes: &[u8], out: &mut JsonWriter) -> Wri
         BytesType::BigDecimal => out.decimal(input.bytes()?, input.int()?.into()),
         BytesType::Uuid => out.scalar(&Uuid::from_bytes(input.array()?)),
         BytesType::Duration => out.object(|out| {
-            DURATION_FIELDS
-                .iter()
-                .try_for_each(|name| out.member(name)?.scalar(&u32::from_le_bytes(input.array()?)))
+            for name in DURATION_FIELDS {
+                out.member(name)?.scalar(&u32::from_le_bytes(input.array()?))?;
+            }
+            Ok(())
         }),
     }
 }
@@ -135,6 +144,7 @@ impl<'a> Input<'a> {
     }
 
     fn long(&mut self) -> Result<i64, &'static str> {
+        // A varint of 64 bits has at most ten bytes.
         let why = if self.0.len() < 10 { ENDS_EARLY } else { "a number has over 64 bits" };
         let zigzag = decode_varint(&mut self.0).map_err(|_| why)?;
         Ok((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())

@@ -1,5 +1,7 @@
 //! Encodes JSON as Avro. It reads what `decode` writes, and never rounds a decimal or a time.
 
+use std::cmp::Reverse;
+
 use num_bigint::BigInt;
 use prost_reflect::prost::encoding::encode_varint;
 use uuid::Uuid;
@@ -9,10 +11,7 @@ use crate::{
     decimal::precision,
     job::FIELD_BYTES_MAX,
     json::DEPTH_MAX,
-    schemas::{
-        json_tree::{Json, Members, SchemaMismatch, TYPE_MEMBER, list},
-        time::TimeType,
-    },
+    schemas::json_tree::{Json, Members, SchemaMismatch, TYPE_MEMBER, list},
 };
 
 #[derive(Clone, Copy)]
@@ -22,20 +21,49 @@ struct Encoder<'a> {
     defaults: usize,
 }
 
+/// How well a union's branch suits a value, best first. The first branch that fits is written, and
+/// if none does, the first one's mismatch is reported.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// A record that `@type` names.
+    NamedRecord {
+        known_members: Reverse<usize>,
+    },
+    /// An integer, an array or a map. `decode` writes `@type` for every record beside a map.
+    Direct,
+    Record {
+        known_members: Reverse<usize>,
+    },
+    Symbol,
+    DoubleOrString,
+    Float,
+    Other,
+    Null,
+}
+
+/// A union's record that a value fits.
+struct FittingRecord<'a> {
+    name: &'a str,
+    /// The branch's index and the value.
+    encoded: Vec<u8>,
+}
+
 impl AvroSchema {
     pub fn encode(&self, text: &[u8]) -> Result<Vec<u8>, String> {
-        let json = match (&self.root, Json::parse(text), str::from_utf8(text)) {
-            (_, Ok(json @ Json::String(_)), _) => json,
+        let parsed = Json::parse(text);
+        let is_quoted = matches!(parsed, Ok(Json::String(_)));
+        let json = match (&self.root, str::from_utf8(text)) {
             // A key is usually typed without quotes.
-            (Type::String { .. }, _, Ok(text)) => Json::String(text.to_owned()),
-            (_, parsed, _) => parsed?,
+            (Type::String { .. }, Ok(text)) if !is_quoted => Json::String(text.to_owned()),
+            _ => parsed?,
         };
-        let (encoder, mut out) = (Encoder { schema: self, defaults: 0 }, Vec::new());
-        match &self.root {
-            // Confluent's serializers write these without their length.
-            Type::Bytes(bytes_type) => out = encoder.bytes(*bytes_type, &json, None)?,
-            root => encoder.write(root, &json, &mut out)?,
+        let encoder = Encoder { schema: self, defaults: 0 };
+        // Confluent's serializers write these without their length.
+        if let Type::Bytes(bytes_type) = &self.root {
+            return Ok(encoder.bytes(*bytes_type, &json, None)?);
         }
+        let mut out = Vec::new();
+        encoder.write(&self.root, &json, &mut out)?;
         Ok(out)
     }
 }
@@ -46,14 +74,14 @@ impl Encoder<'_> {
             Type::Null if matches!(json, Json::Null) => {}
             Type::Null => return Err(json.expected("null")),
             Type::Boolean => out.push(json.boolean()?.into()),
-            Type::Int(time_type) => {
-                let number =
-                    time(*time_type, json).unwrap_or_else(|| json.integer::<i32>().map(i64::from));
-                put_long(number?, out);
+            // A time may also be given as its number.
+            Type::Int(Some(time_type)) | Type::Long(Some(time_type))
+                if !matches!(json, Json::Number(_)) =>
+            {
+                put_long(time_type.parse(json)?, out)
             }
-            Type::Long(time_type) => {
-                put_long(time(*time_type, json).unwrap_or_else(|| json.integer())?, out);
-            }
+            Type::Int(_) => put_long(json.integer::<i32>()?.into(), out),
+            Type::Long(_) => put_long(json.integer()?, out),
             Type::Float => out.extend(json.float::<f32>()?.to_le_bytes()),
             Type::Double => out.extend(json.float::<f64>()?.to_le_bytes()),
             Type::String { is_uuid } => {
@@ -65,13 +93,13 @@ impl Encoder<'_> {
             Type::Bytes(bytes_type) => put_bytes(&self.bytes(*bytes_type, json, None)?, out),
             Type::Array(item_type) => {
                 put_block(json.items()?.iter().enumerate(), out, |(index, item), out| {
-                    self.write(item_type, item, out).map_err(|it| it.within(index))
+                    self.write(item_type, item, out).map_err(|mismatch| mismatch.within(index))
                 })?
             }
             Type::Map(value_type) => {
                 put_block(json.members()?.iter(), out, |(key, value), out| {
                     put_bytes(key.as_bytes(), out);
-                    self.write(value_type, value, out).map_err(|it| it.within(key))
+                    self.write(value_type, value, out).map_err(|mismatch| mismatch.within(key))
                 })?
             }
             Type::Union(branches) => self.write_union(branches, json, out)?,
@@ -89,8 +117,8 @@ impl Encoder<'_> {
         let named = &self.schema.named[index];
         match &named.definition {
             Definition::Record(fields) => {
-                if let Some(name) =
-                    json.get(TYPE_MEMBER).filter(|it| !is_name(it, &named.full_name))
+                if let Some(name) = json.get(TYPE_MEMBER)
+                    && !is_name(name, &named.full_name)
                 {
                     return Err(name.expected(&named.full_name).within(TYPE_MEMBER));
                 }
@@ -109,20 +137,17 @@ impl Encoder<'_> {
             },
             Definition::Enum(symbols) => {
                 let position =
-                    symbols.iter().position(|it| json.text().is_ok_and(|text| text == it));
+                    symbols.iter().position(|symbol| json.text().is_ok_and(|text| text == symbol));
                 let unknown = || json.expected(format_args!("one of {}", list(symbols)));
                 put_long(position.ok_or_else(unknown)? as i64, out);
             }
             Definition::Fixed(size, bytes_type) => {
-                match self.bytes(*bytes_type, json, Some(*size))? {
-                    bytes if bytes.len() == *size => out.extend(bytes),
-                    bytes => {
-                        return Err(SchemaMismatch::new(format!(
-                            "expected {size} bytes, not {}",
-                            bytes.len()
-                        )));
-                    }
+                let bytes = self.bytes(*bytes_type, json, Some(*size))?;
+                if bytes.len() != *size {
+                    let why = format!("expected {size} bytes, not {}", bytes.len());
+                    return Err(SchemaMismatch::new(why));
                 }
+                out.extend(bytes);
             }
             Definition::Pending => unreachable!("a compiled schema defines all its types"),
         }
@@ -135,9 +160,10 @@ impl Encoder<'_> {
         members: &Members,
         out: &mut Vec<u8>,
     ) -> Result<(), SchemaMismatch> {
-        let is_known = |name: &str| name == TYPE_MEMBER || fields.iter().any(|it| it.name == name);
+        let is_known =
+            |name: &str| name == TYPE_MEMBER || fields.iter().any(|field| field.name == name);
         if let Some(name) = members.keys().find(|name| !is_known(name)) {
-            return Err(SchemaMismatch::unknown(name, fields.iter().map(|it| &it.name)));
+            return Err(SchemaMismatch::unknown(name, fields.iter().map(|field| &field.name)));
         }
         for RecordField { name, field_type, default } in fields {
             let written = match (members.get(name), default) {
@@ -151,7 +177,7 @@ impl Encoder<'_> {
                 }
                 (None, _) => return Err(SchemaMismatch::missing(name)),
             };
-            written.map_err(|it| it.within(name))?;
+            written.map_err(|mismatch| mismatch.within(name))?;
         }
         Ok(())
     }
@@ -163,55 +189,65 @@ impl Encoder<'_> {
         json: &Json,
         out: &mut Vec<u8>,
     ) -> Result<(), SchemaMismatch> {
-        let record_name = |branch| self.schema.record(branch).map(|(name, _)| name);
-        let mut candidates = Vec::from_iter(branches.iter().enumerate());
-        if let Some((name, value)) = json.text_of(TYPE_MEMBER).zip(json.get("value"))
-            && let Some(index) = branches.iter().position(|it| self.scalar_name(it) == Some(name))
+        if let Some(name) = json.text_of(TYPE_MEMBER)
+            && let Some(value) = json.get("value")
+            && let Some(index) =
+                branches.iter().position(|branch| self.scalar_name(branch) == Some(name))
         {
             put_long(index as i64, out);
             return self.write(&branches[index], value, out);
         }
         self.require_one_reading(branches, json)?;
-        if self.defaults == 0 {
+        // A default takes the first branch that it fits, in the schema's order.
+        let is_default = self.defaults > 0;
+        let mut candidates = Vec::from_iter(branches.iter().enumerate());
+        if !is_default {
             candidates.sort_by_key(|(_, branch)| self.rank(branch, json));
         }
         let mut records = Vec::new();
-        let mut mismatches = Vec::new();
+        let mut first_mismatch = None;
         for (index, branch) in candidates {
             let mut encoded = Vec::new();
             put_long(index as i64, &mut encoded);
-            match (self.write(branch, json, &mut encoded), record_name(branch)) {
-                (Ok(()), Some(name)) if self.defaults == 0 => records.push((name, encoded)),
-                (Ok(()), _) if records.is_empty() => {
-                    out.extend(encoded);
-                    return Ok(());
-                }
-                (Ok(()), _) => {}
-                (Err(mismatch), _) => mismatches.push(mismatch),
+            if let Err(mismatch) = self.write(branch, json, &mut encoded) {
+                first_mismatch.get_or_insert(mismatch);
+            } else if !is_default && let Some((name, _)) = self.schema.record(branch) {
+                // A record is written only if no other one fits.
+                records.push(FittingRecord { name, encoded });
+            } else if records.is_empty() {
+                out.extend(encoded);
+                return Ok(());
             }
         }
-        let names = || list(branches.iter().filter_map(record_name));
-        let names_none =
-            |name: &&Json| !branches.iter().filter_map(record_name).any(|it| is_name(name, it));
-        match (&records[..], json.get(TYPE_MEMBER).filter(names_none)) {
-            ([(_, encoded)], _) => out.extend(encoded),
-            ([], Some(name)) => {
-                return Err(name.expected(format_args!("one of {}", names())).within(TYPE_MEMBER));
+        match &records[..] {
+            [] => Err(self.union_mismatch(branches, json, first_mismatch)),
+            [only] => {
+                out.extend(&only.encoded);
+                Ok(())
             }
-            ([], None) => {
-                let first = mismatches.into_iter().next();
-                return Err(first.unwrap_or_else(|| SchemaMismatch::new("the union has no branch")));
-            }
-            _ => {
-                let names = list(records.iter().map(|(name, _)| name));
-                let why = format!(
-                    "the value matches the union branches {names}; add \"{TYPE_MEMBER}\" with one \
-                     of these names"
-                );
-                return Err(SchemaMismatch::new(why));
-            }
+            several => Err(SchemaMismatch::new(format!(
+                "the value matches the union branches {}; add \"{TYPE_MEMBER}\" with one of these \
+                 names",
+                list(several.iter().map(|record| record.name))
+            ))),
         }
-        Ok(())
+    }
+
+    /// Says why a value fits no branch. A wrong `@type` comes before the best branch's mismatch.
+    fn union_mismatch(
+        self,
+        branches: &[Type],
+        json: &Json,
+        first_mismatch: Option<SchemaMismatch>,
+    ) -> SchemaMismatch {
+        let records = branches.iter().filter_map(|branch| self.schema.record(branch));
+        let names = records.map(|(name, _)| name);
+        if let Some(given) = json.get(TYPE_MEMBER)
+            && !names.clone().any(|name| is_name(given, name))
+        {
+            return given.expected(format_args!("one of {}", list(names))).within(TYPE_MEMBER);
+        }
+        first_mismatch.unwrap_or_else(|| SchemaMismatch::new("the union has no branch"))
     }
 
     /// Rejects text that is both a string, and the JSON of bytes, a decimal or a time.
@@ -219,11 +255,16 @@ impl Encoder<'_> {
         if self.defaults > 0 || json.text().is_err() {
             return Ok(());
         }
-        // An enum's symbol and a float's NaN mean the same as the string.
-        let fits =
-            |it: &&Type| self.rank(it, json).0 > 2 && self.write(it, json, &mut vec![]).is_ok();
-        let names = branches.iter().filter(fits).filter_map(|it| self.scalar_name(it));
-        let names = Vec::from_iter(names.filter(|it| !matches!(*it, "float" | "double")));
+        let mut names = Vec::new();
+        for branch in branches {
+            let Some(name) = self.scalar_name(branch) else { continue };
+            // An enum's symbol and a float's NaN mean the same as the string.
+            let means_the_string =
+                self.rank(branch, json) == Rank::Symbol || matches!(name, "float" | "double");
+            if !means_the_string && self.write(branch, json, &mut Vec::new()).is_ok() {
+                names.push(name);
+            }
+        }
         match names[..] {
             [first, _, ..] => Err(SchemaMismatch::new(format!(
                 "the value matches the union branches {}; choose one, as in \
@@ -250,30 +291,31 @@ impl Encoder<'_> {
         })
     }
 
-    /// Orders a union's branches. The first that fits is written, and if none does, the first one's
-    /// mismatch is reported.
-    fn rank(self, branch: &Type, json: &Json) -> (u8, usize) {
-        if let (Some((name, fields)), Ok(members)) = (self.schema.record(branch), json.members()) {
-            let is_named = json.get(TYPE_MEMBER).is_some_and(|it| is_name(it, name));
-            let known = fields.iter().filter(|it| members.contains_key(&it.name)).count();
-            return (if is_named { 0 } else { 2 }, usize::MAX - known);
+    fn rank(self, branch: &Type, json: &Json) -> Rank {
+        if let (Some((name, fields)), Json::Object(members)) = (self.schema.record(branch), json) {
+            let known = fields.iter().filter(|field| members.contains_key(&field.name));
+            let known_members = Reverse(known.count());
+            return match json.get(TYPE_MEMBER) {
+                Some(given) if is_name(given, name) => Rank::NamedRecord { known_members },
+                _ => Rank::Record { known_members },
+            };
         }
-        let rank = match (branch, json) {
-            // `decode` writes `@type` for every record beside a map.
+        match (branch, json) {
             (Type::Map(_), Json::Object(_))
             | (Type::Array(_), Json::Array(_))
-            | (Type::Int(None) | Type::Long(None), Json::Number(_)) => 1,
-            (Type::Double, Json::Number(_)) | (Type::String { .. }, Json::String(_)) => 3,
-            (Type::Float, Json::Number(_)) => 4,
+            | (Type::Int(None) | Type::Long(None), Json::Number(_)) => Rank::Direct,
             (Type::Named(index), Json::String(_))
                 if matches!(self.schema.named[*index].definition, Definition::Enum(_)) =>
             {
-                2
+                Rank::Symbol
             }
-            (Type::Null, _) => 6,
-            _ => 5,
-        };
-        (rank, 0)
+            (Type::Double, Json::Number(_)) | (Type::String { .. }, Json::String(_)) => {
+                Rank::DoubleOrString
+            }
+            (Type::Float, Json::Number(_)) => Rank::Float,
+            (Type::Null, _) => Rank::Null,
+            _ => Rank::Other,
+        }
     }
 
     /// Returns the content of `bytes`, or of a `fixed` of this size.
@@ -284,7 +326,9 @@ impl Encoder<'_> {
         size: Option<usize>,
     ) -> Result<Vec<u8>, SchemaMismatch> {
         if self.defaults > 0 {
-            let by_code_point = |it: &str| it.chars().map(|it| u8::try_from(it).ok()).collect();
+            // In Avro's own JSON, each character is one byte.
+            let by_code_point =
+                |text: &str| text.chars().map(|letter| u8::try_from(letter).ok()).collect();
             return json.parsed("bytes", by_code_point);
         }
         let mut out = Vec::new();
@@ -298,6 +342,7 @@ impl Encoder<'_> {
                     return Err(json.expected(what));
                 }
                 let bytes = unscaled.to_signed_bytes_be();
+                // A `fixed` is filled by sign extension.
                 let padding = size.unwrap_or(0).min(FIELD_BYTES_MAX).saturating_sub(bytes.len());
                 out.resize(padding, if unscaled < BigInt::ZERO { 0xff } else { 0 });
                 out.extend(bytes);
@@ -308,18 +353,7 @@ impl Encoder<'_> {
                 put_long(decimal.scale.into(), &mut out);
             }
             BytesType::Uuid => out.extend(uuid(json)?.as_bytes()),
-            BytesType::Duration => {
-                let members = json.members()?;
-                if let Some(name) =
-                    members.keys().find(|it| !DURATION_FIELDS.contains(&it.as_str()))
-                {
-                    return Err(SchemaMismatch::unknown(name, DURATION_FIELDS));
-                }
-                for name in DURATION_FIELDS {
-                    let number = members.get(name).map_or(Ok(0), Json::integer::<u32>);
-                    out.extend(number.map_err(|it| it.within(name))?.to_le_bytes());
-                }
-            }
+            BytesType::Duration => put_duration(json.members()?, &mut out)?,
         }
         Ok(out)
     }
@@ -327,17 +361,26 @@ impl Encoder<'_> {
 
 /// Returns whether `@type` has this full name, or its last part.
 fn is_name(json: &Json, full_name: &str) -> bool {
-    json.text().is_ok_and(|it| it == full_name || Some(it) == full_name.rsplit('.').next())
-}
-
-/// Reads a time, unless the value is a number or the type is a plain integer.
-fn time(time_type: Option<TimeType>, json: &Json) -> Option<Result<i64, SchemaMismatch>> {
-    time_type.filter(|_| !matches!(json, Json::Number(_))).map(|it| it.parse(json))
+    json.text().is_ok_and(|name| name == full_name || Some(name) == full_name.rsplit('.').next())
 }
 
 fn uuid(json: &Json) -> Result<Uuid, SchemaMismatch> {
     // Java reads only the form with hyphens.
     json.parsed("a UUID", |text| Uuid::try_parse(text).ok().filter(|_| text.len() == 36))
+}
+
+fn put_duration(members: &Members, out: &mut Vec<u8>) -> Result<(), SchemaMismatch> {
+    if let Some(name) = members.keys().find(|name| !DURATION_FIELDS.contains(&name.as_str())) {
+        return Err(SchemaMismatch::unknown(name, DURATION_FIELDS));
+    }
+    for name in DURATION_FIELDS {
+        let number: u32 = match members.get(name) {
+            Some(value) => value.integer().map_err(|mismatch| mismatch.within(name))?,
+            None => 0,
+        };
+        out.extend(number.to_le_bytes());
+    }
+    Ok(())
 }
 
 fn put_long(number: i64, out: &mut Vec<u8>) {

@@ -83,7 +83,7 @@ impl AvroSchema {
             parsed.map_err(|why| format!("its reference {name}: {why}"))?;
         }
         let root = parser.parse(&Json::parse_schema(text)?, "")?;
-        match parser.named.iter().find(|it| matches!(it.definition, Definition::Pending)) {
+        match parser.named.iter().find(|named| matches!(named.definition, Definition::Pending)) {
             Some(Named { full_name, .. }) => Err(format!("the type {full_name} is not defined")),
             None => Ok(AvroSchema { root, named: parser.named }),
         }
@@ -106,7 +106,7 @@ impl Parser {
     fn parse(&mut self, json: &Json, namespace: &str) -> Result<Type, String> {
         let name = match (json, json.get("type")) {
             (Json::Array(branches), _) => {
-                let branches = branches.iter().map(|it| self.parse(it, namespace));
+                let branches = branches.iter().map(|branch| self.parse(branch, namespace));
                 return branches.collect::<Result<_, _>>().map(Type::Union);
             }
             (Json::String(name), _) | (_, Some(Json::String(name))) => name.as_str(),
@@ -145,15 +145,18 @@ impl Parser {
     fn define(&mut self, kind: &str, json: &Json, namespace: &str) -> Result<usize, String> {
         let namespace = json.text_of("namespace").unwrap_or(namespace);
         let full_name = qualify(attribute(json, "name")?.text()?, namespace);
-        let is_pending = |it: &usize| matches!(self.named[*it].definition, Definition::Pending);
-        let pending = self.indexes.get(&full_name).copied().filter(is_pending);
-        let index = pending.unwrap_or_else(|| self.declare(full_name.clone()));
+        let index = match self.indexes.get(&full_name) {
+            // An earlier use of the name means this definition.
+            Some(&index) if matches!(self.named[index].definition, Definition::Pending) => index,
+            _ => self.declare(full_name.clone()),
+        };
         self.named[index].definition = match kind {
             "enum" => {
-                let symbols = attribute(json, "symbols")?.items()?.iter();
-                Definition::Enum(
-                    symbols.map(|it| it.text().map(str::to_owned)).collect::<Result<_, _>>()?,
-                )
+                let mut symbols = Vec::new();
+                for symbol in attribute(json, "symbols")?.items()? {
+                    symbols.push(symbol.text()?.to_owned());
+                }
+                Definition::Enum(symbols)
             }
             "fixed" => {
                 let size = attribute(json, "size")?.integer::<u32>()? as usize;
@@ -174,7 +177,7 @@ impl Parser {
                 default: field.get("default").cloned(),
             });
         }
-        let types = Vec::from_iter(fields.iter().map(|it| &it.field_type));
+        let types = Vec::from_iter(fields.iter().map(|field| &field.field_type));
         Ok(match (full_name, &types[..]) {
             (VARIABLE_DECIMAL, [Type::Int(_), Type::Bytes(_)]) => Definition::VariableDecimal,
             _ => Definition::Record(fields),

@@ -8,7 +8,7 @@ use prost_reflect::{
     prost::encoding::decode_varint,
 };
 
-use super::{ProtobufSchema, WellKnown};
+use super::{IndexedMessage, ProtobufSchema, WellKnown};
 use crate::schemas::{
     json_tree::TYPE_MEMBER,
     json_writer::{JsonWriter, Written},
@@ -19,10 +19,12 @@ impl ProtobufSchema {
     /// Returns the name of the record's message.
     pub fn decode(&self, mut bytes: &[u8], out: &mut JsonWriter) -> Result<String, String> {
         let indexes = read_indexes(&mut bytes);
-        let found = self.messages.iter().find(|it| Some(&it.0) == indexes.as_ref());
-        let (indexes, descriptor) =
+        let found = self.messages.iter().find(|message| Some(&message.indexes) == indexes.as_ref());
+        let IndexedMessage { indexes, descriptor } =
             found.ok_or("the Protobuf message indexes match no message of the schema")?;
-        let (name, message) = (descriptor.full_name(), parse(descriptor.clone(), bytes)?);
+        let name = descriptor.full_name();
+        let message = parse(descriptor.clone(), bytes)?;
+        // Any message but the first needs its name to be encoded again.
         match indexes[..] {
             [0] => write_message(&message, out)?,
             _ => write_fields(&message, Some(name), out)?,
@@ -34,7 +36,7 @@ impl ProtobufSchema {
 /// Reads the message indexes: their number, and each as a zigzag varint. None stands for `[0]`.
 fn read_indexes(bytes: &mut &[u8]) -> Option<Vec<usize>> {
     let mut next = || {
-        let zigzag = decode_varint(bytes).ok().filter(|it| it.is_multiple_of(2))?;
+        let zigzag = decode_varint(bytes).ok().filter(|zigzag| zigzag.is_multiple_of(2))?;
         usize::try_from(zigzag / 2).ok()
     };
     match next()? {
@@ -53,7 +55,10 @@ fn parse(descriptor: MessageDescriptor, bytes: &[u8]) -> Result<DynamicMessage, 
 }
 
 fn write_message(message: &DynamicMessage, out: &mut JsonWriter) -> Written {
-    write_well_known(message, out).unwrap_or_else(|| write_fields(message, None, out))
+    match write_well_known(message, out) {
+        Some(written) => written,
+        None => write_fields(message, None, out),
+    }
 }
 
 fn write_fields(
@@ -62,7 +67,9 @@ fn write_fields(
     out: &mut JsonWriter,
 ) -> Written {
     out.object(|out| {
-        shown_type.map_or(Ok(()), |name| out.member(TYPE_MEMBER)?.scalar(name))?;
+        if let Some(name) = shown_type {
+            out.member(TYPE_MEMBER)?.scalar(name)?;
+        }
         for field in message.descriptor().fields() {
             // A field without presence has a value even if the record omits it.
             if !field.supports_presence() || message.has_field(&field) {
@@ -78,30 +85,14 @@ fn write_fields(
 /// Returns `None` for other types, and for a value that the readable form can't express.
 fn write_well_known(message: &DynamicMessage, out: &mut JsonWriter) -> Option<Written> {
     let field = |number| message.get_field_by_number(number);
-    let int = |number| field(number).and_then(|it| it.as_i64().or(it.as_i32().map(i64::from)));
+    let int = |number| {
+        let value = field(number)?;
+        value.as_i64().or(value.as_i32().map(i64::from))
+    };
     Some(match WellKnown::of(&message.descriptor())? {
-        WellKnown::Timestamp => {
-            let nanos = int(2).filter(|it| (0..NANOS).contains(it))?;
-            out.scalar(&format_instant(DateTime::from_timestamp(int(1)?, nanos as u32)?))
-        }
-        WellKnown::Duration => {
-            let seconds = int(1)?;
-            let nanos =
-                int(2).filter(|it| it.abs() < NANOS && it.signum() * seconds.signum() >= 0)?;
-            let sign = if seconds < 0 || nanos < 0 { "-" } else { "" };
-            let text = format!("{sign}{}.{:09}", seconds.unsigned_abs(), nanos.unsigned_abs());
-            out.scalar(&format!("{}s", text.trim_end_matches('0').trim_end_matches('.')))
-        }
-        WellKnown::Any => {
-            let (url, bytes) = (field(1)?, field(2)?);
-            let (url, bytes) = (url.as_str()?, bytes.as_bytes()?);
-            let inner =
-                message.descriptor().parent_pool().get_message_by_name(url.rsplit('/').next()?)?;
-            out.object(|out| {
-                out.member(TYPE_MEMBER)?.scalar(url)?;
-                write_message(&parse(inner, bytes)?, out.member("value")?)
-            })
-        }
+        WellKnown::Timestamp => out.scalar(&timestamp_text(int(1)?, int(2)?)?),
+        WellKnown::Duration => out.scalar(&duration_text(int(1)?, int(2)?)?),
+        WellKnown::Any => write_any(message, out)?,
         WellKnown::Value => {
             let (field, value) = message.fields().next()?;
             write_value(value, &field.kind(), out)
@@ -113,11 +104,43 @@ fn write_well_known(message: &DynamicMessage, out: &mut JsonWriter) -> Option<Wr
         WellKnown::VariableDecimal => out.decimal(field(2)?.as_bytes()?, int(1)?),
         WellKnown::Date => out.scalar(&format!("{:04}-{:02}-{:02}", int(1)?, int(2)?, int(3)?)),
         WellKnown::TimeOfDay => {
-            let seconds = (int(1)? * 60 + int(2)?) * 60 + int(3)?;
+            let minutes = int(1)? * 60 + int(2)?;
+            let seconds = minutes * 60 + int(3)?;
             let ticks = seconds.checked_mul(NANOS)?.checked_add(int(4)?)?;
             out.scalar(&TimeType::TimeOfDay(NANOS).format(ticks)?)
         }
     })
+}
+
+fn timestamp_text(seconds: i64, nanos: i64) -> Option<String> {
+    if !(0..NANOS).contains(&nanos) {
+        return None;
+    }
+    DateTime::from_timestamp(seconds, nanos as u32).map(format_instant)
+}
+
+fn duration_text(seconds: i64, nanos: i64) -> Option<String> {
+    let has_mixed_signs = nanos.signum() * seconds.signum() < 0;
+    if nanos.abs() >= NANOS || has_mixed_signs {
+        return None;
+    }
+    let sign = if seconds < 0 || nanos < 0 { "-" } else { "" };
+    let text = format!("{sign}{}.{:09}", seconds.unsigned_abs(), nanos.unsigned_abs());
+    Some(format!("{}s", text.trim_end_matches('0').trim_end_matches('.')))
+}
+
+/// Returns `None` if the schema and its imports lack the type of the packed message.
+fn write_any(message: &DynamicMessage, out: &mut JsonWriter) -> Option<Written> {
+    let url_field = message.get_field_by_number(1)?;
+    let value_field = message.get_field_by_number(2)?;
+    let url = url_field.as_str()?;
+    let bytes = value_field.as_bytes()?;
+    let type_name = url.rsplit('/').next()?;
+    let packed_type = message.descriptor().parent_pool().get_message_by_name(type_name)?;
+    Some(out.object(|out| {
+        out.member(TYPE_MEMBER)?.scalar(url)?;
+        write_message(&parse(packed_type, bytes)?, out.member("value")?)
+    }))
 }
 
 fn write_value(value: &Value, kind: &Kind, out: &mut JsonWriter) -> Written {
@@ -131,7 +154,10 @@ fn write_value(value: &Value, kind: &Kind, out: &mut JsonWriter) -> Written {
         Value::F64(number) => out.float(*number),
         Value::String(text) => out.scalar(text),
         Value::Bytes(bytes) => out.bytes(bytes),
-        Value::EnumNumber(number) => match kind.as_enum().and_then(|it| it.get_value(*number)) {
+        Value::EnumNumber(number) => match kind
+            .as_enum()
+            .and_then(|symbols| symbols.get_value(*number))
+        {
             Some(symbol) if symbol.full_name() == "google.protobuf.NULL_VALUE" => out.raw("null"),
             Some(symbol) => out.scalar(symbol.name()),
             None => out.scalar(number),
@@ -143,9 +169,12 @@ fn write_value(value: &Value, kind: &Kind, out: &mut JsonWriter) -> Written {
         Value::Map(entries) => {
             let entry = kind.as_message().ok_or("a map has no entry type")?;
             let kind = entry.map_entry_value_field().kind();
-            let mut sorted = BTreeMap::from_iter(entries).into_iter();
+            let sorted = BTreeMap::from_iter(entries);
             out.object(|out| {
-                sorted.try_for_each(|(key, it)| write_value(it, &kind, out.member(&key_text(key))?))
+                for (key, value) in sorted {
+                    write_value(value, &kind, out.member(&key_text(key))?)?;
+                }
+                Ok(())
             })
         }
     }

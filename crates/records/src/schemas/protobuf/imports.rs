@@ -114,8 +114,10 @@ pub fn built_in_protobuf_files() -> impl Iterator<Item = (String, String)> {
 
 /// Returns the text of a built-in file.
 pub(super) fn source(name: &str) -> Option<String> {
-    let (path, definitions) = FILES.iter().find(|it| name.strip_suffix(".proto") == Some(it.0))?;
-    let package = path.rsplit_once('/')?.0.replace('/', ".");
+    let path = name.strip_suffix(".proto")?;
+    let (_, definitions) = FILES.iter().find(|(known, _)| *known == path)?;
+    let (directory, _) = path.rsplit_once('/')?;
+    let package = directory.replace('/', ".");
     Some(format!("syntax = \"proto3\"; package {package}; {definitions}"))
 }
 

@@ -27,8 +27,14 @@ use crate::registry::References;
 const ROOT: &str = "registered-schema.proto";
 
 pub(super) struct ProtobufSchema {
-    /// The messages that a record may be, each with its message indexes. The first is the default.
-    messages: Vec<(Vec<usize>, MessageDescriptor)>,
+    /// The messages that a record may be. The first is the default.
+    messages: Vec<IndexedMessage>,
+}
+
+struct IndexedMessage {
+    /// The message indexes, by which a record names it: one for each level of nesting.
+    indexes: Vec<usize>,
+    descriptor: MessageDescriptor,
 }
 
 /// Resolves imports among the references and the built-in files. It never reads the disk.
@@ -52,14 +58,16 @@ enum WellKnown {
 
 impl ProtobufSchema {
     pub fn compile(text: String, references: References) -> Result<ProtobufSchema, String> {
-        let (mut files, mut implicit) = (BTreeMap::new(), BTreeSet::new());
+        let mut files = BTreeMap::new();
+        let mut implicit = BTreeSet::new();
         for (name, text) in references.into_iter().chain([(ROOT.to_owned(), text)]) {
             let mut file = parse(&name, &text, &mut implicit)?;
             simplify_file(&mut file);
             files.insert(name, file);
         }
         let imported = files.values().flat_map(|file| &file.dependency);
-        let missing = imported.filter(|it| !files.contains_key(*it) && built_in(it).is_none());
+        let missing =
+            imported.filter(|name| !files.contains_key(*name) && built_in(name).is_none());
         let missing = BTreeSet::from_iter(missing.cloned());
         let mut compiler = Compiler::with_file_resolver(Sources(files));
         let compiled = compiler.open_file(ROOT).map_err(|error| explain(&error, &missing))?;
@@ -71,6 +79,12 @@ impl ProtobufSchema {
     }
 }
 
+impl IndexedMessage {
+    fn is_top_level(&self) -> bool {
+        self.indexes.len() == 1
+    }
+}
+
 /// Parses a file. Adds to `implicit` the entries of its `map` fields, which only the parser has
 /// declared, so that message indexes don't count them.
 fn parse(
@@ -78,42 +92,54 @@ fn parse(
     text: &str,
     implicit: &mut BTreeSet<String>,
 ) -> Result<FileDescriptorProto, String> {
-    fn add_entries(scope: &str, messages: &[DescriptorProto], found: &mut BTreeSet<String>) {
-        for message in messages {
-            let full_name = format!("{scope}.{}", message.name());
-            add_entries(&full_name, &message.nested_type, found);
-            // An option in the text is still uninterpreted.
-            if message.options.as_ref().is_some_and(|it| it.map_entry()) {
-                found.insert(full_name.trim_start_matches('.').to_owned());
-            }
-        }
-    }
     // Some clients register a descriptor in Base64, and not every registry converts it to text.
-    let encoded = BASE64_STANDARD.decode(text).ok();
-    if let Some(file) = encoded.and_then(|it| FileDescriptorProto::decode(&it[..]).ok()) {
+    if let Ok(bytes) = BASE64_STANDARD.decode(text)
+        && let Ok(file) = FileDescriptorProto::decode(bytes.as_slice())
+    {
         // The compiler would panic.
-        if let Some(syntax) =
-            file.syntax.as_deref().filter(|it| !matches!(*it, "proto2" | "proto3"))
+        if let Some(syntax) = file.syntax.as_deref()
+            && !matches!(syntax, "proto2" | "proto3")
         {
             return Err(format!("the descriptor's syntax {syntax:?} is not proto2 or proto3"));
         }
         return Ok(FileDescriptorProto { name: Some(name.to_owned()), ..file });
     }
-    let file = File::from_source(name, text).map_err(|error| {
-        let place = if name == ROOT { String::new() } else { format!(" of its reference {name}") };
-        // Only this form has the position: NAME:LINE:COLUMN.
-        let located = format!("{error:?}");
-        let line = located.strip_prefix(name).and_then(|it| it.split(':').nth(1)?.parse().ok());
-        let why = match error.to_string().contains("recursion") {
-            true => "is nested too deeply",
-            false => "is not valid proto2 or proto3",
-        };
-        let line = line.map_or("the text".to_owned(), |line: u32| format!("line {line}"));
-        format!("{line}{place} {why}")
-    })?;
+    let file = File::from_source(name, text).map_err(|error| explain_syntax(&error, name))?;
     let file = FileDescriptorProto::from(file);
-    add_entries(file.package(), &file.message_type, implicit);
+    add_map_entries(file.package(), &file.message_type, implicit);
     Ok(file)
+}
+
+fn add_map_entries(scope: &str, messages: &[DescriptorProto], found: &mut BTreeSet<String>) {
+    for message in messages {
+        let full_name = format!("{scope}.{}", message.name());
+        add_map_entries(&full_name, &message.nested_type, found);
+        // An option in the text is still uninterpreted.
+        if message.options.as_ref().is_some_and(|options| options.map_entry()) {
+            found.insert(full_name.trim_start_matches('.').to_owned());
+        }
+    }
+}
+
+fn explain_syntax(error: &Error, name: &str) -> String {
+    let mut place = match line_of(error, name) {
+        Some(line) => format!("line {line}"),
+        None => "the text".to_owned(),
+    };
+    if name != ROOT {
+        place += &format!(" of its reference {name}");
+    }
+    match error.to_string().contains("recursion") {
+        true => format!("{place} is nested too deeply"),
+        false => format!("{place} is not valid proto2 or proto3"),
+    }
+}
+
+fn line_of(error: &Error, name: &str) -> Option<u32> {
+    // Only this form has the position: NAME:LINE:COLUMN.
+    let located = format!("{error:?}");
+    let line = located.strip_prefix(name)?.split(':').nth(1)?;
+    line.parse().ok()
 }
 
 /// Removes what doesn't affect the encoding. The compiler would reject options and services whose
@@ -130,22 +156,24 @@ fn simplify_scope(
     enums: &mut [EnumDescriptorProto],
     extensions: &mut Vec<FieldDescriptorProto>,
 ) {
-    extensions.retain(|it| !it.extendee().trim_start_matches('.').starts_with("google.protobuf."));
-    extensions.iter_mut().for_each(|it| it.options = None);
+    // An extension of these messages defines an option.
+    extensions
+        .retain(|field| !field.extendee().trim_start_matches('.').starts_with("google.protobuf."));
+    extensions.iter_mut().for_each(|field| field.options = None);
     for definition in enums {
         let options = definition.options.get_or_insert_default();
         options.allow_alias = Some(true);
         options.uninterpreted_option = Vec::new();
-        definition.value.iter_mut().for_each(|it| it.options = None);
+        definition.value.iter_mut().for_each(|value| value.options = None);
     }
     for message in messages {
         if let Some(options) = &mut message.options {
             let kept = &mut options.uninterpreted_option;
-            kept.retain(|it| it.name.iter().map(|part| &part.name_part).eq(["map_entry"]));
+            kept.retain(|option| option.name.iter().map(|part| &part.name_part).eq(["map_entry"]));
         }
-        message.field.iter_mut().for_each(|it| it.options = None);
-        message.oneof_decl.iter_mut().for_each(|it| it.options = None);
-        message.extension_range.iter_mut().for_each(|it| it.options = None);
+        message.field.iter_mut().for_each(|field| field.options = None);
+        message.oneof_decl.iter_mut().for_each(|oneof| oneof.options = None);
+        message.extension_range.iter_mut().for_each(|range| range.options = None);
         simplify_scope(&mut message.nested_type, &mut message.enum_type, &mut message.extension);
     }
 }
@@ -183,19 +211,24 @@ fn explain(error: &Error, missing_imports: &BTreeSet<String>) -> String {
 
 /// A schema that has only an `import public` stands for the imported file.
 fn file_with_messages(file: FileDescriptor) -> FileDescriptor {
-    let imported = file.public_dependencies().next().filter(|_| file.messages().len() == 0);
-    imported.map_or(file, file_with_messages)
+    let imported = file.public_dependencies().next();
+    match imported {
+        Some(imported) if file.messages().len() == 0 => file_with_messages(imported),
+        _ => file,
+    }
 }
 
+/// Adds messages and those nested in them, each with its message indexes.
 fn number(
     siblings: &mut dyn Iterator<Item = MessageDescriptor>,
     parent: &[usize],
     implicit: &BTreeSet<String>,
-    found: &mut Vec<(Vec<usize>, MessageDescriptor)>,
+    found: &mut Vec<IndexedMessage>,
 ) {
-    for (index, message) in siblings.filter(|it| !implicit.contains(it.full_name())).enumerate() {
+    let declared = siblings.filter(|message| !implicit.contains(message.full_name()));
+    for (index, message) in declared.enumerate() {
         let indexes = [parent, &[index]].concat();
-        found.push((indexes.clone(), message.clone()));
+        found.push(IndexedMessage { indexes: indexes.clone(), descriptor: message.clone() });
         number(&mut message.child_messages(), &indexes, implicit, found);
     }
 }
@@ -203,9 +236,9 @@ fn number(
 impl WellKnown {
     fn of(message: &MessageDescriptor) -> Option<WellKnown> {
         let has = |number, name, kind| {
-            message
-                .get_field(number)
-                .is_some_and(|it| it.name() == name && it.kind() == kind && !it.is_list())
+            message.get_field(number).is_some_and(|field| {
+                field.name() == name && field.kind() == kind && !field.is_list()
+            })
         };
         Some(match (message.package_name(), message.name()) {
             ("google.protobuf", "Timestamp") => WellKnown::Timestamp,
@@ -213,7 +246,7 @@ impl WellKnown {
             ("google.protobuf", "Any") => WellKnown::Any,
             ("google.protobuf", "Value") => WellKnown::Value,
             ("google.protobuf", name)
-                if name.ends_with("Value") && name != "EnumValue" || name == "Struct" =>
+                if (name.ends_with("Value") && name != "EnumValue") || name == "Struct" =>
             {
                 WellKnown::Wrapper
             }
