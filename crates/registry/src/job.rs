@@ -69,9 +69,7 @@ pub(crate) struct Text(Arc<str>);
 impl Job {
     /// Returns the size of the texts that the job parses.
     pub fn bytes(&self) -> usize {
-        let bytes = |it: &Document| {
-            it.text.len() + it.references.iter().map(|(_, text)| text.len()).sum::<usize>()
-        };
+        let bytes = |document: &Document| document.text.len() + document.referenced_bytes();
         match self {
             Job::Compare { reader, writer, .. } => bytes(reader) + bytes(writer),
             _ => bytes(self.document()),
@@ -85,6 +83,12 @@ impl Job {
             }
             Job::Compare { reader, .. } => reader,
         }
+    }
+}
+
+impl Document {
+    pub fn referenced_bytes(&self) -> usize {
+        self.references.iter().map(|(_, text)| text.len()).sum()
     }
 }
 

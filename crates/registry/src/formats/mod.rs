@@ -134,8 +134,9 @@ fn within(name: &str, problems: Vec<Problem>) -> Vec<Problem> {
 fn abbreviate(mut text: String) -> String {
     if text.len() > MESSAGE_BYTES_MAX {
         // The place comes first and the cause last.
-        let (head, tail) = (MESSAGE_BYTES_MAX / 2, text.len() - MESSAGE_BYTES_MAX / 2);
-        text.replace_range(text.floor_char_boundary(head)..text.ceil_char_boundary(tail), "...");
+        let head_end = text.floor_char_boundary(MESSAGE_BYTES_MAX / 2);
+        let tail_start = text.ceil_char_boundary(text.len() - MESSAGE_BYTES_MAX / 2);
+        text.replace_range(head_end..tail_start, "...");
     }
     text
 }

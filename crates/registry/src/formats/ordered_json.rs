@@ -50,6 +50,11 @@ impl Json {
         if let Json::Object(members) = self { Some(members) } else { None }
     }
 
+    /// Returns the names and values of an object. Any other value has none.
+    pub fn each_member(&self) -> impl Iterator<Item = (&String, &Json)> {
+        self.members().into_iter().flatten()
+    }
+
     pub fn items(&self) -> Option<&[Json]> {
         if let Json::Array(items) = self { Some(items) } else { None }
     }
@@ -100,6 +105,12 @@ impl<'a> TreeBuilder<'a> {
         unreachable!("valid JSON closes each of its brackets")
     }
 
+    /// Returns the next token, unless it is the bracket `close`.
+    fn token_before(&mut self, close: &str) -> Option<&'a str> {
+        let token = self.token();
+        (token != close).then_some(token)
+    }
+
     fn value(&mut self, first: &str, depth: usize) -> Result<Json, String> {
         Ok(match first {
             "{" | "[" if depth == DEPTH_MAX => {
@@ -107,15 +118,16 @@ impl<'a> TreeBuilder<'a> {
             }
             "{" => {
                 let mut members = Members::new();
-                while let Some(name) = Some(self.token()).filter(|token| *token != "}") {
-                    let (name, first) = (self.string(name)?, self.token());
+                while let Some(name) = self.token_before("}") {
+                    let name = self.string(name)?;
+                    let first = self.token();
                     members.insert(name, self.value(first, depth + 1)?);
                 }
                 Json::Object(members)
             }
             "[" => {
                 let mut items = Vec::new();
-                while let Some(first) = Some(self.token()).filter(|token| *token != "]") {
+                while let Some(first) = self.token_before("]") {
                     items.push(self.value(first, depth + 1)?);
                 }
                 Json::Array(items)
@@ -146,8 +158,9 @@ pub(super) fn line_and_column(text: &str, position: usize) -> String {
 
 /// Spells a number as Java's `Double.toString` does.
 pub(super) fn as_double(number: &str) -> String {
-    let Some(value) = number.parse::<f64>().ok().filter(|it| it.is_finite()) else {
-        return number.to_owned();
+    let value = match number.parse::<f64>() {
+        Ok(value) if value.is_finite() => value,
+        _ => return number.to_owned(),
     };
     if value == 0.0 || (1e-3..1e7).contains(&value.abs()) {
         return format!("{value:?}");
@@ -163,7 +176,10 @@ pub(super) fn as_decimal(number: &str) -> String {
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let Ok(exponent) = exponent.parse::<i32>() else { return number.to_owned() };
     let digits = [whole, fraction].concat();
-    let digits = &digits[digits.find(|digit| digit != '0').unwrap_or(digits.len() - 1)..];
+    // Zero keeps one digit.
+    let first_significant = digits.find(|digit| digit != '0').unwrap_or(digits.len() - 1);
+    let digits = &digits[first_significant..];
+    // The number is `digits` / 10^`scale`, and its first digit counts 10^`magnitude`.
     let scale = fraction.len() as i64 - i64::from(exponent);
     let magnitude = digits.len() as i64 - 1 - scale;
     let with_point = |digits: &str, point: usize| match digits.split_at(point) {
@@ -173,7 +189,8 @@ pub(super) fn as_decimal(number: &str) -> String {
     if scale < 0 || magnitude < -6 {
         return format!("{}E{magnitude:+}", with_point(digits, 1));
     }
-    let padded = "0".repeat(magnitude.min(0).unsigned_abs() as usize) + digits;
+    let leading_zeros = magnitude.min(0).unsigned_abs() as usize;
+    let padded = "0".repeat(leading_zeros) + digits;
     with_point(&padded, padded.len() - scale as usize)
 }
 
@@ -187,8 +204,9 @@ impl fmt::Display for Json {
             Json::String(text) => write_string(f, text),
             Json::Array(items) => {
                 f.write_char('[')?;
-                let mut items = items.iter().enumerate();
-                items.try_for_each(|(index, item)| write!(f, "{}{item}", comma(index)))?;
+                for (index, item) in items.iter().enumerate() {
+                    write!(f, "{}{item}", comma(index))?;
+                }
                 f.write_char(']')
             }
             Json::Object(members) => {

@@ -23,8 +23,10 @@ pub(super) fn problems(reader: &AvroSchema, writer: &AvroSchema, sides: &Sides) 
 impl<'a> Comparison<'a> {
     fn types(&mut self, reader: &'a Type, writer: &'a Type) -> Vec<Problem> {
         match (reader, writer) {
+            // The writer may have chosen any of its branches.
             (_, Type::Union(branches)) => {
-                branches.iter().flat_map(|it| self.types(reader, it)).take(PROBLEMS_MAX).collect()
+                let problems = branches.iter().flat_map(|branch| self.types(reader, branch));
+                problems.take(PROBLEMS_MAX).collect()
             }
             (Type::Union(branches), _) => self.any_branch(branches, writer),
             (Type::Array(reader, _), Type::Array(writer, _))
@@ -37,22 +39,27 @@ impl<'a> Comparison<'a> {
         }
     }
 
+    /// Returns no problems if a branch of the reader's union reads the type, and otherwise those of
+    /// the first branch that may match.
     fn any_branch(&mut self, branches: &'a [Type], writer: &'a Type) -> Vec<Problem> {
         let mut nearest = None;
-        for branch in
-            branches.iter().filter(|branch| self.may_match(branch, writer)).collect::<Vec<_>>()
-        {
+        for branch in branches {
+            if !self.may_match(branch, writer) {
+                continue;
+            }
             let problems = self.types(branch, writer);
             if problems.is_empty() {
                 return problems;
             }
             nearest.get_or_insert(problems);
         }
-        nearest.unwrap_or_else(|| {
-            let (Sides { reader, writer: writes }, label) = (self.sides, writer.label());
-            let text = format!("{writes} has {label}, but the union of {reader} lacks it");
-            vec![Problem::new("UNION_BRANCH_MISSING", text)]
-        })
+        if let Some(problems) = nearest {
+            return problems;
+        }
+        let Sides { reader, writer: writes } = self.sides;
+        let label = writer.label();
+        let text = format!("{writes} has {label}, but the union of {reader} lacks it");
+        vec![Problem::new("UNION_BRANCH_MISSING", text)]
     }
 
     fn may_match(&self, reader: &Type, writer: &Type) -> bool {
@@ -71,7 +78,8 @@ impl<'a> Comparison<'a> {
     fn named(&mut self, reader: &'a Name, writer: &'a Name) -> Vec<Problem> {
         let Sides { reader: reads, writer: writes } = self.sides;
         if !self.has_name(reader, writer) {
-            let (name, other) = (reader.relative_to(""), writer.relative_to(""));
+            let name = reader.relative_to("");
+            let other = writer.relative_to("");
             let text = format!(
                 "{reads} has {name}, but {writes} has {other}; keep the name, or add an alias"
             );
@@ -81,20 +89,14 @@ impl<'a> Comparison<'a> {
             return known.clone();
         }
         self.visited.insert((reader, writer), Vec::new());
-        let (own, other) = (&self.reader.definitions[reader], &self.writer.definitions[writer]);
+        let own = &self.reader.definitions[reader];
+        let other = &self.writer.definitions[writer];
         let problems = match (&own.body, &other.body) {
             (Body::Record(fields), Body::Record(written)) => self.fields(fields, written),
+            // The reader replaces an unknown symbol with its default.
             (Body::Enum { default: Some(_), .. }, Body::Enum { .. }) => Vec::new(),
             (Body::Enum { symbols, .. }, Body::Enum { symbols: written, .. }) => {
-                let symbols = BTreeSet::from_iter(symbols);
-                let missing = written.iter().filter(|it| !symbols.contains(it)).map(|symbol| {
-                    let text = format!(
-                        "{writes} has the symbol {symbol}, but the enum of {reads} has neither it \
-                         nor a default"
-                    );
-                    Problem::new("ENUM_SYMBOL_MISSING", text)
-                });
-                missing.take(PROBLEMS_MAX).collect()
+                self.symbols(symbols, written)
             }
             (Body::Fixed(size), Body::Fixed(written)) if size == written => Vec::new(),
             (Body::Fixed(size), Body::Fixed(written)) => {
@@ -107,29 +109,45 @@ impl<'a> Comparison<'a> {
         problems
     }
 
-    fn fields(&mut self, fields: &'a [Field], written: &'a [Field]) -> Vec<Problem> {
+    fn symbols(&self, symbols: &[String], written: &[String]) -> Vec<Problem> {
         let Sides { reader, writer } = self.sides;
+        let known = BTreeSet::from_iter(symbols);
+        let missing = written.iter().filter(|symbol| !known.contains(symbol));
+        let mut problems = Vec::new();
+        for symbol in missing.take(PROBLEMS_MAX) {
+            let text = format!(
+                "{writer} has the symbol {symbol}, but the enum of {reader} has neither it nor a \
+                 default"
+            );
+            problems.push(Problem::new("ENUM_SYMBOL_MISSING", text));
+        }
+        problems
+    }
+
+    fn fields(&mut self, fields: &'a [Field], written: &'a [Field]) -> Vec<Problem> {
         let written = BTreeMap::from_iter(written.iter().map(|field| (&field.name, field)));
-        let problems = fields.iter().flat_map(|field| {
-            let names = [&field.name].into_iter().chain(&field.aliases);
-            let problems = match Vec::from_iter(names.filter_map(|it| written.get(it)))[..] {
-                [] if field.default.is_some() => Vec::new(),
-                [] => {
-                    let text =
-                        format!("{writer} lacks the field, and {reader} has no default for it");
-                    vec![Problem::new("DEFAULT_MISSING", text)]
-                }
-                [first, ref rest @ ..] if rest.iter().all(|it| it.name == first.name) => {
-                    self.types(&field.field_type, &first.field_type)
-                }
-                _ => {
-                    let text = format!("its name and aliases match several fields of {writer}");
-                    vec![Problem::new("ALIAS_AMBIGUOUS", text)]
-                }
-            };
-            within(&field.name, problems)
-        });
+        let problems =
+            fields.iter().flat_map(|field| within(&field.name, self.field(field, &written)));
         problems.take(PROBLEMS_MAX).collect()
+    }
+
+    /// Compares a reader's field with the writer's field that has its name or one of its aliases.
+    fn field(&mut self, field: &'a Field, written: &BTreeMap<&String, &'a Field>) -> Vec<Problem> {
+        let Sides { reader, writer } = self.sides;
+        let names = [&field.name].into_iter().chain(&field.aliases);
+        let mut matching = names.filter_map(|name| written.get(name).copied());
+        let Some(first) = matching.next() else {
+            if field.default.is_some() {
+                return Vec::new();
+            }
+            let text = format!("{writer} lacks the field, and {reader} has no default for it");
+            return vec![Problem::new("DEFAULT_MISSING", text)];
+        };
+        if matching.any(|other| other.name != first.name) {
+            let text = format!("its name and aliases match several fields of {writer}");
+            return vec![Problem::new("ALIAS_AMBIGUOUS", text)];
+        }
+        self.types(&field.field_type, &first.field_type)
     }
 }
 

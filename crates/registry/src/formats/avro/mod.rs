@@ -14,6 +14,7 @@ use crate::job::{Document, Sides};
 
 const PRIMITIVES: [&str; 8] =
     ["null", "boolean", "int", "long", "float", "double", "bytes", "string"];
+const NAMED_TYPES: [&str; 4] = ["record", "error", "enum", "fixed"];
 /// The members that are no custom properties of a type, and those of a field.
 const TYPE_MEMBERS: [&str; 10] =
     ["aliases", "doc", "fields", "items", "name", "namespace", "size", "symbols", "type", "values"];
@@ -74,12 +75,18 @@ struct Parser {
     definitions: BTreeMap<Name, Definition>,
     /// The names that the current text has begun to define.
     declared: BTreeSet<Name>,
-    /// The names that it uses before their definition, each with the place.
-    undefined: Vec<(Name, String)>,
+    undefined: Vec<ForwardUse>,
     /// The fields that lead to the current type.
     path: Vec<String>,
     is_reference: bool,
     validation_error: Option<String>,
+}
+
+/// A name that a text uses before its definition.
+struct ForwardUse {
+    name: Name,
+    /// The beginning of an error message, which names the field.
+    place: String,
 }
 
 impl Format for AvroSchema {
@@ -89,6 +96,7 @@ impl Format for AvroSchema {
             parser.text(text).map_err(|why| format!("its reference {name}: {why}"))?;
         }
         parser.is_reference = false;
+        // A reference is stored already, so the rules for new schemas don't apply to it.
         parser.validation_error = None;
         let root = parser.text(&document.text)?;
         Ok(AvroSchema {
@@ -99,17 +107,7 @@ impl Format for AvroSchema {
     }
 
     fn validation_error(&self) -> Option<String> {
-        let mut own = self.definitions.iter().filter(|(_, it)| !it.is_referenced);
-        let wrong_default = |(name, definition): (&Name, &Definition)| {
-            let Body::Record(fields) = &definition.body else { return None };
-            fields.iter().find_map(|field| {
-                let default = field.default.as_ref();
-                let default = default.filter(|it| !self.accepts(&field.field_type, it, 0))?;
-                let (record, field) = (&name.simple, &field.name);
-                Some(format!("field {record}.{field}: its type has no value {default}"))
-            })
-        };
-        self.validation_error.clone().or_else(|| own.find_map(wrong_default))
+        self.validation_error.clone().or_else(|| self.wrong_default())
     }
 
     fn canonical(&self) -> String {
@@ -134,8 +132,28 @@ impl Format for AvroSchema {
 }
 
 impl AvroSchema {
+    /// Describes the first field whose default doesn't fit its type. References don't count.
+    fn wrong_default(&self) -> Option<String> {
+        for (name, definition) in &self.definitions {
+            if definition.is_referenced {
+                continue;
+            }
+            let Body::Record(fields) = &definition.body else { continue };
+            for field in fields {
+                if let Some(default) = &field.default
+                    && !self.accepts(&field.field_type, default, 0)
+                {
+                    let path = format!("{}.{}", name.simple, field.name);
+                    return Some(format!("field {path}: its type has no value {default}"));
+                }
+            }
+        }
+        None
+    }
+
     /// Returns whether a value may be the default of a type.
     fn accepts(&self, expected: &Type, value: &Json, depth: usize) -> bool {
+        // A record's default may contain itself.
         let accepts =
             |expected, value| depth < DEPTH_MAX && self.accepts(expected, value, depth + 1);
         match (expected, value) {
@@ -149,8 +167,12 @@ impl AvroSchema {
             | (Type::Primitive("string" | "bytes", _), Json::String(_))
             | (Type::Primitive("boolean", _), Json::Bool(_))
             | (Type::Primitive("null", _), Json::Null) => true,
-            (Type::Array(item, _), Json::Array(items)) => items.iter().all(|it| accepts(item, it)),
-            (Type::Map(item, _), Json::Object(map)) => map.values().all(|it| accepts(item, it)),
+            (Type::Array(item_type, _), Json::Array(items)) => {
+                items.iter().all(|item| accepts(item_type, item))
+            }
+            (Type::Map(value_type, _), Json::Object(map)) => {
+                map.values().all(|value| accepts(value_type, value))
+            }
             (Type::Named(name), _) => match (&self.definitions[name].body, value) {
                 (Body::Record(fields), Json::Object(members)) => fields.iter().all(|field| {
                     let value = members.get(&field.name).or(field.default.as_ref());
@@ -180,16 +202,20 @@ impl Name {
 }
 
 impl Parser {
+    /// Parses the text of the schema or of one reference.
     fn text(&mut self, text: &str) -> Result<Type, String> {
-        let root = self.any_type(&Json::parse(&without_comments(text), as_double)?, "")?;
+        let json = Json::parse(&without_comments(text), as_double)?;
+        let root = self.any_type(&json, "")?;
         self.declared.clear();
-        match self.undefined.drain(..).find(|(name, _)| !self.definitions.contains_key(name)) {
-            None => Ok(root),
-            Some((name, place)) => Err(format!(
-                "{place}the type {} is not defined; define it, or add a reference that does",
-                name.relative_to("")
-            )),
+        for ForwardUse { name, place } in self.undefined.drain(..) {
+            if !self.definitions.contains_key(&name) {
+                return Err(format!(
+                    "{place}the type {} is not defined; define it, or add a reference that does",
+                    name.relative_to("")
+                ));
+            }
         }
+        Ok(root)
     }
 
     fn any_type(&mut self, json: &Json, namespace: &str) -> Result<Type, String> {
@@ -199,26 +225,34 @@ impl Parser {
             Json::Object(_) => self.required(json, "type", "a string", Json::text)?,
             _ => return Err(self.error(format!("expected a type, not {json}"))),
         };
-        if let Some(primitive) = PRIMITIVES.into_iter().find(|it| *it == keyword) {
-            return Ok(Type::Primitive(primitive, other_members(json, &TYPE_MEMBERS)));
+        let properties = || other_members(json, &TYPE_MEMBERS);
+        if let Some(primitive) = PRIMITIVES.into_iter().find(|name| *name == keyword) {
+            return Ok(Type::Primitive(primitive, properties()));
         }
-        let mut inner = |member| {
-            let inner = self.required(json, member, "a type", Some)?;
-            self.any_type(inner, namespace).map(Box::new)
-        };
+        // Only an object can define a type. A string such as "array" is a name.
+        if json.members().is_none() {
+            return Ok(self.mention(keyword, namespace));
+        }
+        if let Some(keyword) = NAMED_TYPES.into_iter().find(|name| *name == keyword) {
+            return self.define(json, keyword, namespace);
+        }
         Ok(match keyword {
-            _ if json.members().is_none() => self.mention(keyword, namespace),
-            "array" => Type::Array(inner("items")?, other_members(json, &TYPE_MEMBERS)),
-            "map" => Type::Map(inner("values")?, other_members(json, &TYPE_MEMBERS)),
-            _ => match ["record", "error", "enum", "fixed"].into_iter().find(|it| *it == keyword) {
-                Some(keyword) => self.define(json, keyword, namespace)?,
-                None => self.mention(keyword, namespace),
-            },
+            "array" => {
+                Type::Array(self.member_type(json, "items", namespace)?.into(), properties())
+            }
+            "map" => Type::Map(self.member_type(json, "values", namespace)?.into(), properties()),
+            _ => self.mention(keyword, namespace),
         })
     }
 
+    fn member_type(&mut self, json: &Json, member: &str, namespace: &str) -> Result<Type, String> {
+        let value = self.required(json, member, "a type", Some)?;
+        self.any_type(value, namespace)
+    }
+
     fn union(&mut self, branches: &[Json], namespace: &str) -> Result<Type, String> {
-        let (mut types, mut labels) = (Vec::new(), BTreeSet::new());
+        let mut types = Vec::new();
+        let mut labels = BTreeSet::new();
         for branch in branches {
             let branch = self.any_type(branch, namespace)?;
             if matches!(branch, Type::Union(_)) {
@@ -232,23 +266,28 @@ impl Parser {
         Ok(Type::Union(types))
     }
 
+    /// Resolves the use of a name: in this namespace first, and then without one.
     fn mention(&mut self, text: &str, namespace: &str) -> Type {
-        let is_known = |it: &Name| self.declared.contains(it) || self.definitions.contains_key(it);
         let nearest = Name::new(text, namespace);
-        let known = [nearest.clone(), Name::new(text, "")].into_iter().find(is_known);
-        Type::Named(known.unwrap_or_else(|| {
-            self.undefined.push((nearest.clone(), self.error("")));
-            nearest
-        }))
+        for name in [nearest.clone(), Name::new(text, "")] {
+            if self.declared.contains(&name) || self.definitions.contains_key(&name) {
+                return Type::Named(name);
+            }
+        }
+        // The definition may follow. The end of the text checks that.
+        self.undefined.push(ForwardUse { name: nearest.clone(), place: self.error("") });
+        Type::Named(nearest)
     }
 
     fn define(&mut self, json: &Json, keyword: &'static str, outer: &str) -> Result<Type, String> {
         let namespace = json.get("namespace").and_then(Json::text).unwrap_or(outer);
         let name = Name::new(self.required(json, "name", "a string", Json::text)?, namespace);
-        name.relative_to("").split('.').for_each(|part| self.check_name(part));
-        if PRIMITIVES.contains(&&*name.relative_to("")) || !self.declared.insert(name.clone()) {
-            let name = name.relative_to("");
-            return Err(self.error(format!("{name} is defined already; use it by its name")));
+        let full_name = name.relative_to("");
+        for part in full_name.split('.') {
+            self.check_name(part);
+        }
+        if PRIMITIVES.contains(&full_name.as_str()) || !self.declared.insert(name.clone()) {
+            return Err(self.error(format!("{full_name} is defined already; use it by its name")));
         }
         let mut properties = other_members(json, &TYPE_MEMBERS);
         let body = match keyword {
@@ -258,7 +297,8 @@ impl Parser {
         };
         let aliases = self.aliases(json)?;
         let aliases = aliases.iter().map(|alias| Name::new(alias, &name.namespace)).collect();
-        let (doc, is_referenced) = (doc_of(json), self.is_reference);
+        let doc = doc_of(json);
+        let is_referenced = self.is_reference;
         let definition = Definition { keyword, body, doc, aliases, properties, is_referenced };
         self.definitions.insert(name.clone(), definition);
         Ok(Type::Named(name))
@@ -273,15 +313,18 @@ impl Parser {
                 return Err(self.error(format!("the enum has the symbol {symbol} twice")));
             }
         }
-        let default = default.and_then(|it| it.text().map(str::to_owned));
-        if let Some(default) = default.as_ref().filter(|it| !seen.contains(it)) {
+        let default = default.as_ref().and_then(Json::text).map(str::to_owned);
+        if let Some(default) = &default
+            && !seen.contains(default)
+        {
             return Err(self.error(format!("the enum's default {default} is not a symbol")));
         }
         Ok(Body::Enum { symbols, default })
     }
 
     fn fields(&mut self, record: &Json, namespace: &str) -> Result<Vec<Field>, String> {
-        let (mut fields, mut names) = (Vec::new(), BTreeSet::new());
+        let mut fields = Vec::new();
+        let mut names = BTreeSet::new();
         for json in self.required(record, "fields", "an array", Json::items)? {
             let name = self.required(json, "name", "a string in each field", Json::text)?;
             self.path.push(name.to_owned());
@@ -289,15 +332,10 @@ impl Parser {
             if !names.insert(name) {
                 return Err(self.error("the record has two fields with this name"));
             }
-            let order = json.get("order").map(|it| it.text().unwrap_or("").to_ascii_lowercase());
-            let order = order.filter(|it| it != "ascending");
-            if order.as_ref().is_some_and(|it| it != "descending" && it != "ignore") {
-                return Err(self.error("\"order\" must be ascending, descending or ignore"));
-            }
+            let order = self.order(json)?;
             fields.push(Field {
                 name: name.to_owned(),
-                field_type: self
-                    .any_type(self.required(json, "type", "a type", Some)?, namespace)?,
+                field_type: self.member_type(json, "type", namespace)?,
                 doc: doc_of(json),
                 default: json.get("default").cloned(),
                 order,
@@ -309,10 +347,23 @@ impl Parser {
         Ok(fields)
     }
 
+    /// Returns a field's sort order, unless it is the default one.
+    fn order(&self, field: &Json) -> Result<Option<String>, String> {
+        let Some(value) = field.get("order") else { return Ok(None) };
+        let order = value.text().unwrap_or_default().to_ascii_lowercase();
+        match order.as_str() {
+            "ascending" => Ok(None),
+            "descending" | "ignore" => Ok(Some(order)),
+            _ => Err(self.error("\"order\" must be ascending, descending or ignore")),
+        }
+    }
+
     fn aliases(&self, json: &Json) -> Result<Vec<String>, String> {
-        let Some(_) = json.get("aliases") else { return Ok(Vec::new()) };
-        let (mut aliases, mut seen) =
-            (self.required(json, "aliases", "an array of strings", Json::texts)?, BTreeSet::new());
+        if json.get("aliases").is_none() {
+            return Ok(Vec::new());
+        }
+        let mut aliases = self.required(json, "aliases", "an array of strings", Json::texts)?;
+        let mut seen = BTreeSet::new();
         aliases.retain(|alias| seen.insert(alias.clone()));
         Ok(aliases)
     }
@@ -364,24 +415,35 @@ fn doc_of(json: &Json) -> Option<String> {
 }
 
 fn other_members(json: &Json, known: &[&str]) -> Members {
-    let others = json.members().into_iter().flatten().filter(|it| !known.contains(&it.0.as_str()));
+    let others = json.each_member().filter(|(name, _)| !known.contains(&name.as_str()));
     others.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
 /// Replaces Java's comments with spaces, so that errors keep their line and column.
 fn without_comments(text: &str) -> String {
-    let (mut kept, mut rest) = (String::with_capacity(text.len()), text);
+    let mut kept = String::with_capacity(text.len());
+    let mut rest = text;
     while let Some(start) = rest.find(['"', '/']) {
         kept += &rest[..start];
         rest = &rest[start..];
-        let comment = match rest.as_bytes() {
-            [b'/', b'/', ..] => rest.lines().next(),
-            [b'/', b'*', ..] => rest[2..].find("*/").map(|end| &rest[..end + 4]),
-            _ => None,
+        let length = if let Some(comment) = leading_comment(rest) {
+            kept.extend(comment.chars().map(|letter| if letter == '\n' { '\n' } else { ' ' }));
+            comment.len()
+        } else {
+            // A string is one token, so a slash in it begins no comment.
+            let token = tidelog_records::json::tokens(rest).next().unwrap_or(rest);
+            kept += token;
+            token.len()
         };
-        let token = comment.or_else(|| tidelog_records::json::tokens(rest).next()).unwrap_or(rest);
-        kept.extend(token.chars().map(|it| if comment.is_some() && it != '\n' { ' ' } else { it }));
-        rest = &rest[token.len()..];
+        rest = &rest[length..];
     }
     kept + rest
+}
+
+fn leading_comment(text: &str) -> Option<&str> {
+    if text.starts_with("//") {
+        return text.lines().next();
+    }
+    let inner_length = text.strip_prefix("/*")?.find("*/")?;
+    Some(&text[..inner_length + "/**/".len()])
 }

@@ -29,38 +29,49 @@ impl AvroSchema {
 }
 
 impl<'a> Printer<'a> {
-    fn tree(&mut self, of: &'a Type, namespace: &str) -> Json {
-        let (keyword, inner, properties) = match of {
-            Type::Primitive(name, properties) if properties.is_empty() => return (*name).into(),
-            Type::Primitive(name, properties) => (*name, None, properties),
-            Type::Array(items, properties) => ("array", Some(("items", items)), properties),
-            Type::Map(values, properties) => ("map", Some(("values", values)), properties),
-            Type::Union(branches) => {
-                return Json::Array(branches.iter().map(|it| self.tree(it, namespace)).collect());
+    fn tree(&mut self, avro_type: &'a Type, namespace: &str) -> Json {
+        match avro_type {
+            Type::Primitive(name, properties) if properties.is_empty() => (*name).into(),
+            Type::Primitive(name, properties) => {
+                self.object([("type", (*name).into())], properties)
             }
-            Type::Named(name) => return self.named(name, namespace),
-        };
-        let inner = inner.map(|(member, inner)| (member, self.tree(inner, namespace)));
-        self.object([("type", keyword.into())].into_iter().chain(inner), properties)
+            Type::Array(items, properties) => {
+                let items = self.tree(items, namespace);
+                self.object([("type", "array".into()), ("items", items)], properties)
+            }
+            Type::Map(values, properties) => {
+                let values = self.tree(values, namespace);
+                self.object([("type", "map".into()), ("values", values)], properties)
+            }
+            Type::Union(branches) => {
+                Json::Array(branches.iter().map(|branch| self.tree(branch, namespace)).collect())
+            }
+            Type::Named(name) => self.named(name, namespace),
+        }
     }
 
     fn named(&mut self, name: &'a Name, namespace: &str) -> Json {
         let Definition { keyword, body, doc, aliases, properties, is_referenced } =
             &self.schema.definitions[name];
         let resolves = matches!(self.style, Style::Resolved | Style::Identity);
+        // Only the first use of a name has its definition.
         if (*is_referenced && !resolves) || !self.printed.insert(name) {
             return Json::String(name.relative_to(namespace));
         }
         let mut members = vec![("type", (*keyword).into()), ("name", name.simple.as_str().into())];
-        members.extend(
-            (name.namespace != namespace).then(|| ("namespace", (&*name.namespace).into())),
-        );
-        members.extend(doc.as_deref().map(|doc| ("doc", doc.into())));
+        if name.namespace != namespace {
+            members.push(("namespace", name.namespace.as_str().into()));
+        }
+        if let Some(doc) = doc {
+            members.push(("doc", doc.as_str().into()));
+        }
         match body {
             Body::Fixed(size) => members.push(("size", Json::Number(size.to_string()))),
             Body::Enum { symbols, default } => {
                 members.push(("symbols", strings(symbols)));
-                members.extend(default.as_deref().map(|it| ("default", it.into())));
+                if let Some(default) = default {
+                    members.push(("default", default.as_str().into()));
+                }
             }
             Body::Record(fields) => {
                 let fields = fields.iter().map(|field| self.field(field, &name.namespace));
@@ -69,9 +80,11 @@ impl<'a> Printer<'a> {
         }
         let mut object = self.object(members, properties);
         let aliases = aliases.iter().map(|alias| match &*alias.namespace {
+            // Without the dot, the alias would be in the type's namespace.
             "" if !name.namespace.is_empty() => format!(".{}", alias.simple),
             _ => alias.relative_to(&name.namespace),
         });
+        // A type's aliases follow its custom properties.
         if let (Json::Object(members), Some(aliases)) = (&mut object, self.aliases(aliases)) {
             members.insert("aliases".to_owned(), aliases);
         }
@@ -104,11 +117,13 @@ impl<'a> Printer<'a> {
             (Type::Union(branches), _) if !branches.is_empty() => {
                 self.with_fractions(&branches[0], value)
             }
-            (Type::Array(item, _), Json::Array(items)) => {
-                Json::Array(items.iter().map(|it| self.with_fractions(item, it)).collect())
+            (Type::Array(item_type, _), Json::Array(items)) => {
+                Json::Array(items.iter().map(|item| self.with_fractions(item_type, item)).collect())
             }
-            (Type::Map(item, _), Json::Object(map)) => {
-                let entries = map.iter().map(|it| (it.0.clone(), self.with_fractions(item, it.1)));
+            (Type::Map(value_type, _), Json::Object(map)) => {
+                let entries = map
+                    .iter()
+                    .map(|(key, value)| (key.clone(), self.with_fractions(value_type, value)));
                 Json::Object(entries.collect())
             }
             _ => value.clone(),
@@ -128,7 +143,8 @@ impl<'a> Printer<'a> {
         members: impl IntoIterator<Item = (&'static str, Json)>,
         properties: &Members,
     ) -> Json {
-        let mut object = Members::from_iter(members.into_iter().map(|it| (it.0.to_owned(), it.1)));
+        let members = members.into_iter().map(|(name, value)| (name.to_owned(), value));
+        let mut object = Members::from_iter(members);
         let mut properties = properties.clone();
         if self.sorts() {
             properties.sort_keys();

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use regex_lite::Regex;
 
-use super::{ANYTHING, Array, JsonSchema, Kind, NOTHING, Node, NodeId, OPAQUE_OF_TYPE, Object};
+use super::{
+    ANYTHING, Array, Condition, JsonSchema, Kind, NOTHING, Node, NodeId, OPAQUE_OF_TYPE, Object,
+};
 use crate::{
     formats::{PROBLEMS_MAX, Problem, ordered_json::Json, within},
     job::Sides,
@@ -17,6 +19,28 @@ struct Comparison<'a> {
     sides: &'a Sides,
     /// By the nodes' addresses. A pair has no problems while it is being compared.
     visited: BTreeMap<[*const Node; 2], Vec<Problem>>,
+}
+
+/// A subschema, with the node that its references lead to.
+#[derive(Clone, Copy)]
+struct Resolved<'a> {
+    id: NodeId,
+    node: &'a Node,
+}
+
+/// The subschemas of an `allOf`, `anyOf` or `oneOf`.
+#[derive(Clone, Copy)]
+struct Combination<'a> {
+    keyword: &'a str,
+    parts: &'a [NodeId],
+}
+
+/// A bipartite matching of the subschemas of two combinations.
+struct Matching<'a> {
+    reader: &'a [NodeId],
+    writer: &'a [NodeId],
+    /// For each of the reader's subschemas, the index of the writer's that it is paired with.
+    partners: Vec<Option<usize>>,
 }
 
 pub(super) fn problems(reader: &JsonSchema, writer: &JsonSchema, sides: &Sides) -> Vec<Problem> {
@@ -65,7 +89,8 @@ impl Node {
 
 impl Comparison<'_> {
     fn nodes(&mut self, reader: NodeId, writer: NodeId) -> Vec<Problem> {
-        let (own, other) = (self.reader.resolve(reader), self.writer.resolve(writer));
+        let own = self.reader.resolve(reader);
+        let other = self.writer.resolve(writer);
         let pair = [own, other].map(std::ptr::from_ref);
         if matches!(other.kind, Kind::Nothing) {
             return Vec::new();
@@ -74,13 +99,15 @@ impl Comparison<'_> {
             return known.clone();
         }
         self.visited.insert(pair, Vec::new());
-        let mut problems = self.kinds((reader, own), (writer, other));
+        let mut problems =
+            self.kinds(Resolved { id: reader, node: own }, Resolved { id: writer, node: other });
         problems.extend(self.keywords(own, other));
         problems.truncate(PROBLEMS_MAX);
         self.visited.insert(pair, problems.clone());
         problems
     }
 
+    /// Returns why the writer's subschema doesn't accept what the reader's does.
     fn reversed(&mut self, reader: NodeId, writer: NodeId) -> Vec<Problem> {
         std::mem::swap(&mut self.reader, &mut self.writer);
         let problems = self.nodes(writer, reader);
@@ -88,10 +115,10 @@ impl Comparison<'_> {
         problems
     }
 
-    fn kinds(&mut self, own: (NodeId, &Node), other: (NodeId, &Node)) -> Vec<Problem> {
-        let Sides { reader: reads, writer: writes } = self.sides;
-        let changed = || vec![Problem::type_changed(self.sides, own.1.label(), other.1.label())];
-        match (&own.1.kind, &other.1.kind) {
+    fn kinds(&mut self, own: Resolved<'_>, other: Resolved<'_>) -> Vec<Problem> {
+        let sides = self.sides;
+        let changed = || vec![Problem::type_changed(sides, own.node.label(), other.node.label())];
+        match (&own.node.kind, &other.node.kind) {
             (Kind::Anything, _) | (Kind::Scalar("number"), Kind::Scalar("integer")) => Vec::new(),
             (Kind::Scalar(reader), Kind::Scalar(writer)) if reader == writer => Vec::new(),
             (Kind::Reference(reader), Kind::Reference(writer)) => self.nodes(*reader, *writer),
@@ -101,41 +128,56 @@ impl Comparison<'_> {
             (Kind::Const(reader), Kind::Const(writer)) => {
                 self.values(std::slice::from_ref(reader), std::slice::from_ref(writer))
             }
-            (Kind::Not(reader), Kind::Not(writer)) => match self.reversed(*reader, *writer)[..] {
-                [] => Vec::new(),
-                _ => vec![self.restricts("not")],
-            },
-            (Kind::Condition(reader), Kind::Condition(writer)) => {
-                let mut problems = self.reversed(reader[0], writer[0]);
-                problems.extend((0..3).flat_map(|index| self.nodes(reader[index], writer[index])));
-                Vec::from_iter(problems.first().map(|_| self.restricts("if")))
+            (Kind::Not(reader), Kind::Not(writer)) => {
+                let problems = self.reversed(*reader, *writer);
+                if problems.is_empty() { problems } else { vec![self.restricts("not")] }
             }
-            (Kind::Combined(keyword, reader), Kind::Combined(written, writer)) => {
-                let (is_product, was_product) = (*keyword == "allOf", *written == "allOf");
-                let is_single = reader.len() == 1 || writer.len() == 1;
-                if keyword != written && *keyword != "anyOf" && !is_single {
-                    return vec![Problem::type_changed(self.sides, keyword, written)];
-                }
-                let (count, other_count) = (reader.len(), writer.len());
-                if (is_product && count > other_count) || (!was_product && count < other_count) {
-                    let text = format!(
-                        "{reads} has {count} schemas in {keyword}, but {writes} has {other_count} \
-                         in {written}"
-                    );
-                    return vec![Problem::new("COMBINATION_NARROWED", text)];
-                }
-                self.pair_up(reader, writer)
-            }
+            (Kind::Condition(reader), Kind::Condition(writer)) => self.conditions(reader, writer),
+            (Kind::Combined(keyword, reader), Kind::Combined(written, writer)) => self
+                .combinations(
+                    Combination { keyword, parts: reader },
+                    Combination { keyword: written, parts: writer },
+                ),
+            // One of the reader's alternatives must accept the writer's schema.
             (Kind::Combined(keyword, parts), _) if *keyword != "allOf" || parts.len() == 1 => {
-                let changed = changed();
-                self.any_pair(parts.iter().map(|part| (*part, other.0))).unwrap_or(changed)
+                self.any_pair(parts.iter().map(|part| (*part, other.id))).unwrap_or_else(changed)
             }
+            // A written value fits all parts, so the reader needs to accept only one.
             (_, Kind::Combined(keyword, parts)) if *keyword == "allOf" || parts.len() == 1 => {
-                let changed = changed();
-                self.any_pair(parts.iter().map(|part| (own.0, *part))).unwrap_or(changed)
+                self.any_pair(parts.iter().map(|part| (own.id, *part))).unwrap_or_else(changed)
             }
             _ => changed(),
         }
+    }
+
+    fn conditions(&mut self, reader: &Condition, writer: &Condition) -> Vec<Problem> {
+        // Both must choose the same branch for a value, so `if` is compared in both directions.
+        let mut problems = self.reversed(reader.if_schema, writer.if_schema);
+        problems.extend(self.nodes(reader.if_schema, writer.if_schema));
+        problems.extend(self.nodes(reader.then_schema, writer.then_schema));
+        problems.extend(self.nodes(reader.else_schema, writer.else_schema));
+        if problems.is_empty() { problems } else { vec![self.restricts("if")] }
+    }
+
+    fn combinations(&mut self, own: Combination<'_>, other: Combination<'_>) -> Vec<Problem> {
+        let count = own.parts.len();
+        let other_count = other.parts.len();
+        // With a single subschema, all three keywords mean the same.
+        let is_single = count == 1 || other_count == 1;
+        if own.keyword != other.keyword && own.keyword != "anyOf" && !is_single {
+            return vec![Problem::type_changed(self.sides, own.keyword, other.keyword)];
+        }
+        let adds_constraint = own.keyword == "allOf" && count > other_count;
+        let lacks_alternative = other.keyword != "allOf" && count < other_count;
+        if adds_constraint || lacks_alternative {
+            let Sides { reader, writer } = self.sides;
+            let text = format!(
+                "{reader} has {count} schemas in {}, but {writer} has {other_count} in {}",
+                own.keyword, other.keyword
+            );
+            return vec![Problem::new("COMBINATION_NARROWED", text)];
+        }
+        self.pair_up(own.parts, other.parts)
     }
 
     /// Returns no problems if one pair has none, and otherwise those of a pair of the same kind.
@@ -155,68 +197,80 @@ impl Comparison<'_> {
 
     /// Gives each schema of the shorter list a compatible one of its own in the other list.
     fn pair_up(&mut self, reader: &[NodeId], writer: &[NodeId]) -> Vec<Problem> {
-        let (mut partners, mut unpaired) = (vec![None; reader.len()], Vec::new());
-        for index in 0..writer.len() {
-            if !self.find_partner(index, (reader, writer), &mut partners, &mut BTreeSet::new()) {
-                unpaired.push(writer[index]);
+        let mut matching = Matching { reader, writer, partners: vec![None; reader.len()] };
+        let mut unpaired = Vec::new();
+        for (index, written) in writer.iter().enumerate() {
+            if !self.find_partner(index, &mut matching, &mut BTreeSet::new()) {
+                unpaired.push(*written);
             }
         }
-        if writer.len() - unpaired.len() == reader.len().min(writer.len()) {
+        let paired_count = writer.len() - unpaired.len();
+        if paired_count == reader.len().min(writer.len()) {
             return Vec::new();
         }
-        let free = reader.iter().zip(&partners).filter(|it| it.1.is_none()).map(|it| *it.0);
-        let nearest = self.any_pair(free.flat_map(|own| unpaired.iter().map(move |it| (own, *it))));
-        let nearest = nearest.filter(|problems| !problems.is_empty());
-        nearest.unwrap_or_else(|| {
-            let Sides { reader, writer } = self.sides;
-            let label = self.writer.resolve(unpaired[0]).label();
-            let text = format!("no subschema of {reader} accepts the {label} of {writer}");
-            vec![Problem::new("COMBINATION_NARROWED", text)]
-        })
+        // Two leftover schemas of the same kind explain the failure best.
+        let free = (0..reader.len()).filter(|own| matching.partners[*own].is_none());
+        let leftovers =
+            free.flat_map(|own| unpaired.iter().map(move |written| (reader[own], *written)));
+        if let Some(problems) = self.any_pair(leftovers)
+            && !problems.is_empty()
+        {
+            return problems;
+        }
+        let Sides { reader, writer } = self.sides;
+        let label = self.writer.resolve(unpaired[0]).label();
+        let text = format!("no subschema of {reader} accepts the {label} of {writer}");
+        vec![Problem::new("COMBINATION_NARROWED", text)]
     }
 
-    /// Looks for an augmenting path, and tries the schema at the same index first.
+    /// Pairs the writer's subschema at `index`, if there is an augmenting path. Tries the reader's
+    /// subschema at the same index first.
     fn find_partner(
         &mut self,
         index: usize,
-        (reader, writer): (&[NodeId], &[NodeId]),
-        partners: &mut [Option<usize>],
+        matching: &mut Matching<'_>,
         tried: &mut BTreeSet<usize>,
     ) -> bool {
-        for own in (0..reader.len()).map(|step| (index + step) % reader.len()) {
-            if self.nodes(reader[own], writer[index]).is_empty()
-                && tried.insert(own)
-                && partners[own]
-                    .is_none_or(|it| self.find_partner(it, (reader, writer), partners, tried))
-            {
-                partners[own] = Some(index);
+        let count = matching.reader.len();
+        for own in (0..count).map(|step| (index + step) % count) {
+            let is_compatible = self.nodes(matching.reader[own], matching.writer[index]).is_empty();
+            if !is_compatible || !tried.insert(own) {
+                continue;
+            }
+            let is_free = match matching.partners[own] {
+                None => true,
+                // Its partner may move to another subschema.
+                Some(partner) => self.find_partner(partner, matching, tried),
+            };
+            if is_free {
+                matching.partners[own] = Some(index);
                 return true;
             }
         }
         false
     }
 
+    /// Compares the bounds, and the keywords that must be equal.
     fn keywords(&self, own: &Node, other: &Node) -> Vec<Problem> {
         // Under a combination, the matching subschema has been compared.
         let is_comparable = !matches!(other.kind, Kind::Combined(..));
-        let is_stricter = |(keyword, bound): &(&&str, &f64)| match other.bounds.get(**keyword) {
-            None => true,
-            Some(written) if **keyword == "multipleOf" => {
-                let ratio = written / **bound;
-                (ratio - ratio.round()).abs() > 1e-9 || ratio.round() == 0.0
+        let mut problems = Vec::new();
+        for (keyword, bound) in &own.bounds {
+            if is_comparable && is_stricter(keyword, *bound, other.bounds.get(keyword).copied()) {
+                problems.push(self.restricts(keyword));
             }
-            Some(written) if keyword.to_ascii_lowercase().contains("max") => *bound < written,
-            Some(written) => *bound > written,
-        };
-        let bounds = own.bounds.iter().filter(|it| is_comparable && is_stricter(it)).map(|it| it.0);
-        let opaque = own.opaque.iter().filter(|(keyword, value)| {
-            (is_comparable || !OPAQUE_OF_TYPE.contains(keyword))
-                && other.opaque.get(*keyword) != Some(value)
-        });
-        bounds.chain(opaque.map(|it| it.0)).map(|keyword| self.restricts(keyword)).collect()
+        }
+        for (keyword, value) in &own.opaque {
+            let applies = is_comparable || !OPAQUE_OF_TYPE.contains(keyword);
+            if applies && other.opaque.get(keyword) != Some(value) {
+                problems.push(self.restricts(keyword));
+            }
+        }
+        problems
     }
 
     fn values(&self, reader: &[Json], writer: &[Json]) -> Vec<Problem> {
+        // 1 and 1.0 are equal. A larger number could lose digits as a float.
         let spelling = |value: &Json| match value.number::<f64>() {
             Some(number) if number.abs() < 1e15 => number.to_string(),
             _ => value.sorted().to_string(),
@@ -236,15 +290,16 @@ impl Comparison<'_> {
         }
         let Sides { reader, writer } = self.sides;
         for name in own.required.difference(&other.required) {
-            if !own.properties.get(name).is_some_and(|it| self.reader.has_default(*it)) {
+            let schema = own.properties.get(name);
+            if !schema.is_some_and(|schema| self.reader.has_default(*schema)) {
                 let text = format!("{reader} requires it without a default, but {writer} doesn't");
                 problems.push(Problem::new("PROPERTY_REQUIRED", text).within(name));
             }
         }
         for pattern in BTreeSet::from_iter(own.patterns.keys().chain(other.patterns.keys())) {
-            let [own, other] =
-                [own, other].map(|it| *it.patterns.get(pattern).unwrap_or(&it.additional));
-            problems.extend(within(pattern, self.nodes(own, other)));
+            let schema = *own.patterns.get(pattern).unwrap_or(&own.additional);
+            let written = *other.patterns.get(pattern).unwrap_or(&other.additional);
+            problems.extend(within(pattern, self.nodes(schema, written)));
         }
         problems.extend(self.others("additionalProperties", own.additional, other.additional));
         if !own.dependent_required.is_subset(&other.dependent_required) {
@@ -266,33 +321,36 @@ impl Comparison<'_> {
             return vec![Problem::new("PATTERN_UNSUPPORTED", text)];
         };
         let problems = self.nodes(schema, written);
-        let (rule, text) = match (schema, written) {
-            _ if problems.is_empty() => return problems,
-            (_, ANYTHING) if !other.properties.contains_key(name) => (
-                "PROPERTY_ADDED_TO_OPEN_OBJECT",
-                format!(
-                    "{reader} restricts the property, but the object of {writer} is open and \
-                     allows any value there. Only an object with \"additionalProperties\": false \
-                     can gain a typed property"
-                ),
-            ),
-            (NOTHING, _) => (
-                "PROPERTY_MISSING_IN_CLOSED_OBJECT",
-                format!("{writer} has the property, but {reader} forbids it"),
-            ),
-            _ => return problems,
-        };
-        vec![Problem::new(rule, text)]
+        if problems.is_empty() {
+            return problems;
+        }
+        // Two causes have a message of their own.
+        if written == ANYTHING && !other.properties.contains_key(name) {
+            let text = format!(
+                "{reader} restricts the property, but the object of {writer} is open and allows \
+                 any value there. Only an object with \"additionalProperties\": false can gain a \
+                 typed property"
+            );
+            return vec![Problem::new("PROPERTY_ADDED_TO_OPEN_OBJECT", text)];
+        }
+        if schema == NOTHING {
+            let text = format!("{writer} has the property, but {reader} forbids it");
+            return vec![Problem::new("PROPERTY_MISSING_IN_CLOSED_OBJECT", text)];
+        }
+        problems
     }
 
     fn arrays(&mut self, own: &Array, other: &Array) -> Vec<Problem> {
         let mut problems = Vec::new();
         for index in 0..own.tuple.len().max(other.tuple.len()) {
-            let [own, other] = [own, other].map(|it| *it.tuple.get(index).unwrap_or(&it.rest));
-            problems.extend(within(&index.to_string(), self.nodes(own, other)));
+            let schema = *own.tuple.get(index).unwrap_or(&own.rest);
+            let written = *other.tuple.get(index).unwrap_or(&other.rest);
+            problems.extend(within(&index.to_string(), self.nodes(schema, written)));
         }
         problems.extend(self.others("items", own.rest, other.rest));
-        problems.extend((own.is_unique && !other.is_unique).then(|| self.restricts("uniqueItems")));
+        if own.is_unique && !other.is_unique {
+            problems.push(self.restricts("uniqueItems"));
+        }
         problems
     }
 
@@ -324,5 +382,19 @@ impl Object {
             }
         }
         Some(self.additional)
+    }
+}
+
+/// Returns whether a reader's bound rejects a value that the writer's bound allows.
+fn is_stricter(keyword: &str, bound: f64, written: Option<f64>) -> bool {
+    let Some(written) = written else { return true };
+    if keyword == "multipleOf" {
+        // The writer's step must be a whole multiple of the reader's.
+        let ratio = written / bound;
+        (ratio - ratio.round()).abs() > 1e-9 || ratio.round() == 0.0
+    } else if keyword.to_ascii_lowercase().contains("max") {
+        bound < written
+    } else {
+        bound > written
     }
 }

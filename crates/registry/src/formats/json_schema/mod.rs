@@ -67,8 +67,7 @@ enum Kind {
     Enum(Vec<Json>),
     Const(Json),
     Not(NodeId),
-    /// `if`, `then` and `else`.
-    Condition([NodeId; 3]),
+    Condition(Condition),
     /// `allOf`, `anyOf` or `oneOf`.
     Combined(&'static str, Vec<NodeId>),
     Reference(NodeId),
@@ -90,6 +89,12 @@ struct Array {
     is_unique: bool,
 }
 
+struct Condition {
+    if_schema: NodeId,
+    then_schema: NodeId,
+    else_schema: NodeId,
+}
+
 struct Compiler<'a> {
     resources: Resources<'a>,
     nodes: Vec<Node>,
@@ -107,9 +112,9 @@ impl Format for JsonSchema {
         let json = Json::parse(&document.text, as_decimal)?;
         let mut references = Vec::new();
         for (name, text) in &document.references {
-            let parsed = Json::parse(text, as_decimal);
-            references
-                .push((&**name, parsed.map_err(|why| format!("its reference {name}: {why}"))?));
+            let parsed = Json::parse(text, as_decimal)
+                .map_err(|why| format!("its reference {name}: {why}"))?;
+            references.push((name.as_str(), parsed));
         }
         let draft = json.get("$schema").and_then(Json::text).unwrap_or_default();
         let mut compiler = Compiler {
@@ -152,6 +157,7 @@ impl Node {
 }
 
 impl<'a> Compiler<'a> {
+    /// Returns the node of a `$ref`'s target, and queues the target if it is new.
     fn target(&mut self, place: Place<'a>) -> NodeId {
         if let Some(known) = self.targets.get(&std::ptr::from_ref(place.json)) {
             return *known;
@@ -182,30 +188,35 @@ impl<'a> Compiler<'a> {
             _ => self.combine("allOf", parts),
         };
         node.has_default = place.json.get("default").is_some();
-        let opaque = OPAQUE_OF_SCHEMA.map(|it| Some((it, place.json.get(it)?.clone())));
-        node.opaque.extend(opaque.into_iter().flatten());
+        for keyword in OPAQUE_OF_SCHEMA {
+            if let Some(value) = place.json.get(keyword) {
+                node.opaque.insert(keyword, value.clone());
+            }
+        }
         self.add(node)
     }
 
     fn reference(&mut self, place: &Place<'a>) -> Option<Node> {
         let uri = self.read(place, "$ref", "a string", Json::text)?;
-        Some(match self.resources.find(place, uri) {
-            Some(target) => Node::of(Kind::Reference(self.target(target))),
-            None => {
-                if !uri.contains("://json-schema.org/") {
-                    let why = format!(
-                        "$ref names {uri}, which is neither in the schema nor among its \
-                         references. The registry fetches nothing"
-                    );
-                    self.reject(place, &why);
-                }
-                Node { opaque: [("$ref", uri.into())].into(), ..Node::default() }
-            }
-        })
+        if let Some(target) = self.resources.find(place, uri) {
+            return Some(Node::of(Kind::Reference(self.target(target))));
+        }
+        // A schema may name a draft's meta-schema without a reference.
+        if !uri.contains("://json-schema.org/") {
+            let why = format!(
+                "$ref names {uri}, which is neither in the schema nor among its references. The \
+                 registry fetches nothing"
+            );
+            self.reject(place, &why);
+        }
+        Some(Node { opaque: [("$ref", uri.into())].into(), ..Node::default() })
     }
 
     fn typed_parts(&mut self, place: &Place<'a>) -> Vec<Node> {
-        let names = |json: &Json| json.texts().or_else(|| Some(vec![json.text()?.to_owned()]));
+        let names = |json: &Json| match json {
+            Json::String(name) => Some(vec![name.clone()]),
+            _ => json.texts(),
+        };
         let Some(names) = self.read(place, "type", "a name or an array of names", names) else {
             let has = |keyword| place.json.get(keyword).is_some();
             let implied = TYPE_KEYWORDS.iter().filter(|(_, keywords)| keywords.split(' ').any(has));
@@ -237,22 +248,28 @@ impl<'a> Compiler<'a> {
         };
         let mut node = Node::of(kind);
         for keyword in keywords {
-            let bound = match (*keyword, place.json.get(keyword)) {
-                (_, None) => continue,
-                (_, Some(value)) if OPAQUE_OF_TYPE.contains(keyword) => {
-                    node.opaque.insert(keyword, value.clone());
-                    continue;
-                }
-                // In draft 4, a switch makes the inclusive bound exclusive.
-                ("exclusiveMinimum" | "exclusiveMaximum", Some(Json::Bool(is_on))) => {
-                    let inclusive = keyword["exclusive".len()..].to_ascii_lowercase();
-                    node.bounds.get(&*inclusive).copied().filter(|_| *is_on)
-                }
-                _ => self.read(place, keyword, "a number", Json::number),
-            };
-            node.bounds.extend(bound.map(|bound| (*keyword, bound)));
+            self.add_constraint(&mut node, place, keyword);
         }
         node
+    }
+
+    /// Adds the value of a keyword such as `maxLength`, if the schema has one.
+    fn add_constraint(&mut self, node: &mut Node, place: &Place<'a>, keyword: &'static str) {
+        let Some(value) = place.json.get(keyword) else { return };
+        if OPAQUE_OF_TYPE.contains(&keyword) {
+            node.opaque.insert(keyword, value.clone());
+            return;
+        }
+        let bound = match (keyword, value) {
+            // In draft 4, a switch makes the inclusive bound exclusive.
+            ("exclusiveMinimum", Json::Bool(true)) => node.bounds.get("minimum").copied(),
+            ("exclusiveMaximum", Json::Bool(true)) => node.bounds.get("maximum").copied(),
+            ("exclusiveMinimum" | "exclusiveMaximum", Json::Bool(false)) => None,
+            _ => self.read(place, keyword, "a number", Json::number),
+        };
+        if let Some(bound) = bound {
+            node.bounds.insert(keyword, bound);
+        }
     }
 
     fn object(&mut self, place: &Place<'a>) -> Kind {
@@ -266,13 +283,14 @@ impl<'a> Compiler<'a> {
             dependent_schemas: self.schemas_by_name(place, "dependentSchemas"),
         };
         for keyword in ["dependencies", "dependentRequired"] {
-            for (name, json) in
-                self.read(place, keyword, "an object", Json::members).into_iter().flatten()
-            {
+            let Some(dependencies) = self.read(place, keyword, "an object", Json::members) else {
+                continue;
+            };
+            for (name, json) in dependencies {
                 if let Some(others) = json.texts() {
-                    object
-                        .dependent_required
-                        .extend(others.into_iter().map(|it| (name.clone(), it)));
+                    for other in others {
+                        object.dependent_required.insert((name.clone(), other));
+                    }
                 } else {
                     let schema = self.schema(&place.child(&[keyword, name], json));
                     object.dependent_schemas.insert(name.clone(), schema);
@@ -283,6 +301,7 @@ impl<'a> Compiler<'a> {
     }
 
     fn array(&mut self, place: &Place<'a>) -> Kind {
+        // Draft 2020-12 has renamed both keywords.
         let (tuple, rest) = match place.json.get("items") {
             Some(Json::Array(_)) => ("items", "additionalItems"),
             _ => ("prefixItems", "items"),
@@ -294,16 +313,29 @@ impl<'a> Compiler<'a> {
         })
     }
 
+    /// Returns a node for each keyword that applies to values of any type.
     fn other_parts(&mut self, place: &Place<'a>) -> Vec<Node> {
-        let has = |keyword| place.json.get(keyword).is_some();
-        let values = self.read(place, "enum", "an array", Json::items);
-        let mut kinds = Vec::from_iter(values.map(|values| Kind::Enum(values.to_vec())));
-        kinds.extend(place.json.get("const").cloned().map(Kind::Const));
-        kinds.extend(has("not").then(|| Kind::Not(self.member(place, "not"))));
-        let condition = || Kind::Condition(["if", "then", "else"].map(|it| self.member(place, it)));
-        kinds.extend(has("if").then(condition));
+        let mut kinds = Vec::new();
+        if let Some(values) = self.read(place, "enum", "an array", Json::items) {
+            kinds.push(Kind::Enum(values.to_vec()));
+        }
+        if let Some(value) = place.json.get("const") {
+            kinds.push(Kind::Const(value.clone()));
+        }
+        if place.json.get("not").is_some() {
+            kinds.push(Kind::Not(self.member(place, "not")));
+        }
+        if place.json.get("if").is_some() {
+            kinds.push(Kind::Condition(Condition {
+                if_schema: self.member(place, "if"),
+                then_schema: self.member(place, "then"),
+                else_schema: self.member(place, "else"),
+            }));
+        }
         for keyword in ["allOf", "anyOf", "oneOf"] {
-            kinds.extend(self.schemas(place, keyword).map(|parts| Kind::Combined(keyword, parts)));
+            if let Some(parts) = self.schemas(place, keyword) {
+                kinds.push(Kind::Combined(keyword, parts));
+            }
         }
         kinds.into_iter().map(Node::of).collect()
     }
@@ -322,12 +354,12 @@ impl<'a> Compiler<'a> {
     fn schemas_by_name(&mut self, place: &Place<'a>, keyword: &str) -> BTreeMap<String, NodeId> {
         let members = self.read(place, keyword, "an object", Json::members).into_iter().flatten();
         members
-            .map(|it| (it.0.clone(), self.schema(&place.child(&[keyword, it.0], it.1))))
+            .map(|(name, json)| (name.clone(), self.schema(&place.child(&[keyword, name], json))))
             .collect()
     }
 
     fn combine(&mut self, keyword: &'static str, parts: Vec<Node>) -> Node {
-        Node::of(Kind::Combined(keyword, parts.into_iter().map(|it| self.add(it)).collect()))
+        Node::of(Kind::Combined(keyword, parts.into_iter().map(|part| self.add(part)).collect()))
     }
 
     fn add(&mut self, node: Node) -> NodeId {

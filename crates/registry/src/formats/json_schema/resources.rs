@@ -26,8 +26,10 @@ impl<'a> Place<'a> {
     }
 
     pub fn child(&self, names: &[&str], json: &'a Json) -> Place<'a> {
-        let base =
-            id_of(json).map_or_else(|| Rc::clone(&self.base), |it| join(&self.base, it).into());
+        let base = match id_of(json) {
+            Some(id) => join(&self.base, id).into(),
+            None => Rc::clone(&self.base),
+        };
         Place { json, pointer: format!("{}/{}", self.pointer, names.join("/")), base }
     }
 }
@@ -46,32 +48,39 @@ impl<'a> Resources<'a> {
 
     pub fn find(&self, from: &Place<'a>, uri: &str) -> Option<Place<'a>> {
         let (path, fragment) = uri.split_once('#').unwrap_or((uri, ""));
+        let by_base = self.0.get(&join(&from.base, path));
         // A reference's name is usually the text of the `$ref`, whatever the base.
-        let mut place =
-            self.0.get(&join(&from.base, path)).or(self.0.get(&join("", path)))?.clone();
+        let by_name = self.0.get(&join("", path));
+        let mut place = by_base.or(by_name)?.clone();
         let fragment = percent_decode_str(fragment).decode_utf8_lossy();
-        if !fragment.is_empty() && !fragment.starts_with('/') {
+        let is_anchor = !fragment.is_empty() && !fragment.starts_with('/');
+        if is_anchor {
             return self.0.get(&format!("{}#{fragment}", place.base)).cloned();
         }
+        // The fragment is a JSON Pointer.
         for name in fragment.split('/').skip(1) {
             let name = name.replace("~1", "/").replace("~0", "~");
-            let item = || place.json.items()?.get(name.parse::<usize>().ok()?);
-            place = place.child(&[&name], place.json.get(&name).or_else(item)?);
+            let child = match place.json {
+                Json::Array(items) => items.get(name.parse::<usize>().ok()?)?,
+                json => json.get(&name)?,
+            };
+            place = place.child(&[&name], child);
         }
         Some(place)
     }
 
+    /// Indexes a schema and all its subschemas. The first one with a URI keeps it.
     fn add(&mut self, place: &Place<'a>) {
-        let text = |keyword| place.json.get(keyword).and_then(Json::text);
-        let anchor = text("$anchor").or_else(|| text("$id").or(text("id"))?.strip_prefix('#'));
-        let anchor = anchor.map(|anchor| format!("{}#{anchor}", place.base));
-        for uri in id_of(place.json).map(|_| place.base.to_string()).into_iter().chain(anchor) {
-            self.0.entry(uri).or_insert_with(|| place.clone());
+        if id_of(place.json).is_some() {
+            self.0.entry(place.base.to_string()).or_insert_with(|| place.clone());
         }
-        for (name, json) in place.json.members().into_iter().flatten() {
-            let schemas = json.items().unwrap_or(std::slice::from_ref(json)).iter();
-            for json in schemas.filter(|it| it.members().is_some()) {
-                self.add(&place.child(&[name], json));
+        if let Some(anchor) = anchor_of(place.json) {
+            self.0.entry(format!("{}#{anchor}", place.base)).or_insert_with(|| place.clone());
+        }
+        for (name, value) in place.json.each_member() {
+            let children = value.items().unwrap_or(std::slice::from_ref(value));
+            for child in children.iter().filter(|child| child.members().is_some()) {
+                self.add(&place.child(&[name], child));
             }
         }
     }
@@ -83,6 +92,16 @@ fn id_of(json: &Json) -> Option<&str> {
     id.split('#').next().filter(|uri| !uri.is_empty())
 }
 
+fn anchor_of(json: &Json) -> Option<&str> {
+    let text = |keyword| json.get(keyword).and_then(Json::text);
+    if let Some(anchor) = text("$anchor") {
+        return Some(anchor);
+    }
+    // Up to draft 7, an anchor is an id that has only a fragment.
+    let id = text("$id").or(text("id"))?;
+    id.strip_prefix('#')
+}
+
 /// Resolves a URI against a base, which may be relative too.
 fn join(base: &str, uri: &str) -> String {
     if uri.is_empty() {
@@ -90,7 +109,8 @@ fn join(base: &str, uri: &str) -> String {
     }
     let mut segments = Vec::from_iter(base.split('/'));
     segments.pop();
-    if uri.split('/').next().is_some_and(|first| first.contains(':')) {
+    let has_scheme = uri.split('/').next().is_some_and(|first| first.contains(':'));
+    if has_scheme {
         segments.clear();
     } else if uri.starts_with('/') {
         // Keeps the scheme and the host.

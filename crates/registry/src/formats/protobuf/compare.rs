@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     ProtobufSchema, Symbol,
-    tree::{Field, File, Message, full_name},
+    tree::{Field, File, Message, MessageField, full_name},
 };
 use crate::{formats::Problem, job::Sides};
 
@@ -19,8 +19,17 @@ const INTERCHANGEABLE: [&[&str]; 5] = [
 
 /// The normalized messages of a schema and its references, by their full names.
 type Messages<'a> = BTreeMap<String, &'a Message>;
-/// A message's fields by their numbers, each with the name of its oneof.
-type Fields<'a> = BTreeMap<i32, (&'a Field, Option<&'a str>)>;
+/// A message's fields by their numbers.
+type Fields<'a> = BTreeMap<i32, MessageField<'a>>;
+
+/// What must be equal in two normalized fields.
+#[derive(PartialEq, Eq)]
+struct Encoding<'a> {
+    map_key: Option<&'a str>,
+    /// The first of the interchangeable scalar types, or the full name of a message.
+    value: &'a str,
+    is_group: bool,
+}
 
 struct Comparison<'a> {
     reader: &'a ProtobufSchema,
@@ -34,36 +43,48 @@ pub(super) fn problems(
     sides: &Sides,
 ) -> Vec<Problem> {
     let Sides { reader: reads, writer: writes } = sides;
-    let [package, written_package] = [reader, writer].map(|it| &it.file.package);
+    let package = &reader.file.package;
+    let written_package = &writer.file.package;
     if package != written_package {
         let text = format!("{reads} has {package:?}, but {writes} has {written_package:?}");
         return vec![Problem::new("PACKAGE_CHANGED", text)];
     }
-    let [own_files, other_files] = [reader, writer].map(normalized_files);
-    let (own, other) = (messages(&own_files), messages(&other_files));
+    let own_files = normalized_files(reader);
+    let other_files = normalized_files(writer);
+    let own = messages(&own_files);
+    let other = messages(&other_files);
     // A message of a reference counts only if a field has it.
     let mut queue = Vec::from_iter(messages(&other_files[..1]).into_keys().rev());
     let mut queued = BTreeSet::from_iter(queue.iter().cloned());
-    let (comparison, mut problems) = (Comparison { reader, writer, sides }, Vec::new());
+    let comparison = Comparison { reader, writer, sides };
+    let mut problems = Vec::new();
     while let Some(name) = queue.pop() {
-        let written = fields_of(other[&name]);
-        let Some(fields) = own.get(&name).map(|message| fields_of(message)) else {
+        let without_dot = &name[1..];
+        let Some(message) = own.get(&name) else {
             let text = format!("{writes} has the message, but {reads} lacks it");
-            problems.push(Problem::new("MESSAGE_MISSING", text).within(&name[1..]));
+            problems.push(Problem::new("MESSAGE_MISSING", text).within(without_dot));
             continue;
         };
-        problems.extend(comparison.fields(&fields, &written).map(|it| it.within(&name[1..])));
-        let kept = written.iter().filter(|(number, _)| fields.contains_key(number));
-        let types = kept.map(|(_, (field, _))| field.type_name.clone());
-        let types = types.filter(|it| own.contains_key(it) && other.contains_key(it));
-        queue.extend(types.filter(|name| queued.insert(name.clone())));
+        let fields = fields_of(message);
+        let written = fields_of(other[&name]);
+        let mut found = comparison.reader_fields(&fields, &written);
+        found.extend(comparison.writer_fields(&fields, &written));
+        problems.extend(found.into_iter().map(|problem| problem.within(without_dot)));
+        for (number, MessageField { field, .. }) in &written {
+            let type_name = &field.type_name;
+            let both_define = own.contains_key(type_name) && other.contains_key(type_name);
+            if fields.contains_key(number) && both_define && queued.insert(type_name.clone()) {
+                queue.push(type_name.clone());
+            }
+        }
     }
     problems
 }
 
 /// Returns the schema's own file, and then those of its references.
 fn normalized_files(schema: &ProtobufSchema) -> Vec<File> {
-    let files = [&schema.file].into_iter().chain(schema.references.iter().map(|it| &it.1));
+    let references = schema.references.iter().map(|(_, file)| file);
+    let files = [&schema.file].into_iter().chain(references);
     files.map(|file| schema.normalize(file)).collect()
 }
 
@@ -76,89 +97,134 @@ fn messages(files: &[File]) -> Messages<'_> {
         }
     }
     let mut found = Messages::new();
-    files.iter().for_each(|file| add(&full_name("", &file.package), &file.top, &mut found));
+    for file in files {
+        add(&file.scope(), &file.top, &mut found);
+    }
     found
 }
 
 fn fields_of(message: &Message) -> Fields<'_> {
-    message.all_fields().map(|it| (it.0.number, it)).collect()
+    message.all_fields().map(|member| (member.field.number, member)).collect()
+}
+
+fn oneofs_of<'a>(fields: &Fields<'a>) -> BTreeSet<&'a str> {
+    fields.values().filter_map(|member| member.oneof).collect()
 }
 
 impl Comparison<'_> {
-    fn fields(&self, own: &Fields<'_>, other: &Fields<'_>) -> impl Iterator<Item = Problem> {
+    /// Returns the problems of the fields that the reader's message has.
+    fn reader_fields(&self, own: &Fields<'_>, other: &Fields<'_>) -> Vec<Problem> {
         let Sides { reader, writer } = self.sides;
-        let [oneofs, written_oneofs] =
-            [own, other].map(|it| BTreeSet::from_iter(it.values().filter_map(|it| it.1)));
-        let (mut problems, mut entered) = (Vec::new(), BTreeSet::new());
-        let mut add = |field: &Field, rule, text: String| {
-            problems.push(Problem::new(rule, text).within(&field.name));
-        };
-        let is_required = |field: &Field| field.label == Some("required");
-        for (number, (field, oneof)) in own {
+        let written_oneofs = oneofs_of(other);
+        let mut entered_oneofs = BTreeSet::new();
+        let mut problems = Vec::new();
+        for (number, MessageField { field, oneof }) in own {
             let written = other.get(number);
             // Confluent lets a new schema make a required field optional.
-            let is_written =
-                written.is_some_and(|it| is_required(it.0) || self.sides.is_writer_new());
-            if is_required(field) && !is_written {
-                add(field, "FIELD_REQUIRED", format!("{reader} requires it, but {writer} doesn't"));
-            } else if let Some((rule, text)) = written.and_then(|it| self.field(field, it.0)) {
-                add(field, rule, text);
+            let is_written = written
+                .is_some_and(|written| written.field.is_required() || self.sides.is_writer_new());
+            if field.is_required() && !is_written {
+                let text = format!("{reader} requires it, but {writer} doesn't");
+                problems.push(Problem::new("FIELD_REQUIRED", text).within(&field.name));
+            } else if let Some(written) = written
+                && let Some(problem) = self.field(field, written.field)
+            {
+                problems.push(problem.within(&field.name));
             }
-            if let (Some(oneof), Some((_, None))) = (oneof, written)
-                && (written_oneofs.contains(oneof) || !entered.insert(oneof))
+            // A field may move into a oneof only if the oneof is new, and no other field moves.
+            if let Some(oneof) = oneof
+                && written.is_some_and(|written| written.oneof.is_none())
+                && (written_oneofs.contains(oneof) || !entered_oneofs.insert(oneof))
             {
                 let text = format!(
                     "{writer} may set it beside another field, but {reader} has both in the oneof \
                      {oneof}"
                 );
-                add(field, "FIELD_MOVED_INTO_ONEOF", text);
+                problems.push(Problem::new("FIELD_MOVED_INTO_ONEOF", text).within(&field.name));
             }
         }
-        for (number, (field, oneof)) in other {
-            let kept = own.get(number);
-            if is_required(field) && kept.is_none() {
-                let text = format!("{writer} requires the field, but {reader} lacks it");
-                add(field, "REQUIRED_FIELD_MISSING", text);
-            }
-            if let Some(name) = oneof.filter(|it| oneofs.contains(it))
-                && kept.is_none_or(|it| it.1 != *oneof)
-            {
-                let text = format!("{writer} has it in the oneof {name}, but {reader} doesn't");
-                add(field, "ONEOF_FIELD_MISSING", text);
-            }
-        }
-        problems.into_iter()
+        problems
     }
 
-    fn field(&self, own: &Field, other: &Field) -> Option<(&'static str, String)> {
+    /// Returns the problems of the writer's fields that the reader lacks, or has in another place.
+    fn writer_fields(&self, own: &Fields<'_>, other: &Fields<'_>) -> Vec<Problem> {
         let Sides { reader, writer } = self.sides;
-        let (encoding, written) = (self.reader.encoding(own), self.writer.encoding(other));
-        if encoding != written {
-            let (number, own, other) = (own.number, type_label(own), type_label(other));
-            let text = format!("{reader} has {own} as field {number}, but {writer} has {other}");
-            return Some(("TYPE_CHANGED", text));
+        let oneofs = oneofs_of(own);
+        let mut problems = Vec::new();
+        for (number, MessageField { field, oneof }) in other {
+            let kept = own.get(number);
+            if field.is_required() && kept.is_none() {
+                let text = format!("{writer} requires the field, but {reader} lacks it");
+                problems.push(Problem::new("REQUIRED_FIELD_MISSING", text).within(&field.name));
+            }
+            if let Some(name) = oneof
+                && oneofs.contains(name)
+                && kept.is_none_or(|kept| kept.oneof != *oneof)
+            {
+                let text = format!("{writer} has it in the oneof {name}, but {reader} doesn't");
+                problems.push(Problem::new("ONEOF_FIELD_MISSING", text).within(&field.name));
+            }
+        }
+        problems
+    }
+
+    /// Compares the types and the labels of two fields that have the same number.
+    fn field(&self, own: &Field, other: &Field) -> Option<Problem> {
+        let Sides { reader, writer } = self.sides;
+        let encoding = self.reader.encoding(own);
+        if encoding != self.writer.encoding(other) {
+            let text = format!(
+                "{reader} has {} as field {}, but {writer} has {}",
+                type_label(own),
+                own.number,
+                type_label(other)
+            );
+            return Some(Problem::new("TYPE_CHANGED", text));
         }
         // Repeated numbers are packed.
-        let is_number =
-            encoding.0.is_none() && encoding.1 != "string" && !encoding.1.starts_with('.');
-        let (label, other) = own.label.zip(other.label).filter(|it| is_number && it.0 != it.1)?;
-        Some(("LABEL_CHANGED", format!("it is {label} in {reader}, but {other} in {writer}")))
+        if let (Some(label), Some(written)) = (own.label, other.label)
+            && label != written
+            && encoding.is_number()
+        {
+            let text = format!("it is {label} in {reader}, but {written} in {writer}");
+            return Some(Problem::new("LABEL_CHANGED", text));
+        }
+        None
     }
 }
 
 impl ProtobufSchema {
-    /// Returns what must be equal in two normalized fields: the encodings of a map's key and of the
-    /// value, and whether it is a group.
-    fn encoding<'a>(&self, field: &'a Field) -> (Option<&'a str>, &'a str, bool) {
-        let of = |name: &'a str| match self.names.find("", name) {
-            Some((_, Symbol::Enum)) if name.starts_with('.') => "int32",
-            _ => INTERCHANGEABLE.iter().find(|it| it.contains(&name)).map_or(name, |it| it[0]),
-        };
-        (field.key_type.as_deref().map(of), of(&field.type_name), field.group.is_some())
+    fn encoding<'a>(&self, field: &'a Field) -> Encoding<'a> {
+        Encoding {
+            map_key: field.key_type.as_deref().map(|name| self.encoded_as(name)),
+            value: self.encoded_as(&field.type_name),
+            is_group: field.group.is_some(),
+        }
+    }
+
+    /// Returns one name for all the types that have this type's encoding.
+    fn encoded_as<'a>(&self, name: &'a str) -> &'a str {
+        if name.starts_with('.') && matches!(self.names.find("", name), Some((_, Symbol::Enum))) {
+            return "int32";
+        }
+        match INTERCHANGEABLE.iter().find(|types| types.contains(&name)) {
+            Some(types) => types[0],
+            None => name,
+        }
+    }
+}
+
+impl Encoding<'_> {
+    fn is_number(&self) -> bool {
+        let is_message = self.value.starts_with('.');
+        self.map_key.is_none() && self.value != "string" && !is_message
     }
 }
 
 fn type_label(field: &Field) -> String {
     let name = field.type_name.trim_start_matches('.');
-    field.key_type.as_ref().map_or_else(|| name.to_owned(), |key| format!("map<{key}, {name}>"))
+    match &field.key_type {
+        Some(key) => format!("map<{key}, {name}>"),
+        None => name.to_owned(),
+    }
 }

@@ -16,7 +16,9 @@ use std::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use prost_reflect::DescriptorPool;
 
-use self::tree::{FIELD_NUMBER_MAX, Field, File, Message, Reserved, TYPE_NAMES, full_name};
+use self::tree::{
+    FIELD_NUMBER_MAX, Field, File, MapEntry, Message, MessageField, Reserved, TYPE_NAMES, full_name,
+};
 use super::{Format, Problem};
 use crate::job::{Document, Sides, Text};
 
@@ -34,13 +36,22 @@ const META: &str = r#"syntax = "proto3"; package confluent;
 static BUILT_IN: LazyLock<Vec<(String, File)>> = LazyLock::new(|| {
     let meta = ("confluent/meta.proto".to_owned(), META.to_owned());
     let sources = tidelog_records::built_in_protobuf_files().chain([meta]);
-    sources.map(|it| (it.0, parse::file(&it.1).expect("a built-in file must be valid"))).collect()
+    sources
+        .map(|(name, text)| (name, parse::file(&text).expect("a built-in file must be valid")))
+        .collect()
 });
 static BUILT_IN_NAMES: LazyLock<Names> = LazyLock::new(|| {
-    let (pool, mut names) = (DescriptorPool::global(), Names::default());
-    names.0.extend(pool.all_messages().map(|it| (full_name("", it.full_name()), Symbol::Message)));
-    names.0.extend(pool.all_enums().map(|it| (full_name("", it.full_name()), Symbol::Enum)));
-    BUILT_IN.iter().for_each(|(_, file)| names.add(&full_name("", &file.package), &file.top));
+    let pool = DescriptorPool::global();
+    let mut names = Names::default();
+    for message in pool.all_messages() {
+        names.0.insert(full_name("", message.full_name()), Symbol::Message);
+    }
+    for definition in pool.all_enums() {
+        names.0.insert(full_name("", definition.full_name()), Symbol::Enum);
+    }
+    for (_, file) in BUILT_IN.iter() {
+        names.add(&file.scope(), &file.top);
+    }
     names
 });
 
@@ -60,27 +71,26 @@ struct Names(BTreeMap<String, Symbol>);
 enum Symbol {
     Message,
     Enum,
-    /// A message that spells out the entry of a map, with the types of the key and the value.
-    MapEntry([String; 2]),
+    MapEntry(MapEntry),
 }
 
 impl Format for ProtobufSchema {
     fn parse(document: &Document) -> Result<ProtobufSchema, String> {
         let mut references = Vec::new();
+        let mut names = Names::default();
         for (name, text) in &document.references {
-            let file = read(text, &references);
-            references
-                .push((name.clone(), file.map_err(|why| format!("its reference {name}: {why}"))?));
+            let file =
+                read(text, &references).map_err(|why| format!("its reference {name}: {why}"))?;
+            names.add(&file.scope(), &file.top);
+            references.push((name.clone(), file));
         }
-        let (file, mut names) = (read(&document.text, &references)?, Names::default());
-        for file in references.iter().map(|it| &it.1).chain([&file]) {
-            names.add(&full_name("", &file.package), &file.top);
-        }
+        let file = read(&document.text, &references)?;
+        names.add(&file.scope(), &file.top);
         Ok(ProtobufSchema { text: document.text.clone(), file, references, names })
     }
 
     fn validation_error(&self) -> Option<String> {
-        self.check(&full_name("", &self.file.package), &self.file.top).err()
+        self.check(&self.file.scope(), &self.file.top).err()
     }
 
     fn canonical(&self) -> String {
@@ -135,26 +145,34 @@ fn read(text: &str, references: &[(String, File)]) -> Result<File, String> {
 impl ProtobufSchema {
     /// Checks what decoding depends on.
     fn check(&self, scope: &str, message: &Message) -> Result<(), String> {
-        let (mut numbers, mut names) = (BTreeSet::new(), BTreeSet::new());
-        for (Field { label, name, number, type_name, .. }, _) in message.all_fields() {
-            let is_reserved = |range: &Reserved| match range {
-                Reserved::Range(first, last) => {
-                    (*first..=last.unwrap_or(i32::MAX)).contains(number)
-                }
-                Reserved::Name(_) => false,
-            };
+        self.check_fields(scope, message)?;
+        let messages = message.children().map(|child| &child.name);
+        let enums = message.enums.iter().map(|definition| &definition.name);
+        let mut names = BTreeSet::new();
+        for name in messages.chain(enums) {
+            if !names.insert(name) {
+                return Err(format!("{} is defined twice", &full_name(scope, name)[1..]));
+            }
+        }
+        message.children().try_for_each(|child| self.check(&full_name(scope, &child.name), child))
+    }
+
+    fn check_fields(&self, scope: &str, message: &Message) -> Result<(), String> {
+        let is_proto3 = self.file.syntax.as_deref() == Some("proto3");
+        let mut numbers = BTreeSet::new();
+        let mut names = BTreeSet::new();
+        for MessageField { field, .. } in message.all_fields() {
+            let Field { name, number, type_name, .. } = field;
+            let is_scalar = TYPE_NAMES.contains(&type_name.as_str());
             let why = if !(1..=FIELD_NUMBER_MAX).contains(number) {
                 format!("its number must be from 1 to {FIELD_NUMBER_MAX}")
-            } else if !numbers.insert(number) || message.reserved.iter().flatten().any(is_reserved)
-            {
+            } else if !numbers.insert(number) || is_reserved(message, *number) {
                 format!("its number {number} is reserved, or that of another field")
             } else if !names.insert(name) {
                 "another field has this name".to_owned()
-            } else if *label == Some("required") && self.file.syntax.as_deref() == Some("proto3") {
+            } else if field.is_required() && is_proto3 {
                 "proto3 has no required fields".to_owned()
-            } else if !TYPE_NAMES.contains(&&**type_name)
-                && self.names.find(scope, type_name).is_none()
-            {
+            } else if !is_scalar && self.names.find(scope, type_name).is_none() {
                 format!(
                     "the type {type_name} is not defined. An imported file needs a reference of \
                      its name; the registry fetches nothing"
@@ -164,23 +182,19 @@ impl ProtobufSchema {
             };
             return Err(format!("field {}: {why}", &full_name(scope, name)[1..]));
         }
-        let mut types =
-            message.children().map(|it| &it.name).chain(message.enums.iter().map(|it| &it.name));
-        let mut names = BTreeSet::new();
-        if let Some(repeated) = types.find(|name| !names.insert(*name)) {
-            return Err(format!("{} is defined twice", &full_name(scope, repeated)[1..]));
-        }
-        message.children().try_for_each(|it| self.check(&full_name(scope, &it.name), it))
+        Ok(())
     }
 
     /// Qualifies types and sorts all but the messages, which records name by their index.
     fn normalize(&self, file: &File) -> File {
-        let (mut file, scope) = (file.clone(), full_name("", &file.package));
+        let scope = file.scope();
+        let mut file = file.clone();
         file.imports.sort();
         file.imports.dedup();
         self.normalize_message(&scope, &mut file.top);
         for method in file.services.iter_mut().flat_map(|service| &mut service.methods) {
-            method.types.iter_mut().for_each(|it| self.qualify(&scope, &mut it.1));
+            self.qualify(&scope, &mut method.request.name);
+            self.qualify(&scope, &mut method.response.name);
         }
         options::sort(&mut file);
         file
@@ -192,7 +206,7 @@ impl ProtobufSchema {
             self.normalize_message(&full_name(scope, &nested.name), nested);
         }
         sort_reserved(&mut message.reserved);
-        message.extensions.sort_by(|a, b| a.0.cmp(&b.0));
+        message.extensions.sort_by(|a, b| a.ranges.cmp(&b.ranges));
         self.normalize_fields(scope, &mut message.fields);
         for block in message.oneofs.iter_mut().chain(&mut message.extends) {
             self.normalize_fields(scope, &mut block.fields);
@@ -201,7 +215,7 @@ impl ProtobufSchema {
         message.extends.iter_mut().for_each(|extend| self.qualify(scope, &mut extend.name));
         for definition in &mut message.enums {
             sort_reserved(&mut definition.reserved);
-            definition.values.sort_by(|a, b| (a.1, &a.0).cmp(&(b.1, &b.0)));
+            definition.values.sort_by(|a, b| (a.number, &a.name).cmp(&(b.number, &b.name)));
         }
     }
 
@@ -209,11 +223,12 @@ impl ProtobufSchema {
         fields.sort_by_key(|field| field.number);
         for field in fields {
             self.qualify(scope, &mut field.type_name);
-            if let Some(Symbol::MapEntry([key, value])) = self.names.0.get(&field.type_name) {
-                let entry = std::mem::replace(&mut field.type_name, value.clone());
-                self.qualify(&entry, &mut field.type_name);
+            // A field whose type spells out an entry becomes a `map` field.
+            if let Some(Symbol::MapEntry(entry)) = self.names.0.get(&field.type_name) {
+                let entry_scope = std::mem::replace(&mut field.type_name, entry.value_type.clone());
+                self.qualify(&entry_scope, &mut field.type_name);
                 field.label = None;
-                field.key_type = Some(key.clone());
+                field.key_type = Some(entry.key_type.clone());
             }
             if let Some(group) = &mut field.group {
                 self.normalize_message(&full_name(scope, &group.name), group);
@@ -221,10 +236,12 @@ impl ProtobufSchema {
         }
     }
 
+    /// Replaces a type's name with its full name, unless it is scalar or undefined.
     fn qualify(&self, scope: &str, name: &mut String) {
-        if let Some((full, _)) =
-            self.names.find(scope, name).filter(|_| !TYPE_NAMES.contains(&&**name))
-        {
+        if TYPE_NAMES.contains(&name.as_str()) {
+            return;
+        }
+        if let Some((full, _)) = self.names.find(scope, name) {
             *name = full;
         }
     }
@@ -232,12 +249,13 @@ impl ProtobufSchema {
 
 impl Names {
     fn add(&mut self, scope: &str, parent: &Message) {
-        self.0.extend(parent.enums.iter().map(|it| (full_name(scope, &it.name), Symbol::Enum)));
+        for definition in &parent.enums {
+            self.0.insert(full_name(scope, &definition.name), Symbol::Enum);
+        }
         for message in parent.children() {
-            let (name, entry) = (full_name(scope, &message.name), message.map_entry());
+            let name = full_name(scope, &message.name);
             self.add(&name, message);
-            let entry = entry.map(|types| Symbol::MapEntry(types.map(str::to_owned)));
-            self.0.insert(name, entry.unwrap_or(Symbol::Message));
+            self.0.insert(name, message.map_entry().map_or(Symbol::Message, Symbol::MapEntry));
         }
     }
 
@@ -252,9 +270,20 @@ impl Names {
 
 /// Returns the full names that a name may stand for in a scope, innermost first.
 fn candidates<'a>(scope: &'a str, name: &'a str) -> impl Iterator<Item = String> + 'a {
-    let (scope, name) = name.strip_prefix('.').map_or((scope, name), |name| ("", name));
-    let scopes = std::iter::successors(Some(scope), |scope| Some(scope.rsplit_once('.')?.0));
+    let (scope, name) = match name.strip_prefix('.') {
+        Some(absolute) => ("", absolute),
+        None => (scope, name),
+    };
+    let scopes =
+        std::iter::successors(Some(scope), |scope| scope.rsplit_once('.').map(|(outer, _)| outer));
     scopes.map(move |scope| full_name(scope, name))
+}
+
+fn is_reserved(message: &Message, number: i32) -> bool {
+    message.reserved.iter().flatten().any(|reserved| match reserved {
+        Reserved::Range(first, last) => (*first..=last.unwrap_or(i32::MAX)).contains(&number),
+        Reserved::Name(_) => false,
+    })
 }
 
 fn sort_reserved(statements: &mut Vec<Vec<Reserved>>) {

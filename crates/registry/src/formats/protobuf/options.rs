@@ -30,7 +30,7 @@ pub(super) fn respelled(file: &File, definitions: &[(String, File)]) -> File {
 }
 
 fn sort_options(options: &mut Options) {
-    options.sort_by(|a, b| a.0.trim_start_matches('(').cmp(b.0.trim_start_matches('(')));
+    options.sort_by(|(a, _), (b, _)| a.trim_start_matches('(').cmp(b.trim_start_matches('(')));
     options.iter_mut().for_each(|(_, value)| sort_value(value));
 }
 
@@ -59,7 +59,9 @@ fn visit_message(message: &mut Message, type_name: &str, visit: Visitor<'_>) {
     }
     for definition in &mut message.enums {
         visit("EnumOptions", &mut definition.options);
-        definition.values.iter_mut().for_each(|value| visit("EnumValueOptions", &mut value.2));
+        for value in &mut definition.values {
+            visit("EnumValueOptions", &mut value.options);
+        }
     }
     message.messages.iter_mut().for_each(|nested| visit_message(nested, "MessageOptions", visit));
 }

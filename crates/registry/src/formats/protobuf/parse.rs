@@ -1,7 +1,8 @@
 //! Parses the text of proto2 and proto3.
 
 use super::tree::{
-    Enum, Field, FieldBlock, File, LABELS, Message, Method, OptionValue, Options, Reserved, Service,
+    Enum, EnumValue, Extensions, Field, FieldBlock, File, Import, LABELS, Message, Method,
+    MethodType, OptionValue, Options, Reserved, Service,
 };
 use crate::formats::{DEPTH_MAX, ordered_json::line_and_column};
 
@@ -38,7 +39,7 @@ impl<'a> Parser<'a> {
             file.package = self.name()?;
         } else if self.take("import") {
             let is_public = !self.take("weak") && self.take("public");
-            file.imports.push((is_public, self.string()?));
+            file.imports.push(Import { is_public, path: self.string()? });
         } else if self.take("service") {
             file.services.push(self.service()?);
             return Ok(());
@@ -74,7 +75,9 @@ impl<'a> Parser<'a> {
                 message.reserved.push(parser.ranges()?);
                 parser.expect(";")?;
             } else if parser.take("extensions") {
-                message.extensions.push((parser.ranges()?, parser.bracketed_options()?));
+                let ranges = parser.ranges()?;
+                let options = parser.bracketed_options()?;
+                message.extensions.push(Extensions { ranges, options });
                 parser.expect(";")?;
             } else if !parser.definition(&mut message)? {
                 message.fields.push(parser.field()?);
@@ -105,13 +108,16 @@ impl<'a> Parser<'a> {
             self.expect(">")?;
         }
         field.name = self.name()?;
-        (field.number, field.options) = self.number_and_options()?;
+        self.expect("=")?;
+        field.number = self.integer()?;
+        field.options = self.bracketed_options()?;
         if field.type_name == "group" && self.peek() == "{" {
             field.type_name.clone_from(&field.name);
             field.group = Some(self.message(field.name.clone())?);
             return Ok(field);
         }
-        self.expect(";").map(|()| field)
+        self.expect(";")?;
+        Ok(field)
     }
 
     fn enumeration(&mut self) -> Parsed<Enum> {
@@ -122,8 +128,11 @@ impl<'a> Parser<'a> {
             } else if parser.take("reserved") {
                 parsed.reserved.push(parser.ranges()?);
             } else {
-                let (name, (number, options)) = (parser.name()?, parser.number_and_options()?);
-                parsed.values.push((name, number, options));
+                let name = parser.name()?;
+                parser.expect("=")?;
+                let number = parser.integer()?;
+                let options = parser.bracketed_options()?;
+                parsed.values.push(EnumValue { name, number, options });
             }
             parser.expect(";")
         })?;
@@ -142,22 +151,27 @@ impl<'a> Parser<'a> {
     }
 
     fn method(&mut self) -> Parsed<Method> {
-        let argument = |parser: &mut Parser<'a>| {
-            parser.expect("(")?;
-            let argument = (parser.take("stream"), parser.name()?);
-            parser.expect(")").map(|()| argument)
-        };
         self.expect("rpc")?;
-        let (name, request) = (self.name()?, argument(self)?);
+        let name = self.name()?;
+        let request = self.method_type()?;
         self.expect("returns")?;
-        let (types, mut options) = ([request, argument(self)?], Options::new());
+        let response = self.method_type()?;
+        let mut options = Options::new();
         if !self.take(";") {
             self.block(|parser| match parser.option_statement(&mut options)? {
                 true => Ok(()),
                 false => Err(parser.expected("an option")),
             })?;
         }
-        Ok(Method { name, types, options })
+        Ok(Method { name, request, response, options })
+    }
+
+    fn method_type(&mut self) -> Parsed<MethodType> {
+        self.expect("(")?;
+        let is_stream = self.take("stream");
+        let name = self.name()?;
+        self.expect(")")?;
+        Ok(MethodType { is_stream, name })
     }
 
     fn ranges(&mut self) -> Parsed<Vec<Reserved>> {
@@ -175,17 +189,13 @@ impl<'a> Parser<'a> {
         })
     }
 
-    fn number_and_options(&mut self) -> Parsed<(i32, Options)> {
-        self.expect("=")?;
-        Ok((self.integer()?, self.bracketed_options()?))
-    }
-
     fn bracketed_options(&mut self) -> Parsed<Options> {
         if !self.take("[") {
             return Ok(Options::new());
         }
         let options = self.separated(Parser::option)?;
-        self.expect("]").map(|()| options)
+        self.expect("]")?;
+        Ok(options)
     }
 
     fn option_statement(&mut self, options: &mut Options) -> Parsed<bool> {
@@ -193,7 +203,8 @@ impl<'a> Parser<'a> {
             return Ok(false);
         }
         options.push(self.option()?);
-        self.expect(";").map(|()| true)
+        self.expect(";")?;
+        Ok(true)
     }
 
     fn option(&mut self) -> Parsed<(String, OptionValue)> {
@@ -211,31 +222,42 @@ impl<'a> Parser<'a> {
         while self.take("/") {
             name = format!("{name}/{}", self.name()?);
         }
-        self.expect(close).map(|()| format!("{open}{name}{close}"))
+        self.expect(close)?;
+        Ok(format!("{open}{name}{close}"))
     }
 
     fn value(&mut self) -> Parsed<OptionValue> {
         if self.is_string() {
             return self.bytes().map(OptionValue::Text);
         }
-        let (mut members, mut items) = (Options::new(), Vec::new());
-        let mut member = |parser: &mut Parser<'a>| {
-            let name =
-                if parser.take("[") { parser.enclosed_name("[", "]") } else { parser.name() };
-            parser.take(":");
-            members.push((name?, parser.value()?));
-            Ok(())
-        };
         match self.peek() {
-            "{" => self.nested(["{", "}"], &[",", ";"], &mut member)?,
-            "<" => self.nested(["<", ">"], &[",", ";"], &mut member)?,
-            "[" => {
-                self.nested(["[", "]"], &[","], |it| it.value().map(|item| items.push(item)))?;
-                return Ok(OptionValue::List(items));
-            }
-            _ => return self.signed_word("a value").map(OptionValue::Word),
+            "{" => self.message_value(["{", "}"]),
+            "<" => self.message_value(["<", ">"]),
+            "[" => self.list_value(),
+            _ => self.signed_word("a value").map(OptionValue::Word),
         }
+    }
+
+    fn message_value(&mut self, brackets: [&str; 2]) -> Parsed<OptionValue> {
+        let mut members = Options::new();
+        self.nested(brackets, &[",", ";"], |parser| {
+            let name =
+                if parser.take("[") { parser.enclosed_name("[", "]")? } else { parser.name()? };
+            // The colon is optional.
+            parser.take(":");
+            members.push((name, parser.value()?));
+            Ok(())
+        })?;
         Ok(OptionValue::Message(members))
+    }
+
+    fn list_value(&mut self) -> Parsed<OptionValue> {
+        let mut items = Vec::new();
+        self.nested(["[", "]"], &[","], |parser| {
+            items.push(parser.value()?);
+            Ok(())
+        })?;
+        Ok(OptionValue::List(items))
     }
 
     fn block(&mut self, statement: impl FnMut(&mut Self) -> Parsed<()>) -> Parsed<()> {
@@ -273,7 +295,8 @@ impl<'a> Parser<'a> {
     }
 
     fn integer(&mut self) -> Parsed<i32> {
-        let (start, word) = (self.position, self.signed_word("a number")?);
+        let start = self.position;
+        let word = self.signed_word("a number")?;
         let (sign, digits) = word.split_at(usize::from(word.starts_with('-')));
         let (digits, radix) = match digits.as_bytes() {
             [b'0', b'x' | b'X', ..] => (&digits[2..], 16),
@@ -281,6 +304,7 @@ impl<'a> Parser<'a> {
             _ => (digits, 10),
         };
         i32::from_str_radix(&format!("{sign}{digits}"), radix).map_err(|_| {
+            // The message quotes the next token, which must be the number.
             self.position = start;
             self.expected("a number of 32 bits")
         })
@@ -306,8 +330,12 @@ impl<'a> Parser<'a> {
     }
 
     fn word(&mut self, what: &str) -> Parsed<&'a str> {
-        let word = Some(self.peek()).filter(|it| it.starts_with(is_word));
-        word.inspect(|word| self.advance(word.len())).ok_or_else(|| self.expected(what))
+        let word = self.peek();
+        if !word.starts_with(is_word) {
+            return Err(self.expected(what));
+        }
+        self.advance(word.len());
+        Ok(word)
     }
 
     fn string(&mut self) -> Parsed<String> {
@@ -316,13 +344,16 @@ impl<'a> Parser<'a> {
 
     /// Joins adjacent strings.
     fn bytes(&mut self) -> Parsed<Vec<u8>> {
-        let mut bytes = None;
+        if !self.is_string() {
+            return Err(self.expected("a string in quotes"));
+        }
+        let mut bytes = Vec::new();
         while self.is_string() {
             let token = self.peek();
-            bytes.get_or_insert_with(Vec::new).extend(unescape(&token[1..token.len() - 1]));
+            bytes.extend(unescape(&token[1..token.len() - 1]));
             self.advance(token.len());
         }
-        bytes.ok_or_else(|| self.expected("a string in quotes"))
+        Ok(bytes)
     }
 
     fn is_string(&self) -> bool {
@@ -343,25 +374,11 @@ impl<'a> Parser<'a> {
 
     /// Returns the next token: a word, a string or one character. It is empty at the end.
     fn peek(&self) -> &'a str {
-        let (rest, mut previous) = (&self.text[self.position..], ' ');
+        let rest = &self.text[self.position..];
         let Some(first) = rest.chars().next() else { return "" };
-        let is_number = first.is_ascii_digit() || first == '.';
         let length = match first {
-            '"' | '\'' => {
-                let ends = |letter| {
-                    let is_escaped = previous == '\\';
-                    previous = if is_escaped { ' ' } else { letter };
-                    letter == first && !is_escaped
-                };
-                rest[1..].find(ends).map_or(1, |end| end + 2)
-            }
-            _ if is_word(first) => {
-                let ends = |letter| {
-                    let is_exponent = matches!(std::mem::replace(&mut previous, letter), 'e' | 'E');
-                    !(is_word(letter) || (is_number && is_exponent && matches!(letter, '-' | '+')))
-                };
-                rest.find(ends).unwrap_or(rest.len())
-            }
+            '"' | '\'' => string_length(rest, first),
+            _ if is_word(first) => word_length(rest),
             _ => first.len_utf8(),
         };
         &rest[..length]
@@ -388,42 +405,92 @@ impl<'a> Parser<'a> {
     }
 }
 
+/// Measures the string with which a text begins. If it never ends, its quote is a token alone.
+fn string_length(text: &str, quote: char) -> usize {
+    let mut is_escaped = false;
+    for (position, letter) in text.char_indices().skip(1) {
+        if letter == quote && !is_escaped {
+            return position + 1;
+        }
+        is_escaped = letter == '\\' && !is_escaped;
+    }
+    1
+}
+
+/// Measures the name or the number with which a text begins.
+fn word_length(text: &str) -> usize {
+    let is_number = text.starts_with(|first: char| first.is_ascii_digit() || first == '.');
+    let mut follows_exponent = false;
+    for (position, letter) in text.char_indices() {
+        let is_exponent_sign = is_number && follows_exponent && matches!(letter, '-' | '+');
+        if !is_word(letter) && !is_exponent_sign {
+            return position;
+        }
+        follows_exponent = matches!(letter, 'e' | 'E');
+    }
+    text.len()
+}
+
 fn is_word(letter: char) -> bool {
     letter.is_ascii_alphanumeric() || letter == '_' || letter == '.'
 }
 
+/// Returns what follows the comment with which a text begins, if it begins with one.
 fn after_comment(text: &str) -> Option<&str> {
-    match text.strip_prefix("//") {
-        Some(line) => Some(line.split_once('\n').map_or("", |(_, after)| after)),
-        None => Some(text.strip_prefix("/*")?.split_once("*/")?.1),
+    if let Some(line) = text.strip_prefix("//") {
+        return Some(line.split_once('\n').map_or("", |(_, after)| after));
     }
+    let (_, after) = text.strip_prefix("/*")?.split_once("*/")?;
+    Some(after)
 }
 
 /// Resolves the escapes of C. An unknown one stands for its character.
 pub(super) fn unescape(text: &str) -> Vec<u8> {
-    let (mut bytes, mut rest) = (Vec::new(), text);
+    let mut bytes = Vec::new();
+    let mut rest = text;
     while let Some((plain, escape)) = rest.split_once('\\') {
         bytes.extend(plain.as_bytes());
-        let first = escape.chars().next().unwrap_or('\\');
-        let (skipped, radix, length) = match first {
-            '0'..='7' => (0, 8, 3),
-            'x' | 'X' => (1, 16, 2),
-            'u' => (1, 16, 4),
-            'U' => (1, 16, 8),
-            _ => (first.len_utf8().min(escape.len()), 10, 0),
-        };
-        rest = &escape[skipped..];
-        let digits = rest.chars().take(length).take_while(|it| it.is_digit(radix)).count();
-        let code = u32::from_str_radix(&rest[..digits], radix).ok();
-        rest = &rest[digits..];
-        let control = "abtnvfr".find(first).map(|index| char::from(7 + index as u8));
-        match code {
-            Some(code) if length < 4 => bytes.push(code as u8),
-            _ => bytes.extend(
-                code.and_then(char::from_u32).or(control).unwrap_or(first).to_string().bytes(),
-            ),
-        }
+        rest = push_escape(escape, &mut bytes);
     }
     bytes.extend(rest.as_bytes());
     bytes
+}
+
+/// Resolves the escape after a backslash, and returns the text that follows it.
+fn push_escape<'a>(escape: &'a str, bytes: &mut Vec<u8>) -> &'a str {
+    let mut letters = escape.chars();
+    let first = letters.next().unwrap_or('\\');
+    let after_first = letters.as_str();
+    let (code, rest) = match first {
+        '0'..='7' => split_number(escape, 8, 3),
+        'x' | 'X' => split_number(after_first, 16, 2),
+        'u' => split_number(after_first, 16, 4),
+        'U' => split_number(after_first, 16, 8),
+        _ => (None, after_first),
+    };
+    let letter = match (first, code) {
+        ('u' | 'U', Some(code)) => char::from_u32(code).unwrap_or(first),
+        // An octal or hex escape is one byte, which need not be UTF-8.
+        (_, Some(code)) => {
+            bytes.push(code as u8);
+            return rest;
+        }
+        ('a', None) => '\u{7}',
+        ('b', None) => '\u{8}',
+        ('t', None) => '\t',
+        ('n', None) => '\n',
+        ('v', None) => '\u{b}',
+        ('f', None) => '\u{c}',
+        ('r', None) => '\r',
+        (_, None) => first,
+    };
+    bytes.extend(letter.to_string().bytes());
+    rest
+}
+
+/// Returns the number with which a text begins, if any, and the rest.
+fn split_number(text: &str, radix: u32, digits_max: usize) -> (Option<u32>, &str) {
+    let count = text.chars().take(digits_max).take_while(|digit| digit.is_digit(radix)).count();
+    let (digits, rest) = text.split_at(count);
+    (u32::from_str_radix(digits, radix).ok(), rest)
 }

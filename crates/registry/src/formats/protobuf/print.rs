@@ -3,36 +3,47 @@
 use std::fmt::{self, Write as _};
 
 use super::tree::{
-    Enum, Field, FieldBlock, File, Message, Method, OptionValue, Options, Reserved, Service,
+    Enum, EnumValue, Extensions, Field, FieldBlock, File, Import, Message, Method, MethodType,
+    OptionValue, Options, Reserved, Service,
 };
 
 pub(super) fn file(file: &File) -> String {
     let mut text = String::new();
-    text.extend(file.syntax.iter().map(|syntax| format!("syntax = \"{syntax}\";\n")));
-    text.extend((!file.package.is_empty()).then(|| format!("package {};\n", file.package)));
+    if let Some(syntax) = &file.syntax {
+        text += &format!("syntax = \"{syntax}\";\n");
+    }
+    if !file.package.is_empty() {
+        text += &format!("package {};\n", file.package);
+    }
     let mut imports = Vec::from_iter(&file.imports);
-    imports.sort_by_key(|(is_public, _)| *is_public);
-    let imports = imports.into_iter().map(|(is_public, path)| {
-        format!("import {}{};\n", if *is_public { "public " } else { "" }, quoted(path.as_bytes()))
-    });
+    imports.sort_by_key(|import| import.is_public);
     let sections = [
-        imports.collect(),
+        imports.into_iter().map(import).collect(),
         option_statements(&file.top.options),
         types(&file.top),
         extends(&file.top),
         file.services.iter().map(service).collect(),
     ];
-    text.extend(sections.iter().filter(|it| !it.is_empty()).map(|it| format!("\n{it}")));
+    for section in sections.iter().filter(|section| !section.is_empty()) {
+        text.push('\n');
+        text += section;
+    }
     text
 }
 
+fn import(import: &Import) -> String {
+    let modifier = if import.is_public { "public " } else { "" };
+    format!("import {modifier}{};\n", quoted(import.path.as_bytes()))
+}
+
 fn types(parent: &Message) -> String {
-    let messages = parent.messages.iter().map(|it| format!("message {} {}", it.name, body(it)));
+    let messages =
+        parent.messages.iter().map(|message| format!("message {} {}", message.name, body(message)));
     messages.chain(parent.enums.iter().map(enumeration)).collect()
 }
 
 fn body(message: &Message) -> String {
-    let extensions = message.extensions.iter().map(|(numbers, options)| {
+    let extensions = message.extensions.iter().map(|Extensions { ranges: numbers, options }| {
         format!("extensions {}{};\n", ranges(numbers), bracketed(options))
     });
     braces([
@@ -59,7 +70,12 @@ fn field(field: &Field) -> String {
     let Field { label, key_type, type_name, name, number, options, group } = field;
     let label = label.map_or_else(String::new, |label| format!("{label} "));
     let mut options = options.clone();
-    options.sort_by_key(|(name, _)| ["default", "json_name"].iter().position(|it| it == name));
+    // These two come last, and the others keep their order.
+    options.sort_by_key(|(name, _)| match name.as_str() {
+        "default" => 1,
+        "json_name" => 2,
+        _ => 0,
+    });
     let rest = format!("{name} = {number}{}", bracketed(&options));
     match (key_type, group) {
         (_, Some(group)) => format!("{label}group {rest} {}", body(group)),
@@ -68,28 +84,35 @@ fn field(field: &Field) -> String {
     }
 }
 
-fn enumeration(of: &Enum) -> String {
-    let values = of.values.iter().map(|it| format!("{} = {}{};\n", it.0, it.1, bracketed(&it.2)));
-    let rest = option_statements(&of.options) + &String::from_iter(values);
-    format!("enum {} {}", of.name, braces([reserved(&of.reserved), rest]))
+fn enumeration(definition: &Enum) -> String {
+    let mut statements = option_statements(&definition.options);
+    for EnumValue { name, number, options } in &definition.values {
+        statements += &format!("{name} = {number}{};\n", bracketed(options));
+    }
+    format!("enum {} {}", definition.name, braces([reserved(&definition.reserved), statements]))
 }
 
 fn service(service: &Service) -> String {
-    let methods = service.methods.iter().map(|Method { name, types, options }| {
-        let [request, response] =
-            types.each_ref().map(|it| format!("{}{}", if it.0 { "stream " } else { "" }, it.1));
-        let options = match option_statements(options) {
-            none if none.is_empty() => none,
-            statements => format!(" {}", braces([statements]).trim_end()),
-        };
-        format!("rpc {name} ({request}) returns ({response}){options};\n")
-    });
-    let sections = [option_statements(&service.options), methods.collect()];
-    format!("service {} {}", service.name, braces(sections))
+    let methods = service.methods.iter().map(method).collect();
+    format!("service {} {}", service.name, braces([option_statements(&service.options), methods]))
+}
+
+fn method(method: &Method) -> String {
+    let request = method_type(&method.request);
+    let response = method_type(&method.response);
+    let signature = format!("rpc {} ({request}) returns ({response})", method.name);
+    if method.options.is_empty() {
+        return format!("{signature};\n");
+    }
+    format!("{signature} {};\n", braces([option_statements(&method.options)]).trim_end())
+}
+
+fn method_type(MethodType { is_stream, name }: &MethodType) -> String {
+    if *is_stream { format!("stream {name}") } else { name.clone() }
 }
 
 fn reserved(statements: &[Vec<Reserved>]) -> String {
-    statements.iter().map(|it| format!("reserved {};\n", ranges(it))).collect()
+    statements.iter().map(|statement| format!("reserved {};\n", ranges(statement))).collect()
 }
 
 fn ranges(ranges: &[Reserved]) -> String {
@@ -117,8 +140,11 @@ fn bracketed(options: &Options) -> String {
 
 /// Separates the sections with an empty line.
 fn braces<const N: usize>(sections: [String; N]) -> String {
-    let sections = sections.iter().filter(|it| !it.is_empty());
-    format!("{{{}}}\n", String::from_iter(sections.map(|it| format!("\n{}", indented(it)))))
+    let sections = sections.iter().filter(|section| !section.is_empty());
+    format!(
+        "{{{}}}\n",
+        String::from_iter(sections.map(|section| format!("\n{}", indented(section))))
+    )
 }
 
 fn comma_lines(items: impl Iterator<Item = String>) -> String {

@@ -15,11 +15,17 @@ pub(super) const LABELS: [&str; 3] = ["optional", "required", "repeated"];
 pub(super) struct File {
     pub syntax: Option<String>,
     pub package: String,
-    /// Whether each import is public, and its path.
-    pub imports: Vec<(bool, String)>,
+    pub imports: Vec<Import>,
     /// The options and definitions. It has no name and no fields.
     pub top: Message,
     pub services: Vec<Service>,
+}
+
+/// Public imports sort last.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Import {
+    pub is_public: bool,
+    pub path: String,
 }
 
 #[derive(Clone, Default)]
@@ -30,10 +36,17 @@ pub(super) struct Message {
     pub options: Options,
     pub fields: Vec<Field>,
     pub oneofs: Vec<FieldBlock>,
-    pub extensions: Vec<(Vec<Reserved>, Options)>,
+    pub extensions: Vec<Extensions>,
     pub messages: Vec<Message>,
     pub enums: Vec<Enum>,
     pub extends: Vec<FieldBlock>,
+}
+
+/// An `extensions` statement.
+#[derive(Clone)]
+pub(super) struct Extensions {
+    pub ranges: Vec<Reserved>,
+    pub options: Options,
 }
 
 /// A `oneof` or an `extend`.
@@ -56,12 +69,33 @@ pub(super) struct Field {
     pub group: Option<Message>,
 }
 
+/// A field of a message, with the name of its oneof if it is in one.
+#[derive(Clone, Copy)]
+pub(super) struct MessageField<'a> {
+    pub field: &'a Field,
+    pub oneof: Option<&'a str>,
+}
+
+/// The types in a message that spells out the entry of a map.
+#[derive(Clone)]
+pub(super) struct MapEntry {
+    pub key_type: String,
+    pub value_type: String,
+}
+
 #[derive(Clone, Default)]
 pub(super) struct Enum {
     pub name: String,
     pub reserved: Vec<Vec<Reserved>>,
     pub options: Options,
-    pub values: Vec<(String, i32, Options)>,
+    pub values: Vec<EnumValue>,
+}
+
+#[derive(Clone)]
+pub(super) struct EnumValue {
+    pub name: String,
+    pub number: i32,
+    pub options: Options,
 }
 
 #[derive(Clone, Default)]
@@ -74,9 +108,16 @@ pub(super) struct Service {
 #[derive(Clone)]
 pub(super) struct Method {
     pub name: String,
-    /// For the request and the response: whether it is a stream, and its type.
-    pub types: [(bool, String); 2],
+    pub request: MethodType,
+    pub response: MethodType,
     pub options: Options,
+}
+
+/// The request or the response of a method.
+#[derive(Clone)]
+pub(super) struct MethodType {
+    pub is_stream: bool,
+    pub name: String,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,6 +126,18 @@ pub(super) enum Reserved {
     Range(i32, Option<i32>),
     Name(String),
 }
+
+/// How a descriptor stores a range of numbers.
+#[derive(Clone, Copy)]
+pub(super) struct RangeFormat {
+    /// The number that `max` stands for.
+    pub max: i32,
+    /// How far the stored end is beyond the last number.
+    pub beyond_last: i32,
+}
+
+pub(super) const FIELD_RANGES: RangeFormat = RangeFormat { max: FIELD_NUMBER_MAX, beyond_last: 1 };
+pub(super) const ENUM_RANGES: RangeFormat = RangeFormat { max: i32::MAX, beyond_last: 0 };
 
 /// The name of a custom option has its parentheses.
 pub(super) type Options = Vec<(String, OptionValue)>;
@@ -98,28 +151,44 @@ pub(super) enum OptionValue {
     List(Vec<OptionValue>),
 }
 
+impl File {
+    /// Returns the scope of the top-level definitions.
+    pub fn scope(&self) -> String {
+        full_name("", &self.package)
+    }
+}
+
+impl Field {
+    pub fn is_required(&self) -> bool {
+        self.label == Some("required")
+    }
+}
+
 impl Message {
-    /// Returns the fields, also those of oneofs, each with the name of its oneof.
-    pub fn all_fields(&self) -> impl Iterator<Item = (&Field, Option<&str>)> {
-        let in_oneofs = self
-            .oneofs
-            .iter()
-            .flat_map(|oneof| oneof.fields.iter().map(|field| (field, Some(oneof.name.as_str()))));
-        self.fields.iter().map(|field| (field, None)).chain(in_oneofs)
+    /// Returns the fields, and then those of oneofs.
+    pub fn all_fields(&self) -> impl Iterator<Item = MessageField<'_>> {
+        let plain = self.fields.iter().map(|field| MessageField { field, oneof: None });
+        let in_oneofs = self.oneofs.iter().flat_map(|oneof| {
+            oneof.fields.iter().map(|field| MessageField { field, oneof: Some(&oneof.name) })
+        });
+        plain.chain(in_oneofs)
     }
 
     /// Returns the nested messages and groups.
     pub fn children(&self) -> impl Iterator<Item = &Message> {
-        let fields = self.all_fields().map(|it| it.0);
-        let fields = fields.chain(self.extends.iter().flat_map(|it| &it.fields));
+        let fields = self.all_fields().map(|member| member.field);
+        let fields = fields.chain(self.extends.iter().flat_map(|extend| &extend.fields));
         self.messages.iter().chain(fields.filter_map(|field| field.group.as_ref()))
     }
 
     /// Returns the types of the key and the value, if this spells out the entry of a map.
-    pub fn map_entry(&self) -> Option<[&str; 2]> {
-        let is_entry = self.options.contains(&map_entry_option());
-        let type_of = |number| self.fields.iter().find(|it| it.number == number);
-        is_entry.then(|| Some([&*type_of(1)?.type_name, &type_of(2)?.type_name]))?
+    pub fn map_entry(&self) -> Option<MapEntry> {
+        if !self.options.contains(&map_entry_option()) {
+            return None;
+        }
+        let key = self.fields.iter().find(|field| field.number == 1)?;
+        let value = self.fields.iter().find(|field| field.number == 2)?;
+        Some(MapEntry { key_type: key.type_name.clone(), value_type: value.type_name.clone() })
     }
 }
 
