@@ -42,20 +42,25 @@ pub(crate) struct Parser {
 /// has a [`crate::Registry`] must call this first.
 #[must_use]
 pub fn run_if_parser() -> Option<ExitCode> {
-    env::args_os().nth(1).filter(|first| first == ARGUMENT)?;
+    if env::args_os().nth(1)? != ARGUMENT {
+        return None;
+    }
     // The loop ends with an error when the node closes the socket.
     let _ = serve();
     Some(ExitCode::SUCCESS)
 }
 
 fn serve() -> io::Result<()> {
-    let (mut socket, mut length) = (become_child(c"tidelog-parser")?, [0; 4]);
+    let mut socket = become_child(c"tidelog-parser")?;
+    // The length 0 says that the child is ready.
+    let mut length = [0; 4];
     socket.write_all(&length)?;
     loop {
         socket.read_exact(&mut length)?;
         let mut json = vec![0; u32::from_be_bytes(length) as usize];
         socket.read_exact(&mut json)?;
-        socket.write_all(&framed(&formats::run(&serde_json::from_slice(&json)?)))?;
+        let job = serde_json::from_slice(&json)?;
+        socket.write_all(&framed(&formats::run(&job)))?;
     }
 }
 
@@ -71,9 +76,10 @@ impl Parser {
 
     /// A job that ends the child fails like an invalid schema.
     pub async fn run(&self, job: &Job) -> Result<Outcome, ApiError> {
-        let busy = |_| format!("{WAITING_MAX} requests wait for the schema parser; try again");
-        let _permit =
-            self.waiting.try_acquire().map_err(|it| Code::Unavailable.because(busy(it)))?;
+        let Ok(_permit) = self.waiting.try_acquire() else {
+            let why = format!("{WAITING_MAX} requests wait for the schema parser; try again");
+            return Err(Code::Unavailable.because(why));
+        };
         let mut idle = self.idle.lock().await;
         let request = framed(job);
         let why = loop {
@@ -101,18 +107,23 @@ impl Parser {
     }
 }
 
+/// Starts a child, and waits until it is ready.
 async fn start(memory_bytes_max: u64) -> Result<ChildProcess, ApiError> {
-    let why = match ChildProcess::start(ARGUMENT, memory_bytes_max) {
-        Ok(mut child) => match timeout(JOB_TIME_MAX, child.read_part()).await {
-            Ok(Ok(_)) => return Ok(child),
-            Ok(Err(_)) => "its process has ended at once; check that the node can run its own \
-                           binary and call setrlimit"
-                .to_owned(),
-            Err(_) => format!("it isn't ready after {} s; try again", JOB_TIME_MAX.as_secs()),
-        },
-        Err(error) => error.to_string(),
-    };
-    Err(Code::Unavailable.because(format!("cannot start the schema parser: {why}")))
+    let failure =
+        |why: &str| Code::Unavailable.because(format!("cannot start the schema parser: {why}"));
+    let mut child = ChildProcess::start(ARGUMENT, memory_bytes_max)
+        .map_err(|error| failure(&error.to_string()))?;
+    match timeout(JOB_TIME_MAX, child.read_part()).await {
+        Ok(Ok(_)) => Ok(child),
+        Ok(Err(_)) => Err(failure(
+            "its process has ended at once; check that the node can run its own binary and call \
+             setrlimit",
+        )),
+        Err(_) => {
+            let seconds = JOB_TIME_MAX.as_secs();
+            Err(failure(&format!("it isn't ready after {seconds} s; try again")))
+        }
+    }
 }
 
 async fn exchange(child: &mut ChildProcess, request: &[u8]) -> io::Result<Outcome> {

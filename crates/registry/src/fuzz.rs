@@ -31,7 +31,10 @@ fn check_schemas(schema_type: SchemaType, texts: &[&str]) {
     let document = |text: &str| Document {
         schema_type,
         text: text.into(),
-        references: references.chunks_exact(2).map(|it| (it[0].into(), it[1].into())).collect(),
+        references: references
+            .chunks_exact(2)
+            .map(|pair| (pair[0].into(), pair[1].into()))
+            .collect(),
     };
     for normalize in [false, true] {
         let parse = |text: &str| formats::run(&Job::Parse { document: document(text), normalize });
@@ -54,8 +57,12 @@ fn check_schemas(schema_type: SchemaType, texts: &[&str]) {
 
 fn parse_request(texts: &[&str]) {
     let &[method, target, body] = texts else { return };
-    let (method, target, body) = (method.into(), target.into(), bytes(body));
-    let http = HttpRequest { method, target, body, is_old_java: false };
+    let http = HttpRequest {
+        method: method.into(),
+        target: target.into(),
+        body: bytes(body),
+        is_old_java: false,
+    };
     if let Err(error) = Request::parse(&http) {
         assert!((400..500).contains(&error.status()), "{}", error.to_json());
     }

@@ -47,11 +47,15 @@ pub(crate) struct LossEvidence {
 impl LossEvidence {
     /// Returns whether a topic with this bound and this last gap may lack an id that was given.
     pub fn needs_gap(&self, found: IdBound, last: &Gap) -> bool {
-        let covered = (last.topic_id == self.topic_id.to_string()).then_some(last.leader_epoch);
-        let complete = covered.map(LeaderEpoch).max(self.copied_epoch).unwrap_or(LeaderEpoch(0));
+        // A gap that was copied from another topic covers no loss of this one.
+        let is_own_gap = last.topic_id == self.topic_id.to_string();
+        let covered_epoch = is_own_gap.then_some(LeaderEpoch(last.leader_epoch));
+        let covered_rollbacks = if is_own_gap { last.rollbacks } else { 0 };
+        // Up to this epoch, the topic has lost nothing that a gap doesn't cover.
+        let complete = covered_epoch.max(self.copied_epoch).unwrap_or(LeaderEpoch(0));
         // Restores and mirrors skip even more epochs than an unclean election.
         let may_be_truncated = LeaderEpoch(self.leader_epoch).is_unclean_since(complete);
-        let is_rolled_back = self.rollbacks > covered.map_or(0, |_| last.rollbacks);
+        let is_rolled_back = self.rollbacks > covered_rollbacks;
         let has_ids_left = last.floor < i32::MAX;
         has_ids_left
             && (may_be_truncated

@@ -41,8 +41,12 @@ impl Schema {
 
     /// Returns the GUID that release 0.3.0 served for a schema with a rule set.
     pub fn earlier_guid(&self, others: &Members) -> Option<Uuid> {
-        let rules = self.rule_set.as_ref().map(Value::to_string);
-        let rules = rules.or_else(|| others.get(RULE_SET).map(|_| String::new()))?;
+        let rules = match &self.rule_set {
+            Some(rule_set) => rule_set.to_string(),
+            // A rule set without rules added nothing to the hash.
+            None if others.contains_key(RULE_SET) => String::new(),
+            None => return None,
+        };
         Some(self.hash_with(&rules))
     }
 
@@ -63,10 +67,16 @@ impl Schema {
 }
 
 fn hashed_rule_set(set: &Value) -> String {
-    let rules = RULE_LISTS.iter().filter_map(|list| set[*list].as_array()).flatten();
-    let members =
-        rules.flat_map(|rule| RULE_MEMBERS.map(|(name, default)| hashed(&rule[name], default)));
-    format!("\u{1}{}{}", String::from_iter(members), hashed(&set["enableAt"], ""))
+    let mut text = String::from('\u{1}');
+    for list in RULE_LISTS {
+        let Some(rules) = set[list].as_array() else { continue };
+        for rule in rules {
+            for (name, default) in RULE_MEMBERS {
+                text += &hashed(&rule[name], default);
+            }
+        }
+    }
+    text + &hashed(&set["enableAt"], "")
 }
 
 /// Tags and parameters are hashed in sorted order.

@@ -10,7 +10,10 @@ use tidelog_base::{
 };
 use tidelog_protocol::extensions::{node_report::NodeProblem, problem_kinds::ProblemKind as Kind};
 
-use crate::log::{Log, MisplacedBatch, Obstacle, Replayed};
+use crate::{
+    log::{Log, MisplacedBatch, Obstacle, Replayed},
+    state::UnreadableRecord,
+};
 
 /// A shorter outage is a change of the leader.
 const OUTAGE_MIN: Duration = Duration::from_secs(3);
@@ -43,33 +46,38 @@ pub struct Health {
 }
 
 pub(crate) fn of(log: &Log, metrics: &Metrics) -> Health {
-    let failure = log.last_round.borrow().failure.clone();
-    let outage = failure.filter(|(since, _)| since.elapsed() >= OUTAGE_MIN);
-    let outage = outage.map(|(_, why)| Kind::RegistryUnavailable.with_detail(log.unreadable(&why)));
-    let obstacle = lock(&log.obstacle).clone().map(|obstacle| match obstacle {
-        Obstacle::OtherOwner(why) => Kind::RegistryReadOnly.with_detail(why),
-        Obstacle::WrongSettings(why) => Kind::RegistryDamaged.with_detail(why),
-    });
-    let mut health =
-        Health { problems: outage.into_iter().chain(obstacle).collect(), memory_bytes: 0 };
-    if let Some(replayed) = &*log.replayed() {
-        let topic = &log.topic.config.topic;
-        let damage = [unreadable, conflict, misplaced].map(|check| check(replayed, topic));
-        health
-            .problems
-            .extend(damage.into_iter().flatten().map(|it| Kind::RegistryDamaged.with_detail(it)));
-        let free = log.topic.config.memory_bytes_max.saturating_sub(replayed.state.memory_bytes);
-        let exhausted = replayed.state.shares.exhausted(free);
-        health.problems.extend(exhausted.map(|it| Kind::LimitReached.with_detail(it)));
-        health.memory_bytes = replayed.state.memory_bytes;
-        metrics.versions.set(replayed.state.versions.len() as i64);
+    let mut problems = Vec::new();
+    let outage = log.last_round.borrow().outage.clone();
+    if let Some(outage) = outage
+        && outage.since.elapsed() >= OUTAGE_MIN
+    {
+        problems.push(Kind::RegistryUnavailable.with_detail(log.unreadable(&outage.reason)));
     }
-    health
+    let obstacle = lock(&log.obstacle).clone();
+    match obstacle {
+        Some(Obstacle::OtherOwner(why)) => problems.push(Kind::RegistryReadOnly.with_detail(why)),
+        Some(Obstacle::WrongSettings(why)) => problems.push(Kind::RegistryDamaged.with_detail(why)),
+        None => {}
+    }
+    let Some(replayed) = &*log.replayed() else { return Health { problems, memory_bytes: 0 } };
+    let topic = &log.topic.config.topic;
+    for check in [unreadable, conflict, misplaced] {
+        if let Some(damage) = check(replayed, topic) {
+            problems.push(Kind::RegistryDamaged.with_detail(damage));
+        }
+    }
+    let memory_bytes = replayed.state.memory_bytes;
+    let free = log.topic.config.memory_bytes_max.saturating_sub(memory_bytes);
+    if let Some(refusal) = replayed.state.shares.exhausted(free) {
+        problems.push(Kind::LimitReached.with_detail(refusal));
+    }
+    metrics.versions.set(replayed.state.versions.len() as i64);
+    Health { problems, memory_bytes }
 }
 
 /// Returns why the registry refuses writes, if it has skipped a record, which may hold an id.
 pub(crate) fn unreadable(replayed: &Replayed, topic: &str) -> Option<String> {
-    let (key, (offset, why)) = replayed.state.unreadable.first_key_value()?;
+    let (key, UnreadableRecord { offset, why }) = replayed.state.unreadable.first_key_value()?;
     let key = String::from_utf8_lossy(&key[..key.len().min(QUOTED_BYTES_MAX)]);
     let why = &why[..why.floor_char_boundary(QUOTED_BYTES_MAX)];
     Some(format!(
@@ -96,12 +104,13 @@ fn conflict(Replayed { state, .. }: &Replayed, topic: &str) -> Option<String> {
 
 fn misplaced(replayed: &Replayed, topic: &str) -> Option<String> {
     let MisplacedBatch { planned_offset, offset, timestamp_ms } = replayed.misplaced.as_ref()?;
-    (wall_ms().saturating_sub(*timestamp_ms) < FOREIGN_WRITE_REPORTED_MS).then(|| {
-        format!(
-            "another client has written to {topic} at offset {planned_offset}, so the schema \
-             registry's change at offset {offset} was made without knowing that record"
-        )
-    })
+    if wall_ms().saturating_sub(*timestamp_ms) >= FOREIGN_WRITE_REPORTED_MS {
+        return None;
+    }
+    Some(format!(
+        "another client has written to {topic} at offset {planned_offset}, so the schema \
+         registry's change at offset {offset} was made without knowing that record"
+    ))
 }
 
 pub(crate) fn wall_ms() -> i64 {

@@ -39,12 +39,17 @@ impl Loss {
         is_replaced: bool,
         now_ms: i64,
     ) -> Option<Loss> {
-        let may_be_deleted = |it: &Version| {
-            let highest = after.contexts.get(it.context()).map_or(0, |context| context.highest_id);
-            !is_replaced && it.id <= highest && after.with_id(it.context(), it.id).next().is_none()
-        };
-        let lost = before.versions.values().filter(|it| !has(after, it) && !may_be_deleted(it));
-        let ids = BTreeSet::from_iter(lost.map(|it| (it.context().to_owned(), it.id)));
+        let mut ids = BTreeSet::new();
+        for version in before.versions.values() {
+            let context = version.context();
+            // A deletion leaves the id unused, and the context still remembers that it was given.
+            let may_be_deleted = !is_replaced
+                && version.id <= after.highest_id(context)
+                && !after.has_id(context, version.id);
+            if !has(after, version) && !may_be_deleted {
+                ids.insert((context.to_owned(), version.id));
+            }
+        }
         after.keep_ids_of(&before);
         (!ids.is_empty()).then_some(Loss { state: before, ids, noticed_ms: now_ms, key })
     }
@@ -52,7 +57,9 @@ impl Loss {
     /// Forgets the ids that have their schemas again. Returns whether the loss still counts.
     pub fn update(&mut self, current: &State, now_ms: i64) -> bool {
         let Loss { state, ids, noticed_ms, .. } = self;
-        ids.retain(|(context, id)| !state.with_id(context, *id).any(|it| has(current, it)));
+        ids.retain(|(context, id)| {
+            !state.with_id(context, *id).any(|version| has(current, version))
+        });
         !ids.is_empty() && now_ms.saturating_sub(*noticed_ms) < REMEMBERED_MS
     }
 
@@ -81,9 +88,10 @@ impl Loss {
 
     /// Returns whether a request is about a lost schema.
     pub fn affects(&self, endpoint: &Endpoint) -> bool {
-        let is_lost = |it: &Version| self.ids.contains(&(it.context().to_owned(), it.id));
+        let is_lost =
+            |version: &Version| self.ids.contains(&(version.context().to_owned(), version.id));
         match endpoint {
-            Endpoint::Id(id, _) => self.ids.iter().any(|lost| lost.1 == *id),
+            Endpoint::Id(id, _) => self.ids.iter().any(|(_, lost)| lost == id),
             Endpoint::Guid(guid) => self.state.with_guid(*guid).any(is_lost),
             Endpoint::Subject(subject, _) => self.state.versions_of(subject).any(is_lost),
             _ => false,
@@ -92,7 +100,8 @@ impl Loss {
 
     pub fn describe(&self, current: &State, topic: &str) -> String {
         let reused = self.reused_ids(current).next();
-        let (count, highest) = (self.ids.len(), self.ids.iter().map(|it| it.1).max());
+        let count = self.ids.len();
+        let highest = self.ids.iter().map(|(_, id)| id).max();
         let effect = match reused {
             Some(id) => format!("The id {id} now stands for another schema"),
             None => "Nodes serve them for an hour after the loss, unless they restart".to_owned(),
@@ -104,7 +113,7 @@ impl Loss {
     }
 
     fn reused_ids(&self, current: &State) -> impl Iterator<Item = i32> {
-        self.ids.iter().filter(|it| current.with_id(&it.0, it.1).next().is_some()).map(|it| it.1)
+        self.ids.iter().filter(|(context, id)| current.has_id(context, *id)).map(|(_, id)| *id)
     }
 }
 
@@ -131,5 +140,5 @@ pub(crate) fn report_of(key: LossKey) -> LossChange {
 }
 
 fn has(state: &State, version: &Version) -> bool {
-    state.with_id(version.context(), version.id).any(|it| it.schema == version.schema)
+    state.with_id(version.context(), version.id).any(|other| other.schema == version.schema)
 }

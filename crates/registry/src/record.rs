@@ -138,11 +138,13 @@ impl Key {
 impl Schema {
     /// Takes its members out of a record's value or a request. A rule set without rules stays.
     pub fn take_from(members: &mut Members) -> Result<Schema, String> {
-        let has_rules = |set: &Value| {
-            set.as_object().is_none_or(|kinds| kinds.values().any(|rules| !rules[0].is_null()))
+        let rule_set = match take::<Value>(members, RULE_SET)? {
+            Some(Value::Object(kinds)) if kinds.values().all(|rules| rules[0].is_null()) => {
+                members.insert(RULE_SET.to_owned(), kinds.into());
+                None
+            }
+            rule_set => rule_set,
         };
-        let mut rule_set = take::<Value>(members, RULE_SET)?;
-        members.extend(rule_set.take_if(|set| !has_rules(set)).map(|it| (RULE_SET.to_owned(), it)));
         Ok(Schema {
             schema_type: take(members, "schemaType")?.unwrap_or_else(|| "AVRO".to_owned()),
             references: take(members, "references")?.unwrap_or_default(),
@@ -155,7 +157,9 @@ impl Schema {
     /// Returns the record of a version with this schema. `others` are the unknown members.
     pub fn record(&self, subject: &str, version: i32, id: i32, others: &Members) -> Record {
         let mut value = json!(self);
-        others.iter().for_each(|(name, other)| value[name] = other.clone());
+        for (name, other) in others {
+            value[name] = other.clone();
+        }
         value["subject"] = subject.into();
         value["version"] = version.into();
         value["id"] = id.into();

@@ -22,12 +22,14 @@ struct Winner {
 impl RaceFilter {
     /// A tombstone always counts, because it repeats the key of the record that it removes.
     pub fn has_lost(&mut self, record: &StoredRecord) -> bool {
-        let Some(seq) = seq_of(&record.key).filter(|_| record.value.is_some()) else {
+        if record.value.is_none() {
             return false;
-        };
-        // A copy may have other offsets. There only a repeat shows the loser.
+        }
+        let Some(seq) = seq_of(&record.key) else { return false };
         let has_lost = self.last_winner.is_some_and(|winner| {
-            seq == winner.seq || (winner.seq == winner.offset && seq < record.offset)
+            // A copy may have other offsets. There only a repeat shows the loser.
+            let has_original_offsets = winner.seq == winner.offset;
+            seq == winner.seq || (has_original_offsets && seq < record.offset)
         });
         if !has_lost {
             self.last_winner = Some(Winner { seq, offset: record.offset });

@@ -1,6 +1,6 @@
 //! Turns the method, the URL and the body of an HTTP request into what it asks for.
 
-use std::ops::Range;
+use std::{borrow::Cow, ops::Range};
 
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
@@ -116,14 +116,11 @@ impl HttpRequest {
 impl Request {
     pub fn parse(http: &HttpRequest) -> Result<Request, ApiError> {
         let (path, query) = http.target.split_once('?').unwrap_or((&http.target, ""));
-        let segments = path.split('/').filter(|segment| !segment.is_empty());
-        let segments = segments.map(|segment| percent_decode_str(segment).decode_utf8());
-        let segments: Vec<_> = segments
-            .collect::<Result<_, _>>()
-            .map_err(|_| Code::BadRequest.because("the path is not UTF-8"))?;
+        let segments = decode_segments(path)?;
         let segments = Vec::from_iter(segments.iter().map(|segment| &**segment));
         let (context, path) = match &segments[..] {
             ["contexts", context, rest @ ..] if !rest.is_empty() => {
+                // Clients write `team`, `.team` or `:.team:`.
                 let name = context.trim_matches(':');
                 (Some(format!(".{}", name.strip_prefix('.').unwrap_or(name))), rest)
             }
@@ -132,19 +129,34 @@ impl Request {
         let fields = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
         let query = Query { context, fields };
         let method = if http.method == "HEAD" { "GET" } else { &http.method };
-        if let Some(endpoint) = route(method, path, &query, &http.body)? {
-            return Ok(Request { endpoint, query, is_old_java: http.is_old_java });
+        match route(method, path, &query, &http.body)? {
+            Some(endpoint) => Ok(Request { endpoint, query, is_old_java: http.is_old_java }),
+            None => Err(no_route(path, &query)),
         }
-        let is_routed = |other: &&str| !matches!(route(other, path, &query, &[]), Ok(None));
-        Err(match Vec::from_iter(["GET", "POST", "PUT", "DELETE"].into_iter().filter(is_routed)) {
-            none if none.is_empty() => Code::NoSuchPath.because("the registry has no such path"),
-            methods => {
-                Code::WrongMethod.because(format!("this path takes {}", methods.join(" or ")))
-            }
-        })
     }
 }
 
+fn decode_segments(path: &str) -> Result<Vec<Cow<'_, str>>, ApiError> {
+    let mut segments = Vec::new();
+    for encoded in path.split('/').filter(|segment| !segment.is_empty()) {
+        let decoded = percent_decode_str(encoded).decode_utf8();
+        segments.push(decoded.map_err(|_| Code::BadRequest.because("the path is not UTF-8"))?);
+    }
+    Ok(segments)
+}
+
+/// Says whether the path is unknown, or takes other methods.
+fn no_route(path: &[&str], query: &Query) -> ApiError {
+    let mut methods = vec!["GET", "POST", "PUT", "DELETE"];
+    // An error, such as that for the empty body, shows that the route exists.
+    methods.retain(|method| !matches!(route(method, path, query, &[]), Ok(None)));
+    if methods.is_empty() {
+        return Code::NoSuchPath.because("the registry has no such path");
+    }
+    Code::WrongMethod.because(format!("this path takes {}", methods.join(" or ")))
+}
+
+/// Returns `None` if no endpoint has this method and this path.
 fn route(
     method: &str,
     path: &[&str],
@@ -181,8 +193,11 @@ fn route(
         ("POST", ["compatibility", "subjects", subject, "versions", version @ ..])
             if version.len() < 2 =>
         {
-            let version = version.first().map(|it| Selector::parse(it)).transpose()?;
-            let action = SubjectAction::Check(version, Submission::parse(body)?);
+            let selector = match version.first() {
+                Some(text) => Some(Selector::parse(text)?),
+                None => None,
+            };
+            let action = SubjectAction::Check(selector, Submission::parse(body)?);
             Endpoint::Subject(query.qualify(subject), action)
         }
         (_, [kind @ ("config" | "mode"), scope @ ..]) if scope.len() < 2 => {
@@ -215,10 +230,14 @@ fn subject_action(
         ("GET", ["metadata"]) => SubjectAction::GetByMetadata,
         ("GET", ["versions"]) => SubjectAction::ListVersions,
         ("POST", ["versions"]) => SubjectAction::Register(Submission::parse(body)?),
-        ("GET", ["versions", it]) => SubjectAction::Get(selector(it)?, Shape::Object),
-        ("GET", ["versions", it, "schema"]) => SubjectAction::Get(selector(it)?, Shape::Text),
-        ("GET", ["versions", it, "referencedby"]) => SubjectAction::ListReferrers(selector(it)?),
-        ("DELETE", ["versions", it]) => SubjectAction::DeleteVersion(selector(it)?),
+        ("GET", ["versions", version]) => SubjectAction::Get(selector(version)?, Shape::Object),
+        ("GET", ["versions", version, "schema"]) => {
+            SubjectAction::Get(selector(version)?, Shape::Text)
+        }
+        ("GET", ["versions", version, "referencedby"]) => {
+            SubjectAction::ListReferrers(selector(version)?)
+        }
+        ("DELETE", ["versions", version]) => SubjectAction::DeleteVersion(selector(version)?),
         (_, ["versions", _, "tags"]) => return Err(Code::InvalidSchema.unsupported("tags")),
         _ => return Ok(None),
     }))
@@ -239,10 +258,11 @@ fn parse_body(body: &[u8]) -> Result<Members, ApiError> {
 impl Submission {
     fn parse(body: &[u8]) -> Result<Submission, ApiError> {
         let mut members = parse_body(body)?;
-        if TAG_MEMBERS.iter().any(|name| members.get(*name).is_some_and(|it| !it[0].is_null())) {
+        let has_items = |name| members.get(name).is_some_and(|list| !list[0].is_null());
+        if TAG_MEMBERS.into_iter().any(has_items) {
             return Err(Code::InvalidSchema.unsupported("tags"));
         }
-        if members.get("schema").is_some_and(|it| it.is_object() || it.is_array()) {
+        if members.get("schema").is_some_and(|schema| schema.is_object() || schema.is_array()) {
             let why = "the member \"schema\" must be a string that has the schema's text";
             return Err(Code::BadRequest.because(why));
         }
@@ -270,7 +290,7 @@ impl Selector {
 
 impl Query {
     pub fn all(&self, name: &str) -> impl Iterator<Item = &str> {
-        self.fields.iter().filter(move |field| field.0 == name).map(|field| &*field.1)
+        self.fields.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
     pub fn get(&self, name: &str) -> Option<&str> {
@@ -288,11 +308,17 @@ impl Query {
 
     /// Returns the indexes that `offset` and `limit` select. A negative limit is none.
     pub fn page(&self) -> Result<Range<usize>, ApiError> {
-        let number = |name| match self.get(name).map(str::parse::<i64>) {
-            Some(Err(_)) => Err(Code::BadRequest.because(format!("{name} must be a number"))),
-            number => Ok(number.and_then(|it| usize::try_from(it.ok()?).ok())),
-        };
-        let offset = number("offset")?.unwrap_or(0);
-        Ok(offset..offset.saturating_add(number("limit")?.unwrap_or(usize::MAX)))
+        let offset = self.count("offset")?.unwrap_or(0);
+        let limit = self.count("limit")?.unwrap_or(usize::MAX);
+        Ok(offset..offset.saturating_add(limit))
+    }
+
+    /// Returns `None` if the field is absent or negative.
+    fn count(&self, name: &str) -> Result<Option<usize>, ApiError> {
+        let Some(text) = self.get(name) else { return Ok(None) };
+        match text.parse::<i64>() {
+            Ok(number) => Ok(usize::try_from(number).ok()),
+            Err(_) => Err(Code::BadRequest.because(format!("{name} must be a number"))),
+        }
     }
 }

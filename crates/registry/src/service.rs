@@ -20,7 +20,7 @@ use crate::{
     error::{ApiError, Code},
     health::{self, Health, Metrics},
     job::{Job, Outcome},
-    log::{Log, PlannedBatch, Replayed},
+    log::{Log, PlannedBatch, Replayed, Writability},
     plan::{self, Caller, Facts, Plan, Stop},
     request::{Endpoint, HttpRequest, Request, SubjectAction},
     topic::Topic,
@@ -122,8 +122,14 @@ enum CatchUp {
 enum Step {
     Respond(String),
     Parse(Vec<Job>),
-    /// Without a response, the batch is a gap, after which the request is planned again.
-    Append(PlannedBatch, Option<String>),
+    Append(PlannedBatch, AfterAppend),
+}
+
+enum AfterAppend {
+    /// The batch has the request's records.
+    Respond(String),
+    /// The batch is a gap in the ids, which must come before the request's records.
+    PlanAgain,
 }
 
 impl Registry {
@@ -155,7 +161,8 @@ impl Registry {
                 tokio::join!(own.log.read_on_demand(), own.log.follow(), own.leave_gaps())
             })
         };
-        thread::Builder::new().name("registry".to_owned()).spawn(run).map(|_| registry)
+        thread::Builder::new().name("registry".to_owned()).spawn(run)?;
+        Ok(registry)
     }
 
     /// Returns the body of the response, whose status is 200.
@@ -175,22 +182,7 @@ impl Registry {
         let own = Arc::clone(self);
         let task = self.worker.spawn(async move {
             let _permit = permit;
-            let request = Request::parse(&http)?;
-            let mut progress =
-                Progress { failure: "the registry is busy".into(), append: AppendState::NotStored };
-            let served =
-                timeout(REQUEST_TIMEOUT, own.serve(&request, &*caller, &mut progress)).await;
-            if progress.append != AppendState::NotStored {
-                caller.audit(&http.describe(), progress.append == AppendState::Stored);
-            }
-            served.unwrap_or_else(|_| {
-                let seconds = REQUEST_TIMEOUT.as_secs();
-                let failure = progress.failure;
-                Err(Code::Unavailable.because(format!(
-                    "the request has not ended within {seconds} s, and a change may still be \
-                     stored: {failure}"
-                )))
-            })
+            own.serve_in_time(&http, &*caller).await
         });
         task.await.expect("the registry's thread must run until the process exits")
     }
@@ -207,12 +199,39 @@ impl Registry {
     }
 
     fn read_known_id(&self, http: &HttpRequest, caller: &dyn Caller) -> Option<String> {
-        let request = (http.method == "GET").then(|| Request::parse(http).ok())??;
+        if http.method != "GET" {
+            return None;
+        }
+        let request = Request::parse(http).ok()?;
         let replayed = self.log.replayed();
         let outcomes = BTreeMap::new();
         plan::read_known_id(&replayed.as_ref()?.state, &request, &self.facts(caller, &outcomes))
     }
 
+    /// Serves a request within its time limit, and audits a change that is or may be stored.
+    async fn serve_in_time(
+        &self,
+        http: &HttpRequest,
+        caller: &dyn Caller,
+    ) -> Result<String, ApiError> {
+        let request = Request::parse(http)?;
+        let mut progress =
+            Progress { failure: "the registry is busy".into(), append: AppendState::NotStored };
+        let served = timeout(REQUEST_TIMEOUT, self.serve(&request, caller, &mut progress)).await;
+        if progress.append != AppendState::NotStored {
+            caller.audit(&http.describe(), progress.append == AppendState::Stored);
+        }
+        match served {
+            Ok(response) => response,
+            Err(_) => Err(Code::Unavailable.because(format!(
+                "the request has not ended within {} s, and a change may still be stored: {}",
+                REQUEST_TIMEOUT.as_secs(),
+                progress.failure
+            ))),
+        }
+    }
+
+    /// Plans again after each step, until a plan needs no records or its records are stored.
     async fn serve(
         &self,
         request: &Request,
@@ -224,50 +243,79 @@ impl Registry {
         }
         let mut outcomes = BTreeMap::new();
         let mut append_guard = None;
-        let mut writable = None;
+        let mut writable_topic = None;
         let mut catch_up = self.catch_up().await;
         loop {
-            match self.step(request, &self.facts(caller, &outcomes), &catch_up)? {
+            let step = self.step(request, &self.facts(caller, &outcomes), &catch_up)?;
+            let (batch, after_append) = match step {
                 Step::Respond(body) => return Ok(body),
                 Step::Parse(jobs) => {
-                    for job in jobs {
-                        let is_small = job.bytes() <= SMALL_JOB_BYTES_MAX;
-                        let parser = if is_small { &self.small_parser } else { &self.large_parser };
-                        let outcome = parser.run(&job).await?;
-                        outcomes.insert(job, outcome);
-                    }
+                    self.run_jobs(jobs, &mut outcomes).await?;
+                    continue;
                 }
-                Step::Append(batch, body) => {
-                    let streak = match &mut append_guard {
-                        Some(streak) if batch.topic_id == writable => streak,
-                        _ => {
-                            drop(append_guard.take());
-                            append_guard = Some(self.lock_appends().await);
-                            writable = Some(self.log.prepare().await?);
-                            catch_up = self.catch_up().await;
-                            continue;
-                        }
-                    };
-                    let Some(body) = body else {
-                        self.append_gap(batch, &mut progress.failure).await?;
-                        continue;
-                    };
-                    let began = Instant::now();
-                    progress.append = AppendState::Unknown;
-                    if self.log.append(batch, caller.principal(), &mut progress.failure).await? {
-                        streak.count += 1;
-                        streak.took += began.elapsed();
-                        progress.append = AppendState::Stored;
+                Step::Append(batch, after_append) => (batch, after_append),
+            };
+            let streak = match &mut append_guard {
+                Some(streak) if batch.topic_id == writable_topic => streak,
+                // Only a plan that was made under the lock, and for the checked topic, is stored.
+                _ => {
+                    drop(append_guard.take());
+                    append_guard = Some(self.lock_appends().await);
+                    writable_topic = Some(self.log.prepare().await?);
+                    catch_up = self.catch_up().await;
+                    continue;
+                }
+            };
+            match after_append {
+                AfterAppend::PlanAgain => self.append_gap(batch, &mut progress.failure).await?,
+                AfterAppend::Respond(body) => {
+                    self.append_change(batch, caller, streak, progress).await?;
+                    if progress.append == AppendState::Stored {
                         drop(append_guard);
                         self.log.store_bound().await;
                         return Ok(body);
                     }
-                    **streak = WriteStreak::default();
-                    progress.append = AppendState::NotStored;
-                    self.metrics.lost_races.inc();
                 }
             }
         }
+    }
+
+    async fn run_jobs(
+        &self,
+        jobs: Vec<Job>,
+        outcomes: &mut BTreeMap<Job, Outcome>,
+    ) -> Result<(), ApiError> {
+        for job in jobs {
+            let is_small = job.bytes() <= SMALL_JOB_BYTES_MAX;
+            let parser = if is_small { &self.small_parser } else { &self.large_parser };
+            let outcome = parser.run(&job).await?;
+            outcomes.insert(job, outcome);
+        }
+        Ok(())
+    }
+
+    /// Appends a request's records, and notes in `progress` whether they have won their offset.
+    async fn append_change(
+        &self,
+        batch: PlannedBatch,
+        caller: &dyn Caller,
+        streak: &mut WriteStreak,
+        progress: &mut Progress,
+    ) -> Result<(), ApiError> {
+        let began = Instant::now();
+        // An error or the request's timeout leaves this state.
+        progress.append = AppendState::Unknown;
+        let is_stored = self.log.append(batch, caller.principal(), &mut progress.failure).await?;
+        if is_stored {
+            streak.count += 1;
+            streak.took += began.elapsed();
+            progress.append = AppendState::Stored;
+        } else {
+            *streak = WriteStreak::default();
+            progress.append = AppendState::NotStored;
+            self.metrics.lost_races.inc();
+        }
+        Ok(())
     }
 
     async fn catch_up(&self) -> CatchUp {
@@ -288,7 +336,7 @@ impl Registry {
 
     async fn append_gap(&self, gap: PlannedBatch, failure: &mut String) -> Result<(), ApiError> {
         if self.log.append(gap, None, failure).await? {
-            let floor = self.log.replayed().as_ref().map(|it| it.state.gap.floor);
+            let floor = self.log.replayed().as_ref().map(|replayed| replayed.state.gap.floor);
             info!(floor, "the schema registry may have lost ids, so new ones begin higher");
             self.log.store_bound().await;
         }
@@ -298,23 +346,40 @@ impl Registry {
     /// Writes a gap without waiting for a change, so that mirrors copy it. It doesn't create the
     /// topic, which would prevent a restore.
     async fn leave_gaps(&self) {
-        let plan = || self.log.replayed().as_ref().filter(|it| it.topic_id.is_some())?.plan_gap();
-        let write = async || {
-            let _append_guard = self.append_lock.lock().await;
-            let writable = self.log.find_writable().await.ok()??.ok();
-            self.log.catch_up().await.ok()?;
-            let batch = plan().filter(|batch| batch.topic_id == writable)?;
-            self.append_gap(batch, &mut String::new()).await.ok()
-        };
         loop {
             sleep(GAP_INTERVAL).await;
-            if plan().is_some() {
+            if self.plan_gap().is_some() {
                 // After any failure, the topic still needs the gap.
-                let _ = timeout(REQUEST_TIMEOUT, write()).await;
+                let _ = timeout(REQUEST_TIMEOUT, self.leave_gap()).await;
             }
         }
     }
 
+    async fn leave_gap(&self) {
+        let _append_guard = self.append_lock.lock().await;
+        let writable_topic = match self.log.find_writable().await {
+            Ok(Writability::Writable { topic_id }) => Some(topic_id),
+            Ok(Writability::Refused(_)) => None,
+            Ok(Writability::Missing) | Err(_) => return,
+        };
+        // Another node may have written the gap meanwhile.
+        if self.log.catch_up().await.is_ok()
+            && let Some(batch) = self.plan_gap()
+            && batch.topic_id == writable_topic
+        {
+            let _ = self.append_gap(batch, &mut String::new()).await;
+        }
+    }
+
+    /// Returns the gap that the topic needs, if the topic exists.
+    fn plan_gap(&self) -> Option<PlannedBatch> {
+        match &*self.log.replayed() {
+            Some(replayed) if replayed.topic_id.is_some() => replayed.plan_gap(),
+            _ => None,
+        }
+    }
+
+    /// Plans a request with what memory has now.
     fn step(
         &self,
         request: &Request,
@@ -329,55 +394,60 @@ impl Registry {
         let Some(replayed) = replayed.as_ref() else {
             return Err(outage.expect("a round must load the state"));
         };
-        let is_by_id = matches!(request.endpoint, Endpoint::Id(..));
-        let is_miss =
-            |it: &ApiError| it.status() == 404 || is_by_id && it.code == Code::NotPermitted as u16;
+        let Plan { records, body } = match plan::plan(&replayed.state, request, facts) {
+            Ok(plan) => plan,
+            Err(Stop::Needs(jobs)) => return Ok(Step::Parse(jobs)),
+            Err(Stop::Failed(error)) => {
+                return match outage {
+                    // Clients take a miss or a conflict as final, so neither comes from old state.
+                    Some(outage) if error.code != Code::Forbidden as u16 => Err(outage),
+                    None if is_miss(&error, request) => self.miss(replayed, request, facts, error),
+                    _ => Err(error),
+                };
+            }
+        };
+        // Old state may serve a read, but neither a change nor a verdict on compatibility.
         let is_check = matches!(request.endpoint, Endpoint::Subject(_, SubjectAction::Check(..)));
-        match (plan::plan(&replayed.state, request, facts), outage) {
-            (Err(Stop::Needs(jobs)), _) => Ok(Step::Parse(jobs)),
-            (Err(Stop::Failed(error)), None) if is_miss(&error) => {
-                self.miss(replayed, request, facts).unwrap_or(Err(error))
-            }
-            (Err(Stop::Failed(error)), outage) => {
-                // Clients take a miss or a conflict as final.
-                Err(outage.filter(|_| error.code != Code::Forbidden as u16).unwrap_or(error))
-            }
-            (Ok(Plan { records, .. }), Some(outage)) if is_check || !records.is_empty() => {
-                Err(outage)
-            }
-            (Ok(Plan { records, body }), _) if records.is_empty() => Ok(Step::Respond(body)),
-            (Ok(Plan { records, body }), _) => {
-                match health::unreadable(replayed, &self.log.topic.config.topic) {
-                    Some(why) => Err(Code::NotPermitted.because(why)),
-                    None => Ok(match replayed.plan_gap() {
-                        Some(gap) => Step::Append(gap, None),
-                        None => Step::Append(replayed.batch_of(&records), Some(body)),
-                    }),
-                }
-            }
+        if let Some(outage) = outage
+            && (is_check || !records.is_empty())
+        {
+            return Err(outage);
         }
+        if records.is_empty() {
+            return Ok(Step::Respond(body));
+        }
+        if let Some(why) = health::unreadable(replayed, &self.log.topic.config.topic) {
+            return Err(Code::NotPermitted.because(why));
+        }
+        Ok(match replayed.plan_gap() {
+            Some(gap) => Step::Append(gap, AfterAppend::PlanAgain),
+            None => Step::Append(replayed.batch_of(&records), AfterAppend::Respond(body)),
+        })
     }
 
-    /// Responds to a miss that a loss has caused. An id's schema is still right, but a subject's
-    /// version may be outdated.
+    /// Responds to a miss from the state before a loss, if a loss has caused it. An id's schema is
+    /// still right, but a subject's version may be outdated.
     fn miss(
         &self,
         replayed: &Replayed,
         request: &Request,
         facts: &Facts<'_>,
-    ) -> Option<Result<Step, ApiError>> {
-        let loss = replayed.losses.iter().rfind(|loss| loss.affects(&request.endpoint))?;
-        Some(match (plan::plan(&loss.state, request, facts), &request.endpoint) {
-            (Err(Stop::Needs(jobs)), _) => Ok(Step::Parse(jobs)),
-            (Ok(Plan { body, .. }), Endpoint::Id(..) | Endpoint::Guid(_)) => {
-                Ok(Step::Respond(body))
-            }
-            (Ok(Plan { records, .. }), _) if records.is_empty() => {
+        error: ApiError,
+    ) -> Result<Step, ApiError> {
+        let Some(loss) = replayed.losses.iter().rfind(|loss| loss.affects(&request.endpoint))
+        else {
+            return Err(error);
+        };
+        let is_by_id = matches!(request.endpoint, Endpoint::Id(..) | Endpoint::Guid(_));
+        match plan::plan(&loss.state, request, facts) {
+            Err(Stop::Needs(jobs)) => Ok(Step::Parse(jobs)),
+            Ok(plan) if is_by_id => Ok(Step::Respond(plan.body)),
+            Ok(plan) if plan.records.is_empty() => {
                 let why = loss.describe(&replayed.state, &self.log.topic.config.topic);
                 Err(Code::Unavailable.because(why))
             }
-            _ => return None,
-        })
+            Ok(_) | Err(Stop::Failed(_)) => Err(error),
+        }
     }
 
     fn facts<'a>(
@@ -388,4 +458,11 @@ impl Registry {
         let RegistryConfig { cluster_id, memory_bytes_max, .. } = &self.log.topic.config;
         Facts { caller, outcomes, cluster_id, memory_bytes_max: *memory_bytes_max }
     }
+}
+
+/// Returns whether an error says that the state lacks what a request names. A read by id is also
+/// refused if it would have to guess the id's context.
+fn is_miss(error: &ApiError, request: &Request) -> bool {
+    let is_by_id = matches!(request.endpoint, Endpoint::Id(..));
+    error.status() == 404 || (is_by_id && error.code == Code::NotPermitted as u16)
 }

@@ -31,24 +31,28 @@ impl Shares {
     /// Returns why a user may not add these bytes. No schema takes over half of what is free.
     pub fn refusal(&self, user: &Principal, added: usize, free: usize) -> Option<String> {
         let own = self.0.get(user).copied().unwrap_or(0);
-        if own / FREE_FACTOR < free && added > free / 2 {
+        if own / FREE_FACTOR >= free {
+            return Some(format!(
+                "the schema registry has no more room for {}, who uses {own} bytes: other users \
+                 need the last {free} bytes of registry.memory.max.bytes",
+                user.as_str().escape_debug()
+            ));
+        }
+        if added > free / 2 {
             return Some(format!(
                 "the schema needs {added} bytes, but may take only half of the {free} bytes that \
                  are left of registry.memory.max.bytes"
             ));
         }
-        (own / FREE_FACTOR >= free).then(|| {
-            format!(
-                "the schema registry has no more room for {}, who uses {own} bytes: other users \
-                 need the last {free} bytes of registry.memory.max.bytes",
-                user.as_str().escape_debug()
-            )
-        })
+        None
     }
 
     /// Returns the refusal of the largest user, if that user can add nothing while others can.
     pub fn exhausted(&self, free: usize) -> Option<String> {
-        let (user, _) = self.0.iter().max_by_key(|(_, bytes)| **bytes).filter(|_| free > 0)?;
+        if free == 0 {
+            return None;
+        }
+        let (user, _) = self.0.iter().max_by_key(|(_, bytes)| **bytes)?;
         self.refusal(user, 0, free)
     }
 }

@@ -18,8 +18,20 @@ pub(crate) fn split(subject: &str) -> (&str, &str) {
     }
 }
 
+pub(crate) fn context_of(subject: &str) -> &str {
+    let (context, _) = split(subject);
+    context
+}
+
+/// Returns whether a scope stands for a whole context, not for one subject.
+pub(crate) fn is_context(scope: &str) -> bool {
+    let (_, name) = split(scope);
+    name.is_empty()
+}
+
 /// Returns the one spelling of a subject. It is in `context` unless it names its own.
 pub(crate) fn qualify<'a>(mut context: &'a str, mut subject: &'a str) -> String {
+    // The prefix of the default context is dropped, and another prefix may follow it.
     while subject.starts_with(":.") {
         (context, subject) = split(subject);
         if context != DEFAULT_CONTEXT {
@@ -38,17 +50,19 @@ pub(crate) fn topic_of(subject: &str) -> String {
 
 /// Returns whether a subject is `scope`, or is in the context that `scope` stands for.
 pub(crate) fn is_within(subject: &str, scope: &str) -> bool {
-    let (context, name) = split(scope);
-    subject == scope || scope == GLOBAL_CONTEXT || (name.is_empty() && split(subject).0 == context)
+    subject == scope
+        || scope == GLOBAL_CONTEXT
+        || (is_context(scope) && context_of(subject) == context_of(scope))
 }
 
 /// Checks a subject, or a context, before the first record names it.
 pub(crate) fn check_name(subject: &str) -> Result<(), ApiError> {
+    let (_, name) = split(subject);
     let why = if subject.len() > NAME_BYTES_MAX {
         format!("a subject has at most {NAME_BYTES_MAX} bytes")
     } else if subject.contains(char::is_control) {
         format!("the subject {subject:?} has a control character")
-    } else if matches!(split(subject).1, "__GLOBAL" | "__EMPTY") || subject.starts_with(":*:") {
+    } else if matches!(name, "__GLOBAL" | "__EMPTY") || subject.starts_with(":*:") {
         format!("the subject {subject} is reserved; choose another name")
     } else {
         return Ok(());

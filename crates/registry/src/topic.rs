@@ -70,8 +70,9 @@ impl Topic {
     /// Returns `None` if this node's metadata lacks the topic.
     pub async fn locate(&self) -> Result<Option<Location>, String> {
         let metadata = self.metadata(&self.config.server, &self.config.topic).await?;
-        let Some(topic) = metadata.topics.first().filter(|_| has_topic(&metadata)) else {
-            return Ok(None);
+        let topic = match metadata.topics.first() {
+            Some(topic) if has_topic(&metadata) => topic,
+            _ => return Ok(None),
         };
         check(topic.error_code)?;
         let first = topic.partitions.iter().find(|partition| partition.partition_index == 0);
@@ -91,16 +92,22 @@ impl Topic {
         let name = &self.config.topic;
         let own = self.metadata(&self.config.server, name).await?;
         let servers =
-            Vec::from_iter(own.brokers.iter().filter_map(|it| build::server_of(&own, it.node_id)));
-        let ask = servers.iter().map(|it| timeout(CONFIRMATION_TIMEOUT, self.metadata(it, name)));
-        let responses = Vec::from_iter(join_all(ask).await.into_iter().flatten().flatten());
-        match responses.iter().any(has_topic) {
-            true => Err("this node's metadata doesn't have it yet".to_owned()),
-            false if 2 * responses.len() < servers.len() => {
-                Err("most nodes don't respond".to_owned())
+            own.brokers.iter().filter_map(|broker| build::server_of(&own, broker.node_id));
+        let servers = Vec::from_iter(servers);
+        let requests =
+            servers.iter().map(|server| timeout(CONFIRMATION_TIMEOUT, self.metadata(server, name)));
+        let mut confirmations = 0;
+        for response in join_all(requests).await {
+            let Ok(Ok(metadata)) = response else { continue };
+            if has_topic(&metadata) {
+                return Err("this node's metadata doesn't have it yet".to_owned());
             }
-            false => Ok(()),
+            confirmations += 1;
         }
+        if 2 * confirmations < servers.len() {
+            return Err("most nodes don't respond".to_owned());
+        }
+        Ok(())
     }
 
     /// Creates the topic with as many replicas as brokers run. The controller adds the others.
@@ -117,7 +124,7 @@ impl Topic {
             return Ok(());
         }
         check(created.error_code)
-            .map_err(|why| created.error_message.map_or(why, |it| it.to_string()))
+            .map_err(|why| created.error_message.map_or(why, |message| message.to_string()))
     }
 
     /// A new leader responds only once its high watermark covers all acknowledged records.
@@ -131,7 +138,8 @@ impl Topic {
         request.topics[0].partitions[0].current_leader_epoch = location.leader_epoch;
         let response = self.call(location.leader()?, &request, LIST_OFFSETS_VERSION).await?;
         let partition = only(only(response.topics)?.partitions)?;
-        check(partition.error_code).map(|()| partition.offset)
+        check(partition.error_code)?;
+        Ok(partition.offset)
     }
 
     /// Returns the next batches, or `None` if the log no longer has what the reader has read.
@@ -170,7 +178,8 @@ impl Topic {
         {
             return Ok(None);
         }
-        check(partition.error_code).map(|()| Some(partition.records.unwrap_or_default()))
+        check(partition.error_code)?;
+        Ok(Some(partition.records.unwrap_or_default()))
     }
 
     /// Returns the partition's error code.
@@ -198,16 +207,14 @@ impl Topic {
         let request = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
         let response = self.call(&self.config.server, &request, 0).await?;
         check(response.error_code)?;
-        let described =
-            response.unknown_tagged_fields.get(&mirror::TAG).and_then(|it| mirror::decode(it));
+        let field = response.unknown_tagged_fields.get(&mirror::TAG);
+        let described = field.and_then(|bytes| mirror::decode(bytes));
         let MirrorResponse { mirrors, .. } = described.ok_or("the response is malformed")?;
-        let is_copied = |it: &mirror::TopicReport| {
-            it.name == self.config.topic && it.state != mirror::TopicState::Promoted
+        let is_copied = |topic: &mirror::TopicReport| {
+            topic.name == self.config.topic && topic.state != mirror::TopicState::Promoted
         };
-        Ok(mirrors
-            .into_iter()
-            .find(|it| it.topics.iter().any(is_copied))
-            .map(|it| it.definition.name))
+        let copying = mirrors.into_iter().find(|mirror| mirror.topics.iter().any(is_copied));
+        Ok(copying.map(|mirror| mirror.definition.name))
     }
 
     /// Returns whether the group of Confluent's registry has members.
@@ -223,7 +230,8 @@ impl Topic {
         let request = DescribeGroupsRequest::default().with_groups(vec![build::group_id(group)]);
         let response = self.call(&format!("{}:{}", found.host, found.port), &request, 0).await?;
         let described = only(response.groups)?;
-        check(described.error_code).map(|()| !described.members.is_empty())
+        check(described.error_code)?;
+        Ok(!described.members.is_empty())
     }
 
     async fn metadata(&self, server: &str, topic: &str) -> Result<MetadataResponse, String> {
@@ -258,7 +266,10 @@ pub(crate) fn check(code: i16) -> Result<(), String> {
 }
 
 fn has_topic(metadata: &MetadataResponse) -> bool {
-    metadata.topics.iter().any(|it| it.error_code != ErrorCode::UnknownTopicOrPartition as i16)
+    metadata
+        .topics
+        .iter()
+        .any(|topic| topic.error_code != ErrorCode::UnknownTopicOrPartition as i16)
 }
 
 fn only<T>(items: Vec<T>) -> Result<T, String> {

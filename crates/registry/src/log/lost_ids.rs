@@ -25,12 +25,13 @@ const BOUND_TIMEOUT: Duration = Duration::from_secs(1);
 impl Replayed {
     /// Returns the batch that must precede any change, if the topic may have lost ids.
     pub fn plan_gap(&self) -> Option<PlannedBatch> {
-        self.needs_gap().then(|| {
-            let random = Uuid::new_v4().as_fields().0;
-            let mut gap = self.evidence.next_gap(self.state.id_bound(), random);
-            gap.high_floor = self.state.last_high_id().map(|id| end_of_gap(id, random));
-            self.batch_of(&[(Key::Gap, json!(gap))])
-        })
+        if !self.needs_gap() {
+            return None;
+        }
+        let (random, ..) = Uuid::new_v4().as_fields();
+        let mut gap = self.evidence.next_gap(self.state.id_bound(), random);
+        gap.high_floor = self.state.last_high_id().map(|id| end_of_gap(id, random));
+        Some(self.batch_of(&[(Key::Gap, json!(gap))]))
     }
 
     fn needs_gap(&self) -> bool {
@@ -41,11 +42,12 @@ impl Replayed {
 impl Log {
     /// Only the topic's owner may call this: another registry lets compaction lower the bound.
     pub async fn store_bound(&self) {
-        let known =
-            self.replayed().as_ref().map(|it| it.state.kept_bound().merge(it.evidence.bound));
-        if let (Some(known), Ok(history)) = (known, self.history())
-            && history.bound.is_behind(known)
-        {
+        let known = match &*self.replayed() {
+            Some(replayed) => replayed.state.kept_bound().merge(replayed.evidence.bound),
+            None => return,
+        };
+        let Ok(history) = self.history() else { return };
+        if history.bound.is_behind(known) {
             let _ = timeout(BOUND_TIMEOUT, self.topic.config.metadata.raise_id_bound(known)).await;
         }
     }
@@ -57,28 +59,22 @@ impl Log {
     /// A starting node may get the stored bound only after its first round.
     pub(super) fn has_compared_bound(&self) -> bool {
         let stored = self.history().unwrap_or_default().bound;
-        self.replayed().as_ref().is_some_and(|it| !it.evidence.bound.is_behind(stored))
+        self.replayed().as_ref().is_some_and(|replayed| !replayed.evidence.bound.is_behind(stored))
     }
 
     /// Ends a round. `history` is from before the round, so a complete topic can't be behind it.
     pub(super) fn compare_with(&self, history: IdHistory, location: Option<&Location>) {
         let mut served = self.served();
         let replayed = served.as_mut().expect("a round must load the state");
+        let metadata = &self.topic.config.metadata;
         let is_empty = replayed.state.id_bound() == IdBound::default();
         replayed.evidence = LossEvidence {
             topic_id: replayed.topic_id.unwrap_or_default(),
-            leader_epoch: location.map_or(0, |it| it.leader_epoch),
-            rollbacks: self
-                .topic
-                .config
-                .metadata
-                .rollbacks()
-                .unwrap_or(replayed.evidence.rollbacks),
+            leader_epoch: location.map_or(0, |location| location.leader_epoch),
+            rollbacks: metadata.rollbacks().unwrap_or(replayed.evidence.rollbacks),
             copied_epoch: history.copied_epoch,
             bound: replayed.evidence.bound.merge(history.bound),
-            may_be_left_out: is_empty
-                && location.is_some()
-                && self.topic.config.metadata.has_recovered_topics(),
+            may_be_left_out: is_empty && location.is_some() && metadata.has_recovered_topics(),
         };
         replayed.state.awaits_gap = replayed.needs_gap();
         self.report_missed_bound(replayed, history.bound);
@@ -89,8 +85,12 @@ impl Log {
         let found = replayed.state.id_bound();
         let start_offset = replayed.start_offset;
         let key = |bound| loss::key_of(topic, bound, start_offset);
-        let is_back = |missed: &mut IdBound| found.sum == missed.sum && found.floor <= missed.floor;
-        if let Some(missed) = replayed.missed_bound.take_if(is_back) {
+        // The lost schemas are back if the sum is the same again, and the topic has no later gap.
+        if let Some(missed) = replayed.missed_bound
+            && found.sum == missed.sum
+            && found.floor <= missed.floor
+        {
+            replayed.missed_bound = None;
             metadata.change_losses(LossChange::Repaired { key: key(missed), offsets: None });
         }
         // A lost gap alone is no lost schema.

@@ -17,7 +17,7 @@ use tokio::{
 };
 use uuid::Uuid;
 
-pub(crate) use self::writer::{Obstacle, PlannedBatch};
+pub(crate) use self::writer::{Obstacle, PlannedBatch, Writability};
 use crate::{
     gap::LossEvidence,
     loss::Loss,
@@ -82,8 +82,17 @@ pub(crate) struct MisplacedBatch {
 #[derive(Clone)]
 pub(crate) struct Round {
     started: Instant,
-    /// Since when the rounds have failed, and why this one has.
-    pub failure: Option<(Instant, String)>,
+    /// `None` if the round has reached the end.
+    pub outage: Option<Outage>,
+}
+
+/// A series of failed rounds.
+#[derive(Clone)]
+pub(crate) struct Outage {
+    /// When the first one started.
+    pub since: Instant,
+    /// Why the last one has failed.
+    pub reason: String,
 }
 
 struct AwaitedBatch {
@@ -109,7 +118,7 @@ impl Log {
             topic,
             replayed: RwLock::default(),
             demand: Notify::new(),
-            last_round: watch::Sender::new(Round { started: Instant::now(), failure: None }),
+            last_round: watch::Sender::new(Round { started: Instant::now(), outage: None }),
             awaited: Mutex::default(),
             unmirrored: Mutex::default(),
             obstacle: Mutex::default(),
@@ -123,33 +132,43 @@ impl Log {
     /// Waits until memory has every record that was acknowledged before this call. Concurrent
     /// callers share the reader's requests.
     pub async fn catch_up(&self) -> Result<(), String> {
-        let mut rounds = self.last_round.subscribe();
-        let lasting = |round: &Round| {
-            round.failure.clone().filter(|(since, _)| since.elapsed() >= FAILOVER_TIMEOUT)
-        };
-        let limit = lasting(&rounds.borrow()).map_or(FAILOVER_TIMEOUT, |_| OFFLINE_TIMEOUT);
-        let attempts = async {
-            loop {
-                let called = Instant::now();
-                self.demand.notify_one();
-                let round = rounds.wait_for(|round| round.started >= called).await;
-                let round = round.expect("the log must have the sender").clone();
-                if round.failure.is_none() || lasting(&round).is_some() {
-                    return round.failure;
-                }
-            }
-        };
-        let failure = timeout(limit, attempts).await.map_err(|_| self.last_round.borrow().clone());
-        let why = match failure {
-            Ok(None) => return Ok(()),
-            Ok(Some((_, why))) | Err(Round { failure: Some((_, why)), .. }) => why,
-            Err(_) => "this node has not reached its end yet".to_owned(),
+        let is_offline = self.last_round.borrow().outage.as_ref().is_some_and(Outage::is_lasting);
+        let limit = if is_offline { OFFLINE_TIMEOUT } else { FAILOVER_TIMEOUT };
+        let why = match timeout(limit, self.demand_rounds()).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(outage)) => outage.reason,
+            Err(_) => match &self.last_round.borrow().outage {
+                Some(outage) => outage.reason.clone(),
+                None => "this node has not reached its end yet".to_owned(),
+            },
         };
         Err(self.unreadable(&why))
     }
 
+    /// Makes the reader run rounds until one succeeds, or the outage has outlasted a failover.
+    async fn demand_rounds(&self) -> Result<(), Outage> {
+        let mut rounds = self.last_round.subscribe();
+        loop {
+            // A round that began before this call may miss a record.
+            let called = Instant::now();
+            self.demand.notify_one();
+            let round = rounds.wait_for(|round| round.started >= called).await;
+            match &round.expect("the log must have the sender").outage {
+                None => return Ok(()),
+                Some(outage) if outage.is_lasting() => return Err(outage.clone()),
+                Some(_) => {}
+            }
+        }
+    }
+
     pub fn unreadable(&self, why: &str) -> String {
         format!("the schema registry can't read its topic {}: {why}", self.topic.config.topic)
+    }
+}
+
+impl Outage {
+    fn is_lasting(&self) -> bool {
+        self.since.elapsed() >= FAILOVER_TIMEOUT
     }
 }
 

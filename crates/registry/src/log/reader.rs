@@ -13,12 +13,13 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::{
-    Author, FIRST_PRODUCER_ID, Log, MisplacedBatch, Obstacle, Replayed, Round, USER_HEADER,
+    Author, AwaitedBatch, FIRST_PRODUCER_ID, Log, MisplacedBatch, Obstacle, Outage, Replayed,
+    Round, USER_HEADER,
 };
 use crate::{
     health::wall_ms,
     loss::{self, Loss},
-    state::{State, StoredRecord},
+    state::{State, StoredRecord, UnreadableRecord},
     topic::{Location, Position},
 };
 
@@ -43,8 +44,8 @@ impl Log {
             let failure = self.run_round(&mut loading).await.err();
             let has_failed = failure.is_some();
             self.last_round.send_modify(|round| {
-                let since = round.failure.as_ref().map_or(started, |failure| failure.0);
-                *round = Round { started, failure: failure.map(|why| (since, why)) };
+                let since = round.outage.as_ref().map_or(started, |outage| outage.since);
+                *round = Round { started, outage: failure.map(|reason| Outage { since, reason }) };
             });
             if has_failed {
                 sleep(ROUND_BACKOFF).await;
@@ -54,31 +55,41 @@ impl Log {
 
     /// Follows the topic between requests, because a read by id doesn't wait for the log.
     pub async fn follow(&self) {
-        let mut checked: Option<Instant> = None;
+        let mut last_check: Option<Instant> = None;
         loop {
-            let location = self.topic.locate().await.ok().flatten();
-            let known = self.replayed().as_ref().map(|replayed| replayed.topic_id);
-            let is_healthy = self.last_round.borrow().failure.is_none();
-            let is_idle = location.is_none()
-                && known == Some(None)
-                && is_healthy
-                && self.has_compared_bound();
+            // A round locates the topic again, and reports a failure.
+            let location = self.topic.locate().await.unwrap_or(None);
+            let is_idle = location.is_none() && self.knows_absence();
             let is_current = is_idle || self.catch_up().await.is_ok();
-            if is_current && checked.is_none_or(|it| it.elapsed() >= CHECK_INTERVAL) {
-                checked = Some(Instant::now());
+            if is_current && last_check.is_none_or(|time| time.elapsed() >= CHECK_INTERVAL) {
+                last_check = Some(Instant::now());
                 // A failed check shows in the response to a write.
                 let obstacle = self.find_obstacle(location.as_ref()).await;
-                if matches!(obstacle, Ok(None | Some(Obstacle::WrongSettings(_)))) {
+                let is_owner = matches!(obstacle, Ok(None | Some(Obstacle::WrongSettings(_))));
+                if is_owner {
                     self.store_bound().await;
                 }
                 self.check_losses(location.as_ref()).await;
             }
             let position = self.replayed().as_ref().map(|replayed| replayed.position);
-            match location.zip(position).filter(|_| is_current) {
-                Some((it, from)) if self.topic.wait_for_records(&it, from).await.is_ok() => {}
-                _ => sleep(POLL_INTERVAL).await,
+            let has_waited = match (location, position) {
+                (Some(location), Some(position)) if is_current => {
+                    self.topic.wait_for_records(&location, position).await.is_ok()
+                }
+                _ => false,
+            };
+            if !has_waited {
+                sleep(POLL_INTERVAL).await;
             }
         }
+    }
+
+    /// Returns whether the last round has found no topic, and another one would learn nothing.
+    fn knows_absence(&self) -> bool {
+        let is_absent =
+            self.replayed().as_ref().is_some_and(|replayed| replayed.topic_id.is_none());
+        let is_healthy = self.last_round.borrow().outage.is_none();
+        is_absent && is_healthy && self.has_compared_bound()
     }
 
     /// Forgets the losses that have ended, and loads the topic again if it has lost its start.
@@ -88,7 +99,9 @@ impl Log {
         }
         let Some(location) = location else { return };
         let Ok(start) = self.topic.offset(location, OffsetSpec::Start).await else { return };
-        if let Some(replayed) = self.served().as_mut().filter(|it| it.start_offset < start) {
+        if let Some(replayed) = self.served().as_mut()
+            && replayed.start_offset < start
+        {
             replayed.is_trimmed = true;
             self.demand.notify_one();
         }
@@ -117,11 +130,14 @@ impl Log {
         if loading.is_none() && self.advance(location, end).await? {
             return Ok(());
         }
-        if loading.as_ref().is_none_or(|it| it.topic_id != Some(location.id)) {
+        // A load that an earlier round has begun continues, unless the topic was replaced.
+        if loading.as_ref().is_none_or(|replayed| replayed.topic_id != Some(location.id)) {
             let start = self.topic.offset(location, OffsetSpec::Start).await?;
             *loading = Some(Replayed::new(Some(location.id), start));
         }
-        while let Some(replayed) = loading.as_mut().filter(|it| it.position.offset < end) {
+        while let Some(replayed) = loading.as_mut()
+            && replayed.position.offset < end
+        {
             match self.next_batches(location, replayed.position, end).await? {
                 Some(batches) => batches.iter().for_each(|batch| self.replay(replayed, batch)),
                 None => *loading = None,
@@ -133,14 +149,17 @@ impl Log {
 
     /// Applies the new batches to the served state. Returns false if that must be loaded again.
     async fn advance(&self, location: &Location, end: i64) -> Result<bool, String> {
-        let own = |it: &Replayed| {
-            (it.topic_id == Some(location.id) && !it.is_trimmed).then_some(it.position)
+        let mut position = match &*self.replayed() {
+            Some(served) if served.topic_id == Some(location.id) && !served.is_trimmed => {
+                served.position
+            }
+            _ => return Ok(false),
         };
-        let Some(mut position) = self.replayed().as_ref().and_then(own) else { return Ok(false) };
         // Even at the end, the fetch shows whether an unclean election has replaced records.
         loop {
             let Some(batches) = self.next_batches(location, position, end).await? else {
-                let (topic, offset) = (&self.topic.config.topic, position.offset);
+                let topic = &self.topic.config.topic;
+                let offset = position.offset;
                 warn!(
                     topic,
                     offset, "the schema registry's log has lost records; loading it again"
@@ -164,6 +183,7 @@ impl Log {
         }
     }
 
+    /// Returns `None` if the log no longer has what the reader has read.
     async fn next_batches(
         &self,
         location: &Location,
@@ -171,51 +191,54 @@ impl Log {
         end: i64,
     ) -> Result<Option<Vec<Entry>>, String> {
         let Some(bytes) = self.topic.fetch(location, from).await? else { return Ok(None) };
-        match Vec::from_iter(split(bytes)) {
-            none if none.is_empty() && from.offset < end => {
-                Err(format!("its leader returns no records at offset {}", from.offset))
-            }
-            batches => Ok(Some(batches)),
+        let batches = Vec::from_iter(split(bytes));
+        if batches.is_empty() && from.offset < end {
+            return Err(format!("its leader returns no records at offset {}", from.offset));
         }
+        Ok(Some(batches))
     }
 
     fn replay(&self, replayed: &mut Replayed, batch: &Entry) {
         let header = batch.batch_header();
-        let (offset, timestamp_ms) = (header.base_offset.0, header.max_timestamp);
-        let records = records_of(batch).unwrap_or_else(|why| {
-            replayed.state.unreadable.insert(format!("batch {offset}").into(), (offset, why));
-            Vec::new()
-        });
+        let offset = header.base_offset.0;
+        let records = match records_of(batch) {
+            Ok(records) => records,
+            Err(why) => {
+                let key = format!("batch {offset}").into();
+                replayed.state.unreadable.insert(key, UnreadableRecord { offset, why });
+                Vec::new()
+            }
+        };
+        // 0.3.0 has overwritten Redpanda's keys in their own spelling, so only the records of
+        // other writers can have lost a race.
+        let is_foreign = header.producer_id.0 < FIRST_PRODUCER_ID;
         let unread = records.iter().filter(|record| record.offset >= replayed.position.offset);
         for record in unread {
-            // 0.3.0 has overwritten Redpanda's keys in their own spelling.
-            match header.producer_id.0 < FIRST_PRODUCER_ID && replayed.races.has_lost(record) {
-                true => replayed.state.reserve_id(record),
-                false => replayed.state.replay(record),
+            if is_foreign && replayed.races.has_lost(record) {
+                replayed.state.reserve_id(record);
+            } else {
+                replayed.state.replay(record);
             }
         }
-        let (end, leader_epoch) = (header.next_offset().0, header.leader_epoch.0);
-        replayed.position = Position { offset: end, leader_epoch };
+        replayed.position =
+            Position { offset: header.next_offset().0, leader_epoch: header.leader_epoch.0 };
 
         let planned_offset = header.producer_id.0.saturating_sub(FIRST_PRODUCER_ID);
         if (0..offset).contains(&planned_offset) {
+            let timestamp_ms = header.max_timestamp;
             replayed.misplaced = Some(MisplacedBatch { planned_offset, offset, timestamp_ms });
         }
         if let Some(awaited) = lock(&self.awaited).as_mut()
-            && (Some(awaited.topic_id), awaited.offset) == (replayed.topic_id, offset)
+            && replayed.topic_id == Some(awaited.topic_id)
+            && offset == awaited.offset
         {
-            let stored = records.iter().map(|record| (&record.key, &record.value));
-            awaited.author =
-                Some(match stored.eq(awaited.records.iter().map(|it| (&it.0, &it.1))) {
-                    _ if planned_offset != offset => Author::Foreign,
-                    true => Author::Own,
-                    false => Author::OtherNode,
-                });
+            awaited.author = Some(author_of(&records, planned_offset, awaited));
         }
     }
 
     fn serve(&self, mut replayed: Replayed) {
-        let (topic, topic_id) = (&self.topic.config.topic, replayed.topic_id);
+        let topic = &self.topic.config.topic;
+        let topic_id = replayed.topic_id;
         let versions = replayed.state.versions.len();
         let mut served = self.served();
         let id_before = served.as_ref().and_then(|before| before.topic_id);
@@ -242,8 +265,8 @@ impl Log {
         after.evidence = before.evidence;
         after.missed_bound = before.missed_bound;
         let key = loss::key_of(&self.topic.config.topic, bound, after.start_offset);
-        if let Some(loss) = Loss::find(key, before.state, &mut after.state, is_replaced, wall_ms())
-        {
+        let found = Loss::find(key, before.state, &mut after.state, is_replaced, wall_ms());
+        if let Some(loss) = found {
             after.evidence.bound = after.evidence.bound.merge(bound);
             losses.push(loss);
         }
@@ -255,9 +278,9 @@ impl Log {
     fn update_losses(&self, losses: &mut Vec<Loss>, current: &State) {
         losses.retain_mut(|loss| {
             let is_served = loss.update(current, wall_ms());
-            loss.changes(current)
-                .into_iter()
-                .for_each(|it| self.topic.config.metadata.change_losses(it));
+            for change in loss.changes(current) {
+                self.topic.config.metadata.change_losses(change);
+            }
             is_served
         });
     }
@@ -265,6 +288,16 @@ impl Log {
     pub(super) fn served(&self) -> RwLockWriteGuard<'_, Option<Replayed>> {
         self.replayed.write().expect("a replay must not panic")
     }
+}
+
+/// Decides who has written the batch that the log has at the awaited offset.
+fn author_of(records: &[StoredRecord], planned_offset: i64, awaited: &AwaitedBatch) -> Author {
+    if planned_offset != awaited.offset {
+        return Author::Foreign;
+    }
+    let stored = records.iter().map(|record| (&record.key, &record.value));
+    let sent = awaited.records.iter().map(|(key, value)| (key, value));
+    if stored.eq(sent) { Author::Own } else { Author::OtherNode }
 }
 
 fn has_gaps(header: &BatchHeader) -> bool {
@@ -277,17 +310,20 @@ fn records_of(batch: &Entry) -> Result<Vec<StoredRecord>, String> {
         return Ok(Vec::new());
     }
     let records = Records::open(batch, BATCH_BYTES_MAX).map_err(|why| why.to_string())?;
-    let stored = records.keyed().map(|record| {
+    let mut stored = Vec::new();
+    for record in records.keyed() {
         let record = record.map_err(|why| why.to_string())?;
-        let (offset, timestamp_ms) = (record.info.offset.0, record.info.timestamp_ms);
-        let user = record.headers.iter().find(|(name, _)| name == USER_HEADER).and_then(|it| it.1);
-        Ok(StoredRecord {
-            offset,
-            timestamp_ms,
+        let user = match record.headers.iter().find(|(name, _)| name == USER_HEADER) {
+            Some((_, Some(value))) => str::from_utf8(&value).ok().and_then(Principal::parse),
+            _ => None,
+        };
+        stored.push(StoredRecord {
+            offset: record.info.offset.0,
+            timestamp_ms: record.info.timestamp_ms,
             key: record.key.unwrap_or_default(),
             value: record.value,
-            user: user.and_then(|it| Principal::parse(str::from_utf8(&it).ok()?)),
-        })
-    });
-    stored.collect()
+            user,
+        });
+    }
+    Ok(stored)
 }

@@ -22,6 +22,26 @@ use crate::{
 const END_AGE_MAX: Duration = Duration::from_secs(30);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(200));
 
+/// How often a write retries the check and the creation of the topic.
+const PREPARE_RETRIES_MAX: u32 = 20;
+
+/// Whether this node may write the topic.
+pub(crate) enum Writability {
+    Writable {
+        topic_id: Uuid,
+    },
+    Refused(Obstacle),
+    /// There is no topic, and this node may create it.
+    Missing,
+}
+
+/// Why the partition has not acknowledged a batch.
+enum ProduceError {
+    TooLarge,
+    /// A retry may succeed, and the batch may be stored already.
+    Retriable(String),
+}
+
 /// Why the registry refuses writes.
 #[derive(Debug, Clone)]
 pub(crate) enum Obstacle {
@@ -39,11 +59,35 @@ pub(crate) struct PlannedBatch {
     records: Vec<(Bytes, Option<Bytes>)>,
 }
 
+impl From<String> for ProduceError {
+    fn from(why: String) -> ProduceError {
+        ProduceError::Retriable(why)
+    }
+}
+
+impl PlannedBatch {
+    fn encode(&self, user: Option<&Principal>) -> Bytes {
+        let now_ms = wall_ms();
+        let producer_id = ProducerId(FIRST_PRODUCER_ID + self.offset);
+        let mut builder = BatchBuilder::new(now_ms).producer(producer_id, ProducerEpoch(0), 0);
+        let user_header = user.map(|user| (USER_HEADER, Some(user.as_str().as_bytes())));
+        for (key, value) in &self.records {
+            // A tombstone takes no memory, so no user is charged for it.
+            let headers = if value.is_some() { user_header.as_slice() } else { &[] };
+            builder.push_with_headers(now_ms, Some(key), value.as_deref(), headers);
+        }
+        builder.build()
+    }
+}
+
 impl Replayed {
     pub fn batch_of(&self, records: &[Record]) -> PlannedBatch {
-        let (topic_id, offset) = (self.topic_id, self.position.offset);
-        let leader_epoch = LeaderEpoch(self.evidence.leader_epoch);
-        PlannedBatch { topic_id, offset, leader_epoch, records: self.state.encode(records) }
+        PlannedBatch {
+            topic_id: self.topic_id,
+            offset: self.position.offset,
+            leader_epoch: LeaderEpoch(self.evidence.leader_epoch),
+            records: self.state.encode(records),
+        }
     }
 }
 
@@ -51,70 +95,90 @@ impl Log {
     /// Creates the topic if it is missing, and returns its id if this node may write it. The
     /// caller must read to the end afterwards, because a mirror may have appended until now.
     pub async fn prepare(&self) -> Result<Uuid, ApiError> {
-        let (name, mut backoff) = (&self.topic.config.topic, RETRY_BACKOFF);
-        let mut failures = 0..20;
+        let mut backoff = RETRY_BACKOFF;
+        let mut retries = 0;
         loop {
-            let checked = async {
-                if let Some(found) = self.find_writable().await? {
-                    return Ok(found);
-                }
-                self.topic.create().await?;
-                Err("this node's metadata doesn't have it yet".to_owned())
-            };
-            match checked.await {
-                Ok(Ok(topic_id)) => return Ok(topic_id),
-                Ok(Err(Obstacle::OtherOwner(why) | Obstacle::WrongSettings(why))) => {
+            let why = match self.find_writable().await {
+                Ok(Writability::Writable { topic_id }) => return Ok(topic_id),
+                Ok(Writability::Refused(
+                    Obstacle::OtherOwner(why) | Obstacle::WrongSettings(why),
+                )) => {
                     return Err(Code::NotPermitted.because(why));
                 }
-                Err(_) if failures.next().is_some() => sleep(backoff.delay()).await,
-                Err(why) => {
-                    let why = format!("the schema registry can't write its topic {name}: {why}");
-                    return Err(Code::Unavailable.because(why));
-                }
+                Ok(Writability::Missing) => match self.topic.create().await {
+                    Ok(()) => "this node's metadata doesn't have it yet".to_owned(),
+                    Err(why) => why,
+                },
+                Err(why) => why,
+            };
+            if retries == PREPARE_RETRIES_MAX {
+                let name = &self.topic.config.topic;
+                let why = format!("the schema registry can't write its topic {name}: {why}");
+                return Err(Code::Unavailable.because(why));
             }
+            retries += 1;
+            sleep(backoff.delay()).await;
         }
     }
 
-    /// Returns the topic's id or what prevents writes, and `None` if the topic may be created.
-    pub async fn find_writable(&self) -> Result<Option<Result<Uuid, Obstacle>>, String> {
+    pub async fn find_writable(&self) -> Result<Writability, String> {
         let location = self.topic.locate().await?;
-        let obstacle = self.find_obstacle(location.as_ref()).await?;
-        Ok(obstacle.map(Err).or(location.map(|location| Ok(location.id))))
+        if let Some(obstacle) = self.find_obstacle(location.as_ref()).await? {
+            return Ok(Writability::Refused(obstacle));
+        }
+        Ok(match location {
+            Some(location) => Writability::Writable { topic_id: location.id },
+            None => Writability::Missing,
+        })
     }
 
+    /// Returns what prevents writes, and remembers it for `tidelog status`.
     pub(super) async fn find_obstacle(
         &self,
         location: Option<&Location>,
     ) -> Result<Option<Obstacle>, String> {
-        let (name, group) = (&self.topic.config.topic, &self.topic.config.confluent_group);
-        let refusal = |why| format!("the schema registry refuses writes, because {why}");
         let mut obstacle = None;
         if let Some(location) = location {
-            obstacle = match (self.mirror_of(location).await?, self.topic.cleanup_policy().await?) {
-                (Some(mirror), _) => Some(Obstacle::OtherOwner(refusal(format!(
-                    "the mirror {mirror} copies {name}; write to the source, or promote the mirror"
-                )))),
-                _ if location.partitions > 1 => Some(Obstacle::WrongSettings(refusal(format!(
-                    "{name} has {} partitions; it must have one",
-                    location.partitions
-                )))),
-                (None, policy) if policy != "compact" => {
-                    Some(Obstacle::WrongSettings(refusal(format!(
-                        "{name} has cleanup.policy={policy}, which deletes schemas; set compact"
-                    ))))
-                }
-                _ => None,
-            };
+            obstacle = self.obstacle_in_topic(location).await?;
         }
-        let unknown =
-            |why| format!("cannot describe the group {group} (registry.confluent.group): {why}");
-        if obstacle.is_none() && self.topic.has_other_registry().await.map_err(unknown)? {
-            obstacle = Some(Obstacle::OtherOwner(refusal(format!(
-                "another registry writes {name}: the group {group} has members. Stop that registry"
-            ))));
+        if obstacle.is_none() {
+            obstacle = self.other_registry().await?;
         }
         lock(&self.obstacle).clone_from(&obstacle);
         Ok(obstacle)
+    }
+
+    async fn obstacle_in_topic(&self, location: &Location) -> Result<Option<Obstacle>, String> {
+        let name = &self.topic.config.topic;
+        let mirror = self.mirror_of(location).await?;
+        let policy = self.topic.cleanup_policy().await?;
+        if let Some(mirror) = mirror {
+            return Ok(Some(Obstacle::OtherOwner(refusal(&format!(
+                "the mirror {mirror} copies {name}; write to the source, or promote the mirror"
+            )))));
+        }
+        let why = if location.partitions > 1 {
+            format!("{name} has {} partitions; it must have one", location.partitions)
+        } else if policy != "compact" {
+            format!("{name} has cleanup.policy={policy}, which deletes schemas; set compact")
+        } else {
+            return Ok(None);
+        };
+        Ok(Some(Obstacle::WrongSettings(refusal(&why))))
+    }
+
+    async fn other_registry(&self) -> Result<Option<Obstacle>, String> {
+        let name = &self.topic.config.topic;
+        let group = &self.topic.config.confluent_group;
+        match self.topic.has_other_registry().await {
+            Ok(false) => Ok(None),
+            Ok(true) => Ok(Some(Obstacle::OtherOwner(refusal(&format!(
+                "another registry writes {name}: the group {group} has members. Stop that registry"
+            ))))),
+            Err(why) => {
+                Err(format!("cannot describe the group {group} (registry.confluent.group): {why}"))
+            }
+        }
     }
 
     /// A mirror creates its topics, so one that is free stays free.
@@ -139,70 +203,81 @@ impl Log {
         user: Option<&Principal>,
         failure: &mut String,
     ) -> Result<bool, ApiError> {
-        let PlannedBatch { topic_id, offset, leader_epoch, records } = batch;
-        let topic_id = topic_id.expect("the topic must exist before the first plan is stored");
-        assert!(!records.is_empty() && (0..FIRST_PRODUCER_ID).contains(&offset), "offset {offset}");
-        let (now_ms, mut backoff) = (wall_ms(), RETRY_BACKOFF);
-        let producer_id = ProducerId(FIRST_PRODUCER_ID + offset);
-        let mut builder = BatchBuilder::new(now_ms).producer(producer_id, ProducerEpoch(0), 0);
-        let header = user.map(|user| (USER_HEADER, Some(user.as_str().as_bytes())));
-        for (key, value) in &records {
-            let header = header.filter(|_| value.is_some());
-            builder.push_with_headers(now_ms, Some(key), value.as_deref(), header.as_slice());
-        }
-        let bytes = builder.build();
+        let offset = batch.offset;
+        let topic_id =
+            batch.topic_id.expect("the topic must exist before the first plan is stored");
+        assert!(
+            !batch.records.is_empty() && (0..FIRST_PRODUCER_ID).contains(&offset),
+            "offset {offset}"
+        );
+        let bytes = batch.encode(user);
+        let records = batch.records.clone();
         *lock(&self.awaited) = Some(AwaitedBatch { topic_id, offset, records, author: None });
+        let mut backoff = RETRY_BACKOFF;
         loop {
-            // A success may be that of another node's batch, so only the log tells the result.
-            if let Err(why) = self.produce((topic_id, offset), leader_epoch, bytes.clone()).await? {
-                *failure = why;
+            match self.produce(&batch, bytes.clone()).await {
+                // A success may be that of another node's batch, so only the log tells the result.
+                Ok(()) => {}
+                Err(ProduceError::Retriable(why)) => {
+                    *failure = format!("cannot write to {}: {why}", self.topic.config.topic);
+                }
+                Err(ProduceError::TooLarge) => return Err(self.too_large(bytes.len())),
             }
             while let Err(why) = self.catch_up().await {
                 *failure = why;
             }
-            let is_plan_valid = self.replayed().as_ref().is_some_and(|it| {
-                (it.topic_id, it.position.offset) == (Some(topic_id), offset)
-                    && !LeaderEpoch(it.evidence.leader_epoch).is_unclean_since(leader_epoch)
-            });
-            match lock(&self.awaited).as_ref().and_then(|awaited| awaited.author) {
+            let is_plan_valid = self.is_plan_valid(&batch);
+            let author = lock(&self.awaited).as_ref().and_then(|awaited| awaited.author);
+            match author {
+                Some(Author::Own) => return Ok(true),
+                Some(Author::OtherNode) => return Ok(false),
                 Some(Author::Foreign) => return Err(self.foreign_write(offset)),
-                None if is_plan_valid => {}
-                author => return Ok(author == Some(Author::Own)),
+                // The log has no batch at the offset yet, so this one is sent again.
+                None if is_plan_valid => sleep(backoff.delay()).await,
+                None => return Ok(false),
             }
-            sleep(backoff.delay()).await;
         }
     }
 
-    /// The inner error is one that a retry may fix.
-    async fn produce(
-        &self,
-        (topic_id, offset): (Uuid, i64),
-        planned_epoch: LeaderEpoch,
-        batch: Bytes,
-    ) -> Result<Result<(), String>, ApiError> {
-        let (name, bytes) = (&self.topic.config.topic, batch.len());
-        let sent = async {
-            let location = self.topic.locate().await?.filter(|it| it.id == topic_id);
-            let is_fresh = self.last_round.borrow().started.elapsed() < END_AGE_MAX;
-            if !is_fresh || self.replayed().as_ref().is_none_or(|it| it.position.offset != offset) {
-                return Err("the log may have grown".to_owned());
-            }
-            let location = location.ok_or("the topic was deleted")?;
-            if LeaderEpoch(location.leader_epoch).is_unclean_since(planned_epoch) {
-                return Err("the log may have lost records".to_owned());
-            }
-            self.topic.produce(&location, batch).await
-        };
-        match sent.await.map(|code| (ErrorCode::from_wire(code), check(code))) {
-            Ok((Some(ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge), _)) => {
-                Err(Code::InvalidSchema.because(format!(
-                    "the change takes {bytes} bytes, which exceeds max.message.bytes of {name}; \
-                     raise that setting, or split the schema and use references"
-                )))
-            }
-            Ok((_, Err(why))) | Err(why) => Ok(Err(format!("cannot write to {name}: {why}"))),
-            Ok((_, Ok(()))) => Ok(Ok(())),
+    /// Returns whether the log is still the one with which the batch was planned.
+    fn is_plan_valid(&self, batch: &PlannedBatch) -> bool {
+        let Some(replayed) = &*self.replayed() else { return false };
+        replayed.topic_id == batch.topic_id
+            && replayed.position.offset == batch.offset
+            && !LeaderEpoch(replayed.evidence.leader_epoch).is_unclean_since(batch.leader_epoch)
+    }
+
+    /// Sends the batch's bytes once, unless the log may have changed since the plan.
+    async fn produce(&self, batch: &PlannedBatch, bytes: Bytes) -> Result<(), ProduceError> {
+        let retriable = |why: &str| Err(ProduceError::Retriable(why.to_owned()));
+        let location = self.topic.locate().await?;
+        let is_fresh = self.last_round.borrow().started.elapsed() < END_AGE_MAX;
+        let end_offset = self.replayed().as_ref().map(|replayed| replayed.position.offset);
+        if !is_fresh || end_offset != Some(batch.offset) {
+            return retriable("the log may have grown");
         }
+        let location = match location {
+            Some(location) if Some(location.id) == batch.topic_id => location,
+            _ => return retriable("the topic was deleted"),
+        };
+        if LeaderEpoch(location.leader_epoch).is_unclean_since(batch.leader_epoch) {
+            return retriable("the log may have lost records");
+        }
+        let code = self.topic.produce(&location, bytes).await?;
+        match ErrorCode::from_wire(code) {
+            Some(ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge) => {
+                Err(ProduceError::TooLarge)
+            }
+            _ => check(code).map_err(ProduceError::Retriable),
+        }
+    }
+
+    fn too_large(&self, bytes: usize) -> ApiError {
+        Code::InvalidSchema.because(format!(
+            "the change takes {bytes} bytes, which exceeds max.message.bytes of {}; raise that \
+             setting, or split the schema and use references",
+            self.topic.config.topic
+        ))
     }
 
     fn foreign_write(&self, offset: i64) -> ApiError {
@@ -212,4 +287,8 @@ impl Log {
             self.topic.config.topic
         ))
     }
+}
+
+fn refusal(why: &str) -> String {
+    format!("the schema registry refuses writes, because {why}")
 }

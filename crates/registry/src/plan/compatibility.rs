@@ -2,10 +2,10 @@
 
 use serde_json::json;
 
-use super::{Planned, Planner, Stop, invalid, registration::Candidate, respond};
+use super::{Planned, Planner, Stop, registration::Candidate, respond};
 use crate::{
     error::Code,
-    job::{Job, NEW_SCHEMA, Sides},
+    job::{Document, Job, NEW_SCHEMA, Sides},
     request::{Selector, Submission},
     state::Version,
 };
@@ -20,28 +20,15 @@ impl Planner<'_> {
         selector: Option<Selector>,
         sent: &Submission,
     ) -> Planned {
-        let mut live = self.live_versions(subject);
-        let versions = match selector {
-            None => self.compared_versions(subject),
-            Some(Selector::Latest) => Vec::from_iter(live.next_back()),
-            Some(Selector::Number(number)) => {
-                let missing =
-                    || Code::NoVersion.because(format!("{subject} has no version {number}"));
-                vec![live.find(|version| version.key.number == number).ok_or_else(missing)?]
-            }
-        };
-        let candidate = self.parse(subject, &sent.schema).and_then(|candidate| {
-            match &candidate.validation_error {
-                Some(validation_error) => Err(invalid(validation_error).into()),
-                None => Ok(candidate),
-            }
-        });
+        let versions = self.checked_versions(subject, selector)?;
         let is_verbose = self.query.is_on("verbose");
-        let mut messages = match candidate {
+        let mut messages = match self.parse_valid(subject, sent) {
+            Ok(candidate) => self.problems(subject, &candidate, &versions)?,
+            // A verbose check reports an invalid schema like an incompatible one.
             Err(Stop::Failed(error)) if is_verbose && error.code == Code::InvalidSchema as u16 => {
                 vec![error.message]
             }
-            candidate => self.problems(subject, &candidate?, &versions)?,
+            Err(stop) => return Err(stop),
         };
         if messages.is_empty() && self.query.is_on("asRegistration") {
             messages.extend(self.refusal_of(subject, sent)?);
@@ -57,9 +44,35 @@ impl Planner<'_> {
         if problems.is_empty() {
             return Ok(());
         }
-        let (level, problems) = (self.level_of(subject), problems.join("; "));
+        let level = self.level_of(subject);
+        let problems = problems.join("; ");
         let why = format!("the schema is incompatible with {subject} under {level}: {problems}");
         Err(Code::Incompatible.because(why).into())
+    }
+
+    fn parse_valid(&self, subject: &str, sent: &Submission) -> Planned<Candidate> {
+        let candidate = self.parse(subject, &sent.schema)?;
+        candidate.require_valid()?;
+        Ok(candidate)
+    }
+
+    /// Returns the version that a check names, or else those that the level names.
+    fn checked_versions(
+        &self,
+        subject: &str,
+        selector: Option<Selector>,
+    ) -> Planned<Vec<&Version>> {
+        match selector {
+            None => Ok(self.compared_versions(subject)),
+            Some(Selector::Latest) => Ok(Vec::from_iter(self.latest_version(subject))),
+            Some(Selector::Number(number)) => {
+                let found =
+                    self.live_versions(subject).find(|version| version.key.number == number);
+                let missing =
+                    || Code::NoVersion.because(format!("{subject} has no version {number}"));
+                Ok(vec![found.ok_or_else(missing)?])
+            }
+        }
     }
 
     /// Returns the versions that the level names, latest first.
@@ -74,10 +87,17 @@ impl Planner<'_> {
         new: &Candidate,
         versions: &[&Version],
     ) -> Planned<Vec<String>> {
-        let (level, mut jobs, mut problems) = (self.level_of(subject), Vec::new(), Vec::new());
-        for version in versions.iter().filter(|_| level != "NONE") {
+        let level = self.level_of(subject);
+        if level == "NONE" {
+            return Ok(Vec::new());
+        }
+        let mut problems = Vec::new();
+        // The missing comparisons of all versions are collected, so that one more plan is enough.
+        let mut jobs = Vec::new();
+        for version in versions {
             let name = format!("version {}", version.key.number);
-            let (own, other) = (&new.schema.schema_type, &version.schema.schema_type);
+            let own = &new.schema.schema_type;
+            let other = &version.schema.schema_type;
             if own != other {
                 problems.push(format!(
                     "SCHEMA_TYPE_CHANGED: {NEW_SCHEMA} is {own}, but {name} is {other}"
@@ -85,21 +105,16 @@ impl Planner<'_> {
                 continue;
             }
             let old = match self.document(version.context(), &version.schema) {
-                Ok(document) => (name, document),
+                Ok(document) => document,
                 Err(why) => {
                     problems.push(not_compared(&name, &why));
                     continue;
                 }
             };
-            let new = (NEW_SCHEMA.to_owned(), new.document.clone());
-            let backward = (!level.starts_with("FORWARD")).then(|| (new.clone(), old.clone()));
-            let forward = (!level.starts_with("BACKWARD")).then(|| (old.clone(), new));
-            for (reader, writer) in backward.into_iter().chain(forward) {
-                let sides = Sides { reader: reader.0, writer: writer.0 };
-                let job = Job::Compare { reader: reader.1, writer: writer.1, sides };
+            for job in comparisons(level, &new.document, &old, &name) {
                 match self.facts.outcomes.get(&job) {
                     Some(Ok(output)) => problems.extend(output.problems.iter().cloned()),
-                    Some(Err(why)) => problems.push(not_compared(&old.0, why)),
+                    Some(Err(why)) => problems.push(not_compared(&name, why)),
                     None => jobs.push(job),
                 }
             }
@@ -107,6 +122,22 @@ impl Planner<'_> {
         problems.truncate(MESSAGES_MAX);
         if jobs.is_empty() { Ok(problems) } else { Err(Stop::Needs(jobs)) }
     }
+}
+
+/// Returns the comparisons with one version that a level other than NONE demands.
+fn comparisons(level: &str, new: &Document, old: &Document, old_name: &str) -> Vec<Job> {
+    let mut jobs = Vec::new();
+    // BACKWARD and FULL: the new schema must read old records.
+    if !level.starts_with("FORWARD") {
+        let sides = Sides { reader: NEW_SCHEMA.to_owned(), writer: old_name.to_owned() };
+        jobs.push(Job::Compare { reader: new.clone(), writer: old.clone(), sides });
+    }
+    // FORWARD and FULL: the old schema must read new records.
+    if !level.starts_with("BACKWARD") {
+        let sides = Sides { reader: old_name.to_owned(), writer: NEW_SCHEMA.to_owned() };
+        jobs.push(Job::Compare { reader: old.clone(), writer: new.clone(), sides });
+    }
+    jobs
 }
 
 fn not_compared(version: &str, why: &str) -> String {

@@ -13,6 +13,21 @@ use crate::{
     subject::DEFAULT_CONTEXT,
 };
 
+/// The codes for a deletion out of order. A permanent deletion must follow one soft deletion.
+struct OrderCodes {
+    soft_again: Code,
+    permanent_first: Code,
+}
+
+const VERSION_CODES: OrderCodes = OrderCodes {
+    soft_again: Code::VersionSoftDeleted,
+    permanent_first: Code::VersionNotSoftDeleted,
+};
+const SUBJECT_CODES: OrderCodes = OrderCodes {
+    soft_again: Code::SubjectSoftDeleted,
+    permanent_first: Code::SubjectNotSoftDeleted,
+};
+
 impl Planner<'_> {
     pub(super) fn delete_version(&self, subject: &str, selector: Selector) -> Planned {
         let version = self.find_version(subject, selector, true)?;
@@ -20,16 +35,16 @@ impl Planner<'_> {
         let is_permanent = self.query.is_on("permanent");
         self.check_changeable(subject)?;
         let name = format!("version {number} of {subject}");
-        let codes = [Code::VersionSoftDeleted, Code::VersionNotSoftDeleted];
-        check_order(version.is_deleted, is_permanent, &name, codes)?;
+
+        check_order(version.is_deleted, is_permanent, &name, VERSION_CODES)?;
         self.check_unreferenced(&[version], is_permanent)?;
         let records = match is_permanent {
             true => self.remove(subject, &[version]),
             false => {
-                let mut record =
+                let (key, mut value) =
                     version.schema.record(subject, number, version.id, &version.others);
-                record.1["deleted"] = true.into();
-                vec![record]
+                value["deleted"] = true.into();
+                vec![(key, value)]
             }
         };
         respond_after(records, number)
@@ -37,15 +52,16 @@ impl Planner<'_> {
 
     pub(super) fn delete_subject(&self, subject: &str) -> Planned {
         let all = self.existing_versions(subject, true)?;
-        let (live, is_permanent) =
-            (Vec::from_iter(self.live_versions(subject)), self.query.is_on("permanent"));
+        let live = Vec::from_iter(self.live_versions(subject));
+        let is_permanent = self.query.is_on("permanent");
         self.check_changeable(subject)?;
-        let codes = [Code::SubjectSoftDeleted, Code::SubjectNotSoftDeleted];
-        check_order(live.is_empty(), is_permanent, subject, codes)?;
+
+        check_order(live.is_empty(), is_permanent, subject, SUBJECT_CODES)?;
         let deleted = if is_permanent { &all } else { &live };
         self.check_unreferenced(deleted, is_permanent)?;
         // Compaction drops an earlier record of this key, so this one must cover its versions too.
-        let value = json!({ "subject": subject, "version": all.last().map(|it| it.key.number) });
+        let value =
+            json!({ "subject": subject, "version": all.last().map(|last| last.key.number) });
         let records = match is_permanent {
             true => self.remove(subject, deleted),
             false => vec![(Key::DeleteSubject(subject.to_owned()), value)],
@@ -72,9 +88,10 @@ impl Planner<'_> {
     ) -> Result<(), ApiError> {
         let deleted = BTreeSet::from_iter(versions.iter().map(|version| &version.key));
         for version in versions {
-            let mut referrers =
-                self.state.referrers_of(version).filter(|it| !deleted.contains(&it.key));
-            if let Some(referrer) = referrers.find(|it| is_permanent || !it.is_deleted) {
+            let prevents_deletion = |referrer: &&Version| {
+                !deleted.contains(&referrer.key) && (is_permanent || !referrer.is_deleted)
+            };
+            if let Some(referrer) = self.state.referrers_of(version).find(prevents_deletion) {
                 let name = match self.may_see(&referrer.key.subject) {
                     true => format!("version {} of {}", referrer.key.number, referrer.key.subject),
                     false => "a schema that you may not see".to_owned(),
@@ -91,14 +108,16 @@ impl Planner<'_> {
 }
 
 pub(super) fn tombstones(versions: &[&Version]) -> Vec<Record> {
-    assert!(versions.iter().all(|it| it.is_deleted), "a soft deletion must come first");
-    let removed = versions
-        .iter()
-        .map(|it| (Key::Schema(it.key.subject.to_string(), it.key.number), Value::Null));
-    let in_contexts = versions.iter().filter(|it| it.context() != DEFAULT_CONTEXT);
-    let remembered =
-        in_contexts.map(|it| (Key::DeletedId(it.key.subject.to_string(), it.id), json!({})));
-    removed.chain(remembered).collect()
+    let mut records = Vec::new();
+    for Version { key, is_deleted, .. } in versions {
+        assert!(is_deleted, "a soft deletion must come first");
+        records.push((Key::Schema(key.subject.to_string(), key.number), Value::Null));
+    }
+    // Without these, a read of the id would get the schema that has it in the default context.
+    for version in versions.iter().filter(|version| version.context() != DEFAULT_CONTEXT) {
+        records.push((Key::DeletedId(version.key.subject.to_string(), version.id), json!({})));
+    }
+    records
 }
 
 /// A permanent deletion follows a soft one.
@@ -106,11 +125,13 @@ fn check_order(
     is_deleted: bool,
     is_permanent: bool,
     name: &str,
-    [repeated, early]: [Code; 2],
+    codes: OrderCodes,
 ) -> Result<(), ApiError> {
     match (is_deleted, is_permanent) {
-        (true, false) => Err(repeated.because(format!("{name} is soft-deleted already"))),
-        (false, true) => Err(early.because(format!("{name} must be soft-deleted first"))),
+        (true, false) => Err(codes.soft_again.because(format!("{name} is soft-deleted already"))),
+        (false, true) => {
+            Err(codes.permanent_first.because(format!("{name} must be soft-deleted first")))
+        }
         _ => Ok(()),
     }
 }

@@ -9,7 +9,7 @@ impl Planner<'_> {
     /// For a list with `summary=true`: describes a subject by its latest version, which is a
     /// soft-deleted one only if all are.
     pub(super) fn summary_of(&self, subject: &str) -> Option<Value> {
-        let live = self.live_versions(subject).next_back();
+        let live = self.latest_version(subject);
         let latest = live.or_else(|| self.state.versions_of(subject).next_back())?;
         Some(json!({
             "subject": subject,
@@ -27,7 +27,8 @@ impl Planner<'_> {
     pub(super) fn refusal_of(&self, subject: &str, sent: &Submission) -> Planned<Option<String>> {
         match self.register(subject, sent) {
             Err(Stop::Failed(error)) => Ok(Some(error.message)),
-            planned => planned.map(|_| None),
+            Err(needs @ Stop::Needs(_)) => Err(needs),
+            Ok(_) => Ok(None),
         }
     }
 }

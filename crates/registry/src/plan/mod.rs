@@ -119,18 +119,21 @@ impl<'a> Planner<'a> {
 
     /// Returns the records that keep compaction from removing the last trace of a highest id.
     fn highest_ids(&self, records: &[Record]) -> Vec<Record> {
-        let changed = records.iter().filter_map(|(key, value)| {
-            let Key::Schema(subject, _) = key else { return None };
-            let name = subject::split(subject).0;
-            let context = self.state.contexts.get(name)?;
+        let mut highest_ids = BTreeMap::new();
+        for (key, value) in records {
+            let Key::Schema(subject, _) = key else { continue };
+            let name = subject::context_of(subject);
+            let Some(context) = self.state.contexts.get(name) else { continue };
             // Another registry leaves no such record when it deletes the highest id.
-            let is_at_risk =
-                value.is_null() || self.state.with_id(name, context.highest_id).next().is_none();
-            (is_at_risk && context.recorded_highest_id < context.highest_id)
-                .then_some((name, context.highest_id))
-        });
-        let record = |(name, id): (&str, i32)| (Key::HighestId(name.to_owned()), id.into());
-        BTreeSet::from_iter(changed).into_iter().map(record).collect()
+            let is_at_risk = value.is_null() || !self.state.has_id(name, context.highest_id);
+            if is_at_risk && context.recorded_highest_id < context.highest_id {
+                highest_ids.insert(name, context.highest_id);
+            }
+        }
+        highest_ids
+            .into_iter()
+            .map(|(name, id)| (Key::HighestId(name.to_owned()), id.into()))
+            .collect()
     }
 
     fn outcome(&self, job: Job) -> Planned<&'a Outcome> {
@@ -139,15 +142,17 @@ impl<'a> Planner<'a> {
 
     /// Collects the texts that parsing a schema in this context needs.
     fn document(&self, context: &str, schema: &Schema) -> Result<Document, String> {
-        let (schema_type, text) = (SchemaType::parse(&schema.schema_type)?, schema.text.clone());
+        let schema_type = SchemaType::parse(&schema.schema_type)?;
+        let text = schema.text.clone();
         let mut document = Document { schema_type, text, references: Vec::new() };
         self.add_references(context, &schema.references, &mut document, &mut BTreeSet::new())?;
-        if document.references.iter().map(|it| it.1.len()).sum::<usize>() > REFERENCED_BYTES_MAX {
+        if document.referenced_bytes() > REFERENCED_BYTES_MAX {
             return Err(format!("its references have over {} MiB", REFERENCED_BYTES_MAX >> 20));
         }
         Ok(document)
     }
 
+    /// Adds each reference once, after its own references.
     fn add_references(
         &self,
         context: &str,
@@ -156,7 +161,8 @@ impl<'a> Planner<'a> {
         visited: &mut BTreeSet<(String, VersionKey)>,
     ) -> Result<(), String> {
         for reference in references {
-            let (name, key) = (&reference.name, target_of(context, reference));
+            let name = &reference.name;
+            let key = target_of(context, reference);
             let Some(target) = self.state.versions.get(&key) else {
                 return Err(format!(
                     "its reference {name} names version {} of {}, which doesn't exist; register \
@@ -164,20 +170,14 @@ impl<'a> Planner<'a> {
                     key.number, key.subject
                 ));
             };
-            if visited.insert((name.clone(), key)) {
-                if visited.len() > REFERENCES_MAX {
-                    return Err(format!(
-                        "it has over {REFERENCES_MAX} references, with indirect ones"
-                    ));
-                }
-                self.add_references(
-                    target.context(),
-                    &target.schema.references,
-                    document,
-                    visited,
-                )?;
-                document.references.push((name.clone(), target.schema.text.clone()));
+            if !visited.insert((name.clone(), key)) {
+                continue;
             }
+            if visited.len() > REFERENCES_MAX {
+                return Err(format!("it has over {REFERENCES_MAX} references, with indirect ones"));
+            }
+            self.add_references(target.context(), &target.schema.references, document, visited)?;
+            document.references.push((name.clone(), target.schema.text.clone()));
         }
         Ok(())
     }
@@ -189,19 +189,28 @@ impl<'a> Planner<'a> {
         self.state.versions_of(subject).filter(|version| !version.is_deleted)
     }
 
+    /// Returns the highest version that is not soft-deleted.
+    fn latest_version(&self, subject: &str) -> Option<&'a Version> {
+        self.live_versions(subject).next_back()
+    }
+
     /// Refuses a change that needs more memory.
     fn check_memory(&self, schema_bytes: usize) -> Result<(), ApiError> {
-        let (used, max) = (self.state.memory_bytes, self.facts.memory_bytes_max);
-        let refusal = match self.facts.caller.principal() {
-            _ if used >= max => Some(format!(
+        let used = self.state.memory_bytes;
+        let max = self.facts.memory_bytes_max;
+        let why = if used >= max {
+            format!(
                 "the registry is full: it uses {used} bytes, and registry.memory.max.bytes is {max}"
-            )),
-            Some(user) => self.state.shares.refusal(user, schema_bytes, max - used),
-            None => None,
+            )
+        } else if let Some(user) = self.facts.caller.principal()
+            && let Some(refusal) = self.state.shares.refusal(user, schema_bytes, max - used)
+        {
+            refusal
+        } else {
+            return Ok(());
         };
-        let Some(why) = refusal else { return Ok(()) };
-        Err(Code::NotPermitted
-            .because(format!("{why}. Raise that setting, or delete subjects permanently")))
+        let message = format!("{why}. Raise that setting, or delete subjects permanently");
+        Err(Code::NotPermitted.because(message))
     }
 }
 

@@ -19,6 +19,8 @@ use crate::{
 
 /// The property of metadata that repeats a version's number.
 const VERSION_PROPERTY: &str = "confluent:version";
+/// The version with which a reference names its subject's latest one.
+const LATEST_REFERENCE: i32 = -1;
 /// How many stored schemas are parsed before the next plan, which caches their fingerprints.
 const FINGERPRINTS_PER_PLAN: usize = 64;
 
@@ -29,7 +31,7 @@ pub(super) struct Candidate {
     pub document: Document,
     fingerprint: Fingerprint,
     /// Why it is invalid as a new schema.
-    pub validation_error: Option<String>,
+    validation_error: Option<String>,
 }
 
 /// The version that a submitted schema is.
@@ -39,31 +41,55 @@ struct Match<'a> {
     is_exact: bool,
 }
 
+/// A version that a plan adds.
+struct NewVersion<'a> {
+    subject: &'a str,
+    number: i32,
+    id: i32,
+    schema: Schema,
+}
+
+/// What a plan knows about the fingerprint of a stored schema.
+enum StoredFingerprint {
+    Known(Fingerprint),
+    /// The schema can't be parsed, so only its exact text matches it.
+    Unavailable,
+    Needs(Box<Job>),
+}
+
 impl<'a> Planner<'a> {
     pub(super) fn look_up(&self, subject: &str, submission: &Submission) -> Planned {
+        let sent = &submission.schema;
         let versions = self.existing_versions(subject, self.query.is_on("deleted"));
         // An invalid text comes before a missing subject. References may have been lost with it.
-        if versions.is_err() && submission.schema.references.is_empty() {
-            self.parse(subject, &submission.schema)?;
+        if versions.is_err() && sent.references.is_empty() {
+            self.parse(subject, sent)?;
         }
-        let Some(found) = self.find(subject, &submission.schema, &versions?)? else {
-            let validation_error = self.parse(subject, &submission.schema)?.validation_error;
-            let missing = || Code::NoSchema.because(format!("{subject} doesn't have this schema"));
-            return Err(validation_error.map_or_else(missing, invalid).into());
-        };
-        respond(self.view_of(&found)?)
+        if let Some(found) = self.find(subject, sent, &versions?)? {
+            return respond(self.view_of(&found)?);
+        }
+        self.parse(subject, sent)?.require_valid()?;
+        Err(Code::NoSchema.because(format!("{subject} doesn't have this schema")).into())
     }
 
     pub(super) fn register(&self, subject: &str, submission: &Submission) -> Planned {
-        let (live, mode) = (Vec::from_iter(self.live_versions(subject)), self.mode_of(subject));
+        let is_import = self.mode_of(subject) == "IMPORT";
         let mut schema = submission.schema.clone();
-        let eligible = Vec::from_iter(live.iter().copied().filter(|it| submission.allows(it)));
+        let eligible = Vec::from_iter(
+            self.live_versions(subject).filter(|version| submission.allows(version)),
+        );
         let mut found = self.find(subject, &schema, &eligible)?;
-        let inherited = live.last().and_then(|latest| latest.schema.metadata.as_ref());
-        if found.is_none() && schema.metadata.is_none() && inherited.is_some() && mode != "IMPORT" {
-            schema.metadata = inherited.map(without_version);
+        // A schema without metadata inherits the latest version's, and may match with that.
+        if found.is_none()
+            && schema.metadata.is_none()
+            && !is_import
+            && let Some(latest) = self.latest_version(subject)
+            && let Some(inherited) = &latest.schema.metadata
+        {
+            schema.metadata = Some(without_version(inherited));
             found = self.find(subject, &schema, &eligible)?;
         }
+        // A known schema changes nothing, so it succeeds in every mode.
         if let Some(found) = found {
             return respond(SchemaView { subject: None, ..self.view_of(&found)? });
         }
@@ -71,8 +97,8 @@ impl<'a> Planner<'a> {
         self.check_changeable(subject)?;
         let candidate = self.parse(subject, &schema)?;
         self.check_rules(subject, &candidate.schema)?;
-        match (submission.id, mode == "IMPORT") {
-            (Some(id), true) => self.import(subject, (id, submission), candidate.schema),
+        match (submission.id, is_import) {
+            (Some(id), true) => self.import(subject, id, submission, candidate.schema),
             (None, false) => self.add_version(subject, submission, candidate),
             (Some(_), false) => {
                 let why =
@@ -87,45 +113,45 @@ impl<'a> Planner<'a> {
     }
 
     fn add_version(&self, subject: &str, submission: &Submission, candidate: Candidate) -> Planned {
-        candidate
-            .validation_error
-            .as_ref()
-            .map_or(Ok(()), |validation_error| Err(invalid(validation_error)))?;
+        candidate.require_valid()?;
         let number = self.next_version(subject)?;
-        if let Some(wanted) = submission.wanted_version().filter(|wanted| *wanted != number) {
+        if let Some(wanted) = submission.wanted_version()
+            && wanted != number
+        {
             let why = format!("the next version of {subject} is {number}, not {wanted}");
             return Err(Code::InvalidSchema.because(why).into());
         }
         self.require_compatible(subject, &candidate)?;
         let mut schema = candidate.schema;
-        let latest = self.live_versions(subject).next_back().map(|latest| &*latest.schema);
-        if submission.version.is_some()
-            || [Some(&schema), latest].into_iter().flatten().any(has_version)
-        {
+        // Once a version has its number in its metadata, the next one gets its own.
+        let latest_has_version =
+            self.latest_version(subject).is_some_and(|latest| has_version(&latest.schema));
+        if submission.version.is_some() || has_version(&schema) || latest_has_version {
             let properties = &mut schema.metadata.get_or_insert_default().properties;
             properties.insert(VERSION_PROPERTY.to_owned(), number.to_string());
         }
-        schema.metadata.take_if(|metadata| *metadata == Metadata::default());
+        if schema.metadata == Some(Metadata::default()) {
+            schema.metadata = None;
+        }
         let id = self.id_for(subject, &schema)?;
         // The schema moves from its soft-deleted version, unless another schema refers to that.
-        let replaced = self.state.versions_of(subject).filter(|it| {
-            it.id == id
-                && it.is_deleted
-                && it.guid == schema.guid()
-                && self.state.referrers_of(it).next().is_none()
-        });
-        let tombstones =
-            replaced.map(|it| (Key::Schema(subject.to_owned(), it.key.number), Value::Null));
-        self.store(tombstones.collect(), (subject, number, id), schema)
+        let mut tombstones = Vec::new();
+        for version in self.state.versions_of(subject) {
+            let is_same = version.id == id && version.guid == schema.guid();
+            if is_same && version.is_deleted && self.state.referrers_of(version).next().is_none() {
+                tombstones.push((Key::Schema(subject.to_owned(), version.key.number), Value::Null));
+            }
+        }
+        self.store(tombstones, NewVersion { subject, number, id, schema })
     }
 
-    fn import(&self, subject: &str, (id, sent): (i32, &Submission), mut schema: Schema) -> Planned {
+    fn import(&self, subject: &str, id: i32, sent: &Submission, mut schema: Schema) -> Planned {
         self.require_cluster("an import")?;
         let number = match sent.version {
             Some(Selector::Number(number)) => number,
             _ => self.next_version(subject)?,
         };
-        if let Some(owner) = self.state.with_id(subject::split(subject).0, id).next() {
+        if let Some(owner) = self.state.with_id(subject::context_of(subject), id).next() {
             // Another registry may have printed the schema differently.
             if *owner.schema != schema && *owner.schema != sent.schema {
                 let why =
@@ -134,8 +160,8 @@ impl<'a> Planner<'a> {
             }
             schema = Schema::clone(&owner.schema);
         }
-        if let Some(other) =
-            self.state.versions_of(subject).find(|it| it.key.number == number && it.id != id)
+        if let Some(other) = self.state.versions.get(&VersionKey::new(subject, number))
+            && other.id != id
         {
             return Err(Stop::Failed(Code::NotPermitted.because(format!(
                 "version {number} of {subject} has the id {}; import without the member \
@@ -143,48 +169,57 @@ impl<'a> Planner<'a> {
                 other.id
             ))));
         }
-        self.store(Vec::new(), (subject, number, id), schema)
+        self.store(Vec::new(), NewVersion { subject, number, id, schema })
     }
 
-    fn store(&self, mut records: Vec<Record>, place: (&str, i32, i32), schema: Schema) -> Planned {
+    /// Plans the records of a new version, after the given ones.
+    fn store(&self, mut records: Vec<Record>, new: NewVersion<'_>) -> Planned {
+        let NewVersion { subject, number, id, schema } = new;
         self.check_memory(schema.bytes())?;
-        let ((subject, number, id), context) = (place, subject::split(place.0).0);
+        let context = subject::context_of(subject);
         assert!(
             self.state.with_id(context, id).all(|owner| *owner.schema == schema)
-                || self.state.conflicts.contains(&(context.to_owned(), id)),
+                || self.state.has_conflict(context, id),
             "the id {id} of {context} belongs to another schema"
         );
-        if context != DEFAULT_CONTEXT
-            && !self.state.contexts.get(context).is_some_and(|it| it.is_listed)
-        {
+        let is_listed = self.state.contexts.get(context).is_some_and(|known| known.is_listed);
+        if context != DEFAULT_CONTEXT && !is_listed {
             let value = json!({ "tenant": "default", "context": context });
             records.push((Key::Context(context.to_owned()), value));
         }
         records.push(schema.record(subject, number, id, &Members::new()));
-        let (guid, schema) = (schema.guid(), Cow::Owned(schema));
-        let (version, id) = (Some(number), Some(id));
-        respond_after(
-            records,
-            SchemaView { subject: None, version, id, guid, schema, history: None },
-        )
+        let view = SchemaView {
+            subject: None,
+            version: Some(number),
+            id: Some(id),
+            guid: schema.guid(),
+            schema: Cow::Owned(schema),
+            history: None,
+        };
+        respond_after(records, view)
     }
 
     /// Returns the id that a schema has in the subject's context, or else a new one.
     fn id_for(&self, subject: &str, schema: &Schema) -> Result<i32, ApiError> {
-        let context = subject::split(subject).0;
-        let mut known = self.state.versions_of(subject).chain(self.state.with_guid(schema.guid()));
-        let is_sound = |id| !self.state.conflicts.contains(&(context.to_owned(), id));
-        let known =
-            known.find(|it| it.context() == context && *it.schema == *schema && is_sound(it.id));
-        let highest = self.state.last_id(context);
-        known.map(|it| it.id).or(highest.checked_add(1)).ok_or_else(|| {
-            Code::NotPermitted
-                .because(format!("an import of a high id has left no id for the context {context}"))
+        let context = subject::context_of(subject);
+        // The subject's own versions come first. Their stored GUID may not be the computed one.
+        for version in self.state.versions_of(subject).chain(self.state.with_guid(schema.guid())) {
+            let is_same = version.context() == context && *version.schema == *schema;
+            if is_same && !self.state.has_conflict(context, version.id) {
+                return Ok(version.id);
+            }
+        }
+        self.state.last_id(context).checked_add(1).ok_or_else(|| {
+            let why = format!("an import of a high id has left no id for the context {context}");
+            Code::NotPermitted.because(why)
         })
     }
 
     fn next_version(&self, subject: &str) -> Result<i32, ApiError> {
-        let last = self.state.versions_of(subject).next_back().map_or(0, |it| it.key.number.max(0));
+        let last = match self.state.versions_of(subject).next_back() {
+            Some(version) => version.key.number.max(0),
+            None => 0,
+        };
         let exhausted = || format!("an import has taken the last version of {subject}");
         last.checked_add(1).ok_or_else(|| Code::NotPermitted.because(exhausted()))
     }
@@ -194,8 +229,7 @@ impl<'a> Planner<'a> {
         if schema.rule_set.is_some() {
             return Err(Code::InvalidSchema.unsupported("rule sets, such as field encryption"));
         }
-        let latest = self.live_versions(subject).next_back();
-        if latest.is_some_and(|it| it.schema.rule_set.is_some()) {
+        if self.latest_version(subject).is_some_and(|latest| latest.schema.rule_set.is_some()) {
             return Err(Code::InvalidSchema.because(format!(
                 "{subject} has a rule set, which this registry doesn't support and a new version \
                  would lose; use another subject"
@@ -211,77 +245,94 @@ impl<'a> Planner<'a> {
         sent: &Schema,
         versions: &[&'a Version],
     ) -> Planned<Option<Match<'a>>> {
-        let exact = |schema: &Schema| {
-            let is_equal =
-                |it: &&&Version| it.schema.text == schema.text && fits(schema, &it.schema);
-            let is_whole = |it: &&&Version| it.schema.references == schema.references;
-            let version = versions.iter().filter(is_whole).rfind(is_equal)?;
-            Some(Match { version, is_exact: true })
-        };
         // A stored text needs no parser, so it matches even if this registry can't parse it.
-        if let Some(found) = exact(sent).filter(|_| !self.normalizes(subject)) {
-            return Ok(Some(found));
+        let as_sent = find_exact(sent, versions);
+        if as_sent.is_some() && !self.normalizes(subject) {
+            return Ok(as_sent);
         }
         let candidate = match self.parse(subject, sent) {
-            Err(Stop::Failed(error)) => return exact(sent).map(Some).ok_or(error.into()),
-            parsed => parsed?,
+            Ok(candidate) => candidate,
+            Err(Stop::Failed(_)) if as_sent.is_some() => return Ok(as_sent),
+            Err(stop) => return Err(stop),
         };
-        if let Some(found) = exact(&candidate.schema) {
-            return Ok(Some(found));
+        if let Some(as_printed) = find_exact(&candidate.schema, versions) {
+            return Ok(Some(as_printed));
         }
-        // Avro's serializers send the types of references in place.
+        let equivalent = self.find_equivalent(subject, &candidate, versions)?;
+        Ok(equivalent.map(|version| Match { version, is_exact: false }))
+    }
+
+    /// Returns the latest of these versions that has the candidate's fingerprint.
+    fn find_equivalent(
+        &self,
+        subject: &str,
+        candidate: &Candidate,
+        versions: &[&'a Version],
+    ) -> Planned<Option<&'a Version>> {
         let references = &candidate.schema.references;
-        let similar = versions.iter().rev().filter(|it| {
-            fits(&candidate.schema, &it.schema)
-                && (references.is_empty() || *references == it.schema.references)
-        });
-        let jobs = similar.clone().filter_map(|version| self.fingerprint(version).err());
-        let jobs = Vec::from_iter(jobs.take(FINGERPRINTS_PER_PLAN).map(|job| *job));
+        let mut fingerprints = Vec::new();
+        let mut jobs = Vec::new();
+        for version in versions.iter().copied().rev() {
+            // Avro's serializers send the types of references in place.
+            let has_references = references.is_empty() || *references == version.schema.references;
+            if !fits(&candidate.schema, &version.schema) || !has_references {
+                continue;
+            }
+            match self.fingerprint(version) {
+                StoredFingerprint::Known(fingerprint) => fingerprints.push((version, fingerprint)),
+                StoredFingerprint::Unavailable => {}
+                StoredFingerprint::Needs(job) => jobs.push(*job),
+            }
+            if jobs.len() == FINGERPRINTS_PER_PLAN {
+                break;
+            }
+        }
         if !jobs.is_empty() {
             return Err(Stop::Needs(jobs));
         }
-        let with_equal = |hash: fn(Fingerprint) -> [u8; 16]| {
-            let wanted = Some(hash(candidate.fingerprint));
-            similar.clone().find(|it| self.fingerprint(it).ok().flatten().map(hash) == wanted)
-        };
         // A subject may have several spellings as versions, and each keeps its id.
-        let same = with_equal(|it| it.strict)
-            .or_else(|| with_equal(|it| it.loose).filter(|_| self.normalizes(subject)));
-        Ok(same.map(|version| Match { version, is_exact: false }))
+        let wanted = candidate.fingerprint;
+        let mut same = fingerprints.iter().find(|(_, stored)| stored.strict == wanted.strict);
+        if same.is_none() && self.normalizes(subject) {
+            same = fingerprints.iter().find(|(_, stored)| stored.loose == wanted.loose);
+        }
+        Ok(same.map(|(version, _)| *version))
     }
 
-    /// Returns the fingerprint of a stored schema, or the job that computes it.
-    fn fingerprint(&self, version: &Version) -> Result<Option<Fingerprint>, Box<Job>> {
+    /// Returns the fingerprint of a stored schema, and caches it in the version.
+    fn fingerprint(&self, version: &Version) -> StoredFingerprint {
         if let Some(known) = version.fingerprint.get() {
-            return Ok(Some(*known));
+            return StoredFingerprint::Known(*known);
         }
         let Ok(document) = self.document(version.context(), &version.schema) else {
-            return Ok(None);
+            return StoredFingerprint::Unavailable;
         };
         let job = Job::Fingerprint(document);
         match self.facts.outcomes.get(&job) {
-            // A failure of the child says nothing about the next attempt.
-            Some(Err(_)) => Ok(None),
-            Some(Ok(output)) => Ok(Some(*version.fingerprint.get_or_init(|| output.fingerprint))),
-            None => Err(job.into()),
+            // A failure of the child says nothing about the next attempt, so it isn't cached.
+            Some(Err(_)) => StoredFingerprint::Unavailable,
+            Some(Ok(output)) => {
+                StoredFingerprint::Known(*version.fingerprint.get_or_init(|| output.fingerprint))
+            }
+            None => StoredFingerprint::Needs(job.into()),
         }
     }
 
     pub(super) fn parse(&self, subject: &str, sent: &Schema) -> Planned<Candidate> {
         let mut schema = sent.clone();
-        let context = subject::split(subject).0;
+        let context = subject::context_of(subject);
         let mut validation_error = None;
         for reference in &mut schema.references {
             let target = target_of(context, reference).subject;
             self.require(AclOperation::Describe, &target)?;
-            if let Some(latest) =
-                self.live_versions(&target).next_back().filter(|_| reference.version == -1)
+            if reference.version == LATEST_REFERENCE
+                && let Some(latest) = self.latest_version(&target)
             {
                 reference.version = latest.key.number;
             }
             let Reference { name, version, .. } = reference;
             let key = VersionKey::new(target, *version);
-            if self.state.versions.get(&key).is_some_and(|it| it.is_deleted) {
+            if self.state.versions.get(&key).is_some_and(|referenced| referenced.is_deleted) {
                 validation_error = Some(format!("its reference {name} names a deleted version"));
             }
         }
@@ -290,10 +341,14 @@ impl<'a> Planner<'a> {
         let output = self.outcome(job)?.as_ref().map_err(invalid)?;
         schema.text = output.text.clone();
         let document = Document { text: output.text.clone(), ..document };
-        let problem = output.problems.first().filter(|_| self.validates(subject));
-        let validation_error = validation_error.or(problem.map(|why| {
-            format!("{why}. To allow it, send {{\"{VALIDATE}\":false}} to PUT /config/{subject}")
-        }));
+        if validation_error.is_none()
+            && self.validates(subject)
+            && let Some(why) = output.problems.first()
+        {
+            validation_error = Some(format!(
+                "{why}. To allow it, send {{\"{VALIDATE}\":false}} to PUT /config/{subject}"
+            ));
+        }
         Ok(Candidate { schema, document, fingerprint: output.fingerprint, validation_error })
     }
 
@@ -301,18 +356,32 @@ impl<'a> Planner<'a> {
     fn view_of(&self, found: &Match<'a>) -> Planned<SchemaView<'a>> {
         let mut view = self.formatted(found.version)?;
         let copies = self.state.with_guid(found.version.guid);
-        let copies = copies.filter(|it| it.context() == found.version.context());
-        let last_id = copies.max_by_key(|it| it.offset).map(|it| it.id);
-        view.history.take_if(|_| found.is_exact && last_id == Some(found.version.id));
+        let copies = copies.filter(|copy| copy.context() == found.version.context());
+        let last_id = copies.max_by_key(|copy| copy.offset).map(|copy| copy.id);
+        if found.is_exact && last_id == Some(found.version.id) {
+            view.history = None;
+        }
         Ok(view)
+    }
+}
+
+impl Candidate {
+    pub(super) fn require_valid(&self) -> Result<(), ApiError> {
+        match &self.validation_error {
+            Some(why) => Err(invalid(why)),
+            None => Ok(()),
+        }
     }
 }
 
 impl Submission {
     /// Returns whether a version has the id and the number that the request names, if any.
     fn allows(&self, version: &Version) -> bool {
-        self.id.is_none_or(|id| id == version.id)
-            && !matches!(self.version, Some(Selector::Number(it)) if it != version.key.number)
+        let has_number = match self.version {
+            Some(Selector::Number(number)) => number == version.key.number,
+            Some(Selector::Latest) | None => true,
+        };
+        has_number && self.id.is_none_or(|id| id == version.id)
     }
 
     fn wanted_version(&self) -> Option<i32> {
@@ -325,7 +394,7 @@ impl Submission {
 }
 
 fn check_new_subject(subject: &str) -> Result<(), ApiError> {
-    if subject::split(subject).1.is_empty() || subject.starts_with(GLOBAL_CONTEXT) {
+    if subject::is_context(subject) || subject.starts_with(GLOBAL_CONTEXT) {
         return Err(
             Code::InvalidSubject.because(format!("{subject:?} names a context, not a subject"))
         );
@@ -333,11 +402,22 @@ fn check_new_subject(subject: &str) -> Result<(), ApiError> {
     subject::check_name(subject)
 }
 
+/// Returns the latest of these versions that has the schema's very text and references.
+fn find_exact<'a>(schema: &Schema, versions: &[&'a Version]) -> Option<Match<'a>> {
+    let version = versions.iter().rfind(|version| {
+        let stored = &version.schema;
+        stored.references == schema.references && stored.text == schema.text && fits(schema, stored)
+    })?;
+    Some(Match { version, is_exact: true })
+}
+
 /// Returns whether two schemas agree in all but their texts and references.
 fn fits(sent: &Schema, stored: &Schema) -> bool {
+    // The version's number in the metadata counts only if the client has sent one.
     let metadata = |schema: &Schema| match &schema.metadata {
         Some(metadata) if has_version(sent) => metadata.clone(),
-        metadata => metadata.as_ref().map(without_version).unwrap_or_default(),
+        Some(metadata) => without_version(metadata),
+        None => Metadata::default(),
     };
     sent.schema_type == stored.schema_type
         && (sent.rule_set.is_none() || sent.rule_set == stored.rule_set)
@@ -345,7 +425,10 @@ fn fits(sent: &Schema, stored: &Schema) -> bool {
 }
 
 fn has_version(schema: &Schema) -> bool {
-    schema.metadata.as_ref().is_some_and(|it| it.properties.contains_key(VERSION_PROPERTY))
+    schema
+        .metadata
+        .as_ref()
+        .is_some_and(|metadata| metadata.properties.contains_key(VERSION_PROPERTY))
 }
 
 fn without_version(metadata: &Metadata) -> Metadata {

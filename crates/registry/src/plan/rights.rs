@@ -72,9 +72,13 @@ impl Planner<'_> {
 
     /// Returns whether a subject that the user may see refers to this version, perhaps indirectly.
     pub(super) fn has_visible_referrer(&self, version: &Version) -> bool {
-        let (mut queue, mut visited) = (vec![version], BTreeSet::new());
+        let mut queue = vec![version];
+        let mut visited = BTreeSet::new();
         while let Some(version) = queue.pop() {
-            for referrer in self.state.referrers_of(version).filter(|it| visited.insert(&it.key)) {
+            for referrer in self.state.referrers_of(version) {
+                if !visited.insert(&referrer.key) {
+                    continue;
+                }
                 if self.may_see(&referrer.key.subject) {
                     return true;
                 }

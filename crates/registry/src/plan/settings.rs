@@ -38,16 +38,17 @@ impl<'a> Planner<'a> {
         let (Key::Config(scope) | Key::Mode(scope)) = key else {
             unreachable!("{key:?} is no setting")
         };
-        let (is_context, is_config) =
-            (subject::split(scope).1.is_empty(), matches!(key, Key::Config(_)));
-        match (action, is_context) {
+        let is_config = matches!(key, Key::Config(_));
+        match (action, subject::is_context(scope)) {
             (SettingAction::Get, true) => {}
             (SettingAction::Get, false) => self.require(AclOperation::Describe, scope)?,
             (_, true) => self.require_cluster("changing the config or the mode of a context")?,
             (_, false) => self.require(AclOperation::AlterConfigs, scope)?,
         }
-        let (stored, shown) = (self.state.settings.get(key), self.shown(key, scope));
-        let is_set = stored.is_some() || scope.is_empty();
+        let is_stored = self.state.settings.contains_key(key);
+        // The default context has its settings even without a record.
+        let is_set = is_stored || scope.is_empty();
+        let shown = self.shown(key, scope);
         match action {
             SettingAction::Get if is_set || self.query.is_on("defaultToGlobal") => respond(shown),
             SettingAction::Get => {
@@ -60,11 +61,12 @@ impl<'a> Planner<'a> {
                 if is_config {
                     self.check_changeable(scope)?;
                 }
-                respond_after(Vec::from_iter(stored.map(|_| (key.clone(), Value::Null))), shown)
+                let records = if is_stored { vec![(key.clone(), Value::Null)] } else { Vec::new() };
+                respond_after(records, shown)
             }
             SettingAction::Put(sent) => {
                 subject::check_name(scope)?;
-                if stored.is_none() && !scope.is_empty() {
+                if !is_set {
                     self.check_memory(0)?;
                 }
                 if is_config { self.put_config(scope, sent) } else { self.put_mode(scope, sent) }
@@ -77,10 +79,13 @@ impl<'a> Planner<'a> {
             return json!({ "mode": self.mode_of(scope) });
         }
         let mut shown = Members::from_iter([(LEVEL.to_owned(), COMPATIBILITY_LEVELS[0].into())]);
+        // The scope's own config comes last, so that its members replace the inherited ones.
         for config in Vec::from_iter(self.layers(scope, Key::Config)).into_iter().rev() {
-            shown.extend(
-                config.clone().into_iter().filter(|it| it.0 != "subject" && !it.1.is_null()),
-            );
+            for (member, value) in config {
+                if member != "subject" && !value.is_null() {
+                    shown.insert(member.clone(), value.clone());
+                }
+            }
         }
         shown.into()
     }
@@ -94,8 +99,9 @@ impl<'a> Planner<'a> {
         }
         let record = setting(Key::Config, scope, config.clone().into());
         config.remove("subject");
-        let level = config.remove(LEVEL);
-        config.extend(level.map(|level| ("compatibility".to_owned(), level)));
+        if let Some(level) = config.remove(LEVEL) {
+            config.insert("compatibility".to_owned(), level);
+        }
         respond_after(vec![record], config)
     }
 
@@ -131,18 +137,25 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn check_changeable(&self, scope: &str) -> Result<(), ApiError> {
-        let (mode, name) =
-            (self.mode_of(scope), if scope.is_empty() { "the registry" } else { scope });
-        match mode {
-            "READWRITE" | "IMPORT" => Ok(()),
-            _ => Err(Code::NotPermitted
-                .because(format!("{name} is in {mode} mode; set READWRITE first"))),
+        let mode = self.mode_of(scope);
+        if matches!(mode, "READWRITE" | "IMPORT") {
+            return Ok(());
         }
+        let name = if scope.is_empty() { "the registry" } else { scope };
+        Err(Code::NotPermitted.because(format!("{name} is in {mode} mode; set READWRITE first")))
     }
 
+    /// Returns the mode of the nearest layer, unless any layer has READONLY_OVERRIDE.
     pub(super) fn mode_of(&self, scope: &str) -> &'a str {
-        let modes = self.layers(scope, Key::Mode).filter_map(|it| it.get("mode")?.as_str());
-        modes.min_by_key(|mode| *mode != "READONLY_OVERRIDE").unwrap_or(REGISTRY_MODES[0])
+        let mut nearest = None;
+        for layer in self.layers(scope, Key::Mode) {
+            let Some(mode) = layer.get("mode").and_then(Value::as_str) else { continue };
+            if mode == "READONLY_OVERRIDE" {
+                return mode;
+            }
+            nearest.get_or_insert(mode);
+        }
+        nearest.unwrap_or(REGISTRY_MODES[0])
     }
 
     pub(super) fn level_of(&self, subject: &str) -> &'a str {
@@ -157,7 +170,7 @@ impl<'a> Planner<'a> {
     pub(super) fn alias_of(&self, subject: &str) -> Option<String> {
         let alias = self.state.settings.get(&Key::Config(subject.to_owned()))?.get("alias")?;
         let alias = alias.as_str().filter(|alias| !alias.is_empty())?;
-        Some(subject::qualify(subject::split(subject).0, alias))
+        Some(subject::qualify(subject::context_of(subject), alias))
     }
 
     pub(super) fn validates(&self, subject: &str) -> bool {
@@ -166,18 +179,21 @@ impl<'a> Planner<'a> {
 
     /// Fails if another registry has stored a member that this one can't apply.
     pub(super) fn check_config_is_supported(&self, subject: &str) -> Result<(), ApiError> {
-        let is_set = |member| self.configured(subject, member).is_some_and(|it| *it != false);
-        UNSUPPORTED.into_iter().find(|it| is_set(it.0)).map_or(Ok(()), |(member, feature)| {
-            Err(Code::InvalidSchema.unsupported(&format!(
-                "{feature}, but {member} is set for {subject}. To do without it, send \
-                 {{\"{member}\":null}} to PUT /config, or to PUT /config/NAME for the subject or \
-                 context that has it"
-            )))
-        })
+        for (member, feature) in UNSUPPORTED {
+            if self.configured(subject, member).is_some_and(|value| *value != false) {
+                return Err(Code::InvalidSchema.unsupported(&format!(
+                    "{feature}, but {member} is set for {subject}. To do without it, send \
+                     {{\"{member}\":null}} to PUT /config, or to PUT /config/NAME for the subject \
+                     or context that has it"
+                )));
+            }
+        }
+        Ok(())
     }
 
     fn configured(&self, subject: &str, member: &str) -> Option<&'a Value> {
-        self.layers(subject, Key::Config).find_map(|it| it.get(member).filter(|it| !it.is_null()))
+        let mut values = self.layers(subject, Key::Config).filter_map(|config| config.get(member));
+        values.find(|value| !value.is_null())
     }
 
     /// Returns the settings that apply to a scope, its own first.
@@ -188,7 +204,7 @@ impl<'a> Planner<'a> {
     ) -> impl Iterator<Item = &'a Members> + use<'a> {
         let scopes = [
             scope.to_owned(),
-            subject::qualify(subject::split(scope).0, ""),
+            subject::qualify(subject::context_of(scope), ""),
             GLOBAL_CONTEXT.to_owned(),
         ];
         let settings = &self.state.settings;
@@ -204,8 +220,11 @@ fn set_member(
     value: &Value,
 ) -> Result<(), ApiError> {
     let invalid = |why: &str| Code::InvalidConfig.because(format!("the member {member:?}: {why}"));
-    let unsupported = UNSUPPORTED.into_iter().find(|it| it.0 == member);
-    if let Some((_, feature)) = unsupported.filter(|_| !value.is_null() && *value != false) {
+    let unsupported = UNSUPPORTED.into_iter().find(|(name, _)| *name == member);
+    let is_on = !value.is_null() && *value != false;
+    if let Some((_, feature)) = unsupported
+        && is_on
+    {
         return Err(Code::InvalidConfig.unsupported(&format!("{feature} ({member})")));
     }
     match (member, value) {
@@ -217,7 +236,7 @@ fn set_member(
             config.insert(LEVEL.to_owned(), level.into());
         }
         ("alias", Value::String(alias)) if alias.is_empty() => drop(config.remove(member)),
-        ("alias", _) if subject::split(scope).1.is_empty() => {
+        ("alias", _) if subject::is_context(scope) => {
             return Err(invalid("only a subject can have an alias"));
         }
         ("alias", Value::String(alias)) => {
