@@ -21,30 +21,31 @@ pub struct ChunkPart {
 pub fn check_chunk(chunk: &Extent, bytes: &Bytes, start: Offset) -> Vec<ChunkPart> {
     assert!(start < chunk.end, "{chunk:?} is not in a log that starts at offset {start}");
     let slice = |range: &Range<u64>| bytes.slice(range.start as usize..range.end as usize);
-    let index = match (bytes.len() as u64) < chunk.index.end {
-        true => Err(FormatError::Damaged("it is too short")),
-        false => ChunkIndex::decode(chunk, &slice(&chunk.index)),
+    let index = if (bytes.len() as u64) < chunk.index.end {
+        Err(FormatError::Damaged("it is too short"))
+    } else {
+        ChunkIndex::decode(chunk, &slice(&chunk.index))
     };
     let mut from = chunk.start.max(start);
-    match index {
-        Ok(index) => {
-            Vec::from_iter(
-                index.blocks_from(from).iter().map(|it| ChunkPart {
-                    offsets: std::mem::replace(&mut from, it.end)..it.end,
-                    block: Block::decode(it, slice(&it.position))
-                        .map(|block| (block, it.max_timestamp_ms)),
-                }),
-            )
-        }
-        Err(cause) => vec![ChunkPart { offsets: from..chunk.end, block: Err(cause) }],
+    let index = match index {
+        Ok(index) => index,
+        Err(cause) => return vec![ChunkPart { offsets: from..chunk.end, block: Err(cause) }],
+    };
+    let mut parts = Vec::new();
+    for location in index.blocks_from(from) {
+        let block = Block::decode(location, slice(&location.position));
+        let block = block.map(|block| (block, location.max_timestamp_ms));
+        parts.push(ChunkPart { offsets: from..location.end, block });
+        from = location.end;
     }
+    parts
 }
 
 /// Returns whether a replica with the `local` offsets can replace a damaged chunk. It must have all
 /// the damaged ones, because a copy of the old object is of no use afterwards.
 #[must_use]
 pub fn is_repairable(parts: &[ChunkPart], local: &Range<Offset>) -> bool {
-    let is_local = |it: &Range<Offset>| local.start <= it.start && it.end <= local.end;
+    let is_local = |part: &Range<Offset>| local.start <= part.start && part.end <= local.end;
     parts.iter().all(|part| part.block.is_ok() || is_local(&part.offsets))
 }
 
@@ -70,7 +71,11 @@ mod tests {
         ] {
             let local = Offset(start)..Offset(end);
             let kept = first_damaged(std::slice::from_ref(&offsets), local.start);
-            assert_eq!((kept.map(|it| it.0), is_repairable(&parts, &local)), expected, "{local:?}");
+            assert_eq!(
+                (kept.map(|offset| offset.0), is_repairable(&parts, &local)),
+                expected,
+                "{local:?}"
+            );
         }
     }
 }

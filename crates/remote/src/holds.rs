@@ -40,11 +40,15 @@ impl Holds {
     /// Returns the names that may be deleted. A marker stays for as long as its hold does.
     #[must_use]
     pub fn unused(&self) -> Vec<&str> {
-        let unused = self.0.iter().filter_map(|marker| {
-            let hold = marker.strip_suffix(RELEASED)?;
-            Some(if self.0.contains(hold) { hold } else { marker.as_str() })
-        });
-        unused.collect()
+        let mut unused = Vec::new();
+        for name in &self.0 {
+            match name.strip_suffix(RELEASED) {
+                Some(hold) if self.0.contains(hold) => unused.push(hold),
+                Some(_) => unused.push(name.as_str()),
+                None => {}
+            }
+        }
+        unused
     }
 }
 

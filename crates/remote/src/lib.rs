@@ -14,6 +14,7 @@ pub mod holds;
 pub mod intact_batches;
 pub mod keys;
 pub mod log_copy;
+pub mod maintenance;
 pub mod manifest;
 pub mod pack;
 pub mod point;
@@ -21,6 +22,7 @@ pub mod point_choice;
 pub mod restore_point;
 pub mod retention;
 pub mod sweep;
+pub mod tiering;
 
 pub use chunk::{Block, BlockLocation, ChunkBuilder, ChunkIndex};
 pub use encoding::FormatError;

@@ -119,9 +119,9 @@ pub fn encode_page(chunks: &[Extent], id: ObjectId) -> (Extent, Bytes) {
         id,
         start: chunks[0].start,
         end: chunks[chunks.len() - 1].end,
-        bytes: chunks.iter().map(|it| it.bytes).sum(),
-        max_timestamp_ms: chunks.iter().map(|it| it.max_timestamp_ms).fold(-1, i64::max),
-        newest_ms: chunks.iter().map(|it| it.newest_ms).fold(-1, i64::max),
+        bytes: chunks.iter().map(|chunk| chunk.bytes).sum(),
+        max_timestamp_ms: chunks.iter().map(|chunk| chunk.max_timestamp_ms).fold(-1, i64::max),
+        newest_ms: chunks.iter().map(|chunk| chunk.newest_ms).fold(-1, i64::max),
         index: 0..object.len() as u64,
     };
     (page, object)
@@ -133,7 +133,7 @@ pub fn encode_page(chunks: &[Extent], id: ObjectId) -> (Extent, Bytes) {
 /// If the bytes are damaged, or don't describe this page.
 pub fn decode_page(page: &Extent, bytes: &[u8]) -> Result<Vec<Extent>, FormatError> {
     let chunks = open(PAGE_MAGIC, page.id, bytes, get_extents)?;
-    let is_page = chunks.iter().all(|it| it.kind == ObjectKind::Chunk)
+    let is_page = chunks.iter().all(|chunk| chunk.kind == ObjectKind::Chunk)
         && (chunks[0].start, chunks[chunks.len() - 1].end) == (page.start, page.end);
     check(is_page, "it differs from the remote log's metadata")?;
     Ok(chunks)

@@ -46,6 +46,9 @@ impl Retention {
     /// date. `extents` are those that retention has kept.
     #[must_use]
     pub fn blocked_below(&self, extents: &[Extent]) -> Option<Offset> {
+        if !self.is_future(extents.first()?.newest_ms) {
+            return None;
+        }
         let mut below = None;
         for extent in extents {
             if self.up_to(extent.end).is_expired(extent.newest_ms) {
@@ -54,7 +57,7 @@ impl Retention {
                 break;
             }
         }
-        below.filter(|_| self.is_future(extents[0].newest_ms))
+        below
     }
 
     /// Returns whether a partition of this size is above its limit.
@@ -71,12 +74,18 @@ impl Retention {
     #[must_use]
     pub fn new_start(&self, extents: &[Extent], pending_bytes: u64) -> Option<Offset> {
         let mut bytes = extents.iter().map(|extent| extent.bytes).sum::<u64>() + pending_bytes;
-        let deletable = extents.iter().take_while(|extent| {
+        let mut deleted_end = None;
+        for extent in extents {
             bytes -= extent.bytes;
             let retention = self.up_to(extent.end);
-            retention.is_expired(extent.newest_ms) || retention.is_exceeded_by(bytes + 1)
-        });
-        let last = deletable.count().checked_sub(1)?;
-        Some(extents.get(last + 1).map_or(extents[last].end, |next| next.start))
+            let is_deletable =
+                retention.is_expired(extent.newest_ms) || retention.is_exceeded_by(bytes + 1);
+            if !is_deletable {
+                // The start also passes a gap between the deleted extents and this one.
+                return deleted_end.is_some().then_some(extent.start);
+            }
+            deleted_end = Some(extent.end);
+        }
+        deleted_end
     }
 }

@@ -16,8 +16,11 @@ use crate::{
 
 const CLAIM_MAGIC: &[u8; 4] = b"TLcl";
 
+/// The name of an object in the folder of a remote log.
+pub type LogObject = (ObjectKind, ObjectId);
+
 /// The objects of one folder that some remote log needs.
-pub type Reached = BTreeSet<(ObjectKind, ObjectId)>;
+pub type Reached = BTreeSet<LogObject>;
 
 /// Returns whether no commit after a point of the epoch `base` can have added this object to a
 /// remote log. The controller accepts new objects only of the current and the previous epoch.
@@ -30,8 +33,9 @@ pub fn is_old(object: ObjectId, base: SweepEpoch) -> bool {
 /// reach. An old object that the base doesn't reach is not reached by any later image either,
 /// unless a leader has adopted it after a fork.
 #[must_use]
-pub fn may_delete(object: (ObjectKind, ObjectId), base: SweepEpoch, reached: &Reached) -> bool {
-    is_old(object.1, base) && !reached.contains(&object)
+pub fn may_delete(object: LogObject, base: SweepEpoch, reached: &Reached) -> bool {
+    let (_, id) = object;
+    is_old(id, base) && !reached.contains(&object)
 }
 
 /// Returns whether a point has expired. One of the base's epoch or later may be about to be
@@ -102,7 +106,7 @@ mod tests {
             (chain.with_point(name(5, false)), [true, false, true, true, true]),
             (chain.ended(), [true; 5]),
         ] {
-            assert_eq!(points.map(|it| is_restore_point_expired(it, &chain)), expected);
+            assert_eq!(points.map(|name| is_restore_point_expired(name, &chain)), expected);
         }
     }
 

@@ -5,5 +5,7 @@ mod chunks;
 mod examples;
 mod fuzz_corpus;
 mod keys;
+mod maintenance;
 mod manifests;
 mod retention;
+mod tiering;
