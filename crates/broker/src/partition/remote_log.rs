@@ -5,9 +5,12 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
-use tidelog_remote::damage::first_damaged;
+use tidelog_remote::tiering::{
+    TierStatus,
+    local_log::{LocalDeletion, LocalLog, Restart},
+};
 use tidelog_replica::{Leadership, PartitionSnapshot, replica::LeaderWait};
-use tidelog_types::{BrokerId, LeaderEpoch, Offset, remote_log::RemoteLog};
+use tidelog_types::{BrokerId, Offset, remote_log::RemoteLog};
 use tidelog_wal::{Log, LogSettings, StorageError};
 use tokio::sync::Notify;
 use tracing::{info, warn};
@@ -50,28 +53,6 @@ pub(super) struct Tier {
     merge_deadline: Option<Duration>,
 }
 
-/// The state of a tiered partition at one instant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct TierStatus {
-    /// The committed remote log, or else an empty one at the local start.
-    pub log: RemoteLog,
-    /// Set if this broker leads.
-    pub leader_epoch: Option<LeaderEpoch>,
-    pub local_start: Offset,
-    pub local_bytes: u64,
-    /// The offset up to which records are decided and may be uploaded.
-    pub stable_end: Offset,
-    pub log_end: Offset,
-    /// The offset below which local retention would delete.
-    pub deletable_below: Offset,
-    /// The start that DeleteRecords requests wait for.
-    pub requested_start: Offset,
-    /// The offset after the restored records, if the topic was restored.
-    pub restored_end: Option<Offset>,
-    /// Whether [`Partition::apply_manifest`] has work to do.
-    pub needs_manifest: bool,
-}
-
 impl Partition {
     /// Applies the topic's settings, whether its tiering was turned off, and the partition's remote
     /// log from the metadata.
@@ -98,7 +79,10 @@ impl Partition {
             }
             tier @ None => *tier = Some(Box::new(Tier::new(link, *settings))),
             Some(tier) if tier.settings == *settings => {}
-            Some(tier) => (tier.settings, tier.deletable_below) = (*settings, Offset::ZERO),
+            Some(tier) => {
+                tier.settings = *settings;
+                tier.deletable_below = Offset::ZERO;
+            }
         }
         state.raise_start_to_followers(&self.log);
         drop(state);
@@ -107,11 +91,13 @@ impl Partition {
 
     /// Applies a committed change of the remote log.
     pub(super) fn set_remote_log(&self, log: Option<RemoteLog>) {
-        let (mut state, now) = (self.shared.lock(), self.shared.clock.elapsed());
-        let log = log.filter(|_| state.tier.is_some());
-        state.tier.iter_mut().for_each(|tier| tier.log = log);
-        let wakes =
-            state.replica.set_remote_start(log.map(|it| it.start), self.log.log_start_offset());
+        let mut state = self.shared.lock();
+        let now = self.shared.clock.elapsed();
+        if let Some(tier) = &mut state.tier {
+            tier.log = log;
+        }
+        let remote_start = state.remote_log().map(|remote| remote.start);
+        let wakes = state.replica.set_remote_start(remote_start, self.log.log_start_offset());
         state.request_remote_state(&self.log, now);
         drop(state);
         wakes.into_iter().for_each(wake_all);
@@ -121,9 +107,10 @@ impl Partition {
     /// Deletes a leader's records below the committed start. Its followers do so when they fetch.
     pub(super) fn delete_below_remote_start(&self) {
         let mut state = self.shared.lock();
-        let Some(log) = state.remote_log().filter(|_| state.replica.leader().is_some()) else {
+        let Some(log) = state.remote_log() else { return };
+        if state.replica.leader().is_none() {
             return;
-        };
+        }
         if log.start > self.log.log_start_offset() && !state.defers_log_start(log.start) {
             self.log.advance_log_start(log.start, Box::new(|| {}));
         }
@@ -137,8 +124,10 @@ impl Partition {
             return false;
         }
         state.end_role();
-        let is_deferred = state.conflicts_with_remote(&self.log);
-        let Some(tier) = state.tier.as_ref().filter(|_| is_deferred) else { return false };
+        if !state.conflicts_with_remote(&self.log) {
+            return false;
+        }
+        let Some(tier) = &state.tier else { return false };
         tier.link.urgent.notify_one();
         state.on_durable = None;
         let failed = state.replica.wait_to_lead(me, leadership.clone(), LeaderWait::RemoteState);
@@ -154,9 +143,11 @@ impl Partition {
         let log_end = state.replica.log_end_offset();
         let Some(tier) = &mut state.tier else { return false };
         let is_waiting = tier.awaits_restart;
-        tier.awaits_restart = tier.log.and_then(|it| it.records).is_some_and(|it| it.end > log_end)
-            && self.log.log_start_offset() == log_end
-            && tier.merged_at != Some(self.log.truncation_count());
+        let is_behind =
+            tier.log.is_some_and(|remote| remote.records.is_some() && remote.end() > log_end);
+        let is_empty = self.log.log_start_offset() == log_end;
+        tier.awaits_restart =
+            is_behind && is_empty && tier.merged_at != Some(self.log.truncation_count());
         if tier.awaits_restart && !is_waiting {
             tier.link.urgent.notify_one();
         }
@@ -189,14 +180,16 @@ impl Partition {
 
     /// Returns a reader if `offset` is only in the remote log.
     pub(crate) fn remote_reader_for(&self, offset: Offset) -> Option<LogReader> {
-        self.remote_reader().filter(|it| (it.log.start..it.local_start).contains(&offset))
+        self.remote_reader()
+            .filter(|reader| (reader.log.start..reader.local_start).contains(&offset))
     }
 
     /// Returns a reader of the committed remote log, if there is one.
     pub(crate) fn remote_reader(&self) -> Option<LogReader> {
         let state = self.shared.lock();
         let Tier { link, cache_key, log, .. } = state.tier.as_deref()?;
-        let (log, reader) = ((*log)?, link.reader.clone()?);
+        let log = (*log)?;
+        let reader = link.reader.clone()?;
         let local_start = self.log.log_start_offset();
         Some(LogReader { reader, id: self.id(), cache_key: *cache_key, log, local_start })
     }
@@ -204,8 +197,10 @@ impl Partition {
     /// Returns `None` unless the topic is tiered.
     pub(crate) fn tier_status(&self) -> Option<TierStatus> {
         let state = self.shared.lock();
-        let (tier, replica) = (state.tier.as_ref()?, &state.replica);
+        let tier = state.tier.as_ref()?;
+        let replica = &state.replica;
         let local_start = self.log.log_start_offset();
+        let deletion = state.local_log(&self.log).map(|local| local.on_check());
         Some(TierStatus {
             log: tier.log.unwrap_or(RemoteLog { start: local_start, records: None }),
             leader_epoch: replica.leader().map(|leader| leader.leader_epoch()),
@@ -218,17 +213,21 @@ impl Partition {
             restored_end: replica.copied_end_offset(),
             needs_manifest: state.must_restart()
                 || state.lacks_remote_state(&self.log)
-                || state.deletable_end(&self.log) > local_start,
+                || deletion == Some(LocalDeletion::ReadingManifest),
         })
     }
 
     /// Sets the offsets that local retention must keep, because the store lacks them.
     pub(crate) fn set_remote_damage(&self, damage: &[Range<Offset>]) {
-        self.shared.lock().tier.iter_mut().for_each(|tier| damage.clone_into(&mut tier.damage));
+        if let Some(tier) = &mut self.shared.lock().tier {
+            damage.clone_into(&mut tier.damage);
+        }
     }
 
     pub(crate) fn set_remote_blocked_below(&self, offset: Option<Offset>) {
-        self.shared.lock().tier.iter_mut().for_each(|tier| tier.blocked_below = offset);
+        if let Some(tier) = &mut self.shared.lock().tier {
+            tier.blocked_below = offset;
+        }
     }
 
     /// Returns the end of the expired remote records that a future date kept at the last check.
@@ -240,8 +239,12 @@ impl Partition {
     pub(crate) fn uploaded_offsets(&self) -> Range<Offset> {
         let state = self.shared.lock();
         let start = self.log.log_start_offset();
-        let remote = state.remote_log().filter(|it| it.end() <= state.replica.log_end_offset());
-        start..remote.map_or(start, |remote| state.replica.uploaded_end(&remote, start))
+        match state.remote_log() {
+            Some(remote) if remote.end() <= state.replica.log_end_offset() => {
+                start..state.replica.uploaded_end(&remote, start)
+            }
+            _ => start..start,
+        }
     }
 
     /// Acts on the manifest of `log`, which the caller has just read from the store: restarts the
@@ -264,14 +267,9 @@ impl Partition {
         if state.lacks_remote_state(&self.log) && local.contains(&log.end()) {
             state.merge_remote_state(&self.log, log.end(), snapshot);
         }
-        let end = state.deletable_end(&self.log).min(log.end());
-        if end > self.log.log_start_offset() {
-            let (committed, high_watermark) = (state.remote_log(), state.replica.high_watermark());
-            assert!(
-                committed.is_some_and(|it| end <= it.end()) && end <= high_watermark,
-                "local retention would delete up to offset {end}, with the high watermark \
-                 {high_watermark} and the remote log {committed:?}"
-            );
+        if let Some(local) = state.local_log(&self.log)
+            && let LocalDeletion::Deleting(end) = local.on_manifest_read(log)
+        {
             self.log.advance_log_start(end, Box::new(|| {}));
         }
         Ok(())
@@ -282,17 +280,17 @@ impl Partition {
         log: RemoteLog,
         snapshot: PartitionSnapshot,
     ) -> Result<(), StorageError> {
-        let (_apply, end) = (self.shared.lock_apply(), log.end());
-        let is_wanted = || self.shared.lock().must_restart();
-        let (local_start, log_end) = (self.log.log_start_offset(), self.log.log_end_offset());
-        let diverging = self
-            .shared
-            .lock()
-            .replica
-            .leader_epochs()
-            .diverges_from(&snapshot.leader_epochs, local_start..log_end.min(end));
+        let _apply = self.shared.lock_apply();
+        let end = log.end();
+        let log_end = self.log.log_end_offset();
+        let in_both_tiers = self.log.log_start_offset()..log_end.min(end);
+        let diverging = {
+            let state = self.shared.lock();
+            state.replica.leader_epochs().diverges_from(&snapshot.leader_epochs, in_both_tiers)
+        };
         // The remote log has the records below the divergence.
         let wanted = diverging.and_then(|from| self.shared.lock().replica.save_diverging(from));
+        let is_wanted = || self.shared.lock().must_restart();
         let Some(permit) = self.save_records(wanted.as_slice(), &is_wanted)? else {
             return Ok(());
         };
@@ -301,40 +299,50 @@ impl Partition {
         let elected_in = state.replica.awaited_epoch(LeaderWait::RemoteState);
         // A previous leader may have uploaded more before this one was elected.
         let is_outdated =
-            elected_in.is_some() && state.remote_log().is_some_and(|it| it.end() != end);
+            elected_in.is_some() && state.remote_log().is_some_and(|remote| remote.end() != end);
         if !state.must_restart() || is_outdated {
             return Ok(());
         }
         let pending = state.replica.end_wait(LeaderWait::RemoteState);
-        state.tier.iter_mut().for_each(|tier| tier.awaits_restart = false);
-        if state.conflicts_with_remote(&self.log) && (pending.is_some() || log_end < end) {
+        if let Some(tier) = &mut state.tier {
+            tier.awaits_restart = false;
+        }
+        let restart = Restart {
+            is_elected: pending.is_some(),
+            conflicts: state.conflicts_with_remote(&self.log),
+            diverges: diverging.is_some(),
+            log_end,
+            remote_end: end,
+        };
+        if restart.truncates() {
             let leader_epoch = elected_in.unwrap_or(state.replica.leader_epoch());
-            assert!(
-                log_end < end || diverging.is_some(),
-                "a log that agrees with the remote log would lose offsets {end} to {log_end}"
-            );
             self.truncate_log(&mut state, leader_epoch, Truncation::RestartAt(end), permit)?;
             state.merge_remote_state(&self.log, end, snapshot);
-            let partition = self.log.name();
-            match pending {
-                Some(_) => warn!(
-                    partition, old_end_offset = %log_end, start_offset = %end,
-                    "the new leader lacks records that are in the remote store; its log continues \
-                     after them"
-                ),
-                None => info!(
-                    partition, start_offset = %end,
-                    "skipping the records that are in the remote store, and copying the leader's \
-                     log after them"
-                ),
-            }
+            self.log_restart(restart);
         }
         let now = self.shared.clock.elapsed();
-        let wakes = pending.map(|it| state.replica.lead(it.me, &it.leadership, now));
+        let wakes = pending.map(|pending| state.replica.lead(pending.me, &pending.leadership, now));
         state.schedule_isr_check();
         drop(state);
         wakes.into_iter().for_each(wake_all);
         Ok(())
+    }
+
+    fn log_restart(&self, Restart { is_elected, log_end, remote_end, .. }: Restart) {
+        let partition = self.log.name();
+        if is_elected {
+            warn!(
+                partition, old_end_offset = %log_end, start_offset = %remote_end,
+                "the new leader lacks records that are in the remote store; its log continues \
+                 after them"
+            );
+        } else {
+            info!(
+                partition, start_offset = %remote_end,
+                "skipping the records that are in the remote store, and copying the leader's log \
+                 after them"
+            );
+        }
     }
 }
 
@@ -367,14 +375,20 @@ impl LockedReplica {
     }
 
     fn conflicts_with_remote(&self, log: &Log) -> bool {
-        self.remote_log().is_some_and(|it| self.replica.conflicts_with(&it, log.log_start_offset()))
+        self.remote_log()
+            .is_some_and(|remote| self.replica.conflicts_with(&remote, log.log_start_offset()))
     }
 
     /// Deletes the leader's records that a follower lacks, once tiering is off. Otherwise they
     /// would vanish at some later change of leader.
     pub(super) fn raise_start_to_followers(&mut self, log: &Log) {
-        let start = self.was_tiered.then(|| self.replica.highest_follower_start()).flatten();
-        let Some(start) = start.filter(|start| *start > log.log_start_offset()) else { return };
+        if !self.was_tiered {
+            return;
+        }
+        let Some(start) = self.replica.highest_follower_start() else { return };
+        if start <= log.log_start_offset() {
+            return;
+        }
         assert!(self.tier.is_none(), "a tiered log would start at a follower's offset {start}");
         if !self.defers_trim(start) && !self.defers_log_start(start) {
             log.advance_log_start(start, Box::new(|| {}));
@@ -383,13 +397,16 @@ impl LockedReplica {
 
     /// Requests the remote log's state for a replica whose own state was rebuilt.
     pub(super) fn merge_remote_state_again(&mut self, log: &Log, now: Duration) {
-        self.tier.iter_mut().for_each(|tier| tier.merged_at = None);
+        if let Some(tier) = &mut self.tier {
+            tier.merged_at = None;
+        }
         self.request_remote_state(log, now);
     }
 
     fn request_remote_state(&mut self, log: &Log, now: Duration) {
         if self.lacks_remote_state(log)
-            && let Some(tier) = self.tier.as_mut().filter(|tier| tier.merge_deadline.is_none())
+            && let Some(tier) = &mut self.tier
+            && tier.merge_deadline.is_none()
         {
             tier.merge_deadline = Some(now + REMOTE_STATE_TIMEOUT);
             tier.link.urgent.notify_one();
@@ -397,7 +414,8 @@ impl LockedReplica {
     }
 
     fn lacks_remote_state(&self, log: &Log) -> bool {
-        let Some((tier, remote)) = self.tier.as_ref().zip(self.remote_log()) else { return false };
+        let Some(tier) = &self.tier else { return false };
+        let Some(remote) = tier.log else { return false };
         self.replica.lacks_remote_state(&remote, log.log_start_offset())
             && tier.merged_at != Some(log.truncation_count())
     }
@@ -407,19 +425,25 @@ impl LockedReplica {
         self.count_producers();
         log.request_snapshot();
         if let Some(tier) = &mut self.tier {
-            (tier.merged_at, tier.merge_deadline) = (Some(log.truncation_count()), None);
+            tier.merged_at = Some(log.truncation_count());
+            tier.merge_deadline = None;
         }
     }
 
-    /// Returns the offset below which local records are both unwanted and in the remote log.
-    fn deletable_end(&self, log: &Log) -> Offset {
-        let Some((tier, remote)) = self.tier.as_ref().zip(self.remote_log()) else {
-            return Offset::ZERO;
-        };
-        let end = self.replica.uploaded_end(&remote, log.log_start_offset());
-        let damaged = first_damaged(&tier.damage, log.log_start_offset().max(remote.start));
-        let end = end.min(tier.deletable_below).min(damaged.unwrap_or(end));
-        self.pinned_log().map_or(end, |pinned| end.min(pinned.start))
+    /// Returns the facts for local retention, if the partition has a committed remote log.
+    fn local_log(&self, log: &Log) -> Option<LocalLog<'_>> {
+        let tier = self.tier.as_ref()?;
+        let committed = tier.log?;
+        let start = log.log_start_offset();
+        Some(LocalLog {
+            start,
+            high_watermark: self.replica.high_watermark(),
+            committed,
+            uploaded_end: self.replica.uploaded_end(&committed, start),
+            deletable_below: tier.deletable_below,
+            damage: &tier.damage,
+            pinned_from: self.pinned_log().map(|pinned| pinned.start),
+        })
     }
 }
 
@@ -456,6 +480,7 @@ impl Tier {
     /// Forgets what the previous role was waiting for.
     pub fn end_role(&mut self) {
         self.awaits_restart = false;
-        (self.deletable_below, self.requested_start) = (Offset::ZERO, Offset::ZERO);
+        self.deletable_below = Offset::ZERO;
+        self.requested_start = Offset::ZERO;
     }
 }

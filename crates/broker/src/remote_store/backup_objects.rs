@@ -42,7 +42,8 @@ impl RemoteStore {
     /// Lists a prefix's restore points, oldest first.
     pub async fn restore_points(&self, prefix: &str) -> Result<Vec<PointName>, RemoteError> {
         let objects = self.list(&keys::restore_points_folder(prefix)).await?.objects;
-        let mut names = Vec::from_iter(objects.iter().filter_map(|it| PointName::parse(&it.0)));
+        let mut names =
+            Vec::from_iter(objects.iter().filter_map(|(name, _)| PointName::parse(name)));
         names.sort_unstable();
         Ok(names)
     }
@@ -50,7 +51,8 @@ impl RemoteStore {
     /// Lists a prefix's packs.
     pub async fn packs(&self, prefix: &str) -> Result<Packs, RemoteError> {
         let objects = self.list(&keys::packs_folder(prefix)).await?.objects;
-        let ids = |parse: fn(&str) -> _| objects.iter().filter_map(|it| parse(&it.0)).collect();
+        let ids =
+            |parse: fn(&str) -> _| objects.iter().filter_map(|(name, _)| parse(name)).collect();
         Ok(Packs { stored: ids(keys::parse_pack), damaged: ids(keys::parse_damage_marker) })
     }
 
@@ -132,7 +134,7 @@ impl RemoteStore {
             return Err(error);
         }
         // Every replica must load the same batches, even if the object was repaired meanwhile.
-        batches.entries.retain(|it| !left_out.has_object(it.batch_header().next_offset()));
+        batches.entries.retain(|entry| !left_out.has_object(entry.batch_header().next_offset()));
         Ok(batches)
     }
 

@@ -253,7 +253,8 @@ impl BlockCache {
     pub fn finish(&mut self, key: SlotKey, block: Loaded) -> Waiters {
         let (mut slot, mut waiters) = self.take_load(key);
         slot.was_awaited = !waiters.0.is_empty();
-        let (bytes, now) = (if block.is_ok() { slot.bytes } else { SLOT_BYTES }, Instant::now());
+        let bytes = if block.is_ok() { slot.bytes } else { SLOT_BYTES };
+        let now = Instant::now();
         if block.is_err() {
             waiters.0.extend(self.next_starved().0);
         }
@@ -279,15 +280,19 @@ impl BlockCache {
 
     /// Returns whether the held slots stay within `limit` with one more. The first always does.
     fn has_room(&mut self, bytes: u64, limit: u64) -> bool {
-        while let Some((&key, _)) = self.unread.peek_lru().filter(|it| it.1.elapsed() > HELD_FOR) {
+        while let Some((&key, loaded_at)) = self.unread.peek_lru()
+            && loaded_at.elapsed() > HELD_FOR
+        {
             self.release(key);
         }
         self.held_bytes == 0 || self.held_bytes + bytes + SLOT_BYTES <= limit
     }
 
     fn insert(&mut self, key: SlotKey, block_start: Option<Offset>, bytes: u64, waiters: Waiters) {
-        let (start, is_block) = (block_start.unwrap_or(key.1.plus(-1)), block_start.is_some());
-        let (bytes, state) = (bytes + SLOT_BYTES, SlotState::Loading(waiters));
+        let start = block_start.unwrap_or(key.1.plus(-1));
+        let is_block = block_start.is_some();
+        let bytes = bytes + SLOT_BYTES;
+        let state = SlotState::Loading(waiters);
         let slot = Slot { start, is_block, bytes, state, was_awaited: false, prefetch_blocks: 0 };
         let other = self.slots.insert(key, slot);
         assert!(other.is_none(), "two loads share the slot at offset {}", key.1);

@@ -24,7 +24,9 @@ impl RemoteStore {
         id: TopicIdPartition,
         error: &RemoteError,
     ) -> bool {
-        damage_report(image, id, error).map(|it| self.losses.push(LossChange::Found(it))).is_some()
+        let Some(report) = damage_report(image, id, error) else { return false };
+        self.losses.push(LossChange::Found(report));
+        true
     }
 
     /// Like [`RemoteStore::record_damage`], for a client's read. That counts at acknowledged
@@ -35,7 +37,9 @@ impl RemoteStore {
         id: TopicIdPartition,
         error: &RemoteError,
     ) -> bool {
-        damage_report(image, id, error).map(|report| self.losses.reopen(report)).is_some()
+        let Some(report) = damage_report(image, id, error) else { return false };
+        self.losses.reopen(report);
+        true
     }
 
     /// Ends the acknowledgement of offsets that a verification has read. Their objects may have
@@ -46,11 +50,15 @@ impl RemoteStore {
         id: TopicIdPartition,
         offsets: Range<Offset>,
     ) {
-        let Some(key) = image.remote().log(id).and_then(|_| damage_key(image, id)) else { return };
+        if image.remote().log(id).is_none() {
+            return;
+        }
+        let Some(key) = damage_key(image, id) else { return };
         let pending = self.losses.pending();
-        let pending = pending.iter().filter(|it| it.key == key).flat_map(|it| &it.offsets);
+        let pending =
+            pending.iter().filter(|report| report.key == key).flat_map(|report| &report.offsets);
         let mut open = pending.chain(recorded_damage(image, id));
-        if open.all(|it| it.end <= offsets.start || offsets.end <= it.start) {
+        if open.all(|range| range.end <= offsets.start || offsets.end <= range.start) {
             self.losses.push(LossChange::Repaired { key, offsets: Some(offsets) });
         }
     }
@@ -58,8 +66,14 @@ impl RemoteStore {
 
 /// Returns the offsets of a remote log whose objects are recorded as missing or damaged.
 pub(crate) fn recorded_damage(image: &MetadataImage, id: TopicIdPartition) -> &[Range<Offset>] {
-    let key = image.losses().next().and_then(|_| damage_key(image, id));
-    key.and_then(|key| image.loss(&key)).map_or(&[], |loss| &loss.report.offsets)
+    // Most clusters have no losses, and need not build a key.
+    if image.losses().next().is_some()
+        && let Some(key) = damage_key(image, id)
+        && let Some(loss) = image.loss(&key)
+    {
+        return &loss.report.offsets;
+    }
+    &[]
 }
 
 /// Returns whether the stored list has these offsets, or is full and so may lack them.
@@ -68,7 +82,7 @@ pub(crate) fn may_be_damaged(
     id: TopicIdPartition,
     offsets: &Range<Offset>,
 ) -> bool {
-    let covers = |it: &Range<Offset>| it.start <= offsets.start && offsets.end <= it.end;
+    let covers = |range: &Range<Offset>| range.start <= offsets.start && offsets.end <= range.end;
     recorded_damage(image, id).iter().any(covers) || image.loss(&overflow_key()).is_some()
 }
 
@@ -79,9 +93,13 @@ pub(crate) fn offsets_to_keep(
     image: &MetadataImage,
     id: TopicIdPartition,
 ) -> Vec<Range<Offset>> {
-    let own = damage_key(image, id).into_iter().flat_map(|key| losses.reports_of(&key));
-    let mut offsets = Vec::from_iter(own.flat_map(|report| report.offsets));
-    offsets.extend(losses.reports_of(&overflow_key()).first().map(|_| ALL_OFFSETS));
+    let mut offsets = Vec::new();
+    if let Some(key) = damage_key(image, id) {
+        offsets.extend(losses.reports_of(&key).into_iter().flat_map(|report| report.offsets));
+    }
+    if !losses.reports_of(&overflow_key()).is_empty() {
+        offsets.push(ALL_OFFSETS);
+    }
     offsets
 }
 
@@ -112,7 +130,10 @@ fn damage_report(
     };
     let log = image.remote().log(id).unwrap_or_default();
     let offsets = Offset(offsets.start).max(log.start)..Offset(offsets.end).min(log.end());
-    let key = damage_key(image, id).filter(|_| !offsets.is_empty())?;
+    if offsets.is_empty() {
+        return None;
+    }
+    let key = damage_key(image, id)?;
     let detail = format!("remote reads fail for {}-{}: {error}", key.topic, id.partition);
     let key = LossKey { subject: subject.to_owned(), ..key };
     Some(LossReport { key, offsets: vec![offsets], count: 0, detail })

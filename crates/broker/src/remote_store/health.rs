@@ -50,7 +50,14 @@ pub(crate) struct Failure {
 /// The recent failures of this node.
 pub(crate) struct Health {
     metrics: Arc<BrokerMetrics>,
-    activities: Mutex<BTreeMap<Activity, (LogThrottle, Vec<Failure>)>>,
+    activities: Mutex<BTreeMap<Activity, ActivityHealth>>,
+}
+
+#[derive(Default)]
+struct ActivityHealth {
+    throttle: LogThrottle,
+    /// Newest first.
+    failures: Vec<Failure>,
 }
 
 impl Activity {
@@ -76,8 +83,8 @@ impl Health {
     /// Records the outcome of work on `subject`. Logs and counts a failure.
     pub fn record(&self, activity: Activity, subject: &str, error: Option<&RemoteError>) {
         let mut activities = lock(&self.activities);
-        let (_, failures) = activities.entry(activity).or_default();
-        failures.retain(|it| it.subject != subject);
+        let failures = &mut activities.entry(activity).or_default().failures;
+        failures.retain(|failure| failure.subject != subject);
         let Some(error) = error else { return };
         let at = Instant::now();
         failures.insert(0, Failure { activity, subject: subject.into(), error: error.clone(), at });
@@ -89,7 +96,7 @@ impl Health {
     /// Only logs and counts a failure, because the list of losses reports it.
     pub fn log(&self, activity: Activity, subject: &str, error: &RemoteError) {
         let mut activities = lock(&self.activities);
-        let (throttle, _) = activities.entry(activity).or_default();
+        let throttle = &mut activities.entry(activity).or_default().throttle;
         if let Some(suppressed) = throttle.should_log(Instant::now()) {
             let activity = activity.name();
             warn!(activity, subject, %error, suppressed, "an operation on the remote store failed");
@@ -106,7 +113,7 @@ impl Health {
     /// Returns the current failures, by activity and then newest first.
     pub fn failures(&self) -> Vec<Failure> {
         let activities = lock(&self.activities);
-        let all = activities.values().flat_map(|(_, failures)| failures);
+        let all = activities.values().flat_map(|health| &health.failures);
         all.filter(|failure| failure.at.elapsed() < REPORTED_FOR).cloned().collect()
     }
 }

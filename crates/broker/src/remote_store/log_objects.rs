@@ -25,25 +25,38 @@ pub(crate) struct LogFolder<'a> {
     /// The cluster's prefix, then those that it has forked from.
     prefixes: Vec<String>,
     /// The folder that a restore has yet to copy.
-    restored_from: Option<(String, TopicIdPartition)>,
+    restored_from: Option<RestoredFolder>,
     /// The key of the cluster's claim, which shows that this is the right store.
     claim: Option<String>,
+}
+
+/// The folder of a restored partition's remote log in the source of the restore.
+struct RestoredFolder {
+    prefix: String,
+    partition: TopicIdPartition,
 }
 
 impl RemoteStore {
     /// Returns the folder of a partition's remote log according to `image`.
     pub fn folder(&self, image: &MetadataImage, partition: TopicIdPartition) -> LogFolder<'_> {
-        let state = image.remote().store().into_iter();
-        let prefixes = state.flat_map(|it| [&it.prefix].into_iter().chain(&it.sources));
-        let restored =
-            image.backup().restore().zip(image.backup().loading_topic(partition.topic_id));
-        let restored_from = restored.map(|(restore, topic)| {
-            let source = TopicIdPartition { topic_id: topic.source_id, ..partition };
-            (restore.source.prefix.clone(), source)
-        });
-        let claimed = image.remote().store().filter(|state| state.is_claimed);
-        let claim = claimed.map(|state| keys::claim(&state.prefix, state.epoch));
-        let prefixes = prefixes.cloned().collect();
+        let mut prefixes = Vec::new();
+        let mut claim = None;
+        if let Some(state) = image.remote().store() {
+            prefixes.push(state.prefix.clone());
+            prefixes.extend_from_slice(&state.sources);
+            if state.is_claimed {
+                claim = Some(keys::claim(&state.prefix, state.epoch));
+            }
+        }
+        let mut restored_from = None;
+        if let Some(restore) = image.backup().restore()
+            && let Some(topic) = image.backup().loading_topic(partition.topic_id)
+        {
+            restored_from = Some(RestoredFolder {
+                prefix: restore.source.prefix.clone(),
+                partition: TopicIdPartition { topic_id: topic.source_id, ..partition },
+            });
+        }
         LogFolder { store: self, partition, prefixes, restored_from, claim }
     }
 
@@ -75,7 +88,12 @@ impl LogFolder<'_> {
         let mut parts = check_chunk(chunk, &Bytes::new(), start);
         let check = |bytes| {
             parts = check_chunk(chunk, &bytes, start);
-            parts.iter().find_map(|part| part.block.as_ref().err().cloned()).map_or(Ok(()), Err)
+            for part in &parts {
+                if let Err(cause) = &part.block {
+                    return Err(cause.clone());
+                }
+            }
+            Ok(())
         };
         match self.read(chunk.kind, chunk.id, None, check).await {
             Err(error) if !error.is_damage() => Err(error),
@@ -92,35 +110,43 @@ impl LogFolder<'_> {
         range: Option<Range<u64>>,
         mut decode: impl FnMut(Bytes) -> Result<T, FormatError>,
     ) -> Result<T, RemoteError> {
-        let mut missing = None;
-        let own = self.prefixes.iter().map(|prefix| keys::object(prefix, self.partition, kind, id));
-        let source = self.restored_from.iter().map(|it| keys::object(&it.0, it.1, kind, id));
-        for key in Vec::from_iter(own.chain(source)) {
-            match self.store.get(&key, range.clone()).await {
-                Ok(bytes) => {
-                    if let Ok(decoded) = decode(bytes.clone()) {
-                        return Ok(decoded);
-                    }
-                    let again = self.store.get(&key, range).await?;
-                    return decode(again.clone()).map_err(|cause| match again == bytes {
-                        true => RemoteError::Format { key, cause },
-                        false => RemoteError::Garbled(key),
-                    });
+        let mut error = RemoteError::NoPrefix;
+        for key in self.keys_of(kind, id) {
+            let bytes = match self.store.get(&key, range.clone()).await {
+                Ok(bytes) => bytes,
+                Err(missing) if missing.is_missing() => {
+                    error = missing;
+                    continue;
                 }
-                Err(error) if error.is_missing() => missing = Some(error),
                 Err(error) => return Err(error),
+            };
+            if let Ok(decoded) = decode(bytes.clone()) {
+                return Ok(decoded);
             }
+            let again = self.store.get(&key, range).await?;
+            return match decode(again.clone()) {
+                Ok(decoded) => Ok(decoded),
+                Err(cause) if again == bytes => Err(RemoteError::Format { key, cause }),
+                Err(_) => Err(RemoteError::Garbled(key)),
+            };
         }
         // The remedy for damage deletes records, so rule out that the whole store is missing.
-        if let Some(key) = &self.claim {
-            self.store.get(key, None).await.map_err(|error| match error.is_missing() {
-                true => RemoteError::wrong_store(key),
-                false => error,
-            })?;
+        let Some(claim) = &self.claim else { return Err(error) };
+        match self.store.get(claim, None).await {
+            Ok(_) => Err(error),
+            Err(missing) if missing.is_missing() => Err(RemoteError::wrong_store(claim)),
+            Err(error) => Err(error),
         }
-        let no_prefix =
-            || RemoteError::Other("this cluster has no prefix in the remote store yet".into());
-        Err(missing.unwrap_or_else(no_prefix))
+    }
+
+    /// Returns the keys that an object may have, in the order in which a read tries them.
+    fn keys_of(&self, kind: ObjectKind, id: ObjectId) -> Vec<String> {
+        let own = self.prefixes.iter().map(|prefix| keys::object(prefix, self.partition, kind, id));
+        let mut keys: Vec<String> = own.collect();
+        if let Some(source) = &self.restored_from {
+            keys.push(keys::object(&source.prefix, source.partition, kind, id));
+        }
+        keys
     }
 
     /// Returns the pages and chunks of a remote log that end above its start.
@@ -140,9 +166,8 @@ impl LogFolder<'_> {
     }
 
     /// Returns the objects that a remote log needs.
-    pub async fn reached_by(&self, log: Option<RemoteLog>) -> Result<Reached, RemoteError> {
-        let log = log.unwrap_or_default();
-        let extents = self.extents(log).await?.into_iter().map(|it| (it.kind, it.id));
+    pub async fn reached_by(&self, log: RemoteLog) -> Result<Reached, RemoteError> {
+        let extents = self.extents(log).await?.into_iter().map(|extent| (extent.kind, extent.id));
         Ok(extents.chain(log.manifest().map(|id| (ObjectKind::Manifest, id))).collect())
     }
 
@@ -151,8 +176,11 @@ impl LogFolder<'_> {
         let mut ids = Vec::new();
         for prefix in &self.prefixes {
             let listing = self.store.list(&keys::log_folder(prefix, self.partition)).await?;
-            let objects = listing.objects.iter().filter_map(|(name, _)| keys::parse_name(name));
-            ids.extend(objects.filter(|(kind, _)| *kind == ObjectKind::Manifest).map(|it| it.1));
+            for (name, _) in &listing.objects {
+                if let Some((ObjectKind::Manifest, id)) = keys::parse_name(name) {
+                    ids.push(id);
+                }
+            }
         }
         ids.sort_unstable();
         ids.dedup();

@@ -16,11 +16,12 @@ use std::{ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 use tidelog_protocol::extensions::released_texts::LOST_STORE;
-use tidelog_remote::{FormatError, Sizes};
-use tidelog_types::{Entry, Offset};
+use tidelog_remote::{FormatError, Sizes, maintenance::MaintenanceError, tiering::TieringError};
+use tidelog_types::{Entry, ErrorCode, Offset};
 use tokio::sync::oneshot;
 
 pub(crate) use self::health::{Activity, Failure, Health};
+pub use self::store_check::Inconsistency;
 pub use self::store_trait::{Listing, ObjectStore, StoreError, StoreFuture};
 pub use self::{
     block_cache::{LoadWait, Loaded},
@@ -98,6 +99,53 @@ pub enum RemoteError {
          docs/operations/tiered-storage.md"
     )]
     WrongStore(String),
+    /// The claim with this key has another cluster's token.
+    #[error(
+        "another cluster has written {0} in the remote store; uploads continue once the active \
+         controller has moved this cluster to a new prefix there"
+    )]
+    ForeignClaim(String),
+    /// No controller has chosen a prefix yet.
+    #[error("this cluster has no prefix in the remote store yet")]
+    NoPrefix,
+    /// The store has accepted a second conditional write of this key.
+    #[error(
+        "the remote store overwrote {0} in a conditional write, so two clusters could overwrite \
+         each other's objects; use a store that supports conditional writes"
+    )]
+    NoConditionalWrites(String),
+    /// The store doesn't show what was written to it.
+    #[error("the remote store {0}; use a store whose reads and listings show every earlier write")]
+    Inconsistent(Inconsistency),
+    /// An upload or a repair can't succeed until an operator acts.
+    #[error(transparent)]
+    Tiering(#[from] TieringError),
+    /// A sweep or a fork has stopped for now.
+    #[error(transparent)]
+    Maintenance(#[from] MaintenanceError),
+    /// An intact manifest has a snapshot that this release can't decode.
+    #[error("cannot decode the producer state and leader epochs of the remote log: {cause}")]
+    InvalidSnapshot {
+        /// What is wrong with it.
+        cause: String,
+    },
+    /// This node can't read the records that it should upload.
+    #[error("cannot read offset {offset} of the local log: {cause}")]
+    LocalLogUnreadable {
+        /// The first offset of the read.
+        offset: Offset,
+        /// The log's error.
+        cause: String,
+    },
+    /// The request to commit a remote log has failed. It may still take effect.
+    #[error("cannot record a change of the remote log in the cluster's metadata: {}", .0.text())]
+    NotCommitted(ErrorCode),
+    /// The list of losses has not taken an entry in time.
+    #[error("cannot record the loss; that needs an active controller of 0.4.0 or later")]
+    LossNotRecorded,
+    /// A shutdown has cancelled the work.
+    #[error("the node is stopping")]
+    Stopping,
     /// Any other cause, as a whole sentence.
     #[error("{0}")]
     Other(String),
@@ -106,7 +154,7 @@ pub enum RemoteError {
 impl RemoteError {
     /// Returns the error for work that a shutdown has cancelled.
     pub(crate) fn stopping() -> RemoteError {
-        RemoteError::Other("the node is stopping".to_owned())
+        RemoteError::Stopping
     }
 
     /// Returns the error for a store that lacks the cluster's claims at `key`.
@@ -167,7 +215,8 @@ impl RemoteStore {
         metrics: Arc<BrokerMetrics>,
         losses: LossQueue,
     ) -> RemoteStore {
-        let (store, health) = (Arc::clone(&parts.store), Health::new(Arc::clone(&metrics)));
+        let store = Arc::clone(&parts.store);
+        let health = Health::new(Arc::clone(&metrics));
         let transfers = TransferBudget::new(transfer_bytes);
         RemoteStore { store, metrics, health, losses, sizes: parts.sizes, transfers }
     }

@@ -30,7 +30,7 @@ impl Pacer {
     /// Sets the quota. `i64::MAX` means none.
     pub fn set_rate(&self, bytes_per_second: i64) {
         let mut quota = lock(&self.quota);
-        if quota.as_ref().map_or(i64::MAX, |it| it.bytes_per_second) != bytes_per_second {
+        if quota.as_ref().map_or(i64::MAX, |quota| quota.bytes_per_second) != bytes_per_second {
             let now = Instant::now();
             let new = Quota { bytes_per_second, free_at: now, urgent_free_at: now };
             *quota = (bytes_per_second < i64::MAX).then_some(new);

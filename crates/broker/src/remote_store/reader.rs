@@ -133,7 +133,9 @@ impl LogReader {
         waiters.wake();
         match lookup {
             Lookup::Loaded { block, prefetch_blocks } => {
-                if let Some(block) = block.as_ref().ok().filter(|_| prefetch_blocks > 0) {
+                if let Ok(block) = &block
+                    && prefetch_blocks > 0
+                {
                     runtime.spawn(self.clone().prefetch(block.end(), prefetch_blocks));
                 }
                 RemoteRead::Ready(block)
@@ -166,13 +168,13 @@ impl LogReader {
     ) -> Result<Offset, RemoteError> {
         let found = self.locate(from, timestamp_ms).await;
         self.record(found.as_ref().err());
-        Ok(found?.map_or(self.log.end(), |it| it.start).max(from))
+        Ok(found?.map_or(self.log.end(), |located| located.start).max(from))
     }
 
     /// Returns a timestamp that some record from `from` on reaches, according to the manifest.
     pub async fn known_max_timestamp(&self, from: Offset) -> Result<i64, RemoteError> {
         let mut extents = self.extents().await?.to_vec();
-        if let Some(page) = extents_from(&extents, from).first().filter(|it| it.is_page()) {
+        if let Some(page) = extents_from(&extents, from).first().filter(|extent| extent.is_page()) {
             let chunks = self.chunks_of(page).await?;
             extents.extend_from_slice(&chunks);
         }
@@ -213,7 +215,8 @@ impl LogReader {
                 return;
             }
             let Ok(Some(found)) = self.locate(from, i64::MIN).await else { return };
-            let (offsets, bytes) = (found.offsets(), found.bytes());
+            let offsets = found.offsets();
+            let bytes = found.bytes();
             from = offsets.end;
             let is_new =
                 lock(&self.reader.blocks).prefetch(self.cache_key, offsets, bytes, distance);
@@ -251,9 +254,10 @@ impl LogReader {
     async fn load_block(self, found: Located) {
         self.reader.quota.admit(found.bytes()).await;
         let Located { chunk, start, block: location, .. } = found;
-        let (position, folder) = (Some(location.position.clone()), self.folder());
-        let read =
-            folder.read(ObjectKind::Chunk, chunk, position, |it| Block::decode(&location, it));
+        let position = Some(location.position.clone());
+        let folder = self.folder();
+        let read = folder
+            .read(ObjectKind::Chunk, chunk, position, |bytes| Block::decode(&location, bytes));
         let block = read.await.map_err(|error| error.affecting(start..location.end));
         self.finish((self.cache_key, location.end), block.map(Arc::new));
     }
@@ -269,9 +273,12 @@ impl LogReader {
         if let Some(topic) = image.topics().get_by_id(self.id.topic_id) {
             let name = format!("{}-{}", topic.name(), self.id.partition);
             let store = &self.reader.store;
-            match error.filter(|error| store.record_failed_read(&image, self.id, error)) {
-                Some(damage) => store.health.log(Activity::Read, &name, damage),
-                None => store.health.record(Activity::Read, &name, error),
+            match error {
+                // The list of losses reports this damage.
+                Some(damage) if store.record_failed_read(&image, self.id, damage) => {
+                    store.health.log(Activity::Read, &name, damage)
+                }
+                _ => store.health.record(Activity::Read, &name, error),
             }
         }
     }
@@ -336,8 +343,10 @@ impl LogReader {
         if let Some(Index::Blocks(index)) = self.cached(chunk.id) {
             return Ok(index);
         }
-        let (folder, position) = (self.folder(), Some(chunk.index.clone()));
-        let read = folder.read(chunk.kind, chunk.id, position, |it| ChunkIndex::decode(chunk, &it));
+        let folder = self.folder();
+        let position = Some(chunk.index.clone());
+        let read =
+            folder.read(chunk.kind, chunk.id, position, |bytes| ChunkIndex::decode(chunk, &bytes));
         let index = Arc::new(read.await.map_err(|error| error.affecting(chunk.start..chunk.end))?);
         let bytes = size_of_val(index.blocks());
         lock(&self.reader.indexes).put(chunk.id, Index::Blocks(Arc::clone(&index)), bytes);

@@ -8,6 +8,20 @@ use crate::common::random_u64;
 const CONTENTS: Bytes = Bytes::from_static(b"Written by `tidelog backup check`; safe to delete.");
 const NAMES: [&str; 3] = ["copied", "created", "written"];
 
+/// What a check has found wrong with a store. The text continues a sentence about the store.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Inconsistency {
+    /// The object with this key can be read after its deletion.
+    #[error("still has {0} after deleting it")]
+    NotDeleted(String),
+    /// An object in this folder has other contents than were written.
+    #[error("returns other bytes than were written to {0}")]
+    OtherBytes(String),
+    /// The listing of this folder differs from what was written.
+    #[error("doesn't list the objects that were written to {0}")]
+    NotListed(String),
+}
+
 impl RemoteStore {
     /// Checks the store in a folder of its own, which it then removes unless a policy locks it.
     pub async fn check(&self) -> Result<(), RemoteError> {
@@ -21,11 +35,11 @@ impl RemoteStore {
             return tried;
         }
         tried.and(deleted)?;
-        let is_deleted = match self.get(&keys[0], None).await {
-            Err(error) if !error.is_missing() => return Err(error),
-            read => read.is_err(),
-        };
-        require(is_deleted, || format!("still has {} after deleting it", keys[0]))
+        match self.get(&keys[0], None).await {
+            Ok(_) => Err(RemoteError::Inconsistent(Inconsistency::NotDeleted(keys[0].clone()))),
+            Err(error) if error.is_missing() => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     async fn try_requests(&self, folder: &str, keys: &[String; 3]) -> Result<(), RemoteError> {
@@ -35,11 +49,15 @@ impl RemoteStore {
         self.copy(written, copied).await?;
         let is_intact = self.get(created, None).await? == CONTENTS
             && self.get(copied, Some(3..9)).await? == CONTENTS[3..9];
-        require(is_intact, || format!("returns other bytes than were written to {folder}"))?;
+        if !is_intact {
+            return Err(RemoteError::Inconsistent(Inconsistency::OtherBytes(folder.to_owned())));
+        }
         let mut listed = self.list(folder).await?.objects;
         listed.sort_unstable();
-        let is_listed = listed == NAMES.map(|name| (name.to_owned(), CONTENTS.len() as u64));
-        require(is_listed, || format!("doesn't list the objects that were written to {folder}"))
+        if listed != NAMES.map(|name| (name.to_owned(), CONTENTS.len() as u64)) {
+            return Err(RemoteError::Inconsistent(Inconsistency::NotListed(folder.to_owned())));
+        }
+        Ok(())
     }
 
     /// Writes an object unless its key exists, and checks that the store refuses a second write.
@@ -51,17 +69,6 @@ impl RemoteStore {
                 created => created?,
             }
         }
-        Err(RemoteError::Other(format!(
-            "the remote store overwrote {key} in a conditional write, so two clusters could \
-             overwrite each other's objects; use a store that supports conditional writes"
-        )))
-    }
-}
-
-fn require(holds: bool, what: impl FnOnce() -> String) -> Result<(), RemoteError> {
-    let advice = "use a store whose reads and listings show every earlier write";
-    match holds {
-        true => Ok(()),
-        false => Err(RemoteError::Other(format!("the remote store {}; {advice}", what()))),
+        Err(RemoteError::NoConditionalWrites(key.to_owned()))
     }
 }

@@ -4,13 +4,15 @@ use tidelog_types::{ErrorCode, remote_log::RemoteLogChange};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{controller_link, jobs::JobError};
-use crate::node_context::NodeContext;
-use crate::remote_store::RemoteError;
+use crate::{node_context::NodeContext, remote_store::RemoteError};
 
 /// The most changes in one request, and in the queue.
 const CHANGES_MAX: usize = 1000;
 
-type QueuedChange = (RemoteLogChange, oneshot::Sender<Result<(), JobError>>);
+struct QueuedChange {
+    change: RemoteLogChange,
+    reply: oneshot::Sender<Result<(), JobError>>,
+}
 
 /// The queue of changes that wait for the request in flight.
 pub(super) struct CommitQueue(mpsc::Sender<QueuedChange>);
@@ -22,15 +24,12 @@ impl CommitQueue {
         let task = async move {
             let mut queued = Vec::new();
             while receiver.recv_many(&mut queued, CHANGES_MAX).await > 0 {
-                let results = controller_link::commit(
-                    &node,
-                    queued.iter().map(|(change, _)| *change).collect(),
-                )
-                .await;
-                for (index, (_, reply)) in queued.drain(..).enumerate() {
-                    let result = match results.as_ref().map(|results| results.get(index)) {
-                        Ok(Some(Ok(()))) => Ok(()),
-                        Ok(Some(Err(_)) | None) => Err(JobError::Outdated),
+                let changes = queued.iter().map(|queued| queued.change).collect();
+                let results = controller_link::commit(&node, changes).await;
+                for (index, QueuedChange { reply, .. }) in queued.drain(..).enumerate() {
+                    let result = match &results {
+                        Ok(results) if results.get(index) == Some(&Ok(())) => Ok(()),
+                        Ok(_) => Err(JobError::Outdated),
                         Err(code) => Err(unreachable_controller(*code)),
                     };
                     let _ = reply.send(result); // the job may have been aborted
@@ -43,7 +42,7 @@ impl CommitQueue {
     /// Commits a change. On success, this broker's partition has it.
     pub async fn commit(&self, change: RemoteLogChange) -> Result<(), JobError> {
         let (reply, result) = oneshot::channel();
-        self.0.send((change, reply)).await.map_err(|_| JobError::Outdated)?;
+        self.0.send(QueuedChange { change, reply }).await.map_err(|_| JobError::Outdated)?;
         result.await.unwrap_or(Err(JobError::Outdated))
     }
 }
@@ -51,10 +50,6 @@ impl CommitQueue {
 fn unreachable_controller(code: ErrorCode) -> JobError {
     match code {
         ErrorCode::NotController => JobError::Outdated,
-        code => RemoteError::Other(format!(
-            "cannot record a change of the remote log in the cluster's metadata: {}",
-            code.text()
-        ))
-        .into(),
+        code => RemoteError::NotCommitted(code).into(),
     }
 }

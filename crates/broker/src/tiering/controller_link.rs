@@ -40,7 +40,8 @@ async fn commit_in_cluster(
     if cluster.next_image.load().features().level(REMOTE_FEATURE) == 0 {
         return Err(ErrorCode::UnsupportedVersion);
     }
-    let (count, request) = (changes.len(), Request::CommitRemoteLogs(changes));
+    let count = changes.len();
+    let request = Request::CommitRemoteLogs(changes);
     match cluster.peers.send_to_controller(request, Instant::now() + COMMIT_TIMEOUT).await {
         Ok(Response::RemoteLogsCommitted { results, index }) if results.len() == count => {
             let mut published = cluster.published.subscribe();

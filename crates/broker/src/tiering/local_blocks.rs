@@ -38,8 +38,9 @@ impl LocalBlock {
             }
             error => unreadable(from, &error),
         })?;
-        let end = entries.last().map(|last| last.batch_header().next_offset());
-        Ok(end.map(|end| LocalBlock { entries, end, aborts: range.aborts }))
+        let Some(last) = entries.last() else { return Ok(None) };
+        let end = last.batch_header().next_offset();
+        Ok(Some(LocalBlock { entries, end, aborts: range.aborts }))
     }
 
     /// Copies the batches to the end of a chunk.
@@ -49,13 +50,12 @@ impl LocalBlock {
         chunk: &mut ChunkBuilder,
     ) -> Result<(), JobError> {
         let LocalBlock { entries, end, aborts } = self;
-        let must_scan = entries.iter().any(|it| it.batch_header().may_hide_max_timestamp());
-        let max_timestamp_ms = match must_scan {
-            true => {
-                let entries = entries.clone();
-                spawn_blocking(move || max_timestamp(&entries)).await.or(Err(JobError::Outdated))?
-            }
-            false => max_timestamp(&entries),
+        let must_scan = entries.iter().any(|entry| entry.batch_header().may_hide_max_timestamp());
+        let max_timestamp_ms = if must_scan {
+            let entries = entries.clone();
+            spawn_blocking(move || max_timestamp(&entries)).await.or(Err(JobError::Outdated))?
+        } else {
+            max_timestamp(&entries)
         };
         let mut building = mem::replace(chunk, ChunkBuilder::new(end));
         let add = move || {
@@ -72,13 +72,16 @@ fn max_timestamp(entries: &[Entry]) -> i64 {
     let of_batch = |entry: &Entry| {
         let header = entry.batch_header();
         let bytes_max = DECOMPRESSED_BYTES_MAX.max(entry.records.len());
-        let scan = || with_max_timestamp(entry, Offset::ZERO, bytes_max).ok().flatten();
-        let hidden = header.may_hide_max_timestamp().then(scan).flatten();
-        hidden.map_or(header.latest_timestamp(), |record| record.timestamp_ms)
+        if header.may_hide_max_timestamp()
+            && let Ok(Some(record)) = with_max_timestamp(entry, Offset::ZERO, bytes_max)
+        {
+            return record.timestamp_ms;
+        }
+        header.latest_timestamp()
     };
     entries.iter().map(of_batch).fold(-1, i64::max)
 }
 
 fn unreadable(offset: Offset, error: &dyn std::error::Error) -> JobError {
-    RemoteError::Other(format!("cannot read offset {offset} of the local log: {error}")).into()
+    RemoteError::LocalLogUnreadable { offset, cause: error.to_string() }.into()
 }

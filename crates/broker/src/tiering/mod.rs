@@ -3,8 +3,10 @@
 //! One task checks the tiered partitions, and starts a job for whatever is due. Only a partition's
 //! leader extends its remote log: it writes chunks, then a manifest, and then commits. Any in-sync
 //! replica may replace a damaged chunk.
+//!
+//! The state machines in [`tidelog_remote::tiering`] decide. This module gathers their facts,
+//! performs their actions, and reports the results.
 
-mod adoption;
 mod commit_queue;
 mod controller_link;
 mod jobs;
@@ -67,8 +69,7 @@ pub(crate) async fn run(node: NodeContext, store: Arc<RemoteStore>, is_in_data_d
     tasks.spawn(maintenance::run(node.clone(), Arc::clone(&store), is_in_data_dir));
     let interval_ms = node.settings.broker.remote_log_manager_task_interval_ms.unsigned_abs();
     let task_interval = Duration::from_millis(interval_ms.min(u32::MAX.into()));
-    let tiering = Arc::new(Tiering { node: node.clone(), store, commits, task_interval });
-    scheduler::run(tiering, &node.settings, node.me).await;
+    scheduler::run(Arc::new(Tiering { node, store, commits, task_interval })).await;
 }
 
 /// Wakes the tiering task when the cluster may have begun to use tiered storage.

@@ -1,219 +1,221 @@
-//! Checks the recorded damage of a remote log, and uploads those records again from this replica.
-//!
-//! A new chunk replaces a damaged one, and all others stay. Without its manifest, the remote log
-//! begins again. Offsets leave the list of losses only once they were read back from the store.
+//! Performs the actions of a [`RepairRound`], and of each [`Replacement`] of a damaged chunk.
 
-use std::{ops::Range, sync::Arc};
+use std::{mem, sync::Arc};
 
 use bytes::Bytes;
-use tidelog_metadata::MetadataImage;
+use tidelog_metadata::{MetadataImage, StoreState};
 use tidelog_remote::{
-    ChunkBuilder, Extent, Manifest, ObjectKind,
-    damage::{ChunkPart, first_damaged, is_repairable},
+    ChunkBuilder, Extent, ObjectKind,
+    damage::ChunkPart,
     keys,
-    manifest::encode_page,
+    tiering::{
+        ObjectIds, TierStatus,
+        repair::{Finding, RepairEvent, RepairRound, RepairState},
+        replacement::{Replacement, ReplacementEvent, ReplacementState},
+        reset::Reset,
+    },
 };
 use tidelog_types::{
-    Offset,
     recorded_loss::LossChange,
-    remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords},
+    remote_log::{ObjectId, RemoteLog, RemoteLogChange},
 };
+use tokio::sync::OwnedSemaphorePermit;
 use tracing::info;
 
-use super::{
-    Tiering, check_claim,
-    jobs::JobError,
-    local_blocks::LocalBlock,
-    reset::{may_reset, reset},
-};
+use super::{Tiering, check_claim, jobs::JobError, local_blocks::LocalBlock, reset};
 use crate::{
     common::random_u64,
     partition::Partition,
     remote_store::{Activity, LogFolder, RemoteError, damage_key, recorded_damage},
 };
 
-/// The most chunks and unreadable pages that one round checks.
-const OBJECTS_MAX: usize = 8;
+type Event = RepairEvent<RemoteError>;
 
-struct RepairRound<'a> {
+struct Repairer<'a> {
     tiering: &'a Tiering,
     partition: &'a Partition,
     /// The metadata when the round began. Its leader epoch fences the commits.
     image: Arc<MetadataImage>,
+    /// The replica's state at that time.
+    status: TierStatus,
     folder: LogFolder<'a>,
-    log: RemoteLog,
-    /// The offsets that were found to be still damaged.
-    unrepaired: Vec<Range<Offset>>,
 }
 
 /// Runs one round.
 pub(super) async fn run(tiering: &Tiering, partition: &Partition) -> Result<(), JobError> {
     let image = tiering.node.image.load_full();
-    let id = partition.id();
     let status = partition.tier_status().ok_or(JobError::Outdated)?;
-    let log = status.log;
-    let damage = recorded_damage(&image, id).to_vec();
-    let Some(manifest) = log.manifest().filter(|_| !damage.is_empty()) else {
-        return Ok(());
-    };
-    let folder = tiering.store.folder(&image, id);
-    let mut round = RepairRound { tiering, partition, image, folder, log, unrepaired: Vec::new() };
-    let local = partition.uploaded_offsets();
-    match round.folder.manifest(manifest).await {
-        Ok(manifest) => round.check_newest(manifest, &damage).await?,
-        Err(error) if !error.is_damage() => return Err(error.into()),
-        Err(error) if may_reset(partition, &status) => {
-            reset(&tiering.node, partition, &status, &error.to_string()).await?
-        }
-        Err(error) => round.note_unrepaired(log.start..log.end(), error),
-    }
-    let kept = first_damaged(&round.unrepaired, local.start.max(log.start));
-    let Some(kept) = kept.filter(|kept| local.contains(kept)) else { return Ok(()) };
-    let text = format!(
-        "this node can't replace the damaged object, and keeps its own records from offset {kept} \
-         on, so its disk fills; put the object back, or save those records with `tidelog consume` \
-         and run `tidelog loss acknowledge ID`"
-    );
-    Err(RemoteError::Other(text).into())
+    let damage = recorded_damage(&image, partition.id()).to_vec();
+    let round = RepairRound::new(status, damage, partition.uploaded_offsets());
+    let folder = tiering.store.folder(&image, partition.id());
+    Repairer { tiering, partition, image, status, folder }.drive(round).await
 }
 
-impl RepairRound<'_> {
-    /// Checks the newest chunks with damaged offsets, because replicas have the newest records.
-    async fn check_newest(
-        &mut self,
-        manifest: Manifest,
-        damage: &[Range<Offset>],
-    ) -> Result<(), JobError> {
-        let mut extents = manifest.extents;
-        let mut checked = 0;
-        while let Some(extent) = extents.pop().filter(|_| checked < OBJECTS_MAX) {
-            let start = extent.start.max(self.log.start);
-            if first_damaged(damage, start).is_none_or(|offset| offset >= extent.end) {
-                continue;
-            }
-            if extent.is_page() {
-                match self.folder.page(&extent).await {
-                    Err(error) if error.is_damage() => {
-                        self.note_unrepaired(start..extent.end, error)
-                    }
-                    chunks => {
-                        extents.extend(chunks?);
-                        continue;
-                    }
+impl Repairer<'_> {
+    async fn drive(&self, mut round: RepairRound<RemoteError>) -> Result<(), JobError> {
+        // The memory for one chunk, from its check to the report.
+        let mut memory = None;
+        loop {
+            let event = match round.state().clone() {
+                RepairState::ReadingManifest(id) => self.read_manifest(id).await?,
+                RepairState::Resetting(cause) => {
+                    let reset = Reset::new(self.status);
+                    let cause = cause.to_string();
+                    reset::run(&self.tiering.node, self.partition, reset, &cause).await?;
+                    Event::Done
                 }
-            } else {
-                self.check_chunk(&extent).await?;
-            }
-            checked += 1;
+                RepairState::ReadingPage(page) => match self.folder.page(&page).await {
+                    Ok(chunks) => Event::ExtentsRead(chunks),
+                    Err(error) if error.is_damage() => Event::PageDamaged(error),
+                    Err(error) => return Err(error.into()),
+                },
+                RepairState::CheckingChunk(chunk) => {
+                    memory = Some(self.admit(&chunk).await);
+                    self.check_chunk(&chunk).await?
+                }
+                RepairState::Replacing { chunk, parts } => {
+                    Event::Replaced(self.replace(chunk, parts).await?)
+                }
+                RepairState::CheckingReplacement(chunk) => self.check_chunk(&chunk).await?,
+                RepairState::Reporting(findings) => {
+                    drop(memory.take());
+                    self.report(findings)?
+                }
+                RepairState::Ended(result) => return Ok(result?),
+            };
+            round.on_event(event);
         }
-        Ok(())
     }
 
-    async fn check_chunk(&mut self, chunk: &Extent) -> Result<(), JobError> {
+    async fn read_manifest(&self, id: ObjectId) -> Result<Event, RemoteError> {
+        match self.folder.manifest(id).await {
+            Ok(manifest) => Ok(Event::ExtentsRead(manifest.extents)),
+            Err(cause) if cause.is_damage() => {
+                Ok(Event::ManifestDamaged { cause, uploaded: self.partition.uploaded_offsets() })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Waits for the quota of reads, and for the memory that a chunk takes.
+    async fn admit(&self, chunk: &Extent) -> OwnedSemaphorePermit {
         let Tiering { store, node, .. } = self.tiering;
         if let Some(reader) = &node.replicas.tiering_link().reader {
             reader.quota.admit(chunk.bytes).await;
         }
-        let _memory = store.transfers.reserve(chunk.index.end).await;
-        let (mut parts, mut error) = self.folder.check_chunk(chunk, self.log.start).await?;
-        if error.is_some() && is_repairable(&parts, &self.partition.uploaded_offsets()) {
-            let new = self.upload(chunk, parts).await?;
-            self.replace(chunk, &new).await?;
-            (parts, error) = self.folder.check_chunk(&new, self.log.start).await?;
-        }
+        store.transfers.reserve(chunk.index.end).await
+    }
+
+    async fn check_chunk(&self, chunk: &Extent) -> Result<Event, RemoteError> {
+        let (parts, cause) = self.folder.check_chunk(chunk, self.status.log.start).await?;
+        Ok(Event::ChunkChecked { parts, cause, uploaded: self.partition.uploaded_offsets() })
+    }
+
+    fn report(&self, findings: Vec<Finding<RemoteError>>) -> Result<Event, JobError> {
+        let Tiering { store, node, .. } = self.tiering;
         let key = damage_key(&self.image, self.partition.id()).ok_or(JobError::Outdated)?;
-        for run in parts.chunk_by(|a, b| a.block.is_ok() == b.block.is_ok()) {
-            let offsets = run[0].offsets.start..run[run.len() - 1].offsets.end;
-            match error.as_ref().filter(|_| run[0].block.is_err()) {
-                Some(error) => self.note_unrepaired(offsets, error.clone()),
-                None => node
-                    .losses
-                    .push(LossChange::Repaired { key: key.clone(), offsets: Some(offsets) }),
+        for finding in findings {
+            match finding {
+                Finding::Intact(offsets) => {
+                    let key = key.clone();
+                    node.losses.push(LossChange::Repaired { key, offsets: Some(offsets) });
+                }
+                Finding::Damaged { offsets, cause } => {
+                    let name = self.partition.log().name();
+                    store.health.log(Activity::Repair, &name, &cause.affecting(offsets));
+                }
             }
         }
-        Ok(())
+        Ok(Event::Done)
     }
 
-    /// Writes a chunk with the intact blocks of `old`, and this replica's batches for the others.
-    async fn upload(&self, old: &Extent, parts: Vec<ChunkPart>) -> Result<Extent, JobError> {
+    /// Returns the new chunk once it is committed.
+    async fn replace(&self, old: Extent, parts: Vec<ChunkPart>) -> Result<Extent, JobError> {
+        use {ReplacementEvent::*, ReplacementState::*};
         let store = &self.tiering.store;
-        let start = parts[0].offsets.start;
-        let differs = || {
-            RemoteError::Other(format!(
-                "this node's records from offset {start} on differ from those of the damaged \
-                 object; put the object back, or run `tidelog loss acknowledge ID`"
-            ))
-        };
-        let mut chunk = ChunkBuilder::new(start);
-        for ChunkPart { offsets, block } in parts {
-            if let Ok((block, max_timestamp_ms)) = block {
-                chunk.copy_block(block, max_timestamp_ms);
-            }
-            while chunk.end() < offsets.end {
-                let from = chunk.end();
-                let block = LocalBlock::read(store, self.partition, from..offsets.end).await?;
-                let block = block.filter(|block| from < block.end && block.end <= offsets.end);
-                block.ok_or_else(differs)?.add_to(store, &mut chunk).await?;
-            }
+        let epoch = self.store_state()?.write_epoch().ok_or(JobError::Outdated)?;
+        let old_ms = old.newest_ms;
+        let mut replacement = Replacement::new(old, parts, ObjectIds::new(epoch, random_u64()));
+        let mut builder = ChunkBuilder::new(replacement.start());
+        let mut local_block = None;
+        loop {
+            let event = match replacement.state().clone() {
+                CopyingBlock { block, max_timestamp_ms } => {
+                    builder.copy_block(block, max_timestamp_ms);
+                    BlockAdded { batch_bytes: builder.batch_bytes() }
+                }
+                ReadingBlock(offsets) => {
+                    local_block = LocalBlock::read(store, self.partition, offsets).await?;
+                    local_block.as_ref().map_or(NoBlock, |block| BlockRead(block.end))
+                }
+                AddingBlock => {
+                    let block = local_block.take().expect("a block must be read first");
+                    block.add_to(store, &mut builder).await?;
+                    BlockAdded { batch_bytes: builder.batch_bytes() }
+                }
+                WritingChunk(id) => self.write_chunk(&mut builder, id, old_ms).await?,
+                ReadingManifest => self.read_newest_manifest().await?,
+                ReadingPage(page) => PageRead(self.folder.page(&page).await?),
+                WritingPage { id, object } => {
+                    self.put(ObjectKind::Page, id, vec![object]).await?;
+                    Done
+                }
+                WritingManifest { id, object } => {
+                    self.put(ObjectKind::Manifest, id, vec![object]).await?;
+                    Done
+                }
+                CheckingClaim => {
+                    check_claim(store, self.store_state()?).await?;
+                    Done
+                }
+                Committing { previous, next, chunk } => {
+                    self.commit(previous, next, &chunk).await?;
+                    return Ok(chunk);
+                }
+                Outdated => return Err(JobError::Outdated),
+                Refused(error) => return Err(error.into()),
+            };
+            replacement.on_event(event);
         }
-        if start == old.start && chunk.batch_bytes() != old.bytes {
-            return Err(differs().into());
-        }
-        let (mut new, pieces) = chunk.finish(self.new_id()?, old.newest_ms);
-        new.newest_ms = new.newest_ms.max(old.newest_ms); // a backfill keeps its wait for groups
-        store.transfers.upload_quota.admit(new.bytes).await;
-        self.put(new.kind, new.id, pieces).await?;
-        Ok(new)
     }
 
-    /// Commits the newest manifest with `new` in the place of `old`.
-    async fn replace(&self, old: &Extent, new: &Extent) -> Result<(), JobError> {
-        assert!(
-            (new.start, new.end) == (old.start.max(self.log.start), old.end),
-            "{new:?} would replace {old:?}"
-        );
+    /// Retention judges a chunk without timestamps by `old_ms`.
+    async fn write_chunk(
+        &self,
+        builder: &mut ChunkBuilder,
+        id: ObjectId,
+        old_ms: i64,
+    ) -> Result<ReplacementEvent, JobError> {
+        let empty = ChunkBuilder::new(builder.end());
+        let (chunk, pieces) = mem::replace(builder, empty).finish(id, old_ms);
+        self.tiering.store.transfers.upload_quota.admit(chunk.bytes).await;
+        self.put(ObjectKind::Chunk, id, pieces).await?;
+        Ok(ReplacementEvent::ChunkWritten(chunk))
+    }
+
+    async fn read_newest_manifest(&self) -> Result<ReplacementEvent, JobError> {
         let log = self.partition.tier_status().ok_or(JobError::Outdated)?.log;
-        let records = log.records.ok_or(JobError::Outdated)?;
-        let mut manifest = self.folder.manifest(records.manifest).await?;
-        let listed = manifest.extents.iter_mut().find(|extent| extent.end >= old.end);
-        match listed.ok_or(JobError::Outdated)? {
-            chunk if chunk == old => chunk.clone_from(new),
-            page if page.is_page() => {
-                let mut chunks = self.folder.page(page).await?;
-                chunks.iter_mut().find(|it| *it == old).ok_or(JobError::Outdated)?.clone_from(new);
-                let (extent, object) = encode_page(&chunks, self.new_id()?);
-                self.put(extent.kind, extent.id, vec![object]).await?;
-                *page = extent;
-            }
-            _ => return Err(JobError::Outdated), // another replica was faster
-        }
-        let id = self.new_id()?;
-        self.put(ObjectKind::Manifest, id, vec![manifest.encode(id)]).await?;
-        let state = self.image.remote().store().ok_or(JobError::Outdated)?;
-        check_claim(&self.tiering.store, state).await?;
-        let records = Some(RemoteRecords { manifest: id, ..records });
-        self.commit(log, RemoteLog { records, ..log }).await?;
-        info!(
-            partition = self.partition.log().name(), start_offset = %new.start,
-            end_offset = %new.end, "replaced a damaged chunk in the remote store"
-        );
-        Ok(())
+        let manifest = self.folder.manifest(log.manifest().ok_or(JobError::Outdated)?).await?;
+        Ok(ReplacementEvent::ManifestRead { log, manifest })
     }
 
-    fn note_unrepaired(&mut self, offsets: Range<Offset>, error: RemoteError) {
-        let name = self.partition.log().name();
-        let error = error.affecting(offsets.clone());
-        self.tiering.store.health.log(Activity::Repair, &name, &error);
-        self.unrepaired.push(offsets);
-    }
-
-    async fn commit(&self, previous: RemoteLog, next: RemoteLog) -> Result<(), JobError> {
+    async fn commit(
+        &self,
+        previous: RemoteLog,
+        next: RemoteLog,
+        chunk: &Extent,
+    ) -> Result<(), JobError> {
         let id = self.partition.id();
         let previous_manifest = previous.manifest();
         let state = self.image.topics().partition(id).ok_or(JobError::Outdated)?;
         let leader_epoch = state.leader_epoch;
         let change = RemoteLogChange { id, leader_epoch, previous_manifest, next };
-        self.tiering.commits.commit(change).await
+        self.tiering.commits.commit(change).await?;
+        info!(
+            partition = self.partition.log().name(), start_offset = %chunk.start,
+            end_offset = %chunk.end, "replaced a damaged chunk in the remote store"
+        );
+        Ok(())
     }
 
     async fn put(
@@ -222,13 +224,11 @@ impl RepairRound<'_> {
         id: ObjectId,
         pieces: Vec<Bytes>,
     ) -> Result<(), JobError> {
-        let state = self.image.remote().store().ok_or(JobError::Outdated)?;
-        let key = keys::object(&state.prefix, self.partition.id(), kind, id);
+        let key = keys::object(&self.store_state()?.prefix, self.partition.id(), kind, id);
         Ok(self.tiering.store.put(&key, pieces).await?)
     }
 
-    fn new_id(&self) -> Result<ObjectId, JobError> {
-        let epoch = self.image.remote().store().and_then(|state| state.write_epoch());
-        Ok(ObjectId { epoch: epoch.ok_or(JobError::Outdated)?, random: random_u64() })
+    fn store_state(&self) -> Result<&StoreState, JobError> {
+        self.image.remote().store().ok_or(JobError::Outdated)
     }
 }

@@ -1,15 +1,13 @@
-//! Empties a remote log whose manifest is lost, so that its leader uploads the records again.
-//!
-//! A lost store looks like one that isn't mounted, so only an operator's request gives it up. That
-//! request ends once the empty log is committed, and no node has to remember it.
+//! Performs the actions of a [`Reset`], for a repair or at an operator's request.
 
 use std::{ops::Range, time::Duration};
 
 use tidelog_protocol::extensions::{loss::ListedLoss, released_texts::LOST_STORE};
+use tidelog_remote::tiering::reset::{Reset, ResetState};
 use tidelog_types::{
     ErrorCode, Offset,
     recorded_loss::{LossKind, LossReport},
-    remote_log::{RemoteLog, RemoteLogChange},
+    remote_log::RemoteLogChange,
 };
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -18,7 +16,7 @@ use super::{check_claim, controller_link, jobs::JobError};
 use crate::{
     common::{Rejection, rejection},
     node_context::NodeContext,
-    partition::{Partition, remote_log::TierStatus},
+    partition::Partition,
     remote_store::{RemoteError, RemoteStore, damage_key, may_be_damaged},
 };
 
@@ -38,7 +36,7 @@ pub(crate) enum GiveUpOutcome {
 /// Returns whether the store responds, but lacks this cluster's claim.
 pub(crate) async fn is_store_missing(node: &NodeContext, store: &RemoteStore) -> bool {
     let image = node.image.load_full();
-    let Some(state) = image.remote().store().filter(|it| it.is_claimed) else { return false };
+    let Some(state) = image.remote().store().filter(|state| state.is_claimed) else { return false };
     matches!(timeout(TIMEOUT, check_claim(store, state)).await, Ok(Err(RemoteError::WrongStore(_))))
 }
 
@@ -55,12 +53,12 @@ pub(crate) async fn give_up_store(
     let folder = store.folder(&node.image.load(), partition.id());
     let result = match folder.manifest(manifest).await {
         Ok(_) => Ok(GiveUpOutcome::NotNeeded),
-        Err(RemoteError::WrongStore(_)) if status.log.start < status.local_start => {
-            Ok(GiveUpOutcome::Lacks(status.log.start..status.local_start))
-        }
-        Err(RemoteError::WrongStore(_)) => {
-            reset(node, partition, &status, LOST_STORE).await.map(|()| GiveUpOutcome::Emptied)
-        }
+        Err(RemoteError::WrongStore(_)) => match Reset::of_lost_store(status) {
+            Ok(reset) => {
+                run(node, partition, reset, LOST_STORE).await.map(|()| GiveUpOutcome::Emptied)
+            }
+            Err(offsets) => Ok(GiveUpOutcome::Lacks(offsets)),
+        },
         Err(error) => Err(error.into()),
     };
     result.map_err(|error| match error {
@@ -75,33 +73,35 @@ pub(crate) fn is_of_lost_store(loss: &ListedLoss) -> bool {
     loss.kind == LossKind::RemoteLogDamaged.name() && loss.detail.contains(LOST_STORE)
 }
 
-/// Returns whether this broker leads, and has all records of the remote log.
-pub(super) fn may_reset(partition: &Partition, status: &TierStatus) -> bool {
-    let local = partition.uploaded_offsets();
-    let log = status.log;
-    status.leader_epoch.is_some() && local.start <= log.start && log.end() <= local.end
-}
-
-/// Records the whole remote log as damaged, and then empties it. Without that entry, a later leader
-/// with fewer records would take the others for expired.
-pub(super) async fn reset(
+/// Records the whole remote log as damaged, and then empties it.
+pub(super) async fn run(
     node: &NodeContext,
     partition: &Partition,
-    status: &TierStatus,
+    mut reset: Reset,
     cause: &str,
 ) -> Result<(), JobError> {
-    let id = partition.id();
-    let log = status.log;
-    record_durably(node, partition, log.start..log.end(), cause).await?;
-    let leader_epoch = status.leader_epoch.filter(|_| may_reset(partition, status));
-    let leader_epoch = leader_epoch.ok_or(JobError::Outdated)?;
-    let next = RemoteLog { records: None, ..log };
-    let change = RemoteLogChange { id, leader_epoch, previous_manifest: log.manifest(), next };
+    loop {
+        match reset.state().clone() {
+            ResetState::RecordingLoss(offsets) => {
+                record_durably(node, partition, offsets, cause).await?;
+                reset.on_loss_recorded(partition.id(), &partition.uploaded_offsets());
+            }
+            ResetState::Committing(change) => return commit(node, partition, change).await,
+            ResetState::Outdated => return Err(JobError::Outdated),
+        }
+    }
+}
+
+async fn commit(
+    node: &NodeContext,
+    partition: &Partition,
+    change: RemoteLogChange,
+) -> Result<(), JobError> {
     if !matches!(controller_link::commit(node, vec![change]).await.as_deref(), Ok([Ok(())])) {
         return Err(JobError::Outdated);
     }
     warn!(
-        partition = partition.log().name(), start_offset = %log.start,
+        partition = partition.log().name(), start_offset = %change.next.start,
         "the remote store has lost a partition's records; uploading them again"
     );
     Ok(())
@@ -124,6 +124,5 @@ async fn record_durably(
             sleep(POLL_INTERVAL).await;
         }
     };
-    let text = "cannot record the loss; that needs an active controller of 0.4.0 or later";
-    timeout(TIMEOUT, stored).await.map_err(|_| RemoteError::Other(text.to_owned()).into())
+    timeout(TIMEOUT, stored).await.map_err(|_| RemoteError::LossNotRecorded.into())
 }

@@ -1,245 +1,268 @@
-//! One round of a leader's uploads: chunks, then pages and a manifest, then the commit.
-//!
-//! The leader reads offsets, not files, because segments differ between replicas. A round that
-//! fails leaves only objects that no manifest reaches, which the sweep deletes.
+//! Performs the actions of an [`UploadRound`], whose module says what a crash leaves behind.
 
-use std::sync::Arc;
+use std::{mem, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use tidelog_metadata::StoreState;
-use tidelog_remote::{ChunkBuilder, Manifest, ObjectKind, keys};
+use tidelog_remote::{
+    ChunkBuilder, Manifest, ObjectKind, keys,
+    tiering::{
+        ObjectIds,
+        upload::{UploadEvent, UploadFacts, UploadFailure, UploadRound, UploadState},
+    },
+};
 use tidelog_replica::{PartitionSnapshot, producer_state::EVICTABLE_AFTER_MS};
 use tidelog_types::{
     Offset,
-    remote_log::{ObjectId, RemoteLog, RemoteRecords, SweepEpoch},
+    remote_log::{ObjectId, SweepEpoch},
     transaction_messages::EndTxnMarker,
 };
-use tokio::task::{JoinSet, yield_now};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    task::{JoinSet, yield_now},
+};
+use tracing::warn;
 
 use super::{
-    adoption,
-    jobs::{JobError, LedPartition, decode_snapshot, summarize},
+    jobs::{JobError, LedPartition, decode_snapshot},
     local_blocks::LocalBlock,
     maintenance::check_claim,
 };
 use crate::{
     common::random_u64,
-    remote_store::{RemoteError, may_be_damaged},
+    remote_store::{LogFolder, RemoteError, may_be_damaged},
 };
 
-/// The most chunks of one round. They are written concurrently, as far as memory allows.
-const CHUNKS_MAX: usize = 8;
+type Event = UploadEvent<RemoteError>;
 
-struct Round<'a> {
+/// The bytes and the requests of one round.
+struct Uploader<'a> {
     led: &'a LedPartition<'a>,
     /// The state of the store when the round began.
     began_in: StoreState,
-    epoch: SweepEpoch,
-    manifest: Manifest,
+    folder: LogFolder<'a>,
+    /// The producer state and the leader epochs after the last batch that was added.
     snapshot: PartitionSnapshot,
+    /// The unfinished chunk, and the memory that is reserved for it.
+    chunk: ChunkBuilder,
+    memory: Option<OwnedSemaphorePermit>,
+    /// The batches that were read, and are not in the chunk yet.
+    block: Option<LocalBlock>,
     writes: JoinSet<Result<(), RemoteError>>,
 }
 
 /// Uploads the decided records above the remote end.
 pub(super) async fn run(led: &LedPartition<'_>) -> Result<(), JobError> {
-    let LedPartition { tiering, partition, status, .. } = led;
+    let LedPartition { tiering, partition, status, topic, .. } = led;
     let image = tiering.node.image.load_full();
-    let state = image.remote().store().ok_or(JobError::Outdated)?;
-    let (began_in, epoch) = (state.clone(), state.write_epoch().ok_or(JobError::Outdated)?);
-    check_claim(&tiering.store, state).await?;
-    let folder = tiering.store.folder(&image, partition.id());
-    let first = status.log.end()..status.log.end().plus(1);
-    let is_repeated = may_be_damaged(&image, partition.id(), &first);
+    let began_in = image.remote().store().ok_or(JobError::Outdated)?.clone();
+    let epoch = began_in.write_epoch().ok_or(JobError::Outdated)?;
+    let first_offset = status.log.end()..status.log.end().plus(1);
+    let facts = UploadFacts {
+        status: *status,
+        sizes: tiering.store.sizes,
+        chunk_bytes_max: tiering.store.object_bytes(),
+        is_repeated: may_be_damaged(&image, partition.id(), &first_offset),
+        retention_ms: topic.settings.retention_ms,
+        names_groups: topic.settings.hold_cap().is_some(),
+    };
+    let mut uploader = Uploader {
+        led,
+        began_in,
+        folder: tiering.store.folder(&image, partition.id()),
+        snapshot: PartitionSnapshot::default(),
+        chunk: ChunkBuilder::new(status.log.end()),
+        memory: None,
+        block: None,
+        writes: JoinSet::new(),
+    };
     drop(image);
-    let mut log = status.log;
-    let base = match log.manifest() {
-        Some(id) => folder.manifest(id).await,
-        None => Ok(Manifest::default()),
-    };
-    let is_stale =
-        log.end() < status.local_start || base.as_ref().is_err_and(RemoteError::is_missing);
-    let adopted = if is_stale { adoption::find(&folder, led).await? } else { None };
-    let is_adopted = adopted.is_some();
-    if is_repeated && !is_adopted && log.end() < status.local_start {
-        let text = format!(
-            "this leader lacks offsets {} to {}, which an earlier one has yet to upload again; \
-             make that replica the leader, or trim the partition if that replica is lost",
-            log.end(),
-            status.local_start.plus(-1)
-        );
-        return Err(RemoteError::Other(text).into());
-    }
-    let manifest =
-        adopted.map_or(base, Ok).map_err(|error| error.affecting(log.start..log.end()))?;
-    let snapshot = match manifest.extents.first() {
-        Some(first) => {
-            log.start = log.start.max(first.start);
-            decode_snapshot(&manifest.snapshot)?
-        }
-        // Retention has deleted these records before the topic became tiered.
-        None if log.start < status.local_start => {
-            return led.commit(log.starting_at(status.local_start)).await;
-        }
-        None => PartitionSnapshot::default(),
-    };
-    let end = manifest.end().max(log.start);
-    let mut round = Round { led, began_in, epoch, manifest, snapshot, writes: JoinSet::new() };
-    round.manifest.truncate_from_start(log.start);
-    if is_adopted {
-        return round.commit(log.start, None).await;
-    }
-    if end < status.local_start {
-        // These producers may have written in the gap, so their sequences are unknown.
-        round.snapshot.producers = Default::default();
-    }
-    match round.write_chunks(end.max(status.local_start)).await? {
-        0 if end < status.local_start => Err(RemoteError::Gap(end.0..status.local_start.0).into()),
-        0 => Err(JobError::Outdated),
-        bytes => {
-            let grown = log.records.map(|it| RemoteRecords { bytes: it.bytes + bytes, ..it });
-            round.commit(log.start, grown).await
-        }
-    }
+    uploader.drive(UploadRound::new(facts, ObjectIds::new(epoch, random_u64()))).await
 }
 
-impl Round<'_> {
-    /// Starts to write chunks from `from` on. Returns the size of their batches.
-    async fn write_chunks(&mut self, mut from: Offset) -> Result<u64, JobError> {
-        let LedPartition { tiering, status, .. } = self.led;
-        let (block_bytes, mut bytes) = (tiering.store.sizes.block_bytes as u64, 0);
-        let full_bytes = tiering.store.object_bytes();
-        for _ in 0..CHUNKS_MAX {
-            let limit = (status.pending_bytes(from) + block_bytes).min(full_bytes);
-            // The last block may exceed the limit.
-            let memory = tiering.store.transfers.reserve(limit + block_bytes).await;
-            let mut chunk = ChunkBuilder::new(from);
-            while self.add_block(&mut chunk).await?
-                && chunk.batch_bytes() < limit
-                && self.is_current()
-            {
-                // Reads from memory never wait, and producers share this thread.
-                yield_now().await;
-            }
-            if chunk.batch_bytes() == 0 {
-                break;
-            }
-            let now_ms = tiering.node.clock.wall_ms();
-            let (mut extent, pieces) = chunk.finish(self.new_id(), now_ms);
-            extent.newest_ms = self.led.retention_time_ms(extent.newest_ms, now_ms);
-            (from, bytes) = (extent.end, bytes + extent.bytes);
-            tiering.store.transfers.upload_quota.admit(extent.bytes).await;
-            let (store, key) = (Arc::clone(&tiering.store), self.key(extent.kind, extent.id));
-            self.writes.spawn(async move {
-                let _memory = memory;
-                store.put(&key, pieces).await
-            });
-            self.manifest.append(extent);
-            if !status.wants_chunk_at(from, tiering)
-                || from >= status.stable_end
-                || !self.is_current()
-            {
-                break;
-            }
+impl Uploader<'_> {
+    async fn drive(&mut self, mut round: UploadRound<RemoteError>) -> Result<(), JobError> {
+        loop {
+            let event = match round.state().clone() {
+                UploadState::CheckingClaim => {
+                    check_claim(&self.led.tiering.store, &self.began_in).await?;
+                    Event::Done
+                }
+                UploadState::ReadingManifest(id) => match self.folder.manifest(id).await {
+                    Ok(manifest) => Event::ManifestRead(manifest),
+                    Err(error) if error.is_missing() => Event::ManifestMissing(error),
+                    Err(error) => Event::ManifestUnreadable(error),
+                },
+                UploadState::ListingManifests => {
+                    Event::ManifestsListed(self.folder.manifests().await?)
+                }
+                UploadState::ReadingCandidate(id) => self.read_candidate(id).await?,
+                UploadState::ReportingAdoption(end) => self.report_adoption(end),
+                UploadState::LoadingSnapshot { snapshot, forgets_producers } => {
+                    self.load_snapshot(snapshot, forgets_producers)?
+                }
+                UploadState::BeginningChunk { start, memory_bytes } => {
+                    self.begin_chunk(start, memory_bytes).await
+                }
+                UploadState::ReadingBlock(offsets) => self.read_block(offsets).await?,
+                UploadState::AddingBlock => self.add_block().await?,
+                UploadState::WritingChunk(id) => self.send_chunk(id).await?,
+                UploadState::AwaitingChunks => self.await_chunks().await?,
+                UploadState::WritingPage { id, object } => {
+                    self.put(ObjectKind::Page, id, object).await?
+                }
+                UploadState::WritingManifest { id, start, manifest } => {
+                    self.write_manifest(id, start, manifest).await?
+                }
+                UploadState::RecheckingClaim => self.recheck_claim().await?,
+                UploadState::Committing(next) => return self.led.commit(next).await,
+                UploadState::Failed(failure) => return Err(self.error_of(failure)),
+            };
+            round.on_event(event);
         }
-        Ok(bytes)
     }
 
-    /// Adds the next batches to the chunk and the snapshot. Returns false if there are none.
-    async fn add_block(&mut self, chunk: &mut ChunkBuilder) -> Result<bool, JobError> {
-        let LedPartition { tiering, partition, status, .. } = self.led;
-        let from = chunk.end();
-        let block = LocalBlock::read(&tiering.store, partition, from..status.stable_end).await?;
-        let Some(block) = block else { return Ok(false) };
-        // A deposed leader's log may be rewritten at any time, so its batches need not line up.
-        partition.offsets(status.leader_epoch.unwrap_or_default()).or(Err(JobError::Outdated))?;
-        if block.entries[0].batch_header().base_offset < self.manifest.end() {
-            let text = format!(
-                "the local log differs from the remote log at offset {from}; move the partition's \
-                 leader, or delete the records below offset {}",
-                block.end
-            );
-            return Err(RemoteError::Other(text).into());
+    async fn read_candidate(&self, id: ObjectId) -> Result<Event, RemoteError> {
+        match self.folder.manifest(id).await {
+            Ok(manifest) => {
+                let own_epoch = self.led.partition.epoch_of(manifest.end().plus(-1));
+                Ok(Event::CandidateRead { manifest, own_epoch })
+            }
+            Err(error) if error.is_damage() => Ok(Event::CandidateDamaged),
+            Err(error) => Err(error),
         }
+    }
+
+    fn report_adoption(&self, end: Offset) -> Event {
+        let LedPartition { partition, status, .. } = self.led;
+        warn!(
+            partition = partition.log().name(), old_end_offset = %status.log.end(), end_offset = %end,
+            "the cluster's metadata lacks a partition's latest uploads; recovering them from the \
+             remote store"
+        );
+        Event::Done
+    }
+
+    fn load_snapshot(
+        &mut self,
+        snapshot: Option<Bytes>,
+        forgets_producers: bool,
+    ) -> Result<Event, RemoteError> {
+        if let Some(bytes) = snapshot {
+            self.snapshot = decode_snapshot(&bytes)?;
+        }
+        if forgets_producers {
+            self.snapshot.producers = Default::default();
+        }
+        Ok(Event::Done)
+    }
+
+    async fn begin_chunk(&mut self, start: Offset, memory_bytes: u64) -> Event {
+        self.memory = Some(self.led.tiering.store.transfers.reserve(memory_bytes).await);
+        self.chunk = ChunkBuilder::new(start);
+        Event::Done
+    }
+
+    async fn read_block(&mut self, offsets: Range<Offset>) -> Result<Event, JobError> {
+        let LedPartition { tiering, partition, leader_epoch, .. } = self.led;
+        let Some(block) = LocalBlock::read(&tiering.store, partition, offsets).await? else {
+            return Ok(Event::NoBlock);
+        };
+        // A deposed leader's log may be rewritten at any time, so its batches need not line up.
+        partition.offsets(*leader_epoch).or(Err(JobError::Outdated))?;
+        let first = block.entries[0].batch_header();
+        let last = block.entries[block.entries.len() - 1].batch_header();
+        let offsets = first.base_offset..block.end;
+        self.block = Some(block);
+        Ok(Event::BlockRead { offsets, last_epoch: last.leader_epoch })
+    }
+
+    async fn add_block(&mut self) -> Result<Event, JobError> {
+        let tiering = self.led.tiering;
+        let block = self.block.take().expect("a block must be read before it is added");
         let now_ms = tiering.node.clock.wall_ms();
         for entry in &block.entries {
             let header = entry.batch_header();
             let written_ms = header.max_timestamp.clamp(now_ms - EVICTABLE_AFTER_MS, now_ms);
             self.snapshot.replay(&header, EndTxnMarker::in_batch(entry), written_ms);
-            self.manifest.last_epoch = header.leader_epoch;
         }
-        block.add_to(&tiering.store, chunk).await?;
-        Ok(true)
+        block.add_to(&tiering.store, &mut self.chunk).await?;
+        // Reads from memory never wait, and producers share this thread.
+        yield_now().await;
+        Ok(Event::BlockAdded { batch_bytes: self.chunk.batch_bytes(), epoch: self.epoch()? })
     }
 
-    /// Writes the manifest once its chunks are durable, and commits it. `summary` has the size and
-    /// the first chunk, unless the manifest's extents must supply them.
-    async fn commit(
-        mut self,
-        start: Offset,
-        summary: Option<RemoteRecords>,
-    ) -> Result<(), JobError> {
-        let LedPartition { tiering, .. } = self.led;
+    async fn send_chunk(&mut self, id: ObjectId) -> Result<Event, JobError> {
+        let tiering = self.led.tiering;
+        let now_ms = tiering.node.clock.wall_ms();
+        let next = ChunkBuilder::new(self.chunk.end());
+        let (chunk, pieces) = mem::replace(&mut self.chunk, next).finish(id, now_ms);
+        tiering.store.transfers.upload_quota.admit(chunk.bytes).await;
+        let store = Arc::clone(&tiering.store);
+        let key = self.key(ObjectKind::Chunk, id);
+        let memory = self.memory.take();
+        self.writes.spawn(async move {
+            let _memory = memory;
+            store.put(&key, pieces).await
+        });
+        Ok(Event::ChunkSent { chunk, now_ms, epoch: self.epoch()? })
+    }
+
+    async fn await_chunks(&mut self) -> Result<Event, JobError> {
+        self.memory = None; // the last chunk may have stayed empty
         while let Some(written) = self.writes.join_next().await {
             written.or(Err(JobError::Outdated))??;
         }
-        let summary = summary.or_else(|| {
-            let summary = summarize(RemoteRecords::default(), &self.manifest.extents)?;
-            // This makes retention look into a page.
-            let is_page = self.manifest.extents[0].is_page();
-            Some(if is_page {
-                RemoteRecords { first_chunk_end: start, ..summary }
-            } else {
-                summary
-            })
-        });
-        let summary = summary.ok_or(JobError::Outdated)?;
-        loop {
-            let id = self.new_id();
-            let Some(page) = self.manifest.take_page(tiering.store.sizes.page_chunks, id) else {
-                break;
-            };
-            self.put(ObjectKind::Page, id, page).await?;
+        Ok(Event::Done)
+    }
+
+    async fn write_manifest(
+        &mut self,
+        id: ObjectId,
+        start: Offset,
+        mut manifest: Manifest,
+    ) -> Result<Event, RemoteError> {
+        let now_ms = self.led.tiering.node.clock.expiry_ms();
+        self.snapshot.trim_for_manifest(start, manifest.end(), now_ms);
+        manifest.snapshot = self.snapshot.encode();
+        self.put(ObjectKind::Manifest, id, manifest.encode(id)).await
+    }
+
+    async fn recheck_claim(&self) -> Result<Event, JobError> {
+        check_claim(&self.led.tiering.store, &self.began_in).await?;
+        let image = self.led.tiering.node.image.load();
+        let state = image.remote().store().ok_or(JobError::Outdated)?;
+        let has_forked = state.prefix != self.began_in.prefix;
+        Ok(Event::ClaimRechecked { epoch: state.epoch, has_forked })
+    }
+
+    fn error_of(&self, failure: UploadFailure<RemoteError>) -> JobError {
+        let log = self.led.status.log;
+        match failure {
+            UploadFailure::Outdated => JobError::Outdated,
+            UploadFailure::Manifest(error) => error.affecting(log.start..log.end()).into(),
+            UploadFailure::Gap(offsets) => RemoteError::Gap(offsets.start.0..offsets.end.0).into(),
+            UploadFailure::Refused(error) => error.into(),
         }
-        let (end, last_epoch, manifest) =
-            (self.manifest.end(), self.manifest.last_epoch, self.new_id());
-        self.snapshot.trim_for_manifest(start, end, tiering.node.clock.expiry_ms());
-        self.manifest.snapshot = self.snapshot.encode();
-        self.put(ObjectKind::Manifest, manifest, self.manifest.encode(manifest)).await?;
-        // A directory that was unmounted during the round has taken the objects in its place.
-        check_claim(&tiering.store, &self.began_in).await?;
-        if self.check_store(|state| {
-            state.prefix == self.began_in.prefix && state.epoch.0 > self.epoch.0 + 1
-        }) {
-            let advice =
-                "raise backup.retention.ms or remote.log.manager.copy.max.bytes.per.second";
-            let text = format!(
-                "an upload took so long that its first objects may have been deleted as \
-                    unused, so it is repeated; {advice}"
-            );
-            return Err(RemoteError::Other(text).into());
-        }
-        let records = RemoteRecords { end, last_epoch, manifest, ..summary };
-        self.led.commit(RemoteLog { start, records: Some(records) }).await
     }
 
-    /// Returns whether the round's epoch still lasts. After it, the round must commit what it has.
-    fn is_current(&self) -> bool {
-        self.check_store(|state| state.epoch == self.epoch)
+    /// Returns the cluster's sweep epoch at this time.
+    fn epoch(&self) -> Result<SweepEpoch, JobError> {
+        let image = self.led.tiering.node.image.load();
+        Ok(image.remote().store().ok_or(JobError::Outdated)?.epoch)
     }
 
-    fn check_store(&self, holds: impl FnOnce(&StoreState) -> bool) -> bool {
-        self.led.tiering.node.image.load().remote().store().is_some_and(holds)
-    }
-
-    async fn put(&self, kind: ObjectKind, id: ObjectId, bytes: Bytes) -> Result<(), RemoteError> {
-        self.led.tiering.store.put(&self.key(kind, id), vec![bytes]).await
+    async fn put(
+        &self,
+        kind: ObjectKind,
+        id: ObjectId,
+        bytes: Bytes,
+    ) -> Result<Event, RemoteError> {
+        self.led.tiering.store.put(&self.key(kind, id), vec![bytes]).await?;
+        Ok(Event::Done)
     }
 
     fn key(&self, kind: ObjectKind, id: ObjectId) -> String {
         keys::object(&self.began_in.prefix, self.led.partition.id(), kind, id)
-    }
-
-    fn new_id(&self) -> ObjectId {
-        ObjectId { epoch: self.epoch, random: random_u64() }
     }
 }

@@ -146,6 +146,6 @@ fn has_cause(error: &RemoteError, store: &Store, log: &CommittedLog) -> bool {
         RemoteError::Unreadable { cause, .. } => has_cause(cause, store, log),
         // Retention has deleted these records.
         RemoteError::Gap(offsets) => offsets.end <= log.log_start_offset.0,
-        RemoteError::WrongStore(_) | RemoteError::Other(_) => false,
+        _ => false,
     }
 }

@@ -16,11 +16,7 @@ pub(crate) async fn check_claim(
 ) -> Result<(), RemoteError> {
     match read(store, &state.prefix, state.epoch).await? {
         Some(token) if token == state.token => Ok(()),
-        Some(_) => Err(RemoteError::Other(format!(
-            "another cluster has written {} in the remote store; uploads continue once the active \
-             controller has moved this cluster to a new prefix there",
-            keys::claim(&state.prefix, state.epoch)
-        ))),
+        Some(_) => Err(RemoteError::ForeignClaim(keys::claim(&state.prefix, state.epoch))),
         None => Err(RemoteError::wrong_store(&keys::claim(&state.prefix, state.epoch))),
     }
 }
@@ -42,15 +38,15 @@ pub(super) async fn read(
     }
 }
 
-/// Claims an epoch. Returns false if another cluster has claimed it.
+/// Claims an epoch unless it has a claim, and returns the token in that claim. A retried request,
+/// or an earlier controller, may have written this cluster's own token.
 pub(super) async fn claim(
     store: &RemoteStore,
-    prefix: &str,
+    state: &StoreState,
     epoch: SweepEpoch,
     token: Uuid,
-) -> Result<bool, RemoteError> {
-    let key = keys::claim(prefix, epoch);
+) -> Result<Uuid, RemoteError> {
+    let key = keys::claim(&state.prefix, epoch);
     store.create_exclusively(&key, encode_claim(epoch, token)).await?;
-    // A retried request, or an earlier controller, may have written this cluster's own token.
-    Ok(read(store, prefix, epoch).await?.ok_or_else(|| RemoteError::wrong_store(&key))? == token)
+    read(store, &state.prefix, epoch).await?.ok_or_else(|| RemoteError::wrong_store(&key))
 }

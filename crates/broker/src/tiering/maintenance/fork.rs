@@ -1,164 +1,163 @@
-//! A fork, which moves a cluster that may be a copy of another one to a prefix of its own.
-//!
-//! It copies whole folders, because the metadata may be older than the logs. A leader can then
-//! adopt a later manifest, before or after the fork has finished.
-
-use std::collections::BTreeMap;
+//! Performs the actions of a [`Fork`], and of the [`FolderCopy`] of each remote log.
 
 use futures_util::future::try_join_all;
-use tidelog_metadata::StoreState;
-use tidelog_remote::{ObjectKind, keys};
-use tidelog_types::{TopicIdPartition, remote_log::ObjectId};
+use tidelog_metadata::{MetadataImage, StoreState};
+use tidelog_remote::{
+    Extent, keys,
+    maintenance::{
+        folder_copy::{FolderCopy, FolderCopyEvent, FolderCopyState},
+        fork::{Fork, ForkEvent, ForkState, SourceFolder},
+    },
+    sweep::LogObject,
+};
+use tidelog_types::TopicIdPartition;
 use tracing::info;
 
-use super::{FOLDERS_IN_FLIGHT, Maintenance, TickError, check_claim, sweep::list_logs};
-use crate::remote_store::{RemoteError, RemoteStore, StoreError};
-
-/// How many objects of one folder are copied at once.
-const COPIES_IN_FLIGHT: usize = 4;
-
-/// The objects in a log's folder, with their sizes.
-type Sizes = BTreeMap<(ObjectKind, ObjectId), u64>;
+use super::{Maintenance, TickError, check_claim, prefix_state, sweep::list_logs};
+use crate::remote_store::{RemoteError, StoreError};
 
 impl Maintenance {
-    /// Stops the sweeps of the prefixes that the cluster forks from.
-    pub(super) async fn hold_sources(&self, state: &StoreState) -> Result<(), RemoteError> {
+    /// Continues the fork that `state` describes: up to its holds while the new prefix is not
+    /// claimed, and otherwise to its end.
+    pub(super) async fn fork(&self, state: &mut StoreState) -> Result<(), TickError> {
         let store = &self.store;
-        let Some(oldest) = state.sources.last() else { return Ok(()) };
-        // In the wrong bucket, or a directory that is not mounted, the fork would copy nothing.
-        let mut is_right_store = !self.node.image.load().remote().has_records();
-        for source in &state.sources {
-            is_right_store = is_right_store
-                || !store.list(&keys::claims_folder(source)).await?.objects.is_empty();
-        }
-        if !is_right_store {
-            return Err(RemoteError::wrong_store(&keys::claims_folder(oldest)));
-        }
-        for source in &state.sources {
-            store.mark(&keys::hold(source, &state.prefix), state.prefix.clone().into()).await?;
-        }
-        Ok(())
-    }
-
-    /// Copies what the cluster needs from the sources, if it has any, and removes its holds.
-    pub(super) async fn finish_fork(&self, state: &mut StoreState) -> Result<(), TickError> {
-        if !state.sources.is_empty() {
-            self.copy_sources(state).await?;
-            // A directory that has vanished in the meantime was listed as empty.
-            check_claim(&self.store, state).await?;
-            let (point, sources) = (self.write_point(state).await?, state.sources.join(","));
-            self.commit(state, |state| {
-                let holds = state.sources.drain(..).map(|it| keys::hold(&it, &state.prefix));
-                state.finished_holds.extend(holds);
-                state.points.push(point);
-            })
-            .await?;
-            info!(
-                prefix = state.prefix,
-                sources,
-                "copied the remote logs to the new prefix; delete the earlier prefixes from the \
-                 store once no cluster uses them and you need none of their restore points"
-            );
-        }
-        if !state.finished_holds.is_empty() {
-            for key in &state.finished_holds {
-                self.store.release(key).await?;
+        let has_records = self.node.image.load().remote().has_records();
+        let mut fork = Fork::resume(prefix_state(state), has_records);
+        loop {
+            let mut event = ForkEvent::Done;
+            match fork.state().clone() {
+                ForkState::ListingClaims(folder) => {
+                    let is_empty = store.list(&folder).await?.objects.is_empty();
+                    event = if is_empty { ForkEvent::NoClaims } else { ForkEvent::ClaimsFound };
+                }
+                ForkState::WritingHold(key) => {
+                    store.mark(&key, state.prefix.clone().into()).await?
+                }
+                ForkState::WrongStore(key) => return Err(RemoteError::wrong_store(&key).into()),
+                ForkState::ListingFolders => {
+                    event = ForkEvent::FoldersListed(self.list_source_folders(state).await?);
+                }
+                ForkState::CopyingFolders(ids) => {
+                    self.check_current(state)?;
+                    try_join_all(ids.iter().map(|id| self.copy_folder(state, *id))).await?;
+                }
+                ForkState::CheckingClaim => check_claim(store, state).await?,
+                ForkState::WritingPoint => {
+                    event = ForkEvent::PointWritten(self.write_point(state).await?);
+                }
+                ForkState::CommittingEnd(next) => {
+                    let sources = state.sources.join(",");
+                    self.commit(state, next).await?;
+                    info!(
+                        prefix = state.prefix,
+                        sources,
+                        "copied the remote logs to the new prefix; delete the earlier prefixes \
+                         from the store once no cluster uses them and you need none of their \
+                         restore points"
+                    );
+                }
+                ForkState::ReleasingHold(key) => store.release(&key).await?,
+                ForkState::ForgettingHolds(next) => self.commit(state, next).await?,
+                ForkState::Held | ForkState::Ended => return Ok(()),
             }
-            self.commit(state, |state| state.finished_holds.clear()).await?;
+            fork.on_event(event);
         }
-        Ok(())
     }
 
-    async fn copy_sources(&self, state: &StoreState) -> Result<(), TickError> {
+    async fn list_source_folders(
+        &self,
+        state: &StoreState,
+    ) -> Result<Vec<SourceFolder>, RemoteError> {
         let image = self.node.image.load_full();
         // A remote log whose folder is gone must be reported, so it counts too.
-        let mut folders = Vec::from_iter(image.remote().logs().map(|(id, _)| id));
+        let mut ids = Vec::from_iter(image.remote().logs().map(|(id, _)| id));
         for source in &state.sources {
-            folders.extend(list_logs(&self.store, source).await?);
+            ids.extend(list_logs(&self.store, source).await?);
         }
-        folders.retain(|id| {
-            let topic = image.topics().get_by_id(id.topic_id);
-            topic
-                .is_some_and(|it| id.partition < it.partition_count() && image.is_tiered(it.name()))
-        });
-        folders.sort_unstable();
-        folders.dedup();
-        for group in folders.chunks(FOLDERS_IN_FLIGHT) {
-            self.check_current(state)?;
-            try_join_all(group.iter().map(|id| self.copy_folder(state, *id))).await?;
-        }
-        Ok(())
+        let folder = |id| SourceFolder { id, is_tiered: is_tiered(&image, id) };
+        Ok(ids.into_iter().map(folder).collect())
     }
 
-    /// Copies the objects that the new prefix lacks, and verifies the result. An object that the
-    /// sources lack too is only reported, because waiting won't bring it back.
     async fn copy_folder(
         &self,
         state: &StoreState,
         id: TopicIdPartition,
     ) -> Result<(), RemoteError> {
-        let store = &self.store;
-        let mut expected = list_sizes(store, &state.prefix, id).await?;
-        for source in &state.sources {
-            let mut lacking = Vec::from_iter(list_sizes(store, source, id).await?);
-            lacking.retain(|(object, bytes)| expected.get(object).is_none_or(|has| has < bytes));
-            for group in lacking.chunks(COPIES_IN_FLIGHT) {
-                let copy =
-                    |(object, _): &(_, u64)| copy(store, [source, &state.prefix], id, *object);
-                let copied = try_join_all(group.iter().map(copy)).await?;
-                expected.extend(group.iter().zip(copied).filter(|it| it.1).map(|it| *it.0));
-            }
-        }
-        let image = self.node.image.load_full();
-        let found = list_sizes(store, &state.prefix, id).await?;
-        let key = |(kind, object): (_, _)| keys::object(&state.prefix, id, kind, object);
-        if let Some((object, _)) = expected.iter().find(|it| found.get(it.0) != Some(it.1)) {
-            let key = key(*object);
-            return Err(RemoteError::Other(format!(
-                "the copy {key} in the remote store is incomplete"
-            )));
-        }
-        let log = image.remote().log(id).unwrap_or_default();
-        let damage = match store.folder(&image, id).extents(log).await {
-            Ok(extents) => {
-                let missing =
-                    extents.into_iter().filter(|it| !found.contains_key(&(it.kind, it.id)));
-                Vec::from_iter(missing.map(|it| {
-                    let key = key((it.kind, it.id));
-                    let cause = StoreError::NotFound;
-                    RemoteError::Request { action: "copy", key, cause }.affecting(it.start..it.end)
-                }))
-            }
-            Err(error) if error.is_damage() => vec![error],
-            Err(error) => return Err(error),
+        let mut copy = FolderCopy::new(&prefix_state(state), id);
+        let mut image = self.node.image.load_full();
+        let damage = loop {
+            let event = match copy.state().clone() {
+                FolderCopyState::ListingTarget => self.list_sizes(&state.prefix, id).await?,
+                FolderCopyState::ListingSource(source) => self.list_sizes(&source, id).await?,
+                FolderCopyState::Copying { source, objects } => {
+                    let copy = |object| self.copy_object(&source, &state.prefix, id, object);
+                    let copied = try_join_all(objects.into_iter().map(copy)).await?;
+                    FolderCopyEvent::Copied(copied.into_iter().flatten().collect())
+                }
+                FolderCopyState::ListingCopies => {
+                    // The listing must have the objects of all uploads that this image has.
+                    image = self.node.image.load_full();
+                    self.list_sizes(&state.prefix, id).await?
+                }
+                FolderCopyState::ReadingExtents => {
+                    let log = image.remote().log(id).unwrap_or_default();
+                    match self.store.folder(&image, id).extents(log).await {
+                        Ok(extents) => FolderCopyEvent::ExtentsRead(extents),
+                        Err(error) if error.is_damage() => break vec![error],
+                        Err(error) => return Err(error),
+                    }
+                }
+                FolderCopyState::Ended(missing) => {
+                    break missing.iter().map(|extent| not_copied(state, id, extent)).collect();
+                }
+                FolderCopyState::Failed(error) => return Err(error.into()),
+            };
+            copy.on_event(event);
         };
         for error in &damage {
-            store.record_damage(&image, id, error);
+            self.store.record_damage(&image, id, error);
         }
         self.report(id, damage.first());
         Ok(())
     }
-}
 
-/// Copies an object between two prefixes. Returns false if a sweep has deleted it in the meantime.
-async fn copy(
-    store: &RemoteStore,
-    prefixes: [&String; 2],
-    id: TopicIdPartition,
-    (kind, object): (ObjectKind, ObjectId),
-) -> Result<bool, RemoteError> {
-    let [from, to] = prefixes.map(|prefix| keys::object(prefix, id, kind, object));
-    match store.copy(&from, &to).await {
-        Err(error) if error.is_missing() => Ok(false),
-        result => result.map(|()| true),
+    /// Returns the object, unless a sweep has deleted it in the meantime.
+    async fn copy_object(
+        &self,
+        source: &str,
+        target: &str,
+        id: TopicIdPartition,
+        object: LogObject,
+    ) -> Result<Option<LogObject>, RemoteError> {
+        let (kind, object_id) = object;
+        let from = keys::object(source, id, kind, object_id);
+        let to = keys::object(target, id, kind, object_id);
+        match self.store.copy(&from, &to).await {
+            Ok(()) => Ok(Some(object)),
+            Err(error) if error.is_missing() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn list_sizes(
+        &self,
+        prefix: &str,
+        id: TopicIdPartition,
+    ) -> Result<FolderCopyEvent, RemoteError> {
+        let objects = self.store.list(&keys::log_folder(prefix, id)).await?.objects.into_iter();
+        let sizes = objects.filter_map(|(name, bytes)| Some((keys::parse_name(&name)?, bytes)));
+        Ok(FolderCopyEvent::Listed(sizes.collect()))
     }
 }
 
-async fn list_sizes(
-    store: &RemoteStore,
-    prefix: &str,
-    id: TopicIdPartition,
-) -> Result<Sizes, RemoteError> {
-    let objects = store.list(&keys::log_folder(prefix, id)).await?.objects.into_iter();
-    Ok(objects.filter_map(|(name, bytes)| Some((keys::parse_name(&name)?, bytes))).collect())
+fn is_tiered(image: &MetadataImage, id: TopicIdPartition) -> bool {
+    let Some(topic) = image.topics().get_by_id(id.topic_id) else { return false };
+    id.partition < topic.partition_count() && image.is_tiered(topic.name())
+}
+
+/// Returns the error for an extent that no prefix has.
+fn not_copied(state: &StoreState, id: TopicIdPartition, extent: &Extent) -> RemoteError {
+    let key = keys::object(&state.prefix, id, extent.kind, extent.id);
+    let error = RemoteError::Request { action: "copy", key, cause: StoreError::NotFound };
+    error.affecting(extent.start..extent.end)
 }
