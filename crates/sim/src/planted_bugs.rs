@@ -161,6 +161,10 @@ pub enum PlantedBug {
     SweepIgnoresHolds,
     /// The sweep deletes no manifest.
     SweepSkipsManifests,
+    /// A replica commits the replacement of a damaged chunk although the store lacks it.
+    ReplacementNotStored,
+    /// A fork takes the chunks of its source for swept, and releases its hold without them.
+    ForkSkipsChunks,
     /// A node reads a chunk's index and blocks from the wrong position.
     WrongRangeRead,
     /// The controller claims an epoch with a token that it then takes for another cluster's.
@@ -295,6 +299,8 @@ impl PlantedBug {
             PlantedBug::SweepIgnoresEpochs => (RemoteObjects, &[]),
             PlantedBug::SweepIgnoresHolds => (Holds, &[Forks]),
             PlantedBug::SweepSkipsManifests => (Sweep, &[]),
+            PlantedBug::ReplacementNotStored => (RemoteObjects, &[]),
+            PlantedBug::ForkSkipsChunks => (RemoteObjects, &[]),
             PlantedBug::WrongRangeRead => (RemoteReads, &[]),
             PlantedBug::WrongTokenClaimed => (Forks, &[]),
             PlantedBug::PacksDeletedBeforePoint => (PointObjects, &[]),

@@ -12,7 +12,7 @@ use tidelog_broker::remote_store::Listing;
 use tidelog_peers::{NodeInfo, Request};
 use tidelog_remote::{Manifest, ObjectKind, keys, sweep::encode_claim};
 use tidelog_types::{
-    BrokerId, Offset, Uuid,
+    BATCH_HEADER_LEN, BrokerId, Offset, Uuid,
     remote_log::{ObjectId, SweepEpoch},
 };
 
@@ -103,6 +103,18 @@ pub fn key_to_delete(key: String) -> Option<String> {
         }
         _ => Some(lock(&TRUE_KEYS).get(&key).cloned().unwrap_or(key)),
     }
+}
+
+/// Returns whether the source of a copy seems to be missing, under [`PlantedBug::ForkSkipsChunks`].
+pub fn hides_source(key: &str) -> bool {
+    is_enabled(PlantedBug::ForkSkipsChunks) && kind_of(key) == Some(ObjectKind::Chunk)
+}
+
+/// Returns whether to skip the write of the chunk that replaces the `damaged` one, under
+/// [`PlantedBug::ReplacementNotStored`]. Both begin with the same batch.
+pub fn drops_replacement(damaged: Option<&Bytes>, written: &[u8]) -> bool {
+    is_enabled(PlantedBug::ReplacementNotStored)
+        && damaged.is_some_and(|damaged| written.starts_with(&damaged[..BATCH_HEADER_LEN]))
 }
 
 /// Moves a read to the start of its chunk, under [`PlantedBug::WrongRangeRead`].

@@ -23,7 +23,7 @@ use crate::{
 pub struct RemoteLogModel {
     pub log: RemoteLog,
     /// The chunks that end above the start.
-    chunks: Vec<Extent>,
+    pub chunks: Vec<Extent>,
     /// By base offset. Retention removes nothing here.
     batches: BTreeMap<Offset, Entry>,
     /// The batches and aborts of the blocks that have yet to be compared with the committed log.
@@ -31,7 +31,8 @@ pub struct RemoteLogModel {
 }
 
 impl RemoteLogModel {
-    /// Checks that a new state of the remote log only adds chunks at the end and raises the start.
+    /// Checks that a new state of the remote log only adds chunks at the end, raises the start, and
+    /// replaces damaged chunks.
     pub(super) fn on_metadata(
         &mut self,
         id: TopicIdPartition,
@@ -46,10 +47,17 @@ impl RemoteLogModel {
             return;
         }
         let chunks = objects.chunks(metadata, id, log);
-        let kept = extents_from(&self.chunks, log.start);
+        let mut kept = extents_from(&self.chunks, log.start).to_vec();
+        for (old, new) in kept.iter_mut().zip(&chunks) {
+            let has_same_offsets = new.start == old.start && new.end == old.end;
+            if new.id != old.id && has_same_offsets && objects.store.is_damaged(old.id) {
+                self.read_chunk(new, &objects.read(metadata, (id, ObjectKind::Chunk, new.id)));
+                old.clone_from(new);
+            }
+        }
         ensure!(
             Check::RemoteRecords,
-            log.start >= before.start && log.end() >= before.end() && chunks.starts_with(kept),
+            log.start >= before.start && log.end() >= before.end() && chunks.starts_with(&kept),
             "{committed_log}: {log:?} doesn't continue {before:?}"
         );
         if log.start > committed_log.log_start_offset.max(committed_log.deletable_below) {

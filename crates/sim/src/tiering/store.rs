@@ -11,7 +11,7 @@ use bytes::Bytes;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tidelog_broker::remote_store::{Listing, ObjectStore, StoreError, StoreFuture};
 use tidelog_remote::keys::holds_folder;
-use tidelog_types::BrokerId;
+use tidelog_types::{BrokerId, remote_log::ObjectId};
 use tokio::sync::oneshot;
 use tracing::debug;
 
@@ -70,6 +70,8 @@ struct StoreState {
     /// The longest time that a request or a response takes without a fault.
     latency_max: Duration,
     objects: BTreeMap<String, Bytes>,
+    /// The key of the chunk whose first byte is wrong in every response. The model sees it intact.
+    damaged: Option<String>,
     faults: Vec<StoreFault>,
     /// The requests and responses in flight, by arrival time.
     events: BTreeMap<(Duration, u64), Event>,
@@ -108,6 +110,7 @@ impl Store {
             now: Duration::ZERO,
             latency_max,
             objects: BTreeMap::new(),
+            damaged: None,
             faults: Vec::new(),
             events: BTreeMap::new(),
             events_posted: 0,
@@ -144,6 +147,18 @@ impl Store {
         let faults = &mut self.state().faults;
         let index = faults.iter().position(|it| *it == fault);
         faults.remove(index.expect("a fault must begin before it ends"));
+    }
+
+    /// Damages the first block of the chunk with this key, for the rest of the run.
+    pub fn damage(&self, key: String) {
+        let mut state = self.state();
+        state.damaged = Some(key);
+        state.has_flipped = true;
+    }
+
+    /// Returns whether [`Store::damage`] has damaged this chunk.
+    pub fn is_damaged(&self, chunk: ObjectId) -> bool {
+        self.state().damaged.as_ref().is_some_and(|key| key.contains(&chunk.to_string()))
     }
 
     /// Returns whether a fault has failed any request in this run.
@@ -206,7 +221,10 @@ impl ObjectStore for StoreClient {
         let (key, bytes) = (key.to_owned(), Bytes::from(pieces.concat()));
         planted_bugs::tiering::note_upload(self.node, &key, &bytes);
         self.transfer((bytes.len(), |()| 0), move |state, _| {
-            state.put(&key, bytes.clone());
+            let damaged = state.damaged.as_ref().and_then(|key| state.objects.get(key));
+            if !planted_bugs::tiering::drops_replacement(damaged, &bytes) {
+                state.put(&key, bytes.clone());
+            }
             Ok(())
         })
     }
@@ -224,7 +242,10 @@ impl ObjectStore for StoreClient {
             let object = state.objects.get(&key).ok_or(StoreError::NotFound)?;
             let Range { start, end } = range.clone().unwrap_or(0..u64::MAX);
             let [start, end] = [start, end].map(|it| it.min(object.len() as u64) as usize);
-            let bytes = object.slice(start..end);
+            let mut bytes = object.slice(start..end);
+            if state.damaged.as_ref() == Some(&key) && (start..end).contains(&0) {
+                bytes = [&[!bytes[0]], &bytes[1..]].concat().into();
+            }
             let is_flipped = fault == Some(StoreFaultKind::FlipsBit) && !bytes.is_empty();
             Ok(if is_flipped { state.flip(&bytes) } else { bytes })
         })
@@ -240,6 +261,9 @@ impl ObjectStore for StoreClient {
     fn copy(&self, from: &str, to: &str) -> StoreFuture<()> {
         let (from, to) = (from.to_owned(), to.to_owned());
         self.request(move |state, _| {
+            if planted_bugs::tiering::hides_source(&from) {
+                return Err(StoreError::NotFound);
+            }
             let bytes = state.objects.get(&from).ok_or(StoreError::NotFound)?.clone();
             state.put(&to, bytes);
             Ok(())

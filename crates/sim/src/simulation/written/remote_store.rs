@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidelog_metadata::Reassignment;
-use tidelog_remote::keys;
+use tidelog_remote::{Extent, keys};
 
 use super::{WrittenScenario, steps::ms};
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
     simulation::Simulation,
     situation_coverage::Situation,
     tiering::{
-        LocalRetention,
+        LocalRetention, reads,
         store::{StoreFault, StoreFaultKind},
     },
 };
@@ -82,6 +82,17 @@ pub const SCENARIOS: &[WrittenScenario] = &[
         },
     },
     WrittenScenario {
+        name: "damaged-chunk-is-replaced",
+        planted_bugs: &[ReplacementNotStored],
+        cluster: |plain| {
+            let mut cluster = plain.placed_on(&[2, 3], &[1, 2, 3]).with_tiering(ms(1000));
+            let plan = cluster.tiering.as_mut().expect("the topic must be tiered");
+            plan.local_retention = LocalRetention::Bytes(1 << 30);
+            cluster
+        },
+        steps: replace_a_damaged_chunk,
+    },
+    WrittenScenario {
         name: "elected-replica-lacks-uploaded-records",
         planted_bugs: &[],
         cluster: |plain| plain.with_losses().with_tiering(ms(1000)),
@@ -119,7 +130,7 @@ pub const SCENARIOS: &[WrittenScenario] = &[
     },
     WrittenScenario {
         name: "fork-over-a-slow-link-that-flips-bits",
-        planted_bugs: &[],
+        planted_bugs: &[ForkSkipsChunks],
         cluster: |plain| plain.with_topic(2, Cleanup::Keep).with_tiering(ms(1000)),
         steps: |world| {
             world.inject(SlowStoreLink { bytes_per_second: 2 << 20 });
@@ -192,6 +203,31 @@ pub const SCENARIOS: &[WrittenScenario] = &[
         steps: restore_an_expired_point,
     },
 ];
+
+/// A new replica's read finds the damage, and the leader still has those records.
+fn replace_a_damaged_chunk(world: &mut Simulation) {
+    wait_for_upload(world);
+    let id = world.first_partition(TOPIC);
+    let first_chunk = |world: &Simulation| -> Extent {
+        let tiering = world.model.tiering.as_ref().expect("the topic must be tiered");
+        tiering.logs[&id].chunks[0].clone()
+    };
+    let damaged = first_chunk(world);
+    let state = world.model.metadata().remote().store().expect("the cluster must have a prefix");
+    world.store().damage(keys::object(&state.prefix, id, damaged.kind, damaged.id));
+    let replicas = Some(vec![world.nodes[world.leader()].id, world.nodes[0].id]);
+    world.model.reassigned.insert((TOPIC.to_owned(), 0));
+    world.request(&Reassignment { topic: TOPIC.into(), partition: 0, replicas });
+    world.wait_for(Situation::StartedAtRemoteEnd);
+    let is_repaired = |world: &Simulation| {
+        first_chunk(world) != damaged && world.model.metadata().losses().next().is_none()
+    };
+    world.repeat_until("the chunk is replaced and read back", is_repaired, |world| {
+        world.nodes[0].clock.install(world.now);
+        reads::read(&world.nodes[0], &world.replica(0), damaged.start, &world.model);
+        world.run_for(ms(100));
+    });
+}
 
 fn restore_a_deleted_topic(world: &mut Simulation) {
     let id = world.first_partition(TEMPORARY_TOPIC);
