@@ -1,9 +1,12 @@
 //! Empties a remote log whose manifest is lost, so that its leader uploads the records again.
 //!
-//! | [`ResetState`] | what is durable if the leader dies in it | what the next leader does |
-//! |---|---|---|
-//! | `RecordingLoss` | possibly the entry in the list of losses | checks the damage again |
-//! | `Committing` | the entry, and possibly the empty log | that, or uploads from the start |
+//! | [`ResetState`] | what is durable if the leader dies in it |
+//! |---|---|
+//! | `RecordingLoss` | possibly the entry in the list of losses |
+//! | `Committing` | the entry, and possibly the empty log |
+//!
+//! If the log is empty, the next leader uploads from its start. Otherwise the entry makes that
+//! leader read the manifest in a repair round, and begin a reset of its own if it has all records.
 //!
 //! The entry comes first. Without it, a later leader with fewer records would take the others for
 //! expired. With it, that leader uploads nothing, and reports what it lacks.

@@ -19,7 +19,7 @@ use tidelog_remote::{
     maintenance::{
         MaintenanceError, PrefixState,
         sweep::SweepProgress,
-        tick::{Claim, LastTick, Tick, TickEvent, TickFacts, TickState},
+        tick::{Change, Claim, LastTick, Tick, TickEvent, TickFacts, TickState},
     },
     point::{Point, Schedule},
 };
@@ -158,8 +158,10 @@ impl Maintenance {
                     self.sweep(state, base).await?;
                     TickEvent::Done
                 }
-                TickState::Committing { next, .. } => {
-                    self.forget_lacking();
+                TickState::Committing { change, next } => {
+                    if change == Change::RunningTime {
+                        self.forget_lacking();
+                    }
                     self.commit(state, next).await?;
                     TickEvent::Done
                 }
