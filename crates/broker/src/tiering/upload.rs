@@ -136,7 +136,8 @@ impl Uploader<'_> {
     fn report_adoption(&self, end: Offset) -> Event {
         let LedPartition { partition, status, .. } = self.led;
         warn!(
-            partition = partition.log().name(), old_end_offset = %status.log.end(), end_offset = %end,
+            partition = partition.log().name(), old_end_offset = %status.log.end(),
+            end_offset = %end,
             "the cluster's metadata lacks a partition's latest uploads; recovering them from the \
              remote store"
         );
