@@ -30,8 +30,12 @@ impl IntactBatches {
     /// Searches what was read of a damaged piece, which should have `size` bytes and these offsets.
     #[must_use]
     pub fn search(bytes: &Bytes, size: u64, offsets: &Range<Offset>) -> IntactBatches {
-        let (frames, mut found) = (frames(bytes, offsets.end), IntactBatches::default());
-        let (mut position, mut offset, mut has_skipped) = (0, Offset::ZERO, false);
+        let frames = frames(bytes, offsets.end);
+        let mut found = IntactBatches::default();
+        // The position and the offset after the last intact batch.
+        let mut position = 0;
+        let mut offset = Offset::ZERO;
+        let mut has_skipped = false;
         for (index, frame) in frames.iter().enumerate() {
             let is_confirmed = frames.get(index + 1).is_some_and(|next| frame.is_followed_by(next))
                 || frames[..index].last().is_some_and(|previous| previous.is_followed_by(frame));
@@ -44,7 +48,8 @@ impl IntactBatches {
             }
             let records = bytes.slice(frame.position.start + BATCH_HEADER_LEN..frame.position.end);
             found.entries.push(Entry { header: frame.header.encode(), records });
-            (position, offset) = (frame.position.end, frame.header.next_offset());
+            position = frame.position.end;
+            offset = frame.header.next_offset();
         }
         if (position as u64) < size {
             found.lost.push(offset.max(offsets.start)..offsets.end);
@@ -65,24 +70,31 @@ impl Frame {
             && length >= BATCH_HEADER_LEN
             && (Offset::ZERO..end_offset).contains(&header.base_offset)
             && (0..end_offset.0 - header.base_offset.0).contains(&header.last_offset_delta.into());
-        let batch = bytes[start..].get(..length).filter(|_| is_plausible)?;
+        if !is_plausible {
+            return None;
+        }
+        let batch = bytes[start..].get(..length)?;
         let has_valid_crc = crc32c([&batch[BATCH_CRC_START..]]) == header.crc;
         Some(Frame { position: start..start + length, header, has_valid_crc })
     }
 
     fn is_followed_by(&self, next: &Frame) -> bool {
-        (self.position.end, self.header.next_offset(), self.header.leader_epoch)
-            == (next.position.start, next.header.base_offset, next.header.leader_epoch)
+        self.position.end == next.position.start
+            && self.header.next_offset() == next.header.base_offset
+            && self.header.leader_epoch == next.header.leader_epoch
     }
 }
 
 /// The length of a damaged batch may be wrong, so the search continues at its second byte.
 fn frames(bytes: &[u8], end_offset: Offset) -> Vec<Frame> {
-    let (mut frames, mut position) = (Vec::new(), 0);
+    let mut frames = Vec::new();
+    let mut position = 0;
     while position < bytes.len() {
         let frame = Frame::at(bytes, position, end_offset);
-        let valid = frame.as_ref().filter(|frame| frame.has_valid_crc);
-        position = valid.map_or(position + 1, |frame| frame.position.end);
+        position = match &frame {
+            Some(frame) if frame.has_valid_crc => frame.position.end,
+            Some(_) | None => position + 1,
+        };
         frames.extend(frame);
     }
     frames

@@ -7,6 +7,7 @@
 //! - Every byte that is decoded is covered by a checksum, and every index names its own object.
 //! - A remote log's chunks are in offset order, and never overlap.
 
+pub mod backup;
 pub mod chunk;
 pub mod damage;
 mod encoding;

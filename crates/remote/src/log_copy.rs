@@ -81,8 +81,10 @@ impl LogCopy {
     #[must_use]
     pub fn continued(&self, log: &LogAtCut, last_epoch: LeaderEpoch) -> Option<LogCopy> {
         // A new leader may not have learned of the last deletion, but that is no gap.
-        let has_gap = self.start > log.start && self.remote.or(log.remote).is_some();
-        if has_gap || self.end <= log.start || self.end > log.cut || self.last_epoch != last_epoch {
+        let is_tiered = self.remote.is_some() || log.remote.is_some();
+        let has_gap = is_tiered && self.start > log.start;
+        let ends_within_log = log.start < self.end && self.end <= log.cut;
+        if has_gap || !ends_within_log || self.last_epoch != last_epoch {
             return None;
         }
         let start = self.start.max(log.start);
@@ -118,7 +120,7 @@ impl LogCopy {
     /// Returns the offsets that are restored from one of the pieces.
     #[must_use]
     pub fn offsets_of(&self, piece: &Piece) -> Range<Offset> {
-        self.start_of(self.pieces.partition_point(|it| it.end < piece.end))..piece.end
+        self.start_of(self.pieces.partition_point(|earlier| earlier.end < piece.end))..piece.end
     }
 
     /// Returns whether compaction has made a new copy worthwhile, or necessary: superseded values
@@ -145,11 +147,13 @@ impl LogCopy {
         let may_share = end == pieces.len()
             && pieces[first].range.pack.epoch >= oldest_epoch
             && total_bytes(&pieces[first..end]) < pack_bytes / 2;
-        let (mut from, lowest) = match may_share {
-            true if end - first < SHARED_PIECES_MAX => return None,
-            true => (end - 2, first),
-            false => (first, 0),
-        };
+        if may_share && end - first < SHARED_PIECES_MAX {
+            return None;
+        }
+        // A merge takes at least two shared pieces, and no others. A move takes all shared pieces,
+        // and may take earlier ones along.
+        let mut from = if may_share { end - 2 } else { first };
+        let lowest = if may_share { first } else { 0 };
         // Sizes then fall geometrically, so there are few pieces, and each byte moves a few times.
         let mut bytes = total_bytes(&pieces[from..end]);
         while from > lowest
@@ -164,7 +168,7 @@ impl LogCopy {
     }
 
     fn start_of(&self, piece: usize) -> Offset {
-        piece.checked_sub(1).map_or(self.start, |previous| self.pieces[previous].end)
+        if piece == 0 { self.start } else { self.pieces[piece - 1].end }
     }
 }
 

@@ -19,16 +19,19 @@ pub struct Choice {
 /// unless `at_ms` suggests that `now_ms` is behind.
 #[must_use]
 pub fn choose(names: &[PointName], at_ms: Option<i64>, now_ms: i64) -> Choice {
-    let exact = names.iter().rfind(|name| at_ms.is_none_or(|at_ms| name.time_ms == at_ms));
-    let (Some(at_ms), None) = (at_ms, exact) else {
-        return Choice { point: exact.copied(), doubtful: None };
-    };
-    let (mut choice, mut reached_ms) = (Choice::default(), i64::MIN);
+    let Some(at_ms) = at_ms else { return Choice { point: names.last().copied(), doubtful: None } };
+    if let Some(&exact) = names.iter().rfind(|name| name.time_ms == at_ms) {
+        return Choice { point: Some(exact), doubtful: None };
+    }
+    let mut choice = Choice::default();
+    // The highest plausible time of the points so far.
+    let mut reached_ms = i64::MIN;
     for &name in names {
         if name.is_complete && name.time_ms < at_ms {
-            match name.time_ms >= reached_ms {
-                true => choice = Choice { point: Some(name), doubtful: None },
-                false => choice.doubtful = Some(name),
+            if name.time_ms >= reached_ms {
+                choice = Choice { point: Some(name), doubtful: None };
+            } else {
+                choice.doubtful = Some(name);
             }
         }
         if name.time_ms <= now_ms || now_ms < at_ms {

@@ -7,7 +7,7 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes};
 use tidelog_types::{
-    LeaderEpoch, TopicId, TopicIdPartition, Uuid,
+    LeaderEpoch, Offset, TopicId, TopicIdPartition, Uuid,
     backup::{PackRange, PointName},
     remote_log::ObjectId,
 };
@@ -28,6 +28,21 @@ const CHANGES_MAGIC: &[u8; 4] = b"TLrc";
 const PACK_BYTES_MAX: u64 = 1 << 36;
 /// The most deleted topics that a point lists. Others are found by the time of a point.
 const DELETED_MAX: usize = 10_000;
+
+/// The backup of a partition that was never copied.
+static NO_BACKUP: PartitionBackup = PartitionBackup {
+    copy: LogCopy {
+        remote: None,
+        start: Offset::ZERO,
+        end: Offset::ZERO,
+        last_epoch: LeaderEpoch(0),
+        tombstones_removed_below: Offset::ZERO,
+        began_ms: 0,
+        pieces: Vec::new(),
+    },
+    failure: None,
+    unfinished: None,
+};
 
 /// The contents of a restore point's object.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -97,6 +112,12 @@ impl RestorePoint {
         self.topics.get(&id.topic_id)?.partitions.get(usize::try_from(id.partition).ok()?)
     }
 
+    /// Returns a partition's backup, or an empty one if the point lacks the partition.
+    #[must_use]
+    pub fn partition_or_empty(&self, id: TopicIdPartition) -> &PartitionBackup {
+        self.partition(id).unwrap_or(&NO_BACKUP)
+    }
+
     /// Returns all partitions, in order.
     pub fn partitions(&self) -> impl Iterator<Item = (TopicIdPartition, &PartitionBackup)> {
         self.topics.iter().flat_map(|(&topic_id, topic)| {
@@ -131,8 +152,8 @@ impl RestorePoint {
             let Some(lost) = partition.packs().find(|pack| !stored.contains(pack)) else {
                 continue;
             };
-            (*partition, example) =
-                (PartitionBackup::default().failed(CopyFailure::PackLost), Some(lost));
+            *partition = PartitionBackup::default().failed(CopyFailure::PackLost);
+            example = Some(lost);
         }
         example
     }
@@ -141,11 +162,12 @@ impl RestorePoint {
     /// below the sequence number `expired_below` are gone.
     pub fn note_deleted(&mut self, previous: &RestorePoint, name: PointName, expired_below: u64) {
         let kept = previous.deleted.iter().filter(|(_, point)| point.sequence >= expired_below);
-        let gone = previous
-            .topics
-            .iter()
-            .filter(|(id, it)| it.has_copy() && !self.topics.contains_key(id));
-        self.deleted = kept.cloned().chain(gone.map(|(_, it)| (it.name.clone(), name))).collect();
+        self.deleted = kept.cloned().collect();
+        for (id, topic) in &previous.topics {
+            if topic.has_copy() && !self.topics.contains_key(id) {
+                self.deleted.push((topic.name.clone(), name));
+            }
+        }
         self.deleted.drain(..self.deleted.len().saturating_sub(DELETED_MAX));
     }
 
@@ -178,11 +200,11 @@ impl RestorePoint {
             let (metadata, topics) = (get_bytes(input)?, get_list(input, get_topic)?);
             check(topics.is_sorted_by(|a, b| a.0 < b.0), "its topics are out of order")?;
             let deleted = get_list(input, |input| {
-                let (name, point) = (get_text(input)?, PointName::parse(&get_text(input)?));
-                Ok((
-                    name,
-                    point.ok_or(FormatError::Damaged("it has an invalid restore point name"))?,
-                ))
+                let name = get_text(input)?;
+                match PointName::parse(&get_text(input)?) {
+                    Some(point) => Ok((name, point)),
+                    None => Err(FormatError::Damaged("it has an invalid restore point name")),
+                }
             })?;
             let topics = topics.into_iter().collect();
             Ok(RestorePoint { metadata, needs_version_2: version == 2, topics, deleted })
@@ -194,10 +216,10 @@ impl TopicBackup {
     /// Returns whether any partition was ever copied. Of a cancelled restore, none was.
     #[must_use]
     pub fn has_copy(&self) -> bool {
-        self.partitions.iter().any(|it| {
-            matches!(it.failure, None | Some(CopyFailure::PackLost))
-                || it.copy != LogCopy::default()
-                || it.unfinished.is_some()
+        self.partitions.iter().any(|partition| {
+            matches!(partition.failure, None | Some(CopyFailure::PackLost))
+                || partition.copy != LogCopy::default()
+                || partition.unfinished.is_some()
         })
     }
 
@@ -205,14 +227,19 @@ impl TopicBackup {
     /// other topic has a failure in a complete point.
     #[must_use]
     pub fn is_unrestored(&self, point: PointName) -> bool {
-        point.is_complete && self.partitions.iter().any(|it| it.failure.is_some())
+        point.is_complete && self.partitions.iter().any(|partition| partition.failure.is_some())
     }
 }
 
 impl PartitionBackup {
-    fn packs(&self) -> impl Iterator<Item = ObjectId> {
-        let copies = [Some(&self.copy), self.unfinished.as_deref()].into_iter().flatten();
-        copies.flat_map(|copy| &copy.pieces).map(|piece| piece.range.pack)
+    /// Returns the copy, and then the unfinished one if there is one.
+    pub(crate) fn copies(&self) -> impl Iterator<Item = &LogCopy> {
+        [&self.copy].into_iter().chain(self.unfinished.as_deref())
+    }
+
+    /// Returns the pack of each piece of both copies.
+    pub(crate) fn packs(&self) -> impl Iterator<Item = ObjectId> {
+        self.copies().flat_map(|copy| &copy.pieces).map(|piece| piece.range.pack)
     }
 
     /// Returns this backup for a point in which the partition has failed.
@@ -359,7 +386,7 @@ fn get_piece(input: &mut &[u8]) -> Result<Piece, FormatError> {
 
 #[cfg(test)]
 mod tests {
-    use tidelog_types::{Offset, remote_log::RemoteLog};
+    use tidelog_types::remote_log::RemoteLog;
 
     use super::*;
 
@@ -391,6 +418,14 @@ mod tests {
             topics,
             deleted: vec![("gone".into(), PointName::default())],
         }
+    }
+
+    #[test]
+    fn a_partition_that_a_point_lacks_has_the_default_backup() {
+        let point = point(&[(1, "a")]);
+        let id = |partition| TopicIdPartition { topic_id: Uuid([1; 16]), partition };
+        assert_eq!(Some(point.partition_or_empty(id(1))), point.partition(id(1)));
+        assert_eq!(point.partition_or_empty(id(2)), &PartitionBackup::default());
     }
 
     #[test]
