@@ -1,7 +1,4 @@
-//! The pause in which all leaders take their cuts.
-//!
-//! No leader resumes before every leader has its cut. So if a record in some cut was written after
-//! another one was acknowledged or read, that one is in its cut too.
+//! Performs the pause of [`tidelog_remote::backup::pause`], on the controller and on each node.
 
 use std::{
     collections::BTreeSet,
@@ -11,7 +8,13 @@ use std::{
 
 use futures_util::future::join_all;
 use tidelog_base::lock;
-use tidelog_remote::restore_point::CopyFailure;
+use tidelog_remote::{
+    backup::{
+        pause::{self, Action, ClusterPause, Event, NodePause, VoidAttempt},
+        point_attempt::SharedPause,
+    },
+    restore_point::CopyFailure,
+};
 use tidelog_types::{
     BrokerId, ErrorCode, LeaderEpoch, TopicIdPartition, TopicSettings, backup::PeerBackupRequest,
 };
@@ -26,22 +29,16 @@ use crate::{
     partition::backup_cut::{Cut, Pause},
 };
 
-/// The first timeout of a pause. Each retry doubles it.
-pub(super) const PAUSE_TIMEOUT_MIN: Duration = Duration::from_millis(50);
-/// The timeout at which the point does without the slow nodes.
-const PAUSE_TIMEOUT_MAX: Duration = Duration::from_millis(400);
 /// How long cuts wait for the request to copy them.
 const COPY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many cuts a node takes before it lets its thread serve clients.
 const CUTS_PER_TURN: usize = 1024;
 
 /// One node's cuts for a point.
-pub(super) struct Attempt {
-    id: u64,
+pub(super) struct NodeCuts {
     pause: EndOnDrop,
     began_at: Instant,
-    is_resumed: bool,
-    cuts: Vec<LedPartition>,
+    partitions: Vec<LedPartition>,
 }
 
 /// A partition that the node led during the pause.
@@ -53,13 +50,6 @@ pub(super) struct LedPartition {
     pub cut: Result<Cut, CopyFailure>,
 }
 
-/// A pause that has ended on all of `nodes` after it had begun on all of them.
-pub(super) struct SharedPause {
-    pub attempt: u64,
-    pub time_ms: i64,
-    pub nodes: BTreeSet<BrokerId>,
-}
-
 struct EndOnDrop(Arc<Pause>);
 
 impl Backups {
@@ -67,75 +57,87 @@ impl Backups {
     /// the next point.
     pub(super) async fn pause_all(
         self: &Arc<Backups>,
-        nodes: &BTreeSet<BrokerId>,
+        leaders: BTreeSet<BrokerId>,
         timeout: &mut Duration,
     ) -> SharedPause {
+        let mut pause = ClusterPause::new(leaders.clone(), *timeout);
+        // The id and the time of the latest try.
+        let mut attempt = 0;
+        let mut time_ms = 0;
+        let mut event = Event::Started;
         loop {
-            let (attempt, timeout_ms) = (random_u64(), timeout.as_millis() as u64);
-            let (time_ms, began_at) = (self.node.clock.wall_ms(), Instant::now());
-            let pause = PeerBackupRequest::Pause { attempt, timeout_ms };
-            let paused = self.send_to_all(nodes, &pause, *timeout * 3 / 4).await;
-            let took = began_at.elapsed();
-            let resume = PeerBackupRequest::Resume { attempt };
-            let resumed = self.send_to_all(&paused, &resume, COPY_TIMEOUT / 2).await;
-            let has_all = resumed.len() == nodes.len();
-            if has_all || *timeout >= PAUSE_TIMEOUT_MAX {
-                let next = if has_all { took * 4 } else { Duration::ZERO };
-                *timeout = next.clamp(PAUSE_TIMEOUT_MIN, PAUSE_TIMEOUT_MAX);
-                return SharedPause { attempt, time_ms, nodes: resumed };
-            }
-            *timeout = (*timeout * 2).min(PAUSE_TIMEOUT_MAX);
+            event = match pause.on_event(event) {
+                Action::Pause { timeout, response_timeout } => {
+                    attempt = random_u64();
+                    time_ms = self.node.clock.wall_ms();
+                    let began_at = Instant::now();
+                    let timeout_ms = timeout.as_millis() as u64;
+                    let request = PeerBackupRequest::Pause { attempt, timeout_ms };
+                    let nodes = self.send_to_all(&leaders, &request, response_timeout).await;
+                    Event::Paused { nodes, took: began_at.elapsed() }
+                }
+                Action::Resume(nodes) => {
+                    let request = PeerBackupRequest::Resume { attempt };
+                    Event::Resumed(self.send_to_all(&nodes, &request, COPY_TIMEOUT / 2).await)
+                }
+                Action::Finish { nodes, next_timeout } => {
+                    *timeout = next_timeout;
+                    return SharedPause { attempt, time_ms, leaders, nodes };
+                }
+            };
         }
     }
 
     /// Takes the cuts of this node's leaders, which stay paused for at most `timeout`.
-    pub(super) async fn pause(self: &Arc<Backups>, id: u64, timeout: Duration) {
-        drop(lock(&self.attempt).take());
-        let (pause, began_at) = (EndOnDrop(Pause::begin()), Instant::now());
+    pub(super) async fn pause(self: &Arc<Backups>, attempt: u64, timeout: Duration) {
+        *lock(&self.pause) = NodePause::Idle;
+        let mut cuts = NodeCuts {
+            pause: EndOnDrop(Pause::begin()),
+            began_at: Instant::now(),
+            partitions: Vec::new(),
+        };
         let mut topics = Vec::from_iter(self.node.replicas.topics().iter().cloned());
         topics.sort_unstable_by_key(|topic| topic.id); // the simulator needs a fixed order
-        let (image, mut cuts) = (self.node.image.load_full(), Vec::new());
+        let image = self.node.image.load_full();
         for topic in topics {
             let is_loading = image.backup().loading_topic(topic.id).is_some();
             let compaction_lag_max_ms = compaction_lag_max_ms(&topic.settings);
-            let led =
-                Vec::from_iter(topic.leaderships().map(|(it, epoch)| (Arc::clone(it), epoch)));
+            let led = topic.leaderships().map(|(partition, epoch)| (Arc::clone(partition), epoch));
+            let led = Vec::from_iter(led);
             for (partition, leader_epoch) in led {
-                let cut = match is_loading {
-                    true => Err(CopyFailure::Loading),
-                    false => partition.cut(leader_epoch, &pause.0),
+                let cut = if is_loading {
+                    Err(CopyFailure::Loading)
+                } else {
+                    partition.cut(leader_epoch, &cuts.pause.0)
                 };
                 let id = partition.id();
-                cuts.push(LedPartition { id, leader_epoch, compaction_lag_max_ms, cut });
-                if cuts.len().is_multiple_of(CUTS_PER_TURN) {
+                cuts.partitions.push(LedPartition { id, leader_epoch, compaction_lag_max_ms, cut });
+                if cuts.partitions.len().is_multiple_of(CUTS_PER_TURN) {
                     yield_now().await;
                 }
             }
         }
-        let attempt = Attempt { id, pause, began_at, is_resumed: false, cuts };
-        drop(lock(&self.attempt).replace(attempt));
-        tokio::spawn(expire(Arc::downgrade(self), id, timeout.min(PAUSE_TIMEOUT_MAX)));
+        *lock(&self.pause) = NodePause::Paused { attempt, cuts };
+        tokio::spawn(expire(Arc::downgrade(self), attempt, timeout.min(pause::TIMEOUT_MAX)));
     }
 
     /// Ends the pause of an attempt, unless that is void.
-    pub(super) fn resume(&self, id: u64) -> Result<(), Rejection> {
-        let mut attempt = lock(&self.attempt);
-        let attempt = attempt.as_mut().filter(|it| it.id == id).ok_or_else(void)?;
-        attempt.is_resumed = true;
-        self.end_pause(attempt);
+    pub(super) fn resume(&self, attempt: u64) -> Result<(), Rejection> {
+        let mut pause = lock(&self.pause);
+        self.end_pause(pause.resume(attempt).map_err(to_rejection)?);
         Ok(())
     }
 
     /// Takes the cuts of an attempt, to copy them.
-    pub(super) fn take_cuts(&self, id: u64) -> Result<Vec<LedPartition>, Rejection> {
-        let attempt = lock(&self.attempt).take_if(|it| it.id == id && it.is_resumed);
-        attempt.map(|attempt| attempt.cuts).ok_or_else(void)
+    pub(super) fn take_cuts(&self, attempt: u64) -> Result<Vec<LedPartition>, Rejection> {
+        let cuts = lock(&self.pause).take_for_copy(attempt).map_err(to_rejection)?;
+        Ok(cuts.partitions)
     }
 
-    fn end_pause(&self, attempt: &Attempt) {
-        if attempt.pause.0.end() {
+    fn end_pause(&self, cuts: &NodeCuts) {
+        if cuts.pause.0.end() {
             let metrics = &self.store.metrics.remote;
-            metrics.backup_pause_seconds.observe(attempt.began_at.elapsed().as_secs_f64());
+            metrics.backup_pause_seconds.observe(cuts.began_at.elapsed().as_secs_f64());
         }
     }
 
@@ -163,13 +165,20 @@ impl Drop for EndOnDrop {
 }
 
 /// Voids an attempt whose controller doesn't resume it, or doesn't have it copied.
-async fn expire(backups: Weak<Backups>, id: u64, pause_timeout: Duration) {
-    for (timeout, must_be_copied) in [(pause_timeout, false), (COPY_TIMEOUT, true)] {
-        sleep(timeout).await;
-        let Some(backups) = backups.upgrade() else { return };
-        let is_late = |it: &mut Attempt| it.id == id && (must_be_copied || !it.is_resumed);
-        let late = lock(&backups.attempt).take_if(is_late);
-        late.iter().for_each(|attempt| backups.end_pause(attempt));
+async fn expire(backups: Weak<Backups>, attempt: u64, pause_timeout: Duration) {
+    sleep(pause_timeout).await;
+    if let Some(backups) = backups.upgrade() {
+        let void = lock(&backups.pause).on_pause_timeout(attempt);
+        if let Some(cuts) = void {
+            backups.end_pause(&cuts);
+        }
+    }
+    sleep(COPY_TIMEOUT).await;
+    if let Some(backups) = backups.upgrade() {
+        let void = lock(&backups.pause).on_copy_timeout(attempt);
+        if let Some(cuts) = void {
+            backups.end_pause(&cuts);
+        }
     }
 }
 
@@ -177,6 +186,6 @@ fn compaction_lag_max_ms(settings: &TopicSettings) -> Option<i64> {
     settings.is_compacted().then_some(settings.max_compaction_lag_ms)
 }
 
-fn void() -> Rejection {
-    Rejection::new(ErrorCode::RequestTimedOut, "the node has abandoned this restore point")
+fn to_rejection(error: VoidAttempt) -> Rejection {
+    Rejection::new(ErrorCode::RequestTimedOut, error.to_string())
 }

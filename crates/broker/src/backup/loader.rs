@@ -1,41 +1,43 @@
-//! Loads the restored partitions that this node is to lead, and ends their open transactions.
+//! Performs the actions of [`PartitionLoad`] for the restored partitions that this node is to lead.
 
 use std::{
     collections::{BTreeMap, VecDeque},
     future::poll_fn,
+    mem,
+    ops::Range,
     sync::Arc,
     time::Duration,
 };
 
 use tidelog_base::lock;
 use tidelog_metadata::{
-    EPOCH_JUMP, MetadataImage,
+    MetadataImage,
     image::backup::{LeftOut, PreparedCommit, RestorePhase},
 };
 use tidelog_protocol::{
     batch::builder::{empty_batch, marker_batch},
     extensions::released_texts::RESTORE_WAITS,
 };
-use tidelog_remote::{
-    log_copy::{LogCopy, Piece},
-    restore_point::TopicBackup,
+use tidelog_remote::backup::{
+    load::{Action, Event, LoadSource, LocalLog, PartitionLoad, RestoreDecisions, RestoredBatch},
+    restore::HeldPoint,
 };
 use tidelog_types::{
     Entry, LeaderEpoch, Offset, TopicIdPartition,
     backup::{PeerBackupResponse, RestoreSource},
-    transaction_messages::{EndTxnMarker, ProducerIdAndEpoch, TransactionResult},
+    transaction_messages::{OpenTransaction, TransactionResult},
 };
 use tidelog_wal::ReserveTicket;
 use tokio::{
     task::{JoinSet, yield_now},
-    time::{Instant, sleep, sleep_until, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
-use super::{Backups, POLL_INTERVAL, restore::HeldPoint};
+use super::{Backups, POLL_INTERVAL, errors::PartitionLoadError};
 use crate::{
     common::spawn_blocking::spawn_blocking,
     partition::{LoadError, Partition},
-    remote_store::{Activity, RemoteError},
+    remote_store::Activity,
 };
 
 /// How many partitions are loaded at once, as far as memory allows.
@@ -46,6 +48,25 @@ const APPEND_BYTES: usize = 256 << 10;
 const FAILURE_BACKOFF: Duration = Duration::from_secs(2);
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// The reason why a partition's load doesn't begin now.
+enum Busy {
+    Loading,
+    UntilRetry(Instant),
+}
+
+/// A partition whose leader epoch waits for a load.
+struct QueuedLoad {
+    partition: Arc<Partition>,
+    /// Whether its log has all records already. Such a failover must not wait for other loads.
+    is_failover: bool,
+}
+
+struct EndedLoad {
+    id: TopicIdPartition,
+    /// When the partition may be loaded again.
+    retry_at: Instant,
+}
+
 /// One leader's load.
 struct Load<'a> {
     backups: &'a Backups,
@@ -54,22 +75,34 @@ struct Load<'a> {
     leader_epoch: LeaderEpoch,
 }
 
+/// What the metadata has fixed for one partition.
+#[derive(Clone, Copy)]
+struct Decisions<'a> {
+    left_out: LeftOut<'a>,
+    commits: &'a [PreparedCommit],
+    partition: i32,
+}
+
 /// Loads partitions whenever a restore has reached its records. Never returns.
 pub(super) async fn run(backups: Arc<Backups>) {
     let mut changes = backups.node.backups_changed.subscribe();
+    let health = &backups.store.health;
     loop {
         let Some(source) = loading_source(&backups.node.image.load()) else {
             let _ = changes.changed().await; // the replica manager has the sender
             continue;
         };
-        let held = backups.read_held(&source).await;
-        // The controller deletes the hold just before it ends the restore.
-        let is_needed = backups.node.image.load().backup().loading_topics().next().is_some();
-        let failure = held.as_ref().err().filter(|_| is_needed);
-        backups.store.health.record(Activity::Restore, "point", failure);
-        match held {
-            Ok(held) => backups.load_all(Arc::new(held)).await,
-            Err(_) => drop(timeout_at(Instant::now() + FAILURE_BACKOFF, changes.changed()).await),
+        match backups.read_held(&source).await {
+            Ok(point) => {
+                health.record(Activity::Restore, "point", None);
+                backups.load_all(Arc::new(HeldPoint { source, point })).await;
+            }
+            Err(error) => {
+                // The controller deletes the hold just before it ends the restore.
+                let is_needed = backups.node.image.load().backup().loading_topics().count() > 0;
+                health.record(Activity::Restore, "point", is_needed.then_some(&error));
+                let _ = timeout(FAILURE_BACKOFF, changes.changed()).await;
+            }
         }
     }
 }
@@ -77,92 +110,118 @@ pub(super) async fn run(backups: Arc<Backups>) {
 impl Backups {
     /// Reports how far this node's leaders are.
     pub(super) fn describe_loads(&self) -> PeerBackupResponse {
-        let (held, image) = (lock(&self.loaded).clone(), self.node.image.load());
-        let (mut ready, mut remaining_bytes) = (Vec::new(), 0);
+        let held = lock(&self.loaded).clone();
+        let image = self.node.image.load();
+        let mut ready = Vec::new();
+        let mut remaining_bytes = 0;
         for partition in self.loading_partitions(&image) {
-            if partition.offsets(LeaderEpoch::NONE).is_ok_and(|it| it.is_high_watermark_current) {
+            let offsets = partition.offsets(LeaderEpoch::NONE);
+            if offsets.is_ok_and(|offsets| offsets.is_high_watermark_current) {
                 ready.push(partition.id());
-            } else if let Some((_, copy)) =
-                held.as_ref().and_then(|it| find(it, &image, partition.id()))
+            } else if let Some(held) = &held
+                && let Some(source) = load_source(held, &image, partition.id())
             {
-                remaining_bytes += copy.bytes_from(partition.log().log_end_offset());
+                remaining_bytes += source.copy.bytes_from(partition.log().log_end_offset());
             }
         }
+        let remaining_bytes = held.is_some().then_some(remaining_bytes);
         let mut failures = self.store.health.failures().into_iter();
-        let failure = failures.find(|failure| failure.activity == Activity::Restore);
-        let is_damaged = failure.as_ref().map(|failure| failure.error.is_damage());
-        let error = failure.map(|it| {
-            let remedy = if it.error.is_damage() { RESTORE_WAITS } else { "" };
-            format!("{}: {}{remedy}", it.subject, it.error)
-        });
-        PeerBackupResponse::Loads {
-            ready,
-            remaining_bytes: held.map(|_| remaining_bytes),
-            error,
-            is_damaged,
-        }
+        let Some(failure) = failures.find(|failure| failure.activity == Activity::Restore) else {
+            return PeerBackupResponse::Loads {
+                ready,
+                remaining_bytes,
+                error: None,
+                is_damaged: None,
+            };
+        };
+        let is_damaged = failure.error.is_damage();
+        let remedy = if is_damaged { RESTORE_WAITS } else { "" };
+        let error = Some(format!("{}: {}{remedy}", failure.subject, failure.error));
+        PeerBackupResponse::Loads { ready, remaining_bytes, error, is_damaged: Some(is_damaged) }
     }
 
     /// Returns when the restore has ended.
     async fn load_all(self: &Arc<Backups>, held: Arc<HeldPoint>) {
         *lock(&self.loaded) = Some(Arc::clone(&held));
-        // The partitions that are being loaded, and those that wait for a retry.
-        let mut busy_until: BTreeMap<TopicIdPartition, Option<Instant>> = BTreeMap::new();
+        let mut busy: BTreeMap<TopicIdPartition, Busy> = BTreeMap::new();
         let mut loads = JoinSet::new();
         while loading_source(&self.node.image.load()).as_ref() == Some(&held.source) {
-            busy_until.retain(|_, until| until.is_none_or(|until| Instant::now() < until));
-            let (mut queue, scan_at) = (VecDeque::new(), Instant::now() + POLL_INTERVAL);
-            let image = self.node.image.load_full();
-            for partition in self.loading_partitions(&image) {
-                if partition.awaited_epoch().is_some() && !busy_until.contains_key(&partition.id())
-                {
-                    let copy = find(&held, &image, partition.id());
-                    // A failover of a loaded partition must not wait for the others.
-                    match copy.is_none_or(|(_, it)| it.end <= partition.log().log_end_offset()) {
-                        true => queue.push_front((partition, usize::MAX)),
-                        false => queue.push_back((partition, PARTITIONS_IN_FLIGHT)),
-                    }
-                }
-            }
+            busy.retain(|_, busy| match busy {
+                Busy::Loading => true,
+                Busy::UntilRetry(retry_at) => Instant::now() < *retry_at,
+            });
+            let next_scan_at = Instant::now() + POLL_INTERVAL;
+            let mut queue = self.queue_loads(&held, &busy);
             loop {
-                while let Some((partition, _)) =
-                    queue.pop_front_if(|(_, limit)| loads.len() < *limit)
+                while let Some(QueuedLoad { partition, .. }) = queue
+                    .pop_front_if(|next| next.is_failover || loads.len() < PARTITIONS_IN_FLIGHT)
                 {
-                    busy_until.insert(partition.id(), None);
+                    busy.insert(partition.id(), Busy::Loading);
                     loads.spawn(Box::pin(Arc::clone(self).load(Arc::clone(&held), partition)));
                 }
-                match timeout_at(scan_at, loads.join_next()).await {
-                    Ok(Some(Ok((id, retry_at)))) => drop(busy_until.insert(id, Some(retry_at))),
-                    Ok(Some(Err(_)) | None) | Err(_) => break,
-                }
+                // The next scan follows if its time has come, or no load is left.
+                let Ok(Some(Ok(ended))) = timeout_at(next_scan_at, loads.join_next()).await else {
+                    break;
+                };
+                busy.insert(ended.id, Busy::UntilRetry(ended.retry_at));
             }
-            sleep_until(scan_at).await;
+            sleep_until(next_scan_at).await;
         }
         loads.shutdown().await;
         *lock(&self.loaded) = None;
         self.store.health.clear(Activity::Restore);
     }
 
-    /// Loads one partition. Returns its id, and when it may be loaded again.
+    /// Returns the partitions that wait for a load, with the failovers first.
+    fn queue_loads(
+        &self,
+        held: &HeldPoint,
+        busy: &BTreeMap<TopicIdPartition, Busy>,
+    ) -> VecDeque<QueuedLoad> {
+        let image = self.node.image.load_full();
+        let mut queue = VecDeque::new();
+        for partition in self.loading_partitions(&image) {
+            if partition.awaited_epoch().is_none() || busy.contains_key(&partition.id()) {
+                continue;
+            }
+            let source = load_source(held, &image, partition.id());
+            let log_end = partition.log().log_end_offset();
+            if source.is_none_or(|source| source.copy.end <= log_end) {
+                queue.push_front(QueuedLoad { partition, is_failover: true });
+            } else {
+                queue.push_back(QueuedLoad { partition, is_failover: false });
+            }
+        }
+        queue
+    }
+
+    /// Loads one partition, and begins its leader epoch.
     async fn load(
         self: Arc<Backups>,
         held: Arc<HeldPoint>,
         partition: Arc<Partition>,
-    ) -> (TopicIdPartition, Instant) {
+    ) -> EndedLoad {
         let id = partition.id();
-        let Some(leader_epoch) = partition.awaited_epoch() else { return (id, Instant::now()) };
+        let Some(leader_epoch) = partition.awaited_epoch() else {
+            return EndedLoad { id, retry_at: Instant::now() };
+        };
         let load = Load { backups: &self, held: &held, partition: &partition, leader_epoch };
         let result = load.run().await;
-        let failure =
-            result.as_ref().err().filter(|_| partition.awaited_epoch() == Some(leader_epoch));
-        self.store.health.record(Activity::Restore, &partition.log().name(), failure);
-        if failure.is_some() {
-            return (id, Instant::now() + FAILURE_BACKOFF);
+        let health = &self.store.health;
+        let name = partition.log().name();
+        match result {
+            Ok(copy_end) => {
+                health.record(Activity::Restore, &name, None);
+                let _ = spawn_blocking(move || partition.finish_load(leader_epoch, copy_end)).await;
+            }
+            Err(error) if partition.awaited_epoch() == Some(leader_epoch) => {
+                health.record(Activity::Restore, &name, Some(&error.to_report()));
+                return EndedLoad { id, retry_at: Instant::now() + FAILURE_BACKOFF };
+            }
+            // The leader of a later epoch continues the load.
+            Err(_) => health.record(Activity::Restore, &name, None),
         }
-        if let Ok(copy_end) = result {
-            let _ = spawn_blocking(move || partition.finish_load(leader_epoch, copy_end)).await;
-        }
-        (id, Instant::now())
+        EndedLoad { id, retry_at: Instant::now() }
     }
 
     /// Returns the partitions of the loading topics that the metadata has this node lead.
@@ -175,139 +234,86 @@ impl Backups {
 
 impl Load<'_> {
     /// Returns the end of the copy, which the log has then reached.
-    async fn run(&self) -> Result<Offset, RemoteError> {
-        let (image, id) = (self.backups.node.image.load_full(), self.partition.id());
-        let is_held = loading_source(&image).as_ref() == Some(&self.held.source);
-        let state = image.backup().loading_topic(id.topic_id).filter(|_| is_held);
-        let state = state.ok_or(LoadError::Deposed)?;
-        // A partition that was added since has nothing to load.
-        let Some((topic, copy)) = find(self.held, &image, id) else { return Ok(Offset::ZERO) };
+    async fn run(&self) -> Result<Offset, PartitionLoadError> {
+        let image = self.backups.node.image.load_full();
+        let id = self.partition.id();
+        if loading_source(&image).as_ref() != Some(&self.held.source) {
+            return Err(LoadError::Deposed.into());
+        }
         let restore = image.backup().restore().ok_or(LoadError::Deposed)?;
-        let left_out = restore.left_out_of(TopicIdPartition { topic_id: state.source_id, ..id });
-        self.load_records(copy, left_out).await?;
-
-        // Every replica would write the same markers, in an epoch that no leader has had.
-        let epoch = LeaderEpoch(topic.leader_epoch.0.saturating_add(EPOCH_JUMP) - 1);
-        let open = self.partition.open_transactions().into_iter();
-        let open = open.filter(|open| open.first_offset < copy.end);
-        let markers = open.zip(self.partition.log().log_end_offset().0..).map(|(open, offset)| {
-            let result = match left_out.aborts(open, copy.end) {
-                true => TransactionResult::Abort,
-                false => PreparedCommit::outcome(&state.commits, id.partition, open),
-            };
-            let marker = EndTxnMarker { result, coordinator_epoch: LeaderEpoch::NONE };
-            let mut entry = marker_batch(open.producer, marker, self.held.source.point.time_ms);
-            entry.assign_offset_and_epoch(Offset(offset), epoch);
-            entry
-        });
-        let markers = Vec::from_iter(markers);
-        self.append(&markers).await?;
-        Ok(copy.end)
+        let topic = image.backup().loading_topic(id.topic_id).ok_or(LoadError::Deposed)?;
+        // A partition that was added since has nothing to load.
+        let Some(source) = load_source(self.held, &image, id) else { return Ok(Offset::ZERO) };
+        let decisions = Decisions {
+            left_out: restore.left_out_of(TopicIdPartition { topic_id: topic.source_id, ..id }),
+            commits: &topic.commits,
+            partition: id.partition,
+        };
+        self.perform_actions(source, decisions).await
     }
 
-    /// Continues the log up to the end of the copy.
-    async fn load_records(&self, copy: &LogCopy, left_out: LeftOut<'_>) -> Result<(), RemoteError> {
-        let (store, log) = (&self.backups.store, self.partition.log());
-        let start = copy.start.max(log.log_start_offset());
-        for piece in copy.pieces_from(log.log_end_offset()) {
-            let mut batches =
-                store.read_restored(&self.held.source.prefix, (copy, piece), left_out).await?;
-            if !left_out.is_empty() {
-                batches.entries = self.with_fillers(batches.entries, (copy, piece), left_out);
-            }
-            let entries = &batches.entries;
-            let end = log.log_end_offset();
-            let skipped =
-                entries.partition_point(|it| it.batch_header().next_offset() <= end.max(start));
-            let Some(first) = entries.get(skipped).map(Entry::batch_header) else { continue };
-            // The log may start inside a batch, which it then has whole.
-            let is_empty = log.log_start_offset() == end;
-            if end < start.min(first.base_offset) || (is_empty && first.base_offset < end) {
-                self.partition.restart_load(self.leader_epoch, start.min(first.base_offset))?;
-            }
-            self.append_piece(&entries[skipped..], left_out).await?;
-            store.health.record(Activity::Restore, &log.name(), None);
-        }
-        if log.log_end_offset() < start {
-            self.partition.restart_load(self.leader_epoch, start)?;
-        }
-        if log.log_end_offset() < copy.end {
-            return Err(LoadError::OutOfOrder(log.log_end_offset()).into());
-        }
-        if log.log_start_offset() < start {
-            while log.durable_end_offset() < start {
-                self.partition.awaited_epoch().ok_or(LoadError::Deposed)?;
-                sleep(SYNC_POLL_INTERVAL).await;
-            }
-            log.advance_log_start(start, Box::new(|| {}));
-        }
-        Ok(())
-    }
-
-    /// Ends each gap that is left out with an empty batch, so that no offset is used again.
-    fn with_fillers(
+    async fn perform_actions(
         &self,
-        entries: Vec<Entry>,
-        (copy, piece): (&LogCopy, &Piece),
-        left_out: LeftOut<'_>,
-    ) -> Vec<Entry> {
-        let local = self.partition.epoch_of(self.partition.log().log_end_offset().plus(-1));
-        let remote = copy.remote.and_then(|log| log.records).map(|records| records.last_epoch);
-        let mut epoch = local.max(remote.unwrap_or(LeaderEpoch(0)));
-        let (mut filled, mut end) = (Vec::new(), copy.offsets_of(piece).start);
-        for entry in entries.into_iter().map(Some).chain([None]) {
-            let header = entry.as_ref().map(Entry::batch_header);
-            let next = header.map_or(piece.end, |it| it.base_offset);
-            if left_out.overlaps(&(end..next)) {
-                let mut filler = empty_batch(1);
-                filler.assign_offset_and_epoch(next.plus(-1), epoch);
-                filled.push(filler);
-            }
-            (end, epoch) = header.map_or((end, epoch), |it| (it.next_offset(), it.leader_epoch));
-            filled.extend(entry);
-        }
-        filled
-    }
-
-    /// Appends batches. A marker aborts instead, if its transaction began before damaged records.
-    async fn append_piece(
-        &self,
-        entries: &[Entry],
-        left_out: LeftOut<'_>,
-    ) -> Result<(), RemoteError> {
-        let mut appended = 0;
-        for (index, entry) in entries.iter().enumerate().take_while(|_| !left_out.is_empty()) {
-            let Some(marker) = EndTxnMarker::in_batch(entry) else { continue };
-            self.append(&entries[appended..index]).await?;
-            appended = index;
-            let header = entry.batch_header();
-            let mut open = self.partition.open_transactions().into_iter();
-            let open = open.find(|open| open.producer.id == header.producer_id);
-            if open.is_some_and(|open| left_out.aborts(open, header.base_offset)) {
-                let (id, epoch) = (header.producer_id, header.producer_epoch);
-                let marker = EndTxnMarker { result: TransactionResult::Abort, ..marker };
-                let mut abort =
-                    marker_batch(ProducerIdAndEpoch { id, epoch }, marker, header.max_timestamp);
-                abort.assign_offset_and_epoch(header.base_offset, header.leader_epoch);
-                self.append(&[abort]).await?;
-                appended += 1;
+        source: LoadSource<'_>,
+        decisions: Decisions<'_>,
+    ) -> Result<Offset, PartitionLoadError> {
+        let store = &self.backups.store;
+        let mut load = PartitionLoad::new(source, decisions);
+        // The current piece counts against the memory for transfers while this has it.
+        let mut reserved_piece = None;
+        let mut event = Event::Started;
+        loop {
+            let action = load.on_event(event, &self.local_log()?);
+            event = Event::Done;
+            match action {
+                Action::ReadPiece(piece) => {
+                    drop(reserved_piece.take());
+                    let prefix = &self.held.source.prefix;
+                    let read =
+                        store.read_restored(prefix, (source.copy, &piece), decisions.left_out);
+                    let batches = reserved_piece.insert(read.await?);
+                    event = Event::PieceRead(mem::take(&mut batches.entries));
+                }
+                Action::RestartLog(start) => {
+                    self.partition.restart_load(self.leader_epoch, start)?
+                }
+                Action::Append(batches) => {
+                    let entries = Vec::from_iter(batches.into_iter().map(to_entry));
+                    self.append(&entries).await?;
+                }
+                Action::ReleasePiece => {
+                    store.health.record(Activity::Restore, &self.partition.log().name(), None);
+                    drop(reserved_piece.take());
+                }
+                Action::AdvanceLogStart(start) => self.advance_log_start(start).await?,
+                Action::Lead { copy_end } => return Ok(copy_end),
+                Action::RejectOutOfOrder { log_end } => {
+                    return Err(LoadError::OutOfOrder(log_end).into());
+                }
             }
         }
-        self.append(&entries[appended..]).await
     }
 
-    async fn append(&self, mut entries: &[Entry]) -> Result<(), RemoteError> {
+    fn local_log(&self) -> Result<LocalLog, LoadError> {
+        let start = self.partition.log().log_start_offset();
+        let end = self.partition.log().log_end_offset();
+        let last_epoch = self.partition.epoch_of(end.plus(-1));
+        let open_transactions = self.partition.open_transactions();
+        // A follower's log may change at any time, so its facts may contradict each other.
+        if self.partition.awaited_epoch() != Some(self.leader_epoch) {
+            return Err(LoadError::Deposed);
+        }
+        Ok(LocalLog { start, end, last_epoch, open_transactions })
+    }
+
+    async fn append(&self, mut entries: &[Entry]) -> Result<(), LoadError> {
+        let wal = &self.backups.node.wal;
         while !entries.is_empty() {
-            let mut bytes = 0;
-            let fitting = entries.iter().take_while(|entry| {
-                bytes += entry.len();
-                bytes <= APPEND_BYTES
-            });
-            let (next, rest) = entries.split_at(fitting.count().max(1));
-            let (wal, mut ticket) = (&self.backups.node.wal, ReserveTicket::default());
+            let (next, rest) = entries.split_at(entries_per_append(entries));
             let bytes = next.iter().map(Entry::memory_bytes).sum();
+            let mut ticket = ReserveTicket::default();
             let reserved = poll_fn(|context| wal.poll_reserve(&mut ticket, bytes, context.waker()));
-            let mut reservation = reserved.await.map_err(LoadError::Storage)?;
+            let mut reservation = reserved.await?;
             self.partition.append_restored(self.leader_epoch, next, &mut reservation)?;
             drop(reservation);
             entries = rest;
@@ -315,27 +321,82 @@ impl Load<'_> {
         }
         Ok(())
     }
+
+    async fn advance_log_start(&self, start: Offset) -> Result<(), LoadError> {
+        let log = self.partition.log();
+        while log.durable_end_offset() < start {
+            if self.partition.awaited_epoch().is_none() {
+                return Err(LoadError::Deposed);
+            }
+            sleep(SYNC_POLL_INTERVAL).await;
+        }
+        log.advance_log_start(start, Box::new(|| {}));
+        Ok(())
+    }
 }
 
-impl From<LoadError> for RemoteError {
-    fn from(error: LoadError) -> RemoteError {
-        RemoteError::Other(error.to_string())
+impl RestoreDecisions for Decisions<'_> {
+    fn has_gaps(&self) -> bool {
+        !self.left_out.is_empty()
     }
+
+    fn overlaps_gap(&self, offsets: &Range<Offset>) -> bool {
+        self.left_out.overlaps(offsets)
+    }
+
+    fn spans_gap(&self, open: OpenTransaction, marker: Offset) -> bool {
+        self.left_out.aborts(open, marker)
+    }
+
+    fn outcome(&self, open: OpenTransaction) -> TransactionResult {
+        PreparedCommit::outcome(self.commits, self.partition, open)
+    }
+}
+
+fn to_entry(batch: RestoredBatch) -> Entry {
+    match batch {
+        RestoredBatch::Copied(entry) => entry,
+        RestoredBatch::Empty { offset, leader_epoch } => {
+            let mut entry = empty_batch(1);
+            entry.assign_offset_and_epoch(offset, leader_epoch);
+            entry
+        }
+        RestoredBatch::Marker { offset, leader_epoch, producer, marker, time_ms } => {
+            let mut entry = marker_batch(producer, marker, time_ms);
+            entry.assign_offset_and_epoch(offset, leader_epoch);
+            entry
+        }
+    }
+}
+
+/// Returns how many of these batches fit into [`APPEND_BYTES`], and at least one.
+fn entries_per_append(entries: &[Entry]) -> usize {
+    let mut bytes = 0;
+    for (count, entry) in entries.iter().enumerate() {
+        bytes += entry.len();
+        if bytes > APPEND_BYTES {
+            return count.max(1);
+        }
+    }
+    entries.len()
 }
 
 /// Returns the source of a restore that has reached its records.
 fn loading_source(image: &MetadataImage) -> Option<RestoreSource> {
-    let restore = image.backup().restore().filter(|it| it.phase == RestorePhase::Records);
-    restore.map(|restore| restore.source.clone())
+    match image.backup().restore() {
+        Some(restore) if restore.phase == RestorePhase::Records => Some(restore.source.clone()),
+        Some(_) | None => None,
+    }
 }
 
-/// Returns the backup of a partition that is loading.
-fn find<'a>(
+/// Returns what the point has of a partition that is loading.
+fn load_source<'a>(
     held: &'a HeldPoint,
     image: &MetadataImage,
     id: TopicIdPartition,
-) -> Option<(&'a TopicBackup, &'a LogCopy)> {
+) -> Option<LoadSource<'a>> {
     let topic_id = image.backup().loading_topic(id.topic_id)?.source_id;
     let backup = held.point.partition(TopicIdPartition { topic_id, ..id })?;
-    Some((held.point.topics.get(&topic_id)?, &backup.copy))
+    let leader_epoch = held.point.topics[&topic_id].leader_epoch;
+    Some(LoadSource { copy: &backup.copy, leader_epoch, time_ms: held.source.point.time_ms })
 }

@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
-use tidelog_metadata::{MetadataImage, image::backup::Restore, is_internal_topic};
+use tidelog_metadata::{
+    MetadataImage,
+    image::{TopicImage, backup::Restore},
+    is_internal_topic,
+};
 use tidelog_remote::{keys, restore_point::RestorePoint};
 use tidelog_types::{
     Offset, TopicId, TopicIdPartition,
@@ -44,7 +48,7 @@ pub(super) fn missing_packs(
 ) -> Vec<LossChange> {
     let mut changes = Vec::new();
     for (id, backup) in point.partitions() {
-        for piece in backup.copy.pieces.iter().filter(|it| !stored.contains(&it.range.pack)) {
+        for piece in backup.copy.pieces.iter().filter(|piece| !stored.contains(&piece.range.pack)) {
             let key = keys::pack(prefix, piece.range.pack);
             let error = RemoteError::Request { action: "find", key, cause: StoreError::NotFound };
             let topic = &point.topics[&id.topic_id].name;
@@ -61,16 +65,16 @@ pub(super) fn left_out(
     point: &RestorePoint,
     topics: &[TopicId],
 ) -> Vec<LossChange> {
-    let changes = restore.left_out.iter().filter_map(|range| {
+    let mut changes = Vec::new();
+    for range in &restore.left_out {
         let TopicIdPartition { topic_id: source_id, partition } = range.id;
-        let is_new =
-            |id: &&TopicId| image.backup().topic(**id).is_some_and(|it| it.source_id == source_id);
-        let (topic, topic_id) = match point.topics.get(&source_id)?.name.as_str() {
-            name if is_internal_topic(name) => (name, source_id),
-            _ => {
-                let topic = image.topics().get_by_id(*topics.iter().find(is_new)?)?;
-                (topic.name(), topic.topic_id())
-            }
+        let Some(backup) = point.topics.get(&source_id) else { continue };
+        let (topic, topic_id) = if is_internal_topic(&backup.name) {
+            (backup.name.as_str(), source_id)
+        } else if let Some(restored) = restored_from(image, source_id, topics) {
+            (restored.name(), restored.topic_id())
+        } else {
+            continue;
         };
         let key = LossKey {
             kind: LossKind::RestoreIncomplete,
@@ -79,7 +83,22 @@ pub(super) fn left_out(
         };
         let detail = format!("a restore has skipped damaged records of {topic}-{partition}");
         let offsets = range.start..range.end;
-        Some(LossChange::Found(LossReport { key, offsets: vec![offsets], count: 0, detail }))
-    });
-    changes.collect()
+        let report = LossReport { key, offsets: vec![offsets], count: 0, detail };
+        changes.push(LossChange::Found(report));
+    }
+    changes
+}
+
+/// Returns the one of these `topics` that has this id in the point.
+fn restored_from<'a>(
+    image: &'a MetadataImage,
+    source_id: TopicId,
+    topics: &[TopicId],
+) -> Option<&'a TopicImage> {
+    for &topic_id in topics {
+        if image.backup().topic(topic_id).is_some_and(|topic| topic.source_id == source_id) {
+            return image.topics().get_by_id(topic_id).map(AsRef::as_ref);
+        }
+    }
+    None
 }

@@ -1,8 +1,13 @@
 //! Continuous backups: restore points of the whole cluster, and restores from them.
 //!
-//! The active controller takes a point in three steps. All leaders pause at their cuts (`cuts`),
-//! copy their logs up to there (`copy_job`), and the controller stores the results (`points`). It
-//! also leads a restore through its phases (`restore`), in which leaders load logs (`loader`).
+//! This folder is the shell of the state machines in [`tidelog_remote::backup`], whose comments say
+//! what is durable in each state. It gathers their facts, and performs their actions.
+//!
+//! * **A point.** The active controller decides when to take one (`points`), and runs the attempt
+//!   (`point_attempt`). All leaders pause at their cuts (`cuts`), and upload their logs up to there
+//!   (`copy_job`, `pack_writer`).
+//! * **A restore.** The active controller leads it through its phases (`restore`, with the files
+//!   `restore_*` and `restored_*`, and `internal_topics`). Leaders load the logs (`loader`).
 //!
 //! Architecture invariants:
 //! * While backups are off and nothing is restored, no task of this folder runs a timer.
@@ -12,14 +17,20 @@
 
 mod copy_job;
 mod cuts;
+mod errors;
 mod internal_topics;
 mod loader;
 mod loss_reports;
 mod pack_writer;
+mod point_attempt;
 mod points;
 mod preview;
 mod restore;
+mod restore_holds;
+mod restore_progress;
+mod restored_metadata;
 mod restored_offsets;
+mod restored_remote_logs;
 pub(crate) mod sparing;
 mod verify;
 
@@ -34,13 +45,17 @@ use tidelog_metadata::{
     control::features::{REMOTE_DAMAGE_LEVEL, REMOTE_FEATURE},
 };
 use tidelog_peers::{Request, Response};
-use tidelog_remote::point::Schedule;
+use tidelog_remote::{
+    backup::{pause::NodePause, restore::HeldPoint},
+    point::Schedule,
+};
 use tidelog_types::{
     BrokerId, ErrorCode,
     backup::{PeerBackupRequest, PeerBackupResponse},
 };
 use tokio::time::timeout;
 
+use self::errors::StepError;
 pub(crate) use self::{
     preview::{to_reference, to_source},
     verify::to_ranges,
@@ -68,10 +83,10 @@ pub(crate) struct Backups {
     store: Arc<RemoteStore>,
     groups: CoordinatorHandle<GroupRequest, GroupResponse>,
     /// The cuts of the newest attempt to take a point, until they are copied.
-    attempt: Mutex<Option<cuts::Attempt>>,
+    pause: Mutex<NodePause<cuts::NodeCuts>>,
     requests: points::PointRequests,
     /// The point that this node's leaders load from.
-    loaded: Mutex<Option<Arc<restore::HeldPoint>>>,
+    loaded: Mutex<Option<Arc<HeldPoint>>>,
 }
 
 /// A node's effective `backup.*` settings.
@@ -82,16 +97,6 @@ pub(crate) struct BackupSettings {
     pub schedule: Schedule,
 }
 
-/// The reason why a step of the active controller has ended early.
-#[derive(Debug)]
-enum StepError {
-    /// This node is no longer the controller, or the metadata has changed. A retry will do.
-    Outdated,
-    /// The cluster doesn't allow the step.
-    Refused(ControllerError),
-    Failed(RemoteError),
-}
-
 impl Backups {
     pub fn start(
         node: NodeContext,
@@ -99,8 +104,14 @@ impl Backups {
         groups: CoordinatorHandle<GroupRequest, GroupResponse>,
         tasks: &mut ServiceTasks,
     ) -> Arc<Backups> {
-        let (attempt, requests, loaded) = Default::default();
-        let backups = Arc::new(Backups { node, store, groups, attempt, requests, loaded });
+        let backups = Arc::new(Backups {
+            node,
+            store,
+            groups,
+            pause: Mutex::new(NodePause::Idle),
+            requests: points::PointRequests::default(),
+            loaded: Mutex::new(None),
+        });
         tasks.spawn(points::run(Arc::clone(&backups)));
         tasks.spawn(restore::run(Arc::clone(&backups)));
         tasks.spawn(loader::run(Arc::clone(&backups)));
@@ -132,7 +143,8 @@ impl Backups {
                 self.commit_requested(move |controller| controller.begin_restore(source)).await
             }
             PeerBackupRequest::RestoreIntact { source, left_out } => {
-                self.commit_requested(move |it| it.restore_intact(source, left_out)).await
+                self.commit_requested(move |controller| controller.restore_intact(source, left_out))
+                    .await
             }
             PeerBackupRequest::CancelRestore(source) => {
                 self.commit_requested(move |controller| controller.cancel_restore(&source)).await
@@ -171,15 +183,15 @@ impl Backups {
         request: PeerBackupRequest,
         limit: Duration,
     ) -> Result<PeerBackupResponse, Rejection> {
-        match self.node.cluster.as_ref().filter(|_| node != self.node.me) {
-            Some(cluster) => {
-                let deadline = Instant::now() + limit;
-                to_result(cluster.peers.send(node, Request::Backup(request), deadline).await)
-            }
-            None => {
-                let served = timeout(limit, Box::pin(self.serve(request))).await;
-                served.unwrap_or_else(|_| Err(rejection(ErrorCode::RequestTimedOut)))
-            }
+        if let Some(cluster) = &self.node.cluster
+            && node != self.node.me
+        {
+            let deadline = Instant::now() + limit;
+            return to_result(cluster.peers.send(node, Request::Backup(request), deadline).await);
+        }
+        match timeout(limit, Box::pin(self.serve(request))).await {
+            Ok(served) => served,
+            Err(_) => Err(rejection(ErrorCode::RequestTimedOut)),
         }
     }
 
@@ -191,10 +203,7 @@ impl Backups {
         match self.node.controller.plan(1, plan).await {
             Ok(Ok(response)) => response.map_err(StepError::Refused),
             Ok(Err(ErrorCode::NotController)) | Err(_) => Err(StepError::Outdated),
-            Ok(Err(code)) => {
-                Err(RemoteError::Other(format!("cannot change the metadata: {}", code.text()))
-                    .into())
-            }
+            Ok(Err(code)) => Err(StepError::MetadataUnavailable(code)),
         }
     }
 
@@ -207,8 +216,8 @@ impl Backups {
             Err(StepError::Refused(error)) => {
                 Err(Rejection::new(error.error_code(), error.to_string()))
             }
-            Err(StepError::Failed(error)) => Err(unavailable(&error)),
             Err(StepError::Outdated) => Err(rejection(ErrorCode::NotController)),
+            Err(error) => Err(Rejection::new(ErrorCode::KafkaStorageError, error.to_string())),
         }
     }
 
@@ -237,23 +246,6 @@ impl BackupSettings {
             interval: Duration::from_millis(settings.backup_interval_ms.unsigned_abs()),
             schedule: Schedule { retention_ms: settings.backup_retention_ms.unsigned_abs() },
         }
-    }
-}
-
-impl StepError {
-    /// Returns what an operator may have to act on.
-    fn to_failure(&self) -> Option<RemoteError> {
-        match self {
-            StepError::Outdated => None,
-            StepError::Refused(error) => Some(RemoteError::Other(error.to_string())),
-            StepError::Failed(error) => Some(error.clone()),
-        }
-    }
-}
-
-impl From<RemoteError> for StepError {
-    fn from(error: RemoteError) -> StepError {
-        StepError::Failed(error)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tidelog_metadata::{
-    MetadataImage, MetadataRecord,
+    ControllerError, MetadataImage, MetadataRecord,
     broker_defaults::{BrokerDefaults, are_a_controllers},
     control::features::{REMOTE_DAMAGE_LEVEL, REMOTE_FEATURE},
     decode_records,
@@ -13,6 +13,7 @@ use tidelog_metadata::{
 };
 use tidelog_protocol::extensions::backup::{PointQuery, PointReference, PointSummary};
 use tidelog_remote::{
+    backup::restored_topics::{self, SelectedTopic},
     keys,
     point_choice::{Choice, choose},
     restore_point::{CopyFailure, RestorePoint},
@@ -22,15 +23,72 @@ use tidelog_types::{
     backup::{PointName, RestoreSource},
 };
 
-use super::{
-    Backups, Rejection,
-    restore::{restored_topics, settings_by_resource},
-    unavailable,
-};
+use super::{Backups, Rejection, restored_metadata::settings_by_resource, unavailable};
 use crate::config::topic_defaults::describe_other_default;
 
 /// The most partitions or topics that a report names.
 pub(super) const NAMED_MAX: usize = 20;
+
+/// The reason why a query means no point that can be restored.
+#[derive(Debug, thiserror::Error)]
+enum QueryError {
+    #[error(
+        "this cluster has never had backups; to use another cluster's, give its prefix from \
+         `tidelog backup list` with --from"
+    )]
+    NoBackups,
+    #[error(
+        "that is not a cluster's prefix in the remote store; `tidelog backup list` shows the valid \
+         prefixes"
+    )]
+    InvalidPrefix,
+    #[error("{prefix} has no restore point; see `tidelog backup list --points`")]
+    NoPoint { prefix: String },
+    #[error(
+        "{prefix} has no complete restore point at or before the requested time; see `tidelog \
+         backup list --points`"
+    )]
+    NoPointAtTime { prefix: String },
+    #[error(
+        "the backup has no topic {topic}; backups keep a deleted topic only for backup.retention.ms"
+    )]
+    NoTopic { topic: String },
+    #[error("the last complete restore point before that time has no topic {topic}")]
+    NoTopicAtTime { topic: String },
+    #[error(
+        "the restore point lacks {topic}, because that topic was still being restored at the time; \
+         choose another restore point with --at"
+    )]
+    TopicWasBeingRestored { topic: String },
+}
+
+/// The reason why this cluster can't restore a point now.
+#[derive(Debug, thiserror::Error)]
+enum Obstacle {
+    #[error("{0}")]
+    Refused(ControllerError),
+    #[error("an earlier restore of this backup into this cluster has finished")]
+    AlreadyRestored,
+    #[error(
+        "the backup has ACLs, but this cluster would allow every request; set \
+         authorizer.class.name, or create the cluster with --secure"
+    )]
+    NoAuthorizer,
+}
+
+/// The point that a query means, with notes for the operator on that choice.
+struct ChosenPoint {
+    name: PointName,
+    point: RestorePoint,
+    notes: Vec<String>,
+}
+
+/// A partition that was not copied up to its cut.
+pub(super) struct FailedPartition {
+    pub failure: CopyFailure,
+    /// A sentence with its name, its end and the failure.
+    pub description: String,
+}
 
 impl Backups {
     /// Describes the point that a query means.
@@ -40,38 +98,40 @@ impl Backups {
         // A command that is run again follows its restore, although there may be newer points.
         let new_name = query.topic.as_ref().map(|(_, new_name)| new_name);
         if let Some(Restore { source, .. }) = image.backup().restore()
-            && (query.at_ms, &prefix) == (None, &source.prefix)
+            && query.at_ms.is_none()
+            && source.prefix == prefix
             && source.topic.as_ref().map(|(_, name)| name) == new_name
         {
             return self.describe(source).await;
         }
-        let names = self.store.restore_points(&prefix).await.map_err(|it| unavailable(&it))?;
-        let (mut name, mut notes) =
-            choose_by_time(&prefix, &names, query.at_ms, self.node.clock.wall_ms())?;
-        let mut point = self.read(&prefix, name).await?;
+        let names =
+            self.store.restore_points(&prefix).await.map_err(|error| unavailable(&error))?;
+        let mut chosen = self.choose_by_time(&prefix, &names, query.at_ms).await?;
         let mut topic = None;
         if let Some((wanted, new_name)) = query.topic {
             if query.at_ms.is_none() {
-                let mut deleted = last_points(&wanted, (name, &point), &image);
-                deleted.retain(|it| names.contains(it));
-                notes.extend(notes_on_namesakes(&wanted, (name, &point), &deleted));
-                if let Some(last) = deleted.pop().filter(|last| *last != name) {
-                    name = last;
-                    point = self.read(&prefix, last).await?;
+                // A restore prefers the deleted topic to a new one of the same name.
+                let mut deleted = chosen.last_points_of_deleted(&wanted, &image);
+                deleted.retain(|name| names.contains(name));
+                chosen.note_namesakes(&wanted, &deleted);
+                if let Some(&last) = deleted.last()
+                    && last != chosen.name
+                {
+                    chosen.name = last;
+                    chosen.point = self.read(&prefix, last).await?;
                 }
             }
-            topic = Some((find_topic(&wanted, (name, &point), query.at_ms)?, new_name));
+            topic = Some((chosen.find_topic(wanted, query.at_ms)?, new_name));
         }
+        let ChosenPoint { name, point, notes } = chosen;
         let source = RestoreSource { prefix, point: name, topic };
-        let earlier = names.iter().rfind(|it| it.is_complete && **it < name);
         let mut summary = self.summarize(&source, &point);
-        summary.notes.append(&mut notes);
-        summary.notes.extend(notes_on_settings(
-            &source,
-            &point,
-            &self.node.broker_defaults().await,
-        ));
-        Ok(PointSummary { previous_complete_ms: earlier.map(|it| it.time_ms), ..summary })
+        summary.notes.extend(notes);
+        let defaults = self.node.broker_defaults().await;
+        summary.notes.extend(notes_on_settings(&source, &point, &defaults));
+        let previous = names.iter().rfind(|other| other.is_complete && **other < name);
+        summary.previous_complete_ms = previous.map(|previous| previous.time_ms);
+        Ok(summary)
     }
 
     /// Describes a point, and checks that it could be restored here.
@@ -84,63 +144,58 @@ impl Backups {
         prefix: &str,
         name: PointName,
     ) -> Result<RestorePoint, Rejection> {
-        self.store.restore_point(prefix, name).await.map_err(|error| match error.is_damage() {
-            true => Rejection::new(
-                ErrorCode::CorruptMessage,
-                format!("{error}; choose another restore point with --at"),
-            ),
-            false => unavailable(&error),
-        })
+        match self.store.restore_point(prefix, name).await {
+            Ok(point) => Ok(point),
+            Err(error) if error.is_damage() => {
+                let text = format!("{error}; choose another restore point with --at");
+                Err(Rejection::new(ErrorCode::CorruptMessage, text))
+            }
+            Err(error) => Err(unavailable(&error)),
+        }
+    }
+
+    /// Reads the point for a time, or else the newest.
+    async fn choose_by_time(
+        &self,
+        prefix: &str,
+        names: &[PointName],
+        at_ms: Option<i64>,
+    ) -> Result<ChosenPoint, Rejection> {
+        if names.is_empty() {
+            return Err(QueryError::NoPoint { prefix: prefix.to_owned() }.into());
+        }
+        let Choice { point, doubtful } = choose(names, at_ms, self.node.clock.wall_ms());
+        let Some(name) = point else {
+            return Err(QueryError::NoPointAtTime { prefix: prefix.to_owned() }.into());
+        };
+        let mut notes = Vec::new();
+        if let Some(PointName { time_ms, .. }) = doubtful {
+            notes.push(format!(
+                "a node's clock was wrong, so a later restore point may also be from before that \
+                time; --at @{time_ms} restores that later one"
+            ));
+        }
+        Ok(ChosenPoint { name, point: self.read(prefix, name).await?, notes })
     }
 
     fn summarize(&self, source: &RestoreSource, point: &RestorePoint) -> PointSummary {
         let image = self.node.image.load();
-        let (reference, time_ms) = (to_reference(source), source.point.time_ms);
-        let mut summary = PointSummary { reference, time_ms, ..PointSummary::default() };
-        let (mut ids, mut replicas) = (BTreeSet::new(), 0);
-        for (id, _, topic) in restored_topics(source, point) {
-            ids.insert(id);
-            replicas = replicas.max(usize::from(topic.replication_factor));
-            summary.topics += 1;
-            for copy in topic.partitions.iter().map(|partition| &partition.copy) {
-                summary.partitions += 1;
-                summary.bytes += copy.bytes();
-                let tiered = copy.remote.map_or(0, |remote| remote.bytes());
-                summary.tiered_bytes = summary.tiered_bytes.saturating_add(tiered);
-            }
+        let mut summary = PointSummary {
+            reference: to_reference(source),
+            time_ms: source.point.time_ms,
+            ..PointSummary::default()
+        };
+        let topics = restored_topics::select(source, point, is_internal_topic);
+        summarize_topics(&mut summary, point, &topics);
+        summary.notes.extend(notes_on_nodes(&topics, &image));
+        if let Some(obstacle) = Obstacle::of(source, &image) {
+            summary.obstacle = Some(obstacle.to_string());
         }
-        for (text, failure) in failures(point, &|id| ids.contains(&id)) {
-            summary.failed_count += 1;
-            summary.is_catching_up |= failure.is_transient();
-            summary.failed.extend((summary.failed.len() < NAMED_MAX).then_some(text));
-        }
-        let brokers = image.cluster().brokers().filter(|it| image.is_open(it.broker_id)).count();
-        if brokers < replicas {
-            let text = format!("the replication factor drops from {replicas} to {brokers}");
-            summary.notes.push(text);
-        }
-        if let Some(node) = image.broker_below(REMOTE_FEATURE, REMOTE_DAMAGE_LEVEL) {
-            summary.notes.push(format!(
-                "node {node} still runs Tidelog 0.2.0, and as a restored topic's leader it may \
-                 DROP new records of idempotent producers; finish the upgrade first if you can"
-            ));
-        }
-        let new_name = source.topic.as_ref().map(|(_, name)| name.as_str());
-        let is_running = image.backup().restore().is_some_and(|it| it.source == *source);
-        let obstacle = image.check_restore(new_name).err().filter(|_| !is_running);
-        let has_finished = image.backup().restore().is_none()
-            && image.backup().last_restore().is_some_and(
-                |Restore { source: last, error, .. }| {
-                    (&last.prefix, &last.topic, error) == (&source.prefix, &source.topic, &None)
-                },
-            );
-        summary.obstacle = obstacle.map(|error| match has_finished {
-            true => "an earlier restore of this backup into this cluster has finished".to_owned(),
-            false => error.to_string(),
-        });
         if source.topic.is_none() {
-            let unrestored = point.topics.values().filter(|it| it.is_unrestored(source.point));
-            summary.unrestored_topics.extend(unrestored.take(NAMED_MAX).map(|it| it.name.clone()));
+            let unrestored =
+                point.topics.values().filter(|topic| topic.is_unrestored(source.point));
+            let names = unrestored.take(NAMED_MAX).map(|topic| topic.name.clone());
+            summary.unrestored_topics.extend(names);
             self.summarize_cluster(&mut summary, point, &image);
         }
         summary
@@ -168,21 +223,138 @@ impl Backups {
             summary.notes.push("users who exist in this cluster keep their passwords".to_owned());
         }
         if summary.acls > 0 && !self.node.settings.broker.authorizer_class_name.is_set() {
-            let text = "the backup has ACLs, but this cluster would allow every request; set \
-                authorizer.class.name, or create the cluster with --secure";
-            summary.obstacle.get_or_insert_with(|| text.to_owned());
+            summary.obstacle.get_or_insert_with(|| Obstacle::NoAuthorizer.to_string());
         }
     }
+}
+
+impl ChosenPoint {
+    /// Returns the last point of each deleted topic with this name, oldest first.
+    fn last_points_of_deleted(&self, topic: &str, image: &MetadataImage) -> Vec<PointName> {
+        let mut points = Vec::new();
+        for (deleted, last_point) in &self.point.deleted {
+            if deleted == topic {
+                points.push(*last_point);
+            }
+        }
+        if let Some((id, backup)) = self.point.topic_named(topic)
+            && backup.has_copy()
+            && image.topics().get_by_id(id).is_none()
+        {
+            points.push(self.name);
+        }
+        points
+    }
+
+    /// Names the other topics that have had this name, given the last points of the deleted ones.
+    fn note_namesakes(&mut self, topic: &str, deleted: &[PointName]) {
+        let Some((last, earlier)) = deleted.split_last() else { return };
+        if *last != self.name && self.point.topic_named(topic).is_some() {
+            let ms = self.name.time_ms;
+            self.notes.push(format!(
+                "this is a deleted topic; --at @{ms} restores the newer one of that name"
+            ));
+        }
+        for PointName { time_ms, .. } in earlier.iter().rev().take(NAMED_MAX) {
+            self.notes.push(format!("--at @{time_ms} restores an earlier topic of that name"));
+        }
+    }
+
+    /// Returns the id of a topic that can be restored from the point.
+    fn find_topic(&self, topic: String, at_ms: Option<i64>) -> Result<TopicId, QueryError> {
+        let found = if is_internal_topic(&topic) { None } else { self.point.topic_named(&topic) };
+        match found {
+            Some((_, backup)) if backup.is_unrestored(self.name) => {
+                Err(QueryError::TopicWasBeingRestored { topic })
+            }
+            Some((id, _)) => Ok(id),
+            None if at_ms.is_some() => Err(QueryError::NoTopicAtTime { topic }),
+            None => Err(QueryError::NoTopic { topic }),
+        }
+    }
+}
+
+impl Obstacle {
+    fn of(source: &RestoreSource, image: &MetadataImage) -> Option<Obstacle> {
+        let running = image.backup().restore();
+        if running.is_some_and(|restore| restore.source == *source) {
+            return None;
+        }
+        let new_name = source.topic.as_ref().map(|(_, name)| name.as_str());
+        let Err(error) = image.check_restore(new_name) else { return None };
+        if running.is_none()
+            && let Some(last) = image.backup().last_restore()
+            && last.error.is_none()
+            && last.source.prefix == source.prefix
+            && last.source.topic == source.topic
+        {
+            return Some(Obstacle::AlreadyRestored);
+        }
+        Some(Obstacle::Refused(error))
+    }
+}
+
+impl From<QueryError> for Rejection {
+    fn from(error: QueryError) -> Rejection {
+        Rejection::new(ErrorCode::ResourceNotFound, error.to_string())
+    }
+}
+
+/// Adds the sizes and the failed partitions of the topics that a restore would create.
+fn summarize_topics(
+    summary: &mut PointSummary,
+    point: &RestorePoint,
+    topics: &[SelectedTopic<'_>],
+) {
+    for topic in topics {
+        summary.topics += 1;
+        for partition in &topic.backup.partitions {
+            summary.partitions += 1;
+            summary.bytes += partition.copy.bytes();
+            let tiered_bytes = partition.copy.remote.unwrap_or_default().bytes();
+            summary.tiered_bytes = summary.tiered_bytes.saturating_add(tiered_bytes);
+        }
+    }
+    let ids = BTreeSet::from_iter(topics.iter().map(|topic| topic.source_id));
+    for FailedPartition { failure, description } in failures(point, &|id| ids.contains(&id)) {
+        summary.failed_count += 1;
+        summary.is_catching_up |= failure.is_transient();
+        if summary.failed.len() < NAMED_MAX {
+            summary.failed.push(description);
+        }
+    }
+}
+
+/// Says whether this cluster's nodes are too few or too old for these topics.
+fn notes_on_nodes(topics: &[SelectedTopic<'_>], image: &MetadataImage) -> Vec<String> {
+    let mut notes = Vec::new();
+    let factors = topics.iter().map(|topic| usize::from(topic.backup.replication_factor));
+    let replicas = factors.max().unwrap_or(0);
+    let brokers = image.cluster().brokers().filter(|node| image.is_open(node.broker_id)).count();
+    if brokers < replicas {
+        notes.push(format!("the replication factor drops from {replicas} to {brokers}"));
+    }
+    if let Some(node) = image.broker_below(REMOTE_FEATURE, REMOTE_DAMAGE_LEVEL) {
+        notes.push(format!(
+            "node {node} still runs Tidelog 0.2.0, and as a restored topic's leader it may DROP \
+             new records of idempotent producers; finish the upgrade first if you can"
+        ));
+    }
+    notes
 }
 
 /// Says what a restore of these records does to the topic policy and to group ACLs.
 fn notes_on_rules(records: &[MetadataRecord], image: &MetadataImage) -> Vec<&'static str> {
     let has_policy = records.iter().any(MetadataRecord::is_topic_policy);
-    let policy = match image.configs().topic_policy() {
-        Some(_) => "this cluster keeps its topic policy",
-        None => "this cluster gets the old topic policy; run `tidelog topic policy check` later",
-    };
-    let mut notes = Vec::from_iter(has_policy.then_some(policy));
+    let mut notes = Vec::new();
+    if has_policy {
+        notes.push(match image.configs().topic_policy() {
+            Some(_) => "this cluster keeps its topic policy",
+            None => {
+                "this cluster gets the old topic policy; run `tidelog topic policy check` later"
+            }
+        });
+    }
     if records.iter().any(MetadataRecord::adds_group_acl)
         || (has_policy && image.acls().has_inactive_groups())
     {
@@ -194,83 +366,15 @@ fn notes_on_rules(records: &[MetadataRecord], image: &MetadataImage) -> Vec<&'st
     notes
 }
 
-fn prefix_or_own(prefix: Option<String>, image: &MetadataImage) -> Result<String, Rejection> {
-    let own = image.remote().store().map(|state| state.prefix.clone());
-    let no_backups = "this cluster has never had backups; to use another cluster's, give its \
-        prefix from `tidelog backup list` with --from";
-    let prefix = prefix.or(own).ok_or_else(|| not_found(no_backups.to_owned()))?;
-    let prefix = prefix.trim_end_matches('/').to_owned();
-    check_prefix(&prefix)?;
-    Ok(prefix)
-}
-
-/// Returns the point for a time, or else the newest, with a note if that choice is doubtful.
-fn choose_by_time(
-    prefix: &str,
-    names: &[PointName],
-    at_ms: Option<i64>,
-    now_ms: i64,
-) -> Result<(PointName, Vec<String>), Rejection> {
-    let Choice { point: name, doubtful } = choose(names, at_ms, now_ms);
-    let name = name.ok_or_else(|| {
-        let which = if names.is_empty() {
-            "restore point"
-        } else {
-            "complete restore point at or before the requested time"
-        };
-        not_found(format!("{prefix} has no {which}; see `tidelog backup list --points`"))
-    })?;
-    let notes = Vec::from_iter(doubtful.map(|PointName { time_ms, .. }| {
-        format!(
-            "a node's clock was wrong, so a later restore point may also be from before that \
-            time; --at @{time_ms} restores that later one"
-        )
-    }));
-    Ok((name, notes))
-}
-
-/// Names the other topics that have had this name, given the last points of the deleted ones.
-fn notes_on_namesakes(
-    topic: &str,
-    (name, newest): (PointName, &RestorePoint),
-    deleted: &[PointName],
-) -> Vec<String> {
-    let Some((last, earlier)) = deleted.split_last() else { return Vec::new() };
-    let newer = (*last != name && newest.topic_named(topic).is_some()).then(|| {
-        let ms = name.time_ms;
-        format!("this is a deleted topic; --at @{ms} restores the newer one of that name")
-    });
-    let times = earlier.iter().rev().take(NAMED_MAX).map(|it| it.time_ms);
-    let earlier = times.map(|ms| format!("--at @{ms} restores an earlier topic of that name"));
-    newer.into_iter().chain(earlier).collect()
-}
-
-/// Returns the id of a topic that can be restored from the point.
-fn find_topic(
-    wanted: &str,
-    (name, point): (PointName, &RestorePoint),
-    at_ms: Option<i64>,
-) -> Result<TopicId, Rejection> {
-    let found = point.topic_named(wanted).filter(|_| !is_internal_topic(wanted));
-    let (id, backup) = found.ok_or_else(|| {
-        not_found(match at_ms {
-            Some(_) => {
-                format!("the last complete restore point before that time has no topic {wanted}")
-            }
-            None => format!(
-                "the backup has no topic {wanted}; backups keep a deleted topic only for \
-                 backup.retention.ms"
-            ),
-        })
-    })?;
-    if backup.is_unrestored(name) {
-        let text = format!(
-            "the restore point lacks {wanted}, because that topic was \
-            still being restored at the time; choose another restore point with --at"
-        );
-        return Err(not_found(text));
-    }
-    Ok(id)
+fn prefix_or_own(prefix: Option<String>, image: &MetadataImage) -> Result<String, QueryError> {
+    let prefix = match (&prefix, image.remote().store()) {
+        (Some(requested), _) => requested,
+        (None, Some(own)) => &own.prefix,
+        (None, None) => return Err(QueryError::NoBackups),
+    };
+    let prefix = prefix.trim_end_matches('/');
+    check_prefix(prefix)?;
+    Ok(prefix.to_owned())
 }
 
 /// Names the point's defaults that differ from this cluster's, and settings of another release.
@@ -281,33 +385,41 @@ fn notes_on_settings(
 ) -> Vec<String> {
     let mut settings = settings_by_resource(&decode_records(&point.metadata).unwrap_or_default());
     let defaults = settings.remove(&ConfigResource::Broker(None)).unwrap_or_default();
-    let of_old_release = "this restore point is from 0.3.0 or earlier, and may lack the old \
-        brokers' log.retention.*, log.cleanup.policy and log.cleaner.*; set those in this cluster \
-        before the restore";
-    let mut notes = Vec::from_iter(are_a_controllers(&defaults).then(|| of_old_release.to_owned()));
-    let other = defaults.iter().filter_map(|(key, it)| describe_other_default(here, key, it));
-    notes.extend(other);
-    let unknown = restored_topics(source, point).filter_map(|(_, name, topic)| {
-        let own = settings.get(&ConfigResource::Topic(topic.name.clone()));
+    let mut notes = Vec::new();
+    if are_a_controllers(&defaults) {
+        let text = "this restore point is from 0.3.0 or earlier, and may lack the old brokers' \
+            log.retention.*, log.cleanup.policy and log.cleaner.*; set those in this cluster \
+            before the restore";
+        notes.push(text.to_owned());
+    }
+    for (key, value) in &defaults {
+        notes.extend(describe_other_default(here, key, value));
+    }
+    let topics = restored_topics::select(source, point, is_internal_topic);
+    let unknown = topics.into_iter().filter_map(|SelectedTopic { name, backup, .. }| {
+        let own = settings.get(&ConfigResource::Topic(backup.name.clone()));
         let mut all = own.into_iter().flatten().chain(&defaults);
-        let (key, value) = all.find(|(key, it)| TopicSettings::check(key, it).is_err())?;
+        let (key, value) = all.find(|(key, value)| TopicSettings::check(key, value).is_err())?;
         Some(format!("this release doesn't know {key}={value} of {name}, and will ignore it"))
     });
     notes.extend(unknown.take(NAMED_MAX));
     notes
 }
 
-/// Returns the failed partitions of the selected topics and of the internal ones, each described.
+/// Returns the failed partitions of the selected topics and of the internal ones.
 pub(super) fn failures<'a>(
     point: &'a RestorePoint,
     selects: &'a dyn Fn(TopicId) -> bool,
-) -> impl Iterator<Item = (String, CopyFailure)> + 'a {
-    point.partitions().filter_map(move |(id, partition)| {
-        let (failure, name) = (partition.failure?, &point.topics[&id.topic_id].name);
-        let is_needed = selects(id.topic_id) || is_internal_topic(name);
-        let text =
-            format!("{name}-{} ends at offset {}: {failure}", id.partition, partition.copy.end);
-        is_needed.then_some((text, failure))
+) -> impl Iterator<Item = FailedPartition> + 'a {
+    point.partitions().filter_map(move |(id, backup)| {
+        let failure = backup.failure?;
+        let topic = &point.topics[&id.topic_id].name;
+        if !selects(id.topic_id) && !is_internal_topic(topic) {
+            return None;
+        }
+        let description =
+            format!("{topic}-{} ends at offset {}: {failure}", id.partition, backup.copy.end);
+        Some(FailedPartition { failure, description })
     })
 }
 
@@ -322,30 +434,14 @@ pub(crate) fn to_source(reference: PointReference) -> Result<RestoreSource, Reje
     let PointReference { prefix, name, topic } = reference;
     check_prefix(&prefix)?;
     let invalid = |what: &str| Rejection::invalid(format!("the request has an invalid {what}"));
-    let topic = topic.map(|(id, name)| Some((Uuid::parse(&id)?, name)));
-    let topic = topic.map(|topic| topic.ok_or_else(|| invalid("topic id"))).transpose()?;
+    let topic = match topic {
+        Some((id, name)) => Some((Uuid::parse(&id).ok_or_else(|| invalid("topic id"))?, name)),
+        None => None,
+    };
     let point = PointName::parse(&name).ok_or_else(|| invalid("name of a restore point"))?;
     Ok(RestoreSource { prefix, point, topic })
 }
 
-/// Returns the last point of each deleted topic with this name, oldest first.
-fn last_points(
-    topic: &str,
-    (name, newest): (PointName, &RestorePoint),
-    image: &MetadataImage,
-) -> Vec<PointName> {
-    let earlier = newest.deleted.iter().filter(|(deleted, _)| deleted == topic).map(|it| it.1);
-    let copied = newest.topic_named(topic).filter(|(_, backup)| backup.has_copy());
-    let is_gone = copied.is_some_and(|(id, _)| image.topics().get_by_id(id).is_none());
-    earlier.chain(is_gone.then_some(name)).collect()
-}
-
-fn check_prefix(prefix: &str) -> Result<(), Rejection> {
-    let text = "that is not a cluster's prefix in the remote store; \
-                `tidelog backup list` shows the valid prefixes";
-    if keys::is_prefix(prefix) { Ok(()) } else { Err(not_found(text.to_owned())) }
-}
-
-fn not_found(text: String) -> Rejection {
-    Rejection::new(ErrorCode::ResourceNotFound, text)
+fn check_prefix(prefix: &str) -> Result<(), QueryError> {
+    if keys::is_prefix(prefix) { Ok(()) } else { Err(QueryError::InvalidPrefix) }
 }

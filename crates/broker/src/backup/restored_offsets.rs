@@ -2,65 +2,84 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tidelog_coordinator::{ClusterMetadata, GroupRequest, GroupResponse, GroupShard};
+use tidelog_coordinator::{ClusterMetadata, GroupRequest, GroupResponse};
 use tidelog_metadata::{ControllerResult, MetadataImage, image::backup::Restore};
+use tidelog_remote::backup::{
+    group_offsets::GroupOffset,
+    restore::{Event, HeldPoint},
+};
 use tidelog_types::{
-    ErrorCode, TopicId, TopicIdPartition,
-    backup::{PeerBackupRequest, RestoredOffset, RestoredOffsets},
+    BrokerId, ErrorCode, TopicId, TopicIdPartition,
+    backup::{PeerBackupRequest, RestoredOffsets},
     group_config::GroupConfig,
 };
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use super::{Backups, RESPONSE_TIMEOUT, Rejection, StepError, rejection, restore::HeldPoint};
+use super::{
+    Backups, RESPONSE_TIMEOUT, Rejection, errors::StepError, internal_topics::PreparedCommits,
+    rejection, restore::loading_topics,
+};
 use crate::{
     common::{RETRY_BACKOFF, concurrently::concurrently},
     config::group_config::{group_config, group_defaults},
-    coordinator::{
-        internal_topics::{group_shard_of, plan_offsets_topic},
-        runtime::shard_trait::Shard as _,
-    },
-    remote_store::RemoteError,
+    coordinator::internal_topics::{group_shard_of, plan_offsets_topic},
 };
 
-/// The most offsets in one request. Each may have 32 KiB of metadata.
-const OFFSETS_PER_REQUEST: usize = 256;
 const REQUESTS_IN_FLIGHT: usize = 32;
 
 impl Backups {
-    /// Restores the offsets in the topics that are loading.
-    pub(super) async fn restore_offsets(
-        self: &Arc<Backups>,
+    /// Finds the offsets in one partition of the point's `__consumer_offsets`.
+    pub(super) async fn replay_groups(
+        &self,
         restore: &Restore,
         held: &HeldPoint,
-    ) -> Result<(), StepError> {
-        let Some((topic_id, topic)) = held.point.topic_named(GroupShard::TOPIC) else {
-            return Ok(());
-        };
-        let commits = self.prepared_commits(restore, held).await?;
-        for (index, partition) in (0..).zip(&topic.partitions) {
-            let left_out = restore.left_out_of(TopicIdPartition { topic_id, partition: index });
-            let shard =
-                self.group_shard(held, (index, &partition.copy), left_out, &commits).await?;
-            let defaults = group_defaults(&self.node.settings.broker);
-            let requests = to_requests(&shard, held, &self.node.image.load(), defaults);
-            if !requests.is_empty() {
-                self.create_offsets_topic().await?;
-            }
-            let sent = concurrently(requests, REQUESTS_IN_FLIGHT, |it| self.send_offsets(it)).await;
-            sent.into_iter().collect::<Result<(), _>>()?;
+        id: TopicIdPartition,
+        commits: &PreparedCommits,
+    ) -> Result<Event, StepError> {
+        let shard = self.group_shard(restore, held, id, commits).await?;
+        let image = self.node.image.load_full();
+        let mut topics = BTreeMap::new();
+        for (&id, topic) in &held.point.topics {
+            let partitions = topic.partitions.len() as i32;
+            topics.insert(topic.name.as_str(), PointTopic { id, partitions });
         }
-        Ok(())
+        let defaults = group_defaults(&self.node.settings.broker);
+        let metadata = PointMetadata { topics, image: &image, defaults };
+        let offsets = shard.stored_offsets(&metadata).map(|stored| GroupOffset {
+            group_id: stored.group_id.to_owned(),
+            is_share_group: stored.is_share_group,
+            id: stored.id,
+            topic: stored.topic.to_owned(),
+            offset: stored.offset,
+            metadata: stored.metadata.to_owned(),
+        });
+        let offsets = offsets.collect();
+        Ok(Event::GroupsReplayed { offsets, loading: loading_topics(&image) })
+    }
+
+    /// Sends each request to its group's coordinator.
+    pub(super) async fn send_all_offsets(
+        self: &Arc<Backups>,
+        requests: Vec<RestoredOffsets>,
+    ) -> Result<(), StepError> {
+        if !requests.is_empty() {
+            self.create_offsets_topic().await?;
+        }
+        let send = |offsets| self.send_offsets(offsets);
+        concurrently(requests, REQUESTS_IN_FLIGHT, send).await.into_iter().collect()
     }
 
     /// Stores the offsets of a group that this node coordinates. A request that arrives after
     /// clients could commit is rejected.
     pub(super) async fn store_offsets(&self, offsets: RestoredOffsets) -> Result<(), Rejection> {
         let image = self.node.image.load_full();
-        let are_awaited =
-            offsets.offsets.iter().all(|it| image.backup().awaits_offsets(it.id.topic_id));
-        let shard = group_shard_of(&image, &offsets.group_id).filter(|_| are_awaited);
-        let shard = shard.ok_or_else(|| rejection(ErrorCode::CoordinatorNotAvailable))?;
+        if !are_awaited(&offsets, &image) {
+            return Err(rejection(ErrorCode::CoordinatorNotAvailable));
+        }
+        let Some(shard) = group_shard_of(&image, &offsets.group_id) else {
+            return Err(rejection(ErrorCode::CoordinatorNotAvailable));
+        };
         let group_id = offsets.group_id.clone();
         let stored = self.groups.call(shard.partition, GroupRequest::RestoreOffsets(offsets));
         if stored.await.map_err(rejection)? == GroupResponse::OffsetsRestored(false) {
@@ -78,16 +97,16 @@ impl Backups {
     }
 
     async fn send_offsets(self: &Arc<Backups>, offsets: RestoredOffsets) -> Result<(), StepError> {
-        let (mut backoff, deadline) = (RETRY_BACKOFF, Instant::now() + RESPONSE_TIMEOUT);
+        let mut backoff = RETRY_BACKOFF;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         loop {
             let image = self.node.image.load_full();
             // The user has deleted a topic, so the step must begin again without it.
-            if !offsets.offsets.iter().all(|it| image.backup().awaits_offsets(it.id.topic_id)) {
+            if !are_awaited(&offsets, &image) {
                 return Err(StepError::Outdated);
             }
-            let shard = group_shard_of(&image, &offsets.group_id);
             let request = PeerBackupRequest::RestoreOffsets(offsets.clone());
-            let sent = match shard.and_then(|shard| image.topics().partition(shard)?.leader) {
+            let sent = match coordinator_of(&offsets.group_id, &image) {
                 Some(coordinator) => self.send(coordinator, request, RESPONSE_TIMEOUT).await,
                 None => Err(rejection(ErrorCode::CoordinatorNotAvailable)),
             };
@@ -95,10 +114,7 @@ impl Backups {
                 Ok(_) => return Ok(()),
                 Err(_) if !self.is_active_controller() => return Err(StepError::Outdated),
                 Err(_) if Instant::now() < deadline => sleep(backoff.delay()).await,
-                Err(error) => {
-                    let text = format!("cannot commit the restored group offsets: {error}");
-                    return Err(RemoteError::Other(text).into());
-                }
+                Err(error) => return Err(StepError::CoordinatorUnavailable(error)),
             }
         }
     }
@@ -106,9 +122,14 @@ impl Backups {
 
 /// The topics of a restore point, with this cluster's settings of groups.
 struct PointMetadata<'a> {
-    topics: BTreeMap<&'a str, (TopicId, i32)>,
+    topics: BTreeMap<&'a str, PointTopic>,
     image: &'a MetadataImage,
     defaults: GroupConfig,
+}
+
+struct PointTopic {
+    id: TopicId,
+    partitions: i32,
 }
 
 impl ClusterMetadata for PointMetadata<'_> {
@@ -117,11 +138,12 @@ impl ClusterMetadata for PointMetadata<'_> {
     }
 
     fn topic(&self, name: &str) -> Option<(TopicId, i32)> {
-        self.topics.get(name).copied()
+        self.topics.get(name).map(|topic| (topic.id, topic.partitions))
     }
 
     fn topic_name(&self, topic_id: TopicId) -> Option<&str> {
-        self.topics.iter().find(|(_, (id, _))| *id == topic_id).map(|(name, _)| *name)
+        let (name, _) = self.topics.iter().find(|(_, topic)| topic.id == topic_id)?;
+        Some(name)
     }
 
     fn group_config(&self, group_id: &str) -> GroupConfig {
@@ -129,51 +151,11 @@ impl ClusterMetadata for PointMetadata<'_> {
     }
 }
 
-/// Returns the shard's offsets in the restored topics. None stays above its partition's cut, or
-/// the group would skip new records. An added partition without a commit gets its start.
-fn to_requests(
-    shard: &GroupShard,
-    held: &HeldPoint,
-    image: &MetadataImage,
-    defaults: GroupConfig,
-) -> Vec<RestoredOffsets> {
-    let topics = held
-        .point
-        .topics
-        .iter()
-        .map(|(id, it)| (it.name.as_str(), (*id, it.partitions.len() as i32)));
-    let metadata = PointMetadata { topics: topics.collect(), image, defaults };
-    let loading = image.backup().loading_topics();
-    let new_ids: BTreeMap<TopicId, TopicId> = loading.map(|(id, it)| (it.source_id, id)).collect();
-    let mut requests: Vec<RestoredOffsets> = Vec::new();
-    for stored in shard.stored_offsets(&metadata) {
-        let mut source = stored.id;
-        if source.topic_id.is_zero() {
-            source.topic_id = held.point.topic_named(stored.topic).map_or(TopicId::ZERO, |it| it.0);
-        }
-        let Some((&topic_id, backup)) =
-            new_ids.get(&source.topic_id).zip(held.point.partition(source))
-        else {
-            continue;
-        };
-        let start = backup.copy.remote.as_ref().map_or(backup.copy.start, |log| log.start);
-        let offset = RestoredOffset {
-            id: TopicIdPartition { topic_id, ..source },
-            offset: stored.offset.unwrap_or(start).min(backup.copy.end),
-            metadata: stored.metadata.to_owned(),
-        };
-        match requests.last_mut().filter(|last| {
-            (last.group_id.as_str(), last.is_share_group)
-                == (stored.group_id, stored.is_share_group)
-                && last.offsets.len() < OFFSETS_PER_REQUEST
-        }) {
-            Some(last) => last.offsets.push(offset),
-            None => requests.push(RestoredOffsets {
-                group_id: stored.group_id.to_owned(),
-                is_share_group: stored.is_share_group,
-                offsets: vec![offset],
-            }),
-        }
-    }
-    requests
+/// Returns whether no client can have committed an offset in these partitions yet.
+fn are_awaited(request: &RestoredOffsets, image: &MetadataImage) -> bool {
+    request.offsets.iter().all(|offset| image.backup().awaits_offsets(offset.id.topic_id))
+}
+
+fn coordinator_of(group_id: &str, image: &MetadataImage) -> Option<BrokerId> {
+    image.topics().partition(group_shard_of(image, group_id)?)?.leader
 }

@@ -29,12 +29,17 @@ pub(crate) async fn run(node: NodeContext) {
 
 async fn end_due(node: &NodeContext) {
     let now_ms = node.clock.expiry_ms();
-    let due = Vec::from_iter(node.image.load().backup().spared().filter(|it| it.1 <= now_ms));
+    let mut due = Vec::new();
+    for (topic_id, until_ms) in node.image.load().backup().spared() {
+        if until_ms <= now_ms {
+            due.push(topic_id);
+        }
+    }
     for due in due.chunks(PLAN_TOPICS_MAX) {
         let due = due.to_vec();
         let planned = node.controller.plan(1, move |controller| {
             let backup = controller.image().backup();
-            let records = Vec::from_iter(due.iter().filter_map(|(id, _)| backup.end_sparing(*id)));
+            let records = Vec::from_iter(due.iter().filter_map(|id| backup.end_sparing(*id)));
             ControllerResult { response: records.len(), records }
         });
         if let Ok(Ok(topics)) = planned.await {

@@ -5,9 +5,11 @@
 use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tidelog_metadata::is_internal_topic;
+use tidelog_metadata::{MetadataImage, is_internal_topic};
 use tidelog_protocol::extensions::backup::{DamagedOffsets, Verified, VerifyCursor};
-use tidelog_remote::{keys, log_copy::LogCopy, manifest::extents_from};
+use tidelog_remote::{
+    Extent, keys, log_copy::LogCopy, manifest::extents_from, restore_point::RestorePoint,
+};
 use tidelog_types::{
     Offset, TopicIdPartition, Uuid,
     backup::{DamagedRange, PeerBackupRequest, RestoreSource},
@@ -35,8 +37,24 @@ const PARTITIONS_IN_FLIGHT: usize = 16;
 /// The most partitions that one request begins.
 const PARTITIONS_MAX: usize = 4096;
 
+/// A partition of the point that is verified.
+#[derive(Clone, Copy)]
+struct SelectedPartition<'a> {
+    topic: &'a str,
+    id: TopicIdPartition,
+    copy: &'a LogCopy,
+}
+
+/// How far a request has read a partition.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CheckProgress {
+    Finished,
+    OutOfTime,
+}
+
 /// The verification of one partition.
 struct PartitionCheck<'a> {
+    topic: &'a str,
     id: TopicIdPartition,
     copy: &'a LogCopy,
     /// The offset at which this request began to read.
@@ -66,11 +84,7 @@ impl Backups {
         cursor: VerifyCursor,
     ) -> Result<Verified, Rejection> {
         let point = self.read(&source.prefix, source.point).await?;
-        let topic_of = |id: TopicIdPartition| point.topics[&id.topic_id].name.as_str();
-        let partitions = Vec::from_iter(point.partitions().filter(|(id, _)| {
-            source.topic.as_ref().is_none_or(|(wanted, _)| *wanted == id.topic_id)
-                || is_internal_topic(topic_of(*id))
-        }));
+        let partitions = select_partitions(source, &point);
         let deadline = Instant::now() + READ_TIME;
         let count = partitions.len();
         let mut begun = cursor.begun;
@@ -80,11 +94,12 @@ impl Backups {
         let new = (next..count).take(PARTITIONS_MAX).take_while(|_| Instant::now() < deadline);
         let work = begun.into_iter().chain(new.map(|index| (index, 0)));
         let check = |(index, offset): (usize, i64)| {
-            let (id, backup) = partitions[index];
+            let SelectedPartition { topic, id, copy } = partitions[index];
             let offset = Offset(offset);
             let mut check = PartitionCheck {
+                topic,
                 id,
-                copy: &backup.copy,
+                copy,
                 first_offset: offset,
                 offset,
                 bytes: 0,
@@ -98,53 +113,44 @@ impl Backups {
         for (index, result, check) in concurrently(work, PARTITIONS_IN_FLIGHT, check).await {
             next = next.max(index + 1);
             verified.bytes += check.bytes;
-            self.record(source, topic_of(check.id), &check, result == Ok(true));
-            if !result.map_err(|error| unavailable(&error))? {
-                begun.push((index, check.offset.0));
+            self.record(source, &check, result == Ok(CheckProgress::Finished));
+            match result {
+                Ok(CheckProgress::Finished) => {}
+                Ok(CheckProgress::OutOfTime) => begun.push((index, check.offset.0)),
+                Err(error) => return Err(unavailable(&error)),
             }
-            let name = format!("{}-{}", topic_of(check.id), check.id.partition);
-            verified.damage.extend(check.damage.iter().map(|it| format!("{name}: {}", it.error)));
-            verified.damaged_offsets.extend(check.damaged_offsets(topic_of(check.id)));
+            for Damage { error, .. } in &check.damage {
+                verified.damage.push(format!("{}-{}: {error}", check.topic, check.id.partition));
+            }
+            verified.damaged_offsets.extend(check.damaged_offsets());
             packs.extend(check.damage.iter().filter_map(|damage| damage.pack));
         }
         verified.damage.dedup(); // a pack has several pieces
-        if self.node.image.load().remote().store().is_some_and(|it| it.prefix == source.prefix) {
+        if is_own_backup(source, &self.node.image.load()) {
             self.replace_packs(&source.prefix, packs).await;
         }
-        verified.cursor =
-            (next < count || !begun.is_empty()).then_some(VerifyCursor { begun, next });
+        if next < count || !begun.is_empty() {
+            verified.cursor = Some(VerifyCursor { begun, next });
+        }
         Ok(verified)
     }
 
-    /// Reads at least one object. Returns whether the partition has no more.
+    /// Reads a partition's remote log and then its pieces, and at least one object.
     async fn check(
         &self,
         prefix: &str,
         check: &mut PartitionCheck<'_>,
         deadline: Instant,
-    ) -> Result<bool, RemoteError> {
+    ) -> Result<CheckProgress, RemoteError> {
         let store = &self.store;
         let copy = check.copy;
         let is_late = |check: &PartitionCheck<'_>| check.bytes > 0 && Instant::now() >= deadline;
         let folder = store.folder_under(prefix, check.id);
         let remote = copy.remote.unwrap_or_default();
-        let extents = loop {
-            let rest = remote.starting_at(check.offset);
-            match folder.extents(rest).await {
-                Ok(extents) => break extents,
-                Err(error) if error.is_damage() => {
-                    // A remote log can only lose its start, so all before the damage goes too.
-                    let unreadable = damaged_indexes(&folder, rest).await?;
-                    let end = unreadable.last().ok_or_else(|| error.clone())?.end;
-                    check.damage.push(Damage::in_remote_log(remote.start..end, unreadable, error));
-                    check.offset = end;
-                }
-                Err(error) => return Err(error),
-            }
-        };
+        let extents = check.readable_extents(&folder).await?;
         for chunk in extents.iter().filter(|extent| !extent.is_page()) {
             if is_late(check) {
-                return Ok(false);
+                return Ok(CheckProgress::OutOfTime);
             }
             let _memory = store.transfers.reserve(chunk.index.end).await;
             if let (parts, Some(error)) = folder.check_chunk(chunk, remote.start).await? {
@@ -158,7 +164,7 @@ impl Backups {
         }
         for piece in copy.pieces_from(check.offset) {
             if is_late(check) {
-                return Ok(false);
+                return Ok(CheckProgress::OutOfTime);
             }
             let read = store.read_piece(prefix, piece.range, copy.offsets_of(piece)).await?;
             if let Some((error, lost)) = read.damage {
@@ -169,34 +175,29 @@ impl Backups {
             check.offset = piece.end;
             check.bytes += piece.range.bytes;
         }
-        Ok(true)
+        Ok(CheckProgress::Finished)
     }
 
     /// Records what a check has found in this cluster's backup, or in the remote log of a topic
     /// that this cluster has. What is intact in a point from after the damage is repaired.
-    fn record(
-        &self,
-        source: &RestoreSource,
-        topic: &str,
-        check: &PartitionCheck<'_>,
-        is_finished: bool,
-    ) {
+    fn record(&self, source: &RestoreSource, check: &PartitionCheck<'_>, is_finished: bool) {
         let image = self.node.image.load();
         let losses = &self.node.losses;
-        let id = check.id;
-        let is_own = image.remote().store().is_some_and(|it| it.prefix == source.prefix);
-        let checked = check.first_offset..if is_finished { check.copy.end } else { check.offset };
+        let PartitionCheck { topic, id, .. } = *check;
+        let is_own = is_own_backup(source, &image);
+        let checked_end = if is_finished { check.copy.end } else { check.offset };
+        let checked = check.first_offset..checked_end;
         if is_own {
             self.store.forget_acknowledged_damage(&image, id, checked.clone());
         }
         for Damage { unreadable, pack, error, .. } in &check.damage {
             for offsets in unreadable {
-                let is_in_log = pack.is_none()
-                    && self.store.record_failed_read(
-                        &image,
-                        id,
-                        &error.clone().affecting(offsets.clone()),
-                    );
+                // Damage in a remote log that this cluster still has is a loss of that topic.
+                let mut is_in_log = false;
+                if pack.is_none() {
+                    let error = error.clone().affecting(offsets.clone());
+                    is_in_log = self.store.record_failed_read(&image, id, &error);
+                }
                 if is_own && !is_in_log {
                     losses.push(backup_damage(topic, id, offsets.clone(), error));
                 }
@@ -250,20 +251,44 @@ impl Damage {
 }
 
 impl PartitionCheck<'_> {
+    /// Returns the unread pages and chunks of the remote log, behind any damage of its indexes.
+    async fn readable_extents(
+        &mut self,
+        folder: &LogFolder<'_>,
+    ) -> Result<Vec<Extent>, RemoteError> {
+        let remote = self.copy.remote.unwrap_or_default();
+        loop {
+            let rest = remote.starting_at(self.offset);
+            let error = match folder.extents(rest).await {
+                Err(error) if error.is_damage() => error,
+                read => return read,
+            };
+            let unreadable = damaged_indexes(folder, rest).await?;
+            let Some(last) = unreadable.last() else { return Err(error) };
+            // A remote log can only lose its start, so all before the damage goes too.
+            self.offset = last.end;
+            self.damage.push(Damage::in_remote_log(remote.start..self.offset, unreadable, error));
+        }
+    }
+
     /// Returns the damaged offsets. Those of consecutive objects in one tier are one range.
-    fn damaged_offsets(&self, topic: &str) -> Vec<DamagedOffsets> {
+    fn damaged_offsets(&self) -> Vec<DamagedOffsets> {
         let remote_start = self.copy.remote.unwrap_or_default().start;
         let mut all = Vec::new();
         for tier in self.damage.chunk_by(|a, b| a.pack.is_none() == b.pack.is_none()) {
+            let is_remote_log = tier[0].pack.is_none();
             let lost = Vec::from_iter(tier.iter().flat_map(|damage| &damage.lost));
-            all.extend(lost.chunk_by(|a, b| a.end == b.start).map(|run| DamagedOffsets {
-                topic: topic.to_owned(),
-                topic_id: self.id.topic_id.to_string(),
-                partition: self.id.partition,
-                start: run[0].start.0,
-                end: run[run.len() - 1].end.0,
-                blocks_consumers: tier[0].pack.is_none() && run[0].start > remote_start,
-            }));
+            for adjacent in lost.chunk_by(|a, b| a.end == b.start) {
+                let start = adjacent[0].start;
+                all.push(DamagedOffsets {
+                    topic: self.topic.to_owned(),
+                    topic_id: self.id.topic_id.to_string(),
+                    partition: self.id.partition,
+                    start: start.0,
+                    end: adjacent[adjacent.len() - 1].end.0,
+                    blocks_consumers: is_remote_log && start > remote_start,
+                });
+            }
         }
         all
     }
@@ -271,13 +296,40 @@ impl PartitionCheck<'_> {
 
 /// Parses the damage that a client passes back.
 pub(crate) fn to_ranges(damage: &[DamagedOffsets]) -> Result<Vec<DamagedRange>, Rejection> {
-    let parse = |it: &DamagedOffsets| {
-        let id = TopicIdPartition { topic_id: Uuid::parse(&it.topic_id)?, partition: it.partition };
-        let range = DamagedRange { id, start: Offset(it.start), end: Offset(it.end) };
-        (0..it.end).contains(&it.start).then_some(range)
-    };
     let invalid = || Rejection::invalid("the request has an invalid range");
-    damage.iter().map(|it| parse(it).ok_or_else(invalid)).collect()
+    let mut ranges = Vec::new();
+    for &DamagedOffsets { ref topic_id, partition, start, end, .. } in damage {
+        let topic_id = Uuid::parse(topic_id).ok_or_else(invalid)?;
+        if start < 0 || start >= end {
+            return Err(invalid());
+        }
+        let id = TopicIdPartition { topic_id, partition };
+        ranges.push(DamagedRange { id, start: Offset(start), end: Offset(end) });
+    }
+    Ok(ranges)
+}
+
+/// Returns the partitions that a restore of `source` would read. A cursor counts them.
+fn select_partitions<'a>(
+    source: &RestoreSource,
+    point: &'a RestorePoint,
+) -> Vec<SelectedPartition<'a>> {
+    let mut selected = Vec::new();
+    for (id, backup) in point.partitions() {
+        let topic = point.topics[&id.topic_id].name.as_str();
+        let is_needed = match &source.topic {
+            Some((wanted, _)) => *wanted == id.topic_id || is_internal_topic(topic),
+            None => true,
+        };
+        if is_needed {
+            selected.push(SelectedPartition { topic, id, copy: &backup.copy });
+        }
+    }
+    selected
+}
+
+fn is_own_backup(source: &RestoreSource, image: &MetadataImage) -> bool {
+    image.remote().store().is_some_and(|state| state.prefix == source.prefix)
 }
 
 /// Returns the offsets whose manifest or page is unreadable, in order.
@@ -292,10 +344,12 @@ async fn damaged_indexes(
         Err(error) if error.is_damage() => return Ok(vec![all]),
         read => read?,
     };
-    for page in extents_from(&manifest.extents, log.start).iter().filter(|it| it.is_page()) {
+    for page in extents_from(&manifest.extents, log.start).iter().filter(|extent| extent.is_page())
+    {
         match folder.page(page).await {
+            Ok(_) => {}
             Err(error) if error.is_damage() => damaged.push(page.start..page.end),
-            read => drop(read?),
+            Err(error) => return Err(error),
         }
     }
     Ok(damaged)
