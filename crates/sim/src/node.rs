@@ -450,6 +450,7 @@ impl Node {
         let sync_takes = random.random_range(self.sync_takes.clone());
         let disk = DiskTiming { now, sync_takes, hangs: now < self.hangs_until };
         planted_bugs::backups::release_compaction(running);
+        planted_bugs::backups::skip_loads(running);
         // Retention and compaction run first. So they only remove records that were below a high
         // watermark when the checks last ran.
         let ended = running

@@ -175,6 +175,14 @@ pub enum PlantedBug {
     ChangesNotBackedUp,
     /// A coordinator confirms the restored offsets of a group, and doesn't store them.
     OffsetsNotRestored,
+    /// A coordinator stores a restored offset that is above the end of the restored log.
+    OffsetBeyondRestoredEnd,
+    /// A leader serves a restored partition before it has loaded it.
+    ServedBeforeLoad,
+    /// A leader reports a pack that is not in the store.
+    PackNotStored,
+    /// The controller commits a restore point that is not in the store.
+    PointNotStored,
     /// A leader takes a gap of its mirror's source for a tombstone that its followers have missed.
     SourceGapTakenForTombstone,
     /// A leader aborts a copied transaction as hanging.
@@ -302,6 +310,9 @@ impl PlantedBug {
             PlantedBug::CompactedBeyondCut => (PointKeys, &[PointRecords]),
             PlantedBug::ChangesNotBackedUp => (PointRecords, &[]),
             PlantedBug::OffsetsNotRestored => (Restores, &[]),
+            PlantedBug::OffsetBeyondRestoredEnd => (RestoredOffsets, &[]),
+            PlantedBug::ServedBeforeLoad => (LiveRecords, &[]),
+            PlantedBug::PackNotStored | PlantedBug::PointNotStored => (PointObjects, &[]),
             PlantedBug::PromotedWithoutSource => (PlannedPromotion, &[]),
             PlantedBug::SourceGapTakenForTombstone => (InSyncCopy, &[MirrorProgress]),
             PlantedBug::CopiedTransactionAborted => (CopiedRecords, &[SourceChanges]),

@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use self::{fault_injection::Repair, tiered_storage::PendingDeletion};
 use crate::{
-    backups::{BackupModel, PlannedRestore},
+    backups::{BackupModel, PlannedRestore, restore_checks::RestoreChecks},
     balancing,
     committed_log::{CommittedLog, TrueTime},
     consumer::Consumer,
@@ -94,6 +94,7 @@ pub struct Simulation {
     backups: Option<BackupModel>,
     /// Set once an operator wants a restore. It lists each point that the operator has tried.
     restores: Option<Vec<PlannedRestore>>,
+    restore_checks: RestoreChecks,
     /// The lengths of the power losses that wait for a node to load a restored log.
     loader_outages: Vec<Duration>,
     /// Set once the topics exist, if the scenario has a mirror.
@@ -134,6 +135,7 @@ impl Simulation {
             modern_groups: None,
             backups: BackupModel::new(&scenario, &model),
             restores: None,
+            restore_checks: RestoreChecks::default(),
             loader_outages: Vec::new(),
             model,
             availability: None,
@@ -362,6 +364,9 @@ impl Simulation {
                 backups.acknowledgements.observe(&self.nodes, &self.model, self.group.committed());
             }
             backups.check(&mut self.model, self.transaction_clients.as_ref());
+        }
+        if let Some(planned) = &self.restores {
+            self.restore_checks.check(planned, &self.model, &mut self.nodes);
         }
         self.step_mirror();
         self.run_clients();

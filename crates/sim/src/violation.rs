@@ -130,6 +130,10 @@ pub enum Check {
     PointObjects,
     /// A restore ends, with the point's records on every replica and its groups' offsets.
     Restores,
+    /// A restore loads into no live topic, and no leader accepts a write at a restored offset.
+    LiveRecords,
+    /// No group starts beyond the end of a restored partition.
+    RestoredOffsets,
     /// Every replica of a mirrored partition has the source's batches at their offsets, skips none
     /// that the source has, and adds only empty batches and the markers that it must.
     CopiedRecords,

@@ -159,6 +159,16 @@ impl SteppedBroker {
             .for_each(|it| it.compact_beyond_cut());
     }
 
+    /// Begins the leader epochs that wait for the load of a restore. This is a planted bug.
+    pub fn lead_without_loads(&self) {
+        let topics = self.replicas.topics();
+        for partition in topics.iter().flat_map(|topic| topic.local_partitions()) {
+            if let Some(epoch) = partition.awaited_epoch() {
+                partition.finish_load(epoch, partition.log().log_end_offset());
+            }
+        }
+    }
+
     /// Returns the metadata loop's newest image.
     #[must_use]
     pub fn image(&self) -> &Arc<MetadataImage> {

@@ -1,12 +1,13 @@
 //! Backups: the checks of restore points, and of what a restore brings back.
 //!
 //! `contents.rs` reads a point from the store, `point_checks.rs` compares it with what the clients
-//! have written, and `replica_reads.rs` compares restored replicas with it. This file checks which
-//! points and packs exist.
+//! have written, and `replica_reads.rs` compares restored replicas with it. `restore_checks.rs`
+//! watches a restore in progress. This file checks which points and packs exist.
 
 pub mod contents;
 pub mod point_checks;
 pub mod replica_reads;
+pub mod restore_checks;
 
 use std::{collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 

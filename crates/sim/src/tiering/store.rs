@@ -206,7 +206,9 @@ impl ObjectStore for StoreClient {
         let (key, bytes) = (key.to_owned(), Bytes::from(pieces.concat()));
         planted_bugs::tiering::note_upload(self.node, &key, &bytes);
         self.transfer((bytes.len(), |()| 0), move |state, _| {
-            state.put(&key, bytes.clone());
+            if !planted_bugs::backups::skips_write(&key, &bytes) {
+                state.put(&key, bytes.clone());
+            }
             Ok(())
         })
     }

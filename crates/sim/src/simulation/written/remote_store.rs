@@ -170,7 +170,15 @@ pub const SCENARIOS: &[WrittenScenario] = &[
     },
     WrittenScenario {
         name: "topic-restore",
-        planted_bugs: &[ChangesNotBackedUp, OffsetsNotRestored, PacksDeletedBeforePoint],
+        planted_bugs: &[
+            ChangesNotBackedUp,
+            OffsetsNotRestored,
+            OffsetBeyondRestoredEnd,
+            ServedBeforeLoad,
+            PackNotStored,
+            PointNotStored,
+            PacksDeletedBeforePoint,
+        ],
         // The controller sends the group's offsets to another node.
         cluster: |plain| plain.placed_on(&[2, 3, 1], &[3, 2, 1]).with_points(ms(1500)),
         steps: |world| {
