@@ -22,8 +22,12 @@
 //! # Failures
 //! Before `Records`, no restored topic has served a client. A permanent failure then ends the
 //! restore: the controller deletes the hold (`GivingUp`), and commits the error, which removes the
-//! topics (`Failing`). In `Records`, clients may have written to them, so every failure is retried
-//! until an operator cancels the restore or skips the damage.
+//! topics (`Failing`). If it dies in between, the next controller repeats the phase without a hold,
+//! and reads the point itself.
+//!
+//! In `Records`, clients may have written to the topics. So every failure is retried until an
+//! operator cancels the restore or skips the damage. A cancellation is one change of the metadata,
+//! in any phase: the controller abandons its step, and then deletes the hold.
 
 use std::{
     collections::{BTreeSet, VecDeque},
