@@ -222,7 +222,9 @@ impl ObjectStore for StoreClient {
         planted_bugs::tiering::note_upload(self.node, &key, &bytes);
         self.transfer((bytes.len(), |()| 0), move |state, _| {
             let damaged = state.damaged.as_ref().and_then(|key| state.objects.get(key));
-            if !planted_bugs::tiering::drops_replacement(damaged, &bytes) {
+            let is_dropped = planted_bugs::tiering::drops_replacement(damaged, &bytes)
+                || planted_bugs::backups::skips_write(&key, &bytes);
+            if !is_dropped {
                 state.put(&key, bytes.clone());
             }
             Ok(())
