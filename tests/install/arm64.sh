@@ -29,6 +29,7 @@ work="$(mktemp -d)"
 trap 'rm -rf "$work"' EXIT
 tar -xf "$1"/tidelog-*-aarch64.tar.gz -C "$work" --strip-components=1
 [[ "$(readelf --file-header "$work/tidelog")" = *AArch64* ]] || die "The binary is not for arm64."
+compgen -G "$1/tidelog-*-manylinux_2_*_aarch64.whl" >/dev/null || die "No wheel is for arm64."
 fields="$(dpkg-deb --field "$1"/tidelog_*_arm64.deb Architecture Depends)"
 [[ "$fields" = *"Architecture: arm64"*" libc6 ("* ]] || die "The Debian package has: $fields"
 unshare --user --map-root-user --mount "$0" --inside "$work"
