@@ -12,6 +12,17 @@
 //! - A partition of a consumer group has at most one owner. It gets the next one only after the
 //!   record of its release. The same holds for an active task of a Streams group.
 //! - Every request gets exactly one response, in some plan.
+//!
+//! # Where to look
+//!
+//! * When a partition moves to another member: `assignor/` and `group/modern/reconciliation.rs`.
+//! * Streams groups: `group/streams/topic_resolution.rs` derives the tasks and internal topics.
+//!   `assignor/sticky.rs` and `group/streams/reconciliation.rs` move the tasks.
+//! * Where a group starts in an added or held partition: `shard/added_partitions.rs`, and before
+//!   its first commit `shard/uncommitted_topics.rs`.
+//! * The reset of a running group: `shard/running_reset.rs`.
+//! * The offsets that a group has missed: `missed_records.rs`.
+//! * The offsets that a mirror changes or deletes: `shard/mirrored_offsets.rs`.
 
 pub mod missed_records;
 pub mod modern_request;

@@ -10,6 +10,21 @@
 //! - A plan's records form one atomic Raft entry. A plan that is too large for one entry is split
 //!   so that each part leaves the metadata valid.
 //! - Images share unchanged data, so an old image is cheap to keep and reading takes no lock.
+//!
+//! # Where to look
+//!
+//! * What a planned election waits for: `control/replication/handover.rs`.
+//! * When a preferred leader returns: `broker_stability.rs` and
+//!   `control/replication/elect_leaders.rs`.
+//! * When a node with a slow disk leaves the ISRs: `slow_disks.rs`.
+//! * The size limits of a cluster: `control/limits.rs`.
+//! * The removal of a node: `control/decommission.rs`.
+//! * The topic policy: `control/topic_policy.rs` applies the rules of `tidelog_types`.
+//! * Who may change a remote log: `control/tiered_storage.rs`.
+//! * Mirrored and restored topics: `broker_defaults.rs` chooses their settings, and
+//!   `image/sparing.rs` the records that retention spares. `LeftOut` in `image/backup.rs` has what
+//!   a restore leaves out.
+//! * The bound of schema ids: `schema_ids.rs`.
 
 pub mod auto_balance;
 pub mod broker_connectivity;

@@ -12,6 +12,12 @@
 //!
 //! Never in it: opening files (it only sends from open ones), the log, SASL, authorization,
 //! retries.
+//!
+//! # Where to look
+//!
+//! * When a large response waits for small ones: `write_turns.rs`.
+//! * Whether requests have waited during a pause of the process: `pause_detection.rs`.
+//! * The limits on connections before their login: `pending_logins.rs`.
 
 pub mod config;
 mod connection;

@@ -12,6 +12,19 @@
 //! - Producer state and transactions change only by replaying batches that have been assigned
 //!   offsets, so the leader, its followers and a restarted broker all reach the same state.
 //! - A client opens a transaction only if its coordinator has confirmed it since the last marker.
+//!
+//! # Where to look
+//!
+//! * A batch that a producer must send again: `replica/batch_order.rs`.
+//! * A planned election: `write_pause.rs` pauses writes, and `replica/handover.rs` checks the
+//!   successor.
+//! * What an elected leader waits for: `replica/elected_role.rs`.
+//! * Damage: `replica/range_repair.rs` chooses the batches that may repair a segment,
+//!   `repair_progress.rs` says when the controller may replace the replica, and
+//!   `leader_log_check.rs` when the replica may discard its log.
+//! * The backlog of a follower with a slow disk: `slow_backlog.rs`.
+//! * Named groups: `retention_hold.rs` says which records wait for them, and `pending_deletion.rs`
+//!   when a deletion may proceed.
 
 pub mod delayed_requests;
 pub mod error;

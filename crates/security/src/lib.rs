@@ -4,6 +4,11 @@
 //! login. Only reading a file and fetching token keys block, so callers do those on threads.
 //!
 //! Architecture invariant: no error, log line or `Debug` output contains a secret.
+//!
+//! # Where to look
+//!
+//! * The user and the groups of a token: `sasl/claims.rs`.
+//! * The options of Strimzi's handlers: `sasl/strimzi.rs`.
 
 pub mod config_providers;
 pub mod sasl;

@@ -1,4 +1,13 @@
 //! The `tidelog` binary: parses the command line and the settings, then runs the command.
+//!
+//! # Where to look
+//!
+//! * Whether a data directory is a copy: `data_dir/copy_marker.rs`.
+//! * The remedy for a damaged data directory: `data_dir/damage.rs`.
+//! * When a request to the remote store times out, and which responses count:
+//!   `remote_store/stalls.rs` and `remote_store/responses.rs`.
+//! * When a thread is stuck: `monitoring/watchdog.rs`.
+//! * Who may enter the console: `monitoring/console_admission.rs`.
 
 mod bootstrap;
 mod cli;

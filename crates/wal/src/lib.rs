@@ -87,6 +87,16 @@
 //! removals after the table. For files, the order is a log's reader, segment list, segment, file
 //! cache; reuse comes before the file cache and the early files. No thread holds two logs. The
 //! locks of a life, a report and a mailbox come last.
+//!
+//! # Where to look
+//!
+//! * Which batches are written once: `decisions/early_routing.rs`.
+//! * How much is in flight on the disk: `decisions/disk_cost/`.
+//! * The size of the WAL's files: `decisions/file_size.rs`.
+//! * Which disk read goes next: `decisions/read_queue.rs`.
+//! * Whether the data directory and `wal.dir` belong together: `interface/wal_directory.rs`.
+//! * The rewrite of a damaged segment: `interface/segment_repair.rs`.
+//! * What frees a full disk: `threads/spill/full_disk.rs`.
 
 mod common;
 mod decisions;
