@@ -34,6 +34,7 @@ pub use network::security::{NodePrincipals, PeerSecurity};
 pub use network::simulated_network::SimulatedNetwork;
 pub use network::standalone_listener;
 pub use peers::{FormError, Formed, Peers};
+pub use requests::follower_connection::PIPELINE_DEPTH_MAX;
 pub use requests::request::{
     ClientRequest, Heartbeat, LogOffsets, NextRecord, OffsetsQuery, PeerService, Request, Response,
     RpcError,

@@ -460,6 +460,13 @@ impl Peers {
         self.shared.round_trip(raft_id)
     }
 
+    /// Returns the shortest recent round trip to a node. Returns `None` until the node was reached,
+    /// and if its release can't serve several fetches and reports in flight.
+    #[must_use]
+    pub fn pipelined_round_trip(&self, node: BrokerId) -> Option<Duration> {
+        self.shared.pipelined_round_trip(node)
+    }
+
     /// Returns the runtime of the network thread, for tasks that must not queue behind client
     /// traffic. The tasks must not block.
     #[must_use]

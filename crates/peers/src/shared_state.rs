@@ -367,6 +367,14 @@ impl PeersInner {
         lock(&self.outgoing).get(&raft_id)?.round_trip()
     }
 
+    pub(crate) fn pipelined_round_trip(&self, node: BrokerId) -> Option<Duration> {
+        if let Some(network) = &self.options.simulated_network {
+            return network.pipelined_round_trip();
+        }
+        let raft_id = self.raft_id(node)?;
+        lock(&self.outgoing).get(&raft_id)?.pipelined_round_trip()
+    }
+
     /// Updates the address book from a peer's handshake and the addresses that it lists. Ignores
     /// peers of other clusters.
     pub(crate) fn update_from_handshake(

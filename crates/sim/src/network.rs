@@ -1,8 +1,10 @@
 //! The simulated network between nodes, which delays and drops messages.
 //!
 //! Requests behave as on a TCP connection: they arrive in order and at most once, and a broken
-//! connection loses the request or its response. Raft messages may be duplicated, reordered or
-//! lost. A marker or a verification may also arrive again much later, as if its sender had retried
+//! connection loses the request or its response. The fetches and reports that a distant follower
+//! has in flight together may overtake each other, and one of them may fail alone. Raft messages
+//! may be duplicated, reordered or lost.
+//! A marker or a verification may also arrive again much later, as if its sender had retried
 //! on a new connection.
 
 use std::{
@@ -19,7 +21,11 @@ use tidelog_raft::{
     Envelope, RaftHandle, TransportReport,
     eraftpb::{Message, MessageType},
 };
-use tidelog_types::{ErrorCode, Uuid, backup::PeerBackupRequest};
+use tidelog_types::{
+    ErrorCode, Uuid,
+    backup::PeerBackupRequest,
+    replication_messages::{FetchOutcome, FetchedPartition},
+};
 use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle, time::sleep};
 
 use crate::{
@@ -45,6 +51,16 @@ const LATE_COPY_DELAY_MAX: Duration = Duration::from_millis(200);
 const LATE_PAUSES: u32 = 400;
 /// The maximum delay of such a request. It exceeds the first timeout of a pause.
 const LATE_PAUSE_DELAY_MAX: Duration = Duration::from_millis(45);
+/// The shortest round trips that nodes measure, of which each run has one. They decide how many
+/// fetches and reports a follower keeps in flight, here 1, 3 and 7.
+const ROUND_TRIPS: [Duration; 3] =
+    [Duration::from_micros(100), Duration::from_micros(500), Duration::from_micros(1500)];
+/// A follower keeps one more fetch and report in flight for each such part of the round trip.
+const ROUND_TRIP_PER_REQUEST: Duration = Duration::from_micros(250);
+/// The number of a distant follower's requests per thousand that may overtake earlier ones.
+const OVERTAKING_REQUESTS: u32 = 100;
+/// A distant follower's request fails this many times less often than a Raft message is lost.
+const RAFT_LOSSES_PER_FAILED_REQUEST: u32 = 10;
 /// The id of a request for whose response no node waits.
 const NOT_AWAITED: u64 = u64::MAX;
 
@@ -99,6 +115,8 @@ struct NetworkState {
     random: StdRng,
     now: Duration,
     conditions: NetworkConditions,
+    /// One of [`ROUND_TRIPS`].
+    round_trip: Duration,
     slow_links: SlowLinks,
     endpoints: BTreeMap<u64, NodeEndpoint>,
     silence_max: Duration,
@@ -199,6 +217,7 @@ impl Network {
             random: StdRng::seed_from_u64(seed),
             now: Duration::ZERO,
             conditions: HEALTHY,
+            round_trip: ROUND_TRIPS[seed as usize % ROUND_TRIPS.len()],
             slow_links: SlowLinks::default(),
             endpoints: BTreeMap::new(),
             silence_max: if timings == Timings::Short { SHORT_SILENCE_MAX } else { SILENCE_MAX },
@@ -243,6 +262,16 @@ impl Network {
 
     pub fn set_conditions(&self, conditions: NetworkConditions) {
         self.state().conditions = conditions;
+    }
+
+    /// Makes followers keep several fetches and reports in flight, whatever the seed has chosen.
+    pub fn make_distant(&self) {
+        self.state().round_trip = ROUND_TRIPS[2];
+    }
+
+    /// Returns how many fetches, or reports, a follower may have in flight beyond a near one's.
+    pub fn extra_in_flight_max(&self) -> usize {
+        self.state().round_trip.div_duration_f64(ROUND_TRIP_PER_REQUEST) as usize
     }
 
     /// Limits the bandwidth of replication on every link, until `ends_at`.
@@ -434,9 +463,11 @@ impl Network {
             Some(incarnation_id) => {
                 let request = planted_bugs::tamper_request(from.raft_id, request);
                 let way = (from.raft_id, to);
-                let at = state.now + state.latency();
-                let at = at.max(state.last_arrival.get(&way).copied().unwrap_or_default());
-                state.last_arrival.insert(way, at);
+                let mut at = state.now + state.latency();
+                if !(is_replication && state.is_distant() && state.chance(OVERTAKING_REQUESTS)) {
+                    at = at.max(state.last_arrival.get(&way).copied().unwrap_or_default());
+                    state.last_arrival.insert(way, at);
+                }
                 let after = at - state.now;
                 let sent = RequestPacket { request_id, from, to, incarnation_id, request };
                 state.maybe_post_late_copy(&sent);
@@ -455,12 +486,22 @@ impl Network {
         PendingResponse { network: Arc::clone(self), request_id, receiver }
     }
 
-    fn send_response(&self, request_id: u64, response: Response) {
+    fn send_response(&self, request_id: u64, mut response: Response) {
         let mut state = self.state();
         let mut after = state.latency();
-        let NetworkState { in_flight, slow_links, now, .. } = &mut *state;
-        if let Some(asked) = in_flight.get(&request_id).filter(|asked| asked.is_replication) {
-            after += slow_links.delay((asked.from, asked.to), &response, *now);
+        if let Some(asked) = state.in_flight.get(&request_id).filter(|asked| asked.is_replication) {
+            let (link, now) = ((asked.from, asked.to), state.now);
+            after += state.slow_links.delay(link, &response, now);
+            if state.is_distant() {
+                let failures = state.conditions.lost / RAFT_LOSSES_PER_FAILED_REQUEST;
+                if state.chance(failures) {
+                    reach(Situation::PipelinedRequestFailed);
+                    let error = no_response("the request timed out");
+                    return state.post(after, Packet::Failure { request_id, error });
+                }
+                note_distant_situation(&response);
+                planted_bugs::pipelining::swap_responses(link, &mut response);
+            }
         }
         match &response {
             Response::SuccessorsBehind(_) => reach(Situation::HandoverDelayed),
@@ -538,6 +579,11 @@ impl NetworkState {
     fn latency(&mut self) -> Duration {
         let most = self.conditions.latency_max.as_micros() as u64;
         Duration::from_micros(self.random.random_range(most / 10..=most))
+    }
+
+    /// Returns whether followers keep several fetches and reports in flight.
+    fn is_distant(&self) -> bool {
+        self.round_trip > ROUND_TRIPS[0]
     }
 
     fn chance(&mut self, in_a_thousand: u32) -> bool {
@@ -679,6 +725,24 @@ fn is_replication_request(request: &Request) -> bool {
     matches!(request, Request::Fetch(_) | Request::Repair(_) | Request::DurableOffsets { .. })
 }
 
+/// Records what a response to a distant follower shows.
+fn note_distant_situation(response: &Response) {
+    match response {
+        Response::Rejected { code: ErrorCode::InvalidFetchSessionEpoch, .. } => {
+            reach(Situation::ReportOvertaken);
+        }
+        Response::Fetched(partitions) => {
+            let diverges = |fetched: &FetchedPartition| {
+                matches!(fetched.outcome, FetchOutcome::Diverging { .. })
+            };
+            if partitions.iter().any(diverges) {
+                reach(Situation::DistantFollowerDiverged);
+            }
+        }
+        _ => {}
+    }
+}
+
 fn no_response(why: &str) -> RpcError {
     RpcError::NoResponse { why: why.to_owned() }
 }
@@ -731,6 +795,10 @@ impl SimulatedNetwork for SimTransport {
     fn is_inbound_up(&self, raft_id: u64) -> bool {
         let state = self.network.state();
         state.endpoints.contains_key(&raft_id) && state.is_up(raft_id, self.me.raft_id)
+    }
+
+    fn pipelined_round_trip(&self) -> Option<Duration> {
+        Some(self.network.state().round_trip)
     }
 
     fn exchanged_at(&self, raft_id: u64) -> Option<Instant> {

@@ -9,6 +9,7 @@
 pub mod backups;
 pub mod mirrors;
 mod named_groups;
+pub mod pipelining;
 mod slow_disks;
 pub mod tiering;
 pub mod transactions;
@@ -97,6 +98,8 @@ pub enum PlantedBug {
     EpochsNotCompared,
     /// A follower doesn't truncate its log where it diverges from the leader's.
     NothingCut,
+    /// A follower applies a fetch response before an earlier one that is still in flight.
+    ResponsesOutOfOrder,
     /// A follower treats every record that it has fetched as committed.
     HighWatermarkTooHigh,
     /// A leader shrinks the ISR before the controller has agreed.
@@ -269,6 +272,7 @@ impl PlantedBug {
             PlantedBug::EntriesAcknowledgedTooEarly => (SameMetadata, &[Assertion, Convergence]),
             PlantedBug::ReadTooEarly | PlantedBug::HighWatermarkTooHigh => (HighWatermark, &[]),
             PlantedBug::EpochsNotCompared | PlantedBug::NothingCut => (SameRecords, &[Convergence]),
+            PlantedBug::ResponsesOutOfOrder => (SameRecords, &[Durability]),
             PlantedBug::IsrShrunkAlone => (WaitsForIsr, &[Convergence]),
             PlantedBug::IsrJoinedTooEarly => (WaitsForIsr, &[Durability]),
             PlantedBug::EmptyRangeOfEntries => (Convergence, &[]),

@@ -46,7 +46,7 @@ pub fn watch_for_endless_loop() {
 pub fn check(nodes: &[Node], network: &Network) {
     for node in nodes {
         let Some(running) = &node.running else { continue };
-        for (what, found, max) in usage(node, running, network) {
+        for (what, found, max) in usage(node, running, network, nodes.len()) {
             ensure!(
                 Check::Bounds,
                 found <= max,
@@ -57,14 +57,22 @@ pub fn check(nodes: &[Node], network: &Network) {
     }
 }
 
-fn usage(node: &Node, running: &Running, network: &Network) -> [(&'static str, u64, u64); 7] {
+fn usage(
+    node: &Node,
+    running: &Running,
+    network: &Network,
+    nodes: usize,
+) -> [(&'static str, u64, u64); 7] {
     let gauge = |gauge: &prometheus::IntGauge| gauge.get() as u64;
     let metrics = &running.wal_metrics;
     // After a restart the tail cache also holds the unspilled records recovered from the WAL.
     let tail_max = node.scenario.tail_bytes_max + WAL_BYTES_MAX;
     // Unapplied Raft entries stay in memory, so allow twice what a node accepts from its leader.
     let raft_max = 4 * RAFT_MEMORY_BYTES;
-    let tasks_max = TASKS_MAX + node.scenario.tiering.map_or(0, |_| TIERING_TASKS_MAX);
+    // For each peer, a distant node has more fetches and reports of its own, and serves more.
+    let pipelined = 2 * network.extra_in_flight_max() * (nodes - 1);
+    let tasks_max = TASKS_MAX + pipelined + node.scenario.tiering.map_or(0, |_| TIERING_TASKS_MAX);
+    let requests_max = REQUESTS_MAX + pipelined;
     [
         ("open files", node.disk.open_files() as u64, OPEN_FILES_MAX as u64),
         (
@@ -80,6 +88,6 @@ fn usage(node: &Node, running: &Running, network: &Network) -> [(&'static str, u
             tiering::MEMORY_BYTES_MAX,
         ),
         ("tasks", running.tasks() as u64, tasks_max as u64),
-        ("unanswered requests", network.in_flight_count(node.raft_id) as u64, REQUESTS_MAX as u64),
+        ("unanswered requests", network.in_flight_count(node.raft_id) as u64, requests_max as u64),
     ]
 }

@@ -117,6 +117,38 @@ pub struct FetchRecords {
     pub bytes_max: u32,
     /// Maximum time that the leader waits for records before it responds.
     pub wait_ms: u32,
+    /// How this request relates to the earlier ones that are still in flight.
+    pub pipeline: FetchPipeline,
+}
+
+/// What lets a follower keep several fetches in flight. The default is what a peer before protocol
+/// version 7 means: the request ends the wait of all earlier ones, and has no further limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FetchPipeline {
+    /// Whether the earlier requests go on waiting for records.
+    pub waits_its_turn: bool,
+    /// The number of earlier responses that the follower had not applied when it sent this request.
+    pub pending_responses: u32,
+    /// If those responses have more bytes of records than this, the leader responds without any.
+    pub pending_bytes_max: u32,
+}
+
+/// A report's place among a follower's reports of durable offsets to one leader. All reports from a
+/// peer before protocol version 7 have the default.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ReportNumber {
+    /// A random id, which is new after each start of the follower.
+    pub series: u64,
+    /// The report's number in that series.
+    pub number: u64,
+}
+
+impl ReportNumber {
+    /// Returns whether the follower sent this report before `other`.
+    #[must_use]
+    pub fn precedes(self, other: ReportNumber) -> bool {
+        self.series == other.series && self.number < other.number
+    }
 }
 
 /// The part of a replica fetch response for one partition.

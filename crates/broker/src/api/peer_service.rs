@@ -127,8 +127,8 @@ async fn handle_peer_request(
             rejection(ErrorCode::NotLeaderOrFollower, "the broker is about to start".to_owned())
         }
         (Request::Fetch(request), Some(followers)) => followers.fetch(from.node_id, request).await,
-        (Request::DurableOffsets { broker_epoch, partitions: offsets }, Some(followers)) => {
-            followers.on_durable_offsets(from.node_id, broker_epoch, &offsets)
+        (Request::DurableOffsets { broker_epoch, partitions, number }, Some(followers)) => {
+            followers.on_report(from.node_id, broker_epoch, number, &partitions)
         }
         (Request::Repair(request), _) => match service.replication() {
             Some(replication) => replication.serve_repair(request).await,

@@ -375,8 +375,11 @@ mod tests {
         let lease = BrokerLease::default();
         lease.renew(grant(Instant::now(), 60_000), Duration::from_secs(60));
         let (follower, other) = (BrokerId(2), BrokerId(3));
-        let keepalive =
-            Request::DurableOffsets { broker_epoch: BrokerEpoch(1), partitions: Vec::new() };
+        let keepalive = Request::DurableOffsets {
+            broker_epoch: BrokerEpoch(1),
+            partitions: Vec::new(),
+            number: Default::default(),
+        };
         lease.on_peer_request(follower, &keepalive);
         lease.on_peer_request(
             other,

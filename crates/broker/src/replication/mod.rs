@@ -41,8 +41,9 @@ use crate::{
 /// The memory limit for fetch responses from all leaders. Responses to all followers have the same
 /// limit.
 const FETCH_MEMORY_MAX: usize = 64 << 20;
-/// The maximum number of fetch requests in flight from one follower to one leader.
-const FETCHES_IN_FLIGHT_MAX: usize = 2;
+/// The responses in flight from one leader to one follower have at most the bytes of this many full
+/// ones: the leader sends records only while the earlier responses together fit into one.
+const FULL_RESPONSES_MAX: usize = 2;
 /// The maximum number of replicas in a report of the disk usage, so that it fits into one frame.
 const REPORTED_REPLICAS_MAX: usize = 500_000;
 
@@ -172,5 +173,5 @@ impl ReplicationContext {
 /// Returns the size limit of a fetch response, when this broker replicates with `peers` others. The
 /// last batch may exceed it.
 fn response_bytes_max(peers: usize) -> usize {
-    (FETCH_MEMORY_MAX / (FETCHES_IN_FLIGHT_MAX * peers.max(1))).min(FETCH_BYTES_MAX)
+    (FETCH_MEMORY_MAX / (FULL_RESPONSES_MAX * peers.max(1))).min(FETCH_BYTES_MAX)
 }

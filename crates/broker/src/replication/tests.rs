@@ -1,5 +1,6 @@
 //! Tests of a leader serving a follower's fetches, without a network.
 
+mod distant_nodes;
 mod idle_partitions;
 mod scripted_peers;
 mod silent_followers;
@@ -191,6 +192,7 @@ fn first(partitions: i32, wait_ms: u32) -> FetchRecords {
         removed: Vec::new(),
         bytes_max: 1 << 20,
         wait_ms,
+        pipeline: Default::default(),
     }
 }
 

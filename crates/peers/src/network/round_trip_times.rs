@@ -30,6 +30,11 @@ impl RoundTrips {
         self.percentile(50)
     }
 
+    /// Returns the shortest round-trip time, which a busy processor doesn't lengthen.
+    pub(crate) fn shortest(&self) -> Option<Duration> {
+        self.last.iter().copied().min()
+    }
+
     fn percentile(&self, percent: usize) -> Option<Duration> {
         let mut sorted: Vec<Duration> = self.last.iter().copied().collect();
         sorted.sort_unstable();
@@ -61,6 +66,7 @@ mod tests {
             round_trips.add(Duration::from_millis(milliseconds));
         }
         assert_eq!(round_trips.p99(), Some(Duration::from_millis(9)));
+        assert_eq!(round_trips.shortest(), Some(Duration::from_millis(5)));
         for milliseconds in [1000].into_iter().chain(1..=99) {
             round_trips.add(Duration::from_millis(milliseconds));
         }

@@ -2,7 +2,12 @@
 //!
 //! Routing, retries and timeouts work as they do with real connections.
 
-use std::{future::Future, pin::Pin, sync::Arc, time::Instant};
+use std::{
+    future::Future,
+    pin::Pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use tokio::runtime::Handle;
 
@@ -33,6 +38,11 @@ pub trait SimulatedNetwork: Send + Sync + 'static {
     /// Returns whether the peer's connection to this node is up.
     fn is_inbound_up(&self, raft_id: u64) -> bool {
         self.is_up(raft_id)
+    }
+
+    /// Returns the shortest round trip to any peer. See [`Peers::pipelined_round_trip`].
+    fn pipelined_round_trip(&self) -> Option<Duration> {
+        None
     }
 
     /// When the connections in both directions last worked.

@@ -31,9 +31,11 @@ use crate::{
 
 /// The maximum number of frames queued for writing. At the limit, the connection is not read.
 const QUEUED_FRAMES_MAX: usize = 1024;
+/// The most fetches that a follower keeps in flight to one leader, besides one with changes.
+pub const PIPELINE_DEPTH_MAX: usize = 32;
 /// The maximum number of concurrent fetches per follower. A fetch counts until its response is
 /// written. A follower sends its next fetch after it has received a response or cancelled.
-const FETCHES_MAX: usize = 2;
+const FETCHES_MAX: usize = PIPELINE_DEPTH_MAX + 1;
 /// For this long after a response, acknowledgements wait for the next one. Under load, that saves a
 /// write and a wakeup of the follower for each fetch that has to wait for records.
 const ACK_DELAY: Duration = Duration::from_millis(10);

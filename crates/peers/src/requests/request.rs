@@ -12,7 +12,8 @@ use tidelog_types::{
     replica_history::ReplicaHistory,
     replication_messages::{
         BrokenLinks, DamagedReplica, DiskReport, DurableOffsets, FetchRecords, FetchedPartition,
-        IsrRequest, IsrResponse, LogConflict, LogSummary, RepairRequest, RepairResponse, Successor,
+        IsrRequest, IsrResponse, LogConflict, LogSummary, RepairRequest, RepairResponse,
+        ReportNumber, Successor,
     },
     retention_hold::{GroupProgress, HoldReport},
     schema_ids::IdBound,
@@ -63,6 +64,8 @@ pub enum Request {
         broker_epoch: BrokerEpoch,
         /// One entry for each partition whose state changed.
         partitions: Vec<DurableOffsets>,
+        /// The leader rejects a report that a later one has overtaken.
+        number: ReportNumber,
     },
     /// Proposes ISR changes from a partition leader to the controller, like Kafka's AlterPartition.
     AlterIsr {

@@ -18,8 +18,9 @@ use tidelog_types::{
     },
     remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords, SweepEpoch},
     replication_messages::{
-        BrokenLinks, DamagedReplica, DiskReport, DurableOffsets, FetchOutcome, FetchPosition,
-        FetchRecords, FetchedPartition, IsrRequest, IsrResponse, IsrState, RecentSyncs, Successor,
+        BrokenLinks, DamagedReplica, DiskReport, DurableOffsets, FetchOutcome, FetchPipeline,
+        FetchPosition, FetchRecords, FetchedPartition, IsrRequest, IsrResponse, IsrState,
+        RecentSyncs, ReportNumber, Successor,
     },
     share_messages::{
         DeliveryState, ShareSnapshot, ShareStateOperation, ShareStateRequest, StateBatch,
@@ -378,9 +379,15 @@ impl MessageGenerator {
                 removed: self.many(MessageGenerator::id),
                 bytes_max: self.0.random(),
                 wait_ms: self.0.random(),
+                pipeline: FetchPipeline {
+                    waits_its_turn: self.0.random(),
+                    pending_responses: self.0.random(),
+                    pending_bytes_max: self.0.random(),
+                },
             }),
             5 => Request::DurableOffsets {
                 broker_epoch,
+                number: ReportNumber { series: self.0.random(), number: self.0.random() },
                 partitions: self.many(|generator| DurableOffsets {
                     id: generator.id(),
                     leader_epoch: generator.epoch(),

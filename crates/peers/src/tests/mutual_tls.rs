@@ -254,6 +254,7 @@ fn a_full_fetch_arrives_over_tls() {
         removed: Vec::new(),
         bytes_max: FETCH_BYTES_MAX as u32,
         wait_ms: 0,
+        pipeline: Default::default(),
     });
     assert!(send(&follower, &leader, fetch) == Ok(fetched));
 }

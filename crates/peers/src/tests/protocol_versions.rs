@@ -9,7 +9,7 @@ use tidelog_types::{
     BrokerEpoch, BrokerId, Groups, Identity, LeaderEpoch, Offset, Principal, TopicIdPartition,
     recorded_loss::{LossChange, LossKind, LossReport},
     replica_history::ReplicaHistory,
-    replication_messages::Successor,
+    replication_messages::{FetchPipeline, FetchRecords, Successor},
 };
 
 use super::harness::{Node, client_request, listener, member};
@@ -59,6 +59,27 @@ fn successors_are_sent_only_from_version_7_on() {
     }
     let response = RpcResponse::Response(Response::SuccessorsBehind(vec![successor]));
     assert_eq!(RpcResponse::parse(&response.frame_in(7, 1).unwrap(), 7).unwrap(), (1, response));
+}
+
+#[test]
+fn a_fetch_waits_its_turn_only_from_version_7_on() {
+    let request = |pipeline| {
+        RpcRequest::Request(Request::Fetch(FetchRecords {
+            broker_epoch: BrokerEpoch(5),
+            session: 1,
+            number: 2,
+            positions: Vec::new(),
+            removed: Vec::new(),
+            bytes_max: 100,
+            wait_ms: 500,
+            pipeline,
+        }))
+    };
+    let sent = FetchPipeline { waits_its_turn: true, pending_responses: 1, pending_bytes_max: 9 };
+    for (version, received) in [(6, FetchPipeline::default()), (7, sent)] {
+        let frame = request(sent).frame_in(version, 1).unwrap();
+        assert_eq!(RpcRequest::parse(&frame, version).unwrap(), (1, request(received)));
+    }
 }
 
 #[test]

@@ -232,8 +232,13 @@ fn random_session(rng: &mut StdRng, me: &NodeInfo, to: u64) -> (Vec<u8>, Vec<u8>
                 removed: Vec::new(),
                 bytes_max: 100,
                 wait_ms: 100,
+                pipeline: Default::default(),
             });
-            let held = Request::DurableOffsets { broker_epoch, partitions: Vec::new() };
+            let held = Request::DurableOffsets {
+                broker_epoch,
+                partitions: Vec::new(),
+                number: Default::default(),
+            };
             let asked =
                 [fetch, held].map(RpcRequest::Request).into_iter().chain([RpcRequest::Cancel]);
             let frames = asked.zip([1, 2, 1]).map(|(question, number)| question.frame(number));

@@ -118,6 +118,7 @@ fn fetch(bytes: usize, wait_ms: u32) -> Request {
         removed: Vec::new(),
         bytes_max: bytes as u32,
         wait_ms,
+        pipeline: Default::default(),
     })
 }
 
@@ -129,7 +130,11 @@ fn durable_offsets(offset: i64) -> Request {
         log_start_offset: Offset::ZERO,
         is_damaged: false,
     };
-    Request::DurableOffsets { broker_epoch: BrokerEpoch(5), partitions: vec![held] }
+    Request::DurableOffsets {
+        broker_epoch: BrokerEpoch(5),
+        partitions: vec![held],
+        number: Default::default(),
+    }
 }
 
 /// A leader, and a follower that reaches it through a proxy.

@@ -17,9 +17,10 @@ use tidelog_types::{
     remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords, SweepEpoch},
     replica_history::ReplicaHistory,
     replication_messages::{
-        BrokenLinks, DamagedReplica, DiskReport, DurableOffsets, FetchOutcome, FetchPosition,
-        FetchRecords, FetchedPartition, IsrRequest, IsrResponse, IsrState, LogConflict, LogSummary,
-        RecentSyncs, RepairRequest, RepairResponse, Successor,
+        BrokenLinks, DamagedReplica, DiskReport, DurableOffsets, FetchOutcome, FetchPipeline,
+        FetchPosition, FetchRecords, FetchedPartition, IsrRequest, IsrResponse, IsrState,
+        LogConflict, LogSummary, RecentSyncs, RepairRequest, RepairResponse, ReportNumber,
+        Successor,
     },
     retention_hold::{GroupProgress, HoldFact, HoldReport},
     schema_ids::IdBound,
@@ -144,7 +145,7 @@ enums! {
         3 => Forward(request),
         4 => ProducerIds { broker_id, broker_epoch },
         5 => Fetch(fetch),
-        6 => DurableOffsets { broker_epoch, partitions },
+        6 => DurableOffsets { broker_epoch, partitions, number @ 7 },
         7 => AlterIsr { broker_id, broker_epoch, proposals, silent @ 4 },
         10 @ 4 => Time,
         25 @ 4 => LogOffsets(queries),
@@ -326,7 +327,11 @@ structs! {
     LocalOffsets { group_id, is_share_group, has_moved, offsets }
     LocalOffset { id, offset, origin }
     VerifyProgress { equal, different, failed, bytes, is_finished }
-    FetchRecords { broker_epoch, session, number, positions, removed, bytes_max, wait_ms }
+    FetchRecords {
+        broker_epoch, session, number, positions, removed, bytes_max, wait_ms, pipeline @ 7
+    }
+    FetchPipeline { waits_its_turn, pending_responses, pending_bytes_max }
+    ReportNumber { series, number }
     FetchPosition { id, leader_epoch, fetch_offset, last_fetched_epoch }
     DamagedReplica { id, is_suspect, is_repairing @ 5 }
     RepairRequest { id, from, end }

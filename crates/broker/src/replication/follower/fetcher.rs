@@ -1,9 +1,10 @@
 //! The replica fetcher, which fetches all partitions that this broker follows from one leader.
 //!
-//! One long-poll request is in flight at a time. A second is sent only to report changed
-//! partitions, and ends the wait of the first. The next request is sent once the previous records
-//! are queued in the WAL and it has capacity for more, so the disk sets the pace. Truncations read
-//! the disk, so they run in the background and don't delay other partitions.
+//! One long-poll request is in flight to a near leader, and several to a distant one. Responses are
+//! applied in the order of their requests. One more request is sent only to report changed
+//! partitions, and ends the wait of the others. A request is replaced once its records are queued in
+//! the WAL and that has capacity for more, so the disk sets the pace. Truncations read the disk, so
+//! they run in the background and don't delay other partitions.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet, VecDeque},
@@ -17,7 +18,7 @@ use tidelog_peers::{OffsetsQuery, Request, Response, RpcError};
 use tidelog_replica::{LeaderLogCheck, LeaderLogVerdict};
 use tidelog_types::{
     BrokerEpoch, ErrorCode, TopicIdPartition,
-    replication_messages::{FetchOutcome, FetchRecords, FetchedPartition},
+    replication_messages::{FetchOutcome, FetchPipeline, FetchRecords, FetchedPartition},
 };
 use tidelog_wal::{Reservation, ReserveTicket, StorageError};
 use tokio::{
@@ -27,7 +28,10 @@ use tokio::{
 };
 use tracing::{debug, warn};
 
-use super::repair::{FetchMode, NextFetch};
+use super::{
+    pipeline_depth::PipelineDepth,
+    repair::{FetchMode, NextFetch},
+};
 use crate::{
     common::RETRY_BACKOFF,
     common::spawn_blocking::spawn_blocking,
@@ -37,7 +41,7 @@ use crate::{
         replication_throttle::{Throttles, is_copying},
         truncation::save_before_fetches,
     },
-    replication::{FETCHES_IN_FLIGHT_MAX, ReplicationContext, response_bytes_max},
+    replication::{ReplicationContext, response_bytes_max},
 };
 
 /// How long the leader waits for records before it responds.
@@ -83,6 +87,7 @@ pub(crate) struct Fetcher {
     session: u64,
     number: u64,
     in_flight: VecDeque<InFlightFetch>,
+    depth: PipelineDepth,
     /// The size limit of the next response, in bytes.
     window: usize,
 }
@@ -97,7 +102,7 @@ struct PartitionFetchState {
     /// offsets.
     is_accepted: bool,
     mode: FetchMode,
-    /// The end of the partition's latest backoff.
+    /// The end of the partition's latest backoff, until its position is sent again.
     delayed_until: Option<Instant>,
 }
 
@@ -109,11 +114,15 @@ impl PartitionFetchState {
 }
 
 /// A fetch request in flight. Dropping it aborts the request.
-struct InFlightFetch(JoinHandle<Result<Response, RpcError>>);
+struct InFlightFetch {
+    response: JoinHandle<Result<Response, RpcError>>,
+    /// Whether it ends the wait of the earlier requests.
+    has_changes: bool,
+}
 
 impl Drop for InFlightFetch {
     fn drop(&mut self) {
-        self.0.abort();
+        self.response.abort();
     }
 }
 
@@ -158,6 +167,7 @@ pub(crate) async fn run_fetcher(
 impl Fetcher {
     fn new(context: Arc<ReplicationContext>, assignment: Arc<LeaderAssignment>) -> Fetcher {
         Fetcher {
+            depth: PipelineDepth::new(assignment.leader),
             context,
             assignment,
             partitions: HashMap::new(),
@@ -169,7 +179,7 @@ impl Fetcher {
             partition_backoff: RETRY_BACKOFF,
             session_backoff: RETRY_BACKOFF,
             broker_epoch: None,
-            session: random_session_id(),
+            session: random_id(),
             number: 0,
             in_flight: VecDeque::new(),
             window: WINDOW_MIN,
@@ -183,7 +193,7 @@ impl Fetcher {
         self.delayed.clear();
         self.to_send = self.partitions.keys().copied().collect();
         self.partitions.values_mut().for_each(PartitionFetchState::reset);
-        (self.session, self.number, self.window) = (random_session_id(), 0, WINDOW_MIN);
+        (self.session, self.number, self.window) = (random_id(), 0, WINDOW_MIN);
     }
 
     /// Does one step: sends a request, applies a response, or waits for a reason to send one.
@@ -195,12 +205,7 @@ impl Fetcher {
             self.partitions.values_mut().for_each(|state| state.mode = FetchMode::Undecided);
         }
         self.broker_epoch = registered;
-        let has_changes = !self.to_send.is_empty() || !self.to_remove.is_empty();
-        let is_idle = self.partitions.is_empty() && !has_changes;
-        if !is_idle
-            && (self.in_flight.is_empty()
-                || (has_changes && self.in_flight.len() < FETCHES_IN_FLIGHT_MAX))
-        {
+        if self.is_fetch_due() {
             return self.send_fetch().await;
         }
         let assignment = Arc::clone(&self.assignment);
@@ -234,6 +239,27 @@ impl Fetcher {
             Ok(Err(error)) => Err(error.into()),
             Err(error) => Err(SessionFailure::Other(error.to_string())),
         }
+    }
+
+    fn has_changes(&self) -> bool {
+        !self.to_send.is_empty() || !self.to_remove.is_empty()
+    }
+
+    /// Returns whether the next request should be sent now.
+    fn is_fetch_due(&mut self) -> bool {
+        if self.has_changes() {
+            // A request with changes brings all earlier responses back within a round trip.
+            let is_draining = self.in_flight.iter().skip(1).any(|fetch| fetch.has_changes);
+            return !is_draining;
+        }
+        if self.partitions.is_empty() {
+            return false;
+        }
+        // The leader rejects a request that overtakes the first one of its session.
+        let has_leader_responded = self.number > self.in_flight.len() as u64;
+        let peers = &self.context.cluster.peers;
+        let depth = if has_leader_responded { self.depth.current(peers) } else { 1 };
+        self.in_flight.len() < depth
     }
 
     /// Adopts the leader's log start offsets without a fetch. So a trim or the leader's retention
@@ -289,6 +315,7 @@ impl Fetcher {
         // Only wait for WAL memory. Holding it during a long poll would take it from local
         // producers.
         drop(self.context.reserve(self.window as u64).await?);
+        let has_changes = self.has_changes();
         let mut positions = Vec::with_capacity(self.to_send.len());
         for id in std::mem::take(&mut self.to_send) {
             let state = self.partitions.get_mut(&id).filter(|_| !self.busy.contains(&id));
@@ -302,12 +329,16 @@ impl Fetcher {
                 }
                 NextFetch::From(position) => {
                     state.since = self.number;
+                    state.delayed_until = None;
                     positions.push(position);
                 }
                 NextFetch::Later => self.delay(id, Instant::now() + METADATA_BACKOFF),
                 NextFetch::AfterDiscard(check) => self.discard_in_background(partition, check),
             }
         }
+        let pending_responses = self.in_flight.len() as u32;
+        // A near leader mostly has no earlier response, which saves computing their limit.
+        let pending_bytes_max = if pending_responses > 0 { self.context.window_max() } else { 0 };
         let request = FetchRecords {
             broker_epoch,
             session: self.session,
@@ -316,15 +347,21 @@ impl Fetcher {
             removed: std::mem::take(&mut self.to_remove),
             bytes_max: self.window as u32,
             wait_ms: MAX_WAIT.as_millis() as u32,
+            pipeline: FetchPipeline {
+                waits_its_turn: !has_changes,
+                pending_responses,
+                pending_bytes_max: pending_bytes_max as u32,
+            },
         };
         self.number += 1;
         self.assignment.on_fetch();
         let (cluster, leader) = (Arc::clone(&self.context.cluster), self.assignment.leader);
         let response = tokio::spawn(async move {
-            let deadline = Instant::now() + MAX_WAIT + REQUEST_TIMEOUT;
+            // On an idle leader, each earlier request takes its whole wait first.
+            let deadline = Instant::now() + MAX_WAIT * (pending_responses + 1) + REQUEST_TIMEOUT;
             cluster.peers.send(leader, Request::Fetch(request), deadline).await
         });
-        self.in_flight.push_back(InFlightFetch(response));
+        self.in_flight.push_back(InFlightFetch { response, has_changes });
         Ok(())
     }
 
@@ -417,8 +454,7 @@ impl Fetcher {
             let is_behind = || committed > Some(partition.log().log_end_offset());
             let paused = || is_behind().then(|| self.context.paused_until(id)).flatten();
             if let Some(until) = throttled.or_else(paused) {
-                self.to_remove.push(id);
-                self.delay(id, until);
+                self.pause(id, until);
             }
         }
         self.apply_in_background(need_disk);
@@ -546,6 +582,16 @@ impl Fetcher {
         }
     }
 
+    /// Stops fetching a partition until `until`. Its records that are already in flight are still
+    /// applied and charged to its throttles, because the link would otherwise carry them twice.
+    fn pause(&mut self, id: TopicIdPartition, until: Instant) {
+        let Some(state) = self.partitions.get_mut(&id) else { return };
+        if state.delayed_until.replace(until).is_none() {
+            self.to_remove.push(id);
+        }
+        self.delayed.insert((until, id));
+    }
+
     /// Resumes fetching the partitions whose delay has passed, unless they are still throttled.
     fn resume_delayed(&mut self) {
         let now = Instant::now();
@@ -583,7 +629,7 @@ async fn oldest_response(
     in_flight: &mut VecDeque<InFlightFetch>,
 ) -> Result<Result<Response, RpcError>, JoinError> {
     match in_flight.front_mut() {
-        Some(first) => (&mut first.0).await,
+        Some(first) => (&mut first.response).await,
         None => pending().await,
     }
 }
@@ -639,7 +685,7 @@ impl ReplicationContext {
     }
 }
 
-/// Returns a random fetch session id.
-fn random_session_id() -> u64 {
+/// Returns a random id for a fetch session or a series of reports.
+pub(super) fn random_id() -> u64 {
     uuid::Uuid::new_v4().as_u64_pair().0
 }

@@ -2,4 +2,5 @@
 
 pub(super) mod durable_offsets;
 pub(super) mod fetcher;
+mod pipeline_depth;
 pub(super) mod repair;

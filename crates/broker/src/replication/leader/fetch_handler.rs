@@ -14,7 +14,8 @@ use tidelog_peers::Response;
 use tidelog_types::{
     BrokerEpoch, BrokerId, Clock, ErrorCode, Offset, TopicIdPartition,
     replication_messages::{
-        DurableOffsets, FetchOutcome, FetchPosition, FetchRecords, FetchedPartition,
+        DurableOffsets, FetchOutcome, FetchPipeline, FetchPosition, FetchRecords, FetchedPartition,
+        ReportNumber,
     },
 };
 use tokio::time::timeout_at;
@@ -45,6 +46,9 @@ pub(crate) struct FollowerService {
     clock: Arc<dyn Clock>,
     /// One fetch session per follower. A new session replaces the previous one.
     sessions: Mutex<BTreeMap<BrokerId, Arc<Session>>>,
+    /// The last report that was applied, for each follower. One task serves a follower's
+    /// connection, so its reports are applied one at a time.
+    newest_reports: Mutex<BTreeMap<BrokerId, ReportNumber>>,
 }
 
 impl FollowerService {
@@ -55,32 +59,53 @@ impl FollowerService {
         image: Arc<ArcSwap<MetadataImage>>,
         clock: Arc<dyn Clock>,
     ) -> FollowerService {
-        FollowerService { replicas, candidates, metrics, image, clock, sessions: Mutex::default() }
+        FollowerService {
+            replicas,
+            candidates,
+            metrics,
+            image,
+            clock,
+            sessions: Mutex::default(),
+            newest_reports: Mutex::default(),
+        }
     }
 
     /// Handles a follower's fetch. Responds as soon as there are records.
     pub async fn fetch(&self, follower: BrokerId, request: FetchRecords) -> Response {
-        let session = self.session(follower, &request);
-        let guard = match &session {
-            Some(session) => session.acquire(request.number).await,
-            None => None,
+        let Some(mut guard) = self.wait_for_turn(follower, &request).await else {
+            let message = "the leader does not know this fetch session".to_owned();
+            return Response::Rejected { code: ErrorCode::FetchSessionIdNotFound, message };
         };
-        match guard {
-            Some(mut guard) => {
-                let fetched = self.read_or_wait(follower, &mut guard, request).await;
-                guard.finish();
-                let bytes = fetched.iter().map(FetchedPartition::bytes).sum::<usize>();
-                self.metrics.replication.bytes_out.inc_by(bytes as u64);
-                Response::Fetched(fetched)
-            }
-            None => {
-                let message = "the leader does not know this fetch session".to_owned();
-                Response::Rejected { code: ErrorCode::FetchSessionIdNotFound, message }
-            }
-        }
+        let fetched = self.read_or_wait(follower, &mut guard, request).await;
+        let bytes = fetched.iter().map(FetchedPartition::bytes).sum::<usize>();
+        guard.finish(bytes);
+        self.metrics.replication.bytes_out.inc_by(bytes as u64);
+        Response::Fetched(fetched)
     }
 
-    /// Handles a follower's report of its durable offsets.
+    /// Handles a follower's report of its durable offsets, unless a later one has overtaken it. The
+    /// follower may have synced or truncated records in between.
+    pub fn on_report(
+        &self,
+        follower: BrokerId,
+        broker_epoch: BrokerEpoch,
+        number: ReportNumber,
+        held: &[DurableOffsets],
+    ) -> Response {
+        // A keepalive has no offsets, so its order doesn't matter.
+        if !held.is_empty() {
+            let mut newest_reports = lock(&self.newest_reports);
+            let newest = newest_reports.entry(follower).or_default();
+            if number.precedes(*newest) {
+                let message = "a later report of this follower has arrived first".to_owned();
+                return Response::Rejected { code: ErrorCode::InvalidFetchSessionEpoch, message };
+            }
+            *newest = number;
+        }
+        self.on_durable_offsets(follower, broker_epoch, held)
+    }
+
+    /// Applies a follower's durable offsets.
     pub fn on_durable_offsets(
         &self,
         follower: BrokerId,
@@ -112,6 +137,19 @@ impl FollowerService {
         lock(&self.sessions)
     }
 
+    /// Waits for the session's earlier requests. Returns `None` if the session is unknown or ends.
+    async fn wait_for_turn(
+        &self,
+        follower: BrokerId,
+        request: &FetchRecords,
+    ) -> Option<SessionGuard> {
+        let session = self.session(follower, request)?;
+        if !request.pipeline.waits_its_turn {
+            session.end_waits_below(request.number);
+        }
+        session.acquire(request.number).await
+    }
+
     fn session(&self, follower: BrokerId, request: &FetchRecords) -> Option<Arc<Session>> {
         let mut sessions = self.sessions();
         if request.number == 0 {
@@ -130,7 +168,8 @@ impl FollowerService {
         guard: &mut SessionGuard,
         request: FetchRecords,
     ) -> Vec<FetchedPartition> {
-        let bytes_max = (request.bytes_max as usize).min(response_bytes_max(self.sessions().len()));
+        let own_bytes_max = response_bytes_max(self.sessions().len());
+        let bytes_max = own_bytes_max.min(request.bytes_max as usize);
         let wait = Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
         let deadline = Instant::now() + wait;
         request.removed.into_iter().for_each(|id| guard.remove(id));
@@ -144,6 +183,13 @@ impl FollowerService {
                     fetched.push(FetchedPartition { id, leader_epoch, outcome });
                 }
             }
+        }
+        // Waiting would free no memory. The follower replaces this request only after it has
+        // applied the earlier responses, so an empty response causes no busy loop.
+        let FetchPipeline { pending_responses, pending_bytes_max, .. } = request.pipeline;
+        let pending_bytes = guard.bytes_of_earlier_responses(pending_responses as usize);
+        if pending_bytes > own_bytes_max.min(pending_bytes_max as usize) {
+            return fetched;
         }
         loop {
             let wait = Arc::clone(guard.wait());

@@ -1,8 +1,11 @@
 //! A follower's fetch session on the leader: its position in each partition, and the read order.
 //!
-//! A session's requests are handled in the order of their numbers. Partitions report changes to the
-//! session, so idle ones cost nothing. Partitions that didn't fit into one response come first in
-//! the next. Partitions where the follower is in sync go before those where it is catching up.
+//! A session's requests are handled one at a time, in the order of their numbers. A distant
+//! follower sends several in advance, so that one is waiting whenever records arrive.
+//!
+//! Partitions report changes to the session, so idle ones cost nothing. Partitions that didn't fit
+//! into one response come first in the next. Partitions where the follower is in sync go before
+//! those where it is catching up.
 //!
 //! No response waits for the disk. A disk read continues across requests, and its records go into
 //! the first response after its end.
@@ -32,6 +35,7 @@ use super::{
     catch_up_window::CatchUpWindow,
     fetch_handler::FollowerThrottle,
     log_reader::{DiskRead, FollowerRead, MemoryRead, read_from_memory},
+    sent_responses::SentResponses,
 };
 use crate::partition::{
     FetchPriority, Partition, Watch,
@@ -56,13 +60,14 @@ pub(crate) struct Session {
     pub id: u64,
     /// Notified of changes in the session's partitions.
     wait: Arc<FetchWait>,
-    /// The number of the newest request received.
-    newest: AtomicU64,
+    /// The requests below this number must respond without waiting for records.
+    urgent_below: AtomicU64,
     /// The number of the request that may run now.
     current: watch::Sender<u64>,
     /// The session's partitions, moved out by the request that is running.
     partitions: Mutex<SessionPartitions>,
     catch_up: Mutex<CatchUpWindow>,
+    sent: Mutex<SentResponses>,
 }
 
 /// One request's exclusive access to its session. Dropping it unfinished ends the session, because
@@ -116,18 +121,23 @@ impl Session {
         Arc::new(Session {
             id,
             wait: Arc::default(),
-            newest: AtomicU64::new(0),
+            urgent_below: AtomicU64::new(0),
             current: watch::Sender::new(0),
             partitions: Mutex::default(),
             catch_up: Mutex::default(),
+            sent: Mutex::default(),
         })
     }
 
-    /// Waits for all earlier requests to finish, and interrupts their wait for records. Returns
-    /// `None` if the session has ended or this number was already used.
-    pub async fn acquire(self: &Arc<Self>, number: u64) -> Option<SessionGuard> {
-        self.newest.fetch_max(number, Ordering::SeqCst);
+    /// Makes the requests below this number respond without waiting for records.
+    pub fn end_waits_below(&self, number: u64) {
+        self.urgent_below.fetch_max(number, Ordering::SeqCst);
         self.wait.interrupt();
+    }
+
+    /// Waits for all earlier requests to finish. Returns `None` if the session has ended or this
+    /// number was already used.
+    pub async fn acquire(self: &Arc<Self>, number: u64) -> Option<SessionGuard> {
         let mut turn = self.current.subscribe();
         let reached = *turn.wait_for(|turn| *turn >= number).await.ok()?;
         if reached != number || number == ENDED {
@@ -170,10 +180,15 @@ impl SessionGuard {
         &self.session.wait
     }
 
-    /// Returns whether this request must respond now, because a newer one waits or the session has
-    /// ended.
+    /// Returns whether this request must respond now, because a newer one has changes or the session
+    /// has ended.
     pub fn must_respond(&self) -> bool {
-        self.session.newest.load(Ordering::SeqCst) > self.number || self.session.has_ended()
+        self.number < self.session.urgent_below.load(Ordering::SeqCst) || self.session.has_ended()
+    }
+
+    /// Returns the bytes of records in the responses to the `count` requests before this one.
+    pub fn bytes_of_earlier_responses(&self, count: usize) -> usize {
+        lock(&self.session.sent).bytes_of_last(count)
     }
 
     /// Removes a partition, because the follower stops fetching it or sends a new position.
@@ -307,9 +322,10 @@ impl SessionGuard {
         catch_up_queue.pop_front_if(|_| available > *disk_bytes).map(|slot| (slot, Some(available)))
     }
 
-    /// Releases the session to the next request.
-    pub fn finish(mut self) {
+    /// Releases the session to the next request, after a response with this many bytes of records.
+    pub fn finish(mut self, bytes: usize) {
         self.is_finished = true;
+        lock(&self.session.sent).on_sent(bytes);
         self.session.wait.set_idle(); // before the next request can start waiting
         let partitions = mem::take(&mut self.partitions);
         *lock(&self.session.partitions) = partitions;

@@ -6,3 +6,4 @@ pub(super) mod fetch_handler;
 mod fetch_session;
 pub(super) mod follower_liveness;
 mod log_reader;
+mod sent_responses;

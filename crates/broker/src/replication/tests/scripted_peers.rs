@@ -61,7 +61,7 @@ impl<F: Fn(Request) -> Option<Response> + Send + Sync + 'static> SimulatedNetwor
 pub(super) struct Fixture {
     pub context: Arc<ReplicationContext>,
     /// Keeps the Raft node's event channel open.
-    _events: Receiver<RaftEvent>,
+    pub _events: Receiver<RaftEvent>,
 }
 
 impl Fixture {
@@ -70,6 +70,10 @@ impl Fixture {
         node: &Node,
         script: impl Fn(Request) -> Option<Response> + Send + Sync + 'static,
     ) -> Fixture {
+        Fixture::on_network(me, node, Arc::new(Script(script)))
+    }
+
+    pub fn on_network(me: BrokerId, node: &Node, network: Arc<dyn SimulatedNetwork>) -> Fixture {
         let (registry, runtime) = (Registry::new(), Handle::current());
         let raft_id = |of: BrokerId| u64::from(of.0.unsigned_abs());
         let introduction = NodeInfo {
@@ -85,8 +89,7 @@ impl Fixture {
             version_max: tidelog_peers::PROTOCOL_VERSION,
         };
         let metrics = PeerMetrics::register(&registry).expect("new names");
-        let peers =
-            Peers::simulated(introduction, Arc::new(Script(script)), metrics, runtime.clone());
+        let peers = Peers::simulated(introduction, network, metrics, runtime.clone());
         let other = if me == LEADER { FOLLOWER } else { LEADER };
         let address = "nowhere:2".to_owned();
         peers.set_members(vec![KnownPeer { raft_id: raft_id(other), node_id: other, address }]);
@@ -216,7 +219,7 @@ async fn start_isr_manager(context: &Arc<ReplicationContext>) -> JoinHandle<()> 
     manager
 }
 
-async fn wait_until(what: &str, condition: impl Fn() -> bool) {
+pub(super) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "not in time: {what}");
@@ -225,7 +228,7 @@ async fn wait_until(what: &str, condition: impl Fn() -> bool) {
 }
 
 /// Returns a leader's response with one record, for a follower with an empty log.
-async fn one_record(partition: i32) -> FetchedPartition {
+pub(super) async fn one_record(partition: i32) -> FetchedPartition {
     let leader = Node::leader(1);
     leader.append(0, 10);
     let mut sent = fetched(leader.followers().fetch(FOLLOWER, first(1, LONG_WAIT_MS)).await);
@@ -234,7 +237,7 @@ async fn one_record(partition: i32) -> FetchedPartition {
 
 /// Returns a follower with one synced record in each partition, and with nothing to report. Its WAL
 /// is closed, so that no late sync callback queues a report.
-async fn synced_follower(partitions: u8) -> Node {
+pub(super) async fn synced_follower(partitions: u8) -> Node {
     let node = Node::follower(partitions.into());
     for partition in 0..partitions {
         assert_eq!(node.apply(one_record(partition.into()).await), ApplyOutcome::Appended);
@@ -251,7 +254,11 @@ async fn only_a_follower_that_fetches_may_join_the_isr() {
     let Fixture { context, _events } = Fixture::new(LEADER, &node, |_| None);
     let proposals = || context.proposals_for([id(0)].into());
     assert_eq!(proposals(), [], "it would join, fall behind and join again");
-    let keepalive = Request::DurableOffsets { broker_epoch: BROKER_EPOCH, partitions: Vec::new() };
+    let keepalive = Request::DurableOffsets {
+        broker_epoch: BROKER_EPOCH,
+        partitions: Vec::new(),
+        number: Default::default(),
+    };
     context.cluster.lease.on_peer_request(FOLLOWER, &keepalive);
     assert_eq!(proposals(), [], "a follower with a full disk sends only keepalives");
     context.cluster.lease.on_peer_request(FOLLOWER, &Request::Fetch(first(1, 0)));

@@ -5,6 +5,7 @@ use std::convert::identity;
 use super::{WrittenScenario, steps::ms};
 use crate::{
     fault_plan::{FOR_EVER, FaultKind::*},
+    network::{HEALTHY, NetworkConditions},
     planted_bugs::PlantedBug::*,
     scenario_config::{Cleanup, Scenario, TOPIC},
     situation_coverage::Situation,
@@ -66,6 +67,25 @@ pub const SCENARIOS: &[WrittenScenario] = &[
             world.wait_until_out_of_sync(node);
             // The producers time out, and their new leader writes beyond the former one's end.
             world.run_for(ms(2500));
+        },
+    },
+    WrittenScenario {
+        name: "distant-leader-is-isolated-and-returns",
+        planted_bugs: &[ResponsesOutOfOrder],
+        cluster: identity,
+        steps: |world| {
+            world.network.make_distant();
+            world.network.set_conditions(NetworkConditions { lost: 100, ..HEALTHY });
+            world.wait_for(Situation::PipelinedRequestFailed);
+            world.wait_for(Situation::ReportOvertaken);
+            world.network.set_conditions(HEALTHY);
+            world.wait_until_in_sync();
+            let node = world.leader();
+            world.inject(Isolate { node, except: None, lasts: FOR_EVER });
+            world.wait_until_out_of_sync(node);
+            world.run_for(ms(2500));
+            world.end_faults();
+            world.wait_until_in_sync();
         },
     },
     WrittenScenario {
