@@ -139,15 +139,21 @@ def kafka(arguments, home, *more):
 
 
 @contextmanager
-def tidelog_cluster(arguments, home, count, *more):
-    """Nodes with the default settings, and with `more`."""
+def tidelog_cluster(arguments, home, count, *more, proxy=None):
+    """Nodes with the default settings, and with `more`.
+
+    `proxy` gets a node's controller port, and returns the port through which the others reach it.
+    """
     ports = free_ports(3 * count)
-    seeds = ",".join(f"127.0.0.1:{port}" for port in ports[count:2 * count])
+    reached_at = {port: proxy(port) if proxy else port for port in ports[count:2 * count]}
+    seeds = ",".join(f"127.0.0.1:{port}" for port in reached_at.values())
     nodes = {}
     for number in range(count):
         client, controller, admin = ports[number::count]
         listeners, settings = f"PLAINTEXT://127.0.0.1:{client}", [f"node.id={number + 1}", *more]
         if count > 1:
+            settings.append(f"advertised.listeners={listeners},"
+                            f"CONTROLLER://127.0.0.1:{reached_at[controller]}")
             listeners += f",CONTROLLER://127.0.0.1:{controller}"
             settings.append(f"cluster.seeds={seeds}")
         command = [arguments.tidelog, "serve", "--data-dir", home / f"node{number + 1}",

@@ -16,19 +16,22 @@ import subprocess
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 from compare.brokers import (
     PARTITIONS,
+    RETENTION,
     TOPIC,
     Broker,
     DoesNotStart,
+    await_brokers,
     killed_and_started_again,
     tidelog,
+    tidelog_cluster,
 )
 from compare.clusters import Topics
 from compare.disk import Disk
@@ -66,6 +69,8 @@ class Contestant:
     load: subprocess.Popen[bytes]
     # The API whose requests count.
     api: str
+    # The other nodes of its cluster.
+    peers: list[Broker] = field(default_factory=list)
     seconds: float = 0
 
     def take_turn(self) -> None:
@@ -78,21 +83,26 @@ class Contestant:
             raise LoadFailed(f"the load tool has ended with {self.load.returncode}")
 
     def send(self, what: signal.Signals) -> None:
-        os.kill(self.node.pid, what)
+        for node in [self.node, *self.peers]:
+            os.kill(node.pid, what)
         self.load.send_signal(what)
 
     def counters(self) -> tuple[float, float, float]:
         """Requests, processor seconds and seconds so far."""
-        os.kill(self.node.pid, signal.SIGCONT)
-        with build_opener(ProxyHandler({})).open(self.node.metrics, timeout=60) as page:
-            requests = answered(page.read().decode(), self.api)
-        os.kill(self.node.pid, signal.SIGSTOP)
-        return requests, self.node.cpu_seconds(), self.seconds
+        nodes, requests = [self.node, *self.peers], 0.0
+        for node in nodes:
+            os.kill(node.pid, signal.SIGCONT)
+        for node in nodes:
+            with build_opener(ProxyHandler({})).open(node.metrics, timeout=60) as page:
+                requests += answered(page.read().decode(), self.api)
+        for node in nodes:
+            os.kill(node.pid, signal.SIGSTOP)
+        return requests, sum(node.cpu_seconds() for node in nodes), self.seconds
 
 
 def main() -> None:
     arguments = parse_arguments()
-    check_disk(arguments.dir, arguments.in_memory, NODE_BYTES_MIN)
+    check_disk(arguments.dir, arguments.in_memory, arguments.nodes * NODE_BYTES_MIN)
     for ending in [*ENDING, signal.SIGQUIT]:
         signal.signal(ending, end)
     figures: Figures = {}
@@ -144,6 +154,7 @@ def parse_arguments() -> argparse.Namespace:
                         help="a release build to compare with")
     parser.add_argument("--loads", default="32x100,128x100",
                         help=f"some of {','.join(LOADS)} (default: %(default)s)")
+    parser.add_argument("--nodes", type=int, default=1, choices=[1, 3], help="of each build")
     add_turn_flags(parser)
     arguments = parser.parse_args()
     arguments.loads = arguments.loads.split(",")
@@ -195,6 +206,8 @@ def measure_load(arguments: argparse.Namespace, builds: dict[str, Path], what: s
         both = {name: stack.enter_context(under_load(arguments, program, what))
                 for name, program in builds.items()}
         measure_turns(arguments, both, title, figures)
+        if arguments.nodes > 1:
+            return
         for name, one in both.items():
             os.sync()  # what the last start wrote is not to slow this one down
             with killed_and_started_again(one.node) as again:
@@ -238,19 +251,35 @@ def fresh_node(arguments: argparse.Namespace, program: Path) -> Iterator[Broker]
 
 
 @contextmanager
+def fresh_nodes(arguments: argparse.Namespace, program: Path) -> Iterator[list[Broker]]:
+    if arguments.nodes == 1:
+        with fresh_node(arguments, program) as node:
+            yield [node]
+        return
+    settings = [*(f"log.{key}={value}" for key, value in TOPIC.items()),
+                *(f"{key}={value}" for key, value in RETENTION.items())]
+    build = argparse.Namespace(tidelog=program)
+    with (tempfile.TemporaryDirectory(dir=arguments.dir) as home,
+          tidelog_cluster(build, Path(home), arguments.nodes, *settings) as cluster):
+        await_brokers(cluster)
+        yield cluster.nodes
+
+
+@contextmanager
 def under_load(arguments: argparse.Namespace, program: Path, what: str) -> Iterator[Contestant]:
-    """A fresh node and its load, both stopped."""
+    """Fresh nodes and their load, all stopped."""
     api = "EndTxn" if what == "transactions" else "Produce"
     load = LOADS[what]
-    with (fresh_node(arguments, program) as node,
-          loaded(arguments, node, ["-b", node.address, *load.flags], api,
-                 load.partitions) as contestant):
-        yield contestant
+    with fresh_nodes(arguments, program) as [node, *peers]:
+        flags = ["-b", node.address, "--replication-factor", arguments.nodes, *load.flags]
+        with loaded(arguments, node, flags, api, load.partitions, peers) as contestant:
+            yield contestant
 
 
 @contextmanager
 def loaded(arguments: argparse.Namespace, node: Broker, flags: list[object],
-           api: str, partitions: int = PARTITIONS) -> Iterator[Contestant]:
+           api: str, partitions: int = PARTITIONS,
+           peers: Sequence[Broker] = ()) -> Iterator[Contestant]:
     """A node and the load tool with these flags, both stopped. Both are killed afterwards."""
     # Longer than all turns, and no longer than needed if this program is killed.
     seconds = 4 * (arguments.warmup + arguments.duration) + 60
@@ -259,13 +288,14 @@ def loaded(arguments: argparse.Namespace, node: Broker, flags: list[object],
                "--duration", f"{seconds}s", "--quiet"]
     with subprocess.Popen([str(part) for part in command], stdout=subprocess.DEVNULL,
                           start_new_session=True) as load:
-        contestant = Contestant(node, load, api)
+        contestant = Contestant(node, load, api, list(peers))
         try:
             contestant.take_turn()
             yield contestant
         finally:
             load.kill()
-            os.kill(node.pid, signal.SIGKILL)  # a stopped process hears nothing else
+            for each in [node, *peers]:
+                os.kill(each.pid, signal.SIGKILL)  # a stopped process hears nothing else
 
 
 def answered(metrics: str, api: str) -> float:

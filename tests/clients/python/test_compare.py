@@ -13,8 +13,10 @@ ROOT = Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(ROOT / "scripts/python"))
 
 from compare.builds import Figures, answered, table
+from compare.distant_links import distant_links
 from compare.documents import markers, part_in, parts_of, put_into, put_rows
 from compare.java_producer import await_steady_rate, record_counts
+from compare.latency import LOADS, rows
 from compare.shapes import Round, cells
 from compare.warmup import SLICES_MAX, per_processor_second, warm_up
 
@@ -47,6 +49,18 @@ class WarmUp(unittest.TestCase):
 
     def test_the_rate_counts_if_the_process_is_unknown(self) -> None:
         self.assertEqual(per_processor_second(lambda: 0, lambda: 100), 100)
+
+
+class Latency(unittest.TestCase):
+    def test_a_distant_link_delays_both_directions(self) -> None:
+        with distant_links(one_way_ms=4) as links:
+            self.assertGreaterEqual(links.round_trip_ms(), 8)
+
+    def test_only_distant_nodes_are_timed_in_round_trips(self) -> None:
+        by_build = [[{"p50": 22, "p99": 30}], [{"p50": 44, "p99": 60}]]
+        self.assertEqual(rows(LOADS["five"], by_build, 20)[0][1:],
+                         ["median, round trips", "1.10", "2.20", "0.50×"])
+        self.assertEqual(rows(LOADS["new-node"], by_build[:1], 20)[1][1:], ["p99, ms", "30.0"])
 
 
 class Shapes(unittest.TestCase):
