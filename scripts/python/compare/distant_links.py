@@ -13,6 +13,7 @@ READ_BYTES = 1 << 20
 # The reads that may be in transit in one direction of a connection.
 IN_TRANSIT_MAX = 1024
 CONTROL_ROUND_TRIPS = 50
+CLOSE_SECONDS_MAX = 5
 
 
 class DistantLinks:
@@ -78,6 +79,12 @@ async def deliver(in_transit: asyncio.Queue[tuple[float, bytes]],
                 await writer.drain()
 
 
+async def await_connections() -> None:
+    """Lets the proxies notice that their connections are closed."""
+    if others := asyncio.all_tasks() - {asyncio.current_task()}:
+        await asyncio.wait(others, timeout=CLOSE_SECONDS_MAX)
+
+
 @contextmanager
 def distant_links(one_way_ms: float) -> Iterator[DistantLinks]:
     """The proxies stop at the block's end."""
@@ -87,5 +94,6 @@ def distant_links(one_way_ms: float) -> Iterator[DistantLinks]:
     try:
         yield DistantLinks(loop, one_way_ms / 1000)
     finally:
+        asyncio.run_coroutine_threadsafe(await_connections(), loop).result()
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
