@@ -20,11 +20,13 @@ impl Mirrors {
         // If the controller refuses the group ACLs, the users' rights must still be taken away.
         let may_be_refused =
             !image.acls().has_active_groups() && changes.iter().any(MetadataRecord::adds_group_acl);
-        let goes_first =
-            |it: &mut MetadataRecord| may_be_refused && !grants(it) && !it.adds_group_acl();
+        let goes_first = |change: &mut MetadataRecord| {
+            may_be_refused && !grants(change) && !change.adds_group_acl()
+        };
         let first = Vec::from_iter(changes.extract_if(.., goes_first));
         for changes in first.chunks(PLAN_ITEMS_MAX).chain(changes.chunks(PLAN_ITEMS_MAX)) {
-            let (name, changes) = (name.to_owned(), changes.to_vec());
+            let name = name.to_owned();
+            let changes = changes.to_vec();
             self.commit(move |controller| controller.copy_access(&name, changes)).await?;
         }
         Ok(())
@@ -41,25 +43,29 @@ pub(super) fn plan_access(
     let fences = source.acls.iter().filter(|acl| is_fence(acl));
     differences.add("ACLs that deny all writes are not copied", fences);
     differences.add("Tidelog can't store these ACLs or quotas", &source.unsupported);
-    let promoted = image.mirrors().topics_of(mirror).filter(|(_, it)| it.promoted_ms.is_some());
-    let promoted =
-        Vec::from_iter(promoted.filter_map(|(id, _)| Some(image.topics().get_by_id(id)?.name())));
+    let mut promoted = Vec::new();
+    for (id, mirrored) in image.mirrors().topics_of(mirror) {
+        if mirrored.promoted_ms.is_some()
+            && let Some(topic) = image.topics().get_by_id(id)
+        {
+            promoted.push(topic.name());
+        }
+    }
     let mut changes = changes(image, mirror, source);
     changes.retain(|change| {
         let MetadataRecord::Acl { acl, is_present } = change else { return true };
-        let text = match is_present {
-            true => {
-                "These ACLs are not copied, because they would stop producers that have moved \
-                to this cluster"
-            }
-            false => {
-                "The source has deleted these ACLs, but this cluster keeps them, because clients \
-                 that have moved here may need them"
-            }
+        if !may_stop_moved_clients(acl, *is_present, &promoted) {
+            return true;
+        }
+        let text = if *is_present {
+            "These ACLs are not copied, because they would stop producers that have moved to this \
+             cluster"
+        } else {
+            "The source has deleted these ACLs, but this cluster keeps them, because clients that \
+             have moved here may need them"
         };
-        let is_left_out = may_stop_moved_clients(acl, *is_present, &promoted);
-        differences.add(text, is_left_out.then_some(acl));
-        !is_left_out
+        differences.add(text, [acl]);
+        false
     });
     changes
 }
@@ -81,7 +87,9 @@ fn may_stop_moved_clients(acl: &Acl, is_present: bool, promoted: &[&str]) -> boo
         (AclPermission::Deny, true) => {
             is_of_topics && acl.operation == AclOperation::Write && promoted.iter().any(covers)
         }
-        (AclPermission::Allow, false) => promoted.iter().any(|it| !is_of_topics || covers(it)),
+        (AclPermission::Allow, false) => {
+            promoted.iter().any(|topic| !is_of_topics || covers(topic))
+        }
         (AclPermission::Deny, false) | (AclPermission::Allow, true) => false,
     }
 }
@@ -95,28 +103,37 @@ pub(super) fn is_fence(acl: &Acl) -> bool {
 }
 
 fn changes(image: &MetadataImage, mirror: &str, source: &SourceAccess) -> Vec<MetadataRecord> {
-    let (copied, mut changes) = (image.mirrors().access_copied_by(mirror), Vec::new());
+    let copied = image.mirrors().access_copied_by(mirror);
+    let mut changes = Vec::new();
     for acl in source.acls.iter().filter(|acl| !is_fence(acl) && !image.acls().contains(acl)) {
         changes.push(MetadataRecord::Acl { acl: acl.clone(), is_present: true });
     }
     for ((entity, kind), value) in &source.quotas {
-        let own = image.client_quotas().get(entity, *kind);
-        let is_copied = || copied.contains(&AccessItem::Quota(entity.clone(), *kind));
-        if own.is_none_or(|own| own != *value && is_copied()) {
-            let (entity, kind, value) = (entity.clone(), *kind, Some(*value));
-            changes.push(MetadataRecord::ClientQuota { entity, kind, value });
+        let must_copy = match image.client_quotas().get(entity, *kind) {
+            None => true,
+            // A quota that an operator has set in this cluster stays.
+            Some(own) => {
+                own != *value && copied.contains(&AccessItem::Quota(entity.clone(), *kind))
+            }
+        };
+        if must_copy {
+            let entity = entity.clone();
+            changes.push(MetadataRecord::ClientQuota { entity, kind: *kind, value: Some(*value) });
         }
     }
-    changes.extend(copied.into_iter().filter_map(|item| {
+    for item in copied {
         match item {
-            AccessItem::Acl(acl) => (!source.acls.contains(&acl))
-                .then_some(MetadataRecord::Acl { acl, is_present: false }),
-            AccessItem::Quota(entity, kind) => {
-                (!source.quotas.contains_key(&(entity.clone(), kind)))
-                    .then_some(MetadataRecord::ClientQuota { entity, kind, value: None })
+            AccessItem::Acl(acl) if !source.acls.contains(&acl) => {
+                changes.push(MetadataRecord::Acl { acl, is_present: false });
             }
+            AccessItem::Quota(entity, kind)
+                if !source.quotas.contains_key(&(entity.clone(), kind)) =>
+            {
+                changes.push(MetadataRecord::ClientQuota { entity, kind, value: None });
+            }
+            AccessItem::Acl(_) | AccessItem::Quota(..) => {}
         }
-    }));
+    }
     // The changes that take rights away come first, because the rest may be a later plan.
     changes.sort_by_key(grants);
     changes

@@ -8,30 +8,35 @@ use tidelog_metadata::{
     control::mirrors::{MirrorPlan, unknown_mirror},
     image::mirrors::Mirror,
 };
+use tidelog_mirror::promotion::PromoteOptions;
 use tidelog_protocol::extensions::mirror::{MirrorRequest, MirrorResponse, decode, encode};
 use tidelog_types::ErrorCode;
 use tracing::info;
 
-use super::{Mirrors, SourceError, promotion::PromoteOptions};
+use super::{Mirrors, SourceError};
 use crate::common::Rejection;
 
 /// How long a command waits for the source, or for cycles.
 pub(super) const SOURCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) fn find<'a>(image: &'a MetadataImage, name: &str) -> Result<&'a Mirror, Rejection> {
-    let unknown = || Rejection::new(ErrorCode::ResourceNotFound, unknown_mirror(name).to_string());
-    image.mirrors().get(name).ok_or_else(unknown)
+    image.mirrors().get(name).ok_or_else(|| not_found(name))
+}
+
+pub(super) fn not_found(name: &str) -> Rejection {
+    Rejection::new(ErrorCode::ResourceNotFound, unknown_mirror(name).to_string())
 }
 
 impl Mirrors {
     pub(super) async fn execute(&self, request: &[u8]) -> Result<Bytes, Rejection> {
-        let mut response = MirrorResponse::default();
-        match decode(request).ok_or_else(|| {
-            Rejection::invalid(
+        let Some(request) = decode(request) else {
+            return Err(Rejection::invalid(
                 "the active controller doesn't support this mirror request; upgrade the \
                  controller",
-            )
-        })? {
+            ));
+        };
+        let mut response = MirrorResponse::default();
+        match request {
             MirrorRequest::Create { definition, validate_only } => {
                 response.preview = Some(self.create(definition, validate_only).await?);
             }
@@ -40,15 +45,25 @@ impl Mirrors {
             }
             MirrorRequest::Describe { name, with_partitions } => {
                 let image = self.node.image.load_full();
-                let all = || Vec::from_iter(image.mirrors().iter().map(|(it, _)| it.to_owned()));
-                for name in name.map_or_else(all, |name| vec![name]) {
+                let names = match name {
+                    Some(name) => vec![name],
+                    None => image.mirrors().iter().map(|(name, _)| name.to_owned()).collect(),
+                };
+                for name in names {
                     let running = self.running(&name)?;
                     response.mirrors.push(self.describe(&running, with_partitions).await?);
                 }
             }
             MirrorRequest::Promote { name, topics, force, keep_own_offsets, validate_only } => {
-                let options = PromoteOptions { topics, force, keep_own_offsets, validate_only };
-                response.promotion = Some(self.promote(&*self.running(&name)?, options).await?);
+                let running = self.running(&name)?;
+                let options = PromoteOptions {
+                    mirror: name,
+                    pattern: topics,
+                    force,
+                    keep_own_offsets,
+                    validate_only,
+                };
+                response.promotion = Some(self.promote(&running, options).await?);
             }
             MirrorRequest::Verify { name, run } => {
                 response.verification = Some(self.verification(&name, run, None).await?);
@@ -59,7 +74,10 @@ impl Mirrors {
             MirrorRequest::Delete { name, validate_only } => {
                 find(&self.node.image.load(), &name)?;
                 let mirror = name.clone();
-                self.commit_unless(validate_only, move |it| it.delete_mirror(&mirror)).await?;
+                self.commit_unless(validate_only, move |controller| {
+                    controller.delete_mirror(&mirror)
+                })
+                .await?;
                 if !validate_only {
                     info!(mirror = name, "deleted a mirror");
                 }

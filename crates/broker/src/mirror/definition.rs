@@ -9,6 +9,10 @@ use tidelog_metadata::{
     ControllerResult, CreateTopic, MIN_INSYNC, MetadataImage, control::mirrors::check_mirror_name,
     image::mirrors::Mirror,
 };
+use tidelog_mirror::{
+    lookup::{copy_of, is_promoted},
+    new_topics::producer_id_jump,
+};
 use tidelog_protocol::extensions::mirror::{CreatePreview, MirrorDefinition};
 use tidelog_types::TopicId;
 use tokio::time::timeout;
@@ -19,13 +23,10 @@ use super::{
     access::{is_fence, plan_access},
     commands::{SOURCE_TIMEOUT, find},
     differences::{Differences, OwnTopic, reads_any},
-    snapshot::select,
-    topics::{TopicSelection, mirrored_by},
+    source_state::select,
+    topics::TopicSelection,
 };
 use crate::common::{Rejection, random_u64};
-
-/// The bounds of the jump in producer ids. It is random, because the source may have jumped too.
-const PRODUCER_ID_JUMP: (u64, u64) = (1 << 40, 1 << 46);
 
 impl Mirrors {
     pub(super) async fn create(
@@ -34,14 +35,17 @@ impl Mirrors {
         validate_only: bool,
     ) -> Result<CreatePreview, Rejection> {
         check_mirror_name(&definition.name)
-            .map_err(|it| Rejection::new(it.error_code(), it.to_string()))?;
+            .map_err(|error| Rejection::new(error.error_code(), error.to_string()))?;
         let new = Mirror { created_ms: self.node.clock.wall_ms(), ..Mirror::default() };
         let (name, mirror) = defined(definition, new);
         let preview = self.preview(&name, &mirror).await?;
         let mirror = Mirror { source_cluster_id: preview.source_cluster_id.clone(), ..mirror };
-        let (least, most) = PRODUCER_ID_JUMP;
-        let (jump, new) = ((least + random_u64() % (most - least)).cast_signed(), name.clone());
-        self.commit_unless(validate_only, move |it| it.create_mirror(&new, mirror, jump)).await?;
+        let jump = producer_id_jump(random_u64());
+        let created = name.clone();
+        self.commit_unless(validate_only, move |controller| {
+            controller.create_mirror(&created, mirror, jump)
+        })
+        .await?;
         if !validate_only {
             info!(mirror = name, source_cluster_id = preview.source_cluster_id, "created a mirror");
         }
@@ -55,14 +59,18 @@ impl Mirrors {
     ) -> Result<CreatePreview, Rejection> {
         let old = find(&self.node.image.load(), &definition.name)?.clone();
         let (name, mirror) = defined(definition, old);
-        let (preview, altered) = (self.preview(&name, &mirror).await?, name.clone());
+        let preview = self.preview(&name, &mirror).await?;
         if preview.source_cluster_id != mirror.source_cluster_id {
             return Err(Rejection::invalid(format!(
                 "{name}.properties names another cluster than the mirror's source; correct \
                  bootstrap.servers"
             )));
         }
-        self.commit_unless(validate_only, move |it| it.alter_mirror(&altered, mirror)).await?;
+        let altered = name.clone();
+        self.commit_unless(validate_only, move |controller| {
+            controller.alter_mirror(&altered, mirror)
+        })
+        .await?;
         if !validate_only {
             self.running(&name)?.start_cycle.notify_one();
             info!(mirror = name, "altered a mirror");
@@ -74,46 +82,52 @@ impl Mirrors {
     /// don't exist here yet.
     pub(super) async fn compare_topics(
         &self,
-        (image, mirror): (&MetadataImage, &Mirror),
-        (listing, configs): (&SourceListing, &BTreeMap<Arc<str>, SourceConfigs>),
+        image: &MetadataImage,
+        mirror: &Mirror,
+        listing: &SourceListing,
+        configs: &BTreeMap<Arc<str>, SourceConfigs>,
         new_replicas: Option<usize>,
         differences: &mut Differences,
     ) {
         let defaults = self.node.broker_defaults().await;
         differences.compare_defaults(&defaults, configs, &mirror.configs);
         for (name, configs) in configs {
-            let own = image.topics().get(name);
-            let replicas =
-                own.and_then(|it| it.partitions().map(|(_, it)| it.replicas.len()).min());
-            let overrides = mirror.configs.iter().map(|(key, it)| (key.as_str(), it.as_str()));
+            let replicas = match image.topics().get(name) {
+                Some(topic) => topic.partitions().map(|(_, state)| state.replicas.len()).min(),
+                None => new_replicas,
+            };
+            let Some(replicas) = replicas else { continue };
+            let Ok(source) = listing.topic(name) else { continue };
+            let overrides =
+                mirror.configs.iter().map(|(key, value)| (key.as_str(), value.as_str()));
             let settings =
                 &defaults.controller.with_stored(image.configs().topic(name).chain(overrides));
-            if let (Some(replicas), Ok(source)) = (replicas.or(new_replicas), listing.topic(name)) {
-                let configured = settings.min_insync_replicas;
-                let min_insync = match mirror.configs.contains_key(MIN_INSYNC) {
-                    true => configured,
-                    false => image.configs().min_insync(name, configured).for_replicas(replicas),
-                };
-                let own =
-                    OwnTopic { name, replicas, min_insync, settings, overrides: &mirror.configs };
-                differences.compare_topic(&own, source, configs);
-            }
+            let configured = settings.min_insync_replicas;
+            let min_insync = if mirror.configs.contains_key(MIN_INSYNC) {
+                configured
+            } else {
+                image.configs().min_insync(name, configured).for_replicas(replicas)
+            };
+            let own = OwnTopic { name, replicas, min_insync, settings, overrides: &mirror.configs };
+            differences.compare_topic(&own, source, configs);
         }
     }
 
     async fn preview(&self, name: &str, mirror: &Mirror) -> Result<CreatePreview, Rejection> {
         let mut source = self.sources.open(name);
         let previewed =
-            timeout(SOURCE_TIMEOUT, self.read_preview(&mut *source, (name, mirror))).await;
+            timeout(SOURCE_TIMEOUT, self.read_preview(&mut *source, name, mirror)).await;
         previewed.map_err(|_| Rejection::invalid("the source has not responded in 15 s"))?
     }
 
     async fn read_preview(
         &self,
         source: &mut dyn Source,
-        (name, mirror): (&str, &Mirror),
+        name: &str,
+        mirror: &Mirror,
     ) -> Result<CreatePreview, Rejection> {
-        let (selection, image) = (TopicSelection::of(mirror)?, &*self.node.image.load_full());
+        let selection = TopicSelection::of(mirror)?;
+        let image = &*self.node.image.load_full();
         let mut listing = source.topics(None).await?;
         if image.cluster().cluster_id().is_some_and(|own| own.to_string() == listing.cluster_id) {
             return Err(Rejection::invalid(
@@ -121,38 +135,32 @@ impl Mirrors {
             ));
         }
         select(&mut listing, image, name, &selection);
-        listing
-            .topics
-            .retain(|it, _| mirrored_by(image, name, it).is_none_or(|it| it.promoted_ms.is_none()));
-        let mut differences = check_names(image, (name, &selection), &listing)?;
-        let (source_cluster_id, mut configs) = (listing.cluster_id.clone(), BTreeMap::new());
+        listing.topics.retain(|topic, _| !is_promoted(image, name, topic));
+        let mut differences = check_names(image, name, &selection, &listing)?;
+        let source_cluster_id = listing.cluster_id.clone();
         let mut preview = CreatePreview { source_cluster_id, ..CreatePreview::default() };
         let names = Vec::from_iter(listing.topics.keys().cloned());
-        for (name, found) in names.iter().zip(source.configs(names.clone()).await?) {
-            let of_topic = |error: SourceError| SourceError(format!("topic {name}: {error}"));
-            preview
-                .topics
-                .insert(name.to_string(), listing.topic(name).map_err(of_topic)?.partitions.len());
-            configs.insert(Arc::clone(name), found.map_err(of_topic)?);
+        let mut configs = BTreeMap::new();
+        for (topic, found) in names.iter().zip(source.configs(names.clone()).await?) {
+            let of_topic = |error: SourceError| SourceError(format!("topic {topic}: {error}"));
+            let partitions = listing.topic(topic).map_err(of_topic)?.partitions.len();
+            preview.topics.insert(topic.to_string(), partitions);
+            configs.insert(Arc::clone(topic), found.map_err(of_topic)?);
         }
-        let new = names.iter().find(|name| image.topics().get(name).is_none());
-        let replicas = self.replicas_of(new).await;
-        self.compare_topics((image, mirror), (&listing, &configs), replicas, &mut differences)
-            .await;
-        let groups = source.groups(BTreeMap::new()).await;
-        differences.add("The source's groups can't be read now", groups.as_ref().err());
-        let (groups, topics) =
-            (groups.unwrap_or_default(), names.iter().map(AsRef::as_ref).collect());
-        differences.compare_groups(image, &groups, &topics);
-        let ids = groups.iter().filter(|group| reads_any(group, &topics)).map(|it| it.id.clone());
-        preview.groups = Some(Vec::from_iter(BTreeSet::from_iter(ids)));
+        let first_new = names.iter().find(|topic| image.topics().get(topic).is_none());
+        let replicas = match first_new {
+            Some(topic) => self.replicas_of(topic).await,
+            None => None,
+        };
+        self.compare_topics(image, mirror, &listing, &configs, replicas, &mut differences).await;
+        preview.groups = Some(preview_groups(source, image, &names, &mut differences).await);
         if names.is_empty() {
             let text = "No topic matches yet. --topics is a regular expression for the whole name, \
                 such as 'orders|payments' or 'order.*'";
             preview.warnings.push(text.to_owned());
         }
         if mirror.copies_acls {
-            self.preview_access(source, (image, name), &mut preview, &mut differences).await?;
+            self.preview_access(source, image, name, &mut preview, &mut differences).await?;
         }
         preview.warnings.extend(differences.into_vec().iter().map(ToString::to_string));
         Ok(preview)
@@ -161,7 +169,8 @@ impl Mirrors {
     async fn preview_access(
         &self,
         source: &mut dyn Source,
-        (image, mirror): (&MetadataImage, &str),
+        image: &MetadataImage,
+        mirror: &str,
         preview: &mut CreatePreview,
         differences: &mut Differences,
     ) -> Result<(), Rejection> {
@@ -187,15 +196,36 @@ impl Mirrors {
     }
 
     /// Returns the replication factor that a new topic would get.
-    async fn replicas_of(&self, name: Option<&Arc<str>>) -> Option<usize> {
-        let request = [CreateTopic::with_defaults(name?)];
+    async fn replicas_of(&self, name: &Arc<str>) -> Option<usize> {
+        let request = [CreateTopic::with_defaults(name)];
         let planned = self.node.controller.without_topic_policy().plan(1, move |controller| {
             let mut response =
                 controller.create_topics(&request, true, &mut || TopicId::ZERO).response;
             ControllerResult::unchanged(response.remove(0).result.ok())
         });
-        usize::try_from(planned.await.ok()?.ok()??.replication_factor).ok()
+        let Ok(Ok(Some(created))) = planned.await else { return None };
+        usize::try_from(created.replication_factor).ok()
     }
+}
+
+/// Returns the ids of the source's groups that have offsets in these topics.
+async fn preview_groups(
+    source: &mut dyn Source,
+    image: &MetadataImage,
+    topics: &[Arc<str>],
+    differences: &mut Differences,
+) -> Vec<String> {
+    let groups = match source.groups(BTreeMap::new()).await {
+        Ok(groups) => groups,
+        Err(error) => {
+            differences.add("The source's groups can't be read now", [error]);
+            return Vec::new();
+        }
+    };
+    let topics = topics.iter().map(AsRef::as_ref).collect();
+    differences.compare_groups(image, &groups, &topics);
+    let readers = groups.iter().filter(|group| reads_any(group, &topics));
+    Vec::from_iter(BTreeSet::from_iter(readers.map(|group| group.id.clone())))
 }
 
 /// Returns the mirror's name, and `base` with the definition.
@@ -207,12 +237,14 @@ fn defined(definition: MirrorDefinition, base: Mirror) -> (String, Mirror) {
 /// Rejects topics that exist here. Returns the mirror's topics that its patterns no longer select.
 fn check_names(
     image: &MetadataImage,
-    (mirror, selection): (&str, &TopicSelection),
+    mirror: &str,
+    selection: &TopicSelection,
     listing: &SourceListing,
 ) -> Result<Differences, Rejection> {
-    let (mut taken, mut differences) = (Differences::default(), Differences::default());
+    let mut taken = Differences::default();
+    let mut differences = Differences::default();
     for name in listing.topics.keys().filter(|name| image.topics().get(name).is_some()) {
-        if mirrored_by(image, mirror, name).is_none() {
+        if copy_of(image, mirror, name).is_none() {
             taken.add_topic(
                 "a mirror never overwrites a topic, and these exist in this cluster",
                 name,

@@ -6,13 +6,11 @@ use std::{
 };
 
 use tidelog_metadata::{MetadataImage, broker_defaults::BrokerDefaults, record::ConfigResource};
+use tidelog_mirror::settings::{Configs, OLD_TIMESTAMP_LIMIT, is_compacted, is_copied};
 use tidelog_protocol::extensions::mirror::Difference;
 use tidelog_types::TopicSettings;
 
-use super::{
-    SourceConfigs, SourceGroup, SourceTopic,
-    topics::{Configs, OLD_TIMESTAMP_LIMIT, is_compacted, is_copied},
-};
+use super::{SourceConfigs, SourceGroup, SourceTopic};
 use crate::config::topic_defaults::describe_other_default;
 
 /// The most names that one difference lists.
@@ -44,13 +42,17 @@ impl Differences {
             let new = || Difference { text: text.to_owned(), ..Difference::default() };
             let difference = self.0.entry(text.to_owned()).or_insert_with(new);
             difference.count += 1;
-            difference.names.extend((difference.count <= NAMES_MAX).then(|| name.to_string()));
+            if difference.count <= NAMES_MAX {
+                difference.names.push(name.to_string());
+            }
         }
     }
 
     pub fn add_topic(&mut self, text: &str, topic: &str) {
         self.add(text, [topic]);
-        self.0.get_mut(text).into_iter().for_each(|difference| difference.are_topics = true);
+        if let Some(difference) = self.0.get_mut(text) {
+            difference.are_topics = true;
+        }
     }
 
     /// Adds the replicas and the settings that a topic has only at the source.
@@ -61,7 +63,8 @@ impl Differences {
         configs: &SourceConfigs,
     ) {
         let SourceConfigs { values: configs, built_in, .. } = configs;
-        let replicas = source.partitions.iter().map(|it| it.replicas).min().unwrap_or(0);
+        let replicas =
+            source.partitions.iter().map(|partition| partition.replicas).min().unwrap_or(0);
         let mut add = |text: String| self.add_topic(&text, own.name);
         if own.replicas < replicas {
             add(format!(
@@ -70,7 +73,8 @@ impl Differences {
             ));
         }
         let here = own.replicas.min(own.min_insync as usize);
-        let there = replicas.min(configs.get(MIN_ISR).and_then(|it| it.parse().ok()).unwrap_or(1));
+        let configured = configs.get(MIN_ISR).and_then(|value| value.parse().ok());
+        let there = replicas.min(configured.unwrap_or(1));
         if here < there {
             add(format!("{MIN_ISR} is {here} in this cluster, and {there} at the source"));
         }
@@ -102,8 +106,8 @@ impl Differences {
         let mut texts = BTreeMap::new();
         let changed = TopicSettings::PROPERTIES
             .iter()
-            .filter(|it| here.other_than(it.key, it.default).is_some());
-        let chosen_here = BTreeSet::from_iter(changed.map(|it| it.key));
+            .filter(|setting| here.other_than(setting.key, setting.default).is_some());
+        let chosen_here = BTreeSet::from_iter(changed.map(|setting| setting.key));
         for (topic, SourceConfigs { values, inherited, built_in, .. }) in topics {
             // Releases differ in their defaults. That counts only if an operator chose one of them.
             let is_chosen = |key: &str| !built_in.contains(key) || chosen_here.contains(key);

@@ -1,9 +1,9 @@
 //! Stores, deletes and lists groups' offsets at their coordinators in this cluster.
 
 use tidelog_coordinator::{GroupRequest, GroupResponse, GroupShard};
+use tidelog_mirror::cycle::CycleError;
 use tidelog_types::{
-    ErrorCode, TopicId, TopicIdPartition,
-    backup::RestoredOffsets,
+    ErrorCode, TopicIdPartition,
     mirror::{LocalOffsets, MirroredOffsets, PeerMirrorRequest, PeerMirrorResponse},
 };
 use tokio::time::{Instant, sleep};
@@ -17,87 +17,47 @@ use crate::{
     },
 };
 
-/// The most offsets in one request. Each may have 32 KiB of metadata.
-const OFFSETS_PER_REQUEST: usize = 256;
 const REQUESTS_IN_FLIGHT: usize = 32;
 
-/// What a coordinator does with offsets.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum OffsetChange {
-    Store,
-    /// Stores log start offsets, which stand in until a round completes.
-    Initialize,
-    Delete,
-}
-
 impl Mirrors {
-    /// Sends the offsets in the selected topics, as far as those are still copied.
+    /// Sends these offsets to their groups' coordinators, in the requests that `to_request` makes.
     pub(super) async fn send_offsets(
         &self,
-        (change, rounds): (OffsetChange, u64),
-        groups: &[RestoredOffsets],
-        selects: impl Fn(TopicId) -> bool,
-    ) -> Result<(), String> {
-        let (image, mut requests) = (self.node.image.load_full(), Vec::new());
-        let is_copied = |id| image.mirrors().topic(id).is_some_and(|it| it.promoted_ms.is_none());
-        for RestoredOffsets { group_id, is_share_group, offsets } in groups {
-            let mut offsets = offsets.clone();
-            offsets.retain(|it| selects(it.id.topic_id) && is_copied(it.id.topic_id));
-            requests.extend(offsets.chunks(OFFSETS_PER_REQUEST).map(|offsets| {
-                let (group_id, is_share_group) = (group_id.clone(), *is_share_group);
-                let group = RestoredOffsets { group_id, is_share_group, offsets: offsets.to_vec() };
-                MirroredOffsets { group, rounds, is_initial: change == OffsetChange::Initialize }
-            }));
+        offsets: Vec<MirroredOffsets>,
+        to_request: fn(MirroredOffsets) -> PeerMirrorRequest,
+    ) -> Result<(), CycleError> {
+        if offsets.is_empty() {
+            return Ok(());
         }
-        if !requests.is_empty()
-            && let Some(plan) = plan_offsets_topic(&self.node.settings, &image)
-        {
-            self.commit(|controller| Ok(plan(controller))).await.map_err(|it| it.message)?;
+        let image = self.node.image.load_full();
+        if let Some(plan) = plan_offsets_topic(&self.node.settings, &image) {
+            let created = self.commit(|controller| Ok(plan(controller))).await;
+            created.map_err(|error| CycleError::OffsetsTopic(error.message))?;
         }
         let retry_until = Instant::now() + RESPONSE_TIMEOUT;
         let send = |offsets: MirroredOffsets| {
             let shard = group_shard_of(&self.node.image.load(), &offsets.group.group_id);
-            let request = match change {
-                OffsetChange::Store | OffsetChange::Initialize => {
-                    PeerMirrorRequest::StoreOffsets(offsets)
-                }
-                OffsetChange::Delete => PeerMirrorRequest::DeleteOffsets(offsets),
-            };
-            self.send_to_coordinator(shard, request, retry_until)
+            self.send_to_coordinator(shard, to_request(offsets), retry_until)
         };
-        concurrently(requests, REQUESTS_IN_FLIGHT, send)
-            .await
-            .into_iter()
-            .try_for_each(|it| it.map(drop))
+        for response in concurrently(offsets, REQUESTS_IN_FLIGHT, send).await {
+            response?;
+        }
+        Ok(())
     }
 
     /// Returns the offsets of all groups in the partitions that are or were mirrored.
-    pub(super) async fn local_offsets(&self) -> Result<Vec<LocalOffsets>, String> {
+    pub(super) async fn local_offsets(&self) -> Result<Vec<LocalOffsets>, CycleError> {
         let image = self.node.image.load_full();
         let Some(topic) = image.topics().get(GroupShard::TOPIC) else { return Ok(Vec::new()) };
-        let (topic_id, retry_until) = (topic.topic_id(), Instant::now() + RESPONSE_TIMEOUT);
-        let list = |shard: i32| async move {
-            let (id, mut all) =
-                (TopicIdPartition { topic_id, partition: shard }, Vec::<LocalOffsets>::new());
-            loop {
-                let request = PeerMirrorRequest::ListOffsets {
-                    shard,
-                    after: all.last().map(|it| it.group_id.clone()),
-                };
-                let response = self.send_to_coordinator(Some(id), request, retry_until).await?;
-                let PeerMirrorResponse::Offsets { groups, is_last } = response else {
-                    return Err("cannot list the group offsets in this cluster: a coordinator's \
-                        response was unexpected"
-                        .to_owned());
-                };
-                all.extend(groups);
-                if is_last {
-                    return Ok(all);
-                }
-            }
-        };
-        let shards = concurrently(0..topic.partition_count(), REQUESTS_IN_FLIGHT, list).await;
-        Ok(shards.into_iter().collect::<Result<Vec<_>, _>>()?.concat())
+        let topic_id = topic.topic_id();
+        let retry_until = Instant::now() + RESPONSE_TIMEOUT;
+        let list =
+            |partition| self.list_shard(TopicIdPartition { topic_id, partition }, retry_until);
+        let mut all = Vec::new();
+        for groups in concurrently(0..topic.partition_count(), REQUESTS_IN_FLIGHT, list).await {
+            all.extend(groups?);
+        }
+        Ok(all)
     }
 
     /// Changes the offsets of a group that this node coordinates.
@@ -127,12 +87,32 @@ impl Mirrors {
         }
     }
 
+    async fn list_shard(
+        &self,
+        shard: TopicIdPartition,
+        retry_until: Instant,
+    ) -> Result<Vec<LocalOffsets>, CycleError> {
+        let mut all: Vec<LocalOffsets> = Vec::new();
+        loop {
+            let after = all.last().map(|group| group.group_id.clone());
+            let request = PeerMirrorRequest::ListOffsets { shard: shard.partition, after };
+            let response = self.send_to_coordinator(Some(shard), request, retry_until).await?;
+            let PeerMirrorResponse::Offsets { groups, is_last } = response else {
+                return Err(CycleError::UnexpectedResponse);
+            };
+            all.extend(groups);
+            if is_last {
+                return Ok(all);
+            }
+        }
+    }
+
     async fn send_to_coordinator(
         &self,
         shard: Option<TopicIdPartition>,
         request: PeerMirrorRequest,
         retry_until: Instant,
-    ) -> Result<PeerMirrorResponse, String> {
+    ) -> Result<PeerMirrorResponse, CycleError> {
         let mut backoff = RETRY_BACKOFF;
         loop {
             let leader = shard.and_then(|id| self.node.image.load().topics().partition(id)?.leader);
@@ -143,11 +123,7 @@ impl Mirrors {
             match sent {
                 Ok(response) => return Ok(response),
                 Err(_) if Instant::now() < retry_until => sleep(backoff.delay()).await,
-                Err(error) => {
-                    return Err(format!(
-                        "cannot commit the copied group offsets in this cluster: {error}"
-                    ));
-                }
+                Err(error) => return Err(CycleError::Coordinator(error.message)),
             }
         }
     }

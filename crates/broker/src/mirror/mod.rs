@@ -1,5 +1,8 @@
 //! Mirrors, which copy topics from another cluster with the same offsets, and their promotion.
 //!
+//! `tidelog_mirror` has the rules and the state machines. This folder gathers their facts, and
+//! performs their actions.
+//!
 //! Each leader fetches its partitions from the source (`fetcher`, `partition_copy`). The active
 //! controller copies topics, settings, ACLs and group offsets in `rounds`, and executes the
 //! operator's `commands`. After a `promotion` has begun, each leader reports its `cut_over`.
@@ -20,19 +23,18 @@ mod differences;
 mod fetcher;
 mod forced_aborts;
 mod forced_commits;
-mod group_comparison;
 mod group_offsets;
 mod late_aborts;
-mod late_commits;
 mod late_writes;
 mod log_comparison;
+mod log_reader;
 mod partition_copy;
 mod promotion;
 mod report;
 mod rounds;
-mod snapshot;
 mod source;
 mod source_batches;
+mod source_state;
 mod topics;
 mod verify;
 
@@ -47,7 +49,7 @@ use futures_util::future::join_all;
 use tidelog_base::lock;
 use tidelog_coordinator::{GroupRequest, GroupResponse};
 use tidelog_metadata::{
-    Controller, ControllerResult, MetadataImage,
+    Controller, ControllerResult,
     control::{
         features::{MIRROR_FEATURE, MIRROR_LEVEL},
         mirrors::MirrorPlan,
@@ -66,10 +68,14 @@ use tokio::{
     time::timeout,
 };
 
+pub use tidelog_mirror::source::{
+    KnownGroups, SourceConfigs, SourceError, SourceGroup, SourceGroupOffset, SourceLeadership,
+    SourceListing, SourcePartition, SourceTopic,
+};
+
 pub use self::source::{
-    KnownGroups, Source, SourceAccess, SourceConfigs, SourceError, SourceFetch, SourceFetchResult,
-    SourceFuture, SourceGroup, SourceGroupOffset, SourceLeadership, SourceListing,
-    SourceOffsetKind, SourcePartition, SourceRecords, SourceTopic, Sources,
+    Source, SourceAccess, SourceFetch, SourceFetchResult, SourceFuture, SourceOffsetKind,
+    SourceRecords, Sources,
 };
 pub(crate) use self::topics::reserved_names;
 use crate::{
@@ -139,15 +145,18 @@ impl Mirrors {
             PeerMirrorRequest::Progress(mirror) => {
                 let running = self.running(&mirror).unwrap_or_default();
                 let copies = lock(&running.copies).clone();
-                let mut all = Vec::from_iter(copies.values().filter_map(|it| it.progress()));
+                let mut all = Vec::from_iter(copies.values().filter_map(|copy| copy.progress()));
                 all.extend(lock(&running.unread_markers).clone());
                 Ok(PeerMirrorResponse::Progress(all))
             }
             PeerMirrorRequest::AdvanceStarts(starts) => {
                 let topics = self.node.replicas.topics();
                 for (id, start) in starts {
-                    let partition = topics.with_id(id.topic_id).and_then(|it| it.log(id.partition));
-                    partition.inspect(|partition| partition.follow_source_start(start));
+                    if let Some(topic) = topics.with_id(id.topic_id)
+                        && let Some(partition) = topic.log(id.partition)
+                    {
+                        partition.follow_source_start(start);
+                    }
                 }
                 Ok(PeerMirrorResponse::Done)
             }
@@ -188,26 +197,30 @@ impl Mirrors {
         let mut changes = self.node.mirrors_changed.subscribe();
         let mut tasks: BTreeMap<String, JoinSet<()>> = BTreeMap::new();
         loop {
-            let (image, before) = (self.node.image.load_full(), tasks.len());
+            let image = self.node.image.load_full();
+            let count_before = tasks.len();
             tasks.retain(|name, _| image.mirrors().get(name).is_some());
-            if tasks.len() < before {
+            if tasks.len() < count_before {
                 lock(&self.running).retain(|name, _| image.mirrors().get(name).is_some());
                 self.export_metrics();
             }
-            for running in image.mirrors().iter().filter_map(|(name, _)| self.running(name).ok()) {
-                tasks.entry(running.name.clone()).or_insert_with(|| {
-                    let mut set = JoinSet::new();
-                    set.spawn(Box::pin(fetcher::run(Arc::clone(&self), Arc::clone(&running))));
-                    set.spawn(Box::pin(rounds::run(Arc::clone(&self), Arc::clone(&running))));
-                    set.spawn(Box::pin(verify::run(Arc::clone(&self), Arc::clone(&running))));
-                    let aborts = forced_aborts::run(Arc::clone(&self), Arc::clone(&running));
-                    set.spawn(Box::pin(aborts));
-                    set
-                });
+            for (name, _) in image.mirrors().iter() {
+                // A newer image may have deleted the mirror.
+                let Ok(running) = self.running(name) else { continue };
+                tasks.entry(name.to_owned()).or_insert_with(|| self.spawn_tasks(&running));
             }
             drop(image);
             let _ = changes.changed().await; // the replica manager has the sender
         }
+    }
+
+    fn spawn_tasks(self: &Arc<Mirrors>, running: &Arc<RunningMirror>) -> JoinSet<()> {
+        let mut tasks = JoinSet::new();
+        tasks.spawn(Box::pin(fetcher::run(Arc::clone(self), Arc::clone(running))));
+        tasks.spawn(Box::pin(rounds::run(Arc::clone(self), Arc::clone(running))));
+        tasks.spawn(Box::pin(verify::run(Arc::clone(self), Arc::clone(running))));
+        tasks.spawn(Box::pin(forced_aborts::run(Arc::clone(self), Arc::clone(running))));
+        tasks
     }
 
     fn running(&self, name: &str) -> Result<Arc<RunningMirror>, Rejection> {
@@ -230,12 +243,12 @@ impl Mirrors {
         node: BrokerId,
         request: PeerMirrorRequest,
     ) -> Result<PeerMirrorResponse, Rejection> {
-        match self.node.cluster.as_ref().filter(|_| node != self.node.me) {
-            Some(cluster) => {
+        match &self.node.cluster {
+            Some(cluster) if node != self.node.me => {
                 let deadline = Instant::now() + RESPONSE_TIMEOUT;
                 to_result(cluster.peers.send(node, Request::Mirror(request), deadline).await)
             }
-            None => self.serve_in(request, RESPONSE_TIMEOUT).await,
+            Some(_) | None => self.serve_in(request, RESPONSE_TIMEOUT).await,
         }
     }
 
@@ -244,7 +257,8 @@ impl Mirrors {
         &self,
         request: PeerMirrorRequest,
     ) -> Vec<(BrokerId, Result<PeerMirrorResponse, Rejection>)> {
-        let nodes = Vec::from_iter(self.node.image.load().cluster().alive().map(|it| it.broker_id));
+        let nodes =
+            Vec::from_iter(self.node.image.load().cluster().alive().map(|broker| broker.broker_id));
         let sent = Vec::from_iter(nodes.iter().map(|node| self.send(*node, request.clone())));
         nodes.iter().copied().zip(join_all(sent).await).collect()
     }
@@ -276,8 +290,8 @@ impl Mirrors {
 
     /// Waits until the WAL has memory for these batches.
     async fn reserve(&self, entries: &[Entry]) -> Result<Reservation, StorageError> {
-        let (bytes, mut ticket) =
-            (entries.iter().map(Entry::memory_bytes).sum(), ReserveTicket::default());
+        let bytes = entries.iter().map(Entry::memory_bytes).sum();
+        let mut ticket = ReserveTicket::default();
         poll_fn(|context| self.node.wal.poll_reserve(&mut ticket, bytes, context.waker())).await
     }
 
@@ -299,12 +313,6 @@ pub(crate) fn subscriber(node: &NodeContext) -> Subscriber {
             changed.send_replace(());
         }
     })
-}
-
-/// Returns a partition's name for messages.
-fn name_of(image: &MetadataImage, id: TopicIdPartition) -> String {
-    let topic = image.topics().get_by_id(id.topic_id);
-    topic.map_or_else(|| id.to_string(), |topic| format!("{}-{}", topic.name(), id.partition))
 }
 
 fn to_result(response: Result<Response, RpcError>) -> Result<PeerMirrorResponse, Rejection> {

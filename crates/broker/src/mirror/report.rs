@@ -4,13 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidelog_base::lock;
 use tidelog_metadata::{MetadataImage, image::mirrors::MirroredTopic};
+use tidelog_mirror::{
+    group_comparison::{ComparedOffset, OffsetState},
+    lookup::is_being_copied,
+    snapshot::{GroupTopic, Progress},
+};
 use tidelog_protocol::extensions::mirror::{
     GroupReport, GroupState, MirrorDefinition, MirrorProblem, MirrorProblemKind, MirrorReport,
     PartitionReport, TopicReport, TopicState,
 };
 use tidelog_types::{
     Offset, TopicId, TopicIdPartition,
-    mirror::{CopyProgress, PeerMirrorRequest, PeerMirrorResponse, Stop, StopCause},
+    mirror::{PeerMirrorRequest, PeerMirrorResponse, Stop, StopCause},
     recorded_loss::{LossKind, LossReport},
 };
 
@@ -28,8 +33,14 @@ const UNREAD_MARKERS: &str = "The leaders of these topics can't read whether the
 struct Facts<'a> {
     image: &'a MetadataImage,
     status: &'a RoundStatus,
-    progress: &'a BTreeMap<TopicIdPartition, CopyProgress>,
+    progress: &'a Progress,
     now_ms: i64,
+}
+
+/// What an operator must know beside the topics and groups.
+struct Findings {
+    problems: Vec<MirrorProblem>,
+    differences: Differences,
 }
 
 impl Mirrors {
@@ -43,7 +54,7 @@ impl Mirrors {
         let mut report = self.report_of(running, &status).await?;
         let by_kind = report.problems.chunk_by(|a, b| a.kind == b.kind);
         report.problems =
-            by_kind.flat_map(|it| it.iter().take(PROBLEMS_PER_KIND)).cloned().collect();
+            by_kind.flat_map(|problems| problems.iter().take(PROBLEMS_PER_KIND)).cloned().collect();
         if !with_partitions {
             report.topics.iter_mut().for_each(|topic| topic.partitions = Vec::new());
             report.groups = Vec::new();
@@ -57,19 +68,27 @@ impl Mirrors {
         running: &RunningMirror,
         status: &RoundStatus,
     ) -> Result<MirrorReport, Rejection> {
-        let (name, progress) = (&running.name, self.progress(&running.name).await);
+        let name = &running.name;
+        let progress = self.progress(name).await;
         let image = self.node.image.load_full();
-        let (mirror, now_ms) = (find(&image, name)?, self.node.clock.wall_ms());
+        let mirror = find(&image, name)?;
+        let now_ms = self.node.clock.wall_ms();
         let facts = Facts { image: &image, status, progress: &progress, now_ms };
-        let (mut problems, mut differences) = (status.problems.clone(), status.differences.clone());
-        problems.splice(0..0, self.recorded_losses(name));
+        let mut problems = self.recorded_losses(name);
+        problems.extend(status.problems.iter().cloned());
         // The last cycle may have begun before the promotion.
-        problems.retain(|it| !mirror.is_promoted || it.kind == MirrorProblemKind::SourceWritten);
-        let topics = image.mirrors().topics_of(name);
-        let mut topics =
-            Vec::from_iter(topics.map(|it| facts.topic(it, &mut problems, &mut differences)));
+        if mirror.is_promoted {
+            problems.retain(|problem| problem.kind == MirrorProblemKind::SourceWritten);
+        }
+        let mut findings = Findings { problems, differences: status.differences.clone() };
+        let mut topics = Vec::new();
+        for (id, topic) in image.mirrors().topics_of(name) {
+            topics.push(facts.topic(id, topic, &mut findings));
+        }
         topics.sort_by(|a, b| a.name.cmp(&b.name));
-        let groups = facts.groups(&mut problems, &mut differences);
+        let groups = facts.groups();
+        findings.add_groups(&groups);
+        let Findings { mut problems, differences } = findings;
         problems.sort_by_key(|problem| problem.kind);
         Ok(MirrorReport {
             definition: MirrorDefinition {
@@ -81,16 +100,20 @@ impl Mirrors {
             },
             source_cluster_id: mirror.source_cluster_id.clone(),
             is_promoted: mirror.is_promoted,
-            lag_records: topics.iter().fold(0, |sum, it| it.lag_records.saturating_add(sum)),
+            lag_records: topics.iter().fold(0, |sum, topic| topic.lag_records.saturating_add(sum)),
             lag_ms: topics.iter().map(|topic| topic.lag_ms).max().unwrap_or(0),
             round_age_ms: mirror.last_round_ms.map(|ms| distance(ms, now_ms)),
-            round_waits_for: status.waits_for.clone(),
+            round_waits_for: status.outcome.waits_for.as_ref().map(ToString::to_string),
             problems,
             differences: differences.into_vec(),
             topics,
             group_count: groups.chunk_by(|a, b| a.group == b.group).count(),
             compares_groups: true,
-            groups_age_ms: status.groups.as_ref().map(|(_, ms)| distance(*ms, now_ms)),
+            groups_age_ms: status
+                .outcome
+                .groups
+                .as_ref()
+                .map(|groups| distance(groups.began_ms, now_ms)),
             groups,
         })
     }
@@ -105,7 +128,7 @@ impl Mirrors {
             matches!(key.kind, LossKind::LateWrites | LossKind::CommitAborted)
                 && topic.is_some_and(|topic| topic.mirror.as_deref() == Some(name))
         });
-        let by_key = BTreeMap::from_iter(own.map(|it| (&it.key, it.detail.clone())));
+        let by_key = BTreeMap::from_iter(own.map(|loss| (&loss.key, loss.detail.clone())));
         let kind = MirrorProblemKind::SourceWritten;
         let problems = by_key.into_iter().map(|(key, detail)| MirrorProblem {
             is_recorded_loss: Some(true),
@@ -114,31 +137,41 @@ impl Mirrors {
         problems.collect()
     }
 
-    /// Asks the leaders of a mirror's partitions how far they are.
-    pub(super) async fn progress(&self, name: &str) -> BTreeMap<TopicIdPartition, CopyProgress> {
+    /// Requests the progress of a mirror's partitions from their leaders.
+    pub(super) async fn progress(&self, name: &str) -> Progress {
         let responses = self.broadcast(PeerMirrorRequest::Progress(name.to_owned())).await;
-        let (image, mut all) = (self.node.image.load(), BTreeMap::new());
+        let image = self.node.image.load();
+        let mut all = Progress::new();
         for (node, response) in responses {
-            let Ok(PeerMirrorResponse::Progress(partitions)) = response else { continue };
-            let leads = |it: &CopyProgress| {
-                image.topics().partition(it.id).is_some_and(|state| state.leader == Some(node))
-            };
-            all.extend(partitions.into_iter().filter(leads).map(|it| (it.id, it)));
+            let Ok(PeerMirrorResponse::Progress(copies)) = response else { continue };
+            for copy in copies {
+                // A deposed leader may still respond.
+                if image.topics().partition(copy.id).is_some_and(|state| state.leader == Some(node))
+                {
+                    all.insert(copy.id, copy);
+                }
+            }
         }
         all
     }
 
     pub(super) fn export_metrics(&self) {
-        let (image, now_ms) = (self.node.image.load(), self.node.clock.wall_ms());
+        let image = self.node.image.load();
+        let now_ms = self.node.clock.wall_ms();
         let running = lock(&self.running);
-        let reports = Vec::from_iter(running.values().filter_map(|it| lock(&it.exported).clone()));
+        let reports =
+            Vec::from_iter(running.values().filter_map(|mirror| lock(&mirror.exported).clone()));
         let series = |value: &dyn Fn(&MirrorReport) -> f64| {
             let copying = reports.iter().filter(|report| !report.is_promoted);
-            Vec::from_iter(copying.map(|it| ([it.definition.name.clone()], value(it))))
+            Vec::from_iter(copying.map(|report| ([report.definition.name.clone()], value(report))))
         };
         let age_ms = |report: &MirrorReport| {
             let mirror = image.mirrors().get(&report.definition.name);
-            report.round_age_ms.or(mirror.map(|it| distance(it.created_ms, now_ms))).unwrap_or(0)
+            match (report.round_age_ms, mirror) {
+                (Some(age_ms), _) => age_ms,
+                (None, Some(mirror)) => distance(mirror.created_ms, now_ms),
+                (None, None) => 0,
+            }
         };
         let metrics = &self.node.metrics.mirrors;
         metrics.lag_records.replace(series(&|report| report.lag_records as f64));
@@ -156,9 +189,9 @@ impl Mirrors {
 impl Facts<'_> {
     fn topic(
         &self,
-        (topic_id, topic): (TopicId, &MirroredTopic),
-        problems: &mut Vec<MirrorProblem>,
-        differences: &mut Differences,
+        topic_id: TopicId,
+        topic: &MirroredTopic,
+        findings: &mut Findings,
     ) -> TopicReport {
         let mirrors = self.image.mirrors();
         let name = self.image.topics().get_by_id(topic_id).map_or("", |topic| topic.name());
@@ -167,105 +200,102 @@ impl Facts<'_> {
             (Some(_), true) => TopicState::Promoting,
             (Some(_), false) => TopicState::Promoted,
         };
-        let (name, partition_count) = (name.to_owned(), topic.partitions);
-        let mut report = TopicReport { name, state, partition_count, ..TopicReport::default() };
+        let mut report = TopicReport {
+            name: name.to_owned(),
+            state,
+            partition_count: topic.partitions,
+            ..TopicReport::default()
+        };
         if topic.partition_ids(topic_id).any(|id| mirrors.partition(id).missed_below.is_some()) {
-            differences
-                .add_topic("The source has deleted records before they were copied", &report.name);
+            findings
+                .differences
+                .add_topic("The source has deleted records before they were copied", name);
         }
         for id in topic.partition_ids(topic_id) {
-            let own = self.progress.get(&id);
-            let source_end = self.status.source_ends.get(&id).copied();
-            let source_end = source_end.max(own.and_then(|own| own.source_end_offset));
-            let found = self.problem_of(id).filter(|_| topic.promoted_ms.is_none());
-            if topic.promoted_ms.is_none() {
-                let caught_up_ms = own.map_or(i64::MIN, |own| own.caught_up_ms);
-                let caught_up_ms = caught_up_ms.max(mirrors.caught_up_ms(topic));
-                report.lag_ms = report.lag_ms.max(distance(caught_up_ms, self.now_ms));
-                let lag = own.zip(source_end).map_or(0, |(own, source_end)| {
-                    distance(own.log_end_offset.max(own.log_start_offset).0, source_end.0)
-                });
-                report.lag_records = report.lag_records.saturating_add(lag);
-            }
-            let unread =
-                own.and_then(|own| own.error.clone()).filter(|_| state == TopicState::Promoted);
-            if unread.is_some() {
-                differences.add_topic(UNREAD_MARKERS, &report.name);
-            }
-            if let Some(found) = &found {
-                report.state = match (found.kind, report.state) {
-                    (MirrorProblemKind::Stopped, _) => TopicState::Stopped,
-                    (MirrorProblemKind::Unverified, TopicState::Copying) => TopicState::Unverified,
-                    (_, state) => state,
-                };
-                // A failure of the whole source would otherwise appear for each partition.
-                if !problems.iter().take(PROBLEMS_PER_KIND).any(|it| it.detail == found.detail) {
-                    let (cause, remedy) = found.cause_and_remedy();
-                    let cause = format!("{}-{}: {cause}", report.name, id.partition);
-                    let located = MirrorProblem::new(found.kind, Some(&report.name), cause);
-                    problems.push(located.with_remedy(remedy));
+            let mut partition = self.partition(id);
+            if state == TopicState::Copying {
+                self.add_lag(&mut report, id, topic);
+                if let Some(problem) = self.problem_of(id) {
+                    report.state = match (problem.kind, report.state) {
+                        (MirrorProblemKind::Stopped, _) => TopicState::Stopped,
+                        (MirrorProblemKind::Unverified, TopicState::Copying) => {
+                            TopicState::Unverified
+                        }
+                        (_, state) => state,
+                    };
+                    findings.add_partition_problem(name, id.partition, &problem);
+                    partition.problem = Some(problem.detail);
                 }
+            } else if state == TopicState::Promoted
+                && let Some(copy) = self.progress.get(&id)
+                && let Some(error) = &copy.error
+            {
+                findings.differences.add_topic(UNREAD_MARKERS, name);
+                partition.problem = Some(error.clone());
             }
-            report.partitions.push(PartitionReport {
-                partition: id.partition,
-                end_offset: own.map(|own| own.log_end_offset.0),
-                source_end_offset: source_end.map(|offset| offset.0),
-                cut_over_offset: mirrors.partition(id).cut_over.map(|it| it.offset.0),
-                open_transactions: own.map_or(0, |own| own.open_transactions),
-                problem: found.map(|found| found.detail).or(unread),
-            });
+            report.partitions.push(partition);
         }
         report
     }
 
+    fn partition(&self, id: TopicIdPartition) -> PartitionReport {
+        let copy = self.progress.get(&id);
+        let cut_over = self.image.mirrors().partition(id).cut_over;
+        PartitionReport {
+            partition: id.partition,
+            end_offset: copy.map(|copy| copy.log_end_offset.0),
+            source_end_offset: self.source_end(id).map(|offset| offset.0),
+            cut_over_offset: cut_over.map(|cut_over| cut_over.offset.0),
+            open_transactions: copy.map_or(0, |copy| copy.open_transactions),
+            problem: None,
+        }
+    }
+
+    /// Returns the highest end offset that the last cycle or the leader has seen at the source.
+    fn source_end(&self, id: TopicIdPartition) -> Option<Offset> {
+        let in_cycle = self.status.outcome.source_ends.get(&id).copied();
+        let in_fetch = self.progress.get(&id).and_then(|copy| copy.source_end_offset);
+        in_cycle.max(in_fetch)
+    }
+
+    fn add_lag(&self, report: &mut TopicReport, id: TopicIdPartition, topic: &MirroredTopic) {
+        let mut caught_up_ms = self.image.mirrors().caught_up_ms(topic);
+        if let Some(copy) = self.progress.get(&id) {
+            caught_up_ms = caught_up_ms.max(copy.caught_up_ms);
+            if let Some(source_end) = self.source_end(id) {
+                let next = copy.log_end_offset.max(copy.log_start_offset);
+                report.lag_records =
+                    report.lag_records.saturating_add(distance(next.0, source_end.0));
+            }
+        }
+        report.lag_ms = report.lag_ms.max(distance(caught_up_ms, self.now_ms));
+    }
+
     /// Returns the comparison of the groups in the topics that are still copied, by group.
-    fn groups(
-        &self,
-        problems: &mut Vec<MirrorProblem>,
-        differences: &mut Differences,
-    ) -> Vec<GroupReport> {
-        let Some((compared, _)) = &self.status.groups else { return Vec::new() };
-        let keys = BTreeSet::from_iter(compared.keys().chain(&self.status.running));
-        let report = |key @ (group, topic_id): &(String, TopicId)| {
-            self.image.mirrors().topic(*topic_id).filter(|topic| topic.promoted_ms.is_none())?;
-            let topic = self.image.topics().get_by_id(*topic_id)?.name().to_owned();
-            let differing = compared.get(key).filter(|it| it.state != GroupState::Equal);
-            let offset =
-                |it: Option<Offset>| it.map_or("no offset".to_owned(), |it| format!("offset {it}"));
-            let detail = differing.map(|it| {
-                let source = if it.state == GroupState::Unknown {
-                    "an unknown one".to_owned()
-                } else {
-                    offset(it.source)
-                };
-                format!(
-                    "{} of {topic}-{} in this cluster, and {source} at the source",
-                    offset(it.here),
-                    it.partition
-                )
-            });
-            let (state, is_running) = (
-                differing.map_or(GroupState::Equal, |it| it.state),
-                self.status.running.contains(key),
-            );
-            Some(GroupReport { group: group.clone(), topic, state, is_running, detail })
-        };
-        let groups = Vec::from_iter(keys.into_iter().filter_map(report));
-        let conflicts =
-            groups.iter().filter(|it| it.state == GroupState::Conflict).map(|it| &it.group);
-        differences.add(
-            "These groups may have consumed in both clusters, and have different offsets",
-            BTreeSet::from_iter(conflicts),
-        );
-        for GroupReport { group, topic, .. } in
-            groups.iter().filter(|it| it.state == GroupState::Unknown)
-        {
-            let text = format!(
-                "the source no longer shows the group {group}, so its offsets in this cluster may \
-                 be outdated; let the mirror's user describe it, start its coordinator, or \
-                 delete the group in this cluster"
-            );
-            problems.push(MirrorProblem::new(MirrorProblemKind::Failing, Some(topic), text));
+    fn groups(&self) -> Vec<GroupReport> {
+        let outcome = &self.status.outcome;
+        let Some(compared) = &outcome.groups else { return Vec::new() };
+        let mut groups = Vec::new();
+        for key in BTreeSet::from_iter(compared.offsets.keys().chain(&outcome.running)) {
+            let GroupTopic { group, topic_id } = key;
+            let Some(topic) = self.image.topics().get_by_id(*topic_id) else { continue };
+            if !is_being_copied(self.image, *topic_id) {
+                continue;
+            }
+            let mut report = GroupReport {
+                group: group.clone(),
+                topic: topic.name().to_owned(),
+                state: GroupState::Equal,
+                is_running: outcome.running.contains(key),
+                detail: None,
+            };
+            if let Some(offsets) = compared.offsets.get(key)
+                && offsets.state != OffsetState::Equal
+            {
+                report.state = to_group_state(offsets.state);
+                report.detail = Some(describe_offsets(topic.name(), offsets));
+            }
+            groups.push(report);
         }
         groups
     }
@@ -286,6 +316,69 @@ impl Facts<'_> {
         let unverified = MirrorProblem::new(MirrorProblemKind::Unverified, None, cause.to_owned());
         Some(unverified.with_remedy("run `tidelog mirror verify`"))
     }
+}
+
+impl Findings {
+    fn add_partition_problem(&mut self, topic: &str, partition: i32, problem: &MirrorProblem) {
+        // A failure of the whole source would otherwise appear for each partition.
+        let mut first = self.problems.iter().take(PROBLEMS_PER_KIND);
+        if first.any(|known| known.detail == problem.detail) {
+            return;
+        }
+        let (cause, remedy) = problem.cause_and_remedy();
+        let cause = format!("{topic}-{partition}: {cause}");
+        self.problems
+            .push(MirrorProblem::new(problem.kind, Some(topic), cause).with_remedy(remedy));
+    }
+
+    fn add_groups(&mut self, groups: &[GroupReport]) {
+        let mut conflicts = BTreeSet::new();
+        for GroupReport { group, topic, state, .. } in groups {
+            match state {
+                GroupState::Conflict => {
+                    conflicts.insert(group);
+                }
+                GroupState::Unknown => {
+                    let text = format!(
+                        "the source no longer shows the group {group}, so its offsets in this \
+                         cluster may be outdated; let the mirror's user describe it, start its \
+                         coordinator, or delete the group in this cluster"
+                    );
+                    self.problems.push(MirrorProblem::new(
+                        MirrorProblemKind::Failing,
+                        Some(topic),
+                        text,
+                    ));
+                }
+                GroupState::Equal | GroupState::Moved | GroupState::Behind => {}
+            }
+        }
+        let text = "These groups may have consumed in both clusters, and have different offsets";
+        self.differences.add(text, conflicts);
+    }
+}
+
+fn to_group_state(state: OffsetState) -> GroupState {
+    match state {
+        OffsetState::Equal => GroupState::Equal,
+        OffsetState::Moved => GroupState::Moved,
+        OffsetState::Behind => GroupState::Behind,
+        OffsetState::Unknown => GroupState::Unknown,
+        OffsetState::Conflict => GroupState::Conflict,
+    }
+}
+
+fn describe_offsets(topic: &str, compared: &ComparedOffset) -> String {
+    let describe = |offset: Option<Offset>| match offset {
+        Some(offset) => format!("offset {offset}"),
+        None => "no offset".to_owned(),
+    };
+    let here = describe(compared.here);
+    let source = match compared.state {
+        OffsetState::Unknown => "an unknown one".to_owned(),
+        _ => describe(compared.source),
+    };
+    format!("{here} of {topic}-{} in this cluster, and {source} at the source", compared.partition)
 }
 
 /// Returns why a partition has stopped, and what to do.

@@ -23,7 +23,8 @@ pub(super) fn split(
     if start < Offset::ZERO || end < Offset::ZERO || start.max(end).0 > OFFSET_MAX {
         return (Vec::new(), Some(invalid(format!("a log from offset {start} to {end}"))));
     }
-    let (mut entries, mut rest) = (Vec::<Entry>::new(), records.batches.clone());
+    let mut entries: Vec<Entry> = Vec::new();
+    let mut rest = records.batches.clone();
     loop {
         let after = entries.last().map_or(Offset::ZERO, |last| last.batch_header().next_offset());
         match take_batch(&mut rest, after, batch_bytes_max) {

@@ -10,9 +10,10 @@ use std::{
 
 use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
+use tidelog_mirror::lookup::name_of;
 use tidelog_protocol::extensions::mirror::Verification;
 use tidelog_types::{
-    ErrorCode, Offset, TopicId, TopicIdPartition,
+    ErrorCode, LeaderEpoch, Offset, TopicId, TopicIdPartition,
     mirror::{CopyEvent, CopyReport, PeerMirrorRequest, PeerMirrorResponse, VerifyProgress},
 };
 use tokio::{
@@ -21,11 +22,10 @@ use tokio::{
 };
 
 use super::{
-    Mirrors, RunningMirror, Source, SourceListing,
+    Mirrors, RunningMirror,
     commands::find,
-    log_comparison::{ATTEMPTS, Logs, RETRY_DELAY},
-    name_of,
-    snapshot::list,
+    log_comparison::LogDifference,
+    log_reader::{ATTEMPTS, CompareError, Logs, RETRY_DELAY, Session},
     topics::TopicPattern,
 };
 use crate::{
@@ -36,8 +36,19 @@ use crate::{
 /// The time without a request after which a comparison ends, and another may begin.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A session with the source, and the mirror's topics there.
-pub(super) type Session = (Box<dyn Source>, SourceListing);
+/// The result of a partition's comparison.
+enum Verdict {
+    /// The logs are equal below this offset.
+    Equal(Offset),
+    Different(LogDifference),
+}
+
+/// A partition that this node leads.
+struct LedPartition<'a> {
+    topic: &'a Topic,
+    partition: &'a Partition,
+    leader_epoch: LeaderEpoch,
+}
 
 /// The comparison that runs on this node for one mirror.
 #[derive(Default)]
@@ -61,7 +72,8 @@ impl ComparisonSlot {
         run: u64,
         topics: Option<Vec<TopicId>>,
     ) -> Result<VerifyProgress, Rejection> {
-        let (mut current, polled_at) = (lock(&self.current), Instant::now());
+        let mut current = lock(&self.current);
+        let polled_at = Instant::now();
         match current.as_mut() {
             Some(comparison) if comparison.run == run => {
                 comparison.polled_at = polled_at;
@@ -89,7 +101,8 @@ impl ComparisonSlot {
 
     /// Returns once no operator waits for the comparison any more.
     async fn abandoned(&self) {
-        while lock(&self.current).take_if(|it| it.polled_at.elapsed() >= IDLE_TIMEOUT).is_none() {
+        let is_idle = |comparison: &mut Comparison| comparison.polled_at.elapsed() >= IDLE_TIMEOUT;
+        while lock(&self.current).take_if(is_idle).is_none() {
             sleep(IDLE_TIMEOUT / 10).await;
         }
     }
@@ -104,7 +117,9 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, running: Arc<RunningMirror>) {
             biased;
             () = slot.started.notified() => continue,
             () = slot.abandoned() => {}
-            () = mirrors.compare_all(&running) => slot.update(|it| it.is_finished = true),
+            () = mirrors.compare_all(&running) => {
+                slot.update(|progress| progress.is_finished = true);
+            }
         }
         slot.started.notified().await;
     }
@@ -118,49 +133,53 @@ impl Mirrors {
         run: u64,
         pattern: Option<&str>,
     ) -> Result<Verification, Rejection> {
-        let (image, running) = (self.node.image.load_full(), self.running(name)?);
+        let image = self.node.image.load_full();
+        let running = self.running(name)?;
         let selection = TopicPattern::new(pattern.unwrap_or(".*"))?;
-        let topics = image.mirrors().topics_of(name).filter_map(|(id, mirrored)| {
-            let name = image.topics().get_by_id(id)?.name();
-            selection.matches(name).then_some((id, name, mirrored))
-        });
-        let topics = Vec::from_iter(topics);
-        let selected = pattern.map(|_| topics.iter().map(|it| it.0).collect());
-        let request = self.verify_request(name, run, selected)?;
-        let open = BTreeSet::from_iter(topics.iter().flat_map(|(id, _, it)| it.partition_ids(*id)));
-        let topics = topics.iter().map(|(_, name, _)| (*name).to_owned()).collect();
-        let mut all = Verification {
-            topics,
-            partitions: open.len(),
-            is_finished: true,
-            checks_late_writes: true,
-            ..Default::default()
-        };
-        self.collect_progress(request, &image, open, &mut all).await?;
-        if all.is_finished {
-            if lock(&running.compared_run).replace(run) != Some(run) {
-                running.start_cycle.notify_one();
+        let mut all =
+            Verification { is_finished: true, checks_late_writes: true, ..Default::default() };
+        let mut topic_ids = Vec::new();
+        let mut partitions = BTreeSet::new();
+        for (id, mirrored) in image.mirrors().topics_of(name) {
+            if let Some(topic) = image.topics().get_by_id(id)
+                && selection.matches(topic.name())
+            {
+                all.topics.push(topic.name().to_owned());
+                topic_ids.push(id);
+                partitions.extend(mirrored.partition_ids(id));
             }
-            // Before a promotion, the command itself waits for that cycle, to compare the groups.
-            if has_promoted(&image, name)? {
-                let status = running.status.borrow().clone();
-                all.is_finished = status.follows_run == Some(run);
-                let reasons = status.left_at_source.reasons(|it| selection.matches(it));
+        }
+        all.partitions = partitions.len();
+        let request = match pattern {
+            Some(_) => self.verify_topics_request(name, run, topic_ids)?,
+            None => PeerMirrorRequest::Verify { mirror: name.to_owned(), run },
+        };
+        self.collect_progress(request, &image, partitions, &mut all).await?;
+        if !all.is_finished {
+            return Ok(all);
+        }
+        if lock(&running.compared_run).replace(run) != Some(run) {
+            running.start_cycle.notify_one();
+        }
+        // Before a promotion, the command itself waits for that cycle, to compare the groups.
+        if has_promoted(&image, name)? {
+            let status = running.status.borrow().clone();
+            all.is_finished = status.follows_run == Some(run);
+            if all.is_finished {
                 // The command of 0.3.0 succeeds despite failures if all partitions are equal.
-                all.differences.extend(reasons.into_iter().filter(|_| all.is_finished));
+                all.differences
+                    .extend(status.left_at_source.reasons(|topic| selection.matches(topic)));
             }
         }
         Ok(all)
     }
 
-    fn verify_request(
+    fn verify_topics_request(
         &self,
         name: &str,
         run: u64,
-        selected: Option<Vec<TopicId>>,
+        topics: Vec<TopicId>,
     ) -> Result<PeerMirrorRequest, Rejection> {
-        let mirror = name.to_owned();
-        let Some(topics) = selected else { return Ok(PeerMirrorRequest::Verify { mirror, run }) };
         if let Some(node) = self.node_to_upgrade() {
             return Err(Rejection::invalid(format!("node {node} must be upgraded first")));
         }
@@ -169,7 +188,7 @@ impl Mirrors {
                 "no topic of the mirror {name} matches --topics"
             )));
         }
-        Ok(PeerMirrorRequest::VerifyTopics { mirror, run, topics })
+        Ok(PeerMirrorRequest::VerifyTopics { mirror: name.to_owned(), run, topics })
     }
 
     /// Adds each node's progress to `all`. An `open` partition that ends without a result fails.
@@ -197,10 +216,13 @@ impl Mirrors {
                 Err(refusal @ Rejection { code: ErrorCode::InvalidRequest, .. }) => {
                     return Err(refusal);
                 }
-                other => silent.extend(other.err().map(|it| format!("node {node}: {it}"))),
+                Err(error) => silent.push(format!("node {node}: {error}")),
+                Ok(_) => {}
             }
         }
-        if let Some(first) = open.first().filter(|_| all.is_finished) {
+        if all.is_finished
+            && let Some(first) = open.first()
+        {
             all.failures.append(&mut silent);
             all.failures.push(format!(
                 "{} partitions, such as {}, were not compared, because no broker reported a result \
@@ -213,72 +235,91 @@ impl Mirrors {
     }
 
     async fn compare_all(&self, running: &RunningMirror) {
-        let (image, topics) =
-            (self.node.image.load_full(), Arc::clone(&self.node.replicas.topics()));
-        let (slot, mut session) = (&running.comparison, None);
-        let (selected, mut led) =
-            (lock(&slot.current).as_ref().and_then(|it| it.topics.clone()), Vec::new());
-        let all = || Vec::from_iter(image.mirrors().topics_of(&running.name).map(|(id, _)| id));
-        for topic in selected.unwrap_or_else(all).into_iter().filter_map(|id| topics.with_id(id)) {
-            let mirrored =
-                topic.leaderships().filter(|(it, _)| image.mirrors().phase(it.id()).is_some());
-            led.extend(mirrored.map(|(partition, epoch)| (topic, partition, epoch)));
-        }
-        for (topic, partition, leader_epoch) in led {
-            let (id, mut attempts) = (partition.id(), 1);
-            let result = loop {
-                match Box::pin(self.compare(running, &mut session, topic, partition)).await {
-                    Err(_) if attempts < ATTEMPTS => attempts += 1,
-                    result => break result,
+        let image = self.node.image.load_full();
+        let topics = Arc::clone(&self.node.replicas.topics());
+        let selected = lock(&running.comparison.current)
+            .as_ref()
+            .and_then(|comparison| comparison.topics.clone());
+        let selected = match selected {
+            Some(selected) => selected,
+            None => image.mirrors().topics_of(&running.name).map(|(id, _)| id).collect(),
+        };
+        let mut led = Vec::new();
+        for topic in selected.into_iter().filter_map(|id| topics.with_id(id)) {
+            for (partition, leader_epoch) in topic.leaderships() {
+                // A partition that was added after the promotion has no source.
+                if image.mirrors().phase(partition.id()).is_some() {
+                    led.push(LedPartition { topic, partition, leader_epoch });
                 }
-                sleep(RETRY_DELAY).await;
-            };
-            match result {
-                Ok(Ok(end)) => {
-                    if self.node.image.load().mirrors().partition(id).unverified_below.is_some() {
-                        let event = CopyEvent::Verified(end);
-                        self.report(&[CopyReport { id, leader_epoch, event }]).await;
-                    }
-                    slot.update(|progress| progress.equal.push(id));
-                }
-                Ok(Err(difference)) => slot.update(|it| it.different.push((id, difference))),
-                Err(reason) => slot.update(|it| it.failed.push((id, reason))),
             }
+        }
+        let mut session = None;
+        for led in &led {
+            self.verify_partition(running, &mut session, led).await;
         }
     }
 
-    /// Returns the offset below which the logs are equal, or else their first difference. After a
-    /// failure, the next call opens a new session.
+    /// Compares a partition, with retries, and adds the result to the progress.
+    async fn verify_partition(
+        &self,
+        running: &RunningMirror,
+        session: &mut Option<Session>,
+        led: &LedPartition<'_>,
+    ) {
+        let id = led.partition.id();
+        let mut attempts = 1;
+        let result = loop {
+            match Box::pin(self.compare(running, session, led)).await {
+                Err(_) if attempts < ATTEMPTS => attempts += 1,
+                result => break result,
+            }
+            sleep(RETRY_DELAY).await;
+        };
+        let slot = &running.comparison;
+        match result {
+            Ok(Verdict::Equal(end)) => {
+                if self.node.image.load().mirrors().partition(id).unverified_below.is_some() {
+                    let event = CopyEvent::Verified(end);
+                    self.report(&[CopyReport { id, leader_epoch: led.leader_epoch, event }]).await;
+                }
+                slot.update(|progress| progress.equal.push(id));
+            }
+            Ok(Verdict::Different(difference)) => {
+                slot.update(|progress| progress.different.push((id, difference.to_string())));
+            }
+            Err(error) => slot.update(|progress| progress.failed.push((id, error.to_string()))),
+        }
+    }
+
+    /// Keeps the session only after a success, so that a retry opens a new one.
     async fn compare(
         &self,
         running: &RunningMirror,
-        slot: &mut Option<Session>,
-        topic: &Topic,
-        own: &Partition,
-    ) -> Result<Result<Offset, String>, String> {
-        let (image, id) = (self.node.image.load_full(), own.id());
-        let (mut session, listing) = match slot.take() {
+        kept_session: &mut Option<Session>,
+        led: &LedPartition<'_>,
+    ) -> Result<Verdict, CompareError> {
+        let image = self.node.image.load_full();
+        let mut session = match kept_session.take() {
             Some(session) => session,
-            None => {
-                let mut session = self.sources.open(&running.name);
-                let listing = list(&mut *session, &image, &running.name, None).await?;
-                (session, listing)
-            }
+            None => Session::open(self, &image, &running.name, None).await?,
         };
-        let mut logs = Logs::new(self, &image, (&mut *session, &listing), (topic, own))?;
+        let mut logs = Logs::new(self, &image, &mut session, led.topic, led.partition)?;
         logs.slot = Some(&running.comparison);
-        let missed = match image.mirrors().partition(id).cut_over {
+        let missed = match image.mirrors().partition(led.partition.id()).cut_over {
             Some(cut_over) => logs.find_dropped_records(cut_over.offset).await?,
             None => logs.find_missed_marker().await?,
         };
         let difference = match missed {
-            None if topic.settings.is_compacted() => logs.compare_keys().await?,
+            Some(difference) => Some(difference),
+            None if led.topic.settings.is_compacted() => logs.compare_keys().await?,
             None => logs.compare_batches().await?,
-            missed => missed,
         };
-        let end = logs.end;
-        *slot = Some((session, listing));
-        Ok(difference.map_or(Ok(end), Err))
+        let verdict = match difference {
+            Some(difference) => Verdict::Different(difference),
+            None => Verdict::Equal(logs.end),
+        };
+        *kept_session = Some(session);
+        Ok(verdict)
     }
 }
 

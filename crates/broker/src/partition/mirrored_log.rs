@@ -1,6 +1,7 @@
 //! A leader's side of a mirrored partition, to which only the mirror appends.
 
-use tidelog_replica::{Wakes, mirror_fetch::MirroredLog};
+use tidelog_mirror::partition_copy::may_follow_source_start;
+use tidelog_replica::mirror_fetch::MirroredLog;
 use tidelog_types::{
     Acks, Entry, LeaderEpoch, Offset, TopicSettings,
     mirror::{MirrorPhase, PartitionMirror},
@@ -119,16 +120,15 @@ impl Partition {
     /// partition and has committed all of them.
     pub(crate) fn follow_source_start(&self, start: Offset) {
         let mut state = self.shared.lock();
-        let wakes = match state.replica.leader().is_some()
-            && state.replica.mirror_phase() == Some(MirrorPhase::Copying)
-            && start > state.log_start_offset(&self.log)
-            && start <= state.replica.high_watermark()
+        let Some(phase) = state.replica.mirror_phase() else { return };
+        let log_start = state.log_start_offset(&self.log);
+        if state.replica.leader().is_some()
+            && may_follow_source_start(phase, start, log_start, state.replica.high_watermark())
         {
-            true => state.advance_log_start(&self.log, start),
-            false => Wakes::NONE,
-        };
-        drop(state);
-        wake_all(wakes);
+            let wakes = state.advance_log_start(&self.log, start);
+            drop(state);
+            wake_all(wakes);
+        }
     }
 
     fn check_mirror(
