@@ -185,6 +185,8 @@ pub enum PlantedBug {
     PromotedWithoutSource,
     /// A round stores a group's offsets before the application's output is copied.
     OutputNotAwaited,
+    /// A round stores a group offset whose records are not copied yet.
+    OffsetAheadOfCopy,
     /// A replica deletes mirrored records that the source still has.
     CopyDeletedEarly,
     /// A leader fetches copied batches again, and concludes that the source has replaced them.
@@ -307,6 +309,7 @@ impl PlantedBug {
             PlantedBug::CopiedTransactionAborted => (CopiedRecords, &[SourceChanges]),
             PlantedBug::LateFetchAppended => (CopyAfterPromotion, &[]),
             PlantedBug::OutputNotAwaited => (SkippedInput, &[]),
+            PlantedBug::OffsetAheadOfCopy => (CopiedOffsets, &[]),
             PlantedBug::CopyDeletedEarly => (CopiedStart, &[]),
             PlantedBug::OldBatchTakenForTruncation => (SourceChanges, &[]),
             PlantedBug::CutOverNotReported => (MirrorProgress, &[]),

@@ -135,6 +135,8 @@ pub enum Check {
     CopiedRecords,
     /// No replica of a mirrored partition deletes above the source's log start.
     CopiedStart,
+    /// A mirror stores no group offset that is ahead of the copy.
+    CopiedOffsets,
     /// A replica in the ISR or ELR of a mirrored partition has all committed batches.
     InSyncCopy,
     /// A leader that knows of the promotion appends nothing of the source.

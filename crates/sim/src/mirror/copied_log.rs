@@ -34,7 +34,8 @@ pub struct CopiedLog {
     /// The base offsets of the batches of each open transaction.
     open: BTreeMap<ProducerId, Vec<Offset>>,
     pub end: Offset,
-    high_watermark: Offset,
+    /// The highest high watermark of any replica.
+    pub high_watermark: Offset,
     /// The highest log start offset of any replica.
     start: Offset,
     /// The offset below which the log was deleted before the model could read it.
@@ -120,6 +121,17 @@ impl CopiedLog {
     /// Returns whether the source has deleted this batch, or a later one, before it was copied.
     pub fn may_lack(&self, batch: &SourceBatch, source: &SourceLog) -> bool {
         batch.header.base_offset < source.skipped_below.max(self.unread_below)
+    }
+
+    /// Checks that a copied group offset skips only records that are committed here, or that the
+    /// source has deleted.
+    pub fn check_group_offset(&self, offset: Offset, source: &SourceLog) {
+        ensure!(
+            Check::CopiedOffsets,
+            offset <= self.high_watermark.max(source.start),
+            "{self}: the group gets offset {offset}, and the copy is committed up to {}",
+            self.high_watermark
+        );
     }
 
     /// Checks that a consumer gets here what it would have got at the source.

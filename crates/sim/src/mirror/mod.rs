@@ -9,6 +9,7 @@ mod operator;
 mod source_cluster;
 mod source_log;
 mod source_session;
+mod stored_offsets;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,6 +30,7 @@ use self::{
     early_consumer::EarlyConsumer,
     operator::{MIRROR, Operator},
     source_cluster::{INPUT, PRODUCERS, SourceCluster},
+    stored_offsets::StoredOffsets,
 };
 pub use self::{
     early_consumer::fetch_offsets,
@@ -61,6 +63,7 @@ pub struct MirrorModel {
     random: StdRng,
     operator: Operator,
     early_consumer: EarlyConsumer,
+    stored_offsets: StoredOffsets,
     logs: BTreeMap<TopicIdPartition, CopiedLog>,
     next_source_step_at: Duration,
     /// The time from which the source's clients only end their transactions.
@@ -88,6 +91,7 @@ impl MirrorModel {
             next_source_step_at: now,
             is_promoted: false,
             early_consumer: EarlyConsumer::default(),
+            stored_offsets: StoredOffsets::default(),
             settled_rounds: None,
         }
     }
@@ -145,7 +149,7 @@ impl MirrorModel {
 
     /// Checks the copy, and then steps the source and the clients. Returns whether the promotion
     /// has just begun.
-    pub fn step(&mut self, nodes: &[Node], model: &ClusterModel) -> bool {
+    pub fn step(&mut self, nodes: &mut [Node], model: &ClusterModel) -> bool {
         let (image, now, source) = (model.metadata(), model.time.now, &mut *lock(&self.source.0));
         for (topic_id, topic) in image.mirrors().topics() {
             for id in topic.partition_ids(topic_id) {
@@ -157,7 +161,15 @@ impl MirrorModel {
                 check_stop(log, image, source);
             }
         }
+        for (id, offset) in self.stored_offsets.read(nodes, model) {
+            let log = &self.logs[&id];
+            log.check_group_offset(offset, &source.logs[&log.source]);
+        }
         let mirror = image.mirrors().get(MIRROR);
+        let is_promoted = mirror.is_some_and(|mirror| mirror.is_promoted);
+        if is_promoted && !self.operator.forces {
+            check_all_copied(&self.logs, source);
+        }
         if mirror.is_some() && self.dies_at.is_some_and(|at| now >= at) {
             reach(Situation::SourceDied);
             source.down_until = Duration::MAX;
@@ -173,7 +185,6 @@ impl MirrorModel {
             self.early_consumer.step(node.map_or(&[], |it| &nodes[it..=it]), log, now);
         }
         self.operator.step(nodes, image, &mut self.random, now);
-        let is_promoted = mirror.is_some_and(|mirror| mirror.is_promoted);
         std::mem::replace(&mut self.is_promoted, is_promoted) != is_promoted
     }
 
@@ -347,6 +358,20 @@ impl MirrorModel {
 
 fn first_input(logs: &BTreeMap<TopicIdPartition, CopiedLog>) -> Option<&CopiedLog> {
     logs.values().find(|log| log.topic == INPUT && log.id.partition == 0)
+}
+
+/// Checks that a planned promotion has committed each of the source's logs up to its end.
+fn check_all_copied(logs: &BTreeMap<TopicIdPartition, CopiedLog>, source: &SourceCluster) {
+    for (id, theirs) in source.logs.iter().filter(|(id, _)| source.exists(**id)) {
+        let copy = logs.values().find(|log| log.source == *id);
+        let committed = copy.map(|log| log.high_watermark);
+        ensure!(
+            Check::PlannedPromotion,
+            committed.is_some_and(|committed| committed >= theirs.end),
+            "{id:?} is promoted at {committed:?}, and the source ends at {}",
+            theirs.end
+        );
+    }
 }
 
 /// Checks that a partition stops only for a cause that its source has had.

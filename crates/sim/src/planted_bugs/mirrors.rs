@@ -13,17 +13,33 @@ use tidelog_types::{
 };
 
 use super::{ENABLED, PlantedBug, is_enabled};
-use crate::{libc_overrides, logging, mirror::OUTPUT, node::Running};
+use crate::{
+    libc_overrides, logging,
+    mirror::{GROUP, OUTPUT},
+    node::Running,
+};
 
 /// How long a leader accepts the source's batches under [`PlantedBug::LateFetchAppended`].
 const LATE_FETCH_MS: i64 = 300;
+/// How far a group offset is raised under [`PlantedBug::OffsetAheadOfCopy`].
+const UNCOPIED_RECORDS: i64 = 1000;
 
-/// Removes the cut-over offsets from a report, under [`PlantedBug::CutOverNotReported`].
+/// Removes the cut-over offsets from a report, under [`PlantedBug::CutOverNotReported`], or raises
+/// a round's offsets, under [`PlantedBug::OffsetAheadOfCopy`].
 pub(super) fn tamper_request(request: &mut Request) {
-    if let Request::Mirror(PeerMirrorRequest::Report(reports)) = request
-        && is_enabled(PlantedBug::CutOverNotReported)
-    {
-        reports.retain(|report| !matches!(report.event, CopyEvent::Ended(_)));
+    let Request::Mirror(request) = request else { return };
+    match (ENABLED.get(), request) {
+        (Some(PlantedBug::CutOverNotReported), PeerMirrorRequest::Report(reports)) => {
+            reports.retain(|report| !matches!(report.event, CopyEvent::Ended(_)));
+        }
+        (Some(PlantedBug::OffsetAheadOfCopy), PeerMirrorRequest::StoreOffsets(stored))
+            if stored.group.group_id == GROUP && !stored.is_initial =>
+        {
+            for offset in &mut stored.group.offsets {
+                offset.offset = offset.offset.plus(UNCOPIED_RECORDS);
+            }
+        }
+        _ => {}
     }
 }
 

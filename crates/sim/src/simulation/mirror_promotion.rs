@@ -18,7 +18,8 @@ use crate::{
 impl Simulation {
     /// Steps the mirror's source and checks. A promotion is short, so it brings its own fault.
     pub(super) fn step_mirror(&mut self) {
-        let has_begun = self.mirror.as_mut().is_some_and(|it| it.step(&self.nodes, &self.model));
+        let has_begun =
+            self.mirror.as_mut().is_some_and(|mirror| mirror.step(&mut self.nodes, &self.model));
         let has_random_faults =
             self.scenario.mode == Mode::Safety && self.scenario.placement.is_none();
         if has_begun && has_random_faults && self.random.random() {

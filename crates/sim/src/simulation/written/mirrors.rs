@@ -49,6 +49,17 @@ pub const SCENARIOS: &[WrittenScenario] = &[
         },
     },
     WrittenScenario {
+        name: "rounds-reach-a-coordinator-on-another-node",
+        planted_bugs: &[OffsetAheadOfCopy],
+        cluster: |plain| plain.placed_on(&[2, 3], &[2, 3]).with_mirror(),
+        steps: |world| {
+            start_copy(world);
+            // The operator starts a cycle at least every 2 s.
+            world.run_for(ms(2500));
+            request_promotion(world);
+        },
+    },
+    WrittenScenario {
         name: "promotion-after-the-source-has-deleted-a-topic",
         planted_bugs: &[],
         cluster: Scenario::with_mirror,
