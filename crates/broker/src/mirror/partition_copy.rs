@@ -169,9 +169,8 @@ impl PartitionCopy {
         let image = mirrors.node.image.load();
         let action = lock(&self.copier).on_event(event, &image, self.started_at.elapsed())?;
         let Action::ReportStop(stop) = action;
-        let (cause, remedy) = describe_stop(stop);
         let partition = self.partition.log().name();
-        let cause = format!("{cause}; {remedy}");
+        let cause = describe_stop(stop).detail;
         error!(partition, cause, "a mirror has stopped copying a partition");
         Some(self.report(CopyEvent::Stopped(stop)))
     }

@@ -302,10 +302,8 @@ impl Facts<'_> {
 
     fn problem_of(&self, id: TopicIdPartition) -> Option<MirrorProblem> {
         let stored = self.image.mirrors().partition(id);
-        if let Some((cause, remedy)) = stored.stop.map(describe_stop) {
-            return Some(
-                MirrorProblem::new(MirrorProblemKind::Stopped, None, cause).with_remedy(remedy),
-            );
+        if let Some(stop) = stored.stop {
+            return Some(describe_stop(stop));
         }
         if let Some(error) = self.progress.get(&id).and_then(|own| own.error.clone()) {
             return Some(MirrorProblem::new(MirrorProblemKind::Failing, None, error));
@@ -382,10 +380,10 @@ fn describe_offsets(topic: &str, compared: &ComparedOffset) -> String {
 }
 
 /// Returns why a partition has stopped, and what to do.
-pub(super) fn describe_stop(Stop { cause, offset }: Stop) -> (String, &'static str) {
+pub(super) fn describe_stop(Stop { cause, offset }: Stop) -> MirrorProblem {
     let choice = "promote the topic with --force to keep this copy, or delete it in this \
         cluster to copy it again";
-    match cause {
+    let (cause, remedy) = match cause {
         StopCause::Recreated => {
             ("the source's topic was deleted and created again".to_owned(), choice)
         }
@@ -400,7 +398,8 @@ pub(super) fn describe_stop(Stop { cause, offset }: Stop) -> (String, &'static s
             format!("the batch at offset {offset} is larger than wal.file.bytes"),
             "raise that on every node",
         ),
-    }
+    };
+    MirrorProblem::new(MirrorProblemKind::Stopped, None, cause).with_remedy(remedy)
 }
 
 fn distance(from: i64, to: i64) -> u64 {
