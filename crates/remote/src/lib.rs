@@ -1,5 +1,9 @@
 //! The formats and rules of tiered storage and backups: what objects contain, how they are named,
-//! and which of them retention and the sweep may delete.
+//! and the procedures that write and delete them.
+//!
+//! Each procedure is a state machine, whose actions the broker performs: [`tiering`] has a
+//! partition's upload, local deletion and repair, [`maintenance`] the sweep and the fork, and
+//! [`backup`] restore points and restores.
 //!
 //! Architecture invariant: pure. No clock, disk, socket, thread or task; time, ids and bytes are
 //! arguments.

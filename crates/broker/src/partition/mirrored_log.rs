@@ -137,7 +137,7 @@ impl Partition {
         leader_epoch: LeaderEpoch,
         phase: MirrorPhase,
     ) -> Result<(), AppendError> {
-        if !state.leads_in(leader_epoch) || state.replica.mirror_phase() != Some(phase) {
+        if !state.replica.accepts_mirror_append(leader_epoch, phase) {
             return Err(AppendError::NotLeader);
         }
         let now = self.shared.clock.elapsed();

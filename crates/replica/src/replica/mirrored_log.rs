@@ -33,6 +33,14 @@ impl<P, F> Replica<P, F> {
         self.mirror.as_ref().map(|mirror| mirror.phase)
     }
 
+    /// Returns whether a task that began in this leader epoch and phase may still append. So no
+    /// fetch that returns from the source after the promotion has begun reaches the log.
+    #[must_use]
+    pub fn accepts_mirror_append(&self, leader_epoch: LeaderEpoch, phase: MirrorPhase) -> bool {
+        let Some(leader) = self.leader() else { return false };
+        leader.check_leader_epoch(leader_epoch).is_ok() && self.mirror_phase() == Some(phase)
+    }
+
     /// Returns whether the partition is mirrored and not promoted yet, so that clients can't write.
     #[must_use]
     pub fn is_mirrored(&self) -> bool {

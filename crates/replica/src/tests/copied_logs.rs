@@ -1,11 +1,13 @@
 //! Tests of logs that come from a backup, a mirror's source or the remote store.
 
+use std::time::Duration;
+
 use tidelog_types::{
-    BatchHeader, LeaderEpoch, Offset,
+    BatchHeader, BrokerId, LeaderEpoch, Offset,
     mirror::{CutOver, MirrorPhase, PartitionMirror},
 };
 
-use super::{batch, follower_log::follower};
+use super::{batch, follower_log::follower, leader_metadata};
 use crate::{AppendVerdict, PartitionSnapshot, Replica, producer_state};
 
 #[test]
@@ -41,6 +43,40 @@ fn the_epochs_of_a_mirrors_source_end_at_the_cut_over() {
         assert_eq!(replica.mirror_phase(), Some(phase));
         assert_eq!(replica.is_mirrored(), phase == MirrorPhase::Copying);
     }
+}
+
+#[test]
+fn a_mirror_appends_only_in_the_leader_epoch_and_the_phase_in_which_its_task_began() {
+    let (first_epoch, phase) = (LeaderEpoch(100), MirrorPhase::Copying);
+    let mut replica = follower(100, &[]);
+    replica.set_mirror(PartitionMirror { first_epoch, phase });
+    assert!(!replica.accepts_mirror_append(first_epoch, phase), "it follows");
+    let _ = replica.lead(BrokerId(1), &leader_metadata((101, 0), &[1], &[1], 1), Duration::ZERO);
+    let accepted = [100, 101].map(|epoch| replica.accepts_mirror_append(LeaderEpoch(epoch), phase));
+    assert_eq!(accepted, [false, true]);
+    replica.set_mirror(PartitionMirror { first_epoch, phase: MirrorPhase::Promoting });
+    let accepts = |phase| replica.accepts_mirror_append(LeaderEpoch(101), phase);
+    assert_eq!([phase, MirrorPhase::Promoting].map(accepts), [false, true]);
+}
+
+#[test]
+fn a_leader_forgets_the_producers_below_the_cut_over_offset() {
+    let first_epoch = LeaderEpoch(100);
+    let writes = [(1, 0), (2, 1)].map(|(producer, offset)| BatchHeader {
+        leader_epoch: first_epoch,
+        ..producer_state::tests::batch(producer, 0, 0, 1, offset)
+    });
+    let mut replica = follower(100, &[]);
+    for write in &writes {
+        replica.on_follower_append(write, None, 0);
+    }
+    let _ = replica.lead(BrokerId(1), &leader_metadata((101, 0), &[1], &[1], 1), Duration::ZERO);
+    let phase = MirrorPhase::Promoted(CutOver { offset: Offset(1), leader_epoch: first_epoch });
+    replica.set_mirror(PartitionMirror { first_epoch, phase });
+    let is_retry = |write: BatchHeader| {
+        matches!(replica.producers().check(&write, 0), Ok(AppendVerdict::Duplicate { .. }))
+    };
+    assert_eq!(writes.map(is_retry), [false, true]);
 }
 
 #[test]
