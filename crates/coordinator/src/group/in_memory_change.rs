@@ -21,7 +21,7 @@ pub(crate) enum GroupChange {
     Rejoined(Rejoined),
     /// A static member restarted and got a new member id. The plan responds to its pending
     /// requests.
-    Replaced { member_id: Arc<str>, by: Arc<str>, until: Duration },
+    Replaced(Replaced),
     /// A member was removed. The plan responds to its pending requests.
     Removed { member_id: Arc<str> },
     /// A rebalance began, so all members must rejoin. No SyncGroup is pending any more.
@@ -40,6 +40,17 @@ pub(crate) enum GroupChange {
     SessionRenewed { member_id: Arc<str>, until: Duration },
     /// The group was loaded, and every member starts a full session timeout.
     SessionsBegan { at: Duration },
+}
+
+/// The process that takes over a static member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Replaced {
+    pub(crate) old_member_id: Arc<str>,
+    pub(crate) member_id: Arc<str>,
+    /// Kafka keeps the first process's client id and host, and so names one that no longer runs.
+    pub(crate) client_id: Arc<str>,
+    pub(crate) client_host: Arc<str>,
+    pub(crate) session_deadline: Duration,
 }
 
 /// The protocols and timeouts from a member's repeated JoinGroup.
@@ -79,7 +90,7 @@ impl Group {
             GroupChange::Rejoined(rejoined) => {
                 self.update(&rejoined.member_id, |member| rejoin(member, rejoined))
             }
-            GroupChange::Replaced { member_id, by, until } => self.replace(member_id, by, *until),
+            GroupChange::Replaced(replaced) => self.replace(replaced),
             GroupChange::Removed { member_id } => self.remove(member_id),
             GroupChange::RebalanceBegan { at_ms, deadline, initial } => {
                 self.begin_rebalance(*at_ms, *deadline, *initial);
@@ -139,17 +150,19 @@ impl Group {
         self.insert(member.clone());
     }
 
-    fn replace(&mut self, member_id: &Arc<str>, by: &Arc<str>, until: Duration) {
-        let led = self.leader.as_ref() == Some(member_id);
-        let mut member = Arc::unwrap_or_clone(self.take(member_id));
-        member.member_id = by.clone();
+    fn replace(&mut self, replaced: &Replaced) {
+        let led = self.leader.as_ref() == Some(&replaced.old_member_id);
+        let mut member = Arc::unwrap_or_clone(self.take(&replaced.old_member_id));
+        member.member_id = replaced.member_id.clone();
+        member.client_id = replaced.client_id.clone();
+        member.client_host = replaced.client_host.clone();
         member.join = None;
         member.sync = None;
         member.is_new = false;
-        member.deadline = Some(until);
+        member.deadline = Some(replaced.session_deadline);
         self.insert(Arc::new(member));
         if led {
-            self.leader = Some(by.clone());
+            self.leader = Some(replaced.member_id.clone());
         }
     }
 

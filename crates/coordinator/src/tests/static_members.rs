@@ -137,3 +137,18 @@ fn a_static_member_is_removed_after_its_session_timeout() {
     let unknown = test.heartbeat_as(&old, 1, Some("instance"));
     assert_eq!(unknown, ErrorCode::UnknownMemberId);
 }
+
+#[test]
+fn a_restarted_static_member_has_the_client_id_and_the_host_of_its_new_process() {
+    let mut test = GroupTest::new();
+    with_static(&mut test, true);
+    let joined = test.join_now(JoinGroup {
+        client_id: "new-pod".into(),
+        client_host: "/127.0.0.2".into(),
+        ..static_join("instance")
+    });
+    test.restart();
+    let members = test.describe().members;
+    let member = members.iter().find(|member| member.member_id == joined.member_id).unwrap();
+    assert_eq!((&*member.client_id, &*member.client_host), ("new-pod", "/127.0.0.2"));
+}

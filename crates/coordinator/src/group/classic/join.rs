@@ -8,7 +8,7 @@ use tidelog_types::{ErrorCode, Uuid};
 use super::check_group_id;
 use crate::group::GroupState;
 use crate::group::group_change_planner::PlanBuilder;
-use crate::group::in_memory_change::{GroupChange, Rejoined};
+use crate::group::in_memory_change::{GroupChange, Rejoined, Replaced};
 use crate::group::member::{Member, protocols_of};
 use crate::record::STRING_BYTES_MAX;
 use crate::request::{GroupResponse, JoinGroup, JoinGroupResult, RequestId};
@@ -201,9 +201,13 @@ impl PlanBuilder<'_> {
         self.fence_waiting(old);
         let new = new_member_id(request);
         let old_leader = self.group.leader.clone();
-        let until = self.after(request.session_timeout);
-        let (member_id, by) = (old.clone(), new.clone());
-        self.change(GroupChange::Replaced { member_id, by, until });
+        self.change(GroupChange::Replaced(Replaced {
+            old_member_id: old.clone(),
+            member_id: new.clone(),
+            client_id: request.client_id.as_str().into(),
+            client_host: request.client_host.as_str().into(),
+            session_deadline: self.after(request.session_timeout),
+        }));
         if self.group.state != GroupState::Stable {
             self.update_member(new, request, Some(id));
             return self.rebalance_after_replacement();
