@@ -19,6 +19,7 @@ use super::request::{
     TransactionState, WriteMarkers,
 };
 use super::settings::TransactionSettings;
+use super::shard::eviction::series_of;
 use crate::ClusterMetadata;
 use crate::record::STRING_BYTES_MAX;
 
@@ -30,17 +31,25 @@ pub(super) struct IdEntry {
     pub offset: Offset,
     /// `None` without an unfinished transaction, and while the shard loads.
     pub tracking: Option<Tracking>,
+    /// The hash of the id's series, so that a search for ids to evict need not read any id.
+    pub series: u64,
 }
 
 impl IdEntry {
     /// Returns the entry that a record creates from the id's `previous` entry.
     pub(super) fn after(
+        transactional_id: &str,
         previous: Option<&IdEntry>,
         metadata: TransactionMetadata,
         offset: Offset,
     ) -> IdEntry {
         let tracking = previous.and_then(|entry| entry.tracking);
-        IdEntry { tracking: tracking.filter(|_| metadata.is_unfinished()), metadata, offset }
+        let tracking = tracking.filter(|_| metadata.is_unfinished());
+        let series = match previous {
+            Some(previous) => previous.series,
+            None => series_of(transactional_id),
+        };
+        IdEntry { metadata, offset, tracking, series }
     }
 
     /// Returns when the ongoing transaction times out.
@@ -354,7 +363,7 @@ impl IdPlanner<'_> {
             metadata.state
         );
         let offset = self.builder.write(self.transactional_id.clone(), Some(metadata.clone()));
-        self.entry = IdEntry::after(Some(&self.entry), metadata, offset);
+        self.entry = IdEntry::after(&self.transactional_id, Some(&self.entry), metadata, offset);
     }
 
     fn track(&mut self, tracking: Tracking) {

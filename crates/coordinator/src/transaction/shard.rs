@@ -198,7 +198,8 @@ impl TransactionShard {
     pub fn load(&mut self, record: TransactionRecord, offset: Offset) {
         let previous = self.remove(&record.transactional_id);
         if let Some(metadata) = record.value {
-            let entry = IdEntry::after(previous.as_ref(), metadata, offset);
+            let entry =
+                IdEntry::after(&record.transactional_id, previous.as_ref(), metadata, offset);
             self.insert(record.transactional_id, entry);
         }
     }

@@ -176,7 +176,7 @@ impl<S: Shard> ActiveShard<S> {
         !self.is_full() && self.append_error().is_none()
     }
 
-    /// Removes the entries that [`Shard::choose_evictions`] has just chosen.
+    /// Removes the entries that [`Shard::choose_evictions`] has chosen.
     pub fn evict(&mut self, ids: &[Arc<str>], now: Now) {
         self.run(self.shard.plan_eviction(ids, now, self.position()), now);
     }

@@ -92,8 +92,8 @@ pub(crate) async fn run_coordinator<S: Shard>(parts: Coordinator<S>) {
                 shards.apply_metadata(&shared);
             }
             () = poll_fn(|task| poll_owned(owned, next_load, &context, task)) => {
-                // A load may be ready in every turn, and the other shards must serve meanwhile.
-                if shards.serving().count() < shards.owned.len() {
+                // A load or an eviction may be ready in every turn, and requests must not wait.
+                if shards.serving().count() < shards.owned.len() || !shards.to_evict.is_empty() {
                     let queued = from_fn(|| commands.try_recv().ok()).take(REQUESTS_PER_TURN);
                     batch.extend(queued);
                     shards.is_behind = batch.len() == REQUESTS_PER_TURN;
@@ -160,6 +160,8 @@ struct Shards<S: Shard> {
     next_warning_at: Duration,
     /// No search for idle entries begins before this time.
     next_eviction_at: Duration,
+    /// The entries that the last search has chosen and that are not removed yet, by partition.
+    to_evict: BTreeMap<i32, Vec<Arc<str>>>,
     /// Whether more requests are queued than the last turn took.
     is_behind: bool,
 }
@@ -175,6 +177,7 @@ impl<S: Shard> Shards<S> {
             warned_refusals: 0,
             next_warning_at: Duration::ZERO,
             next_eviction_at: Duration::ZERO,
+            to_evict: BTreeMap::new(),
             is_behind: false,
         }
     }
@@ -184,6 +187,9 @@ impl<S: Shard> Shards<S> {
     }
 
     fn next_deadline(&self) -> Option<Duration> {
+        if !self.to_evict.is_empty() {
+            return Some(Duration::ZERO);
+        }
         let owned = self.owned.values().filter_map(OwnedShard::next_deadline);
         owned.chain(self.standby.next_deadline()).min()
     }

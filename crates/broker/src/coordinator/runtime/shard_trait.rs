@@ -35,6 +35,9 @@ pub(crate) trait Shard: Send + 'static {
     const TOPIC: &'static str;
     /// The key of the coordinator's memory limit.
     const MEMORY_SETTING: &'static str;
+    /// How many entries one turn of the loop evicts. With a limit, requests run between the search
+    /// and the removal, so [`Shard::plan_eviction`] must check each entry again.
+    const EVICTIONS_PER_TURN_MAX: usize = usize::MAX;
     /// What the operator can do when the memory limit rejects requests. It names the setting.
     const MEMORY_ADVICE: &'static str;
 
@@ -90,7 +93,7 @@ pub(crate) trait Shard: Send + 'static {
     /// Chooses idle entries of these shards that together free `bytes`, if there are enough.
     fn choose_evictions(shards: &[&Self], bytes: usize, now: Now) -> Vec<Evictable>;
 
-    /// Plans the removal of the entries that [`Shard::choose_evictions`] has just chosen.
+    /// Plans the removal of the entries that [`Shard::choose_evictions`] has chosen.
     fn plan_eviction(
         &self,
         ids: &[Arc<str>],

@@ -32,6 +32,7 @@ impl Shard for TransactionShard {
 
     const TOPIC: &'static str = TRANSACTION_STATE_TOPIC;
     const MEMORY_SETTING: &'static str = "transaction.memory.max.bytes";
+    const EVICTIONS_PER_TURN_MAX: usize = 1_000;
     const MEMORY_ADVICE: &'static str =
         "raise transaction.memory.max.bytes, or lower transactional.id.expiration.ms";
 

@@ -5,7 +5,9 @@
 //! series is never chosen, so a quiet producer with a fixed id keeps it.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::iter;
 use std::sync::Arc;
 
 use tidelog_types::transaction_messages::CoordinatorPosition;
@@ -15,18 +17,27 @@ use crate::Now;
 use crate::eviction::{Evictable, take_bytes};
 use crate::transaction::metadata::TransactionMetadata;
 use crate::transaction::plan::{PlanBuilder, TransactionPlan};
+use crate::transaction::planner::IdEntry;
 
 /// How many of a series' most recently used ids always stay. A restored Flink job repeats the
 /// commits of its checkpoint, and fails if their ids are gone.
 pub(in crate::transaction) const KEPT_PER_SERIES: usize = 32;
 
-/// One transactional id during a search.
-struct SeriesMember<'a> {
-    series: u64,
+/// One series during a search. Heaps spare the search from sorting the many ids that stay.
+#[derive(Default)]
+struct Series<'a> {
+    /// The number of its ids.
+    len: usize,
+    /// Those of them that have not been used recently, the oldest on top.
+    unused: BinaryHeap<Reverse<UnusedId<'a>>>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct UnusedId<'a> {
     update_time_ms: i64,
     shard_index: usize,
+    is_unfinished: bool,
     id: &'a Arc<str>,
-    is_idle: bool,
 }
 
 impl TransactionShard {
@@ -38,36 +49,27 @@ impl TransactionShard {
         bytes: usize,
         now: Now,
     ) -> Vec<Evictable> {
-        let mut members = Vec::with_capacity(shards.iter().map(|shard| shard.ids.len()).sum());
+        let mut by_hash: BTreeMap<u64, Series<'_>> = BTreeMap::new();
         for (shard_index, shard) in shards.iter().enumerate() {
-            members.extend(shard.ids.iter().map(|(id, entry)| SeriesMember {
-                series: series_of(id),
-                update_time_ms: entry.metadata.update_time_ms,
-                shard_index,
-                id,
-                is_idle: shard.is_idle(&entry.metadata, now),
-            }));
-        }
-        members.sort_unstable_by_key(|member| (member.series, Reverse(member.update_time_ms)));
-
-        let mut candidates = Vec::new();
-        for series in members.chunk_by(|a, b| a.series == b.series) {
-            for (newer_ids, member) in series.iter().enumerate().skip(KEPT_PER_SERIES) {
-                if member.is_idle {
-                    candidates.push((newer_ids, member));
+            let unused_before_ms = shard.unused_before_ms(now);
+            for (id, IdEntry { metadata, series, .. }) in &shard.ids {
+                let series = by_hash.entry(*series).or_default();
+                series.len += 1;
+                if metadata.update_time_ms < unused_before_ms {
+                    series.unused.push(Reverse(UnusedId {
+                        update_time_ms: metadata.update_time_ms,
+                        shard_index,
+                        is_unfinished: metadata.is_unfinished(),
+                        id,
+                    }));
                 }
             }
         }
-        candidates.sort_unstable_by_key(|(newer_ids, _)| Reverse(*newer_ids));
-        let evictable = candidates.into_iter().map(|(_, member)| Evictable {
-            shard_index: member.shard_index,
-            id: Arc::clone(member.id),
-            bytes: id_bytes(member.id),
-        });
-        take_bytes(evictable, bytes)
+        take_bytes(oldest_of_longest(by_hash.into_values().collect()), bytes)
     }
 
-    /// Plans the removal of ids that [`TransactionShard::choose_evictions`] has just chosen.
+    /// Plans the removal of ids that [`TransactionShard::choose_evictions`] has chosen. An id stays
+    /// if it has been used since.
     #[must_use]
     pub fn plan_eviction(
         &self,
@@ -77,25 +79,45 @@ impl TransactionShard {
     ) -> TransactionPlan {
         let mut builder = PlanBuilder::new(now, position);
         for id in ids {
-            assert!(
-                self.is_idle(&self.ids[id].metadata, now),
-                "transactional id {id:?} is evicted although it is in use"
-            );
-            builder.write(Arc::clone(id), None);
+            if self.ids.get(id).is_some_and(|entry| self.is_idle(&entry.metadata, now)) {
+                builder.write(Arc::clone(id), None);
+            }
         }
         builder.plan
     }
 
     /// Returns whether an id is finished, and unused for longer than any transaction may take.
     fn is_idle(&self, metadata: &TransactionMetadata, now: Now) -> bool {
+        !metadata.is_unfinished() && metadata.update_time_ms < self.unused_before_ms(now)
+    }
+
+    fn unused_before_ms(&self, now: Now) -> i64 {
         let timeout_ms = i64::try_from(self.settings.timeout_max.as_millis()).unwrap_or(i64::MAX);
-        let idle_ms = now.expiry_ms.saturating_sub(metadata.update_time_ms);
-        !metadata.is_unfinished() && idle_ms > timeout_ms
+        now.expiry_ms.saturating_sub(timeout_ms)
     }
 }
 
+/// Returns the idle ids of long series, first those that have the most newer ids in their series.
+fn oldest_of_longest(mut all: Vec<Series<'_>>) -> impl Iterator<Item = Evictable> {
+    let lengths = all.iter().enumerate().map(|(index, series)| (series.len, index));
+    let mut longest_first = BinaryHeap::from_iter(lengths);
+    iter::from_fn(move || {
+        while let Some((len, index)) = longest_first.pop()
+            && len > KEPT_PER_SERIES
+        {
+            let Some(Reverse(oldest)) = all[index].unused.pop() else { continue };
+            longest_first.push((len - 1, index));
+            if !oldest.is_unfinished {
+                let UnusedId { shard_index, id, .. } = oldest;
+                return Some(Evictable { shard_index, id: Arc::clone(id), bytes: id_bytes(id) });
+            }
+        }
+        None
+    })
+}
+
 /// Returns a hash that the ids of one series share.
-fn series_of(id: &str) -> u64 {
+pub(in crate::transaction) fn series_of(id: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     if let Some(subtask) = strip_number(id)
         && strip_number(subtask).is_some()

@@ -73,3 +73,15 @@ fn a_series_is_counted_over_all_shards() {
     let chosen = TransactionShard::choose_evictions(&shards, usize::MAX, newer.now);
     assert_eq!(Vec::from_iter(chosen.iter().map(|evictable| evictable.shard_index)), [1]);
 }
+
+#[test]
+fn a_chosen_id_stays_if_it_is_used_before_its_removal() {
+    let mut test = ShardTest::new();
+    test.checkpoint("sink-0", KEPT_PER_SERIES + 2);
+    test.advance(TIMEOUT_MAX);
+    assert_eq!(test.evictable(usize::MAX), ["sink-0-0", "sink-0-1"]);
+    test.checkpoint("sink-0", 1);
+    let ids = ["sink-0-0", "sink-0-1", "expired"].map(Into::into);
+    test.apply(test.shard.plan_eviction(&ids, test.now, test.position));
+    assert_eq!(ids.map(|id| test.shard.memory_of(&id).is_some()), [true, false, false]);
+}
