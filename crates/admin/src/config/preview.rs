@@ -102,6 +102,13 @@ fn warnings(before: &Values<'_>, after: &Values<'_>) -> Vec<String> {
     }
     if is_new(&|values| !has_word(values, IS_TIERED, "true")) {
         warnings.push(NOT_ON_ALL_DISKS.to_owned());
+        let named = after.get(RETENTION_GROUPS).and_then(|level| level.value.as_deref());
+        for group in group_ids(named.unwrap_or("")).map(text::printable) {
+            warnings.push(format!(
+                "turning tiering off doesn't wait for group {group} of retention.groups, which \
+                 loses the deleted records that it has not read"
+            ));
+        }
     }
     // Only `delete` applies retention. An unreported policy may be that one.
     if has_policy(after, "delete") || !has_policy(after, "compact") {
@@ -223,6 +230,16 @@ mod tests {
             let settings = [(IS_TIERED, &[(Topic, old), (Default, "false")][..])];
             assert_warns(&preview(&settings, change, Topic), expected);
         }
+    }
+
+    #[test]
+    fn disabling_tiering_names_the_groups_that_may_lose_records() {
+        let settings = [
+            (IS_TIERED, &[(Origin::Topic, "true")][..]),
+            (RETENTION_GROUPS, &[(Origin::Topic, "billing")]),
+        ];
+        let preview = preview(&settings, Change::set(IS_TIERED, "false"), Origin::Topic);
+        assert!(preview.warnings.keys().any(|text| text.contains("group billing")), "{preview:?}");
     }
 
     #[test]

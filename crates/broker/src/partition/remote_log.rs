@@ -33,6 +33,8 @@ pub(super) struct Tier {
     link: Arc<TieringLink>,
     cache_key: u64,
     log: Option<RemoteLog>,
+    /// The start of the last `log`. Turning tiering off removes that before the settings apply.
+    last_start: Option<Offset>,
     settings: LogSettings,
     /// The offset below which local retention would delete, according to `settings`.
     deletable_below: Offset,
@@ -84,11 +86,11 @@ impl Partition {
     ) {
         let mut state = self.shared.lock();
         state.was_tiered = was_tiered;
-        if let Some(remote) = state.remote_log()
-            && !settings.is_tiered
-            && remote.start < self.log.log_start_offset()
+        if (!settings.is_tiered || log.is_none())
+            && let Some(start) = state.tier.as_mut().and_then(|tier| tier.last_start.take())
+            && start < self.log.log_start_offset()
         {
-            state.on_unrecorded_deletion(remote.start);
+            state.on_unrecorded_deletion(start);
         }
         match &mut state.tier {
             None if !settings.is_tiered => return,
@@ -109,7 +111,10 @@ impl Partition {
     pub(super) fn set_remote_log(&self, log: Option<RemoteLog>) {
         let (mut state, now) = (self.shared.lock(), self.shared.clock.elapsed());
         let log = log.filter(|_| state.tier.is_some());
-        state.tier.iter_mut().for_each(|tier| tier.log = log);
+        if let Some(tier) = &mut state.tier {
+            tier.log = log;
+            tier.last_start = log.map(|log| log.start).or(tier.last_start);
+        }
         let wakes =
             state.replica.set_remote_start(log.map(|it| it.start), self.log.log_start_offset());
         state.request_remote_state(&self.log, now);
@@ -429,6 +434,7 @@ impl Tier {
             link: Arc::clone(link),
             cache_key: link.reader.as_ref().map_or(0, |reader| reader.new_cache_key()),
             log: None,
+            last_start: None,
             settings,
             deletable_below: Offset::ZERO,
             requested_start: Offset::ZERO,

@@ -36,7 +36,7 @@ fn start(configs: &[(&str, &str)]) -> BrokerTest {
     test
 }
 
-fn commit(test: &BrokerTest, offset: i64) {
+pub fn commit(test: &BrokerTest, offset: i64) {
     assert_eq!(commit_codes(test, &groups::commit(-1, "", &[("topic", offset)])), [0]);
 }
 
@@ -48,6 +48,12 @@ pub fn send(test: &BrokerTest, request: &LossRequest) -> bytes::Bytes {
     let fields = [(TAG, encode(request))].into();
     let request = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
     test.call(1, &request).unknown_tagged_fields[&TAG].clone()
+}
+
+/// Returns the offsets of all entries.
+pub fn recorded_offsets(test: &BrokerTest) -> Vec<(i64, i64)> {
+    let list: Vec<ListedLoss> = decode(&send(test, &LossRequest::List)).expect("a valid response");
+    list.into_iter().flat_map(|entry| entry.offsets).collect()
 }
 
 fn losses(test: &BrokerTest) -> GroupLosses {

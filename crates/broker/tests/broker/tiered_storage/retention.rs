@@ -4,7 +4,7 @@ use tidelog_protocol::extensions::problem_kinds::ProblemKind;
 use tidelog_types::ErrorCode;
 
 use super::{backups::report, memory_store::Availability, *};
-use crate::admin_apis::delete_records;
+use crate::{admin_apis::delete_records, unread_records::recorded_offsets};
 
 /// Redpanda 8945.
 #[test]
@@ -147,6 +147,17 @@ fn disabling_starts_the_log_at_the_local_start_and_enabling_revives_nothing() {
     set_topic_config(&test, &[("remote.storage.enable", "true")]);
     await_remote_only(&test, 20);
     assert_eq!((offset(&test, EARLIEST), read_to_end(&test, 10)), (10, Vec::from_iter(10..20)));
+}
+
+#[test]
+fn disabling_records_the_loss_of_a_named_group() {
+    let (test, _store) = with_topic(&[("retention.groups", "group")]);
+    fill(&test, 0..10);
+    await_remote_only(&test, 10);
+    let off = [("remote.storage.enable", "false"), ("remote.log.delete.on.disable", "true")];
+    set_topic_config(&test, &off);
+    wait_until("the loss is recorded", || !recorded_offsets(&test).is_empty());
+    assert_eq!(recorded_offsets(&test), [(0, 10)]);
 }
 
 #[test]
