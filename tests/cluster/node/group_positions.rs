@@ -171,7 +171,7 @@ fn a_user_without_a_right_on_the_cluster_sees_one_line_for_each_of_its_own_group
         "tidelog acl add -u other --operation describe --cluster",
     ]);
     for (line, exit, expected) in [
-        ("status", 5, "--offsets 't:0=4,1=4' named"),
+        ("status", 5, "--topic=t --partition=0 --partition=1 --to=start named"),
         ("loss list", 0, "8 offsets of t were deleted before group plain committed them"),
         ("group list", 0, "problem\nplain"),
     ] {

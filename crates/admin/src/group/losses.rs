@@ -80,23 +80,24 @@ pub fn carrier(request: &LossRequest) -> DescribeClusterRequest {
 }
 
 /// Returns the command that moves a group to the first offset that it would skip.
+///
+/// It never creates the group, because that would take the name of a share group.
 pub fn reset_command(loss: &ListedLoss) -> Option<String> {
     let (group, topic) = (shell_operand(loss.group()?), loss.topic.as_ref()?);
-    let create = match loss.loss_kind() {
-        LossKind::DeletedUnreadIdle => return None,
-        // The group may have expired with its offsets, or never have started.
-        LossKind::OffsetExpired | LossKind::DeletedUnread => "--create ",
-        _ => "",
-    };
-    let target = match &Vec::from_iter(loss.reset_offsets())[..] {
-        [] => format!("--topic={topic} --to=start"),
-        [(partition, to)] => format!("--topic={topic} --partition={partition} --to={to}"),
-        several => {
+    let target = match (loss.loss_kind(), &Vec::from_iter(loss.reset_offsets())[..]) {
+        (LossKind::DeletedUnreadIdle, _) => return None,
+        // The entry precedes its deletion, so after a crash its records may still exist.
+        (LossKind::DeletedUnread, offsets) | (_, offsets @ []) => {
+            let partitions = offsets.iter().map(|(index, _)| format!("--partition={index} "));
+            format!("--topic={topic} {}--to=start", String::from_iter(partitions))
+        }
+        (_, [(partition, to)]) => format!("--topic={topic} --partition={partition} --to={to}"),
+        (_, several) => {
             let pairs = Vec::from_iter(several.iter().map(|(index, to)| format!("{index}={to}")));
             shell_flag("offsets", &format!("{topic}:{}", pairs.join(",")))
         }
     };
-    Some(format!("tidelog group reset {create}{target} {group}"))
+    Some(format!("tidelog group reset {target} {group}"))
 }
 
 /// Returns a sentence for each warning, and for the entries of each topic.
@@ -109,4 +110,31 @@ pub fn sentences(GroupLosses { recorded, at_risk }: &GroupLosses) -> Vec<String>
 
 fn field(response: &DescribeClusterResponse) -> Option<&[u8]> {
     response.unknown_tagged_fields.get(&TAG).map(|it| &it[..])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reset_creates_no_group_and_passes_no_record_that_a_deletion_has_left() {
+        for (kind, partitions, expected) in [
+            ("deleted_unread", &[1][..], "--topic=t --partition=1 --to=start"),
+            ("deleted_unread", &[1, 2], "--topic=t --partition=1 --partition=2 --to=start"),
+            ("offset_expired", &[1], "--topic=t --partition=1 --to=10"),
+            ("offset_invalid", &[1, 2], "--offsets 't:1=10,2=10'"),
+        ] {
+            let entry = |partition: &i32| ListedLoss {
+                kind: kind.to_owned(),
+                topic: Some("t".to_owned()),
+                partition: Some(*partition),
+                subject: "g".to_owned(),
+                id: Some(partition.to_string()),
+                offsets: vec![(10, 50)],
+                ..ListedLoss::default()
+            };
+            let total = totals(&Vec::from_iter(partitions.iter().map(entry))).remove(0);
+            assert_eq!(reset_command(&total), Some(format!("tidelog group reset {expected} g")));
+        }
+    }
 }

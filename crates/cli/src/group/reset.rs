@@ -29,13 +29,15 @@ use crate::{
 /// How long the command watches a running group after its reset: two usual commit intervals.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+const CREATE_TIP: &str = "--create creates it, but not as a share group: start and stop a share \
+    consumer instead. A group in retention.groups needs no reset before its first start";
 
 pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     let options = ResetOptions { may_create: args.create, may_remove_members: args.running };
     let found = GroupToReset::find(&mut cluster, &args.group, options).await;
     let group = found.map_err(|failure| match failure {
-        Failure::Message { exit: Exit::NotFound, .. } => failure.append_tip("--create creates it"),
+        Failure::Message { exit: Exit::NotFound, .. } => failure.append_tip(CREATE_TIP),
         _ => failure,
     })?;
     let target = args.to.map(Target::Position).or(args.skip.map(Target::Skip));
