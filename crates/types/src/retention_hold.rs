@@ -78,6 +78,8 @@ pub struct GroupProgress {
     pub is_pending: bool,
     /// Whether it has members that apply `auto.offset.reset` when their position is deleted.
     pub has_consumers: bool,
+    /// Whether a client has stored the offset in this cluster, and no mirror has copied it.
+    pub has_own_commit: bool,
 }
 
 /// Splits a value of [`RETENTION_GROUPS`].

@@ -63,7 +63,8 @@ impl Partition {
     /// Takes this leader's cut, and pauses it there. That voids an earlier cut.
     ///
     /// # Errors
-    /// If this broker doesn't lead in that epoch, or its log may lack acknowledged records.
+    /// If this broker doesn't lead in that epoch, its log may lack acknowledged records, or a
+    /// deletion that has waited for the previous cut is still being checked.
     pub(crate) fn cut(
         self: &Arc<Partition>,
         leader_epoch: LeaderEpoch,
@@ -85,6 +86,9 @@ impl Partition {
             return Err(CopyFailure::Changed);
         }
         state.unpin(&self.log);
+        if state.deletes_before_next_cut() {
+            return Err(CopyFailure::Changed);
+        }
         let remote = state.remote_log();
         let start = remote.map_or_else(|| self.log.log_start_offset(), |it| it.end());
         let log = LogAtCut { remote, start, cut: state.replica.durable_end_offset().max(start) };
@@ -181,10 +185,11 @@ impl LockedReplica {
         if backup.tombstone_hold.is_none() {
             self.backup = None;
         }
+        self.on_cut_dropped();
         if deferred_start == Offset::ZERO {
             return;
         }
-        // A named group may have gone back since the deletion has passed the gate.
+        // The topic may have named groups since this deletion was deferred.
         let needs_check = deferred_start > self.log_start_offset(log);
         if !needs_check || !self.defers_trim(deferred_start) {
             log.advance_log_start(deferred_start, Box::new(|| {}));

@@ -1,15 +1,19 @@
 //! The gate at which a leader's deletions wait until the losses of named groups are recorded.
 //!
 //! The partition only notes what is due. The `DeletionRecorder` sends the requests.
+//!
+//! No deletion passes while a backup's cut pins the log, because a group may still commit the
+//! records. It then goes before the next cut, so that restore points can't starve it.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     ops::Range,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use tidelog_base::lock;
+use tidelog_protocol::batch::record_iterator::first_at_or_after;
 use tidelog_replica::{
     StableRange,
     pending_deletion::{DeletionCheck, PendingDeletion},
@@ -18,16 +22,26 @@ use tidelog_types::{Entry, LeaderEpoch, Offset, TopicIdPartition, retention_hold
 use tokio::sync::Notify;
 
 use super::{LockedReplica, Partition, batch_reads::has_records_to_consume, wake_all};
+use crate::common::decompression_limits::DECOMPRESSED_BYTES_MAX;
 
 /// The size of a search's first read. Most searches end at their first or second batch.
 const SEARCH_BYTES_MIN: usize = 1 << 10;
 const SEARCH_BYTES_MAX: usize = 1 << 20;
 
-/// The partitions with a new deletion at their gate. No other lock is taken under its own.
+/// The partitions with a new deletion at their gate. No other lock is taken under its locks.
 #[derive(Debug, Default)]
 pub(crate) struct DeletionQueue {
     ids: Mutex<BTreeSet<TopicIdPartition>>,
     pub pushed: Notify,
+    /// The deletions that have waited for another node for some seconds, for `status`.
+    pub stalled: Mutex<BTreeMap<TopicIdPartition, Awaited>>,
+}
+
+/// What a stalled deletion waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Awaited {
+    Coordinator,
+    Controller,
 }
 
 /// A partition's deferred deletions, and the queue that announces them.
@@ -35,6 +49,9 @@ pub(super) struct DeletionGate {
     pub pending: PendingDeletion,
     id: TopicIdPartition,
     queue: Arc<DeletionQueue>,
+    /// Set from when a deletion waits for a cut until the end of its first attempt without one.
+    is_before_next_cut: bool,
+    cut_dropped: Arc<Notify>,
 }
 
 /// A deletion that waits at the gate.
@@ -54,7 +71,13 @@ impl DeletionQueue {
 
 impl DeletionGate {
     pub fn new(id: TopicIdPartition, queue: &Arc<DeletionQueue>) -> DeletionGate {
-        DeletionGate { pending: PendingDeletion::default(), id, queue: Arc::clone(queue) }
+        DeletionGate {
+            pending: PendingDeletion::default(),
+            id,
+            queue: Arc::clone(queue),
+            is_before_next_cut: false,
+            cut_dropped: Arc::default(),
+        }
     }
 
     fn announce(&self) {
@@ -92,16 +115,35 @@ impl Partition {
         state.deletions.iter_mut().for_each(|gate| gate.pending.invalidate());
     }
 
-    /// Returns whether nothing has outdated this deletion so far.
-    pub(crate) fn is_current(&self, due: &DueDeletion) -> bool {
-        let state = self.shared.lock();
-        state.deletions.as_ref().is_some_and(|gate| gate.pending.is_current(&due.check))
+    /// Ends an attempt. If a cut pins the log, the next attempt goes before the next cut, and the
+    /// result is notified when this cut is dropped.
+    pub(crate) fn queue_behind_cut(&self) -> Option<Arc<Notify>> {
+        let mut state = self.shared.lock();
+        let is_pinned = state.is_start_pinned();
+        let gate = state.deletions.as_mut()?;
+        gate.is_before_next_cut = is_pinned;
+        is_pinned.then(|| Arc::clone(&gate.cut_dropped))
     }
 
-    /// Raises the log start after its losses were recorded. Returns false if the check is outdated.
+    /// Lets backups take cuts again, because no further attempt follows.
+    pub(crate) fn end_deletion_attempts(&self) {
+        if let Some(gate) = &mut self.shared.lock().deletions {
+            gate.is_before_next_cut = false;
+        }
+    }
+
+    /// Returns whether nothing has outdated this deletion so far, and no cut delays it.
+    pub(crate) fn is_current(&self, due: &DueDeletion) -> bool {
+        let state = self.shared.lock();
+        !state.is_start_pinned()
+            && state.deletions.as_ref().is_some_and(|gate| gate.pending.is_current(&due.check))
+    }
+
+    /// Raises the log start after its losses were recorded. Returns false if the check must be
+    /// repeated.
     pub(crate) fn finish_deletion(&self, due: &DueDeletion) -> bool {
         let mut state = self.shared.lock();
-        if !state.leads_in(due.leader_epoch) {
+        if !state.leads_in(due.leader_epoch) || state.is_start_pinned() {
             return false;
         }
         let gate = state.deletions.as_mut().expect("a partition keeps its gate");
@@ -130,12 +172,14 @@ impl Partition {
             if batches.is_empty() {
                 return Some(from);
             }
-            for batch in batches.iter().map(Entry::batch_header) {
-                if has_records_to_consume(&batch, &range.aborts) {
-                    // Compaction may have left a gap before the batch.
-                    return Some(batch.base_offset.max(from)).filter(|it| *it < offsets.end);
+            for batch in &batches {
+                let header = batch.batch_header();
+                if has_records_to_consume(&header, &range.aborts)
+                    && let Some(first) = first_record_of(batch, from)
+                {
+                    return (first < offsets.end).then_some(first);
                 }
-                from = batch.next_offset();
+                from = header.next_offset();
             }
             bytes_max = (bytes_max * 16).min(SEARCH_BYTES_MAX);
         }
@@ -167,11 +211,58 @@ impl LockedReplica {
         gate.announce();
     }
 
+    /// Returns whether a deletion that has waited for a cut has not had its attempt yet.
+    pub(super) fn deletes_before_next_cut(&self) -> bool {
+        self.deletions.as_ref().is_some_and(|gate| gate.is_before_next_cut)
+    }
+
+    /// Wakes a deletion that waits for the cut.
+    pub(super) fn on_cut_dropped(&self) {
+        if let Some(gate) = &self.deletions {
+            gate.cut_dropped.notify_one();
+        }
+    }
+
+    /// Returns whether a cut keeps the log start from rising. It doesn't keep a remote log's start.
+    fn is_start_pinned(&self) -> bool {
+        self.tier.is_none() && self.pinned_log().is_some()
+    }
+
     /// Returns the gate if this replica leads and its topic names groups.
     fn closed_gate(&mut self) -> Option<&mut DeletionGate> {
         if self.hold.is_none() || self.replica.leader().is_none() {
             return None;
         }
         self.deletions.as_deref_mut()
+    }
+}
+
+/// Returns a batch's first record from this offset on. Compaction may have left gaps before the
+/// batch and inside it.
+fn first_record_of(batch: &Entry, from: Offset) -> Option<Offset> {
+    let header = batch.batch_header();
+    let first_offset = header.base_offset.max(from);
+    if header.records_count > header.last_offset_delta {
+        return Some(first_offset);
+    }
+    match first_at_or_after(batch, from, i64::MIN, DECOMPRESSED_BYTES_MAX) {
+        Ok(record) => record.map(|record| record.offset),
+        Err(_) => Some(first_offset),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_protocol::batch::builder::BatchBuilder;
+    use tidelog_types::BatchHeader;
+
+    use super::*;
+
+    #[test]
+    fn offsets_that_compaction_has_removed_from_a_batch_are_no_records() {
+        let mut batch = BatchBuilder::new(0).record(0, None, None).record(0, None, None).entry();
+        batch.header = BatchHeader { last_offset_delta: 5, ..batch.batch_header() }.encode();
+        let found = [0, 1, 2].map(|from| first_record_of(&batch, Offset(from)));
+        assert_eq!(found, [Some(Offset(0)), Some(Offset(1)), None]);
     }
 }

@@ -20,7 +20,10 @@ use tidelog_admin::{
     topic::schemas_topic::{SchemasTopic, require_force},
 };
 use tidelog_client::{Cluster, is_retriable_code, request_builders::topic_name};
-use tidelog_types::{ErrorCode, retention_hold::RETENTION_GROUPS};
+use tidelog_types::{
+    ErrorCode,
+    retention_hold::{RETENTION_GROUPS, group_ids},
+};
 
 use super::TrimArgs;
 use crate::{
@@ -78,7 +81,8 @@ pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
     if !args.change.should_apply(&format!("Permanently delete {what}?"))? {
         return Ok(());
     }
-    delete(&mut cluster, &args.topic, is_tiered, pending).await?;
+    let deleted = delete(&mut cluster, &args.topic, is_tiered, pending).await;
+    deleted.map_err(|failure| explain_timeout(failure, &groups))?;
     match args.output {
         Output::Json => Ok(()),
         Output::Table => output::text(&format!("deleted {what}\n")),
@@ -138,6 +142,22 @@ async fn plan(cluster: &mut Cluster, args: &TrimArgs) -> Result<Vec<Trim>, Failu
         Trim { partition: partition.1, range, new_start }
     };
     Ok(starts.into_iter().map(trim).collect())
+}
+
+/// Adds to a timeout that the leader keeps the request, and what it may be waiting for.
+fn explain_timeout(failure: Failure, groups: &str) -> Failure {
+    if !matches!(failure, Failure::Message { exit: Exit::Unavailable, .. }) {
+        return failure;
+    }
+    let failure = failure.detail("the trim may still take effect");
+    if group_ids(groups).next().is_none() {
+        return failure;
+    }
+    failure.append_tip(
+        "a topic with retention.groups deletes only when the groups' coordinators respond, and \
+         records their losses with the active controller first. `tidelog status` shows what it \
+         waits for",
+    )
 }
 
 /// Moves the start offsets, and retries while leaders change. A repeated request deletes no more.
@@ -282,6 +302,18 @@ fn to_text(args: &TrimArgs, trims: &[Trim]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_timeout_may_still_take_effect_and_only_named_groups_explain_it() {
+        for (exit, groups, expected) in [
+            (Exit::Unavailable, "g", [true, true]),
+            (Exit::Unavailable, "", [true, false]),
+            (Exit::Failed, "g", [false, false]),
+        ] {
+            let text = format!("{:?}", explain_timeout(Failure::new(exit, "failed"), groups));
+            assert_eq!(["take effect", "coordinators"].map(|part| text.contains(part)), expected);
+        }
+    }
 
     #[test]
     fn a_typo_in_a_time_does_not_delete_everything() {

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use tidelog_types::mirror::OffsetOrigin;
 use tidelog_types::retention_hold::GroupProgress;
 use tidelog_types::share_messages::{DeliveryState, ShareSnapshot};
 use tidelog_types::transaction_messages::TransactionResult;
@@ -98,7 +99,11 @@ impl GroupShard {
     pub(super) fn progress(&self, group_id: &str, id: TopicIdPartition) -> GroupProgress {
         let mut progress = GroupProgress::default();
         let Some((group_id, entry)) = self.groups.get_key_value(group_id) else { return progress };
-        if let Some(state) = entry.modern().and_then(|group| group.share_states.get(&id)) {
+        if let Some(group) = entry.modern()
+            && let Some(state) = group.share_states.get(&id)
+        {
+            progress.has_own_commit =
+                group.share_start(id).is_some_and(|(_, origin)| origin != OffsetOrigin::Mirror);
             if let Some(position) = shared(group_id, id, state) {
                 progress.offset = Some(position.offset);
                 progress.finished = position.finished;
@@ -112,6 +117,11 @@ impl GroupShard {
             commit.filter(|it| [TopicId::ZERO, id.topic_id].contains(&it.topic_id))
         {
             progress.offset = Some(pending.lowest(&topic.into(), id.partition, commit.offset));
+            let origin = match self.metadata.mirrored(topic, id.partition) {
+                Some(mirrored) => mirrored.origin_of(commit),
+                None => commit.origin,
+            };
+            progress.has_own_commit = origin != OffsetOrigin::Mirror;
         }
         progress.is_pending = pending.contains(topic, id.partition);
         progress.has_consumers = entry.member_count() > 0;

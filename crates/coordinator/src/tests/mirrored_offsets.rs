@@ -277,3 +277,28 @@ fn a_share_group_of_a_mirrored_topic_is_evictable_only_a_retention_after_the_pro
     test.pass(RETENTION);
     assert_eq!(evictable(&test), 1);
 }
+
+#[test]
+fn a_leader_learns_whether_an_offset_is_the_groups_own_commit() {
+    let id = TopicIdPartition { topic_id: TOPIC_ID, partition: 0 };
+    for is_share_group in [false, true] {
+        let mut test = copying();
+        let has_own_commit =
+            |test: &mut GroupTest| match test.call(GroupRequest::Progress(GROUP.into(), id)) {
+                GroupResponse::Progress(progress) => progress.has_own_commit,
+                other => panic!("no progress: {other:?}"),
+            };
+        assert!(!has_own_commit(&mut test));
+        let mut copied = round(3);
+        copied.group.is_share_group = is_share_group;
+        assert_eq!(store(&mut test, copied), Ok(false));
+        assert!(!has_own_commit(&mut test));
+        if is_share_group {
+            let reset = ShareOffsetsRequest::Alter(vec![(id, Offset(5), LeaderEpoch(0))]);
+            test.call(GroupRequest::ShareOffsets(GROUP.into(), reset));
+        } else {
+            test.commit(commit_of(5));
+        }
+        assert!(has_own_commit(&mut test));
+    }
+}

@@ -337,7 +337,7 @@ structs! {
     IsrResponse { id, result }
     OffsetsQuery { id, search_from }
     LogOffsets { log_start_offset, high_watermark, next_record, size_bytes @ 5 }
-    GroupProgress { offset, finished, is_pending, has_consumers }
+    GroupProgress { offset, finished, is_pending, has_consumers, has_own_commit }
     NextRecord { offset, timestamp_ms, is_stable }
     LogConflict { id, leader_epoch }
     LogSummary { log_start_offset, log_end_offset, epochs, highest_epoch, is_damaged, is_suspect }

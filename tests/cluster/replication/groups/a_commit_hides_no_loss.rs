@@ -17,6 +17,7 @@ use tidelog_tests::{
     network_faults::LinkState,
     node::{Node, Options},
     small_disk::SmallDisk,
+    status::wait_for_findings,
     tiered_log::{TieredLog, list_offset},
     topics::NewTopic,
     wire::{text, topic_name},
@@ -131,6 +132,10 @@ fn a_trim_waits_for_the_coordinator_and_then_records_the_loss() {
     let response = test.cluster[2].wire().call(&brief_trim("t", 5), 2).expect("a response");
     assert_eq!(response.topics[0].partitions[0].error_code, REQUEST_TIMED_OUT);
     assert_eq!(list_offset(&test.cluster[2], "t", 0, EARLIEST), Some(0));
+    let flags = format!("-b {}", test.cluster[2].bootstrap());
+    wait_for_findings(&flags, |findings| {
+        findings.iter().any(|finding| finding.text.contains("wait for the coordinator of a group"))
+    });
     test.cluster[1].restart();
     wait_until("the trim takes effect", CLUSTER_TIMEOUT, || {
         list_offset(&test.cluster[2], "t", 0, EARLIEST) == Some(5)

@@ -7,6 +7,7 @@
 use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use tidelog_base::lock;
 use tidelog_coordinator::{GroupRequest, GroupResponse};
 use tidelog_peers::{Request, Response, RpcError};
 use tidelog_replica::retention_hold::REPORT_LIFETIME;
@@ -28,7 +29,10 @@ use crate::{
     common::{RETRY_BACKOFF, service_tasks::ServiceTasks},
     coordinator::{internal_topics::group_shard_of, runtime::command_queue::CoordinatorHandle},
     node_context::NodeContext,
-    partition::{Partition, pending_deletion::DueDeletion},
+    partition::{
+        Partition,
+        pending_deletion::{Awaited, DueDeletion},
+    },
 };
 
 /// The most partitions that are checked at a time.
@@ -40,6 +44,10 @@ const FULL_DISK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a deletion waits for a transaction with offsets. EndTxn returns before its marker
 /// reaches the coordinator. After this time, the offsets count as uncommitted.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a deletion waits for a coordinator or for the controller before `status` shows it.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a deletion that waits for a backup's cut checks whether it is still due.
+const CUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Ends the entry of a group with members.
 const JUMP: &str =
     "; a running consumer may have jumped to the end, and skipped intact records too";
@@ -70,7 +78,8 @@ enum Obstacle {
     OldCoordinator,
     OpenTransaction,
     NoController,
-    /// A group has gone back, or the topic's settings or the leader have changed.
+    /// A group has gone back, the topic's settings or the leader have changed, or a backup's cut
+    /// pins the log.
     Outdated,
 }
 
@@ -134,6 +143,8 @@ impl DeletionRecorder {
             Attempts { recorder: self, partition, leader_epoch, started, sent: Vec::new() }
                 .run()
                 .await;
+            partition.end_deletion_attempts();
+            lock(&self.node.replicas.deletions.stalled).remove(&id);
         }
         id
     }
@@ -185,6 +196,7 @@ impl Attempts<'_> {
     /// Returns when the log start has risen, or the deletion is no longer due.
     async fn run(mut self) {
         let mut backoff = RETRY_BACKOFF;
+        let mut stalled_since = self.started;
         loop {
             let permit = self.recorder.checks.acquire().await;
             let Some(due) = self.partition.due_deletion() else { return };
@@ -194,11 +206,35 @@ impl Attempts<'_> {
             let Err(obstacle) = self.attempt(&due).await else { return };
             drop(permit);
             debug!(partition = self.partition.log().name(), ?obstacle, "a deletion waits");
-            sleep(backoff.delay()).await;
+            self.report_stall(obstacle, &mut stalled_since);
+            match self.partition.queue_behind_cut() {
+                Some(dropped) => drop(timeout(CUT_CHECK_INTERVAL, dropped.notified()).await),
+                None => sleep(backoff.delay()).await,
+            }
+        }
+    }
+
+    /// Shows in `status` that the deletion waits for another node. Other waits end by themselves.
+    fn report_stall(&self, obstacle: Obstacle, stalled_since: &mut Instant) {
+        let mut stalled = lock(&self.recorder.node.replicas.deletions.stalled);
+        let awaited = match obstacle {
+            Obstacle::NoCoordinator => Awaited::Coordinator,
+            Obstacle::NoController => Awaited::Controller,
+            Obstacle::OldCoordinator | Obstacle::OpenTransaction | Obstacle::Outdated => {
+                *stalled_since = Instant::now();
+                stalled.remove(&self.partition.id());
+                return;
+            }
+        };
+        if stalled_since.elapsed() >= STALL_TIMEOUT {
+            stalled.insert(self.partition.id(), awaited);
         }
     }
 
     async fn attempt(&mut self, due: &DueDeletion) -> Result<(), Obstacle> {
+        if !self.partition.is_current(due) {
+            return Err(Obstacle::Outdated);
+        }
         let offsets = &due.check.offsets;
         let queries = due.groups.iter().map(|(id, reported)| self.settled(id, *reported, offsets));
         let all: Result<Vec<_>, _> = join_all(queries).await.into_iter().collect();
@@ -261,7 +297,8 @@ impl Attempts<'_> {
     ) -> Option<LossReport> {
         let NodeContext { replicas, losses, image, .. } = &self.recorder.node;
         let TopicIdPartition { topic_id, partition } = self.partition.id();
-        if replicas.is_mirrored(self.partition.id()) && !progress.has_consumers {
+        let reads_here = progress.has_consumers || progress.has_own_commit;
+        if replicas.is_mirrored(self.partition.id()) && !reads_here {
             return None; // the group reads at the mirror's source
         }
         let mut lost = Vec::new();

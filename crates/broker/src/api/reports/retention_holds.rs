@@ -11,9 +11,12 @@ use tidelog_types::{
     retention_hold::{RETENTION_GROUPS, group_ids},
 };
 
-use crate::api::{broker::Broker, request_context::RequestContext};
+use crate::{
+    api::{broker::Broker, request_context::RequestContext},
+    partition::pending_deletion::Awaited,
+};
 
-/// The most groups that a node's report names.
+/// The most groups or topics that a node's report names.
 const NAMES_MAX: usize = 5;
 
 impl Broker {
@@ -56,19 +59,51 @@ impl Broker {
             is_visible(Resource::group(&it.group_id)) && is_visible(Resource::topic(&it.topic))
         });
         let count = if sees_cluster { found.silent.len() } else { visible.clone().count() };
+        let mut sentences = self.stalled_deletions(is_visible);
         if count > 0 {
             let names = visible.map(|it| format!("group {:?} in topic {}", it.group_id, it.topic));
-            let mut names = Vec::from_iter(names.take(NAMES_MAX));
-            let others = count - names.len();
-            names.extend((others > 0).then(|| format!("{others} not listed here")));
-            problems.push(Kind::HoldWithoutOffset.with_detail(format!(
-                "these groups in retention.groups have no known offset, so retention keeps all \
-                 records for them until it reaches a limit: {}",
-                names.join(", ")
-            )));
+            sentences.push(format!(
+                "these groups in retention.groups have no known offset, so retention keeps \
+                 records for them: {}",
+                list_names(names, count)
+            ));
+        }
+        if !sentences.is_empty() {
+            problems.push(Kind::HoldWithoutOffset.with_detail(sentences.join("; ")));
         }
         problems
     }
+
+    /// Returns a sentence for each kind of node that this node's deletions wait for.
+    fn stalled_deletions(&self, is_visible: &dyn Fn(Resource<'_>) -> bool) -> Vec<String> {
+        let stalled = lock(&self.replicas.deletions.stalled).clone();
+        let topics = self.replicas.topics();
+        let mut sentences = Vec::new();
+        for (awaited, what) in [
+            (Awaited::Coordinator, "the coordinator of a group in retention.groups"),
+            (Awaited::Controller, "an active controller, which must record a group's loss"),
+        ] {
+            let ids = stalled.iter().filter(|(_, cause)| **cause == awaited).map(|(id, _)| id);
+            let all = ids.filter_map(|id| topics.with_id(id.topic_id)).map(|topic| &*topic.name);
+            let all = BTreeSet::from_iter(all);
+            let visible = all.iter().filter(|name| is_visible(Resource::topic(name)));
+            let sees_cluster = is_visible(Resource::CLUSTER);
+            let count = if sees_cluster { all.len() } else { visible.clone().count() };
+            if count > 0 {
+                let names = list_names(visible.map(|name| format!("topic {name}")), count);
+                sentences.push(format!("trims and retention wait for {what}: {names}"));
+            }
+        }
+        sentences
+    }
+}
+
+/// Lists the first of these names, and counts the rest of `count`.
+fn list_names(names: impl Iterator<Item = String>, count: usize) -> String {
+    let mut names = Vec::from_iter(names.take(NAMES_MAX));
+    let others = count - names.len();
+    names.extend((others > 0).then(|| format!("{others} not listed here")));
+    names.join(", ")
 }
 
 /// Returns the keys with the values that an alteration sets or appends.

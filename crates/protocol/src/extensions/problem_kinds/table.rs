@@ -266,11 +266,12 @@ problem_kinds! {
         .remedy("add that setting, and restart the node. If your provider's tokens lack the \
             claim, follow the runbook of the alert TokensUnverified"),
     /// Retention waits for a group that has no offset in the topic, or whose coordinator is silent.
+    /// Or a deletion waits for such a coordinator, or for the controller.
     HoldWithoutOffset: row("hold_without_offset", Warning).code(44).exported()
         .alert("RetentionHoldProblem")
         .test("a_misspelled_group_holds_and_shows_in_status_and_in_previews")
         .remedy("start the group, or correct retention.groups with `tidelog topic alter`. If \
-            the group has offsets there, check its coordinator"),
+            the group has offsets there, or a deletion waits, start the nodes that are down"),
     /// The disk is so low that retention no longer waits for groups.
     HoldSuspended: row("hold_suspended", Problem).code(45).exported().alert("NodeProblem")
         .remedy("grow the disk, or free space on it"),

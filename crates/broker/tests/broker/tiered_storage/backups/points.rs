@@ -5,9 +5,11 @@ use std::{collections::BTreeMap, thread};
 use super::{super::memory_store::Availability, *};
 use crate::{
     admin_apis::{delete_records, deleted, records_request},
+    groups::{find_coordinator, wait_until_loaded},
     harness::is_pending,
     record_helpers::{batch, produce_request},
     three_broker_cluster::{start_three_nodes_with_store, voters},
+    unread_records::{commit, recorded_offsets},
 };
 
 fn requests(test: &BrokerTest, action: &str) -> f64 {
@@ -91,6 +93,34 @@ fn records_that_are_deleted_after_the_cut_are_in_the_point() {
     reference.name = first.name;
     call(&test, &BackupRequest::Restore(reference)).expect("a restore");
     assert_eq!((await_restore(&test), offsets(&test, "restored")), (None, Vec::from_iter(0..30)));
+}
+
+#[test]
+fn a_named_group_loses_only_what_it_has_not_committed_when_the_cut_is_dropped() {
+    let (test, store) = with_backups(&[("offsets.topic.num.partitions", "1")]);
+    find_coordinator(&test);
+    wait_until_loaded(&test);
+    test.create_topic("topic", 1, &[("retention.groups", "group")]);
+    take_point(&test);
+    write(&test, "topic", 0..30);
+    commit(&test, 10);
+    store.hold(Some(".pack"));
+    thread::scope(|scope| {
+        scope.spawn(|| take_any_point(&test));
+        wait_until("the upload begins", || store.has_held());
+        let mut deletion = test.send(2, &records_request("topic", 20));
+        assert!(is_pending(&mut deletion));
+        // Another topic's trim passes the same queue, so the first one has had its attempt.
+        test.create_topic("other", 1, &[("retention.groups", "group")]);
+        write(&test, "other", 0..1);
+        assert_eq!(delete_records(&test, "other", 1), (0, 1));
+        commit(&test, 15);
+        store.hold(None);
+        assert_eq!(deleted(deletion), (0, 20));
+    });
+    let mut offsets = recorded_offsets(&test);
+    offsets.sort_unstable();
+    assert_eq!(offsets, [(0, 1), (15, 20)]);
 }
 
 #[test]
