@@ -36,6 +36,8 @@ pub(super) struct Tier {
     link: Arc<TieringLink>,
     cache_key: u64,
     log: Option<RemoteLog>,
+    /// The start of the last `log`. Turning tiering off removes that before the settings apply.
+    last_start: Option<Offset>,
     settings: LogSettings,
     /// The offset below which local retention would delete, according to `settings`.
     deletable_below: Offset,
@@ -65,11 +67,11 @@ impl Partition {
     ) {
         let mut state = self.shared.lock();
         state.was_tiered = was_tiered;
-        if let Some(remote) = state.remote_log()
-            && !settings.is_tiered
-            && remote.start < self.log.log_start_offset()
+        if (!settings.is_tiered || log.is_none())
+            && let Some(start) = state.tier.as_mut().and_then(|tier| tier.last_start.take())
+            && start < self.log.log_start_offset()
         {
-            state.on_unrecorded_deletion(remote.start);
+            state.on_unrecorded_deletion(start);
         }
         match &mut state.tier {
             None if !settings.is_tiered => return,
@@ -95,6 +97,7 @@ impl Partition {
         let now = self.shared.clock.elapsed();
         if let Some(tier) = &mut state.tier {
             tier.log = log;
+            tier.last_start = log.map(|log| log.start).or(tier.last_start);
         }
         let remote_start = state.remote_log().map(|remote| remote.start);
         let wakes = state.replica.set_remote_start(remote_start, self.log.log_start_offset());
@@ -453,6 +456,7 @@ impl Tier {
             link: Arc::clone(link),
             cache_key: link.reader.as_ref().map_or(0, |reader| reader.new_cache_key()),
             log: None,
+            last_start: None,
             settings,
             deletable_below: Offset::ZERO,
             requested_start: Offset::ZERO,
