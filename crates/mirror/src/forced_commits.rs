@@ -2,6 +2,9 @@
 //!
 //! A consumer that has outlived the source may commit an offset beyond this cluster's log. Its
 //! successor would skip all new records below it, so such an offset becomes the cut-over offset.
+//!
+//! The group coordinator lowers the offsets that were stored before the promotion: see `lowered` in
+//! `tidelog_coordinator::cluster_metadata`.
 
 use tidelog_metadata::MetadataImage;
 use tidelog_types::{Offset, TopicIdPartition};

@@ -16,7 +16,7 @@ use tidelog_base::lock;
 use super::{
     BLOCK_BYTES, ChainConfig, ChainFile, FileHeader, FreeFile, block_align,
     recover_and_reopen::remove_if_there,
-    zeroing_throttle::{FilledFile, Zeroing, ZeroingThrottle, write_zeros},
+    zeroing_throttle::{FilledFile, Reserve, Zeroing, ZeroingThrottle, write_zeros},
 };
 use crate::{
     env::{Caching, File, FileSystem, OpenMode, write_all_at},
@@ -159,6 +159,12 @@ impl FilePool {
     #[must_use]
     pub fn free_bytes_needed(&self) -> u64 {
         self.lock().next_file_bytes().max(self.config.file_bytes)
+    }
+
+    /// Returns the bytes of zeros that [`FilePool::fill_throttled`] has written since the start.
+    #[must_use]
+    pub fn zeroed_bytes(&self) -> u64 {
+        self.throttle.zeroed_bytes()
     }
 
     /// Returns the bytes that the log writer has written since the start.
@@ -344,7 +350,9 @@ impl FilePool {
     /// # Errors
     /// As [`FilePool::fill_one`].
     pub fn fill_throttled(&self) -> Result<bool, DiskError> {
-        self.fill(Some(self.throttle.begin()))
+        let has_full_file = self.lock().ready_full_size() > 0;
+        let reserve = if has_full_file { Reserve::FullFile } else { Reserve::NoFullFile };
+        self.fill(Some(self.throttle.begin(reserve)))
     }
 
     fn fill(&self, throttle: Option<Zeroing<'_>>) -> Result<bool, DiskError> {
@@ -698,6 +706,7 @@ mod tests {
             file.bytes >> 10
         });
         assert_eq!(kib, [256, 768, 1536, 2048]);
+        assert_eq!(pool.zeroed_bytes() >> 10, kib.iter().sum());
     }
 
     #[test]

@@ -53,6 +53,7 @@ pub use log_file_discovery::{FoundFiles, is_chain_file};
 pub use recover_and_reopen::{RecoveredChain, recover};
 pub use write_group_header::{GroupCopy, header_to_copy};
 pub use writer::ChainWriter;
+pub use zeroing_throttle::ZEROS_PER_SECOND_MIN;
 
 use crate::{
     env::{Caching, File, read_exact_at},

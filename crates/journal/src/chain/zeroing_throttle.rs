@@ -19,10 +19,7 @@ use crate::env::{File, write_all_at};
 const ZEROS_BYTES: usize = 256 << 10;
 /// The lowest rate of zero-filling, in bytes per second, which is low enough not to delay other
 /// writes.
-const BYTES_PER_SECOND: u64 = 16 << 20;
-/// The zeros allowed per byte that the log writer writes, so that the next file is ready well
-/// in time under any load.
-const BYTES_PER_WRITTEN_BYTE: u64 = 2;
+pub const ZEROS_PER_SECOND_MIN: u64 = 16 << 20;
 /// How long a throttled zero-fill sleeps before it checks the writer's progress again.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -30,6 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Debug, Default)]
 pub(super) struct ZeroingThrottle {
     written: AtomicU64,
+    zeroed: AtomicU64,
     skips_zeros: AtomicBool,
     urgency: Mutex<Urgency>,
     changed: Condvar,
@@ -53,6 +51,16 @@ pub(super) struct Zeroing<'a> {
     throttle: &'a ZeroingThrottle,
     started: Instant,
     written_before: u64,
+    reserve: Reserve,
+}
+
+/// What the log writer has to go on with while a new file is being filled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reserve {
+    /// Its current file, and perhaps smaller ones than the new file, because files are growing.
+    NoFullFile,
+    /// A ready file of the new one's size.
+    FullFile,
 }
 
 /// A new file that has all its blocks.
@@ -91,6 +99,9 @@ pub(super) fn write_zeros(
         write_all_at(file, &mut [IoSlice::new(&zeros[..piece])], position)?;
         position += piece as u64;
         writes.fetch_add(1, Ordering::Relaxed);
+        if let Some(zeroing) = &throttle {
+            zeroing.throttle.zeroed.fetch_add(piece as u64, Ordering::Relaxed);
+        }
         if let Some(throttle) = throttle.as_ref().filter(|_| position < bytes) {
             if !throttle.wait_for_allowance(position) {
                 return Ok(None);
@@ -114,6 +125,11 @@ impl ZeroingThrottle {
     /// Returns the bytes that the log writer has written.
     pub fn written_bytes(&self) -> u64 {
         self.written.load(Ordering::Relaxed)
+    }
+
+    /// Returns the bytes of zeros that were written under this throttle.
+    pub fn zeroed_bytes(&self) -> u64 {
+        self.zeroed.load(Ordering::Relaxed)
     }
 
     /// Sets whether new files are only allocated, where the file system can do that.
@@ -148,9 +164,9 @@ impl ZeroingThrottle {
         self.changed.notify_all();
     }
 
-    pub fn begin(&self) -> Zeroing<'_> {
+    pub fn begin(&self, reserve: Reserve) -> Zeroing<'_> {
         let written_before = self.written.load(Ordering::Relaxed);
-        Zeroing { throttle: self, started: Instant::now(), written_before }
+        Zeroing { throttle: self, started: Instant::now(), written_before, reserve }
     }
 }
 
@@ -174,15 +190,21 @@ impl Zeroing<'_> {
 
     fn allowance(&self) -> u64 {
         let written = self.throttle.written.load(Ordering::Relaxed) - self.written_before;
-        allowance(self.started.elapsed(), written)
+        allowance(self.started.elapsed(), written, self.reserve)
     }
 }
 
 /// Returns how many bytes may be zeroed after `elapsed`, during which the writer wrote `written`
 /// bytes.
-fn allowance(elapsed: Duration, written: u64) -> u64 {
-    let by_time = elapsed.as_millis() as u64 * BYTES_PER_SECOND / 1000;
-    by_time.max(BYTES_PER_WRITTEN_BYTE * written)
+fn allowance(elapsed: Duration, written: u64, reserve: Reserve) -> u64 {
+    let by_time = elapsed.as_millis() as u64 * ZEROS_PER_SECOND_MIN / 1000;
+    let by_writer = match reserve {
+        // The file must reach twice the size of the current one before that is full.
+        Reserve::NoFullFile => 2 * written,
+        // It only has to be ready before the writer has filled the reserve.
+        Reserve::FullFile => written + written / 10,
+    };
+    by_time.max(by_writer)
 }
 
 #[cfg(test)]
@@ -192,19 +214,20 @@ mod tests {
     #[test]
     fn the_faster_the_writer_the_faster_the_next_file() {
         let second = Duration::from_secs(1);
-        assert_eq!(allowance(second, 0), 16 << 20);
-        assert_eq!(allowance(2 * second, 300 << 20), 600 << 20);
+        assert_eq!(allowance(second, 0, Reserve::NoFullFile), 16 << 20);
+        assert_eq!(allowance(2 * second, 300 << 20, Reserve::NoFullFile), 600 << 20);
+        assert_eq!(allowance(2 * second, 300 << 20, Reserve::FullFile), 330 << 20);
     }
 
     #[test]
     fn zeroing_is_not_throttled_while_the_writer_waits() {
         let pace = ZeroingThrottle::default();
         pace.unthrottle(u64::MAX);
-        let zeroing = pace.begin();
+        let zeroing = pace.begin(Reserve::NoFullFile);
         let started = Instant::now();
         assert!(zeroing.wait_for_allowance(u64::MAX), "at once, or it would take for ever");
         pace.rethrottle();
-        let zeroing = pace.begin();
+        let zeroing = pace.begin(Reserve::NoFullFile);
         assert!(zeroing.wait_for_allowance(1 << 20)); // a sixteenth of a second
         assert!(started.elapsed() >= Duration::from_millis(60), "the next file has time again");
         pace.cancel();

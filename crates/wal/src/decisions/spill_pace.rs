@@ -4,10 +4,13 @@
 //!
 //! A group commit waits behind whatever the spill has in flight, and a volume delays everything
 //! once a burst has used up its budget. So under a light load, the spill visits the partitions in
-//! turn, and writes only a little faster than the producers.
+//! turn, and writes only a little faster than the producers. While the WAL grows, its zeros share
+//! that pace: the spill yields whatever they write beyond the producers' rate.
 //! `docs/adr/0049-the-spill-keeps-pace-with-the-producers.md` has the reasons.
 
 use std::time::{Duration, Instant};
+
+use tidelog_journal::chain::ZEROS_PER_SECOND_MIN;
 
 /// The partitions that the spill visits in a second under a light load, at most for each of its
 /// threads. A partition's batches stay unspilled until its turn comes again.
@@ -17,9 +20,9 @@ const CYCLE_SECONDS: f64 = 8.0;
 /// A visit to a partition's files costs at least as much as writing this many bytes.
 pub(crate) const VISIT_BYTES: u64 = 32 << 10;
 /// The bytes that a pass may write for each byte that the WAL writes meanwhile.
-const SPEED_FACTOR: f64 = 1.25;
-/// The pace never makes one pass take longer than this, because retention,
-/// compaction and the removal of topics wait for its end.
+const SPEED_FACTOR: f64 = 1.15;
+/// Apart from yielding to zeros, the pace never makes one pass take longer than this, because
+/// retention, compaction and the removal of topics wait for its end.
 const PASS_SECONDS_MAX: f64 = 2.0;
 /// Each pass writes a checkpoint of all partitions, so it takes at least their number divided by
 /// this.
@@ -38,12 +41,21 @@ pub(crate) fn visits_due(elapsed: Duration, logs: usize, visits_per_second: f64)
     if due < least { 0 } else { due.min(3.0 * least) as usize }
 }
 
+/// The bytes that the WAL's other threads have written since the start.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WalWrites {
+    /// The groups of the writer.
+    pub(crate) groups: u64,
+    /// The zeros of the preallocator.
+    pub(crate) zeros: u64,
+}
+
 /// The progress of one pass, against that of the producers.
 #[derive(Debug)]
 pub(crate) struct SpillPace {
     started: Instant,
-    /// The WAL's total of written bytes when the pass began.
-    wal_bytes_before: u64,
+    /// The WAL's totals when the pass began.
+    before: WalWrites,
     /// The rate at which the pass proceeds even if the producers write nothing.
     bytes_per_second_min: f64,
     spent_bytes: u64,
@@ -54,14 +66,14 @@ impl SpillPace {
     pub(crate) fn new(
         visits: impl Iterator<Item = u64>,
         visits_per_second: f64,
-        wal_bytes: u64,
+        before: WalWrites,
         now: Instant,
     ) -> SpillPace {
         let pass_bytes: u64 = visits.map(|bytes| bytes.max(VISIT_BYTES)).sum();
         let in_time = pass_bytes as f64 / PASS_SECONDS_MAX;
         SpillPace {
             started: now,
-            wal_bytes_before: wal_bytes,
+            before,
             bytes_per_second_min: in_time.max(visits_per_second * VISIT_BYTES as f64),
             spent_bytes: 0,
         }
@@ -73,10 +85,14 @@ impl SpillPace {
     }
 
     /// Returns whether the pass should wait before its next write.
-    pub(crate) fn is_ahead(&self, wal_bytes: u64, now: Instant) -> bool {
-        let by_producers = SPEED_FACTOR * (wal_bytes - self.wal_bytes_before) as f64;
+    pub(crate) fn is_ahead(&self, written: WalWrites, now: Instant) -> bool {
         let seconds = now.saturating_duration_since(self.started).as_secs_f64();
-        self.spent_bytes as f64 > by_producers + seconds * self.bytes_per_second_min
+        let group_bytes = (written.groups - self.before.groups) as f64;
+        let zero_bytes = (written.zeros - self.before.zeros) as f64;
+        let usual_zero_bytes = group_bytes.max(seconds * ZEROS_PER_SECOND_MIN as f64);
+        let hurried_zero_bytes = (zero_bytes - usual_zero_bytes).max(0.0);
+        let allowed_bytes = (SPEED_FACTOR * group_bytes).max(seconds * self.bytes_per_second_min);
+        self.spent_bytes as f64 + hurried_zero_bytes > allowed_bytes
     }
 }
 
@@ -106,23 +122,39 @@ mod tests {
         assert_eq!(rates, [256, 256, 512, 1250, 2048]);
     }
 
+    /// Returns the milliseconds that a pass takes beside these rates, in MiB a second.
+    fn pass_millis(visits: u64, kib: u64, group_rate: u64, zero_rate: u64) -> Option<u64> {
+        let start = Instant::now();
+        let written = |millis: u64| WalWrites {
+            groups: 77 + (group_rate << 20) * millis / 1000,
+            zeros: 99 + (zero_rate << 20) * millis / 1000,
+        };
+        let mut pace = SpillPace::new((0..visits).map(|_| kib << 10), 256.0, written(0), start);
+        (0..visits).for_each(|_| pace.on_visit(kib << 10));
+        (0..10_000).find(|ms| !pace.is_ahead(written(*ms), start + Duration::from_millis(*ms)))
+    }
+
     #[test]
     fn a_pass_is_faster_than_the_producers_and_ends_without_them() {
-        let start = Instant::now();
         for (visits, kib, wal_mib_per_second, expected_millis) in [
             (256, 1, 0, 1000),
             (10_000, 1, 0, 2000),
             (400, 640, 0, 2000),
             (256, 64, 0, 2000),
-            (4, 65_536, 200, 678),
+            (4, 65_536, 200, 1114),
         ] {
-            let mut pace = SpillPace::new((0..visits).map(|_| kib << 10), 256.0, 77, start);
-            (0..visits).for_each(|_| pace.on_visit(kib << 10));
-            let is_done = |millis: &u64| {
-                let wal_bytes = 77 + (wal_mib_per_second << 20) * millis / 1000;
-                !pace.is_ahead(wal_bytes, start + Duration::from_millis(*millis))
-            };
-            assert_eq!((0..10_000).find(is_done), Some(expected_millis), "{visits} of {kib} KiB");
+            let millis = pass_millis(visits, kib, wal_mib_per_second, 0);
+            assert_eq!(millis, Some(expected_millis), "{visits} of {kib} KiB");
+        }
+    }
+
+    #[test]
+    fn a_pass_yields_only_to_zeros_that_outrun_the_producers_and_their_own_lowest_rate() {
+        for (group_rate, zero_rate, expected_millis) in
+            [(30, 0, 928), (30, 30, 928), (30, 33, 1016), (30, 60, 7112), (0, 16, 2000)]
+        {
+            let millis = pass_millis(128, 256, group_rate, zero_rate);
+            assert_eq!(millis, Some(expected_millis), "{zero_rate} beside {group_rate} MiB/s");
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::{
     common::{fs_ops::SegmentError, observer::Snapshot, paths::partition_dir},
     decisions::{
         disk_cost::BACKGROUND_BYTES_MAX,
-        spill_pace::{self, SpillPace},
+        spill_pace::{self, SpillPace, WalWrites},
         spill_plan::{PassStart, SpillSelection, SpilledBatches},
         tail_cache::TailEntry,
     },
@@ -159,9 +159,16 @@ impl Spill {
         spill_pace::visits_per_second(logs, self.threads_max())
     }
 
+    pub(super) fn wal_writes(&self) -> WalWrites {
+        WalWrites {
+            groups: self.shared.disk_load.cost().written_bytes(),
+            zeros: self.shared.pool.zeroed_bytes(),
+        }
+    }
+
     /// Waits while the pass is ahead of its pace.
     pub(super) fn keep_pace(&self, pace: &SpillPace) {
-        let is_ahead = |now| pace.is_ahead(self.shared.disk_load.cost().written_bytes(), now);
+        let is_ahead = |now| pace.is_ahead(self.wal_writes(), now);
         while is_ahead(sync::now()) && self.may_pace(sync::now()) {
             self.shared.mailbox.waker().wait(PACE_WAIT);
         }
