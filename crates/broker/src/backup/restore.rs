@@ -148,9 +148,11 @@ impl<'a> Step<'a> {
             Action::WriteHold => backups.write_hold(source).await?,
             Action::ConfirmPoint => {
                 backups.confirm_point(source).await?;
-                info!(prefix, restore_point = %point, "a restore has begun");
+                if restore.phase == RestorePhase::Hold {
+                    info!(prefix, restore_point = %point, "a restore has begun");
+                }
             }
-            Action::ReadPoint => return Ok(Event::PointRead(backups.read_held(source).await?)),
+            Action::ReadPoint => return self.read_point().await,
             Action::ReplayTransactions => {
                 let held = self.procedure.held_point();
                 self.commits = backups.prepared_commits(restore, held).await?;
@@ -185,6 +187,15 @@ impl<'a> Step<'a> {
             Action::NextStep | Action::RetryStep => unreachable!("{action:?} ends the step"),
         }
         Ok(Event::Done)
+    }
+
+    async fn read_point(&self) -> Result<Event, StepError> {
+        let source = &self.restore.source;
+        if let Some(point) = self.backups.read_from_holds(source).await? {
+            return Ok(Event::PointRead(point));
+        }
+        let point = self.backups.store.restore_point(&source.prefix, source.point).await?;
+        Ok(Event::UnheldPointRead(point))
     }
 
     async fn describe_loads(&mut self) -> Event {

@@ -30,17 +30,28 @@ impl Backups {
         &self,
         source: &RestoreSource,
     ) -> Result<RestorePoint, RemoteError> {
+        match self.read_from_holds(source).await? {
+            Some(point) => Ok(point),
+            None => self.store.restore_point(&source.prefix, source.point).await,
+        }
+    }
+
+    /// Returns `None` if no hold of this cluster has an intact copy of the point.
+    pub(super) async fn read_from_holds(
+        &self,
+        source: &RestoreSource,
+    ) -> Result<Option<RestorePoint>, RemoteError> {
         match self.store.restore_point_at(self.hold_key(source), source.point).await {
             Err(error) if error.is_damage() => {}
-            read => return read,
+            read => return read.map(Some),
         }
         for key in self.listed_holds(source).await? {
             match self.store.restore_point_at(key, source.point).await {
                 Err(error) if error.is_damage() => {}
-                read => return read,
+                read => return read.map(Some),
             }
         }
-        self.store.restore_point(&source.prefix, source.point).await
+        Ok(None)
     }
 
     pub(super) async fn release_holds(&self, source: &RestoreSource) -> Result<(), RemoteError> {

@@ -13,6 +13,7 @@
 //!
 //! * The first three phases end with `Advancing`, which commits the next phase.
 //! * After `Hold`, a controller that lacks the point first reads it from the hold (`ReadingPoint`).
+//!   If the hold is gone, it writes it again (`RenewingHold`, `ReconfirmingPoint`).
 //! * The step of `Records` repeats until no topic is loading. Then the controller deletes the hold
 //!   (`ReleasingHold`), and commits the end (`Ending`). If it dies in between, the next one finds
 //!   no loading topic, and does both without the point.
@@ -22,8 +23,8 @@
 //! # Failures
 //! Before `Records`, no restored topic has served a client. A permanent failure then ends the
 //! restore: the controller deletes the hold (`GivingUp`), and commits the error, which removes the
-//! topics (`Failing`). If it dies in between, the next controller repeats the phase without a hold,
-//! and reads the point itself.
+//! topics (`Failing`). If it dies in between, the next controller renews the hold, and repeats the
+//! phase.
 //!
 //! In `Records`, clients may have written to the topics. So every failure is retried until an
 //! operator cancels the restore or skips the damage. A cancellation is one change of the metadata,
@@ -108,6 +109,8 @@ enum RestoreState {
     WritingHold,
     ConfirmingPoint,
     ReadingPoint,
+    RenewingHold(RestorePoint),
+    ReconfirmingPoint(RestorePoint),
     ReplayingTransactions,
     RestoringMetadata,
     /// `remaining` has the later partitions of the point's `__consumer_offsets`.
@@ -144,7 +147,8 @@ pub enum Action {
     /// Check that the point still exists. A sweep deletes the expired points before it looks for
     /// holds, so all objects of the point then stay.
     ConfirmPoint,
-    /// Read the point from the hold. The result is [`Event::PointRead`].
+    /// Read the point from the hold. The result is [`Event::PointRead`] or
+    /// [`Event::UnheldPointRead`].
     ReadPoint,
     /// Replay the point's `__transaction_state`, to find the transactions that commit.
     ReplayTransactions,
@@ -197,8 +201,10 @@ pub struct MetadataPlan {
 pub enum Event {
     /// The action has succeeded.
     Done,
-    /// The point was read.
+    /// The point was read from its hold.
     PointRead(RestorePoint),
+    /// No hold has the point, so it was read from the source's list of points.
+    UnheldPointRead(RestorePoint),
     /// A partition of `__consumer_offsets` was replayed.
     GroupsReplayed {
         /// Its offsets, ordered by group.
@@ -273,7 +279,13 @@ impl RestoreProcedure {
             (WritingHold, Event::Done) => self.enter(ConfirmingPoint, Action::ConfirmPoint),
             (ConfirmingPoint, Event::Done) => self.advance(Phase::Metadata),
 
-            (ReadingPoint, Event::PointRead(point)) => {
+            (ReadingPoint, Event::UnheldPointRead(point)) => {
+                self.enter(RenewingHold(point), Action::WriteHold)
+            }
+            (RenewingHold(point), Event::Done) => {
+                self.enter(ReconfirmingPoint(point), Action::ConfirmPoint)
+            }
+            (ReadingPoint, Event::PointRead(point)) | (ReconfirmingPoint(point), Event::Done) => {
                 let source = self.restore.source.clone();
                 self.held = Some(Arc::new(HeldPoint { source, point }));
                 self.begin_work_on_point()
@@ -327,7 +339,7 @@ impl RestoreProcedure {
         let is_allowed = match self.state {
             BetweenSteps => true,
             WritingHold | ConfirmingPoint => phase == Phase::Hold,
-            ReadingPoint => phase != Phase::Hold,
+            ReadingPoint | RenewingHold(_) | ReconfirmingPoint(_) => phase != Phase::Hold,
             ReplayingTransactions => matches!(phase, Phase::Metadata | Phase::Offsets),
             RestoringMetadata => phase == Phase::Metadata,
             // Later, a restored offset would overwrite a client's commit.
@@ -409,6 +421,7 @@ impl RestoreProcedure {
         let may_have_served = self.restore.phase == Phase::Records;
         match failure {
             Failure::Permanent { cause } if !may_have_served => {
+                self.held = None; // if the step is repeated after all, it must look for the hold
                 self.enter(RestoreState::GivingUp { cause }, Action::ReleaseHold)
             }
             Failure::Permanent { .. } | Failure::Temporary => Action::RetryStep,

@@ -209,6 +209,30 @@ fn a_restore_gives_up_only_while_its_topics_have_served_no_client() {
 }
 
 #[test]
+fn a_restore_that_has_not_committed_its_failure_goes_on_only_with_a_new_hold() {
+    let restore = facts(Phase::Offsets, &[PLAIN]);
+    let temporary = || Event::Failed(Failure::Temporary);
+    let (mut survivor, _) = reading(restore.clone(), example());
+    let fail = Action::Fail { cause: "damage".to_owned() };
+    let steps =
+        [(permanent(), Action::ReleaseHold), (Event::Done, fail), (temporary(), Action::RetryStep)];
+    expect(&mut survivor, steps);
+    for mut procedure in [survivor, new_controller()] {
+        for (confirmation, next) in
+            [(temporary(), Action::RetryStep), (Event::Done, Action::ReplayTransactions)]
+        {
+            assert_eq!(procedure.begin_step(restore.clone()), Action::ReadPoint);
+            let steps = [
+                (Event::UnheldPointRead(example()), Action::WriteHold),
+                (Event::Done, Action::ConfirmPoint),
+                (confirmation, next),
+            ];
+            expect(&mut procedure, steps);
+        }
+    }
+}
+
+#[test]
 fn a_temporary_failure_and_any_failure_to_give_up_repeat_the_step() {
     for events in [
         vec![Event::Failed(Failure::Temporary)],
