@@ -70,6 +70,24 @@ fn a_lost_file_is_rebuilt_for_a_reader_and_for_the_cleaner() {
 }
 
 #[test]
+fn a_read_from_before_a_truncation_does_not_take_a_deleted_file_for_a_lost_one() {
+    let mut history = history();
+    let files = lock(&history.partition().abort_files).clone();
+    let path = files_on_disk(&history).remove(0);
+    let (node, log, ..) = history.world.node.as_mut().unwrap();
+    let end = log.log_end_offset();
+    let read = log.read_with_aborts(Offset::ZERO..end, 500, true, &files).unwrap();
+    let ReadOutcome::Cold(read) = read else { panic!("the files are on the disk") };
+    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
+    log.send_cold(read, Box::new(move |read| sender.send(read).unwrap())).unwrap();
+    log.truncate(EPOCH, end.plus(-1)).unwrap();
+    history.world.mem.remove_file(&path).unwrap();
+    node.steppers.reader.step();
+    assert!(matches!(receiver.try_recv().unwrap(), Err(ReadError::Busy)));
+    assert!(log.inner.state().rebuilt_abort_file.is_none());
+}
+
+#[test]
 fn a_read_fails_if_neither_the_file_nor_the_log_can_be_read() {
     let mut history = history();
     history.world.mem.remove_file(&files_on_disk(&history)[0]).unwrap();

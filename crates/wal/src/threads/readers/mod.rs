@@ -105,6 +105,10 @@ impl ColdReader {
 
     fn read_sendable(&self, log: &LogInner, read: &ColdRead) -> Result<SendableBatches, ReadError> {
         let truncation_count = log.state().truncation_count;
+        // A truncation may have made these files needless. A deleted one would look like damage.
+        if truncation_count != read.truncation_count && !read.abort_files.is_empty() {
+            return Err(ReadError::Busy);
+        }
         let offsets = read.from..read.upper;
         let mut aborts =
             self.shared.aborts.read(log, &read.abort_files, &offsets).inspect_err(|error| {
