@@ -81,7 +81,8 @@ pub fn carrier(request: &LossRequest) -> DescribeClusterRequest {
 
 /// Returns the command that moves a group to the first offset that it would skip.
 ///
-/// It never creates the group, because that would take the name of a share group.
+/// It creates only a group that may have expired with its offsets. A named group that has not
+/// started needs no reset, and may be meant to become a share group.
 pub fn reset_command(loss: &ListedLoss) -> Option<String> {
     let (group, topic) = (shell_operand(loss.group()?), loss.topic.as_ref()?);
     let target = match (loss.loss_kind(), &Vec::from_iter(loss.reset_offsets())[..]) {
@@ -97,7 +98,8 @@ pub fn reset_command(loss: &ListedLoss) -> Option<String> {
             shell_flag("offsets", &format!("{topic}:{}", pairs.join(",")))
         }
     };
-    Some(format!("tidelog group reset {target} {group}"))
+    let create = if loss.loss_kind() == LossKind::OffsetExpired { "--create " } else { "" };
+    Some(format!("tidelog group reset {create}{target} {group}"))
 }
 
 /// Returns a sentence for each warning, and for the entries of each topic.
@@ -117,11 +119,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reset_creates_no_group_and_passes_no_record_that_a_deletion_has_left() {
+    fn a_reset_creates_only_an_expired_group_and_passes_no_record_that_a_deletion_has_left() {
         for (kind, partitions, expected) in [
             ("deleted_unread", &[1][..], "--topic=t --partition=1 --to=start"),
             ("deleted_unread", &[1, 2], "--topic=t --partition=1 --partition=2 --to=start"),
-            ("offset_expired", &[1], "--topic=t --partition=1 --to=10"),
+            ("offset_expired", &[1], "--create --topic=t --partition=1 --to=10"),
             ("offset_invalid", &[1, 2], "--offsets 't:1=10,2=10'"),
         ] {
             let entry = |partition: &i32| ListedLoss {
