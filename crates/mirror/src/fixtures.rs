@@ -102,13 +102,14 @@ impl Cluster {
     }
 
     pub fn change_mirror(&mut self, change: impl FnOnce(&mut Mirror)) {
-        let mut mirror = self.image.mirrors().get(MIRROR).unwrap().clone();
+        let mut mirror = self.image.mirrors().get(MIRROR).expect("the fixture is valid").clone();
         change(&mut mirror);
         self.set_mirror(Some(mirror));
     }
 
     pub fn change_topic(&mut self, id: TopicIdPartition, change: impl FnOnce(&mut MirroredTopic)) {
-        let mut topic = self.image.mirrors().topic(id.topic_id).unwrap().clone();
+        let mut topic =
+            self.image.mirrors().topic(id.topic_id).expect("the fixture is valid").clone();
         change(&mut topic);
         self.apply(MetadataRecord::MirroredTopic { topic_id: id.topic_id, topic });
     }

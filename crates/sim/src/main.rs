@@ -22,6 +22,7 @@ mod consumer;
 mod consumer_group;
 mod damage_signs;
 mod disk_damage;
+mod distant_nodes;
 mod fault_plan;
 mod final_checks;
 mod invariants;

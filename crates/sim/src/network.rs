@@ -21,14 +21,14 @@ use tidelog_raft::{
     Envelope, RaftHandle, TransportReport,
     eraftpb::{Message, MessageType},
 };
-use tidelog_types::{
-    ErrorCode, Uuid,
-    backup::PeerBackupRequest,
-    replication_messages::{FetchOutcome, FetchedPartition},
-};
+use tidelog_types::{ErrorCode, Uuid, backup::PeerBackupRequest};
 use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle, time::sleep};
 
 use crate::{
+    distant_nodes::{
+        OVERTAKING_REQUESTS, RAFT_LOSSES_PER_FAILED_REQUEST, ROUND_TRIP_PER_REQUEST, ROUND_TRIPS,
+        note_distant_situation,
+    },
     planted_bugs,
     scenario_config::Timings,
     situation_coverage::{Situation, reach},
@@ -51,16 +51,6 @@ const LATE_COPY_DELAY_MAX: Duration = Duration::from_millis(200);
 const LATE_PAUSES: u32 = 400;
 /// The maximum delay of such a request. It exceeds the first timeout of a pause.
 const LATE_PAUSE_DELAY_MAX: Duration = Duration::from_millis(45);
-/// The shortest round trips that nodes measure, of which each run has one. They decide how many
-/// fetches and reports a follower keeps in flight, here 1, 3 and 7.
-const ROUND_TRIPS: [Duration; 3] =
-    [Duration::from_micros(100), Duration::from_micros(500), Duration::from_micros(1500)];
-/// A follower keeps one more fetch and report in flight for each such part of the round trip.
-const ROUND_TRIP_PER_REQUEST: Duration = Duration::from_micros(250);
-/// The number of a distant follower's requests per thousand that may overtake earlier ones.
-const OVERTAKING_REQUESTS: u32 = 100;
-/// A distant follower's request fails this many times less often than a Raft message is lost.
-const RAFT_LOSSES_PER_FAILED_REQUEST: u32 = 10;
 /// The id of a request for whose response no node waits.
 const NOT_AWAITED: u64 = u64::MAX;
 
@@ -723,24 +713,6 @@ impl NetworkState {
 /// waiting.
 fn is_replication_request(request: &Request) -> bool {
     matches!(request, Request::Fetch(_) | Request::Repair(_) | Request::DurableOffsets { .. })
-}
-
-/// Records what a response to a distant follower shows.
-fn note_distant_situation(response: &Response) {
-    match response {
-        Response::Rejected { code: ErrorCode::InvalidFetchSessionEpoch, .. } => {
-            reach(Situation::ReportOvertaken);
-        }
-        Response::Fetched(partitions) => {
-            let diverges = |fetched: &FetchedPartition| {
-                matches!(fetched.outcome, FetchOutcome::Diverging { .. })
-            };
-            if partitions.iter().any(diverges) {
-                reach(Situation::DistantFollowerDiverged);
-            }
-        }
-        _ => {}
-    }
 }
 
 fn no_response(why: &str) -> RpcError {

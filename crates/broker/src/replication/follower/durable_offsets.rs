@@ -59,11 +59,12 @@ pub(crate) async fn run_offset_reporter(
             in_flight.push(send_report(&context, &assignment, report));
         }
         let wake_at = reporter.wake_at();
+        let timer = sleep_until(wake_at.unwrap_or_else(Instant::now).into());
         tokio::select! {
             biased;
             Some(outcome) = in_flight.next() => reporter.on_outcome(outcome, Instant::now()),
             () = assignment.report_due.notified(), if reporter.may_report() => {}
-            () = sleep_until(wake_at.unwrap_or_else(Instant::now).into()), if wake_at.is_some() => {}
+            () = timer, if wake_at.is_some() => {}
         }
     }
 }

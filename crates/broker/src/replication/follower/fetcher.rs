@@ -2,9 +2,9 @@
 //!
 //! One long-poll request is in flight to a near leader, and several to a distant one. Responses are
 //! applied in the order of their requests. One more request is sent only to report changed
-//! partitions, and ends the wait of the others. A request is replaced once its records are queued in
-//! the WAL and that has capacity for more, so the disk sets the pace. Truncations read the disk, so
-//! they run in the background and don't delay other partitions.
+//! partitions, and ends the wait of the others. A request is replaced once its records are queued
+//! in the WAL and that has capacity for more, so the disk sets the pace. Truncations read the disk,
+//! so they run in the background and don't delay other partitions.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet, VecDeque},

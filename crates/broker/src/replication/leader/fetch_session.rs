@@ -180,8 +180,8 @@ impl SessionGuard {
         &self.session.wait
     }
 
-    /// Returns whether this request must respond now, because a newer one has changes or the session
-    /// has ended.
+    /// Returns whether this request must respond now, because a newer one has changes or the
+    /// session has ended.
     pub fn must_respond(&self) -> bool {
         self.number < self.session.urgent_below.load(Ordering::SeqCst) || self.session.has_ended()
     }
