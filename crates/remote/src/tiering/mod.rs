@@ -11,7 +11,7 @@
 //! remote log without a manifest emptied ([`reset`]).
 //!
 //! No machine is stored. The durable facts are the partition's [`RemoteLog`] and the list of losses
-//! in the metadata, and the objects in the store. A new leader begins each job anew from those.
+//! in the metadata, and the objects in the store. A new leader restarts each job from those.
 //!
 //! A job's machine is always in one state, which names the one action that the shell has to
 //! perform. The shell reports the result as an event. If an action fails and no event describes

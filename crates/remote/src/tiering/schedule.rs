@@ -1,7 +1,7 @@
 //! Decides when each of a partition's jobs runs.
 //!
 //! A partition has four [`Lane`]s, and each is idle, running or waiting. Nothing here is durable:
-//! after a restart all lanes are idle, and the day after which a small chunk is due begins anew.
+//! after a restart all lanes are idle, and the day after which a small chunk is due starts again.
 
 use std::{ops::Range, time::Duration};
 
