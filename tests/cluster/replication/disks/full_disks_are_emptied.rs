@@ -144,6 +144,8 @@ fn a_lower_local_limit_is_offered_only_for_uploaded_records() {
 #[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
 fn a_stalled_named_group_fills_the_disks_only_until_retention_stops_waiting() {
     let topic = NewTopic::new(BULKY, 1, REPLICAS).set("retention.ms", "1000");
+    // The default delay would keep the disks low for as long as the test waits for them.
+    let topic = topic.set("file.delete.delay.ms", "1000");
     let options = options().set("group.check.interval.ms", "200").expect_log("deleted");
     let options =
         options.set("log.retention.check.interval.ms", "200").expect_log("retention.groups");
