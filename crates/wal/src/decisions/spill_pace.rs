@@ -4,8 +4,8 @@
 //!
 //! A group commit waits behind whatever the spill has in flight, and a volume delays everything
 //! once a burst has used up its budget. So under a light load, the spill visits the partitions in
-//! turn, and writes only a little faster than the producers. While the WAL grows, its zeros share
-//! that pace: the spill yields whatever they write beyond the producers' rate.
+//! turn, and writes only a little faster than the producers. On a remote disk, the zeros of a
+//! growing WAL share that pace: the spill yields whatever they write beyond the producers' rate.
 //! `docs/adr/0049-the-spill-keeps-pace-with-the-producers.md` has the reasons.
 
 use std::time::{Duration, Instant};
@@ -19,8 +19,10 @@ const VISITS_PER_SECOND: f64 = 256.0;
 const CYCLE_SECONDS: f64 = 8.0;
 /// A visit to a partition's files costs at least as much as writing this many bytes.
 pub(crate) const VISIT_BYTES: u64 = 32 << 10;
-/// The bytes that a pass may write for each byte that the WAL writes meanwhile.
-const SPEED_FACTOR: f64 = 1.15;
+/// The bytes that a pass may write to a remote disk for each byte that the WAL writes meanwhile.
+const REMOTE_SPEED_FACTOR: f64 = 1.15;
+/// The same for a local disk. It has no budget to save, and a slower pass only takes more memory.
+const LOCAL_SPEED_FACTOR: f64 = 1.25;
 /// Apart from yielding to zeros, the pace never makes one pass take longer than this, because
 /// retention, compaction and the removal of topics wait for its end.
 const PASS_SECONDS_MAX: f64 = 2.0;
@@ -56,6 +58,7 @@ pub(crate) struct SpillPace {
     started: Instant,
     /// The WAL's totals when the pass began.
     before: WalWrites,
+    is_remote: bool,
     /// The rate at which the pass proceeds even if the producers write nothing.
     bytes_per_second_min: f64,
     spent_bytes: u64,
@@ -66,6 +69,7 @@ impl SpillPace {
     pub(crate) fn new(
         visits: impl Iterator<Item = u64>,
         visits_per_second: f64,
+        is_remote: bool,
         before: WalWrites,
         now: Instant,
     ) -> SpillPace {
@@ -74,6 +78,7 @@ impl SpillPace {
         SpillPace {
             started: now,
             before,
+            is_remote,
             bytes_per_second_min: in_time.max(visits_per_second * VISIT_BYTES as f64),
             spent_bytes: 0,
         }
@@ -88,11 +93,15 @@ impl SpillPace {
     pub(crate) fn is_ahead(&self, written: WalWrites, now: Instant) -> bool {
         let seconds = now.saturating_duration_since(self.started).as_secs_f64();
         let group_bytes = (written.groups - self.before.groups) as f64;
+        let (spent_bytes, bytes_min) =
+            (self.spent_bytes as f64, seconds * self.bytes_per_second_min);
+        if !self.is_remote {
+            return spent_bytes > LOCAL_SPEED_FACTOR * group_bytes + bytes_min;
+        }
         let zero_bytes = (written.zeros - self.before.zeros) as f64;
         let usual_zero_bytes = group_bytes.max(seconds * ZEROS_PER_SECOND_MIN as f64);
         let hurried_zero_bytes = (zero_bytes - usual_zero_bytes).max(0.0);
-        let allowed_bytes = (SPEED_FACTOR * group_bytes).max(seconds * self.bytes_per_second_min);
-        self.spent_bytes as f64 + hurried_zero_bytes > allowed_bytes
+        spent_bytes + hurried_zero_bytes > (REMOTE_SPEED_FACTOR * group_bytes).max(bytes_min)
     }
 }
 
@@ -123,13 +132,20 @@ mod tests {
     }
 
     /// Returns the milliseconds that a pass takes beside these rates, in MiB a second.
-    fn pass_millis(visits: u64, kib: u64, group_rate: u64, zero_rate: u64) -> Option<u64> {
+    fn pass_millis(
+        is_remote: bool,
+        visits: u64,
+        kib: u64,
+        group_rate: u64,
+        zero_rate: u64,
+    ) -> Option<u64> {
         let start = Instant::now();
         let written = |millis: u64| WalWrites {
             groups: 77 + (group_rate << 20) * millis / 1000,
             zeros: 99 + (zero_rate << 20) * millis / 1000,
         };
-        let mut pace = SpillPace::new((0..visits).map(|_| kib << 10), 256.0, written(0), start);
+        let sizes = (0..visits).map(|_| kib << 10);
+        let mut pace = SpillPace::new(sizes, 256.0, is_remote, written(0), start);
         (0..visits).for_each(|_| pace.on_visit(kib << 10));
         (0..10_000).find(|ms| !pace.is_ahead(written(*ms), start + Duration::from_millis(*ms)))
     }
@@ -143,7 +159,7 @@ mod tests {
             (256, 64, 0, 2000),
             (4, 65_536, 200, 1114),
         ] {
-            let millis = pass_millis(visits, kib, wal_mib_per_second, 0);
+            let millis = pass_millis(true, visits, kib, wal_mib_per_second, 0);
             assert_eq!(millis, Some(expected_millis), "{visits} of {kib} KiB");
         }
     }
@@ -153,7 +169,17 @@ mod tests {
         for (group_rate, zero_rate, expected_millis) in
             [(30, 0, 928), (30, 30, 928), (30, 33, 1016), (30, 60, 7112), (0, 16, 2000)]
         {
-            let millis = pass_millis(128, 256, group_rate, zero_rate);
+            let millis = pass_millis(true, 128, 256, group_rate, zero_rate);
+            assert_eq!(millis, Some(expected_millis), "{zero_rate} beside {group_rate} MiB/s");
+        }
+    }
+
+    #[test]
+    fn a_pass_on_a_local_disk_is_faster_and_ignores_zeros() {
+        for (group_rate, zero_rate, expected_millis) in
+            [(0, 0, 2000), (200, 0, 678), (200, 400, 678)]
+        {
+            let millis = pass_millis(false, 4, 65_536, group_rate, zero_rate);
             assert_eq!(millis, Some(expected_millis), "{zero_rate} beside {group_rate} MiB/s");
         }
     }

@@ -334,6 +334,7 @@ impl Spill {
             pace: SpillPace::new(
                 logs.values().map(|log| log.state().tail.unspilled_bytes()),
                 self.visits_per_second(),
+                cost.is_remote(),
                 self.wal_writes(),
                 started,
             ),
