@@ -1,8 +1,8 @@
 //! Helpers that send admin and produce requests directly, without Kafka's tools or clients.
 
 use kafka_protocol::messages::{
-    AlterPartitionReassignmentsRequest, BrokerId, ElectLeadersRequest, MetadataRequest,
-    UnregisterBrokerRequest,
+    AlterPartitionReassignmentsRequest, ApiVersionsRequest, BrokerId, ElectLeadersRequest,
+    MetadataRequest, UnregisterBrokerRequest,
     alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic},
     elect_leaders_request::TopicPartitions,
 };
@@ -11,7 +11,7 @@ use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::wait_until,
     node::Node,
-    wire::{Wire, produce_request, topic_name},
+    wire::{Wire, produce_request, text, topic_name},
 };
 
 /// Three partitions on three nodes: node `n` is the preferred leader of partition `n - 1`.
@@ -21,6 +21,20 @@ pub const ONE_ON_EACH: [&[usize]; 3] = [&[1, 2, 3], &[2, 3, 1], &[3, 1, 2]];
 const WRITE_TIMEOUT_MS: i32 = 250;
 const ELECTION_NOT_NEEDED: i16 = 84;
 const BROKER_ID_NOT_REGISTERED: i16 = 102;
+
+/// Connects as a client with this library.
+pub fn connect(node: &Node, software: &str) -> Wire {
+    let mut wire = node.wire();
+    assert_eq!(wire.call(&api_versions(software), 3).expect("a response").error_code, 0);
+    wire
+}
+
+/// Returns the request by which a client names its library.
+pub fn api_versions(software: &str) -> ApiVersionsRequest {
+    ApiVersionsRequest::default()
+        .with_client_software_name(text(software))
+        .with_client_software_version(text("1.0"))
+}
 
 /// Writes one record and returns the error code, or `None` if the connection was closed.
 pub fn write(wire: &mut Wire, topic: &str, partition: usize, acks: i16) -> Option<i16> {

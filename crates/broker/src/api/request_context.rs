@@ -23,7 +23,9 @@ use tracing::error;
 use super::{
     broker::Broker,
     handlers::produce::DecompressionUsage,
-    routing::{forwarding::RawRequest, silent_brokers::HintState},
+    routing::{
+        forwarding::RawRequest, silent_brokers::HintState, stuck_producers::MisdirectedPartitions,
+    },
 };
 use crate::{
     metadata::controller_handle::FailureSlot,
@@ -100,6 +102,7 @@ pub struct ConnectionState {
     pub(crate) share_sessions: Mutex<Vec<Arc<ShareSession>>>,
     pub(crate) decompression: DecompressionUsage,
     pub(crate) hints: HintState,
+    pub(crate) misdirected: Mutex<MisdirectedPartitions>,
     /// Set by ApiVersions.
     pub(crate) counted: Mutex<Option<CountedConnection>>,
     /// Set by the first request after the login.

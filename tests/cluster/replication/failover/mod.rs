@@ -2,6 +2,7 @@
 
 mod a_java_service_survives_any_node_failure;
 mod a_stopping_node_redirects_its_clients;
+mod a_stuck_librdkafka_is_freed;
 mod admin_calls_survive_controller_shutdown;
 mod many_partitions_change_together;
 mod new_leaders_serve_timestamp_lookups;

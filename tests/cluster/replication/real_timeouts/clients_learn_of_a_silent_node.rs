@@ -2,7 +2,7 @@
 //! what stock clients then do.
 
 use kafka_protocol::messages::{
-    ApiVersionsRequest, BrokerId, FetchRequest, FetchResponse, MetadataRequest, ProduceRequest,
+    BrokerId, FetchRequest, FetchResponse, MetadataRequest, ProduceRequest,
 };
 use tidelog_tests::{
     alter_configs::{ConfigResource, alter},
@@ -14,7 +14,10 @@ use tidelog_tests::{
     wire::{Wire, encode, fetch_request, produce_request, text},
 };
 
-use crate::options;
+use crate::{
+    options,
+    requests::{api_versions, connect},
+};
 
 const TOPIC: &str = "healthy";
 const SINGLE: &str = "unreplicated";
@@ -133,12 +136,6 @@ fn with_an_only_replica_on_node_3() -> Cluster {
     cluster
 }
 
-fn connect(node: &Node, software: &str) -> Wire {
-    let mut wire = node.wire();
-    assert_eq!(wire.call(&api_versions(software), 3).expect("a response").error_code, 0);
-    wire
-}
-
 /// Returns the error code for a client that names the `intended` node in ApiVersions 5.
 fn connect_as_if_to(node: &Node, software: &str, intended: i32) -> i16 {
     let mut wire = node.wire();
@@ -152,12 +149,6 @@ fn connect_as_if_to(node: &Node, software: &str, intended: i32) -> i16 {
     wire.send_frame(&frame).expect("sent");
     let response = wire.receive_frame().expect("a response");
     i16::from_be_bytes([response[4], response[5]])
-}
-
-fn api_versions(software: &str) -> ApiVersionsRequest {
-    ApiVersionsRequest::default()
-        .with_client_software_name(text(software))
-        .with_client_software_version(text("1.0"))
 }
 
 fn lists_node_3(wire: &mut Wire) -> bool {

@@ -33,7 +33,7 @@ use crate::api::{
     request_context::RequestContext,
     routing::{
         forwarding::respond_later, partition_metadata::PartitionState,
-        reachable_brokers::ReachableBrokers, silent_brokers::is_librdkafka,
+        reachable_brokers::ReachableBrokers, silent_brokers::is_librdkafka, stuck_producers,
     },
 };
 
@@ -128,6 +128,7 @@ fn finish(
         let mut fenced = broker.recently_fenced(&image, context);
         fenced.retain(|(it, _)| response.brokers.iter().all(|b| b.node_id.0 != it.broker_id.0));
         response.brokers.extend(fenced.into_iter().map(to_wire_broker));
+        stuck_producers::hide_leaders(broker, context, &mut response);
     }
     if hide_deposed_leader(broker, &mut response) || has_only_stale_leaders(broker, &response) {
         context.note_cut_off()?;

@@ -10,4 +10,5 @@ pub(crate) mod reachable_brokers;
 pub(crate) mod replica_selector;
 pub(crate) mod shard_routing;
 pub(crate) mod silent_brokers;
+pub(crate) mod stuck_producers;
 pub(crate) mod transaction_shard_routing;

@@ -18,7 +18,7 @@ use crate::{
         broker::Broker,
         pending_reply::extend_for_leader,
         request_context::RequestContext,
-        routing::{leader_hints, silent_brokers},
+        routing::{leader_hints, silent_brokers, stuck_producers},
     },
     partition::purgatory::ProduceWait,
 };
@@ -59,6 +59,7 @@ impl ProduceReply {
         self.count_errors_by_topic();
         leader_hints::hint_produce(&self.broker, &self.context, &mut self.response);
         silent_brokers::hint_produce(&self.broker, &self.context, &mut self.response);
+        stuck_producers::on_produce(&self.broker, &self.context, &self.response);
         self.response.throttle_time_ms = self.context.throttle_produce();
         let RequestContext { header, .. } = &self.context;
         let outgoing = self.response.encode(header.api_version, header.correlation_id);
