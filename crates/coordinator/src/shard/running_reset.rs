@@ -9,7 +9,9 @@ use tidelog_types::{ErrorCode, Offset};
 
 use super::{GroupEntry, GroupShard, GroupSummary, Planned};
 use crate::group::classic::check_group_id;
-use crate::group::{modern::hash, offsets};
+use crate::group::member::to_ms;
+use crate::group::modern::{claims_partitions, hash};
+use crate::group::offsets;
 use crate::modern_request::GroupError;
 use crate::record::{GroupRecord, NextCommit, ResetMark};
 use crate::request::{
@@ -19,7 +21,7 @@ use crate::request::{
 
 /// How long a reset is reported, and how long later commits inherit its mark.
 const MARK_RETENTION_MS: i64 = 24 * 60 * 60 * 1000;
-/// How long a removed member may take to learn of its removal from a heartbeat.
+/// How long a removed member may take to rejoin, unless its rebalance timeout is longer.
 const REJOIN_TIMEOUT_MS: i64 = 30_000;
 /// How many members of earlier resets stay fenced after another reset.
 const EARLIER_MEMBERS_MAX: usize = 1_000;
@@ -55,14 +57,25 @@ impl GroupShard {
         entry.described_reset(last.filter(|mark| is_recent(mark, now.wall_ms)).map(|mark| mark.id))
     }
 
-    /// Returns whether a classic member of a consumer group has missed its removal by a reset. Such
-    /// a group admits any member id, so a cooperative member would keep its old positions.
-    pub(super) fn has_missed_reset(&self, join: &JoinGroup, now: Now) -> bool {
-        let Some(entry) = self.groups.get(join.group_id.as_str()) else { return false };
-        entry.modern().is_some_and(|group| group.is_joined_by_former_owner(join, &*self.metadata))
-            && entry
-                .reset_partitions()
-                .any(|it| now.wall_ms.saturating_sub(it.mark.reset_ms) < REJOIN_TIMEOUT_MS)
+    /// Rejects a cooperative member that a reset has removed, until it gives up its partitions. If
+    /// it got them again, it would keep its old positions and commit them.
+    pub(super) fn check_rejoin(&self, join: &JoinGroup, now: Now) -> Result<(), ErrorCode> {
+        let Some(entry) = self.groups.get(join.group_id.as_str()) else { return Ok(()) };
+        let member_id = join.member_id.as_str();
+        let error = match entry.modern() {
+            // franz-go responds to UNKNOWN_MEMBER_ID by dropping only its id.
+            _ if member_id.is_empty() => ErrorCode::RebalanceInProgress,
+            // Unlike a classic group, a consumer group admits any member id.
+            Some(group) if !group.has_member(member_id) => ErrorCode::UnknownMemberId,
+            Some(_) | None => return Ok(()),
+        };
+        let timeout_ms = REJOIN_TIMEOUT_MS.max(to_ms(join.rebalance_timeout).into());
+        let is_recent = |mark: &ResetMark| now.wall_ms.saturating_sub(mark.reset_ms) < timeout_ms;
+        let subscription = join.protocols.first().map(|(_, bytes)| bytes);
+        let has_missed_reset = subscription
+            .is_some_and(|bytes| claims_partitions(bytes, &*self.metadata))
+            && entry.reset_partitions().any(|partition| is_recent(&partition.mark));
+        if has_missed_reset { Err(error) } else { Ok(()) }
     }
 
     /// Passes the marks of recent resets on to the offsets that replace them.

@@ -9,7 +9,6 @@ use tidelog_types::ErrorCode;
 
 use super::consumer_protocol::{read_subscription, write_assignment};
 use super::{ModernGroup, ModernPlanner};
-use crate::ClusterMetadata;
 use crate::group::classic::{join_error, new_member_id};
 use crate::group::member::{protocols_of, to_ms};
 use crate::group::subscription::CONSUMER;
@@ -160,18 +159,6 @@ impl ModernPlanner<'_> {
 }
 
 impl ModernGroup {
-    /// Returns whether a client that is no member joins with partitions that it thinks it owns.
-    pub(crate) fn is_joined_by_former_owner(
-        &self,
-        request: &JoinGroup,
-        metadata: &dyn ClusterMetadata,
-    ) -> bool {
-        let owns = |bytes| read_subscription(bytes, metadata).is_ok_and(|it| !it.owned.is_empty());
-        !request.member_id.is_empty()
-            && !self.members.contains_key(request.member_id.as_str())
-            && request.protocols.first().is_some_and(|(_, bytes)| owns(bytes))
-    }
-
     /// Returns whether all classic members support a protocol. A conversion back needs one.
     pub(super) fn is_common_protocol(&self, name: &str) -> bool {
         self.index.classic_protocols.get(name).copied().unwrap_or(0) == self.index.classic_members

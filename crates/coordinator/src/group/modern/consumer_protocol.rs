@@ -35,6 +35,11 @@ pub(super) fn read_subscription(
     Ok(ClassicSubscription { topics, owned })
 }
 
+/// Returns whether a classic member's subscription lists partitions that it thinks it owns.
+pub(crate) fn claims_partitions(subscription: &Bytes, metadata: &dyn ClusterMetadata) -> bool {
+    read_subscription(subscription, metadata).is_ok_and(|read| !read.owned.is_empty())
+}
+
 pub(super) fn read_assignment(
     bytes: &Bytes,
     metadata: &dyn ClusterMetadata,

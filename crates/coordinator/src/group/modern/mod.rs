@@ -23,7 +23,7 @@ use tidelog_types::{TopicIdPartition, share_messages::ShareSnapshot};
 
 use self::target_assignment::{member_hash, pattern_hash};
 pub(crate) use self::{
-    consumer_protocol::{classic_partitions, named_partitions},
+    consumer_protocol::{claims_partitions, classic_partitions, named_partitions},
     heartbeat::{HEARTBEATS_PER_SESSION, WAITING_MAX, check_heartbeat},
     planner::ModernPlanner,
     target_assignment::{FIRST_EPOCH, assignment_pause, hash},
@@ -128,6 +128,10 @@ impl ModernGroup {
 
     pub(crate) fn member_count(&self) -> usize {
         self.members.len()
+    }
+
+    pub(crate) fn has_member(&self, member_id: &str) -> bool {
+        self.members.contains_key(member_id)
     }
 
     pub(crate) fn member_ids(&self) -> impl Iterator<Item = &Arc<str>> {

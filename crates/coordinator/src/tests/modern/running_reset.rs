@@ -94,6 +94,27 @@ fn a_classic_member_of_a_consumer_group_must_give_up_its_partitions_after_a_rese
     assert_eq!(test.join_now(classic_join("b", &[])).error_code, ErrorCode::None);
 }
 
+#[test]
+fn a_member_that_drops_its_id_but_not_its_partitions_is_rejected_for_a_while_after_a_reset() {
+    let mut test = with_partitions(1);
+    let rebalance_timeout = Duration::from_secs(300);
+    let join = |owned| JoinGroup { rebalance_timeout, ..classic_join("", owned) };
+    let members = test.stable(1);
+    test.mark(reset(1, None)).unwrap();
+    let with_old_id = classic_join(&members[0], &[0]);
+    assert_eq!(test.join_now(with_old_id).error_code, ErrorCode::UnknownMemberId);
+    for (seconds, owned, expected) in [
+        (0, &[0][..], ErrorCode::RebalanceInProgress),
+        (0, &[], ErrorCode::MemberIdRequired),
+        (299, &[0], ErrorCode::RebalanceInProgress),
+        (1, &[0], ErrorCode::MemberIdRequired),
+    ] {
+        test.pass(Duration::from_secs(seconds));
+        let join = JoinGroup { requires_known_member_id: true, ..join(owned) };
+        assert_eq!(test.join_now(join).error_code, expected, "{owned:?} after {seconds} s more");
+    }
+}
+
 /// Builds a reset of partition 0 to offset 3.
 fn reset(id: i64, required: Option<i64>) -> GroupRequest {
     let (previewed, requires_unchanged) = (vec![required.map(Offset)], required.is_some());
