@@ -189,9 +189,9 @@ impl ReplicaManager {
         followers.first()?;
         let names = if partitions.count > 0 { format!(": {partitions}") } else { String::new() };
         Some(format!(
-            "its in-sync followers on broker {} lack records that it has acknowledged with acks=1. \
-             A planned change of leader waits for them, and a crash of this node would lose those \
-             records{names}",
+            "its in-sync followers on broker {} lack records that it or an earlier leader may have \
+             acknowledged with acks=1. A planned change of leader waits for them, and a crash of \
+             this node would lose those records{names}",
             Vec::from_iter(followers).join(" and ")
         ))
     }

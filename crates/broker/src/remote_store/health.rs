@@ -13,7 +13,7 @@ use super::RemoteError;
 use crate::metrics::BrokerMetrics;
 
 /// How long a failure is reported, unless the same work succeeds earlier. Nothing retries a read
-/// whose consumer has left, or an upload whose leader has moved.
+/// whose consumer has left.
 const REPORTED_FOR: Duration = Duration::from_secs(120);
 /// The most failures that are remembered for one activity.
 const SUBJECTS_MAX: usize = 16;

@@ -34,7 +34,9 @@ impl Broker {
             let missing = self.needs_store().then(|| Kind::NoRemoteStore.with_detail(detail));
             return Vec::from_iter(missing);
         };
-        let mut problems = failure_problems(&store.health.failures(), is_visible);
+        let mut failures = store.health.failures();
+        failures.retain(|failure| is_current(failure, |topic, index| self.leads(topic, index)));
+        let mut problems = failure_problems(&failures, is_visible);
         let lag_seconds = u64::try_from(self.metrics.remote.lag_seconds.get()).unwrap_or(0);
         if lag_seconds > UPLOAD_LAG_MAX.as_secs() {
             let minutes = lag_seconds / 60;
@@ -99,9 +101,21 @@ impl Broker {
         is_in_data_dir && self.needs_store()
     }
 
+    fn leads(&self, topic: &str, index: i32) -> bool {
+        self.replicas.topics().named(topic).is_ok_and(|topic| topic.partition(index).is_ok())
+    }
+
     fn needs_store(&self) -> bool {
         self.backup_age().is_some()
             || self.replicas.topics().iter().any(|topic| topic.settings.remote_storage_enable)
+    }
+}
+
+/// Returns false for the upload of a former leader, which it doesn't try again.
+fn is_current(failure: &Failure, leads: impl Fn(&str, i32) -> bool) -> bool {
+    match (failure.activity, partition_of(&failure.subject)) {
+        (Activity::Upload, Some((topic, index))) => leads(topic, index),
+        _ => true,
     }
 }
 
@@ -151,8 +165,12 @@ fn describe(failures: &[Failure], is_visible: &dyn Fn(&str) -> bool) -> Option<S
 
 /// Returns the topic in a partition's name, or `None` for the name of a task.
 fn topic_of(subject: &str) -> Option<&str> {
-    let (topic, partition) = subject.rsplit_once('-')?;
-    partition.parse::<u32>().is_ok().then_some(topic)
+    partition_of(subject).map(|(topic, _)| topic)
+}
+
+fn partition_of(subject: &str) -> Option<(&str, i32)> {
+    let (topic, index) = subject.rsplit_once('-')?;
+    Some((topic, index.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -175,6 +193,21 @@ mod tests {
         }
         let problems = failure_problems(&health.failures(), &|topic| topic != "secret");
         problems.into_iter().map(|problem| (problem.kind, problem.detail)).collect()
+    }
+
+    #[test]
+    fn only_a_partitions_leader_reports_its_failed_upload() {
+        let health = Health::new(BrokerMetrics::register(&Registry::new()).unwrap().into());
+        let (key, cause) = (String::new(), StoreError::NotFound);
+        let error = RemoteError::Request { action: "read", key, cause };
+        for (activity, subject) in
+            [(Activity::Upload, "a-b-0"), (Activity::Upload, "a-b-1"), (Activity::Read, "a-b-2")]
+        {
+            health.record(activity, subject, Some(&error));
+        }
+        let mut failures = health.failures();
+        failures.retain(|failure| is_current(failure, |topic, index| (topic, index) == ("a-b", 1)));
+        assert_eq!(Vec::from_iter(failures.iter().map(|each| &each.subject)), ["a-b-1", "a-b-2"]);
     }
 
     #[test]
