@@ -226,3 +226,28 @@ fn a_usage_error_gets_one_tip_that_is_safe_to_follow() {
         assert!(expected.is_none_or(|text| tips[0].contains(text)), "{line}: {output}");
     }
 }
+
+#[test]
+fn the_command_that_replaces_redpandas_starts_a_node_with_both_listeners() {
+    let [inside, outside, registry, admin] = [(); 4].map(|()| ports::free());
+    let (exit, output) = run_line(&format!(
+        "tidelog redpanda start --mode dev-container --smp 1 --node-id 0 \
+         '--kafka-addr internal://127.0.0.1:{inside},external://127.0.0.1:{outside}' \
+         '--advertise-kafka-addr internal://localhost:{inside},external://127.0.0.1:{outside}' \
+         --schema-registry-addr internal://127.0.0.1:{registry}"
+    ));
+    assert!(exit == 2 && output.contains("That leaves out --mode, --smp."), "{output}");
+    let command = output.split('`').nth(3).expect("the tip quotes two commands");
+    let arguments = command.strip_prefix("tidelog ").expect("the second is ours");
+
+    let dir = tempfile::tempdir().expect("a directory");
+    let (exit, output) = run_line(&format!(
+        "cd {}; \"$0\" {arguments} --data-dir data --admin 127.0.0.1:{admin} & trap 'kill $!; wait' EXIT
+         tidelog status --wait 1min -b 127.0.0.1:{inside} &&
+         echo moved | tidelog produce t --create -b 127.0.0.1:{inside} &&
+         tidelog consume t -b 127.0.0.1:{outside} | sed 's/^/read /'",
+        dir.path().display()
+    ));
+    assert!(exit == 0 && output.contains("read moved"), "{output}");
+    assert!(output.contains(&format!("http://127.0.0.1:{registry}")), "{output}");
+}

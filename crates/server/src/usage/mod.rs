@@ -1,6 +1,7 @@
 //! Improves what the parser prints: it wraps help, and replaces the tips of usage errors.
 
 mod habits;
+mod redpanda;
 mod typed_line;
 
 use std::{
@@ -75,7 +76,10 @@ fn tip(error: &Error, line: &TypedLine<'_>) -> Option<String> {
         }
         _ => context(ContextKind::InvalidSubcommand)?,
     };
-    habits::tip(line, &unknown)
+    let is_root = line.path.is_empty();
+    redpanda::tip(&line.rest)
+        .filter(|_| is_root)
+        .or_else(|| habits::tip(line, &unknown))
         .or_else(|| Some(format!("use `{}`", line.corrected()?)))
         .or_else(|| path_tip(line, &unknown))
 }
