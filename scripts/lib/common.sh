@@ -14,6 +14,9 @@ export PYTHONPATH="$ROOT/scripts/python"
 TEST_FEATURES=(--features tidelog-server/power-loss --features tidelog-tests/smoke)
 # shellcheck disable=SC2034
 LATEST_RELEASE=ca2bf812
+# The release's binaries run with this glibc or a newer one. It is that of RHEL 8 and most wheels.
+# shellcheck disable=SC2034
+OLDEST_GLIBC=2.28
 # What all clones share. It can be deleted at any time between runs.
 # shellcheck disable=SC2034
 CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/tidelog"
@@ -70,21 +73,13 @@ require_rust() {
     have cargo || die "Rust is missing: install it from https://rustup.rs, then run this again."
 }
 
-# install_cross_tools CPU: installs what builds and runs programs for x86_64 or aarch64.
+# install_cross_tools CPU: installs what strips and runs programs for x86_64 or aarch64.
 install_cross_tools() {
-    local target="$1-unknown-linux-gnu" debian=arm64
+    local debian=arm64
     if [ "$1" = x86_64 ]; then debian=amd64; fi
-    if ! have "$1-linux-gnu-gcc" || ! have "qemu-$1"; then
-        apt_install "gcc-${1/_/-}-linux-gnu" "libc6-dev-$debian-cross" qemu-user
+    if ! have "$1-linux-gnu-strip" || ! have "qemu-$1" || [ ! -e "/usr/$1-linux-gnu/lib/libc.so.6" ]; then
+        apt_install "binutils-${1/_/-}-linux-gnu" "libc6-$debian-cross" qemu-user
     fi
-    [ -d "$(cd "$ROOT" && rustc --print target-libdir --target "$target")" ] ||
-        (cd "$ROOT" && rustup target add "$target") || die "Please install Rust's library for $target."
-}
-
-# cross_flags CPU: prints cargo's flags for a build with those tools, one on each line.
-cross_flags() {
-    printf '%s\n' "--target=$1-unknown-linux-gnu" \
-        "--config=target.$1-unknown-linux-gnu.linker=\"$1-linux-gnu-gcc\""
 }
 
 # Builds $TARGET/debug/tidelog. Naming a test makes cargo enable the features of the tests'

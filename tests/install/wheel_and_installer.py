@@ -2,7 +2,8 @@
 
 usage: PYTHONPATH=scripts/python python3 tests/install/wheel_and_installer.py FOLDER [TEST..]
 
-FOLDER is where scripts/package has written. Under root, the installer runs as `nobody`.
+FOLDER is where scripts/package or scripts/release has written. `uvx` must be on the PATH. Under
+root, the installer runs as `nobody`.
 """
 
 import hashlib
@@ -27,7 +28,6 @@ from urllib.parse import unquote_plus
 
 from build_wheel import normalize_version, platform_tag
 
-UV = "uv==0.14.0"
 NOBODY = 65534
 TIMEOUT_SECONDS = 120
 # All that install.sh may run, apart from curl or wget.
@@ -59,16 +59,12 @@ class InstallTest(unittest.TestCase):
 class Wheel(InstallTest):
     def setUp(self) -> None:
         super().setUp()
-        [self.wheel] = packages.glob("tidelog-*.whl")
-
-    def create_environment(self, *requirements: str | Path) -> Path:
-        run(sys.executable, "-m", "venv", self.work / "venv")
-        programs = self.work / "venv/bin"
-        run(programs / "pip", "install", "--quiet", "--disable-pip-version-check", *requirements)
-        return programs
+        [self.wheel] = packages.glob(f"tidelog-*_{platform.machine()}.whl")
 
     def test_pip_installs_a_broker_whose_symbols_match_the_tag(self) -> None:
-        programs = self.create_environment("--no-index", self.wheel)
+        run(sys.executable, "-m", "venv", self.work / "venv")
+        programs = self.work / "venv/bin"
+        run(programs / "pip", "install", "--quiet", "--no-index", self.wheel)
         self.assert_reads_a_record_back(programs / "tidelog")
 
         # The wheel's builder reads another table, with another program.
@@ -80,9 +76,8 @@ class Wheel(InstallTest):
         self.assertFalse((programs / "tidelog").exists())
 
     def test_uvx_runs_a_broker(self) -> None:
-        uvx = self.create_environment(UV) / "uvx"
         isolated = ["--quiet", "--offline", f"--cache-dir={self.work}/cache"]
-        self.assert_reads_a_record_back(uvx, *isolated, "--from", self.wheel, "tidelog")
+        self.assert_reads_a_record_back("uvx", *isolated, "--from", self.wheel, "tidelog")
 
     def test_the_tag_promises_only_what_the_binary_allows(self) -> None:
         for library, versions, expected in [
@@ -113,7 +108,7 @@ class Installer(InstallTest):
             folder.mkdir()
         if os.geteuid() == 0:
             os.chown(self.home, NOBODY, NOBODY)
-        [tarball] = packages.glob("tidelog-*.tar.gz")
+        [tarball] = packages.glob(f"tidelog-*-{platform.machine()}.tar.gz")
         for name in "install.sh", "SHA256SUMS", tarball.name:
             shutil.copyfile(packages / name, self.release / name)
         for name in TOOLS.split():
