@@ -226,6 +226,8 @@ fn small(options: Options) -> Options {
         .set("wal.file.bytes", "4194304")
         .set("offsets.topic.num.partitions", "1")
         .expect_log("disk full")
+        // A full leader hands over with a batch that its full followers couldn't fetch.
+        .expect_log("truncated records that the leader may lack")
 }
 
 impl Rig {
