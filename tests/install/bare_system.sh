@@ -18,6 +18,7 @@ main() {
     unshare --mount mmdebstrap --quiet --mode=root --variant=apt --dpkgopt=force-unsafe-io \
         --include=adduser,iproute2,python3-venv bookworm "$root"
     chmod 755 "$root"
+    echo '127.0.0.1 localhost' >"$root/etc/hosts"
     install -D -m 0644 -t "$root/files" "$1"/*
     install -d -o "$NOBODY" "$root/home/user"
     write_record_check
@@ -47,7 +48,7 @@ write_record_check() {
     install /dev/stdin "$root/usr/local/bin/read-back" <<'END'
 #!/bin/bash
 set -eu
-"$1" serve --data-dir "$(mktemp -d)" >/dev/null &
+"$1" serve --data-dir "$(mktemp -d)" >/dev/null 2>&1 &
 "$1" status --wait 1min >/dev/null
 echo hello | "$1" produce greetings --create
 test "$("$1" consume greetings)" = hello
