@@ -1,7 +1,7 @@
 """Members that print the new values in the topic "work" until their input ends. They retry the
 value "poison" for ever.
 
-usage: latest.py BOOTSTRAP librdkafka|kafka-python consumer|classic GROUP MEMBERS
+usage: latest.py BOOTSTRAP librdkafka|librdkafka-cooperative|kafka-python consumer|classic GROUP MEMBERS
 """
 
 import os
@@ -21,11 +21,14 @@ def process(value: bytes) -> bool:
 
 
 def librdkafka() -> None:
-    consumer = Consumer({
+    config = {
         "bootstrap.servers": bootstrap, "group.id": group, "group.protocol": protocol,
         "auto.commit.interval.ms": 500, "enable.auto.offset.store": False,
         "topic.metadata.refresh.interval.ms": 5000,
-    })
+    }
+    if library == "librdkafka-cooperative":
+        config["partition.assignment.strategy"] = "cooperative-sticky"
+    consumer = Consumer(config)
     consumer.subscribe(["work"])
     while not stopped.is_set():
         if (message := consumer.poll(0.2)) is None:
@@ -64,6 +67,6 @@ def kafka_python() -> None:
 
 
 for _ in range(int(members)):
-    threading.Thread(target=librdkafka if library == "librdkafka" else kafka_python).start()
+    threading.Thread(target=kafka_python if library == "kafka-python" else librdkafka).start()
 sys.stdin.read()
 stopped.set()

@@ -38,6 +38,8 @@ const CLIENTS: [(&str, &str); 8] = [
     ("sarama", "classic"),
     ("kafka-python", "classic"),
 ];
+const COOPERATIVE_CLIENTS: [(&str, &str); 2] =
+    [("franz", "classic"), ("librdkafka-cooperative", "classic")];
 
 #[test]
 fn running_and_stopped_groups_miss_nothing_while_a_topic_grows_and_their_coordinator_dies() {
@@ -93,6 +95,53 @@ fn a_group_that_restarts_before_all_partitions_have_a_commit_reads_no_old_record
         groups.iter().for_each(|group| assert!(!group.has_read(&["old"]), "{}", group.name));
         stop(groups);
     }
+}
+
+/// These members commit more often than they send heartbeats, so a rejected commit tells them of
+/// the reset. franz-go then rejoins without its id, but with its partitions.
+#[test]
+fn cooperative_members_that_keep_committing_follow_a_reset() {
+    let cluster = start_cluster(2);
+    let mut groups = start_groups_of(COOPERATIVE_CLIENTS, &cluster, "busy", 1);
+    feed_until_committed(&cluster, &groups, 2);
+    let poison = write(&cluster, 0, "poison", 0);
+    write(&cluster, 0, "behind", 0);
+    await_values(&mut groups, &["poison"]);
+    for group in &groups {
+        group.await_described(&cluster, |it| it["partitions"][0]["committed"] == poison);
+        let reset = format!("group reset {} --running -p 0 --skip {poison} --yes", group.name);
+        let reset = command(&cluster.bootstrap(), &reset);
+        thread::scope(|scope| {
+            scope.spawn(|| run(reset, ""));
+            wait_until(&format!("{} skips the poison", group.name), CLUSTER_TIMEOUT, || {
+                write(&cluster, 1, "more", 0);
+                group.has_read(&["behind"])
+            });
+        });
+    }
+}
+
+/// Here the reset fails a JoinGroup, after which librdkafka keeps its partitions too.
+#[test]
+fn cooperative_members_that_are_rejoining_follow_a_reset() {
+    let cluster = start_cluster(2);
+    let old = ["old-0", "old-1"];
+    old.iter().enumerate().for_each(|(partition, value)| _ = write(&cluster, partition, value, 0));
+    let mut groups = start_groups_of(COOPERATIVE_CLIENTS, &cluster, "rejoining", 1);
+    feed_until_committed(&cluster, &groups, 2);
+    for second in &start_groups_of(COOPERATIVE_CLIENTS, &cluster, "rejoining", 1) {
+        second.await_described(&cluster, |it| it["state"] == "Stable" && owners(it) == 2);
+        // Its group's next rebalance waits for it.
+        second.process.signal(Signal::KILL);
+    }
+    run(command(&cluster.bootstrap(), "topic alter work -p 3 --yes"), "");
+    for group in &groups {
+        group.await_described(&cluster, |it| it["state"] == "PreparingRebalance");
+        assert!(!group.has_read(&old[..1]) && !group.has_read(&old[1..]), "{}", group.name);
+        let reset = format!("group reset {} --running --to start --yes", group.name);
+        run(command(&cluster.bootstrap(), &reset), "");
+    }
+    await_values(&mut groups, &old);
 }
 
 #[test]
@@ -209,9 +258,18 @@ fn start_cluster(partitions: usize) -> Cluster {
     cluster
 }
 
-/// Returns when each group has a member. On a busy machine, a JVM can take a minute to get there.
 fn start_groups(cluster: &Cluster, label: &str, members: usize) -> [Group; CLIENTS.len()] {
-    let mut groups = CLIENTS.map(|(library, protocol)| {
+    start_groups_of(CLIENTS, cluster, label, members)
+}
+
+/// Returns when each group has a member. On a busy machine, a JVM can take a minute to get there.
+fn start_groups_of<const N: usize>(
+    clients: [(&str, &'static str); N],
+    cluster: &Cluster,
+    label: &str,
+    members: usize,
+) -> [Group; N] {
+    let mut groups = clients.map(|(library, protocol)| {
         let mut program = match library {
             "java" => java("java", "clients.Latest"),
             "franz" | "sarama" => Command::new(tool("go/latest")),
@@ -251,12 +309,14 @@ fn feed_until_committed(cluster: &Cluster, groups: &[Group], partitions: usize) 
 
 fn await_three_owners(cluster: &Cluster, groups: &[Group]) {
     for group in groups {
-        group.await_described(cluster, |described| {
-            let owners =
-                (0..3).filter_map(|index| described["partitions"][index]["member"].as_str());
-            described["state"] == "Stable" && BTreeSet::from_iter(owners).len() == 3
-        });
+        group.await_described(cluster, |it| it["state"] == "Stable" && owners(it) == 3);
     }
+}
+
+/// Counts the members that own a partition.
+fn owners(described: &Value) -> usize {
+    let partitions = described["partitions"].as_array().into_iter().flatten();
+    BTreeSet::from_iter(partitions.filter_map(|partition| partition["member"].as_str())).len()
 }
 
 fn await_values(groups: &mut [Group], values: &[impl AsRef<str>]) {

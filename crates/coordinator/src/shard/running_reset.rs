@@ -63,8 +63,9 @@ impl GroupShard {
         let Some(entry) = self.groups.get(join.group_id.as_str()) else { return Ok(()) };
         let member_id = join.member_id.as_str();
         let error = match entry.modern() {
-            // franz-go responds to UNKNOWN_MEMBER_ID by dropping only its id.
-            _ if member_id.is_empty() => ErrorCode::RebalanceInProgress,
+            // After UNKNOWN_MEMBER_ID, franz-go and librdkafka drop only their id. This is the one
+            // error for which both give up their partitions.
+            _ if member_id.is_empty() => ErrorCode::IllegalGeneration,
             // Unlike a classic group, a consumer group admits any member id.
             Some(group) if !group.has_member(member_id) => ErrorCode::UnknownMemberId,
             Some(_) | None => return Ok(()),

@@ -104,9 +104,9 @@ fn a_member_that_drops_its_id_but_not_its_partitions_is_rejected_for_a_while_aft
     let with_old_id = classic_join(&members[0], &[0]);
     assert_eq!(test.join_now(with_old_id).error_code, ErrorCode::UnknownMemberId);
     for (seconds, owned, expected) in [
-        (0, &[0][..], ErrorCode::RebalanceInProgress),
+        (0, &[0][..], ErrorCode::IllegalGeneration),
         (0, &[], ErrorCode::MemberIdRequired),
-        (299, &[0], ErrorCode::RebalanceInProgress),
+        (299, &[0], ErrorCode::IllegalGeneration),
         (1, &[0], ErrorCode::MemberIdRequired),
     ] {
         test.pass(Duration::from_secs(seconds));
