@@ -7,6 +7,9 @@ const LISTENER_FLAGS: [(&str, &str); 2] =
     [("--kafka-addr", "--listen"), ("--advertise-kafka-addr", "--advertise")];
 const REGISTRY_FLAG: &str = "--schema-registry-addr";
 const NODE_ID_FLAG: &str = "--node-id";
+/// The ports that Redpanda takes for an address without one.
+const KAFKA_PORT: u16 = 9092;
+const REGISTRY_PORT: u16 = 8081;
 
 /// A flag of Redpanda's command, with its value if it has one.
 struct Flag<'a> {
@@ -56,7 +59,8 @@ fn serve_command(flags: &[Flag<'_>]) -> Vec<String> {
     let mut command = vec!["tidelog".to_owned(), "serve".to_owned()];
     let mut add = |flag: &str, value: &str| command.extend([flag.to_owned(), shell_word(value)]);
     for (theirs, ours) in LISTENER_FLAGS {
-        let addresses = values(flags, theirs);
+        let addresses = values(flags, theirs).into_iter().map(|each| with_port(each, KAFKA_PORT));
+        let addresses = Vec::from_iter(addresses);
         if !addresses.is_empty() {
             add(ours, &addresses.join(","));
         }
@@ -71,7 +75,7 @@ fn serve_command(flags: &[Flag<'_>]) -> Vec<String> {
         add("--set", &format!("listener.security.protocol.map={}", protocols.join(",")));
     }
     if let Some(address) = values(flags, REGISTRY_FLAG).first() {
-        add("--registry", address.split_once("://").map_or(address, |(_, unnamed)| unnamed));
+        add("--registry", &with_port(without_name(address), REGISTRY_PORT));
     }
     if let Some(id) = values(flags, NODE_ID_FLAG).last() {
         add(NODE_ID_FLAG, id);
@@ -79,13 +83,26 @@ fn serve_command(flags: &[Flag<'_>]) -> Vec<String> {
     command
 }
 
-/// Names what the command for `serve` lacks. Values may be secret, so it shows none.
+fn without_name(address: &str) -> &str {
+    address.split_once("://").map_or(address, |(_, unnamed)| unnamed)
+}
+
+fn with_port(address: &str, default_port: u16) -> String {
+    let has_port = without_name(address).contains(':') && !address.ends_with(']');
+    if has_port { address.to_owned() } else { format!("{address}:{default_port}") }
+}
+
+/// Names what the command for `serve` lacks. Values may be secret, so it shows only keys.
 fn left_out(flags: &[Flag<'_>]) -> Vec<String> {
     let mut names = Vec::new();
-    for Flag { name, .. } in flags {
+    for Flag { name, value } in flags {
         let is_translated = LISTENER_FLAGS.iter().any(|(theirs, _)| theirs == name)
             || [REGISTRY_FLAG, NODE_ID_FLAG].contains(name);
-        let name = shell_word(name);
+        let setting = value.filter(|_| *name == "--set").and_then(|value| value.split_once('='));
+        let name = match setting {
+            Some((key, _)) => format!("--set {}", shell_word(key)),
+            None => shell_word(name),
+        };
         if !is_translated && !names.contains(&name) {
             names.push(name);
         }
@@ -114,7 +131,11 @@ mod tests {
             ("rpk;redpanda;start;--node-id=0", "`tidelog serve --node-id 0`."),
             (
                 "redpanda;start;--overprovisioned;--smp 1;--set;a=secret;--set;b=c;--check=false",
-                "`tidelog serve`. That leaves out --overprovisioned, --smp, --set, --check.",
+                "`tidelog serve`. That leaves out --overprovisioned, --smp, --set a, --set b, --check.",
+            ),
+            (
+                "redpanda;start;--kafka-addr [::];--advertise-kafka-addr a;--schema-registry-addr b",
+                "`tidelog serve --listen '[::]:9092' --advertise a:9092 --registry b:8081`.",
             ),
             (
                 "redpanda start;--kafka-addr 0.0.0.0:9092;--advertise-kafka-addr;redpanda:9092",
