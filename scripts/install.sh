@@ -109,7 +109,7 @@ install_binary() {
         die "Could not unpack $tarball into $directory. Nothing was installed."
     chmod 755 "$staged"
     version="$("$staged" --version)" ||
-        die "The binary doesn't run here; it may need a newer glibc. Nothing was installed."
+        die "The binary doesn't run here; it may need a newer glibc, or a directory without noexec. Nothing was installed."
     mv -f "$staged" "$directory/tidelog"
     staged="" first_created=""
 }
