@@ -310,6 +310,11 @@ fn records_that_older_metadata_does_not_know_are_kept_and_named() {
     cluster.restart();
     for node in cluster.numbers() {
         cluster[node].wait_for_log(ASIDE);
+    }
+    assert_eq!(common_image(&cluster).topics.keys().collect::<Vec<_>>(), ["old"]);
+    // A running node can move a file during the search.
+    cluster.terminate();
+    for node in cluster.numbers() {
         let files = files_below(cluster[node].dir());
         let holds = |path: &PathBuf| {
             let bytes = fs::read(path).expect("a file");
@@ -317,7 +322,6 @@ fn records_that_older_metadata_does_not_know_are_kept_and_named() {
         };
         assert!(files.iter().any(holds), "node {node} has its record");
     }
-    assert_eq!(common_image(&cluster).topics.keys().collect::<Vec<_>>(), ["old"]);
 }
 
 fn needle(node: usize) -> String {
