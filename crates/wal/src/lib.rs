@@ -32,15 +32,17 @@
 //!
 //! A thread's `…Parts` struct lists the shared parts that it may touch. Its requests, if it takes
 //! any, are one value in `shared/requests.rs`, and sending one wakes it. So does closing the WAL.
-//! The first five also step once a second when idle, and after 20 ms in `Step::Backoff`.
+//! The first five also step once a second when idle, and after 20 ms in `Step::Backoff`. A step may
+//! itself wait: the writer's to gather a group, and the spill thread's to keep its pace. Both
+//! threads can spread a step's writes over further threads, with `concurrently`.
 //!
 //! | thread | owns | is woken by |
 //! |---|---|---|
 //! | writer | writes to the WAL and early files, the group | `WriterRequests`, a new frame, (1) |
 //! | spill | all `Segments`, the checkpoint, snapshots | `SpillRequests`, a WAL roll, (2) |
-//! | preallocator | the size of new WAL files | a WAL roll, a checkpoint, (3) |
-//! | remover | the directories to delete | `RemoverRequests`, a checkpoint, a swap, an erasure |
-//! | cleaner | the run, its new segment, the logs' schedules | `CleanerRequests` |
+//! | preallocator | new WAL and early files, and their size | a WAL roll, a checkpoint, (3) |
+//! | remover | what waits for deletion | `RemoverRequests`, a checkpoint, a swap, an erasure |
+//! | cleaner | its runs, their new segments, the logs' schedules | `CleanerRequests` |
 //! | readers | the read-ahead | a job in `ReadJobs`, another reader, a poll while jobs wait |
 //! | summary loader | the old segments left to read | nothing: it ends with its work |
 //! | scrubber | the scrub's cursor | the timer of the broker, which steps it |
@@ -66,8 +68,8 @@
 //! | disk load | `DiskLoad` | writer, spill, preallocator, cleaner, readers |
 //! | read jobs | `ReadJobs` | readers |
 //! | WAL files | the `FilePool` | writer, spill, preallocator |
-//! | early files | the `EarlyFilePool` | a large append; all but the loader and the scrubber |
-//! | file cache | descriptors, files to delete | all but the writer and the preallocator |
+//! | early files | the `EarlyFilePool` | append; all but the loader and the scrubber |
+//! | file cache | descriptors, files to delete or reuse | all but the writer and the preallocator |
 //! | reports | `CleanupReports` | spill, cleaner |
 //! | log fields | observer, settings, reader, logged damage | all but preallocator and remover |
 //! | segment | one `Segment`'s extent and caches | spill, cleaner, readers, loader, scrubber |
@@ -80,7 +82,8 @@
 //! | counting | the count of truncated copies | preallocator |
 //! | mailbox | one thread's requests | that thread, and each sender |
 //!
-//! The other calls of `Wal` and `Log` take these locks on the caller's thread.
+//! Some rows stand for several mutexes of one struct. The other calls of `Wal` and `Log` take these
+//! locks on the caller's thread. Only those calls take the three mutexes of `Wal` itself.
 //!
 //! The lock order is table, log, queue, budget. Disk space also comes before the queue, and the log
 //! start waits before a log. The early files and a log's settings come after the queue, and the
