@@ -20,7 +20,7 @@ main() {
     chmod 755 "$root"
     echo '127.0.0.1 localhost' >"$root/etc/hosts"
     install -D -m 0644 -t "$root/files" "$1"/*
-    install -d -o "$NOBODY" "$root/home/user"
+    install -d -o "$NOBODY" "$root/srv/user"
     write_record_check
     if inside 0 'command -v cargo || command -v rustc || command -v cc'; then
         die "The new system has a compiler."
@@ -40,7 +40,7 @@ inside() {
     # shellcheck disable=SC2016
     unshare --mount --net --pid --kill-child --mount-proc="$root/proc" sh -c '
         mount --rbind /dev "$0/dev" && chroot "$0" ip link set lo up &&
-        exec chroot --userspec="$1:$1" "$0" env -i -C /home/user HOME=/home/user \
+        exec chroot --userspec="$1:$1" "$0" env -i -C /srv/user HOME=/srv/user \
             PATH=/usr/local/bin:/usr/sbin:/usr/bin bash -c "$2"' "$root" "$1" "$2"
 }
 
@@ -72,7 +72,7 @@ check_damaged_download() {
         die "The installer took a damaged tarball."
     fi
     [[ "$output" = *"is damaged"* ]] || die "The installer said: $output"
-    output="$(find "$root/home/user" "$root/tmp" -mindepth 1)"
+    output="$(find "$root/srv/user" "$root/tmp" -mindepth 1)"
     [ -z "$output" ] || die "The installer left: $output"
 }
 

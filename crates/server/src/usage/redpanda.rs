@@ -131,10 +131,12 @@ mod tests {
             ("rpk;redpanda;start;--node-id=0", "`tidelog serve --node-id 0`."),
             (
                 "redpanda;start;--overprovisioned;--smp 1;--set;a=secret;--set;b=c;--check=false",
-                "`tidelog serve`. That leaves out --overprovisioned, --smp, --set a, --set b, --check.",
+                "`tidelog serve`. That leaves out --overprovisioned, --smp, --set a, --set b, \
+                 --check.",
             ),
             (
-                "redpanda;start;--kafka-addr [::];--advertise-kafka-addr a;--schema-registry-addr b",
+                "redpanda;start;--kafka-addr [::];--advertise-kafka-addr a;\
+                 --schema-registry-addr b",
                 "`tidelog serve --listen '[::]:9092' --advertise a:9092 --registry b:8081`.",
             ),
             (
@@ -143,8 +145,8 @@ mod tests {
             ),
             (
                 "redpanda;start;--kafka-addr=in://:1;--kafka-addr=out://:2",
-                "`tidelog serve --listen in://:1,out://:2 \
-                 --set listener.security.protocol.map=IN:PLAINTEXT,OUT:PLAINTEXT`.",
+                "`tidelog serve --listen 'in://:1,out://:2' \
+                 --set 'listener.security.protocol.map=IN:PLAINTEXT,OUT:PLAINTEXT'`.",
             ),
             (
                 "redpanda;start;--schema-registry-addr in://0.0.0.0:8081,out://0.0.0.0:18081",
