@@ -242,7 +242,8 @@ fn the_command_that_replaces_redpandas_starts_a_node_with_both_listeners() {
 
     let dir = tempfile::tempdir().expect("a directory");
     let (exit, output) = run_line(&format!(
-        "cd {}; \"$0\" {arguments} --data-dir data --admin 127.0.0.1:{admin} & trap 'kill $!; wait' EXIT
+        "cd {}; \"$0\" {arguments} --data-dir data --admin 127.0.0.1:{admin} &
+         trap 'kill $!; wait' EXIT
          tidelog status --wait 1min -b 127.0.0.1:{inside} &&
          echo moved | tidelog produce t --create -b 127.0.0.1:{inside} &&
          tidelog consume t -b 127.0.0.1:{outside} | sed 's/^/read /'",
