@@ -1,5 +1,6 @@
 //! Tests of a leader and a follower partition on real logs whose threads are stepped by hand.
 
+mod deletion_gate;
 mod producer_budget;
 mod transaction_model;
 mod transaction_storage;
