@@ -17,7 +17,7 @@ main() {
     [ "$printed" = "$(realpath "$folder"/*)" ] || die "scripts/release printed: $printed"
     check_names
     check_sums
-    helm template tidelog "$folder"/tidelog-*.tgz >/dev/null
+    helm template tidelog "$folder"/tidelog-*.tgz --set image.repository=tidelog >/dev/null
     if scripts/release "$folder" 2>/dev/null; then die "A second release went into the folder."; fi
     python3 -B tests/install/wheel_and_installer.py "$folder"
     tests/install/bare_system.sh "$folder"
