@@ -51,6 +51,9 @@ const STEP_MAX: Duration = Duration::from_millis(5);
 const STEP_MIN: Duration = Duration::from_millis(1);
 /// How long a cluster without faults may take to reach an expected state.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for each record of a log that passes to or from the store. A simulated block has only
+/// about six records, and a read waits for several requests.
+const RECORD_TRANSFER_TIME_MAX: Duration = Duration::from_millis(20);
 /// Time until an ended process is started again.
 const RESTARTS_AFTER: Duration = Duration::from_millis(300);
 /// How long lasting faults are observed beyond the limit of the availability rule.
@@ -330,10 +333,27 @@ impl Simulation {
         &mut self,
         check: Check,
         what: &str,
+        holds: impl FnMut(&mut Simulation) -> Result<(), String>,
+    ) {
+        self.run_within(CONVERGENCE_TIMEOUT, check, what, holds);
+    }
+
+    /// Returns the time in which the longest log must pass to or from the remote store.
+    fn transfer_timeout(&self) -> Duration {
+        let logs = self.model.partitions.values();
+        let records = logs.map(|log| log.committed_end.0).max().unwrap_or(0);
+        CONVERGENCE_TIMEOUT.max(RECORD_TRANSFER_TIME_MAX * records as u32)
+    }
+
+    fn run_within(
+        &mut self,
+        timeout: Duration,
+        check: Check,
+        what: &str,
         mut holds: impl FnMut(&mut Simulation) -> Result<(), String>,
     ) {
         info!("waiting until {what}");
-        let end = self.now + CONVERGENCE_TIMEOUT;
+        let end = self.now + timeout;
         while let Err(why) = holds(self) {
             ensure!(check, self.now < end, "timed out waiting until {what}: {why}");
             self.run_to(self.now + CHECK_INTERVAL);

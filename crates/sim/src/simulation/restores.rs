@@ -116,7 +116,8 @@ impl Simulation {
     pub(super) fn finish_backups(&mut self, old: &[String]) {
         let before = self.backup_model().completions;
         // The first of the two may have begun earlier.
-        self.run_until(Check::Convergence, "there is a new complete point", |world| {
+        let what = "there is a new complete point";
+        self.run_within(self.transfer_timeout(), Check::Convergence, what, |world| {
             let chain = world.model.metadata().backup().chain();
             let is_new = world.backup_model().completions >= before + 2 && chain.complete.is_some();
             is_new.then_some(()).ok_or_else(|| format!("the metadata has {chain:?}"))

@@ -107,7 +107,8 @@ impl Simulation {
             });
         }
         let mut final_reads = FinalReads::default();
-        self.run_until(Check::RemoteReads, "every replica has served the remote log", |world| {
+        let what = "every replica has served the remote log";
+        self.run_within(self.transfer_timeout(), Check::RemoteReads, what, |world| {
             final_reads.step(&world.nodes, &world.model)
         });
         self.run_until(Check::Sweep, "the store has only what the cluster needs", |world| {
