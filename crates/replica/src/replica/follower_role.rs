@@ -151,7 +151,9 @@ impl<P, F> Replica<P, F> {
         let skip = batches.iter().take_while(|batch| batch.next_offset() <= log_end_offset).count();
         let first = batches.get(skip).map_or(log_end_offset, |batch| batch.base_offset);
         let is_empty = log_end_offset <= leader_log_start.max(log_start_offset);
-        let restart_at = (is_empty && first < log_end_offset).then_some(first);
+        let must_restart = (is_empty && first < log_end_offset)
+            || self.may_differ_below(log_start_offset, leader_log_start);
+        let restart_at = must_restart.then_some(first.min(log_end_offset));
         let (mut end, mut least) = match restart_at {
             Some(at) => (at, LeaderEpoch::NONE),
             None => (log_end_offset, self.last_batch_epoch()),
@@ -168,6 +170,19 @@ impl<P, F> Replica<P, F> {
             (end, least) = (batch.next_offset(), found);
         }
         Ok(FollowerAppendPlan { skip, restart_at })
+    }
+
+    /// Returns whether the log ends at the leader's start, with records that the leader may never
+    /// have had. The leader has deleted its leader epochs there, so it accepts any records. They
+    /// would expire at once, but their producers' sequences and open transactions would stay.
+    fn may_differ_below(&self, log_start_offset: Offset, leader_log_start: Offset) -> bool {
+        let confirmed_end = match self.accepts_loss() {
+            true => log_start_offset,
+            false => self.high_watermark.max(log_start_offset),
+        };
+        !self.is_matched_follower()
+            && confirmed_end < self.log_end_offset
+            && self.log_end_offset <= self.lowest_start(leader_log_start)
     }
 
     /// Records a replicated batch that was appended with the leader's offsets. There may be an
@@ -326,7 +341,8 @@ pub struct FollowerAppendPlan {
     /// The number of leading batches to skip, because the log already has them.
     pub skip: usize,
     /// The offset at which to restart the log first, if any. After DeleteRecords the log start
-    /// offset may be inside a batch, and an empty log must then begin with that whole batch.
+    /// offset may be inside a batch, and an empty log must then begin with that whole batch. A log
+    /// also restarts if it ends at the leader's start, and the leader couldn't compare it.
     pub restart_at: Option<Offset>,
 }
 

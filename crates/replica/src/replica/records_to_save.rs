@@ -142,7 +142,7 @@ impl<P, F> Replica<P, F> {
         self.save_from(self.high_watermark.max(log_start_offset), Acknowledgement::Unknown)
     }
 
-    fn is_matched_follower(&self) -> bool {
+    pub(super) fn is_matched_follower(&self) -> bool {
         matches!(&self.role, Role::Follower(follower) if follower.is_matched)
     }
 

@@ -144,6 +144,39 @@ fn invalid_batches_are_rejected_and_existing_ones_are_skipped() {
     }
 }
 
+#[test]
+fn unconfirmed_records_that_end_at_the_leaders_start_restart_the_log() {
+    let restart_at = |replica: &Replica<u64, ()>, log_start, leader_log_start| {
+        let next = [batch(Offset(20), 5, LeaderEpoch(5))];
+        let [with_batch, without] = [&next[..], &[]].map(|batches| {
+            replica.plan_follower_append(batches, Offset(log_start), Offset(leader_log_start))
+        });
+        assert_eq!(with_batch, without);
+        with_batch.unwrap().restart_at
+    };
+    let unmatched_at = |high_watermark| {
+        let mut replica = follower(4, &[(0, 10, 1), (10, 10, 3)]);
+        let _ = replica.on_fetch_applied(Offset(high_watermark));
+        let _ = replica.follow(LeaderEpoch(5));
+        replica
+    };
+    let mut replica = unmatched_at(10);
+    assert_eq!(restart_at(&replica, 0, 20), Some(Offset(20)));
+    assert_eq!(restart_at(&replica, 0, 19), None, "the leader has compared the last batch");
+    assert_eq!(restart_at(&replica, 20, 20), None, "the log has no records");
+    let _ = replica.on_fetch_applied(Offset(10));
+    assert_eq!(restart_at(&replica, 0, 20), None, "the leader compared it before the deletion");
+
+    let mut tiered = unmatched_at(10);
+    let _ = tiered.set_remote_start(Some(Offset::ZERO), Offset::ZERO);
+    assert_eq!(restart_at(&tiered, 0, 20), None, "the leader has the remote log's epochs");
+
+    let mut committed = unmatched_at(20);
+    assert_eq!(restart_at(&committed, 0, 20), None);
+    committed.accept_loss(LeaderEpoch(5));
+    assert_eq!(restart_at(&committed, 0, 20), Some(Offset(20)), "after an unclean election");
+}
+
 /// Builds a leader with offsets 0 to 30, whose batches of epoch 2 at offsets 10 to 20 are
 /// unreadable.
 fn damaged_leader() -> Replica<u64, ()> {

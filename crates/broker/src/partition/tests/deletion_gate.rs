@@ -7,17 +7,10 @@ use crate::partition::{backup_cut::Pause, pending_deletion::DeletionGate};
 
 const EPOCH: LeaderEpoch = LeaderEpoch(0);
 
-/// Returns a sole replica with three committed records, and a trim to offset 2 at its gate.
+/// Returns a leader with three committed records, and a trim to offset 2 at its gate.
 fn leader_with_a_trim() -> (SteppedWal, Arc<Partition>) {
     let mut broker = TestBroker::new(ONE);
-    let leadership = Leadership {
-        leader_epoch: EPOCH,
-        partition_epoch: PartitionEpoch(1),
-        isr: vec![ONE],
-        replicas: vec![ONE],
-        min_insync_replicas: 1,
-    };
-    broker.partition.lead(ONE, &leadership);
+    broker.lead_alone(EPOCH.0);
     for sequence in 0..3 {
         broker.append(batch(sequence), None).unwrap();
     }
