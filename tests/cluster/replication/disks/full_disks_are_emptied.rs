@@ -90,7 +90,7 @@ fn a_compacted_topic_with_default_settings_needs_only_a_wait() {
     // The cleaner may come between the last write and `status`.
     while !wait_for_findings(&flags(&rig.cluster), |_| true).iter().any(is_named) {
         assert!(Instant::now() < deadline, "status never names the topic");
-        rig.fill(1, keyed_batch);
+        rig.fill(1, batch_of_nine_values);
     }
     rig.assert_recovers(1);
     rig.assert_has_every_key();
@@ -215,6 +215,12 @@ fn large_batch(number: u64) -> Batch {
 /// Overwrites five keys in turn.
 fn keyed_batch(number: u64) -> Batch {
     Batch { keys: vec![vec![(number % 5) as u8]], ..large_batch(number) }
+}
+
+/// Overwrites all five keys with nearly the largest batch, so that a busy machine is fast enough.
+fn batch_of_nine_values(number: u64) -> Batch {
+    let keys = Vec::from_iter((0..9).map(|index| vec![index % 5]));
+    Batch { keys, ..Batch::new(vec![vec![number as u8; VALUE_BYTES]; 9]) }
 }
 
 /// Fits the WAL to the disk. Topics keep their default segments.
