@@ -259,6 +259,11 @@ impl Network {
         self.state().round_trip = ROUND_TRIPS[2];
     }
 
+    /// Makes followers keep one fetch and one report in flight, whatever the seed has chosen.
+    pub fn make_near(&self) {
+        self.state().round_trip = ROUND_TRIPS[0];
+    }
+
     /// Returns how many fetches, or reports, a follower may have in flight beyond a near one's.
     pub fn extra_in_flight_max(&self) -> usize {
         self.state().round_trip.div_duration_f64(ROUND_TRIP_PER_REQUEST) as usize

@@ -188,6 +188,8 @@ fn two_replicas_with_a_small_cache(plain: Scenario) -> Scenario {
 /// Keeps the follower from fetching, and returns it while it is still in the ISR.
 fn block_follower(world: &mut Simulation) -> usize {
     let (node, to) = (world.follower(), world.leader());
+    // A distant follower's further fetches would still wait when the next batch arrives.
+    world.network.make_near();
     world.run_for(ms(100));
     // The firewall only delays responses, so the waiting fetches must end without records.
     world.is_producing = false;
