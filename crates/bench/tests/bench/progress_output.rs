@@ -44,7 +44,7 @@ fn a_topic_that_is_read_within_a_second_has_one_rate() {
 
 #[test]
 fn each_line_of_a_sweep_names_its_step() {
-    let (_, progress) = bench(&start(), "sweep --concurrency 1,12 --duration 100ms --warmup 0s");
+    let (_, progress) = bench(&start(), "sweep --concurrency 1,12 --duration 900ms --warmup 0s");
     let steps: Vec<&str> = progress.iter().filter_map(|line| line.split("  ").next()).collect();
     assert_eq!(steps, ["1 client", "12 clients"], "{progress:?}");
 }
