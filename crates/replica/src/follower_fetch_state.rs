@@ -41,6 +41,9 @@ pub enum FollowerStep {
     /// Reset the log and replicate it from the start, because it may contain keys whose tombstones
     /// the leader has removed.
     Discard,
+    /// Empty the log and restart it at its end. The leader has deleted all of these offsets, and
+    /// may have had other records there.
+    Restart(Offset),
     /// Fetch again from the same position.
     Retry,
     /// The leader rejected the fetch with this error.
@@ -70,8 +73,10 @@ impl FollowerStep {
             | FollowerStep::Append
             | FollowerStep::Retry
             | FollowerStep::Rejected(_) => None,
-            // The leader asks for a discard without comparing the logs.
-            FollowerStep::Conflict { .. } | FollowerStep::Discard => None,
+            // The leader has not compared the logs.
+            FollowerStep::Conflict { .. } | FollowerStep::Discard | FollowerStep::Restart(_) => {
+                None
+            }
         }
     }
 }

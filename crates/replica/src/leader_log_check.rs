@@ -173,6 +173,7 @@ mod tests {
             high_watermark: Offset::ZERO,
             log_start_offset: Offset::ZERO,
             min_replica_offset: Offset::ZERO,
+            last_deleted_epoch: None,
             batches: Vec::new(),
         };
         (outcome, end)

@@ -696,6 +696,7 @@ pub fn tamper_response(mut response: Response) -> Response {
                     high_watermark,
                     log_start_offset,
                     min_replica_offset: Offset::ZERO,
+                    last_deleted_epoch: None,
                     batches: Vec::new(),
                 };
             }

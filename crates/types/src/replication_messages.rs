@@ -187,6 +187,9 @@ pub enum FetchOutcome {
         /// The offset below which every assigned replica has all records, so no replica still needs
         /// the tombstones there.
         min_replica_offset: Offset,
+        /// The leader epoch of the record before the leader's log start, if the response begins at
+        /// that start and the leader still knows it. The follower compares its last record with it.
+        last_deleted_epoch: Option<LeaderEpoch>,
         /// The record data. Each buffer holds one or more complete batches.
         batches: Vec<Bytes>,
     },

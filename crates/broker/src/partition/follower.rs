@@ -100,7 +100,11 @@ impl Partition {
     /// thread that does. It must then not run on an async task.
     #[must_use]
     pub fn needs_disk(&self, outcome: &FetchOutcome) -> bool {
-        may_truncate(outcome) || self.is_busy()
+        self.may_truncate(outcome) || self.is_busy()
+    }
+
+    fn may_truncate(&self, outcome: &FetchOutcome) -> bool {
+        may_truncate(outcome, self.log.log_start_offset()..self.log.log_end_offset())
     }
 
     /// Returns whether an earlier fetch response is still being applied.
@@ -129,17 +133,15 @@ impl Partition {
         };
         let _in_order = self.shared.lock_apply();
         let leader_epoch = fetched.leader_epoch;
-        let wanted = may_truncate(&fetched.outcome).then(|| self.records_to_save(&fetched));
-        let wanted = wanted.flatten();
+        let may_truncate = self.may_truncate(&fetched.outcome);
+        let wanted = may_truncate.then(|| self.records_to_save(&fetched)).flatten();
         let permit = self.save_records(wanted.as_slice(), &|| self.follows_in(leader_epoch))?;
         let Some(permit) = permit else { return Ok(ApplyOutcome::Ignored) };
         let role_guard = self.shared.lock_role();
         let mut state = self.shared.lock();
         // An election with loss may have been accepted meanwhile. The leader then responds again.
         let log_start_offset = self.log.log_start_offset();
-        if may_truncate(&fetched.outcome)
-            && state.replica.save_before_fetch(&fetched, log_start_offset) != wanted
-        {
+        if may_truncate && state.replica.save_before_fetch(&fetched, log_start_offset) != wanted {
             return Ok(ApplyOutcome::Ignored);
         }
         match state.replica.plan(&fetched, log_start_offset) {
@@ -179,7 +181,7 @@ impl Partition {
                      removed on the leader; replicating the partition again"
                 );
             }
-            FollowerStep::TruncateFully(offset) => {
+            FollowerStep::TruncateFully(offset) | FollowerStep::Restart(offset) => {
                 self.truncate_fully(&mut state, leader_epoch, offset, permit)?;
                 drop(state);
             }

@@ -100,6 +100,13 @@ impl Partition {
         self.log.read(from, Offset(i64::MAX), bytes_max, true)
     }
 
+    /// Returns the leader epoch of the record before this offset, even if the last deletion has
+    /// removed that record.
+    #[must_use]
+    pub fn epoch_before(&self, offset: Offset) -> Option<LeaderEpoch> {
+        self.shared.lock().replica.epoch_before(offset)
+    }
+
     /// Checks that the batches just read at `offsets` may go to this follower. Returns
     /// the offset below which every assigned replica has all records.
     ///

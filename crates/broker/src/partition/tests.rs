@@ -1,5 +1,6 @@
 //! Tests of a leader and a follower partition on real logs whose threads are stepped by hand.
 
+mod deleted_offsets;
 mod deletion_gate;
 mod producer_budget;
 mod transaction_model;
@@ -130,7 +131,13 @@ impl TestBroker {
         };
         let batches = entries.iter().map(bytes_of).collect();
         let min_replica_offset = Offset::ZERO;
-        FetchOutcome::Records { high_watermark, log_start_offset, min_replica_offset, batches }
+        FetchOutcome::Records {
+            high_watermark,
+            log_start_offset,
+            min_replica_offset,
+            last_deleted_epoch: self.partition.epoch_before(log_start_offset),
+            batches,
+        }
     }
 
     /// Applies the leader's responses until this follower has caught up. Returns how many it took.
@@ -368,31 +375,6 @@ fn delete_records_completes_once_both_replicas_have_the_deletion_on_disk() {
     assert_eq!(follower.apply(leader.answer(&follower), 0), Ok(ApplyOutcome::Appended));
     assert_eq!((report(&mut leader, &mut follower), wait.is_complete()), (Offset(2), true));
     assert_eq!(wait.outcome(0), ErrorCode::None);
-}
-
-#[test]
-fn a_former_leader_forgets_its_unreplicated_batches_if_its_successor_has_deleted_their_offsets() {
-    let (mut old, mut new) = (TestBroker::new(ONE), TestBroker::new(TWO));
-    old.lead(0);
-    for sequence in 0..3 {
-        old.append(batch(sequence), None).unwrap();
-    }
-    old.sync();
-    new.lead_alone(1);
-    for _ in 0..2 {
-        new.append(BatchBuilder::new(1000).record(1000, None, None).entry(), None).unwrap();
-    }
-    new.sync();
-    let waiter = ProduceWaiter { wait: ProduceWait::new(1), slot: 0 };
-    new.partition.delete_records(Some(Offset(2)), waiter).expect("it leads");
-    new.wal.run_until_idle().expect("a healthy disk");
-    old.follow(1);
-    old.catch_up(&new, 1);
-    old.wal.run_until_idle().expect("a healthy disk");
-
-    old.lead(2);
-    let retried = old.append(batch(0), None).unwrap();
-    assert_eq!(retried.base_offset, Offset(2), "no committed log has had this batch");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! [`Partition::truncate_log`] needs a [`TruncationPermit`]. Only [`Partition::save_records`] and a
 //! named [`NothingToSave`] make one.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{ops::Range, path::PathBuf, sync::Arc};
 
 use tidelog_replica::{Acknowledgement, RecordsToSave};
 use tidelog_types::{
@@ -204,11 +204,15 @@ impl Partition {
         self.shared.lock().replica.save_before_removal(leader_epoch, self.log.log_start_offset())
     }
 
+    /// Blocks on the disk. A truncation removes whole batches, and a leader whose log starts inside
+    /// one of them names that start. So the copy begins with the batch.
     fn describe_copy(&self, records: &RecordsToSave) -> TruncatedRecords {
+        let Range { start, end } = records.offsets;
+        let batch_start = self.log.batch_boundary(start).unwrap_or(start);
         TruncatedRecords {
             id: self.id(),
-            offsets: records.offsets.clone(),
-            last_epoch: self.epoch_of(records.offsets.end.plus(-1)),
+            offsets: batch_start.max(self.log.log_start_offset()).min(start)..end,
+            last_epoch: self.epoch_of(end.plus(-1)),
             truncated_ms: self.shared.clock.wall_ms(),
             is_known_loss: records.acknowledgement != Acknowledgement::Unknown,
         }

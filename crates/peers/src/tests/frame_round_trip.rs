@@ -103,6 +103,7 @@ impl MessageGenerator {
                 high_watermark: self.offset(),
                 log_start_offset: self.offset(),
                 min_replica_offset: self.offset(),
+                last_deleted_epoch: Some(self.epoch()),
                 batches: self.many(MessageGenerator::batch),
             },
             1 => FetchOutcome::Diverging { epoch: self.epoch(), end_offset: self.offset() },

@@ -238,6 +238,7 @@ fn a_full_fetch_arrives_over_tls() {
             high_watermark: Offset(8),
             log_start_offset: Offset(0),
             min_replica_offset: Offset(0),
+            last_deleted_epoch: None,
             batches: (0..8).map(batch).collect(),
         },
     }]);

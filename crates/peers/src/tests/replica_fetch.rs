@@ -104,6 +104,7 @@ fn records(bytes: usize) -> Vec<FetchedPartition> {
         min_replica_offset: Offset::ZERO,
         high_watermark: Offset(7),
         log_start_offset: Offset(1),
+        last_deleted_epoch: None,
         batches: batches.collect(),
     };
     vec![FetchedPartition { id: ID, leader_epoch: LeaderEpoch(4), outcome }]
@@ -222,6 +223,7 @@ impl PeerService for OneBatch {
             min_replica_offset: Offset::ZERO,
             high_watermark: Offset(7),
             log_start_offset: Offset(1),
+            last_deleted_epoch: None,
             batches: vec![lock(&self.0).clone()],
         };
         let fetched = vec![FetchedPartition { id: ID, leader_epoch: LeaderEpoch(4), outcome }];

@@ -278,7 +278,10 @@ enums! {
         4 => BatchTooLarge,
     }
     FetchOutcome {
-        1 => Records { high_watermark, log_start_offset, batches, min_replica_offset @ 4 },
+        1 => Records {
+            high_watermark, log_start_offset, batches, min_replica_offset @ 4,
+            last_deleted_epoch @ 7
+        },
         2 => Diverging { epoch, end_offset },
         3 => OutOfRange { log_start_offset, log_end_offset },
         4 => Rejected(code),

@@ -97,7 +97,10 @@ impl<P, F> Replica<P, F> {
         };
         match &self.role {
             Role::Follower(follower) if follower.leader_epoch == fetched.leader_epoch => {
-                own.step(&fetched.outcome)
+                match self.may_differ_below(log_start_offset, &fetched.outcome) {
+                    true => FollowerStep::Restart(self.log_end_offset),
+                    false => own.step(&fetched.outcome),
+                }
             }
             Role::Inactive | Role::Elected(_) | Role::Leader(_) | Role::Follower(_) => {
                 FollowerStep::Ignore
@@ -151,9 +154,7 @@ impl<P, F> Replica<P, F> {
         let skip = batches.iter().take_while(|batch| batch.next_offset() <= log_end_offset).count();
         let first = batches.get(skip).map_or(log_end_offset, |batch| batch.base_offset);
         let is_empty = log_end_offset <= leader_log_start.max(log_start_offset);
-        let must_restart = (is_empty && first < log_end_offset)
-            || self.may_differ_below(log_start_offset, leader_log_start);
-        let restart_at = must_restart.then_some(first.min(log_end_offset));
+        let restart_at = (is_empty && first < log_end_offset).then_some(first);
         let (mut end, mut least) = match restart_at {
             Some(at) => (at, LeaderEpoch::NONE),
             None => (log_end_offset, self.last_batch_epoch()),
@@ -175,14 +176,20 @@ impl<P, F> Replica<P, F> {
     /// Returns whether the log ends at the leader's start, with records that the leader may never
     /// have had. The leader has deleted its leader epochs there, so it accepts any records. They
     /// would expire at once, but their producers' sequences and open transactions would stay.
-    fn may_differ_below(&self, log_start_offset: Offset, leader_log_start: Offset) -> bool {
+    fn may_differ_below(&self, log_start_offset: Offset, outcome: &FetchOutcome) -> bool {
+        let FetchOutcome::Records { log_start_offset: leader_start, last_deleted_epoch, .. } =
+            *outcome
+        else {
+            return false;
+        };
         let confirmed_end = match self.accepts_loss() {
             true => log_start_offset,
             false => self.high_watermark.max(log_start_offset),
         };
         !self.is_matched_follower()
             && confirmed_end < self.log_end_offset
-            && self.log_end_offset <= self.lowest_start(leader_log_start)
+            && self.log_end_offset <= self.lowest_start(leader_start)
+            && last_deleted_epoch != Some(self.last_batch_epoch())
     }
 
     /// Records a replicated batch that was appended with the leader's offsets. There may be an
@@ -249,6 +256,7 @@ impl<P, F> Replica<P, F> {
         self.acknowledged_end = Offset::ZERO;
         self.durable_log_start = start;
         self.leader_epochs = LeaderEpochCache::default();
+        self.last_deleted = None;
         self.producers.replace(ProducerState::default());
         self.transactions = Transactions::default();
         self.needs_state_rebuild = false;
@@ -341,8 +349,7 @@ pub struct FollowerAppendPlan {
     /// The number of leading batches to skip, because the log already has them.
     pub skip: usize,
     /// The offset at which to restart the log first, if any. After DeleteRecords the log start
-    /// offset may be inside a batch, and an empty log must then begin with that whole batch. A log
-    /// also restarts if it ends at the leader's start, and the leader couldn't compare it.
+    /// offset may be inside a batch, and an empty log must then begin with that whole batch.
     pub restart_at: Option<Offset>,
 }
 
@@ -353,12 +360,15 @@ pub(super) fn has_valid_offsets(batch: &BatchHeader) -> bool {
     base_offset.0 >= 0 && last_offset_delta >= 0 && next_offset.is_some()
 }
 
-/// Returns whether [`Replica::plan`] may require a truncation for this outcome. Truncating reads
-/// from disk.
+/// Returns whether [`Replica::plan`] may require a truncation of a log with these offsets for this
+/// outcome. Truncating reads from disk.
 #[must_use]
-pub fn may_truncate(outcome: &FetchOutcome) -> bool {
-    match outcome {
+pub fn may_truncate(outcome: &FetchOutcome, log: Range<Offset>) -> bool {
+    match *outcome {
         FetchOutcome::Diverging { .. } | FetchOutcome::OutOfRange { .. } => true,
-        FetchOutcome::Records { .. } | FetchOutcome::Rejected(_) => false,
+        FetchOutcome::Records { log_start_offset, .. } => {
+            !log.is_empty() && log.end <= log_start_offset
+        }
+        FetchOutcome::Rejected(_) => false,
     }
 }

@@ -87,6 +87,9 @@ pub struct Replica<P, F> {
     /// The number of open transactions at which a leader rejects new ones.
     open_transactions_max: usize,
     leader_epochs: LeaderEpochCache,
+    /// The log start offset, with the leader epoch of the deleted record before it. It isn't
+    /// stored, so a replica that has restarted knows it only after its next deletion.
+    last_deleted: Option<(Offset, LeaderEpoch)>,
     /// Whether producer state, transactions or leader epochs miss some batches of the log, and must
     /// be rebuilt by reading it.
     needs_state_rebuild: bool,
@@ -142,6 +145,7 @@ impl<P, F> Default for Replica<P, F> {
             verifications: Verifications::default(),
             open_transactions_max: OPEN_TRANSACTIONS_MAX,
             leader_epochs: LeaderEpochCache::default(),
+            last_deleted: None,
             needs_state_rebuild: false,
             damaged_below: None,
             purgatory: Purgatory::default(),
@@ -235,6 +239,9 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
 
     /// Handles an increase of the log start offset, and wakes the waiting fetches.
     pub fn on_log_start(&mut self, log_start_offset: Offset) -> Wakes<P, F> {
+        // Damage may hide a leader epoch.
+        let epoch = self.epoch_before(log_start_offset).filter(|_| self.damaged_below.is_none());
+        self.last_deleted = epoch.map(|epoch| (log_start_offset, epoch));
         self.leader_epochs.truncate_from_start(self.lowest_start(log_start_offset));
         self.damaged_below = self.damaged_below.filter(|below| *below > log_start_offset);
         self.forget_deleted_transactions(log_start_offset);
@@ -242,6 +249,16 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         let fetches: Vec<F> = watching.cloned().collect();
         fetches.iter().for_each(F::on_change);
         Wakes { fetches, ..Wakes::NONE }
+    }
+
+    /// Returns the leader epoch of the record before this offset, even if the last deletion has
+    /// removed that record.
+    #[must_use]
+    pub fn epoch_before(&self, offset: Offset) -> Option<LeaderEpoch> {
+        match self.last_deleted {
+            Some((log_start_offset, epoch)) if log_start_offset == offset => Some(epoch),
+            _ => self.leader_epochs.epoch_of(offset.plus(-1)),
+        }
     }
 
     /// Records that the log start offset is durable, which may complete delayed deletions.

@@ -146,13 +146,16 @@ fn invalid_batches_are_rejected_and_existing_ones_are_skipped() {
 
 #[test]
 fn unconfirmed_records_that_end_at_the_leaders_start_restart_the_log() {
-    let restart_at = |replica: &Replica<u64, ()>, log_start, leader_log_start| {
-        let next = [batch(Offset(20), 5, LeaderEpoch(5))];
-        let [with_batch, without] = [&next[..], &[]].map(|batches| {
-            replica.plan_follower_append(batches, Offset(log_start), Offset(leader_log_start))
-        });
-        assert_eq!(with_batch, without);
-        with_batch.unwrap().restart_at
+    let step = |replica: &mut Replica<u64, ()>, log_start, leader_start, epoch: Option<i32>| {
+        let outcome = FetchOutcome::Records {
+            high_watermark: Offset(20),
+            log_start_offset: Offset(leader_start),
+            min_replica_offset: Offset::ZERO,
+            last_deleted_epoch: epoch.map(LeaderEpoch),
+            batches: Vec::new(),
+        };
+        let fetched = FetchedPartition { id: ID, leader_epoch: LeaderEpoch(5), outcome };
+        replica.plan(&fetched, Offset(log_start))
     };
     let unmatched_at = |high_watermark| {
         let mut replica = follower(4, &[(0, 10, 1), (10, 10, 3)]);
@@ -160,21 +163,36 @@ fn unconfirmed_records_that_end_at_the_leaders_start_restart_the_log() {
         let _ = replica.follow(LeaderEpoch(5));
         replica
     };
+    let (append, restart) = (FollowerStep::Append, FollowerStep::Restart(Offset(20)));
     let mut replica = unmatched_at(10);
-    assert_eq!(restart_at(&replica, 0, 20), Some(Offset(20)));
-    assert_eq!(restart_at(&replica, 0, 19), None, "the leader has compared the last batch");
-    assert_eq!(restart_at(&replica, 20, 20), None, "the log has no records");
+    assert_eq!(step(&mut replica, 0, 20, None), restart);
+    assert_eq!(step(&mut replica, 0, 20, Some(4)), restart);
+    assert_eq!(step(&mut replica, 0, 20, Some(3)), append, "the leader had the same last record");
+    assert_eq!(step(&mut replica, 0, 19, None), append, "the leader has compared the last batch");
+    assert_eq!(step(&mut replica, 20, 20, None), append, "the log has no records");
     let _ = replica.on_fetch_applied(Offset(10));
-    assert_eq!(restart_at(&replica, 0, 20), None, "the leader compared it before the deletion");
+    assert_eq!(step(&mut replica, 0, 20, None), append, "it was compared before the deletion");
 
     let mut tiered = unmatched_at(10);
     let _ = tiered.set_remote_start(Some(Offset::ZERO), Offset::ZERO);
-    assert_eq!(restart_at(&tiered, 0, 20), None, "the leader has the remote log's epochs");
+    assert_eq!(step(&mut tiered, 0, 20, None), append, "the leader has the remote log's epochs");
 
     let mut committed = unmatched_at(20);
-    assert_eq!(restart_at(&committed, 0, 20), None);
+    assert_eq!(step(&mut committed, 0, 20, None), append);
     committed.accept_loss(LeaderEpoch(5));
-    assert_eq!(restart_at(&committed, 0, 20), Some(Offset(20)), "after an unclean election");
+    assert_eq!(step(&mut committed, 0, 20, None), restart, "after an unclean election");
+}
+
+#[test]
+fn a_replica_knows_the_leader_epoch_of_its_last_deleted_record() {
+    let mut replica = follower(4, &[(0, 10, 1), (10, 10, 3), (20, 10, 4)]);
+    for (log_start, epoch) in [(10, 1), (10, 1), (11, 3), (20, 3), (30, 4)] {
+        let _ = replica.on_log_start(Offset(log_start));
+        assert_eq!(replica.epoch_before(Offset(log_start)), Some(LeaderEpoch(epoch)));
+    }
+    assert_eq!(replica.epoch_before(Offset(20)), None);
+    replica.on_reset(Offset(30), Offset(30));
+    assert_eq!(replica.epoch_before(Offset(30)), None);
 }
 
 /// Builds a leader with offsets 0 to 30, whose batches of epoch 2 at offsets 10 to 20 are

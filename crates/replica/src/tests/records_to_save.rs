@@ -150,6 +150,7 @@ fn a_discarded_log_saves_what_the_leader_lacks_or_has_only_placeholders_for() {
             high_watermark: Offset::ZERO,
             log_start_offset: Offset::ZERO,
             min_replica_offset: Offset::ZERO,
+            last_deleted_epoch: None,
             batches: Vec::new(),
         };
         check.on_response(&outcome, &leaders_batches);

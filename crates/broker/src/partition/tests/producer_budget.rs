@@ -113,6 +113,7 @@ fn a_follower_evicts_the_producers_of_old_batches_only_while_it_catches_up() {
             high_watermark: Offset(high_watermark),
             log_start_offset: Offset::ZERO,
             min_replica_offset: Offset::ZERO,
+            last_deleted_epoch: None,
             batches: (0..40).map(fetched).collect(),
         };
         follower.apply(records, 1).unwrap();

@@ -312,6 +312,12 @@ impl TestBroker {
             Err(error) => panic!("{error}"),
         };
         let min_replica_offset = Offset::ZERO;
-        FetchOutcome::Records { high_watermark, log_start_offset, min_replica_offset, batches }
+        FetchOutcome::Records {
+            high_watermark,
+            log_start_offset,
+            min_replica_offset,
+            last_deleted_epoch: None,
+            batches,
+        }
     }
 }

@@ -153,10 +153,13 @@ fn advance(
     let offsets = (high_watermark, log_start_offset, min_replica_offset);
     let has_changed = bytes > 0 || state.sent_offsets != Some(offsets);
     state.sent_offsets = Some(offsets);
+    let is_at_start = has_changed && from == log_start_offset;
+    let last_deleted_epoch = is_at_start.then(|| state.partition.epoch_before(from)).flatten();
     let outcome = has_changed.then_some(FetchOutcome::Records {
         high_watermark,
         log_start_offset,
         min_replica_offset,
+        last_deleted_epoch,
         batches,
     });
     let is_behind = bytes > 0 && state.position.fetch_offset < log_end_offset;

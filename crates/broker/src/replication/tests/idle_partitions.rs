@@ -112,6 +112,7 @@ async fn a_quiet_partitions_high_watermark_reaches_the_follower_while_another_is
         high_watermark: Offset(1),
         log_start_offset: Offset::ZERO,
         min_replica_offset: Offset(1),
+        last_deleted_epoch: None,
         batches: Vec::new(),
     };
     assert_eq!(outcome, expected);

@@ -131,6 +131,7 @@ impl Node {
                 min_replica_offset: self.replica.min_replica_offset(),
                 high_watermark: self.replica.high_watermark(),
                 log_start_offset: log.start,
+                last_deleted_epoch: self.replica.epoch_before(log.start),
                 batches,
             }
         });
@@ -161,7 +162,7 @@ impl Node {
                 }
                 None
             }
-            FollowerStep::TruncateFully(at) => {
+            FollowerStep::TruncateFully(at) | FollowerStep::Restart(at) => {
                 self.truncate_fully(at);
                 None
             }

@@ -333,6 +333,7 @@ impl Fixture {
             high_watermark,
             log_start_offset,
             min_replica_offset: Offset::ZERO,
+            last_deleted_epoch: None,
             batches: records.iter().map(batch).collect(),
         });
         self.run_until(|test| {
