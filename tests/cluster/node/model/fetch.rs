@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kafka_protocol::messages::{
     FetchRequest, FetchResponse,
     fetch_request::{FetchPartition, FetchTopic},
-    fetch_response::PartitionData,
+    fetch_response::{FetchableTopicResponse, PartitionData},
 };
 use tidelog_tests::{seeded_random::Random, wire::topic_name};
 
@@ -158,14 +158,21 @@ impl World {
         let mut budget = FetchBudget::new(limits);
         let wanted = self.sessions[session].wanted.clone();
         let mut deleted_topics = Vec::new();
+        let uses_ids = self.sessions[session].uses_ids();
+        let mut omitted = wanted.clone();
         for topic in &response.responses {
             for data in &topic.partitions {
-                let topic = match self.sessions[session].uses_ids() {
-                    true => TopicKey::Id(topic.topic_id),
-                    false => TopicKey::Name(
-                        TOPICS.iter().position(|name| *name == &**topic.topic).expect("a topic"),
-                    ),
-                };
+                omitted.remove(&(topic_key(topic, uses_ids), data.partition_index));
+            }
+        }
+        // The response doesn't show where in its order the broker has read these partitions.
+        for (key, offset) in omitted {
+            let log = self.log_of(key).filter(|log| offset >= log.log_start_offset);
+            budget.leave_out(log.and_then(|log| log.from(offset).first()));
+        }
+        for topic in &response.responses {
+            for data in &topic.partitions {
+                let topic = topic_key(topic, uses_ids);
                 let key = (topic, data.partition_index);
                 let offset = *wanted.get(&key).expect("only what was asked for");
                 let reported = reported_status(data);
@@ -222,11 +229,30 @@ struct FetchBudget {
     bytes_left: i64,
     /// Whether no batch has been returned yet. The first batch may exceed the limits.
     is_first: bool,
+    /// The size of the largest first batch of a partition that got no records.
+    left_out_bytes: i64,
 }
 
 impl FetchBudget {
     fn new(limits: FetchLimits) -> FetchBudget {
-        FetchBudget { limits, bytes_left: i64::from(limits.max_bytes), is_first: true }
+        FetchBudget {
+            limits,
+            bytes_left: i64::from(limits.max_bytes),
+            is_first: true,
+            left_out_bytes: 0,
+        }
+    }
+
+    fn leave_out(&mut self, first: Option<&StoredBatch>) {
+        let bytes = first.map_or(0, |first| first.bytes.len() as i64);
+        self.left_out_bytes = self.left_out_bytes.max(bytes);
+    }
+
+    /// Returns whether a batch didn't fit into the rest of the response. The broker then reads no
+    /// further partition from the disk, although a smaller batch might fit.
+    fn is_full(&self) -> bool {
+        let rest_max = self.left_out_bytes.min(i64::from(self.limits.partition_max_bytes));
+        !self.is_first && self.bytes_left < rest_max
     }
 
     /// Checks the records returned for a readable partition, and returns the number of batches.
@@ -237,19 +263,28 @@ impl FetchBudget {
         let limit = self.bytes_left.min(i64::from(self.limits.partition_max_bytes));
         if let Some(first) = log.from(offset).first() {
             let first_bytes = first.bytes.len() as i64;
-            let must = self.is_first || first_bytes <= limit;
-            assert_eq!(
-                batch_count > 0,
-                must,
-                "a batch of {first_bytes} bytes where {limit} are left"
+            let fits = self.is_first || first_bytes <= limit;
+            assert!(
+                (batch_count > 0) == fits || (batch_count == 0 && self.is_full()),
+                "{batch_count} batches, for one of {first_bytes} bytes where {limit} are left"
             );
             let limit = if self.is_first { limit.max(first_bytes) } else { limit };
-            assert!(bytes <= limit || !must, "{bytes} bytes where {limit} are left");
+            assert!(bytes <= limit, "{bytes} bytes where {limit} are left");
+        }
+        if batch_count == 0 {
+            self.leave_out(log.from(offset).first());
         }
         self.is_first &= batch_count == 0;
         self.bytes_left = (self.bytes_left - bytes).max(0);
         batch_count
     }
+}
+
+fn topic_key(topic: &FetchableTopicResponse, uses_ids: bool) -> TopicKey {
+    if uses_ids {
+        return TopicKey::Id(topic.topic_id);
+    }
+    TopicKey::Name(TOPICS.iter().position(|name| *name == &**topic.topic).expect("a topic"))
 }
 
 fn expected_status(log: &Log, offset: i64) -> PartitionStatus {
