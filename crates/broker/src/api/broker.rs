@@ -352,7 +352,12 @@ impl Broker {
         topics: impl IntoIterator<Item = &'a str>,
     ) -> bool {
         let Some(cluster) = &self.cluster else { return false };
-        cluster.lease.may_have_stale_leaders(self.identity.node_id, &self.image, topics)
+        cluster.lease.may_have_stale_leaders(
+            self.identity.node_id,
+            &self.image,
+            &self.replicas,
+            topics,
+        )
     }
 
     /// Returns whether another broker may lead a partition that this broker's metadata assigns to
@@ -360,7 +365,7 @@ impl Broker {
     /// reading the state that a response reports.
     pub(crate) fn may_be_deposed(&self, id: TopicIdPartition) -> bool {
         let Some(cluster) = &self.cluster else { return false };
-        cluster.lease.may_be_deposed(self.identity.node_id, &self.image, id)
+        cluster.lease.may_be_deposed(self.identity.node_id, &self.image, &self.replicas, id)
     }
 
     /// Rejects client requests for topics in which another broker may have taken over a leadership.

@@ -1,7 +1,7 @@
 //! The broker's lease, which keeps it from serving clients as a stale partition leader.
 //!
 //! Each acknowledged heartbeat renews the lease. After the lease expires, this broker can't know
-//! who leads its partitions. An in-sync replica that has stopped fetching may be the new leader.
+//! who leads its partitions. An electable replica that has stopped fetching may be the new leader.
 //! Clients of such a partition are disconnected, so that they get metadata from another broker.
 //! Partitions that no other replica could lead stay available. So do all partitions if only the
 //! controller is missing.
@@ -20,7 +20,7 @@ use arc_swap::ArcSwap;
 use tidelog_base::lock;
 use tidelog_metadata::{MetadataImage, image::TopicImage, record::PartitionRegistration};
 use tidelog_peers::Request;
-use tidelog_types::{BrokerId, TopicIdPartition};
+use tidelog_types::{BrokerId, TopicId, TopicIdPartition};
 use tokio::{
     sync::Notify,
     time::{sleep, timeout},
@@ -217,6 +217,7 @@ impl BrokerLease {
         &self,
         me: BrokerId,
         image: &ArcSwap<MetadataImage>,
+        replicas: &ReplicaManager,
         topics: impl IntoIterator<Item = &'a str>,
     ) -> bool {
         if !self.is_expired() {
@@ -224,7 +225,7 @@ impl BrokerLease {
         }
         let image = image.load();
         let mut topics = topics.into_iter().filter_map(|name| image.topics().get(name));
-        topics.any(|topic| self.has_rivals(me, topic))
+        topics.any(|topic| self.has_rivals(me, topic, replicas))
     }
 
     /// Whether another broker may lead this partition although `image` assigns it to `me`.
@@ -232,19 +233,29 @@ impl BrokerLease {
         &self,
         me: BrokerId,
         image: &ArcSwap<MetadataImage>,
+        replicas: &ReplicaManager,
         id: TopicIdPartition,
     ) -> bool {
-        self.is_expired()
-            && image.load().topics().partition(id).is_some_and(|state| self.has_rival(me, state))
+        if !self.is_expired() {
+            return false;
+        }
+        let is_unclean = allows_unclean_elections(replicas, id.topic_id);
+        let image = image.load();
+        image.topics().partition(id).is_some_and(|state| self.has_rival(me, state, is_unclean))
     }
 
-    fn has_rivals(&self, me: BrokerId, topic: &TopicImage) -> bool {
-        topic.partitions().any(|(_, state)| self.has_rival(me, state))
+    fn has_rivals(&self, me: BrokerId, topic: &TopicImage, replicas: &ReplicaManager) -> bool {
+        let is_unclean = allows_unclean_elections(replicas, topic.topic_id());
+        topic.partitions().any(|(_, state)| self.has_rival(me, state, is_unclean))
     }
 
-    fn has_rival(&self, me: BrokerId, state: &PartitionRegistration) -> bool {
-        let mut electable = state.isr.iter().chain(&state.elr);
-        state.leader == Some(me) && electable.any(|id| *id != me && self.may_have_taken_over(*id))
+    /// With `is_unclean`, the controller may elect any replica.
+    fn has_rival(&self, me: BrokerId, state: &PartitionRegistration, is_unclean: bool) -> bool {
+        let is_electable =
+            |id: &BrokerId| is_unclean || state.isr.contains(id) || state.elr.contains(id);
+        let mut others = state.replicas.iter().copied().filter(|id| *id != me);
+        state.leader == Some(me)
+            && others.any(|id| is_electable(&id) && self.may_have_taken_over(id))
     }
 
     /// Returns whether an electable replica may have replaced this broker, whose lease has expired,
@@ -290,12 +301,17 @@ impl BrokerLease {
         let (is_expired, mut found) = (self.is_expired(), false);
         for topic in replicas.topics().iter() {
             let known = image.topics().get_by_id(topic.id).filter(|_| is_expired);
-            let has_rivals = known.is_some_and(|known| self.has_rivals(me, known));
+            let has_rivals = known.is_some_and(|known| self.has_rivals(me, known, replicas));
             topic.set_has_rivals(has_rivals);
             found |= has_rivals;
         }
         found
     }
+}
+
+fn allows_unclean_elections(replicas: &ReplicaManager, topic_id: TopicId) -> bool {
+    let topics = replicas.topics();
+    topics.with_id(topic_id).is_some_and(|topic| topic.settings.unclean_leader_election_enable)
 }
 
 /// Converts a duration to milliseconds, the unit of the peer protocol and the lease.

@@ -185,7 +185,7 @@ impl SteppedBroker {
     /// this topic. A Metadata response then names no leader for this broker's partitions.
     #[must_use]
     pub fn may_have_stale_leaders(&self, topic: &str) -> bool {
-        self.cluster.lease.may_have_stale_leaders(self.me, &self.published, [topic])
+        self.cluster.lease.may_have_stale_leaders(self.me, &self.published, &self.replicas, [topic])
     }
 
     /// Returns the broker's replica manager.
@@ -302,7 +302,7 @@ impl SteppedBroker {
         request: Request,
     ) -> Option<ResponseReceiver<Response>> {
         let (sender, receiver) = oneshot::channel();
-        if self.cluster.lease.may_be_deposed(self.me, &self.published, shard) {
+        if self.cluster.lease.may_be_deposed(self.me, &self.published, &self.replicas, shard) {
             ReplyTo(sender).respond(Err(ErrorCode::NotCoordinator));
             return Some(receiver);
         }

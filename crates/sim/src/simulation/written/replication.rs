@@ -57,6 +57,18 @@ pub const SCENARIOS: &[WrittenScenario] = &[
         },
     },
     WrittenScenario {
+        name: "last-in-sync-replica-is-isolated-and-replaced",
+        planted_bugs: &[],
+        cluster: Scenario::with_losses,
+        steps: |world| {
+            let (node, follower) = (world.leader(), world.leave_follower_behind());
+            world.inject(Isolate { node, except: None, lasts: FOR_EVER });
+            world.wait_until("the follower leads", |world| world.in_sync(TOPIC) == [follower]);
+            // The check of leases allows two leaders for 3 s.
+            world.run_for(ms(4000));
+        },
+    },
+    WrittenScenario {
         name: "isolated-leader-returns",
         planted_bugs: &[EpochsNotCompared, NothingCut],
         cluster: identity,

@@ -201,10 +201,11 @@ fn stall_in_a_transaction(world: &mut Simulation, time: Duration) {
 fn truncate_during_a_disk_read(world: &mut Simulation) {
     let (node, follower) = (world.leader(), world.leave_follower_behind());
     let lost_from = world.replica(follower).log().log_end_offset();
-    world.inject(Isolate { node, except: None, lasts: FOR_EVER });
-    world.wait_until("the follower leads, and the lost records are in a segment", |world| {
-        world.in_sync(TOPIC) == [follower] && plan_disk_read(world, node, lost_from).is_some()
+    world.wait_until("the records that the follower lacks are in a segment", |world| {
+        plan_disk_read(world, node, lost_from).is_some()
     });
+    world.inject(Isolate { node, except: None, lasts: FOR_EVER });
+    world.wait_until("the follower leads", |world| world.in_sync(TOPIC) == [follower]);
     let read = plan_disk_read(world, node, lost_from).expect("the read was just possible");
     world.end_faults();
     world.wait_until_in_sync();
