@@ -51,11 +51,11 @@ impl<P, F> Replica<P, F> {
         match step {
             // The leader has not compared the logs, and an unclean election may have replaced any
             // part of this one.
-            FollowerStep::Discard | FollowerStep::Restart(_) if self.accepts_loss() => {
-                self.save_diverging(log_start_offset)
-            }
             FollowerStep::Discard | FollowerStep::Restart(_) | FollowerStep::TruncateFully(_) => {
-                self.save_unconfirmed(log_start_offset)
+                match self.accepts_loss() {
+                    true => self.save_diverging(log_start_offset),
+                    false => self.save_unconfirmed(log_start_offset),
+                }
             }
             FollowerStep::Ignore
             | FollowerStep::Append

@@ -58,7 +58,7 @@ fn a_follower_saves_what_its_leader_may_lack() {
         (diverging(1, 10), None, Some(records(10..40, Committed))),
         (diverging(1, 40), None, None),
         // The leader has not compared the logs.
-        (out_of_range(50, 60), Some(records(20..40, Unknown)), Some(records(20..40, Unknown))),
+        (out_of_range(50, 60), Some(records(20..40, Unknown)), Some(records(0..40, Committed))),
         (
             FetchOutcome::DISCARD_LOG,
             Some(records(20..40, Unknown)),
