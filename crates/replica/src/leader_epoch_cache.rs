@@ -128,6 +128,18 @@ impl LeaderEpochCache {
         );
     }
 
+    /// Adds the epoch of the record before `log_start_offset`, unless the epochs start elsewhere or
+    /// with a lower one.
+    pub(crate) fn add_last_deleted(&mut self, leader_epoch: LeaderEpoch, log_start_offset: Offset) {
+        let deleted = EpochStart { leader_epoch, start_offset: log_start_offset.plus(-1) };
+        match self.entries.first_mut() {
+            Some(first) if first.start_offset != log_start_offset => {}
+            Some(first) if first.leader_epoch < leader_epoch => {}
+            Some(first) if first.leader_epoch == leader_epoch => *first = deleted,
+            Some(_) | None => self.entries.insert(0, deleted),
+        }
+    }
+
     /// Replaces the epochs that start below `end` with those of `older`, which covers that range.
     pub(crate) fn prepend(&mut self, older: &LeaderEpochCache, end: Offset) {
         let mut own = std::mem::replace(self, older.clone());

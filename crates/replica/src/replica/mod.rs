@@ -87,8 +87,7 @@ pub struct Replica<P, F> {
     /// The number of open transactions at which a leader rejects new ones.
     open_transactions_max: usize,
     leader_epochs: LeaderEpochCache,
-    /// The log start offset, with the leader epoch of the deleted record before it. It isn't
-    /// stored, so a replica that has restarted knows it only after its next deletion.
+    /// The log start offset, with the leader epoch of the deleted record before it.
     last_deleted: Option<(Offset, LeaderEpoch)>,
     /// Whether producer state, transactions or leader epochs miss some batches of the log, and must
     /// be rebuilt by reading it.
@@ -466,11 +465,13 @@ impl<P, F> Replica<P, F> {
             return None; // the next start rereads the log and finds the same gap
         }
         self.producers.expire(now_ms);
-        let bytes = producer_epoch_snapshot::encode(
-            &self.producers,
-            &self.leader_epochs,
-            &self.transactions,
-        );
+        // The snapshot then has an epoch below the log start, like one from before the deletion.
+        let mut leader_epochs = self.leader_epochs.clone();
+        if let Some((log_start_offset, epoch)) = self.last_deleted {
+            leader_epochs.add_last_deleted(epoch, log_start_offset);
+        }
+        let bytes =
+            producer_epoch_snapshot::encode(&self.producers, &leader_epochs, &self.transactions);
         Some((self.replayed_end_offset, bytes))
     }
 

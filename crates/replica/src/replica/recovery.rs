@@ -50,6 +50,10 @@ impl<P, F> Replica<P, F> {
             "producer snapshot offset {snapshot_offset} exceeds log end offset {log_end_offset}"
         );
         let PartitionSnapshot { mut producers, mut leader_epochs, mut transactions } = snapshot;
+        let last_deleted_epoch = match snapshot_offset < log_start_offset {
+            true => None, // a later epoch may have begun after the snapshot
+            false => leader_epochs.epoch_of(log_start_offset.plus(-1)),
+        };
         if snapshot_offset < log_start_offset {
             // The deleted batches may have continued any sequence, and ended any transaction. An
             // unknown producer may use any sequence, and a manifest has a tiered log's producers.
@@ -74,6 +78,7 @@ impl<P, F> Replica<P, F> {
             has_recovered_all_producers: covered_end >= log_start_offset,
             transactions,
             leader_epochs,
+            last_deleted: last_deleted_epoch.map(|epoch| (log_start_offset, epoch)),
             ..Replica::default()
         }
     }
@@ -199,7 +204,7 @@ mod tests {
         }
     }
 
-    fn replica(log_end_offset: i64) -> Replica<(), ()> {
+    fn replica(log_end_offset: i64) -> Replica<u64, ()> {
         let log_end_offset = Offset(log_end_offset);
         Replica::restore(RecoveredLog { log_end_offset, ..RecoveredLog::default() })
     }
@@ -231,6 +236,37 @@ mod tests {
             });
             assert_eq!(replica.producers().len(), expected, "{is_tiered}, {log_start_offset}");
         }
+    }
+
+    #[test]
+    fn the_last_deleted_epoch_survives_restarts_unless_the_snapshot_ends_below_it() {
+        let restart = |replica: &mut Replica<u64, ()>, log_start_offset| -> Replica<u64, ()> {
+            let (offset, bytes) = replica.snapshot(0).expect("the state is complete");
+            Replica::restore(RecoveredLog {
+                log_start_offset,
+                log_end_offset: offset.max(log_start_offset),
+                snapshot: Some((offset, PartitionSnapshot::decode(&bytes).unwrap())),
+                ..RecoveredLog::default()
+            })
+        };
+        let two_epochs = || {
+            let mut replica = replica(10);
+            let later = BatchHeader { leader_epoch: LeaderEpoch(3), ..batch(5, 5) };
+            replica.replay_all(scanned(&[batch(0, 5), later], 0, None), Offset(0), 0);
+            replica
+        };
+        for (start, expected) in
+            [(0, None), (3, Some(0)), (5, Some(0)), (7, Some(3)), (10, Some(3))]
+        {
+            let (mut replica, start) = (two_epochs(), Offset(start));
+            let _ = replica.on_log_start(start);
+            for _ in 0..2 {
+                replica = restart(&mut replica, start);
+                assert_eq!(replica.epoch_before(start), expected.map(LeaderEpoch), "{start}");
+                assert_eq!(replica.leader_epochs.epoch_of(start.plus(-1)), None, "{start}");
+            }
+        }
+        assert_eq!(restart(&mut two_epochs(), Offset(11)).epoch_before(Offset(11)), None);
     }
 
     #[test]

@@ -62,20 +62,29 @@ fn a_former_leader_saves_its_unreplicated_records() {
 
 #[test]
 fn a_follower_that_has_missed_a_commit_keeps_the_sequences_of_the_deleted_batches() {
-    let (mut leader, mut follower) = (TestBroker::new(ONE), TestBroker::new(TWO));
-    leader.lead(0);
-    follower.follow(0);
-    leader.append(batch(0), None).unwrap();
-    leader.sync();
-    follower.catch_up(&leader, 0);
-    follower.sync();
-    leader.lead_alone(1);
-    leader.trim(1);
-    follower.follow(1);
-    follower.catch_up(&leader, 1);
-    follower.wal.run_until_idle().expect("a healthy disk");
+    for leader_restarts in [false, true] {
+        let fs = Arc::new(MemFileSystem::new());
+        let mut leader = TestBroker::start(ONE, fs.clone(), || ());
+        let mut follower = TestBroker::new(TWO);
+        leader.lead(0);
+        leader.append(batch(0), None).unwrap();
+        leader.sync();
+        follower.follow(0);
+        follower.catch_up(&leader, 0);
+        follower.sync();
+        leader.lead_alone(1);
+        leader.trim(1);
+        if leader_restarts {
+            leader.wal.close().expect("a healthy disk");
+            leader = TestBroker::start(ONE, Arc::new(fs.fork()), || ());
+        }
+        leader.lead_alone(2);
+        follower.follow(2);
+        follower.catch_up(&leader, 2);
+        follower.wal.run_until_idle().expect("a healthy disk");
 
-    follower.lead(2);
-    let retried = follower.append(batch(0), None).unwrap();
-    assert_eq!(retried.base_offset, Offset(0), "the batch was committed there");
+        follower.lead(3);
+        let retried = follower.append(batch(0), None).unwrap();
+        assert_eq!(retried.base_offset, Offset(0), "the leader restarts: {leader_restarts}");
+    }
 }
