@@ -121,4 +121,14 @@ pub enum DeleteRecordsError {
         /// The first offset that cannot be deleted.
         high_watermark: Offset,
     },
+    /// A new leader's high watermark has not reached the offset yet, so the client must retry. The
+    /// leader deletes the records below its high watermark meanwhile, because followers with full
+    /// disks confirm no offsets until they have room.
+    #[error("the new leader's high watermark {high_watermark} has not reached offset {offset} yet")]
+    NotCommitted {
+        /// The requested offset.
+        offset: Offset,
+        /// The first offset that cannot be deleted yet.
+        high_watermark: Offset,
+    },
 }

@@ -30,6 +30,7 @@ impl DeleteRecordsError {
             DeleteRecordsError::NotLeader => ErrorCode::NotLeaderOrFollower,
             DeleteRecordsError::Mirrored => ErrorCode::PolicyViolation,
             DeleteRecordsError::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
+            DeleteRecordsError::NotCommitted { .. } => ErrorCode::OffsetNotAvailable,
         }
     }
 }

@@ -245,26 +245,31 @@ impl Partition {
     /// on disk. On an error, the waiter is dropped without being completed.
     ///
     /// # Errors
-    /// See [`DeleteRecordsError`]. The partition is then unchanged.
+    /// See [`DeleteRecordsError`]. Only `NotCommitted` changes the partition.
     pub fn delete_records(
         &self,
         before: Option<Offset>,
         waiter: ProduceWaiter,
     ) -> Result<Offset, DeleteRecordsError> {
         let mut state = self.shared.lock();
-        if state.replica.leader().is_none() {
-            return Err(DeleteRecordsError::NotLeader);
-        }
+        let epoch_start =
+            state.replica.leader().ok_or(DeleteRecordsError::NotLeader)?.start_offset();
         if state.replica.is_mirrored() {
             return Err(DeleteRecordsError::Mirrored);
         }
         let high_watermark = state.replica.high_watermark();
         let offset = before.unwrap_or(high_watermark);
-        if offset < Offset::ZERO || offset > high_watermark {
+        // The previous leader may have reported any high watermark up to the start of this epoch.
+        if offset < Offset::ZERO || offset > high_watermark.max(epoch_start) {
             return Err(DeleteRecordsError::OffsetOutOfRange { offset, high_watermark });
         }
-        let log_start_offset = offset.max(state.log_start_offset(&self.log));
+        let log_start_offset = offset.min(high_watermark).max(state.log_start_offset(&self.log));
         let wakes = state.advance_log_start(&self.log, log_start_offset);
+        if offset > high_watermark {
+            drop(state);
+            wake_all(wakes);
+            return Err(DeleteRecordsError::NotCommitted { offset, high_watermark });
+        }
         let done = state.replica.wait_until_deleted(log_start_offset, waiter);
         drop(state);
         wake_all(wakes);

@@ -202,6 +202,36 @@ fn a_record_is_committed_once_it_is_on_both_disks() {
 }
 
 #[test]
+fn a_new_leader_asks_for_a_retry_of_a_deletion_up_to_its_predecessors_high_watermark() {
+    let (mut old, mut new) = (TestBroker::new(ONE), TestBroker::new(TWO));
+    let confirm = |follower: &mut TestBroker, leader: &TestBroker, leader_epoch| {
+        follower.catch_up(leader, leader_epoch);
+        follower.sync();
+        let held = follower.partition.durable_offsets().expect("it follows");
+        leader.partition.on_durable_offsets(follower.me, REGISTERED, &held)
+    };
+    old.lead(0);
+    new.follow(0);
+    for sequence in 0..2 {
+        old.append(batch(sequence), None).unwrap();
+        old.sync();
+        assert_eq!(confirm(&mut new, &old, 0), Ok(Offset(i64::from(sequence) + 1)));
+    }
+    new.lead(1);
+    old.follow(1);
+    new.append(batch(2), None).unwrap();
+    let delete = |before| {
+        let waiter = ProduceWaiter { wait: ProduceWait::new(1), slot: 0 };
+        let result = new.partition.delete_records(Some(Offset(before)), waiter);
+        (result.map_err(|error| error.error_code()), new.partition.log_start_offset())
+    };
+    assert_eq!(delete(3), (Err(ErrorCode::OffsetOutOfRange), Offset(0)));
+    assert_eq!(delete(2), (Err(ErrorCode::OffsetNotAvailable), Offset(1)));
+    confirm(&mut old, &new, 1).expect("a valid report");
+    assert_eq!(delete(2), (Ok(Offset(2)), Offset(2)));
+}
+
+#[test]
 fn a_follower_keeps_no_fetch_response_in_memory() {
     let follower = TestBroker::new(TWO);
     let leader = TestBroker::new(ONE);
