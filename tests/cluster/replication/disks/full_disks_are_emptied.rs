@@ -234,6 +234,8 @@ fn small(options: Options) -> Options {
         .expect_log("disk full")
         // A full leader hands over with a batch that its full followers couldn't fetch.
         .expect_log("truncated records that the leader may lack")
+        // A node saves such a batch when it first has room, and may then run low on space again.
+        .expect_log(r#".precaution.log why="the disk is almost full""#)
 }
 
 impl Rig {
