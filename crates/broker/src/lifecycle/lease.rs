@@ -249,13 +249,14 @@ impl BrokerLease {
         topic.partitions().any(|(_, state)| self.has_rival(me, state, is_unclean))
     }
 
-    /// With `is_unclean`, the controller may elect any replica.
+    /// With `is_unclean`, the controller may also elect a replica outside the ISR and the ELR. No
+    /// write waits for that replica, so its recent fetches don't make a write safe.
     fn has_rival(&self, me: BrokerId, state: &PartitionRegistration, is_unclean: bool) -> bool {
-        let is_electable =
-            |id: &BrokerId| is_unclean || state.isr.contains(id) || state.elr.contains(id);
-        let mut others = state.replicas.iter().copied().filter(|id| *id != me);
-        state.leader == Some(me)
-            && others.any(|id| is_electable(&id) && self.may_have_taken_over(id))
+        let is_rival = |id: BrokerId| match state.isr.contains(&id) || state.elr.contains(&id) {
+            true => self.may_have_taken_over(id),
+            false => is_unclean,
+        };
+        state.leader == Some(me) && state.replicas.iter().any(|id| *id != me && is_rival(*id))
     }
 
     /// Returns whether an electable replica may have replaced this broker, whose lease has expired,
@@ -404,5 +405,33 @@ mod tests {
         assert_eq!([follower, other].map(|id| lease.is_silent(id)), [false, true]);
         lease.on_broker_death(other);
         assert!(!lease.is_silent(other), "its next process has to be let in first");
+    }
+
+    #[test]
+    fn with_unclean_elections_a_replica_outside_the_isr_is_a_rival_even_while_it_fetches() {
+        let (lease, me, follower) = (after_heartbeat(51, 0), BrokerId(1), BrokerId(2));
+        lease.on_fetch(follower, Instant::now());
+        for (isr, is_unclean, has_rival) in
+            [(vec![me], true, true), (vec![me], false, false), (vec![me, follower], true, false)]
+        {
+            let state = PartitionRegistration {
+                replicas: vec![me, follower],
+                isr,
+                leader: Some(me),
+                leader_epoch: Default::default(),
+                partition_epoch: Default::default(),
+                elr: Vec::new(),
+                last_known_elr: Vec::new(),
+                adding_replicas: Vec::new(),
+                removing_replicas: Vec::new(),
+                leader_recovery_state: Default::default(),
+                directories: Vec::new(),
+            };
+            assert_eq!(
+                lease.has_rival(me, &state, is_unclean),
+                has_rival,
+                "{is_unclean}: {state:?}"
+            );
+        }
     }
 }
