@@ -32,7 +32,7 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a deletion waits for a new leader to confirm its end offset.
 const NEW_LEADER_WAIT: Duration = Duration::from_secs(3);
 /// Why a leader doesn't report its end offset after an election.
-const NEW_LEADER_TEXT: &str = "the new leader waits until min.insync.replicas replicas are in \
+pub const NEW_LEADER_TEXT: &str = "the new leader waits until min.insync.replicas replicas are in \
     sync; start the missing nodes, or lower min.insync.replicas";
 
 /// A topic's name and a partition's number.
@@ -79,20 +79,21 @@ pub async fn offset_ranges(
     Ok(starts.into_iter().map(range).collect())
 }
 
-/// Returns the ranges that DeleteRecords accepts. A new leader confirms no end offset while its
-/// followers' disks are full, so a range may end at a high watermark that is out of date.
+/// Returns the ranges that DeleteRecords accepts, and the partitions whose range may end too early.
+/// A new leader confirms no end offset while its followers are down or their disks are full. Its
+/// range then ends at a high watermark that may be out of date.
 ///
 /// # Errors
 /// As [`offset_ranges`].
 pub async fn deletable_ranges(
     cluster: &mut Cluster,
     partitions: &[Partition],
-) -> Result<BTreeMap<Partition, OffsetRange>, Failure> {
+) -> Result<(BTreeMap<Partition, OffsetRange>, Vec<Partition>), Failure> {
     let isolation = Isolation::ReadUncommitted;
     if let Ok(ranges) =
         timeout(NEW_LEADER_WAIT, offset_ranges(cluster, partitions, isolation)).await
     {
-        return ranges;
+        return Ok((ranges?, Vec::new()));
     }
     let starts = list_with_retries(cluster, partitions, OffsetSpec::Start, isolation).await?;
     let ends = list_once(cluster, partitions, OffsetSpec::End, isolation).await.offsets;
@@ -102,10 +103,13 @@ pub async fn deletable_ranges(
             Some(end) => Some(*end),
             None => fetch_high_watermark(cluster, &partition, start).await,
         };
-        let Some(end) = end else { return offset_ranges(cluster, partitions, isolation).await };
+        let Some(end) = end else {
+            return Ok((offset_ranges(cluster, partitions, isolation).await?, Vec::new()));
+        };
         ranges.insert(partition, OffsetRange { start, end: start.max(end) });
     }
-    Ok(ranges)
+    let unconfirmed = ranges.keys().filter(|it| !ends.contains_key(it)).cloned().collect();
+    Ok((ranges, unconfirmed))
 }
 
 async fn fetch_high_watermark(

@@ -1,17 +1,22 @@
 //! Tests that records deleted while a node was down are removed from every disk, and stay deleted
-//! under any leader.
+//! under any leader. `topic trim` warns if too few replicas are in sync to promise that.
 
 use std::path::PathBuf;
 
 use tidelog_tests::{
+    batch::Batch,
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{python, run, wait_until},
     interactive_process::InteractiveProcess,
     replica_comparison::{CompareMode, assert_agree, segments},
+    status::{run_line, succeed, unwrapped},
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
-use crate::{REPLICAS, options, requests::elect_preferred};
+use crate::{
+    REPLICAS, options,
+    requests::{elect_preferred, produce_to, reassign, write},
+};
 
 const TOPIC: &str = "shortened";
 /// Enough records to fill several segments. The first `DELETED` of them are deleted.
@@ -63,4 +68,40 @@ fn records_deleted_while_a_node_was_down_stay_deleted_under_any_leader() {
     cluster.restart();
     assert_agree(&mut cluster, &[(TOPIC, CompareMode::BytesFrom(DELETED))]);
     assert!(!logs.iter().any(has_deleted), "nothing comes back when nodes stop");
+}
+
+#[test]
+fn a_trim_warns_until_enough_replicas_are_in_sync() {
+    let mut cluster = Cluster::start(3, options().keep_leaders());
+    NewTopic::on("alone", &[&[1, AWAY]]).create(&cluster[1]);
+    NewTopic::on(TOPIC, &[&[1, 2, AWAY]]).set("min.insync.replicas", "3").create(&cluster[1]);
+    for (topic, replicas) in [("alone", 2), (TOPIC, REPLICAS)] {
+        wait_until_in_sync(&cluster, topic, replicas);
+        produce_to(&cluster[1], topic, &Batch::new(vec![b"first".to_vec()]));
+    }
+    reassign(&mut cluster[1].wire(), TOPIC, &[2, 1, 3]);
+    cluster[AWAY].kill();
+    wait_until_in_sync(&cluster, "alone", 1);
+    wait_until_in_sync(&cluster, TOPIC, 2);
+    // The next leader inherits a record above its high watermark.
+    assert_eq!(write(&mut cluster[1].wire(), TOPIC, 0, 1), Some(0));
+    elect_preferred(&mut cluster[1].wire(), TOPIC, 1);
+    wait_until_all(&cluster, TOPIC, "led by node 2", |it| it.leader == Some(2));
+
+    let address = cluster.bootstrap();
+    let trim =
+        |topic, before| format!("tidelog topic trim {topic} --before {before} -y -b {address}");
+    for (topic, before, expected_code, expected) in [
+        ("alone", "end", 0, "warning: partition 0: only the leader is in sync"),
+        (TOPIC, "2", 1, "can't be trimmed beyond offset 1 yet"),
+        (TOPIC, "end", 0, "warning: partition 0: the leader is new and can't confirm its end"),
+    ] {
+        let (code, output) = run_line(&trim(topic, before));
+        assert!(code == expected_code && unwrapped(&output).contains(expected), "{code}: {output}");
+    }
+
+    cluster[AWAY].restart();
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    let repeated = succeed(&trim(TOPIC, "end"));
+    assert!(repeated.contains("deleted 1 record ") && !repeated.contains("warning"), "{repeated}");
 }

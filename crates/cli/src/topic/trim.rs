@@ -1,6 +1,6 @@
 //! `tidelog topic trim`: deletes the records before an offset or a time, with DeleteRecords.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::Utc;
 use kafka_protocol::messages::{
@@ -15,7 +15,7 @@ use tidelog_admin::{
     connection_errors::no_leader,
     group::holds::trim_warnings,
     offset_argument::{self, Position, show_time},
-    offset_lookup::{self, OffsetRange, select_partitions},
+    offset_lookup::{self, NEW_LEADER_TEXT, OffsetRange, select_partitions},
     text::{abbreviated_list, count, shell_operand},
     topic::schemas_topic::{SchemasTopic, require_force},
 };
@@ -40,6 +40,8 @@ const DELETE_RECORDS_VERSION: i16 = 1;
 struct Trim {
     partition: i32,
     range: OffsetRange,
+    /// False if the leader is new, and the partition may have committed records beyond `range`.
+    is_end_confirmed: bool,
     new_start: i64,
 }
 
@@ -60,7 +62,8 @@ pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
     let TrimPolicy { is_tiered, groups } = check_policy(&cluster, &args.topic).await?;
     let trims = plan(&mut cluster, args).await?;
     let deleted = trims.iter().map(|it| (it.partition, it.range.start..it.new_start)).collect();
-    let warnings = trim_warnings(&mut cluster, &args.topic, &groups, &deleted).await;
+    let mut warnings = trim_warnings(&mut cluster, &args.topic, &groups, &deleted).await;
+    warnings.extend(replica_warnings(&cluster, &args.topic, &trims));
     match args.output {
         Output::Json => output::json(&to_json(args, &trims, &warnings))?,
         Output::Table => output::text(&to_text(args, &trims))?,
@@ -123,12 +126,18 @@ async fn check_policy(cluster: &Cluster, topic: &str) -> Result<TrimPolicy, Fail
 
 async fn plan(cluster: &mut Cluster, args: &TrimArgs) -> Result<Vec<Trim>, Failure> {
     let partitions = select_partitions(cluster, &args.topic, &args.partition)?;
-    let ranges = offset_lookup::deletable_ranges(cluster, &partitions).await?;
+    let (ranges, unconfirmed) = offset_lookup::deletable_ranges(cluster, &partitions).await?;
     // Other commands take such an offset for the end. Here a typo would delete everything.
     if let Position::Offset(offset) = args.before
-        && let Some(((topic, partition), range)) = ranges.iter().find(|(_, it)| it.end < offset)
+        && let Some((id, range)) = ranges.iter().find(|(_, it)| it.end < offset)
     {
-        let end = range.end;
+        let ((topic, partition), end) = (id, range.end);
+        if unconfirmed.contains(id) {
+            let why = format!(
+                "partition {partition} of topic {topic} can't be trimmed beyond offset {end} yet"
+            );
+            return Err(Failure::new(Exit::Failed, why).tip(NEW_LEADER_TEXT));
+        }
         let why = format!("partition {partition} of topic {topic} ends at {end}, before {offset}");
         return Err(Failure::new(Exit::Failed, why).tip(
             "the offset must exist in every trimmed partition: pass a lower one, or choose \
@@ -138,10 +147,37 @@ async fn plan(cluster: &mut Cluster, args: &TrimArgs) -> Result<Vec<Trim>, Failu
     }
     let starts = offset_lookup::resolve(cluster, &ranges, args.before).await?;
     let trim = |(partition, new_start)| {
-        let range = ranges[&partition];
-        Trim { partition: partition.1, range, new_start }
+        let (range, is_end_confirmed) = (ranges[&partition], !unconfirmed.contains(&partition));
+        Trim { partition: partition.1, range, is_end_confirmed, new_start }
     };
     Ok(starts.into_iter().map(trim).collect())
+}
+
+/// Warns of the partitions that may keep records which the user wants deleted, because too few
+/// replicas are in sync.
+fn replica_warnings(cluster: &Cluster, topic: &str, trims: &[Trim]) -> Vec<String> {
+    let partitions = cluster.topic(topic).into_iter().flat_map(|topic| &topic.partitions);
+    let alone = partitions.filter(|it| it.isr_nodes.len() == 1 && it.replica_nodes.len() > 1);
+    let alone = BTreeSet::from_iter(alone.map(|it| it.partition_index));
+    let warn = |is_affected: &dyn Fn(&Trim) -> bool, what: &str| {
+        let affected = trims.iter().filter(|it| is_affected(it)).map(|it| it.partition);
+        let affected = Vec::from_iter(affected);
+        let noun = if affected.len() == 1 { "partition" } else { "partitions" };
+        (!affected.is_empty()).then(|| {
+            let list = abbreviated_list(&affected);
+            format!("{noun} {list}: {what}. Repeat the trim once the replicas are in sync")
+        })
+    };
+    let unconfirmed = warn(
+        &|trim| !trim.is_end_confirmed,
+        "the leader is new and can't confirm its end offset, so more records may remain than shown",
+    );
+    let unreplicated = warn(
+        &|trim| trim.deleted() > 0 && alone.contains(&trim.partition),
+        "only the leader is in sync, so the deleted records return if another replica becomes \
+         leader before it has caught up",
+    );
+    unconfirmed.into_iter().chain(unreplicated).collect()
 }
 
 /// Adds to a timeout that the leader keeps the request, and what it may be waiting for.
@@ -292,7 +328,7 @@ fn to_text(args: &TrimArgs, trims: &[Trim]) -> String {
     };
     let columns = ["partition", "start", "new start", "deleted", "kept"];
     let row = |trim: &Trim| {
-        let Trim { partition, range, new_start } = *trim;
+        let Trim { partition, range, new_start, .. } = *trim;
         let numbers = [partition.into(), range.start, new_start, trim.deleted(), trim.kept()];
         numbers.iter().map(i64::to_string).collect()
     };
