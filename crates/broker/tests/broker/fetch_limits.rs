@@ -186,3 +186,48 @@ fn the_free_reply_memory_limits_a_response() {
     drop(others);
     assert_eq!(fetch(&test, 1 << 25, &wanted(8)), [2]);
 }
+
+/// Returns the batches of each topic, for a minimum that no response reaches. `None` if it waits.
+fn fetch_backlog(test: &BrokerTest, request: FetchRequest) -> Option<Vec<usize>> {
+    let wait = Duration::from_secs(2);
+    let request = request.with_min_bytes(i32::MAX).with_max_wait_ms(wait.as_millis() as i32);
+    let start = Instant::now();
+    let response = test.call(12, &request);
+    let counts = response.responses.iter().map(|topic| batches(&topic.partitions[0]).len());
+    (start.elapsed() < wait).then(|| counts.collect())
+}
+
+#[test]
+fn a_response_that_a_limit_has_cut_short_does_not_wait_for_min_bytes() {
+    let test = setup();
+    let (one, much) = (batch_bytes(), 1 << 20);
+    for (max_bytes, wanted, expected) in [
+        (much, &[("hot", 0, 2 * one + 1)][..], &[2][..]),
+        (much, &[("cold", 0, 2 * one + 1)], &[2]),
+        (2 * one + 1, &[("hot", 0, much)], &[2]),
+        (2 * one + 1, &[("cold", 0, much)], &[2]),
+        // The first partition is read to its end, and no batch of the second fits.
+        (one + 1, &[("cold", 3, much), ("hot", 3, much)], &[1, 0]),
+        (one + 1, &[("hot", 3, much), ("cold", 3, much)], &[1, 0]),
+        (much, &[("hot", 3, much), ("cold", 3, 0)], &[1, 0]),
+    ] {
+        for isolation_level in [0, 1] {
+            let request = request(max_bytes, wanted).with_isolation_level(isolation_level);
+            let found = fetch_backlog(&test, request);
+            assert_eq!(found.as_deref(), Some(expected), "{max_bytes} {wanted:?}");
+        }
+    }
+    let all = request(much, &[("cold", 0, much), ("hot", 0, much)]);
+    assert_eq!(fetch_backlog(&test, all), None, "nothing is left out");
+}
+
+#[test]
+fn a_response_that_the_reply_memory_has_cut_short_does_not_wait_for_min_bytes() {
+    let test = BrokerTest::new();
+    test.create_topic("large", 1, &[]);
+    let large = "x".repeat(600_000);
+    (0..2).for_each(|at| assert_eq!(produce(&test, "large", batch(&[&large])), (0, at)));
+    let mut others = ReplyReservation::new(&test.replies, 2);
+    others.resize(REPLY_BYTES_MAX - (1 << 20));
+    assert_eq!(fetch_backlog(&test, request(1 << 25, &[("large", 0, 1 << 25)])), Some(vec![1]));
+}

@@ -219,10 +219,13 @@ impl Fetch {
         }
     }
 
+    /// Waiting can't fill a response that a limit has cut short, so that one needs no `min_bytes`.
+    /// An empty one still waits, or its client would retry in a tight loop.
     fn can_respond(&self, round: &ReadRound) -> bool {
         self.deadline.is_none()
             || round.is_urgent
             || round.bytes >= self.limits.min_bytes
+            || (round.has_more && round.bytes > 0)
             || self.scope.are_all_unknown(&self.targets)
     }
 

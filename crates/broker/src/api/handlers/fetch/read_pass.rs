@@ -44,6 +44,8 @@ pub(super) struct ReadRound {
     pub(super) bytes: usize,
     /// Whether the response must be sent now even with too few records: see [`is_urgent`].
     pub(super) is_urgent: bool,
+    /// Whether a partition has readable records that the response leaves out, for whatever limit.
+    pub(super) has_more: bool,
     /// The reads of the partitions after `responses`. The first is a disk read in flight.
     queued: VecDeque<PartitionRead>,
     /// The most bytes that the queued reads add to the response.
@@ -135,6 +137,8 @@ impl Fetch {
                 let outcome = outcome.unwrap_or(Err(ReadError::Closed));
                 let is_empty = |it: &SendableBatches| it.next_offset == target.request.fetch_offset;
                 round.is_full |= cold.is_limited && outcome.as_ref().is_ok_and(is_empty);
+                let readable_end = self.limits.readable_end(&cold.view);
+                round.has_more |= outcome.as_ref().is_ok_and(|it| it.next_offset < readable_end);
                 let partition = target.partition.as_ref().expect("a read must have a partition");
                 *read = self.finish_cold(partition, &target.request, cold, outcome);
             }
@@ -224,7 +228,7 @@ impl Fetch {
         let partition_max_bytes = usize::try_from(request.partition_max_bytes).unwrap_or(0);
         let budget = match self.reserve_budget(round, partition_max_bytes) {
             ReadBudget::Bytes(budget) => budget,
-            ReadBudget::Spent => return self.no_records(view, request),
+            ReadBudget::Spent => return self.leave_out(round, view, request),
             ReadBudget::Deferred => return PartitionRead::Deferred,
         };
         let is_limited = budget < partition_max_bytes;
@@ -266,7 +270,7 @@ impl Fetch {
             Some(RemoteRead::Ready(Ok(block))) => {
                 let aborts: Vec<_> = block.aborts_from(from).collect();
                 let entries = block.read(from..read.range.end_offset, read.budget, is_first);
-                self.deliver(read, entries, &aborts)
+                self.deliver(round, read, entries, &aborts)
             }
             Some(RemoteRead::Loading) => self.no_records(read.view, read.request),
             // Never OFFSET_OUT_OF_RANGE, which would reset the consumer.
@@ -276,21 +280,21 @@ impl Fetch {
         }
     }
 
-    fn read_local(&self, round: &ReadRound, read: LogRead<'_>) -> PartitionRead {
+    fn read_local(&self, round: &mut ReadRound, read: LogRead<'_>) -> PartitionRead {
         let LogRead { partition, view, request, budget, .. } = read;
         let log = partition.log();
         let is_first = round.bytes == 0;
         let offsets = request.fetch_offset..read.range.end_offset;
         let cold = match log.read_with_aborts(offsets, budget, is_first, &read.range.abort_files) {
             Ok(ReadOutcome::Entries(entries)) => {
-                return self.deliver(&read, entries, &read.range.aborts);
+                return self.deliver(round, &read, entries, &read.range.aborts);
             }
             Ok(ReadOutcome::Cold(_)) if !self.is_next => return PartitionRead::Deferred,
             Ok(ReadOutcome::Cold(cold)) => cold,
             Err(error) => return self.unreadable(partition, view, request, &error),
         };
-        if round.is_full && !is_first && round.bytes >= self.limits.min_bytes {
-            return self.no_records(view, request);
+        if round.is_full && !is_first {
+            return self.leave_out(round, view, request);
         }
         if (read.must_be_complete && cold.max_bytes() == budget)
             || (!round.queued.is_empty() && log.is_reader_saturated())
@@ -307,6 +311,7 @@ impl Fetch {
     /// Responds with batches that were in memory.
     fn deliver(
         &self,
+        round: &mut ReadRound,
         read: &LogRead<'_>,
         entries: Vec<Entry>,
         aborts: &[transaction_messages::AbortedTransaction],
@@ -316,10 +321,22 @@ impl Fetch {
         if read.must_be_complete && end_offset != Some(read.range.end_offset) {
             return PartitionRead::Deferred;
         }
+        round.has_more |= end_offset.is_none_or(|end| end < self.limits.readable_end(view));
         let records = RecordChunks::Entries(entries);
         let mut response = partition_response(view, request, self.limits, records);
         list_aborts(&mut response, aborts.iter(), end_offset.unwrap_or_default());
         PartitionRead::Ready(response, Some(view.leader_epoch))
+    }
+
+    /// Responds without the records of a partition for which the response has no space.
+    fn leave_out(
+        &self,
+        round: &mut ReadRound,
+        view: &OffsetSnapshot,
+        request: &FetchPartition,
+    ) -> PartitionRead {
+        round.has_more = true;
+        self.no_records(view, request)
     }
 
     fn no_records(&self, view: &OffsetSnapshot, request: &FetchPartition) -> PartitionRead {
@@ -377,6 +394,7 @@ impl ReadRound {
             seen: Vec::with_capacity(partitions),
             bytes: 0,
             is_urgent: false,
+            has_more: false,
             queued: VecDeque::new(),
             queued_bytes: 0,
             is_full: false,
@@ -485,6 +503,11 @@ impl ColdReply<SendableBatches> for ColdReadReply {
 }
 
 impl FetchLimits {
+    /// Returns the end of the records that the client may see. One fetch may have to stop earlier.
+    fn readable_end(self, view: &OffsetSnapshot) -> Offset {
+        if self.read_committed { view.last_stable_offset } else { view.high_watermark }
+    }
+
     /// Returns how far the fetch may read, and which transactions its client must skip.
     fn readable_range(
         self,
