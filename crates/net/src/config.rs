@@ -51,13 +51,15 @@ settings! {
         pending_logins_max: u32 = "max.connections.before.login",
             Kind::Int { min: 1, max: 100_000 }, "1000";
         /// How long a new connection may take for its TLS handshake and login, in milliseconds.
+        /// After that, it is closed if another needs its place under a limit on connections.
         login_ms: i64 = "connection.login.timeout.ms",
             Kind::Long { min: 1, max: i64::MAX }, "30000";
         /// How long a connection may be silent before it is closed, in milliseconds; -1 means
         /// forever.
         idle_ms: i64 = "connections.max.idle.ms", Kind::Long { min: -1, max: i64::MAX }, "600000";
         /// How long a new connection may take to send its first request, in milliseconds; -1 means
-        /// forever.
+        /// forever. After that, it is closed if another needs its place under a limit on
+        /// connections.
         first_request_ms: i64 = "connection.first.request.timeout.ms",
             Kind::Long { min: -1, max: i64::MAX }, "30000";
         /// How long a request may take to arrive, in milliseconds, and a second more for each 65536

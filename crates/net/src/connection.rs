@@ -4,8 +4,8 @@
 //! every complete request. An idle connection holds no read buffer. Reads go to a thread-local
 //! buffer, and leftover bytes are copied to an allocation of exactly their size.
 //!
-//! A TLS handshake comes first. Until it and the login are complete, the connection has a deadline,
-//! reads little at a time and handles one small request at a time.
+//! A TLS handshake comes first. Until it and the login are complete, the connection reads little at
+//! a time and handles one small request at a time.
 
 mod eviction;
 
@@ -108,6 +108,8 @@ pub(crate) struct Connection<S: Service> {
     closing: Option<CloseReason>,
     waker: Option<Waker>,
     deadlines: Deadlines,
+    /// Set while the connection is overdue: the reason to report if a new connection displaces it.
+    overdue: Option<CloseReason>,
     alarm: Alarm,
     /// The time of the last check for a client disconnect while reads are paused.
     last_liveness_check: Instant,
@@ -165,6 +167,7 @@ impl<S: Service> Connection<S> {
             closing: None,
             waker: None,
             deadlines: Deadlines::new(now),
+            overdue: None,
             alarm: Alarm::new(now),
             last_liveness_check: now,
             local_metrics: LocalMetrics::default(),
@@ -184,8 +187,11 @@ impl<S: Service> Connection<S> {
             }
         }
         cx.waker().wake_by_ref();
-        // A client must not outlast the login timeout by never falling silent.
-        if self.login.is_some() { self.check_deadlines(cx, now) } else { Ok(()) }
+        // These states must also change for a client that never falls silent.
+        if self.login.is_some() || self.overdue.is_some() {
+            return self.check_deadlines(cx, now);
+        }
+        Ok(())
     }
 
     /// Registers the task's waker with its handle, and applies any pending command.
@@ -201,7 +207,9 @@ impl<S: Service> Connection<S> {
                 self.end_input();
                 self.replies.on_shutdown();
             }
-            ConnectionCommand::Displace => return Err(CloseReason::Displaced),
+            ConnectionCommand::Displace => {
+                return Err(self.overdue.unwrap_or(CloseReason::Displaced));
+            }
             ConnectionCommand::Abort => return Err(CloseReason::Shutdown),
         }
         Ok(())
@@ -690,10 +698,26 @@ impl<S: Service> Connection<S> {
         };
         let closing = self.deadlines.check(activity, &self.listener.limits.timeouts, now)?;
         let unmute = self.info.muted_until();
-        let next =
-            [self.replies.deadline(now), self.account.retry(now), next_check, closing, unmute];
+        let overdue = self.update_overdue(now);
+        let retry = self.account.retry(now);
+        let next = [self.replies.deadline(now), retry, next_check, closing, unmute, overdue];
         self.alarm.arm(next.into_iter().flatten().min(), cx, now);
         Ok(())
+    }
+
+    /// Reports to the registry whether the connection is overdue. Returns when it will be.
+    fn update_overdue(&mut self, now: Instant) -> Option<Instant> {
+        let from = self.deadlines.overdue_from(self.login.is_some(), &self.limits().timeouts);
+        let (overdue, next) = match from {
+            Some((from, reason)) if from <= now => (Some(reason), None),
+            Some((from, _)) => (None, Some(from)),
+            None => (None, None),
+        };
+        if overdue.is_some() != self.overdue.is_some() {
+            self.limits().connections.set_overdue(&self.handle, overdue.is_some());
+        }
+        self.overdue = overdue;
+        next
     }
 
     /// Checks for a disconnect while reads are paused, since only a read would otherwise detect it.

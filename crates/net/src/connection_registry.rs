@@ -1,12 +1,14 @@
 //! The registry of open connections, and the handles through which other tasks send them commands.
+//!
+//! At a limit, a new connection displaces the oldest overdue one that counts against that limit.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     hash::Hash,
     net::IpAddr,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU8, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
     },
     task::Waker,
 };
@@ -23,7 +25,7 @@ pub(crate) enum ConnectionCommand {
     Evict = 1,
     /// Stop reading, respond to in-flight requests, then close.
     Drain = 2,
-    /// Close immediately, because too many connections haven't logged in.
+    /// Close immediately, because a new connection needs the place.
     Displace = 3,
     /// Close immediately.
     Abort = 4,
@@ -38,6 +40,8 @@ pub(crate) struct ConnectionHandle {
     ip: Option<IpAddr>,
     /// Whether the connection uses one of the extra slots above the limits.
     is_extra: bool,
+    /// Whether the client is late with its login or its first request.
+    is_overdue: AtomicBool,
     waker: Mutex<Option<Waker>>,
     command: AtomicU8,
     /// The time at which the partial request last made progress, on `Limits::clock`, or 0 if none.
@@ -85,6 +89,20 @@ impl ConnectionHandle {
             self.set_stalled_since(now);
         }
         self.wake();
+    }
+
+    /// Returns whether closing this connection makes room under `limit` for a new one.
+    fn counts_against(&self, limit: Refusal, listener: u64, ip: Option<IpAddr>) -> bool {
+        match limit {
+            Refusal::OpenFiles | Refusal::Total => self.ip.is_some(),
+            Refusal::Listener | Refusal::Operators => self.listener == listener,
+            Refusal::PerIp => self.ip == ip,
+            Refusal::IpCreationRate => false,
+        }
+    }
+
+    pub fn is_overdue(&self) -> bool {
+        self.is_overdue.load(Ordering::Relaxed)
     }
 
     pub fn set_stalled_since(&self, since: u64) {
@@ -143,18 +161,6 @@ pub(crate) struct AdmissionLimits {
     pub extra: usize,
 }
 
-impl AdmissionLimits {
-    fn check(&self, all: usize, of_listener: usize, from_ip: usize) -> Result<(), Refusal> {
-        if all >= self.total {
-            return Err(Refusal::Total);
-        }
-        if of_listener >= self.listener {
-            return Err(Refusal::Listener);
-        }
-        if from_ip >= self.per_ip { Err(Refusal::PerIp) } else { Ok(()) }
-    }
-}
-
 /// All connections of the process.
 #[derive(Debug, Default)]
 pub(crate) struct Connections {
@@ -169,6 +175,8 @@ struct OpenConnections {
     /// The number of open connections to the operator socket, which count against no other limit.
     operators: usize,
     handles: HashMap<u64, Arc<ConnectionHandle>>,
+    /// The overdue ones among `handles`, oldest first.
+    overdue: BTreeMap<u64, Arc<ConnectionHandle>>,
     per_ip: HashMap<IpAddr, usize>,
     per_listener: HashMap<u64, usize>,
 }
@@ -188,42 +196,55 @@ impl Connections {
         bounds: AdmissionLimits,
     ) -> Result<Arc<ConnectionHandle>, Refusal> {
         let mut open = lock(&self.open);
-        let of_listener = open.per_listener.get(&listener).copied().unwrap_or(0);
-        let from_ip = open.per_ip.get(&ip).copied().unwrap_or(0);
-        let clients = open.handles.len() - open.operators;
-        if clients >= bounds.slots {
-            return Err(Refusal::OpenFiles);
+        let mut refusal = open.reached_limit(listener, ip, bounds);
+        while let Some(limit) = refusal
+            && open.displace_overdue(|other| other.counts_against(limit, listener, Some(ip)))
+        {
+            refusal = open.reached_limit(listener, ip, bounds);
         }
-        let refusal = bounds.check(clients, of_listener, from_ip).err();
-        if let Some(refusal) = refusal.filter(|_| open.extra >= bounds.extra) {
+        if let Some(refusal) = refusal
+            && (refusal == Refusal::OpenFiles || open.extra >= bounds.extra)
+        {
             return Err(refusal);
         }
         open.extra += usize::from(refusal.is_some());
-        open.per_listener.insert(listener, of_listener + 1);
-        open.per_ip.insert(ip, from_ip + 1);
+        *open.per_listener.entry(listener).or_default() += 1;
+        *open.per_ip.entry(ip).or_default() += 1;
         Ok(open.insert(listener, Some(ip), refusal.is_some()))
     }
 
     /// Admits a connection to the operator socket, unless `count_max` are open.
     pub fn admit_operator(&self, listener: u64, count_max: usize) -> Option<Arc<ConnectionHandle>> {
         let mut open = lock(&self.open);
-        (open.operators < count_max).then(|| {
-            open.operators += 1;
-            open.insert(listener, None, false)
-        })
+        let is_operator =
+            |it: &ConnectionHandle| it.counts_against(Refusal::Operators, listener, None);
+        if open.operators >= count_max && !open.displace_overdue(is_operator) {
+            return None;
+        }
+        open.operators += 1;
+        Some(open.insert(listener, None, false))
+    }
+
+    /// Closes the oldest overdue connection, so that its file descriptor serves the next client.
+    pub fn free_descriptor(&self) {
+        lock(&self.open).displace_overdue(|_| true);
+    }
+
+    /// Records whether a new connection may displace this one.
+    pub fn set_overdue(&self, handle: &Arc<ConnectionHandle>, is_overdue: bool) {
+        let mut open = lock(&self.open);
+        handle.is_overdue.store(is_overdue, Ordering::Relaxed);
+        if is_overdue && open.handles.contains_key(&handle.id) {
+            open.overdue.insert(handle.id, Arc::clone(handle));
+        } else {
+            open.overdue.remove(&handle.id);
+        }
     }
 
     pub fn remove(&self, handle: &ConnectionHandle) {
-        let mut open = lock(&self.open);
-        let removed = open.handles.remove(&handle.id);
-        assert!(removed.is_some(), "a connection was removed from the registry twice");
-        let Some(ip) = handle.ip else {
-            open.operators -= 1;
-            return;
-        };
-        open.extra -= usize::from(handle.is_extra);
-        count_down(&mut open.per_ip, &ip);
-        count_down(&mut open.per_listener, &handle.listener);
+        let was_open = lock(&self.open).remove(handle);
+        let is_displaced = handle.pending_command() as u8 >= ConnectionCommand::Displace as u8;
+        assert!(was_open || is_displaced, "a connection was removed from the registry twice");
     }
 
     /// Sends a command to all connections of a listener.
@@ -255,6 +276,48 @@ impl Connections {
 }
 
 impl OpenConnections {
+    /// Returns the first limit that a new connection would exceed.
+    fn reached_limit(&self, listener: u64, ip: IpAddr, bounds: AdmissionLimits) -> Option<Refusal> {
+        let clients = self.handles.len() - self.operators;
+        let of_listener = self.per_listener.get(&listener).copied().unwrap_or(0);
+        let from_ip = self.per_ip.get(&ip).copied().unwrap_or(0);
+        if clients >= bounds.slots {
+            Some(Refusal::OpenFiles)
+        } else if clients >= bounds.total {
+            Some(Refusal::Total)
+        } else if of_listener >= bounds.listener {
+            Some(Refusal::Listener)
+        } else {
+            (from_ip >= bounds.per_ip).then_some(Refusal::PerIp)
+        }
+    }
+
+    /// Closes the oldest overdue connection that `qualifies`, and returns whether there was one.
+    /// Its place is free at once, although its task ends later.
+    fn displace_overdue(&mut self, qualifies: impl Fn(&ConnectionHandle) -> bool) -> bool {
+        let Some(victim) = self.overdue.values().find(|it| qualifies(it)).cloned() else {
+            return false;
+        };
+        victim.send_command(ConnectionCommand::Displace);
+        self.remove(&victim)
+    }
+
+    /// Returns whether the connection was registered.
+    fn remove(&mut self, handle: &ConnectionHandle) -> bool {
+        if self.handles.remove(&handle.id).is_none() {
+            return false;
+        }
+        self.overdue.remove(&handle.id);
+        if let Some(ip) = handle.ip {
+            self.extra -= usize::from(handle.is_extra);
+            count_down(&mut self.per_ip, &ip);
+            count_down(&mut self.per_listener, &handle.listener);
+        } else {
+            self.operators -= 1;
+        }
+        true
+    }
+
     fn insert(
         &mut self,
         listener: u64,
@@ -267,6 +330,7 @@ impl OpenConnections {
             listener,
             ip,
             is_extra,
+            is_overdue: AtomicBool::new(false),
             waker: Mutex::default(),
             command: AtomicU8::new(ConnectionCommand::None as u8),
             stalled_since: AtomicU64::new(0),
@@ -341,6 +405,34 @@ mod tests {
         let bounds = AdmissionLimits { slots: 2, total: all, listener: all, per_ip: all, extra: 5 };
         let admitted = [(); 3].map(|()| connections.admit(1, A, bounds).map(|h| h.id));
         assert_eq!(admitted, [Ok(1), Ok(2), Err(Refusal::OpenFiles)]);
+    }
+
+    #[test]
+    fn a_new_connection_displaces_the_oldest_overdue_one_under_the_same_limit() {
+        let open = [(2, B), (1, B), (1, A), (1, A)];
+        let none = AdmissionLimits { slots: 9, total: 9, listener: 9, per_ip: 9, extra: 0 };
+        for (bounds, overdue, expected) in [
+            (none, &[0, 1, 2, 3][..], Ok(vec![])),
+            (AdmissionLimits { slots: 4, ..none }, &[0, 1], Ok(vec![0])),
+            (AdmissionLimits { total: 4, ..none }, &[1, 3], Ok(vec![1])),
+            (AdmissionLimits { listener: 3, ..none }, &[0, 1, 2], Ok(vec![1])),
+            (AdmissionLimits { per_ip: 2, ..none }, &[0, 1, 3], Ok(vec![3])),
+            (AdmissionLimits { per_ip: 2, ..none }, &[0, 1], Err(Refusal::PerIp)),
+        ] {
+            let connections = Connections::default();
+            let handles = open.map(|(listener, ip)| connections.admit(listener, ip, none).unwrap());
+            for (index, handle) in handles.iter().enumerate() {
+                connections.set_overdue(handle, true);
+                connections.set_overdue(handle, overdue.contains(&index));
+            }
+            let is_displaced =
+                |index: &usize| handles[*index].pending_command() == ConnectionCommand::Displace;
+            let admitted = connections.admit(1, A, bounds);
+            let displaced = admitted.map(|_| Vec::from_iter((0..4).filter(is_displaced)));
+            assert_eq!(displaced, expected, "{bounds:?}");
+            handles.iter().for_each(|handle| connections.remove(handle));
+            assert_eq!(connections.client_count(), usize::from(expected.is_ok()), "{bounds:?}");
+        }
     }
 
     #[test]

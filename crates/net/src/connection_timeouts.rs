@@ -2,6 +2,9 @@
 //!
 //! A trickle of bytes does not count as progress: requests and responses must advance by a minimum
 //! number of bytes.
+//!
+//! A connection that is late with its login or first request is only *overdue*. As in Kafka, it
+//! stays open until the idle timeout, unless a new connection needs its place.
 
 use std::{
     future::Future as _,
@@ -163,6 +166,22 @@ impl Deadlines {
         self.write_stalled.is_some()
     }
 
+    /// Returns when the connection becomes overdue and why, or `None` if it is in use.
+    pub fn overdue_from(
+        &self,
+        awaits_login: bool,
+        timeouts: &Timeouts,
+    ) -> Option<(Instant, CloseReason)> {
+        let (timeout, reason) = if awaits_login {
+            (timeouts.login, CloseReason::LoginTimeout)
+        } else if self.requests == 0 {
+            (timeouts.first_request, CloseReason::NoRequest)
+        } else {
+            return None;
+        };
+        Some((self.opened.checked_add(timeout?)?, reason))
+    }
+
     /// Returns the next deadline, or the close reason if a timeout has expired.
     pub fn check(
         &mut self,
@@ -176,16 +195,16 @@ impl Deadlines {
             true => Some(timeouts.write_stall_exhausted),
             false => timeouts.write_stall,
         };
-        let login = timeouts.login.filter(|_| activity.awaits_login);
-        let first_request = timeouts.first_request.filter(|_| self.requests == 0);
-        let idle = timeouts.idle.filter(|_| activity.is_quiet);
+        // A client must not keep a connection without a login by never falling silent.
+        let idle = match activity.awaits_login {
+            true => after(self.opened, timeouts.idle),
+            false => after(self.active, timeouts.idle.filter(|_| activity.is_quiet)),
+        };
         let stalled = self.write_stalled.as_ref();
         let closing = [
-            (after(self.opened, login), CloseReason::LoginTimeout),
-            (after(self.opened, first_request), CloseReason::NoRequest),
             (stalled.and_then(|stall| after(stall.since, write_stall)), CloseReason::SlowReader),
             (self.request_due(timeouts.request), CloseReason::SlowSender),
-            (after(self.active, idle), CloseReason::Idle),
+            (idle, CloseReason::Idle),
         ];
         let due = closing.into_iter().filter_map(|(due, reason)| Some((due?, reason)));
         let mut next: Option<Instant> = None;
@@ -273,7 +292,7 @@ mod tests {
 
     impl DeadlinesTest {
         fn new(config: NetConfig) -> DeadlinesTest {
-            let never = NetConfig { idle_ms: -1, first_request_ms: -1, ..config };
+            let never = NetConfig { idle_ms: -1, ..config };
             let start = Instant::now();
             let (timeouts, deadlines) = (Timeouts::new(&never), Deadlines::new(start));
             DeadlinesTest { start, timeouts, deadlines }

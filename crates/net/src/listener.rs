@@ -266,8 +266,11 @@ impl ListenerState {
         Some(Box::new(Handshake::new(tls, threads)))
     }
 
-    /// Counts and logs a refused connection.
+    /// Counts and logs a refused connection. If it lacked a descriptor, one is freed for its retry.
     pub fn refuse(&self, peer: SocketAddr, refusal: Refusal) {
+        if refusal == Refusal::OpenFiles {
+            self.limits.connections.free_descriptor();
+        }
         self.metrics.refused(refusal);
         self.rejection_log.log_refused(&self.name, peer, refusal, Instant::now());
     }

@@ -19,6 +19,9 @@ pub(crate) const LOGIN_BYTES_MAX: usize = 64 * 1024;
 /// The maximum size of one read before login. It bounds the input that is read but not handled.
 pub(crate) const LOGIN_READ_BYTES: usize = 8 * 1024;
 
+/// Every stage, the most advanced first.
+const STAGES: [LoginStage; 3] = [LoginStage::Requesting, LoginStage::Sending, LoginStage::Silent];
+
 /// How far a client has come towards its login.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LoginStage {
@@ -79,8 +82,7 @@ impl AddressLogins {
     /// connections that behave like it, and can't single out newcomers by staying ahead of them.
     fn victim(&self) -> Option<(LoginStage, u64)> {
         // Of equally crowded stages, `max_by_key` returns the last.
-        let stages = [LoginStage::Requesting, LoginStage::Sending, LoginStage::Silent];
-        let stage = stages.into_iter().max_by_key(|stage| self.0[*stage as usize].len())?;
+        let stage = STAGES.into_iter().max_by_key(|stage| self.0[*stage as usize].len())?;
         Some((stage, *self.0[stage as usize].keys().next()?))
     }
 }
@@ -108,8 +110,17 @@ impl Drop for PendingLogin {
     }
 }
 
-/// Chooses a connection of the busiest address. Between equally busy addresses, age decides.
+/// Chooses the oldest connection if it is overdue, and else one of the busiest address. Between
+/// equally busy addresses, age decides.
 fn choose_victim(by_address: &HashMap<IpAddr, AddressLogins>) -> Option<(IpAddr, LoginStage, u64)> {
+    let oldest_of_stages = by_address.iter().flat_map(|(ip, logins)| {
+        let oldest = move |stage| Some((*ip, stage, logins.0[stage as usize].values().next()?));
+        STAGES.into_iter().filter_map(oldest)
+    });
+    let (ip, stage, oldest) = oldest_of_stages.min_by_key(|(_, _, handle)| handle.id)?;
+    if oldest.is_overdue() {
+        return Some((ip, stage, oldest.id));
+    }
     let candidates = by_address.iter().filter_map(|(ip, logins)| {
         let (stage, id) = logins.victim()?;
         Some((logins.len(), Reverse(id), *ip, stage))

@@ -148,16 +148,18 @@ pub enum CloseReason {
     Unauthorized,
     /// The TLS handshake failed.
     HandshakeFailed,
-    /// No TLS handshake and login within `connection.login.timeout.ms`.
+    /// No TLS handshake and login within `connection.login.timeout.ms`, and a newer connection
+    /// needed the place.
     LoginTimeout,
     /// The client had not logged in, and a newer connection needed its place among
     /// `max.connections.before.login`.
     Displaced,
     /// The request failed with an internal error, which was logged.
     Internal,
-    /// No traffic within `connections.max.idle.ms`.
+    /// No traffic within `connections.max.idle.ms`, or no login in that time.
     Idle,
-    /// No whole request within `connection.first.request.timeout.ms`.
+    /// No whole request within `connection.first.request.timeout.ms`, and a newer connection needed
+    /// the place.
     NoRequest,
     /// The client read too little of its responses within `connection.write.stall.timeout.ms`.
     SlowReader,

@@ -272,8 +272,8 @@ async fn a_slow_reader_that_makes_progress_is_not_closed() {
 }
 
 #[tokio::test]
-async fn silent_connections_are_closed_by_their_timeouts() {
-    let config = NetConfig { idle_ms: 2000, first_request_ms: 1500, ..NetConfig::default() };
+async fn silent_connections_are_closed_only_by_the_idle_timeout() {
+    let config = NetConfig { idle_ms: 2000, first_request_ms: 1, ..NetConfig::default() };
     let test = NetTest::start(config);
     let mut silent = test.connect().await;
     let mut dripping = test.connect().await;
@@ -287,7 +287,7 @@ async fn silent_connections_are_closed_by_their_timeouts() {
     assert!(dripping.ended().await);
     assert!(once.ended().await);
     let closed = |reason| test.metric("tidelog_connections_closed_total", reason);
-    assert_eq!((closed("no_request"), closed("idle")), (2.0, 1.0));
+    assert_eq!((closed("no_request"), closed("idle")), (0.0, 3.0));
     // A connection that waits for a response is not idle, however long the response takes.
     test.service.gate.open();
     assert_eq!(waiting.receive_ids(1).await, [2]);

@@ -214,3 +214,15 @@ async fn under_memory_pressure_a_trickling_sender_is_evicted_for_a_fast_one() {
     assert!(test.metric("tidelog_connections_closed_total", "evicted") >= 1.0);
     assert_eq!(test.metric("tidelog_connections_closed_total", "slow_sender"), 0.0);
 }
+
+#[tokio::test]
+async fn an_unused_connection_is_closed_early_only_for_a_new_one() {
+    let test = NetTest::start(NetConfig { first_request_ms: 0, ..with("max.connections", "2") });
+    let (mut late, mut unused) = (test.connect().await, test.connect().await);
+    test.until("both are open", |test| test.metric("tidelog_connections", "") == 2.0).await;
+    assert!(late.is_served().await);
+    let mut new = test.connect().await;
+    assert!(new.is_served().await && unused.ended().await && late.is_served().await);
+    test.until_closed("no_request", 1).await;
+    assert_eq!(test.limits.exceeded_connection_limit(), None);
+}

@@ -55,25 +55,41 @@ async fn a_bare_token_of_any_length_may_lie_between_requests() {
 
 #[tokio::test]
 async fn requests_do_not_extend_the_time_for_a_login() {
-    let test = start(NetConfig { login_ms: 1500, ..NetConfig::default() });
+    let test = start(NetConfig { idle_ms: 1500, ..NetConfig::default() });
     let mut known = test.connect().await;
-    known.send(&request(1, Action::LogIn)).await;
+    known.send(&[request(1, Action::LogIn), request(2, Action::AtGate)].concat()).await;
     known.receive().await;
     let (mut silent, mut busy) = (test.connect().await, test.connect().await);
     let requests: Vec<u8> = (0..1000).flat_map(|id| request(id, Action::After(500))).collect();
     busy.send(&requests).await;
     assert!(silent.ended().await);
-    test.until_closed("login_timeout", 2).await;
-    assert!(known.is_served().await);
+    test.until_closed("idle", 2).await;
+    test.service.gate.open();
+    assert_eq!(known.receive().await.0, 2);
 }
 
 #[tokio::test]
 async fn a_client_that_never_falls_silent_still_has_to_log_in_in_time() {
-    let test = start(NetConfig { login_ms: 50, ..NetConfig::default() });
+    let test = start(NetConfig { idle_ms: 50, ..NetConfig::default() });
     let requests = request(0, Action::Nothing).repeat(100_000);
     let mut busy = test.connect().await;
     tokio::spawn(async move { while busy.0.write_all(&requests).await.is_ok() {} });
+    test.until_closed("idle", 1).await;
+}
+
+#[tokio::test]
+async fn a_late_login_succeeds_unless_a_new_connection_has_needed_its_place() {
+    let test = start(NetConfig { login_ms: 0, pending_logins_max: 3, ..NetConfig::default() });
+    let mut stale = test.connect_from("127.0.0.2").await;
+    assert!(stale.is_served().await);
+    // The busiest address loses nothing.
+    let late = [test.connect().await, test.connect().await, test.connect().await];
+    assert!(stale.ended().await);
     test.until_closed("login_timeout", 1).await;
+    for mut peer in late {
+        peer.send(&request(1, Action::LogIn)).await;
+        assert_eq!(peer.receive().await.0, 1);
+    }
 }
 
 #[tokio::test]

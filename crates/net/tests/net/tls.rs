@@ -183,14 +183,14 @@ async fn the_wrong_protocol_is_closed_without_a_byte() {
 
 #[tokio::test]
 async fn a_handshake_is_bounded_in_time_and_in_bytes() {
-    let test = TlsTest::start(NetConfig { login_ms: 100, ..NetConfig::default() }, &[]);
+    let test = TlsTest::start(NetConfig { idle_ms: 100, login_ms: 1, ..NetConfig::default() }, &[]);
     let hello = records(&mut ClientConnection::new(test.client(), host()).unwrap());
     let mut peers = Vec::new();
     for sent in [0, hello.len() / 2, hello.len()] {
         peers.push(test.net.connect().await);
         peers.last_mut().unwrap().send(&hello[..sent]).await;
     }
-    test.net.until_closed("login_timeout", 3).await;
+    test.net.until_closed("idle", 3).await;
 
     let test = TlsTest::start(NetConfig::default(), &[]);
     // A ClientHello of 65,535 bytes, of which each record carries one.
