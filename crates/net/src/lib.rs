@@ -49,4 +49,4 @@ pub use listener::{BindError, Drained, Listener, ListenerSecurity};
 pub use metrics::NetMetrics;
 pub use operator_socket::OperatorSocket;
 pub use request_handler_trait::{CloseReason, Handled, PendingReply, Phase, Reply, Service};
-pub use response_memory_budget::{ReplyBudget, ReplyReservation};
+pub use response_memory_budget::{ReplyBudget, ReplyReservation, SMALL_REPLY_BYTES_MAX};

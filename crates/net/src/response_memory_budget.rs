@@ -3,7 +3,7 @@
 //! A large response reserves memory before it allocates, and holds none while it waits, so one
 //! response can always make progress. Completed responses that the client has not read are charged
 //! too. Reservations shrink as the budget fills, so a few clients that do not read cannot starve
-//! the others.
+//! the others. Small responses have a reserve beyond the budget, so they don't wait for large ones.
 
 use std::{
     collections::BTreeMap,
@@ -19,8 +19,12 @@ use tidelog_base::lock;
 
 /// Responses wait while fewer than this many bytes are free.
 pub(crate) const REPLY_BYTES_MIN: u64 = 1 << 20;
-/// One response may reserve at most `1 / SHARE` of the free memory.
+/// One response may hold at most `1 / SHARE` of the memory that the others leave free.
 const SHARE: u64 = 4;
+/// The size of the largest response that may use the reserve.
+pub const SMALL_REPLY_BYTES_MAX: usize = 64 * 1024;
+/// Small responses have a reserve of `1 / RESERVE_DIVISOR` of the budget, in addition to it.
+const RESERVE_DIVISOR: u64 = 8;
 
 /// The memory limit for responses and its current usage.
 #[derive(Debug)]
@@ -108,20 +112,31 @@ impl ReplyReservation {
     }
 
     /// Reserves up to `bytes` more and returns the amount granted. Returns `None` if too little is
-    /// free, in which case the response must wait or do without.
+    /// free or the response has its whole share, in which case it must wait or do without.
     pub fn reserve(&mut self, bytes: u64) -> Option<u64> {
-        let mut taken = None;
-        let budget = &self.budget;
-        let take = |used| {
-            let free = budget.free_of(used);
-            let share = bytes.min((free / SHARE).max(REPLY_BYTES_MIN));
-            taken = (share <= free).then_some(share);
-            taken.map(|share| used + share)
-        };
-        let exchanged = budget.used.fetch_update(Ordering::SeqCst, Ordering::SeqCst, take);
-        let taken = taken.filter(|_| exchanged.is_ok())?;
+        let (bound, held) = (self.budget.bound, self.held);
+        self.take(|used| {
+            let free = bound.saturating_sub(used);
+            let share = ((free + held) / SHARE).max(REPLY_BYTES_MIN);
+            let granted = bytes.min(share.saturating_sub(held));
+            (held < share && granted <= free).then_some(granted)
+        })
+    }
+
+    /// Reserves exactly `bytes` more for a response of at most [`SMALL_REPLY_BYTES_MAX`], even if
+    /// the budget is exhausted. Returns false if the reserve is exhausted too.
+    pub fn reserve_small(&mut self, bytes: u64) -> bool {
+        let limit = self.budget.bound + self.budget.bound / RESERVE_DIVISOR;
+        self.take(|used| (used + bytes <= limit).then_some(bytes)).is_some()
+    }
+
+    /// Atomically reserves the bytes that `grant` computes from the budget's usage.
+    fn take(&mut self, grant: impl Fn(u64) -> Option<u64>) -> Option<u64> {
+        let add = |used| Some(used + grant(used)?);
+        let used = self.budget.used.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add).ok()?;
+        let taken = grant(used).expect("the same usage must give the same grant");
         self.held += taken;
-        budget.gauge.add(taken.cast_signed());
+        self.budget.gauge.add(taken.cast_signed());
         Some(taken)
     }
 

@@ -233,7 +233,7 @@ fn only_the_next_fetch_of_a_connection_reads_from_disk() {
 fn a_fetch_waits_for_reply_memory_and_returns_nothing_if_none_is_freed() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
-    produce(&test, "topic", batch(&["a"]));
+    produce(&test, "topic", batch(&[&"x".repeat(100_000)]));
     let mut full = ReplyReservation::new(&test.replies, 2);
     full.resize(REPLY_BYTES_MAX);
     for max_wait_ms in [0, 50] {

@@ -231,3 +231,33 @@ fn a_response_that_the_reply_memory_has_cut_short_does_not_wait_for_min_bytes() 
     others.resize(REPLY_BYTES_MAX - (1 << 20));
     assert_eq!(fetch_backlog(&test, request(1 << 25, &[("large", 0, 1 << 25)])), Some(vec![1]));
 }
+
+#[test]
+fn a_response_of_many_partitions_takes_only_its_share_of_the_reply_memory() {
+    let test = BrokerTest::new();
+    let topics = ["a", "b", "c", "d"];
+    for topic in topics {
+        test.create_topic(topic, 1, &[]);
+        assert_eq!(produce(&test, topic, batch(&[&"x".repeat(900_000)])), (0, 0));
+    }
+    let mut others = ReplyReservation::new(&test.replies, 2);
+    others.resize(REPLY_BYTES_MAX - (8 << 20));
+    assert_eq!(fetch(&test, 1 << 25, &topics.map(|topic| (topic, 0, 1 << 20))), [1, 1, 0, 0]);
+}
+
+#[test]
+fn a_consumer_that_keeps_up_does_not_wait_for_the_memory_of_large_responses() {
+    let test = BrokerTest::new();
+    for topic in ["a", "b"] {
+        test.create_topic(topic, 1, &[]);
+        (0..8).for_each(|at| assert_eq!(produce(&test, topic, batch(&[&value()])), (0, at)));
+    }
+    let mut others = ReplyReservation::new(&test.replies, 2);
+    others.resize(REPLY_BYTES_MAX);
+    let from = |a, b| fetch(&test, 1 << 20, &[("a", a, 1 << 20), ("b", b, 1 << 20)]);
+    assert_eq!(from(7, 6), [1, 2]);
+    assert_eq!(from(4, 4), [4, 0], "both together are too large");
+    assert_eq!(from(0, 8), [0, 0], "a backlog");
+    others.resize(REPLY_BYTES_MAX + REPLY_BYTES_MAX / 8);
+    assert_eq!(from(7, 6), [0, 0], "the reserve has a limit too");
+}

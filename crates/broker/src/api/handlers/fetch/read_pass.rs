@@ -12,7 +12,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use tidelog_net::{ReplyBudget, ReplyReservation, Transport};
+use tidelog_net::{ReplyBudget, ReplyReservation, SMALL_REPLY_BYTES_MAX, Transport};
 use tidelog_protocol::{
     RecordChunks,
     fetch::{AbortedTransaction, EpochEndOffset, FetchPartition, FetchPartitionResponse},
@@ -84,11 +84,13 @@ enum PartitionRead {
 enum ReadBudget {
     Bytes(usize),
     Spent,
+    /// The response would have space, but no reply memory is free.
+    NoMemory,
     /// See [`PartitionRead::Deferred`].
     Deferred,
 }
 
-/// A read of one partition's log, for which reply memory is reserved.
+/// A read of one partition's log.
 struct LogRead<'a> {
     partition: &'a Partition,
     view: &'a OffsetSnapshot,
@@ -97,7 +99,7 @@ struct LogRead<'a> {
     budget: usize,
     /// Whether the budget is less than the client's limit for the partition.
     is_limited: bool,
-    /// Whether a partial read must wait, because the queued reads may leave it more space.
+    /// Whether a partial read must wait, because it may get more space or memory later.
     must_be_complete: bool,
 }
 
@@ -229,6 +231,21 @@ impl Fetch {
         let budget = match self.reserve_budget(round, partition_max_bytes) {
             ReadBudget::Bytes(budget) => budget,
             ReadBudget::Spent => return self.leave_out(round, view, request),
+            ReadBudget::NoMemory => {
+                let budget = self.limits.max_bytes.min(SMALL_REPLY_BYTES_MAX);
+                let budget = budget.saturating_sub(round.bytes).min(partition_max_bytes);
+                let (is_limited, must_be_complete) = (true, true);
+                let read = LogRead {
+                    partition,
+                    view,
+                    request,
+                    range,
+                    budget,
+                    is_limited,
+                    must_be_complete,
+                };
+                return self.read_without_memory(round, &read);
+            }
             ReadBudget::Deferred => return PartitionRead::Deferred,
         };
         let is_limited = budget < partition_max_bytes;
@@ -253,14 +270,33 @@ impl Fetch {
         if budget == 0 && !is_first {
             return ReadBudget::Spent;
         }
-        // A fetch that already holds reply memory must not wait for more, or fetches could
-        // deadlock. A fetch past its deadline returns nothing, and the client retries.
-        let may_wait = is_first && self.deadline.or(self.memory_deadline).is_some();
         match round.reserve(budget) {
             Some(budget) => ReadBudget::Bytes(budget),
-            None if is_overlapping || may_wait => ReadBudget::Deferred,
-            None => ReadBudget::Spent,
+            None if is_overlapping => ReadBudget::Deferred,
+            None => ReadBudget::NoMemory,
         }
+    }
+
+    /// Serves a consumer that keeps up from the reserve for small responses: all its new records
+    /// must be cached and fit. A consumer with a backlog would only fill the reserve.
+    fn read_without_memory(&self, round: &mut ReadRound, read: &LogRead<'_>) -> PartitionRead {
+        let LogRead { partition, view, request, range, budget, .. } = read;
+        let offsets = request.fetch_offset..range.end_offset;
+        if *budget > 0
+            && let Ok(ReadOutcome::Entries(entries)) =
+                partition.log().read_with_aborts(offsets, *budget, false, &range.abort_files)
+            && let small @ PartitionRead::Ready(..) =
+                self.deliver(round, read, entries, &range.aborts)
+            && round.memory.reserve_small(small.max_bytes() as u64)
+        {
+            return small;
+        }
+        // A fetch that already holds reply memory must not wait for more, or fetches could
+        // deadlock. A fetch past its deadline returns nothing, and the client retries.
+        if round.bytes == 0 && self.deadline.or(self.memory_deadline).is_some() {
+            return PartitionRead::Deferred;
+        }
+        self.leave_out(round, view, request)
     }
 
     fn read_remote(&self, round: &mut ReadRound, read: &LogRead<'_>) -> PartitionRead {
