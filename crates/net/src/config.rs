@@ -72,7 +72,8 @@ settings! {
         request_stall_ms: u32 = "connection.request.stall.timeout.ms",
             Kind::Int { min: 0, max: 2_147_483_647 }, "1000";
         /// How long a client may take to accept 16384 more bytes of its responses, in milliseconds;
-        /// -1 means forever.
+        /// -1 means forever. A consumer has `connections.max.idle.ms` while more than half of
+        /// `queued.max.response.bytes` is free.
         write_stall_ms: i64 = "connection.write.stall.timeout.ms",
             Kind::Long { min: -1, max: i64::MAX }, "30000";
         /// Bytes of responses that may wait for one client. Beyond that, its next requests are not

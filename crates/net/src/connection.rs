@@ -695,6 +695,8 @@ impl<S: Service> Connection<S> {
             partial_request: self.decoder.is_mid_frame().then(|| self.deadlines.request()),
             is_reading: self.may_handle() && !self.account.waits(),
             reply_budget_exhausted: self.limits().replies.is_exhausted(),
+            may_pause_reading: self.info.may_pause_reading()
+                && self.limits().replies.is_plentiful(),
         };
         let closing = self.deadlines.check(activity, &self.listener.limits.timeouts, now)?;
         let unmute = self.info.muted_until();

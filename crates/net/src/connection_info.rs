@@ -59,6 +59,7 @@ pub enum Transport {
 pub struct ConnectionControl {
     is_logged_in: AtomicBool,
     expects_bare_tokens: AtomicBool,
+    may_pause_reading: AtomicBool,
     /// The only field that the connection sets for the service.
     is_abandoned: AtomicBool,
     created: Instant,
@@ -71,6 +72,7 @@ impl Default for ConnectionControl {
         ConnectionControl {
             is_logged_in: AtomicBool::new(false),
             expects_bare_tokens: AtomicBool::new(false),
+            may_pause_reading: AtomicBool::new(false),
             is_abandoned: AtomicBool::new(false),
             created: Instant::now(),
             muted_until_ns: AtomicU64::new(0),
@@ -101,6 +103,16 @@ impl ConnectionInfo {
     #[must_use]
     pub fn expects_bare_tokens(&self) -> bool {
         self.control.expects_bare_tokens.load(Ordering::SeqCst)
+    }
+
+    /// Lets the client pause in a response for as long as it may be idle, while at least half of
+    /// the response memory is free.
+    pub fn allow_read_pauses(&self) {
+        self.control.may_pause_reading.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn may_pause_reading(&self) -> bool {
+        self.control.may_pause_reading.load(Ordering::Relaxed)
     }
 
     /// Stops the handling of further requests until `until`. Responses are still sent. An existing

@@ -62,6 +62,8 @@ pub(crate) struct Activity {
     pub is_reading: bool,
     /// Whether the response memory budget shared by all connections is exhausted.
     pub reply_budget_exhausted: bool,
+    /// Whether the client's unread responses hold nothing that others need.
+    pub may_pause_reading: bool,
 }
 
 /// The timeout state of one connection.
@@ -191,9 +193,12 @@ impl Deadlines {
     ) -> Result<Option<Instant>, CloseReason> {
         self.track_partial_request(activity, now);
         let after = |since: Instant, timeout: Option<_>| timeout.and_then(|t| since.checked_add(t));
-        let write_stall = match activity.reply_budget_exhausted {
-            true => Some(timeouts.write_stall_exhausted),
-            false => timeouts.write_stall,
+        let write_stall = if activity.reply_budget_exhausted {
+            Some(timeouts.write_stall_exhausted)
+        } else if activity.may_pause_reading {
+            timeouts.write_stall.zip(timeouts.idle).map(|(stall, idle)| stall.max(idle))
+        } else {
+            timeouts.write_stall
         };
         // A client must not keep a connection without a login by never falling silent.
         let idle = match activity.awaits_login {
@@ -281,6 +286,7 @@ mod tests {
         partial_request: None,
         is_reading: true,
         reply_budget_exhausted: false,
+        may_pause_reading: false,
     };
     const PARTIAL: Activity = Activity { partial_request: Some(0), ..READING };
 
@@ -367,6 +373,18 @@ mod tests {
         assert_eq!(test.check(1, spent), Ok(Some(2)));
         assert_eq!(test.check(2, READING), Ok(Some(30)));
         assert_eq!(test.check(2, spent), Err(CloseReason::SlowReader));
+    }
+
+    #[test]
+    fn a_consumer_may_pause_reading_until_the_idle_timeout() {
+        let mut test = DeadlinesTest::new(NetConfig::default());
+        test.timeouts = Timeouts::new(&NetConfig::default());
+        test.deadlines.on_written(test.start, 1, true);
+        let busy = Activity { is_quiet: false, ..READING };
+        let pausing = Activity { may_pause_reading: true, ..busy };
+        assert_eq!(test.check(30, pausing), Ok(Some(600)));
+        assert_eq!(test.check(30, busy), Err(CloseReason::SlowReader));
+        assert_eq!(test.check(600, pausing), Err(CloseReason::SlowReader));
     }
 
     #[test]

@@ -74,6 +74,11 @@ impl ReplyBudget {
         self.free_of(self.used()) < REPLY_BYTES_MIN
     }
 
+    /// Returns whether more than half of the budget is free.
+    pub(crate) fn is_plentiful(&self) -> bool {
+        self.used() < self.bound / 2
+    }
+
     fn free_of(&self, used: u64) -> u64 {
         self.bound.saturating_sub(used)
     }

@@ -1,7 +1,7 @@
 //! Tests clients that send incomplete requests, never read responses, or hoard connections.
 
 use std::{
-    io::{ErrorKind, Write as _},
+    io::{ErrorKind, Read as _, Write as _},
     net::TcpStream,
     time::{Duration, Instant},
 };
@@ -123,6 +123,27 @@ fn fetches_of_what_is_on_disk_take_no_more_than_their_bound() {
     wait_until("the disk is read again", NODE_TIMEOUT, || {
         !client.fetch("alive", 0, 1).expect("a response").records.is_empty()
     });
+}
+
+/// kafka-go reads a response only as fast as the application takes its records.
+#[test]
+fn a_consumer_may_pause_in_a_response_while_memory_is_free() {
+    let options = Options::default().set("connection.write.stall.timeout.ms", "1");
+    let node = Node::start(options.set("socket.send.buffer.bytes", "65536"));
+    let mut client = node.wire();
+    assert_eq!(client.create_topic("alive", &[]).expect("a response"), 0);
+    for _ in 0..8 {
+        let batch = Batch::new(vec![vec![b'x'; 1_000_000]]).encode().freeze();
+        assert_eq!(client.produce("alive", batch).expect("a response").0, 0);
+    }
+    let request = encode(&fetch_request("alive", 0, 50_000_000), 11, 1);
+    let length = i32::try_from(request.len()).expect("a small request");
+    client.stream().write_all(&[&length.to_be_bytes(), &request[..]].concat()).expect("sent");
+    let mut length = [0; 4];
+    client.stream().read_exact(&mut length).expect("a response");
+    std::thread::sleep(Duration::from_millis(300)); // the application works
+    let mut response = vec![0; u32::from_be_bytes(length) as usize];
+    client.stream().read_exact(&mut response).expect("the rest of the response");
 }
 
 #[test]

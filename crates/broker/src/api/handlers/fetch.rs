@@ -59,6 +59,8 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request = FetchRequest::decode(context.version(), body)?;
+    // kafka-go, and clients without a network thread, read only while the application polls.
+    context.connection().info.allow_read_pauses();
     let (scope, wanted) = match FetchScope::of(broker, &context, &request) {
         Ok(found) => found,
         Err(error) => {

@@ -62,6 +62,7 @@ pub(crate) fn fetch(
     let request: ShareFetchRequest = request::decode(context.version(), body)?;
     let bytes_max = request.max_bytes.min(broker.settings.broker.fetch_max_bytes).max(0) as usize;
     let (allowance, connection) = (context.fetch_allowance(), &context.connection().info);
+    connection.allow_read_pauses();
     let limits = ShareFetchLimits {
         records_max: if flags.renews || allowance == Some(0) { 0 } else { request.max_records },
         has_record_limit: flags.has_record_limit,
