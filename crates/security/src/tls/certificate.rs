@@ -1,8 +1,15 @@
 //! The fields of an X.509 certificate that keystores, verification and metrics need.
 
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::{
+    client::verify_server_name,
+    pki_types::{CertificateDer, ServerName, UnixTime},
+    server::ParsedCertificate,
+};
 use x509_parser::{
-    certificate::X509Certificate, extensions::ParsedExtension, time::ASN1Time, x509::X509Version,
+    certificate::X509Certificate,
+    extensions::{GeneralName, ParsedExtension},
+    time::ASN1Time,
+    x509::X509Version,
 };
 
 use super::distinguished_name;
@@ -56,6 +63,15 @@ pub(super) struct Usage {
     pub has_alternative_names: bool,
 }
 
+/// How a certificate names a host. More clients accept a later variant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum HostMatch {
+    None,
+    /// Java and librdkafka accept this, if the certificate has no alternative DNS name.
+    CommonName,
+    AlternativeName,
+}
+
 impl Usage {
     fn of(certificate: &X509Certificate<'_>) -> Usage {
         let (mut signs, mut server, mut client) = (true, true, true);
@@ -101,6 +117,33 @@ impl Certificate {
             has_name_constraints: !matches!(parsed.name_constraints(), Ok(None)),
             usage: Usage::of(&parsed),
         })
+    }
+
+    pub fn match_host(&self, host: &str) -> HostMatch {
+        if let Ok(name) = ServerName::try_from(host)
+            && let Ok(parsed) = ParsedCertificate::try_from(&self.der)
+            && verify_server_name(&parsed, &name).is_ok()
+        {
+            return HostMatch::AlternativeName;
+        }
+        let (_, parsed) = x509_parser::parse_x509_certificate(&self.der)
+            .expect("the certificate was parsed before");
+        let is_dns_name = |name: &GeneralName<'_>| matches!(name, GeneralName::DNSName(_));
+        if let Ok(Some(names)) = parsed.subject_alternative_name()
+            && names.value.general_names.iter().any(is_dns_name)
+        {
+            return HostMatch::None;
+        }
+        let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
+        let matches = |name: &str| {
+            name.eq_ignore_ascii_case(host)
+                || wildcard.as_ref().is_some_and(|wildcard| name.eq_ignore_ascii_case(wildcard))
+        };
+        let mut common_names = parsed.subject().iter_common_name();
+        match common_names.any(|name| name.as_str().is_ok_and(matches)) {
+            true => HostMatch::CommonName,
+            false => HostMatch::None,
+        }
     }
 
     pub fn is_valid_at(&self, now: UnixTime) -> bool {

@@ -176,8 +176,8 @@ fn system_roots() -> Result<Vec<Certificate>, TlsError> {
 }
 
 impl Reloadable for ServerTls {
-    fn reload(&self) -> Result<bool, TlsError> {
-        self.0.reload(|_| Ok(()))
+    fn reload(&self, host: Option<&str>) -> Result<bool, TlsError> {
+        self.0.reload(host, |_| Ok(()))
     }
 
     fn certificates(&self) -> Vec<CertificateSummary> {
@@ -187,8 +187,9 @@ impl Reloadable for ServerTls {
 
 impl Reloadable for NodeTls {
     /// Rejects a certificate with another principal, which the other nodes might not admit.
-    fn reload(&self) -> Result<bool, TlsError> {
-        self.0.reload(|loaded| {
+    fn reload(&self, host: Option<&str>) -> Result<bool, TlsError> {
+        let is_host_checked = checks_host_name(&self.0.settings)?;
+        self.0.reload(host.filter(|_| is_host_checked), |loaded| {
             if loaded.configs.has_login {
                 return Ok(());
             }
@@ -226,6 +227,8 @@ type Build<T> = fn(&TlsSettings, Stores) -> Result<Loaded<T>, TlsError>;
 struct Loaded<T> {
     stores: Stores,
     configs: T,
+    /// This end's own certificate.
+    leaf: Certificate,
     /// Starts with this end's own certificate.
     certificates: Vec<CertificateSummary>,
 }
@@ -237,9 +240,11 @@ impl<T> Reloading<T> {
         Ok(Reloading { settings, mapping, build, current })
     }
 
-    /// Replaces the configurations if the stores have changed and `check` accepts the result.
+    /// Replaces the configurations if the stores have changed, the certificate still names `host`,
+    /// and `check` accepts the result.
     fn reload(
         &self,
+        host: Option<&str>,
         check: impl FnOnce(&Loaded<T>) -> Result<(), TlsError>,
     ) -> Result<bool, TlsError> {
         let stores = Stores::read(&self.settings)?;
@@ -247,6 +252,16 @@ impl<T> Reloading<T> {
             return Ok(false);
         }
         let loaded = (self.build)(&self.settings, stores)?;
+        if let Some(host) = host
+            && loaded.leaf.match_host(host) < self.current.load().leaf.match_host(host)
+        {
+            let problem = format!(
+                "the new certificate lacks the advertised host {host}, which the one in use has; \
+                 reissue it with that subject alternative name. To drop the name, change the \
+                 advertised host and restart the node"
+            );
+            return Err(TlsError::invalid(loaded.stores.keystore_origin(), problem));
+        }
         check(&loaded)?;
         self.current.store(Arc::new(loaded));
         Ok(true)
@@ -283,7 +298,8 @@ fn build_server(
         Arc::new(NoClientAuth)
     };
     let server = server(provider::for_server(settings)?, &identity, Arc::clone(&verifier));
-    Ok(Loaded { stores, configs: ListenerConfigs { server, verifier }, certificates })
+    let leaf = identity.chain[0].clone();
+    Ok(Loaded { stores, leaf, configs: ListenerConfigs { server, verifier }, certificates })
 }
 
 fn build_node(
@@ -316,7 +332,8 @@ fn build_node(
         if is_mutual { Arc::clone(&verifier) as _ } else { Arc::new(NoClientAuth) };
     let server = server(Arc::clone(&provider), &identity, of_clients);
     let client = client(provider, Some(&identity), verifier);
-    Ok(Loaded { stores, configs: NodeConfigs { server, client, has_login }, certificates })
+    let leaf = identity.chain[0].clone();
+    Ok(Loaded { stores, leaf, configs: NodeConfigs { server, client, has_login }, certificates })
 }
 
 fn verify_own(

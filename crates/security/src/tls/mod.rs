@@ -25,7 +25,7 @@ pub use error::{TlsError, remedy};
 pub use https::http_agent;
 pub use keystore::jks;
 pub use provider::crypto_provider;
-pub use reloader::{CertificateReloader, Reloadable};
+pub use reloader::{CertificateReloader, Reloadable, ReloadedListener};
 pub use session::TlsSession;
 pub use settings::TlsSettings;
 

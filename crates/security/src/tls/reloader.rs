@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     io,
     sync::{
-        Arc,
+        Arc, Mutex,
         mpsc::{self, RecvTimeoutError, SyncSender},
     },
     thread,
@@ -12,7 +12,7 @@ use std::{
 };
 
 use prometheus::{IntGaugeVec, Registry, core::Collector as _, proto::Metric};
-use tidelog_base::metrics::gauges;
+use tidelog_base::{lock, metrics::gauges};
 use tracing::{error, info};
 
 use super::{CertificateSummary, Store, TlsError, certificate::format_time};
@@ -23,12 +23,26 @@ pub trait Reloadable: Send + Sync {
     /// sessions.
     ///
     /// # Errors
-    /// If the files are unusable. The previous configuration then stays in use.
-    fn reload(&self) -> Result<bool, TlsError>;
+    /// If the files are unusable, or if only the old certificate names `host`. The previous
+    /// configuration then stays in use.
+    fn reload(&self, host: Option<&str>) -> Result<bool, TlsError>;
 
     /// Returns the certificates in use, starting with this end's own.
     fn certificates(&self) -> Vec<CertificateSummary>;
 }
+
+/// A listener whose configuration follows its files.
+pub struct ReloadedListener {
+    /// The listener's name.
+    pub name: String,
+    /// The host that the node advertises for it.
+    pub host: Option<String>,
+    /// Its configuration.
+    pub tls: Arc<dyn Reloadable>,
+}
+
+/// The error of each listener whose last reload failed, by its name.
+type Failures = Arc<Mutex<BTreeMap<String, TlsError>>>;
 
 /// Reloads TLS configurations periodically, until it is dropped.
 #[derive(Debug)]
@@ -36,37 +50,38 @@ pub struct CertificateReloader {
     _stop: SyncSender<()>,
     names: Vec<String>,
     expiry: IntGaugeVec,
-    reload_failing: IntGaugeVec,
+    failures: Failures,
 }
 
 impl CertificateReloader {
     /// How often a node reads its keystores and truststores.
     pub const INTERVAL: Duration = Duration::from_secs(10);
 
-    /// Registers the metrics, and starts the thread unless `listeners` is empty. Each configuration
-    /// comes with the name of its listener.
+    /// Registers the metrics, and starts the thread unless `listeners` is empty.
     ///
     /// # Errors
     /// If the metrics are already registered or the thread can't be spawned.
     pub fn start(
-        listeners: Vec<(String, Arc<dyn Reloadable>)>,
+        listeners: Vec<ReloadedListener>,
         interval: Duration,
         registry: &Registry,
     ) -> io::Result<CertificateReloader> {
         let metrics = CertificateMetrics::register(registry).map_err(io::Error::other)?;
-        let names = listeners.iter().map(|(name, _)| name.clone()).collect();
-        let (expiry, reload_failing) = (metrics.expiry.clone(), metrics.reload_failing.clone());
+        let names = listeners.iter().map(|listener| listener.name.clone()).collect();
+        let expiry = metrics.expiry.clone();
+        let failures = Failures::default();
+        let reported = Arc::clone(&failures);
         let mut listeners: Vec<_> =
-            listeners.into_iter().map(|(name, tls)| Watched::new(name, tls, &metrics)).collect();
+            listeners.into_iter().map(|listener| Watched::new(listener, &metrics)).collect();
         let (stop, stopped) = mpsc::sync_channel(0);
         if !listeners.is_empty() {
             thread::Builder::new().name("certificates".to_owned()).spawn(move || {
                 while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
-                    listeners.iter_mut().for_each(|listener| listener.reload(&metrics));
+                    listeners.iter_mut().for_each(|listener| listener.reload(&metrics, &reported));
                 }
             })?;
         }
-        Ok(CertificateReloader { _stop: stop, names, expiry, reload_failing })
+        Ok(CertificateReloader { _stop: stop, names, expiry, failures })
     }
 
     /// Returns a check that names the listeners that present an expired certificate. It reads the
@@ -90,19 +105,19 @@ impl CertificateReloader {
         }
     }
 
-    /// Returns a check that names the listeners whose changed files are unusable.
-    pub fn failing_listeners(&self) -> impl Fn() -> Vec<String> + Send + Sync + use<> {
-        let (names, gauges) = (self.names.clone(), self.reload_failing.clone());
-        move || {
-            let is_failing = |name: &&String| gauges.with_label_values(&[name]).get() == 1;
-            names.iter().filter(is_failing).cloned().collect()
-        }
+    /// Returns a check that names the listeners whose changed files are unusable, with the errors.
+    pub fn failing_listeners(
+        &self,
+    ) -> impl Fn() -> BTreeMap<String, TlsError> + Send + Sync + use<> {
+        let failures = Arc::clone(&self.failures);
+        move || lock(&failures).clone()
     }
 }
 
 /// One listener's configuration, and what has been reported about it.
 struct Watched {
     name: String,
+    host: Option<String>,
     tls: Arc<dyn Reloadable>,
     /// The certificates that have a time series, by their `store` and `subject` labels.
     exported: BTreeMap<(&'static str, String), CertificateSummary>,
@@ -111,15 +126,16 @@ struct Watched {
 }
 
 impl Watched {
-    fn new(name: String, tls: Arc<dyn Reloadable>, metrics: &CertificateMetrics) -> Watched {
+    fn new(listener: ReloadedListener, metrics: &CertificateMetrics) -> Watched {
+        let ReloadedListener { name, host, tls } = listener;
         metrics.reload_failing.with_label_values(&[&name]).set(0);
-        let mut watched = Watched { name, tls, exported: BTreeMap::new(), failure: None };
+        let mut watched = Watched { name, host, tls, exported: BTreeMap::new(), failure: None };
         watched.report_certificates(metrics);
         watched
     }
 
-    fn reload(&mut self, metrics: &CertificateMetrics) {
-        let (listener, outcome) = (&self.name, self.tls.reload());
+    fn reload(&mut self, metrics: &CertificateMetrics, failures: &Failures) {
+        let (listener, outcome) = (&self.name, self.tls.reload(self.host.as_deref()));
         match &outcome {
             Ok(true) => self.report_certificates(metrics),
             Ok(false) if self.failure.is_some() => {
@@ -135,6 +151,10 @@ impl Watched {
             Ok(false) | Err(_) => {}
         }
         self.failure = outcome.err();
+        match &self.failure {
+            Some(error) => lock(failures).insert(self.name.clone(), error.clone()),
+            None => lock(failures).remove(&self.name),
+        };
         metrics.reload_failing.with_label_values(&[&self.name]).set(self.failure.is_some().into());
     }
 

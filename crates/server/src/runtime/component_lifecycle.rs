@@ -367,9 +367,11 @@ impl Node {
             let foreign_seed = foreign.as_ref().and_then(ForeignClusterCheck::problem);
             let limit = limits.exceeded_connection_limit();
             let limit = limit.map(|limit| format!("{limit} of {limit} connections are in use"));
-            let failing = Some(failing_listeners().join(", ")).filter(|names| !names.is_empty());
-            let failing =
-                failing.map(|names| format!("the node can't reload the certificates of {names}"));
+            let failures = failing_listeners();
+            let failing = failures.values().next().map(|error| {
+                let names = Vec::from_iter(failures.keys().map(String::as_str)).join(", ");
+                format!("the node can't reload the certificates of {names}: {error}")
+            });
             let expired = Some(expired_listeners().join(", ")).filter(|names| !names.is_empty());
             let expired = expired.map(|names| format!("a certificate of {names} has expired"));
             let found = [

@@ -11,7 +11,11 @@ use tidelog_broker::{
     },
 };
 use tidelog_peers::PeerLogin;
-use tidelog_security::tls::{CertificateReloader, NodeTls, Reloadable, ServerTls, TlsError};
+use tidelog_security::tls::{
+    CertificateReloader, NodeTls, Reloadable, ReloadedListener, ServerTls, TlsError,
+};
+
+use crate::runtime::sockets::{ListenerAddresses, Sockets};
 
 /// The TLS configurations of a node's listeners.
 #[derive(Debug, Default)]
@@ -72,13 +76,28 @@ impl ListenerTls {
     pub fn start_reloading(
         &self,
         settings: &NodeSettings,
+        sockets: &Sockets,
         registry: &Registry,
     ) -> io::Result<CertificateReloader> {
-        let mut all: Vec<(String, Arc<dyn Reloadable>)> = Vec::new();
-        all.extend(self.clients.iter().map(|(name, tls)| (name.clone(), Arc::clone(tls) as _)));
-        all.extend(self.nodes.iter().map(|(name, tls)| (name.clone(), Arc::clone(tls) as _)));
-        all.extend(self.admin.clone().map(|tls| (ADMIN_LISTENER.to_owned(), tls as _)));
-        all.extend(self.registry.clone().map(|tls| (REGISTRY_LISTENER.to_owned(), tls as _)));
+        let host_of = |it: &ListenerAddresses| Some(it.advertised.as_ref()?.host.clone());
+        let mut all = Vec::new();
+        let mut add = |name: &str, host, tls: Arc<dyn Reloadable>| {
+            all.push(ReloadedListener { name: name.to_owned(), host, tls });
+        };
+        for (name, tls) in &self.clients {
+            let own = sockets.addresses.iter().find(|it| it.config.name == *name);
+            add(name, own.and_then(host_of), Arc::clone(tls) as _);
+        }
+        if let Some((name, tls)) = &self.nodes {
+            let host = sockets.nodes.as_ref().and_then(|nodes| host_of(&nodes.addresses));
+            add(name, host, Arc::clone(tls) as _);
+        }
+        // These ports have no advertised address. Their clients know the node as Kafka's do.
+        for (name, tls) in [(ADMIN_LISTENER, &self.admin), (REGISTRY_LISTENER, &self.registry)] {
+            if let Some(tls) = tls {
+                add(name, sockets.addresses.iter().find_map(host_of), Arc::clone(tls) as _);
+            }
+        }
         let interval = Duration::from_millis(settings.broker.ssl_reload_interval_ms);
         CertificateReloader::start(all, interval, registry)
     }

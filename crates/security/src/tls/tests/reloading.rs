@@ -30,7 +30,7 @@ fn a_swapped_link_is_followed_and_a_bad_pair_changes_nothing() {
         ("second.pem", Some(true), "CN=second"),
     ] {
         files.run(&format!("ln -sf {target} current"));
-        assert_eq!(server.reload().ok(), outcome, "{target}");
+        assert_eq!(server.reload(None).ok(), outcome, "{target}");
         let (end, _) = handshake(server.config(), Arc::clone(&client)).unwrap();
         assert_eq!(server.principal(end.peer_certificates().unwrap()).unwrap().name(), served);
     }
@@ -51,7 +51,7 @@ fn a_client_cannot_resume_a_session_past_a_new_truststore() {
         assert_eq!(handshake(server.config(), Arc::clone(&client)).err(), None);
 
         files.write("trust.pem", CertificateAuthority::generate("new").unwrap().certificate_pem());
-        assert_eq!(server.reload(), Ok(true));
+        assert_eq!(server.reload(None), Ok(true));
         let error = handshake(server.config(), client).err();
         assert_eq!(error, Some(CertificateError::UnknownIssuer.into()), "{version}");
     }
@@ -64,10 +64,10 @@ struct Stepped {
 }
 
 impl Reloadable for Stepped {
-    fn reload(&self) -> Result<bool, TlsError> {
+    fn reload(&self, host: Option<&str>) -> Result<bool, TlsError> {
         let steps = self.steps.lock().expect("one thread");
         while steps.recv() == Ok(false) {}
-        self.tls.reload()
+        self.tls.reload(host)
     }
 
     fn certificates(&self) -> Vec<CertificateSummary> {
@@ -95,7 +95,8 @@ fn metrics_follow_the_certificates_in_use() {
     renew("first", 2);
     let tls = ServerTls::load(&files.settings("keystore.location=node.pem")).unwrap();
     let (step, steps) = mpsc::sync_channel(0);
-    let listeners = vec![("L".to_owned(), Arc::new(Stepped { tls, steps: steps.into() }) as _)];
+    let tls = Arc::new(Stepped { tls, steps: steps.into() });
+    let listeners = vec![ReloadedListener { name: "L".to_owned(), host: None, tls }];
     let _reloader = CertificateReloader::start(listeners, Duration::ZERO, &registry).unwrap();
     let samples = || {
         // The thread receives this message only after it has finished the previous reload.
@@ -120,9 +121,45 @@ fn a_node_keeps_its_certificate_if_the_new_one_has_another_principal() {
     let settings = files.settings("keystore.location=node.pem truststore.location=ca.crt");
     let tls = NodeTls::load(&settings).unwrap();
     renew("other");
-    let message = files.message(&tls.reload().unwrap_err());
+    let message = files.message(&tls.reload(None).unwrap_err());
     assert!(message.contains("for User:CN=other, but this node runs as User:CN=node"), "{message}");
     assert_eq!(tls.own_principal().unwrap().as_str(), "User:CN=node");
     renew("node");
-    assert_eq!(tls.reload(), Ok(true));
+    assert_eq!(tls.reload(None), Ok(true));
+}
+
+#[test]
+fn a_renewal_must_name_the_advertised_host_as_well_as_its_predecessor() {
+    let files = Files::new();
+    let renew = |(name, hosts): (&str, &[&str])| {
+        files.write_issued("node", &files.authority.issue(name, hosts, DAY).unwrap());
+    };
+    let host = "a.example.com";
+    let (listed, other) = (("node", &[host, "10.0.0.1"][..]), ("node", &["b.example.com"][..]));
+    for (advertised, old, new, is_accepted) in [
+        (host, listed, other, false),
+        ("10.0.0.1", listed, ("node", &[host][..]), false),
+        (host, listed, (host, &[]), false),
+        (host, (host, &[]), ("node", &[]), false),
+        (host, ("*.example.com", &[]), (host, &["b.example.com"]), false),
+        (host, listed, ("renamed", &[host]), true),
+        (host, listed, ("node", &["*.example.com"]), true),
+        (host, (host, &[]), listed, true),
+        // The clients of such a listener check no host name, or use another one.
+        (host, other, ("node", &[]), true),
+    ] {
+        renew(old);
+        let server = ServerTls::load(&files.settings("keystore.location=node.pem")).unwrap();
+        renew(new);
+        assert_eq!(server.reload(Some(advertised)).is_ok(), is_accepted, "{old:?} to {new:?}");
+    }
+
+    let settings = files.settings("keystore.location=node.pem truststore.location=ca.crt");
+    renew(listed);
+    let mutual = NodeTls::load(&settings).unwrap();
+    let with_login = NodeTls::load_for_login(&settings).unwrap();
+    renew(other);
+    assert_eq!(mutual.reload(Some(host)), Ok(true), "mutual TLS checks no host names");
+    let message = files.message(&with_login.reload(Some(host)).unwrap_err());
+    assert!(message.contains("lacks the advertised host a.example.com"), "{message}");
 }
