@@ -21,6 +21,7 @@ pub mod mirror;
 pub mod no_effect_settings;
 pub mod offset_ranges;
 pub mod offsets_and_epochs;
+pub mod own_settings;
 pub mod principal;
 pub mod producer_fence;
 pub mod properties;

@@ -1,8 +1,10 @@
 //! Tests that acknowledged admin changes survive a kill of the broker.
 
 use kafka_protocol::messages::{
-    CreatePartitionsRequest, DeleteRecordsRequest, DescribeConfigsRequest, DescribeLogDirsRequest,
-    DescribeProducersRequest, DescribeQuorumRequest, DescribeTopicPartitionsRequest,
+    AlterConfigsRequest, CreatePartitionsRequest, DeleteRecordsRequest, DescribeConfigsRequest,
+    DescribeLogDirsRequest, DescribeProducersRequest, DescribeQuorumRequest,
+    DescribeTopicPartitionsRequest,
+    alter_configs_request::AlterConfigsResource,
     create_partitions_request::CreatePartitionsTopic,
     delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic},
     describe_configs_request::DescribeConfigsResource,
@@ -11,7 +13,7 @@ use kafka_protocol::messages::{
     fetch_request::FetchTopic,
 };
 use tidelog_tests::{
-    alter_configs::{ConfigResource, alter},
+    alter_configs::{ConfigResource, alter, alter_request},
     batch::Batch,
     node::{Node, Options},
     wire::{Wire, fetch_request, text, topic_name},
@@ -123,6 +125,34 @@ fn settings_and_partitions_that_were_changed_stay_so_through_a_kill() {
 }
 
 /// Error code of a fetch by topic id, and whether it returned records.
+/// Grafana's Tempo and Loki send an AlterConfigs at each start.
+#[test]
+fn a_replacement_keeps_the_keys_that_a_request_cannot_set_in_kafka() {
+    let node = Node::start(Options::default());
+    let mut wire = node.wire();
+    assert_eq!(wire.create_topic("topic", &[]).expect("a response"), 0);
+    for (kind, name, (own, value), kafkas) in [
+        (2, "topic", ("retention.groups", "billing"), "retention.ms"),
+        (4, "", ("backup.interval.ms", "7200000"), "message.max.bytes"),
+        (4, "", ("auto.create.topics.enable", "false"), "message.max.bytes"),
+        (4, "1", ("group.memory.max.bytes", "99000000"), "message.max.bytes"),
+        (32, "group", ("consumer.read.from.start", "none"), "consumer.session.timeout.ms"),
+    ] {
+        for (key, value) in [(own, value), (kafkas, "50000")] {
+            let mut request = alter_request(ConfigResource::Topic(name), key, Some(value));
+            request.resources[0].resource_type = kind;
+            assert_eq!(wire.call(&request, 1).expect("a response").responses[0].error_code, 0);
+        }
+        let resource =
+            AlterConfigsResource::default().with_resource_type(kind).with_resource_name(text(name));
+        let request = AlterConfigsRequest::default().with_resources(vec![resource]);
+        assert_eq!(wire.call(&request, 2).expect("a response").responses[0].error_code, 0);
+        let name = if name.is_empty() { "1" } else { name };
+        assert_eq!(describe(&mut wire, kind, name, own).0, value, "{own}");
+        assert_ne!(describe(&mut wire, kind, name, kafkas).0, "50000", "{kafkas}");
+    }
+}
+
 fn fetch_by_id(wire: &mut Wire, id: Uuid) -> (i16, bool) {
     let mut request = fetch_request("", 0, 1000);
     let partitions = std::mem::take(&mut request.topics[0].partitions);

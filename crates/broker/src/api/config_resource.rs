@@ -24,7 +24,7 @@ use super::{
 };
 use crate::config::{
     authorizer_settings::AUTHORIZER_MODE,
-    dynamic_config::{check_value, dynamic_value},
+    dynamic_config::check_value,
     group_config::{group_config, group_defaults},
     node_authentication::PLAINTEXT_ALLOWED,
     streams_limits,
@@ -42,7 +42,8 @@ pub(crate) const CLIENT_METRICS: i8 = 16;
 pub(crate) const GROUP: i8 = 32;
 
 /// The dynamic settings that can switch access control or the topic policy off, or remove a broker.
-/// Changing one needs the same right as changing ACLs and unregistering brokers.
+/// Changing one needs the same right as changing ACLs and unregistering brokers. Kafka lacks them
+/// all, so a replacement changes only those that it names.
 const PRIVILEGED_KEYS: [&str; 4] = [AUTHORIZER_MODE, PLAINTEXT_ALLOWED, TOPIC_POLICY, DECOMMISSION];
 
 /// The error code and message with which a request for a resource is rejected.
@@ -188,10 +189,7 @@ fn check(
     let resource = resource(kind, name)?;
     let changes = |key: &&str| match &alteration {
         Alteration::Incremental(changes) => changes.iter().any(|(changed, _)| changed == key),
-        Alteration::ReplaceAll(values) => {
-            values.iter().any(|(changed, _)| changed == key)
-                || dynamic_value(&broker.image.load(), &resource, key).is_some()
-        }
+        Alteration::ReplaceAll(values) => values.iter().any(|(changed, _)| changed == key),
     };
     if kind == BROKER
         && let Some(key) = PRIVILEGED_KEYS.into_iter().find(changes)

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidelog_types::{
     group_config::{DEAD_LETTER_OWNER, DEAD_LETTER_TOPIC, GroupConfig},
+    own_settings,
     setting_definition::{Kind, Property, PropertyError, nearest},
     topic_settings::{TopicSettings, is_gated_setting},
 };
@@ -52,7 +53,8 @@ pub struct AlterConfigs {
 pub enum Alteration {
     /// Changes only these keys, as IncrementalAlterConfigs does.
     Incremental(Vec<(String, ConfigOperation)>),
-    /// Replaces all of the resource's overrides with these, as AlterConfigs does.
+    /// Replaces all of the resource's overrides with these, as AlterConfigs does. Those in
+    /// [`own_settings`] stay unless they are listed.
     ReplaceAll(Vec<(String, String)>),
 }
 
@@ -149,7 +151,7 @@ impl Controller {
         self.check_resource(resource)?;
         let none = BTreeMap::new();
         let set = self.image.configs().get(resource).map_or(&none, AsRef::as_ref);
-        let mut operations = operations(alteration, set)?;
+        let mut operations = operations(resource, alteration, set)?;
         let is_group = matches!(resource, ConfigResource::Group(_));
         let keeps_topic = |it: &ConfigOperation| *it != ConfigOperation::Delete;
         if is_group
@@ -372,8 +374,9 @@ fn altered(set: &BTreeMap<String, String>, records: &[MetadataRecord]) -> BTreeM
 }
 
 /// Converts a request into one operation per key. A full replacement deletes the existing keys that
-/// it doesn't list.
+/// it doesn't list, if it would do so in Kafka.
 fn operations<'a>(
+    resource: &ConfigResource,
     alteration: &'a Alteration,
     set: &'a BTreeMap<String, String>,
 ) -> Result<BTreeMap<&'a str, ConfigOperation>, ControllerError> {
@@ -383,7 +386,8 @@ fn operations<'a>(
             changes.iter().map(|(key, operation)| (key.as_str(), operation.clone())).collect()
         }
         Alteration::ReplaceAll(values) => {
-            operations.extend(set.keys().map(|key| (key.as_str(), ConfigOperation::Delete)));
+            let replaced = set.keys().filter(|key| !is_own_setting(resource, key));
+            operations.extend(replaced.map(|key| (key.as_str(), ConfigOperation::Delete)));
             let set = |value: &String| ConfigOperation::Set(value.clone());
             values.iter().map(|(key, value)| (key.as_str(), set(value))).collect()
         }
@@ -398,6 +402,20 @@ fn operations<'a>(
         operations.insert(key, operation);
     }
     Ok(operations)
+}
+
+/// Returns whether a stored key is one that no request to Kafka could have set.
+fn is_own_setting(resource: &ConfigResource, key: &str) -> bool {
+    match resource {
+        // An unknown key is another release's, and may be what keeps the topic's records.
+        ConfigResource::Topic(_) => {
+            own_settings::TOPIC.contains(&key) || TopicSettings::property(key).is_none()
+        }
+        ConfigResource::Broker(_) => {
+            own_settings::BROKER.contains(&key) || own_settings::STATIC_IN_KAFKA.contains(&key)
+        }
+        ConfigResource::Group(_) => own_settings::GROUP.contains(&key),
+    }
 }
 
 /// Appends the items of `words` that are not yet in the comma-separated `list`.

@@ -351,6 +351,21 @@ mod tests {
     }
 
     #[test]
+    fn alter_configs_spares_every_dynamic_setting_that_kafka_lacks() {
+        use tidelog_types::own_settings;
+        let (present, _) = every_key();
+        // Kafka has the rates only as dynamic settings, so its file doesn't list them.
+        let is_kafkas = |key: &str| {
+            key.ends_with(".replication.throttled.rate") || present.iter().any(|it| it.0 == key)
+        };
+        let dynamic = NodeSettings::properties().filter(|it| it.dynamic).map(|it| it.key);
+        let mut own = Vec::from_iter(dynamic.filter(|key| !is_kafkas(key)));
+        own.sort_unstable();
+        assert_eq!(own, own_settings::BROKER);
+        assert!(own_settings::STATIC_IN_KAFKA.iter().all(|key| is_kafkas(key)));
+    }
+
+    #[test]
     fn every_kafka_key_has_a_class_and_its_default_is_accepted() {
         let (present, old) = every_key();
         assert_eq!((present.len(), old.len()), (379, 52));
