@@ -231,7 +231,7 @@ settings! {
             "auto";
         /// The directory of the audit log. A relative path starts at the data directory.
         audit_log_dir: String = "audit.log.dir", Kind::Text, "audit";
-        /// Size at which each of the audit log's two files is rotated, in bytes.
+        /// Size at which each of the audit log's three files is rotated, in bytes.
         audit_log_max_bytes: i64 = "audit.log.max.bytes",
             Kind::Long { min: 65536, max: i64::MAX }, "67108864";
         /// The rack or zone that this node is in. Replicas of a partition are spread over racks.

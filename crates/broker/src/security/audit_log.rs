@@ -9,21 +9,29 @@ use std::{
 
 use arc_swap::ArcSwap;
 use tidelog_metadata::MetadataImage;
+use tidelog_protocol::ApiKey;
 use tidelog_types::{Clock, ErrorCode, Groups, Identity, Principal};
 
 use super::recent_events::RecentEvents;
 
 /// The maximum length of a value before escaping. The rest is replaced with `...`.
 const VALUE_BYTES_MAX: usize = 4096;
+/// How often a principal's trims of one partition appear among the changes.
+const TRIM_INTERVAL: Duration = Duration::from_hours(24);
+/// What separates the partition from the offset in the description of a trim.
+pub(crate) const TRIM_OFFSET: &str = " before offset ";
 
-/// The two parts of the audit log. They are bounded separately, so that a client without rights
-/// cannot displace the record of changes.
+/// The parts of the audit log. They are bounded separately, so that neither a client without rights
+/// nor an application's routine can displace the record of changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AuditStream {
     /// Changes that were made, or may have been.
     Changes,
     /// Refused requests, failed logins and rejected changes.
     Refusals,
+    /// A principal's further trims of a partition within a day. Kafka Streams trims each partition
+    /// of its repartition topics every 30 seconds.
+    RepeatedTrims,
 }
 
 /// Stores the lines of the audit log.
@@ -42,6 +50,7 @@ pub(crate) struct AuditLog {
 struct AuditOutput {
     sink: Arc<dyn AuditSink>,
     failed_logins: RecentEvents<()>,
+    trims: RecentEvents<()>,
 }
 
 impl AuditLog {
@@ -50,7 +59,11 @@ impl AuditLog {
         clock: Arc<dyn Clock>,
         image: Arc<ArcSwap<MetadataImage>>,
     ) -> AuditLog {
-        let output = sink.map(|sink| AuditOutput { sink, failed_logins: RecentEvents::new() });
+        let output = sink.map(|sink| AuditOutput {
+            sink,
+            failed_logins: RecentEvents::new(),
+            trims: RecentEvents::audited_every(TRIM_INTERVAL),
+        });
         AuditLog { output, clock, image }
     }
 
@@ -75,6 +88,10 @@ impl AuditLog {
             }
             Some(code) => (AuditStream::Refusals, code.name()),
         };
+        let is_repeated = stream == AuditStream::Changes
+            && api == ApiKey::DeleteRecords.name()
+            && self.repeats_trim(principal, description);
+        let stream = if is_repeated { AuditStream::RepeatedTrims } else { stream };
         let fields = [
             ("principal", principal.as_str()),
             ("api", api),
@@ -82,6 +99,16 @@ impl AuditLog {
             ("result", &result),
         ];
         self.write(stream, "change", address, groups, &fields);
+    }
+
+    /// Remembers a trim, and returns whether the changes have a recent one like it.
+    fn repeats_trim(&self, principal: &Principal, description: &str) -> bool {
+        let (Some(output), Some((partition, _))) =
+            (&self.output, description.rsplit_once(TRIM_OFFSET))
+        else {
+            return false;
+        };
+        !output.trims.record((principal.as_str(), partition), self.clock.elapsed(), || ((), 0))
     }
 
     /// Records a failed login, once a minute for equal ones. `reason` must not contain a secret.

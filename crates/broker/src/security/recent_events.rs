@@ -18,7 +18,7 @@ use tidelog_base::lock;
 const EVENTS_MAX: usize = 10_000;
 /// The maximum length of all events' texts together.
 const TEXT_BYTES_MAX: usize = 4 << 20;
-/// How often an event that keeps occurring is due for the audit log.
+/// How often an event that keeps occurring is due for the audit log, by default.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 /// The size of the filter for repeated events. Two frequent events that share a slot both take the
 /// lock more often.
@@ -31,6 +31,7 @@ pub(crate) struct RecentEvents<T> {
     /// For each slot, the hash of its latest event combined with the second in which it occurred.
     latest: Box<[AtomicU64]>,
     table: Mutex<EventTable<T>>,
+    audit_interval: Duration,
 }
 
 struct EventTable<T> {
@@ -47,12 +48,17 @@ struct Remembered<T> {
 
 impl<T: Clone> RecentEvents<T> {
     pub fn new() -> RecentEvents<T> {
+        RecentEvents::audited_every(AUDIT_INTERVAL)
+    }
+
+    pub fn audited_every(audit_interval: Duration) -> RecentEvents<T> {
         let capacity = NonZeroUsize::new(EVENTS_MAX)
             .expect("the limit of recent security events must be positive");
         RecentEvents {
             hasher: RandomState::new(),
             latest: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
             table: Mutex::new(EventTable { by_hash: LruCache::new(capacity), text_bytes: 0 }),
+            audit_interval,
         }
     }
 
@@ -73,7 +79,7 @@ impl<T: Clone> RecentEvents<T> {
         let mut table = lock(&self.table);
         if let Some(known) = table.by_hash.get_mut(&hash) {
             known.occurred = now;
-            let is_due = now >= known.audited + AUDIT_INTERVAL;
+            let is_due = now >= known.audited + self.audit_interval;
             if is_due {
                 known.audited = now;
             }

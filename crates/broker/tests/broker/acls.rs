@@ -30,7 +30,9 @@ use tidelog_types::{
 };
 
 use crate::{
+    admin_apis::delete_records,
     harness::{BrokerTest, RUNTIME, text},
+    record_helpers::{batch, produce},
     three_broker_cluster::start_three_nodes_with,
 };
 
@@ -286,6 +288,27 @@ fn every_kind_of_admin_request_is_audited_unless_it_only_validates() {
         ("DeleteGroups", "delete group g", "NOT_COORDINATOR"),
     ];
     assert_eq!(test.audited(AuditStream::Refusals), rejected.map(|it| change(it.0, it.1, it.2)));
+}
+
+/// Kafka Streams purges each partition of its repartition topics every 30 seconds.
+#[test]
+fn only_the_first_of_repeated_trims_is_among_the_changes() {
+    let test = BrokerTest::with(AS_SUPER_USER);
+    for topic in ["purged", "other"] {
+        test.create_topic(topic, 1, &[]);
+        (0..3).for_each(|_| _ = produce(&test, topic, batch(&["a"])));
+    }
+    for (topic, offset) in [("purged", 1), ("purged", 1), ("purged", 2), ("other", 3)] {
+        assert_eq!(delete_records(&test, topic, offset), (0, offset));
+    }
+    let trim = |(topic, offset)| {
+        let text = format!("delete records of {topic}-0 before offset {offset}");
+        change("DeleteRecords", &text, "OK")
+    };
+    let mut changes = test.audited(AuditStream::Changes);
+    changes.retain(|line| line.contains("DeleteRecords"));
+    assert_eq!(changes, [("purged", 1), ("other", 3)].map(trim));
+    assert_eq!(test.audited(AuditStream::RepeatedTrims), [("purged", 1), ("purged", 2)].map(trim));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Writes the audit log to two files of bounded size, on a thread of its own.
+//! Writes the audit log to three files of bounded size, on a thread of its own.
 
 use std::{
     fs::{self, DirBuilder, OpenOptions},
@@ -17,7 +17,7 @@ use tidelog_broker::{AuditSink, AuditStream, NodeSettings};
 use tracing::error;
 
 /// The file of each stream, in the order of [`AuditStream`]'s variants.
-const FILE_NAMES: [&str; 2] = ["changes.log", "refusals.log"];
+const FILE_NAMES: [&str; 3] = ["changes.log", "refusals.log", "trims.log"];
 /// The bytes of each stream that may wait for the disk. Further lines are dropped and counted.
 const QUEUED_BYTES_MAX: usize = 16 << 20;
 
@@ -166,10 +166,11 @@ mod tests {
         files.sink().append(AuditStream::Refusals, &"x".repeat(QUEUED_BYTES_MAX + 1));
         files.sink().append(AuditStream::Refusals, "refusal\n");
         files.sink().append(AuditStream::Changes, "change\n");
+        files.sink().append(AuditStream::RepeatedTrims, "trim\n");
         assert_eq!(files.queue.dropped.get(), 1);
         files.close();
         let read = |name| fs::read_to_string(dir.path().join("audit").join(name)).unwrap();
-        assert_eq!(FILE_NAMES.map(read), ["change\n", "refusal\n"]);
+        assert_eq!(FILE_NAMES.map(read), ["change\n", "refusal\n", "trim\n"]);
     }
 
     #[test]

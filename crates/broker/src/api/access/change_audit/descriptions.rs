@@ -23,6 +23,7 @@ use tidelog_types::{
 use crate::{
     api::config_resource::{BROKER, TOPIC},
     config::NodeSettings,
+    security::audit_log::TRIM_OFFSET,
 };
 
 /// An encoded request body and, if there is one, its response with the header.
@@ -144,7 +145,7 @@ fn delete_records(
     for topic in &request.topics {
         changes.extend(topic.partitions.iter().map(|it| {
             let partition = partition(&topic.name, it.partition_index);
-            let text = format!("delete records of {partition} before offset {}", it.offset);
+            let text = format!("delete records of {partition}{TRIM_OFFSET}{}", it.offset);
             (text, codes.get(&(&topic.name, it.partition_index)).copied())
         }));
     }
