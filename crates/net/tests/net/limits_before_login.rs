@@ -81,7 +81,8 @@ async fn a_client_that_never_falls_silent_still_has_to_log_in_in_time() {
 async fn a_late_login_succeeds_unless_a_new_connection_has_needed_its_place() {
     let test = start(NetConfig { login_ms: 0, pending_logins_max: 3, ..NetConfig::default() });
     let mut stale = test.connect_from("127.0.0.2").await;
-    assert!(stale.is_served().await);
+    stale.send(&request(1, Action::Respond(0))).await;
+    stale.receive().await;
     // The busiest address loses nothing.
     let late = [test.connect().await, test.connect().await, test.connect().await];
     assert!(stale.ended().await);
