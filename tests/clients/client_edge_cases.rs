@@ -24,3 +24,9 @@ fn kafka_python_finds_times_inside_of_a_large_compressed_batch() {
 fn franz_go_waits_for_records_beside_a_topic_that_was_deleted() {
     assert_passes(Command::new(tool("go/franz-deleted")), &Node::start(Options::default()));
 }
+
+#[test]
+fn librdkafka_continues_at_once_after_it_has_given_up_records() {
+    let options = Options::default().set("transaction.state.log.num.partitions", "1");
+    assert_passes(python("tests/clients/python/sequence_gaps.py"), &Node::start(options));
+}

@@ -5,18 +5,24 @@
 //! If the leader reported a sequence gap, the client would bump its epoch and write stored batches
 //! again. After a retriable error, it sends both batches in order.
 //!
-//! If the leader knows that the predecessor is missing, librdkafka retries until it has sent it.
-//! Otherwise the leader counts rejections instead of time, because an idle client learns of an
-//! election minutes later. The counts belong to the partition, because some clients reconnect.
+//! An abort, a purge or a failed batch leaves a real gap, which only the sequence error closes. The
+//! leader can't tell the two apart, so it waits only after a change of leader, and only briefly.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
-use tidelog_types::{BatchHeader, ProducerEpoch, ProducerId};
+use tidelog_types::{BatchHeader, LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 
 use crate::producer_state::{BATCHES_PER_PRODUCER, EVICTABLE_AFTER_MS, is_later_sequence};
 
-/// How often a leader rejects a sequence gap before it reports it. sarama, which has the fewest
-/// retries by default, still gets that report.
+/// How long a client may still send to a former leader. An idle one refreshes its metadata every
+/// five minutes by default.
+pub(crate) const STALE_METADATA_MAX: Duration = Duration::from_secs(6 * 60);
+/// How long a leader waits for a batch's predecessor, from its first rejection on.
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(5);
+/// The same in a transaction. Aborts often leave gaps, and the transaction's timeout is running.
+pub(crate) const TRANSACTIONAL_WAIT_MAX: Duration = Duration::from_millis(750);
+/// How often a leader rejects the gap of a client that counts its retries. sarama, which has the
+/// fewest by default, still gets the sequence error.
 const GAP_REJECTIONS_MAX: usize = 3;
 
 /// What a client does with a batch that gets a retriable error.
@@ -26,8 +32,8 @@ pub enum ClientRetries {
     Unreliable,
     /// It sends its unacknowledged batches again, in order, but perhaps only a few times.
     InOrder,
-    /// It retries until the batch times out, and starts a new epoch if it gives one up. A retry may
-    /// be delayed for any time. This is librdkafka.
+    /// It doesn't count NOT_LEADER_OR_FOLLOWER against its retries, and can repeat a batch while
+    /// another of its threads holds the predecessor. This is librdkafka.
     Unlimited,
 }
 
@@ -36,13 +42,32 @@ pub enum ClientRetries {
 pub(crate) enum Predecessor {
     /// It is in the log, or there is none.
     Stored,
-    /// It is not in the log, where this sequence must come next.
-    Missing { expected: i32 },
+    /// It is not in the log.
+    Missing,
     /// The leader can't tell, for example because it has forgotten the producer.
     Unknown,
 }
 
+/// Tracks when this replica last took the leadership over from another broker.
+#[derive(Debug)]
+pub(crate) struct Takeovers {
+    /// The last epoch in which this replica has led since it was opened.
+    last_led: LeaderEpoch,
+    /// Whether it has followed since then.
+    has_followed: bool,
+    latest: Option<Takeover>,
+}
+
+/// A change of leader, as the new leader saw it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Takeover {
+    pub(crate) at: Duration,
+    /// The log end offset at that time.
+    pub(crate) start_offset: Offset,
+}
+
 /// The producers that had to retry in this leader epoch, and have appended nothing since.
+/// They belong to the partition, because some clients reconnect before a retry.
 #[derive(Debug, Default)]
 pub(crate) struct RequestedRetries(BTreeMap<ProducerId, RequestedRetry>);
 
@@ -52,7 +77,38 @@ struct RequestedRetry {
     /// The first sequence of the earliest rejected batch.
     sequence: i32,
     rejections: usize,
+    /// When the wait ends, by the monotonic clock.
+    deadline: Duration,
+    /// The time of the first rejection, by the clock that expires producers.
     first_rejection_ms: i64,
+}
+
+impl Default for Takeovers {
+    fn default() -> Takeovers {
+        Takeovers { last_led: LeaderEpoch::NONE, has_followed: false, latest: None }
+    }
+}
+
+impl Takeovers {
+    pub(crate) fn on_follow(&mut self) {
+        self.has_followed = true;
+    }
+
+    /// Records that this replica begins to lead. That is a takeover if it has followed, or if
+    /// another replica may have led in an epoch that this one has missed.
+    pub(crate) fn on_lead(&mut self, epoch: LeaderEpoch, has_followers: bool, start: Takeover) {
+        let has_missed_epoch = epoch.0.saturating_sub(1) > self.last_led.0;
+        if self.has_followed || (has_followers && has_missed_epoch) {
+            self.latest = Some(start);
+        }
+        self.last_led = epoch;
+        self.has_followed = false;
+    }
+
+    /// Returns the last takeover, if a client may not have learned of it until now.
+    pub(crate) fn recent(&self, now: Duration) -> Option<Takeover> {
+        self.latest.filter(|takeover| now < takeover.at + STALE_METADATA_MAX)
+    }
 }
 
 impl RequestedRetries {
@@ -61,31 +117,41 @@ impl RequestedRetries {
         &mut self,
         batch: &BatchHeader,
         predecessor: Predecessor,
+        retries: ClientRetries,
         now_ms: i64,
+        now: Duration,
     ) -> bool {
         let BatchHeader { producer_id, producer_epoch: epoch, base_sequence: sequence, .. } =
             *batch;
-        let first = RequestedRetry { epoch, sequence, rejections: 0, first_rejection_ms: now_ms };
+        let wait = if batch.is_transactional() { TRANSACTIONAL_WAIT_MAX } else { WAIT_MAX };
         let earlier = self.0.get(&producer_id).copied().filter(|retry| retry.epoch == epoch);
-        let mut retry = earlier.unwrap_or(first);
-        let must_retry = match predecessor {
-            Predecessor::Stored => false,
-            Predecessor::Missing { .. } => retry.rejections < GAP_REJECTIONS_MAX,
-            // A client retries in order, so no batch precedes the earliest one that it repeats.
-            // The limit is for a client that has given up on that batch.
-            Predecessor::Unknown => {
+        let mut retry = earlier.unwrap_or(RequestedRetry {
+            epoch,
+            sequence,
+            rejections: 0,
+            deadline: now + wait,
+            first_rejection_ms: now_ms,
+        });
+        let may_have_overtaken = match (predecessor, retries) {
+            (Predecessor::Stored, _) | (_, ClientRetries::Unreliable) => false,
+            (_, ClientRetries::Unlimited) => true,
+            (Predecessor::Missing, ClientRetries::InOrder) => retry.rejections < GAP_REJECTIONS_MAX,
+            // No batch precedes the earliest one that such a client repeats. The limit is for a
+            // client that has given up on that batch.
+            (Predecessor::Unknown, ClientRetries::InOrder) => {
                 let repeats_earliest = earlier.is_some() && sequence == retry.sequence;
                 !repeats_earliest && retry.rejections < BATCHES_PER_PRODUCER
             }
         };
-        if must_retry {
-            retry.rejections += 1;
-            if is_later_sequence(retry.sequence, sequence) {
-                retry.sequence = sequence;
-            }
-            self.0.insert(producer_id, retry);
+        if !may_have_overtaken || now >= retry.deadline {
+            return false;
         }
-        must_retry
+        retry.rejections += 1;
+        if is_later_sequence(retry.sequence, sequence) {
+            retry.sequence = sequence;
+        }
+        self.0.insert(producer_id, retry);
+        true
     }
 
     pub(crate) fn on_append(&mut self, producer_id: ProducerId) {
@@ -110,17 +176,19 @@ impl RequestedRetries {
 
 #[cfg(test)]
 mod tests {
-    use super::{Predecessor::*, *};
+    use super::{ClientRetries::*, Predecessor::*, *};
     use crate::producer_state::tests::batch;
 
+    const NOW: Duration = Duration::ZERO;
+
     #[test]
-    fn a_producer_retries_until_the_order_of_its_batches_is_clear() {
+    fn a_client_that_counts_its_retries_repeats_batches_only_until_their_order_is_clear() {
         const MAX: i32 = i32::MAX;
         // Columns: the predecessor, the batches' sequences, and how many of them are rejected.
         for (predecessor, sequences, rejected) in [
             (Stored, &[5][..], 0),
-            (Missing { expected: 4 }, &[5, 5, 5, 5, 6], 3),
-            (Missing { expected: 4 }, &[5, 6, 7, 8], 3),
+            (Missing, &[5, 5, 5, 5, 6], 3),
+            (Missing, &[5, 6, 7, 8], 3),
             (Unknown, &[5, 5], 1),
             (Unknown, &[5, 6, 7, 8, 9, 5], 5),
             (Unknown, &[6, 5, 6, 5], 3),
@@ -129,7 +197,8 @@ mod tests {
         ] {
             let mut retries = RequestedRetries::default();
             for (number, sequence) in sequences.iter().enumerate() {
-                let must_retry = retries.must_retry(&batch(7, 0, *sequence, 1, 0), predecessor, 0);
+                let sent = batch(7, 0, *sequence, 1, 0);
+                let must_retry = retries.must_retry(&sent, predecessor, InOrder, 0, NOW);
                 assert_eq!(must_retry, number < rejected, "{predecessor:?} {sequences:?} {number}");
             }
         }
@@ -139,12 +208,12 @@ mod tests {
     fn a_rejection_counts_until_an_append_a_new_epoch_or_its_expiry() {
         let mut retries = RequestedRetries::default();
         let [old, new] = [0, 1].map(|epoch| batch(7, epoch, 5, 1, 0));
-        assert!(retries.must_retry(&old, Unknown, 0));
-        assert!(retries.must_retry(&new, Unknown, 0));
+        assert!(retries.must_retry(&old, Unknown, InOrder, 0, NOW));
+        assert!(retries.must_retry(&new, Unknown, InOrder, 0, NOW));
         retries.on_append(new.producer_id);
-        assert!(retries.must_retry(&new, Unknown, 0));
+        assert!(retries.must_retry(&new, Unknown, InOrder, 0, NOW));
         retries.expire(EVICTABLE_AFTER_MS - 1);
-        assert!(!retries.must_retry(&new, Unknown, 0));
+        assert!(!retries.must_retry(&new, Unknown, InOrder, 0, NOW));
         retries.expire(EVICTABLE_AFTER_MS);
         assert_eq!(retries.len(), 0);
     }

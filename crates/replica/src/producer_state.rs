@@ -1,7 +1,7 @@
 //! The state of a partition's idempotent producers, used to detect duplicate and out-of-order
 //! batches (KIP-98, KIP-360).
 
-mod history;
+mod earlier_batches;
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use tidelog_types::{
     transaction_messages::EndTxnMarker,
 };
 
-use self::history::{EarlierBatches, HistoryLimits};
+use self::earlier_batches::EarlierBatches;
 use crate::{error::ProducerError, transactions::Transactions};
 
 /// The number of batches retained for each producer, which equals the maximum that a client may
@@ -37,8 +37,6 @@ pub struct ProducerState {
     /// The unreadable part of the log, if any. Not stored in snapshots, because recovery detects it
     /// again.
     lost: Option<LostBatches>,
-    /// What this state may have forgotten or missed. Not stored in snapshots either.
-    limits: HistoryLimits,
 }
 
 /// A range of unreadable batches whose producers are unknown, so the producer state may be
@@ -119,12 +117,7 @@ pub enum AppendVerdict {
 
 impl Default for ProducerState {
     fn default() -> Self {
-        ProducerState {
-            producers: BTreeMap::new(),
-            expiration_ms: EXPIRATION_MS,
-            lost: None,
-            limits: HistoryLimits::UNSURE,
-        }
+        ProducerState { producers: BTreeMap::new(), expiration_ms: EXPIRATION_MS, lost: None }
     }
 }
 
@@ -169,7 +162,6 @@ impl ProducerState {
     /// which is nearly always a new producer.
     pub fn mark_batches_lost(&mut self, below: Offset, now_ms: i64) {
         self.lost = Some(LostBatches { below, found_ms: now_ms });
-        self.mark_unseen_below(below);
     }
 
     pub(crate) fn lost_below(&self) -> Option<Offset> {
@@ -196,13 +188,7 @@ impl ProducerState {
         }
         let producer = self.producers.entry(batch.producer_id);
         let producer = producer.or_insert_with(|| ProducerEntry::new(batch.producer_epoch, now_ms));
-        let begins_epoch = marker.is_some()
-            && batch.producer_epoch > producer.epoch
-            && self.limits.has_seen_all_after(producer);
         producer.replay(batch, marker, now_ms);
-        if begins_epoch {
-            producer.earlier = EarlierBatches::NONE;
-        }
     }
 
     /// Removes the expired producers, and returns how many.
@@ -232,7 +218,6 @@ impl ProducerState {
         });
         if is_outdated {
             self.producers.remove(&batch.producer_id);
-            self.limits.on_forgotten(batch.producer_id);
         }
     }
 
@@ -249,7 +234,6 @@ impl ProducerState {
 
     /// Takes from `other` the producers of which it knows later batches or markers.
     pub(crate) fn merge(&mut self, other: ProducerState) {
-        self.mark_any_forgotten();
         for (producer_id, theirs) in other.producers {
             let own = self.producers.get(&producer_id);
             if own.is_none_or(|own| own.last_offset() < theirs.last_offset()) {
@@ -264,7 +248,6 @@ impl ProducerState {
     /// marker is truncated, which [`Transactions`] detects.
     #[must_use]
     pub fn truncate_from_end(&mut self, log_end_offset: Offset) -> usize {
-        self.limits.on_truncated(log_end_offset);
         let before = self.producers.len();
         self.producers.retain(|_, producer| {
             let had_batches = producer.len > 0;
@@ -276,16 +259,13 @@ impl ProducerState {
 
     /// Forgets the batches and markers below this offset, and the producers that have no others.
     pub(crate) fn forget_below(&mut self, offset: Offset) {
-        self.producers.retain(|producer_id, producer| {
+        self.producers.retain(|_, producer| {
             let before = *producer;
             producer.truncate_from_end(Offset::ZERO);
             let kept = before.batches().iter().filter(|batch| batch.last_offset() >= offset);
             kept.for_each(|batch| producer.push(*batch));
             producer.last_marker.take_if(|marker| marker.offset < offset);
             producer.earlier = EarlierBatches::UNKNOWN;
-            if *producer != (ProducerEntry { earlier: producer.earlier, ..before }) {
-                self.limits.on_forgotten(*producer_id);
-            }
             producer.last_offset().is_some() || producer.is_pinned
         });
     }
@@ -352,13 +332,7 @@ impl ProducerState {
 
     fn remove_idle(&mut self, idle_ms: i64, now_ms: i64) -> usize {
         let before = self.producers.len();
-        self.producers.retain(|producer_id, producer| {
-            let is_idle = producer.is_idle_for(idle_ms, now_ms);
-            if is_idle {
-                self.limits.on_forgotten(*producer_id);
-            }
-            !is_idle
-        });
+        self.producers.retain(|_, producer| !producer.is_idle_for(idle_ms, now_ms));
         before - self.producers.len()
     }
 
@@ -514,9 +488,7 @@ impl ProducerEntry {
             let (offset, timestamp) = (batch.base_offset, batch.max_timestamp);
             self.last_marker = Some(MarkerMetadata { coordinator_epoch, offset, timestamp });
             self.is_pinned = false;
-            if self.len > 0 {
-                self.earlier = EarlierBatches::UNKNOWN; // the client may reuse their sequences
-            }
+            self.earlier = EarlierBatches::UNKNOWN; // the client may reuse their sequences
             return;
         }
         self.is_pinned |= batch.is_transactional();

@@ -198,7 +198,6 @@ impl RunningLoop {
                 recv(ticks) -> _ => self.on_tick(),
                 default(Pulse::INTERVAL) => {}
             }
-            self.producer_ids.check_renewal(self.inputs.clock.elapsed());
             self.inputs.metrics.metadata_pulse.beat();
         }
     }
@@ -310,7 +309,7 @@ impl RunningLoop {
             active.parked.into_iter().for_each(|parked| parked.fail(PlanFailure::LeadershipLost));
             self.fail_held(active.held);
         }
-        self.producer_ids.end_request(ErrorCode::NotController);
+        self.producer_ids.fail_all(ErrorCode::NotController);
     }
 
     /// Handles proposals that Raft dropped. Later proposals were planned on top of them and fail
@@ -436,9 +435,7 @@ impl RunningLoop {
             match reply {
                 OnCommit::ToClient(complete) => completions.push(complete),
                 OnCommit::ToBroker(complete) => complete(Ok(self.image.index())),
-                OnCommit::ProducerIds(block) => {
-                    self.producer_ids.refill(block, self.inputs.clock.elapsed());
-                }
+                OnCommit::ProducerIds(block) => self.producer_ids.refill(block),
                 OnCommit::Elections(changes) => leader_change_logging::log_elections(&changes),
             }
         }
@@ -460,8 +457,7 @@ impl RunningLoop {
     }
 
     fn next_producer_id(&mut self, reply: ReplyTo<ProducerId>) {
-        let unallocated = self.image.producer_ids().next();
-        if !self.producer_ids.allocate(reply, unallocated, self.inputs.clock.elapsed()) {
+        if !self.producer_ids.allocate(reply, self.image.producer_ids().next()) {
             return;
         }
         let me = self.inputs.registration.broker_id;
@@ -471,7 +467,7 @@ impl RunningLoop {
                 (Some(members), Some(registered)) => {
                     members.request_producer_ids(registered.broker_epoch);
                 }
-                _ => self.producer_ids.end_request(ErrorCode::NotController),
+                _ => self.producer_ids.fail_all(ErrorCode::NotController),
             }
             return;
         };
@@ -483,9 +479,9 @@ impl RunningLoop {
                 self.propose(records, vec![OnCommit::ProducerIds(block)]);
             }
             Some(ControllerResult { response: Err(error), .. }) => {
-                self.producer_ids.end_request(error.error_code());
+                self.producer_ids.fail_all(error.error_code());
             }
-            None => self.producer_ids.end_request(ErrorCode::NotController),
+            None => self.producer_ids.fail_all(ErrorCode::NotController),
         }
     }
 
@@ -580,7 +576,7 @@ impl RunningLoop {
         }
         let code = propose_error_code(error);
         if replies.iter().any(|reply| matches!(reply, OnCommit::ProducerIds(_))) {
-            self.producer_ids.end_request(code);
+            self.producer_ids.fail_all(code);
         }
         replies.into_iter().for_each(|reply| reply.fail(PlanFailure::NotProposed(code)));
     }

@@ -8,7 +8,7 @@ use tidelog_replica::{
     VerificationGuard, write_pause::WritePause,
 };
 use tidelog_types::{
-    Acks, BatchHeader, ClockReading, Entry, ErrorCode, LeaderEpoch, Offset, ProducerId,
+    Acks, BatchHeader, ClockReading, Entry, ErrorCode, LeaderEpoch, Offset,
     transaction_messages::{
         CoordinatorPosition, EndTxnMarker, MarkerRequest, OpenTransaction, ProducerIdAndEpoch,
         TransactionResult, TransactionVersion,
@@ -49,8 +49,6 @@ struct Appender<'a> {
     now: Duration,
     /// Whether the budget for producer state has room for a new producer.
     has_room: bool,
-    /// The cluster's first unallocated producer id.
-    unallocated_id: ProducerId,
     /// Whether a handover has paused the writes that a retry would double.
     is_paused: bool,
     /// The follower fetches to wake once the lock is released.
@@ -264,7 +262,6 @@ impl Partition {
         }
         state.check_ready_to_append(now)?;
         let has_room = state.producer_account.has_room();
-        let unallocated_id = state.producer_account.unallocated_id();
         let is_paused = state.remaining_pause(now).is_some();
         let log_start_offset = state.log_start_offset(&self.log);
         let (log, replica, followers) = (&*self.log, &mut state.replica, Vec::new());
@@ -276,7 +273,6 @@ impl Partition {
             expiry_ms,
             now,
             has_room,
-            unallocated_id,
             is_paused,
             followers,
         };
@@ -337,7 +333,7 @@ impl Appender<'_> {
             if !self.has_room && self.replica.is_new_producer(batch) {
                 return Err(ProducerError::BudgetFull.into());
             }
-            self.replica.check_order(batch, retries, self.unallocated_id, self.expiry_ms)?;
+            self.replica.check_order(batch, retries, self.expiry_ms, self.now)?;
         }
         let (_, verdict) = checked?;
         Ok(verdict)

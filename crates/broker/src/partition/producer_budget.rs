@@ -7,11 +7,11 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicI64, AtomicUsize, Ordering::Relaxed},
+    atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
 use tidelog_replica::producer_state::{EVICTABLE_AFTER_MS, EXPIRATION_MS, PRODUCER_BYTES};
-use tidelog_types::{BatchHeader, Offset, ProducerId};
+use tidelog_types::{BatchHeader, Offset};
 use tidelog_wal::Log;
 
 use super::{LockedReplica, Partition};
@@ -30,8 +30,6 @@ pub(crate) struct ProducerBudget {
     expiration_ms: i64,
     producers: AtomicUsize,
     partitions: AtomicUsize,
-    /// The cluster's first unallocated producer id, which limits what a replica can have forgotten.
-    unallocated_id: AtomicI64,
 }
 
 /// One partition's part of a [`ProducerBudget`]. Dropping it frees that part.
@@ -46,18 +44,7 @@ pub(super) struct ProducerAccount {
 
 impl ProducerBudget {
     pub fn new(bytes_max: usize, expiration_ms: i64) -> ProducerBudget {
-        ProducerBudget {
-            bytes_max,
-            expiration_ms,
-            producers: 0.into(),
-            partitions: 0.into(),
-            unallocated_id: 0.into(),
-        }
-    }
-
-    /// Applies the metadata. Only the publisher may call this, before it changes any role.
-    pub fn set_unallocated_id(&self, producer_id: ProducerId) {
-        self.unallocated_id.store(producer_id.0, Relaxed);
+        ProducerBudget { bytes_max, expiration_ms, producers: 0.into(), partitions: 0.into() }
     }
 
     /// Returns the estimated memory of all producer state.
@@ -106,14 +93,6 @@ impl Partition {
     pub(crate) fn remove_idle_producers(&self) {
         let expiry_ms = self.shared.clock.expiry_ms();
         self.shared.lock().remove_idle_producers(&self.log, expiry_ms);
-        self.limit_producer_floor();
-    }
-
-    /// See [`tidelog_replica::Replica::limit_producer_floor`].
-    pub(super) fn limit_producer_floor(&self) {
-        let mut state = self.shared.lock();
-        let unallocated_id = state.producer_account.unallocated_id();
-        state.replica.limit_producer_floor(unallocated_id);
     }
 }
 
@@ -158,11 +137,6 @@ impl ProducerAccount {
     pub fn has_room(&self) -> bool {
         let share = || self.budget.reserve_bytes() / self.budget.partitions.load(Relaxed);
         !self.budget.is_full() || self.producers * PRODUCER_BYTES <= share()
-    }
-
-    /// Returns the cluster's first unallocated producer id.
-    pub fn unallocated_id(&self) -> ProducerId {
-        ProducerId(self.budget.unallocated_id.load(Relaxed))
     }
 
     fn set(&mut self, producers: usize) {

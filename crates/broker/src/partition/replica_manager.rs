@@ -509,7 +509,6 @@ impl ReplicaManager {
                 counters: &counters,
                 before: before.unwrap_or(&HostedPartition::Elsewhere),
             };
-            let is_changed = role != Role::Unchanged;
             let applied = self.apply_role(&change, role, recovered.remove(&change.id));
             let now = applied.unwrap_or_else(|error| match error {
                 WalError::Removing { .. } => {
@@ -524,9 +523,6 @@ impl ReplicaManager {
                     HostedPartition::Failed
                 }
             });
-            if is_changed && let Some(partition) = now.log() {
-                partition.limit_producer_floor();
-            }
             self.count_led(change.before, &now);
             hosted.push(now);
         }

@@ -25,8 +25,7 @@ use tidelog_types::Uuid;
 use crate::{
     harness::{BrokerTest, NOW_MS, decode, resolve, text},
     record_helpers::{
-        Fetch, batch, batches, first, idempotent, partition_of, produce, produce_after_retries,
-        produce_request,
+        Fetch, batch, batches, first, idempotent, partition_of, produce, produce_request,
     },
     topics::delete,
 };
@@ -175,10 +174,7 @@ fn a_producer_continues_after_its_batches_were_deleted() {
     assert_eq!(delete_records(&test, "topic", -1), (0, 3));
     let test = test.after_power_loss(2);
     assert_eq!(produce(&test, "topic", idempotent(1000, 0, 2, &["value"])), (0, 2), "a duplicate");
-    assert_eq!(
-        produce_after_retries(&test, "topic", &idempotent(1000, 0, 4, &["value"]), 3),
-        (45, -1)
-    );
+    assert_eq!(produce(&test, "topic", idempotent(1000, 0, 4, &["value"])), (45, -1));
     assert_eq!(produce(&test, "topic", idempotent(1000, 0, 3, &["value"])), (0, 3));
 }
 

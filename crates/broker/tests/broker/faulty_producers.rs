@@ -1,20 +1,20 @@
 //! Tests of producers that reuse a sequence or send batches out of order, as librdkafka can.
 
-use kafka_protocol::messages::InitProducerIdRequest;
 use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::{ErrorCode, ProducerEpoch, ProducerId};
 
 use crate::{
     harness::{BrokerTest, NOW_MS, resolve},
-    record_helpers::{first, idempotent, produce, produce_request, produced},
-    three_broker_cluster::wait_until,
-    transactional_producer::{Producer, V1, V2, aborts_once_stable, retry, transactional_id},
+    record_helpers::{batch, first, idempotent, produce, produce_request, produced},
+    three_broker_cluster::{Node, wait_until},
+    transactional_producer::{Producer, V1, aborts_once_stable, retry, transactional_id},
     transactions_in_a_cluster::{create_topic, start},
 };
 
 const SENT_BACK: (i16, i64) = (6, -1);
 const UNKNOWN_PRODUCER_ID: (i16, i64) = (59, -1);
-const DAY_MS: i64 = 86_400_000;
+const OUT_OF_ORDER: (i16, i64) = (45, -1);
+const LIBRDKAFKA: &str = "librdkafka 2.12.1";
 
 #[test]
 fn a_reused_sequence_and_its_successors_are_rejected_also_after_a_power_loss() {
@@ -79,10 +79,34 @@ fn new_records_are_no_duplicate_of_a_batch_that_arrived_after_its_abort() {
 }
 
 #[test]
-fn batches_that_overtook_another_are_sent_back_after_a_restart() {
-    let test = with_topic(&[]);
-    assert_eq!(send(&test, 1000, 0), (0, 0));
-    check_overtaking(&test.restart());
+fn without_a_change_of_leader_a_gap_gets_kafkas_response_at_once() {
+    for software in [LIBRDKAFKA, "apache-kafka-java 4.4.0"] {
+        let mut test = with_topic(&[]);
+        assert_eq!(send(&test, 1000, 0), (0, 0));
+        for life in 0..2 {
+            test.software.get_or_init(|| software.into());
+            assert_eq!(send(&test, 1000, 2), OUT_OF_ORDER, "{software}");
+            assert_eq!(send(&test, 2000 + life, 2), (0, 1 + life), "{software}");
+            test = test.restart();
+        }
+    }
+}
+
+#[test]
+fn a_producer_that_restarts_its_sequences_gets_no_batch_confirmed() {
+    let [_other, _old, new] = &after_failover(&[]);
+    let send_at = |timestamp, sequence| {
+        let batch = BatchBuilder::new(timestamp);
+        let batch = batch.producer(ProducerId(1000), ProducerEpoch(0), sequence);
+        produce(&new.test, "topic", batch.record(timestamp, None, None).build())
+    };
+    for sequence in 0..8 {
+        assert_eq!(send_at(NOW_MS, sequence), (0, sequence.into()));
+    }
+    assert_eq!([0, 1, 2].map(|sequence| send_at(NOW_MS + 1, sequence)), [OUT_OF_ORDER; 3]);
+    let duplicate = (ErrorCode::DuplicateSequenceNumber.code(), -1);
+    assert_eq!(send_at(NOW_MS, 1), duplicate, "a retry after five later batches");
+    assert_eq!(send_at(NOW_MS, 8), (0, 8));
 }
 
 #[test]
@@ -96,113 +120,93 @@ fn batches_that_overtook_another_are_sent_back_after_a_failover() {
 }
 
 #[test]
-fn librdkafkas_batches_wait_for_their_predecessors_without_a_limit() {
-    let test = with_topic(&[]);
-    test.software.set("librdkafka 2.12.1".into()).expect("not named before");
-    let id = new_producer_id(&test);
+fn after_a_failover_librdkafkas_batches_wait_for_their_predecessors() {
+    let [_other, _old, new] = &after_failover(&[]);
+    new.test.software.set(LIBRDKAFKA.into()).expect("not named before");
     for sequence in 0..2 {
-        assert_eq!([(); 20].map(|()| send(&test, id, sequence + 1)), [SENT_BACK; 20]);
-        assert_eq!(send(&test, id, sequence), (0, sequence.into()));
+        assert_eq!([(); 10].map(|()| send(&new.test, 1000, sequence + 1)), [SENT_BACK; 10]);
+        assert_eq!(send(&new.test, 1000, sequence), (0, sequence.into()));
     }
 }
 
 #[test]
-fn a_transactions_second_batch_is_never_stored_before_its_first() {
-    for version in [V1, V2] {
-        let test = with_topic(&[]);
-        test.software.set("librdkafka 2.12.1".into()).expect("not named before");
-        let producer = Producer::init(&test, version);
-        producer.add("topic");
-        wait_until("the partition is verified", || {
-            producer.produce(&test, "topic", 1) == SENT_BACK
-        });
-        assert_eq!([(); 20].map(|()| producer.produce(&test, "topic", 1)), [SENT_BACK; 20]);
-        assert_eq!([0, 1].map(|sequence| producer.write(&test, "topic", sequence)), [0, 1]);
-    }
+fn after_a_failover_a_real_gap_in_librdkafkas_transaction_is_still_reported() {
+    let [coordinator, _old, new] = &after_failover(&[]);
+    new.test.software.set(LIBRDKAFKA.into()).expect("not named before");
+    let producer = Producer::init(&coordinator.test, V1);
+    producer.write(&new.test, "topic", 0);
+    assert_eq!(producer.produce(&new.test, "topic", 2), SENT_BACK);
+    wait_until("the gap is reported", || producer.produce(&new.test, "topic", 2) == OUT_OF_ORDER);
 }
 
 #[test]
-fn only_a_producer_that_is_older_than_its_topic_may_continue_a_sequence_there() {
-    let test = with_topic(&[]);
-    let old = new_producer_id(&test);
-    test.create_topic("later", 1, &[]);
-    test.advance_ms(10_000);
-    let new = new_producer_id(&test);
-    let attempts = |id| [(); 4].map(|()| produce(&test, "later", idempotent(id, 0, 5, &["value"])));
-    assert_eq!(attempts(old), [SENT_BACK, (0, 0), (0, 0), (0, 0)]);
-    let gap = (ErrorCode::OutOfOrderSequenceNumber.code(), -1);
-    assert_eq!(attempts(new), [SENT_BACK, SENT_BACK, SENT_BACK, gap]);
-}
-
-#[test]
-fn a_retry_after_five_later_batches_is_confirmed_and_not_stored_again() {
-    let test = with_topic(&[]);
-    for sequence in 0..8 {
-        assert_eq!(send(&test, 1000, sequence), (0, sequence.into()));
-    }
-    assert_eq!(send(&test, 1000, 1), (ErrorCode::DuplicateSequenceNumber.code(), -1));
-    assert_eq!(send(&test, 1000, 8), (0, 8));
-}
-
-#[test]
-fn a_forgotten_producer_continues_in_order_after_one_retry_on_any_connection() {
-    for reconnects in [false, true] {
-        let mut test = with_topic(&[]);
-        assert_eq!(send(&test, 1000, 0), (0, 0));
-        test.advance_ms(2 * DAY_MS);
+fn after_a_failover_an_unknown_producer_continues_in_order_after_one_retry_on_any_connection() {
+    let [_other, _old, new] = &mut after_failover(&[]);
+    for (producer_id, reconnects, end_offset) in [(1000, false, 0), (2000, true, 5)] {
         let sequences = [1, 2, 3, 4, 5];
         let mut attempt = |sequence| {
             if reconnects {
-                test.connection_state = Default::default();
+                new.test.connection_state = Default::default();
             }
-            send(&test, 1000, sequence)
+            send(&new.test, producer_id, sequence)
         };
         assert_eq!(sequences.map(&mut attempt), [SENT_BACK; 5]);
-        assert_eq!(sequences.map(&mut attempt), sequences.map(|offset| (0, offset.into())));
+        let offsets = [0, 1, 2, 3, 4].map(|distance| (0, end_offset + distance));
+        assert_eq!(sequences.map(&mut attempt), offsets);
     }
 }
 
 #[test]
 fn a_leader_that_sends_a_batch_back_names_itself_for_the_retry() {
-    let test = with_topic(&[]);
+    let [_other, _old, new] = &after_failover(&[]);
     let request = produce_request("topic", -1, &[(0, idempotent(1000, 0, 5, &["value"]))]);
-    let response = test.call(10, &request);
-    let (leader, me) = (&first(&response).current_leader, test.metadata(12).brokers[0].node_id);
-    assert_eq!((leader.leader_id, leader.leader_epoch), (me, test.leader_epoch("topic")));
-    assert_eq!(Vec::from_iter(response.node_endpoints.iter().map(|node| node.node_id)), [me]);
+    let response = new.test.call(10, &request);
+    let leader = &first(&response).current_leader;
+    assert_eq!((leader.leader_id.0, leader.leader_epoch), (new.id, new.test.leader_epoch("topic")));
+    let endpoints = response.node_endpoints.iter().map(|node| node.node_id.0);
+    assert_eq!(Vec::from_iter(endpoints), [new.id]);
 }
 
 #[test]
-fn a_producer_that_reads_no_response_is_never_asked_to_retry() {
-    let test = with_topic(&[]);
-    let request = produce_request("topic", 0, &[(0, idempotent(1000, 0, 5, &["value"]))]);
-    assert_eq!(resolve(test.send(9, &request)), Ok(None));
-    assert_eq!(send(&test, 1000, 6), (0, 1));
-}
-
-#[test]
-fn of_the_clients_with_old_requests_only_librdkafka_is_asked_to_retry() {
-    for (software, version, expected) in [
-        (None, 7, 0),
-        (Some("sarama v1.45.2"), 7, 0),
-        (Some("librdkafka 1.9.2"), 7, 6),
-        (None, 8, 6),
+fn only_a_client_that_retries_in_order_is_asked_to_retry() {
+    let [_other, _old, new] = &mut after_failover(&[]);
+    let request = produce_request("topic", 0, &[(0, idempotent(999, 0, 5, &["value"]))]);
+    assert_eq!(resolve(new.test.send(9, &request)), Ok(None));
+    assert_eq!(send(&new.test, 999, 6), (0, 1), "the batch with acks=0 is stored");
+    for (producer_id, software, version, expected) in [
+        (1000, None, 7, 0),
+        (1001, Some("sarama v1.45.2"), 7, 0),
+        (1002, Some("librdkafka 1.9.2"), 7, 6),
+        (1003, None, 8, 6),
     ] {
-        let test = with_topic(&[]);
+        new.test.software = Default::default();
         if let Some(software) = software {
-            test.software.set(software.into()).expect("not named before");
+            new.test.software.set(software.into()).expect("not named before");
         }
-        let request = produce_request("topic", -1, &[(0, idempotent(1000, 0, 5, &["value"]))]);
-        assert_eq!(first(&test.call(version, &request)).error_code, expected, "{software:?}");
+        let batch = idempotent(producer_id, 0, 5, &["value"]);
+        let response = new.test.call(version, &produce_request("topic", -1, &[(0, batch)]));
+        assert_eq!(first(&response).error_code, expected, "{software:?}");
     }
 }
 
 #[test]
 fn producers_that_must_retry_count_against_the_budget_and_keep_their_places() {
-    let test = with_topic(&[("producer.memory.max.bytes", "65536")]);
-    let refused = (1000..2000).map(|id| send(&test, id, 5)).find(|result| *result != SENT_BACK);
+    let [_other, _old, new] = &after_failover(&[("producer.memory.max.bytes", "65536")]);
+    let mut results = (1000..2000).map(|id| send(&new.test, id, 5));
+    let refused = results.find(|result| *result != SENT_BACK);
     assert_eq!(refused, Some((ErrorCode::NotEnoughReplicas.code(), -1)));
-    assert_eq!(send(&test, 1000, 5), (0, 0));
+    assert_eq!(send(&new.test, 1000, 5), (0, 0));
+}
+
+/// Returns the transaction coordinator, the killed leader of an empty topic, and its new leader.
+fn after_failover(settings: &[(&'static str, &'static str)]) -> [Node; 3] {
+    let [coordinator, old, new] = start(settings);
+    create_topic(&coordinator, "topic", &[&old, &new]);
+    let is_following = || produce(&new.test, "topic", batch(&["value"])) == SENT_BACK;
+    wait_until("the follower knows the topic", is_following);
+    old.kill();
+    wait_until("the follower leads", || new.test.leader_epoch("topic") > 0);
+    [coordinator, old, new]
 }
 
 fn with_topic(settings: &[(&str, &str)]) -> BrokerTest {
@@ -210,18 +214,6 @@ fn with_topic(settings: &[(&str, &str)]) -> BrokerTest {
         BrokerTest::with(&[settings, &[("transaction.state.log.num.partitions", "1")]].concat());
     test.create_topic("topic", 1, &[]);
     test
-}
-
-/// Returns an id whose block the partitions know as allocated.
-fn new_producer_id(test: &BrokerTest) -> i64 {
-    let request = InitProducerIdRequest::default().with_transactional_id(None);
-    let id = retry(|| {
-        let response = test.call(4, &request);
-        (response.error_code, response.producer_id.0)
-    });
-    // The response may precede the block's publication, but that of a later change doesn't.
-    test.create_topic(&format!("after-{id}"), 1, &[]);
-    id
 }
 
 fn send(leader: &BrokerTest, producer_id: i64, sequence: i32) -> (i16, i64) {

@@ -64,20 +64,6 @@ pub fn produce(test: &BrokerTest, topic: &str, records: Bytes) -> (i16, i64) {
     produced(test.send(9, &produce_request(topic, -1, &[(0, records)])))
 }
 
-/// Like [`produce`], for a batch that the leader must first send back this many times.
-#[track_caller]
-pub fn produce_after_retries(
-    test: &BrokerTest,
-    topic: &str,
-    records: &Bytes,
-    retries: usize,
-) -> (i16, i64) {
-    for attempt in 0..retries {
-        assert_eq!(produce(test, topic, records.clone()), (6, -1), "attempt {attempt}");
-    }
-    produce(test, topic, records.clone())
-}
-
 /// Waits for the response to a Produce request, and returns the error code and base offset.
 pub fn produced(handled: Handled) -> (i16, i64) {
     let frame = resolve(handled).expect("the connection stays").expect("a response");

@@ -10,9 +10,7 @@ use tidelog_wal::{WalMetrics, data_loss_repair::StoppedLog};
 
 use crate::{
     harness::{BrokerTest, RUNTIME, wal_config},
-    record_helpers::{
-        Fetch, batch, batches, idempotent, partition_of, produce, produce_after_retries,
-    },
+    record_helpers::{Fetch, batch, batches, idempotent, partition_of, produce},
     topics::delete,
     transactional_producer::{Producer, V1, V2, aborts_once_stable, watermarks},
     unread_records,
@@ -44,10 +42,7 @@ fn a_duplicate_is_detected_after_a_power_loss_and_after_a_clean_stop() {
     }
     let after = test.after_power_loss(1);
     assert_eq!(produce(&after, "topic", idempotent(1000, 0, 7, &["value"])), (0, 7));
-    assert_eq!(
-        produce_after_retries(&after, "topic", &idempotent(1000, 0, 9, &["value"]), 3),
-        (45, -1)
-    );
+    assert_eq!(produce(&after, "topic", idempotent(1000, 0, 9, &["value"])), (45, -1));
     assert_eq!(produce(&after, "topic", idempotent(1000, 0, 8, &["value"])), (0, 8));
     let test = test.restart();
     assert_eq!(produce(&test, "topic", idempotent(1000, 0, 4, &["value"])), (0, 4));
@@ -126,22 +121,17 @@ fn a_producer_with_a_lost_batch_starts_over_and_others_continue() {
     let damaged = start_with_damaged(&test, "lost");
     damaged.advance_ms(2 * 86_400_000);
     let next = idempotent(1000, 0, 2, &["kept"]);
-    assert_eq!(
-        produce_after_retries(&damaged, "topic", &next, 1),
-        (0, 5),
-        "after a day it is forgotten"
-    );
+    assert_eq!(produce(&damaged, "topic", next), (0, 5), "after a day it is forgotten");
     let damaged = start_with_damaged(&test, "first");
     let first = idempotent(2000, 0, 0, &["first"]);
     assert_eq!(produce(&damaged, "topic", first), (0, 5), "it looks like a new producer's");
 
     let repaired = start_with_accepted_loss(&test, "lost");
-    for (sequence, retries, expected) in
-        [(0, 0, (0, 0)), (2, 3, (45, -1)), (1, 0, (0, 5)), (2, 0, (0, 6)), (1, 0, (0, 5))]
+    for (sequence, expected) in [(0, (0, 0)), (2, (45, -1)), (1, (0, 5)), (2, (0, 6)), (1, (0, 5))]
     {
         let sent = idempotent(1000, 0, sequence, &["kept"]);
         assert_eq!(
-            produce_after_retries(&repaired, "topic", &sent, retries),
+            produce(&repaired, "topic", sent),
             expected,
             "{sequence}: what is lost is wanted"
         );

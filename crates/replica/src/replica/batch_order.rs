@@ -1,17 +1,22 @@
 //! A leader's rules for a batch that arrives before its predecessor, or long after its successors.
+//!
+//! Both take a change of leader, because a client sends a partition's batches to one broker in
+//! order. Without a recent change, Kafka's rules apply at once.
 
-use tidelog_types::{BatchHeader, LeaderEpoch, Offset, ProducerId};
+use std::time::Duration;
+
+use tidelog_types::BatchHeader;
 
 use super::Replica;
 use crate::{
     error::ProducerError,
-    overtaking::{ClientRetries, Predecessor},
-    producer_state::is_later_sequence,
+    overtaking::{ClientRetries, Predecessor, Takeover, WAIT_MAX},
+    producer_state::{BATCHES_PER_PRODUCER, ProducerEntry, is_later_sequence},
 };
 
 impl<P, F> Replica<P, F> {
-    /// Checks a batch that Kafka's rules would accept, or reject for its sequence. `unallocated` is
-    /// the cluster's first unallocated producer id.
+    /// Checks a batch that Kafka's rules would accept, or reject for its sequence. `now_ms` is the
+    /// time by which producers expire, and `now` the monotonic time.
     ///
     /// # Errors
     /// If the batch may have overtaken another, or if it is an old duplicate.
@@ -19,19 +24,23 @@ impl<P, F> Replica<P, F> {
         &mut self,
         batch: &BatchHeader,
         retries: ClientRetries,
-        unallocated: ProducerId,
         now_ms: i64,
+        now: Duration,
     ) -> Result<(), ProducerError> {
         let BatchHeader { producer_id, base_sequence, .. } = *batch;
         if producer_id.0 < 0 || retries == ClientRetries::Unreliable {
             return Ok(());
         }
-        self.check_old_duplicate(batch, retries, now_ms)?;
-        let predecessor = self.predecessor_of(batch, unallocated, now_ms);
-        let will_arrive = matches!(predecessor, Predecessor::Missing { .. })
-            && retries == ClientRetries::Unlimited
-            && !self.producers.may_have_lost_batches_of(producer_id, self.lost_below());
-        if will_arrive || self.requested_retries.must_retry(batch, predecessor, now_ms) {
+        let Some(takeover) = self.takeovers.recent(now) else { return Ok(()) };
+        let producer = self.producers.get(producer_id, now_ms);
+        if let Some(producer) = producer {
+            self.check_old_duplicate(producer, batch, retries)?;
+            if has_moved_here(producer, takeover, now) {
+                return Ok(());
+            }
+        }
+        let predecessor = self.predecessor_of(producer, batch, takeover);
+        if self.requested_retries.must_retry(batch, predecessor, retries, now_ms, now) {
             let leader_epoch = self.leader_epoch();
             return Err(ProducerError::MayHaveOvertaken {
                 producer_id,
@@ -39,44 +48,23 @@ impl<P, F> Replica<P, F> {
                 leader_epoch,
             });
         }
-        match predecessor {
-            Predecessor::Missing { expected } => {
-                Err(ProducerError::OutOfOrderSequence { producer_id, base_sequence, expected })
-            }
-            Predecessor::Stored | Predecessor::Unknown => Ok(()),
-        }
-    }
-
-    /// Lowers the producer floor to the cluster's first unallocated id. Call it after each change
-    /// of role: until then, an unsure replica assumes that it may have forgotten any producer.
-    pub fn limit_producer_floor(&mut self, unallocated: ProducerId) {
-        self.producers.limit_floor(unallocated);
-    }
-
-    /// Records a new leader epoch. An unclean election may have lost any producer's batches.
-    pub(super) fn track_election(&mut self, leader_epoch: LeaderEpoch) {
-        let previous = std::mem::replace(&mut self.latest_leader_epoch, leader_epoch);
-        if previous != LeaderEpoch::NONE && leader_epoch.is_unclean_since(previous) {
-            self.producers.mark_unseen_below(self.log_end_offset);
-        }
+        Ok(())
     }
 
     fn check_old_duplicate(
         &self,
+        producer: &ProducerEntry,
         batch: &BatchHeader,
         retries: ClientRetries,
-        now_ms: i64,
     ) -> Result<(), ProducerError> {
         let BatchHeader { producer_id, base_sequence, .. } = *batch;
-        let producer = self.producers.get(producer_id, now_ms);
-        let Some(later) = producer.and_then(|known| known.batch_after_original_of(batch)) else {
-            return Ok(());
-        };
-        // A client that has dropped its state of the partition sends new records from sequence 0,
-        // and needs the sequence error. Only librdkafka retries that late.
-        let may_be_retry =
-            retries == ClientRetries::Unlimited && batch.max_timestamp <= later.timestamp;
-        if base_sequence == 0 && !may_be_retry {
+        let Some(later) = producer.batch_after_original_of(batch) else { return Ok(()) };
+        // A client that has dropped its state of the partition sends new records from sequence 0
+        // on, in several batches, and needs the sequence error for each.
+        let has_new_records = batch.max_timestamp > later.timestamp;
+        // An application may choose old timestamps. Only librdkafka retries sequence 0 so late.
+        let is_restart = base_sequence == 0 && retries != ClientRetries::Unlimited;
+        if has_new_records || is_restart {
             return Ok(());
         }
         // Clients take this error for an acknowledgement.
@@ -89,40 +77,41 @@ impl<P, F> Replica<P, F> {
 
     fn predecessor_of(
         &self,
+        producer: Option<&ProducerEntry>,
         batch: &BatchHeader,
-        unallocated: ProducerId,
-        now_ms: i64,
+        takeover: Takeover,
     ) -> Predecessor {
         let BatchHeader { producer_id, producer_epoch, base_sequence, .. } = *batch;
-        let known = self.producers.get(producer_id, now_ms);
-        let known = known.filter(|producer| producer.epoch == producer_epoch);
-        let last = known.and_then(|producer| producer.batches().last());
-        let Some((producer, last)) = known.zip(last) else {
+        let in_epoch = producer.filter(|producer| producer.epoch == producer_epoch);
+        let last = in_epoch.and_then(|producer| producer.batches().last());
+        let Some((producer, last)) = in_epoch.zip(last) else {
             return if base_sequence == 0 {
                 Predecessor::Stored
-            } else if self.producers.is_unused_epoch(batch, unallocated, now_ms) {
-                Predecessor::Missing { expected: 0 }
+            } else if producer.is_some_and(|producer| producer.epoch < producer_epoch) {
+                Predecessor::Missing
             } else {
                 Predecessor::Unknown
             };
         };
-        let expected = producer.next_sequence();
-        if is_later_sequence(base_sequence, expected) {
-            return Predecessor::Missing { expected };
+        if is_later_sequence(base_sequence, producer.next_sequence()) {
+            return Predecessor::Missing;
         }
         // The client may have reused the aborted sequence, in a batch for the previous leader.
         if batch.is_transactional()
-            && self.leader().is_some_and(|leader| last.base_offset < leader.start_offset())
+            && last.base_offset < takeover.start_offset
             && self.transactions.may_be_aborted(producer_id, last.base_offset)
         {
             return Predecessor::Unknown;
         }
         Predecessor::Stored
     }
+}
 
-    /// Returns the offset below which an unclean election or damage may have lost batches.
-    fn lost_below(&self) -> Offset {
-        let damaged_below = self.damaged_below.unwrap_or(Offset::ZERO);
-        damaged_below.max(self.leader_epochs.unclean_election_offset())
-    }
+/// Returns whether no batch of the producer can still be on its way from a former leader: this
+/// leader has appended as many as can be in flight. Right after the takeover that proves nothing,
+/// because the client may yet act on an earlier election.
+fn has_moved_here(producer: &ProducerEntry, takeover: Takeover, now: Duration) -> bool {
+    let batches = producer.batches().iter();
+    let appended_here = batches.filter(|batch| batch.base_offset >= takeover.start_offset).count();
+    appended_here == BATCHES_PER_PRODUCER && now >= takeover.at + WAIT_MAX
 }

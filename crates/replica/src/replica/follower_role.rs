@@ -270,8 +270,7 @@ impl<P, F> Replica<P, F> {
             rebuilt.log_end_offset, self.log_end_offset,
             "the log end offset changed while the producer state was rebuilt"
         );
-        let is_complete = rebuilt.has_recovered_all_producers && rebuilt.damaged_below.is_none();
-        self.producers.adopt_rebuilt(rebuilt.producers, is_complete);
+        self.producers.replace(rebuilt.producers);
         self.transactions = rebuilt.transactions;
         self.leader_epochs = rebuilt.leader_epochs;
         self.needs_state_rebuild = rebuilt.needs_state_rebuild;

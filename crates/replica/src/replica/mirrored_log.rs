@@ -21,7 +21,6 @@ impl<P, F> Replica<P, F> {
     pub fn set_mirror(&mut self, mirror: PartitionMirror) {
         if self.mirror.as_deref() != Some(&mirror) {
             self.mirror = Some(Box::new(mirror));
-            self.producers.mark_any_forgotten(); // the source's producers may move here
             self.forget_deleted_transactions(self.durable_log_start);
             self.forget_source_producers();
         }

@@ -39,7 +39,7 @@ use crate::{
     follower_progress::UncommittedBatch,
     leader_epoch_cache::LeaderEpochCache,
     leader_isr_tracking::{Leader, Leadership},
-    overtaking::RequestedRetries,
+    overtaking::{RequestedRetries, Takeover, Takeovers},
     producer_epoch_snapshot,
     producer_state::ProducerState,
     purgatory::Purgatory,
@@ -60,8 +60,6 @@ const UNCOMMITTED_MAX: usize = 4096;
 #[derive(Debug)]
 pub struct Replica<P, F> {
     role: Role,
-    /// The last epoch in which this replica has led or followed since it was opened.
-    latest_leader_epoch: LeaderEpoch,
     /// The offset that the next record gets.
     log_end_offset: Offset,
     /// The offset below which all records are synced.
@@ -78,8 +76,7 @@ pub struct Replica<P, F> {
     /// Equals the log end offset, except during recovery.
     replayed_end_offset: Offset,
     producers: ProducerState,
-    /// Whether recovery started at the first offset, or from a snapshot of all deleted batches.
-    has_recovered_all_producers: bool,
+    takeovers: Takeovers,
     requested_retries: RequestedRetries,
     recent_aborts: RecentAborts,
     transactions: Transactions,
@@ -128,7 +125,6 @@ impl<P, F> Default for Replica<P, F> {
     fn default() -> Self {
         Replica {
             role: Role::Inactive,
-            latest_leader_epoch: LeaderEpoch::NONE,
             log_end_offset: Offset::ZERO,
             durable_end_offset: Offset::ZERO,
             high_watermark: Offset::ZERO,
@@ -137,7 +133,7 @@ impl<P, F> Default for Replica<P, F> {
             remote_start: None,
             replayed_end_offset: Offset::ZERO,
             producers: ProducerState::default(),
-            has_recovered_all_producers: false,
+            takeovers: Takeovers::default(),
             requested_retries: RequestedRetries::default(),
             recent_aborts: RecentAborts::default(),
             transactions: Transactions::default(),
@@ -173,14 +169,15 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
             return self.advance_watermarks();
         }
         let failed = self.resign();
-        self.track_election(leadership.leader_epoch);
         self.clear_followers_ahead();
         self.leader_epochs.assign(leadership.leader_epoch, self.log_end_offset);
         let leader = Leader::new(me, leadership, self.log_end_offset, now);
-        if leader.followers().next().is_none() && self.startup_check.take().is_some() {
-            // No follower's log can show whether an offline repair or an old copy has lost batches.
-            self.producers.mark_unseen_below(self.log_end_offset);
+        let has_followers = leader.followers().next().is_some();
+        if !has_followers {
+            self.startup_check = None;
         }
+        let start = Takeover { at: now, start_offset: self.log_end_offset };
+        self.takeovers.on_lead(leadership.leader_epoch, has_followers, start);
         self.role = Role::Leader(leader);
         self.forget_deleted_transactions(self.durable_log_start);
         self.forget_source_producers();
@@ -199,7 +196,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
             return Wakes::NONE;
         }
         let failed = self.resign();
-        self.track_election(leader_epoch);
+        self.takeovers.on_follow();
         self.role = Role::Follower(Follower::new(leader_epoch, self.high_watermark));
         failed
     }
@@ -487,9 +484,6 @@ impl<P, F> Replica<P, F> {
         marker: Option<EndTxnMarker>,
         now_ms: i64,
     ) {
-        if batch.base_offset > self.log_end_offset {
-            self.producers.mark_unseen_below(batch.base_offset); // compaction has left a gap
-        }
         self.log_end_offset = batch.next_offset();
         self.replayed_end_offset = self.log_end_offset;
         self.producers.replay(batch, marker, now_ms);

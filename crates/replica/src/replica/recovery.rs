@@ -42,7 +42,6 @@ impl<P, F> Replica<P, F> {
     pub fn restore(log: RecoveredLog) -> Replica<P, F> {
         let RecoveredLog { log_start_offset, log_end_offset, high_watermark, snapshot, is_tiered } =
             log;
-        let covered_end = snapshot.as_ref().map_or(Offset::ZERO, |(offset, _)| *offset);
         let (snapshot_offset, snapshot) =
             snapshot.unwrap_or_else(|| (log_start_offset, PartitionSnapshot::default()));
         assert!(
@@ -75,7 +74,6 @@ impl<P, F> Replica<P, F> {
             durable_log_start: log_start_offset,
             replayed_end_offset: snapshot_offset,
             producers,
-            has_recovered_all_producers: covered_end >= log_start_offset,
             transactions,
             leader_epochs,
             last_deleted: last_deleted_epoch.map(|epoch| (log_start_offset, epoch)),

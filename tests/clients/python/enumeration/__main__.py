@@ -26,6 +26,8 @@ def parse_arguments() -> argparse.Namespace:
     add("--library", action="append", choices=LIBRARIES, help="may be repeated (default: all)")
     add("--only", default="", metavar="REGEX", help="runs the faults whose case names match")
     add("--idle", action="store_true", help="no faults; needs a short producer.id.expiration.ms")
+    add("--taken-over", nargs="+", default=[], metavar="TOPIC",
+        help="runs only `overtake`, in these topics, which the broker has just taken over")
     add("--control", action="store_true", help="succeeds if the broker has each known failure")
     add("--jobs", type=int, default=32, help="how many cases run at a time")
     add("--tools", type=Path, default=Path(sys.prefix).parent, help="what scripts/setup fills")
@@ -40,7 +42,7 @@ def parse_arguments() -> argparse.Namespace:
 async def main(arguments: argparse.Namespace) -> bool:
     broker = Broker(arguments.address)
     await asyncio.wait_for(broker.prepare(), 120)
-    runner = Runner(broker, arguments.jobs)
+    runner = Runner(broker, arguments.jobs, arguments.taken_over)
     libraries = arguments.library or LIBRARIES
     counts = await asyncio.gather(*(run_library(it, runner, arguments) for it in libraries))
     for library, verdicts in zip(libraries, counts, strict=True):
@@ -60,6 +62,7 @@ async def run_library(library: str, runner: Runner, arguments: argparse.Namespac
             if any(it.violations for it in clean):
                 return Counter(report(it, arguments.verbose) for it in clean)
             cases = [case for it in clean for case in with_faults(it.case, it.steps)]
+            cases = [it for it in cases if it.needs_takeover == bool(arguments.taken_over)]
         runs = [runner.run(case, port) for case in cases if re.search(arguments.only, str(case))]
         return Counter([report(await it, arguments.verbose) for it in asyncio.as_completed(runs)])
 

@@ -104,6 +104,11 @@ class Case:
     def is_transactional(self) -> bool:
         return self.script == "transactional"
 
+    @property
+    def needs_takeover(self) -> bool:
+        """Whether the fault can only happen in a partition that has had another leader."""
+        return self.fault is not None and self.fault.action == Action.OVERTAKE
+
     def __str__(self) -> str:
         return f"{self.library}/{self.script}/{self.behaviour}/{self.fault or 'no-fault'}"
 

@@ -26,10 +26,10 @@ class Result:
 
 
 class Runner:
-    def __init__(self, broker: Broker, jobs: int) -> None:
+    def __init__(self, broker: Broker, jobs: int, topics: list[str]) -> None:
         self._broker, self._jobs = broker, asyncio.Semaphore(jobs)
         # A topic costs more than a case, so a case that passes leaves its topic to another.
-        self._free_topics: list[str] = []
+        self._free_topics = list(topics)
 
     async def run(self, case: Case, driver_port: int) -> Result:
         async with self._jobs:

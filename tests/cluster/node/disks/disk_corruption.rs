@@ -95,9 +95,7 @@ fn accept_loss_discards_lost_records_and_the_partition_continues() {
     let mut wire = node.wire();
     assert_eq!(consume(&node, "lossy").lines().count(), 6, "it ends, and has all that is left");
     assert_eq!(consume(&node, "whole").lines().count(), 9);
-    // The leader reports a gap only after three retries.
-    let [.., (code, _)] =
-        [(); 4].map(|()| wire.produce("lossy", batch("lossy", 0, 9)).expect("a response"));
+    let (code, _) = wire.produce("lossy", batch("lossy", 0, 9)).expect("a response");
     assert_eq!(code, OUT_OF_ORDER_SEQUENCE_NUMBER, "what it sent before is gone");
     let (code, offset) = wire.produce("lossy", batch("lossy", 1, 0)).expect("a response");
     assert!(code == 0 && offset >= 9, "the producer starts over: {code}, {offset}");

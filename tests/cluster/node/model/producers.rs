@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kafka_protocol::messages::{
-    ProduceRequest, ProduceResponse,
+    ProduceRequest,
     produce_request::{PartitionProduceData, TopicProduceData},
 };
 use tidelog_tests::{
@@ -24,8 +24,6 @@ use super::{
 
 /// The version of produce requests that are pipelined.
 const LOAD_VERSION: i16 = 9;
-/// The most retries before a sequence gap gets its error.
-const GAP_RETRIES: usize = 5;
 
 /// The expected outcome of producing a batch.
 enum ExpectedOutcome {
@@ -74,9 +72,7 @@ impl World {
         if acks == 0 {
             return self.produce_without_ack(to, version, &request, sent, &expected);
         }
-        let is_gap = matches!(expected, ExpectedOutcome::Rejected(OUT_OF_ORDER_SEQUENCE_NUMBER));
-        let response =
-            self.call_with_retries(&request, version, if is_gap { GAP_RETRIES } else { 0 });
+        let response = self.wire.call(&request, version).expect("a response");
         let partition_response = &response.responses[0].partition_responses[0];
         let actual = (partition_response.error_code, partition_response.base_offset);
         if size_check == SizeCheck::Unclear && actual == (MESSAGE_TOO_LARGE, -1) {
@@ -95,21 +91,6 @@ impl World {
                 self.record_append(to, sent, Some(partition_response.log_append_time_ms));
             }
         }
-    }
-
-    /// Repeats a request at most `retries` times, while the leader sends its batch back.
-    fn call_with_retries(
-        &mut self,
-        request: &ProduceRequest,
-        version: i16,
-        retries: usize,
-    ) -> ProduceResponse {
-        let response = self.wire.call(request, version).expect("a response");
-        let code = response.responses[0].partition_responses[0].error_code;
-        if code == NOT_LEADER_OR_FOLLOWER && retries > 0 {
-            return self.call_with_retries(request, version, retries - 1);
-        }
-        response
     }
 
     /// Produces with `acks=0`. The broker reports a failure by closing the connection.

@@ -6,7 +6,6 @@ use tidelog_tests::{
     node::{Node, Options},
 };
 
-const NOT_LEADER_OR_FOLLOWER: i16 = 6;
 const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
 const INVALID_PRODUCER_EPOCH: i16 = 47;
 
@@ -28,9 +27,7 @@ fn a_retried_batch_keeps_its_offset_and_a_gap_is_rejected_even_after_a_kill() {
                 let response = wire.produce("once", batch(0, 3 * number)).expect("a response");
                 assert_eq!(response, (0, i64::from(3 * number)), "life {life}, batch {number}");
             }
-            let [retries @ .., gap] =
-                [(); 4].map(|()| wire.produce("once", batch(0, 24)).expect("a response").0);
-            assert_eq!(retries, [NOT_LEADER_OR_FOLLOWER; 3], "life {life}");
+            let (gap, _) = wire.produce("once", batch(0, 24)).expect("a response");
             assert_eq!(gap, OUT_OF_ORDER_SEQUENCE_NUMBER, "life {life}");
             node.kill();
             node.restart();

@@ -25,8 +25,8 @@ impl RunningLoop {
                     .expect("this node is not in cluster mode")
                     .on_producer_ids_response();
                 match block {
-                    Ok(block) => self.producer_ids.refill(block, self.inputs.clock.elapsed()),
-                    Err(code) => self.producer_ids.end_request(code),
+                    Ok(block) => self.producer_ids.refill(block),
+                    Err(code) => self.producer_ids.fail_all(code),
                 }
             }
             _ if self.active.is_none() => {}

@@ -109,7 +109,7 @@ impl RunningLoop {
         let code = ErrorCode::NotController;
         let replies = held.into_iter().flat_map(|plan| plan.replies);
         replies.for_each(|reply| reply.fail(PlanFailure::NotProposed(code)));
-        self.producer_ids.end_request(code);
+        self.producer_ids.fail_all(code);
     }
 
     fn timing_of(&self, records: &[MetadataRecord], cause: Option<ElectionReason>) -> PlanTiming {
@@ -160,7 +160,7 @@ impl RunningLoop {
     fn fail_plan(&mut self, replies: Vec<OnCommit>) {
         let code = ErrorCode::NotController;
         if replies.iter().any(|reply| matches!(reply, OnCommit::ProducerIds(_))) {
-            self.producer_ids.end_request(code);
+            self.producer_ids.fail_all(code);
         }
         replies.into_iter().for_each(|reply| reply.fail(PlanFailure::NotProposed(code)));
     }

@@ -160,7 +160,6 @@ impl Publisher {
         if !was_registered || !delta.mirrored_topics.is_empty() {
             self.parts.replicas.apply_mirrors(self.image.mirrors());
         }
-        self.parts.replicas.producer_budget().set_unallocated_id(self.image.producer_ids().next());
         let recovered = &mut self.parts.recovered;
         self.parts.replicas.apply(specs, &removed, &mut |id| recovered.remove(&id));
         self.remove_unopened(&removed);
