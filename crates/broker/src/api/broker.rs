@@ -35,7 +35,10 @@ use super::{
     large_responses::LargeResponses,
     operator::{console_relay::ConsoleRelay, loss_recorder::LossRecorder},
     pending_reply::{DEFAULT_TIMEOUT, timeout},
-    reports::{expired_on_arrival::ExpiredArrivals, node_report::ProcessInfo, stalls::Stalls},
+    reports::{
+        early_producers::EarlyProducers, expired_on_arrival::ExpiredArrivals,
+        node_report::ProcessInfo, stalls::Stalls,
+    },
     request_context::RequestContext,
     routing::silent_brokers::AwaitedBrokers,
     streams_topics::StreamsTopics,
@@ -88,6 +91,7 @@ pub struct Broker {
     pub(crate) metrics: Arc<BrokerMetrics>,
     pub(crate) unsupported: UnsupportedFeatureLog,
     pub(crate) expired_arrivals: ExpiredArrivals,
+    pub(crate) early_producers: EarlyProducers,
     pub(crate) logins: Logins,
     /// `None` without `authorizer.class.name`.
     pub(crate) authorizer: Option<Arc<Authorizer>>,

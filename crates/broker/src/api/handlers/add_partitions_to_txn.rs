@@ -161,6 +161,9 @@ fn resolve_all(
             _ => broker.require(context, AclOperation::Write, Resource::topic(&topic.name)),
         };
         let partitions = topic.partitions.iter();
+        if let Some(known) = image.topics().get(&topic.name).filter(|_| allowed.is_ok()) {
+            broker.note_if_mirrored(known.topic_id());
+        }
         resolved.extend(
             partitions.map(|index| allowed.and_then(|()| resolve(&image, &topic.name, *index))),
         );

@@ -2,6 +2,7 @@
 
 use tidelog_protocol::{
     batch::compaction_rewrite::emptied,
+    extensions::problem_kinds::ProblemKind,
     kafka_protocol::messages::{
         CreatePartitionsRequest, create_partitions_request::CreatePartitionsTopic,
     },
@@ -12,6 +13,7 @@ use super::{memory_source::marker, *};
 use crate::{
     admin_apis::delete_records,
     record_helpers::{first, produce_request},
+    tiered_storage::backups,
     topics::delete,
     transactional_writes::write_marker,
 };
@@ -188,6 +190,27 @@ fn clients_cannot_change_a_topic_before_its_promotion() {
 
     force(&test, None);
     assert_eq!((change(), produce(&test, "topic", batch(&["own"]))), ([0; 3], (0, 3)));
+}
+
+#[test]
+fn a_producer_that_waits_for_a_promotion_is_reported_until_then() {
+    let source = MemorySource::with_topics(&["topic"], &[]);
+    source.log("topic", |log| log.fill(3));
+    let test = mirroring(&source);
+    await_copy(&test, &source, "topic");
+    let producer = Producer::init(&test, V1);
+    let warnings = || backups::problems(&test, ProblemKind::MirrorRejectsWrites);
+    let waiting = "a producer is waiting to write to topic topic, which is mirrored and not \
+                   promoted yet";
+    assert_eq!(warnings(), [""; 0]);
+    produce(&test, "topic", batch(&["early"]));
+    assert_eq!(warnings(), [waiting]);
+    test.advance_ms(60_000);
+    assert_eq!(warnings(), [""; 0], "the producer has given up");
+    test.call(3, &producer.add_request("topic"));
+    assert_eq!(warnings(), [waiting]);
+    force(&test, None);
+    assert_eq!(warnings(), [""; 0]);
 }
 
 #[test]

@@ -85,6 +85,9 @@ impl ProduceReply {
                 && let Ok(topic) = self.broker.replicas.topics().find(topic)
             {
                 topic.counters.produce_failed(errors as u64);
+                if partitions.iter().any(|it| it.error_code == ErrorCode::NotEnoughReplicas) {
+                    self.broker.note_if_mirrored(topic.id);
+                }
             }
         }
     }

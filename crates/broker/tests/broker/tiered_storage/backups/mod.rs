@@ -172,7 +172,7 @@ pub(super) fn report(test: &BrokerTest) -> NodeReport {
 }
 
 /// Returns the details of the node's problems of one kind.
-pub(super) fn problems(test: &BrokerTest, kind: ProblemKind) -> Vec<String> {
+pub fn problems(test: &BrokerTest, kind: ProblemKind) -> Vec<String> {
     report(test).problems.into_iter().filter(|it| it.kind == kind).map(|it| it.detail).collect()
 }
 
