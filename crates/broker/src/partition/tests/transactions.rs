@@ -217,7 +217,12 @@ fn sequences_continue_after_a_marker_unless_it_has_a_newer_epoch() {
         Err(ProducerError::OutOfOrderSequence { producer_id, base_sequence, expected }.into())
     };
     let (leader, at) = (leader(), position(0, 1));
-    assert_eq!(leader.write((producer(5, 0), V1), 7, at), Ok(0), "an unknown producer");
+    let retried = |sender, sequence, at| {
+        let first = leader.write(sender, sequence, at).map_err(|error| error.error_code());
+        assert_eq!(first, Err(ErrorCode::NotLeaderOrFollower), "the leader is new");
+        leader.write(sender, sequence, at)
+    };
+    assert_eq!(retried((producer(5, 0), V1), 7, at), Ok(0), "an unknown producer");
     leader.end((producer(5, 0), V1), Commit, at).unwrap();
     for base_sequence in [7, 0] {
         let reused = ProducerError::ReusedSequence { producer_id: ProducerId(5), base_sequence };
@@ -225,10 +230,10 @@ fn sequences_continue_after_a_marker_unless_it_has_a_newer_epoch() {
     }
     assert_eq!(leader.write((producer(5, 0), V1), 8, at), Ok(2));
 
-    assert_eq!(leader.write((producer(6, 0), V2), 1, at), out_of_order(6, 1, 0));
+    assert_eq!(retried((producer(6, 0), V2), 1, at), out_of_order(6, 1, 0));
     assert_eq!(leader.write((producer(6, 0), V2), 0, at), Ok(3));
     leader.end((producer(6, 1), V2), Commit, position(3, 2)).unwrap();
-    assert_eq!(leader.write((producer(6, 1), V2), 1, position(3, 3)), out_of_order(6, 1, 0));
+    assert_eq!(retried((producer(6, 1), V2), 1, position(3, 3)), out_of_order(6, 1, 0));
 
     let described = |found: &ActiveProducer| {
         let start = found.transaction_start.map(|offset| offset.0);
