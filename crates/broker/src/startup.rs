@@ -40,13 +40,12 @@ use crate::{
         peer_service::{ClusterService, PeerServices},
         policy_defaults::controller_for_clients,
         reports::{early_producers::EarlyProducers, expired_on_arrival::ExpiredArrivals},
-        timestamp_scan_thread::RecordWalker,
         unsupported_feature_logging::UnsupportedFeatureLog,
     },
     backup::{self, Backups},
     common::{
         clock::ClusterClock, loss_queue::LossQueue, service_tasks::ServiceTasks,
-        timer_thread::TimerThread,
+        timer_thread::TimerThread, timestamp_scan_thread::RecordWalker,
     },
     config::{
         NodeSettings, listener_settings::ListenerKey, listeners::Listeners,
@@ -187,6 +186,7 @@ impl Broker {
                 &groups.handle,
                 &transaction_coordinator.handle,
                 authorizer.clone(),
+                walker.clone(),
                 service.as_ref(),
             );
 
@@ -305,6 +305,7 @@ impl Wiring {
         groups: &CoordinatorHandle<GroupRequest, GroupResponse>,
         coordinator: &TransactionHandle,
         authorizer: Option<Arc<Authorizer>>,
+        walker: RecordWalker,
         service: Option<&ClusterService>,
     ) -> Services {
         let Wiring { node, markers, sources, .. } = self;
@@ -317,7 +318,7 @@ impl Wiring {
             &mut tasks,
         );
         let authorizer = authorizer.map(Authorizer::for_dead_letters);
-        let shares = Arc::new(ShareGroups::new(node, groups.clone(), authorizer));
+        let shares = Arc::new(ShareGroups::new(node, groups.clone(), authorizer, walker));
         let backups = self.store.clone().map(|store| {
             tasks.spawn(tiering::run(node.clone(), Arc::clone(&store), self.is_store_in_data_dir));
             Backups::start(node.clone(), store, groups.clone(), &mut tasks)

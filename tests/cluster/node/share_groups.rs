@@ -15,6 +15,8 @@ use tidelog_tests::{
     node::{NODE_TIMEOUT, Node, Options, STANDARD_AUTHORIZER},
     ports,
     status::{wait_for_finding, wait_until_fixed},
+    tiered_log::TieredLog,
+    topics::NewTopic,
     wire::{Wire, text, topic_name},
 };
 use uuid::Uuid;
@@ -387,6 +389,20 @@ fn the_commands_take_exactly_the_requested_records_and_reset_the_group() {
     assert_eq!((&listed[0]["type"], &listed[0]["lag"]), (&"share".into(), &1.into()));
     command(&node, "group reset workers --topic jobs --to 2 --yes", "");
     assert_eq!(command(&node, "consume jobs --share-group workers -n 3", ""), "b\nc\nd\n");
+}
+
+#[test]
+fn a_start_by_duration_finds_its_record_in_the_remote_store() {
+    let options = Options::default().quick_tiering().set("offsets.topic.num.partitions", "1");
+    let node = Node::start(options);
+    NewTopic::new("jobs", 1, 1).tiered().create(&node);
+    let mut old = Batch::new(vec![b"old".to_vec()]);
+    old.timestamp_ms -= 48 * 60 * 60_000;
+    assert_eq!(node.wire().produce("jobs", old.encode().freeze()).expect("a response").0, 0);
+    TieredLog::new("jobs").append_and_offload(&node, "recent", 1);
+    command(&node, "group config workers share.auto.offset.reset=by_duration:P1D", "");
+    let first = command(&node, "consume jobs --share-group workers --follow -n 1", "");
+    assert_eq!(first.trim_end(), "recent 0");
 }
 
 /// Starts a node whose share group has finished offset 0, and appends these lines after it.

@@ -42,12 +42,13 @@ use super::{
     request_context::RequestContext,
     routing::silent_brokers::AwaitedBrokers,
     streams_topics::StreamsTopics,
-    timestamp_scan_thread::RecordWalker,
     unsupported_feature_logging::UnsupportedFeatureLog,
 };
 use crate::{
     backup::Backups,
-    common::{service_tasks::ServiceTasks, timer_thread::TimerThread},
+    common::{
+        service_tasks::ServiceTasks, timer_thread::TimerThread, timestamp_scan_thread::RecordWalker,
+    },
     config::{NodeSettings, dynamic_config},
     coordinator::{
         group::{GroupCoordinator, unread::UnreadCheck},

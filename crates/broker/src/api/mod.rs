@@ -21,5 +21,4 @@ mod request_context;
 pub(crate) mod routing;
 mod schema_ids;
 mod streams_topics;
-pub(crate) mod timestamp_scan_thread;
 pub(crate) mod unsupported_feature_logging;

@@ -9,6 +9,7 @@ pub(crate) mod service_tasks;
 pub(crate) mod spawn_blocking;
 pub(crate) mod thread_pulse;
 pub(crate) mod timer_thread;
+pub(crate) mod timestamp_scan_thread;
 pub(crate) mod topic_pattern;
 
 use std::time::Duration;

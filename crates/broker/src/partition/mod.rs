@@ -43,6 +43,7 @@ pub(crate) mod scrub_scheduler;
 mod slow_broker;
 #[cfg(test)]
 mod tests;
+pub(crate) mod timestamp_search;
 pub(crate) mod transaction_watch;
 pub(crate) mod truncation;
 mod wal_callbacks;

@@ -41,6 +41,7 @@ pub use self::{
     session::{ShareRequest, ShareSession},
 };
 use crate::{
+    common::timestamp_scan_thread::RecordWalker,
     config::group_config::{group_config, group_defaults},
     coordinator::runtime::command_queue::CoordinatorHandle,
     metrics::share_groups::ShareMetrics,
@@ -61,6 +62,7 @@ pub struct ShareGroups {
     groups: CoordinatorHandle<GroupRequest, GroupResponse>,
     /// `None` without an authorizer.
     authorizer: Option<TopicAuthorizer>,
+    walker: RecordWalker,
     defaults: GroupConfig,
     session_count: Arc<Budget>,
     memory: Arc<Budget>,
@@ -81,6 +83,7 @@ impl ShareGroups {
         node: &NodeContext,
         groups: CoordinatorHandle<GroupRequest, GroupResponse>,
         authorizer: Option<TopicAuthorizer>,
+        walker: RecordWalker,
     ) -> ShareGroups {
         let settings = &node.settings.broker;
         let gauge = node.metrics.coordinator.share.memory_bytes.clone();
@@ -90,6 +93,7 @@ impl ShareGroups {
             node: node.clone(),
             groups,
             authorizer,
+            walker,
             defaults: group_defaults(settings),
             session_count: Budget::new("group.share.max.share.sessions", sessions_max, None),
             memory: Budget::new("share.memory.max.bytes", bytes_max, Some(gauge)),

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use super::{ShareGroups, dead_letters, led_partition::LedPartition};
-use crate::partition::{batch_reads::read_disk, error_codes};
+use crate::partition::timestamp_search::{Search, SearchTarget, TimestampAndOffset};
 
 /// How often an idle task checks whether it is still needed.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -112,7 +112,7 @@ async fn load(shares: &ShareGroups, led: &LedPartition) -> Result<ShareSnapshot,
     Ok(ShareSnapshot { leader_epoch: led.leader_epoch, batches: Vec::new(), ..loaded })
 }
 
-/// Applies `share.auto.offset.reset`. A duration selects the start of a batch.
+/// Applies `share.auto.offset.reset`.
 async fn initial_offset(shares: &ShareGroups, led: &LedPartition) -> Result<Offset, ErrorCode> {
     let view = led.offsets()?;
     let (start, end) = (view.log_start_offset, view.high_watermark);
@@ -127,12 +127,12 @@ async fn initial_offset(shares: &ShareGroups, led: &LedPartition) -> Result<Offs
         AutoOffsetReset::ByDuration(age) => {
             let age_ms = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
             let since_ms = shares.node.clock.wall_ms().saturating_sub(age_ms).max(0);
-            let search = read_disk(|done| {
-                led.partition.log().find_by_timestamp(since_ms, start, end, done);
-                Ok(())
-            });
-            let batches = search.await.map_err(|error| error_codes::read(&error))?;
-            Ok(batches.first().map_or(end, |batch| batch.batch_header().base_offset.max(start)))
+            let topic = shares.node.replicas.topics().with_id(led.partition.id().topic_id).cloned();
+            let topic = topic.ok_or(ErrorCode::UnknownTopicId)?;
+            let target = SearchTarget::AtOrAfter(since_ms);
+            let search = Search::new(&topic, &led.partition, target, start..end, None);
+            let found = search.run(shares.walker.clone()).await?;
+            Ok(if found == TimestampAndOffset::NONE { end } else { Offset(found.offset) })
         }
     }
 }

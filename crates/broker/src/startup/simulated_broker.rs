@@ -25,7 +25,7 @@ use crate::{
         peer_service::ClusterService,
         routing::offsets_topic::{self, partition_of},
     },
-    common::spawn_blocking,
+    common::{spawn_blocking, timestamp_scan_thread::RecordWalker},
     coordinator::{
         group::coordinator,
         runtime::{
@@ -83,8 +83,9 @@ impl SteppedBroker {
         wiring.runtime.spawn(run_coordinator(event_loop));
         let (transaction_coordinator, event_loop) = wiring.transaction_coordinator();
         wiring.runtime.spawn(run_coordinator(event_loop));
+        let walker = RecordWalker::without_thread();
         let services =
-            wiring.start_services(&groups, &transaction_coordinator, None, Some(&service));
+            wiring.start_services(&groups, &transaction_coordinator, None, walker, Some(&service));
         let NodeContext { me, image, replicas, wal, clock, .. } = wiring.node.clone();
         let leased = Arc::clone(&cluster);
         wiring.runtime.spawn(async move { leased.lease.watch(me, &image, &replicas, || {}).await });

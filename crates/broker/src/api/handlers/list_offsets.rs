@@ -4,8 +4,6 @@
 //! Searches start only when the response is next on its connection, and run one partition at a
 //! time. So a connection keeps the reader and record walker threads busy with one search at most.
 
-mod timestamp_search;
-
 use std::{
     collections::BTreeMap,
     mem,
@@ -22,33 +20,27 @@ use kafka_protocol::messages::{
     list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse},
 };
 use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
-use tidelog_protocol::{Outgoing, RequestError, batch::record_iterator::RecordInfo, request};
+use tidelog_protocol::{Outgoing, RequestError, request};
 use tidelog_types::{
-    Entry, ErrorCode, LeaderEpoch, Offset,
+    ErrorCode, LeaderEpoch, Offset,
     acl::{AclOperation, Resource},
 };
 
-use self::timestamp_search::{NewLeaderBound, Search, SearchTarget};
 use crate::{
     api::{
         broker::Broker,
         request_context::RequestContext,
         routing::replica_selector::{self, DEBUGGING_REPLICA_ID},
     },
-    partition::replica_manager::Topics,
+    partition::{
+        replica_manager::Topics,
+        timestamp_search::{NewLeaderBound, Search, SearchTarget, TimestampAndOffset},
+    },
 };
 
 /// The timeout for all searches of one request. The request's own timeout (version 10, KIP-1075) is
 /// ignored, because kafka-python sends 0.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// An offset with its record's timestamp and leader epoch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct TimestampAndOffset {
-    timestamp_ms: i64,
-    offset: i64,
-    leader_epoch: LeaderEpoch,
-}
 
 /// The meaning of a request's timestamp field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,20 +79,6 @@ impl Isolation {
             _ if request.replica_id.0 == DEBUGGING_REPLICA_ID.0 => Isolation::Debugging,
             1 => Isolation::ReadCommitted,
             _ => Isolation::ReadUncommitted,
-        }
-    }
-}
-
-impl TimestampAndOffset {
-    const NONE: TimestampAndOffset =
-        TimestampAndOffset { timestamp_ms: -1, offset: -1, leader_epoch: LeaderEpoch::NONE };
-
-    fn of(batch: &Entry, record: &RecordInfo) -> TimestampAndOffset {
-        let leader_epoch = batch.batch_header().leader_epoch;
-        TimestampAndOffset {
-            timestamp_ms: record.timestamp_ms,
-            offset: record.offset.0,
-            leader_epoch,
         }
     }
 }
@@ -206,17 +184,17 @@ fn start_lookup(
             at_record(end.map(|end| end.plus(-1)))
         }
         OffsetSpec::EarliestPendingUpload => at_record(view.remote_end_offset),
-        OffsetSpec::Record(sought) => Lookup::Queued(Search {
-            partition: Arc::clone(partition),
-            target: sought,
-            from: view.log_start_offset,
+        OffsetSpec::Record(sought) => {
             // The record may lie above a high watermark that is about to rise.
-            upper: if bound.is_some() { view.log_end_offset } else { upper },
-            new_leader_bound: bound,
-            batch_bytes_max: topic.settings.max_message_bytes as usize,
-            before: None,
-            is_remote: false,
-        }),
+            let upper = if bound.is_some() { view.log_end_offset } else { upper };
+            Lookup::Queued(Search::new(
+                topic,
+                partition,
+                sought,
+                view.log_start_offset..upper,
+                bound,
+            ))
+        }
     })
 }
 

@@ -14,7 +14,8 @@ type Walk = (Box<dyn FnOnce() + Send>, WalkerPermit);
 /// A handle to the walker thread, which exits when the last handle is dropped.
 #[derive(Clone)]
 pub(crate) struct RecordWalker {
-    walks: Sender<Walk>,
+    /// `None` in the simulator.
+    walks: Option<Sender<Walk>>,
     memory: Arc<Semaphore>,
     /// The total number of permits. It also limits concurrent searches, since each takes one.
     permits: usize,
@@ -36,7 +37,12 @@ impl RecordWalker {
         let (walks, queue): (Sender<Walk>, Receiver<Walk>) = bounded(permits);
         let run = move || queue.into_iter().for_each(|(walk, _permit)| walk());
         thread::Builder::new().name("record-walker".to_owned()).spawn(run)?;
-        Ok(RecordWalker { walks, memory: Arc::new(Semaphore::new(permits)), permits })
+        Ok(RecordWalker { walks: Some(walks), memory: Arc::new(Semaphore::new(permits)), permits })
+    }
+
+    /// Returns the simulator's walker, which scans on its caller's thread.
+    pub fn without_thread() -> RecordWalker {
+        RecordWalker { walks: None, memory: Arc::new(Semaphore::new(1)), permits: 1 }
     }
 
     /// Waits for `bytes` of memory, in FIFO order. A request above the limit takes all of the
@@ -51,8 +57,11 @@ impl RecordWalker {
 
     /// Queues `walk` to run on the walker thread. Never waits.
     pub fn queue(&self, permit: WalkerPermit, walk: impl FnOnce() + Send + 'static) {
-        // The queue has one slot per permit, so it is never full.
-        let _ = self.walks.try_send((Box::new(walk), permit));
+        match &self.walks {
+            // The queue has one slot per permit, so it is never full.
+            Some(walks) => _ = walks.try_send((Box::new(walk), permit)),
+            None => walk(),
+        }
     }
 }
 

@@ -1,30 +1,54 @@
-//! Searches one partition by timestamp for ListOffsets.
+//! Searches one partition by timestamp, in both tiers, for ListOffsets and share groups.
 //!
 //! The remote log's indexes or the WAL's reader thread find candidate batches, and the record
 //! walker decompresses them. If none has the record, the search continues after them.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
-use tidelog_protocol::batch::record_iterator::{first_at_or_after, with_max_timestamp};
+use tidelog_protocol::batch::record_iterator::{RecordInfo, first_at_or_after, with_max_timestamp};
 use tidelog_remote::Block;
-use tidelog_types::{Entry, ErrorCode, Offset};
+use tidelog_types::{Entry, ErrorCode, LeaderEpoch, Offset};
 use tidelog_wal::{ColdReply, ReadError};
 use tokio::sync::oneshot;
 
-use super::TimestampAndOffset;
+use super::{Partition, error_codes, replica_manager::Topic};
 use crate::{
-    api::timestamp_scan_thread::{RecordWalker, WalkerPermit},
-    common::decompression_limits::DECOMPRESSED_BYTES_MAX,
-    partition::{Partition, error_codes},
+    common::{
+        decompression_limits::DECOMPRESSED_BYTES_MAX,
+        timestamp_scan_thread::{RecordWalker, WalkerPermit},
+    },
     remote_store::RemoteError,
 };
 
 /// The total size of the small batches that a search processes at once.
 const BATCHES_BYTES: usize = 1 << 20;
 
+/// An offset with its record's timestamp and leader epoch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TimestampAndOffset {
+    pub(crate) timestamp_ms: i64,
+    pub(crate) offset: i64,
+    pub(crate) leader_epoch: LeaderEpoch,
+}
+
+impl TimestampAndOffset {
+    /// The result if there is no such record.
+    pub(crate) const NONE: TimestampAndOffset =
+        TimestampAndOffset { timestamp_ms: -1, offset: -1, leader_epoch: LeaderEpoch::NONE };
+
+    fn of(batch: &Entry, record: &RecordInfo) -> TimestampAndOffset {
+        let leader_epoch = batch.batch_header().leader_epoch;
+        TimestampAndOffset {
+            timestamp_ms: record.timestamp_ms,
+            offset: record.offset.0,
+            leader_epoch,
+        }
+    }
+}
+
 /// The record that a search looks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SearchTarget {
+pub(crate) enum SearchTarget {
     /// The first record with this timestamp or a later one.
     AtOrAfter(i64),
     /// The record with the largest timestamp; the first one if several have it (KIP-734).
@@ -33,28 +57,28 @@ pub(super) enum SearchTarget {
 
 /// A timestamp search over a range of a partition's records.
 #[derive(Clone)]
-pub(super) struct Search {
-    pub(super) partition: Arc<Partition>,
-    pub(super) target: SearchTarget,
-    pub(super) from: Offset,
-    pub(super) upper: Offset,
-    pub(super) new_leader_bound: Option<NewLeaderBound>,
+pub(crate) struct Search {
+    partition: Arc<Partition>,
+    target: SearchTarget,
+    from: Offset,
+    upper: Offset,
+    new_leader_bound: Option<NewLeaderBound>,
     /// The topic's maximum batch size.
-    pub(super) batch_bytes_max: usize,
+    batch_bytes_max: usize,
     /// The record with the largest timestamp before `from`.
-    pub(super) before: Option<TimestampAndOffset>,
+    before: Option<TimestampAndOffset>,
     /// Whether the batches being scanned are one block of the remote log.
-    pub(super) is_remote: bool,
+    is_remote: bool,
 }
 
 /// The limit on results while a new leader's high watermark is below the start of its epoch
 /// (KIP-207). Only a record below the high watermark is valid: consumers may have read further at
 /// the previous leader.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct NewLeaderBound {
-    pub(super) readable_end: Offset,
+pub(crate) struct NewLeaderBound {
+    pub(crate) readable_end: Offset,
     /// The error code for any other result.
-    pub(super) error_code: ErrorCode,
+    pub(crate) error_code: ErrorCode,
 }
 
 impl NewLeaderBound {
@@ -84,8 +108,28 @@ struct SearchReply {
 }
 
 impl Search {
+    /// Prepares a search among these offsets of one of the topic's partitions.
+    pub(crate) fn new(
+        topic: &Topic,
+        partition: &Arc<Partition>,
+        target: SearchTarget,
+        offsets: Range<Offset>,
+        new_leader_bound: Option<NewLeaderBound>,
+    ) -> Search {
+        Search {
+            partition: Arc::clone(partition),
+            target,
+            from: offsets.start,
+            upper: offsets.end,
+            new_leader_bound,
+            batch_bytes_max: topic.settings.max_message_bytes as usize,
+            before: None,
+            is_remote: false,
+        }
+    }
+
     /// Runs the search to completion. Dropping the future cancels it.
-    pub(super) async fn run(
+    pub(crate) async fn run(
         mut self,
         walker: RecordWalker,
     ) -> Result<TimestampAndOffset, ErrorCode> {
