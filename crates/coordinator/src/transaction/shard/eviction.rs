@@ -22,6 +22,15 @@ use crate::transaction::planner::IdEntry;
 /// How many of a series' most recently used ids always stay. A restored Flink job repeats the
 /// commits of its checkpoint, and fails if their ids are gone.
 pub(in crate::transaction) const KEPT_PER_SERIES: usize = 32;
+/// The first producer epoch of an id that was used again. One transaction can raise it to 1.
+const REUSED_EPOCH_MIN: i16 = 2;
+/// The length from which a word may be random.
+const RANDOM_WORD_LEN_MIN: usize = 8;
+/// The length from which a number may be a counter or a time. Shorter ones number instances.
+const GENERATED_DIGITS_MIN: usize = 4;
+/// The length of a UUID, and those of its words.
+const UUID_LEN: usize = 36;
+const UUID_WORD_LENS: [usize; 5] = [8, 4, 4, 4, 12];
 
 /// One series during a search. Heaps spare the search from sorting the many ids that stay.
 #[derive(Default)]
@@ -49,11 +58,13 @@ impl TransactionShard {
         bytes: usize,
         now: Now,
     ) -> Vec<Evictable> {
-        let mut by_hash: BTreeMap<u64, Series<'_>> = BTreeMap::new();
+        let mut by_hash: BTreeMap<(u64, bool), Series<'_>> = BTreeMap::new();
         for (shard_index, shard) in shards.iter().enumerate() {
             let unused_before_ms = shard.unused_before_ms(now);
             for (id, IdEntry { metadata, series, .. }) in &shard.ids {
-                let series = by_hash.entry(*series).or_default();
+                // A fixed id can look like the generated ones, but those are rarely used again.
+                let is_reused = metadata.producer.epoch.0 >= REUSED_EPOCH_MIN;
+                let series = by_hash.entry((*series, is_reused)).or_default();
                 series.len += 1;
                 if metadata.update_time_ms < unused_before_ms {
                     series.unused.push(Reverse(UnusedId {
@@ -126,10 +137,7 @@ pub(in crate::transaction) fn series_of(id: &str) -> u64 {
         // the prefixes of two jobs may differ only in a number.
         subtask.hash(&mut hasher);
     } else {
-        let words = id.split(|letter: char| !letter.is_alphanumeric());
-        for word in words.filter(|word| !is_generated(word)) {
-            word.hash(&mut hasher);
-        }
+        shape_of(id).as_deref().unwrap_or(id).hash(&mut hasher);
     }
     hasher.finish()
 }
@@ -141,15 +149,62 @@ fn strip_number(text: &str) -> Option<&str> {
     is_number.then_some(rest)
 }
 
-/// Returns whether a word may be a counter, a timestamp or a part of a UUID.
-fn is_generated(word: &str) -> bool {
-    word.bytes().any(|byte| byte.is_ascii_digit())
-        || word.bytes().all(|byte| byte.is_ascii_hexdigit())
+/// Replaces an id's UUIDs, random words and numbers with placeholders, and keeps all the rest.
+/// Returns `None` if no part looks generated.
+fn shape_of(id: &str) -> Option<String> {
+    let mut shape = String::with_capacity(id.len());
+    let mut is_generated = false;
+    let mut rest = id;
+    while let Some(first) = rest.chars().next() {
+        let word = first_word(rest);
+        if word.is_empty() {
+            shape.push(first);
+            rest = &rest[first.len_utf8()..];
+        } else if let Some(len) = random_prefix_len(rest) {
+            shape.extend(iter::repeat_n('*', len));
+            is_generated = true;
+            rest = &rest[len..];
+        } else {
+            for run in word.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
+                if run[0].is_ascii_digit() {
+                    shape.push('#');
+                    is_generated |= run.len() >= GENERATED_DIGITS_MIN;
+                } else {
+                    shape.extend(run.iter().copied().map(char::from));
+                }
+            }
+            rest = &rest[word.len()..];
+        }
+    }
+    is_generated.then_some(shape)
+}
+
+/// Returns the length of the UUID or the random word with which a text begins, if it does.
+fn random_prefix_len(text: &str) -> Option<usize> {
+    let is_hex = |word: &str| word.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if let Some(uuid) = text.get(..UUID_LEN)
+        && uuid.split('-').map(str::len).eq(UUID_WORD_LENS)
+        && uuid.split('-').all(is_hex)
+    {
+        return Some(UUID_LEN);
+    }
+    // A name can end with a number, but seldom has one inside.
+    let word = first_word(text);
+    let name = word.trim_end_matches(|letter: char| letter.is_ascii_digit());
+    let is_random = is_hex(word) || name.bytes().any(|byte| byte.is_ascii_digit());
+    (is_random && word.len() >= RANDOM_WORD_LEN_MIN).then_some(word.len())
+}
+
+/// Returns the ASCII letters and digits with which a text begins.
+fn first_word(text: &str) -> &str {
+    &text[..text.bytes().take_while(u8::is_ascii_alphanumeric).count()]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const UUID: &str = "3f2a9c1e-abcd-4d6e-8f00-5b1c2d3e4f5a";
 
     #[test]
     fn ids_that_differ_only_in_generated_parts_are_one_series() {
@@ -165,6 +220,17 @@ mod tests {
             ),
             ("billing-1", "payments-1", false),
             ("billing", "payments", false),
+            ("worker-1", "worker-2", false),
+            ("job9999", "job10000", true),
+            ("export-2027.01.08", "export-2027.11.30", true),
+            ("01ARZ3NDEKTSV4RRFFQ69G5FAV", "01BX5ZZKBKACTAV9WEVGEMMVRZ", true),
+            ("zähler-1000", "zähler-1001", true),
+            ("billing2", UUID, false),
+            ("cdc-db", UUID, false),
+            ("k8sproducer", UUID, false),
+            ("app-1", &format!("app-{UUID}"), false),
+            ("app-1", "app-1700000000", false),
+            (&format!("billing2-{UUID}"), &format!("orders3-{UUID}"), false),
         ] {
             assert_eq!(series_of(first) == series_of(second), is_one_series, "{first} {second}");
         }

@@ -41,6 +41,22 @@ fn the_longest_series_loses_its_oldest_ids_first_and_a_fixed_id_stays() {
 }
 
 #[test]
+fn fixed_ids_stay_beside_random_ones() {
+    let uuid = |number: usize| format!("{number:08x}-abcd-4d6e-8f00-5b1c2d3e4f5a");
+    let mut ids = vec!["billing2".to_owned(), "cdc-db".to_owned()];
+    ids.extend((0..2 * KEPT_PER_SERIES).map(|number| format!("worker-{number}")));
+    ids.extend([uuid(1000), uuid(1000), uuid(1000)]); // its producer has restarted twice
+    ids.extend((0..=KEPT_PER_SERIES).map(uuid));
+    let mut test = ShardTest::new();
+    for transactional_id in ids {
+        test.send(InitProducerId { transactional_id, ..init(None) });
+        test.advance(Duration::from_millis(1));
+    }
+    test.advance(TIMEOUT_MAX);
+    assert_eq!(test.evictable(usize::MAX), [uuid(0)]);
+}
+
+#[test]
 fn an_id_stays_while_it_is_recent_or_unfinished() {
     let mut test = ShardTest::new();
     test.checkpoint("sink-0", 1);
