@@ -20,7 +20,7 @@
 //!   `assignor/sticky.rs` and `group/streams/reconciliation.rs` move the tasks.
 //! * Where a group starts in an added or held partition: `shard/added_partitions.rs`, and before
 //!   its first commit `shard/uncommitted_topics.rs`.
-//! * The reset of a running group: `shard/running_reset.rs`.
+//! * The reset of a running group: `shard/running_reset.rs` and `shard/provisional_members.rs`.
 //! * The offsets that a group has missed: `missed_records.rs`.
 //! * The offsets that a mirror changes or deletes: `shard/mirrored_offsets.rs`.
 

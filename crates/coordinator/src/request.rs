@@ -89,6 +89,8 @@ pub enum GroupRequest {
     UpdatePattern {
         /// The id of the consumer group.
         group_id: String,
+        /// The member with whose rights the pattern was resolved.
+        member_id: String,
         /// The pattern.
         pattern: Arc<str>,
         /// The topics that match it.
@@ -202,6 +204,9 @@ pub struct JoinGroup {
     pub requires_known_member_id: bool,
     /// Whether the client understands `skip_assignment` in the response (v9 and later).
     pub supports_skipping_assignment: bool,
+    /// Whether the client may keep its partitions and positions while it rejoins, although its
+    /// subscription doesn't list them and it has been told that they are lost.
+    pub hides_kept_partitions: bool,
     /// The client's reason for joining, reported with the rebalance that it triggers.
     pub reason: Option<String>,
 }

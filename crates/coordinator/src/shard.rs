@@ -6,6 +6,7 @@ mod group_entry;
 mod mirrored_offsets;
 mod modern_groups;
 pub mod positions;
+mod provisional_members;
 mod restored_offsets;
 mod running_reset;
 mod streams_groups;
@@ -13,7 +14,7 @@ pub(crate) mod transactional_producers;
 mod transactions;
 mod uncommitted_topics;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,6 +68,8 @@ pub struct GroupShard {
     /// The time of the next scan for expired offsets, and the group to resume after. `None` until
     /// loading finishes.
     sweep: Option<(Duration, Option<Arc<str>>)>,
+    /// The hashes of the provisional members that have applied an empty assignment, oldest first.
+    emptied_members: VecDeque<u64>,
     memory_bytes: usize,
 }
 
@@ -262,7 +265,16 @@ impl GroupShard {
         let (groups, due) = (BTreeMap::new(), BTreeSet::new());
         let producers = TransactionalProducers::default();
         let metadata = MetadataSnapshot::default();
-        GroupShard { settings, metadata, groups, producers, due, sweep: None, memory_bytes: 0 }
+        GroupShard {
+            settings,
+            metadata,
+            groups,
+            producers,
+            due,
+            sweep: None,
+            emptied_members: VecDeque::new(),
+            memory_bytes: 0,
+        }
     }
 
     /// Replaces the metadata. A group notices a change of its topics at its next heartbeat.
@@ -289,6 +301,9 @@ impl GroupShard {
         now: Now,
         position: CoordinatorPosition,
     ) -> Planned {
+        if let Some(planned) = self.plan_provisional_member(id, request, now) {
+            return planned;
+        }
         if let Some(planned) = self.plan_classic_member(id, request, now) {
             return planned;
         }
@@ -332,10 +347,10 @@ impl GroupShard {
             GroupRequest::MemberHeartbeat(kind, request) => {
                 self.plan_member_heartbeat(id, *kind, request, now)
             }
-            GroupRequest::UpdatePattern { group_id, pattern, resolved } => {
+            GroupRequest::UpdatePattern { group_id, member_id, pattern, resolved } => {
                 let group = self.existing(GroupKind::Consumer, group_id);
                 let (planned, _) = self.try_plan(group_id, group, now, |planner| {
-                    planner.update_pattern(pattern, resolved);
+                    planner.update_pattern(member_id, pattern, resolved);
                     Ok(())
                 });
                 planned.with_reply(id, GroupResponse::PatternUpdated)
@@ -387,6 +402,9 @@ impl GroupShard {
             }
             Event::Volatile(Volatile(ShardChange::Streams { group_id, change })) => {
                 self.with_group(group_id, |entry| entry.with_streams(|it| it.apply(change)));
+            }
+            Event::Volatile(Volatile(ShardChange::Emptied { member_hash })) => {
+                self.replay_emptied_member(*member_hash);
             }
             Event::Volatile(Volatile(ShardChange::Swept { up_to, next })) => {
                 self.sweep = Some((*next, up_to.clone()));

@@ -65,6 +65,11 @@ pub(crate) enum ShardChange {
         /// The position in the transaction coordinator's log.
         at: CoordinatorPosition,
     },
+    /// A provisional member has applied its empty assignment.
+    Emptied {
+        /// The hash of its member id.
+        member_hash: u64,
+    },
     /// Progress of the scan for expired offsets.
     Swept {
         /// The last group scanned, or `None` once the scan is complete.

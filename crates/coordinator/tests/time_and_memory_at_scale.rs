@@ -90,6 +90,7 @@ fn join(group_id: &str, member_id: &str, number: usize) -> GroupRequest {
         ],
         requires_known_member_id: true,
         supports_skipping_assignment: true,
+        hides_kept_partitions: false,
         reason: None,
     })
 }

@@ -306,6 +306,7 @@ fn join(member_id: String, random: &mut StdRng) -> GroupRequest {
         protocols: vec![("range".to_owned(), Bytes::new())],
         requires_known_member_id: false,
         supports_skipping_assignment: false,
+        hides_kept_partitions: false,
         reason: None,
     })
 }

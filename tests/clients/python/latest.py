@@ -1,17 +1,24 @@
 """Members that print the new values in the topic "work" until their input ends. They retry the
 value "poison" for ever.
 
-usage: latest.py BOOTSTRAP librdkafka|librdkafka-cooperative|kafka-python consumer|classic GROUP MEMBERS
+usage: latest.py BOOTSTRAP LIBRARY[-cooperative][-static] consumer|classic GROUP MEMBERS
+
+LIBRARY is librdkafka, kafka-python or aiokafka.
 """
 
+import asyncio
 import os
 import sys
 import threading
 
+from aiokafka import AIOKafkaConsumer
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 from kafka import KafkaConsumer
+from kafka.coordinator.assignors.cooperative_sticky import CooperativeStickyAssignor
 
 bootstrap, library, protocol, group, members = sys.argv[1:]
+is_cooperative = "-cooperative" in library
+instance_id = "only" if "-static" in library else None
 stopped = threading.Event()
 
 
@@ -26,7 +33,9 @@ def librdkafka() -> None:
         "auto.commit.interval.ms": 500, "enable.auto.offset.store": False,
         "topic.metadata.refresh.interval.ms": 5000,
     }
-    if library == "librdkafka-cooperative":
+    if instance_id:
+        config["group.instance.id"] = instance_id
+    if is_cooperative:
         config["partition.assignment.strategy"] = "cooperative-sticky"
     consumer = Consumer(config)
     consumer.subscribe(["work"])
@@ -48,9 +57,11 @@ def librdkafka() -> None:
 
 
 def kafka_python() -> None:
+    options = {"partition_assignment_strategy": [CooperativeStickyAssignor]} if is_cooperative else {}
     consumer = KafkaConsumer(
         "work", bootstrap_servers=bootstrap.split(","), group_id=group,
-        auto_commit_interval_ms=500, metadata_max_age_ms=5000,
+        auto_commit_interval_ms=500, metadata_max_age_ms=5000, group_instance_id=instance_id,
+        **options,
     )
     while not stopped.is_set():
         # kafka-python 3.0 forgets a rejoin for added partitions that outlasts one poll, and stalls.
@@ -66,7 +77,29 @@ def kafka_python() -> None:
     consumer.close()
 
 
+async def aiokafka() -> None:
+    async with AIOKafkaConsumer(
+        "work", bootstrap_servers=bootstrap, group_id=group, group_instance_id=instance_id,
+        auto_commit_interval_ms=500, metadata_max_age_ms=5000,
+    ) as consumer:
+        while not stopped.is_set():
+            for partition, records in (await consumer.getmany(timeout_ms=200)).items():
+                for record in records:
+                    if not process(record.value):
+                        consumer.seek(partition, record.offset)
+                        break
+
+
+def consume() -> None:
+    if library.startswith("aiokafka"):
+        asyncio.run(aiokafka())
+    elif library.startswith("kafka-python"):
+        kafka_python()
+    else:
+        librdkafka()
+
+
 for _ in range(int(members)):
-    threading.Thread(target=kafka_python if library == "kafka-python" else librdkafka).start()
+    threading.Thread(target=consume).start()
 sys.stdin.read()
 stopped.set()

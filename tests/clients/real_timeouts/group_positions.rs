@@ -1,4 +1,4 @@
-//! Tests added partitions and `group reset --running` with five libraries side by side.
+//! Tests added partitions and `group reset --running` with seven libraries side by side.
 //!
 //! Each library and protocol has its own group. Its programs start at `latest`, print each value,
 //! and never get past the value `poison`.
@@ -10,6 +10,9 @@ use std::{
     thread,
 };
 
+use kafka_protocol::messages::{
+    JoinGroupRequest, LeaveGroupRequest, join_group_request::JoinGroupRequestProtocol,
+};
 use rustix::process::Signal;
 use serde_json::Value;
 use tidelog_tests::{
@@ -18,11 +21,12 @@ use tidelog_tests::{
     external_programs::{
         PROGRAM_TIMEOUT, finish, java, python, run, tidelog, tool, wait_until, wait_with_backoff,
     },
+    groups::group_id,
     machine::expect_jvms,
     node::Options,
     status::assert_no_group_misses_records,
     topics::{NewTopic, leader_of},
-    wire::produce_request,
+    wire::{Wire, produce_request, text},
 };
 
 use crate::running::Running;
@@ -38,8 +42,22 @@ const CLIENTS: [(&str, &str); 8] = [
     ("sarama", "classic"),
     ("kafka-python", "classic"),
 ];
-const COOPERATIVE_CLIENTS: [(&str, &str); 2] =
-    [("franz", "classic"), ("librdkafka-cooperative", "classic")];
+/// franz-go is cooperative by default. A static member rejoins without MEMBER_ID_REQUIRED, which
+/// makes Java and librdkafka drop their partitions.
+const COOPERATIVE_CLIENTS: [(&str, &str); 6] = [
+    ("franz", "classic"),
+    ("franz-static", "classic"),
+    ("java-cooperative-static", "classic"),
+    ("librdkafka-cooperative-static", "classic"),
+    ("kafka-python-cooperative", "classic"),
+    ("sarama-cooperative", "classic"),
+];
+const EAGER_CLIENTS: [(&str, &str); 4] = [
+    ("kafka-python", "classic"),
+    ("kafka-python-static", "classic"),
+    ("aiokafka", "classic"),
+    ("kafka-go", "classic"),
+];
 
 #[test]
 fn running_and_stopped_groups_miss_nothing_while_a_topic_grows_and_their_coordinator_dies() {
@@ -109,37 +127,48 @@ fn cooperative_members_that_keep_committing_follow_a_reset() {
     await_values(&mut groups, &["poison"]);
     for group in &groups {
         group.await_described(&cluster, |it| it["partitions"][0]["committed"] == poison);
-        let reset = format!("group reset {} --running -p 0 --skip {poison} --yes", group.name);
-        let reset = command(&cluster.bootstrap(), &reset);
-        thread::scope(|scope| {
+    }
+    let bootstrap = cluster.bootstrap();
+    thread::scope(|scope| {
+        for Group { name, .. } in &groups {
+            let reset = format!("group reset {name} --running -p 0 --skip {poison} --yes");
+            let reset = command(&bootstrap, &reset);
             scope.spawn(|| run(reset, ""));
+        }
+        for group in &groups {
             wait_until(&format!("{} skips the poison", group.name), CLUSTER_TIMEOUT, || {
                 write(&cluster, 1, "more", 0);
                 group.has_read(&["behind"])
             });
-        });
-    }
+        }
+    });
+    await_values(&mut groups, &["behind"]);
 }
 
-/// Here the reset fails a JoinGroup, after which librdkafka keeps its partitions too.
+/// Here the reset fails a JoinGroup, after which librdkafka and kafka-python keep their partitions
+/// too. kafka-python does so even with an eager assignor.
 #[test]
-fn cooperative_members_that_are_rejoining_follow_a_reset() {
+fn members_that_are_rejoining_follow_a_reset() {
     let cluster = start_cluster(2);
     let old = ["old-0", "old-1"];
     old.iter().enumerate().for_each(|(partition, value)| _ = write(&cluster, partition, value, 0));
-    let mut groups = start_groups_of(COOPERATIVE_CLIENTS, &cluster, "rejoining", 1);
+    let mut groups = Vec::from(start_groups_of(COOPERATIVE_CLIENTS, &cluster, "rejoining", 1));
+    groups.extend(start_groups_of(EAGER_CLIENTS, &cluster, "rejoining", 1));
     feed_until_committed(&cluster, &groups, 2);
-    for second in &start_groups_of(COOPERATIVE_CLIENTS, &cluster, "rejoining", 1) {
-        second.await_described(&cluster, |it| it["state"] == "Stable" && owners(it) == 2);
-        // Its group's next rebalance waits for it.
-        second.process.signal(Signal::KILL);
-    }
+    let mut coordinator = cluster[leader_of(&cluster[1], "__consumer_offsets", 0)].wire();
+    let leaves = Vec::from_iter(groups.iter().map(|it| block_rebalance(&mut coordinator, it)));
     run(command(&cluster.bootstrap(), "topic alter work -p 3 --yes"), "");
-    for group in &groups {
-        group.await_described(&cluster, |it| it["state"] == "PreparingRebalance");
-        assert!(!group.has_read(&old[..1]) && !group.has_read(&old[1..]), "{}", group.name);
-        let reset = format!("group reset {} --running --to start --yes", group.name);
-        run(command(&cluster.bootstrap(), &reset), "");
+    thread::scope(|scope| {
+        for group in &groups {
+            group.await_described(&cluster, |it| it["state"] == "PreparingRebalance");
+            assert!(!group.has_read(&old[..1]) && !group.has_read(&old[1..]), "{}", group.name);
+            let reset = format!("group reset {} --running --to start --yes", group.name);
+            let reset = command(&cluster.bootstrap(), &reset);
+            scope.spawn(|| run(reset, ""));
+        }
+    });
+    for leave in leaves {
+        coordinator.call(&leave, 1).expect("a response");
     }
     await_values(&mut groups, &old);
 }
@@ -270,9 +299,10 @@ fn start_groups_of<const N: usize>(
     members: usize,
 ) -> [Group; N] {
     let mut groups = clients.map(|(library, protocol)| {
-        let mut program = match library {
+        let mut program = match library.trim_end_matches("-static").trim_end_matches("-cooperative")
+        {
             "java" => java("java", "clients.Latest"),
-            "franz" | "sarama" => Command::new(tool("go/latest")),
+            "franz" | "sarama" | "kafka-go" => Command::new(tool("go/latest")),
             _ => python("tests/clients/python/latest.py"),
         };
         let name = format!("{label}-{library}-{protocol}");
@@ -286,6 +316,21 @@ fn start_groups_of<const N: usize>(
         });
     }
     groups
+}
+
+/// Makes a group's rebalances wait for a client that has only got its member id. Returns the
+/// request that ends this.
+fn block_rebalance(coordinator: &mut Wire, group: &Group) -> LeaveGroupRequest {
+    let assignors = ["range", "roundrobin", "cooperative-sticky"];
+    let protocols = assignors.map(|name| JoinGroupRequestProtocol::default().with_name(text(name)));
+    let join = JoinGroupRequest::default()
+        .with_group_id(group_id(&group.name))
+        .with_session_timeout_ms(300_000)
+        .with_protocol_type(text("consumer"))
+        .with_protocols(protocols.into());
+    let member_id = coordinator.call(&join, 5).expect("a response").member_id;
+    assert!(!member_id.is_empty(), "{}", group.name);
+    LeaveGroupRequest::default().with_group_id(join.group_id).with_member_id(member_id)
 }
 
 fn stop(groups: [Group; CLIENTS.len()]) {

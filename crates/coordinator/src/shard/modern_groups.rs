@@ -33,8 +33,7 @@ impl GroupShard {
         planned.with_reply(id, GroupResponse::MemberHeartbeat(result))
     }
 
-    /// Plans a request of the classic protocol if it addresses a modern group, or if a reset
-    /// rejects it.
+    /// Plans a request of the classic protocol if it addresses a modern group.
     pub(super) fn plan_classic_member(
         &self,
         id: RequestId,
@@ -53,10 +52,6 @@ impl GroupShard {
                 return Some(self.respond(id, GroupResponse::Join(refused)));
             }
             GroupRequest::Join(join) => {
-                if let Err(error) = self.check_rejoin(join, now) {
-                    let refused = join_error(error, &join.member_id);
-                    return Some(self.respond(id, GroupResponse::Join(refused)));
-                }
                 let mut planner = planner_of(&join.group_id)?;
                 check_join(&self.settings, join).ok()?;
                 planner.classic_join(id, join);

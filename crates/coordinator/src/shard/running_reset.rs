@@ -2,6 +2,7 @@
 //!
 //! One plan removes all members and stores the offsets, so every member fetches them when it
 //! rejoins. Each offset gets a [`ResetMark`], which later commits inherit for a day.
+//! `provisional_members.rs` handles the members that would rejoin with their old positions.
 
 use std::{mem, sync::Arc};
 
@@ -9,20 +10,16 @@ use tidelog_types::{ErrorCode, Offset};
 
 use super::{GroupEntry, GroupShard, GroupSummary, Planned};
 use crate::group::classic::check_group_id;
-use crate::group::member::to_ms;
-use crate::group::modern::{claims_partitions, hash};
+use crate::group::modern::hash;
 use crate::group::offsets;
 use crate::modern_request::GroupError;
 use crate::record::{GroupRecord, NextCommit, ResetMark};
 use crate::request::{
-    CommitOffsets, GroupResponse, JoinGroup, LastReset, Now, RequestId, ResetOffsets,
-    ResetPartition,
+    CommitOffsets, GroupResponse, LastReset, Now, RequestId, ResetOffsets, ResetPartition,
 };
 
 /// How long a reset is reported, and how long later commits inherit its mark.
 const MARK_RETENTION_MS: i64 = 24 * 60 * 60 * 1000;
-/// How long a removed member may take to rejoin, unless its rebalance timeout is longer.
-const REJOIN_TIMEOUT_MS: i64 = 30_000;
 /// How many members of earlier resets stay fenced after another reset.
 const EARLIER_MEMBERS_MAX: usize = 1_000;
 /// The name of Kafka Streams' assignor in a classic group.
@@ -55,28 +52,6 @@ impl GroupShard {
         let Some(entry) = self.groups.get(group_id) else { return LastReset::default() };
         let last = entry.reset_partitions().map(|it| it.mark).max_by_key(|it| (it.reset_ms, it.id));
         entry.described_reset(last.filter(|mark| is_recent(mark, now.wall_ms)).map(|mark| mark.id))
-    }
-
-    /// Rejects a cooperative member that a reset has removed, until it gives up its partitions. If
-    /// it got them again, it would keep its old positions and commit them.
-    pub(super) fn check_rejoin(&self, join: &JoinGroup, now: Now) -> Result<(), ErrorCode> {
-        let Some(entry) = self.groups.get(join.group_id.as_str()) else { return Ok(()) };
-        let member_id = join.member_id.as_str();
-        let error = match entry.modern() {
-            // After UNKNOWN_MEMBER_ID, franz-go and librdkafka drop only their id. This is the one
-            // error for which both give up their partitions.
-            _ if member_id.is_empty() => ErrorCode::IllegalGeneration,
-            // Unlike a classic group, a consumer group admits any member id.
-            Some(group) if !group.has_member(member_id) => ErrorCode::UnknownMemberId,
-            Some(_) | None => return Ok(()),
-        };
-        let timeout_ms = REJOIN_TIMEOUT_MS.max(to_ms(join.rebalance_timeout).into());
-        let is_recent = |mark: &ResetMark| now.wall_ms.saturating_sub(mark.reset_ms) < timeout_ms;
-        let subscription = join.protocols.first().map(|(_, bytes)| bytes);
-        let has_missed_reset = subscription
-            .is_some_and(|bytes| claims_partitions(bytes, &*self.metadata))
-            && entry.reset_partitions().any(|partition| is_recent(&partition.mark));
-        if has_missed_reset { Err(error) } else { Ok(()) }
     }
 
     /// Passes the marks of recent resets on to the offsets that replace them.
@@ -186,9 +161,17 @@ impl GroupEntry {
         request.generation_id < 0
             && !request.member_id.is_empty()
             && offsets.any(|it| self.offsets.reset_mark(&it.topic, it.partition).is_some())
-            && self.reset_partitions().any(|it| {
-                it.mark.removed.is_none_or(|ids| ids.contains(&id_hash(&request.member_id)))
-            })
+            && self.has_removed(&request.member_id)
+    }
+
+    /// Returns whether a reset has removed a member with this id.
+    pub(super) fn has_removed(&self, member_id: &str) -> bool {
+        let hash = id_hash(member_id);
+        self.reset_partitions().any(|it| it.mark.removed.is_none_or(|ids| ids.contains(&hash)))
+    }
+
+    pub(super) fn was_reset_after(&self, time_ms: i64) -> bool {
+        self.offsets.was_reset && self.reset_partitions().any(|it| it.mark.reset_ms > time_ms)
     }
 
     /// Returns the hashes of the members' ids, and of those that earlier resets have removed.

@@ -57,6 +57,7 @@ fn join() -> impl Strategy<Value = GroupRequest> {
                 rebalance_timeout: params.3,
                 requires_known_member_id: requires_member_id,
                 supports_skipping_assignment: can_skip,
+                hides_kept_partitions: false,
                 ..dynamic(&ids.1)
             })
         },

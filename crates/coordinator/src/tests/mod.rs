@@ -349,6 +349,7 @@ fn dynamic(member_id: &str) -> JoinGroup {
         protocols: protocols(&["range"]),
         requires_known_member_id: false,
         supports_skipping_assignment: true,
+        hides_kept_partitions: false,
         reason: None,
     }
 }

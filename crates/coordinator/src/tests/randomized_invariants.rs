@@ -227,6 +227,7 @@ impl Model {
             protocols: super::protocols(names[protocols]),
             requires_known_member_id: knows_id,
             supports_skipping_assignment: knows_id,
+            hides_kept_partitions: false,
             ..dynamic(&self.clients[client].member_id)
         };
         self.clients[client].waits = Some(self.test.join(request));

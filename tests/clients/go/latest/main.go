@@ -1,7 +1,7 @@
 // Members that print the new values in the topic "work" until their input ends. They never get past
 // the value "poison".
 //
-// usage: latest BOOTSTRAP franz|sarama consumer|classic GROUP MEMBERS
+// usage: latest BOOTSTRAP franz[-static]|sarama[-cooperative]|kafka-go consumer|classic GROUP MEMBERS
 package main
 
 import (
@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/IBM/sarama"
+	"github.com/segmentio/kafka-go"
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
@@ -23,8 +24,10 @@ const backoff, commitInterval, metadataAge = 200 * time.Millisecond, 500 * time.
 
 func main() {
 	consume := withFranz
-	if os.Args[2] == "sarama" {
+	if strings.HasPrefix(os.Args[2], "sarama") {
 		consume = withSarama
+	} else if os.Args[2] == "kafka-go" {
+		consume = withKafkaGo
 	}
 	running, stop := context.WithCancel(context.Background())
 	var members sync.WaitGroup
@@ -44,6 +47,9 @@ func withFranz(running context.Context, brokers []string, group string) {
 	}
 	if os.Args[3] == "consumer" {
 		options = append(options, kgo.ServerSideBalancer())
+	}
+	if strings.Contains(os.Args[2], "-static") {
+		options = append(options, kgo.InstanceID("only"))
 	}
 	client := must(kgo.NewClient(options...))
 	defer client.Close()
@@ -67,12 +73,33 @@ func withFranz(running context.Context, brokers []string, group string) {
 func withSarama(running context.Context, brokers []string, group string) {
 	config := sarama.NewConfig()
 	config.Metadata.RefreshFrequency = metadataAge
+	if strings.Contains(os.Args[2], "-cooperative") {
+		config.Consumer.Group.Rebalance.GroupStrategies = []sarama.BalanceStrategy{sarama.NewBalanceStrategyCooperativeSticky()}
+	}
 	member := must(sarama.NewConsumerGroup(brokers, group, config))
 	defer member.Close()
 	for running.Err() == nil {
 		if err := member.Consume(running, []string{"work"}, handler{}); err != nil {
 			log.Print(err)
 			time.Sleep(backoff)
+		}
+	}
+}
+
+// It can't return to a record, so it stops at the poison.
+func withKafkaGo(running context.Context, brokers []string, group string) {
+	reader := kafka.NewReader(kafka.ReaderConfig{
+		Brokers: brokers, GroupID: group, Topic: "work", StartOffset: kafka.LastOffset, MaxWait: backoff,
+		WatchPartitionChanges: true, PartitionWatchInterval: metadataAge,
+	})
+	defer reader.Close()
+	for {
+		message, err := reader.FetchMessage(running)
+		if err != nil || !process(message.Value) {
+			return
+		}
+		if err := reader.CommitMessages(running, message); err != nil {
+			log.Print(err)
 		}
 	}
 }

@@ -63,6 +63,7 @@ fn join(context: &RequestContext, request: JoinGroupRequest) -> JoinGroup {
         REBALANCE_TIMEOUT_FROM.. => request.rebalance_timeout_ms,
         _ => request.session_timeout_ms,
     };
+    let software = context.client_software().unwrap_or_default();
     let protocols = request.protocols.into_iter().map(|p| (string(&p.name), p.metadata));
     JoinGroup {
         group_id: string(&request.group_id),
@@ -77,6 +78,8 @@ fn join(context: &RequestContext, request: JoinGroupRequest) -> JoinGroup {
         protocols: protocols.collect(),
         requires_known_member_id: version >= KNOWN_MEMBER_ID_FROM,
         supports_skipping_assignment: version >= SKIP_ASSIGNMENT_FROM,
+        // Once kafka-python 3 has begun to rejoin, only an assignment takes partitions from it.
+        hides_kept_partitions: software.starts_with("kafka-python"),
         reason: optional(request.reason.as_ref()),
     }
 }

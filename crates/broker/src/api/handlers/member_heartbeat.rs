@@ -150,7 +150,7 @@ fn send(
         match results.pop().expect("the coordinator must return a response") {
             Ok(GroupResponse::MemberHeartbeat(Ok(mut result))) => {
                 if let Some(pattern) = result.stale_pattern.take() {
-                    refresh_pattern(&owner, &context, group_id, pattern);
+                    refresh_pattern(&owner, &context, group_id, member_id.clone(), pattern);
                 }
                 context.encode(&owner.metrics, &response(&owner, member_id, result))
             }
@@ -170,14 +170,21 @@ fn send(
 
 /// Resolves a pattern again in the background. If too many are queued, or the attempt fails, a
 /// later heartbeat repeats it.
-fn refresh_pattern(broker: &Arc<Broker>, context: &RequestContext, id: String, pattern: Arc<str>) {
+fn refresh_pattern(
+    broker: &Arc<Broker>,
+    context: &RequestContext,
+    id: String,
+    member_id: String,
+    pattern: Arc<str>,
+) {
     let Ok(slot) = Arc::clone(&broker.pattern_refreshes).try_acquire_owned() else { return };
     let (broker, context) = (Arc::clone(broker), context.clone());
     tokio::spawn(async move {
         let _slot = slot;
         let update = async {
             let resolved = resolve(&broker, &context, &pattern).await.map_err(|it| it.code)?;
-            let request = GroupRequest::UpdatePattern { group_id: id.clone(), pattern, resolved };
+            let request =
+                GroupRequest::UpdatePattern { group_id: id.clone(), member_id, pattern, resolved };
             call_group(&broker, context.user(), &id, request).await
         };
         let remedy = match update.await {

@@ -95,6 +95,11 @@ pub(super) fn write_assignment(
     bytes.freeze()
 }
 
+/// Returns an assignment in version 0 without topics or user data.
+pub(crate) fn empty_assignment() -> Bytes {
+    Bytes::from_static(&[0; 10])
+}
+
 /// Returns a subscription's topics, and a reader at its owned partitions if it has that field.
 fn read_up_to_owned(bytes: &Bytes) -> Result<(BTreeSet<Arc<str>>, Option<Reader>), RecordError> {
     let mut from = Reader::new(bytes);

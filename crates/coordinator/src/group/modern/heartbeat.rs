@@ -86,7 +86,7 @@ impl ModernPlanner<'_> {
             _ => (self.group.check_epoch(request)?, RebalanceCause::TopicsChanged),
         };
         if let Some((pattern, resolved)) = request.pattern.as_ref().filter(|it| !it.0.is_empty()) {
-            self.store_pattern(pattern.as_str().into(), resolved);
+            self.store_pattern(member_id.clone(), pattern.as_str().into(), resolved);
         }
         let may_be_behind = self.group.may_have_missed_response(&member_id, request);
         let member = self.group.updated_member(request);

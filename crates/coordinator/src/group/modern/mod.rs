@@ -23,7 +23,9 @@ use tidelog_types::{TopicIdPartition, share_messages::ShareSnapshot};
 
 use self::target_assignment::{member_hash, pattern_hash};
 pub(crate) use self::{
-    consumer_protocol::{claims_partitions, classic_partitions, named_partitions},
+    consumer_protocol::{
+        claims_partitions, classic_partitions, empty_assignment, named_partitions,
+    },
     heartbeat::{HEARTBEATS_PER_SESSION, WAITING_MAX, check_heartbeat},
     planner::ModernPlanner,
     target_assignment::{FIRST_EPOCH, assignment_pause, hash},
@@ -92,9 +94,12 @@ pub(crate) struct AssignmentSchedule {
 }
 
 /// How current a pattern's topics are.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PatternCheck {
     metadata_version: u64,
+    /// The member with whose rights they were found. It is unknown after a load.
+    resolved_for: Option<Arc<str>>,
+    resolved_at: Duration,
     next_check_at: Duration,
 }
 
@@ -198,7 +203,7 @@ impl ModernGroup {
                     self.patterns.contains_key(pattern),
                     "the group has no subscription regex {pattern:?}"
                 );
-                self.pattern_checks.insert(pattern.clone(), *check);
+                self.pattern_checks.insert(pattern.clone(), check.clone());
             }
         }
     }

@@ -145,10 +145,70 @@ fn a_pattern_is_resolved_again_once_after_the_metadata_has_changed() {
     let resolved = ResolvedPattern { topics: [TOPIC.into()].into(), metadata_version: 1 };
     test.call(GroupRequest::UpdatePattern {
         group_id: GROUP.into(),
+        member_id: "a".into(),
         pattern: "o.*".into(),
         resolved,
     });
     assert_eq!(test.beat(unchanged), Ok((3, vec![0])));
+}
+
+#[test]
+fn a_pattern_is_resolved_again_when_the_member_whose_rights_it_has_is_gone() {
+    let leave = full("weak", LEAVE_EPOCH, &[]);
+    let unsubscribe = MemberHeartbeat { member_id: "weak".into(), ..with_pattern(3, "", &[]) };
+    for last_heartbeat in [leave, unsubscribe] {
+        let mut test = with_members_of_different_rights();
+        assert!(!test.must_resolve("a"));
+        test.beat(last_heartbeat).unwrap();
+        assert!(test.must_resolve("a"));
+        test.resolve("a", &[TOPIC]);
+        test.advance(Duration::from_secs(1));
+        assert!(!test.must_resolve("a"));
+
+        test.resolve("weak", &[]); // a late result
+        assert!(test.must_resolve("a"));
+    }
+}
+
+#[test]
+fn one_member_resolves_a_pattern_again_each_minute() {
+    let mut test = with_members_of_different_rights();
+    for expected in [[false, false], [false, true]] {
+        test.advance(Duration::from_secs(30));
+        assert_eq!(["a", "weak"].map(|member_id| test.must_resolve(member_id)), expected);
+    }
+}
+
+/// Returns a group whose pattern has no topics, because the last member to join may describe none.
+fn with_members_of_different_rights() -> GroupTest {
+    let mut test = with_partitions(1);
+    for (member_id, topics) in [("a", &[TOPIC][..]), ("weak", &[])] {
+        let mut join = with_pattern(0, "o.*", topics);
+        join.member_id = member_id.into();
+        join.pattern.as_mut().unwrap().1.metadata_version = 1;
+        test.beat(join).unwrap();
+    }
+    test
+}
+
+impl GroupTest {
+    /// Sends a heartbeat without changes, and returns whether it must resolve the member's pattern.
+    fn must_resolve(&mut self, member_id: &str) -> bool {
+        let members = self.consumer_group().unwrap().members;
+        let member = members.iter().find(|member| &*member.member_id == member_id).unwrap();
+        let request = MemberHeartbeat { topics: None, ..full(member_id, member.member_epoch, &[]) };
+        self.send_heartbeat(GroupKind::Consumer, request).unwrap().stale_pattern.is_some()
+    }
+
+    fn resolve(&mut self, member_id: &str, topics: &[&str]) {
+        let topics = topics.iter().copied().map(Arc::from).collect();
+        self.call(GroupRequest::UpdatePattern {
+            group_id: GROUP.into(),
+            member_id: member_id.into(),
+            pattern: "o.*".into(),
+            resolved: ResolvedPattern { topics, metadata_version: 1 },
+        });
+    }
 }
 
 #[test]

@@ -86,33 +86,71 @@ fn the_first_commit_after_a_reset_decides_whether_it_held() {
 }
 
 #[test]
-fn a_classic_member_of_a_consumer_group_must_give_up_its_partitions_after_a_reset() {
-    let mut test = with_partitions(2);
-    test.mark(reset(1, None)).unwrap();
-    test.beat(full("a", 0, &[])).unwrap();
-    assert_eq!(test.join_now(classic_join("b", &[0])).error_code, ErrorCode::UnknownMemberId);
-    assert_eq!(test.join_now(classic_join("b", &[])).error_code, ErrorCode::None);
+fn a_consumer_that_rejoins_with_its_partitions_loses_them_in_its_first_sync() {
+    for (mut test, removed) in groups_after_a_reset() {
+        let with_old_id = classic_join(&removed, &[0]);
+        assert_eq!(test.join_now(with_old_id).error_code, ErrorCode::UnknownMemberId);
+        let (joined, synced) = test.join_provisionally(classic_join("", &[0]));
+        assert_eq!(synced.error_code, ErrorCode::IllegalGeneration);
+        test.assert_admitted(classic_join(&joined.member_id, &[]));
+    }
 }
 
 #[test]
-fn a_member_that_drops_its_id_but_not_its_partitions_is_rejected_for_a_while_after_a_reset() {
+fn a_consumer_that_ignores_the_failed_sync_gets_an_empty_assignment() {
+    for (mut test, _) in groups_after_a_reset() {
+        let (first, _) = test.join_provisionally(classic_join("", &[0]));
+        let (second, synced) = test.join_provisionally(classic_join(&first.member_id, &[0]));
+        assert_eq!((synced.error_code, &synced.assignment[..]), (ErrorCode::None, &[0; 10][..]));
+        test.heartbeat(&second.member_id, second.generation_id);
+        test.assert_admitted(classic_join(&second.member_id, &[0]));
+    }
+}
+
+#[test]
+fn a_consumer_that_hides_its_partitions_gets_empty_assignments_until_it_sends_a_heartbeat() {
+    let join = |id: &str| JoinGroup { hides_kept_partitions: true, ..classic_join(id, &[]) };
+    for (mut test, _) in groups_after_a_reset() {
+        let (discarded, _) = test.join_provisionally(join(""));
+        let (joined, synced) = test.join_provisionally(join(&discarded.member_id));
+        assert_eq!((synced.error_code, &synced.assignment[..]), (ErrorCode::None, &[0; 10][..]));
+        let code = test.heartbeat(&joined.member_id, joined.generation_id);
+        assert_eq!(code, ErrorCode::RebalanceInProgress);
+        test.assert_admitted(join(&joined.member_id));
+    }
+}
+
+#[test]
+fn only_the_rebalance_timeout_after_a_reset_has_provisional_members() {
     let mut test = with_partitions(1);
     let rebalance_timeout = Duration::from_secs(300);
     let join = |owned| JoinGroup { rebalance_timeout, ..classic_join("", owned) };
-    let members = test.stable(1);
     test.mark(reset(1, None)).unwrap();
-    let with_old_id = classic_join(&members[0], &[0]);
-    assert_eq!(test.join_now(with_old_id).error_code, ErrorCode::UnknownMemberId);
     for (seconds, owned, expected) in [
-        (0, &[0][..], ErrorCode::IllegalGeneration),
+        (0, &[0][..], ErrorCode::None),
         (0, &[], ErrorCode::MemberIdRequired),
-        (299, &[0], ErrorCode::IllegalGeneration),
+        (299, &[0], ErrorCode::None),
         (1, &[0], ErrorCode::MemberIdRequired),
     ] {
         test.pass(Duration::from_secs(seconds));
         let join = JoinGroup { requires_known_member_id: true, ..join(owned) };
         assert_eq!(test.join_now(join).error_code, expected, "{owned:?} after {seconds} s more");
     }
+}
+
+/// Returns an empty classic group and a consumer group with a member, each at its next coordinator
+/// and with the id of the classic member that its reset has removed.
+fn groups_after_a_reset() -> [(GroupTest, String); 2] {
+    [false, true].map(|is_consumer_group| {
+        let mut test = with_partitions(1);
+        let removed = test.stable(1).remove(0);
+        test.mark(reset(1, None)).unwrap();
+        let mut test = test.successor(&compacted(&test.log));
+        if is_consumer_group {
+            test.beat(full("a", 0, &[])).unwrap();
+        }
+        (test, removed)
+    })
 }
 
 /// Builds a reset of partition 0 to offset 3.
@@ -127,6 +165,25 @@ fn reset(id: i64, required: Option<i64>) -> GroupRequest {
 }
 
 impl GroupTest {
+    /// Joins and syncs, and checks that this neither changes the group nor lets the client commit.
+    fn join_provisionally(&mut self, join: JoinGroup) -> (JoinGroupResult, SyncGroupResult) {
+        assert_eq!(self.plan(&GroupRequest::Join(join.clone())).events, []);
+        let joined = self.join_now(join);
+        assert_eq!((joined.error_code, joined.leader.as_str()), (ErrorCode::None, ""));
+        let synced = self.sync_now(follower(&joined.member_id, joined.generation_id));
+        let code = self.commit_as(&joined.member_id, joined.generation_id, 0);
+        assert_eq!(code, ErrorCode::UnknownMemberId);
+        (joined, synced)
+    }
+
+    /// Checks that the client gets a member id with which it joins the group.
+    fn assert_admitted(&mut self, join: JoinGroup) {
+        let issued = self.join_now(JoinGroup { requires_known_member_id: true, ..join.clone() });
+        assert_eq!(issued.error_code, ErrorCode::MemberIdRequired);
+        let join = GroupRequest::Join(JoinGroup { member_id: issued.member_id, ..join });
+        assert_eq!(self.plan(&join).rebalances.len(), 1);
+    }
+
     fn mark(&mut self, request: GroupRequest) -> Result<ResetMark, ErrorCode> {
         let response = self.call(request);
         let GroupResponse::LastReset(reset) = response else { panic!("{response:?}") };

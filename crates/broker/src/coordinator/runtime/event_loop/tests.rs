@@ -598,6 +598,7 @@ fn join_of(member: u8, metadata: Vec<u8>) -> JoinGroup {
         protocols: vec![("range".into(), metadata.into())],
         requires_known_member_id: false,
         supports_skipping_assignment: true,
+        hides_kept_partitions: false,
         reason: None,
     }
 }

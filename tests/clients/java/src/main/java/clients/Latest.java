@@ -1,8 +1,10 @@
 package clients;
 
 import java.time.Duration;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import org.apache.kafka.clients.consumer.CooperativeStickyAssignor;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.serialization.StringDeserializer;
@@ -11,7 +13,7 @@ import org.apache.kafka.common.serialization.StringDeserializer;
  * Members that print the new values in the topic "work" until their input ends. They retry the value
  * "poison" for ever.
  *
- * <p>usage: Latest BOOTSTRAP java consumer|classic GROUP MEMBERS
+ * <p>usage: Latest BOOTSTRAP java[-cooperative][-static] consumer|classic GROUP MEMBERS
  */
 public final class Latest {
     private static volatile boolean running = true;
@@ -19,9 +21,15 @@ public final class Latest {
     public static void main(String[] args) throws Exception {
         // With KIP-848, a background thread commits, and may do so between a poll and its seek.
         boolean autoCommits = args[2].equals("classic");
-        Map<String, Object> settings = Map.of("bootstrap.servers", args[0], "group.protocol", args[2],
+        Map<String, Object> settings = new HashMap<>(Map.of("bootstrap.servers", args[0], "group.protocol", args[2],
                 "group.id", args[3], "auto.commit.interval.ms", 500, "metadata.max.age.ms", 5000,
-                "enable.auto.commit", autoCommits);
+                "enable.auto.commit", autoCommits));
+        if (args[1].contains("-cooperative")) {
+            settings.put("partition.assignment.strategy", CooperativeStickyAssignor.class.getName());
+        }
+        if (args[1].contains("-static")) {
+            settings.put("group.instance.id", "only");
+        }
         for (int member = 0; member < Integer.parseInt(args[4]); member++) {
             new Thread(() -> consume(settings, autoCommits)).start();
         }
