@@ -602,7 +602,7 @@ impl GroupShard {
 
     fn plan_commit(&self, id: RequestId, request: &CommitOffsets, now: Now) -> Planned {
         let entry = self.groups.get(request.group_id.as_str());
-        if let Err(error) = GroupEntry::check_commit(entry, request) {
+        if let Err(error) = GroupEntry::check_commit(entry, request, now) {
             let codes = vec![error; request.offsets.len()];
             return self.respond(id, GroupResponse::CommitOffsets(codes));
         }

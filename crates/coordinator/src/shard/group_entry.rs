@@ -166,8 +166,9 @@ impl GroupEntry {
     pub(super) fn check_commit(
         entry: Option<&GroupEntry>,
         request: &CommitOffsets,
+        now: Now,
     ) -> Result<(), ErrorCode> {
-        if entry.is_some_and(|entry| entry.is_fenced_by_reset(request)) {
+        if entry.is_some_and(|entry| entry.is_fenced_by_reset(request, now)) {
             return Err(ErrorCode::UnknownMemberId);
         }
         match entry.map(GroupEntry::typed) {
@@ -184,11 +185,12 @@ impl GroupEntry {
     pub(super) fn check_txn_commit(
         entry: Option<&GroupEntry>,
         request: &CommitOffsets,
+        now: Now,
     ) -> Result<(), ErrorCode> {
         let names_no_member = request.generation_id < 0
             && request.member_id.is_empty()
             && request.group_instance_id.is_none();
-        match GroupEntry::check_commit(entry, request) {
+        match GroupEntry::check_commit(entry, request, now) {
             Err(ErrorCode::UnknownMemberId) if names_no_member => Ok(()),
             Err(ErrorCode::RebalanceInProgress) => Ok(()),
             checked => checked,

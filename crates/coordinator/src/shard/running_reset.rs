@@ -155,12 +155,14 @@ impl GroupSummary<'_> {
 impl GroupEntry {
     /// Returns whether a commit is that of a member which a reset has removed. Java's consumer then
     /// sends its member id with epoch -1, which an empty group would accept. So does librdkafka's
-    /// with `assign()`, which was never a member.
-    pub(super) fn is_fenced_by_reset(&self, request: &CommitOffsets) -> bool {
-        let mut offsets = request.offsets.iter();
+    /// with `assign()`, which was never a member. A removed consumer keeps its id if it turns to
+    /// `assign()` later, so the fence ends with a member's commit in the partition, or with the mark.
+    pub(super) fn is_fenced_by_reset(&self, request: &CommitOffsets, now: Now) -> bool {
+        let offsets = request.offsets.iter();
+        let mut marks = offsets.filter_map(|it| self.offsets.reset_mark(&it.topic, it.partition));
         request.generation_id < 0
             && !request.member_id.is_empty()
-            && offsets.any(|it| self.offsets.reset_mark(&it.topic, it.partition).is_some())
+            && marks.any(|it| it.next_commit != NextCommit::Member && is_recent(it, now.wall_ms))
             && self.has_removed(&request.member_id)
     }
 

@@ -63,7 +63,8 @@ impl GroupShard {
             let guard = VerificationGuard(position);
             return self.respond(id, GroupResponse::VerificationRequired(guard));
         }
-        if let Err(code) = GroupEntry::check_txn_commit(self.groups.get(&*commit.group_id), commit)
+        if let Err(code) =
+            GroupEntry::check_txn_commit(self.groups.get(&*commit.group_id), commit, now)
         {
             return reject(code);
         }

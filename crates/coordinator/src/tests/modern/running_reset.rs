@@ -39,6 +39,23 @@ fn two_resets_fence_the_removed_member_but_no_consumer_that_assigns_its_partitio
 }
 
 #[test]
+fn a_removed_consumer_may_assign_its_partitions_after_a_members_commit_or_a_day() {
+    for has_committed in [true, false] {
+        let mut test = with_partitions(1);
+        test.beat(full("a", 0, &[])).unwrap();
+        test.mark(reset(1, None)).unwrap();
+        if has_committed {
+            let (epoch, _) = test.beat(full("a", 0, &[])).unwrap();
+            test.commit_as("a", epoch, 0);
+            test.beat(full("a", LEAVE_EPOCH, &[])).unwrap();
+        } else {
+            test.advance(Duration::from_hours(24));
+        }
+        assert_eq!(test.commit_as("a", -1, 0), ErrorCode::None, "{has_committed}");
+    }
+}
+
+#[test]
 fn a_classic_group_is_emptied_in_every_state_and_a_retry_changes_nothing() {
     for state in ["PreparingRebalance", "CompletingRebalance", "Stable"] {
         let mut test = with_partitions(1);
