@@ -38,7 +38,7 @@ pub(crate) fn compile(pattern: &str) -> Result<Regex, String> {
     build(&format!("^(?:{})$", bare.as_str()))
 }
 
-/// Rewrites the syntax that the regex crate lacks: `\Q..\E`, Unicode classes, and the literal hyphen in `[\w-.]`.
+/// Rewrites what the regex crate lacks: `\Q..\E`, Unicode classes, and the hyphen in `[\w-.]`.
 fn translate(mut pattern: &str) -> String {
     let mut expanded = String::new();
     while let Some((before, escaped)) = pattern.split_once('\\') {

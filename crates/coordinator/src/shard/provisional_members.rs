@@ -24,7 +24,7 @@ const REJOIN_TIMEOUT_MS: i64 = 30_000;
 const PROVISIONAL_SUFFIX: &str = "-reset";
 /// SyncGroup fails in this generation, so the client takes its partitions for lost.
 const FAILED_GENERATION: i32 = 1;
-/// SyncGroup assigns nothing in this generation. A heartbeat shows that the client has applied that.
+/// SyncGroup assigns nothing in this generation. A heartbeat shows that the client applied that.
 const EMPTY_GENERATION: i32 = 2;
 /// How many emptied members a shard remembers. One that it has forgotten repeats the generation.
 const EMPTIED_MEMBERS_MAX: usize = 1_000;

@@ -156,7 +156,7 @@ impl GroupEntry {
     /// Returns whether a commit is that of a member which a reset has removed. Java's consumer then
     /// sends its member id with epoch -1, which an empty group would accept. So does librdkafka's
     /// with `assign()`, which was never a member. A removed consumer keeps its id if it turns to
-    /// `assign()` later, so the fence ends with a member's commit in the partition, or with the mark.
+    /// `assign()` later, so a member's commit in the partition ends the fence, as does a day.
     pub(super) fn is_fenced_by_reset(&self, request: &CommitOffsets, now: Now) -> bool {
         let offsets = request.offsets.iter();
         let mut marks = offsets.filter_map(|it| self.offsets.reset_mark(&it.topic, it.partition));
