@@ -16,7 +16,7 @@ use rustls::{
 use tidelog_types::{Principal, Secret};
 
 use super::{
-    CertificateSummary, Reloadable, Store, TlsError, TlsSettings,
+    CertificateSummary, KeystoreBytes, Reloadable, Store, TlsError, TlsSettings,
     certificate::Certificate,
     keystore::{Identity, Role, Stores},
     principal_mapping::PrincipalMapping,
@@ -180,6 +180,14 @@ impl Reloadable for ServerTls {
         self.0.reload(host, |_| Ok(()))
     }
 
+    fn keystore(&self) -> KeystoreBytes {
+        self.0.current.load().stores.keystore_bytes()
+    }
+
+    fn restore(&self, keystore: KeystoreBytes, host: &str) -> Result<bool, TlsError> {
+        self.0.restore(keystore, host)
+    }
+
     fn certificates(&self) -> Vec<CertificateSummary> {
         self.0.current.load().certificates.clone()
     }
@@ -206,6 +214,14 @@ impl Reloadable for NodeTls {
             );
             Err(TlsError::invalid(loaded.stores.keystore_origin(), problem))
         })
+    }
+
+    fn keystore(&self) -> KeystoreBytes {
+        self.0.current.load().stores.keystore_bytes()
+    }
+
+    fn restore(&self, keystore: KeystoreBytes, host: &str) -> Result<bool, TlsError> {
+        Ok(checks_host_name(&self.0.settings)? && self.0.restore(keystore, host)?)
     }
 
     fn certificates(&self) -> Vec<CertificateSummary> {
@@ -255,16 +271,22 @@ impl<T> Reloading<T> {
         if let Some(host) = host
             && loaded.leaf.match_host(host) < self.current.load().leaf.match_host(host)
         {
-            let problem = format!(
-                "the new certificate lacks the advertised host {host}, which the one in use has; \
-                 reissue it with that subject alternative name. To drop the name, change the \
-                 advertised host and restart the node"
-            );
-            return Err(TlsError::invalid(loaded.stores.keystore_origin(), problem));
+            let origin = loaded.stores.keystore_origin();
+            return Err(TlsError::HostDropped { origin, host: host.to_owned() });
         }
         check(&loaded)?;
         self.current.store(Arc::new(loaded));
         Ok(true)
+    }
+
+    fn restore(&self, keystore: KeystoreBytes, host: &str) -> Result<bool, TlsError> {
+        let stores = Stores::read(&self.settings)?.with_keystore(keystore);
+        let earlier = (self.build)(&self.settings, stores)?;
+        let is_better = earlier.leaf.match_host(host) > self.current.load().leaf.match_host(host);
+        if is_better {
+            self.current.store(Arc::new(earlier));
+        }
+        Ok(is_better)
     }
 
     fn principal(&self, chain: &[CertificateDer<'_>]) -> Result<Principal, TlsError> {

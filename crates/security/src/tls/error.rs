@@ -13,6 +13,17 @@ pub enum TlsError {
         /// What is wrong and what to do.
         problem: String,
     },
+    /// Clients that check the host name would reject a renewed certificate.
+    #[error(
+        "{origin}: the new certificate lacks the advertised host {host}, which the one in use has; \
+         reissue it with that subject alternative name, or advertise another host"
+    )]
+    HostDropped {
+        /// The settings and files of the certificate.
+        origin: String,
+        /// The listener's advertised host.
+        host: String,
+    },
     /// The peer's certificate yields no principal, so its connection must be closed.
     #[error(
         "no rule in ssl.principal.mapping.rules matches the subject {subject:?}; add a rule for \

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     io,
+    path::PathBuf,
     sync::{
         Arc, Mutex,
         mpsc::{self, RecvTimeoutError, SyncSender},
@@ -13,9 +14,11 @@ use std::{
 
 use prometheus::{IntGaugeVec, Registry, core::Collector as _, proto::Metric};
 use tidelog_base::{lock, metrics::gauges};
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
-use super::{CertificateSummary, Store, TlsError, certificate::format_time};
+use super::{
+    CertificateSummary, KeystoreBytes, Store, TlsError, certificate::format_time, kept_keystore,
+};
 
 /// A TLS configuration that can follow its files.
 pub trait Reloadable: Send + Sync {
@@ -27,6 +30,15 @@ pub trait Reloadable: Send + Sync {
     /// configuration then stays in use.
     fn reload(&self, host: Option<&str>) -> Result<bool, TlsError>;
 
+    /// Returns the keystore in use.
+    fn keystore(&self) -> KeystoreBytes;
+
+    /// Returns to an earlier keystore if only that names `host`, and says whether it did. Blocks.
+    ///
+    /// # Errors
+    /// If that keystore is no longer usable.
+    fn restore(&self, keystore: KeystoreBytes, host: &str) -> Result<bool, TlsError>;
+
     /// Returns the certificates in use, starting with this end's own.
     fn certificates(&self) -> Vec<CertificateSummary>;
 }
@@ -37,6 +49,8 @@ pub struct ReloadedListener {
     pub name: String,
     /// The host that the node advertises for it.
     pub host: Option<String>,
+    /// The directory for a copy of the keystore in use, while a renewal lacks that host.
+    pub kept_dir: PathBuf,
     /// Its configuration.
     pub tls: Arc<dyn Reloadable>,
 }
@@ -71,8 +85,10 @@ impl CertificateReloader {
         let expiry = metrics.expiry.clone();
         let failures = Failures::default();
         let reported = Arc::clone(&failures);
-        let mut listeners: Vec<_> =
-            listeners.into_iter().map(|listener| Watched::new(listener, &metrics)).collect();
+        let mut listeners: Vec<_> = listeners
+            .into_iter()
+            .map(|listener| Watched::new(listener, &metrics, &failures))
+            .collect();
         let (stop, stopped) = mpsc::sync_channel(0);
         if !listeners.is_empty() {
             thread::Builder::new().name("certificates".to_owned()).spawn(move || {
@@ -118,6 +134,7 @@ impl CertificateReloader {
 struct Watched {
     name: String,
     host: Option<String>,
+    kept_dir: PathBuf,
     tls: Arc<dyn Reloadable>,
     /// The certificates that have a time series, by their `store` and `subject` labels.
     exported: BTreeMap<(&'static str, String), CertificateSummary>,
@@ -126,16 +143,56 @@ struct Watched {
 }
 
 impl Watched {
-    fn new(listener: ReloadedListener, metrics: &CertificateMetrics) -> Watched {
-        let ReloadedListener { name, host, tls } = listener;
+    fn new(
+        listener: ReloadedListener,
+        metrics: &CertificateMetrics,
+        failures: &Failures,
+    ) -> Watched {
+        let ReloadedListener { name, host, kept_dir, tls } = listener;
         metrics.reload_failing.with_label_values(&[&name]).set(0);
-        let mut watched = Watched { name, host, tls, exported: BTreeMap::new(), failure: None };
+        let mut watched =
+            Watched { name, host, kept_dir, tls, exported: BTreeMap::new(), failure: None };
+        let is_restored = watched.restore();
         watched.report_certificates(metrics);
+        if is_restored {
+            watched.reload(metrics, failures); // reports the refused renewal
+        }
         watched
+    }
+
+    /// Returns to the keystore that was in use before the restart, if its renewal is still wrong.
+    fn restore(&self) -> bool {
+        let Some(kept) = kept_keystore::read(&self.kept_dir) else { return false };
+        match self.host.as_deref().map(|host| self.tls.restore(kept, host)) {
+            Some(Ok(true)) => return true,
+            Some(Ok(false)) | None => {}
+            Some(Err(error)) => {
+                let listener = &self.name;
+                warn!(listener, %error, "the keystore from before a refused renewal is unusable");
+            }
+        }
+        self.log_copy_error(kept_keystore::remove(&self.kept_dir));
+        false
+    }
+
+    fn log_copy_error(&self, result: io::Result<()>) {
+        if let Err(error) = result {
+            let dir = self.kept_dir.display();
+            warn!(%dir, %error, "cannot write or remove the copy of a listener's keystore");
+        }
     }
 
     fn reload(&mut self, metrics: &CertificateMetrics, failures: &Failures) {
         let (listener, outcome) = (&self.name, self.tls.reload(self.host.as_deref()));
+        match &outcome {
+            Err(error @ TlsError::HostDropped { .. }) if self.failure.as_ref() != Some(error) => {
+                self.log_copy_error(kept_keystore::write(&self.kept_dir, &self.tls.keystore()));
+            }
+            Ok(is_changed) if *is_changed || self.failure.is_some() => {
+                self.log_copy_error(kept_keystore::remove(&self.kept_dir));
+            }
+            Ok(_) | Err(_) => {}
+        }
         match &outcome {
             Ok(true) => self.report_certificates(metrics),
             Ok(false) if self.failure.is_some() => {

@@ -1,6 +1,6 @@
 //! Loads the certificates of a node's listeners, and keeps them current.
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, path::Path, sync::Arc, time::Duration};
 
 use prometheus::Registry;
 use tidelog_broker::{
@@ -16,6 +16,9 @@ use tidelog_security::tls::{
 };
 
 use crate::runtime::sockets::{ListenerAddresses, Sockets};
+
+/// The folder of the data directory with the keystores whose renewals the node has refused.
+const KEPT_KEYSTORES: &str = "kept-keystores";
 
 /// The TLS configurations of a node's listeners.
 #[derive(Debug, Default)]
@@ -77,12 +80,14 @@ impl ListenerTls {
         &self,
         settings: &NodeSettings,
         sockets: &Sockets,
+        data_dir: &Path,
         registry: &Registry,
     ) -> io::Result<CertificateReloader> {
         let host_of = |it: &ListenerAddresses| Some(it.advertised.as_ref()?.host.clone());
         let mut all = Vec::new();
         let mut add = |name: &str, host, tls: Arc<dyn Reloadable>| {
-            all.push(ReloadedListener { name: name.to_owned(), host, tls });
+            let kept_dir = data_dir.join(KEPT_KEYSTORES).join(name);
+            all.push(ReloadedListener { name: name.to_owned(), host, kept_dir, tls });
         };
         for (name, tls) in &self.clients {
             let own = sockets.addresses.iter().find(|it| it.config.name == *name);

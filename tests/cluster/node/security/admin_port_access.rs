@@ -253,11 +253,11 @@ fn the_admin_port_follows_a_renewed_certificate_and_reports_a_bad_one() {
 
 #[test]
 fn a_renewal_without_the_advertised_host_is_refused_and_status_names_the_host() {
-    let closed = ClosedNode::start("https", &[("ssl.reload.interval.ms", "20")]);
+    let mut closed = ClosedNode::start("https", &[("ssl.reload.interval.ms", "20")]);
     let issued = closed.authority.issue("node", &["localhost"], Duration::from_hours(1)).unwrap();
     closed.write("node.pem", &format!("{}{}", issued.key_pem.expose(), issued.certificate_pem));
     // Both clients check the host name.
-    let await_failing = |value: u8| {
+    let await_failing = |closed: &ClosedNode, value: u8| {
         for listener in ["admin", "SASL_SSL"] {
             let sample = format!("tidelog_tls_reload_failing{{listener=\"{listener}\"}} {value}");
             wait_until(&sample, NODE_TIMEOUT, || {
@@ -267,12 +267,17 @@ fn a_renewal_without_the_advertised_host_is_refused_and_status_names_the_host() 
             });
         }
     };
-    await_failing(1);
+    await_failing(&closed, 1);
+    closed.node.kill();
+    closed.node.restart();
+    await_failing(&closed, 1);
     let (code, output) = closed.command("root", "status");
     let output = unwrapped(&output);
     assert!(code == 5 && output.contains("lacks the advertised host 127.0.0.1"), "{output}");
     closed.issue("node.pem", "renewed");
-    await_failing(0);
+    await_failing(&closed, 0);
+    let kept = fs::read_dir(closed.node.dir().join("kept-keystores")).expect("a directory");
+    assert_eq!(kept.count(), 0);
     assert_eq!(closed.command("root", "status").0, 0);
 }
 

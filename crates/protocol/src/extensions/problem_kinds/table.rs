@@ -83,7 +83,7 @@ problem_kinds! {
     CertificateReload: row("certificate_reload_failing", Problem).code(12)
         .exported_as("certificate_reload").alert("CertificateReloadFailing")
         .remedy("find `cannot reload TLS` in the node's log, and correct the file named there. \
-            Until then the old certificates stay in use, but a restart would lose them"),
+            Until then the old certificates stay in use, and a restart may fail"),
     /// The authorizer is in observe mode, so it refuses nothing.
     AclsNotEnforced: row("acls_not_enforced", Warning).code(13).exported().alert("AclsNotEnforced")
         .test("observed_acls_are_enforced")

@@ -11,7 +11,7 @@ use tidelog_types::{Secret, secret::redact};
 
 use self::formats::{Contents, PEM_BEGIN, Password};
 pub(super) use self::identity::{Identity, Role};
-use super::{TlsError, TlsSettings, certificate::Certificate};
+use super::{KeystoreBytes, TlsError, TlsSettings, certificate::Certificate};
 use crate::text_file::as_utf8;
 
 /// The size limit of a store. A bundle of all public CAs has about 250 KB.
@@ -42,6 +42,18 @@ impl Stores {
             Source::inline("ssl.truststore.certificates", &settings.truststore_certificates),
         )?;
         Ok(Stores { keystore: read_keystore(settings)?, truststore })
+    }
+
+    pub fn keystore_bytes(&self) -> KeystoreBytes {
+        KeystoreBytes(self.keystore.iter().map(|source| source.bytes.clone()).collect())
+    }
+
+    /// Replaces the keystore's contents with earlier ones. The truststore stays.
+    pub fn with_keystore(mut self, KeystoreBytes(parts): KeystoreBytes) -> Stores {
+        for (source, bytes) in self.keystore.iter_mut().zip(parts) {
+            source.bytes = bytes;
+        }
+        self
     }
 
     /// Returns the key and chain, or `None` if no keystore is set.

@@ -70,6 +70,14 @@ impl Reloadable for Stepped {
         self.tls.reload(host)
     }
 
+    fn keystore(&self) -> KeystoreBytes {
+        self.tls.keystore()
+    }
+
+    fn restore(&self, keystore: KeystoreBytes, host: &str) -> Result<bool, TlsError> {
+        self.tls.restore(keystore, host)
+    }
+
     fn certificates(&self) -> Vec<CertificateSummary> {
         self.tls.certificates()
     }
@@ -96,7 +104,8 @@ fn metrics_follow_the_certificates_in_use() {
     let tls = ServerTls::load(&files.settings("keystore.location=node.pem")).unwrap();
     let (step, steps) = mpsc::sync_channel(0);
     let tls = Arc::new(Stepped { tls, steps: steps.into() });
-    let listeners = vec![ReloadedListener { name: "L".to_owned(), host: None, tls }];
+    let kept_dir = files.dir.path().join("kept");
+    let listeners = vec![ReloadedListener { name: "L".to_owned(), host: None, kept_dir, tls }];
     let _reloader = CertificateReloader::start(listeners, Duration::ZERO, &registry).unwrap();
     let samples = || {
         // The thread receives this message only after it has finished the previous reload.
@@ -162,4 +171,38 @@ fn a_renewal_must_name_the_advertised_host_as_well_as_its_predecessor() {
     assert_eq!(mutual.reload(Some(host)), Ok(true), "mutual TLS checks no host names");
     let message = files.message(&with_login.reload(Some(host)).unwrap_err());
     assert!(message.contains("lacks the advertised host a.example.com"), "{message}");
+}
+
+#[test]
+fn a_start_uses_the_kept_keystore_only_while_the_renewal_lacks_the_advertised_host() {
+    let (files, now) = (Files::new(), SystemTime::now());
+    files.issue("old");
+    let expired = files.authority.issue_between("expired", &["localhost"], now - DAY, now - DAY);
+    files.write_issued("expired", &expired.unwrap());
+    files.write_issued("new", &files.authority.issue("new", &["elsewhere"], DAY).unwrap());
+    for (kept, advertised, served) in [
+        ("old.pem", "localhost", "CN=old"),
+        ("old.pem", "elsewhere", "CN=new"),
+        ("expired.pem", "localhost", "CN=new"),
+    ] {
+        let kept_dir = files.dir.path().join("kept/L");
+        kept_keystore::write(&kept_dir, &KeystoreBytes(vec![files.read(kept).into()])).unwrap();
+        assert_eq!(files.run("stat -c %a kept kept/L/0"), "700\n600\n");
+        let tls = Arc::new(ServerTls::load(&files.settings("keystore.location=new.pem")).unwrap());
+        let listener = ReloadedListener {
+            name: "L".to_owned(),
+            host: Some(advertised.to_owned()),
+            kept_dir: kept_dir.clone(),
+            tls: Arc::clone(&tls) as _,
+        };
+        let reloader = CertificateReloader::start(vec![listener], DAY, &Registry::new()).unwrap();
+        assert_eq!(presented(&*tls), [served], "{kept} {advertised}");
+        let is_refused = served == "CN=old";
+        let is_failing = !reloader.failing_listeners()().is_empty();
+        assert_eq!(
+            (is_failing, kept_dir.exists()),
+            (is_refused, is_refused),
+            "{kept} {advertised}"
+        );
+    }
 }
