@@ -33,8 +33,8 @@ fn a_new_leader_puts_a_producers_first_batches_back_in_order() {
 }
 
 #[test]
-#[ignore = "runs over a hundred cases"]
-fn a_new_leader_puts_any_batches_back_in_order() {
+#[ignore = "runs all `overtake` cases"]
+fn a_new_leader_puts_batches_back_in_order_at_any_fault() {
     run_after_takeover("");
 }
 

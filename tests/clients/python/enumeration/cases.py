@@ -106,8 +106,9 @@ class Case:
 
     @property
     def needs_takeover(self) -> bool:
-        """Whether the fault can only happen in a partition that has had another leader."""
-        return self.fault is not None and self.fault.action == Action.OVERTAKE
+        """Whether the case needs a new leader. That leader would send no batch back to kafkajs."""
+        is_overtaken = self.fault is not None and self.fault.action == Action.OVERTAKE
+        return is_overtaken and self.library != "kafkajs"
 
     def __str__(self) -> str:
         return f"{self.library}/{self.script}/{self.behaviour}/{self.fault or 'no-fault'}"
