@@ -124,6 +124,11 @@ fn each_check_of_the_fault_enumeration_can_fail() {
 }
 
 #[test]
+fn each_check_of_the_twin_runs_can_fail() {
+    unittest("test_twin");
+}
+
+#[test]
 #[ignore = "takes over a minute"]
 fn quotas_hold_over_a_minute_and_no_consumer_leaves_its_group() {
     const BYTES_PER_SECOND: &str = "500000";

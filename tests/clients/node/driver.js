@@ -8,11 +8,12 @@ async function serve(socket) {
   const reply = (line) => socket.write(`${line.replaceAll("\n", " ")}\n`);
   let producer, transaction;
   const commands = {
-    async open(address, name, kind, timeoutMs, backoffMs) {
+    async producer(address, name, kind, ...pairs) {
+      const { requestTimeout, initialRetryTime } = Object.fromEntries(pairs.map((pair) => pair.split("=")));
       const config = { brokers: [address], clientId: name, logLevel: logLevel.NOTHING };
       config.connectionTimeout = 30000; // a busy machine exceeds the default of one second
-      if (Number(timeoutMs)) config.requestTimeout = Number(timeoutMs);
-      if (Number(backoffMs)) config.retry = { initialRetryTime: Number(backoffMs) };
+      if (requestTimeout) config.requestTimeout = Number(requestTimeout);
+      if (initialRetryTime) config.retry = { initialRetryTime: Number(initialRetryTime) };
       const transactionalId = kind === "transactional" ? name : undefined;
       const settings = { idempotent: true, maxInFlightRequests: 1, transactionalId };
       producer = new Kafka(config).producer(settings);

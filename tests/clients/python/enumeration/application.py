@@ -6,7 +6,7 @@ from string import ascii_lowercase
 
 from .cases import ATTEMPTS, DELAYS, SCRIPTS, Behaviour, Round
 from .check import Attempt, Outcome, Violation
-from .drivers import PIPELINING, ClientError, Producer
+from .drivers import PIPELINING, ClientError, Producer, producer_settings
 from .proxy import Proxy
 
 # The client's request timeout in cases with a delay. The others keep the default.
@@ -148,8 +148,9 @@ class Application:
         if case.fault and case.fault.action in DELAYS:
             # kafka-python spends several backoffs of its timeout on connecting.
             timeout_ms = REQUEST_TIMEOUT_MS + 3 * backoff_ms
-        settings = f"{proxy.client_id} {case.script} {timeout_ms} {backoff_ms}"
-        await self._producer.call(f"open 127.0.0.1:{proxy.port} {settings}")
+        command = f"producer 127.0.0.1:{proxy.port} {proxy.client_id} {case.script}"
+        settings = producer_settings(case.library, timeout_ms, backoff_ms)
+        await self._producer.call(f"{command} {settings}".rstrip())
         return self._producer
 
     def _close(self) -> None:

@@ -7,10 +7,9 @@ from contextlib import closing
 from typing import Any
 
 from kafka.protocol import admin, consumer, metadata, producer
-from kafka.record import MemoryRecords
 
 from .cases import ATTEMPTS_PER_SCRIPT, PARTITIONS
-from .wire import Topic, build, read_frame, write_frame
+from .wire import Topic, committed_records, exchange
 
 POLL_SECONDS = 0.05
 
@@ -54,18 +53,9 @@ class Broker:
     ) -> AsyncIterator[tuple[int, str]]:
         """Waits until the partition has no open transaction, and yields offsets and values."""
         while (fetched := await self._fetch(topic, partition, start)).high_watermark > start:
-            aborts = {
-                (it.producer_id, it.first_offset) for it in fetched.aborted_transactions or []
-            }
-            batches = MemoryRecords(bytes(fetched.records))
-            while batch := batches.next_batch():
-                start = batch.next_offset
-                begun = {it for it in aborts if it[0] == batch.producer_id and it[1] < start}
-                if batch.is_control_batch:
-                    aborts -= begun
-                elif not (begun and batch.is_transactional):
-                    for record in batch:
-                        yield record.offset, record.value.decode()
+            records, start = committed_records(fetched, start)
+            for offset, value in records:
+                yield offset, value.decode()
 
     async def stable_offsets(self, group: str) -> dict[int, int]:
         """Waits until the group has no pending offsets, and returns the committed ones."""
@@ -105,12 +95,9 @@ class Broker:
         return response
 
     async def _call(self, request_type: Any, **fields: Any) -> Any:
-        request = build(request_type, fields)
-        request.with_header()
-        reader, writer = await asyncio.open_connection(self.host, self.port)
-        with closing(writer):
-            write_frame(writer, request.encode(header=True))
-            return request.header.get_response_class().decode(await read_frame(reader), header=True)
+        stream = await asyncio.open_connection(self.host, self.port)
+        with closing(stream[1]):
+            return await exchange(stream, request_type, fields)
 
 
 def is_ok(result: Any) -> bool:

@@ -1,15 +1,31 @@
 """Starts a library's driver, and controls its producers.
 
-A driver prints a port of 127.0.0.1, and runs one producer for each connection to it. The commands
-are lines:
+A driver prints a port of 127.0.0.1, and runs one client for each connection to it. The commands
+are lines. The first one opens the client, with settings in the library's own names, whose values
+are percent-encoded:
 
-    open ADDRESS NAME idempotent|transactional TIMEOUT_MS BACKOFF_MS    0 keeps a default
-    send TOPIC PARTITION VALUE                                          doesn't wait for the broker
-    offsets GROUP TOPIC N                                               offset N, partitions 0 and N
-    begin, commit, abort
+    producer ADDRESSES NAME plain|idempotent|transactional [KEY=VALUE..]
+    consumer ADDRESSES NAME GROUP [KEY=VALUE..]
+    admin ADDRESSES NAME - [KEY=VALUE..]
+    settings                                    reports `settings NAME..`, the library's own list
 
-The reply is `ok`, or an error after `retriable`, `abortable` or `fatal`. At any time, the driver
-reports `acknowledged VALUE OFFSET` or `failed VALUE ERROR`.
+A producer reports `acknowledged NAME OFFSET` or `failed NAME ERROR` at any time. It takes:
+
+    send TOPIC PARTITION NAME [SIZE [FLAW]]     doesn't wait; a flaw is `keyless` or `future`
+    offsets GROUP TOPIC N                       offset N, partitions 0 and N
+    begin, commit, abort, flush, purge
+
+A consumer polls once it has topics, and reports `record TOPIC PARTITION OFFSET NAME` or
+`problem KIND TEXT`. It takes:
+
+    subscribe TOPIC, match PATTERN, assign TOPIC PARTITIONS
+    seek offset|time NUMBER, pause, resume, commit
+
+An admin client takes `create TOPIC`, `describe TOPIC GROUP` and `delete TOPIC`. Every client takes
+`close`. A disconnect ends the client without waiting for the broker.
+
+The reply is `ok`, or an error after `invalid` (settings), `retriable`, `abortable`, `error` or
+`fatal`. The tables in twin/libraries say which commands a library has. kafkajs only produces.
 """
 
 import asyncio
@@ -26,12 +42,41 @@ from .timeline import Timeline
 PIPELINING = ("java-3", "java-4", "librdkafka", "franz-go")
 LIBRARIES = (*PIPELINING, "sarama", "kafka-python", "aiokafka", "kafkajs")
 CLIENTS = Path(__file__).parents[2]
+# The names of a request's timeout and of the backoff, and the unit that their values need.
+TIMEOUT_SETTINGS = {
+    "java": ("request.timeout.ms", "retry.backoff.ms", ""),
+    "librdkafka": ("request.timeout.ms socket.timeout.ms", "retry.backoff.ms", ""),
+    "franz-go": ("RequestTimeoutOverhead ProduceRequestTimeout", "RetryBackoffFn", "ms"),
+    "sarama": ("Net.ReadTimeout", "Producer.Retry.Backoff", "ms"),
+    "kafka-python": ("request_timeout_ms", "retry_backoff_ms", ""),
+    "aiokafka": ("request_timeout_ms", "retry_backoff_ms", ""),
+    "kafkajs": ("requestTimeout", "initialRetryTime", ""),
+}
+OTHER_SETTINGS = {
+    "java": "enable.metrics.push=false",
+    # Otherwise, sending offsets can hang after a lost connection: see docs/clients.md.
+    "librdkafka": "metadata.recovery.strategy=none",
+    "franz-go": "DisableClientMetrics=true",
+    # The delay lets partitions share a request.
+    "sarama": "Version=4.0.0 Metadata.Full=false Producer.Flush.Frequency=100ms",
+}
+
+
+def producer_settings(library: str, timeout_ms: int, backoff_ms: int) -> str:
+    """0 keeps a default."""
+    library = library.removesuffix("-3").removesuffix("-4")
+    timeout_keys, backoff_key, unit = TIMEOUT_SETTINGS[library]
+    values = dict.fromkeys(timeout_keys.split(), timeout_ms) | {backoff_key: backoff_ms}
+    settings = [f"{key}={value}{unit}" for key, value in values.items() if value]
+    return " ".join([*settings, *OTHER_SETTINGS.get(library, "").split()])
 
 
 @asynccontextmanager
 async def start_driver(library: str, tools: Path, shows_log: bool) -> AsyncIterator[int]:
     process = await asyncio.create_subprocess_exec(
         *driver_command(library, tools),
+        cwd=CLIENTS / "python",
+        process_group=0,  # Ctrl-C is for the caller, which ends the driver
         env=os.environ
         | {"NODE_PATH": str(tools / "node/node_modules"), "KAFKAJS_NO_PARTITIONER_WARNING": "1"},
         stdout=asyncio.subprocess.PIPE,
@@ -54,11 +99,11 @@ def driver_command(library: str, tools: Path) -> list[str | Path]:
             build = tools / library.removesuffix("-4")
             flags = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Dlog4j2.level=OFF"]
             return ["java", *flags, "-cp", f"{build}/classes:{build}/lib/*", "clients.Driver"]
-        case "franz-go" | "sarama":
+        case "franz-go" | "sarama" | "kafka-go":
             return [tools / "go/driver", library]
         case "kafkajs":
             return ["node", CLIENTS / "node/driver.js"]
-    return [sys.executable, CLIENTS / "python/producer_driver.py", library]
+    return [sys.executable, "-B", "-m", "driver", library]
 
 
 class ClientError(Exception):

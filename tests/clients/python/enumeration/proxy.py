@@ -8,9 +8,8 @@ from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from .broker import Broker
 from .cases import REQUEST_DELAYS, Action, Case, Step
 from .timeline import Timeline
-from .wire import Batch, Request, read_frame, write_frame
+from .wire import Batch, Request, Stream, read_frame, write_frame
 
-Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 RELEASED_BY = {"Produce": Action.DELAY_TO_PRODUCE, "EndTxn": Action.DELAY_TO_END_TXN}
 
 

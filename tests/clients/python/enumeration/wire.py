@@ -8,7 +8,10 @@ from typing import Any
 
 from kafka import errors
 from kafka.protocol import metadata, producer
+from kafka.record import MemoryRecords
 from kafka.record.default_records import DefaultRecordBatch
+
+Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 # The APIs that the proxy spoils.
 APIS: dict[int, Any] = {
@@ -32,6 +35,27 @@ async def read_frame(reader: asyncio.StreamReader) -> bytes:
 def write_frame(writer: asyncio.StreamWriter, frame: bytes) -> None:
     if not writer.is_closing():
         writer.write(len(frame).to_bytes(4) + frame)
+
+
+async def exchange(stream: Stream, request_type: Any, fields: dict[str, Any]) -> Any:
+    request = build(request_type, fields)
+    request.with_header()
+    write_frame(stream[1], request.encode(header=True))
+    return request.header.get_response_class().decode(await read_frame(stream[0]), header=True)
+
+
+def committed_records(fetched: Any, start: int) -> tuple[list[tuple[int, bytes]], int]:
+    """Returns the offsets and values in a partition's Fetch response, and the next offset."""
+    aborts = {(it.producer_id, it.first_offset) for it in fetched.aborted_transactions or []}
+    batches, records, end = MemoryRecords(bytes(fetched.records)), [], start
+    while batch := batches.next_batch():
+        end = batch.next_offset
+        begun = {it for it in aborts if it[0] == batch.producer_id and it[1] < end}
+        if batch.is_control_batch:
+            aborts -= begun
+        elif not (begun and batch.is_transactional):
+            records += [(it.offset, it.value) for it in batch if it.offset >= start]
+    return records, end
 
 
 @dataclass(frozen=True)

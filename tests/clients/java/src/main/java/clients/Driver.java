@@ -8,24 +8,31 @@ import java.io.UncheckedIOException;
 import java.net.InetAddress;
 import java.net.ServerSocket;
 import java.net.Socket;
-import java.time.Duration;
+import java.net.URLDecoder;
+import java.nio.charset.StandardCharsets;
+import java.util.Arrays;
 import java.util.HashMap;
 import java.util.Map;
-import org.apache.kafka.clients.consumer.ConsumerGroupMetadata;
-import org.apache.kafka.clients.consumer.OffsetAndMetadata;
-import org.apache.kafka.clients.producer.KafkaProducer;
-import org.apache.kafka.clients.producer.ProducerRecord;
-import org.apache.kafka.common.KafkaException;
-import org.apache.kafka.common.TopicPartition;
+import java.util.TreeSet;
+import java.util.concurrent.ExecutionException;
+import org.apache.kafka.clients.admin.AdminClientConfig;
+import org.apache.kafka.clients.consumer.ConsumerConfig;
+import org.apache.kafka.clients.producer.ProducerConfig;
 import org.apache.kafka.common.errors.OutOfOrderSequenceException;
 import org.apache.kafka.common.errors.ProducerFencedException;
 import org.apache.kafka.common.errors.TimeoutException;
-import org.apache.kafka.common.serialization.StringSerializer;
 
-/** Runs producers for the fault enumeration. python/enumeration/drivers.py has the protocol. */
+/** Runs one client for each connection. python/enumeration/drivers.py has the protocol. */
 public final class Driver {
+    interface Client {
+        void execute(String[] words) throws Exception;
+
+        /** Ends the client without waiting for the broker. */
+        void abandon();
+    }
+
     private final PrintStream replies;
-    private KafkaProducer<String, String> producer;
+    private Client client;
 
     private Driver(PrintStream replies) {
         this.replies = replies;
@@ -48,7 +55,7 @@ public final class Driver {
                 var commands = new BufferedReader(new InputStreamReader(socket.getInputStream()));
                 commands.lines().forEach(line -> driver.reply(driver.execute(line.split(" "))));
             } finally {
-                if (driver.producer != null) driver.producer.close(Duration.ZERO);
+                if (driver.client != null) driver.client.abandon();
             }
         } catch (IOException error) {
             throw new UncheckedIOException(error);
@@ -57,48 +64,55 @@ public final class Driver {
 
     private String execute(String[] words) {
         try {
-            switch (words[0]) {
-                case "open" -> open(words[1], words[2], words[3].equals("transactional"), words[4], words[5]);
-                case "begin" -> producer.beginTransaction();
-                case "send" -> send(words[1], Integer.parseInt(words[2]), words[3]);
-                case "offsets" -> sendOffsets(words[1], words[2], Integer.parseInt(words[3]));
-                case "commit" -> producer.commitTransaction();
-                case "abort" -> producer.abortTransaction();
-                default -> throw new IllegalArgumentException(words[0]);
+            if (words[0].equals("settings")) {
+                reply("settings " + String.join(" ", settingNames()));
+            } else if (client == null) {
+                return open(words);
+            } else {
+                client.execute(words);
             }
             return "ok";
-        } catch (TimeoutException error) {
-            return "retriable " + error;
-        } catch (ProducerFencedException | OutOfOrderSequenceException | IllegalStateException error) {
-            return "fatal " + error;
-        } catch (KafkaException error) {
-            return "abortable " + error;
+        } catch (ExecutionException error) {
+            return classify(error.getCause());
+        } catch (Exception error) {
+            return classify(error);
         }
     }
 
-    private void open(String address, String name, boolean transactional, String timeoutMs, String backoffMs) {
-        Map<String, Object> config = new HashMap<>(Map.of("bootstrap.servers", address, "client.id", name));
-        config.put("enable.metrics.push", false);
-        // Registering a producer with JMX costs more than the rest of a case.
+    private String open(String[] words) throws Exception {
+        Map<String, Object> config = new HashMap<>(Map.of("bootstrap.servers", words[1], "client.id", words[2]));
+        // Registering a client with JMX costs more than the rest of a case.
         config.put("metric.reporters", "");
         config.put("auto.include.jmx.reporter", false);
-        if (transactional) config.put("transactional.id", name);
-        if (!timeoutMs.equals("0")) config.put("request.timeout.ms", timeoutMs);
-        if (!backoffMs.equals("0")) config.put("retry.backoff.ms", backoffMs);
-        producer = new KafkaProducer<>(config, new StringSerializer(), new StringSerializer());
-        if (transactional) producer.initTransactions();
+        for (String setting : Arrays.copyOfRange(words, 4, words.length)) {
+            String[] parts = setting.split("=");
+            config.put(parts[0], URLDecoder.decode(parts[1], StandardCharsets.UTF_8));
+        }
+        try {
+            client = switch (words[0]) {
+                case "producer" -> new DrivenProducer(config, words[3], this::reply);
+                case "consumer" -> new DrivenConsumer(config, words[3], this::reply);
+                default -> new DrivenAdmin(config);
+            };
+        } catch (RuntimeException error) {
+            return "invalid " + error + " " + error.getCause(); // the constructors need no broker
+        }
+        if (words[3].equals("transactional")) client.execute(new String[] {"init"});
+        return "ok";
     }
 
-    private void send(String topic, int partition, String value) {
-        producer.send(new ProducerRecord<>(topic, partition, null, value), (metadata, error) ->
-            reply(error == null ? "acknowledged " + value + " " + metadata.offset() : "failed " + value + " " + error));
+    private static String classify(Throwable error) {
+        if (error instanceof TimeoutException) return "retriable " + error;
+        boolean isFatal = error instanceof ProducerFencedException || error instanceof OutOfOrderSequenceException
+            || error instanceof IllegalStateException;
+        return (isFatal ? "fatal " : "abortable ") + error + " " + error.getCause();
     }
 
-    @SuppressWarnings("removal")
-    private void sendOffsets(String group, String topic, int number) {
-        var offset = new OffsetAndMetadata(number);
-        var offsets = Map.of(new TopicPartition(topic, 0), offset, new TopicPartition(topic, number), offset);
-        producer.sendOffsetsToTransaction(offsets, new ConsumerGroupMetadata(group));
+    private static TreeSet<String> settingNames() {
+        var names = new TreeSet<>(ProducerConfig.configNames());
+        names.addAll(ConsumerConfig.configNames());
+        names.addAll(AdminClientConfig.configNames());
+        return names;
     }
 
     private void reply(String line) {

@@ -1,0 +1,1 @@
+"""The driver of the Python libraries. enumeration/drivers.py has the protocol."""
