@@ -14,7 +14,7 @@ from twin.library import LIBRARIES, Library, settings_of
 from twin.scenario import Scenario
 from twin.search import Trial, confirm, repeat, shrink
 from twin.twins import Pair
-from twin.verdict import ACCEPTED, Cost, Outcome, Symptom, differences
+from twin.verdict import ACCEPTED, Cost, Outcome, Symptom, acceptance, differences
 
 SCENARIO = Scenario("java", 1, 1, "plain", "subscribe", ("idempotent",), ("a=1", "b=2"), ())
 
@@ -40,7 +40,7 @@ class Verdict(unittest.TestCase):
             (outcome(1, symptoms=[(0, "lost")]), [outcome(1)], [(0, "lost")]),
             (outcome(1), [outcome(1, symptoms=[(0, "lost")])], []),
             (
-                outcome(1, 1, symptoms=[(0, "lost")]),
+                outcome(1, 9, symptoms=[(0, "lost")]),
                 [outcome(1, 1, symptoms=[(1, "lost")])],
                 [(0, "lost")],
             ),
@@ -49,6 +49,22 @@ class Verdict(unittest.TestCase):
         ]:
             with self.subTest(tidelog=tidelog, kafka=kafka):
                 self.assertEqual(differences(tidelog, kafka), [Symptom(*it) for it in expected])
+
+    def test_a_run_that_is_ahead_of_kafkas_is_not_slow(self):
+        kafka = Outcome([Cost(0, ended_at=10)])
+        for ended_at, count in [(9, 0), (11, 1)]:
+            self.assertEqual(len(differences(Outcome([Cost(5, ended_at=ended_at)]), [kafka])), count)
+
+    def test_an_accepted_delay_has_a_cause_and_a_limit(self):
+        elected = replace(SCENARIO, steps=("elect",))
+        for scenario, tidelog, is_accepted in [
+            (elected, outcome(6), True),
+            (SCENARIO, outcome(6), False),
+            (elected, outcome(8), False),
+            (elected, outcome(6, stalled_step=0), False),
+        ]:
+            [difference] = differences(tidelog, [outcome(0)])
+            self.assertEqual(bool(acceptance(scenario, difference)), is_accepted)
 
     def test_the_manual_names_each_accepted_difference(self):
         manual = (Path(__file__).parents[3] / "docs/compatibility.md").read_text()

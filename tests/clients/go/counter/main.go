@@ -2,21 +2,21 @@
 //
 // usage: counter LISTEN_PORT:BROKER_PORT..
 //
-// It prints a line once it listens. For each prefix of client ids on its standard input, it prints
-// a JSON object with the number of requests of each API since that prefix was last asked for.
-// A client id's prefix ends at its last dot.
+// For each prefix of client ids on its standard input, it prints a JSON object with the number of
+// requests of each API since that prefix was last read. A client id's prefix ends at its last dot.
 package main
 
 import (
 	"bufio"
 	"encoding/binary"
 	"encoding/json"
-	"fmt"
+	"errors"
 	"io"
 	"net"
 	"os"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -34,11 +34,8 @@ var (
 func main() {
 	for _, ports := range os.Args[1:] {
 		own, broker, _ := strings.Cut(ports, ":")
-		listener, err := net.Listen("tcp", "127.0.0.1:"+own)
-		judge.Must(err)
-		go accept(listener, "127.0.0.1:"+broker)
+		go listenWhileBrokerDoes("127.0.0.1:"+own, "127.0.0.1:"+broker)
 	}
-	fmt.Println("ready")
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		lock.Lock()
 		counted := counts[lines.Text()]
@@ -48,9 +45,34 @@ func main() {
 	}
 }
 
+// listenWhileBrokerDoes lets clients meet a closed port while the broker is down.
+func listenWhileBrokerDoes(own, broker string) {
+	var listener net.Listener
+	for ; ; time.Sleep(10 * time.Millisecond) {
+		probe, err := net.Dial("tcp", broker)
+		if err != nil {
+			if listener != nil {
+				listener.Close()
+				listener = nil
+			}
+			continue
+		}
+		if listener == nil {
+			listener, err = net.Listen("tcp", own)
+			judge.Must(err)
+			go accept(listener, broker)
+		}
+		io.Copy(io.Discard, probe)
+		probe.Close()
+	}
+}
+
 func accept(listener net.Listener, address string) {
 	for {
 		client, err := listener.Accept()
+		if errors.Is(err, net.ErrClosed) {
+			return
+		}
 		judge.Must(err)
 		go forward(client.(*net.TCPConn), address)
 	}

@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
@@ -156,7 +157,13 @@ func (c *franzConsumer) poll() {
 		if fetches.IsClientClosed() {
 			return
 		}
-		fetches.EachError(func(_ string, _ int32, err error) { c.problem(err) })
+		fetches.EachError(func(topic string, _ int32, err error) {
+			c.problem(err)
+			if errors.Is(err, kerr.UnknownTopicID) { // the library's remedy for a recreated topic
+				c.client.PurgeTopicsFromConsuming(topic)
+				c.client.AddConsumeTopics(topic)
+			}
+		})
 		fetches.EachRecord(func(record *kgo.Record) {
 			c.partitions.Store(topicPartition{record.Topic, record.Partition}, true)
 			c.consumed(record.Topic, record.Partition, record.Offset, record.Value)

@@ -7,11 +7,13 @@ import contextlib
 import importlib
 import socketserver
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from urllib.parse import unquote
 
 from .common import InvalidSettings
 
+ABANDON_SECONDS = 2
 LIBRARY = importlib.import_module(f".with_{sys.argv[1].replace('-', '_')}", __package__)
 
 
@@ -20,17 +22,25 @@ class Handler(socketserver.StreamRequestHandler):
     client: Any = None
 
     def handle(self) -> None:
-        for line in self.rfile:
-            try:
-                self.execute(*line.decode().split())
-                self.reply("ok")
-            except InvalidSettings as error:
-                self.reply(f"invalid {error.__cause__!r}")
-            except Exception as error:  # noqa: BLE001 (the libraries also raise built-in errors)
-                self.reply(f"{LIBRARY.classify(error)} {error!r}")
+        commands = ThreadPoolExecutor(1)
+        with contextlib.suppress(ConnectionError):
+            for line in self.rfile:
+                commands.submit(self.respond, line.decode())
+        try:
+            commands.submit(self.abandon).result(ABANDON_SECONDS)
+        except TimeoutError:
+            self.abandon()  # a call hangs, and kafka-python then keeps a core busy
 
-    def finish(self) -> None:
-        super().finish()
+    def respond(self, line: str) -> None:
+        try:
+            self.execute(*line.split())
+            self.reply("ok")
+        except InvalidSettings as error:
+            self.reply(f"invalid {error.__cause__!r}")
+        except Exception as error:  # noqa: BLE001 (the libraries also raise built-in errors)
+            self.reply(f"{LIBRARY.classify(error)} {error!r}")
+
+    def abandon(self) -> None:
         client, self.client = self.client, None  # librdkafka's threads end with the last reference
         if client:
             client.abandon()

@@ -20,6 +20,7 @@ from .common import (
     typed,
 )
 
+JOIN_TIMEOUT_MS = 30_000
 ASSIGNORS = {
     "range": RangePartitionAssignor,
     "roundrobin": RoundRobinPartitionAssignor,
@@ -75,6 +76,13 @@ class Consumer:
         self.reply, self.thread = reply, PollThread(self.poll, reply)
 
     def poll(self) -> None:
+        # kafka-python 3.0 can stall if a join outlasts one poll, and a long poll would delay the
+        # commands. So the join gets a longer timeout of its own.
+        coordinator = self.client._coordinator
+        if coordinator.rejoining:
+            coordinator.request_rejoin()
+        if self.client.subscription() and coordinator.need_rejoin():
+            coordinator.poll(JOIN_TIMEOUT_MS)
         for records in self.client.poll(POLL_SECONDS * 1000).values():
             for it in records:
                 self.reply(consumed(it.topic, it.partition, it.offset, it.value))

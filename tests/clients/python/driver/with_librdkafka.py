@@ -14,6 +14,8 @@ from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
 from .common import POLL_SECONDS, Config, PollThread, Record, Reply, checking_settings, consumed
 
+TRANSACTION_FLUSH_SECONDS = 1
+
 
 def create(client_type: Any, address: str, name: str, config: Config) -> Any:
     with checking_settings(KafkaException):
@@ -29,7 +31,9 @@ class Producer:
         self.reply, self.is_open = reply, True
         self.init, self.begin = self.client.init_transactions, self.client.begin_transaction
         self.commit, self.abort = self.client.commit_transaction, self.client.abort_transaction
-        self.flush = self.close = self.client.flush
+        # After an abortable error, records stay queued until the abort.
+        seconds = TRANSACTION_FLUSH_SECONDS if kind == "transactional" else -1
+        self.flush = self.close = lambda: self.client.flush(seconds)
         threading.Thread(target=self.poll).start()
 
     def poll(self) -> None:

@@ -35,6 +35,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--scenario", type=Scenario.parse, action="append", help="runs this JSON instead of seeds")
     add("--times", type=int, default=1, help="how often each scenario runs at first")
     add("--jobs", type=int, default=50, help="how many scenarios run at a time")
+    add("--rate", type=float, default=1.5, help="how many start each second (default: 1.5)")
     add("--shrink", type=int, default=3, metavar="COUNT", help="how many findings to shrink")
     add("--traces", type=Path, metavar="FOLDER", help="gets the traces of every scenario")
     return parser.parse_args()
@@ -58,7 +59,7 @@ async def main(arguments: argparse.Namespace, home: Path) -> bool:
         if not all([await covers_settings(name, port) for name, port in ports.items()]):
             return False
         clusters = start_clusters(home, trials[0].scenario.nodes, arguments.tools, arguments.binary)
-        twins = Twins(*await stack.enter_async_context(clusters), ports, arguments.jobs)
+        twins = Twins(*await stack.enter_async_context(clusters), ports, arguments.jobs, arguments.rate)
         try:
             return await search(twins, trials, arguments)
         finally:
@@ -81,8 +82,8 @@ async def covers_settings(name: str, port: int) -> bool:
 async def search(twins: Twins, trials: list[Trial], arguments: argparse.Namespace) -> bool:
     say(f"running {len(trials)} scenarios")
     await repeat(twins.run, trials, arguments.times)
-    stalled = [it.name for it in trials if it.pairs[0].kafka.stalled_step is not None]
-    say(f"{len(stalled)} stalled on Kafka, and count up to that step: {', '.join(stalled)}")
+    failed = [it.name for it in trials if it.pairs[0].kafka.working_steps <= len(it.scenario.steps)]
+    say(f"{len(failed)} stall or lose records on Kafka, and count up to there: {', '.join(failed)}")
     accepted = Counter(name for it in trials for name in acceptances(it))
     say(f"accepted differences: {dict(accepted)}")
     suspects = [it for it in trials if it.findings()]

@@ -17,7 +17,7 @@ from enumeration.wire import Stream, committed_records, exchange, outcomes
 
 from .cluster import Cluster, Node
 
-POLL_SECONDS = 0.05
+POLL_SECONDS = 0.1
 # Twice the time in which Tidelog notices a changed keystore.
 RELOAD_SECONDS = 2
 TOPICS = {

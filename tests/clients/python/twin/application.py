@@ -1,6 +1,7 @@
 """Takes the steps of a scenario. Each public method but `play` is one kind of step."""
 
 import asyncio
+import time
 from contextlib import suppress
 
 from .administrator import DENY, GROUP, READ, TOPIC, WRITE, acl
@@ -12,8 +13,10 @@ from .run import Client, Run, Stalled
 from .topics import Topics
 
 DENIALS = {"write": (TOPIC, WRITE), "read": (TOPIC, READ), "group": (GROUP, READ)}
-# How long a denial or a guest stays, and how long a record may take to become readable.
-EPISODE_SECONDS, VISIBLE_SECONDS = 4, 10
+# A denial or a guest stays for longer than any interval of heartbeats or fetches.
+EPISODE_SECONDS = 7
+# How long an acknowledged record may take to become readable.
+VISIBLE_SECONDS = 10
 # These steps can make a producer lose its connection, or repeat a batch.
 DISTURBANCES = ("send_flawed", "deny", "recreate", "quota", "elect", "restart", "lose_zone")
 LARGE_RECORD_BYTES = 1_100_000
@@ -57,7 +60,7 @@ class Application:
             await self._admin.expect(f"describe {self._run.name} {self._run.name}")
         await self._check_records()
         await self._producer.close()
-        await self._consumers.leave_all()
+        await self._consumers.close_if_alone()
 
     async def idle(self, seconds: str) -> None:
         await asyncio.sleep(int(seconds))
@@ -130,6 +133,9 @@ class Application:
         await self._run.operate(self._topics.write_backlog(total_bytes, batch_bytes))
 
     async def add_partition(self) -> None:
+        # kafka-go never notices a partition that is added while it joins.
+        if self._consumers.is_running:
+            await self.read()
         await self._run.operate(self._topics.add_partition())
 
     async def add_topic(self) -> None:
@@ -185,6 +191,7 @@ class Application:
         assert self._outage
         self._outage.arrive(self._run.name)
         await self._outage.wait_for_begin()
+        self._run.clock_start = time.monotonic()
 
     lose_zone = restart
 

@@ -40,7 +40,8 @@ class Certificates:
         return ssl.PEM_cert_to_DER_cert(certificate)
 
     def _issue(self, name: str, subject: str, *more: str) -> None:
-        command = ["openssl", "req", "-x509", "-nodes", "-newkey", "rsa:2048", "-subj", subject]
+        command = ["openssl", "req", "-x509", "-nodes", "-newkey", "ec", "-subj", subject]
+        command += ["-pkeyopt", "ec_paramgen_curve:P-256"]
         command += ["-keyout", f"{name}.key", "-out", f"{name}.crt", *more]
         subprocess.run(command, cwd=self._home, check=True, capture_output=True)
 
@@ -102,7 +103,6 @@ class Cluster:
             process_group=0,  # Ctrl-C is for this process, which ends the others in turn
         )
         try:
-            assert self._counter.stdout and await self._counter.stdout.readline()
             cluster_id = str(uuid.uuid4())
             await asyncio.gather(*(self._configure(node, cluster_id) for node in self.nodes))
             for node in self.nodes:

@@ -17,7 +17,6 @@ class Consumers:
         self._absent: set[str] = set()
         self.seen: set[Stored] = set()
         self._unread: set[Stored] = set()
-        self.error_count = 0
 
     async def open(self, name: str) -> Client | None:
         if name not in self._members:
@@ -49,9 +48,14 @@ class Consumers:
             self._absent.add(name)
         self._has_topics.discard(name)
 
-    async def leave_all(self) -> None:
-        for name in list(self._members):
-            await self.leave(name)
+    async def close_if_alone(self) -> None:
+        """With two members, chance decides whether one must wait for the other's session."""
+        if len(self._has_topics) == 1:
+            await self.leave("0")
+
+    @property
+    def is_running(self) -> bool:
+        return bool(self._has_topics)
 
     async def read(self) -> None:
         """Waits until the group has got every record that the administrator has read."""
@@ -105,5 +109,4 @@ class Consumers:
                 self.seen.add(record)
                 self._unread.discard(record)
             case ["problem", kind, *text]:
-                self.error_count += 1
                 self._run.observe(f"consumer error {kind}", " ".join(text)[:300])

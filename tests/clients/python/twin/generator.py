@@ -65,7 +65,10 @@ def choices(scenario: Scenario, may_idle_long: bool) -> list[Choice]:
     is_transactional = scenario.delivery == "transactional"
     is_group = scenario.subscription != "assign"
     has_login = "login" in scenario.needs
-    sends = [f"send {it}" for it in ("1 100", "5 100", "20 100", "80 100", "20 10000", "40 100000")]
+    # Encrypting megabytes would take Kafka more time than all the rest.
+    has_tls = "tls" in scenario.needs
+    sizes = ["1 100", "5 100", "20 100", "60 100", "20 10000", *([] if has_tls else ["40 100000"])]
+    sends = [f"send {it}" for it in sizes]
     flaws = ["large", "future", *(["keyless"] if scenario.topic == "compacted" else [])]
 
     def after_sends(*steps: str) -> list[str]:
@@ -92,7 +95,7 @@ def choices(scenario: Scenario, may_idle_long: bool) -> list[Choice]:
         Choice(3, True, ["idle 1", "idle 4"]),
         Choice(1, may_idle_long, ["idle 15", "idle 40"]),
         # Events
-        Choice(2, True, [f"backlog {mb} {kb}" for mb in (2, 16) for kb in (100, 600)]),
+        Choice(2, not has_tls, [f"backlog {mb} {kb}" for mb in (2, 16) for kb in (100, 600)]),
         Choice(1, is_group, ["add_partition"]),
         Choice(4, scenario.subscription == "match", ["add_topic"]),
         Choice(1, True, ["recreate"]),
@@ -101,7 +104,7 @@ def choices(scenario: Scenario, may_idle_long: bool) -> list[Choice]:
         Choice(4, has_login and is_group, ["admit_guest"]),
         Choice(1, True, [f"quota {it}_byte_rate 2000000" for it in ("producer", "consumer")]),
         Choice(
-            4, "tls" in scenario.needs and scenario.nodes == 1, ["renew good", "renew misnamed"]
+            4, has_tls and scenario.nodes == 1, ["renew good", "renew misnamed"]
         ),
         Choice(8, scenario.nodes > 1, ["elect", *after_sends("elect")]),
     ]

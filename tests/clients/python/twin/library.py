@@ -2,6 +2,8 @@
 
     driver      its name in enumeration/drivers.py
     commands    the driver's optional commands that the library has
+    commit_checks_records
+                whether a commit fails if a record has. Otherwise the application must check them.
     needs       the settings for each thing that a scenario can ask for; one that is missing, the
                 library lacks
     values      for each setting that changes requests: a small value, a large one, and what tuning
@@ -27,6 +29,7 @@ class Library:
     needs: dict[str, str]
     values: dict[str, list[str | int | bool]]
     excused: dict[str, str]
+    commit_checks_records: bool = False
 
     def variants(self, key: str) -> list[str]:
         return [

@@ -3,6 +3,7 @@
 from functools import partial
 
 from .ledger import Promise, Sent
+from .library import LIBRARIES
 from .run import ATTEMPTS, Client, Reply, Run
 
 
@@ -27,7 +28,7 @@ class Producer:
 
     async def send(self, count: int, size: int, flaw: str = "") -> None:
         """Doesn't wait, so the next call meets records that are still on their way."""
-        if not (client := await self._begin()):
+        if not count or not (client := await self._begin()):
             return
         for _ in range(count):
             record = Sent(str(len(self.sent)), self._run.step, size, flaw)
@@ -44,26 +45,15 @@ class Producer:
             await self._client.call(f"offsets {self._run.name}.producer {self._run.name} 1")
 
     async def flush(self) -> None:
-        if not (self._client and self._pending):
-            return
-        await self._client.call("flush")
-        unreported = list(self._pending)
-
-        def is_all_reported() -> bool:
-            while unreported and unreported[-1].is_reported:
-                unreported.pop()
-            return not unreported or self._fatal_error is not None
-
-        await self._run.wait("the producer's reports", is_all_reported)
-        if failed := [it for it in self._pending if it.error]:
-            self._run.timeline.note(f"  {len(failed)} records failed: {failed[0].error}")
+        if self._client and self._pending:
+            await self._client.call("flush")
 
     async def settle(self) -> None:
         """Waits for the pending records, and commits their transaction."""
         if self._has_abandoned_transaction and not self._pending:
             await self.send(1, 100)
         if not self._is_transactional:
-            await self.flush()
+            await self._wait_for_reports()
             return self._take_reports()
         for _ in range(ATTEMPTS):
             again = [it for it in self._pending if not it.is_excused]
@@ -116,9 +106,23 @@ class Producer:
             self._fail(reply.text)
         return None
 
+    async def _wait_for_reports(self) -> None:
+        await self.flush()
+        unreported = list(self._pending)
+
+        def is_all_reported() -> bool:
+            while unreported and unreported[-1].is_reported:
+                unreported.pop()
+            return not unreported or self._fatal_error is not None
+
+        await self._run.wait("the producer's reports", is_all_reported)
+        if failed := [it for it in self._pending if it.error]:
+            self._run.timeline.note(f"  {len(failed)} records failed: {failed[0].error}")
+
     async def _commit(self) -> bool:
         assert self._client
-        await self.flush()
+        if not LIBRARIES[self._run.scenario.library].commit_checks_records:
+            await self._wait_for_reports()
         if self._fatal_error or any(it.error for it in self._pending):
             await self.abort()
             return False

@@ -53,6 +53,7 @@ class Run:
         self.timeline = Timeline()
         self.outcome = Outcome(trace=self.timeline.lines)
         self._clients: list[Client] = []
+        self.clock_start = time.monotonic()
 
     @property
     def step(self) -> int:
@@ -64,6 +65,7 @@ class Run:
 
     async def end_step(self) -> None:
         cost = self.outcome.costs[-1]
+        cost.ended_at = time.monotonic() - self.clock_start
         cost.requests = await self.administrator.cluster.take_request_counts(self.name)
         self.timeline.note(f"  waited {cost.seconds:.2f} s; requests: {dict(cost.requests)}")
 
@@ -120,7 +122,7 @@ class Run:
         # A static guest would keep its partitions after it has left.
         needs = ["always", *(it for it in scenario.needs if (it, user) != ("static", "guest"))]
         texts = [*(LIBRARIES[scenario.library].needs[it] for it in needs), *drawn]
-        if scenario.has("add_partition", "add_topic"):
+        if scenario.has("add_partition", "add_topic", "recreate"):
             texts.append(LIBRARIES[scenario.library].needs["refresh"])
         authority = self.administrator.cluster.certificates.authority
         return [

@@ -29,10 +29,10 @@ class Trial:
 
     def findings(self) -> Counter[Symptom]:
         """Counts the runs with each difference that is frequent enough, and isn't accepted."""
-        counts = Counter(it for pair in self.pairs for it in self.all_differences(pair))
+        every = (it for pair in self.pairs for it in self.all_differences(pair))
+        counts = Counter(it for it in every if not acceptance(self.scenario, it))
         needed = max(len(self.pairs) // 4, min(len(self.pairs), 2))
-        found = [it for it in counts if counts[it] >= needed and not acceptance(self.scenario, it)]
-        return Counter({it: counts[it] for it in sorted(found)})
+        return Counter({it: counts[it] for it in sorted(counts) if counts[it] >= needed})
 
 
 async def repeat(run: Runner, trials: list[Trial], times: int) -> None:

@@ -30,16 +30,20 @@ class Twins:
     tidelog: Administrator
     driver_ports: dict[str, int]
     jobs: int
+    starts_per_second: float
 
     async def run(self, scenarios: list[Scenario]) -> list[Pair]:
         by_outage: dict[str | None, list[int]] = defaultdict(list)
         for index, scenario in enumerate(scenarios):
             by_outage[scenario.outage].append(index)
         pairs: dict[int, Pair] = {}
-        slots = asyncio.Semaphore(self.jobs)
+        slots, turn = asyncio.Semaphore(self.jobs), asyncio.Lock()
 
         async def run_one(index: int, outages: list[Outage]) -> None:
             async with slots:
+                # On a saturated machine, chance would decide which broker is slower.
+                async with turn:
+                    await asyncio.sleep(1 / self.starts_per_second)
                 pairs[index] = await self._run_pair(scenarios[index], outages)
 
         # The long ones begin first, so that they don't run alone at the end.

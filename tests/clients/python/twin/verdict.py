@@ -1,5 +1,6 @@
 """Decides how a run on Tidelog is worse than the runs of the same scenario on Kafka."""
 
+import math
 import re
 import tomllib
 from collections import Counter
@@ -22,6 +23,8 @@ class Cost:
 
     seconds: float = 0.0
     requests: Counter[str] = field(default_factory=Counter)
+    # The seconds from the run's start, or from its outage, to the step's end.
+    ended_at: float = 0.0
 
     @property
     def allowed_seconds(self) -> float:
@@ -34,6 +37,8 @@ class Symptom:
     step: int
     kind: str
     detail: str = field(default="", compare=False)
+    # By how much a slow step has exceeded its limit.
+    excess_seconds: float = field(default=0.0, compare=False)
 
 
 @dataclass
@@ -46,6 +51,12 @@ class Outcome:
     stalled_step: int | None = None
     trace: list[str] = field(default_factory=list)
 
+    @property
+    def working_steps(self) -> int:
+        """Counts the steps before the application stalled or lost a record."""
+        ends = [it.step for it in self.symptoms if it.kind == "lost"]
+        return min([*ends, len(self.costs) if self.stalled_step is None else self.stalled_step])
+
 
 @dataclass(frozen=True)
 class Accepted:
@@ -55,11 +66,11 @@ class Accepted:
     scenario: str
     gain: str
     manual: str
+    excess_seconds_max: float = 0.0
 
     def covers(self, scenario: Scenario, difference: Symptom) -> bool:
-        return bool(
-            re.match(self.kind, difference.kind) and re.search(self.scenario, str(scenario))
-        )
+        matches = re.match(self.kind, difference.kind) and re.search(self.scenario, str(scenario))
+        return bool(matches) and difference.excess_seconds <= self.excess_seconds_max
 
 
 ACCEPTED = {
@@ -69,21 +80,24 @@ ACCEPTED = {
 
 
 def differences(tidelog: Outcome, references: list[Outcome]) -> list[Symptom]:
-    """Returns what none of Kafka's runs shows. The steps from a stall on Kafka on don't count."""
-    stalls = [it.stalled_step for it in references if it.stalled_step is not None]
-    steps = min([len(tidelog.costs), *stalls])
+    """Returns what none of Kafka's runs shows. Only steps that work on Kafka count."""
+    steps = min([len(tidelog.costs), *(it.working_steps for it in references)])
     shared = {symptom for it in references for symptom in it.symptoms}
     untimed = {it.kind for it in shared if it.kind.startswith(UNTIMED)}
     found = [it for it in tidelog.symptoms - shared if it.step < steps and it.kind not in untimed]
     for step, cost in enumerate(tidelog.costs[:steps]):
-        costs = [it.costs[step] for it in references]
-        slowest = max(costs, key=lambda it: it.allowed_seconds)
-        if cost.seconds > slowest.allowed_seconds or step == tidelog.stalled_step:
-            end = "had not ended after" if step == tidelog.stalled_step else "took"
-            detail = f"{end} {cost.seconds:.1f} s; on Kafka {slowest.seconds:.1f} s"
-            found.append(Symptom(step, "slow", detail))
+        slowest = max((it.costs[step] for it in references), key=lambda it: it.allowed_seconds)
+        excess = cost.seconds - slowest.allowed_seconds
+        detail = f"{cost.seconds:.1f} s; on Kafka {slowest.seconds:.1f} s"
+        # A client's backoff can end in any step, so only a run that is behind Kafka's is slow.
+        is_behind = cost.ended_at >= slowest.ended_at
+        if step == tidelog.stalled_step:
+            found.append(Symptom(step, "slow", f"had not ended after {detail}", math.inf))
+        elif excess > 0 and is_behind:
+            found.append(Symptom(step, "slow", f"took {detail}", excess))
         for api, count in cost.requests.items():
-            most = max(it.requests[api] for it in costs)
+            # A consumer works in the background, so Kafka may get its requests in another step.
+            most = max(it.requests[api] for run in references for it in run.costs)
             if count > REQUEST_FACTOR * most + EXTRA_REQUESTS:
                 found.append(Symptom(step, f"requests {api}", f"{count}; on Kafka {most}"))
     return sorted(found)
