@@ -53,7 +53,9 @@ class Verdict(unittest.TestCase):
     def test_a_run_that_is_ahead_of_kafkas_is_not_slow(self):
         kafka = Outcome([Cost(0, ended_at=10)])
         for ended_at, count in [(9, 0), (11, 1)]:
-            self.assertEqual(len(differences(Outcome([Cost(5, ended_at=ended_at)]), [kafka])), count)
+            self.assertEqual(
+                len(differences(Outcome([Cost(5, ended_at=ended_at)]), [kafka])), count
+            )
 
     def test_an_accepted_delay_has_a_cause_and_a_limit(self):
         elected = replace(SCENARIO, steps=("elect",))

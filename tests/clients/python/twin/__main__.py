@@ -59,7 +59,9 @@ async def main(arguments: argparse.Namespace, home: Path) -> bool:
         if not all([await covers_settings(name, port) for name, port in ports.items()]):
             return False
         clusters = start_clusters(home, trials[0].scenario.nodes, arguments.tools, arguments.binary)
-        twins = Twins(*await stack.enter_async_context(clusters), ports, arguments.jobs, arguments.rate)
+        twins = Twins(
+            *await stack.enter_async_context(clusters), ports, arguments.jobs, arguments.rate
+        )
         try:
             return await search(twins, trials, arguments)
         finally:

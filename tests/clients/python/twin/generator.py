@@ -103,9 +103,7 @@ def choices(scenario: Scenario, may_idle_long: bool) -> list[Choice]:
         Choice(4, has_login, ["deny write", "deny read", "deny group"]),
         Choice(4, has_login and is_group, ["admit_guest"]),
         Choice(1, True, [f"quota {it}_byte_rate 2000000" for it in ("producer", "consumer")]),
-        Choice(
-            4, has_tls and scenario.nodes == 1, ["renew good", "renew misnamed"]
-        ),
+        Choice(4, has_tls and scenario.nodes == 1, ["renew good", "renew misnamed"]),
         Choice(8, scenario.nodes > 1, ["elect", *after_sends("elect")]),
     ]
 
