@@ -5,7 +5,7 @@ Each method retries until it has succeeded, so its caller sets the limit.
 
 import asyncio
 import ssl
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any
@@ -20,6 +20,7 @@ from .cluster import Cluster, Node
 POLL_SECONDS = 0.1
 # Twice the time in which Tidelog notices a changed keystore.
 RELOAD_SECONDS = 2
+RETIRED_TOPICS_MAX = 30
 TOPICS = {
     "plain": {},
     # It must have keys, but keeps every record for the length of a run.
@@ -38,6 +39,7 @@ class Administrator:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self._idle: dict[int, list[Stream]] = defaultdict(list)
+        self._retired: deque[str] = deque()
         self._renewing, self._certificate = asyncio.Lock(), "first"
 
     async def prepare(self) -> None:
@@ -81,6 +83,12 @@ class Administrator:
         gone = "UNKNOWN_TOPIC_OR_PARTITION"
         await self._succeed(admin.DeleteTopicsRequest[3], gone, topic_names=[name])
         await self._wait_for_partitions(name, 0)
+
+    async def retire_topic(self, name: str) -> None:
+        """Deletes a topic later. aiokafka would loop if its topic went while it is closing."""
+        self._retired.append(name)
+        if len(self._retired) > RETIRED_TOPICS_MAX:
+            await self.delete_topic(self._retired.popleft())
 
     async def add_partition(self, name: str, index: int) -> None:
         assignments = [{"broker_ids": self._replicas(index)}]

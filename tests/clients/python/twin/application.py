@@ -43,7 +43,7 @@ class Application:
             if self._outage:
                 self._outage.arrive(run.name)
         for topic in {it.topic for it in self._topics.partitions}:
-            await run.operate(self._topics.delete(topic))
+            await run.operate(self._administrator.retire_topic(topic))
 
     async def start(self) -> None:
         await self._producer.open()

@@ -4,6 +4,8 @@
     commands    the driver's optional commands that the library has
     commit_checks_records
                 whether a commit fails if a record has. Otherwise the application must check them.
+    closes_gaps_in_transactions
+                false if the application needs a new producer after a transaction with a failed record
     needs       the settings for each thing that a scenario can ask for; one that is missing, the
                 library lacks
     values      for each setting that changes requests: a small value, a large one, and what tuning
@@ -30,6 +32,7 @@ class Library:
     values: dict[str, list[str | int | bool]]
     excused: dict[str, str]
     commit_checks_records: bool = False
+    closes_gaps_in_transactions: bool = True
 
     def variants(self, key: str) -> list[str]:
         return [

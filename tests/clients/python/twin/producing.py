@@ -9,7 +9,7 @@ from .run import ATTEMPTS, Client, Reply, Run
 
 class Producer:
     def __init__(self, run: Run) -> None:
-        self._run = run
+        self._run, self._library = run, LIBRARIES[run.scenario.library]
         self._is_transactional = run.scenario.delivery == "transactional"
         self._client: Client | None = None
         self._fatal_error: str | None = None
@@ -70,7 +70,10 @@ class Producer:
         reply = await self._client.call("abort")
         if not reply.is_ok:
             return self._fail(reply.text)
+        has_failed_record = any(it.error for it in self._pending)
         self._end_transaction(Promise.ABORTED)
+        if has_failed_record and not self._library.closes_gaps_in_transactions:
+            self.abandon()
 
     async def purge(self) -> None:
         if self._client:
@@ -121,7 +124,7 @@ class Producer:
 
     async def _commit(self) -> bool:
         assert self._client
-        if not LIBRARIES[self._run.scenario.library].commit_checks_records:
+        if not self._library.commit_checks_records:
             await self._wait_for_reports()
         if self._fatal_error or any(it.error for it in self._pending):
             await self.abort()

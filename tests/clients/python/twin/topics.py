@@ -40,10 +40,6 @@ class Topics:
         await self._administrator.create_topic(topic, count, self._run.scenario.topic)
         self.partitions += [Partition(topic, index) for index in range(count)]
 
-    async def delete(self, topic: str) -> None:
-        await self._administrator.delete_topic(topic)
-        self.partitions = [it for it in self.partitions if it.topic != topic]
-
     async def add_partition(self) -> None:
         index = self.count(self.main)
         await self._administrator.add_partition(self.main, index)
@@ -53,7 +49,8 @@ class Topics:
         """Fills the new log past the old end, because a consumer may keep its position."""
         old = [it for it in self.partitions if it.topic == self.main]
         ends = [await self._administrator.end_offset(self.main, it.index) for it in old]
-        await self.delete(self.main)
+        await self._administrator.delete_topic(self.main)
+        self.partitions = [it for it in self.partitions if it.topic != self.main]
         await self.create(self.main, len(old))
         filler = batch_of(max(ends) + records_in_flight + MARKERS_IN_FLIGHT_MAX, 0)
         for partition in self.partitions[-len(old) :]:
