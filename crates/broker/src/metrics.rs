@@ -65,6 +65,10 @@ pub struct BrokerMetrics {
     pub(crate) most_open_transactions: AtomicU64,
     /// When this node, as the active controller, last refused a node at `cluster.nodes.max`.
     pub(crate) too_many_nodes: LastRejection,
+    /// When a fetch last ended its wait for response memory without records.
+    pub(crate) no_response_memory: LastRejection,
+    /// When a group's pattern last was too slow to match, or matched too many topics to store.
+    pub(crate) oversized_pattern: LastRejection,
     pub(crate) clients: Arc<ConnectedClients>,
     /// The metrics of Produce requests.
     pub produce: ProduceMetrics,
@@ -296,6 +300,8 @@ impl BrokerMetrics {
             publisher_pulse: Pulse::default(),
             most_open_transactions: AtomicU64::new(0),
             too_many_nodes: LastRejection::default(),
+            no_response_memory: LastRejection::default(),
+            oversized_pattern: LastRejection::default(),
             clients: Arc::default(),
             produce: ProduceMetrics::register(registry)?,
             fetch: FetchMetrics::register(registry)?,

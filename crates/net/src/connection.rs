@@ -583,6 +583,9 @@ impl<S: Service> Connection<S> {
         let now = Instant::now();
         let ListenerState { rejection_log, security, .. } = &*self.listener;
         rejection_log.log_rejected(&self.info, security, error, rest, now);
+        if matches!(error, FrameError::TooLargeForApi { .. }) {
+            self.listener.metrics.recent_refusals.too_large_for_api.record();
+        }
         if *error == FrameError::Foreign(ForeignProtocol::Http) {
             let response = http_tls_rejection::http_error_response(self.service.http_address());
             let request =

@@ -14,6 +14,7 @@ pub struct RecentRefusals {
     listener: LastRejection,
     per_ip: LastRejection,
     pub(crate) before_login: LastRejection,
+    pub(crate) too_large_for_api: LastRejection,
 }
 
 impl Limits {
@@ -35,6 +36,12 @@ impl RecentRefusals {
             ("max.connections.per.ip", self.per_ip.is_recent()),
             ("max.connections.before.login", self.before_login.is_recent()),
         ]
+    }
+
+    /// Returns whether a request has recently exceeded the limit of its API, which Kafka lacks.
+    #[must_use]
+    pub fn has_refused_large_request(&self) -> bool {
+        self.too_large_for_api.is_recent()
     }
 
     pub(crate) fn record(&self, refusal: Refusal) {

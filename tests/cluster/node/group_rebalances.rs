@@ -1,8 +1,8 @@
 //! Tests that the commands and the console say why a group rebalances.
 
 use kafka_protocol::messages::{
-    JoinGroupRequest, SyncGroupRequest, join_group_request::JoinGroupRequestProtocol,
-    sync_group_request::SyncGroupRequestAssignment,
+    ConsumerGroupHeartbeatRequest, JoinGroupRequest, SyncGroupRequest, TopicName,
+    join_group_request::JoinGroupRequestProtocol, sync_group_request::SyncGroupRequestAssignment,
 };
 use serde_json::json;
 use tidelog_tests::{
@@ -10,11 +10,15 @@ use tidelog_tests::{
     external_programs::wait_until,
     groups::{await_coordinator, group_id, join_alone, leave},
     node::{NODE_TIMEOUT, Node, Options},
-    status::{succeed, wait_for_finding, wait_until_fixed},
+    status::{succeed, wait_for_finding, wait_for_findings, wait_until_fixed},
 };
 
 fn start() -> (Node, String) {
-    let node = Node::start(Options::default().set("group.initial.rebalance.delay.ms", "0"));
+    start_with(Options::default())
+}
+
+fn start_with(options: Options) -> (Node, String) {
+    let node = Node::start(options.set("group.initial.rebalance.delay.ms", "0"));
     let flags = format!("-b {}", node.bootstrap());
     succeed(&format!("tidelog topic create orders {flags}"));
     await_coordinator(&mut node.wire(), "orders");
@@ -38,6 +42,38 @@ fn describe_and_the_console_name_the_members_that_caused_the_last_rebalances() {
     assert_eq!(column(&rows, "/cause"), ["member_left", "member_joined"]);
     assert_eq!(column(&rows, "/member"), vec![json!(member.as_str()); 2]);
     assert!(console.get("groups/billing").1.contains("member_left"));
+}
+
+#[test]
+fn a_pattern_that_outgrows_its_record_is_reported() {
+    let (node, flags) = start_with(Options::default().expect_log("cannot add new topics"));
+    let mut wire = node.wire();
+    let mut heartbeat = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id("logs"))
+        .with_member_id("member".into())
+        .with_rebalance_timeout_ms(300_000)
+        .with_subscribed_topic_regex(Some("log.*".into()))
+        .with_topic_partitions(Some(Vec::new()));
+    wait_until("the member has joined", NODE_TIMEOUT, || {
+        heartbeat.member_epoch = wire.call(&heartbeat, 1).expect("a response").member_epoch;
+        heartbeat.member_epoch > 0
+    });
+    let change = "__consumer_offsets -c max.message.bytes=300";
+    succeed(&format!("tidelog topic alter {change} --yes {flags}"));
+    assert_eq!(wire.create_topic(&"log".repeat(80), &[]).expect("a response"), 0);
+    wait_for_findings(&flags, |all| {
+        let epoch = node.wire().call(&heartbeat, 1).expect("a response").member_epoch;
+        epoch > 0 && all.iter().any(|finding| finding.text.contains("size of a pattern"))
+    });
+}
+
+#[test]
+fn a_request_that_exceeds_the_limit_of_its_api_is_reported() {
+    let (node, flags) = start_with(Options::default().expect_log("request that is too large"));
+    let heartbeat = ConsumerGroupHeartbeatRequest::default()
+        .with_subscribed_topic_names(Some(vec![TopicName("a".repeat(200).into()); 6000]));
+    assert!(node.wire().call(&heartbeat, 1).is_err());
+    assert!(wait_for_finding(&flags, "limit_reached").text.contains("size of a request"));
 }
 
 #[test]

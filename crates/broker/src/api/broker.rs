@@ -36,8 +36,8 @@ use super::{
     operator::{console_relay::ConsoleRelay, loss_recorder::LossRecorder},
     pending_reply::{DEFAULT_TIMEOUT, timeout},
     reports::{
-        early_producers::EarlyProducers, expired_on_arrival::ExpiredArrivals,
-        node_report::ProcessInfo, stalls::Stalls,
+        early_clients::EarlyClients, expired_on_arrival::ExpiredArrivals, node_report::ProcessInfo,
+        stalls::Stalls,
     },
     request_context::RequestContext,
     routing::silent_brokers::AwaitedBrokers,
@@ -92,7 +92,7 @@ pub struct Broker {
     pub(crate) metrics: Arc<BrokerMetrics>,
     pub(crate) unsupported: UnsupportedFeatureLog,
     pub(crate) expired_arrivals: ExpiredArrivals,
-    pub(crate) early_producers: EarlyProducers,
+    pub(crate) early_clients: EarlyClients,
     pub(crate) logins: Logins,
     /// `None` without `authorizer.class.name`.
     pub(crate) authorizer: Option<Arc<Authorizer>>,

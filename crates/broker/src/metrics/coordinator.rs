@@ -3,7 +3,7 @@
 use std::sync::{Mutex, atomic::AtomicU64};
 
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge, Registry};
-use tidelog_base::metrics::register;
+use tidelog_base::{LastRejection, metrics::register};
 use tidelog_types::TopicIdPartition;
 
 /// Histogram buckets for the time to load a shard, in seconds.
@@ -40,6 +40,8 @@ pub struct CoordinatorMetrics {
     pub memory_refusals: IntCounter,
     /// The memory that the last of those requests needed. It is not exported.
     pub refused_bytes: AtomicU64,
+    /// When that request was rejected.
+    pub last_refusal: LastRejection,
     /// The memory of the owned shards, which is more recent than the exported sample.
     pub used_bytes: AtomicU64,
 }
@@ -108,6 +110,7 @@ impl CoordinatorMetrics {
             )?,
             replaying: Mutex::default(),
             refused_bytes: AtomicU64::new(0),
+            last_refusal: LastRejection::default(),
             used_bytes: AtomicU64::new(0),
             memory_refusals: counter(
                 "memory_refusals_total",

@@ -72,6 +72,16 @@ fn report(test: &BrokerTest) -> NodeReport {
     NodeReport::from_tagged_fields(&test.call(1, &request).unknown_tagged_fields).expect("a report")
 }
 
+#[test]
+fn a_new_group_that_alone_exceeds_the_limit_is_reported() {
+    let test = start(&[(GROUP_MEMORY, MIB)]);
+    let mut request = join("").with_group_id(group("large"));
+    request.protocols[0].metadata = vec![0; 1_000_000].into();
+    assert_eq!(test.call(3, &request).error_code, REJECTED);
+    let problems = Vec::from_iter(report(&test).problems.iter().map(|problem| problem.kind));
+    assert_eq!(problems, [ProblemKind::GroupMemory]);
+}
+
 /// A lowered limit leaves the coordinators with as much excess as a failover does.
 #[test]
 fn far_above_the_dynamic_limits_only_new_groups_and_transactional_ids_are_rejected() {

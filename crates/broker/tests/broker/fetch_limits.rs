@@ -4,14 +4,18 @@
 use std::time::{Duration, Instant};
 
 use tidelog_net::ReplyReservation;
-use tidelog_protocol::kafka_protocol::messages::{
-    FetchRequest, TopicName,
-    fetch_request::{FetchPartition, FetchTopic},
+use tidelog_protocol::{
+    extensions::problem_kinds::ProblemKind,
+    kafka_protocol::messages::{
+        FetchRequest, TopicName,
+        fetch_request::{FetchPartition, FetchTopic},
+    },
 };
 
 use crate::{
     harness::{BrokerTest, REPLY_BYTES_MAX, is_pending, text},
     record_helpers::{batch, batches, produce},
+    tiered_storage::backups,
 };
 
 /// Three topics: one with its batches on disk, one with them in memory, and an empty one.
@@ -257,7 +261,13 @@ fn a_consumer_that_keeps_up_does_not_wait_for_the_memory_of_large_responses() {
     let from = |a, b| fetch(&test, 1 << 20, &[("a", a, 1 << 20), ("b", b, 1 << 20)]);
     assert_eq!(from(7, 6), [1, 2]);
     assert_eq!(from(4, 4), [4, 0], "both together are too large");
+    let problems = || backups::problems(&test, ProblemKind::LimitReached);
+    assert_eq!(problems(), [""; 0]);
     assert_eq!(from(0, 8), [0, 0], "a backlog");
+    assert_eq!(
+        problems(),
+        ["the node rejects fetches, which get no records (queued.max.response.bytes)"]
+    );
     others.resize(REPLY_BYTES_MAX + REPLY_BYTES_MAX / 8);
     assert_eq!(from(7, 6), [0, 0], "the reserve has a limit too");
 }

@@ -357,7 +357,12 @@ impl Node {
         let (for_limits, for_problems) = (registry.cloned(), registry.cloned());
         let rows = Box::new(move || {
             let memory = for_limits.as_ref().map(RunningRegistry::memory_limit);
-            refusals.by_limit().map(row).into_iter().chain(memory).collect()
+            let size = NodeLimit::unmeasured(
+                "size of a request",
+                "a client's requests; its log names the client",
+                refusals.has_refused_large_request(),
+            );
+            refusals.by_limit().map(row).into_iter().chain([size]).chain(memory).collect()
         });
         let (foreign, wal_metrics) = (self.foreign_cluster.clone(), self.wal_metrics.clone());
         let (wal_volume, stray_logs) = (self.wal_volume.clone(), self.stray_logs.clone());

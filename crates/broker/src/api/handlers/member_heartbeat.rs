@@ -192,6 +192,7 @@ fn refresh_pattern(
             Err(ErrorCode::MessageTooLarge) => "raise max.message.bytes of __consumer_offsets",
             _ => return,
         };
+        broker.metrics.oversized_pattern.record();
         warn!(group = id, "cannot add new topics to a group's regex subscription; {remedy}");
     });
 }

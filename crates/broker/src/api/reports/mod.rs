@@ -3,7 +3,7 @@
 mod activity_report;
 pub(crate) mod controller_reports;
 mod disk_report;
-pub(crate) mod early_producers;
+pub(crate) mod early_clients;
 pub(crate) mod expired_on_arrival;
 pub(crate) mod loss_report;
 pub(crate) mod node_limits;

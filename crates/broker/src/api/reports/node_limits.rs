@@ -39,6 +39,16 @@ impl Broker {
             NodeLimit { setting: budget.setting, rejects, used, max, is_rejecting }
         }));
         limits.push(self.producer_limit());
+        limits.push(NodeLimit::unmeasured(
+            "queued.max.response.bytes",
+            "fetches, which get no records",
+            self.metrics.no_response_memory.is_recent(),
+        ));
+        limits.push(NodeLimit::unmeasured(
+            "size of a pattern",
+            "new topics for a group's pattern; its log names the group",
+            self.metrics.oversized_pattern.is_recent(),
+        ));
         limits
     }
 
@@ -59,7 +69,12 @@ impl Broker {
             let max = limit.unsigned_abs() - tenth;
             // A full coordinator stays below `max` by up to the size of the rejected entry. The
             // lower bound keeps members that come and go from toggling the alert.
-            let margin = runtime.refused_bytes.load(Relaxed).clamp(tenth / 10, tenth);
+            let refused_bytes = runtime.refused_bytes.load(Relaxed);
+            let mut margin = refused_bytes.clamp(tenth / 10, tenth);
+            // A larger entry counts only while its client retries.
+            if runtime.last_refusal.is_recent() {
+                margin = margin.max(refused_bytes);
+            }
             let is_rejecting = used + margin > max;
             NodeLimit { setting, rejects, used, max, is_rejecting }
         };

@@ -221,7 +221,7 @@ impl Broker {
         problems.extend(limits.iter().filter_map(NodeLimit::problem));
         problems.extend(self.remote_store_problems(is_visible));
         problems.extend(self.expired_on_arrival(is_visible));
-        problems.extend(self.mirror_rejects_writes(is_visible));
+        problems.extend(self.clients_wait_for_mirror(is_visible));
         let unknown = describe_unknown_topic_settings(&self.image.load(), is_visible);
         let unknown = unknown.into_iter().chain(self.unreadable_policy());
         problems.extend(unknown.map(|it| Kind::UnknownSetting.with_detail(it)));

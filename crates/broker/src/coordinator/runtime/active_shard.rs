@@ -222,6 +222,7 @@ impl<S: Shard> ActiveShard<S> {
         if !finishes_work && !memory.admits(plan.growth, entry_id, user.as_ref()) {
             self.context.metrics.memory_refusals.inc();
             self.context.metrics.refused_bytes.store(plan.growth.bytes as u64, Relaxed);
+            self.context.metrics.last_refusal.record();
             return reply.respond(Err(RETRY));
         }
         self.waiting.insert(id, reply);

@@ -199,7 +199,7 @@ fn a_producer_that_waits_for_a_promotion_is_reported_until_then() {
     let test = mirroring(&source);
     await_copy(&test, &source, "topic");
     let producer = Producer::init(&test, V1);
-    let warnings = || backups::problems(&test, ProblemKind::MirrorRejectsWrites);
+    let warnings = || backups::problems(&test, ProblemKind::ClientsWaitForMirror);
     let waiting = "a producer is waiting to write to topic topic, which is mirrored and not \
                    promoted yet";
     assert_eq!(warnings(), [""; 0]);
@@ -224,7 +224,13 @@ fn a_consumer_ahead_of_the_copy_waits_and_is_not_reset() {
         (data.error_code, data.diverging_epoch.end_offset)
     };
     assert_eq!([-1, SOURCE_EPOCH].map(fetch), [(ErrorCode::OffsetNotAvailable.code(), -1); 2]);
+    let warnings = || backups::problems(&test, ProblemKind::ClientsWaitForMirror).len();
+    test.advance_ms(30_000);
+    assert_eq!(warnings(), 0, "the copy may have reached that offset");
+    fetch(-1);
+    assert_eq!(warnings(), 1);
     force(&test, None);
+    assert_eq!(warnings(), 0);
     assert_eq!([-1, SOURCE_EPOCH].map(fetch), [(ErrorCode::OffsetOutOfRange.code(), -1), (0, 3)]);
 }
 

@@ -296,10 +296,10 @@ problem_kinds! {
             replace the timestamps of new records with `tidelog topic alter TOPIC -c \
             message.timestamp.type=LogAppendTime`. Then produce the deleted records again. If \
             they aren't needed, the warning ends an hour after the last one"),
-    /// Producers retry writes to a mirrored topic.
-    MirrorRejectsWrites: row("mirror_rejects_writes", Warning).code(110).list(Skippable).exported()
-        .test("a_producer_that_waits_for_a_promotion_is_reported_until_then")
-        .remedy("if the producers are meant to move here, promote the topic with `tidelog mirror \
+    /// Producers retry writes to a mirrored topic, or a consumer an offset beyond its end.
+    ClientsWaitForMirror: row("clients_wait_for_mirror", Warning).code(110).list(Skippable)
+        .exported().test("a_producer_that_waits_for_a_promotion_is_reported_until_then")
+        .remedy("if the clients are meant to move here, promote the topic with `tidelog mirror \
             promote`. Otherwise point them at the mirror's source"),
 
     // The problems that `status` finds itself. Their remedies depend on what else it finds.

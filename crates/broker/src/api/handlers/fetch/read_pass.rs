@@ -180,6 +180,7 @@ impl Fetch {
         }
         // A consumer that has moved early must wait for the copy, and not reset its offset.
         if request.fetch_offset > view.log_end_offset && partition.is_mirrored() {
+            self.broker.note_fetch_beyond_copy(partition.id().topic_id, request.fetch_offset);
             return failed(ErrorCode::OffsetNotAvailable);
         }
         match diverging(partition, request) {
@@ -293,8 +294,11 @@ impl Fetch {
         }
         // A fetch that already holds reply memory must not wait for more, or fetches could
         // deadlock. A fetch past its deadline returns nothing, and the client retries.
-        if round.bytes == 0 && self.deadline.or(self.memory_deadline).is_some() {
-            return PartitionRead::Deferred;
+        if round.bytes == 0 {
+            if self.deadline.or(self.memory_deadline).is_some() {
+                return PartitionRead::Deferred;
+            }
+            self.broker.metrics.no_response_memory.record();
         }
         self.leave_out(round, view, request)
     }
