@@ -51,7 +51,7 @@ pub(crate) struct ListenerMetrics {
     pub sent_bytes: IntCounter,
     pub in_flight: IntGauge,
     closed: Vec<(CloseReason, IntCounter)>,
-    recent_refusals: Arc<RecentRefusals>,
+    pub(crate) recent_refusals: Arc<RecentRefusals>,
 }
 
 impl NetMetrics {
