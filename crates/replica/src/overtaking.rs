@@ -66,8 +66,8 @@ pub(crate) struct Takeover {
     pub(crate) start_offset: Offset,
 }
 
-/// The producers that had to retry in this leader epoch, and have appended nothing since.
-/// They belong to the partition, because some clients reconnect before a retry.
+/// The producers that had to retry in this leader epoch, and have appended nothing since or have
+/// waited in vain. They belong to the partition, because some clients reconnect before a retry.
 #[derive(Debug, Default)]
 pub(crate) struct RequestedRetries(BTreeMap<ProducerId, RequestedRetry>);
 
@@ -79,6 +79,9 @@ struct RequestedRetry {
     rejections: usize,
     /// When the wait ends, by the monotonic clock.
     deadline: Duration,
+    /// Whether the wait ended without the predecessor. The client then has no batch left with a
+    /// former leader, so its later gaps are real too.
+    has_timed_out: bool,
     /// The time of the first rejection, by the clock that expires producers.
     first_rejection_ms: i64,
 }
@@ -124,12 +127,17 @@ impl RequestedRetries {
         let BatchHeader { producer_id, producer_epoch: epoch, base_sequence: sequence, .. } =
             *batch;
         let wait = if batch.is_transactional() { TRANSACTIONAL_WAIT_MAX } else { WAIT_MAX };
-        let earlier = self.0.get(&producer_id).copied().filter(|retry| retry.epoch == epoch);
+        let known = self.0.get(&producer_id).copied();
+        if known.is_some_and(|retry| retry.has_timed_out) {
+            return false;
+        }
+        let earlier = known.filter(|retry| retry.epoch == epoch);
         let mut retry = earlier.unwrap_or(RequestedRetry {
             epoch,
             sequence,
             rejections: 0,
             deadline: now + wait,
+            has_timed_out: false,
             first_rejection_ms: now_ms,
         });
         let may_have_overtaken = match (predecessor, retries) {
@@ -143,7 +151,11 @@ impl RequestedRetries {
                 !repeats_earliest && retry.rejections < BATCHES_PER_PRODUCER
             }
         };
-        if !may_have_overtaken || now >= retry.deadline {
+        if !may_have_overtaken {
+            return false;
+        }
+        if now >= retry.deadline {
+            self.0.insert(producer_id, RequestedRetry { has_timed_out: true, ..retry });
             return false;
         }
         retry.rejections += 1;
@@ -155,7 +167,9 @@ impl RequestedRetries {
     }
 
     pub(crate) fn on_append(&mut self, producer_id: ProducerId) {
-        self.0.remove(&producer_id);
+        if self.0.get(&producer_id).is_some_and(|retry| !retry.has_timed_out) {
+            self.0.remove(&producer_id);
+        }
     }
 
     /// Removes the producers that must have given up by now.

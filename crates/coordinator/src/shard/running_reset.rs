@@ -20,6 +20,9 @@ use crate::request::{
 
 /// How long a reset is reported, and how long later commits inherit its mark.
 const MARK_RETENTION_MS: i64 = 24 * 60 * 60 * 1000;
+/// How long after a reset a commit without a member id may be that of a removed member. This is
+/// Kafka's default session timeout, for which the members would have blocked such commits anyway.
+const ANONYMOUS_FENCE_MS: i64 = 45_000;
 /// How many members of earlier resets stay fenced after another reset.
 const EARLIER_MEMBERS_MAX: usize = 1_000;
 /// The name of Kafka Streams' assignor in a classic group.
@@ -157,13 +160,23 @@ impl GroupEntry {
     /// sends its member id with epoch -1, which an empty group would accept. So does librdkafka's
     /// with `assign()`, which was never a member. A removed consumer keeps its id if it turns to
     /// `assign()` later, so a member's commit in the partition ends the fence, as does a day.
+    ///
+    /// aiokafka forgets its member id first, and then commits before it rejoins.
     pub(super) fn is_fenced_by_reset(&self, request: &CommitOffsets, now: Now) -> bool {
         let offsets = request.offsets.iter();
         let mut marks = offsets.filter_map(|it| self.offsets.reset_mark(&it.topic, it.partition));
-        request.generation_id < 0
-            && !request.member_id.is_empty()
-            && marks.any(|it| it.next_commit != NextCommit::Member && is_recent(it, now.wall_ms))
-            && self.has_removed(&request.member_id)
+        let is_awaiting_member = request.generation_id < 0
+            && marks.any(|it| it.next_commit != NextCommit::Member && is_recent(it, now.wall_ms));
+        if !is_awaiting_member {
+            return false;
+        }
+        if !request.member_id.is_empty() {
+            return self.has_removed(&request.member_id);
+        }
+        self.reset_partitions().any(|it| {
+            let has_removed_members = it.mark.removed.is_some_and(|ids| !ids.is_empty());
+            has_removed_members && now.wall_ms < it.mark.reset_ms + ANONYMOUS_FENCE_MS
+        })
     }
 
     /// Returns whether a reset has removed a member with this id.

@@ -125,10 +125,10 @@ fn a_producer_that_has_moved_to_the_new_leader_gets_kafkas_response() {
 }
 
 #[test]
-fn the_wait_restarts_only_with_an_append_or_a_leader_epoch() {
+fn a_producer_waits_in_vain_only_once_in_a_leader_epoch() {
     let events: [(Event, Outcome); 3] = [
         (|_| {}, KAFKAS_RULES),
-        (|leader| leader.write(0..1), WAITS_5_S),
+        (|leader| leader.write(0..1), KAFKAS_RULES),
         (TestLeader::take_over, WAITS_5_S),
     ];
     for (event, expected) in events {

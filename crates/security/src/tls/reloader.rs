@@ -185,8 +185,12 @@ impl Watched {
     fn reload(&mut self, metrics: &CertificateMetrics, failures: &Failures) {
         let (listener, outcome) = (&self.name, self.tls.reload(self.host.as_deref()));
         match &outcome {
-            Err(error @ TlsError::HostDropped { .. }) if self.failure.as_ref() != Some(error) => {
-                self.log_copy_error(kept_keystore::write(&self.kept_dir, &self.tls.keystore()));
+            Err(error @ TlsError::HostDropped { .. }) => {
+                // Each reload repeats a copy that has failed, for example on a full disk.
+                let copied = kept_keystore::write(&self.kept_dir, &self.tls.keystore());
+                if self.failure.as_ref() != Some(error) {
+                    self.log_copy_error(copied);
+                }
             }
             Ok(is_changed) if *is_changed || self.failure.is_some() => {
                 self.log_copy_error(kept_keystore::remove(&self.kept_dir));

@@ -56,6 +56,17 @@ fn a_removed_consumer_may_assign_its_partitions_after_a_members_commit_or_a_day(
 }
 
 #[test]
+fn a_removed_member_that_has_forgotten_its_id_is_fenced_for_a_session_timeout() {
+    let mut test = with_partitions(1);
+    test.stable(1);
+    test.mark(reset(1, None)).unwrap();
+    for (seconds, expected) in [(44, ErrorCode::UnknownMemberId), (1, ErrorCode::None)] {
+        test.advance(Duration::from_secs(seconds));
+        assert_eq!(test.commit_as("", -1, 0), expected);
+    }
+}
+
+#[test]
 fn a_classic_group_is_emptied_in_every_state_and_a_retry_changes_nothing() {
     for state in ["PreparingRebalance", "CompletingRebalance", "Stable"] {
         let mut test = with_partitions(1);

@@ -174,6 +174,28 @@ fn a_renewal_must_name_the_advertised_host_as_well_as_its_predecessor() {
 }
 
 #[test]
+fn a_copy_of_the_keystore_that_has_failed_is_repeated() {
+    let files = Files::new();
+    files.issue("node");
+    let old = files.read("node.pem");
+    let tls = ServerTls::load(&files.settings("keystore.location=node.pem")).unwrap();
+    files.write_issued("node", &files.authority.issue("new", &["elsewhere"], DAY).unwrap());
+    let (step, steps) = mpsc::sync_channel(0);
+    let tls = Arc::new(Stepped { tls, steps: steps.into() });
+    let kept_dir = files.dir.path().join("kept");
+    std::fs::write(&kept_dir, "a file blocks the copy").unwrap();
+    let host = Some("localhost".to_owned());
+    let listener = ReloadedListener { name: "L".to_owned(), host, kept_dir: kept_dir.clone(), tls };
+    let _reloader = CertificateReloader::start(vec![listener], Duration::ZERO, &Registry::new());
+    // The thread receives a step only after it has finished the previous reload.
+    let reload = || [true, false].into_iter().for_each(|it| step.send(it).unwrap());
+    reload();
+    std::fs::remove_file(&kept_dir).unwrap();
+    reload();
+    assert_eq!(files.read("kept/0"), old);
+}
+
+#[test]
 fn a_start_uses_the_kept_keystore_only_while_the_renewal_lacks_the_advertised_host() {
     let (files, now) = (Files::new(), SystemTime::now());
     files.issue("old");
