@@ -30,7 +30,8 @@ def start(topic: str, settings: dict[str, str | int | bool]) -> tuple[Producer, 
     admin = AdminClient(CLIENT)
     limits = {"max.message.bytes": "1000"}
     admin.create_topics([NewTopic(topic, 1, 1, config=limits)])[topic].result(TIMEOUT)
-    logger = logging.Logger(topic)
+    logger = logging.getLogger(topic)
+    logger.setLevel(logging.DEBUG)
     logger.addHandler(errors := Errors())
     return Producer({**CLIENT, **settings, "debug": "msg", "logger": logger}), errors
 
