@@ -44,8 +44,9 @@ public final class Worker {
     }
 
     private static void consume(Map<String, Object> settings, String protocol) {
+        // With group.protocol=consumer, an automatic commit can cover records that aren't printed yet.
         settings.putAll(Map.of("group.protocol", protocol, "auto.offset.reset", "earliest",
-                "auto.commit.interval.ms", 200));
+                "enable.auto.commit", false));
         if (protocol.equals("classic")) {
             settings.put("heartbeat.interval.ms", 200);
         }
@@ -60,6 +61,7 @@ public final class Worker {
                     expired.printStackTrace();
                 }
                 System.out.print(lines);
+                consumer.commitAsync();
             }
         }
     }
