@@ -72,8 +72,11 @@ def producer_settings(library: str, timeout_ms: int, backoff_ms: int) -> str:
 
 
 @asynccontextmanager
-async def start_driver(library: str, tools: Path, shows_log: bool) -> AsyncIterator[int]:
+async def start_driver(
+    library: str, tools: Path, shows_log: bool, niceness: int = 0
+) -> AsyncIterator[int]:
     process = await asyncio.create_subprocess_exec(
+        *("nice", f"-{niceness}"),
         *driver_command(library, tools),
         cwd=CLIENTS / "python",
         process_group=0,  # Ctrl-C is for the caller, which ends the driver

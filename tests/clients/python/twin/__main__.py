@@ -23,6 +23,8 @@ from .twins import Pair, Twins, start_clusters
 from .verdict import acceptance
 
 STARTED = time.monotonic()
+# Otherwise, the clients' many threads would starve the broker that has fewer.
+DRIVER_NICENESS = 10
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -54,7 +56,7 @@ async def main(arguments: argparse.Namespace, home: Path) -> bool:
     async with AsyncExitStack() as stack:
         ports = {}
         for name in sorted({it.scenario.library for it in trials}):
-            driver = start_driver(LIBRARIES[name].driver, arguments.tools, shows_log=False)
+            driver = start_driver(LIBRARIES[name].driver, arguments.tools, False, DRIVER_NICENESS)
             ports[name] = await stack.enter_async_context(driver)
         if not all([await covers_settings(name, port) for name, port in ports.items()]):
             return False
