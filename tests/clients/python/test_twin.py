@@ -91,7 +91,7 @@ class Ledger(unittest.TestCase):
         ]:
             sent = {"0": first, "1": replace(second, **changes)}
             log = [Stored("t", 0, offset, name) for offset, name in enumerate(names.split())]
-            found = {it.kind for it in contradictions(sent, log, may_retry=False)}
+            found = {it.kind for it in contradictions(sent, log, may_reorder=False)}
             self.assertEqual(found, expected, (changes, names))
 
 

@@ -2,9 +2,8 @@
 
 import asyncio
 import time
-from contextlib import suppress
 
-from .administrator import DENY, GROUP, READ, TOPIC, WRITE, acl
+from .administrator import DENY, GROUP, POLL_SECONDS, READ, TOPIC, WRITE, acl
 from .consuming import Consumers
 from .ledger import Promise, contradictions
 from .outage import Outage
@@ -215,13 +214,16 @@ class Application:
 
     async def _read_promised_records(self) -> None:
         missing = {it.name for it in self._producer.sent.values() if it.must_be_stored}
-
-        def has_all() -> bool:
+        missing.difference_update(it.name for it in self._topics.history)
+        deadline = time.monotonic() + VISIBLE_SECONDS
+        while missing:
+            is_last_attempt = time.monotonic() > deadline
+            await self._run.operate(self._topics.read_available())
             missing.difference_update(it.name for it in self._topics.history)
-            return not missing
-
-        with suppress(TimeoutError):  # the ledger reports them
-            await asyncio.wait_for(self._topics.read_until(has_all), VISIBLE_SECONDS)
+            if is_last_attempt:
+                return  # the ledger reports them
+            if missing:
+                await asyncio.sleep(POLL_SECONDS)
 
     async def _check_records(self) -> None:
         scenario, sent = self._run.scenario, self._producer.sent
@@ -229,8 +231,10 @@ class Application:
         may_lose = {"acks-0": is_disturbed, "acks-1": scenario.has("elect", "restart", "lose_zone")}
         if not may_lose.get(scenario.delivery):
             await self._read_promised_records()
-            may_retry = is_disturbed and scenario.delivery.startswith("acks")
-            found = set(contradictions(sent, self._topics.history, may_retry))
+            # Without responses, kafka-go spreads a partition's batches over several connections.
+            is_plain = scenario.delivery.startswith("acks")
+            may_reorder = (is_disturbed and is_plain) or scenario.delivery == "acks-0"
+            found = set(contradictions(sent, self._topics.history, may_reorder))
             self._run.outcome.symptoms |= found
             for symptom in sorted(found):
                 self._run.timeline.note(f"  {symptom}")

@@ -45,8 +45,10 @@ class Sent:
         return self.promise == Promise.STORED and not self.is_excused
 
 
-def contradictions(sent: dict[str, Sent], log: list[Stored], may_retry: bool) -> Iterator[Symptom]:
-    """`may_retry` says that the producer can repeat a batch without idempotence."""
+def contradictions(
+    sent: dict[str, Sent], log: list[Stored], may_reorder: bool
+) -> Iterator[Symptom]:
+    """`may_reorder` says that nothing keeps the producer from repeating or reordering batches."""
     own = [it for it in log if it.name in sent]
     copies = Counter(it.name for it in own)
     for record in sent.values():
@@ -59,7 +61,7 @@ def contradictions(sent: dict[str, Sent], log: list[Stored], may_retry: bool) ->
             yield Symptom(record.step, "aborted record committed", str(stored))
         if record.flaw:
             yield Symptom(record.step, "flawed record stored", str(stored))
-        if not record.must_be_stored or may_retry:
+        if not record.must_be_stored or may_reorder:
             continue
         if copies[record.name] > 1:
             yield Symptom(record.step, "doubled", str(stored))

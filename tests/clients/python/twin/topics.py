@@ -1,7 +1,6 @@
 """A run's topics, and their committed records as the administrator reads them."""
 
 import asyncio
-from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from .administrator import POLL_SECONDS, batch_of
@@ -76,12 +75,15 @@ class Topics:
             await self._administrator.write(it.topic, it.index, batch) for it in self.partitions
         ]
         ends = list(zip(self.partitions, offsets, strict=True))
-        await self.read_until(lambda: all(it.position > offset for it, offset in ends))
+        for partition, offset in ends:
+            while partition.position <= offset:
+                if not await self._read(partition):
+                    await asyncio.sleep(POLL_SECONDS)
 
-    async def read_until(self, is_done: Callable[[], bool]) -> None:
-        while not is_done():
-            if not any([await self._read(it) for it in self.partitions]):
-                await asyncio.sleep(POLL_SECONDS)
+    async def read_available(self) -> None:
+        for partition in self.partitions:
+            while await self._read(partition):
+                pass
 
     async def _read(self, it: Partition) -> bool:
         values, end = await self._administrator.read(it.topic, it.index, it.position)
