@@ -157,9 +157,10 @@ fn help_of(arguments: &[&str]) -> String {
 
 /// Returns the source of the Python package to which `script` passes its flags, if it has one.
 fn python_sources_of(script: &str) -> String {
-    let package =
-        root().join("scripts/python").join(Path::new(script).file_stem().expect("a name"));
-    let files = fs::read_dir(package).into_iter().flatten().flatten().map(|entry| entry.path());
+    let name = Path::new(script).file_stem().expect("a name");
+    let packages = ["scripts/python", "tests/clients/python"].map(|it| root().join(it).join(name));
+    let entries = packages.into_iter().flat_map(fs::read_dir).flatten().flatten();
+    let files = entries.map(|entry| entry.path());
     let modules = files.filter(|path| path.is_file());
     modules.map(|path| fs::read_to_string(path).expect("a module")).collect()
 }

@@ -4,7 +4,7 @@ use kafka_protocol::messages::OffsetFetchRequest;
 use tidelog_tests::{
     console::Console,
     external_programs::wait_until,
-    groups::{commit, committed, group_id, join_alone},
+    groups::{commit, commit_request, committed, group_id, join_alone},
     mirror::Commands,
     node::{NODE_TIMEOUT, Node, Options, STANDARD_AUTHORIZER},
     status::wait_for_finding,
@@ -84,7 +84,15 @@ fn a_running_group_skips_a_record_goes_back_and_reports_a_reset_that_did_not_hol
     let output = std::thread::scope(|scope| {
         scope.spawn(|| {
             wait_until("it goes back", NODE_TIMEOUT, || committed(&mut wire, "g", "t") == Some(2));
-            assert_eq!(commit(&mut wire, "g", "t", 8).expect("a response"), 0);
+            assert_eq!(
+                commit(&mut wire, "g", "t", 8).expect("a response"),
+                25,
+                "it may be removed"
+            );
+            // With `assign()`, librdkafka sends an id that was never a member's.
+            let assigned = commit_request("g", "t", 1, 8).with_member_id("assigned".into());
+            let response = wire.call(&assigned, 8).expect("a response");
+            assert_eq!(response.topics[0].partitions[0].error_code, 0);
         });
         run(&node, &format!("! {} --yes", undo.as_str().expect("a command")))
     });

@@ -58,12 +58,15 @@ fn a_pattern_that_outgrows_its_record_is_reported() {
         heartbeat.member_epoch = wire.call(&heartbeat, 1).expect("a response").member_epoch;
         heartbeat.member_epoch > 0
     });
-    let change = "__consumer_offsets -c max.message.bytes=300";
+    let change = "__consumer_offsets -c max.message.bytes=2000";
     succeed(&format!("tidelog topic alter {change} --yes {flags}"));
-    assert_eq!(wire.create_topic(&"log".repeat(80), &[]).expect("a response"), 0);
+    for number in 0..10 {
+        let name = format!("{}{number}", "log".repeat(80));
+        assert_eq!(wire.create_topic(&name, &[]).expect("a response"), 0);
+    }
     wait_for_findings(&flags, |all| {
-        let epoch = node.wire().call(&heartbeat, 1).expect("a response").member_epoch;
-        epoch > 0 && all.iter().any(|finding| finding.text.contains("size of a pattern"))
+        assert_eq!(node.wire().call(&heartbeat, 1).expect("a response").error_code, 0);
+        all.iter().any(|finding| finding.text.contains("size of a pattern"))
     });
 }
 

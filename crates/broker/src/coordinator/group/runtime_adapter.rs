@@ -174,11 +174,10 @@ impl Shard for GroupShard {
             GroupRequest::CommitOffsets(_)
             | GroupRequest::ResetOffsets(_)
             | GroupRequest::CommitTxnOffsets(_) => ErrorCode::InvalidCommitOffsetSize,
-            GroupRequest::MemberHeartbeat(..) | GroupRequest::StreamsHeartbeat(_) => {
-                ErrorCode::MessageTooLarge
-            }
+            GroupRequest::MemberHeartbeat(..)
+            | GroupRequest::StreamsHeartbeat(_)
+            | GroupRequest::UpdatePattern { .. } => ErrorCode::MessageTooLarge,
             GroupRequest::Join(_)
-            | GroupRequest::UpdatePattern { .. }
             | GroupRequest::DescribeModern(..)
             | GroupRequest::DescribeStreams(_)
             | GroupRequest::ShareState(_)
