@@ -58,6 +58,7 @@ fn a_pattern_that_outgrows_its_record_is_reported() {
         heartbeat.member_epoch = wire.call(&heartbeat, 1).expect("a response").member_epoch;
         heartbeat.member_epoch > 0
     });
+    heartbeat.subscribed_topic_regex = None; // a member sends it only when it changes
     let change = "__consumer_offsets -c max.message.bytes=2000";
     succeed(&format!("tidelog topic alter {change} --yes {flags}"));
     for number in 0..10 {
