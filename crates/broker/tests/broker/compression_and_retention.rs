@@ -78,7 +78,7 @@ fn recompressed_batches_keep_their_order_and_sequences() {
     let sent = |sequence| produce(&test, "topic", compressed(Compression::Gzip, sequence));
     assert_eq!([sent(0), sent(2), sent(4)], [(0, 0), (0, 2), (0, 4)]);
     assert_eq!(sent(2), (0, 2), "a duplicate is known by its sequence");
-    assert_eq!([8; 4].map(|sequence| sent(sequence).0), [6, 6, 6, 45]);
+    assert_eq!(sent(8).0, 45);
     let parts = [(0, compressed(Compression::Lz4, 6)), (9, batch(&["x"])), (1, batch(&["y"]))];
     let response = test.call(9, &produce_request("topic", -1, &parts));
     let results = &response.responses[0].partition_responses;

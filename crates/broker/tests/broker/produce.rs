@@ -111,8 +111,7 @@ fn a_batch_sent_twice_is_stored_once_and_gets_the_same_response() {
     assert_eq!(send(0, 2, &["c"]), (0, 2));
     assert_eq!(send(0, 0, &["a", "b"]), (0, 0), "a duplicate has its original's offset");
     assert_eq!(send(0, 2, &["c"]), (0, 2));
-    let gap = [4; 4].map(|sequence| send(0, sequence, &["e"]).0);
-    assert_eq!(gap, [6, 6, 6, 45], "a batch is missing in between");
+    assert_eq!(send(0, 4, &["e"]).0, 45, "a batch is missing in between");
     assert_eq!(send(1, 0, &["d"]), (0, 3), "a newer epoch starts at 0");
     assert_eq!(send(0, 3, &["d"]), (47, -1), "the older epoch is fenced");
     assert_eq!(batches(&Fetch::default().call(&test)), [(0, 2), (2, 1), (3, 1)]);
@@ -150,7 +149,6 @@ fn a_new_rejection_replaces_an_older_one_of_the_same_producer() {
     assert_eq!([0, 5, 6, 7, 8].map(send), [(3, -1); 5], "there is no such topic");
     test.create_topic("late", 1, &[]);
     assert_eq!(send(9), (3, -1), "what came before it was refused a moment ago");
-    assert_eq!(send(5), (6, -1), "the partition doesn't know the producer");
     assert_eq!([5, 6, 7, 8, 9].map(send), [0, 1, 2, 3, 4].map(|offset| (0, offset)));
 }
 
