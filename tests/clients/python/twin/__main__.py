@@ -99,7 +99,10 @@ async def search(twins: Twins, trials: list[Trial], arguments: argparse.Namespac
     for number, trial in enumerate(confirmed):
         report(await shrink(twins.run, trial) if number < arguments.shrink else trial)
     say(f"{len(trials)} scenarios, {len(suspects)} repeated, {len(confirmed)} different")
-    return not confirmed
+    is_conclusive = len(failed) <= max(len(trials) // 3, 3)
+    if not is_conclusive:
+        say("too many scenarios failed on Kafka; run them on an idle machine, or lower --rate")
+    return is_conclusive and not confirmed
 
 
 def acceptances(trial: Trial) -> set[str]:
