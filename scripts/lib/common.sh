@@ -13,7 +13,7 @@ export PYTHONPATH="$ROOT/scripts/python"
 # `power-loss` is a file system that loses unsynced writes. It is inactive until a test enables it.
 TEST_FEATURES=(--features tidelog-server/power-loss --features tidelog-tests/smoke)
 # shellcheck disable=SC2034
-LATEST_RELEASE=ca2bf812
+LATEST_RELEASE=5cd7bcca
 # The release's binaries run with this glibc or a newer one. It is that of RHEL 8 and most wheels.
 # shellcheck disable=SC2034
 OLDEST_GLIBC=2.28

@@ -91,7 +91,7 @@ spec:
                   matchLabels: {"app.kubernetes.io/name":"tidelog"}
       containers:
         - name: tidelog
-          image: YOUR_REGISTRY/tidelog:0.6.0
+          image: YOUR_REGISTRY/tidelog:0.7.0
           # The pod tidelog-2 is node 2.
           command:
             - sh

@@ -1,5 +1,5 @@
 apiVersion: v2
 name: tidelog
 description: A cluster of Tidelog, a Kafka-compatible streaming broker
-version: 0.6.0
-appVersion: 0.6.0
+version: 0.7.0
+appVersion: 0.7.0
