@@ -150,6 +150,11 @@ class Search(unittest.TestCase):
         is_slow = itertools.cycle([True, False])
         self.assertEqual(len(self.search(SCENARIO, lambda _: next(is_slow))), 1)
 
+    def test_stalls_in_different_steps_count_together(self):
+        runs = [outcome(30, stalled_step=0), outcome(0, 30, stalled_step=1), outcome(0, 0)]
+        trial = Trial("", SCENARIO, [Pair(outcome(0, 0), it) for it in runs])
+        self.assertEqual(trial.findings(), {Symptom(0, "slow"): 2})
+
     def test_a_single_slow_run_is_not_reported(self):
         runs = itertools.count()
         self.assertEqual(self.search(SCENARIO, lambda _: next(runs) == 0), [])

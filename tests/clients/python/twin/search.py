@@ -30,7 +30,10 @@ class Trial:
     def findings(self) -> Counter[Symptom]:
         """Counts the runs with each difference that is frequent enough, and isn't accepted."""
         every = (it for pair in self.pairs for it in self.all_differences(pair))
-        counts = Counter(it for it in every if not acceptance(self.scenario, it))
+        unaccepted = [it for it in every if not acceptance(self.scenario, it)]
+        # After a race, chance decides which step stalls, so all stalls count as the first.
+        stalls = [it for it in unaccepted if it.is_stall]
+        counts = Counter(stalls[0] if it.is_stall else it for it in unaccepted)
         needed = max(len(self.pairs) // 4, min(len(self.pairs), 2))
         return Counter({it: counts[it] for it in sorted(counts) if counts[it] >= needed})
 

@@ -40,6 +40,10 @@ class Symptom:
     # By how much a slow step has exceeded its limit.
     excess_seconds: float = field(default=0.0, compare=False)
 
+    @property
+    def is_stall(self) -> bool:
+        return self.excess_seconds == math.inf
+
 
 @dataclass
 class Outcome:
