@@ -163,6 +163,8 @@ class Application:
         else:
             await asyncio.sleep(EPISODE_SECONDS)
         await self._run.operate(self._administrator.set_acl(entry, False))
+        if right == "write":
+            await self._send_until_accepted()
 
     async def admit_guest(self) -> None:
         """A member that may not read the extra topic joins the group for some seconds."""
@@ -207,6 +209,18 @@ class Application:
     async def _open_admin(self) -> Client | None:
         self._admin = self._admin or await self._run.open("admin", "admin", "-", lambda _: None)
         return self._admin
+
+    async def _send_until_accepted(self) -> None:
+        """After a refusal, librdkafka itself refuses a topic's records until it has new metadata."""
+        deadline = time.monotonic() + VISIBLE_SECONDS
+        while time.monotonic() < deadline:
+            await self._producer.send(1, 100)
+            self._producer.excuse_pending()
+            await self.settle()
+            if not self._producer.has_last_record_failed:
+                return
+            await asyncio.sleep(POLL_SECONDS)
+        self._run.observe("records fail", "although the right is back")
 
     async def _prepare_deletion(self) -> None:
         await self._read_promised_records()

@@ -19,6 +19,10 @@ class Producer:
         # An abandoned transaction stays open until the next producer has started.
         self._has_abandoned_transaction = False
 
+    @property
+    def has_last_record_failed(self) -> bool:
+        return bool(self.sent and next(reversed(self.sent.values())).error)
+
     async def open(self) -> Client | None:
         if not self._client:
             delivery = self._run.scenario.delivery
