@@ -146,8 +146,8 @@ fn image_with(acls: BTreeSet<Acl>, others: BTreeSet<Acl>) -> MetadataImage {
     let all: Vec<Acl> = acls.union(&others).cloned().collect();
     let record = |acl: &Acl, is_present| MetadataRecord::Acl { acl: acl.clone(), is_present };
     let created = all.iter().map(|acl| record(acl, true));
-    let records = created.chain(others.difference(&acls).map(|acl| record(acl, false))).collect();
-    controller.replay_all(&controller.behind_security_feature(records).expect("a new cluster"));
+    let deleted = others.difference(&acls).map(|acl| record(acl, false));
+    controller.replay_all(&Vec::from_iter(created.chain(deleted)));
     controller.image().clone()
 }
 

@@ -21,10 +21,10 @@ const FIFTH: &str = "tests/formats/a1ab0e7";
 const SIXTH: &str = "tests/formats/0ff439e";
 const SEVENTH: &str = "tests/formats/ca2bf81";
 
-/// The records that every start appends to the metadata log. Any other record would change the
-/// stored metadata.
-const ADDED_BY_A_START: [&str; 3] =
-    ["(a leader began its term)", "RegisterBroker(", "PartitionChange("];
+/// The records that a start appends to the metadata log. Any other record would change the stored
+/// metadata.
+const ADDED_BY_A_START: [&str; 4] =
+    ["(a leader began its term)", "FeatureLevel {", "RegisterBroker(", "PartitionChange("];
 
 #[test]
 fn what_the_first_release_stored_opens_whole_after_its_stop() {

@@ -58,7 +58,7 @@ pub struct MirroredPartition {
 }
 
 impl MirroredPartition {
-    /// Returns what has written an offset. Release 0.2.0 has marked copies only by their epoch.
+    /// Returns what has written an offset. A copy without an origin is known by its epoch.
     pub(crate) fn origin_of(&self, value: &OffsetCommitValue) -> OffsetOrigin {
         let is_copied = value.origin == OffsetOrigin::Client
             && value.leader_epoch == self.state.copied_offset_epoch()
@@ -72,7 +72,7 @@ impl MirroredPartition {
         let is_early = match value.origin {
             OffsetOrigin::Mirror | OffsetOrigin::EarlyClient { .. } => self.is_forced,
             OffsetOrigin::LateClient { .. } => false,
-            // Release 0.2.0 stores no origin.
+            // A stored offset without an origin may be from before the promotion too.
             OffsetOrigin::Client => {
                 (self.is_forced || self.state.is_source_epoch(value.leader_epoch))
                     && self.promoted_ms.is_some_and(|ms| value.commit_timestamp_ms < ms)

@@ -45,7 +45,6 @@ mod tests;
 
 pub use cluster_metadata::{ClusterMetadata, MirroredPartition};
 pub use eviction::Evictable;
-pub use group::streams::check_heartbeat as check_streams_heartbeat;
 pub use memory_estimate::MemoryGrowth;
 pub use partitioner::partition_for;
 pub use rebalance_member::RebalanceMember;

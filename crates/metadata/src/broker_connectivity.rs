@@ -16,10 +16,10 @@ use tidelog_types::{
 
 use crate::{image::ClusterImage, record::PartitionRegistration};
 
-/// The last report of each broker. `None` stands for a release that doesn't report its links.
+/// The last report of each broker.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reachability {
-    reports: BTreeMap<BrokerId, Option<BrokenLinks>>,
+    reports: BTreeMap<BrokerId, BrokenLinks>,
     replaying: BTreeMap<BrokerId, Vec<TopicIdPartition>>,
     /// The successors that each leader has rejected, because they lack acknowledged records.
     successors_behind: BTreeMap<BrokerId, BTreeSet<Successor>>,
@@ -27,7 +27,7 @@ pub struct Reachability {
 
 impl Reachability {
     /// Replaces a broker's report.
-    pub fn report(&mut self, broker_id: BrokerId, links: Option<BrokenLinks>) {
+    pub fn report(&mut self, broker_id: BrokerId, links: BrokenLinks) {
         self.reports.insert(broker_id, links);
     }
 
@@ -156,7 +156,7 @@ impl Reachability {
     }
 
     fn links(&self, broker_id: BrokerId) -> Option<&BrokenLinks> {
-        self.reports.get(&broker_id)?.as_ref()
+        self.reports.get(&broker_id)
     }
 }
 
@@ -182,7 +182,7 @@ mod tests {
             let outbound = failures.iter().filter(|link| link.0 == id).map(|link| BrokerId(link.1));
             let inbound = failures.iter().filter(|link| link.1 == id).map(|link| BrokerId(link.0));
             let links = BrokenLinks { outbound: outbound.collect(), inbound: inbound.collect() };
-            view.report(BrokerId(id), Some(links));
+            view.report(BrokerId(id), links);
         }
         view
     }
@@ -264,10 +264,10 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_reports_no_links_does_not_become_the_controller() {
+    fn a_voter_that_has_not_reported_its_links_does_not_become_the_controller() {
         let test = ControllerTest::with_brokers(3);
         let mut view = view(3, &[(1, 3)]);
-        view.report(BrokerId(2), None);
+        view.remove_report(BrokerId(2));
         let voters = [1, 2, 3].map(BrokerId);
         assert_eq!(view.better_controller(BrokerId(1), &voters, test.image.cluster()), None);
     }

@@ -7,7 +7,9 @@ use tidelog_types::{
     deletion_settings::{CLEANUP_POLICY, DELETION_SETTINGS, keeps_all, keeps_most},
 };
 
-use crate::{MetadataImage, MetadataRecord, record::ConfigResource};
+use crate::{
+    MetadataImage, MetadataRecord, record::ConfigResource, upgrade::has_only_controller_defaults,
+};
 
 /// The defaults for topics on a cluster's nodes. Each node has its own file, so they may differ.
 #[derive(Debug, Clone, Default)]
@@ -65,7 +67,7 @@ impl BrokerDefaults {
     /// Returns those of a restore point's defaults that restored topics get as their own settings.
     #[must_use]
     pub fn to_restore(&self, mut recorded: BTreeMap<String, String>) -> BTreeMap<String, String> {
-        if are_a_controllers(&recorded) {
+        if has_only_controller_defaults(&recorded) {
             // The brokers here may have the old brokers' files, which the point knows nothing of.
             let is_chosen = |key: &str, value: &str| key == CLEANUP_POLICY && value != "delete";
             for (key, value) in recorded.iter_mut().filter(|(key, it)| !is_chosen(key, it)) {
@@ -86,12 +88,6 @@ impl BrokerDefaults {
         let values = brokers.filter_map(|id| self.brokers.get(id)?.as_ref()?.normalized(key));
         values.reduce(|a, b| keeps_most(&a, &b))
     }
-}
-
-/// Returns whether a restore point has only its controller's defaults, as up to 0.3.0.
-#[must_use]
-pub fn are_a_controllers(recorded: &BTreeMap<String, String>) -> bool {
-    !recorded.contains_key("min.compaction.lag.ms")
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@
 //!   `image/sparing.rs` the records that retention spares. `LeftOut` in `image/backup.rs` has what
 //!   a restore leaves out.
 //! * The bound of schema ids: `schema_ids.rs`.
+//! * Feature levels, and what stored metadata needs before it is used: `upgrade.rs`.
 
 pub mod auto_balance;
 pub mod broker_connectivity;
@@ -37,13 +38,13 @@ pub mod delta;
 pub mod error;
 pub mod image;
 pub mod losses;
-mod point_format;
 pub mod record;
 pub mod replica_placement;
 mod reserved_configs;
 mod schema_ids;
 pub mod slow_disks;
 pub mod snapshot;
+pub mod upgrade;
 
 #[cfg(test)]
 mod test_controller;

@@ -1,7 +1,6 @@
 //! The config records that hold other state than settings, under names that no client can use.
 //!
-//! 0.4.0 stores them so that 0.3.0 keeps them without reading them. The list is closed: new state
-//! gets a record of its own (decision 69).
+//! The list is closed: new state gets a record of its own (decision 69).
 
 use tidelog_types::{BrokerId, TopicId, recorded_loss::LossKey};
 
@@ -46,7 +45,7 @@ impl<'a> ReservedConfig<'a> {
         match self {
             Self::Loss(state, loss) => codec::encode_key(*state, loss),
             Self::SchemaIdBound(topic) => format!("{SCHEMA_IDS_PREFIX}{topic}"),
-            // 0.3.0 would warn of a key that topics don't have.
+            // The resource's name has the topic id, and the key is always this one.
             Self::SparedTopic(_) => "retention.ms".to_owned(),
         }
     }

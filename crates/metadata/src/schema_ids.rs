@@ -1,6 +1,6 @@
 //! The bound of a schema registry's ids, which outlives the registry's topic.
 //!
-//! It is stored beside the list of losses, so earlier releases keep it without reading it.
+//! It is stored beside the list of losses.
 
 use tidelog_types::schema_ids::{IdBound, IdHistory};
 

@@ -37,8 +37,8 @@ pub struct SlowDisks {
 
 #[derive(Debug, Clone, Copy, Default)]
 struct DiskHistory {
-    /// The last report. `None` stands for a release that doesn't report its disk.
-    report: Option<DiskReport>,
+    /// The last report.
+    report: DiskReport,
     /// The latest syncs, and the time of their report.
     syncs: Option<(RecentSyncs, Duration)>,
     /// The first of the consecutive reports of slow syncs.
@@ -52,29 +52,25 @@ impl SlowDisks {
     pub fn on_report(
         &mut self,
         from: BrokerId,
-        report: Option<DiskReport>,
+        report: DiskReport,
         active: &[BrokerId],
         now: Duration,
     ) {
         // A new controller continues its predecessor's decision.
-        if let Some(slow) = report.and_then(|it| it.slow_broker).filter(|_| self.disks.is_empty()) {
+        if let Some(slow) = report.slow_broker.filter(|_| self.disks.is_empty()) {
             self.mark_slow(slow, now);
-            self.disks.entry(slow).or_default().report = Some(DiskReport::default());
         }
         self.disks.entry(from).or_default().report = report;
-        // A leader of an earlier release would add the slow broker to its ISRs again at once.
-        let is_old = |id| self.disks.get(id).is_some_and(|disk| disk.report.is_none());
-        let is_supported = !active.iter().any(is_old);
-        if let Some(syncs) = report.and_then(|it| it.syncs) {
+        if let Some(syncs) = report.syncs {
             let slow_for = self.on_syncs(from, syncs, active, now);
             // A broker that only waits for its return gives way.
             let is_vacant = self.slow_broker.is_none_or(|id| self.disks[&id].slow_since.is_none());
-            if slow_for >= LEAVE_AFTER && is_vacant && is_supported && active.contains(&from) {
+            if slow_for >= LEAVE_AFTER && is_vacant && active.contains(&from) {
                 self.mark_slow(from, now);
             }
         }
         let has_recovered = |id| now >= self.disks[&id].returns_at;
-        self.slow_broker.take_if(|id| !is_supported || !active.contains(id) || has_recovered(*id));
+        self.slow_broker.take_if(|id| !active.contains(id) || has_recovered(*id));
     }
 
     /// Returns the broker that leaders must keep out of the ISRs that can spare it.
@@ -87,7 +83,7 @@ impl SlowDisks {
     /// know that, so none adds it again.
     #[must_use]
     pub fn must_leave(&self, broker_id: BrokerId, active: &[BrokerId]) -> bool {
-        let known_to = |id| self.disks.get(id)?.report?.slow_broker;
+        let known_to = |id| self.disks.get(id)?.report.slow_broker;
         self.slow_broker == Some(broker_id)
             && self.disks[&broker_id].slow_since.is_some()
             && active.iter().all(|id| known_to(id) == Some(broker_id))

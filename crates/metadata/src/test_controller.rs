@@ -8,9 +8,9 @@ use tidelog_types::{BrokerEpoch, BrokerId, TopicId, Uuid, replication_messages::
 use crate::{
     BEST_LOG_TIMEOUT, BestLogElections, Controller, ControllerError, ControllerResult, CreateTopic,
     CreateTopicResult, MetadataDelta, MetadataImage, RegisterBrokerRequest, TopicReference,
-    control::features::{METADATA_FEATURE, supported_features},
+    control::features::supported_features,
     decode_records, encode_records,
-    record::{Endpoint, MetadataRecord, PartitionRegistration, SecurityProtocol},
+    record::{Endpoint, PartitionRegistration, SecurityProtocol},
     snapshot,
 };
 
@@ -30,27 +30,13 @@ impl ControllerTest {
     /// Creates a new single-node cluster in which brokers 1 to `brokers` have registered
     /// themselves. Broker 1 is the controller.
     pub(crate) fn with_brokers(brokers: i32) -> ControllerTest {
-        let test = ControllerTest::empty();
-        let bootstrap = test.controller.bootstrap(CLUSTER);
-        test.bootstrapped(bootstrap, brokers)
-    }
-
-    /// Like `with_brokers`, but at metadata level 1, as an earlier release created it.
-    pub(crate) fn at_level_1(brokers: i32) -> ControllerTest {
-        let records = vec![
-            MetadataRecord::FeatureLevel { name: METADATA_FEATURE.to_owned(), level: 1 },
-            MetadataRecord::Cluster { cluster_id: CLUSTER },
-        ];
-        ControllerTest::empty().bootstrapped(ControllerResult { records, response: () }, brokers)
-    }
-
-    fn bootstrapped(mut self, bootstrap: ControllerResult<()>, brokers: i32) -> ControllerTest {
-        self.play(bootstrap);
+        let mut test = ControllerTest::empty();
+        test.play(test.controller.bootstrap(CLUSTER));
         for id in 1..=brokers {
-            self.register(id, 1).expect("a valid registration");
+            test.register(id, 1).expect("a valid registration");
         }
-        self.own = registration(1, 1);
-        self
+        test.own = registration(1, 1);
+        test
     }
 
     pub(crate) fn empty() -> ControllerTest {
@@ -74,8 +60,6 @@ impl ControllerTest {
         let between = MetadataDelta::between(&self.image, &image);
         assert!(covers(&delta, &between), "{delta:?} lacks some of {between:?}");
         assert_eq!(snapshot::decode(&snapshot::encode(&image)), Ok(image.clone()));
-        let (version, level) = (bytes[1], image.features().level(METADATA_FEATURE).max(1));
-        assert!(i16::from(version) <= level, "an older release can't read version {version}");
         assert_eq!(image.topics(), self.controller.image().topics());
         assert_eq!(image.cluster(), self.controller.image().cluster());
         assert_eq!(image.configs(), self.controller.image().configs());
@@ -171,7 +155,7 @@ impl ControllerTest {
     pub(crate) fn elect_among_empty_logs(&mut self) {
         let mut elections = BestLogElections::new(&self.image, Duration::ZERO, None);
         for (replica, partitions) in elections.next_requests(&self.image) {
-            elections.on_response(replica, Some(vec![LogSummary::EMPTY; partitions.len()]));
+            elections.on_response(replica, vec![LogSummary::EMPTY; partitions.len()]);
         }
         let planned = elections.plan(&self.controller, BEST_LOG_TIMEOUT);
         self.play(planned);

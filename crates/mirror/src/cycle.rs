@@ -67,7 +67,7 @@ pub struct Cycles {
     /// The oldest snapshot that is not applied. Newer ones could stay out of reach for ever.
     waiting: Option<Round>,
     standstill: Standstill,
-    /// The groups' offsets here. `None` if a coordinator has not listed them, as 0.2.0 can't.
+    /// The groups' offsets here. `None` if a coordinator has not listed them.
     local: Option<Vec<LocalOffsets>>,
     current: CurrentCycle,
 }
@@ -130,8 +130,6 @@ pub enum Event {
     Started,
     /// The coordinators have listed these offsets.
     OffsetsListed(Vec<LocalOffsets>),
-    /// A node runs release 0.2.0, which can't list offsets.
-    ListingUnsupported,
     /// The source has responded.
     SourceRead {
         /// Its state.
@@ -315,7 +313,7 @@ impl Cycles {
                 self.enter(ReadingSource, Action::ReadSource)
             }
             // The second listing reports a failure.
-            (ListingFirstOffsets, Event::ListingUnsupported | Event::Failed(_)) => {
+            (ListingFirstOffsets, Event::Failed(_)) => {
                 self.enter(ReadingSource, Action::ReadSource)
             }
 
@@ -369,9 +367,7 @@ impl Cycles {
             }
 
             (ListingOffsets, Event::OffsetsListed(local)) => self.compare_groups(local, image),
-            (ListingOffsets, Event::ListingUnsupported) | (FollowingStarts, Event::Done) => {
-                self.finish()
-            }
+            (FollowingStarts, Event::Done) => self.finish(),
             (
                 FencingRounds { .. }
                 | DeletingFinalOffsets { .. }

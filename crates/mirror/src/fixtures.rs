@@ -6,7 +6,6 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 use proptest::test_runner::{Config, RngSeed};
 use tidelog_metadata::{
     MetadataImage, MetadataRecord,
-    control::features::{MIRROR_FEATURE, MIRROR_LEVEL},
     image::mirrors::{Mirror, MirroredPartition, MirroredTopic},
     record::{LeaderRecoveryState, PartitionRegistration},
 };
@@ -51,7 +50,6 @@ pub struct Cluster {
 impl Cluster {
     pub fn new() -> Cluster {
         let mut cluster = Cluster { image: MetadataImage::default() };
-        cluster.set_mirror_level(MIRROR_LEVEL);
         cluster.set_mirror(Some(Mirror::default()));
         cluster.add_topic("in", IN);
         cluster.add_topic("out", OUT);
@@ -60,10 +58,6 @@ impl Cluster {
 
     pub fn apply(&mut self, record: MetadataRecord) {
         (self.image, _) = self.image.apply(&[record], self.image.index() + 1);
-    }
-
-    pub fn set_mirror_level(&mut self, level: i16) {
-        self.apply(MetadataRecord::FeatureLevel { name: MIRROR_FEATURE.to_owned(), level });
     }
 
     pub fn add_topic(&mut self, name: &str, id: TopicIdPartition) {

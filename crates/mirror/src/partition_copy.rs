@@ -17,10 +17,7 @@
 
 use std::time::Duration;
 
-use tidelog_metadata::{
-    MetadataImage,
-    control::features::{MIRROR_FEATURE, MIRROR_LEVEL},
-};
+use tidelog_metadata::MetadataImage;
 use tidelog_types::{
     LeaderEpoch, Offset, TopicIdPartition,
     mirror::{CopyProgress, MirrorPhase, Stop, StopCause},
@@ -382,8 +379,7 @@ impl Copier {
         let missed_below = self.missed_below?;
         let stored = image.mirrors().partition(self.id).missed_below;
         let is_new = stored.is_none_or(|stored| stored < missed_below);
-        let can_store = image.features().level(MIRROR_FEATURE) >= MIRROR_LEVEL;
-        (is_new && can_store).then_some(missed_below)
+        is_new.then_some(missed_below)
     }
 
     /// Returns the report for the controller.

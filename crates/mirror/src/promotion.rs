@@ -22,7 +22,7 @@
 use std::collections::BTreeSet;
 
 use tidelog_metadata::MetadataImage;
-use tidelog_types::{BrokerId, Offset, TopicId, TopicIdPartition};
+use tidelog_types::{Offset, TopicId, TopicIdPartition};
 
 use crate::{
     cycle::CycleOutcome,
@@ -102,8 +102,6 @@ pub enum Event<'a> {
         outcome: &'a CycleOutcome,
         /// The mirror's report after it.
         report: &'a Report,
-        /// A node that runs release 0.2.0.
-        outdated_node: Option<BrokerId>,
     },
     /// The request's time has passed without another cycle.
     TimedOut,
@@ -170,11 +168,6 @@ pub enum PromotionObstacle {
     /// No cycle has ended in time.
     #[error("the source responds slowly, or not at all")]
     SourceSlow,
-    /// A node must be upgraded.
-    #[error(
-        "node {0} runs 0.2.0, which can't compare group offsets with the source's; upgrade it first"
-    )]
-    OutdatedNode(BrokerId),
     /// The report has this problem, for the whole mirror or a selected topic.
     #[error("{0}")]
     Problem(String),
@@ -259,13 +252,9 @@ impl<S: Fn(&str) -> bool> Promotion<S> {
     pub fn on_event(&mut self, event: Event<'_>, image: &MetadataImage) -> Action {
         use PromotionState::*;
         let action = match (std::mem::replace(&mut self.state, Done), event) {
-            (
-                AwaitingCycle | StoringGroupOffsets,
-                Event::CycleFinished { outcome, report, outdated_node },
-            ) => match outdated_node {
-                Some(node) => self.report(Decision::Wait(PromotionObstacle::OutdatedNode(node))),
-                None => self.on_cycle(outcome, report, image),
-            },
+            (AwaitingCycle | StoringGroupOffsets, Event::CycleFinished { outcome, report }) => {
+                self.on_cycle(outcome, report, image)
+            }
             (AwaitingCycle | StoringGroupOffsets, Event::TimedOut) => {
                 self.report(Decision::Wait(PromotionObstacle::SourceSlow))
             }

@@ -55,16 +55,16 @@ pub(crate) fn open<T>(
     bytes: &[u8],
     read: impl FnOnce(&mut &[u8]) -> Result<T, FormatError>,
 ) -> Result<T, FormatError> {
-    open_up_to(VERSION, magic, id, bytes, |_, input| read(input))
+    open_up_to(VERSION, magic, id, bytes, read)
 }
 
-/// Like [`open`], for an object that has several versions. `read` gets the one that it has.
+/// Like [`open`], for an object whose versions up to `newest` have the same layout.
 pub(crate) fn open_up_to<T>(
     newest: u16,
     magic: &[u8; 4],
     id: ObjectId,
     bytes: &[u8],
-    read: impl FnOnce(u16, &mut &[u8]) -> Result<T, FormatError>,
+    read: impl FnOnce(&mut &[u8]) -> Result<T, FormatError>,
 ) -> Result<T, FormatError> {
     let (sealed, crc) = bytes.split_last_chunk().ok_or(FormatError::Damaged("it is too short"))?;
     check(crc32c([sealed]) == u32::from_be_bytes(*crc), "its checksum doesn't match")?;
@@ -74,7 +74,7 @@ pub(crate) fn open_up_to<T>(
         return Err(FormatError::NewerVersion(version));
     }
     check(get_id(&mut input)? == id, "it has the contents of another object")?;
-    let decoded = read(version, &mut input)?;
+    let decoded = read(&mut input)?;
     check(input.is_empty(), "bytes follow its last field")?;
     Ok(decoded)
 }

@@ -23,6 +23,8 @@ use crate::{
 };
 
 const MAGIC: &[u8; 4] = b"TLrp";
+/// The version of a point. Version 1 has the same layout.
+const VERSION: u16 = 2;
 const CHANGES_MAGIC: &[u8; 4] = b"TLrc";
 /// A size that no pack reaches. It keeps sums of sizes from overflowing.
 const PACK_BYTES_MAX: u64 = 1 << 36;
@@ -49,9 +51,6 @@ static NO_BACKUP: PartitionBackup = PartitionBackup {
 pub struct RestorePoint {
     /// Encoded metadata records: settings, users, ACLs, quotas and the next producer id.
     pub metadata: Bytes,
-    /// Whether release 0.3.0 would misread those records. Version 2 has the layout of version 1,
-    /// and only makes that release refuse the point.
-    pub needs_version_2: bool,
     /// All topics, the internal ones too.
     pub topics: BTreeMap<TopicId, TopicBackup>,
     /// The name of each deleted topic and the last point that has it, oldest first.
@@ -174,7 +173,7 @@ impl RestorePoint {
     /// Encodes the point as the object `id`.
     #[must_use]
     pub fn encode(&self, id: ObjectId) -> Bytes {
-        seal_in(if self.needs_version_2 { 2 } else { 1 }, MAGIC, id, |out| {
+        seal_in(VERSION, MAGIC, id, |out| {
             put_bytes(out, &self.metadata);
             put_list(out, &Vec::from_iter(&self.topics), |out, (id, topic)| {
                 out.put_slice(&id.0);
@@ -196,7 +195,7 @@ impl RestorePoint {
     /// # Errors
     /// If it is damaged, or from a later release.
     pub fn decode(id: ObjectId, bytes: &[u8]) -> Result<RestorePoint, FormatError> {
-        open_up_to(2, MAGIC, id, bytes, |version, input| {
+        open_up_to(VERSION, MAGIC, id, bytes, |input| {
             let (metadata, topics) = (get_bytes(input)?, get_list(input, get_topic)?);
             check(topics.is_sorted_by(|a, b| a.0 < b.0), "its topics are out of order")?;
             let deleted = get_list(input, |input| {
@@ -207,7 +206,7 @@ impl RestorePoint {
                 }
             })?;
             let topics = topics.into_iter().collect();
-            Ok(RestorePoint { metadata, needs_version_2: version == 2, topics, deleted })
+            Ok(RestorePoint { metadata, topics, deleted })
         })
     }
 }
@@ -412,12 +411,7 @@ mod tests {
             )
         };
         let (metadata, topics) = (Bytes::from("records"), topics.iter().map(topic).collect());
-        RestorePoint {
-            metadata,
-            needs_version_2: false,
-            topics,
-            deleted: vec![("gone".into(), PointName::default())],
-        }
+        RestorePoint { metadata, topics, deleted: vec![("gone".into(), PointName::default())] }
     }
 
     #[test]
@@ -429,13 +423,14 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_of_version_1_refuses_only_a_point_that_needs_version_2() {
-        for needs_version_2 in [false, true] {
-            let (point, id) = (RestorePoint { needs_version_2, ..point(&[]) }, ObjectId::default());
-            let bytes = point.encode(id);
-            let old = open(MAGIC, id, &bytes, |_| Ok(()));
-            assert_eq!(old == Err(FormatError::NewerVersion(2)), needs_version_2);
-            assert_eq!(RestorePoint::decode(id, &bytes), Ok(point));
+    fn a_point_of_version_1_is_read_and_one_of_a_later_release_is_refused() {
+        let (point, id) = (point(&[(1, "a")]), ObjectId::default());
+        let encoded = point.encode(id);
+        let body = |input: &mut &[u8]| Ok(input.copy_to_bytes(input.len()));
+        let body = open_up_to(VERSION, MAGIC, id, &encoded, body).expect("our own bytes");
+        for (version, expected) in [(1, Ok(point)), (3, Err(FormatError::NewerVersion(3)))] {
+            let bytes = seal_in(version, MAGIC, id, |out| out.put_slice(&body));
+            assert_eq!(RestorePoint::decode(id, &bytes), expected);
         }
     }
 

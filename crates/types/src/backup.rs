@@ -91,9 +91,7 @@ pub struct DamagedRange {
     pub end: Offset,
 }
 
-/// A request between nodes about backups. It is sent only once `tidelog.remote.version` is
-/// finalized, or to the active controller at an operator's request. The last three are sent only
-/// if all nodes support level 2 of that feature.
+/// A request between nodes about backups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerBackupRequest {
     /// The leaders of a node take their cuts, and acknowledge nothing beyond them.
@@ -191,7 +189,7 @@ pub enum PeerBackupResponse {
         remaining_bytes: Option<u64>,
         /// The node's newest failure in the restore.
         error: Option<String>,
-        /// Whether a missing or damaged object caused it. Nodes up to 0.4.0 send `None`.
+        /// Whether a missing or damaged object caused it. `None` without a failure.
         is_damaged: Option<bool>,
     },
     /// The result of [`PeerBackupRequest::CreatePoint`].

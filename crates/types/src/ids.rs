@@ -38,8 +38,8 @@ impl Uuid {
         self
     }
 
-    /// Returns when a client created the topic with this id, in milliseconds since 1970. Mirrored
-    /// and restored topics have no such time, nor have those of releases up to 0.3.0.
+    /// Returns when a client created the topic with this id, in milliseconds since 1970. Returns
+    /// `None` for a purely random id, such as that of a mirrored or restored topic.
     #[must_use]
     pub fn created_ms(&self) -> Option<i64> {
         let time = self.0[10..].iter().fold(0, |time, byte| (time << 8) | i64::from(*byte));

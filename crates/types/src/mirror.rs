@@ -202,8 +202,7 @@ pub enum PeerMirrorRequest {
         /// A random id. The first request with it starts the comparison.
         run: u64,
     },
-    /// A group's coordinator deletes the copied offsets in these partitions. This request and the
-    /// later ones need level 2 of `tidelog.mirror.version` on all nodes.
+    /// A group's coordinator deletes the copied offsets in these partitions.
     DeleteOffsets(MirroredOffsets),
     /// A coordinator lists the next groups that have offsets in mirrored partitions.
     ListOffsets {

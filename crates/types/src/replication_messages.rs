@@ -215,8 +215,7 @@ pub enum FetchOutcome {
 
 impl FetchOutcome {
     /// Tells a follower to discard its log and replicate it again, because it may have missed
-    /// tombstones that the leader has removed. No real divergence has these values, and earlier
-    /// releases react to them in the same way.
+    /// tombstones that the leader has removed. No real divergence has these values.
     pub const DISCARD_LOG: FetchOutcome =
         FetchOutcome::Diverging { epoch: LeaderEpoch::NONE, end_offset: Offset(-1) };
 }

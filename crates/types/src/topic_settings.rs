@@ -168,13 +168,6 @@ const COPY_LAG_IGNORED: Support =
 /// The key of the setting that turns tiered storage on for a topic.
 pub const REMOTE_STORAGE_ENABLE: &str = "remote.storage.enable";
 
-/// Returns whether a topic may have this setting only once `tidelog.topic.settings.version` is on.
-/// Release 0.3.0 drops all settings of a topic that has a key which it doesn't know.
-#[must_use]
-pub fn is_gated_setting(key: &str) -> bool {
-    key.starts_with(RETENTION_GROUPS) || key == "max.decompressed.message.bytes"
-}
-
 /// The level of support for each topic setting.
 const SUPPORT: &[(&str, Support)] = &[
     ("cleanup.policy", Support::Honoured),
@@ -434,11 +427,6 @@ mod tests {
         let supported: Vec<_> = SUPPORT.iter().map(|(key, _)| *key).collect();
         assert_eq!(properties, supported);
         assert!(properties.is_sorted_by(|a, b| a < b), "sorted, and no key twice");
-    }
-
-    #[test]
-    fn only_the_keys_of_release_3_need_no_feature() {
-        assert_eq!(SUPPORT.iter().filter(|(key, _)| !is_gated_setting(key)).count(), 36);
     }
 
     #[test]

@@ -142,13 +142,18 @@ fn a_policy_of_a_later_release_is_reported_until_it_is_replaced() {
 }
 
 fn add_to_points(store: &Path, prefix: &str, record: &MetadataRecord) {
+    change_points(store, prefix, |records| records.push(record.clone()));
+}
+
+/// Changes the metadata of every restore point under a prefix.
+pub fn change_points(store: &Path, prefix: &str, change: impl Fn(&mut Vec<MetadataRecord>)) {
     let folder = store.join(keys::restore_points_folder(prefix));
     for file in fs::read_dir(folder).expect("a folder").flatten() {
         let Some(name) = PointName::parse(&file.file_name().to_string_lossy()) else { continue };
         let bytes = fs::read(file.path()).expect("a file");
         let mut point = RestorePoint::decode(name.id, &bytes).expect("a point");
         let mut records = decode_records(&point.metadata).expect("records");
-        records.push(record.clone());
+        change(&mut records);
         point.metadata = encode_records(&records);
         fs::write(file.path(), point.encode(name.id)).expect("a writable file");
     }

@@ -5,6 +5,7 @@ use std::fs;
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use kafka_protocol::messages::{SaslAuthenticateRequest, SaslHandshakeRequest};
 use serde_json::json;
+use tidelog_metadata::MetadataRecord;
 use tidelog_tests::{
     batch::Batch,
     cluster::{CLUSTER_TIMEOUT, Cluster},
@@ -17,6 +18,8 @@ use tidelog_tests::{
     topics::NewTopic,
     wire::{Wire, text},
 };
+
+use crate::copied_settings::change_points;
 
 const REFUSED: i16 = 29;
 /// Only a group may use the topics `team*`. Everybody but a group may use `open*`.
@@ -128,7 +131,7 @@ fn a_restored_cluster_and_a_mirror_decide_as_their_source() {
     let (files, mirroring) = SourceFiles::new(options());
     files.write("old", &format!("bootstrap.servers={}", source.bootstrap()));
     for (options, command, preview) in [
-        (options().set("remote.storage.url", &url), restore.as_str(), "all group ACLs"),
+        (options().set("remote.storage.url", &url), restore.as_str(), "the group ACLs will apply"),
         (mirroring, "tidelog mirror create old --acls --yes", "Group:interns"),
     ] {
         let (node, port) = start_node(options);
@@ -140,6 +143,53 @@ fn a_restored_cluster_and_a_mirror_decide_as_their_source() {
             assert_eq!(code != REFUSED, is_allowed, "{command}: {groups:?} {topic}");
         }
     }
+}
+
+#[test]
+fn group_acls_that_did_not_apply_in_a_point_stay_inactive_until_an_operator_adds_them() {
+    let store = tempfile::tempdir().unwrap();
+    let with_store =
+        options().set("remote.storage.url", &format!("file://{}", store.path().display()));
+    let (source, _) = start_with_topics(with_store.clone());
+    let at_source = Commands(source.bootstrap());
+    at_source.succeed(&["tidelog config set backup.enable=true --yes", "tidelog backup create"]);
+    at_source.succeed(&["tidelog config set backup.enable=false --yes"]);
+    let prefix = fs::read_dir(&store).unwrap().next().unwrap().unwrap().file_name();
+    let prefix = prefix.to_str().unwrap();
+    // A cluster that ignored its group ACLs wrote no feature level into its points.
+    change_points(store.path(), prefix, |records| {
+        records.retain(|record| !matches!(record, MetadataRecord::FeatureLevel { .. }));
+    });
+
+    let (files, mirroring) = SourceFiles::new(with_store);
+    let (node, port) = start_node(mirroring);
+    let admin = Commands(node.bootstrap());
+    let readable = |groups| {
+        let is_allowed = |topic| connect(port, groups).list_offset(topic, -1).unwrap().0 != REFUSED;
+        ["team", "open"].map(is_allowed)
+    };
+    admin.check(&format!("tidelog backup restore --yes --from={prefix}"), 0, "InactiveGroup:NAME");
+    admin.wait_for("tidelog topic list", |it| it.contains("open") && it.contains("team"));
+    assert_eq!([Some("interns,team"), None].map(readable), [[false, true]; 2]);
+    admin.check("tidelog acl list", 0, "InactiveGroup:interns");
+    admin.wait_for("tidelog status -o json", |it| it.contains("group_acls_inactive"));
+
+    // Neither a mirror of that cluster nor another group's ACL activates the Deny.
+    at_source.succeed(&["tidelog acl add --user eve --operation read -t other"]);
+    files.write("old", &format!("bootstrap.servers={}", source.bootstrap()));
+    admin.succeed(&["tidelog mirror create old --acls --topics other --yes"]);
+    admin.wait_for("tidelog acl list", |it| it.contains("User:eve"));
+    assert_eq!(readable(Some("interns,team")), [false, true]);
+    admin.succeed(&ACLS[..1]);
+    assert_eq!(readable(Some("interns,team")), [true, true]);
+
+    admin.succeed(&[
+        ACLS[2],
+        "tidelog acl delete --principal InactiveGroup:team --yes",
+        "tidelog acl delete --principal InactiveGroup:interns --deny --yes",
+    ]);
+    assert_eq!(readable(Some("interns,team")), [true, false]);
+    admin.wait_for("tidelog status -o json", |it| !it.contains("group_acls_inactive"));
 }
 
 /// The test itself is the anonymous super user on the PLAINTEXT listener.

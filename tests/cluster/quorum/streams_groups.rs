@@ -1,4 +1,4 @@
-//! Tests a Streams group's internal topics, feature, limits and restore, and what the tools show.
+//! Tests a Streams group's internal topics, limits and restore, and what the tools show.
 
 use serde_json::{Value, json};
 use tidelog_tests::{
@@ -62,8 +62,7 @@ fn internal_topics_are_created_with_the_members_rights_and_each_obstacle_is_show
 }
 
 #[test]
-fn only_a_valid_join_raises_the_feature_and_the_group_keeps_its_offsets_and_lag() {
-    const RAISED: &str = "streams.version";
+fn invalid_heartbeats_are_refused_and_a_new_group_keeps_its_offsets_and_lag() {
     let node = Node::start(options());
     let commands = Commands(node.bootstrap());
     NewTopic::new("input", 1, 1).create(&node);
@@ -86,10 +85,8 @@ fn only_a_valid_join_raises_the_feature_and_the_group_keeps_its_offsets_and_lag(
     invalid[subtopology_id - 6] = 0xff; // the topology's epoch
     wire.send_frame(&invalid).unwrap();
     assert!(String::from_utf8_lossy(&wire.receive_frame().unwrap()).contains("epoch is negative"));
-    assert!(!node.log_text().contains(RAISED));
 
     assert_eq!(member.heartbeat(&mut wire).unwrap().error_code, 0);
-    node.wait_for_log(RAISED);
     commands.check("tidelog group describe app", 0, "3 records behind, 1 member");
 }
 

@@ -123,7 +123,6 @@ fn dispatch(
         return super::handlers::produce::reject_over_quota(broker, context, body);
     }
     match original {
-        Some(_) if super::handlers::acls::group_refusal(broker, &context, &body).is_some() => {}
         Some(original) if forwarding::is_controller_only(api_key) => {
             return forwarding::to_controller(broker, context, original);
         }

@@ -7,7 +7,6 @@ mod config_resource;
 pub(crate) mod dispatch;
 mod fair_pool;
 pub(crate) mod fetch_sessions;
-mod group_features;
 pub(crate) mod handlers;
 pub(crate) mod heartbeat_pacer;
 mod internal_topic_creation;

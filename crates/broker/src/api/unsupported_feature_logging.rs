@@ -1,17 +1,9 @@
-//! Logs when clients use what the cluster doesn't support: SASL on a listener without it,
-//! transactions during an upgrade, a transaction timeout that is out of range, or a refused topic.
+//! Logs when clients use what the cluster doesn't support: SASL on a listener without it, a
+//! transaction timeout that is out of range, or a refused topic.
 
-use std::{
-    net::SocketAddr,
-    sync::{
-        Mutex,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Instant,
-};
+use std::{net::SocketAddr, sync::Mutex, time::Instant};
 
 use tidelog_base::{ClientLog, LogThrottle, lock};
-use tidelog_types::BrokerId;
 use tracing::{field, info, warn};
 
 use super::request_context::{RequestContext, message};
@@ -19,7 +11,6 @@ use super::request_context::{RequestContext, message};
 /// Tracks which uses of unsupported features were already logged.
 #[derive(Debug, Default)]
 pub(crate) struct UnsupportedFeatureLog {
-    transactions: AtomicBool,
     logins: ClientLog<()>,
     /// The refused transaction timeouts, in milliseconds.
     timeouts: ClientLog<i32>,
@@ -27,17 +18,6 @@ pub(crate) struct UnsupportedFeatureLog {
 }
 
 impl UnsupportedFeatureLog {
-    /// Logs the first rejected transactional request.
-    pub fn on_transactional_request(&self, peer: SocketAddr, outdated: BrokerId) {
-        if is_first(&self.transactions) {
-            warn!(
-                %peer,
-                "refused a transactional producer: broker {outdated} runs a release without \
-                 transactions. Upgrade it, or unregister it"
-            );
-        }
-    }
-
     /// Logs a refused `transaction.timeout.ms`, once per client and value. The response has no
     /// message, and librdkafka's own names a setting that doesn't exist.
     pub fn on_invalid_transaction_timeout(&self, peer: SocketAddr, timeout_ms: i32, max_ms: i32) {
@@ -76,22 +56,11 @@ impl UnsupportedFeatureLog {
     }
 }
 
-fn is_first(logged: &AtomicBool) -> bool {
-    // Load first: once the flag is set, requests no longer write to this shared cache line.
-    !logged.load(Ordering::Relaxed) && !logged.swap(true, Ordering::Relaxed)
-}
-
 #[cfg(test)]
 mod tests {
     use std::{io, sync::Arc};
 
     use super::*;
-
-    #[test]
-    fn is_first_is_true_only_once() {
-        let logged = AtomicBool::new(false);
-        assert_eq!([is_first(&logged), is_first(&logged), is_first(&logged)], [true, false, false]);
-    }
 
     #[test]
     fn a_refused_timeout_is_logged_once_with_the_limit() {

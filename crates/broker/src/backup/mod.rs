@@ -40,10 +40,7 @@ use std::{
 };
 
 use tidelog_coordinator::{GroupRequest, GroupResponse};
-use tidelog_metadata::{
-    Controller, ControllerError, ControllerResult, MetadataImage,
-    control::features::{REMOTE_DAMAGE_LEVEL, REMOTE_FEATURE},
-};
+use tidelog_metadata::{Controller, ControllerError, ControllerResult, MetadataImage};
 use tidelog_peers::{Request, Response};
 use tidelog_remote::{
     backup::{pause::NodePause, restore::HeldPoint},
@@ -218,14 +215,6 @@ impl Backups {
             }
             Err(StepError::Outdated) => Err(rejection(ErrorCode::NotController)),
             Err(error) => Err(Rejection::new(ErrorCode::KafkaStorageError, error.to_string())),
-        }
-    }
-
-    /// Checks that every possible controller knows the requests of the feature's level 2.
-    pub fn check_damage_level(&self) -> Result<(), Rejection> {
-        match self.node.image.load().broker_below(REMOTE_FEATURE, REMOTE_DAMAGE_LEVEL) {
-            Some(node) => Err(Rejection::invalid(format!("node {node} must be upgraded first"))),
-            None => Ok(()),
         }
     }
 

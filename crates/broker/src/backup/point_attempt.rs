@@ -8,8 +8,7 @@ use std::{
 
 use futures_util::future::join_all;
 use tidelog_metadata::{
-    ControllerResult, MetadataImage, MetadataRecord, StoreState, broker_defaults::BrokerDefaults,
-    control::features::REMOTE_FEATURE, encode_records,
+    ControllerResult, MetadataImage, StoreState, broker_defaults::BrokerDefaults, encode_records,
 };
 use tidelog_remote::{
     FormatError,
@@ -110,7 +109,7 @@ impl Backups {
     /// Turns backups on in the metadata, and checks that leaders may upload.
     async fn prepare_store(&self) -> Result<WritableStore, StepError> {
         let image = self.node.image.load_full();
-        if image.features().level(REMOTE_FEATURE) == 0 {
+        if !image.uses_remote_store() {
             self.commit(|controller| controller.enable_backups()).await?;
         }
         let chain = image.backup().chain();
@@ -315,11 +314,7 @@ fn describe_cluster(
         topics.insert(topic_id, facts);
     }
     let records = [image.backup_records(), defaults.to_point_records(image)].concat();
-    ClusterFacts {
-        metadata: encode_records(&records),
-        needs_version_2: records.iter().any(MetadataRecord::needs_point_version_2),
-        topics,
-    }
+    ClusterFacts { metadata: encode_records(&records), topics }
 }
 
 /// Logs the first of a series of partial points, and the first complete one after them.

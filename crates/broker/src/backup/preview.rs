@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 
 use tidelog_metadata::{
     ControllerError, MetadataImage, MetadataRecord,
-    broker_defaults::{BrokerDefaults, are_a_controllers},
-    control::features::{REMOTE_DAMAGE_LEVEL, REMOTE_FEATURE},
-    decode_records,
+    broker_defaults::BrokerDefaults,
     image::backup::Restore,
     is_internal_topic,
     record::ConfigResource,
+    upgrade::{decode_point_records, has_only_controller_defaults},
 };
 use tidelog_protocol::extensions::backup::{PointQuery, PointReference, PointSummary};
 use tidelog_remote::{
@@ -208,7 +207,7 @@ impl Backups {
         image: &MetadataImage,
     ) {
         let mut users = BTreeSet::new();
-        let records = decode_records(&point.metadata).unwrap_or_default();
+        let records = decode_point_records(&point.metadata).unwrap_or_default();
         summary.notes.extend(notes_on_rules(&records, image).into_iter().map(str::to_owned));
         for record in records {
             match record {
@@ -325,7 +324,7 @@ fn summarize_topics(
     }
 }
 
-/// Says whether this cluster's nodes are too few or too old for these topics.
+/// Says whether this cluster's nodes are too few for these topics.
 fn notes_on_nodes(topics: &[SelectedTopic<'_>], image: &MetadataImage) -> Vec<String> {
     let mut notes = Vec::new();
     let factors = topics.iter().map(|topic| usize::from(topic.backup.replication_factor));
@@ -333,12 +332,6 @@ fn notes_on_nodes(topics: &[SelectedTopic<'_>], image: &MetadataImage) -> Vec<St
     let brokers = image.cluster().brokers().filter(|node| image.is_open(node.broker_id)).count();
     if brokers < replicas {
         notes.push(format!("the replication factor drops from {replicas} to {brokers}"));
-    }
-    if let Some(node) = image.broker_below(REMOTE_FEATURE, REMOTE_DAMAGE_LEVEL) {
-        notes.push(format!(
-            "node {node} still runs Tidelog 0.2.0, and as a restored topic's leader it may DROP \
-             new records of idempotent producers; finish the upgrade first if you can"
-        ));
     }
     notes
 }
@@ -355,12 +348,15 @@ fn notes_on_rules(records: &[MetadataRecord], image: &MetadataImage) -> Vec<&'st
             }
         });
     }
-    if records.iter().any(MetadataRecord::adds_group_acl)
-        || (has_policy && image.acls().has_inactive_groups())
-    {
+    if records.iter().any(MetadataRecord::adds_group_acl) {
         notes.push(
-            "all group ACLs will apply, also those that 0.3.0 ignored; a group's Deny stops every \
-             token without the groups claim",
+            "the group ACLs will apply; a group's Deny stops every token without the groups claim",
+        );
+    }
+    if records.iter().any(MetadataRecord::adds_inactive_group_acl) {
+        notes.push(
+            "the group ACLs that had no effect in the old cluster have none here either; `tidelog \
+             acl list` will show them as InactiveGroup:NAME",
         );
     }
     notes
@@ -383,13 +379,14 @@ fn notes_on_settings(
     point: &RestorePoint,
     here: &BrokerDefaults,
 ) -> Vec<String> {
-    let mut settings = settings_by_resource(&decode_records(&point.metadata).unwrap_or_default());
+    let mut settings =
+        settings_by_resource(&decode_point_records(&point.metadata).unwrap_or_default());
     let defaults = settings.remove(&ConfigResource::Broker(None)).unwrap_or_default();
     let mut notes = Vec::new();
-    if are_a_controllers(&defaults) {
-        let text = "this restore point is from 0.3.0 or earlier, and may lack the old brokers' \
-            log.retention.*, log.cleanup.policy and log.cleaner.*; set those in this cluster \
-            before the restore";
+    if has_only_controller_defaults(&defaults) {
+        let text = "this restore point has only its controller's defaults, and may lack the old \
+            brokers' log.retention.*, log.cleanup.policy and log.cleaner.*; set those in this \
+            cluster before the restore";
         notes.push(text.to_owned());
     }
     for (key, value) in &defaults {

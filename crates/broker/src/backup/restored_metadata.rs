@@ -3,10 +3,11 @@
 use std::{collections::BTreeMap, mem};
 
 use tidelog_metadata::{
-    Controller, MetadataRecord, TopicToRestore, decode_records,
+    Controller, MetadataRecord, TopicToRestore,
     image::{backup::Restore, mirrors::MirroredTopic},
     is_internal_topic,
     record::ConfigResource,
+    upgrade::decode_point_records,
 };
 use tidelog_remote::{
     FormatError,
@@ -40,7 +41,7 @@ impl Backups {
         commits: &PreparedCommits,
         plan: MetadataPlan,
     ) -> Result<(), StepError> {
-        let Ok(records) = decode_records(&held.point.metadata) else {
+        let Ok(records) = decode_point_records(&held.point.metadata) else {
             return Err(damaged_point(&held.source, "this release can't decode its metadata"));
         };
         let topics = self.topics_to_restore(held, &records, commits).await;

@@ -176,7 +176,6 @@ mod tests {
         }
     }
 
-    /// Release 3 starts with the pairs that give PLAINTEXT or SSL here, and uses the same protocol.
     #[test]
     fn nodes_use_the_protection_of_both_listeners_on_brokers_and_controllers() {
         use SecurityProtocol::{Plaintext, SaslPlaintext, SaslSsl, Ssl};

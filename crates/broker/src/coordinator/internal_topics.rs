@@ -5,10 +5,7 @@ use tidelog_metadata::{Controller, CreateTopic, MetadataImage, MetadataRecord};
 use tidelog_types::TopicIdPartition;
 use tracing::{info, warn};
 
-use super::{
-    runtime::shard_trait::Shard as _,
-    transaction::{self, TRANSACTION_STATE_TOPIC},
-};
+use super::{runtime::shard_trait::Shard as _, transaction::TRANSACTION_STATE_TOPIC};
 use crate::{common::random_uuid, config::NodeSettings};
 
 /// Kafka's default number of partitions for both topics.
@@ -115,7 +112,7 @@ pub(crate) fn admit_internal_topic(
 ) -> CreateTopic {
     let kind = match topic.name.as_str() {
         GroupShard::TOPIC => CoordinatorKind::Group,
-        TRANSACTION_STATE_TOPIC if transaction::is_enabled(image) => CoordinatorKind::Transaction,
+        TRANSACTION_STATE_TOPIC => CoordinatorKind::Transaction,
         _ => return topic,
     };
     let configs = kind.topic_configs(node);

@@ -43,7 +43,7 @@ use tidelog_metadata::{
 };
 use tidelog_raft::{ProposeError, RaftEvent, RaftHandle};
 use tidelog_types::{Clock, ErrorCode, ProducerId};
-use tracing::{debug, error, info};
+use tracing::{debug, error, info, warn};
 
 pub use self::publisher::ReconfigureCallback;
 use self::{best_log_election::BestLogs, leader_handover::HeldPlan, producer_ids::ProducerIds};
@@ -249,11 +249,11 @@ impl RunningLoop {
             may_have_waiting_moves: true,
         });
         self.bootstrap()?;
+        // An empty plan upgrades the metadata, so that all other plans see the result.
+        self.submit(Vec::new(), Vec::new());
         // Before the registration, so that the users exist when the node becomes ready.
         self.create_initial_users();
         self.register()?;
-        // And after it, because an earlier release's registration doesn't allow users.
-        self.create_initial_users();
         if let Some(members) = &mut self.inputs.members {
             members.on_activated(term, &self.image);
             self.fence_dead();
@@ -509,8 +509,14 @@ impl RunningLoop {
     }
 
     /// Submits a plan to Raft. Returns false, and fails the replies, if Raft rejects any of it.
-    fn submit(&mut self, records: Vec<MetadataRecord>, replies: Vec<OnCommit>) -> bool {
+    fn submit(&mut self, mut records: Vec<MetadataRecord>, replies: Vec<OnCommit>) -> bool {
         let active = self.active.as_mut().expect("this node is not the active controller");
+        // Raft may have dropped the first attempt, and no record may overtake the upgrade.
+        let upgrade = active.controller.upgrade_metadata();
+        if !upgrade.is_empty() {
+            log_upgrade(&upgrade);
+            records.splice(..0, upgrade);
+        }
         if records.is_empty() {
             if let Some(parked) = active.parked.back_mut() {
                 parked.replies.extend(replies);
@@ -596,6 +602,18 @@ impl OnCommit {
             OnCommit::ProducerIds(_) => {} // `ProducerIds` fails its own waiters
             OnCommit::Elections(_) => {}
         }
+    }
+}
+
+fn log_upgrade(records: &[MetadataRecord]) {
+    info!("raising the cluster's feature levels");
+    let acls = records.iter().filter(|record| record.adds_inactive_group_acl()).count();
+    if acls > 0 {
+        warn!(
+            acls,
+            "renaming the principals of group ACLs that have never applied to InactiveGroup:NAME, \
+             so that they stay without effect. Add those that should apply again as Group:NAME"
+        );
     }
 }
 

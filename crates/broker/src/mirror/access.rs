@@ -16,15 +16,7 @@ impl Mirrors {
         differences: &mut Differences,
     ) -> Result<(), Rejection> {
         let image = self.node.image.load_full();
-        let mut changes = plan_access(&image, name, source, differences);
-        // If the controller refuses the group ACLs, the users' rights must still be taken away.
-        let may_be_refused =
-            !image.acls().has_active_groups() && changes.iter().any(MetadataRecord::adds_group_acl);
-        let goes_first = |change: &mut MetadataRecord| {
-            may_be_refused && !grants(change) && !change.adds_group_acl()
-        };
-        let first = Vec::from_iter(changes.extract_if(.., goes_first));
-        for changes in first.chunks(PLAN_ITEMS_MAX).chain(changes.chunks(PLAN_ITEMS_MAX)) {
+        for changes in plan_access(&image, name, source, differences).chunks(PLAN_ITEMS_MAX) {
             let name = name.to_owned();
             let changes = changes.to_vec();
             self.commit(move |controller| controller.copy_access(&name, changes)).await?;
@@ -73,7 +65,7 @@ pub(super) fn plan_access(
 /// Returns whether the source has a Deny for a group that doesn't apply in this cluster.
 pub(super) fn lacks_group_deny(image: &MetadataImage, source: &SourceAccess) -> bool {
     let mut denials = source.acls.iter().filter(|acl| acl.permission == AclPermission::Deny);
-    denials.any(|acl| acl.principal.is_group() && !image.acls().is_active(acl))
+    denials.any(|acl| acl.principal.is_group() && !image.acls().contains(acl))
 }
 
 /// Returns whether a change is of the kind that locks a moved application out of the source.
@@ -105,7 +97,9 @@ pub(super) fn is_fence(acl: &Acl) -> bool {
 fn changes(image: &MetadataImage, mirror: &str, source: &SourceAccess) -> Vec<MetadataRecord> {
     let copied = image.mirrors().access_copied_by(mirror);
     let mut changes = Vec::new();
-    for acl in source.acls.iter().filter(|acl| !is_fence(acl) && !image.acls().contains(acl)) {
+    // Only an operator activates a group ACL that has no effect here.
+    let is_stored = |acl| image.acls().contains(acl) || image.acls().contains_inactive(acl);
+    for acl in source.acls.iter().filter(|acl| !is_fence(acl) && !is_stored(acl)) {
         changes.push(MetadataRecord::Acl { acl: acl.clone(), is_present: true });
     }
     for ((entity, kind), value) in &source.quotas {

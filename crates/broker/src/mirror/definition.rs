@@ -177,8 +177,7 @@ impl Mirrors {
         let access = source.access().await?;
         plan_access(image, mirror, &access, differences);
         differences.add(
-            "These ACLs apply only to the groups in tokens (sasl.oauthbearer.groups.claim.name), \
-             and rule out nodes of release 0.3.0",
+            "These ACLs apply only to the groups in tokens (sasl.oauthbearer.groups.claim.name)",
             access.acls.iter().filter(|acl| acl.principal.is_group()),
         );
         preview.acls = access.acls.iter().filter(|acl| !is_fence(acl)).count();

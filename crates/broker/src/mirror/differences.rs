@@ -15,7 +15,7 @@ use crate::config::topic_defaults::describe_other_default;
 
 /// The most names that one difference lists.
 pub(super) const NAMES_MAX: usize = 10;
-/// Settings of older releases of Kafka that have no effect on records in format 2, or successors.
+/// Settings of older versions of Kafka that have no effect on records in format 2, or successors.
 const OBSOLETE_SETTINGS: [&str; 3] =
     ["message.format.version", "message.downconversion.enable", OLD_TIMESTAMP_LIMIT];
 const MIN_ISR: &str = "min.insync.replicas";

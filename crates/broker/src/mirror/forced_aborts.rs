@@ -56,7 +56,7 @@ impl Mirrors {
         let mirror = running.name.as_str();
         let mut led = Vec::new();
         for (id, mirrored) in image.mirrors().topics_of(mirror) {
-            // Release 0.2.0 didn't record whether a promotion was forced.
+            // A stored promotion without `is_forced` may have been forced too.
             if mirrored.promoted_ms.is_some()
                 && let Some(topic) = topics.with_id(id)
             {

@@ -48,13 +48,7 @@ use std::{
 use futures_util::future::join_all;
 use tidelog_base::lock;
 use tidelog_coordinator::{GroupRequest, GroupResponse};
-use tidelog_metadata::{
-    Controller, ControllerResult,
-    control::{
-        features::{MIRROR_FEATURE, MIRROR_LEVEL},
-        mirrors::MirrorPlan,
-    },
-};
+use tidelog_metadata::{Controller, ControllerResult, control::mirrors::MirrorPlan};
 use tidelog_peers::{Request, Response, RpcError};
 use tidelog_protocol::extensions::mirror::MirrorReport;
 use tidelog_types::{
@@ -293,11 +287,6 @@ impl Mirrors {
         let bytes = entries.iter().map(Entry::memory_bytes).sum();
         let mut ticket = ReserveTicket::default();
         poll_fn(|context| self.node.wal.poll_reserve(&mut ticket, bytes, context.waker())).await
-    }
-
-    /// Returns a node that lacks the requests of [`MIRROR_LEVEL`].
-    fn node_to_upgrade(&self) -> Option<BrokerId> {
-        self.node.image.load().broker_below(MIRROR_FEATURE, MIRROR_LEVEL)
     }
 
     fn is_active_controller(&self) -> bool {

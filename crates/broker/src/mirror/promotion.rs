@@ -49,11 +49,8 @@ impl Mirrors {
                     } else {
                         let status = Arc::clone(&cycles.borrow_and_update());
                         let report = to_facts(self.report_of(running, &status).await?);
-                        let event = Event::CycleFinished {
-                            outcome: &status.outcome,
-                            report: &report,
-                            outdated_node: self.node_to_upgrade(),
-                        };
+                        let event =
+                            Event::CycleFinished { outcome: &status.outcome, report: &report };
                         promotion.on_event(event, &image.load())
                     }
                 }

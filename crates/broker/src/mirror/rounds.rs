@@ -149,9 +149,6 @@ impl CycleRunner<'_> {
     }
 
     async fn list_offsets(&self) -> Event {
-        if self.mirrors.node_to_upgrade().is_some() {
-            return Event::ListingUnsupported;
-        }
         match self.mirrors.local_offsets().await {
             Ok(local) => Event::OffsetsListed(local),
             Err(error) => Event::Failed(error),

@@ -166,7 +166,6 @@ impl Mirrors {
             let status = running.status.borrow().clone();
             all.is_finished = status.follows_run == Some(run);
             if all.is_finished {
-                // The command of 0.3.0 succeeds despite failures if all partitions are equal.
                 all.differences
                     .extend(status.left_at_source.reasons(|topic| selection.matches(topic)));
             }
@@ -180,9 +179,6 @@ impl Mirrors {
         run: u64,
         topics: Vec<TopicId>,
     ) -> Result<PeerMirrorRequest, Rejection> {
-        if let Some(node) = self.node_to_upgrade() {
-            return Err(Rejection::invalid(format!("node {node} must be upgraded first")));
-        }
         if topics.is_empty() {
             return Err(Rejection::invalid(format!(
                 "no topic of the mirror {name} matches --topics"

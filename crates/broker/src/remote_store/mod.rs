@@ -141,7 +141,7 @@ pub enum RemoteError {
     #[error("cannot record a change of the remote log in the cluster's metadata: {}", .0.text())]
     NotCommitted(ErrorCode),
     /// The list of losses has not taken an entry in time.
-    #[error("cannot record the loss; that needs an active controller of 0.4.0 or later")]
+    #[error("cannot record the loss; the active controller has not stored it in time")]
     LossNotRecorded,
     /// A shutdown has cancelled the work.
     #[error("the node is stopping")]

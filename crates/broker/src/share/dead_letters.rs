@@ -179,8 +179,8 @@ async fn write_batch(
     Ok(count)
 }
 
-/// Checks that the user that set up the dead letters could write them itself. Settings that were
-/// made without an authorizer, or by release 3, have no such user.
+/// Checks that the user that set up the dead letters could write them itself. Stored settings may
+/// name no such user, as if they were made without an authorizer.
 fn authorize(
     shares: &ShareGroups,
     image: &MetadataImage,

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use tidelog_metadata::control::features::REMOTE_FEATURE;
 use tidelog_peers::{Request, Response};
 use tidelog_types::{ErrorCode, remote_log::RemoteLogChange};
 use tokio::time::timeout;
@@ -36,10 +35,6 @@ async fn commit_in_cluster(
     cluster: &Cluster,
     changes: Vec<RemoteLogChange>,
 ) -> Result<CommitResults, ErrorCode> {
-    // Until the feature is on, the controller may be of a release that lacks the request.
-    if cluster.next_image.load().features().level(REMOTE_FEATURE) == 0 {
-        return Err(ErrorCode::UnsupportedVersion);
-    }
     let count = changes.len();
     let request = Request::CommitRemoteLogs(changes);
     match cluster.peers.send_to_controller(request, Instant::now() + COMMIT_TIMEOUT).await {

@@ -19,7 +19,6 @@ mod upload;
 
 use std::{sync::Arc, time::Duration};
 
-use tidelog_metadata::control::features::REMOTE_FEATURE;
 use tidelog_remote::retention::Retention;
 use tidelog_types::{TopicSettings, retention_hold::RetentionLimits};
 use tokio::task::JoinSet;
@@ -60,7 +59,7 @@ impl Tiering {
 /// Runs the tiering task, which does nothing until the cluster first uses tiered storage.
 /// `is_in_data_dir` says whether the store is the default one, inside this node's data directory.
 pub(crate) async fn run(node: NodeContext, store: Arc<RemoteStore>, is_in_data_dir: bool) {
-    while node.image.load().features().level(REMOTE_FEATURE) == 0 {
+    while !node.image.load().uses_remote_store() {
         node.replicas.tiering_link().urgent.notified().await;
     }
     let (commits, committer) = CommitQueue::new(node.clone());

@@ -67,8 +67,7 @@ pub(crate) async fn give_up_store(
     })
 }
 
-/// Returns whether [`give_up_store`] has recorded this loss. The stored format of 0.4.0 has no
-/// field for that.
+/// Returns whether [`give_up_store`] has recorded this loss. A stored loss has no field for that.
 pub(crate) fn is_of_lost_store(loss: &ListedLoss) -> bool {
     loss.kind == LossKind::RemoteLogDamaged.name() && loss.detail.contains(LOST_STORE)
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tidelog_broker::{AuditStream, config::authorizer_settings::STANDARD_AUTHORIZER};
+use tidelog_metadata::MetadataRecord;
 use tidelog_protocol::{
     acl_messages,
     extensions::node_report::NodeReport,
@@ -31,6 +32,7 @@ use tidelog_types::{
 
 use crate::{
     admin_apis::delete_records,
+    cluster_membership_apis::disk_with,
     harness::{BrokerTest, RUNTIME, text},
     record_helpers::{batch, produce},
     three_broker_cluster::start_three_nodes_with,
@@ -123,6 +125,25 @@ fn acls_are_created_described_and_deleted_in_every_version() {
         let expected = [(ErrorCode::InvalidRequest.code(), vec![]), (0, acls[2..].to_vec())];
         assert_eq!(results.collect::<Vec<_>>(), expected);
         assert_eq!(test.acls(version, &AclFilter::default()), acls[..2]);
+    }
+}
+
+#[test]
+fn group_acls_that_never_applied_are_renamed_at_the_first_start_and_still_close_their_topic() {
+    let of = |principal| Acl {
+        principal: Principal::parse(principal).expect("a principal"),
+        ..allow("", AclOperation::All, "closed")
+    };
+    let stored = MetadataRecord::Acl { acl: of("Group:team"), is_present: true };
+    let levels = [("tidelog.metadata.version", 3), ("tidelog.security.version", 1)];
+    let settings = [AUTHORIZER, ("allow.everyone.if.no.acl.found", "true")];
+    let mut test = BrokerTest::start(disk_with(&levels, vec![stored]), &settings);
+    test.create_topic("open", 1, &[]);
+    for _ in 0..2 {
+        assert_eq!(test.acls(3, &AclFilter::default()), [of("InactiveGroup:team")]);
+        let codes = ["open", "closed"].map(|topic| produce(&test, topic, batch(&["a"])).0);
+        assert_eq!(codes, [0, ErrorCode::TopicAuthorizationFailed.code()]);
+        test = BrokerTest::start(test.stop(), &settings);
     }
 }
 

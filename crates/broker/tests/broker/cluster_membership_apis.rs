@@ -8,9 +8,7 @@ use tidelog_broker::metadata_events;
 use tidelog_journal::env::mem::MemFileSystem;
 use tidelog_metadata::{
     Controller, ControllerResult, CreateTopic, MetadataRecord, RegisterBrokerRequest,
-    ReplicaAssignment,
-    control::features::{TRANSACTION_FEATURE, supported_features},
-    encode_records,
+    ReplicaAssignment, control::features::supported_features, encode_records,
 };
 use tidelog_protocol::kafka_protocol::messages::{
     AddRaftVoterRequest, BrokerId as WireBrokerId, DescribeClusterRequest, DescribeQuorumRequest,
@@ -104,14 +102,13 @@ impl MetadataBuilder {
     }
 }
 
-/// Returns the disk of a standalone node whose `transaction.version` is 0, as after an upgrade.
-pub fn disk_without_transactions() -> MemFileSystem {
+/// Returns the disk of a standalone node that has stored only these levels and records.
+pub fn disk_with(levels: &[(&str, i16)], records: Vec<MetadataRecord>) -> MemFileSystem {
+    let level =
+        |&(name, level): &(&str, i16)| MetadataRecord::FeatureLevel { name: name.into(), level };
+    let first = levels.iter().map(level).chain([MetadataRecord::Cluster { cluster_id: CLUSTER }]);
     let controller = Controller::new(Arc::default());
-    let mut records = controller.bootstrap(CLUSTER).records;
-    records.retain(|record| {
-        !matches!(record, MetadataRecord::FeatureLevel { name, .. } if name == TRANSACTION_FEATURE)
-    });
-    MetadataBuilder { controller, entries: vec![records] }.disk()
+    MetadataBuilder { controller, entries: vec![first.collect(), records] }.disk()
 }
 
 /// Starts broker 1 as the controller of a cluster in which broker 2 is alive and 3 and 4 are

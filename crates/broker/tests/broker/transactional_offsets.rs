@@ -10,7 +10,7 @@ use tidelog_protocol::kafka_protocol::messages::{
 use tidelog_types::ErrorCode;
 
 use crate::{
-    cluster_membership_apis::disk_without_transactions,
+    cluster_membership_apis::disk_with,
     groups::{self, group},
     harness::{BrokerTest, resolve, text},
     three_broker_cluster::{start_three_nodes_with, voters, wait_until},
@@ -166,11 +166,12 @@ fn pending_offsets_and_their_order_survive_a_power_loss() {
     }
 }
 
-/// The first transaction switches the feature on, and a leader may learn of that after its
+/// The first transaction creates its coordinator's topic, and a leader may learn of that after its
 /// producer.
 #[test]
-fn before_transactions_are_on_their_writes_get_retriable_errors() {
-    let upgraded = BrokerTest::start(disk_without_transactions(), SETTINGS);
+fn before_the_first_transaction_its_writes_get_retriable_errors() {
+    let disk = disk_with(&[("tidelog.metadata.version", 1)], Vec::new());
+    let upgraded = BrokerTest::start(disk, SETTINGS);
     upgraded.create_topic("topic", 1, &[]);
     find_group_coordinator(&upgraded);
     assert_eq!(fetch(&upgraded, true), (ErrorCode::None, -1));

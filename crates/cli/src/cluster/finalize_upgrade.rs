@@ -1,4 +1,4 @@
-//! `tidelog cluster finalize-upgrade`: raises the metadata level.
+//! `tidelog cluster finalize-upgrade`: raises the metadata level, unless the controller has.
 
 use clap::Args;
 use kafka_protocol::{

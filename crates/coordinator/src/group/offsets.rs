@@ -181,7 +181,7 @@ impl Offsets {
         self.committed.get(topic)?.partitions.get(&partition)
     }
 
-    /// Returns a topic's notes, unless all its offsets are from an earlier release.
+    /// Returns a topic's notes, unless all its offsets were stored without them.
     pub(crate) fn notes(&self, topic: &str) -> Option<&Arc<OffsetNotes>> {
         self.committed.get(topic)?.notes.as_ref()
     }
@@ -222,8 +222,7 @@ impl Offsets {
     }
 
     /// Returns the records that delete the offsets of deleted topics and fill in missing topic ids.
-    /// An offset from an earlier release has no topic id, and is assigned to the topic that now has
-    /// its name.
+    /// An offset that was stored without a topic id is assigned to the topic that now has its name.
     pub(crate) fn reconcile(
         &self,
         group_id: &Arc<str>,

@@ -1,5 +1,5 @@
 //! What Tidelog stores with an assignment. It follows the value's last field, where Kafka's tools
-//! and release 0.3.0 ignore it.
+//! ignore it.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -114,11 +114,11 @@ pub struct OffsetCommitValue {
     /// The expiry time in milliseconds since the epoch, if the client requested a retention time.
     /// Only value version 1 can store it, and that version has no leader epoch.
     pub expire_timestamp_ms: Option<i64>,
-    /// The topic that the offset belongs to; [`TopicId::ZERO`] in records of earlier releases.
+    /// The topic that the offset belongs to; [`TopicId::ZERO`] if the record has none.
     pub topic_id: TopicId,
     /// What has written it. Only the value version with tagged fields can store that.
     pub origin: OffsetOrigin,
-    /// `None` in records of earlier releases. A topic's offsets share them, except after a reset.
+    /// `None` if the record has none. A topic's offsets share them, except after a reset.
     pub notes: Option<Arc<OffsetNotes>>,
 }
 
@@ -257,7 +257,7 @@ fn encode_group_key(group_id: &str) -> Bytes {
 
 impl OffsetCommitValue {
     /// Kafka has no version with both an expiry and a topic id. So the id and the origin follow
-    /// the fields of version 1, where Kafka's tools and earlier releases ignore them.
+    /// the fields of version 1, where Kafka's tools ignore them.
     fn version(&self) -> i16 {
         match self.expire_timestamp_ms {
             Some(_) => 1,
@@ -284,7 +284,7 @@ impl OffsetCommitValue {
                     value.put_u64(tag);
                     value.put_i64(copied);
                 } else if let Some(notes) = &self.notes {
-                    // Release 0.3.0 finds the topic id only if 0 or 16 bytes follow it.
+                    // The decoder finds the topic id only if 0 or 16 bytes follow it.
                     value.put_u32(NOTES_TAG as u32);
                     OffsetNotes { reset: None, ..**notes }.encode(&mut value);
                 }

@@ -1,4 +1,4 @@
-//! What Tidelog stores with a committed offset, in a field that Kafka and release 0.3.0 ignore.
+//! What Tidelog stores with a committed offset, in a field that Kafka ignores.
 
 use std::sync::Arc;
 
@@ -33,8 +33,8 @@ pub struct ResetMark {
     pub to: Offset,
     /// Which client committed next.
     pub next_commit: NextCommit,
-    /// The hashes of the removed members' ids. Only a reset's first mark lists them, and a mark of
-    /// 0.4.0 has `None`.
+    /// The hashes of the removed members' ids. Only a reset's first mark lists them. `None` if
+    /// the stored mark has no list.
     pub removed: Option<Arc<[u32]>>,
 }
 

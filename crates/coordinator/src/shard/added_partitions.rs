@@ -112,7 +112,7 @@ impl GroupShard {
         }
     }
 
-    /// Returns the records that give a count to the topics with offsets of an earlier release.
+    /// Returns the records that give a count to the topics whose offsets have no notes.
     pub(super) fn missing_counts(
         &self,
         group_id: &Arc<str>,

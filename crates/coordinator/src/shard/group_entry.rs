@@ -48,7 +48,7 @@ impl GroupEntry {
         matches!(self.typed(), Classic(_))
     }
 
-    /// Returns the Streams group, unless an older release has given its id to a modern group.
+    /// Returns the Streams group, unless the log also has a modern group with its id.
     pub(super) fn streams(&self) -> Option<&StreamsGroup> {
         self.streams.as_deref().filter(|group| group.exists() && self.modern().is_none())
     }

@@ -56,7 +56,7 @@ impl GroupShard {
                     };
                     own != offset.offset || value.is_some_and(is_outdated)
                 }
-                // No member has used this start offset, which release 0.2.0 may have copied.
+                // No member has used this start offset, which may be a copy without its mark.
                 Some((own, OffsetOrigin::Client))
                     if group.is_share_group && own <= offset.offset =>
                 {

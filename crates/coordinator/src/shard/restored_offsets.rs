@@ -20,7 +20,7 @@ pub struct StoredOffset<'a> {
     pub group_id: &'a str,
     /// Whether the group is a share group.
     pub is_share_group: bool,
-    /// The partition. An offset of an earlier release has no topic id.
+    /// The partition. The topic id is zero if the stored offset has none.
     pub id: TopicIdPartition,
     /// The topic's name, which a share group doesn't store.
     pub topic: &'a str,

@@ -80,7 +80,7 @@ impl GroupShard {
 }
 
 impl GroupEntry {
-    /// Counts a loaded assignment without notes: one of release 0.3.0, or one that had no room.
+    /// Counts a loaded assignment that was stored without notes.
     pub(super) fn on_first_metadata(&mut self, group_id: &str, metadata: &dyn ClusterMetadata) {
         if self.uncommitted.topics.is_empty() && self.member_count() > 0 {
             self.uncommitted.topics = self.classic_counts(metadata);

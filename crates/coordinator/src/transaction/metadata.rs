@@ -31,7 +31,7 @@ pub struct TransactionMetadata {
     /// The partitions of the unfinished transaction, sorted and distinct.
     pub partitions: Arc<[TopicPartition]>,
     /// The number of unclean elections that the ongoing transaction's partitions had before they
-    /// were added. `None` in other states, and if an earlier release has added a partition.
+    /// were added. `None` in other states, and if a stored record lacks the number.
     pub unclean_elections: Option<i32>,
     /// When the newest transaction started, in milliseconds since 1970, or -1.
     pub start_time_ms: i64,

@@ -23,31 +23,24 @@ const COMPARISONS_MAX: usize = 2_000_000;
 pub type AclResults<T> = Result<Vec<Result<T, ControllerError>>, ControllerError>;
 
 impl Controller {
-    /// Plans the creation of ACLs. Creating one that exists succeeds and changes nothing, except
-    /// that it activates the group ACLs of an earlier release.
+    /// Plans the creation of ACLs. Creating one that exists succeeds and changes nothing.
     pub fn create_acls(&self, acls: &[Acl]) -> ControllerResult<AclResults<()>> {
         let results: Vec<_> = acls.iter().map(validate).collect();
         let existing = self.image.acls();
         let valid = acls.iter().zip(&results).filter(|(_, result)| result.is_ok());
         let new: BTreeSet<&Acl> =
-            valid.map(|(acl, _)| acl).filter(|acl| !existing.is_active(acl)).collect();
+            valid.map(|(acl, _)| acl).filter(|acl| !existing.contains(acl)).collect();
         let refuse =
             |text| ControllerResult::unchanged(Err(ControllerError::PolicyViolation(text)));
         if new.len() > CHANGES_MAX {
             return refuse(format!("A request can create at most {CHANGES_MAX} ACLs."));
         }
-        if existing.count() + new.iter().filter(|acl| !existing.contains(acl)).count() > ACLS_MAX {
+        if existing.count() + new.len() > ACLS_MAX {
             return refuse(format!(
                 "A cluster can have at most {ACLS_MAX} ACLs. Replace some with prefixed ACLs."
             ));
         }
-        if new.is_empty() {
-            return ControllerResult::unchanged(Ok(results));
-        }
-        match self.behind_security_feature(to_records(new, true)) {
-            Ok(records) => ControllerResult { records, response: Ok(results) },
-            Err(error) => ControllerResult::unchanged(Err(error)),
-        }
+        ControllerResult { records: to_records(new, true), response: Ok(results) }
     }
 
     /// Plans the deletion of the ACLs that match any filter, and returns each filter's matches.
@@ -99,16 +92,12 @@ fn to_records(acls: BTreeSet<&Acl>, is_present: bool) -> Vec<MetadataRecord> {
 #[cfg(test)]
 mod tests {
     use tidelog_types::{
-        ErrorCode, Groups, Principal,
-        acl::{AclOperation, AclPermission, PatternType, Resource},
+        ErrorCode, Principal,
+        acl::{AclOperation, AclPermission, PatternType},
     };
 
     use super::*;
-    use crate::{
-        control::features::{FeatureUpdate, SECURITY_FEATURE, UpgradeType},
-        image::acls::{AuthorizerConfig, Requester},
-        test_controller::{ControllerTest, registration},
-    };
+    use crate::test_controller::ControllerTest;
 
     fn read(topic: impl ToString) -> Acl {
         Acl {
@@ -138,49 +127,6 @@ mod tests {
         assert_eq!(test.image.acls().iter().collect::<Vec<_>>(), [&read("a")]);
         let again = test.controller.create_acls(&[read("a")]);
         assert_eq!(again, ControllerResult::unchanged(Ok(vec![Ok(())])));
-    }
-
-    #[test]
-    fn group_acls_apply_only_once_no_node_can_ignore_them() {
-        let is_denied = |test: &ControllerTest| {
-            let (ann, config) = (Principal::user("ann"), AuthorizerConfig::default());
-            let ann = Requester::new(&ann, &Groups::UNKNOWN, [10, 0, 0, 7].into());
-            !test
-                .image
-                .acls()
-                .decide(&config, &ann, AclOperation::Read, Resource::topic("a"))
-                .allows()
-        };
-        let needs_new_points = |test: &ControllerTest| {
-            test.image.backup_records().iter().any(MetadataRecord::needs_point_version_2)
-        };
-        let deny = [Acl {
-            principal: Principal::group("g"),
-            permission: AclPermission::Deny,
-            ..read("a")
-        }];
-        let stored = to_records(deny.iter().collect(), true);
-        let (mut test, mut old) = (ControllerTest::with_brokers(1), registration(2, 1));
-        old.features.iter_mut().find(|it| it.name == SECURITY_FEATURE).unwrap().max_level = 1;
-        test.play(test.controller.register_broker(&old, &test.own)).unwrap();
-        test.play(test.controller.create_acls(&[read("a")])).unwrap();
-        test.play(ControllerResult { records: stored.clone(), response: () });
-        assert!(test.play(test.controller.create_acls(&deny)).is_err());
-        assert!(test.play(test.controller.restore_cluster_records(stored)).is_err());
-        assert!(test.image.acls().has_inactive_groups());
-        assert!(!is_denied(&test) && !needs_new_points(&test));
-
-        test.join(2, 2, 0).unwrap();
-        test.play(test.controller.create_acls(&deny)).unwrap();
-        assert!(is_denied(&test) && needs_new_points(&test));
-        let upgrade_type = UpgradeType::UnsafeDowngrade;
-        let lower = FeatureUpdate { name: SECURITY_FEATURE.to_owned(), level: 1, upgrade_type };
-        assert!(test.controller.update_features(&[lower], false).response.is_err());
-
-        let mut restored = ControllerTest::with_brokers(1);
-        let records = test.image.backup_records();
-        restored.play(restored.controller.restore_cluster_records(records)).unwrap();
-        assert!(is_denied(&restored));
     }
 
     #[test]

@@ -2,16 +2,12 @@
 
 use tidelog_types::{backup::BackupChain, remote_log::SweepEpoch};
 
-use super::features::REMOTE_FEATURE;
 use crate::{Controller, ControllerError, ControllerResult, MetadataRecord};
 
 impl Controller {
-    /// Plans to raise [`REMOTE_FEATURE`] for the first backup.
+    /// Plans what the first backup needs.
     pub fn enable_backups(&self) -> ControllerResult<Result<(), ControllerError>> {
-        match self.enable_feature(REMOTE_FEATURE, "Backups") {
-            Ok(record) => ControllerResult { records: Vec::from_iter(record), response: Ok(()) },
-            Err(error) => ControllerResult::unchanged(Err(error)),
-        }
+        ControllerResult { records: Vec::from_iter(self.enable_remote_store()), response: Ok(()) }
     }
 
     /// Plans to replace the chain of restore points, if it still is `expected` and the store still
@@ -41,7 +37,7 @@ mod tests {
     #[test]
     fn a_point_joins_only_the_present_chain_in_a_recent_epoch_and_no_fork_inherits_it() {
         let mut test = ControllerTest::with_brokers(1);
-        test.play(test.controller.enable_backups()).expect("all nodes support them");
+        test.play(test.controller.enable_backups()).expect("a plan");
         let store = StoreState { epoch: SweepEpoch(5), is_claimed: true, ..StoreState::default() };
         assert!(test.play(test.controller.replace_store_state(None, store.clone())));
         let empty = BackupChain::default();

@@ -4,12 +4,7 @@ use std::collections::BTreeSet;
 
 use tidelog_types::{BrokerEpoch, BrokerId, TopicIdPartition, Uuid};
 
-use super::{
-    features::{CLUSTER_LEVEL, METADATA_FEATURE},
-    fencing::format_partitions,
-    placement_settings::PLACEMENT_LEVEL,
-    replication::BrokerEvent,
-};
+use super::{fencing::format_partitions, replication::BrokerEvent};
 use crate::{
     controller::{Controller, ControllerResult},
     error::ControllerError,
@@ -62,7 +57,7 @@ impl BrokerRegistration {
 impl Controller {
     /// Plans a broker registration, together with the resulting partition changes. `own` is the
     /// active controller's own registration: its broker may lead immediately, while any other
-    /// starts fenced. The first other broker raises the metadata version to the cluster level.
+    /// starts fenced. The first other broker turns a single node into a cluster.
     ///
     /// A new process with the same data directory replaces the previous one. A retry from the same
     /// process gets its existing broker epoch. A rejection caused by another live broker is
@@ -81,10 +76,7 @@ impl Controller {
             true => self.plan_own_registration(request),
             false => self.plan_registration(request, own),
         };
-        let planned = planned.and_then(|(records, broker_epoch)| {
-            Ok((self.admit_role(request, records)?, broker_epoch))
-        });
-        match planned {
+        match planned.and_then(|planned| self.check_role(request).map(|()| planned)) {
             Ok((records, broker_epoch)) => ControllerResult { records, response: Ok(broker_epoch) },
             Err(error) => ControllerResult::unchanged(Err(error)),
         }
@@ -100,8 +92,7 @@ impl Controller {
         request: &RegisterBrokerRequest,
     ) -> Result<(Vec<MetadataRecord>, BrokerEpoch), ControllerError> {
         self.check_identity(request)?;
-        let level = self.image.features().level(METADATA_FEATURE);
-        self.check_features(request.broker_id, &request.features, level)?;
+        self.check_features(request.broker_id, &request.features)?;
         let registration = self.registration(request, self.is_cluster());
         let is_taken = self.check_addresses(request.broker_id, &request.endpoints).is_err();
         let fenced = registration.fenced && is_taken;
@@ -156,8 +147,7 @@ impl Controller {
         own: &RegisterBrokerRequest,
     ) -> Result<(Vec<MetadataRecord>, BrokerEpoch), ControllerError> {
         self.check_identity(request)?;
-        let level = self.image.features().level(METADATA_FEATURE).max(CLUSTER_LEVEL);
-        self.check_features(request.broker_id, &request.features, level)?;
+        self.check_features(request.broker_id, &request.features)?;
         self.check_not_decommissioned(request)?;
         self.check_directory_is_not_replaced(request)?;
         self.check_id_is_free(request, own)?;
@@ -165,7 +155,7 @@ impl Controller {
         self.check_store_is_shared(request.broker_id)?;
         self.check_addresses(request.broker_id, &request.endpoints)?;
 
-        let mut records = self.plan_cluster_level(own)?;
+        let mut records = self.plan_first_peer(own)?;
         let registration = self.registration(request, true);
         let broker_epoch = registration.broker_epoch;
         let existing = self.image.cluster().broker(request.broker_id);
@@ -210,28 +200,20 @@ impl Controller {
         self.plan_broker_event(registration.broker_id, event, suspects, &cluster, records);
     }
 
-    /// Returns the records that turn a single node into a cluster: the required metadata version,
-    /// the first node's Raft id, and the cluster-wide `min.insync.replicas`.
-    fn plan_cluster_level(
+    /// Returns the records that turn a single node into a cluster: the controller's Raft id, and
+    /// the cluster-wide `min.insync.replicas`.
+    fn plan_first_peer(
         &self,
         own: &RegisterBrokerRequest,
     ) -> Result<Vec<MetadataRecord>, ControllerError> {
         if self.is_cluster() {
             return Ok(Vec::new());
         }
-        let mut records = Vec::new();
-        if !self.image.features().has_level(CLUSTER_LEVEL) {
-            for broker in self.image.cluster().brokers() {
-                self.check_features(broker.broker_id, &broker.features, CLUSTER_LEVEL)?;
-            }
-            let name = METADATA_FEATURE.to_owned();
-            records.push(MetadataRecord::FeatureLevel { name, level: CLUSTER_LEVEL });
-        }
         let existing = self.image.cluster().broker(own.broker_id);
         let existing = existing.filter(|existing| existing.incarnation_id == own.incarnation_id);
         let existing = existing.ok_or(ControllerError::NotBootstrapped)?.as_ref().clone();
         let with_raft_id = BrokerRegistration { raft_id: Some(own.raft_id), ..existing };
-        records.push(MetadataRecord::RegisterBroker(with_raft_id));
+        let mut records = vec![MetadataRecord::RegisterBroker(with_raft_id)];
         records.append(&mut self.plan_cluster_min_insync());
         Ok(records)
     }
@@ -268,7 +250,7 @@ impl Controller {
             features: request.features.clone(),
             raft_id,
             replaced_raft_id,
-            is_cordoned: request.is_cordoned && self.image.features().has_level(PLACEMENT_LEVEL),
+            is_cordoned: request.is_cordoned,
             only_role: request.only_role,
         }
     }
@@ -292,22 +274,19 @@ impl Controller {
         Ok(())
     }
 
-    /// Checks that a broker supports the cluster's finalized features, with the metadata version at
-    /// `metadata_level`.
+    /// Checks that a broker supports the cluster's finalized features.
     fn check_features(
         &self,
         broker_id: BrokerId,
         supported: &[SupportedFeature],
-        metadata_level: i16,
     ) -> Result<(), ControllerError> {
         for (name, level) in self.image.features().iter() {
-            let level = if name == METADATA_FEATURE { metadata_level } else { level };
             let range = supported.iter().find(|feature| feature.name == name);
             let (min, max) = range.map_or((0, 0), |range| (range.min_level, range.max_level));
             let (age, remedy) = if level > max {
                 ("old", "Upgrade that node.")
             } else if level < min {
-                ("new", "Upgrade the other nodes first, then raise the feature level.")
+                ("new", "Upgrade the other nodes first.")
             } else {
                 continue;
             };

@@ -45,14 +45,11 @@ impl Controller {
             };
             planned.push(records.map_err(ControllerError::InvalidRequest));
         }
-        let records = planned.iter().flatten().flatten().cloned().collect();
-        let records = self.behind_security_feature(records);
-        let result = |entry: Result<Vec<_>, _>| match (entry?.is_empty(), &records) {
-            (false, Err(error)) => Err(error.clone()),
-            (true, _) | (false, Ok(_)) => Ok(()),
+        let records = match validate_only {
+            true => Vec::new(),
+            false => planned.iter().flatten().flatten().cloned().collect(),
         };
-        let response = planned.into_iter().map(result).collect();
-        let records = records.ok().filter(|_| !validate_only).unwrap_or_default();
+        let response = planned.into_iter().map(|entry| entry.map(drop)).collect();
         ControllerResult { records, response }
     }
 
@@ -128,10 +125,7 @@ fn check_value(kind: QuotaKind, value: f64) -> Result<QuotaValue, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        control::features::SECURITY_FEATURE,
-        test_controller::{ControllerTest, registration},
-    };
+    use crate::test_controller::ControllerTest;
 
     const PRODUCE: &str = "producer_byte_rate";
 
@@ -177,32 +171,11 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_stored_quota_raises_the_feature() {
-        let mut test = ControllerTest::with_brokers(1);
-        let set = |user| [entry(&[user], &[(PRODUCE, Some(1.0))])];
-        let level =
-            |test: &ControllerTest| test.controller.image().features().level(SECURITY_FEATURE);
-        assert_eq!(test.controller.alter_client_quotas(&set("user=a"), true).records, []);
-        assert_eq!(alter(&mut test, &[entry(&["user=a"], &[(PRODUCE, None)])]), [true]);
-        assert_eq!(level(&test), 0);
-        assert_eq!(alter(&mut test, &set("user=a")), [true]);
-        assert_eq!(level(&test), 1);
-        assert_eq!(test.controller.alter_client_quotas(&set("user=b"), false).records.len(), 1);
-    }
-
-    #[test]
-    fn no_quota_is_stored_while_a_broker_of_an_older_release_is_registered() {
-        let mut test = ControllerTest::with_brokers(1);
-        let mut older = registration(1, 2);
-        older.features.retain(|feature| feature.name != SECURITY_FEATURE);
-        let registered = test.controller.register_broker(&older, &older);
-        test.play(registered).unwrap();
-        let planned = test
-            .controller
-            .alter_client_quotas(&[entry(&["user"], &[(PRODUCE, Some(1.0))])], false);
-        assert_eq!(planned.records, []);
-        let message = planned.response[0].clone().unwrap_err().to_string();
-        assert!(message.contains("Broker 1 only supports versions 0-0"), "{message}");
+    fn a_validation_stores_no_quota() {
+        let test = ControllerTest::with_brokers(1);
+        let set = [entry(&["user=a"], &[(PRODUCE, Some(1.0))])];
+        assert_eq!(test.controller.alter_client_quotas(&set, true).records, []);
+        assert_eq!(test.controller.alter_client_quotas(&set, false).records.len(), 1);
     }
 
     #[test]

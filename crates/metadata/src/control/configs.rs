@@ -6,13 +6,10 @@ use tidelog_types::{
     group_config::{DEAD_LETTER_OWNER, DEAD_LETTER_TOPIC, GroupConfig},
     own_settings,
     setting_definition::{Kind, Property, PropertyError, nearest},
-    topic_settings::{TopicSettings, is_gated_setting},
+    topic_settings::TopicSettings,
 };
 
-use super::{
-    features::{GROUP_FEATURE, TOPIC_SETTINGS_FEATURE},
-    replication::MIN_INSYNC,
-};
+use super::{replication::MIN_INSYNC, topic_policy::check_new_policy};
 use crate::{
     controller::{Controller, ControllerResult},
     error::ControllerError,
@@ -177,7 +174,6 @@ impl Controller {
             ConfigResource::Topic(name) => {
                 let overrides = altered(set, &records);
                 records.splice(..0, self.admit_tiering(name, &overrides)?);
-                records.splice(..0, self.admit_settings(overrides.keys())?);
                 self.check_tiering_disabled(name, alteration, &overrides)?;
                 if alteration.names(RETENTION_MS)
                     || overrides.get(RETENTION_MS) != set.get(RETENTION_MS)
@@ -190,21 +186,9 @@ impl Controller {
                 self.check_topic_consistency(&overrides)?;
                 self.check_policy_of_settings(name, &overrides).map(|()| records)
             }
-            ConfigResource::Broker(_) => self.admit_topic_policy(records),
-            ConfigResource::Group(_) => {
-                self.behind_feature(GROUP_FEATURE, "The settings of groups", records)
-            }
+            ConfigResource::Broker(_) => check_new_policy(&records).map(|()| records),
+            ConfigResource::Group(_) => Ok(records),
         }
-    }
-
-    /// Returns the record that raises [`TOPIC_SETTINGS_FEATURE`], if these keys of topics are the
-    /// first to need it.
-    pub(super) fn admit_settings<'a>(
-        &self,
-        mut keys: impl Iterator<Item = &'a String>,
-    ) -> Result<Option<MetadataRecord>, ControllerError> {
-        let Some(key) = keys.find(|key| is_gated_setting(key)) else { return Ok(None) };
-        self.enable_feature(TOPIC_SETTINGS_FEATURE, &format!("Topics with {key}"))
     }
 
     /// Rejects a topic's overrides if they conflict with each other or with the defaults.

@@ -10,11 +10,7 @@ use tidelog_types::{
     mirror::{CopyEvent, CopyReport, CutOver, MirrorPhase},
 };
 
-use super::{
-    client_quotas::ENTITIES_MAX,
-    configs::check_topic_configs,
-    features::{MIRROR_FEATURE, MIRROR_LEVEL},
-};
+use super::{client_quotas::ENTITIES_MAX, configs::check_topic_configs};
 use crate::{
     AlterConfigs, Alteration, ConfigOperation, Controller, ControllerError, ControllerResult,
     CreatePartitions, CreateTopic, MetadataRecord,
@@ -86,17 +82,7 @@ impl Controller {
             broker_epoch: BrokerEpoch(-1),
             next_producer_id: ProducerId(next.ok_or(ControllerError::ProducerIdsExhausted)?),
         };
-        let admitted = self.admit_settings(mirror.configs.keys())?;
-        let records = vec![mirror_record(name, mirror), jump];
-        // Beside a node of 0.2.0, a mirror that needs no new field begins at level 1.
-        let level =
-            if self.supports_mirror_level() { MIRROR_LEVEL } else { records[0].mirror_level() };
-        Ok(self
-            .raise_feature(MIRROR_FEATURE, level, "Mirrors")?
-            .into_iter()
-            .chain(admitted)
-            .chain(records)
-            .collect())
+        Ok(vec![mirror_record(name, mirror), jump])
     }
 
     /// Plans to give a mirror the patterns, the settings and `copies_acls` of `new`.
@@ -105,11 +91,8 @@ impl Controller {
         if old.is_promoted {
             return refuse(format!("the mirror {name} is promoted; create a new mirror"));
         }
-        let admitted = self.admit_settings(configs.keys())?;
         let Mirror { pattern, exclude, copies_acls, .. } = new;
-        let record = mirror_record(name, Mirror { pattern, exclude, copies_acls, configs, ..old });
-        let raised = self.raise_feature(MIRROR_FEATURE, MIRROR_LEVEL, "Changes of a mirror")?;
-        Ok(raised.into_iter().chain(admitted).chain([record]).collect())
+        Ok(vec![mirror_record(name, Mirror { pattern, exclude, copies_acls, configs, ..old })])
     }
 
     /// Plans the deletion of a mirror. Its topics keep their first epochs and cut-over offsets.
@@ -195,7 +178,7 @@ impl Controller {
             }));
         }
         self.create_acls(&added).response?.into_iter().collect::<Result<(), _>>()?;
-        Ok([self.behind_security_feature(records)?, marks].concat())
+        Ok([records, marks].concat())
     }
 
     /// Plans to record a round that began at `began_ms`. With `None`, it only ends the earlier
@@ -206,14 +189,12 @@ impl Controller {
         Ok(vec![mirror_record(name, Mirror { rounds, last_round_ms, ..mirror })])
     }
 
-    /// Plans the first step of a promotion. A disaster can't wait for the end of an upgrade, so
-    /// beside a node of 0.2.0 it stores only what that release does.
+    /// Plans the first step of a promotion.
     pub fn promote_mirror(&self, name: &str, promote: Promote<'_>) -> MirrorPlan {
-        let (mut mirror, has_level) = (self.mirror(name)?.clone(), self.supports_mirror_level());
+        let mut mirror = self.mirror(name)?.clone();
         match promote.pattern {
             None => (mirror.is_promoted, mirror.copies_acls) = (true, false),
-            Some(pattern) if has_level => drop(mirror.promoted_patterns.insert(pattern.to_owned())),
-            Some(_) => mirror.copies_acls = false,
+            Some(pattern) => drop(mirror.promoted_patterns.insert(pattern.to_owned())),
         }
         if mirror.promoted_patterns.iter().map(String::len).sum::<usize>()
             > PROMOTED_PATTERNS_BYTES_MAX
@@ -232,18 +213,12 @@ impl Controller {
                 records.push(promoted_record(topic_id, Some(spared_until_ms)));
             }
             records.extend(self.copied_topic(topic_id).map(|(_, topic)| {
-                let (promoted_ms, is_forced) =
-                    (Some(promote.now_ms), promote.is_forced && has_level);
+                let (promoted_ms, is_forced) = (Some(promote.now_ms), promote.is_forced);
                 let topic = MirroredTopic { promoted_ms, is_forced, ..topic.clone() };
                 MetadataRecord::MirroredTopic { topic_id, topic }
             }));
         }
-        let level = records.iter().map(MetadataRecord::mirror_level).max().unwrap_or(0);
-        Ok(self
-            .raise_feature(MIRROR_FEATURE, level, "Promotions")?
-            .into_iter()
-            .chain(records)
-            .collect())
+        Ok(records)
     }
 
     /// Plans to store leaders' reports, at most one for each partition. It skips those that are
@@ -265,14 +240,10 @@ impl Controller {
                     unverified_below: before.unverified_below.max(Some(below)),
                     ..before
                 },
-                (MirrorPhase::Copying, CopyEvent::Missed(below))
-                    if self.image.features().level(MIRROR_FEATURE) >= MIRROR_LEVEL =>
-                {
-                    MirroredPartition {
-                        missed_below: before.missed_below.max(Some(below)),
-                        ..before
-                    }
-                }
+                (MirrorPhase::Copying, CopyEvent::Missed(below)) => MirroredPartition {
+                    missed_below: before.missed_below.max(Some(below)),
+                    ..before
+                },
                 (_, CopyEvent::Verified(below)) => MirroredPartition {
                     unverified_below: before.unverified_below.filter(|it| *it > below),
                     ..before
@@ -299,10 +270,6 @@ impl Controller {
         }
         self.admit_tiering("", &configs)?;
         Ok(configs)
-    }
-
-    fn supports_mirror_level(&self) -> bool {
-        self.image.broker_below(MIRROR_FEATURE, MIRROR_LEVEL).is_none()
     }
 
     fn mirror(&self, name: &str) -> Result<&Mirror, ControllerError> {

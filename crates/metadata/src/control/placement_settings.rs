@@ -1,15 +1,11 @@
-//! Validation of the broker settings that cordon a broker, decommission it, and throttle moves.
+//! Validation of the broker settings that cordon a broker and decommission it.
 
-use super::reassignment_throttle::REASSIGNMENT_THROTTLE;
 use crate::{
     controller::Controller,
     error::ControllerError,
     image::placement::{CORDONED_LOG_DIRS, DECOMMISSION},
     record::{ConfigResource, MetadataRecord},
 };
-
-/// The metadata level from which every node, and so every controller, applies these settings.
-pub(super) const PLACEMENT_LEVEL: i16 = 3;
 
 impl Controller {
     /// Validates the config records of one resource. `earlier` has those of the resources before it
@@ -41,23 +37,10 @@ impl Controller {
                     after.replay_all(planned);
                     after.check_decommission(broker_id)?;
                 }
-                (REASSIGNMENT_THROTTLE, _) => {}
-                _ => continue,
+                _ => {}
             }
-            self.check_upgrade_is_finalized(key)?;
         }
         Ok(())
-    }
-
-    fn check_upgrade_is_finalized(&self, key: &str) -> Result<(), ControllerError> {
-        if self.image.features().has_level(PLACEMENT_LEVEL) {
-            return Ok(());
-        }
-        Err(ControllerError::InvalidConfig(format!(
-            "{key} needs metadata level {PLACEMENT_LEVEL}, a feature level that the cluster hasn't \
-             reached: the previous release would ignore the setting. Upgrade all nodes, then run \
-             `tidelog cluster finalize-upgrade`."
-        )))
     }
 }
 

@@ -1,30 +1,18 @@
 //! The conditions under which a node may register with only one of `process.roles`.
 
-use super::{
-    broker_registration::RegisterBrokerRequest, features::ROLES_FEATURE,
-    fencing::format_partitions, placement_settings::PLACEMENT_LEVEL,
-};
-use crate::{Controller, ControllerError, MetadataRecord, ProcessRole};
+use super::{broker_registration::RegisterBrokerRequest, fencing::format_partitions};
+use crate::{Controller, ControllerError, ProcessRole};
 
 impl Controller {
-    /// Checks a registration's role. Returns its `records`, preceded by the record that raises
-    /// [`ROLES_FEATURE`] if it is the first with a role.
-    pub(super) fn admit_role(
+    /// Rejects a controller that would strand its replicas.
+    pub(super) fn check_role(
         &self,
         request: &RegisterBrokerRequest,
-        records: Vec<MetadataRecord>,
-    ) -> Result<Vec<MetadataRecord>, ControllerError> {
-        let Some(role) = request.only_role else { return Ok(records) };
-        if !self.image.features().has_level(PLACEMENT_LEVEL) {
-            return Err(ControllerError::UnsupportedFeature(
-                "Separate process.roles need a finalized upgrade. Upgrade all nodes with \
-                 process.roles=broker,controller, then run `tidelog cluster finalize-upgrade`."
-                    .to_owned(),
-            ));
-        }
+    ) -> Result<(), ControllerError> {
         // One endpoint is the controller listener.
         let (id, serves_clients) = (request.broker_id, request.endpoints.len() > 1);
-        if role == ProcessRole::Controller && !serves_clients && self.image.has_replicas(id) {
+        let is_controller = request.only_role == Some(ProcessRole::Controller);
+        if is_controller && !serves_clients && self.image.has_replicas(id) {
             let names = Vec::from_iter(self.replicas_on(id).map(|replica| replica.name));
             return Err(ControllerError::InvalidRequest(format!(
                 "Node {id} has process.roles=controller and no listener for clients, but still has \
@@ -32,7 +20,7 @@ impl Controller {
                 format_partitions(&names)
             )));
         }
-        self.behind_feature(ROLES_FEATURE, "Separate process.roles", records)
+        Ok(())
     }
 }
 
@@ -57,21 +45,6 @@ mod tests {
         let planned = test.controller.register_broker(request, &test.own);
         test.play(planned).map_err(|error| error.to_string())?;
         test.unfence(request.broker_id.0).map_err(|error| error.to_string())
-    }
-
-    #[test]
-    fn roles_need_a_finalized_cluster_in_which_every_node_supports_them() {
-        let refusal = join(&mut ControllerTest::at_level_1(1), &with_role(3, Broker));
-        assert!(refusal.unwrap_err().contains("finalize-upgrade"));
-
-        let (mut test, mut old) = (ControllerTest::with_brokers(1), registration(2, 1));
-        old.features.retain(|feature| feature.name != ROLES_FEATURE);
-        join(&mut test, &old).unwrap();
-        assert!(join(&mut test, &with_role(3, Broker)).unwrap_err().contains("Broker 2 only"));
-        join(&mut test, &registration(2, 2)).unwrap();
-        assert_eq!(test.image.features().level(ROLES_FEATURE), 0);
-        join(&mut test, &with_role(3, Broker)).unwrap();
-        assert!(join(&mut test, &old).unwrap_err().contains("too old"));
     }
 
     #[test]

@@ -71,39 +71,31 @@ impl Controller {
             planned.insert(user, result);
         }
         let records = planned.values().flatten().flatten().cloned().collect();
-        let (records, outcome) = match self.with_salt_secret(records, salt_secret) {
-            Ok(records) => (records, Ok(())),
-            Err(error) => (Vec::new(), Err(error)),
-        };
-        let results =
-            planned.into_iter().map(|(user, it)| (user.to_owned(), it.and(outcome.clone())));
+        let records = self.with_salt_secret(records, salt_secret);
+        let results = planned.into_iter().map(|(user, plan)| (user.to_owned(), plan.map(drop)));
         ControllerResult { records, response: results.collect() }
     }
 
     /// Returns whether initial users may be created now: the cluster has never had a user, so none
-    /// that was deleted returns, and every broker can read the records.
+    /// that was deleted returns.
     #[must_use]
     pub fn accepts_initial_users(&self) -> bool {
-        self.image.scram().salt_secret().is_none() && self.image.all_brokers_support_security()
+        self.image.scram().salt_secret().is_none()
     }
 
     /// Plans all of a cluster's initial users, or none.
     ///
     /// # Errors
-    /// If one of them is unacceptable, or the cluster can't store users.
+    /// If one of them is unacceptable.
     pub fn create_initial_users(
         &self,
         users: &[AlterScramCredential],
         salt_secret: SaltSecret,
     ) -> Result<Vec<MetadataRecord>, ControllerError> {
-        assert!(
-            self.accepts_initial_users(),
-            "initial SCRAM users can no longer be created: the \
-             cluster has had users, or a broker lacks SCRAM support"
-        );
+        assert!(self.accepts_initial_users(), "the cluster has had users before its initial ones");
         let mut room = CREDENTIALS_MAX;
         let records = users.iter().map(|user| self.plan_credential(user, &mut room));
-        self.with_salt_secret(records.collect::<Result<_, _>>()?, salt_secret)
+        Ok(self.with_salt_secret(records.collect::<Result<_, _>>()?, salt_secret))
     }
 
     fn plan_import(&self, user: &ImportedUser, room: &mut usize) -> UserPlan {
@@ -154,7 +146,7 @@ impl Controller {
         &self,
         mut records: Vec<MetadataRecord>,
         salt_secret: SaltSecret,
-    ) -> Result<Vec<MetadataRecord>, ControllerError> {
+    ) -> Vec<MetadataRecord> {
         if !records.is_empty() && self.image.scram().salt_secret().is_none() {
             assert!(
                 self.image.scram().iter().next().is_none(),
@@ -162,7 +154,7 @@ impl Controller {
             );
             records.insert(0, MetadataRecord::SaltSecret(salt_secret));
         }
-        self.behind_security_feature(records)
+        records
     }
 }
 
@@ -246,7 +238,6 @@ mod tests {
             let error = results["a"].as_ref().err().map(ControllerError::error_code);
             assert_eq!((error, users(&test).len()), (code, stored), "{keys:?} {may_replace}");
         }
-        assert_eq!(test.image.features().level(crate::control::features::SECURITY_FEATURE), 1);
     }
 
     #[test]

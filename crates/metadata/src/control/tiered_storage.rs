@@ -9,7 +9,7 @@ use tidelog_types::{
     topic_settings::REMOTE_STORAGE_ENABLE,
 };
 
-use super::{configs::Alteration, features::REMOTE_FEATURE, replication::is_internal_topic};
+use super::{configs::Alteration, replication::is_internal_topic};
 use crate::{
     Controller, ControllerError, ControllerResult, MetadataRecord,
     image::{StoreState, remote::enables_tiering},
@@ -48,8 +48,7 @@ impl Controller {
         expected: Option<&StoreState>,
         next: StoreState,
     ) -> ControllerResult<bool> {
-        let is_enabled = self.image.features().level(REMOTE_FEATURE) > 0;
-        if !is_enabled || self.image.remote().store() != expected {
+        if !self.image.uses_remote_store() || self.image.remote().store() != expected {
             return ControllerResult::unchanged(false);
         }
         ControllerResult { records: vec![MetadataRecord::RemoteStore(next)], response: true }
@@ -87,8 +86,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Checks a topic's future `overrides` if they turn tiering on. Returns the record that raises
-    /// [`REMOTE_FEATURE`], if this is the first tiered topic.
+    /// Checks a topic's future `overrides` if they turn tiering on. Returns the record that enables
+    /// the remote store, if this is its first use.
     pub(super) fn admit_tiering(
         &self,
         topic: &str,
@@ -110,7 +109,7 @@ impl Controller {
                     .to_owned(),
             ));
         }
-        self.enable_feature(REMOTE_FEATURE, "Tiered topics")
+        Ok(self.enable_remote_store())
     }
 
     /// Rejects an alteration that would delete a topic's remote logs, unless it explicitly does so.

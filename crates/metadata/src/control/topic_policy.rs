@@ -14,7 +14,6 @@ use tidelog_types::{
     topic_policy::{TOPIC_POLICY, TopicFacts, TopicPolicy, Violation},
 };
 
-use super::features::{SECURITY_FEATURE, SECURITY_GROUPS_LEVEL};
 use crate::{
     Controller, ControllerError, MIN_INSYNC, MetadataImage, MetadataRecord, MinInsync,
     broker_defaults::BrokerDefaults,
@@ -77,32 +76,6 @@ impl Controller {
             }
         }
         Controller { policy_defaults, ..self.clone() }
-    }
-
-    /// Validates a new policy among the config records of brokers, and raises its feature level.
-    pub(super) fn admit_topic_policy(
-        &self,
-        mut records: Vec<MetadataRecord>,
-    ) -> Result<Vec<MetadataRecord>, ControllerError> {
-        let policy = records.iter().find(|record| record.is_topic_policy());
-        if let Some(MetadataRecord::Config { value: Some(text), .. }) = policy {
-            let invalid = |why| ControllerError::InvalidConfig(format!("{TOPIC_POLICY}: {why}"));
-            TopicPolicy::parse(text).map_err(invalid)?;
-            records.splice(..0, self.enable_topic_policies()?);
-        }
-        Ok(records)
-    }
-
-    /// Plans the policy among a restore point's records, unless this cluster has its own.
-    pub(super) fn restore_topic_policy(
-        &self,
-        records: &[MetadataRecord],
-    ) -> Result<Vec<MetadataRecord>, ControllerError> {
-        let policy = records.iter().find(|record| record.is_topic_policy()).cloned();
-        if policy.is_none() || self.image.configs().topic_policy().is_some() {
-            return Ok(Vec::new());
-        }
-        Ok(self.enable_topic_policies()?.into_iter().chain(policy).collect())
     }
 
     /// Checks a topic's new settings, for each number of replicas that its partitions will have.
@@ -185,11 +158,16 @@ impl Controller {
         }
         policy.violations(topic, &settings)
     }
+}
 
-    /// An older controller would ignore the policy.
-    fn enable_topic_policies(&self) -> Result<Option<MetadataRecord>, ControllerError> {
-        self.raise_feature(SECURITY_FEATURE, SECURITY_GROUPS_LEVEL, "Topic policies")
+/// Validates a new policy among the config records of brokers.
+pub(super) fn check_new_policy(records: &[MetadataRecord]) -> Result<(), ControllerError> {
+    let policy = records.iter().find(|record| record.is_topic_policy());
+    if let Some(MetadataRecord::Config { value: Some(text), .. }) = policy {
+        let invalid = |why| ControllerError::InvalidConfig(format!("{TOPIC_POLICY}: {why}"));
+        TopicPolicy::parse(text).map_err(invalid)?;
     }
+    Ok(())
 }
 
 #[cfg(test)]

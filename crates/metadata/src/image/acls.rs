@@ -17,7 +17,10 @@ use tidelog_types::{
 };
 
 use self::chunked_list::ChunkedList;
-use crate::record::MetadataRecord;
+use crate::{
+    record::MetadataRecord,
+    upgrade::{INACTIVE_GROUP, inactive_copy},
+};
 
 /// All ACLs of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -30,8 +33,8 @@ pub struct AclsImage {
     count: usize,
     /// The number of ACLs whose host is a network.
     networks: usize,
-    /// Whether `Group:` ACLs apply. They don't while the cluster may have nodes that ignore them.
-    pub(super) applies_groups: bool,
+    /// Whether `Group:` ACLs apply. They do once the metadata is upgraded.
+    pub(crate) applies_groups: bool,
 }
 
 /// Sorted, non-empty lists of ACLs, by key.
@@ -45,6 +48,13 @@ impl MetadataRecord {
     #[must_use]
     pub fn adds_group_acl(&self) -> bool {
         matches!(self, MetadataRecord::Acl { acl, is_present: true } if acl.principal.is_group())
+    }
+
+    /// Returns whether the record creates a group's ACL that has no effect.
+    #[must_use]
+    pub fn adds_inactive_group_acl(&self) -> bool {
+        matches!(self, MetadataRecord::Acl { acl, is_present: true }
+            if acl.principal.as_str().starts_with(INACTIVE_GROUP))
     }
 }
 
@@ -61,27 +71,28 @@ impl AclsImage {
         search(self.index(acl.resource_type, acl.pattern_type).get(&acl.resource_name), acl).is_ok()
     }
 
-    /// Returns whether this ACL exists and applies.
+    /// Returns whether this is a group's ACL that exists with an inactive principal.
     #[must_use]
-    pub fn is_active(&self, acl: &Acl) -> bool {
-        self.contains(acl) && (self.applies_groups || !acl.principal.is_group())
+    pub fn contains_inactive(&self, acl: &Acl) -> bool {
+        inactive_copy(acl).is_some_and(|inactive| self.contains(&inactive))
     }
 
     /// Returns whether `Group:` ACLs exist and apply.
     #[must_use]
     pub fn has_active_groups(&self) -> bool {
-        self.applies_groups && self.has_groups()
+        self.applies_groups && self.has_principal_type(GROUP)
     }
 
-    /// Returns whether an earlier release has stored `Group:` ACLs that don't apply yet.
+    /// Returns whether any group's ACL has no effect.
     #[must_use]
     pub fn has_inactive_groups(&self) -> bool {
-        !self.applies_groups && self.has_groups()
+        self.has_principal_type(INACTIVE_GROUP)
+            || (!self.applies_groups && self.has_principal_type(GROUP))
     }
 
-    fn has_groups(&self) -> bool {
-        let mut from = self.by_principal.iter_from(|acl| acl.principal.as_str() < GROUP);
-        from.next().is_some_and(|acl| acl.principal.is_group())
+    fn has_principal_type(&self, prefix: &str) -> bool {
+        let mut from = self.by_principal.iter_from(|acl| acl.principal.as_str() < prefix);
+        from.next().is_some_and(|acl| acl.principal.as_str().starts_with(prefix))
     }
 
     /// Returns whether any ACL names this principal.

@@ -15,9 +15,9 @@ use tidelog_types::{
 
 use super::{MetadataImage, sparing::promoted_record};
 use crate::{
-    control::features::{SECURITY_FEATURE, SECURITY_GROUPS_LEVEL},
     delta::MetadataDelta,
     record::{ConfigResource, MetadataRecord},
+    upgrade::group_acls_marker,
 };
 
 /// The newest restore points, the last restore, and the topics that were restored recently.
@@ -291,8 +291,7 @@ impl MetadataImage {
         self.producer_ids.to_records(&mut records);
         self.scram.to_records(&mut records);
         if self.acls.has_active_groups() {
-            let name = SECURITY_FEATURE.to_owned();
-            records.push(MetadataRecord::FeatureLevel { name, level: SECURITY_GROUPS_LEVEL });
+            records.push(group_acls_marker());
         }
         self.acls.to_records(&mut records);
         self.client_quotas.to_records(&mut records);

@@ -3,7 +3,7 @@
 use imbl::OrdMap;
 
 use crate::{
-    control::features::{METADATA_FEATURE, STREAMS_FEATURE, STREAMS_LOWERED_FEATURE},
+    control::features::{STREAMS_FEATURE, STREAMS_LOWERED_FEATURE},
     record::MetadataRecord,
 };
 
@@ -21,14 +21,7 @@ impl FeaturesImage {
         self.levels.get(name).copied().unwrap_or(0)
     }
 
-    /// Whether the cluster has finalized this level of the metadata, or a higher one. Until then,
-    /// no node stores anything that a release without the level can't read.
-    #[must_use]
-    pub fn has_level(&self, level: i16) -> bool {
-        self.level(METADATA_FEATURE) >= level
-    }
-
-    /// Whether an operator has switched Streams groups off. Before their first use they aren't.
+    /// Whether an operator has switched Streams groups off.
     #[must_use]
     pub fn are_streams_groups_off(&self) -> bool {
         self.level(STREAMS_FEATURE) == 0 && self.level(STREAMS_LOWERED_FEATURE) > 0

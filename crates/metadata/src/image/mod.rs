@@ -26,17 +26,15 @@ pub use mirrors::MirrorsImage;
 pub use producer_ids::ProducerIdsImage;
 pub use remote::{RemoteImage, StoreState};
 pub use scram::ScramImage;
-use tidelog_types::{BrokerId, TopicId, topic_settings::REMOTE_STORAGE_ENABLE};
+use tidelog_types::{TopicId, topic_settings::REMOTE_STORAGE_ENABLE};
 pub use topics::{TopicImage, TopicsImage};
 
 use crate::{
-    control::features::{
-        METADATA_FEATURE, MIRROR_FEATURE, REMOTE_FEATURE, SECURITY_FEATURE, SECURITY_GROUPS_LEVEL,
-    },
     delta::MetadataDelta,
     losses::LossesImage,
     record::{ConfigResource, MetadataRecord, ProcessRole},
     reserved_configs::ReservedConfig,
+    upgrade::applies_group_acls,
 };
 
 /// The cluster's metadata as of one index of the Raft log.
@@ -80,12 +78,10 @@ impl MetadataImage {
 
     /// Applies one record and adds its changes to `delta`. It must not fail or block.
     pub(crate) fn replay(&mut self, record: &MetadataRecord, delta: &mut MetadataDelta) {
-        let is_readable = self.features_allow(record);
-        assert!(is_readable, "the finalized metadata level doesn't allow this record: {record:?}");
         match record {
             MetadataRecord::FeatureLevel { name, level } => {
                 self.features.replay(name, *level);
-                if name == SECURITY_FEATURE && *level >= SECURITY_GROUPS_LEVEL {
+                if !self.acls.applies_groups && applies_group_acls(&self.features) {
                     self.acls.applies_groups = true;
                     delta.acls = true;
                 }
@@ -190,18 +186,6 @@ impl MetadataImage {
             MetadataRecord::MirroredAccess { mirror, item, is_copied } => {
                 self.mirrors.replay_access(mirror, item, *is_copied);
             }
-        }
-    }
-
-    fn features_allow(&self, record: &MetadataRecord) -> bool {
-        if record.is_security_record() {
-            self.features.level(SECURITY_FEATURE) > 0
-        } else if record.is_remote_record() {
-            self.features.level(REMOTE_FEATURE) >= record.remote_level()
-        } else if record.is_mirror_record() {
-            self.features.level(MIRROR_FEATURE) >= record.mirror_level()
-        } else {
-            record.level() == 1 || record.level() <= self.features.level(METADATA_FEATURE)
         }
     }
 
@@ -355,28 +339,6 @@ impl MetadataImage {
     #[must_use]
     pub fn mirrors(&self) -> &MirrorsImage {
         &self.mirrors
-    }
-
-    /// Returns whether every registered broker supports `tidelog.security.version`.
-    #[must_use]
-    pub fn all_brokers_support_security(&self) -> bool {
-        let mut brokers = self.cluster.brokers();
-        brokers.all(|broker| broker.features.iter().any(|it| it.name == SECURITY_FEATURE))
-    }
-
-    /// Returns a registered broker whose release lacks a feature.
-    #[must_use]
-    pub fn broker_without(&self, feature: &str) -> Option<BrokerId> {
-        self.broker_below(feature, 0)
-    }
-
-    /// Returns a registered broker whose release lacks this level of a feature.
-    #[must_use]
-    pub fn broker_below(&self, feature: &str, level: i16) -> Option<BrokerId> {
-        let outdated = self.cluster.brokers().find(|broker| {
-            broker.features.iter().all(|has| has.name != feature || has.max_level < level)
-        });
-        outdated.map(|broker| broker.broker_id)
     }
 
     /// Returns records that rebuild this image from an empty one, except for the counters that are

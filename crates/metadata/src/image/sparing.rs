@@ -1,7 +1,7 @@
 //! The topics whose copied records `retention.ms` spares, after a restore or a forced promotion.
 //!
 //! A restore stores the time in its `RestoredTopic`. That record would turn the remote store on, so
-//! a promotion stores it as a setting of a name that no topic can have, which 0.3.0 ignores.
+//! a promotion stores it as a setting of a name that no topic can have.
 
 use tidelog_types::TopicId;
 

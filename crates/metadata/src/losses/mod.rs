@@ -1,7 +1,7 @@
 //! The cluster's list of lost and damaged records, and the plans that change it.
 //!
-//! The list is stored as configs of a broker that can't exist, so earlier releases keep it without
-//! reading it. It also remembers what an operator has acknowledged, because nodes repeat reports.
+//! The list is stored as configs of a broker that can't exist. It also remembers what an operator
+//! has acknowledged, because nodes repeat reports.
 
 pub(crate) mod codec;
 mod merging;

@@ -8,8 +8,8 @@ use protobuf::{CodedInputStream, Message};
 use super::{MetadataRecord, decode::record_from_proto, encode::record_to_proto, proto};
 use crate::error::DecodeError;
 
-/// The newest record version that this release reads. It writes the oldest version that can
-/// represent the records, so that a node that was never in a cluster can be downgraded.
+/// The record version that this release writes. It reads the lower ones too, which only lack some
+/// records and fields.
 pub const RECORD_VERSION: u32 = 3;
 
 /// Encodes records as the payload of one Raft entry.
@@ -69,9 +69,8 @@ pub(super) fn reject_unknown_fields(
 }
 
 fn envelope_to_proto(records: &[MetadataRecord]) -> proto::Envelope {
-    let needed = records.iter().map(MetadataRecord::level).max().unwrap_or(1);
     let mut envelope = proto::Envelope::new();
-    envelope.set_version(needed.unsigned_abs().into());
+    envelope.set_version(RECORD_VERSION);
     envelope.set_records(records.iter().map(record_to_proto).collect());
     envelope
 }

@@ -45,10 +45,10 @@ pub fn encode_registration(request: &RegisterBrokerRequest) -> Bytes {
     }
     if let Some(role) = request.only_role {
         out.set_only_role(role as i32);
-        // A controller of release 3 would skip the role. It rejects this range as too new.
-        let too_new =
+        // With a role, every decoder skips the first feature.
+        let placeholder =
             SupportedFeature { name: METADATA_FEATURE.to_owned(), min_level: 4, max_level: 4 };
-        out.mut_features().insert(0, encode::supported_feature(&too_new));
+        out.mut_features().insert(0, encode::supported_feature(&placeholder));
     }
     let bytes = out.write_to_bytes();
     Bytes::from(bytes.expect("a metadata message must have all required protobuf fields"))

@@ -551,14 +551,15 @@ fn one_of_each() -> Vec<MetadataRecord> {
     ]
 }
 
-/// Asserts that the encoding matches the stored bytes. If this fails, existing clusters can't be
-/// opened.
+/// Asserts that the encoding matches the stored bytes, whose version may be lower. If this fails,
+/// existing clusters can't be opened.
 fn assert_stored(records: &[MetadataRecord], stored: &str) {
-    let stored: String = stored.split_whitespace().collect();
-    let written = encode_records(records);
-    let hex: String = written.iter().map(|byte| format!("{byte:02x}")).collect();
-    assert_eq!(hex, stored);
-    assert_eq!(decode_records(&written).as_deref(), Ok(records));
+    let hex: String = stored.split_whitespace().collect();
+    let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).expect("hexadecimal digits");
+    let mut stored = Vec::from_iter((0..hex.len()).step_by(2).map(byte));
+    assert_eq!(decode_records(&stored.clone().into()).as_deref(), Ok(records));
+    stored[1] = RECORD_VERSION as u8;
+    assert_eq!(encode_records(records), stored);
 }
 
 #[test]

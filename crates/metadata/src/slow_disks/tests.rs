@@ -2,19 +2,19 @@
 
 use super::*;
 
-const IDLE: Option<DiskReport> = Some(DiskReport { syncs: None, slow_broker: None });
+const IDLE: DiskReport = DiskReport { syncs: None, slow_broker: None };
 
-fn report(millis: u64, is_overloaded: bool) -> Option<DiskReport> {
+fn report(millis: u64, is_overloaded: bool) -> DiskReport {
     let syncs = RecentSyncs { time: Duration::from_millis(millis), is_overloaded };
-    Some(DiskReport { syncs: Some(syncs), slow_broker: None })
+    DiskReport { syncs: Some(syncs), slow_broker: None }
 }
 
-fn disk(is_slow: bool) -> Option<DiskReport> {
+fn disk(is_slow: bool) -> DiskReport {
     report(if is_slow { 200 } else { 2 }, false)
 }
 
 /// Returns each change of the slow broker with its second. Broker 0 stands for none.
-fn changes<const N: usize>(reports: impl Fn(u64) -> [Option<DiskReport>; N]) -> Vec<(u64, i32)> {
+fn changes<const N: usize>(reports: impl Fn(u64) -> [DiskReport; N]) -> Vec<(u64, i32)> {
     let active = Vec::from_iter((1..=N as i32).map(BrokerId));
     let (mut disks, mut changes) = (SlowDisks::default(), Vec::new());
     for now in (0..1200).map(|heartbeat| heartbeat * Duration::from_millis(500)) {
@@ -29,7 +29,7 @@ fn changes<const N: usize>(reports: impl Fn(u64) -> [Option<DiskReport>; N]) -> 
     changes
 }
 
-fn changes_of_third(report: impl Fn(u64) -> Option<DiskReport>) -> Vec<(u64, i32)> {
+fn changes_of_third(report: impl Fn(u64) -> DiskReport) -> Vec<(u64, i32)> {
     changes(|second| [disk(false), disk(false), report(second)])
 }
 
@@ -44,7 +44,6 @@ fn only_a_disk_that_is_much_slower_than_most_others_and_not_overloaded_is_slow()
         ("all are slow", [slow; 3], vec![]),
         ("one is overloaded", [fast, fast, report(200, true)], vec![]),
         ("the others are idle", [IDLE, IDLE, slow], vec![]),
-        ("an earlier release", [None, fast, slow], vec![]),
     ] {
         assert_eq!(changes(|_| reports), expected, "{name}");
     }
@@ -90,7 +89,7 @@ fn a_new_controller_keeps_the_broker_out_and_removes_it_once_all_leaders_know() 
         [(1, true, false), (2, false, false), (3, true, false), (2, true, true)]
     {
         let slow_broker = knows.then_some(slow);
-        let report = disk(from == 3).map(|report| DiskReport { slow_broker, ..report });
+        let report = DiskReport { slow_broker, ..disk(from == 3) };
         disks.on_report(BrokerId(from), report, &active, Duration::ZERO);
         assert_eq!(disks.slow_broker(), Some(slow));
         assert_eq!(disks.must_leave(slow, &active), must_leave);

@@ -22,8 +22,7 @@ struct Shell {
     source: Option<SourceState>,
     is_failing: bool,
     progress: Progress,
-    /// `None` beside a node of 0.2.0.
-    local: Option<Vec<LocalOffsets>>,
+    local: Vec<LocalOffsets>,
     promotions: BTreeSet<TopicId>,
     /// The index of the next cycle's action that fails, if it can.
     failing_action: Option<usize>,
@@ -40,7 +39,7 @@ impl Shell {
             source: Some(source()),
             is_failing: false,
             progress: progress(100, 200),
-            local: Some(Vec::new()),
+            local: Vec::new(),
             promotions: BTreeSet::new(),
             failing_action: None,
             actions: Vec::new(),
@@ -101,10 +100,7 @@ impl Shell {
             Action::TakePromotions => Event::PromotionsTaken(std::mem::take(&mut self.promotions)),
             Action::AdvanceStarts(_) => Event::Done,
             _ if fails => Event::Failed(CycleError::UnexpectedResponse),
-            Action::ListOffsets => match self.local.clone() {
-                Some(local) => Event::OffsetsListed(local),
-                None => Event::ListingUnsupported,
-            },
+            Action::ListOffsets => Event::OffsetsListed(self.local.clone()),
             Action::RecordRound { .. } | Action::FenceRounds => {
                 self.cluster.change_mirror(|mirror| mirror.rounds += 1);
                 Event::Done
@@ -149,7 +145,7 @@ fn state_of_group(outcome: &CycleOutcome) -> OffsetState {
 fn a_round_deletes_and_stores_offsets_before_it_raises_log_starts_and_is_recorded() {
     let mut shell = Shell::new();
     shell.cluster.change_mirror(|mirror| mirror.rounds = 4);
-    shell.local = Some(vec![local(OUT, 7, OffsetOrigin::Mirror)]);
+    shell.local = vec![local(OUT, 7, OffsetOrigin::Mirror)];
     let outcome = shell.cycle();
     let expected = [
         Action::ListOffsets,
@@ -296,7 +292,7 @@ fn a_snapshot_is_dropped_if_a_round_has_completed_while_it_was_read() {
 fn while_output_may_be_missing_no_round_completes_and_logs_follow_their_slowest_group() {
     let mut shell = Shell::new();
     set_log(shell.source.as_mut().unwrap(), "new", 0, Ok(log(0..1)));
-    shell.local = Some(vec![local(IN, 4, OffsetOrigin::Mirror)]);
+    shell.local = vec![local(IN, 4, OffsetOrigin::Mirror)];
     let outcome = shell.cycle();
     assert_eq!(shell.stored(), []);
     assert_eq!(shell.actions[4..], [Action::TakePromotions, Action::ListOffsets, advance_in_to(4)]);
@@ -326,18 +322,13 @@ fn a_failure_ends_the_round_and_the_next_cycle_repeats_it() {
 }
 
 #[test]
-fn only_the_second_listing_reports_a_failure_and_an_old_node_is_none() {
+fn only_the_second_listing_reports_a_failure() {
     for (failing_action, failures) in [(0, 0), (8, 1)] {
         let mut shell = Shell::new();
         shell.failing_action = Some(failing_action);
         assert_eq!(shell.cycle().failures.len(), failures);
         assert_eq!(shell.cycles.local_offsets().is_none(), failures == 1);
     }
-    let mut shell = Shell::new();
-    shell.local = None;
-    let outcome = shell.cycle();
-    assert_eq!((outcome.failures, outcome.groups), (Vec::new(), None));
-    assert_eq!(shell.stored(), [request(&[(IN, 50)], 0)]);
 }
 
 #[test]
@@ -366,7 +357,7 @@ fn a_planned_promotion_deletes_offsets_only_in_its_topics() {
     let mut shell = Shell::new();
     shell.source.as_mut().unwrap().groups = Ok(vec![group(&[])]);
     let both = [IN, OUT].map(|id| local(id, 20, OffsetOrigin::Mirror));
-    shell.local = Some(both.to_vec());
+    shell.local = both.to_vec();
     shell.progress = progress(100, 199);
     shell.cycle();
     shell.now += STANDSTILL;
@@ -426,12 +417,12 @@ fn the_source_must_confirm_the_deletion_of_each_group_that_has_copied_offsets() 
     let named = |id: &str, group| LocalOffsets { group_id: id.to_owned(), ..group };
     let share = LocalOffsets { is_share_group: true, ..local(IN, 1, OffsetOrigin::Mirror) };
     let mut shell = Shell::new();
-    shell.local = Some(vec![
+    shell.local = vec![
         named("copied", local(IN, 1, OffsetOrigin::Mirror)),
         named("moved", local(IN, 1, OffsetOrigin::Client)),
         named("promoted", local(OUT, 1, OffsetOrigin::Mirror)),
         named("share", share),
-    ]);
+    ];
     shell.cluster.promote(OUT);
     shell.cycle();
     let expected = KnownGroups::from([("copied".to_owned(), false), ("share".to_owned(), true)]);
@@ -446,7 +437,8 @@ fn a_group_offset_that_is_ahead_of_the_copy_is_never_stored() {
     snapshot.groups[0].offsets[0].offset = Offset(101);
     let read = Event::SourceRead { snapshot: Arc::new(snapshot), is_failing: false };
     let reported = Event::ProgressReported(progress(100, 200));
-    for event in [Event::Started, Event::ListingUnsupported, read, reported, Event::Done] {
+    let unlisted = Event::Failed(CycleError::UnexpectedResponse);
+    for event in [Event::Started, unlisted, read, reported, Event::Done] {
         shell.cycles.on_event(event, &shell.cluster.image, shell.now);
     }
 }

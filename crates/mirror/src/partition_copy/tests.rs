@@ -249,13 +249,10 @@ fn a_leader_raises_its_log_start_only_to_a_committed_offset_and_only_while_it_co
 }
 
 #[test]
-fn missed_records_are_reported_once_all_nodes_can_store_that_and_until_the_metadata_has_it() {
+fn missed_records_are_reported_until_the_metadata_has_it() {
     let mut leader = Leader::following();
     leader.append(20, 15, 20, 0);
     leader.append(25, 17, 25, 0);
-    leader.cluster.set_mirror_level(1);
-    assert_eq!(leader.copier.unreported_missed(&leader.cluster.image), None);
-    leader.cluster.set_mirror_level(MIRROR_LEVEL);
     for (stored, expected) in [(None, Some(15)), (Some(14), Some(15)), (Some(15), None)] {
         leader.cluster.change_partition(IN, |state| state.missed_below = stored.map(Offset));
         assert_eq!(leader.copier.unreported_missed(&leader.cluster.image), expected.map(Offset));

@@ -17,7 +17,6 @@ struct Request {
     options: PromoteOptions,
     outcome: CycleOutcome,
     report: Report,
-    outdated_node: Option<BrokerId>,
 }
 
 impl Request {
@@ -36,7 +35,6 @@ impl Request {
                 ..CycleOutcome::default()
             },
             report: Report { topics: vec![topic("in"), topic("out")], ..Report::default() },
-            outdated_node: None,
         }
     }
 
@@ -58,8 +56,8 @@ impl Request {
     }
 
     fn finish_cycle(&self, machine: &mut Machine) -> Action {
-        let Request { outcome, report, outdated_node, .. } = self;
-        let event = Event::CycleFinished { outcome, report, outdated_node: *outdated_node };
+        let Request { outcome, report, .. } = self;
+        let event = Event::CycleFinished { outcome, report };
         machine.on_event(event, &self.cluster.image)
     }
 
@@ -194,7 +192,7 @@ fn each_obstacle_of_a_selected_topic_stops_a_planned_promotion_and_outranks_the_
     use PromotionObstacle::*;
     type Change = fn(&mut Request);
     let conflict = group("g", "in", OffsetState::Conflict);
-    let cases: [(Change, PromotionObstacle); 6] = [
+    let cases: [(Change, PromotionObstacle); 5] = [
         (
             |request| request.report.groups.push(group("g", "in", OffsetState::Conflict)),
             Conflict(conflict),
@@ -203,7 +201,6 @@ fn each_obstacle_of_a_selected_topic_stops_a_planned_promotion_and_outranks_the_
         (|request| request.set_in_use("in"), Topic(Obstacle::InUse("in".into()))),
         (|request| unverify(&mut request.cluster, IN), Unverified("in-0".into())),
         (|request| request.add_problem(Some("in")), Problem("broken".into())),
-        (|request| request.outdated_node = Some(BrokerId(2)), OutdatedNode(BrokerId(2))),
     ];
     let mut request = Request::for_in();
     for (change, obstacle) in cases {
@@ -361,11 +358,6 @@ fn each_obstacle_and_error_has_its_sentence() {
     use PromotionObstacle::*;
     for (obstacle, text) in [
         (SourceSlow, "the source responds slowly, or not at all"),
-        (
-            OutdatedNode(BrokerId(2)),
-            "node 2 runs 0.2.0, which can't compare group offsets with the source's; upgrade it \
-             first",
-        ),
         (Problem("broken".into()), "broken"),
         (
             Unverified("in-0".into()),

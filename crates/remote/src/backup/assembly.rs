@@ -12,8 +12,6 @@ use crate::restore_point::{CopyFailure, PartitionBackup, RestorePoint, TopicBack
 pub struct ClusterFacts {
     /// The encoded records for [`RestorePoint::metadata`].
     pub metadata: Bytes,
-    /// See [`RestorePoint::needs_version_2`].
-    pub needs_version_2: bool,
     /// All topics.
     pub topics: BTreeMap<TopicId, TopicFacts>,
 }

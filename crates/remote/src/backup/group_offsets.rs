@@ -20,7 +20,7 @@ pub struct GroupOffset {
     pub group_id: String,
     /// Whether the group is a share group.
     pub is_share_group: bool,
-    /// The partition in the point. An offset of an earlier release has no topic id.
+    /// The partition in the point. The topic id is zero if the stored offset has none.
     pub id: TopicIdPartition,
     /// The topic's name, which a share group doesn't store.
     pub topic: String,

@@ -380,7 +380,6 @@ impl PointAttempt {
         };
         let mut point = RestorePoint {
             metadata: cluster.metadata,
-            needs_version_2: cluster.needs_version_2,
             topics: results.into_topics(&cluster.topics, previous),
             deleted: Vec::new(),
         };

@@ -33,18 +33,12 @@ fn a_released_cluster_opens_whole_in_place_after_its_stop_and_its_kill() {
 }
 
 #[test]
-fn a_released_cluster_opens_whole_from_copies_and_keeps_its_level_until_it_is_finalized() {
+fn a_released_cluster_opens_whole_from_copies_and_raises_its_level_by_itself() {
     let cluster = cluster_opens_whole(SECOND, "stopped.tar.zst", BackupKind::Copy);
-    let finalize = || {
-        let mut command = Command::new(tidelog());
-        command.args(["cluster", "finalize-upgrade", "--yes", "-b", &cluster.bootstrap()]);
-        run(command, "")
-    };
-    assert!(finalize().starts_with("finalized at level 3"));
-    for node in cluster.numbers() {
-        cluster[node].wait_for_log("doesn't support the new level from=2 to=3");
-    }
-    assert!(finalize().starts_with("nothing to finalize"));
+    let mut finalize = Command::new(tidelog());
+    finalize.args(["cluster", "finalize-upgrade", "--yes", "-b", &cluster.bootstrap()]);
+    let said = run(finalize, "");
+    assert!(said.starts_with("nothing to finalize: the cluster is at level 3"), "{said}");
 }
 
 #[test]

@@ -214,11 +214,8 @@ public final class Cluster implements ClusterInstance {
         if (config.numControllers() > 1 || hasDefaults) await("the quorum", () -> caughtUpMembers() == nodes.size());
         if (config.features().getOrDefault(Feature.TRANSACTION_VERSION, (short) 2) == 1)
             await("transaction version 1", () -> setFeature(Feature.TRANSACTION_VERSION, 1, UpgradeType.SAFE_DOWNGRADE));
-        // At the initial level 0, the first member would switch Streams groups on.
-        if (config.features().getOrDefault(Feature.STREAMS_VERSION, (short) 1) == 0) {
-            await("Streams version 1", () -> setFeature(Feature.STREAMS_VERSION, 1, UpgradeType.UPGRADE));
+        if (config.features().getOrDefault(Feature.STREAMS_VERSION, (short) 1) == 0)
             await("Streams version 0", () -> setFeature(Feature.STREAMS_VERSION, 0, UpgradeType.SAFE_DOWNGRADE));
-        }
     }
 
     private long caughtUpMembers() throws Exception {

@@ -11,21 +11,15 @@ use kafka_protocol::{
     },
     protocol::Encodable,
 };
-use tidelog_metadata::{
-    ControllerError,
-    control::{
-        acls::AclResults,
-        features::{SECURITY_FEATURE, SECURITY_GROUPS_LEVEL},
-    },
-};
+use tidelog_metadata::{ControllerError, control::acls::AclResults};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
-    ApiKey, RequestError,
+    RequestError,
     acl_messages::{self, InvalidAclField},
     extensions::authorizer::AuthorizerQuery,
     request,
 };
-use tidelog_types::{ErrorCode, principal::GROUP};
+use tidelog_types::ErrorCode;
 
 use crate::{
     api::{
@@ -73,11 +67,10 @@ pub(crate) fn create(
     context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
-    let refusal = group_refusal(broker, &context, &body);
     let request: CreateAclsRequest = request::decode(context.version(), body)?;
     context.check_items(request.creations.len())?;
     let acls = request.creations.iter().map(acl_messages::from_creation).collect();
-    Ok(alter(broker, context, acls, refusal, ControllerHandle::create_acls, |results| {
+    Ok(alter(broker, context, acls, ControllerHandle::create_acls, |results| {
         let results = results.into_iter().map(|result| match result {
             Ok(()) => AclCreationResult::default().with_error_message(None),
             Err((code, text)) => AclCreationResult::default()
@@ -88,26 +81,6 @@ pub(crate) fn create(
     }))
 }
 
-/// Returns the error for a request that creates a group ACL while a node would ignore it. Such a
-/// request must not be forwarded, because a controller of that release would accept it.
-pub(crate) fn group_refusal(
-    broker: &Broker,
-    context: &RequestContext,
-    body: &Bytes,
-) -> Option<AclError> {
-    if context.header.api_key != ApiKey::CreateAcls {
-        return None;
-    }
-    let node = broker.image.load().broker_below(SECURITY_FEATURE, SECURITY_GROUPS_LEVEL)?;
-    let request: CreateAclsRequest = request::decode(context.version(), body.clone()).ok()?;
-    let text = format!(
-        "Group ACLs need {SECURITY_FEATURE} {SECURITY_GROUPS_LEVEL}, and node {node} would ignore \
-         them. Upgrade all nodes first."
-    );
-    let has_group = request.creations.iter().any(|it| it.principal.starts_with(GROUP));
-    has_group.then_some((ErrorCode::UnsupportedVersion, text))
-}
-
 pub(crate) fn delete(
     broker: &Arc<Broker>,
     context: RequestContext,
@@ -116,7 +89,7 @@ pub(crate) fn delete(
     let request: DeleteAclsRequest = request::decode(context.version(), body)?;
     context.check_items(request.filters.len())?;
     let filters = request.filters.iter().map(acl_messages::from_delete_filter).collect();
-    Ok(alter(broker, context, filters, None, ControllerHandle::delete_acls, |results| {
+    Ok(alter(broker, context, filters, ControllerHandle::delete_acls, |results| {
         let results = results.into_iter().map(|result| match result {
             Ok(acls) => DeleteAclsFilterResult::default()
                 .with_error_message(None)
@@ -134,7 +107,6 @@ fn alter<Item, T: Send + 'static, R: Encodable + 'static>(
     broker: &Arc<Broker>,
     context: RequestContext,
     items: Vec<Result<Item, InvalidAclField>>,
-    refusal: Option<AclError>,
     send: fn(&ControllerHandle, Vec<Item>) -> ResponseReceiver<AclResults<T>>,
     to_response: fn(Vec<Result<T, AclError>>) -> R,
 ) -> Handled {
@@ -144,8 +116,8 @@ fn alter<Item, T: Send + 'static, R: Encodable + 'static>(
         }
         to_response(results)
     };
-    if let Some(error) = (!broker.has_authorizer()).then(security_disabled).or(refusal) {
-        let results = items.iter().map(|_| Err(error.clone())).collect();
+    if !broker.has_authorizer() {
+        let results = items.iter().map(|_| Err(security_disabled())).collect();
         return context.respond(&broker.metrics, &respond(broker, &context, results));
     }
     let problems: Vec<_> = items.iter().map(|item| item.as_ref().err().map(invalid)).collect();

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kafka_protocol::messages::{
     DeleteGroupsRequest, DeleteGroupsResponse, delete_groups_response::DeletableGroupResult,
 };
-use tidelog_coordinator::{GroupRequest, GroupResponse, modern_request::GroupKind};
+use tidelog_coordinator::{GroupRequest, GroupResponse};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, newest_responses, request};
 use tidelog_types::{
@@ -16,7 +16,6 @@ use tidelog_types::{
 
 use crate::api::{
     broker::Broker,
-    group_features,
     handlers::group_api_helpers::{string, unexpected},
     request_context::RequestContext,
     routing::group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
@@ -50,9 +49,7 @@ pub(crate) fn handle(
                 .with_error_code(context.error(&owner.metrics, code))
         });
         let response = DeleteGroupsResponse::default().with_results(results.collect());
-        if group_features::is_enabled(&owner, &context, GroupKind::Share) {
-            announce_deletions(&owner, &response);
-        }
+        announce_deletions(&owner, &response);
         let encoded = newest_responses::delete_groups(&context.header, &response);
         context.finish_encoded(&owner.metrics, encoded)
     }))

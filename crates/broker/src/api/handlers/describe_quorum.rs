@@ -239,7 +239,6 @@ fn end_offset(index: u64) -> i64 {
 mod tests {
     use tidelog_metadata::{
         MetadataRecord,
-        control::features::{CLUSTER_LEVEL, METADATA_FEATURE},
         record::{RegisterBroker, SecurityProtocol},
     };
     use tidelog_raft::PeerStatus;
@@ -294,10 +293,8 @@ mod tests {
         }
     }
 
-    fn image(level: i16, brokers: Vec<RegisterBroker>) -> MetadataImage {
-        let name = METADATA_FEATURE.to_owned();
-        let mut records = vec![MetadataRecord::FeatureLevel { name, level }];
-        records.extend(brokers.into_iter().map(MetadataRecord::RegisterBroker));
+    fn image(brokers: Vec<RegisterBroker>) -> MetadataImage {
+        let records = Vec::from_iter(brokers.into_iter().map(MetadataRecord::RegisterBroker));
         MetadataImage::default().apply(&records, 1).0
     }
 
@@ -308,7 +305,7 @@ mod tests {
             .map(|(id, raft_id)| broker(id, Some(raft_id), addresses(id as u16)))
             .into();
         brokers[3].replaced_raft_id = Some(9);
-        image(CLUSTER_LEVEL, brokers)
+        image(brokers)
     }
 
     /// A replica's node and directory, its log end offset, and how long ago it last fetched and was
@@ -419,7 +416,7 @@ mod tests {
 
     #[test]
     fn each_node_is_listed_once_with_its_controller_endpoint_if_it_has_one() {
-        let standalone = |endpoints| image(1, vec![broker(1, None, endpoints)]);
+        let standalone = |endpoints| image(vec![broker(1, None, endpoints)]);
         let clients = || vec![endpoint("IN", 1), endpoint("OUT", 2)];
         let cases: [(MetadataImage, &[u64], &[u64], Ports<'_>); 3] = [
             (standalone(clients()), &[40], &[], &[(1, &[1, 2])]),

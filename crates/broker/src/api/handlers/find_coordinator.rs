@@ -22,13 +22,10 @@ use tokio::time::timeout;
 
 use crate::{
     api::{
-        broker::Broker,
-        internal_topic_creation,
-        pending_reply::park,
-        request_context::RequestContext,
-        routing::{forwarding::forward, reachable_brokers::ReachableBrokers},
+        broker::Broker, internal_topic_creation, pending_reply::park,
+        request_context::RequestContext, routing::forwarding::forward,
     },
-    coordinator::{CoordinatorKind, transaction::outdated_broker},
+    coordinator::CoordinatorKind,
 };
 
 /// The wire values of the coordinator key type.
@@ -71,15 +68,10 @@ pub(crate) fn handle(
     });
     let keys: Vec<RequestedKey> = keys.collect();
     let image = broker.image.load();
-    let kind = match (request.key_type, outdated_broker(&image)) {
-        (GROUP, _) => CoordinatorKind::Group,
-        (TRANSACTION, None) => CoordinatorKind::Transaction,
-        // Any broker rejects the client's next request, with an error that the client reports.
-        (TRANSACTION, Some(_)) => {
-            let response = respond(broker, &context, &keys, |_| any_broker(&image, &context));
-            return Ok(context.respond(&broker.metrics, &response));
-        }
-        (other, _) => {
+    let kind = match request.key_type {
+        GROUP => CoordinatorKind::Group,
+        TRANSACTION => CoordinatorKind::Transaction,
+        other => {
             let code = unsupported_key_error(other, context.version());
             let response = respond(broker, &context, &keys, |_| Err(code));
             return Ok(context.respond(&broker.metrics, &response));
@@ -190,17 +182,6 @@ fn leader_for(
     let leader = partition.expect("the coordinator's partition must exist").leader?;
     let endpoint = image.cluster().endpoint(leader, listener)?;
     Some(CoordinatorAddress { node_id: leader.0, host: endpoint.host.clone(), port: endpoint.port })
-}
-
-/// Returns an arbitrary broker, for a cluster in which all brokers reject transactions.
-fn any_broker(
-    image: &MetadataImage,
-    context: &RequestContext,
-) -> Result<CoordinatorAddress, ErrorCode> {
-    let reachable = ReachableBrokers::of(image, context.listener());
-    let (broker, endpoint) = reachable.iter().next().ok_or(ErrorCode::CoordinatorNotAvailable)?;
-    let (host, port) = (endpoint.host.clone(), endpoint.port);
-    Ok(CoordinatorAddress { node_id: broker.broker_id.0, host, port })
 }
 
 fn coordinator(found: Result<CoordinatorAddress, ErrorCode>) -> Coordinator {

@@ -24,7 +24,7 @@ use crate::{
         request_context::RequestContext,
         routing::transaction_shard_routing::{call_shard, producer, unexpected, wire_error},
     },
-    coordinator::transaction::{outdated_broker, shard_of},
+    coordinator::transaction::shard_of,
 };
 
 /// The timeout for allocating a new block of producer ids. After it, the client retries.
@@ -54,7 +54,7 @@ pub(crate) fn handle(
     let Some(transactional_id) = request.transactional_id.map(|id| id.to_string()) else {
         return Ok(init_idempotent(broker, context));
     };
-    let shard = match find_shard(broker, &context, &transactional_id) {
+    let shard = match find_shard(broker, &transactional_id) {
         Ok(shard) => shard,
         Err(code) => return Ok(reject(code)),
     };
@@ -123,16 +123,8 @@ fn first_epoch(
     Ok(ProducerIdAndEpoch { id, epoch: ProducerEpoch(0) })
 }
 
-fn find_shard(
-    broker: &Broker,
-    context: &RequestContext,
-    transactional_id: &str,
-) -> Result<TopicIdPartition, ErrorCode> {
+fn find_shard(broker: &Broker, transactional_id: &str) -> Result<TopicIdPartition, ErrorCode> {
     let image = broker.image.load();
-    if let Some(outdated) = outdated_broker(&image) {
-        broker.unsupported.on_transactional_request(context.client_address(), outdated);
-        return Err(ErrorCode::InvalidRequest);
-    }
     if transactional_id.is_empty() {
         return Err(ErrorCode::InvalidRequest);
     }

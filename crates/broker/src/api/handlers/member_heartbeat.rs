@@ -27,7 +27,6 @@ use crate::{
     api::{
         access::subscription_patterns::resolve,
         broker::Broker,
-        group_features,
         handlers::{
             group_api_helpers::{optional, partition_ids, string, text, unexpected},
             metadata::uuid,
@@ -100,16 +99,15 @@ fn handle(
     kind: GroupKind,
     mut heartbeat: MemberHeartbeat,
 ) -> Handled {
-    if !group_features::is_allowed(broker, kind) {
+    // As in Kafka, the setting has no effect on share groups.
+    let protocols = &broker.settings.broker.group_rebalance_protocols;
+    if kind == GroupKind::Consumer && !protocols.has_consumer() {
         let text = "This broker's group.coordinator.rebalance.protocols doesn't include \
                     'consumer'. Add it there, or set group.protocol=classic in the client.";
         return ready(fail(broker, &context, GroupError::new(ErrorCode::UnsupportedVersion, text)));
     }
     if let Err(code) = authorize(broker, &context, &heartbeat) {
         return ready(fail(broker, &context, code.into()));
-    }
-    if !group_features::is_enabled(broker, &context, kind) {
-        return group_features::enable(broker, context, kind, fail);
     }
     let Some((pattern, _)) = heartbeat.pattern.take_if(|(pattern, _)| !pattern.is_empty()) else {
         return send(broker, context, kind, heartbeat);

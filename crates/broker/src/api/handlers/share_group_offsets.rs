@@ -24,7 +24,7 @@ use kafka_protocol::messages::{
 };
 use tidelog_coordinator::{
     GroupRequest, GroupResponse,
-    modern_request::{GroupError, GroupKind, ShareOffset, ShareOffsetsRequest, by_topic},
+    modern_request::{GroupError, ShareOffset, ShareOffsetsRequest, by_topic},
 };
 use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_peers::OffsetsQuery;
@@ -40,7 +40,6 @@ use tidelog_types::{
 use crate::{
     api::{
         broker::Broker,
-        group_features,
         handlers::{
             group_api_helpers::{check_existing_group, check_group, text, unexpected},
             metadata::uuid,
@@ -94,9 +93,6 @@ pub(crate) fn alter(
     context.check_items(request.topics.iter().map(|topic| 1 + topic.partitions.len()).sum())?;
     if let Err(code) = check_group(broker, &context, AclOperation::Read, &request.group_id) {
         return Ok(ready(fail_alter(broker, &context, code.into())));
-    }
-    if !group_features::is_enabled(broker, &context, GroupKind::Share) {
-        return Ok(group_features::enable(broker, context, GroupKind::Share, fail_alter));
     }
     let (mut offsets, mut response) = (Vec::new(), AlterShareGroupOffsetsResponse::default());
     for topic in request.topics {

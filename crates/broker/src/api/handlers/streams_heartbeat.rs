@@ -4,10 +4,7 @@ use std::{mem, sync::Arc};
 
 use bytes::Bytes;
 use tidelog_base::lock;
-use tidelog_coordinator::{
-    GroupRequest, GroupResponse, check_streams_heartbeat,
-    modern_request::{GroupError, JOIN_EPOCH},
-};
+use tidelog_coordinator::{GroupRequest, GroupResponse, modern_request::GroupError};
 use tidelog_metadata::is_internal_topic;
 use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_protocol::{
@@ -23,9 +20,7 @@ use tidelog_types::{
 use crate::{
     api::{
         broker::Broker,
-        group_features::{self, STREAMS},
         handlers::{group_api_helpers::unexpected, metadata::is_valid_name},
-        peer_service::complete,
         pending_reply::ready,
         request_context::{RequestContext, message},
         routing::group_shard_routing::{COMMIT_TIMEOUT, GroupCall, call_shards},
@@ -54,23 +49,7 @@ pub(crate) fn handle(
     if let Err(error) = authorize(broker, &context, &heartbeat) {
         return Ok(ready(fail(broker, &context, error)));
     }
-    // Only a join creates a group, so only a valid join rules out a downgrade.
-    if heartbeat.member_epoch != JOIN_EPOCH || group_features::is_enabled(broker, &context, STREAMS)
-    {
-        return Ok(send(broker, context, heartbeat));
-    }
-    if let Err(error) = check_streams_heartbeat(&heartbeat) {
-        return Ok(ready(fail(broker, &context, error)));
-    }
-    let enabling = group_features::enable(broker, context.clone(), STREAMS, fail);
-    let broker = Arc::clone(broker);
-    Ok(Handled::Wait(Box::pin(async move {
-        let failure = complete(enabling).await;
-        match group_features::is_enabled(&broker, &context, STREAMS) {
-            true => send(&broker, context, heartbeat),
-            false => ready(failure),
-        }
-    })))
+    Ok(send(broker, context, heartbeat))
 }
 
 fn admit(broker: &Broker, request_bytes: usize) -> Result<(), GroupError> {

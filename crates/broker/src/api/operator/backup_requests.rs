@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use kafka_protocol::messages::DescribeClusterResponse;
-use tidelog_metadata::{StoreState, control::features::REMOTE_FEATURE};
+use tidelog_metadata::StoreState;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::extensions::backup::{
     BackupReport, BackupRequest, PointReport, PrefixReport, PrefixRole, to_tagged_fields,
@@ -62,10 +62,6 @@ async fn execute(
         let text = "this node has no remote store; set remote.storage.url on every node";
         return Err(Rejection::invalid(text));
     };
-    // The controller may be of a release that lacks the requests.
-    if let Some(node) = broker.image.load().broker_without(REMOTE_FEATURE) {
-        return Err(Rejection::invalid(format!("node {node} must be upgraded first")));
-    }
     let (state, mut report) =
         (broker.image.load().remote().store().cloned(), BackupReport::default());
     match request {
@@ -104,7 +100,6 @@ async fn execute(
             restore(broker, context, backups, to_source(point)?, to_ranges(&left_out)?).await?;
         }
         BackupRequest::Cancel(point) => {
-            backups.check_damage_level()?;
             let (source, backups) = (to_source(point)?, Arc::clone(backups));
             let change = format!("cancel the restore of {}", describe_source(&source));
             let request = PeerBackupRequest::CancelRestore(source);
@@ -151,7 +146,6 @@ async fn restore(
     let (change, request) = match left_out.is_empty() {
         true => (change, PeerBackupRequest::BeginRestore(source)),
         false => {
-            backups.check_damage_level()?;
             let request = PeerBackupRequest::RestoreIntact { source, left_out };
             (format!("{change} without its damaged records"), request)
         }

@@ -9,7 +9,6 @@ use tidelog_coordinator::{
     record::NextCommit,
     request::{CommitOffsets, LastReset, OffsetToCommit, ResetOffsets, ResetPartition},
 };
-use tidelog_metadata::control::features::TOPIC_SETTINGS_FEATURE;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::extensions::{
     group_reset::{PartitionReset, ResetReport, ResetRequest, TAG, decode, encode},
@@ -113,12 +112,6 @@ fn check(
 ) -> Result<ResetOffsets, Rejection> {
     check_group(broker, context, AclOperation::Read, &request.group).map_err(rejection)?;
     let image = broker.image.load();
-    // That feature came with the same release. An older coordinator would accept late commits.
-    if let Some(node) = image.broker_without(TOPIC_SETTINGS_FEATURE) {
-        return Err(Rejection::invalid(format!(
-            "node {node} runs an older release. Upgrade it, or stop the members"
-        )));
-    }
     let mut offsets = Vec::new();
     let mut seen = BTreeSet::new();
     for &PartitionReset { ref topic, partition, to, .. } in &request.offsets {

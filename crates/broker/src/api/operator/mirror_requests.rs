@@ -4,7 +4,6 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
-use tidelog_metadata::control::features::MIRROR_FEATURE;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::extensions::mirror::{
     MirrorDefinition, MirrorProblem, MirrorReport, MirrorRequest, MirrorResponse, TAG, decode,
@@ -52,10 +51,6 @@ async fn execute(
     if matches!(request, MirrorRequest::Describe { name: None, .. }) && !image.mirrors().is_in_use()
     {
         return Ok(MirrorResponse::default());
-    }
-    // The controller may be of a release that lacks the requests.
-    if let Some(node) = image.broker_without(MIRROR_FEATURE) {
-        return Err(Rejection::invalid(format!("node {node} must be upgraded first")));
     }
     let sent = broker.mirrors.send_to_controller(PeerMirrorRequest::Operator(encoded), limit).await;
     let mut result = sent.and_then(|response| match response {

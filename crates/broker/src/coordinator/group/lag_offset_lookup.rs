@@ -31,8 +31,8 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of queries per request. Limited because heartbeats share the connection.
 const QUERIES_MAX: usize = 5_000;
 
-/// Returns one result per query, from the partition's leader. If the leader doesn't respond, or
-/// runs a release without this request, a local replica is used instead.
+/// Returns one result per query, from the partition's leader. If the leader doesn't respond, a
+/// local replica is used instead.
 pub(crate) async fn query(
     replicas: &ReplicaManager,
     cluster: Option<&Arc<Cluster>>,

@@ -84,7 +84,7 @@ pub(crate) struct ActiveShard<S: Shard> {
     pending: BatchAccumulator,
     /// The responses and effects that wait for the pending records.
     pending_outputs: Outputs<S>,
-    /// The keys of an earlier release's reminders, until the log accepts their tombstones.
+    /// The keys of the obsolete records that were loaded, until the log accepts their tombstones.
     old_reminders: BTreeSet<Bytes>,
     /// The appends that are not yet committed, oldest first.
     in_flight: VecDeque<InFlightAppend<S>>,

@@ -11,8 +11,8 @@ use tidelog_coordinator::{
         TransactionShard,
     },
 };
-use tidelog_metadata::{MetadataImage, control::features::TRANSACTION_FEATURE};
-use tidelog_types::{BrokerId, Clock, TopicIdPartition};
+use tidelog_metadata::MetadataImage;
+use tidelog_types::{Clock, TopicIdPartition};
 use tracing::{debug, info};
 
 use super::runtime::{
@@ -38,16 +38,6 @@ pub(crate) type TransactionCoordinator = CoordinatorThread<TransactionShard>;
 
 /// Sends requests to this broker's transaction shards.
 pub(crate) type TransactionHandle = CoordinatorHandle<TransactionRequest, TransactionResponse>;
-
-/// Returns whether the cluster has switched transactions on.
-pub(crate) fn is_enabled(image: &MetadataImage) -> bool {
-    image.features().level(TRANSACTION_FEATURE) > 0
-}
-
-/// Returns a registered broker whose release has no transactions. They stay off while there is one.
-pub(crate) fn outdated_broker(image: &MetadataImage) -> Option<BrokerId> {
-    image.broker_without(TRANSACTION_FEATURE)
-}
 
 /// Returns the partition that stores a transactional id, or `None` if the topic doesn't exist yet.
 pub(crate) fn shard_of(image: &MetadataImage, transactional_id: &str) -> Option<TopicIdPartition> {

@@ -100,8 +100,7 @@ impl RunningLoop {
         let Some(active) = self.active.as_mut().filter(|it| it.term == term) else { return };
         let elections = &mut active.best_logs.elections;
         match response {
-            Ok(Response::Logs(logs)) => elections.on_response(replica, Some(logs)),
-            Err(RpcError::Unsupported { .. }) => elections.on_response(replica, None),
+            Ok(Response::Logs(logs)) => elections.on_response(replica, logs),
             other => {
                 debug!(node_id = %replica, ?other,
                     "a replica did not report its log end offsets for a leader election; retrying"
@@ -136,7 +135,7 @@ impl RunningLoop {
                 unreachable!("a standalone node must publish metadata on the metadata thread");
             };
             let logs = publisher.parts.replicas.describe_logs(&partitions);
-            return active.best_logs.elections.on_response(replica, Some(logs));
+            return active.best_logs.elections.on_response(replica, logs);
         };
         let (cluster, term) = (Arc::clone(&members.cluster), active.term);
         let request = Request::DescribeLogs { metadata_index: self.image.index(), partitions };
@@ -187,7 +186,7 @@ impl RunningLoop {
     fn warn_of_loss(&self, elected: &BestLogElected) {
         let BestLogElected { id, leader, leader_epoch, log_end_offset, .. } = *elected;
         let topic = self.image.topics().get_by_id(id.topic_id).map(|topic| topic.name());
-        let (partition, log_end_offset) = (id.partition, log_end_offset.map(|offset| offset.0));
+        let (partition, log_end_offset) = (id.partition, log_end_offset.0);
         self.inputs.metrics.replication.unclean_elections.inc();
         let not_compared: Vec<i32> = elected.not_compared.iter().map(|id| id.0).collect();
         warn!(

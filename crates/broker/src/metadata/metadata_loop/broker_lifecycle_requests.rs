@@ -172,7 +172,9 @@ impl RunningLoop {
         let Heartbeat { broker_id, metadata_index, cannot_write, .. } = *heartbeat;
         let controller =
             &mut self.active.as_mut().expect("this node is not the active controller").controller;
-        controller.reachability_mut().report(broker_id, heartbeat.broken_links.clone());
+        controller
+            .reachability_mut()
+            .report(broker_id, heartbeat.broken_links.clone().unwrap_or_default());
         controller.reachability_mut().report_replaying(broker_id, heartbeat.replaying.clone());
         let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         if cannot_write {

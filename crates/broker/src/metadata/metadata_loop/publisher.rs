@@ -7,10 +7,6 @@ use arc_swap::ArcSwap;
 use tidelog_base::lock;
 use tidelog_metadata::{
     MetadataDelta, MetadataImage, MinInsync, RegisterBrokerRequest, TopicDelta,
-    control::features::{
-        GROUP_FEATURE, METADATA_FEATURE, MIRROR_FEATURE, REMOTE_FEATURE, SHARE_FEATURE,
-        STREAMS_FEATURE, TOPIC_SETTINGS_FEATURE, TRANSACTION_FEATURE,
-    },
     image::{BrokerRegistration, TopicImage},
     record::{ConfigResource, PartitionRegistration},
 };
@@ -119,12 +115,7 @@ impl Publisher {
     /// image that handlers see.
     pub fn publish(&mut self, image: Arc<MetadataImage>, delta: &MetadataDelta) {
         let before = mem::replace(&mut self.image, image);
-        if self.is_registered && delta.features {
-            self.log_raised_level(&before);
-        }
-        if self.image.features().has_level(3) {
-            self.parts.wal.allow_checkpoint_version_4();
-        }
+        self.parts.wal.allow_checkpoint_version_4();
         let is_own_id = self.image.cluster().broker(self.me).is_some_and(|known| self.is_me(known));
         let all_changed = self.apply_broker_settings(delta) | (is_own_id != self.is_own_id);
         self.is_own_id = is_own_id;
@@ -197,39 +188,6 @@ impl Publisher {
 
     fn notify_coordinators(&self, needs_reconcile: bool) {
         self.parts.coordinators.iter().for_each(|mailbox| mailbox.published(needs_reconcile));
-    }
-
-    fn log_raised_level(&self, before: &MetadataImage) {
-        let [from, to] = [before, &self.image].map(|of| of.features().level(METADATA_FEATURE));
-        if to > from {
-            info!(
-                from,
-                to,
-                "the metadata feature level was raised: no node can be downgraded to a release \
-                 that doesn't support the new level"
-            );
-        }
-        let [from, to] = [before, &self.image].map(|of| of.features().level(TRANSACTION_FEATURE));
-        if from == 0 && to > 0 {
-            info!(
-                "transactions are now enabled: no node can be downgraded to a release without them"
-            );
-        }
-        for feature in [
-            TOPIC_SETTINGS_FEATURE,
-            GROUP_FEATURE,
-            SHARE_FEATURE,
-            STREAMS_FEATURE,
-            REMOTE_FEATURE,
-            MIRROR_FEATURE,
-        ] {
-            if before.features().level(feature) == 0 && self.image.features().level(feature) > 0 {
-                info!(
-                    feature,
-                    "a feature is now enabled: no node can be downgraded to a release without it"
-                );
-            }
-        }
     }
 
     /// Retries opening the replicas that were reassigned here before their old logs were deleted.

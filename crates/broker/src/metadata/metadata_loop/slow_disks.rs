@@ -14,7 +14,8 @@ impl RunningLoop {
         let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         let (now, me, disks) = (members.now(), members.me, &mut members.slow_disks);
         let before = disks.slow_broker();
-        disks.on_report(heartbeat.broker_id, heartbeat.disk, &active_brokers(&self.image), now);
+        let report = heartbeat.disk.unwrap_or_default();
+        disks.on_report(heartbeat.broker_id, report, &active_brokers(&self.image), now);
         let settings = || dynamic_config::effective(&self.inputs.settings, &self.image, me);
         if disks.slow_broker().is_some() && !settings().broker.broker_slow_disk_removal_enable {
             *disks = SlowDisks::default();

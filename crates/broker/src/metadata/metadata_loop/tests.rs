@@ -252,6 +252,24 @@ fn a_dropped_proposal_fails_later_proposals_but_not_earlier_ones() {
 }
 
 #[test]
+fn no_record_overtakes_an_upgrade_that_is_not_in_the_log() {
+    let mut test = LoopTest::new();
+    let level = |level| MetadataRecord::FeatureLevel { name: "group.version".to_owned(), level };
+    test.state.submit(vec![level(0)], Vec::new());
+    test.deliver(1);
+    let first_record = |test: &mut LoopTest, topic| {
+        test.create(topic);
+        let active = test.state.active.as_ref().expect("it leads");
+        active.parked.back().expect("a proposal").records[0].clone()
+    };
+    assert_eq!(first_record(&mut test, "dropped"), level(1));
+    let tickets = vec![test.state.next_ticket - 1];
+    test.state.on_event(RaftEvent::ProposalDropped { tickets }).expect("goes on");
+    assert_eq!(first_record(&mut test, "first"), level(1));
+    assert!(matches!(first_record(&mut test, "second"), MetadataRecord::Topic { .. }));
+}
+
+#[test]
 fn producer_ids_come_from_one_block_until_it_is_spent() {
     let mut test = LoopTest::new();
     let ask = |test: &mut LoopTest| {

@@ -147,7 +147,7 @@ impl ModernGroup {
     }
 
     /// Returns a partition's start offset and what has written it, unless the state is an initial
-    /// one. A reset here has the origin `Client`, and so has a copy by release 0.2.0.
+    /// one. A reset here has the origin `Client`, and so has a copy that lacks its mark.
     pub(crate) fn share_start(&self, id: TopicIdPartition) -> Option<(Offset, OffsetOrigin)> {
         let state = self.share_states.get(&id)?;
         match (state.start_offset?, state.state_epoch) {

@@ -22,7 +22,7 @@ use tidelog_types::streams_messages::{
 };
 
 pub(crate) use self::planner::StreamsPlanner;
-pub use self::request_validation::check_heartbeat;
+pub(crate) use self::request_validation::check_heartbeat;
 use self::{target_assignment::member_hash, topic_resolution::ResolvedTopics};
 use super::member_deadlines::{MemberDeadlines, MemberTimeouts};
 use super::modern::set;

@@ -22,7 +22,7 @@ const CLIENT_TAGS_MAX: usize = 100;
 ///
 /// # Errors
 /// If every group would reject it.
-pub fn check_heartbeat(request: &StreamsHeartbeat) -> Result<(), GroupError> {
+pub(crate) fn check_heartbeat(request: &StreamsHeartbeat) -> Result<(), GroupError> {
     let joins = request.member_epoch == JOIN_EPOCH;
     let least_epoch = if request.instance_id.is_some() { STATIC_LEAVE_EPOCH } else { LEAVE_EPOCH };
     let lists = [&request.active_tasks, &request.standby_tasks, &request.warmup_tasks];

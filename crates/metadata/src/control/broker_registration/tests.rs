@@ -102,15 +102,13 @@ fn an_invalid_registration_is_rejected() {
 }
 
 #[test]
-fn the_first_other_node_raises_the_metadata_to_the_level_of_clusters_in_one_entry() {
-    let mut test = ControllerTest::at_level_1(1);
+fn the_first_other_node_turns_a_single_node_into_a_cluster_in_one_entry() {
+    let mut test = ControllerTest::with_brokers(1);
     test.create(&[topic("one", 2, 1)]);
     test.register(1, 2).expect("a restart");
-    assert_eq!(test.image.features().level(METADATA_FEATURE), 1, "a node that is alone");
     assert_eq!(test.image.desired_quorum_members(), []);
 
     let planned = test.plan_join(2, 1, 0);
-    let name = METADATA_FEATURE.to_owned();
     let register = |broker_id: i32, fenced| {
         let known = test.image.cluster().broker(BrokerId(broker_id));
         let request = registration(broker_id, 2 - u8::from(fenced));
@@ -130,13 +128,12 @@ fn the_first_other_node_raises_the_metadata_to_the_level_of_clusters_in_one_entr
             only_role: None,
         })
     };
-    let level = MetadataRecord::FeatureLevel { name, level: 2 };
     let shared = MetadataRecord::Config {
         resource: ConfigResource::Broker(None),
         key: "min.insync.replicas".to_owned(),
         value: Some("1".to_owned()),
     };
-    assert_eq!(planned.records, [level, register(1, false), shared, register(2, true)]);
+    assert_eq!(planned.records, [register(1, false), shared, register(2, true)]);
     assert_eq!(test.play(planned), Ok(BrokerEpoch(2)));
 
     let planned = test.plan_join(3, 1, 0);
@@ -163,7 +160,7 @@ fn rejection(test: &ControllerTest, request: RegisterBrokerRequest) -> (ErrorCod
 
 #[test]
 fn a_release_that_is_too_old_or_too_new_for_the_cluster_is_named() {
-    let mut test = ControllerTest::at_level_1(1);
+    let test = ControllerTest::with_brokers(1);
     let supports = |broker_id, min_level, max_level| {
         let mut request = registration(broker_id, 1);
         (request.features[0].min_level, request.features[0].max_level) = (min_level, max_level);
@@ -172,23 +169,14 @@ fn a_release_that_is_too_old_or_too_new_for_the_cluster_is_named() {
     let expected = |age: &str, range: &str, remedy: &str| {
         let text = format!(
             "Broker 2 runs a release that is too {age} for this cluster: it supports \
-             tidelog.metadata.version {range}, and the cluster needs level 2. {remedy}"
+             tidelog.metadata.version {range}, and the cluster needs level 3. {remedy}"
         );
         (ErrorCode::UnsupportedVersion, text)
     };
-    let too_old = expected("old", "1 to 1", "Upgrade that node.");
-    let too_new =
-        expected("new", "3 to 4", "Upgrade the other nodes first, then raise the feature level.");
-    assert_eq!(rejection(&test, supports(2, 1, 1)), too_old, "already before it is a cluster");
-    test.join(3, 1, 0).expect("a valid registration");
-    assert_eq!(rejection(&test, supports(2, 1, 1)), too_old);
-    assert_eq!(rejection(&test, supports(2, 3, 4)), too_new);
-
-    let mut test = ControllerTest::at_level_1(1);
-    let old = supports(2, 1, 1);
-    let planned = test.controller.register_broker(&old, &old);
-    test.play(planned).expect("a level that it supports");
-    assert_eq!(rejection(&test, registration(3, 1)), too_old, "the one that is there holds it up");
+    let too_old = expected("old", "1 to 2", "Upgrade that node.");
+    let too_new = expected("new", "4 to 5", "Upgrade the other nodes first.");
+    assert_eq!(rejection(&test, supports(2, 1, 2)), too_old);
+    assert_eq!(rejection(&test, supports(2, 4, 5)), too_new);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use tidelog_types::{BrokerId, ErrorCode, TopicSettings};
 use super::{Alteration::*, ConfigOperation::*, *};
 use crate::{
     CreateTopic,
-    test_controller::{ControllerTest, registration, topic},
+    test_controller::{ControllerTest, topic},
 };
 
 fn property(key: &'static str, kind: Kind, dynamic: bool) -> &'static Property {
@@ -234,28 +234,4 @@ fn settings_end_with_their_topic() {
     test.delete(&[crate::TopicReference::Name("t".to_owned())]);
     test.create(&[topic("t", 1, 1)]);
     assert_eq!(set(&test, &of_topic()), vec![]);
-}
-
-#[test]
-fn a_new_topic_setting_waits_for_all_brokers_and_raises_the_feature() {
-    let (key, value) = ("retention.groups", "billing");
-    let create = |test: &mut ControllerTest| {
-        let configs = vec![(key.to_owned(), Some(value.to_owned()))];
-        test.create(&[CreateTopic { configs, ..topic("new", 1, 1) }])[0].result.is_ok()
-    };
-    let change = |test: &mut ControllerTest| {
-        let alteration = each(&[(key, Append(value.to_owned()))]);
-        let request = AlterConfigs { resource: of_topic(), alteration };
-        test.play(test.controller.alter_configs(&[request], false))[0].is_ok()
-    };
-    for set in [&create as &dyn Fn(&mut ControllerTest) -> bool, &change] {
-        let (mut test, mut old) = (cluster(), registration(2, 1));
-        old.features.retain(|feature| feature.name != TOPIC_SETTINGS_FEATURE);
-        test.play(test.controller.register_broker(&old, &test.own)).expect("the feature is off");
-        assert!(!set(&mut test));
-        test.join(2, 2, 0).expect("the upgraded node");
-        assert!(set(&mut test));
-        assert_eq!(test.image.features().level(TOPIC_SETTINGS_FEATURE), 1);
-        assert!(test.image.backup_records().iter().any(MetadataRecord::needs_point_version_2));
-    }
 }

@@ -138,7 +138,6 @@ fn a_static_cordon_lasts_for_one_start_and_yields_to_a_dynamic_value() {
         test.play(planned).expect("a valid registration");
         test.image.placement(BrokerId(2))
     };
-    assert_eq!(join_cordoned(&mut ControllerTest::at_level_1(1)), Placement::Open);
     let mut test = cluster(1);
     assert_eq!(join_cordoned(&mut test), Placement::Cordoned);
     for (value, expected) in [(Some(""), Placement::Open), (None, Placement::Cordoned)] {
@@ -162,19 +161,6 @@ fn invalid_placement_settings_are_rejected() {
         let error = alter(&mut cluster(2), change(broker_id, key, Some(value))).err();
         assert_eq!(error.is_some(), expected.is_some(), "{key}={value}: {error:?}");
         assert!(error.unwrap_or_default().contains(expected.unwrap_or("")), "{key}={value}");
-    }
-}
-
-#[test]
-fn the_settings_need_a_finalized_upgrade() {
-    let mut test = with_peers(ControllerTest::at_level_1(1), 2);
-    for (broker_id, key, value) in [
-        (Some(2), CORDONED_LOG_DIRS, "*"),
-        (Some(2), DECOMMISSION, "true"),
-        (None, REASSIGNMENT_THROTTLE, "1000"),
-    ] {
-        let error = alter(&mut test, change(broker_id, key, Some(value))).unwrap_err();
-        assert!(error.contains("`tidelog cluster finalize-upgrade`"), "{key}: {error}");
     }
 }
 

@@ -12,7 +12,7 @@ use super::*;
 use crate::{
     MetadataDelta, TopicReference,
     image::acls::tests::acl,
-    test_controller::{ControllerTest, registration, topic},
+    test_controller::{ControllerTest, topic},
 };
 
 const NAME: &str = "old";
@@ -58,21 +58,10 @@ fn report(
 }
 
 #[test]
-fn no_mirror_is_created_while_an_older_node_is_registered() {
+fn a_new_mirror_skips_the_producer_ids_of_its_source() {
     let mut test = ControllerTest::with_brokers(1);
-    let mut old = registration(2, 1);
-    old.features.retain(|feature| feature.name != MIRROR_FEATURE);
-    let planned = test.controller.register_broker(&old, &test.own);
-    test.play(planned).expect("the feature is off");
-    let refused = test.controller.create_mirror(NAME, mirror(), 1 << 40);
-    assert!(matches!(refused, Err(ControllerError::UnsupportedFeature(_))), "{refused:?}");
-
-    test.join(2, 2, 0).expect("the upgraded node");
     commit(&mut test, |it| it.create_mirror(NAME, mirror(), 1 << 40));
-    assert_eq!(test.image.features().level(MIRROR_FEATURE), MIRROR_LEVEL);
     assert_eq!(test.image.producer_ids().next(), ProducerId(1 << 40));
-    let downgraded = crate::RegisterBrokerRequest { features: old.features, ..registration(3, 1) };
-    assert!(test.controller.register_broker(&downgraded, &test.own).response.is_err());
 }
 
 #[test]
@@ -164,28 +153,6 @@ fn a_copied_quota_is_marked_until_it_is_removed_and_none_is_copied_after_the_las
     assert_eq!(test.controller.copy_access(NAME, change(None)), Ok(vec![]));
     commit(&mut test, |it| it.delete_mirror(NAME));
     assert_eq!(test.image.client_quotas().get(&entity, kind), QuotaValue::new(6.0));
-}
-
-#[test]
-fn a_mirror_stores_nothing_new_beside_an_older_node_and_until_its_first_use() {
-    let mut test = ControllerTest::with_brokers(1);
-    let mut old = registration(2, 1);
-    let feature = old.features.iter_mut().find(|feature| feature.name == MIRROR_FEATURE);
-    feature.expect("the feature").max_level = 1;
-    let planned = test.controller.register_broker(&old, &test.own);
-    test.play(planned).expect("the feature is off");
-    let excluding = Mirror { exclude: Some("x".into()), ..mirror() };
-    assert!(test.controller.create_mirror(NAME, excluding.clone(), 1).is_err());
-    commit(&mut test, |it| it.create_mirror(NAME, mirror(), 1));
-    assert!(test.controller.alter_mirror(NAME, excluding).is_err());
-    let partial = Promote { pattern: Some("t"), is_forced: true, ..ALL };
-    let level_after = |test: &mut ControllerTest, promote| {
-        commit(test, |it| it.promote_mirror(NAME, promote));
-        test.image.features().level(MIRROR_FEATURE)
-    };
-    assert_eq!(level_after(&mut test, partial), 1);
-    test.join(2, 2, 0).expect("the upgraded node");
-    assert_eq!([ALL, partial].map(|it| level_after(&mut test, it)), [1, MIRROR_LEVEL]);
 }
 
 #[test]

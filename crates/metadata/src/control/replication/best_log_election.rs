@@ -24,9 +24,8 @@ use crate::{
     record::{LeaderRecoveryState, MetadataRecord, PartitionChange, PartitionRegistration},
 };
 
-/// The log summary from each replica that responded. `None` means that its release cannot describe
-/// logs.
-type Logs<'a> = BTreeMap<BrokerId, Option<&'a LogSummary>>;
+/// The log summary from each replica that responded.
+type Logs<'a> = BTreeMap<BrokerId, &'a LogSummary>;
 
 /// The result of one election, for the controller's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,11 +36,11 @@ pub struct BestLogElected {
     pub leader: BrokerId,
     /// The new leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// The new leader's log end offset, or `None` if its release cannot describe logs.
-    pub log_end_offset: Option<Offset>,
+    /// The new leader's log end offset.
+    pub log_end_offset: Offset,
     /// Whether the new leader may lack acknowledged records.
     pub may_lose_records: bool,
-    /// Replicas whose logs are unknown: fenced, too slow, or of an older release.
+    /// Replicas whose logs are unknown: fenced or too slow.
     pub not_compared: Vec<BrokerId>,
 }
 
@@ -56,12 +55,10 @@ impl BestLogElected {
             partition: Some(partition),
             subject: format!("{ELECTION_PREFIX}{}", self.leader_epoch),
         };
-        let end = self.log_end_offset.map(|end| format!(", whose log ended at offset {end}"));
         let detail = format!(
             "{topic}-{partition} may have lost acknowledged records in the unclean election of \
-             broker {}{}",
-            self.leader,
-            end.unwrap_or_default()
+             broker {}, whose log ended at offset {}",
+            self.leader, self.log_end_offset
         );
         LossReport { key, offsets: Vec::new(), count: 1, detail }
     }
@@ -189,18 +186,18 @@ impl Controller {
         after.isr = vec![leader];
         update_leader_and_isr(&mut after, cluster, rules);
         // After a restore, the logs may have higher leader epochs than the metadata.
-        let seen = logs.values().flatten().map(|log| log.highest_epoch);
+        let seen = logs.values().map(|log| log.highest_epoch);
         let highest = seen.fold(before.leader_epoch, LeaderEpoch::max);
         let gap = if may_lose_records { LeaderEpoch::UNCLEAN_GAP } else { 0 };
         let leader_epoch = LeaderEpoch(highest.0.saturating_add(gap + 1));
         let mut change = diff_partition(id.topic_id, id.partition, before, &after)?;
         change.leader_epoch = Some(leader_epoch);
-        let is_unknown = |replica: &BrokerId| logs.get(replica).is_none_or(Option::is_none);
+        let is_unknown = |replica: &BrokerId| !logs.contains_key(replica);
         let elected = BestLogElected {
             id,
             leader,
             leader_epoch,
-            log_end_offset: logs[&leader].map(|log| log.log_end_offset),
+            log_end_offset: logs[&leader].log_end_offset,
             may_lose_records,
             not_compared: before.replicas.iter().copied().filter(is_unknown).collect(),
         };
@@ -215,11 +212,7 @@ impl Controller {
 /// at the same offsets. A candidate's log then has to extend such a member's log.
 fn choose(state: &PartitionRegistration, logs: &Logs<'_>) -> Option<(BrokerId, bool)> {
     let complete = complete_logs(state, logs);
-    // An older release cannot save the records that it truncates, so its complete log always wins.
-    if let Some((replica, _)) = complete.iter().find(|(_, log)| log.is_none()) {
-        return Some((*replica, false));
-    }
-    let known_complete = || complete.values().flatten();
+    let known_complete = || complete.values();
     let extends_complete = |log: &LogSummary| {
         // An earlier log start would bring deleted records back.
         let extends = |complete: &&LogSummary| {
@@ -232,15 +225,15 @@ fn choose(state: &PartitionRegistration, logs: &Logs<'_>) -> Option<(BrokerId, b
             complete.is_empty()
                 || complete.contains_key(replica)
                 || state.last_known_elr.contains(replica)
-                || log.is_some_and(extends_complete)
+                || extends_complete(log)
         })
     };
     // Iterate in reverse so that the preferred replica wins a tie: `max_by_key` returns the last
     // maximum.
     let candidates = state.replicas.iter().rev().copied().filter(is_candidate);
-    let leader = candidates.max_by_key(|replica| rank(state, *replica, logs[replica]))?;
-    let Some(best) = logs[&leader] else { return Some((leader, true)) };
-    let mut acknowledged = state.last_known_elr.iter().filter_map(|replica| *logs.get(replica)?);
+    let leader = candidates.max_by_key(|replica| rank(logs[replica]))?;
+    let best = logs[&leader];
+    let mut acknowledged = state.last_known_elr.iter().filter_map(|replica| logs.get(replica));
     let has_everything = known_complete().any(|log| best.contains(log))
         && acknowledged.all(|log| best.contains(log));
     Some((leader, !has_everything))
@@ -249,7 +242,7 @@ fn choose(state: &PartitionRegistration, logs: &Logs<'_>) -> Option<(BrokerId, b
 /// Returns the responses of the ISR and ELR members, except for suspect logs.
 fn complete_logs<'a>(state: &PartitionRegistration, logs: &Logs<'a>) -> Logs<'a> {
     let complete = state.isr_and_elr().filter_map(|replica| Some((replica, *logs.get(&replica)?)));
-    complete.filter(|(_, log)| log.is_none_or(|log| !log.is_suspect)).collect()
+    complete.filter(|(_, log)| !log.is_suspect).collect()
 }
 
 /// Orders logs from worst to best.
@@ -261,10 +254,6 @@ enum Rank {
         log_end_offset: Offset,
         is_empty: bool,
     },
-    /// The replica runs an older release. It was not wiped if it is a last known eligible replica.
-    Unknown {
-        was_eligible: bool,
-    },
     Records {
         last_epoch: LeaderEpoch,
         log_end_offset: Offset,
@@ -272,16 +261,10 @@ enum Rank {
     },
 }
 
-fn rank(state: &PartitionRegistration, replica: BrokerId, log: Option<&LogSummary>) -> Rank {
-    match log {
-        None => Rank::Unknown { was_eligible: state.last_known_elr.contains(&replica) },
-        Some(log) if log.is_suspect || log.epochs.is_empty() => {
-            Rank::EmptyOrSuspect { log_end_offset: log.log_end_offset, is_empty: !log.is_suspect }
-        }
-        Some(log) => Rank::Records {
-            last_epoch: log.last_epoch(),
-            log_end_offset: log.log_end_offset,
-            is_undamaged: !log.is_damaged,
-        },
+fn rank(log: &LogSummary) -> Rank {
+    let log_end_offset = log.log_end_offset;
+    if log.is_suspect || log.epochs.is_empty() {
+        return Rank::EmptyOrSuspect { log_end_offset, is_empty: !log.is_suspect };
     }
+    Rank::Records { last_epoch: log.last_epoch(), log_end_offset, is_undamaged: !log.is_damaged }
 }

@@ -151,8 +151,7 @@ impl Controller {
             // creation.
             self.check_topic_consistency(&configs)?;
         }
-        let features =
-            [self.admit_tiering(&topic.name, &configs)?, self.admit_settings(configs.keys())?];
+        let enables_store = self.admit_tiering(&topic.name, &configs)?;
         let replicas = match topic.assignments.as_slice() {
             [] => self.place_partitions(topic, plan)?,
             assignments => {
@@ -179,10 +178,11 @@ impl Controller {
             replication_factor: replicas[0].len() as i16,
             configs,
         };
-        for feature in features.into_iter().flatten() {
-            if !plan.validate_only && !plan.records.contains(&feature) {
-                plan.records.insert(0, feature);
-            }
+        if let Some(record) = enables_store
+            && !plan.validate_only
+            && !plan.records.contains(&record)
+        {
+            plan.records.insert(0, record);
         }
         self.add_records(&topic.name, &created, replicas, plan);
         if is_growing && !plan.validate_only {

@@ -94,7 +94,7 @@ pub(crate) fn update_leader_and_isr(
     rules: ElectionRules,
 ) {
     if state.leader.is_some() {
-        // A controller of an older release elects a leader without resetting this.
+        // Stored metadata may have a leader for a partition that is still marked as recovering.
         state.leader_recovery_state = LeaderRecoveryState::Recovered;
     }
     let mut complete: Vec<BrokerId> = state.isr_and_elr().collect();

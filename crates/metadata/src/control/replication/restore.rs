@@ -16,11 +16,7 @@ use super::topic_name::{check_topic_name, is_internal_topic};
 use crate::{
     Controller, ControllerError, ControllerResult, EPOCH_JUMP, MetadataImage, MetadataRecord,
     PRODUCER_ID_JUMP, StoreState,
-    control::{
-        configs::topic_config_records,
-        features::{GROUP_FEATURE, MIRROR_FEATURE, REMOTE_DAMAGE_LEVEL, REMOTE_FEATURE},
-        limits::Usage,
-    },
+    control::{configs::topic_config_records, limits::Usage},
     image::{
         backup::{PreparedCommit, Restore, RestorePhase, RestoredTopic},
         mirrors::{MirroredPartition, MirroredTopic},
@@ -142,14 +138,8 @@ impl Controller {
             if running == Some(&restore) {
                 return Ok(Vec::new());
             }
-            let raised = match restore.left_out.is_empty() {
-                true => self.enable_feature(REMOTE_FEATURE, "Restores")?,
-                false => {
-                    let what = "Restores that skip damage";
-                    self.raise_feature(REMOTE_FEATURE, REMOTE_DAMAGE_LEVEL, what)?
-                }
-            };
-            let records = raised.into_iter().chain(self.trim_remote_logs(&restore));
+            let records = self.enable_remote_store().into_iter();
+            let records = records.chain(self.trim_remote_logs(&restore));
             Ok(records.chain([MetadataRecord::Restore(restore)]).collect())
         };
         to_result(plan())
@@ -181,26 +171,31 @@ impl Controller {
         to_result(Ok(restore.map(|it| self.abandon(it, error)).unwrap_or_default()))
     }
 
-    /// Plans those of a point's records that belong to no topic. A user who exists stays as it is.
-    /// All credentials of one user must be among the same `records`.
+    /// Plans those of a point's records that belong to no topic. An existing user or topic policy
+    /// stays as it is. All credentials of one user must be among the same `records`.
     pub fn restore_cluster_records(&self, records: Vec<MetadataRecord>) -> StepResult {
-        let policy = self.restore_topic_policy(&records);
         let scram = self.image.scram();
         let users = BTreeSet::from_iter(scram.iter().map(|(user, ..)| user));
-        let (mut security, mut groups, mut others) = (Vec::new(), Vec::new(), Vec::new());
+        let mut planned = Vec::new();
         for record in records {
             match &record {
                 MetadataRecord::SaltSecret(_) if scram.salt_secret().is_some() => {}
                 MetadataRecord::ScramCredential { user, .. } if users.contains(user.as_str()) => {}
-                MetadataRecord::Acl { acl, .. } if self.image.acls().is_active(acl) => {}
-                _ if record.is_security_record() => security.push(record),
-                MetadataRecord::Config { resource: ConfigResource::Group(_), .. } => {
-                    groups.push(record);
+                MetadataRecord::Acl { acl, .. } if self.image.acls().contains(acl) => {}
+                MetadataRecord::SaltSecret(_)
+                | MetadataRecord::ScramCredential { .. }
+                | MetadataRecord::Acl { .. }
+                | MetadataRecord::ClientQuota { .. }
+                | MetadataRecord::Config { resource: ConfigResource::Group(_), .. } => {
+                    planned.push(record);
+                }
+                _ if record.is_topic_policy() && self.image.configs().topic_policy().is_none() => {
+                    planned.push(record);
                 }
                 // The source may have allocated more ids after the point.
                 MetadataRecord::ProducerIds { next_producer_id, .. } => {
                     let used = self.image.producer_ids().next().max(*next_producer_id);
-                    others.push(MetadataRecord::ProducerIds {
+                    planned.push(MetadataRecord::ProducerIds {
                         broker_id: BrokerId(-1),
                         broker_epoch: BrokerEpoch(-1),
                         next_producer_id: ProducerId(used.0.saturating_add(PRODUCER_ID_JUMP)),
@@ -209,13 +204,7 @@ impl Controller {
                 _ => {}
             }
         }
-        let plan = || {
-            let security = self.behind_security_feature(security)?;
-            let groups = self.behind_feature(GROUP_FEATURE, "The settings of groups", groups)?;
-            // The policy's feature level must follow the lower one of users and ACLs.
-            Ok([security, policy?, groups, others].concat())
-        };
-        to_result(plan())
+        to_result(Ok(planned))
     }
 
     /// Plans to skip past the source's sweep `epoch`. The sweep judges an object by the epoch in
@@ -260,15 +249,7 @@ impl Controller {
                 records.extend(missing.map(|(id, log)| MetadataRecord::RemoteLog { id, log }));
             }
         }
-        match self.admit_settings(topics.iter().flat_map(|topic| topic.configs.keys())) {
-            Ok(Some(raised)) => records.insert(0, raised),
-            Ok(None) => {}
-            Err(error) => return to_result(Err(error)),
-        }
-        match records.iter().any(MetadataRecord::is_mirror_record) {
-            true => to_result(self.behind_feature(MIRROR_FEATURE, "Mirrored topics", records)),
-            false => to_result(Ok(records)),
-        }
+        to_result(Ok(records))
     }
 
     /// Plans the end of these topics' loading, and the suspension of their retention until a time.

@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     AlterConfigs, ConfigOperation, CreateTopic, TopicReference,
     record::ConfigResource,
-    test_controller::{ControllerTest, raft_id, registration, topic},
+    test_controller::{ControllerTest, raft_id, topic},
 };
 
 const LEADER: BrokerId = BrokerId(1);
@@ -78,17 +78,10 @@ fn set(pairs: &[(&str, &str)]) -> Alteration {
 }
 
 #[test]
-fn the_first_tiered_topic_raises_the_feature_once_if_all_brokers_support_it() {
+fn the_first_tiered_topic_enables_the_remote_store_once() {
     let mut test = ControllerTest::with_brokers(1);
-    let mut old = registration(2, 1);
-    old.features.retain(|feature| feature.name != REMOTE_FEATURE);
-    let planned = test.controller.register_broker(&old, &test.own);
-    test.play(planned).expect("the feature is off");
-    let results = test.create(&[topic("plain", 1, 1), tiered("t")]);
-    assert!(matches!(results[1].result, Err(ControllerError::UnsupportedFeature(_))));
-    assert!(alter(&mut test, "plain", set(&[(ENABLE, "true")])).is_err());
-
-    test.join(2, 2, 0).expect("the upgraded node");
+    test.create(&[topic("plain", 1, 1)]);
+    assert!(!test.image.uses_remote_store());
     assert_eq!(test.plan_create(&[tiered("t")], true).records, []);
     let records = test.plan_create(&[tiered("a"), tiered("b")], false).records;
     assert_eq!(
@@ -96,7 +89,7 @@ fn the_first_tiered_topic_raises_the_feature_once_if_all_brokers_support_it() {
         1
     );
     assert_eq!(alter(&mut test, "plain", set(&[(ENABLE, "true")])), Ok(()));
-    assert_eq!(test.image.features().level(REMOTE_FEATURE), 1);
+    assert!(test.image.uses_remote_store());
 }
 
 #[test]

@@ -7,7 +7,7 @@ use super::*;
 use crate::{
     AlterConfigs, Alteration, ConfigOperation, ControllerResult, CreatePartitions, CreateTopic,
     Reassignment, ReplicaAssignment,
-    test_controller::{ControllerTest, registration, topic},
+    test_controller::{ControllerTest, topic},
 };
 
 const POLICY: &str = "[*]
@@ -212,26 +212,14 @@ fn an_unreadable_policy_refuses_all_but_internal_topics_and_moves() {
 }
 
 #[test]
-fn a_policy_must_be_valid_and_known_to_every_node() {
-    let mut test = ControllerTest::with_brokers(1);
-    let admit = |test: &ControllerTest, text| {
-        test.controller.admit_topic_policy(vec![policy_record(text)]).map_err(|it| it.error_code())
-    };
-    let raised = MetadataRecord::FeatureLevel { name: SECURITY_FEATURE.to_owned(), level: 2 };
-    assert_eq!(admit(&test, POLICY), Ok(vec![raised, policy_record(POLICY)]));
-    assert_eq!(admit(&test, "["), Err(ErrorCode::InvalidConfig));
-
-    let mut old = registration(2, 1);
-    old.features.iter_mut().find(|it| it.name == SECURITY_FEATURE).unwrap().max_level = 1;
-    test.play(test.controller.register_broker(&old, &test.own)).unwrap();
-    assert_eq!(admit(&test, POLICY), Err(ErrorCode::UnsupportedVersion));
-    assert!(test.controller.restore_cluster_records(vec![policy_record(POLICY)]).response.is_err());
+fn a_policy_must_be_valid() {
+    let check = |text| check_new_policy(&[policy_record(text)]).map_err(|it| it.error_code());
+    assert_eq!([POLICY, "["].map(check), [Ok(()), Err(ErrorCode::InvalidConfig)]);
 }
 
 #[test]
 fn a_restore_brings_the_policy_unless_the_cluster_has_one() {
     let point = cluster(1, POLICY).image.backup_records();
-    assert!(point.iter().any(MetadataRecord::needs_point_version_2));
     for (mut test, expected) in [(ControllerTest::with_brokers(1), POLICY), (cluster(1, "#"), "#")]
     {
         test.play(test.controller.restore_cluster_records(point.clone())).unwrap();

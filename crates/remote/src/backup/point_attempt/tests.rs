@@ -130,9 +130,8 @@ impl Cluster {
 fn a_point_is_stored_after_its_packs_and_before_the_chain_names_it() {
     let mut cluster = Cluster::new();
     cluster.metadata.metadata = Bytes::from("records");
-    cluster.metadata.needs_version_2 = true;
     let metadata = Bytes::from("records");
-    let point = RestorePoint { metadata, needs_version_2: true, ..with_log(backup(0..5)) };
+    let point = RestorePoint { metadata, ..with_log(backup(0..5)) };
     let expected = [
         Action::ListPoints,
         Action::PauseLeaders,

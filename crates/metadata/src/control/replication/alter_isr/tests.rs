@@ -177,7 +177,7 @@ fn the_successor_of_an_isolated_leader_is_one_that_the_other_follower_reaches() 
         let mut test = three(2);
         for (from, to) in cuts {
             let links = BrokenLinks { outbound: vec![BrokerId(*to)], inbound: Vec::new() };
-            test.controller.reachability_mut().report(BrokerId(*from), Some(links));
+            test.controller.reachability_mut().report(BrokerId(*from), links);
         }
         let _ = request_isr_isolated(&mut test, &[1], &isolation(&[2, 3], &[1, 2, 3], &[]));
         assert_eq!(state(&test).0, Some(leader), "{cuts:?}");

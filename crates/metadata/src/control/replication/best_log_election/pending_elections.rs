@@ -45,9 +45,8 @@ struct PendingElection {
     /// Whether the election waits for all replicas, because some were being restored. Restored
     /// brokers register as fenced.
     expects_all: bool,
-    /// Each replica's response, valid only for the given broker epoch. `None` means that its
-    /// release cannot describe logs.
-    responses: BTreeMap<BrokerId, (BrokerEpoch, Option<LogSummary>)>,
+    /// Each replica's response, valid only for the given broker epoch.
+    responses: BTreeMap<BrokerId, (BrokerEpoch, LogSummary)>,
 }
 
 #[derive(Debug)]
@@ -120,14 +119,9 @@ impl BestLogElections {
         next
     }
 
-    /// Records a broker's log summaries, given in request order. `None` means that its release
-    /// cannot describe logs.
-    pub fn on_response(&mut self, from: BrokerId, logs: Option<Vec<LogSummary>>) {
+    /// Records a broker's log summaries, given in request order.
+    pub fn on_response(&mut self, from: BrokerId, logs: Vec<LogSummary>) {
         let Some(request) = self.in_flight.remove(&from) else { return };
-        let logs: Vec<_> = match logs {
-            Some(logs) => logs.into_iter().map(Some).collect(),
-            None => vec![None; request.partitions.len()],
-        };
         for ((id, leader_epoch), log) in request.partitions.into_iter().zip(logs) {
             if let Some(election) = self.pending.get_mut(&id)
                 && election.leader_epoch == leader_epoch
@@ -213,13 +207,9 @@ impl BestLogElections {
 }
 
 impl PendingElection {
-    fn response(
-        &self,
-        replica: BrokerId,
-        broker_epoch: BrokerEpoch,
-    ) -> Option<Option<&LogSummary>> {
+    fn response(&self, replica: BrokerId, broker_epoch: BrokerEpoch) -> Option<&LogSummary> {
         let (responded_in, log) = self.responses.get(&replica)?;
-        (*responded_in == broker_epoch).then_some(log.as_ref())
+        (*responded_in == broker_epoch).then_some(log)
     }
 }
 

@@ -18,11 +18,10 @@ struct ElectionTest {
 }
 
 /// Builds a log summary from (leader epoch, start offset) pairs and an end offset.
-#[expect(clippy::unnecessary_wraps, reason = "`None` is an older release")]
-fn log(epochs: &[(i32, i64)], end: i64) -> Option<LogSummary> {
+fn log(epochs: &[(i32, i64)], end: i64) -> LogSummary {
     let epochs: Vec<_> = epochs.iter().map(|(e, at)| (LeaderEpoch(*e), Offset(*at))).collect();
     let highest_epoch = epochs.last().map_or(LeaderEpoch::NONE, |(epoch, _)| *epoch);
-    Some(LogSummary { log_end_offset: Offset(end), epochs, highest_epoch, ..LogSummary::EMPTY })
+    LogSummary { log_end_offset: Offset(end), epochs, highest_epoch, ..LogSummary::EMPTY }
 }
 
 fn ids(ids: &[i32]) -> Vec<BrokerId> {
@@ -62,11 +61,11 @@ impl ElectionTest {
     }
 
     /// Starts the election on a new controller, and feeds it these responses.
-    fn collect_responses(&self, responses: &[(i32, Option<LogSummary>)]) -> BestLogElections {
+    fn collect_responses(&self, responses: &[(i32, LogSummary)]) -> BestLogElections {
         let mut elections = BestLogElections::new(&self.test.image, Duration::ZERO, None);
         elections.next_requests(&self.test.image);
         for (replica, log) in responses {
-            elections.on_response(BrokerId(*replica), log.clone().map(|log| vec![log]));
+            elections.on_response(BrokerId(*replica), vec![log.clone()]);
         }
         elections
     }
@@ -79,7 +78,7 @@ impl ElectionTest {
         Some((elected.leader.0, elected.may_lose_records))
     }
 
-    fn elect_among(&mut self, logs: [Option<LogSummary>; 3]) -> Option<(i32, bool)> {
+    fn elect_among(&mut self, logs: [LogSummary; 3]) -> Option<(i32, bool)> {
         let mut elections = self.collect_responses(&(2..).zip(logs).collect::<Vec<_>>());
         self.elect(&mut elections, LATER)
     }
@@ -87,8 +86,8 @@ impl ElectionTest {
 
 #[test]
 fn an_election_with_loss_picks_the_last_leader_epoch_then_the_end_offset() {
-    let suspect = log(&[(9, 0)], 99).map(|log| LogSummary { is_suspect: true, ..log });
-    let damaged = log(&[(1, 0)], 10).map(|log| LogSummary { is_damaged: true, ..log });
+    let suspect = LogSummary { is_suspect: true, ..log(&[(9, 0)], 99) };
+    let damaged = LogSummary { is_damaged: true, ..log(&[(1, 0)], 10) };
     for (logs, expected) in [
         ([log(&[], 0), log(&[], 0), log(&[(0, 0)], 5)], 4),
         ([log(&[(1, 0)], 10), log(&[(1, 0)], 11), log(&[(1, 0)], 9)], 3),
@@ -99,9 +98,6 @@ fn an_election_with_loss_picks_the_last_leader_epoch_then_the_end_offset() {
         ([suspect.clone(), log(&[], 99), log(&[], 0)], 3),
         // A suspect follower discards its log, which here is the last one with records.
         ([log(&[], 0), suspect, log(&[], 0)], 3),
-        // A replica of an older release beats only those without records.
-        ([log(&[], 0), None, log(&[], 0)], 3),
-        ([None, None, log(&[(0, 0)], 1)], 4),
     ] {
         let mut it = ElectionTest::restored();
         assert_eq!(it.elect_among(logs.clone()), Some((expected, true)), "{logs:?}");
@@ -137,7 +133,7 @@ fn after_a_restore_an_election_waits_for_every_replica_unless_an_operator_ends_t
             elections.next_requests(&it.test.image);
             let now = 3 * LATER + 2 * BEST_LOG_TIMEOUT;
             assert_eq!(it.elect(&mut elections, now), None, "it is opening its logs");
-            elections.on_response(BrokerId(4), log(&[(0, 0)], 2).map(|log| vec![log]));
+            elections.on_response(BrokerId(4), vec![log(&[(0, 0)], 2)]);
         } else {
             let partitions = [("t".to_owned(), 0)];
             let planned = it.test.controller.elect_leaders(&partitions, Election::Unclean);
@@ -152,7 +148,7 @@ fn after_a_restore_an_election_waits_for_every_replica_unless_an_operator_ends_t
 #[test]
 fn the_new_leader_epoch_is_above_every_replicas() {
     let mut it = ElectionTest::restored();
-    let ahead = log(&[(3, 0)], 1).map(|log| LogSummary { highest_epoch: LeaderEpoch(70), ..log });
+    let ahead = LogSummary { highest_epoch: LeaderEpoch(70), ..log(&[(3, 0)], 1) };
     assert_eq!(it.elect_among([log(&[(40, 0)], 9), ahead, log(&[], 0)]), Some((2, true)));
     assert_eq!(it.state().leader_epoch, LeaderEpoch(71 + LeaderEpoch::UNCLEAN_GAP));
 }
@@ -205,7 +201,7 @@ fn an_unclean_election_on_request_compares_logs() {
 
 #[test]
 fn a_leaders_report_elects_only_a_log_that_extends_a_complete_one() {
-    let deleted = log(&[(1, 5)], 10).map(|log| LogSummary { log_start_offset: Offset(5), ..log });
+    let deleted = LogSummary { log_start_offset: Offset(5), ..log(&[(1, 5)], 10) };
     for (complete, outside, expected) in [
         (log(&[(1, 0)], 10), log(&[(1, 0)], 15), 4),
         (log(&[(1, 0)], 10), log(&[(1, 0), (2, 10)], 15), 4),
@@ -231,7 +227,6 @@ fn a_followers_report_elects_the_best_log_and_lets_the_others_truncate() {
         (log(&[(1, 0)], 10), log(&[(1, 0)], 15), (4, false)),
         (log(&[(1, 0)], 10), log(&[(1, 0), (2, 8)], 15), (4, true)),
         (log(&[(1, 0), (3, 10)], 11), log(&[(1, 0)], 15), (2, true)),
-        (None, log(&[(1, 0)], 15), (2, false)),
     ] {
         let mut it = ElectionTest::new();
         it.test.fence(4).expect("it is registered");
@@ -273,6 +268,6 @@ fn a_log_that_was_described_for_an_earlier_election_does_not_count() {
     it.elect_among([log(&[], 0), log(&[], 0), log(&[], 0)]);
     it.report(2, it.state().leader_epoch);
     elections.on_image(&it.test.image, it.test.deltas.last().expect("the report"));
-    elections.on_response(BrokerId(2), Some(vec![LogSummary::EMPTY]));
+    elections.on_response(BrokerId(2), vec![LogSummary::EMPTY]);
     assert_eq!(elections.next_requests(&it.test.image), [(BrokerId(2), vec![it.id])]);
 }

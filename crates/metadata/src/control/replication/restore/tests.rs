@@ -5,9 +5,8 @@ use tidelog_types::{Offset, remote_log::RemoteRecords};
 use super::*;
 use crate::{
     MetadataDelta, TopicReference,
-    control::features::{FeatureUpdate, UpgradeType},
     image::acls::tests::acl,
-    test_controller::{ControllerTest, registration, topic},
+    test_controller::{ControllerTest, topic},
 };
 
 const SOURCE_ID: TopicId = Uuid([4; 16]);
@@ -85,28 +84,16 @@ fn deleting_a_topic_cancels_its_own_restore_but_not_that_of_a_cluster() {
 }
 
 #[test]
-fn only_a_restore_that_leaves_damage_out_raises_the_level_and_nothing_lowers_it() {
+fn a_running_restore_leaves_more_damage_out_up_to_a_limit() {
     let mut test = restoring(source(true), RestorePhase::Records);
-    for (count, expected) in [(0, (1, 0)), (2, (2, 2)), (1, (2, 2)), (10_001, (2, 2))] {
+    for (count, expected) in [(0, 0), (2, 2), (1, 2), (10_001, 2)] {
         let planned = test.controller.restore_intact(source(true), damage(count));
         assert_eq!(test.play(planned).is_ok(), count <= 10_000);
         let restore = test.image.backup().restore().expect("it continues");
-        assert_eq!((test.image.features().level(REMOTE_FEATURE), restore.left_out.len()), expected);
+        assert_eq!(restore.left_out.len(), expected);
         assert_eq!(restore.phase, RestorePhase::Records);
     }
-    let upgrade_type = UpgradeType::UnsafeDowngrade;
-    let update = FeatureUpdate { name: REMOTE_FEATURE.to_owned(), level: 1, upgrade_type };
-    assert!(test.controller.update_features(&[update], false).response.is_err());
-}
-
-#[test]
-fn no_damage_is_left_out_while_a_node_of_an_earlier_release_is_registered() {
-    let (mut test, mut old) = (ControllerTest::with_brokers(1), registration(2, 1));
-    old.features.iter_mut().filter(|it| it.name == REMOTE_FEATURE).for_each(|it| it.max_level = 1);
-    test.play(test.controller.register_broker(&old, &old)).expect("a supported level");
-    assert_eq!(test.image.broker_below(REMOTE_FEATURE, REMOTE_DAMAGE_LEVEL), Some(BrokerId(2)));
-    let planned = [1, 0].map(|it| test.controller.restore_intact(source(true), damage(it)));
-    assert_eq!(planned.map(|it| it.response.is_ok()), [false, true]);
+    assert!(test.image.uses_remote_store());
 }
 
 #[test]
@@ -178,7 +165,7 @@ fn a_restored_cluster_has_the_acls_of_its_source_and_reuses_no_producer_id() {
 
     let mut new = restoring(source(false), RestorePhase::Hold);
     new.play(new.controller.restore_cluster_records(old.image.backup_records())).expect("a plan");
-    assert!(new.image.acls().is_active(&denial));
+    assert!(new.image.acls().contains(&denial));
     assert_eq!(new.image.producer_ids().next(), ProducerId(1000 + PRODUCER_ID_JUMP));
 }
 
