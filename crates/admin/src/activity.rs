@@ -62,12 +62,6 @@ impl ClusterActivity {
         self.reports.values().all(|report| report.may_describe_cluster)
     }
 
-    /// Returns the nodes whose report lacks the requested rates of clients. Their release has
-    /// neither those nor the traffic history of topics.
-    pub fn nodes_without_client_rates(&self) -> impl Iterator<Item = i32> {
-        self.reports.iter().filter(|(_, report)| report.client_rates.is_none()).map(|(id, _)| *id)
-    }
-
     /// Returns each client's rates on all nodes together, highest load first. With `by_user`, the
     /// client ids of a user are added up too.
     pub fn client_rates(&self, by_user: bool) -> Vec<Value> {
@@ -89,12 +83,6 @@ impl ClusterActivity {
             })
         });
         rows.collect()
-    }
-
-    /// Returns the nodes whose release reports no rates of partitions.
-    pub fn nodes_without_partition_rates(&self) -> impl Iterator<Item = i32> {
-        let lacks = |it: &ActivityReport| it.may_describe_cluster && it.partition_rates.is_none();
-        self.reports.iter().filter(move |(_, report)| lacks(report)).map(|(id, _)| *id)
     }
 
     /// Returns the rates of the busiest partitions, highest load first. Several nodes serve a
@@ -140,7 +128,6 @@ mod tests {
         let reports = json!({
             "1": { "partition_rates": [rate(0, 5.0, 0.0), rate(1, 3.0, 0.0)] },
             "2": { "partition_rates": [rate(1, 0.0, 4.0)] },
-            "3": { "may_describe_cluster": true },
         });
         let reports = serde_json::from_value(reports).expect("valid reports");
         let activity = ClusterActivity { reports, missing: Vec::new() };
@@ -148,6 +135,5 @@ mod tests {
         let rows = activity.partition_rates();
         let rows = Value::from_iter(rows.iter().map(|row| json!(keys.map(|key| &row[key]))));
         assert_eq!(rows, json!([[1, [1, 2], 3.0, 4.0], [0, [1], 5.0, 0.0]]));
-        assert_eq!(Vec::from_iter(activity.nodes_without_partition_rates()), [3]);
     }
 }

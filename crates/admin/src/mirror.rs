@@ -15,7 +15,7 @@ use crate::{
     text::count,
 };
 
-/// Sends a request once. Returns `None` if the broker has no mirrors in its release, or is Kafka.
+/// Sends a request once. Returns `None` if the broker doesn't know it, as Apache Kafka doesn't.
 pub async fn send(
     cluster: &Cluster,
     request: &MirrorRequest,

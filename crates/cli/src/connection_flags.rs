@@ -3,7 +3,7 @@
 use std::{env, sync::OnceLock};
 
 use tidelog_admin::{command_error::Failure, status::report::DEFAULT_SERVER, text::printable};
-use tidelog_protocol::extensions::released_texts::AT_SOURCE;
+use tidelog_protocol::extensions::mirror::AT_SOURCE;
 
 use crate::{common_args::BrokerArgs, profile, status::render::with_connection_flags};
 

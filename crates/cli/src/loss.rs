@@ -112,7 +112,7 @@ pub(crate) async fn run(command: &LossCommand) -> Result<(), Failure> {
 }
 
 /// Lets the leader of trimmed partitions give up a missing store, and prints what it has done.
-/// Apache Kafka and earlier releases ignore the request.
+/// Apache Kafka ignores the request.
 pub(crate) async fn give_up_store(
     cluster: &mut Cluster,
     leader: BrokerId,
@@ -170,7 +170,7 @@ async fn send(brokers: &BrokerArgs, request: &LossRequest) -> Result<Vec<ListedL
     let cluster = connect(brokers).await?;
     let unsupported = || {
         Failure::new(Exit::Failed, format!("{} has no list of losses", cluster.server))
-            .tip("connect to a node of Tidelog 0.4.0 or later")
+            .tip("connect to a node of Tidelog")
     };
     let version = cluster.version::<DescribeClusterRequest>(0..=0).ok_or_else(unsupported)?;
     let response = cluster.send(&carrier(request), version).await?;

@@ -10,6 +10,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use tidelog_admin::{
     activity::ClusterActivity,
+    cluster_facts::require_supported,
     command_error::{Exit, Failure},
     text::{NONE, abbreviated_list, bytes},
 };
@@ -71,6 +72,7 @@ pub struct TopArgs {
 
 pub(crate) async fn run(args: &TopArgs) -> Result<(), Failure> {
     let cluster = &mut connect(&args.brokers).await?;
+    require_supported(cluster).await?;
     if args.output == Output::Table && !args.once && io::stdout().is_terminal() {
         return watch::repeat(async || {
             let activity = collect(cluster).await?;
@@ -86,7 +88,7 @@ pub(crate) async fn run(args: &TopArgs) -> Result<(), Failure> {
         Output::Json => output::json(&json!({
             "clients": activity.client_rates(args.by_user),
             "partitions": activity.partition_rates(),
-            "nodes_without_partitions": Vec::from_iter(activity.nodes_without_partition_rates()),
+            "nodes_without_partitions": [], // every node reports them
             "all_users": activity.may_describe_cluster(),
             "missing_nodes": activity.missing,
         })),
@@ -96,29 +98,19 @@ pub(crate) async fn run(args: &TopArgs) -> Result<(), Failure> {
 async fn collect(cluster: &mut Cluster) -> Result<ClusterActivity, Failure> {
     let query =
         ActivityQuery { client_rates: true, partition_rates: true, ..ActivityQuery::default() };
-    let mut activity = ClusterActivity::collect(cluster, &query, RESPONSE_TIMEOUT).await?;
-    for id in Vec::from_iter(activity.nodes_without_client_rates()) {
-        activity.reports.remove(&id);
-        activity.missing.push(id);
-    }
+    let activity = ClusterActivity::collect(cluster, &query, RESPONSE_TIMEOUT).await?;
     if activity.reports.is_empty() {
-        let tip =
-            "Kafka and older Tidelog versions report no rates. `tidelog status` checks the nodes";
+        let tip = "Apache Kafka reports no rates. `tidelog status` checks the nodes";
         return Err(Failure::new(Exit::Failed, "no node reports the rates of its clients").tip(tip));
     }
     Ok(activity)
 }
 
 fn notes(activity: &ClusterActivity) -> Vec<String> {
-    let older = Vec::from_iter(activity.nodes_without_partition_rates());
     let mut notes = Vec::new();
-    for (nodes, what) in [
-        (&activity.missing, "have sent no rates"),
-        (&older, "run a release that reports no partition rates"),
-    ] {
-        if !nodes.is_empty() {
-            notes.push(format!("these nodes {what}: {}", abbreviated_list(nodes)));
-        }
+    if !activity.missing.is_empty() {
+        let nodes = abbreviated_list(&activity.missing);
+        notes.push(format!("these nodes have sent no rates: {nodes}"));
     }
     if !activity.may_describe_cluster() {
         let own = "only your own clients are shown: this user lacks Describe on the cluster";

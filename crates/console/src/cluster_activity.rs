@@ -31,15 +31,6 @@ pub(crate) fn gaps(activity: &ClusterActivity) -> Vec<String> {
     stale.into_iter().chain(missing).collect()
 }
 
-/// Returns [`gaps`] for a query with `client_rates`, and names the nodes that are too old to report
-/// these `figures`.
-pub(crate) fn gaps_in(figures: &str, activity: &ClusterActivity) -> Vec<String> {
-    let older = activity.nodes_without_client_rates();
-    let older =
-        older.map(|id| format!("node {id} is missing from {figures}: it runs an older release"));
-    gaps(activity).into_iter().chain(older).collect()
-}
-
 /// Returns the cluster's rates and percentiles in each interval, oldest first.
 pub(crate) fn traffic(activity: &ClusterActivity, window: Window) -> Value {
     let mut intervals: BTreeMap<i64, Vec<&Traffic>> = BTreeMap::new();
@@ -130,17 +121,7 @@ pub(crate) fn add_group_lags(groups: &mut Value, activity: &ClusterActivity) {
 
 #[cfg(test)]
 mod tests {
-    use tidelog_protocol::extensions::activity::ActivityReport;
-
     use super::*;
-
-    #[test]
-    fn a_node_of_an_older_release_is_named_and_an_idle_one_is_not() {
-        let idle = ActivityReport { client_rates: Some(Vec::new()), ..ActivityReport::default() };
-        let reports = [(1, idle), (2, ActivityReport::default())].into();
-        let gaps = gaps_in("the rates", &ClusterActivity { reports, missing: Vec::new() });
-        assert_eq!(gaps, ["node 2 is missing from the rates: it runs an older release"]);
-    }
 
     #[test]
     fn a_percentile_weighs_each_node_by_its_requests() {

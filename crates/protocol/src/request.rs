@@ -36,8 +36,8 @@ use crate::{
     request_schema_check, share_groups, streams_groups,
 };
 
-/// With this empty tagged field, AlterPartitionReassignments changes nothing. Kafka and 0.3.0
-/// would ignore it, so it needs a finalized `tidelog.security.version` of 2.
+/// With this empty tagged field, AlterPartitionReassignments changes nothing. Kafka would ignore
+/// it, so it needs a finalized `tidelog.security.version` of 2.
 pub const VALIDATE_MOVES_TAG: i32 = 10_000;
 
 /// A request type of the kafka-protocol crate, linked to its API key.

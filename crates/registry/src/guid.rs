@@ -39,7 +39,8 @@ impl Schema {
         self.hash_with(&rule_set.map(hashed_rule_set).unwrap_or_default())
     }
 
-    /// Returns the GUID that release 0.3.0 served for a schema with a rule set.
+    /// Returns the GUID that release 0.3.0 served for a schema with a rule set. Records that were
+    /// produced then have it in their headers.
     pub fn earlier_guid(&self, others: &Members) -> Option<Uuid> {
         let rules = match &self.rule_set {
             Some(rule_set) => rule_set.to_string(),

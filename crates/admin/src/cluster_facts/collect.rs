@@ -96,7 +96,7 @@ async fn check_nodes(
         match probed {
             Ok(Responder { client, report }) => {
                 node.contact = Contact::Responds;
-                (node.report, node.clock_offset_ms) = report.unzip();
+                (node.report, node.clock_offset_ms) = report?.unzip();
                 // Further requests might wait for the stuck thread until they time out.
                 let stuck = node.problems().find(|it| it.kind == ProblemKind::ThreadStuck);
                 let failure = stuck.map(|problem| format!("broker {id}: {}", problem.detail));
@@ -151,7 +151,9 @@ async fn probe_node(cluster: &Cluster, id: i32, node: &NodeFacts) -> Result<Resp
     let limit = if node.is_fenced { UNLISTED_TIMEOUT } else { RESPONSE_TIMEOUT };
     let responder = probe(cluster, address.ok_or(Contact::NotTried)?, limit).await?;
     match &responder.report {
-        Some((report, _)) if report.node_id.0 != id => Err(Contact::OtherNode(report.node_id.0)),
+        Ok(Some((report, _))) if report.node_id.0 != id => {
+            Err(Contact::OtherNode(report.node_id.0))
+        }
         _ => Ok(responder),
     }
 }

@@ -16,6 +16,7 @@ use tidelog_protocol::extensions::{
     problem_kinds::ProblemKind,
 };
 
+pub use self::node_probe::require_supported;
 use self::topic_configs::TopicConfig;
 use crate::text::{abbreviated_list, count};
 
@@ -55,7 +56,7 @@ pub struct NodeFacts {
     /// its controller listener.
     pub is_only_controller: bool,
     pub contact: Contact,
-    /// `None` for Apache Kafka, for older releases, and without Describe on the cluster.
+    /// `None` for Apache Kafka, and without Describe on the cluster.
     pub report: Option<NodeReport>,
     /// In place of the report, its problems with the user's own groups and topics.
     pub own_problems: Vec<NodeProblem>,
@@ -67,8 +68,7 @@ pub struct NodeFacts {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Contact {
     Responds,
-    /// Its address is unknown, the command uses another node's operator socket, or its release
-    /// serves no console.
+    /// Its address is unknown, or the command uses another node's operator socket.
     #[default]
     NotTried,
     /// No connection was established, for this reason.

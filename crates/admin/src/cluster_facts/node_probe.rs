@@ -2,10 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    io,
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use chrono::Utc;
 use kafka_protocol::messages::DescribeClusterRequest;
 use tidelog_client::{
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::{Contact, NodeFacts, collect::FENCED_BROKERS_VERSION};
 use crate::{
-    command_error::Failure,
+    command_error::{Exit, Failure},
     connection_errors::{describe_io_error, reason},
 };
 
@@ -27,8 +27,21 @@ const CONTROLLERS: i8 = 2;
 /// A broker of the cluster that has responded.
 pub struct Responder {
     pub client: Client,
-    /// Its report, and [`NodeFacts::clock_offset_ms`].
-    pub report: Option<(NodeReport, i64)>,
+    pub report: ReceivedReport,
+}
+
+/// A node's report, and [`NodeFacts::clock_offset_ms`]. An error if the command can't read it.
+type ReceivedReport = Result<Option<(NodeReport, i64)>, Failure>;
+
+/// Fails if the bootstrap broker runs a release of Tidelog that the commands don't support. Any
+/// other failure is left to the caller's own request.
+pub async fn require_supported(cluster: &Cluster) -> Result<(), Failure> {
+    if cluster.version::<DescribeClusterRequest>(0..=0).is_some()
+        && let Ok(received) = request_report(&cluster.bootstrap).await
+    {
+        received?;
+    }
+    Ok(())
 }
 
 /// Checks the server at `address` within `limit`, on a connection of its own.
@@ -48,7 +61,7 @@ pub(super) async fn probe(
     }
 }
 
-/// Checks the nodes that are only controllers, through a Tidelog broker. Release 3 lists none.
+/// Checks the nodes that are only controllers, through a Tidelog broker.
 pub(super) async fn probe_controllers(cluster: &Cluster) -> Result<Vec<(i32, NodeFacts)>, Failure> {
     let request = DescribeClusterRequest::default()
         .with_endpoint_type(CONTROLLERS)
@@ -57,8 +70,7 @@ pub(super) async fn probe_controllers(cluster: &Cluster) -> Result<Vec<(i32, Nod
     let response = cluster.send(&request, FENCED_BROKERS_VERSION).await?;
     let controllers = response.brokers.iter().map(|entry| {
         let fields = &entry.unknown_tagged_fields;
-        let report = NodeReport::from_tagged_fields(fields);
-        let (report, clock_offset_ms) = report.map(|it| with_clock_offset(it, sent)).unzip();
+        let (report, clock_offset_ms) = read_report(fields, sent)?.unzip();
         let contact = match fields.is_empty() {
             true => {
                 Contact::NotRelayed(format!("{} gets no response from that node", cluster.server))
@@ -75,9 +87,9 @@ pub(super) async fn probe_controllers(cluster: &Cluster) -> Result<Vec<(i32, Nod
             report,
             clock_offset_ms,
         };
-        (entry.broker_id.0, node)
+        Ok((entry.broker_id.0, node))
     });
-    Ok(controllers.collect())
+    controllers.collect()
 }
 
 /// Returns the topics whose restored records are spared from `retention.ms`, and until when. Only
@@ -86,8 +98,10 @@ pub(crate) async fn spared_topics(cluster: &Cluster) -> BTreeMap<String, i64> {
     if cluster.version::<DescribeClusterRequest>(0..=0).is_none() {
         return BTreeMap::new();
     }
-    let report = request_report(&cluster.bootstrap).await.ok().flatten();
-    report.into_iter().flat_map(|(report, _)| report.spared_topics).collect()
+    match request_report(&cluster.bootstrap).await {
+        Ok(Ok(Some((report, _)))) => report.spared_topics.into_iter().collect(),
+        _ => BTreeMap::new(),
+    }
 }
 
 async fn probe_once(
@@ -103,12 +117,12 @@ async fn probe_once(
     };
     let identify = async {
         let metadata = client.call(&metadata_of(Some(&[])), METADATA_VERSION).await;
-        // Old brokers report no cluster id.
+        // Old versions of Kafka report no cluster id.
         match (metadata.map_err(contact_of)?.cluster_id, &cluster.metadata.cluster_id) {
             (Some(found), Some(own)) if found != *own => {
                 Err(Contact::ForeignCluster(found.to_string()))
             }
-            _ if cluster.version::<DescribeClusterRequest>(0..=0).is_none() => Ok(None),
+            _ if cluster.version::<DescribeClusterRequest>(0..=0).is_none() => Ok(Ok(None)),
             _ => request_report(&client).await.map_err(contact_of),
         }
     };
@@ -116,13 +130,26 @@ async fn probe_once(
     Ok(Responder { client, report })
 }
 
-async fn request_report(client: &Client) -> Result<Option<(NodeReport, i64)>, ClientError> {
+async fn request_report(client: &Client) -> Result<ReceivedReport, ClientError> {
     let request =
         DescribeClusterRequest::default().with_unknown_tagged_fields(NodeReport::request_fields());
     let sent = (Utc::now().timestamp_millis(), Instant::now());
     let response = client.call(&request, 0).await?;
-    let report = NodeReport::from_tagged_fields(&response.unknown_tagged_fields);
-    Ok(report.map(|report| with_clock_offset(report, sent)))
+    Ok(read_report(&response.unknown_tagged_fields, sent))
+}
+
+/// Rejects a report that is unreadable, because ignoring it would hide the node's problems.
+fn read_report(fields: &BTreeMap<i32, Bytes>, sent: (i64, Instant)) -> ReceivedReport {
+    if let Some(report) = NodeReport::from_tagged_fields(fields) {
+        return Ok(Some(with_clock_offset(report, sent)));
+    }
+    let Some((node, version)) = NodeReport::sender(fields) else { return Ok(None) };
+    let own = env!("CARGO_PKG_VERSION");
+    let message = format!(
+        "node {} runs Tidelog {version}, which this command of version {own} doesn't support",
+        node.0
+    );
+    Err(Failure::new(Exit::Failed, message).tip("use the tidelog binary that this node runs"))
 }
 
 fn with_clock_offset(report: NodeReport, (sent_ms, sent): (i64, Instant)) -> (NodeReport, i64) {
@@ -140,10 +167,25 @@ fn contact_of(error: ClientError) -> Contact {
         ClientError::Security(error) => {
             Contact::Rejected { problem: error.problem, remedy: error.remedy }
         }
-        ClientError::Disconnected(cause) if cause.kind() == io::ErrorKind::Unsupported => {
-            Contact::NotTried
-        }
         ClientError::Disconnected(cause) => Contact::WrongProtocol(describe_io_error(&cause)),
         other => Contact::WrongProtocol(other.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster_facts::examples;
+
+    #[test]
+    fn an_incomplete_report_is_refused_and_a_missing_one_is_not() {
+        let sent = (0, Instant::now());
+        let report = examples::node(2).report.expect("a report");
+        let mut fields = report.to_tagged_fields();
+        assert_eq!(read_report(&fields, sent).unwrap(), Some((report, 0)));
+        fields.pop_last();
+        let refusal = read_report(&fields, sent).unwrap_err().to_string();
+        assert!(refusal.contains("node 2 runs Tidelog 1.2.3, which this command"), "{refusal}");
+        assert_eq!(read_report(&BTreeMap::new(), sent).unwrap(), None);
     }
 }

@@ -41,7 +41,7 @@ pub async fn list(cluster: &Cluster) -> Result<Vec<ListedLoss>, Failure> {
     Ok(field(&response).and_then(decode).unwrap_or_default())
 }
 
-/// Returns a broker's problems with the user's groups and topics. Releases up to 0.4.0 send none.
+/// Returns a broker's problems with the user's groups and topics.
 pub(crate) async fn own_problems(
     cluster: &mut Cluster,
     id: i32,

@@ -45,7 +45,7 @@ pub async fn describe(cluster: &mut Cluster, group: &str) -> Result<ResetReport,
     last_reset(cluster, group).await?.ok_or_else(unsupported)
 }
 
-/// As [`describe`], but returns `None` for Kafka and earlier releases.
+/// As [`describe`], but returns `None` for Apache Kafka.
 pub(crate) async fn last_reset(
     cluster: &mut Cluster,
     group: &str,
@@ -157,7 +157,6 @@ async fn send(
 }
 
 fn unsupported() -> Failure {
-    Failure::new(Exit::Failed, "the group's coordinator can't reset a running group").tip(
-        "that needs a release of Tidelog after 0.3.0. Stop the members, and leave out --running",
-    )
+    Failure::new(Exit::Failed, "the group's coordinator can't reset a running group")
+        .tip("only Tidelog can. Stop the members, and leave out --running")
 }

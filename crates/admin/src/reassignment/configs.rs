@@ -30,8 +30,8 @@ use crate::{
 pub const CORDONED_LOG_DIRS: &str = "cordoned.log.dirs";
 /// Makes Tidelog's controller empty a broker and unregister it.
 pub const DECOMMISSION: &str = "broker.decommission.enable";
-/// The metadata level that Tidelog needs for these settings. Below it, the commands work as with
-/// Apache Kafka: a dead node of an old release blocks the upgrade, so it must be removable.
+/// The metadata level that Tidelog needs for these settings. Below it the controller rejects them,
+/// so the commands work as with Apache Kafka.
 const DECOMMISSION_LEVEL: i16 = 3;
 const LOG_DIRS: &str = "log.dirs";
 const ALTER_CONFIGS_VERSION: i16 = 0;

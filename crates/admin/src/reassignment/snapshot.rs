@@ -141,7 +141,7 @@ impl Snapshot {
     pub fn room_for_copies(&self, id: BrokerId) -> Option<u64> {
         let dirs = self.log_dirs.brokers.get(&id.0);
         let room = dirs.and_then(|dirs| copy_room::from_tagged_fields(&dirs.tagged_fields));
-        // Apache Kafka and earlier releases report only the free space.
+        // Apache Kafka reports only the free space.
         room.or(self.broker(id)?.free_bytes)
     }
 

@@ -1,4 +1,4 @@
-//! Reads the admin port of a node that sends no report: a starting one, or an older release.
+//! Reads the admin port of a node that sends no report: it is starting, or the user lacks a right.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,7 +9,6 @@ use tidelog_client::{
 };
 use tidelog_protocol::extensions::{
     problem_facts::WAITS_FOR_SEEDS_HEADER, problem_kinds::ProblemKind,
-    released_texts::WAITS_FOR_CLUSTER,
 };
 
 use crate::{cluster_facts::ClusterFacts, log_dirs::DiskSpace};
@@ -128,10 +127,8 @@ fn query_blocking(address: &str, security: &ClientSecurity) -> Result<AdminPages
     let ready = client.get("/readyz").map_err(in_context)?;
     // A node that is starting can't check logins, but still reports that it isn't ready.
     let is_starting = metrics.status == SERVICE_UNAVAILABLE && ready.status == SERVICE_UNAVAILABLE;
-    let waits_for_seeds = match ready.headers.get(WAITS_FOR_SEEDS_HEADER) {
-        Some(value) => value == "true",
-        None => ready.text.contains(WAITS_FOR_CLUSTER), // an older node
-    };
+    let waits_for_seeds =
+        ready.headers.get(WAITS_FOR_SEEDS_HEADER).is_some_and(|value| value == "true");
     let (is_ready, ready, metrics) = (ready.status == OK, ready.text, read_metrics(&metrics.text));
     if !is_starting && !metrics.keys().any(|name| name.starts_with("tidelog_")) {
         return Err(PageError::Unreachable(format!("{address} is not a Tidelog admin port")));

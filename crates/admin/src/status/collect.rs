@@ -65,7 +65,6 @@ pub async fn check(
     checks.size_limits().await;
     checks.throttle().await;
     checks.own_problems().await;
-    checks.losses().await;
     checks.removals().await;
     let admin = checks.admin_pages(admin, bootstrap_node).await;
     // The later checks replace the cached metadata of all topics, which this one needs.
@@ -106,8 +105,8 @@ fn unchecked(cluster: &Cluster, facts: &ClusterFacts) -> Vec<String> {
         unchecked.push(what.to_owned());
     } else if !silent.is_empty() {
         unchecked.push(format!(
-            "the clock, readiness, and stalled groups and reassignments of {}: Apache Kafka and \
-             older releases don't report them",
+            "the clock, readiness, and stalled groups and reassignments of {}: Apache Kafka \
+             doesn't report them",
             broker_list(silent)
         ));
     }
@@ -120,10 +119,8 @@ impl Checks {
         let cluster = &self.facts.cluster;
         // A node that is not up is the likely cause, and has a finding of its own.
         let is_explained = cluster.nodes.keys().any(|id| cluster.state_of(*id) != NodeState::Up);
-        let has_older_release = self.cluster.is_relayed()
-            && cluster.nodes.values().any(|node| node.contact == Contact::NotTried);
         if let Err(Failure::Message { exit, message, .. }) = &result {
-            match *exit == Exit::Refused || is_explained || has_older_release {
+            match *exit == Exit::Refused || is_explained {
                 true => self.unchecked.push(format!("{what}: {message}")),
                 false => {
                     self.facts.failed_checks.push(format!("cannot check the {what}: {message}"))
@@ -183,17 +180,6 @@ impl Checks {
             let problems = losses::own_problems(&mut self.cluster, id).await;
             let problems = self.or_default("losses of groups", problems);
             self.facts.cluster.nodes.entry(id).or_default().own_problems = problems;
-        }
-    }
-
-    async fn losses(&mut self) {
-        let nodes = self.facts.cluster.nodes.values();
-        let problems = nodes.flat_map(|node| node.problems());
-        let kinds = [ProblemKind::OffsetInvalid, ProblemKind::DeletedUnread];
-        let of_resets = problems.filter(|problem| kinds.contains(&problem.kind));
-        if of_resets.map(|problem| &problem.facts.loss).any(Option::is_none) {
-            let losses = losses::list(&self.cluster).await;
-            self.facts.losses = self.or_default("recorded losses", losses);
         }
     }
 

@@ -65,7 +65,7 @@ async fn describable_topics(
     facts: &ClusterFacts,
 ) -> Result<Vec<String>, Failure> {
     let mut reports = facts.nodes.values().filter_map(|node| node.report.as_ref()).peekable();
-    if reports.peek().is_some() && reports.all(|report| report.has_authorizer == Some(false)) {
+    if reports.peek().is_some() && reports.all(|report| !report.has_authorizer) {
         let partitions = facts.partitions.iter().filter(|it| !it.is_internal && it.index == 0);
         return Ok(partitions.map(|partition| partition.topic.clone()).collect());
     }

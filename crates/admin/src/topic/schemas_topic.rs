@@ -11,7 +11,7 @@ const USUAL_NAME: &str = "_schemas";
 
 /// The names under which a cluster may keep schemas.
 pub struct SchemasTopic {
-    /// The broker's `registry.topic`. Apache Kafka and earlier releases don't report one.
+    /// The broker's `registry.topic`. Apache Kafka doesn't report one.
     pub(crate) configured: Option<String>,
 }
 

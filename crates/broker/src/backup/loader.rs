@@ -14,10 +14,7 @@ use tidelog_metadata::{
     MetadataImage,
     image::backup::{LeftOut, PreparedCommit, RestorePhase},
 };
-use tidelog_protocol::{
-    batch::builder::{empty_batch, marker_batch},
-    extensions::released_texts::RESTORE_WAITS,
-};
+use tidelog_protocol::batch::builder::{empty_batch, marker_batch};
 use tidelog_remote::backup::{
     load::{Action, Event, LoadSource, LocalLog, PartitionLoad, RestoreDecisions, RestoredBatch},
     restore::HeldPoint,
@@ -135,7 +132,7 @@ impl Backups {
             };
         };
         let is_damaged = failure.error.is_damage();
-        let remedy = if is_damaged { RESTORE_WAITS } else { "" };
+        let remedy = if is_damaged { "; the restore waits for that object" } else { "" };
         let error = Some(format!("{}: {}{remedy}", failure.subject, failure.error));
         PeerBackupResponse::Loads { ready, remaining_bytes, error, is_damaged: Some(is_damaged) }
     }

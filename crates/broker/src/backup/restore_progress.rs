@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use futures_util::future::join_all;
 use tidelog_metadata::image::backup::RestorePhase;
-use tidelog_protocol::extensions::{backup::RestoreProgress, released_texts::RESTORE_WAITS};
+use tidelog_protocol::extensions::backup::RestoreProgress;
 use tidelog_types::{
     BrokerId, TopicIdPartition,
     backup::{PeerBackupRequest, PeerBackupResponse},
@@ -88,8 +88,7 @@ impl Loads {
                     _ => None,
                 };
                 if let Some(text) = error {
-                    // An older node sends only the text.
-                    let is_damage = is_damaged.unwrap_or_else(|| text.ends_with(RESTORE_WAITS));
+                    let is_damage = is_damaged == Some(true);
                     self.first_failure.get_or_insert(NodeFailure { node, text, is_damage });
                 }
             }

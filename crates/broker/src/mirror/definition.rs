@@ -153,7 +153,7 @@ impl Mirrors {
             None => None,
         };
         self.compare_topics(image, mirror, &listing, &configs, replicas, &mut differences).await;
-        preview.groups = Some(preview_groups(source, image, &names, &mut differences).await);
+        preview.groups = preview_groups(source, image, &names, &mut differences).await;
         if names.is_empty() {
             let text = "No topic matches yet. --topics is a regular expression for the whole name, \
                 such as 'orders|payments' or 'order.*'";

@@ -3,7 +3,7 @@
 use std::{fmt::Display, sync::Arc};
 
 use tidelog_mirror::late_writes::Finding;
-use tidelog_protocol::extensions::released_texts::AT_SOURCE;
+use tidelog_protocol::extensions::mirror::AT_SOURCE;
 
 use super::differences::Differences;
 

@@ -11,7 +11,7 @@ use std::{
 };
 
 use tidelog_mirror::{forced_aborts::LostCommits, read_batch::ReadBatch};
-use tidelog_protocol::{batch::record_iterator::Records, extensions::released_texts::AT_SOURCE};
+use tidelog_protocol::{batch::record_iterator::Records, extensions::mirror::AT_SOURCE};
 use tidelog_types::{BatchHeader, LeaderEpoch, Offset};
 
 use super::{

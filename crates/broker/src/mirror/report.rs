@@ -131,7 +131,7 @@ impl Mirrors {
         let by_key = BTreeMap::from_iter(own.map(|loss| (&loss.key, loss.detail.clone())));
         let kind = MirrorProblemKind::SourceWritten;
         let problems = by_key.into_iter().map(|(key, detail)| MirrorProblem {
-            is_recorded_loss: Some(true),
+            is_recorded_loss: true,
             ..MirrorProblem::new(kind, Some(&key.topic), detail)
         });
         problems.collect()
@@ -323,8 +323,8 @@ impl Findings {
         if first.any(|known| known.detail == problem.detail) {
             return;
         }
-        let (cause, remedy) = problem.cause_and_remedy();
-        let cause = format!("{topic}-{partition}: {cause}");
+        let remedy = problem.remedy.as_deref();
+        let cause = format!("{topic}-{partition}: {}", problem.cause);
         self.problems
             .push(MirrorProblem::new(problem.kind, Some(topic), cause).with_remedy(remedy));
     }

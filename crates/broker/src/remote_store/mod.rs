@@ -15,7 +15,6 @@ mod transfer_budget;
 use std::{ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
-use tidelog_protocol::extensions::released_texts::LOST_STORE;
 use tidelog_remote::{FormatError, Sizes, maintenance::MaintenanceError, tiering::TieringError};
 use tidelog_types::{Entry, ErrorCode, Offset};
 use tokio::sync::oneshot;
@@ -95,7 +94,7 @@ pub enum RemoteError {
     #[error(
         "the remote store lacks {0}, which this cluster has written: set remote.storage.url to the \
          same bucket or shared directory on every node, check that a directory is mounted, and \
-         copy all objects when you move the store. If {LOST_STORE}, see \
+         copy all objects when you move the store. If the store is lost, see \
          docs/operations/tiered-storage.md"
     )]
     WrongStore(String),

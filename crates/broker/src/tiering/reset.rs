@@ -2,7 +2,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use tidelog_protocol::extensions::{loss::ListedLoss, released_texts::LOST_STORE};
+use tidelog_protocol::extensions::loss::{LOST_STORE, ListedLoss};
 use tidelog_remote::tiering::reset::{Reset, ResetState};
 use tidelog_types::{
     ErrorCode, Offset,

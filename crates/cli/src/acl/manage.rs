@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest};
 use tidelog_admin::{
     acl::{ACLS_VERSION, check, describe, to_json},
+    cluster_facts::require_supported,
     command_error::{Exit, Failure},
     text::{count, printable},
 };
@@ -39,7 +40,8 @@ pub(super) async fn add(args: &AddArgs) -> Result<(), Failure> {
     args.acls.selection.check_literal_names()?;
     let mut cluster = connect(&args.brokers).await?;
     if acls.iter().any(|acl| acl.principal.is_group()) {
-        security_level::announce(&cluster, "group ACLs").await?;
+        require_supported(&cluster).await?;
+        security_level::note_inactive_acls(&cluster).await?;
     }
     for principal in args.acls.selection.principals.iter().filter(|it| is_misspelled(it)) {
         output::note(&format!(

@@ -26,7 +26,7 @@ pub(crate) struct Coverage {
 }
 
 /// Returns the report of the broker that gets the requests about backups, if it sends one.
-pub(super) async fn node_report(cluster: &Cluster) -> Option<NodeReport> {
+async fn node_report(cluster: &Cluster) -> Option<NodeReport> {
     let fields = NodeReport::request_fields();
     let request = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
     NodeReport::from_tagged_fields(&cluster.send(&request, 0).await.ok()?.unknown_tagged_fields)

@@ -242,6 +242,7 @@ async fn call(cluster: &Cluster, request: &BackupRequest) -> Result<BackupReport
     }
     from_tagged_fields(&response.unknown_tagged_fields).ok_or_else(|| {
         let text = format!("{context}: {} doesn't know this request", cluster.server);
-        Failure::new(Exit::Failed, text).tip("it needs a newer release of Tidelog")
+        Failure::new(Exit::Failed, text)
+            .tip("only Tidelog has backups; its nodes must run the release of this command")
     })
 }

@@ -6,6 +6,7 @@ use chrono::Utc;
 use clap::Args;
 use serde_json::json;
 use tidelog_admin::{
+    cluster_facts::require_supported,
     command_error::{Exit, Failure},
     group::queries::OFFSETS_TOPIC,
     reassignment::progress::format_duration,
@@ -21,7 +22,6 @@ use tokio::time::sleep;
 use super::{
     TimeArgs, call, choose, contents,
     create_verify::{read_all, to_json},
-    deletion::node_report,
     exact_time, failed_lines, partial,
 };
 use crate::{
@@ -64,9 +64,6 @@ pub struct CommonArgs {
     pub brokers: BrokerArgs,
 }
 
-const OLD_RELEASE_NOTE: &str = "this broker runs 0.2.0, and as a restored topic's leader it may \
-    DROP new records of idempotent producers; upgrade first if you can";
-
 /// Restores a topic under a new name, or else a cluster. The default prefix is this cluster's.
 pub(crate) async fn run(
     prefix: Option<&String>,
@@ -74,6 +71,7 @@ pub(crate) async fn run(
     args: &CommonArgs,
 ) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
+    require_supported(&cluster).await?;
     let names = topic.map(|(name, new_name)| (name.clone(), new_name.clone()));
     let query = PointQuery { prefix: prefix.cloned(), at_ms: args.time.at, topic: names };
     let mut point = choose_restorable(&cluster, query).await?;
@@ -110,11 +108,7 @@ pub(crate) async fn run(
 /// Fails if the point can't be restored here, or is partial and was not chosen by its time.
 async fn choose_restorable(cluster: &Cluster, query: PointQuery) -> Result<PointSummary, Failure> {
     let has_time = query.at_ms.is_some();
-    let mut point = choose(cluster, query).await?;
-    // A later release adds such a note itself, for any node.
-    if node_report(cluster).await.is_some_and(|report| report.version.starts_with("0.2.")) {
-        point.notes.push(OLD_RELEASE_NOTE.to_owned());
-    }
+    let point = choose(cluster, query).await?;
     if let Some(obstacle) = &point.obstacle {
         return Err(Failure::new(Exit::Failed, format!("cannot restore: {obstacle}")));
     }

@@ -53,7 +53,7 @@ pub enum ClusterCommand {
     CanStop(can_stop::CanStopArgs),
     /// Shows what the replicas of offline partitions have, then runs an unclean election
     Recover(recover::RecoverArgs),
-    /// Enables the new formats after all nodes were upgraded. No node can be downgraded afterwards.
+    /// Raises the metadata level. An upgrade does that by itself.
     FinalizeUpgrade(finalize_upgrade::FinalizeArgs),
 }
 

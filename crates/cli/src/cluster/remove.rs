@@ -1,7 +1,7 @@
 //! `tidelog cluster remove`: empties a node and takes it out of the cluster.
 //!
-//! Tidelog's controller does the steps once it has a setting. Against Apache Kafka, and before
-//! an upgrade is finalized, the command does them itself.
+//! Tidelog's controller does the steps once it has a setting. Against Apache Kafka, and below
+//! the metadata level of that setting, the command does them itself.
 
 use std::{collections::BTreeSet, time::Duration};
 

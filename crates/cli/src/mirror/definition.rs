@@ -33,13 +33,6 @@ pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
     let mut preview = required(call(&mut cluster, &request(true)).await?.preview)?;
     let warning = foreign_ids_warning(&mut cluster, &args.brokers, preview.topics.keys()).await?;
     preview.warnings.extend(warning);
-    // That release would ignore the field.
-    if args.exclude.is_some() && preview.groups.is_none() {
-        return Err(Failure::new(
-            Exit::Failed,
-            "--exclude needs a newer release than 0.2.0 on all nodes",
-        ));
-    }
     json_preview::add(|| json!(preview));
     output::text(&preview_text(&definition, &preview))?;
     if !args.change.should_apply("Create the mirror?")? {
@@ -119,7 +112,7 @@ fn preview_text(definition: &MirrorDefinition, preview: &CreatePreview) -> Strin
     let topics = count(preview.topics.len() as u64, "topic");
     let partitions = count(preview.topics.values().sum::<usize>() as u64, "partition");
     text += &line("finds", &format!("{topics} with {partitions}"));
-    text.extend(preview.groups.iter().map(|groups| line("", &groups_text(groups))));
+    text += &line("", &groups_text(&preview.groups));
     text += &if definition.copies_acls {
         let (acls, quotas) = (preview.acls as u64, preview.quotas as u64);
         line("", &format!("{} and {}", count(acls, "ACL"), count(quotas, "quota")))

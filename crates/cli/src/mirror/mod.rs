@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
 use tidelog_admin::{
+    cluster_facts::require_supported,
     command_error::{Exit, Failure},
     config::units::parse_setting,
     mirror::{failure_context, send},
@@ -232,6 +233,7 @@ pub(crate) async fn run(command: &MirrorCommand) -> Result<(), Failure> {
 /// Connects, and learns the other brokers, so that a request can fail over to them.
 async fn connect(brokers: &BrokerArgs) -> Result<Cluster, Failure> {
     let mut cluster = cluster_connection::connect(brokers).await?;
+    require_supported(&cluster).await?;
     cluster.refresh(Some(&[])).await?;
     Ok(cluster)
 }
@@ -246,8 +248,7 @@ async fn call(cluster: &mut Cluster, request: &MirrorRequest) -> Result<MirrorRe
                 let (context, server) = (failure_context(request), &cluster.server);
                 let text = format!("{context}: {server} doesn't know this request");
                 return Err(Failure::new(Exit::Failed, text).tip(
-                    "the broker is Apache Kafka or an earlier release of Tidelog. -b must name the \
-                     cluster that receives the copy, and all its nodes need this release",
+                    "the broker may be Apache Kafka. -b must name the cluster that receives the copy",
                 ));
             }
             Err(failure) if is_transient(&failure) => retries.backoff(failure).await?,

@@ -48,7 +48,7 @@ warning   Records that are not copied yet will be missing.
           end of the copy (the cut-over offsets), or their consumers skip new records.
           Copied records that are older than retention.ms are deleted in a day, or
           when a new record expires, even if unread. Raise it to keep them longer.
-          retention.bytes, compaction and nodes of 0.3.0 delete records at once.
+          retention.bytes and compaction delete records at once.
 ";
 
 pub(super) async fn run(args: &PromoteArgs) -> Result<(), Failure> {
@@ -56,12 +56,6 @@ pub(super) async fn run(args: &PromoteArgs) -> Result<(), Failure> {
     let mut cluster = connect(&BrokerArgs { timeout, ..args.brokers.clone() }).await?;
     let planned = required(call(&mut cluster, &request(args, true)).await?.promotion)?;
     let mirror = describe_selected(&mut cluster, &args.name, &planned).await?;
-    let is_copied =
-        |it: &TopicReport| !matches!(it.state, TopicState::Promoting | TopicState::Promoted);
-    if !args.force && !mirror.compares_groups && mirror.topics.iter().any(is_copied) {
-        let text = "the controller runs 0.2.0, which can't compare the groups with the source's";
-        return Err(Failure::new(Exit::Failed, text).tip("upgrade all nodes, and then promote"));
-    }
     json_preview::add(|| {
         json!({
             "topics": mirror.topics,

@@ -31,7 +31,6 @@ pub(super) async fn run(args: &VerifyArgs) -> Result<(), Failure> {
         return await_group(&mut cluster, args, group).await;
     }
     let mut result = compare_records(&mut cluster, args).await?;
-    // A controller of 0.2.0 lists no topics, and compares no groups.
     let selects = |topic: &String| args.topics.is_none() || result.topics.contains(topic);
     let waits_for = |mirror: &MirrorReport| {
         let mut copying = mirror.topics.iter().filter(|it| it.state != TopicState::Promoted);
@@ -50,9 +49,6 @@ pub(super) async fn run(args: &VerifyArgs) -> Result<(), Failure> {
     let mut failures = gaps_of(&mirror, selects);
     let is_promoted =
         mirror.topics.iter().any(|it| it.state == TopicState::Promoted && selects(&it.name));
-    let outdated = "the controller's release can miss writes at the source since the promotion; \
-                    upgrade all nodes";
-    failures.extend((is_promoted && !result.checks_late_writes).then(|| outdated.to_owned()));
     mirror.groups.retain(|group| selects(&group.topic));
     let differing = mirror.groups.iter().filter(|it| it.state > GroupState::Behind);
     failures.extend(differing.map(|it| describe(it, &mirror)).chain(late));
@@ -179,8 +175,7 @@ fn is_newer(age_ms: Option<u64>, than: Instant) -> bool {
 /// Returns the reason why the groups have not been compared since this time.
 fn outdated(mirror: &MirrorReport, since: Instant) -> Option<String> {
     let failure = mirror.problems.iter().find(|it| it.kind == Kind::Failing);
-    let cause =
-        failure.map_or("the source is slow, or a node of this cluster runs 0.2.0", |it| &it.detail);
+    let cause = failure.map_or("the source is slow", |it| &it.detail);
     (!is_newer(mirror.groups_age_ms, since))
         .then(|| format!("the group offsets were not compared: {cause}"))
 }

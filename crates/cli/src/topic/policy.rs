@@ -129,7 +129,7 @@ async fn set(args: &SetArgs) -> Result<(), Failure> {
         Err(why) => output::note(&format!("cannot compare with the current policy: {why}")),
     }
     print(&find_violations(&mut cluster, &policy).await?, Output::default())?;
-    security_level::announce(&cluster, "topic policies").await?;
+    security_level::note_inactive_acls(&cluster).await?;
     if args.change.should_apply("Set the topic policy?")? {
         alter(&cluster, Change::set(TOPIC_POLICY, &text), Mode::Apply).await?;
         output::text("set the topic policy; existing topics stay as they are\n")?;
@@ -189,10 +189,7 @@ async fn read(cluster: &Cluster) -> Result<Option<String>, Failure> {
 
 async fn alter(cluster: &Cluster, change: Change, mode: Mode) -> Result<(), Failure> {
     let changes = [(Resource::Cluster, vec![change])];
-    requests::alter(cluster, &cluster.bootstrap, &changes, mode).await.map_err(|failure| {
-        let is_old_controller = failure.to_string().contains("unknown setting \"topic.policy\"");
-        if is_old_controller { failure.tip(security_level::UPGRADE_TIP) } else { failure }
-    })
+    requests::alter(cluster, &cluster.bootstrap, &changes, mode).await
 }
 
 fn describe_request<'a>(

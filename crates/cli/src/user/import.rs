@@ -24,7 +24,7 @@ use crate::{
     interruptible,
     output::{self, Align},
     prompt::ChangeArgs,
-    security_level::{self, UPGRADE_TIP},
+    security_level,
 };
 
 /// So many fit into one Raft entry, even with the longest names and salts.
@@ -166,10 +166,6 @@ async fn send(cluster: &Cluster, users: &[ImportedUser]) -> Result<Rejections, F
         match ErrorCode::from_wire(code) {
             Some(ErrorCode::DuplicateResource | ErrorCode::UnacceptableCredential) => {
                 rejections.insert(result.user.to_string(), message.unwrap_or_default().to_owned());
-            }
-            Some(ErrorCode::UnsupportedSaslMechanism) => {
-                let message = "the active controller doesn't support importing users";
-                return Err(Failure::new(Exit::Failed, message).tip(UPGRADE_TIP));
             }
             _ => check(code, "cannot import all users", message)?,
         }

@@ -196,7 +196,7 @@ pub(crate) async fn quorum_and_moves(visit: &Visit) -> PageResult {
 pub(crate) async fn load(visit: &Visit) -> PageResult {
     let query = ActivityQuery { client_rates: true, ..ActivityQuery::default() };
     let activity = visit.session().await?.activity(&query).await?;
-    let mut gaps = cluster_activity::gaps_in("the rates of clients", &activity);
+    let mut gaps = cluster_activity::gaps(&activity);
     if !activity.may_describe_cluster() {
         gaps.push("only your own clients are shown: you may not describe the cluster".to_owned());
     }

@@ -7,7 +7,7 @@ use tidelog_protocol::extensions::activity::ActivityQuery;
 
 use super::{NEEDS_DESCRIBE, NO_SAMPLES, cluster::CLIENT_LOAD, overview, topics::SETTINGS};
 use crate::{
-    cluster_activity::{self, gaps_in},
+    cluster_activity,
     html::{
         charts, items, layout, string,
         table::{Cell, Column, Table},
@@ -60,7 +60,7 @@ pub(crate) async fn page(visit: &Visit, id: i32) -> PageResult {
     let data = json!({
         "node": node,
         "may_describe_cluster": may_describe_cluster,
-        "gaps": gaps_in("the rates of clients", &activity),
+        "gaps": cluster_activity::gaps(&activity),
         "traffic": cluster_activity::traffic(&activity, window),
         "clients": activity.client_rates(false),
         "replicas": or_error(session.node_replicas(id).await),

@@ -198,8 +198,7 @@ pub(crate) async fn partitions(visit: &Visit, topic: &str) -> PageResult {
     let mut data = session.topic(topic).await?;
     let window = cluster_activity::window(visit)?;
     let topic_traffic = Some((topic.to_owned(), window));
-    // Only the absence of the clients' rates shows that a node's release has no topic history.
-    let query = ActivityQuery { topic_traffic, client_rates: true, ..rates_and_lags() };
+    let query = ActivityQuery { topic_traffic, ..rates_and_lags() };
     let activity = session.activity(&query).await?;
     data["traffic"] = cluster_activity::traffic(&activity, window);
     let offsets = |it: &Value| Some((it["end"].as_i64()? - it["start"].as_i64()?).max(0));
@@ -219,7 +218,7 @@ pub(crate) async fn partitions(visit: &Visit, topic: &str) -> PageResult {
     if data["mirror"].is_object() {
         data["retention"] = "same as the source topic".into();
     }
-    data["gaps"] = cluster_activity::gaps_in("the charts", &activity).into();
+    data["gaps"] = cluster_activity::gaps(&activity).into();
     show(visit, topic, Refresh::Live, &data, |visit, data| {
         let partitions = &data["partitions"];
         let columns = &with_tiers(PARTITIONS.columns, partitions);

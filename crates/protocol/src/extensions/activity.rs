@@ -77,7 +77,7 @@ pub struct ActivityReport {
     pub traffic: BTreeMap<i64, Traffic>,
     /// The rates of the topics that have traffic.
     pub topic_rates: BTreeMap<String, TopicRate>,
-    /// The rates of the busiest partitions. `None` from a release that lacks them.
+    /// The rates of the busiest partitions. `None` unless they were requested.
     pub partition_rates: Option<Vec<PartitionRate>>,
     /// The lag by group and topic.
     pub lags: BTreeMap<String, BTreeMap<String, Lag>>,
@@ -87,7 +87,7 @@ pub struct ActivityReport {
     pub clients: Vec<(ClientIdentity, u64)>,
     /// The number of further clients.
     pub clients_omitted: usize,
-    /// The rates of the clients with the most load. `None` from a release that lacks them.
+    /// The rates of the clients with the most load. `None` unless they were requested.
     pub client_rates: Option<Vec<ClientRate>>,
     /// The events, newest first.
     pub events: Vec<Event>,

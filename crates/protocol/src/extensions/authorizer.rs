@@ -20,7 +20,7 @@ use crate::{
 /// The tag of both fields, chosen far above the tags that Kafka assigns. A new layout needs a new
 /// tag.
 const TAG: i32 = 10_000;
-/// The tag of a further field, with the groups of each question. Release 0.3.0 lacks it.
+/// The tag of a further field, with the groups of each question.
 const GROUPS_TAG: i32 = 10_001;
 
 /// What a client requests from the authorizer.
@@ -226,8 +226,8 @@ fn read_groups<'a>(
     fields: &BTreeMap<i32, Bytes>,
     questions: impl IntoIterator<Item = &'a mut Question>,
 ) -> Result<()> {
-    let Some(bytes) = fields.get(&GROUPS_TAG) else { return Ok(()) };
-    let mut reader = Reader::new(bytes);
+    let bytes = fields.get(&GROUPS_TAG).cloned().unwrap_or_default();
+    let mut reader = Reader::new(&bytes);
     for question in questions {
         let is_unknown = reader.int8()? != 0;
         let count = reader.required_count(true)?;
@@ -319,8 +319,12 @@ mod tests {
         let fields = encode(&value);
         assert_eq!(decode(&fields), Ok(Some(value)));
         assert_eq!(decode(&BTreeMap::new()), Ok(None));
-        for length in 0..fields[&TAG].len() {
-            assert!(decode(&[(TAG, fields[&TAG].slice(..length))].into()).is_err(), "{length}");
+        for (tag, field) in &fields {
+            for length in 0..field.len() {
+                let mut truncated = fields.clone();
+                truncated.insert(*tag, field.slice(..length));
+                assert!(decode(&truncated).is_err(), "{tag}: {length}");
+            }
         }
     }
 

@@ -13,7 +13,7 @@ pub fn to_tagged_field(room_bytes: u64) -> (i32, Bytes) {
     (TAG, Bytes::copy_from_slice(&room_bytes.to_be_bytes()))
 }
 
-/// Returns the room in bytes, or `None` from another product or an earlier release.
+/// Returns the room in bytes, or `None` from another product.
 #[must_use]
 pub fn from_tagged_fields(fields: &BTreeMap<i32, Bytes>) -> Option<u64> {
     Some(u64::from_be_bytes(fields.get(&TAG)?[..].try_into().ok()?))

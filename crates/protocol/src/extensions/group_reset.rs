@@ -47,9 +47,7 @@ pub struct ResetReport {
     pub offsets: Vec<PartitionReset>,
     /// The partitions in which the next commit came from a client that is not a member.
     pub overwritten: Vec<(String, i32)>,
-    /// The last rebalances that the coordinator remembers, the newest first. Releases before 0.6.0
-    /// send none.
-    #[serde(default)]
+    /// The last rebalances that the coordinator remembers, the newest first.
     pub rebalances: Vec<PastRebalance>,
 }
 

@@ -12,6 +12,9 @@ use super::{problem_facts::ProblemFacts, tags::DescribeClusterTag};
 pub const TAG: i32 = DescribeClusterTag::Loss as i32;
 /// The most ids in one request.
 pub const IDS_MAX: usize = 100;
+/// Part of the detail of a loss that [`LossRequest::GiveUpStore`] records. A stored loss has no
+/// field for that fact, so these words must not change.
+pub const LOST_STORE: &str = "the store is lost";
 
 /// An operator's request. The response is a list of [`ListedLoss`], unless it says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,9 +15,6 @@ const TAG: i32 = 10_000;
 pub struct LossReport {
     /// The number of files of records that this broker truncated after elections that lost data.
     pub truncated_files: u32,
-    /// Whether this broker, as the controller, ran an election that lost data in the last hour.
-    /// Only releases up to 0.3.0 set it. Later ones record a loss.
-    pub has_recent_election: bool,
 }
 
 impl LossReport {
@@ -30,7 +27,7 @@ impl LossReport {
         }
         let mut bytes = Vec::new();
         bytes.put_u32(self.truncated_files);
-        bytes.put_u8(self.has_recent_election.into());
+        bytes.put_u8(0); // reserved
         BTreeMap::from([(TAG, bytes.into())])
     }
 
@@ -41,7 +38,6 @@ impl LossReport {
         let field = fields.get(&TAG).filter(|bytes| bytes.len() == 5).cloned();
         field.map_or_else(LossReport::default, |mut bytes| LossReport {
             truncated_files: bytes.get_u32(),
-            has_recent_election: bytes.get_u8() == 1,
         })
     }
 }

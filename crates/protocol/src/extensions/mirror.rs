@@ -6,10 +6,12 @@ use std::{collections::BTreeMap, fmt};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::{released_texts::REMEDY_SEPARATOR, tags::DescribeClusterTag};
+use super::tags::DescribeClusterTag;
 
 /// The tag of both the request and the response.
 pub const TAG: i32 = DescribeClusterTag::Mirror as i32;
+/// In a message, opens a command in backticks that must not get the flags for this cluster.
+pub const AT_SOURCE: &str = "at the source with `";
 
 /// An operator's request. `Describe` needs Describe on the cluster, and the others need Alter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,8 +117,8 @@ pub struct CreatePreview {
     pub source_cluster_id: String,
     /// The matching topics that the mirror's user may describe, with their partition counts.
     pub topics: BTreeMap<String, usize>,
-    /// The groups that have offsets in those topics. `None` from a controller of 0.2.0.
-    pub groups: Option<Vec<String>>,
+    /// The groups that have offsets in those topics.
+    pub groups: Vec<String>,
     /// The number of ACLs to copy.
     pub acls: usize,
     /// The number of quotas to copy.
@@ -151,7 +153,7 @@ pub struct MirrorReport {
     pub topics: Vec<TopicReport>,
     /// The number of groups that have offsets in the topics that it copies.
     pub group_count: usize,
-    /// Whether the controller compares those groups with the source's. Release 0.2.0 doesn't.
+    /// Always true: the controller compares those groups with the source's. A key of `-o json`.
     pub compares_groups: bool,
     /// The age of the last comparison of those groups with the source's, if there is one.
     pub groups_age_ms: Option<u64>,
@@ -213,12 +215,12 @@ pub struct MirrorProblem {
     pub topic: Option<String>,
     /// What is wrong and where. It may quote the source, and end with the remedy.
     pub detail: String,
-    /// The detail without the remedy. Nodes up to 0.4.0 send only the fields above.
-    pub cause: Option<String>,
+    /// The detail without the remedy.
+    pub cause: String,
     /// What the operator should do, if the node knows it.
     pub remedy: Option<String>,
     /// Whether the list of recorded losses has this problem too.
-    pub is_recorded_loss: Option<bool>,
+    pub is_recorded_loss: bool,
 }
 
 impl MirrorProblem {
@@ -229,9 +231,9 @@ impl MirrorProblem {
             kind,
             topic: topic.map(str::to_owned),
             detail: cause.clone(),
-            cause: Some(cause),
+            cause,
             remedy: None,
-            is_recorded_loss: Some(false),
+            is_recorded_loss: false,
         }
     }
 
@@ -239,25 +241,10 @@ impl MirrorProblem {
     #[must_use]
     pub fn with_remedy<'a>(mut self, remedy: impl Into<Option<&'a str>>) -> MirrorProblem {
         if let Some(remedy) = remedy.into() {
-            self.detail.extend([REMEDY_SEPARATOR, remedy]);
+            self.detail.extend(["; ", remedy]);
             self.remedy = Some(remedy.to_owned());
         }
         self
-    }
-
-    /// Returns the cause and the remedy, also of an older node's problem.
-    #[must_use]
-    pub fn cause_and_remedy(&self) -> (&str, Option<&str>) {
-        if let Some(cause) = &self.cause {
-            return (cause, self.remedy.as_deref());
-        }
-        // That node's own sentences end with their remedy. A failure may quote the source.
-        match self.detail.split_once(REMEDY_SEPARATOR) {
-            Some((cause, remedy)) if self.kind != MirrorProblemKind::Failing => {
-                (cause, Some(remedy))
-            }
-            _ => (&self.detail, None),
-        }
     }
 }
 
@@ -360,7 +347,7 @@ pub struct Verification {
     /// One sentence for each partition that differs, and for each topic or write that may be only
     /// at the source after a promotion.
     pub differences: Vec<String>,
-    /// Whether the controller looks for those. Release 0.3.0 doesn't.
+    /// Always true: the controller looks for those. A key of `-o json`.
     pub checks_late_writes: bool,
     /// One sentence for each partition or node that could not be compared.
     pub failures: Vec<String>,

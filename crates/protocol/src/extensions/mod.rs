@@ -13,6 +13,5 @@ pub mod node_report;
 pub mod problem_facts;
 pub mod problem_kinds;
 pub mod registry;
-pub mod released_texts;
 pub mod remote_log;
 mod tags;

@@ -21,7 +21,7 @@ use crate::{
     primitive_types::{Reader, Writer as _},
 };
 
-/// The tag of both the request's and the response's field. Earlier releases send fewer fields.
+/// The tag of both the request's and the response's field.
 const TAG: i32 = DescribeClusterTag::NodeReport as i32;
 /// The response's field with the [`ProblemFacts`] of all problems in order, as a JSON list.
 const FACTS_TAG: i32 = DescribeClusterTag::ProblemFacts as i32;
@@ -60,10 +60,9 @@ pub struct NodeReport {
     pub reassignment_idle: Option<Duration>,
     /// Its replicas of the partitions that have no leader.
     pub offline_logs: Vec<OfflineLog>,
-    /// Whether it checks ACLs. `None` if its release does not report that.
-    pub has_authorizer: Option<bool>,
-    /// Whether the cluster uses a store in this node's data directory. This is no [`NodeProblem`],
-    /// because earlier releases take every unknown kind for a sign of bad health.
+    /// Whether it checks ACLs.
+    pub has_authorizer: bool,
+    /// Whether the cluster uses a store in this node's data directory.
     pub is_store_on_data_disk: bool,
     /// `None` while backups are off.
     pub backups: Option<BackupStatus>,
@@ -75,8 +74,8 @@ pub struct NodeReport {
     /// Whether an in-sync follower lacks a record that it has acknowledged with `acks=1`, however
     /// briefly.
     pub has_unreplicated_writes: bool,
-    /// Its largest topics, if its disk is almost full. `None` if its release does not report them.
-    pub disk_users: Option<Vec<DiskUser>>,
+    /// Its largest topics, if its disk is almost full.
+    pub disk_users: Vec<DiskUser>,
 }
 
 /// The state of a cluster's backups.
@@ -189,24 +188,22 @@ impl NodeReport {
         put_list(&mut out, &self.stalled_groups, put_stalled_group);
         put_list(&mut out, self.reassignment_idle.as_slice(), put_seconds);
         put_list(&mut out, &self.offline_logs, put_offline_log);
-        if let Some(has_authorizer) = self.has_authorizer {
-            out.extend([has_authorizer, self.is_store_on_data_disk].map(u8::from));
-            put_list(&mut out, self.backups.as_slice(), |out, backups| {
-                put_list(out, backups.age.as_slice(), put_seconds);
-                put_seconds(out, &backups.retention);
-            });
-            put_list(&mut out, &self.spared_topics, |out, (topic, until_ms)| {
-                out.put_string(true, Some(topic));
-                out.put_int64(*until_ms);
-            });
-            put_list(&mut out, &self.deletion_defaults, |out, (key, value)| {
-                out.put_string(true, Some(key));
-                out.put_string(true, Some(value));
-            });
-            out.push(0); // with 1, a command of 0.4.0 or 0.5.0 advises giving up all damage
-            put_list(&mut out, &notes, put_problem);
-            out.push(self.has_unreplicated_writes.into());
-        }
+        out.extend([self.has_authorizer, self.is_store_on_data_disk].map(u8::from));
+        put_list(&mut out, self.backups.as_slice(), |out, backups| {
+            put_list(out, backups.age.as_slice(), put_seconds);
+            put_seconds(out, &backups.retention);
+        });
+        put_list(&mut out, &self.spared_topics, |out, (topic, until_ms)| {
+            out.put_string(true, Some(topic));
+            out.put_int64(*until_ms);
+        });
+        put_list(&mut out, &self.deletion_defaults, |out, (key, value)| {
+            out.put_string(true, Some(key));
+            out.put_string(true, Some(value));
+        });
+        out.push(0); // reserved
+        put_list(&mut out, &notes, put_problem);
+        out.push(self.has_unreplicated_writes.into());
         let in_order = problems.iter().chain(&notes).chain(&warnings);
         let facts = Vec::from_iter(in_order.map(|problem| &problem.facts));
         let mut skippable = Vec::new();
@@ -219,24 +216,27 @@ impl NodeReport {
         ])
     }
 
-    /// Decodes the report of a response. A malformed field comes from another product and is
-    /// ignored.
+    /// Decodes the report of a response. Returns `None` unless all of its fields are readable.
     #[must_use]
     pub fn from_tagged_fields(fields: &BTreeMap<i32, Bytes>) -> Option<NodeReport> {
         let mut report = report(&mut Reader::new(fields.get(&TAG)?)).ok()?;
-        let known = report.problems.len();
-        let warnings = fields.get(&WARNINGS_TAG).and_then(|it| Reader::new(it).list(problem).ok());
-        report.problems.extend(warnings.into_iter().flatten());
-        let sent: Option<Vec<ProblemFacts>> = fields.get(&FACTS_TAG).and_then(|json| decode(json));
-        let mut sent = sent.unwrap_or_default().into_iter();
-        for NodeProblem { detail, facts, .. } in &mut report.problems {
-            *facts = sent.next().unwrap_or_else(|| ProblemFacts::of_older_node(detail));
+        let mut warnings = Reader::new(fields.get(&WARNINGS_TAG)?).list(problem).ok()?;
+        let facts: Vec<ProblemFacts> = decode(fields.get(&FACTS_TAG)?)?;
+        for (problem, facts) in report.problems.iter_mut().chain(&mut warnings).zip(facts) {
+            problem.facts = facts;
         }
-        let mut warnings = report.problems.split_off(known);
         warnings.retain(|warning| warning.kind != ProblemKind::Unknown);
         report.problems.extend(warnings);
-        report.disk_users = fields.get(&DISK_USERS_TAG).and_then(|json| decode(json)).flatten();
+        report.disk_users = decode(fields.get(&DISK_USERS_TAG)?)?;
         Some(report)
+    }
+
+    /// Decodes only the node's id and version, with which every report begins. Returns `None` for
+    /// another product.
+    #[must_use]
+    pub fn sender(fields: &BTreeMap<i32, Bytes>) -> Option<(BrokerId, String)> {
+        let mut reader = Reader::new(fields.get(&TAG)?);
+        Some((broker_id(&mut reader).ok()?, reader.owned_text().ok()?))
     }
 }
 
@@ -293,19 +293,17 @@ fn report(reader: &mut Reader<'_>) -> Result<NodeReport> {
         stalled_groups: reader.list(stalled_group)?,
         reassignment_idle: reader.list(Reader::seconds)?.pop(),
         offline_logs: reader.list(offline_log)?,
-        has_authorizer: reader.int8().ok().map(|flag| flag != 0),
-        is_store_on_data_disk: reader.int8().is_ok_and(|flag| flag != 0),
-        backups: reader.list(backup_status).unwrap_or_default().pop(),
-        spared_topics: reader.list(|it| Ok((it.owned_text()?, it.int64()?))).unwrap_or_default(),
-        deletion_defaults: reader
-            .list(|it| Ok((it.owned_text()?, it.owned_text()?)))
-            .unwrap_or_default(),
+        has_authorizer: reader.int8()? != 0,
+        is_store_on_data_disk: reader.int8()? != 0,
+        backups: reader.list(backup_status)?.pop(),
+        spared_topics: reader.list(|it| Ok((it.owned_text()?, it.int64()?)))?,
+        deletion_defaults: reader.list(|it| Ok((it.owned_text()?, it.owned_text()?)))?,
         has_unreplicated_writes: false,
-        disk_users: None,
+        disk_users: Vec::new(),
     };
-    let _unused_flag = reader.int8();
-    report.problems.extend(reader.list(problem).unwrap_or_default());
-    report.has_unreplicated_writes = reader.int8().is_ok_and(|flag| flag != 0);
+    let _reserved = reader.int8()?;
+    report.problems.extend(reader.list(problem)?);
+    report.has_unreplicated_writes = reader.int8()? != 0;
     Ok(report)
 }
 
@@ -361,10 +359,10 @@ mod tests {
     fn a_report_reads_back_unless_it_is_truncated() {
         let report = NodeReport {
             node_id: BrokerId(3),
-            version: "0.1.0".to_owned(),
+            version: "1.2.3".to_owned(),
             data_dir: "/data".to_owned(),
             wall_ms: 1 << 40,
-            has_authorizer: Some(true),
+            has_authorizer: true,
             is_store_on_data_disk: true,
             backups: Some(BackupStatus {
                 age: Some(Duration::from_secs(4)),
@@ -373,7 +371,7 @@ mod tests {
             spared_topics: vec![("s".to_owned(), 1 << 41)],
             deletion_defaults: vec![("k".to_owned(), "v".to_owned())],
             has_unreplicated_writes: true,
-            disk_users: None,
+            disk_users: Vec::new(),
             has_metadata_leader: true,
             voters: vec![BrokerId(1), BrokerId(3)],
             problems: ProblemKind::ALL
@@ -402,39 +400,30 @@ mod tests {
                 is_suspect: false,
             }],
         };
-        let field = report.to_tagged_fields()[&TAG].clone();
-        let decode = |field: Bytes| NodeReport::from_tagged_fields(&[(TAG, field)].into());
-        assert_eq!(
-            decode([&field[..], b"of a later release"].concat().into()),
-            Some(report.clone())
-        );
+        let fields = report.to_tagged_fields();
+        let field = &fields[&TAG];
+        let with_field = |field: Bytes| {
+            let mut fields = fields.clone();
+            fields.insert(TAG, field);
+            fields
+        };
+        let longer = with_field([&field[..], b"of a later release"].concat().into());
+        assert_eq!(NodeReport::from_tagged_fields(&longer), Some(report.clone()));
+
         let mut warned = report.clone();
-        warned.problems.push(ProblemKind::TokensUnverified.with_detail("issuer"));
-        assert_eq!(warned.to_tagged_fields()[&TAG], field);
+        warned.problems.push(ProblemKind::UnreadAtRisk.with_detail("a note"));
+        warned.problems.push(ProblemKind::TokensUnverified.with_detail("a warning"));
         assert_eq!(NodeReport::from_tagged_fields(&warned.to_tagged_fields()), Some(warned));
-        let report = NodeReport { has_unreplicated_writes: false, ..report };
-        let field = field.slice(..field.len() - 1);
-        assert_eq!(decode(field.clone()), Some(report.clone()));
-        // A note follows all that earlier releases read.
-        let mut noted = report.clone();
-        noted.problems.push(ProblemKind::UnreadAtRisk.with_detail("soon"));
-        let (field, with_note) = (field.slice(..field.len() - 1), &noted.to_tagged_fields()[&TAG]);
-        assert!(with_note.starts_with(&field));
-        assert_eq!(decode(with_note.clone()), Some(noted));
-        let field = field.slice(..field.len() - 1);
-        assert_eq!(decode(field.clone()), Some(report.clone()));
-        let of_0_3 = NodeReport { deletion_defaults: Vec::new(), ..report.clone() };
-        let field = field.slice(..field.len() - 5);
-        assert_eq!(decode(field.clone()), Some(of_0_3.clone()));
-        let before_0_3 = NodeReport { spared_topics: Vec::new(), ..of_0_3 };
-        let without_tiering =
-            NodeReport { is_store_on_data_disk: false, backups: None, ..before_0_3.clone() };
-        let of_release_3 = NodeReport { has_authorizer: None, ..without_tiering.clone() };
-        assert_eq!(decode(field.slice(..field.len() - 11)), Some(before_0_3));
-        assert_eq!(decode(field.slice(..field.len() - 16)), Some(without_tiering));
-        assert_eq!(decode(field.slice(..field.len() - 17)), Some(of_release_3));
-        for length in 0..field.len() - 17 {
-            assert_eq!(decode(field.slice(..length)), None, "{length}");
+
+        for length in 0..field.len() {
+            let truncated = with_field(field.slice(..length));
+            assert_eq!(NodeReport::from_tagged_fields(&truncated), None, "{length}");
+        }
+        for tag in [FACTS_TAG, WARNINGS_TAG, DISK_USERS_TAG] {
+            let mut incomplete = fields.clone();
+            incomplete.remove(&tag);
+            assert_eq!(NodeReport::from_tagged_fields(&incomplete), None, "{tag}");
+            assert_eq!(NodeReport::sender(&incomplete), Some((BrokerId(3), "1.2.3".to_owned())));
         }
     }
 }

@@ -2,10 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    loss::ListedLoss,
-    released_texts::{LOSS_PREFIX, LOST_STORE},
-};
+use super::loss::ListedLoss;
 
 /// The header of `/readyz` that says whether the node waits for its seeds: `true` or `false`.
 pub const WAITS_FOR_SEEDS_HEADER: &str = "tidelog-waits-for-seeds";
@@ -16,7 +13,7 @@ pub const WAITS_FOR_SEEDS_HEADER: &str = "tidelog-waits-for-seeds";
 pub struct ProblemFacts {
     /// Whether the problem is about the list of recorded losses, which every node reports.
     pub is_recorded_loss: bool,
-    /// The entry of that list, unless the problem stands for several. 0.4.0 sends none.
+    /// The entry of that list, unless the problem stands for several.
     pub loss: Option<Box<ListedLoss>>,
     /// Whether the remote store is missing, or an operator has given it up.
     pub is_store_lost: bool,
@@ -46,22 +43,4 @@ pub struct FutureDate {
     pub trim_offset: i64,
     /// Whether those records are on the nodes' disks, and not in the remote store.
     pub is_local: bool,
-}
-
-impl ProblemFacts {
-    /// Infers the facts from the detail, which is all that a node up to 0.4.0 sends.
-    pub(super) fn of_older_node(detail: &str) -> ProblemFacts {
-        ProblemFacts {
-            is_recorded_loss: detail.starts_with(LOSS_PREFIX),
-            is_store_lost: detail.contains(LOST_STORE),
-            ..ProblemFacts::default()
-        }
-    }
-}
-
-/// Finds the entry that a node of 0.4.0 describes with this detail.
-#[must_use]
-pub fn loss_of_older_node<'a>(detail: &str, listed: &'a [ListedLoss]) -> Option<&'a ListedLoss> {
-    let text = detail.strip_prefix(LOSS_PREFIX)?;
-    listed.iter().find(|loss| text.starts_with(&loss.detail))
 }

@@ -209,8 +209,8 @@ impl Log {
                 Vec::new()
             }
         };
-        // 0.3.0 has overwritten Redpanda's keys in their own spelling, so only the records of
-        // other writers can have lost a race.
+        // Tidelog's own records may have Redpanda's keys too, but only the records of other
+        // writers can have lost a race.
         let is_foreign = header.producer_id.0 < FIRST_PRODUCER_ID;
         let unread = records.iter().filter(|record| record.offset >= replayed.position.offset);
         for record in unread {

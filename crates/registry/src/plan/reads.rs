@@ -326,7 +326,6 @@ impl<'a> Planner<'a> {
         if let Some(version) = self.first_visible(self.state.with_guid(guid))? {
             return Ok(version);
         }
-        // A record's header may have the GUID that an earlier release computed.
         let had_guid =
             |version: &&Version| version.schema.earlier_guid(&version.others) == Some(guid);
         let earlier = self.first_visible(self.state.versions.values().filter(had_guid))?;

@@ -9,7 +9,6 @@ use tidelog_base::thread_priority;
 use tidelog_broker::{NodeSettings, random_uuid};
 use tidelog_journal::env::FileSystem;
 use tidelog_peers::{FormError, Formed, NodeInfo, PeerMetrics, PeerSecurity, Peers};
-use tidelog_protocol::extensions::released_texts::WAITS_FOR_CLUSTER;
 use tidelog_raft::{RaftHandle, Transport, eraftpb::Message};
 use tidelog_types::BrokerId;
 use tokio::time::{Duration, sleep};
@@ -89,7 +88,7 @@ pub fn waiting_message(settings: &NodeSettings, was_member: bool) -> String {
         }
         false => "",
     };
-    format!("{WAITS_FOR_CLUSTER}{seeds}: the node's log says what is missing{remedy}")
+    format!("waiting for the cluster of {seeds}: the node's log says what is missing{remedy}")
 }
 
 /// Returns the identity of a standalone node, creating one for a new directory.

@@ -132,7 +132,7 @@ fn relieve(user: &DiskUser, hosted: &[i32]) -> (String, Option<String>) {
 /// Returns the node's largest topics, without the remedies that its other problems rule out.
 fn disk_users(facts: &StatusFacts, id: i32) -> Vec<DiskUser> {
     let node = facts.cluster.nodes.get(&id);
-    let reported = node.and_then(|node| node.report.as_ref()?.disk_users.clone());
+    let reported = node.and_then(|node| Some(node.report.as_ref()?.disk_users.clone()));
     let mut users = reported.unwrap_or_else(|| estimate_disk_users(facts, id));
     let mut problems = node.into_iter().flat_map(NodeFacts::problems);
     let is_compaction_behind = problems.any(|problem| problem.kind == Kind::CompactionBehind);
@@ -149,7 +149,7 @@ fn disk_users(facts: &StatusFacts, id: i32) -> Vec<DiskUser> {
     users
 }
 
-/// Estimates the segments of Apache Kafka or an earlier release from `segment.bytes`.
+/// Estimates the segments from `segment.bytes` if a node sends no report, as Apache Kafka doesn't.
 fn estimate_disk_users(facts: &StatusFacts, id: i32) -> Vec<DiskUser> {
     let Some(storage) = facts.storage.get(&id) else { return Vec::new() };
     let wanted_bytes = storage.disk.map_or(0, |disk| disk.total_bytes / 100 * FREE_PERCENT_MIN);

@@ -39,15 +39,7 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
 /// Returns whether a node reports the problem among the recorded losses.
 fn is_recorded_loss(facts: &StatusFacts, problem: &MirrorProblem) -> bool {
     let mut reported = facts.cluster.nodes.values().flat_map(|node| node.problems());
-    match problem.is_recorded_loss {
-        Some(false) => false,
-        Some(true) => reported.any(|loss| loss.kind == ProblemKind::MirrorSourceWritten),
-        // An older controller sends only the text.
-        None => {
-            problem.kind == Kind::SourceWritten
-                && reported.any(|loss| loss.detail.contains(&problem.detail))
-        }
-    }
+    problem.is_recorded_loss && reported.any(|loss| loss.kind == ProblemKind::MirrorSourceWritten)
 }
 
 fn of_one_kind(mirror: &MirrorReport, problems: &[MirrorProblem]) -> Finding {
@@ -65,8 +57,8 @@ fn of_one_kind(mirror: &MirrorReport, problems: &[MirrorProblem]) -> Finding {
         ),
         Kind::Failing => (ProblemKind::MirrorFailing, "is failing"),
     };
-    let (cause, remedy) = problems[0].cause_and_remedy();
-    let remedy = remedy.unwrap_or("remove the cause; the mirror keeps trying");
+    let MirrorProblem { cause, remedy, .. } = &problems[0];
+    let remedy = remedy.as_deref().unwrap_or("remove the cause; the mirror keeps trying");
     let more = if problems.len() > 1 { " (and more)" } else { "" };
     let text = format!("mirror {} {what}: {cause}{more}", mirror.definition.name);
     let is_unverified = kind == Kind::Unverified;

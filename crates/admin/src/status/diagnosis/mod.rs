@@ -14,7 +14,6 @@ use std::{
 };
 
 use tidelog_protocol::extensions::{
-    loss::ListedLoss,
     lost_records::LossReport,
     mirror::MirrorReport,
     node_report::StalledGroup,
@@ -65,8 +64,6 @@ pub struct StatusFacts {
     pub stopping_groups: BTreeMap<String, String>,
     pub blocking_transactions: Vec<BlockingTransaction>,
     pub mirrors: Vec<MirrorReport>,
-    /// The recorded losses. Queried only if a reset may repair one that a node's report lacks.
-    pub losses: Vec<ListedLoss>,
     /// The problems on the admin pages of a node that sends no report.
     pub admin_problems: Vec<String>,
     /// The checks that failed, each with its error.

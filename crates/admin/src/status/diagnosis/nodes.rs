@@ -6,8 +6,8 @@ use std::{
 };
 
 use tidelog_protocol::extensions::{
-    loss::ListedLoss, node_report::NodeProblem, problem_facts::loss_of_older_node,
-    problem_kinds::ProblemKind as Kind, problem_kinds::ReportList,
+    loss::ListedLoss, node_report::NodeProblem, problem_kinds::ProblemKind as Kind,
+    problem_kinds::ReportList,
 };
 use tidelog_types::{deletion_settings::keeps_most, recorded_loss::LossKind};
 
@@ -72,19 +72,12 @@ const ACKNOWLEDGE_REMEDY: &str = "If the entry remains after that, end it with";
 /// Returns each recorded loss once, although every node reports it.
 fn recorded_losses(facts: &StatusFacts) -> Vec<Finding> {
     let (mut findings, mut seen) = (Vec::<Finding>::new(), BTreeSet::new());
-    let problems = facts.cluster.nodes.values().flat_map(NodeFacts::problems);
-    let totals = BTreeSet::from_iter(problems.filter_map(|it| group_key(it.facts.loss.as_ref()?)));
     for (id, node) in &facts.cluster.nodes {
         for loss in node.problems().filter(|problem| problem.facts.is_recorded_loss) {
-            let sent = loss.facts.loss.as_deref();
-            let listed = sent.or_else(|| loss_of_older_node(&loss.detail, &facts.losses));
-            // A node of 0.4.0 reports each partition of a total that a newer node has sent.
-            if sent.is_none() && listed.and_then(group_key).is_some_and(|it| totals.contains(&it)) {
-                continue;
-            }
+            let listed = loss.facts.loss.as_deref();
             // While a group's loss grows, the nodes report different totals.
             let is_note = loss.kind == Kind::IdleGroupLoss;
-            let group = sent.filter(|_| !is_note).and_then(group_key);
+            let group = listed.filter(|_| !is_note).and_then(group_key);
             if (is_note || group.is_some()) && !seen.insert(group) {
                 continue;
             }
@@ -357,7 +350,7 @@ fn voters_in_one_rack(cluster: &ClusterFacts) -> Option<Finding> {
 
 fn missing_authorizer(cluster: &ClusterFacts) -> Option<Finding> {
     let nodes = cluster.nodes.iter();
-    let known = nodes.filter_map(|(id, node)| Some((*id, node.report.as_ref()?.has_authorizer?)));
+    let known = nodes.filter_map(|(id, node)| Some((*id, node.report.as_ref()?.has_authorizer)));
     let (closed, open): (Vec<_>, Vec<_>) = known.partition(|(_, has_authorizer)| *has_authorizer);
     if closed.is_empty() || open.is_empty() {
         return None;

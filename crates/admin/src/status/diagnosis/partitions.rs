@@ -186,16 +186,6 @@ fn stall_cause(
 fn lost_records(facts: &StatusFacts) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (id, storage) in &facts.storage {
-        if storage.loss.has_recent_election {
-            findings.push(Finding::new(
-                Kind::RecordsLost,
-                format!(
-                    "a restore from a backup or an election in the last hour may have lost \
-                     acknowledged records; the log of broker {id} names the partitions"
-                ),
-                "restart the clients of those partitions. This finding clears after an hour",
-            ));
-        }
         if storage.loss.truncated_files > 0 {
             let files = count(storage.loss.truncated_files, "file");
             let text =

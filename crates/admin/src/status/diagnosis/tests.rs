@@ -1,8 +1,8 @@
 //! Tests the diagnosis with tables of clusters, each a change to a healthy one.
 
-use serde_json::json;
 use tidelog_protocol::extensions::{
     disk_users::{DiskUser, Relief},
+    loss::ListedLoss,
     mirror::{Difference, MirrorProblem, MirrorProblemKind},
     node_report::{NodeProblem, NodeReport},
     problem_facts::{FutureDate, ProblemFacts},
@@ -14,7 +14,7 @@ use super::*;
 use crate::{
     cluster_facts::{
         Contact, PartitionFacts, QuorumFacts,
-        examples::{partition, three_nodes},
+        examples::{self, partition, three_nodes},
         topic_configs::SizeLimit,
     },
     transaction::open_in_partitions::OpenTransaction,
@@ -140,7 +140,9 @@ fn a_node_that_runs_but_fails_clients_is_not_called_down() {
     ]);
 }
 
+/// Fills the disk of node 2, which then sends no report, as Apache Kafka doesn't.
 fn fill_disk(facts: &mut StatusFacts, usable_bytes: u64, topic_bytes: u64) {
+    facts.cluster.node_mut(2).report = None;
     let size = TopicSize { largest_replica_bytes: topic_bytes / 2, bytes: topic_bytes };
     let disk = Some(DiskSpace { total_bytes: 1000, usable_bytes });
     let topics = [("t".to_owned(), size)].into();
@@ -177,8 +179,8 @@ fn retention_is_suggested_only_where_it_frees_the_disk() {
         (
             |it| {
                 fill_disk(it, 0, 800);
+                *it.cluster.node_mut(2) = examples::node(2);
                 it.cluster.add_problem(2, Kind::DiskFull);
-                it.configs.values_mut().for_each(|config| config.size_limit = None);
             },
             "disk_full",
             &["broker 2 is not ready: DETAIL", "$ none"],
@@ -204,9 +206,10 @@ fn retention_is_suggested_only_where_it_frees_the_disk() {
 fn report_relief(facts: &mut StatusFacts, relief: Relief) {
     fill_disk(facts, 49, 800);
     let user = |topic: &str, bytes, relief| DiskUser { topic: topic.to_owned(), bytes, relief };
+    *facts.cluster.node_mut(2) = examples::node(2);
     let users =
         vec![user("-large", 600, Relief::Trim { freed_bytes: 600 }), user("t", 300, relief)];
-    facts.cluster.report_mut(2).disk_users = Some(users);
+    facts.cluster.report_mut(2).disk_users = users;
 }
 
 fn report_future_date(facts: &mut StatusFacts) {
@@ -278,6 +281,11 @@ fn fill_disk_with_tiered_topic(facts: &mut StatusFacts) {
     facts.configs.values_mut().for_each(|it| it.size_limit = Some(SizeLimit::LocalRetention));
 }
 
+fn report_local_limit(facts: &mut StatusFacts) {
+    report_relief(facts, Relief::Limit { is_local: true, limit: 100, freed_bytes: 200 });
+    facts.cluster.report_mut(2).disk_users.retain(|user| user.topic == "t");
+}
+
 #[test]
 fn a_full_disk_never_suggests_deleting_the_history_of_a_tiered_topic() {
     check(&[
@@ -288,7 +296,7 @@ fn a_full_disk_never_suggests_deleting_the_history_of_a_tiered_topic() {
         ),
         (
             |it| {
-                fill_disk_with_tiered_topic(it);
+                report_local_limit(it);
                 it.cluster.add_problem(2, Kind::RemoteStoreFailing);
             },
             "disk_almost_full remote_store_failing",
@@ -296,7 +304,7 @@ fn a_full_disk_never_suggests_deleting_the_history_of_a_tiered_topic() {
         ),
         (
             |it| {
-                fill_disk_with_tiered_topic(it);
+                report_local_limit(it);
                 it.cluster.report_mut(2).is_store_on_data_disk = true;
             },
             "disk_almost_full (remote_store_on_data_disk)",
@@ -490,10 +498,11 @@ fn a_remedy_is_offered_only_if_it_can_work_now() {
     ]);
 }
 
-/// Adds the mirror `m` of an older controller. Its last round has this age.
+/// Adds the mirror `m`. Its last round has this age. A problem's remedy follows a semicolon.
 fn add_mirror(facts: &mut StatusFacts, minutes: u64, problems: &[(MirrorProblemKind, &str)]) {
-    let problem = |(kind, detail): &(MirrorProblemKind, &str)| {
-        serde_json::from_value(json!({ "kind": kind, "detail": detail })).unwrap()
+    let problem = |&(kind, text): &(MirrorProblemKind, &str)| {
+        let (cause, remedy) = text.split_once("; ").unzip();
+        MirrorProblem::new(kind, None, cause.unwrap_or(text).to_owned()).with_remedy(remedy)
     };
     let mut mirror = MirrorReport {
         round_age_ms: Some(minutes * 60_000),
@@ -527,9 +536,9 @@ fn a_mirror_has_one_finding_for_each_kind_of_problem_or_else_for_an_old_round() 
         (|facts| add_mirror(facts, 2, &[]), "(mirror_behind)", &["are 2m old: t-0 is behind\n"]),
         (|facts| add_mirror(facts, 15, &[]), "mirror_behind", &["$ tidelog mirror describe m\n"]),
         (
-            |facts| add_mirror(facts, 15, &[(Stopped, "a; b"), (Stopped, "c"), (Failing, "d; e")]),
+            |facts| add_mirror(facts, 15, &[(Stopped, "a; b"), (Stopped, "c"), (Failing, "d")]),
             "mirror_stopped mirror_failing",
-            &[": a (and more)\nb\n", ": d; e\nremove the cause"],
+            &[": a (and more)\nb\n", ": d\nremove the cause"],
         ),
         (
             |facts| add_mirror(facts, 0, &[(Unverified, "a; b")]),
@@ -561,8 +570,7 @@ fn a_mirrors_advice_follows_its_fields_and_not_its_words() {
         add_mirror(facts, 0, &[]);
         let kind = MirrorProblemKind::SourceWritten;
         let mut problem = MirrorProblem::new(kind, None, "group a; b".into()).with_remedy("act");
-        assert_eq!(problem.detail, "group a; b; act", "0.4.0 reads the remedy there");
-        problem.is_recorded_loss = Some(is_recorded_loss);
+        problem.is_recorded_loss = is_recorded_loss;
         facts.mirrors[0].problems.push(problem);
         facts.cluster.add_problem(1, Kind::MirrorSourceWritten);
     }
@@ -576,19 +584,11 @@ fn a_mirrors_advice_follows_its_fields_and_not_its_words() {
     ]);
 }
 
-/// Sends a problem over the wire from node 1. Without `typed` facts, that node is of 0.4.0.
-fn receive(facts: &mut StatusFacts, kind: Kind, detail: &str, typed: Option<ProblemFacts>) {
-    let is_old = typed.is_none();
+/// Sends a problem over the wire from node 1.
+fn receive(facts: &mut StatusFacts, kind: Kind, detail: &str, typed: ProblemFacts) {
     let report = facts.cluster.report_mut(1);
-    report.has_authorizer.get_or_insert(false);
-    report.problems.push(NodeProblem {
-        kind,
-        detail: detail.into(),
-        facts: typed.unwrap_or_default(),
-    });
-    let mut fields = report.to_tagged_fields();
-    fields.retain(|tag, _| !is_old || *tag == 10_000);
-    *report = NodeReport::from_tagged_fields(&fields).unwrap();
+    report.problems.push(NodeProblem { kind, detail: detail.into(), facts: typed });
+    *report = NodeReport::from_tagged_fields(&report.to_tagged_fields()).unwrap();
 }
 
 fn loss() -> ListedLoss {
@@ -604,50 +604,22 @@ fn loss() -> ListedLoss {
 }
 
 #[test]
-fn a_loss_that_an_older_and_a_newer_node_report_is_shown_once() {
-    check(&[(
-        |facts| {
-            facts.losses.push(loss());
-            receive(facts, Kind::OffsetInvalid, "recorded loss: skipped (5 to 8)", None);
-            let mut total = Kind::OffsetInvalid.with_detail("the total");
-            (total.facts.is_recorded_loss, total.facts.loss) = (true, Some(loss().into()));
-            facts.cluster.report_mut(2).problems.push(total);
-        },
-        "offset_invalid",
-        &["the total"],
-    )]);
-}
-
-#[test]
-fn the_words_of_a_problem_choose_the_advice_only_for_an_older_node() {
+fn the_facts_of_a_problem_choose_the_advice_and_its_words_do_not() {
     const WORDS: &str = "recorded loss: the store is lost";
     const RESET: &str = "$ tidelog group reset --topic=t --partition=1 --to=5 g\n";
     check(&[
         (
-            |facts| receive(facts, Kind::RemoteLogDamaged, WORDS, None),
-            "remote_log_damaged",
-            &["gone for good", "$ tidelog loss list"],
-        ),
-        (
-            |facts| receive(facts, Kind::RemoteLogDamaged, WORDS, Some(ProblemFacts::default())),
+            |facts| receive(facts, Kind::RemoteLogDamaged, WORDS, ProblemFacts::default()),
             "remote_log_damaged",
             &["put the object back", "$ none"],
         ),
         (
             |facts| {
                 let typed = ProblemFacts { is_store_lost: true, ..ProblemFacts::default() };
-                receive(facts, Kind::RemoteLogDamaged, "other words", Some(typed));
+                receive(facts, Kind::RemoteLogDamaged, "other words", typed);
             },
             "remote_log_damaged",
             &["gone for good", "$ none"],
-        ),
-        (
-            |facts| {
-                facts.losses.push(loss());
-                receive(facts, Kind::OffsetInvalid, "recorded loss: skipped (5 to 8)", None);
-            },
-            "offset_invalid",
-            &[RESET],
         ),
         (
             |facts| {
@@ -656,7 +628,7 @@ fn the_words_of_a_problem_choose_the_advice_only_for_an_older_node() {
                 let loss = Some(loss().into());
                 let typed =
                     ProblemFacts { is_recorded_loss: true, loss, ..ProblemFacts::default() };
-                receive(facts, Kind::OffsetInvalid, "other words", Some(typed));
+                receive(facts, Kind::OffsetInvalid, "other words", typed);
             },
             "offset_invalid (unread_at_risk)",
             &["other words\n", RESET],

@@ -66,8 +66,7 @@ pub(crate) fn handle(
         result = result.with_total_bytes(wire(total)).with_usable_bytes(wire(free));
     }
     let response = DescribeLogDirsResponse::default().with_results(vec![result]);
-    let loss =
-        LossReport { truncated_files: broker.wal.truncated_files(), ..LossReport::default() };
+    let loss = LossReport { truncated_files: broker.wal.truncated_files() };
     let mut fields = loss.to_tagged_fields();
     fields.extend(broker.wal.room_for_copies().map(copy_room::to_tagged_field));
     let response = match context.version() >= TAGGED_FIELDS_FROM {

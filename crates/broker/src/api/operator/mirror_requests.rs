@@ -136,11 +136,10 @@ mod tests {
     fn a_hidden_problem_names_no_topic_and_stays_a_recorded_loss() {
         let kind = MirrorProblemKind::SourceWritten;
         let problem = MirrorProblem::new(kind, Some("secret"), "secret-0".to_owned());
-        let problem =
-            MirrorProblem { is_recorded_loss: Some(true), ..problem.with_remedy("secret") };
+        let problem = MirrorProblem { is_recorded_loss: true, ..problem.with_remedy("secret") };
         let mut mirror = MirrorReport { problems: vec![problem], ..MirrorReport::default() };
         hide_topics(&mut mirror, |_| false);
         assert!(!format!("{mirror:?}").contains("secret"), "{mirror:?}");
-        assert_eq!(mirror.problems[0].is_recorded_loss, Some(true));
+        assert!(mirror.problems[0].is_recorded_loss);
     }
 }

@@ -9,7 +9,6 @@ use tidelog_protocol::extensions::{
     node_report::NodeProblem,
     problem_facts::ProblemFacts,
     problem_kinds::ProblemKind,
-    released_texts::LOSS_PREFIX,
 };
 use tidelog_types::{
     acl::Resource,
@@ -28,8 +27,6 @@ use crate::{
 const DESCRIBED_MAX: usize = 10;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const STORED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-const UNSTORED_DAMAGE: &str = "it is not repaired, and nodes of 0.3.0 may delete their copies; \
-    the cluster needs an active controller of 0.4.0 or later";
 
 impl Broker {
     /// Reports a loss or a repair that another part of the process has found.
@@ -110,7 +107,7 @@ impl Broker {
         let unstored = pending.iter().map(|report| {
             let (detail, me) = (&report.detail, self.identity.node_id);
             let risk = match report.key.kind {
-                LossKind::RemoteLogDamaged => UNSTORED_DAMAGE.to_owned(),
+                LossKind::RemoteLogDamaged => "it is not repaired".to_owned(),
                 _ => format!("a restart of node {me} forgets it"),
             };
             let detail = format!("{detail} (not stored yet, so {risk})");
@@ -218,7 +215,6 @@ fn risk_problem(risks: &[UnreadRisk]) -> Option<NodeProblem> {
     Some(problem)
 }
 
-/// Losses are ordinary problems, so that the `status` of earlier releases shows them too.
 fn loss_problem(kind: ProblemKind, text: &str, loss: Option<&ListedLoss>) -> NodeProblem {
     let facts = ProblemFacts {
         is_recorded_loss: true,
@@ -226,7 +222,7 @@ fn loss_problem(kind: ProblemKind, text: &str, loss: Option<&ListedLoss>) -> Nod
         is_store_lost: loss.is_some_and(is_of_lost_store),
         ..ProblemFacts::default()
     };
-    NodeProblem { kind, detail: format!("{LOSS_PREFIX}{text}"), facts }
+    NodeProblem { kind, detail: format!("recorded loss: {text}"), facts }
 }
 
 /// Adds the offsets to the detail, which is only that of the last report.

@@ -94,12 +94,12 @@ impl Broker {
             voters: self.voter_ids(&image),
             problems,
             has_unreplicated_writes: self.replicas.has_unreplicated(),
-            disk_users: Some(self.disk_users(&is_visible)),
+            disk_users: self.disk_users(&is_visible),
             peer_tls: self.peer_tls(),
             stalled_groups,
             reassignment_idle: self.reassignment_idle(&image),
             offline_logs,
-            has_authorizer: Some(self.has_authorizer()),
+            has_authorizer: self.has_authorizer(),
             is_store_on_data_disk: self.is_store_on_data_disk(),
             backups: self.backup_status(),
             spared_topics: self.spared_topics(&is_visible),
@@ -195,8 +195,7 @@ impl Broker {
             problems.push(Kind::AclsNotEnforced.with_detail("authorizer.mode is observe"));
         }
         if self.has_authorizer() && self.image.load().acls().has_inactive_groups() {
-            let detail = "the ACLs for Group: principals have no effect, not even a Deny, because \
-                          an earlier release stored them";
+            let detail = "some group ACLs have never applied, and have no effect, not even a Deny";
             problems.push(Kind::GroupAclsInactive.with_detail(detail));
         }
         if let Some(cause) = self.logins.why_no_token_keys() {

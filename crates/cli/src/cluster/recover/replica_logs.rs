@@ -7,7 +7,7 @@ use kafka_protocol::messages::{
     describe_topic_partitions_request::{Cursor, TopicRequest},
 };
 use tidelog_admin::{
-    cluster_facts::{ClusterFacts, PartitionFacts, QuorumFacts},
+    cluster_facts::{ClusterFacts, PartitionFacts},
     command_error::Failure,
     log_dirs,
     offset_lookup::Partition,
@@ -97,7 +97,7 @@ pub(super) async fn describe(
             ((*id, (log.topic.clone(), log.partition)), described)
         }));
     }
-    let compares_logs = controller_compares_logs(facts);
+    let compares_logs = facts.is_tidelog();
     let described = offline.into_iter().map(|state| {
         let partition = (state.topic.clone(), state.index);
         let elr = eligible.get(&partition).map_or(&[][..], Vec::as_slice);
@@ -117,15 +117,7 @@ pub(super) async fn describe(
     Ok(described.collect())
 }
 
-/// A controller of release `9704db1` sends no report, and elects as Apache Kafka does.
-fn controller_compares_logs(facts: &ClusterFacts) -> bool {
-    let QuorumFacts::Led { controller, .. } = &facts.quorum else {
-        return facts.nodes.values().any(|node| node.report.is_some());
-    };
-    facts.nodes.get(controller).is_some_and(|node| node.report.is_some())
-}
-
-/// Returns each partition's ELR (KIP-966). An older broker keeps its last leader in the ISR.
+/// Returns each partition's ELR (KIP-966). Without it, Kafka keeps the last leader in the ISR.
 async fn eligible_replicas(
     cluster: &Cluster,
     topics: &[String],
@@ -176,20 +168,4 @@ async fn listed_logs(
         }
     }
     logs
-}
-
-#[cfg(test)]
-mod tests {
-    use tidelog_admin::cluster_facts::examples::three_nodes;
-
-    use super::*;
-
-    #[test]
-    fn the_release_of_the_controller_decides_how_it_elects() {
-        for (old_node, expected) in [(1, false), (2, true)] {
-            let mut facts = three_nodes();
-            facts.node_mut(old_node).report = None;
-            assert_eq!(controller_compares_logs(&facts), expected, "{old_node}");
-        }
-    }
 }

@@ -38,14 +38,14 @@ pub enum Severity {
     Warning,
 }
 
-/// The lists of a node's report, which differ in how older commands treat an unknown kind.
+/// The lists of a node's report, which differ in how a command treats a kind that it doesn't know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReportList {
-    /// Every release takes it for a sign of bad health.
+    /// An unknown kind is a sign of bad health.
     Problems,
-    /// Releases before 0.4.0 skip the list, and 0.4.0 takes it for a sign of bad health.
+    /// Like `Problems`, for the warnings about a group, whose detail needs no node's name.
     Notes,
-    /// Every release skips it. New warnings belong here.
+    /// An unknown kind is skipped. New warnings belong here.
     Skippable,
 }
 

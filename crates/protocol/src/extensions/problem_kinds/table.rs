@@ -256,10 +256,10 @@ problem_kinds! {
         .test("a_group_whose_record_is_too_large_is_named_until_the_limit_is_raised")
         .remedy("raise that limit, as in `tidelog topic alter __consumer_offsets -c \
             max.message.bytes=8388608`, or use fewer members or topics"),
-    /// An earlier release has stored `Group:` ACLs, which don't apply yet.
+    /// The cluster has group ACLs that have never applied.
     GroupAclsInactive: row("group_acls_inactive", Problem).code(60).exported().alert("NodeProblem")
-        .remedy("review them with `tidelog acl list`. Delete them, or upgrade all nodes and add \
-            one of them again. That activates all of them, and rules out a downgrade to 0.3.0"),
+        .remedy("once all nodes are upgraded, `tidelog acl list` shows them as InactiveGroup:NAME. \
+            Add each again as Group:NAME if it should apply, and then delete the inactive one"),
     /// A listener doesn't verify the signature, the issuer or the audience of tokens.
     TokensUnverified: row("tokens_unverified", Warning).code(61).list(Skippable).exported()
         .alert("TokensUnverified")
