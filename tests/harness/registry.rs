@@ -79,10 +79,9 @@ impl Registry {
         let mut send = |step: &Value, path: &str, body: &str| {
             let mut headers = step["headers"].as_object().cloned().unwrap_or_default();
             headers.entry("Content-Type").or_insert_with(|| "application/json".into());
-            let headers =
-                headers.iter().map(|it| format!("{}: {}\r\n", it.0, it.1.as_str().expect(VALID)));
+            let headers = headers.iter().map(|it| (it.0.as_str(), it.1.as_str().expect(VALID)));
             let line = format!("{} {path}", step["method"].as_str().expect(VALID));
-            http::request(self.0, &line, &String::from_iter(headers), body).expect(&line)
+            http::request(self.0, &line, &Vec::from_iter(headers), body).expect(&line)
         };
         let differences = scenarios.iter().enumerate().flat_map(|(number, scenario)| {
             scenarios::differences(scenario, &format!("s{number:012}"), &mut send)

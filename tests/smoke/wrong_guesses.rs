@@ -230,15 +230,17 @@ fn a_usage_error_gets_one_tip_that_is_safe_to_follow() {
 #[test]
 fn the_command_that_replaces_redpandas_starts_a_node_with_both_listeners() {
     let [inside, outside, registry, admin] = [(); 4].map(|()| ports::free());
-    let (exit, output) = run_line(&format!(
-        "tidelog redpanda start --mode dev-container --smp 1 --node-id 0 \
-         '--kafka-addr internal://127.0.0.1:{inside},external://127.0.0.1:{outside}' \
-         '--advertise-kafka-addr internal://localhost:{inside},external://127.0.0.1:{outside}' \
-         --schema-registry-addr internal://127.0.0.1:{registry}"
-    ));
-    assert!(exit == 2 && output.contains("That leaves out --mode, --smp."), "{output}");
-    let command = output.split('`').nth(3).expect("the tip quotes two commands");
-    let arguments = command.strip_prefix("tidelog ").expect("the second is ours");
+    for line in ["redpanda start --smp 1", "rpk redpanda start", "'redpanda start'"] {
+        let (exit, output) = run_line(&format!("tidelog {line}"));
+        assert!(exit == 2 && output.contains("use `tidelog serve`; \"Replacing"), "{output}");
+    }
+    // The flags that the manual gives for Redpanda's.
+    let arguments = format!(
+        "serve --listen internal://127.0.0.1:{inside},external://127.0.0.1:{outside} \
+         --advertise internal://localhost:{inside},external://127.0.0.1:{outside} \
+         --set listener.security.protocol.map=INTERNAL:PLAINTEXT,EXTERNAL:PLAINTEXT \
+         --registry 127.0.0.1:{registry} --node-id 0"
+    );
 
     let dir = tempfile::tempdir().expect("a directory");
     let (exit, output) = run_line(&format!(

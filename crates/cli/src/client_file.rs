@@ -81,7 +81,7 @@ fn check_servers(
 /// Returns a key's value, unless it is empty. The command itself reports an unreadable file.
 pub(crate) fn value_of(file: &Path, key: &str) -> Option<String> {
     // A pipe can be read only once, and the command needs its login.
-    let text = file.is_file().then(|| text_file::read(file))?.ok()?;
+    let text = file.is_file().then(|| text_file::read_lossy(file))?.ok()?;
     let (entries, _) = properties::read(&text);
     let pairs = || entries.iter().map(|entry| (entry.key.as_str(), entry.value.as_str()));
     let (_, value) = pairs().rfind(|(name, _)| *name == key)?;

@@ -52,7 +52,8 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "{}", printable_lines(text));
 }
 
-/// Formats a table with [`printable`] cells. A very wide cell shifts only its own row.
+/// Formats a table with [`printable`] cells. A very wide cell shifts only its own row, while
+/// `comfy-table` would pad all rows to its width, or break it into lines.
 pub(crate) fn format_table(
     columns: &[Column],
     rows: impl IntoIterator<Item = Vec<String>>,

@@ -250,7 +250,7 @@ fn password(args: &PasswordArgs) -> Result<Secret, Failure> {
         Some(path) => (text_file::read(path).map_err(io::Error::other), path.display().to_string()),
         None if args.generate => return Ok(generate_password()),
         None if args.password_stdin => {
-            (text_file::as_utf8(io::stdin()).and_then(io::read_to_string), "standard input".into())
+            (io::read_to_string(text_file::as_utf8(io::stdin())), "standard input".into())
         }
         None if prompt::has_terminal() => (ask_twice(), "the terminal".into()),
         None => {

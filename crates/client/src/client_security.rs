@@ -63,7 +63,7 @@ impl ClientSecurity {
     /// # Errors
     /// Names the file, and the first line or key that is wrong.
     pub fn load(path: &Path) -> Result<ClientSecurity, CommandConfigError> {
-        let text = text_file::read(path).map_err(|error| format!("cannot read it: {error}"));
+        let text = text_file::read_lossy(path).map_err(|error| format!("cannot read it: {error}"));
         let loaded = text.and_then(|text| ClientSecurity::parse(&text));
         loaded.map_err(|problem| CommandConfigError { path: path.to_owned(), problem })
     }

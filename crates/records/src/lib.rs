@@ -19,6 +19,7 @@ mod filter;
 mod job;
 pub mod json;
 mod json_line;
+pub mod json_tree;
 mod registry;
 mod registry_client;
 mod schema_codec;

@@ -99,7 +99,7 @@ impl RegistrySettings {
     /// Returns the environment variables that the file's settings for the registry refer to. The
     /// client reports a file that can't be read.
     pub(crate) fn referenced_variables(&self) -> Vec<(OsString, OsString)> {
-        let text = self.file.as_deref().and_then(|path| text_file::read(path).ok());
+        let text = self.file.as_deref().and_then(|path| text_file::read_lossy(path).ok());
         let (mut entries, _) = properties::read(&text.unwrap_or_default());
         entries.retain(|entry| {
             self.is_built_in
@@ -323,7 +323,7 @@ fn parse_file(text: &str, variables: Vec<(OsString, OsString)>) -> Result<FileSe
 }
 
 fn read_text(path: &Path) -> Result<String, String> {
-    text_file::read(path).map_err(|error| format!("cannot read it: {error}"))
+    text_file::read_lossy(path).map_err(|error| format!("cannot read it: {error}"))
 }
 
 #[cfg(test)]

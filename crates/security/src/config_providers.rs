@@ -153,7 +153,7 @@ fn split_at_reference(text: &str) -> Option<[&str; 4]> {
 }
 
 fn read_property(path: &Path, key: &str) -> Result<String, String> {
-    let (entries, errors) = properties::read(&text_file::read(path)?);
+    let (entries, errors) = properties::read(&text_file::read_lossy(path)?);
     if let Some(error) = errors.first() {
         return Err(format!("line {}: {}", error.line, error.what));
     }

@@ -1,6 +1,10 @@
 //! Reads Java's `.properties` files, as `java.util.Properties` does.
 //!
-//! Differs from it in one thing: a line without a key is skipped.
+//! Differs from it in two things: a line without a key is skipped, and the text is not Latin-1.
+//! The crate `java-properties` rejects or drops lines that Java reads; the tests have examples.
+
+/// The error for [`char::REPLACEMENT_CHARACTER`], which stands for an invalid byte of a file.
+pub const INVALID_TEXT: &str = "expected UTF-8; save the file in that encoding";
 
 /// The whitespace that may separate a key from its value, besides `=` and `:`.
 const BLANKS: [char; 3] = [' ', '\t', '\x0c'];
@@ -30,6 +34,10 @@ pub struct SyntaxError {
 pub fn read(text: &str) -> (Vec<Entry>, Vec<SyntaxError>) {
     let (mut entries, mut mistakes) = (Vec::new(), Vec::new());
     for LogicalLine { line, text } in logical_lines(text) {
+        if text.contains(char::REPLACEMENT_CHARACTER) {
+            mistakes.push(SyntaxError { line, what: INVALID_TEXT.to_owned() });
+            continue;
+        }
         let (key, value) = split(&text);
         match (unescape(key), unescape(value)) {
             (Some(key), _) if key.is_empty() => {}

@@ -257,6 +257,7 @@ fn produce(wire: &mut Wire, topic: &str) -> i16 {
 }
 
 fn get(port: u16, path: &str, groups: Option<&str>) -> (u16, String) {
-    let header = format!("Authorization: Bearer {}\r\n", token(groups));
-    http::request(port, &format!("GET {path}"), &header, "").expect("a response")
+    let bearer = format!("Bearer {}", token(groups));
+    http::request(port, &format!("GET {path}"), &[("Authorization", &bearer)], "")
+        .expect("a response")
 }

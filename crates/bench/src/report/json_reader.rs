@@ -22,7 +22,7 @@ impl Report {
     pub fn read(path: &Path) -> Result<Report> {
         let name = path.display();
         let text = File::open(path)
-            .and_then(as_utf8)
+            .map(as_utf8)
             .and_then(io::read_to_string)
             .with_context(|| format!("cannot read {name}"))?;
         Report::parse(&text).with_context(|| format!("{name} cannot be used"))

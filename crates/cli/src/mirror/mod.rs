@@ -248,7 +248,8 @@ async fn call(cluster: &mut Cluster, request: &MirrorRequest) -> Result<MirrorRe
                 let (context, server) = (failure_context(request), &cluster.server);
                 let text = format!("{context}: {server} doesn't know this request");
                 return Err(Failure::new(Exit::Failed, text).tip(
-                    "the broker may be Apache Kafka. -b must name the cluster that receives the copy",
+                    "the broker may be Apache Kafka. -b must name the cluster that receives the \
+                     copy",
                 ));
             }
             Err(failure) if is_transient(&failure) => retries.backoff(failure).await?,

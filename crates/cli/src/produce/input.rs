@@ -63,7 +63,7 @@ pub(super) fn read(
     let (chunks, read) = mpsc::channel(CHUNKS_MAX);
     let reading = move || {
         let input: Box<dyn Read> = input;
-        let input = match if options.input == Input::Whole { Ok(input) } else { as_utf8(input) } {
+        let input = match if options.input == Input::Whole { Ok(input) } else { text(input) } {
             Ok(input) => input,
             Err(error) => {
                 let failure = Failure::new(Exit::Failed, format!("cannot read {name}: {error}"));
@@ -81,6 +81,17 @@ pub(super) fn read(
     };
     thread::Builder::new().name("input".to_owned()).spawn(reading)?;
     Ok(read)
+}
+
+/// Decodes text, and blocks for its first byte.
+fn text(input: impl Read + 'static) -> io::Result<Box<dyn Read>> {
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
+    Ok(match input.fill_buf()?.first() {
+        None => Box::new(io::empty()),
+        // This is no byte order mark. The decoder would hold back a first line of one letter.
+        Some(first) if first.is_ascii() => Box::new(input),
+        Some(_) => Box::new(as_utf8(input)),
+    })
 }
 
 /// Names the input in messages.
@@ -292,6 +303,16 @@ mod tests {
         let whole = options(Input::Whole, None, None);
         assert_eq!(all(b"a\r\nb\n", whole.clone()).0, ["1 null=a\r\nb\n"]);
         assert_eq!(all(b"", whole).0, ["1 null="]);
+    }
+
+    #[test]
+    fn a_first_line_of_one_letter_does_not_wait_for_more_input() {
+        let (reader, mut writer) = std::os::unix::net::UnixStream::pair().unwrap();
+        io::Write::write_all(&mut writer, b"a\n").unwrap();
+        reader.set_nonblocking(true).unwrap();
+        let mut line = String::new();
+        BufReader::new(text(reader).unwrap()).read_line(&mut line).unwrap();
+        assert_eq!(line, "a\n");
     }
 
     #[test]

@@ -165,8 +165,7 @@ impl SubmissionArgs {
             Some("-") => Box::new(io::stdin()),
             _ => Box::new(File::open(&self.file).map_err(|error| usage(error.to_string()))?),
         };
-        let text = as_utf8(input)
-            .and_then(|it| io::read_to_string(it.take(FILE_BYTES_MAX)))
+        let text = io::read_to_string(as_utf8(input).take(FILE_BYTES_MAX))
             .map_err(|error| usage(error.to_string()))?;
         if text.len() as u64 == FILE_BYTES_MAX {
             return Err(usage(format!("it has over {} MiB", FILE_BYTES_MAX >> 20)));

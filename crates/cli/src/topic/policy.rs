@@ -114,11 +114,13 @@ pub(super) async fn run(command: &PolicyCommand) -> Result<(), Failure> {
 
 async fn set(args: &SetArgs) -> Result<(), Failure> {
     let invalid = |why| Failure::new(Exit::Usage, format!("{}: {why}", args.file.display()));
-    let text = text_file::read(&args.file).map_err(invalid)?;
+    let text = text_file::read_lossy(&args.file).map_err(invalid)?;
     if text.trim().is_empty() {
         let tip = "`tidelog topic policy unset` removes the policy";
         return Err(invalid("the file is empty".to_owned()).tip(tip));
     }
+    let without_comments = text.lines().map(|line| line.split('#').next().unwrap_or_default());
+    text_file::check_lines(without_comments).map_err(invalid)?;
     let policy = TopicPolicy::parse(&text).map_err(invalid)?;
     let mut cluster = connect(&args.brokers).await?;
     alter(&cluster, Change::set(TOPIC_POLICY, &text), Mode::ValidateOnly).await?;

@@ -53,9 +53,8 @@ pub(super) fn read(source: &Path) -> Result<Users, Failure> {
 }
 
 fn read_text(input: impl Read) -> Result<Users, String> {
-    let text = as_utf8(input)
-        .and_then(|it| io::read_to_string(it.take(TEXT_BYTES_MAX + 1)))
-        .map_err(|it| it.to_string())?;
+    let text =
+        io::read_to_string(as_utf8(input).take(TEXT_BYTES_MAX + 1)).map_err(|it| it.to_string())?;
     if text.len() as u64 > TEXT_BYTES_MAX {
         return Err(format!("it has more than {TEXT_BYTES_MAX} bytes"));
     }

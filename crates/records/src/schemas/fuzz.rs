@@ -39,12 +39,11 @@ fn check_encoding(schema: &Schema, json: &[u8]) {
     let Some(value) = round_trip(json) else { return };
     // The encoder refuses a value that fits several branches of a union.
     let Some(again) = round_trip(&value) else { return };
-    assert!(
-        value == again || Json::parse(&value) == Json::parse(&again),
-        "{} became {}",
-        value.escape_ascii(),
-        again.escape_ascii()
-    );
+    let is_same = match (Json::parse(&value), Json::parse(&again)) {
+        (Ok(first), Ok(second)) => first.has_same_value(&second),
+        (first, second) => first == second,
+    };
+    assert!(is_same, "{} became {}", value.escape_ascii(), again.escape_ascii());
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::{
 use percent_encoding::percent_decode_str;
 use regex_lite::Regex;
 
-use super::json_tree::{Json, Members, SchemaMismatch, list};
+use super::json_values::{Json, Members, SchemaMismatch, list};
 use crate::{json::DEPTH_MAX, registry::References};
 
 /// The keywords that can't be checked. Ignoring them would let a value through that doesn't fit.
@@ -206,11 +206,10 @@ impl Scope<'_> {
                 let names = Vec::from_iter(operands.iter().filter_map(|name| name.text().ok()));
                 Err(value.expected(format_args!("the type {}", names.join(" or "))))
             }
-            "enum" if !operands.contains(value) => {
-                Err(value.expected(format_args!("one of {}", list(operands))))
-            }
-            "const" if operand != value => {
-                Err(value.expected(format_args!("the constant {operand}")))
+            "enum" if !operands.iter().any(|allowed| allowed.has_same_value(value)) => Err(value
+                .expected(format_args!("one of {}", list(operands.iter().map(Json::describe))))),
+            "const" if !operand.has_same_value(value) => {
+                Err(value.expected(format_args!("the constant {}", operand.describe())))
             }
             "allOf" => operands.iter().try_for_each(|part| self.check(part, value)),
             "anyOf" | "oneOf" => {
@@ -222,9 +221,10 @@ impl Scope<'_> {
                 }
                 Ok(())
             }
-            "not" if self.check(operand, value).is_ok() => {
-                Err(SchemaMismatch::new(format!("the schema's \"not\" excludes {value}")))
-            }
+            "not" if self.check(operand, value).is_ok() => Err(SchemaMismatch::new(format!(
+                "the schema's \"not\" excludes {}",
+                value.describe()
+            ))),
             "if" => {
                 let branch = if self.check(operand, value).is_ok() { "then" } else { "else" };
                 schema.get(branch).map_or(Ok(()), |branch| self.check(branch, value))
@@ -284,7 +284,10 @@ impl Scope<'_> {
             },
             ("contains", _) => self.check_contains(keyword, items),
             ("uniqueItems", Json::Bool(true)) => {
-                match (0..items.len()).find(|index| items[..*index].contains(&items[*index])) {
+                let is_repeated = |index: &usize| {
+                    items[..*index].iter().any(|item| item.has_same_value(&items[*index]))
+                };
+                match (0..items.len()).find(is_repeated) {
                     Some(index) => Err(SchemaMismatch::new("it repeats an item").within(index)),
                     None => Ok(()),
                 }
@@ -477,7 +480,7 @@ fn check_number(keyword: Keyword<'_>, value: &Json) -> Verdict {
     let fits = value.number().is_some_and(|number| {
         accepts(number.compare(&limit)) && (name != "multipleOf" || number.is_multiple_of(&limit))
     });
-    if fits { Ok(()) } else { Err(value.expected(format_args!("{words} {operand}"))) }
+    if fits { Ok(()) } else { Err(value.expected(format_args!("{words} {}", operand.describe()))) }
 }
 
 fn without_fragment(uri: &str) -> &str {

@@ -5,7 +5,7 @@ mod cache;
 #[cfg(any(test, feature = "test-fuzz"))]
 pub mod fuzz;
 mod json_schema;
-mod json_tree;
+mod json_values;
 mod json_writer;
 mod protobuf;
 mod time;
@@ -20,7 +20,7 @@ use self::{
     avro::AvroSchema,
     cache::{Existence, SchemaKey},
     json_schema::JsonSchema,
-    json_tree::Json,
+    json_values::Json,
     json_writer::JsonWriter,
     protobuf::ProtobufSchema,
 };

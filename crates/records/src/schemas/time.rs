@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat, Utc};
 
-use super::json_tree::{Json, SchemaMismatch};
+use super::json_values::{Json, SchemaMismatch};
 
 /// The ticks in a second.
 pub(super) const MILLIS: i64 = 1_000;

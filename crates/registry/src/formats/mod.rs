@@ -4,8 +4,8 @@
 //! built-in file or an error.
 
 mod avro;
+mod java_json;
 mod json_schema;
-mod ordered_json;
 mod protobuf;
 
 use std::fmt::Display;

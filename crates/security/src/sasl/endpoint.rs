@@ -122,9 +122,7 @@ impl Endpoint {
             }
         };
         let mut content = Vec::new();
-        match as_utf8(reader)
-            .and_then(|it| it.take(CONTENT_BYTES_MAX + 1).read_to_end(&mut content))
-        {
+        match as_utf8(reader).take(CONTENT_BYTES_MAX + 1).read_to_end(&mut content) {
             Ok(bytes) if bytes as u64 > CONTENT_BYTES_MAX => {
                 Err(failed(&"the content is larger than 1 MiB"))
             }

@@ -145,6 +145,9 @@ impl<'a> Parser<'a> {
     fn text(&mut self, expected: &'static str) -> Result<String, JaasError> {
         let Token::Text(text) = &mut self.token else { return Err(self.error(expected)) };
         let text = std::mem::take(text);
+        if text.contains(char::REPLACEMENT_CHARACTER) {
+            return Err(self.error("UTF-8; save the file in that encoding"));
+        }
         self.advance();
         Ok(text)
     }
@@ -268,6 +271,10 @@ mod tests {
         let cases = [
             ("", "line 1, column 1: expected the class name of a login module"),
             ("B hunter2;", "line 1, column 3: expected `required` after the class name"),
+            (
+                "/* \u{fffd} */ B required p=\"\u{fffd}\";",
+                "line 1, column 22: expected UTF-8; save the file in that encoding",
+            ),
             ("B required p=1234;", "line 1, column 14: expected a value in double quotes"),
             ("B required\n p=a b;", "line 2, column 7: expected `=` after the option's name"),
             (

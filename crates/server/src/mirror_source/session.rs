@@ -155,7 +155,7 @@ impl Session {
 impl SourceFile {
     /// Blocks. An error never quotes a value.
     fn read(path: &Path, config: ClientConfig) -> std::result::Result<SourceFile, String> {
-        let text = text_file::read(path).map_err(|cause| {
+        let text = text_file::read_lossy(path).map_err(|cause| {
             format!(
                 "{cause}; every node needs this file in its mirror.sources.dir, with the source's \
                  bootstrap.servers and a client's security settings"

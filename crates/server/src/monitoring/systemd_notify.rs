@@ -97,6 +97,7 @@ fn send(state: &str) {
     }
 }
 
+/// The crate `sd-notify` takes the name of an abstract socket for a path, and fails.
 fn try_send(state: &str) -> io::Result<()> {
     let Some(name) = env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
     let address = match name.as_encoded_bytes().strip_prefix(b"@") {

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use tidelog_security::text_file;
-use tidelog_types::properties::{self, Entry, SyntaxError};
+use tidelog_types::properties::{self, Entry, INVALID_TEXT, SyntaxError};
 
 use super::toml;
 
@@ -36,14 +36,14 @@ pub struct SettingsFile {
 /// # Errors
 /// A message for the user, if the file cannot be read at all.
 pub fn read(path: &Path) -> Result<SettingsFile, String> {
-    let text = text_file::read(path)?;
+    let text = text_file::read_lossy(path)?;
     let by_ending = format_by_extension(path);
     let format = by_ending.unwrap_or_else(|| format_by_content(&text));
     let (entries, mut errors) = match format {
         Format::Toml => toml::read(&text),
         Format::Properties => properties::read(&text),
     };
-    if let Some(first) = errors.first_mut() {
+    if let Some(first) = errors.first_mut().filter(|first| first.what != INVALID_TEXT) {
         let assumed = match format {
             Format::Toml => "read as TOML; name the file *.properties for Kafka's format",
             Format::Properties => "read as Kafka's properties; name the file *.toml for TOML",
@@ -141,14 +141,27 @@ mod tests {
             let units = "\u{feff}".encode_utf16().chain(text.encode_utf16());
             units.flat_map(bytes).collect::<Vec<u8>>()
         };
-        let latin1: Vec<u8> = text.chars().map(|c| c as u8).collect();
+        let latin1_comment = [text.as_bytes(), b"\n# Z\xfcrich"].concat();
         let marked = format!("\u{feff}{text}").into_bytes();
         let encoded =
-            [text.into(), latin1, marked, utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)];
+            [text.into(), latin1_comment, marked, utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)];
         for bytes in encoded {
             let found = save_and_read("server.properties", &bytes);
             let (key, value) = ("broker.rack".to_owned(), "Zürich".to_owned());
             assert_eq!(found.entries, [Entry { line: 1, key, value }], "{bytes:x?}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_byte_is_harmless_in_a_comment_and_an_error_in_a_value() {
+        let expected = [SyntaxError { line: 2, what: INVALID_TEXT.to_owned() }];
+        for (name, bytes) in [
+            ("server.properties", &b"# \xfc\na=\xfc\nb=c"[..]),
+            ("node.toml", b"# \xfc\na = '\xfc'\nb = 'c' # \xfc"),
+            ("node", b"# \xfc\na = '\xfc'\nb = 'c'"),
+        ] {
+            let found = save_and_read(name, bytes);
+            assert_eq!((found.entries.len(), &found.errors[..]), (1, &expected[..]), "{name}");
         }
     }
 

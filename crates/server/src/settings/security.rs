@@ -13,6 +13,7 @@ use tidelog_broker::{
 use tidelog_metadata::record::SecurityProtocol;
 use tidelog_security::{
     sasl::{Mechanism, SaslConfigError, SaslServerConfig, SaslSettings, parse_initial_users},
+    text_file,
     tls::{self, TlsSettings},
 };
 use tidelog_types::{Principal, Secret};
@@ -185,7 +186,7 @@ impl LoadedSettings {
             let (key, reason) = (JAAS_FILE.to_owned(), "no listener uses SASL");
             return self.no_effect.push(NoEffectKey { key, origin, reason });
         }
-        match file::read_text(path) {
+        match text_file::read_lossy(path).map_err(|why| format!("{}: {why}", path.display())) {
             Ok(text) => self.settings.jaas_file = Some(Secret::new(text)),
             Err(text) if is_needed => self.problems.push(Diagnostic { origin, text }),
             Err(text) => self.warnings.push(Diagnostic { origin, text }),

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use tidelog_types::properties::{Entry, SyntaxError};
+use tidelog_types::properties::{Entry, INVALID_TEXT, SyntaxError};
 use toml::de::{DeTable, DeValue, Error};
 
 /// The parser's message for a duplicate key.
@@ -62,6 +62,9 @@ impl EntryCollector<'_> {
                 DeValue::Datetime(_) | DeValue::Array(_) => None,
             };
             match value {
+                Some(value) if value.contains(char::REPLACEMENT_CHARACTER) => {
+                    self.mistakes.push(SyntaxError { line, what: INVALID_TEXT.to_owned() });
+                }
                 Some(value) => self.entries.push(Entry { line, key, value }),
                 None => {
                     let what = format!("{key}: expected text, a number, true or false");

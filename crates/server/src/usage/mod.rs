@@ -1,7 +1,6 @@
 //! Improves what the parser prints: it wraps help, and replaces the tips of usage errors.
 
 mod habits;
-mod redpanda;
 mod typed_line;
 
 use std::{
@@ -21,6 +20,9 @@ use self::typed_line::TypedLine;
 
 /// A line of help text that is longer than this was broken only to fit the source file.
 const FULL_LINE_WIDTH: usize = 80;
+/// A Compose file still passes `redpanda start` after a swap of the image.
+const REDPANDA_TIP: &str = "for `redpanda start`, use `tidelog serve`; \"Replacing Redpanda's \
+    image\" in docs/operations/install.md has its flags";
 
 /// Returns what to print for `error`. `root` must not have parsed anything yet.
 pub fn improve(error: Error, mut root: Command, arguments: &[OsString]) -> Error {
@@ -76,10 +78,10 @@ fn tip(error: &Error, line: &TypedLine<'_>) -> Option<String> {
         }
         _ => context(ContextKind::InvalidSubcommand)?,
     };
-    let is_root = line.path.is_empty();
-    redpanda::tip(&line.rest)
-        .filter(|_| is_root)
-        .or_else(|| habits::tip(line, &unknown))
+    if line.path.is_empty() && line.rest.join(" ").contains("redpanda start") {
+        return Some(REDPANDA_TIP.to_owned());
+    }
+    habits::tip(line, &unknown)
         .or_else(|| Some(format!("use `{}`", line.corrected()?)))
         .or_else(|| path_tip(line, &unknown))
 }

@@ -92,7 +92,7 @@ fn a_bad_schema_is_refused_and_nothing_is_fetched_while_ids_are_served() {
     server.set_nonblocking(true).unwrap();
     assert!(server.accept().is_err(), "the registry has fetched a URL");
 
-    let from_web_page = "Origin: http://localhost\r\n";
+    let from_web_page = &[("Origin", "http://localhost")];
     assert_eq!(
         http::request(registry.0, "DELETE /subjects/good", from_web_page, "").unwrap().0,
         403

@@ -54,7 +54,7 @@ fn only_an_old_java_client_gets_shorter_responses_and_they_keep_rules() {
     let (_node, registry) = start_with(&[with_rules("ruled", 1, &rules())]);
     let id = &registry.register("a", "\"int\"")["id"];
     registry.call("PUT /config", &json!({ "validateNewSchemas": false }));
-    let members = |line: &str, headers: &str| {
+    let members = |line: &str, headers: &[(&str, &str)]| {
         let (_, text) =
             http::request(registry.0, line, headers, r#"{"schema":"\"int\""}"#).unwrap();
         let body: Value = serde_json::from_str(&text).unwrap();
@@ -71,10 +71,10 @@ fn only_an_old_java_client_gets_shorter_responses_and_they_keep_rules() {
         ("GET /schemas/ids/1", "ruleSet schema"),
         ("POST /subjects/ruled/versions", "id ruleSet schema version"),
     ] {
-        assert_eq!(members(line, "User-Agent: Java/1.8.0_292\r\n"), expected, "{line}");
-        let whole = members(line, "User-Agent: curl/8\r\n");
+        assert_eq!(members(line, &[("User-Agent", "Java/1.8.0_292")]), expected, "{line}");
+        let whole = members(line, &[("User-Agent", "curl/8")]);
         assert_ne!(whole, expected, "{line}");
-        let current = "User-Agent: Java/21\r\nConfluent-Accept-Unknown-Properties: true\r\n";
+        let current = &[("User-Agent", "Java/21"), ("Confluent-Accept-Unknown-Properties", "true")];
         assert_eq!(members(line, current), whole, "{line}");
     }
 }

@@ -5,7 +5,7 @@ use uuid::Uuid;
 
 use super::{AvroSchema, BytesType, DURATION_FIELDS, Definition, Named, RecordField, Type};
 use crate::schemas::{
-    json_tree::TYPE_MEMBER,
+    json_values::TYPE_MEMBER,
     json_writer::{JsonWriter, Written},
     time::TimeType,
 };

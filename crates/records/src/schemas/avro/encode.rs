@@ -11,7 +11,7 @@ use crate::{
     decimal::precision,
     job::FIELD_BYTES_MAX,
     json::DEPTH_MAX,
-    schemas::json_tree::{Json, Members, SchemaMismatch, TYPE_MEMBER, list},
+    schemas::json_values::{Json, Members, SchemaMismatch, TYPE_MEMBER, list},
 };
 
 #[derive(Clone, Copy)]
@@ -268,8 +268,9 @@ impl Encoder<'_> {
         match names[..] {
             [first, _, ..] => Err(SchemaMismatch::new(format!(
                 "the value matches the union branches {}; choose one, as in \
-                 {{\"{TYPE_MEMBER}\":\"{first}\",\"value\":{json}}}",
-                list(&names)
+                 {{\"{TYPE_MEMBER}\":\"{first}\",\"value\":{}}}",
+                list(&names),
+                json.describe()
             ))),
             _ => Ok(()),
         }

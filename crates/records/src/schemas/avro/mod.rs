@@ -6,7 +6,7 @@ mod encode;
 use std::collections::BTreeMap;
 
 use super::{
-    json_tree::Json,
+    json_values::Json,
     time::{MICROS, MILLIS, NANOS, TimeType},
 };
 use crate::registry::References;

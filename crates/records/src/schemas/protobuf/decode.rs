@@ -10,7 +10,7 @@ use prost_reflect::{
 
 use super::{IndexedMessage, ProtobufSchema, WellKnown};
 use crate::schemas::{
-    json_tree::TYPE_MEMBER,
+    json_values::TYPE_MEMBER,
     json_writer::{JsonWriter, Written},
     time::{NANOS, TimeType, format_instant},
 };

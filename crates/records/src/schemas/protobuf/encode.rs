@@ -12,7 +12,7 @@ use super::{IndexedMessage, ProtobufSchema, WellKnown};
 use crate::{
     decimal::{Decimal, precision},
     schemas::{
-        json_tree::{Json, Members, SchemaMismatch, TYPE_MEMBER, list},
+        json_values::{Json, Members, SchemaMismatch, TYPE_MEMBER, list},
         time::{NANOS, TimeType, parse_instant},
     },
 };
@@ -32,7 +32,7 @@ impl ProtobufSchema {
             Some(name) if WellKnown::of(&first.descriptor).is_none() => {
                 let named = self.named(name).map_err(|mismatch| mismatch.within(TYPE_MEMBER))?;
                 let mut members = json.members()?.clone();
-                members.remove(TYPE_MEMBER);
+                members.shift_remove(TYPE_MEMBER);
                 (named, fields(&named.descriptor, &members)?)
             }
             None if self.messages.iter().filter(|message| message.is_top_level()).count() > 1 => {

@@ -20,7 +20,7 @@ use protox::{
 };
 
 pub use self::imports::built_in_protobuf_files;
-use super::json_tree::list;
+use super::json_values::list;
 use crate::registry::References;
 
 /// The name of the record's own file, which a registry doesn't store.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::print::Style;
 use super::{
     DEPTH_MAX, Format, Problem,
-    ordered_json::{Json, Members, as_double},
+    java_json::{Json, Members, as_double, parse_json},
 };
 use crate::job::{Document, Sides};
 
@@ -158,8 +158,8 @@ impl AvroSchema {
             |expected, value| depth < DEPTH_MAX && self.accepts(expected, value, depth + 1);
         match (expected, value) {
             (Type::Union(branches), _) => branches.iter().any(|branch| accepts(branch, value)),
-            (Type::Primitive("int", _), _) => value.number::<i32>().is_some(),
-            (Type::Primitive("long", _), _) => value.number::<i64>().is_some(),
+            (Type::Primitive("int", _), _) => value.as_number::<i32>().is_some(),
+            (Type::Primitive("long", _), _) => value.as_number::<i64>().is_some(),
             (Type::Primitive("float" | "double", _), Json::String(text)) => {
                 text.parse::<f64>().is_ok()
             }
@@ -204,7 +204,7 @@ impl Name {
 impl Parser {
     /// Parses the text of the schema or of one reference.
     fn text(&mut self, text: &str) -> Result<Type, String> {
-        let json = Json::parse(&without_comments(text), as_double)?;
+        let json = parse_json(&without_comments(text), as_double)?;
         let root = self.any_type(&json, "")?;
         self.declared.clear();
         for ForwardUse { name, place } in self.undefined.drain(..) {
@@ -222,7 +222,7 @@ impl Parser {
         let keyword = match json {
             Json::Array(branches) => return self.union(branches, namespace),
             Json::String(name) => name,
-            Json::Object(_) => self.required(json, "type", "a string", Json::text)?,
+            Json::Object(_) => self.required(json, "type", "a string", Json::as_str)?,
             _ => return Err(self.error(format!("expected a type, not {json}"))),
         };
         let properties = || other_members(json, &TYPE_MEMBERS);
@@ -230,7 +230,7 @@ impl Parser {
             return Ok(Type::Primitive(primitive, properties()));
         }
         // Only an object can define a type. A string such as "array" is a name.
-        if json.members().is_none() {
+        if json.as_object().is_none() {
             return Ok(self.mention(keyword, namespace));
         }
         if let Some(keyword) = NAMED_TYPES.into_iter().find(|name| *name == keyword) {
@@ -280,8 +280,8 @@ impl Parser {
     }
 
     fn define(&mut self, json: &Json, keyword: &'static str, outer: &str) -> Result<Type, String> {
-        let namespace = json.get("namespace").and_then(Json::text).unwrap_or(outer);
-        let name = Name::new(self.required(json, "name", "a string", Json::text)?, namespace);
+        let namespace = json.get("namespace").and_then(Json::as_str).unwrap_or(outer);
+        let name = Name::new(self.required(json, "name", "a string", Json::as_str)?, namespace);
         let full_name = name.relative_to("");
         for part in full_name.split('.') {
             self.check_name(part);
@@ -291,7 +291,7 @@ impl Parser {
         }
         let mut properties = other_members(json, &TYPE_MEMBERS);
         let body = match keyword {
-            "fixed" => Body::Fixed(self.required(json, "size", "a length", Json::number)?),
+            "fixed" => Body::Fixed(self.required(json, "size", "a length", Json::as_number)?),
             "enum" => self.enumeration(json, properties.shift_remove("default"))?,
             _ => Body::Record(self.fields(json, &name.namespace)?),
         };
@@ -305,7 +305,7 @@ impl Parser {
     }
 
     fn enumeration(&mut self, json: &Json, default: Option<Json>) -> Result<Body, String> {
-        let symbols = self.required(json, "symbols", "an array of strings", Json::texts)?;
+        let symbols = self.required(json, "symbols", "an array of strings", Json::as_strings)?;
         let mut seen = BTreeSet::new();
         for symbol in &symbols {
             self.check_name(symbol);
@@ -313,7 +313,7 @@ impl Parser {
                 return Err(self.error(format!("the enum has the symbol {symbol} twice")));
             }
         }
-        let default = default.as_ref().and_then(Json::text).map(str::to_owned);
+        let default = default.as_ref().and_then(Json::as_str).map(str::to_owned);
         if let Some(default) = &default
             && !seen.contains(default)
         {
@@ -325,8 +325,8 @@ impl Parser {
     fn fields(&mut self, record: &Json, namespace: &str) -> Result<Vec<Field>, String> {
         let mut fields = Vec::new();
         let mut names = BTreeSet::new();
-        for json in self.required(record, "fields", "an array", Json::items)? {
-            let name = self.required(json, "name", "a string in each field", Json::text)?;
+        for json in self.required(record, "fields", "an array", Json::as_array)? {
+            let name = self.required(json, "name", "a string in each field", Json::as_str)?;
             self.path.push(name.to_owned());
             self.check_name(name);
             if !names.insert(name) {
@@ -350,7 +350,7 @@ impl Parser {
     /// Returns a field's sort order, unless it is the default one.
     fn order(&self, field: &Json) -> Result<Option<String>, String> {
         let Some(value) = field.get("order") else { return Ok(None) };
-        let order = value.text().unwrap_or_default().to_ascii_lowercase();
+        let order = value.as_str().unwrap_or_default().to_ascii_lowercase();
         match order.as_str() {
             "ascending" => Ok(None),
             "descending" | "ignore" => Ok(Some(order)),
@@ -362,7 +362,8 @@ impl Parser {
         if json.get("aliases").is_none() {
             return Ok(Vec::new());
         }
-        let mut aliases = self.required(json, "aliases", "an array of strings", Json::texts)?;
+        let mut aliases =
+            self.required(json, "aliases", "an array of strings", Json::as_strings)?;
         let mut seen = BTreeSet::new();
         aliases.retain(|alias| seen.insert(alias.clone()));
         Ok(aliases)
@@ -411,7 +412,7 @@ impl Type {
 }
 
 fn doc_of(json: &Json) -> Option<String> {
-    json.get("doc")?.text().map(str::to_owned)
+    json.get("doc")?.as_str().map(str::to_owned)
 }
 
 fn other_members(json: &Json, known: &[&str]) -> Members {

@@ -1,9 +1,9 @@
 //! Prints an Avro schema with the order of members that Java's library has.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, rc::Rc};
 
 use super::{AvroSchema, Body, Definition, Field, Name, Type};
-use crate::formats::ordered_json::{Json, Members, as_double};
+use crate::formats::java_json::{Json, Members, as_double};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Style {
@@ -86,7 +86,7 @@ impl<'a> Printer<'a> {
         });
         // A type's aliases follow its custom properties.
         if let (Json::Object(members), Some(aliases)) = (&mut object, self.aliases(aliases)) {
-            members.insert("aliases".to_owned(), aliases);
+            Rc::make_mut(members).insert("aliases".to_owned(), aliases);
         }
         object
     }
@@ -124,7 +124,7 @@ impl<'a> Printer<'a> {
                 let entries = map
                     .iter()
                     .map(|(key, value)| (key.clone(), self.with_fractions(value_type, value)));
-                Json::Object(entries.collect())
+                Json::Object(Rc::new(entries.collect()))
             }
             _ => value.clone(),
         }
@@ -151,7 +151,7 @@ impl<'a> Printer<'a> {
             properties.values_mut().for_each(|value| *value = value.sorted());
         }
         object.extend(properties);
-        Json::Object(object)
+        Json::Object(object.into())
     }
 
     fn sorts(&self) -> bool {

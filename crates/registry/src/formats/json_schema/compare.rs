@@ -8,7 +8,7 @@ use super::{
     ANYTHING, Array, Condition, JsonSchema, Kind, NOTHING, Node, NodeId, OPAQUE_OF_TYPE, Object,
 };
 use crate::{
-    formats::{PROBLEMS_MAX, Problem, ordered_json::Json, within},
+    formats::{PROBLEMS_MAX, Problem, java_json::Json, within},
     job::Sides,
 };
 
@@ -271,7 +271,7 @@ impl Comparison<'_> {
 
     fn values(&self, reader: &[Json], writer: &[Json]) -> Vec<Problem> {
         // 1 and 1.0 are equal. A larger number could lose digits as a float.
-        let spelling = |value: &Json| match value.number::<f64>() {
+        let spelling = |value: &Json| match value.as_number::<f64>() {
             Some(number) if number.abs() < 1e15 => number.to_string(),
             _ => value.sorted().to_string(),
         };

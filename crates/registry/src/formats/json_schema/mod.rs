@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::resources::{Place, Resources};
 use super::{
     Format, Problem,
-    ordered_json::{Json, as_decimal},
+    java_json::{Json, as_decimal, parse_json},
 };
 use crate::job::{Document, Sides};
 
@@ -109,14 +109,14 @@ struct Compiler<'a> {
 
 impl Format for JsonSchema {
     fn parse(document: &Document) -> Result<JsonSchema, String> {
-        let json = Json::parse(&document.text, as_decimal)?;
+        let json = parse_json(&document.text, as_decimal)?;
         let mut references = Vec::new();
         for (name, text) in &document.references {
-            let parsed = Json::parse(text, as_decimal)
+            let parsed = parse_json(text, as_decimal)
                 .map_err(|why| format!("its reference {name}: {why}"))?;
             references.push((name.as_str(), parsed));
         }
-        let draft = json.get("$schema").and_then(Json::text).unwrap_or_default();
+        let draft = json.get("$schema").and_then(Json::as_str).unwrap_or_default();
         let mut compiler = Compiler {
             resources: Resources::new(&json, &references),
             nodes: vec![Node::default(), Node::of(Kind::Nothing)],
@@ -197,7 +197,7 @@ impl<'a> Compiler<'a> {
     }
 
     fn reference(&mut self, place: &Place<'a>) -> Option<Node> {
-        let uri = self.read(place, "$ref", "a string", Json::text)?;
+        let uri = self.read(place, "$ref", "a string", Json::as_str)?;
         if let Some(target) = self.resources.find(place, uri) {
             return Some(Node::of(Kind::Reference(self.target(target))));
         }
@@ -215,7 +215,7 @@ impl<'a> Compiler<'a> {
     fn typed_parts(&mut self, place: &Place<'a>) -> Vec<Node> {
         let names = |json: &Json| match json {
             Json::String(name) => Some(vec![name.clone()]),
-            _ => json.texts(),
+            _ => json.as_strings(),
         };
         let Some(names) = self.read(place, "type", "a name or an array of names", names) else {
             let has = |keyword| place.json.get(keyword).is_some();
@@ -265,7 +265,7 @@ impl<'a> Compiler<'a> {
             ("exclusiveMinimum", Json::Bool(true)) => node.bounds.get("minimum").copied(),
             ("exclusiveMaximum", Json::Bool(true)) => node.bounds.get("maximum").copied(),
             ("exclusiveMinimum" | "exclusiveMaximum", Json::Bool(false)) => None,
-            _ => self.read(place, keyword, "a number", Json::number),
+            _ => self.read(place, keyword, "a number", Json::as_number),
         };
         if let Some(bound) = bound {
             node.bounds.insert(keyword, bound);
@@ -273,7 +273,7 @@ impl<'a> Compiler<'a> {
     }
 
     fn object(&mut self, place: &Place<'a>) -> Kind {
-        let required = self.read(place, "required", "an array of strings", Json::texts);
+        let required = self.read(place, "required", "an array of strings", Json::as_strings);
         let mut object = Object {
             properties: self.schemas_by_name(place, "properties"),
             patterns: self.schemas_by_name(place, "patternProperties"),
@@ -283,11 +283,11 @@ impl<'a> Compiler<'a> {
             dependent_schemas: self.schemas_by_name(place, "dependentSchemas"),
         };
         for keyword in ["dependencies", "dependentRequired"] {
-            let Some(dependencies) = self.read(place, keyword, "an object", Json::members) else {
+            let Some(dependencies) = self.read(place, keyword, "an object", Json::as_object) else {
                 continue;
             };
             for (name, json) in dependencies {
-                if let Some(others) = json.texts() {
+                if let Some(others) = json.as_strings() {
                     for other in others {
                         object.dependent_required.insert((name.clone(), other));
                     }
@@ -316,7 +316,7 @@ impl<'a> Compiler<'a> {
     /// Returns a node for each keyword that applies to values of any type.
     fn other_parts(&mut self, place: &Place<'a>) -> Vec<Node> {
         let mut kinds = Vec::new();
-        if let Some(values) = self.read(place, "enum", "an array", Json::items) {
+        if let Some(values) = self.read(place, "enum", "an array", Json::as_array) {
             kinds.push(Kind::Enum(values.to_vec()));
         }
         if let Some(value) = place.json.get("const") {
@@ -346,13 +346,13 @@ impl<'a> Compiler<'a> {
     }
 
     fn schemas(&mut self, place: &Place<'a>, keyword: &str) -> Option<Vec<NodeId>> {
-        let items = self.read(place, keyword, "an array", Json::items)?.iter().enumerate();
+        let items = self.read(place, keyword, "an array", Json::as_array)?.iter().enumerate();
         let places = items.map(|(index, json)| place.child(&[keyword, &index.to_string()], json));
         Some(places.map(|place| self.schema(&place)).collect())
     }
 
     fn schemas_by_name(&mut self, place: &Place<'a>, keyword: &str) -> BTreeMap<String, NodeId> {
-        let members = self.read(place, keyword, "an object", Json::members).into_iter().flatten();
+        let members = self.read(place, keyword, "an object", Json::as_object).into_iter().flatten();
         members
             .map(|(name, json)| (name.clone(), self.schema(&place.child(&[keyword, name], json))))
             .collect()

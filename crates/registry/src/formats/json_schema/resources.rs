@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, rc::Rc};
 
 use percent_encoding::percent_decode_str;
 
-use crate::formats::ordered_json::Json;
+use crate::formats::java_json::Json;
 
 /// A subschema, and where it is.
 #[derive(Clone)]
@@ -78,8 +78,8 @@ impl<'a> Resources<'a> {
             self.0.entry(format!("{}#{anchor}", place.base)).or_insert_with(|| place.clone());
         }
         for (name, value) in place.json.each_member() {
-            let children = value.items().unwrap_or(std::slice::from_ref(value));
-            for child in children.iter().filter(|child| child.members().is_some()) {
+            let children = value.as_array().unwrap_or(std::slice::from_ref(value));
+            for child in children.iter().filter(|child| child.as_object().is_some()) {
                 self.add(&place.child(&[name], child));
             }
         }
@@ -88,12 +88,12 @@ impl<'a> Resources<'a> {
 
 /// Returns the URI that a schema gives itself, without a fragment.
 fn id_of(json: &Json) -> Option<&str> {
-    let id = json.get("$id").or(json.get("id"))?.text()?;
+    let id = json.get("$id").or(json.get("id"))?.as_str()?;
     id.split('#').next().filter(|uri| !uri.is_empty())
 }
 
 fn anchor_of(json: &Json) -> Option<&str> {
-    let text = |keyword| json.get(keyword).and_then(Json::text);
+    let text = |keyword| json.get(keyword).and_then(Json::as_str);
     if let Some(anchor) = text("$anchor") {
         return Some(anchor);
     }

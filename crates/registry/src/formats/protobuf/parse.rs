@@ -4,7 +4,7 @@ use super::tree::{
     Enum, EnumValue, Extensions, Field, FieldBlock, File, Import, LABELS, Message, Method,
     MethodType, OptionValue, Options, Reserved, Service,
 };
-use crate::formats::{DEPTH_MAX, ordered_json::line_and_column};
+use crate::formats::{DEPTH_MAX, java_json::line_and_column};
 
 type Parsed<T> = Result<T, String>;
 

@@ -165,7 +165,7 @@ impl Source {
         }
         let mut source = Source { origin: format!("{key} ({})", redact(path)), bytes: Vec::new() };
         // No binary store begins with a byte order mark.
-        let file = File::open(path).and_then(as_utf8).map(|file| file.take(STORE_BYTES_MAX));
+        let file = File::open(path).map(|file| as_utf8(file).take(STORE_BYTES_MAX));
         match file.and_then(|mut file| file.read_to_end(&mut source.bytes)) {
             Ok(length) if (length as u64) < STORE_BYTES_MAX => Ok(Some(source)),
             Ok(_) => Err(source.error("the file is too large to hold keys or certificates")),
