@@ -221,6 +221,9 @@ fn variable(name: &str) -> Option<String> {
 }
 
 fn list(all: &Profiles, format: Output) -> Result<(), Failure> {
+    if let Some(name) = all.current.as_ref().filter(|name| !all.profiles.contains_key(*name)) {
+        output::note(&format!("warning: the current profile {name:?} doesn't exist"));
+    }
     let rows = all.profiles.iter().map(|(name, profile)| {
         json!({
             "profile": name,

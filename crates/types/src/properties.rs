@@ -1,10 +1,12 @@
 //! Reads Java's `.properties` files, as `java.util.Properties` does.
 //!
-//! Differs from it in two things: a line without a key is skipped, and the text is not Latin-1.
+//! Unlike Java, it skips a line without a key, and rejects a key with a no-break space.
 //! The crate `java-properties` rejects or drops lines that Java reads; the tests have examples.
 
 /// The error for [`char::REPLACEMENT_CHARACTER`], which stands for an invalid byte of a file.
 pub const INVALID_TEXT: &str = "expected UTF-8; save the file in that encoding";
+/// The error for U+00A0, which text from a web page may have, and which looks like a space.
+pub const NO_BREAK_SPACE: &str = "this line has a no-break space; type an ordinary space instead";
 
 /// The whitespace that may separate a key from its value, besides `=` and `:`.
 const BLANKS: [char; 3] = [' ', '\t', '\x0c'];
@@ -41,6 +43,11 @@ pub fn read(text: &str) -> (Vec<Entry>, Vec<SyntaxError>) {
         let (key, value) = split(&text);
         match (unescape(key), unescape(value)) {
             (Some(key), _) if key.is_empty() => {}
+            (Some(_), _) if text.trim().is_empty() => {}
+            // A client would ignore such a key as unknown.
+            (Some(key), _) if key.contains('\u{a0}') => {
+                mistakes.push(SyntaxError { line, what: NO_BREAK_SPACE.to_owned() });
+            }
             // Kafka trims values too, and trailing whitespace is invisible.
             (Some(key), Some(value)) => {
                 entries.push(Entry { line, key, value: value.trim().to_owned() });
@@ -155,6 +162,13 @@ mod tests {
             let expected: Vec<Entry> = expected.iter().map(entry).collect();
             assert_eq!(read(text), (expected, vec![]), "{text:?}");
         }
+    }
+
+    #[test]
+    fn a_no_break_space_is_an_error_in_a_key_only() {
+        let (entries, mistakes) = read("a\u{a0}=b\n\u{a0}\nc=d\u{a0}e");
+        assert_eq!(entries, [Entry { line: 3, key: "c".into(), value: "d\u{a0}e".into() }]);
+        assert_eq!(mistakes, [SyntaxError { line: 1, what: NO_BREAK_SPACE.to_owned() }]);
     }
 
     #[test]

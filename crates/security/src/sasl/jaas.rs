@@ -22,11 +22,12 @@ pub struct LoginModule {
 
 /// A syntax error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}, column {column}: expected {expected}")]
+#[error("line {line}, column {column}: expected {expected}{hint}")]
 pub struct JaasError {
     line: usize,
     column: usize,
     expected: &'static str,
+    hint: &'static str,
 }
 
 /// Parses the value of `sasl.jaas.config`, which has exactly one login module.
@@ -168,7 +169,10 @@ impl<'a> Parser<'a> {
     fn error(&self, expected: &'static str) -> JaasError {
         let before = &self.input[..self.token_position];
         let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
-        JaasError { line: before.matches('\n').count() + 1, column, expected }
+        // As in Java, this character joins two words.
+        let line = self.input.lines().nth(before.matches('\n').count()).unwrap_or_default();
+        let hint = if line.contains('\u{a0}') { "; this line has a no-break space" } else { "" };
+        JaasError { hint, line: before.matches('\n').count() + 1, column, expected }
     }
 
     fn advance(&mut self) {
@@ -274,6 +278,11 @@ mod tests {
             (
                 "/* \u{fffd} */ B required p=\"\u{fffd}\";",
                 "line 1, column 22: expected UTF-8; save the file in that encoding",
+            ),
+            (
+                "B\u{a0}required p=x;",
+                "line 1, column 12: expected `required` after the class name; this line has a \
+                 no-break space",
             ),
             ("B required p=1234;", "line 1, column 14: expected a value in double quotes"),
             ("B required\n p=a b;", "line 2, column 7: expected `=` after the option's name"),

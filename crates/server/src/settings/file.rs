@@ -78,7 +78,7 @@ fn format_by_extension(path: &Path) -> Option<Format> {
 /// properties.
 fn format_by_content(text: &str) -> Format {
     const SIGNS: [char; 3] = ['[', '"', '\''];
-    let mut lines = text.lines().map(str::trim_start);
+    let mut lines = text.split(['\r', '\n']).map(str::trim_start);
     let is_meant_as_toml = |line: &str| {
         let value = line.split_once('=').map_or("", |(_, value)| value.trim_start());
         line.starts_with(SIGNS) || value.starts_with(SIGNS)
@@ -112,6 +112,7 @@ mod tests {
             ("node", properties, Format::Properties),
             ("node", "num.partitions=3", Format::Toml),
             ("node", "[wal]\nqueue = = 1", Format::Toml),
+            ("node", "# a\r\"b\" = 1\r", Format::Toml),
             ("node", "", Format::Toml),
         ] {
             assert_eq!(save_and_read(name, text.as_bytes()).format, expected, "{name}: {text}");

@@ -456,6 +456,13 @@ impl LoadedSettings {
             self.with_secrets.push(given.clone());
         }
         let Err(text) = self.set_value(&key, kind, &given) else {
+            let is_property = is_kafka_source && matches!(given.origin, Origin::File { .. });
+            let has_comment = given.value.contains(" #") || given.value.contains("\t#");
+            if is_property && has_comment && kind != Kind::Secret {
+                let text =
+                    format!("{key}: the # is part of the value; a comment needs its own line");
+                self.warnings.push(Diagnostic { origin: given.origin.clone(), text });
+            }
             self.origins.insert(key, given.origin);
             return;
         };

@@ -337,3 +337,16 @@ fn settings_that_may_mean_one_node_start_and_warn_only_if_they_may_mean_a_cluste
         assert_eq!(count_seed_diagnostics(variables, false), (0, warnings), "{variables:?}");
     }
 }
+
+#[test]
+fn a_comment_after_a_property_gets_a_warning() {
+    for (file, warnings) in [
+        (("server.properties", "broker.rack=a # checked"), 1),
+        (("server.properties", "broker.rack=a#1"), 0),
+        (("node.toml", "broker.rack = 'a #1' # checked"), 0),
+    ] {
+        let (loaded, _) = StartupInput { file: Some(file), ..StartupInput::default() }.load();
+        let found = loaded.warnings.iter().filter(|it| it.text.contains("the # is part of"));
+        assert_eq!(found.count(), warnings, "{file:?}");
+    }
+}

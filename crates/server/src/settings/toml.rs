@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use tidelog_types::properties::{Entry, INVALID_TEXT, SyntaxError};
+use tidelog_types::properties::{Entry, INVALID_TEXT, NO_BREAK_SPACE, SyntaxError};
 use toml::de::{DeTable, DeValue, Error};
 
 /// The parser's message for a duplicate key.
@@ -84,6 +84,9 @@ fn to_syntax_error(text: &str, error: &Error, entries: &[Entry]) -> SyntaxError 
     {
         return SyntaxError { line, what: duplicate_message(&key, first.line) };
     }
+    if text.lines().nth(line - 1).is_some_and(|line| line.contains('\u{a0}')) {
+        return SyntaxError { line, what: format!("{} ({NO_BREAK_SPACE})", error.message()) };
+    }
     // The line is not quoted, because it may hold a secret.
     SyntaxError { line, what: error.message().to_owned() }
 }
@@ -154,6 +157,12 @@ mod tests {
             "5: e: expected text, a number, true or false",
         ];
         assert_eq!(mistakes, expected);
+    }
+
+    #[test]
+    fn a_no_break_space_is_named_as_the_cause_of_a_mistake() {
+        let (_, mistakes) = read("a = '\u{a0}'\n\"b\"\u{a0}= 1");
+        assert!(mistakes.len() == 1 && mistakes[0].what.contains(NO_BREAK_SPACE), "{mistakes:?}");
     }
 
     #[test]

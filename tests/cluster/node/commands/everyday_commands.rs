@@ -82,6 +82,12 @@ fn a_profile_supplies_the_flags_that_a_command_lacks() {
             0,
             "\"current\": null",
         ),
+        (
+            r#"echo '{"current":"a "}' > tidelog/profiles.json; tidelog profile list 2>&1"#
+                .to_owned(),
+            0,
+            "the current profile \"a \" doesn't exist",
+        ),
         ("echo [ > tidelog/profiles.json; tidelog profile list".to_owned(), 2, "profiles.json"),
     ] {
         let found = in_home(&script);
