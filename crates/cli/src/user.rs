@@ -262,7 +262,12 @@ fn password(args: &PasswordArgs) -> Result<Secret, Failure> {
         |problem| Failure::new(Exit::Usage, format!("no password from {source}: {problem}"));
     let text = text.map_err(|error| failed(error.to_string()))?;
     match text.trim_end_matches(['\r', '\n']).lines().collect::<Vec<_>>()[..] {
-        [line] if !line.is_empty() && !line.contains('\0') => Ok(Secret::new(line)),
+        [line] if !line.is_empty() && !line.contains('\0') => {
+            if line.trim() != line {
+                output::note("warning: the space at the start or end is part of the password");
+            }
+            Ok(Secret::new(line))
+        }
         _ => Err(failed("expected one line of text".to_owned())),
     }
 }

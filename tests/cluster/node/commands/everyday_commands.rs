@@ -265,3 +265,13 @@ fn top_and_the_console_show_who_causes_the_load_and_who_is_throttled() {
     assert!(table.starts_with("USER  ") && table.contains("\nUser:ANONYMOUS  -"), "{table}");
     assert!(run(&node, "tidelog top --partitions").starts_with("TOPIC  PARTITION  NODE  "));
 }
+
+#[test]
+fn a_password_with_an_outer_space_gets_a_warning() {
+    let node = Node::start(Options::default());
+    for (user, password, is_warned) in [("a", "secret ", true), ("b", "a secret", false)] {
+        let create = format!("tidelog user create {user} --password-stdin -b {}", node.bootstrap());
+        let (exit, output) = run_line(&format!("echo '{password}' | {create} 2>&1"));
+        assert_eq!((exit, output.contains("part of the password")), (0, is_warned), "{output}");
+    }
+}
