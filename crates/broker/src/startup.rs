@@ -578,7 +578,6 @@ fn lifecycle_manager(
         metrics: Arc::clone(&node.metrics),
         heartbeat_interval: milliseconds(settings.broker.broker_heartbeat_interval_ms),
         session: milliseconds(settings.broker.broker_session_timeout_ms),
-        silence: milliseconds(settings.broker.broker_silence_timeout_ms),
         sync_timeout: Duration::from_millis(settings.raft.sync_timeout_ms),
     }
 }

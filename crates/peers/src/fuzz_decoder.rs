@@ -6,7 +6,6 @@ use bytes::BytesMut;
 use tokio_util::codec::Decoder as _;
 
 use crate::{
-    PROTOCOL_VERSION,
     raft::snapshot_receiver::SnapshotReceiver,
     wire::{
         Challenge, ConnectionError, Frame, FrameCodec, FrameKind, Hello, Proof, RpcRequest,
@@ -119,9 +118,9 @@ fn check_round_trip(
             assert_eq!(raft_messages(&raft_frame(&messages), FROM, TO)?, messages);
         }
         StreamKind::Requests => {
-            let (number, request) = RpcRequest::parse(frame, PROTOCOL_VERSION)?;
+            let (number, request) = RpcRequest::parse(frame)?;
             let again = joined(request.frame(number));
-            assert_eq!(RpcRequest::parse(&again, PROTOCOL_VERSION)?, (number, request.clone()));
+            assert_eq!(RpcRequest::parse(&again)?, (number, request.clone()));
             match request {
                 RpcRequest::Request(_) | RpcRequest::Cancel => {}
                 RpcRequest::SnapshotBegin { message, data_bytes, data_crc, .. } => {
@@ -133,11 +132,9 @@ fn check_round_trip(
             }
         }
         StreamKind::Responses | StreamKind::Records => {
-            let (number, reply) = RpcResponse::parse(frame, PROTOCOL_VERSION)?;
-            let again = reply
-                .frame_in(PROTOCOL_VERSION, number)
-                .expect("a decoded response must be encodable");
-            assert_eq!(RpcResponse::parse(&joined(again), PROTOCOL_VERSION)?, (number, reply));
+            let (number, reply) = RpcResponse::parse(frame)?;
+            let again = reply.frame(number);
+            assert_eq!(RpcResponse::parse(&joined(again))?, (number, reply));
         }
     }
     Ok(())

@@ -27,6 +27,7 @@ mod wire;
 pub use discovery::backup_restore_detection::{Provenance, StoredState, Survey};
 pub use discovery::cluster_formation::SeedCluster;
 pub use discovery::node_info::{KnownPeer, NodeInfo};
+pub use discovery::outdated_nodes::{OutdatedNode, find_outdated_node};
 pub use discovery::stale_directory::{StaleDirectory, incarnation, start_number};
 pub use metrics::PeerMetrics;
 pub use network::login::PeerLogin;

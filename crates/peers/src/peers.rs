@@ -20,6 +20,7 @@ use crate::{
         cluster_formation::{FormationDecision, SeedCluster},
         dns::CONCURRENT_LOOKUPS_MAX,
         node_info::{KnownPeer, NodeInfo},
+        outdated_nodes::OutdatedNode,
         seed_discovery,
         stale_directory::StaleDirectory,
     },
@@ -39,6 +40,8 @@ use crate::{
 
 /// How long shutdown waits for a hanging DNS lookup.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long a refused node is reported. While it runs, it connects again every second.
+const OUTDATED_REPORTED_FOR: Duration = Duration::from_secs(10);
 
 /// Whether a new node founded its cluster or joined it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,6 +73,9 @@ pub enum FormError {
         /// The ids of the two clusters, in the order of `seeds`.
         cluster_ids: [Uuid; 2],
     },
+    /// A seed runs a cluster that this release can't join.
+    #[error(transparent)]
+    Outdated(OutdatedNode),
     /// The node was stopped while it waited for its seeds.
     #[error("this node was stopped before the cluster had formed")]
     Stopped,
@@ -184,7 +190,7 @@ impl Peers {
         // Stopping the node cancels the task, which ends this wait.
         let task = runtime.spawn(async move { seed_discovery::form(&shared).await });
         let decision = runtime.block_on(task).map_err(|_| FormError::Stopped)?;
-        let (decision, generation) = decision.map_err(two_clusters)?;
+        let (decision, generation) = decision?;
         let formed = match decision {
             FormationDecision::Join(cluster_id) => Formed::Joined { cluster_id },
             _ => Formed::Founded { cluster_id: random() },
@@ -277,6 +283,13 @@ impl Peers {
             }
             foreign_seeds.changed().await.expect("the peer status channel must stay open");
         }
+    }
+
+    /// Returns a node that keeps connecting, and is refused for its protocol version.
+    #[must_use]
+    pub fn outdated_node(&self) -> Option<OutdatedNode> {
+        let (node, refused_at) = lock(&self.shared.last_outdated).clone()?;
+        (refused_at.elapsed() < OUTDATED_REPORTED_FOR).then_some(node)
     }
 
     /// Switches a node with a stale data directory to a Raft id that has never voted or
@@ -460,8 +473,7 @@ impl Peers {
         self.shared.round_trip(raft_id)
     }
 
-    /// Returns the shortest recent round trip to a node. Returns `None` until the node was reached,
-    /// and if its release can't serve several fetches and reports in flight.
+    /// Returns the shortest recent round trip to a node. Returns `None` until the node was reached.
     #[must_use]
     pub fn pipelined_round_trip(&self, node: BrokerId) -> Option<Duration> {
         self.shared.pipelined_round_trip(node)
@@ -497,12 +509,5 @@ impl Peers {
 impl fmt::Debug for Peers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Peers").field("me", &self.shared.me()).finish_non_exhaustive()
-    }
-}
-
-fn two_clusters([one, other]: [SeedCluster; 2]) -> FormError {
-    FormError::TwoClusters {
-        seeds: [one.seed, other.seed],
-        cluster_ids: [one.cluster_id, other.cluster_id],
     }
 }

@@ -27,6 +27,7 @@ use crate::{
         backup_restore_detection::StoredState,
         dns::Resolver,
         node_info::{KnownPeer, NodeInfo},
+        outdated_nodes::OutdatedNode,
         stale_directory::StaleDirectory,
     },
     metrics::PeerMetrics,
@@ -129,6 +130,8 @@ pub(crate) struct PeersInner {
     /// The seeds that last reported a different cluster than this node's, with that cluster's id.
     /// Watchers are also notified when a seed repeats its report.
     pub(crate) foreign_seeds: watch::Sender<BTreeMap<String, Uuid>>,
+    /// The last node that was refused for its protocol version, and the time of that.
+    pub(crate) last_outdated: Mutex<Option<(OutdatedNode, Instant)>>,
     /// Notified when a peer is detected as dead, and periodically while it stays dead.
     pub(crate) peer_died: Notify,
     /// Limits the number of requests that are handled concurrently.
@@ -164,6 +167,7 @@ impl PeersInner {
             stale_directory: watch::Sender::new(None),
             stored: Mutex::new(options.stored.take()),
             foreign_seeds: watch::Sender::default(),
+            last_outdated: Mutex::default(),
             peer_died: Notify::new(),
             requests: Semaphore::new(REQUESTS_MAX),
             options,

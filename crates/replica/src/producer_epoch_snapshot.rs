@@ -17,7 +17,8 @@ use crate::{
 
 /// `TLps`: the first four bytes of a partition snapshot.
 const MAGIC: u32 = 0x544c_7073;
-/// The version of a partition that has never had a transaction, which older releases can read.
+/// The version of a partition that has never had a transaction. No release accepts [`VERSION`] for
+/// such a partition.
 const PLAIN_VERSION: u16 = 1;
 /// The version with transactions, and the newest one read.
 const VERSION: u16 = 2;

@@ -121,8 +121,8 @@ pub struct FetchRecords {
     pub pipeline: FetchPipeline,
 }
 
-/// What lets a follower keep several fetches in flight. The default is what a peer before protocol
-/// version 7 means: the request ends the wait of all earlier ones, and has no further limit.
+/// What lets a follower keep several fetches in flight. By default, the request ends the wait of
+/// all earlier ones, and has no further limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FetchPipeline {
     /// Whether the earlier requests go on waiting for records.
@@ -133,8 +133,7 @@ pub struct FetchPipeline {
     pub pending_bytes_max: u32,
 }
 
-/// A report's place among a follower's reports of durable offsets to one leader. All reports from a
-/// peer before protocol version 7 have the default.
+/// A report's place among a follower's reports of durable offsets to one leader.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReportNumber {
     /// A random id, which is new after each start of the follower.

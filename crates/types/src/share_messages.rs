@@ -60,8 +60,6 @@ pub struct ShareStateRequest {
 pub enum ShareStateOperation {
     /// Returns the state in a new state epoch, unless a later leader has written it.
     Load(LeaderEpoch),
-    /// The load of release 3, which also overwrites the state's leader epoch.
-    LegacyLoad(LeaderEpoch),
     /// Replaces the state, unless its state epoch has changed. A repeated write stores nothing.
     Write(ShareSnapshot),
     /// From the coordinator to each broker: the group's state in any partition may have been reset.

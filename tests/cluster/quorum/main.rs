@@ -17,6 +17,7 @@ mod metadata_comparison;
 mod metadata_load;
 mod metadata_throughput;
 mod operator_socket;
+mod outdated_nodes;
 mod partition_requests;
 mod real_timeouts;
 mod replication_defaults;

@@ -103,10 +103,10 @@ impl ClusterClock {
         self.update();
     }
 
-    /// Records the time that a voter has just reported; `None` if its release reports none.
-    pub fn on_voter_time(&self, voter: u64, wall_ms: Option<i64>) {
-        let reading = |wall_ms| VoterClock::Offset(offset_ms(wall_ms, self.machine.elapsed()));
-        lock(&self.time).on_response(voter, wall_ms.map_or(VoterClock::Unsupported, reading));
+    /// Records the time that a voter has just reported.
+    pub fn on_voter_time(&self, voter: u64, wall_ms: i64) {
+        let reading = VoterClock::Offset(offset_ms(wall_ms, self.machine.elapsed()));
+        lock(&self.time).on_response(voter, reading);
         self.update();
     }
 
@@ -221,8 +221,8 @@ mod tests {
                 ClusterClock::new(Arc::new(FrozenClock(NOW_MS + skew_ms)), false, skew.clone());
             clock.set_voters(1, &[1, 2, 3]);
             assert_eq!((clock.wall_ms(), clock.expiry_ms()), (NOW_MS + skew_ms, 0));
-            clock.on_voter_time(2, Some(NOW_MS));
-            clock.on_voter_time(3, Some(NOW_MS));
+            clock.on_voter_time(2, NOW_MS);
+            clock.on_voter_time(3, NOW_MS);
             let actual = (clock.wall_ms(), clock.expiry_ms(), skew.get());
             assert_eq!(actual, (timestamp_ms, expiry_ms, skew_ms / 1000));
         }

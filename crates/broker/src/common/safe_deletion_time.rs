@@ -29,8 +29,6 @@ pub(crate) enum VoterClock {
     Unknown,
     /// The voter's wall clock minus this node's monotonic clock, in milliseconds.
     Offset(i64),
-    /// The voter runs a release that doesn't report its time.
-    Unsupported,
 }
 
 /// The clock that limits the time by which this node deletes data.
@@ -80,14 +78,13 @@ impl ClusterTime {
         self.track_jump(own_offset_ms, elapsed);
         let voters = self.voters.len() + usize::from(self.is_voter);
         let majority = voters / 2 + 1;
-        let unsupported = self.voters.values().filter(|clock| **clock == VoterClock::Unsupported);
         let is_sole_voter = self.is_voter && voters == 1;
-        if is_sole_voter || unsupported.count() > voters.saturating_sub(majority) {
+        if is_sole_voter {
             return TimeSource::OwnClock(self.trusted_offset_ms);
         }
         let reported = self.voters.values().filter_map(|clock| match clock {
             VoterClock::Offset(offset_ms) => Some(*offset_ms),
-            VoterClock::Unknown | VoterClock::Unsupported => None,
+            VoterClock::Unknown => None,
         });
         let mut offsets: Vec<_> = reported.chain(self.is_voter.then_some(own_offset_ms)).collect();
         offsets.sort_unstable();
@@ -111,7 +108,7 @@ impl ClusterTime {
 mod tests {
     use super::{
         TimeSource::{Majority, OwnClock},
-        VoterClock::{Offset, Unknown, Unsupported},
+        VoterClock::{Offset, Unknown},
         *,
     };
 
@@ -146,16 +143,8 @@ mod tests {
     }
 
     #[test]
-    fn a_node_relies_on_its_own_clock_only_if_no_majority_can_report() {
-        for (is_voter, others, expected) in [
-            (true, &[][..], OwnClock(7)),
-            (true, &[Unsupported, Unsupported], OwnClock(7)),
-            (false, &[Unsupported], OwnClock(7)),
-            (true, &[Unsupported, Offset(1)], Majority(1)),
-            (true, &[Unsupported, Unknown], TimeSource::Unknown),
-        ] {
-            assert_eq!(source(is_voter, 7, others), expected, "{is_voter} {others:?}");
-        }
+    fn a_sole_voter_relies_on_its_own_clock() {
+        assert_eq!(source(true, 7, &[]), OwnClock(7));
     }
 
     #[test]

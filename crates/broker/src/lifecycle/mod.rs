@@ -192,7 +192,6 @@ impl Cluster {
     pub async fn catch_up(&self, deadline: Instant) -> bool {
         let index = match self.peers.send_to_controller(Request::MetadataIndex, deadline).await {
             Ok(Response::MetadataIndex(index)) => index,
-            Err(RpcError::Unsupported { .. }) => *self.applied.borrow(), // release 0.3.0
             Ok(_) | Err(_) => return false,
         };
         let mut published = self.published.subscribe();

@@ -56,8 +56,6 @@ pub(crate) struct LifecycleManager {
     pub replicas: Arc<ReplicaManager>,
     pub heartbeat_interval: Duration,
     pub session: Duration,
-    /// This broker's own silence timeout, for a controller that sends none.
-    pub silence: Duration,
     pub sync_timeout: Duration,
 }
 
@@ -225,10 +223,7 @@ impl LifecycleManager {
         else {
             return self.heartbeat_interval;
         };
-        let silence = match silence_timeout_ms {
-            0 => self.silence.min(self.session),
-            _ => Duration::from_millis(silence_timeout_ms),
-        };
+        let silence = Duration::from_millis(silence_timeout_ms);
         let quorum_age = Duration::from_millis(quorum_age_ms);
         // The controller moves leadership away from a slow disk, and this broker learns of it late.
         // The new leaders may keep fetching other partitions from here, so this broker can't wait

@@ -1,7 +1,7 @@
 //! Reads the defaults for topics that the other brokers were started with.
 //!
 //! They can't change while a broker runs, so each process is queried once. The request is Kafka's
-//! DescribeConfigs, relayed like a console's, which brokers of earlier releases serve too.
+//! DescribeConfigs, relayed like a console's.
 
 use std::{
     collections::BTreeMap,

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_peers::{Request, Response, RpcError};
+use tidelog_peers::{Request, Response};
 use tokio::{task::JoinSet, time::sleep};
 
 use super::Cluster;
@@ -38,9 +38,8 @@ async fn request_time(cluster: Arc<Cluster>, voter: u64) {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     match cluster.peers.send(node, Request::Time, deadline).await {
         Ok(Response::Time { wall_ms }) if Instant::now() <= deadline => {
-            cluster.clock.on_voter_time(voter, Some(wall_ms));
+            cluster.clock.on_voter_time(voter, wall_ms);
         }
-        Err(RpcError::Unsupported { .. }) => cluster.clock.on_voter_time(voter, None),
         Ok(_) | Err(_) => {}
     }
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use tidelog_metadata::BEST_LOG_TIMEOUT;
-use tidelog_peers::{Request, Response, RpcError};
+use tidelog_peers::{Request, Response};
 use tidelog_types::{ErrorCode, LeaderEpoch, TopicIdPartition, replication_messages::LogConflict};
 use tokio::time::{sleep, timeout};
 use tracing::debug;
@@ -73,16 +73,6 @@ impl ReplicationContext {
         match self.cluster.peers.send_to_controller(request, Instant::now() + REPORT_TIMEOUT).await
         {
             Ok(Response::LogConflictsReported) => true,
-            // An older controller neither compares logs nor marks elections with loss, so accept
-            // its leader.
-            Err(RpcError::Unsupported { .. }) => {
-                let topics = self.replicas.topics();
-                for LogConflict { id, leader_epoch } in conflicts {
-                    let partition = topics.with_id(id.topic_id).and_then(|t| t.log(id.partition));
-                    partition.inspect(|partition| partition.accept_loss(*leader_epoch));
-                }
-                true
-            }
             other => {
                 debug!(?other, "the controller did not accept a report of conflicting logs");
                 false

@@ -77,14 +77,7 @@ async fn load_and_write(shares: &ShareGroups, led: &Arc<LedPartition>) -> Result
 
 /// Loads the state, and returns its epochs.
 async fn load(shares: &ShareGroups, led: &LedPartition) -> Result<ShareSnapshot, ErrorCode> {
-    let call = |operation| shares.call_coordinator(led, operation);
-    let loaded = match call(ShareStateOperation::Load(led.leader_epoch)).await {
-        // A coordinator of release 3 rejects every such load.
-        Err(ErrorCode::FencedLeaderEpoch) => {
-            call(ShareStateOperation::LegacyLoad(led.leader_epoch)).await?
-        }
-        loaded => loaded?,
-    };
+    let loaded = shares.call_coordinator(led, ShareStateOperation::Load(led.leader_epoch)).await?;
     let loaded = loaded.filter(ShareSnapshot::is_well_formed).ok_or(ErrorCode::InvalidRequest)?;
     let start_offset = match loaded.start_offset {
         Some(start_offset) => start_offset,

@@ -2,7 +2,7 @@
 //!
 //! It preserves the number, epoch and first sequence even of a completely unreadable file. The list
 //! has two copies that are written alternately, so the newest complete one survives while the next
-//! is written. Directories of the first release have no list until a startup writes one.
+//! is written. A directory may have no list; its next startup then writes one.
 
 use std::{
     io::IoSlice,

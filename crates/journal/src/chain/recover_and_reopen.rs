@@ -154,8 +154,8 @@ impl RecoveredChain {
         Ok((pool, writer))
     }
 
-    /// Stamps the free files that have no stamp, such as unused files of an earlier release. A file
-    /// whose header block is unreadable cannot be stamped, and is deleted.
+    /// Stamps the free files that have no stamp. A file whose header block is unreadable cannot be
+    /// stamped, and is deleted.
     fn stamp_free_files(&mut self) -> Result<(), DiskError> {
         let headers = FileHeader::encode_unused(self.config.owner);
         for mut free_file in std::mem::take(&mut self.free) {
@@ -427,7 +427,7 @@ mod tests {
             (1..=2).for_each(|sequence| start_at(&mem, sequence).unwrap());
             damage_list(&mem);
             overwrite(&mem, newest, &[0; 512], 0);
-            start_at(&mem.fork(), 3).expect("release 0.3.0 leaves its unused files like this");
+            start_at(&mem.fork(), 3).expect("an unused file may have no stamp");
 
             overwrite(&mem, newest, b"a record", 2 * BLOCK_BYTES);
             let refused = start_at(&mem, 3).map_err(|error| error.to_string());

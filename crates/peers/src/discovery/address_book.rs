@@ -13,9 +13,10 @@ use tidelog_types::{BrokerId, Uuid};
 use crate::{
     discovery::{
         node_info::{KnownPeer, NodeInfo},
+        outdated_nodes::OutdatedNode,
         stale_directory::{generation_mismatch, is_rolled_back},
     },
-    wire::{Hello, PROTOCOL_VERSION_MIN, Purpose},
+    wire::{Hello, Purpose},
 };
 
 /// The maximum number of nodes to remember. Connected nodes may exceed it.
@@ -269,11 +270,14 @@ impl AddressBook {
         let peer = &hello.me;
         let [mine, its] =
             [me, peer].map(|node| format!("node.id {} at {}", node.node_id, node.address));
-        if !(PROTOCOL_VERSION_MIN..=me.version_max).contains(&hello.version) {
+        if let Some(outdated) = OutdatedNode::of(peer) {
+            return Err(outdated.to_string());
+        }
+        if hello.version > me.version_max {
             return Err(format!(
-                "{its} speaks version {} of the protocol between nodes, but {mine} speaks \
-                 versions {PROTOCOL_VERSION_MIN} to {}: upgrade the older of the two",
-                hello.version, me.version_max,
+                "{its} needs version {} of the protocol between nodes, but {mine} speaks version \
+                 {}: upgrade node.id {}",
+                hello.version, me.version_max, me.node_id,
             ));
         }
         // Accept a greeting from another cluster: its sender sees the mismatch in the response, and
@@ -501,8 +505,7 @@ mod tests {
             (&replaced, Purpose::Greeting, true),
             (&without_cluster, Purpose::Greeting, false),
         ] {
-            let (version, me) = (PROTOCOL_VERSION_MIN, peer.clone());
-            let hello = Hello { version, ..Hello::new(me, purpose) };
+            let hello = Hello::new(peer.clone(), purpose);
             let judged = book.validate_hello(&node(1), &hello);
             assert_eq!(judged.is_ok(), may, "{purpose:?} of {peer:?}: {judged:?}");
         }
@@ -524,7 +527,7 @@ mod tests {
         let without_cluster = NodeInfo { cluster_id: None, ..node(4) };
         let greeting = Some(Purpose::Greeting);
         let who_is_here = |me| Hello { purpose: greeting, ..hello(me) };
-        let my_version = format!("versions 3 to {}", crate::PROTOCOL_VERSION);
+        let my_version = format!("speaks version {}", crate::PROTOCOL_VERSION);
         for (hello, expected) in [
             (hello(node(4)), Ok(Purpose::Urgent)),
             (hello(moved(2, 2)), Ok(Purpose::Urgent)),

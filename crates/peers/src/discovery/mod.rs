@@ -5,5 +5,6 @@ pub(crate) mod backup_restore_detection;
 pub(crate) mod cluster_formation;
 pub(crate) mod dns;
 pub(crate) mod node_info;
+pub(crate) mod outdated_nodes;
 pub(crate) mod seed_discovery;
 pub(crate) mod stale_directory;

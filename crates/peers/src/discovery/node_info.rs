@@ -28,13 +28,6 @@ pub struct NodeInfo {
     pub version_max: u32,
 }
 
-impl NodeInfo {
-    /// The protocol version of a connection between this node and `peer`.
-    pub(crate) fn version_with(&self, peer: &NodeInfo) -> u32 {
-        self.version_max.min(peer.version_max)
-    }
-}
-
 /// Returns the identity of cluster member `number` at `address`, for tests.
 #[cfg(test)]
 pub(crate) fn member(number: u8, address: &str) -> NodeInfo {

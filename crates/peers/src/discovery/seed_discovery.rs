@@ -15,11 +15,13 @@ use crate::{
             decide,
         },
         node_info::NodeInfo,
+        outdated_nodes::OutdatedNode,
     },
     network::{
         backoff::{BACKOFF_MIN, jittered},
         dial::{Target, greet},
     },
+    peers::FormError,
     shared_state::PeersInner,
     wire::ConnectionError,
 };
@@ -32,30 +34,44 @@ const REPEAT_AFTER: Duration = Duration::from_secs(10);
 const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The outcome of greeting one address of a name.
-struct Greeting {
+pub(super) struct Greeting {
     /// `None` if the name doesn't resolve.
     socket: Option<SocketAddr>,
     result: Result<(NodeInfo, Option<StoredState>), ConnectionError>,
 }
 
+impl Greeting {
+    /// Returns the node that responded, if this release can't work with it.
+    pub(super) fn outdated(&self) -> Option<&OutdatedNode> {
+        match &self.result {
+            Err(ConnectionError::Outdated(node)) => Some(node),
+            Ok(_) | Err(_) => None,
+        }
+    }
+}
+
 /// Greets all seeds in rounds until a new node can found or join a cluster. Also returns the
 /// generation of the cluster to join.
-pub(crate) async fn form(
-    shared: &Arc<PeersInner>,
-) -> Result<(FormationDecision, u32), [SeedCluster; 2]> {
+pub(crate) async fn form(shared: &Arc<PeersInner>) -> Result<(FormationDecision, u32), FormError> {
     let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     let mut throttle = RepeatFilter::new(REPEAT_AFTER);
     loop {
         let started = Instant::now();
-        let rounds = join_all(shared.seeds.iter().map(|seed| async {
-            let greetings = greet_each_address(shared, seed, GREETING_TIMEOUT).await;
-            Vec::from_iter(greetings.into_iter().map(|greeting| seed_response(seed, greeting)))
-        }));
-        let responses = rounds.await.concat();
+        let rounds =
+            shared.seeds.iter().map(|seed| greet_each_address(shared, seed, GREETING_TIMEOUT));
+        let mut responses = Vec::new();
+        for (seed, greetings) in shared.seeds.iter().zip(join_all(rounds).await) {
+            for greeting in greetings {
+                if let Some(node) = greeting.outdated().filter(|node| node.cluster_id.is_some()) {
+                    return Err(FormError::Outdated(node.clone()));
+                }
+                responses.push(seed_response(seed, greeting));
+            }
+        }
         shared.update_me(|me| me.seeds = advertised_seeds(&shared.seeds, &responses));
         let WaitReason { whom, errors } = match decide(&shared.me(), &responses) {
             FormationDecision::Wait(waiting) => waiting,
-            FormationDecision::TwoClusters(clusters) => return Err(clusters),
+            FormationDecision::TwoClusters(clusters) => return Err(two_clusters(clusters)),
             decided => {
                 // Take the newest generation: a seed that was excluded from the cluster may respond
                 // too.
@@ -151,7 +167,7 @@ async fn wait_while_connected(shared: &PeersInner, seed: &str, nodes: &[&NodeInf
 
 /// Greets every address of a `host:port`, because each may be another node. Omits the failures in
 /// an IP version in which no node responds, if one does in the other.
-async fn greet_each_address(
+pub(super) async fn greet_each_address(
     shared: &Arc<PeersInner>,
     address: &str,
     limit: Duration,
@@ -178,6 +194,7 @@ fn seed_response(seed: &str, Greeting { socket, result }: Greeting) -> SeedRespo
     let at = resolved.map(|socket| format!(" at {}", socket.ip())).unwrap_or_default();
     let result = result.map(|(node, _)| node).map_err(|broken| match broken {
         ConnectionError::Rejected(why) => SeedError::Rejected(why),
+        ConnectionError::Outdated(node) => SeedError::Rejected(node.to_string()),
         // A client listener closes the connection like this.
         ConnectionError::Closed => {
             SeedError::Unreachable(format!("{broken}{at}; is that the controller listener's port?"))
@@ -185,4 +202,11 @@ fn seed_response(seed: &str, Greeting { socket, result }: Greeting) -> SeedRespo
         broken => SeedError::Unreachable(format!("{broken}{at}")),
     });
     SeedResponse { seed: seed.to_owned(), result }
+}
+
+fn two_clusters([one, other]: [SeedCluster; 2]) -> FormError {
+    FormError::TwoClusters {
+        seeds: [one.seed, other.seed],
+        cluster_ids: [one.cluster_id, other.cluster_id],
+    }
 }

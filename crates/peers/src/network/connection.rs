@@ -25,10 +25,7 @@ use tokio_util::{
 use crate::{
     metrics::PeerMetrics,
     network::{ping_schedule::SLOW_PING_INTERVAL_MAX, tls},
-    wire::{
-        ConnectionError, FETCH_BYTES_MAX, Frame, FrameCodec, FrameKind, PROTOCOL_VERSION_MIN,
-        Purpose, WriteBuffer,
-    },
+    wire::{ConnectionError, FETCH_BYTES_MAX, Frame, FrameCodec, FrameKind, Purpose, WriteBuffer},
 };
 
 /// How long the node that opened a connection waits for any byte from the peer. This is two
@@ -56,8 +53,6 @@ pub(crate) type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 pub(crate) struct Reader {
     frames: FramedRead<InspectReader<ReadHalf<Stream>, Inspect>, FrameCodec>,
     last_received: LastReceived,
-    /// The protocol version of the connection, which hello and welcome determine.
-    pub(crate) version: u32,
     /// Identifies the TLS session, if there is one.
     pub(crate) tls_exporter: Option<[u8; 32]>,
     /// Whether both nodes have proved a password.
@@ -138,13 +133,7 @@ pub(crate) fn split(
     let read_half = InspectReader::new(read_half, on_read);
     let write_half = InspectWriter::new(write_half, on_write);
     let frames = FramedRead::new(read_half, FrameCodec::new(accepts));
-    let reader = Reader {
-        frames,
-        last_received,
-        version: PROTOCOL_VERSION_MIN,
-        tls_exporter,
-        has_login: false,
-    };
+    let reader = Reader { frames, last_received, tls_exporter, has_login: false };
     Ok((reader, Writer { socket: write_half }))
 }
 
@@ -172,7 +161,7 @@ pub(crate) fn move_to_current_runtime(
     // A TLS stream only lends its socket, so replace the socket with a duplicate.
     *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
     let (moved, writer) = split(stream, &[], metrics)?;
-    Ok((Reader { version: reader.version, has_login: reader.has_login, ..moved }, writer))
+    Ok((Reader { has_login: reader.has_login, ..moved }, writer))
 }
 
 /// Sends a rejection, and waits until the peer has closed the connection.

@@ -8,7 +8,8 @@ use tokio_util::either::Either;
 
 use crate::{
     discovery::{
-        backup_restore_detection::StoredState, node_info::NodeInfo, stale_directory::StaleDirectory,
+        backup_restore_detection::StoredState, node_info::NodeInfo, outdated_nodes::OutdatedNode,
+        stale_directory::StaleDirectory,
     },
     network::{
         connection::{Reader, Stream, Writer, reject, split},
@@ -90,6 +91,9 @@ async fn open(
     let supports_tls = shared.tls().is_some();
     let hello = Hello { wanted, supports_tls, ..Hello::new(me.clone(), purpose) };
     let ((mut reader, writer), welcome) = negotiate(shared, target, &hello).await?;
+    if let Some(outdated) = OutdatedNode::of(&welcome.me) {
+        return Err(ConnectionError::Outdated(outdated));
+    }
     // Ignore the rollback claim of a peer that was excluded from the current generation.
     if welcome.is_rolled_back && welcome.me.generation >= me.generation {
         shared.mark_stale(&me, StaleDirectory::Restored { by: welcome.me.address.clone() });
@@ -99,7 +103,6 @@ async fn open(
     if let Some(why) = stale_reason.filter(|_| purpose != Purpose::Greeting) {
         return Err(ConnectionError::Rejected(why));
     }
-    reader.version = me.version_with(&welcome.me);
     reader.accept_responses(purpose);
     Ok(((reader, writer), welcome.me, welcome.stored))
 }

@@ -6,7 +6,7 @@ use std::{
     mem,
     net::SocketAddr,
     sync::{Arc, Mutex},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Buf as _;
@@ -23,7 +23,7 @@ use tokio::{
 use tracing::{error, warn};
 
 use crate::{
-    discovery::{address_book::AddressBook, node_info::NodeInfo},
+    discovery::{address_book::AddressBook, node_info::NodeInfo, outdated_nodes::OutdatedNode},
     network::{
         connection::{LastReceived, OUTBOUND_TIMEOUT, Reader, Writer, move_to_current_runtime},
         inbound_security::read_hello,
@@ -167,9 +167,8 @@ async fn expire_partial_snapshots(shared: Arc<PeersInner>) {
 async fn handshake(shared: Arc<PeersInner>, socket: TcpStream, from: SocketAddr) {
     let exchange = async {
         let greeted = read_hello(&shared, socket, from).await?;
-        let ((mut reader, mut writer), hello, login) = greeted.ok_or(ConnectionError::Closed)?;
+        let ((reader, mut writer), hello, login) = greeted.ok_or(ConnectionError::Closed)?;
         let purpose = admit(&shared, &hello, login, from, &mut writer).await?;
-        reader.version = shared.me().version_with(&hello.me);
         Ok((reader, writer, hello.me, purpose))
     };
     let silent = ConnectionError::TimedOut(HELLO_TIMEOUT);
@@ -216,6 +215,9 @@ async fn admit(
     writer: &mut Writer,
 ) -> Result<Purpose, ConnectionError> {
     let me = shared.me();
+    if let Some(outdated) = OutdatedNode::of(&hello.me) {
+        *lock(&shared.last_outdated) = Some((outdated, Instant::now()));
+    }
     let mut verdict = shared.book().validate_hello(&me, hello);
     if shared.inbound.is_full() {
         verdict = Err(format!("{} has too many connections from other nodes", me.address));
@@ -336,7 +338,6 @@ async fn serve_requests(
     peer: &NodeInfo,
 ) -> Result<(), ConnectionError> {
     reader.accept(&[FrameKind::Ping, FrameKind::SlowPing, FrameKind::Request]);
-    let version = reader.version;
     let mut in_flight = FuturesUnordered::new();
     let mut slots_used = 0;
     let mut outgoing = WriteBuffer::default();
@@ -346,7 +347,7 @@ async fn serve_requests(
             biased;
             Some((number, slots, response)) = in_flight.next(), if has_room => {
                 slots_used -= slots;
-                outgoing.add(response_frame(version, number, RpcResponse::Response(response)));
+                outgoing.add(response_frame(number, RpcResponse::Response(response)));
                 continue;
             }
             frame = reader.read_with_timeout(), if has_room => frame?,
@@ -359,7 +360,7 @@ async fn serve_requests(
         if frame.kind != FrameKind::Request {
             continue;
         }
-        match RpcRequest::parse(&frame, version)? {
+        match RpcRequest::parse(&frame)? {
             (number, RpcRequest::Request(request)) => {
                 let slots = slots_for(frame.body.len());
                 slots_used += slots;
@@ -375,7 +376,7 @@ async fn serve_requests(
             }
             (number, rpc) => {
                 let rpc_response = receive_snapshot(shared, peer.raft_id, rpc)?;
-                outgoing.add(response_frame(version, number, rpc_response));
+                outgoing.add(response_frame(number, rpc_response));
             }
         }
     }
@@ -405,26 +406,17 @@ fn response_or_error(result: Result<Response, tokio::task::JoinError>) -> Respon
     })
 }
 
-/// Encodes a response. One that this protocol version lacks, or that exceeds the frame limit, is
-/// replaced by an error response.
-pub(crate) fn response_frame(version: u32, number: u64, reply: RpcResponse) -> Frame {
-    let (code, message) = match reply.frame_in(version, number) {
-        Some(frame) if frame.body_bytes() <= frame.kind.bytes_max() => return frame,
-        Some(frame) => {
-            let (bytes, limit) = (frame.body_bytes(), frame.kind.bytes_max());
-            let text =
-                format!("the response of {bytes} bytes exceeds the limit of {limit} between nodes");
-            (ErrorCode::MessageTooLarge, text)
-        }
-        None => {
-            let text = format!("version {version} of the peer protocol can't encode this response");
-            (ErrorCode::UnsupportedVersion, text)
-        }
-    };
-    let rejection = RpcResponse::Response(Response::Rejected { code, message });
-    rejection
-        .frame_in(version, number)
-        .expect("every peer protocol version must encode error responses")
+/// Encodes a response. One that exceeds the frame limit is replaced by an error response.
+pub(crate) fn response_frame(number: u64, reply: RpcResponse) -> Frame {
+    let frame = reply.frame(number);
+    let (bytes, limit) = (frame.body_bytes(), frame.kind.bytes_max());
+    if bytes <= limit {
+        return frame;
+    }
+    let message =
+        format!("the response of {bytes} bytes exceeds the limit of {limit} between nodes");
+    let rejection = Response::Rejected { code: ErrorCode::MessageTooLarge, message };
+    RpcResponse::Response(rejection).frame(number)
 }
 
 fn receive_snapshot(

@@ -30,9 +30,8 @@ const UNACKNOWLEDGED_MAX: usize = 1 << 16;
 
 /// The source of the frames that an outbound connection sends.
 pub(crate) trait FrameSource: Send {
-    /// Returns the next frame, encoded in this protocol version, or `None` once the source is
-    /// closed. Cancel-safe.
-    fn next(&mut self, version: u32) -> impl Future<Output = Option<Frame>> + Send;
+    /// Returns the next frame, or `None` once the source is closed. Cancel-safe.
+    fn next(&mut self) -> impl Future<Output = Option<Frame>> + Send;
     /// Returns whether a caller waits for a response to a frame that was sent.
     fn awaits_response(&self) -> bool;
 }
@@ -42,7 +41,7 @@ pub(crate) trait ResponseHandler: Send + Sync {
     /// Records the time that the peer took to acknowledge a frame.
     fn on_ack(&self, round_trip: Duration);
     /// Handles a response frame from the peer.
-    fn on_response(&self, frame: Frame, version: u32) -> Result<(), ConnectionError>;
+    fn on_response(&self, frame: Frame) -> Result<(), ConnectionError>;
 }
 
 /// Runs the connection until it fails. With `close_when_idle`, it also ends after a long time
@@ -56,11 +55,10 @@ pub(crate) async fn run(
 ) -> Result<Infallible, ConnectionError> {
     let acks =
         AckTracker { last_received: reader.last_received(), unacknowledged: Mutex::default() };
-    let version = reader.version;
     tokio::select! {
         biased; // process received acks before checking the timeout
         broken = read(&mut reader, handler, &acks) => broken,
-        broken = write(&mut writer, version, source, &acks, pings, close_when_idle) => broken,
+        broken = write(&mut writer, source, &acks, pings, close_when_idle) => broken,
         broken = acks.timed_out() => Err(broken),
     }
 }
@@ -74,7 +72,7 @@ async fn read(
         let frame = reader.read().await?;
         match frame.kind {
             FrameKind::Ack => handler.on_ack(acks.acknowledged()?),
-            _ => handler.on_response(frame, reader.version)?,
+            _ => handler.on_response(frame)?,
         }
     }
 }
@@ -82,7 +80,6 @@ async fn read(
 /// Writes all frames that are queued with one system call. It never waits for more.
 async fn write(
     writer: &mut Writer,
-    version: u32,
     source: &mut impl FrameSource,
     acks: &AckTracker,
     pings: &PingSchedule,
@@ -93,7 +90,7 @@ async fn write(
     loop {
         let queued = tokio::select! {
             biased;
-            frame = source.next(version) => Some(frame.ok_or(ConnectionError::Idle)?),
+            frame = source.next() => Some(frame.ok_or(ConnectionError::Idle)?),
             () = sleep_until(ping_at) => None,
             () = pings.probe_requested() => None,
         };
@@ -106,12 +103,12 @@ async fn write(
             None if close_when_idle && last_used.elapsed() > IDLE_MAX => {
                 return Err(ConnectionError::Idle);
             }
-            None => pings.next(version, source.awaits_response()),
+            None => pings.next(source.awaits_response()),
         };
         acks.sent(frame.len())?;
         let mut frames = WriteBuffer::from(frame);
         while !frames.is_full()
-            && let Some(frame) = source.next(version).now_or_never().flatten()
+            && let Some(frame) = source.next().now_or_never().flatten()
         {
             acks.sent(frame.len())?;
             frames.add(frame);

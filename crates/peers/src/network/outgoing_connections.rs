@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicBool, AtomicU32, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
@@ -42,8 +42,6 @@ const RECONNECT_MAX: Duration = Duration::from_secs(1);
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// The interval at which the warning about an unreachable peer is repeated.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
-/// The first protocol version in which a follower may have several fetches and reports in flight.
-const PIPELINE_VERSION: u32 = 7;
 
 /// The queues of all outbound connections to one peer.
 pub(crate) struct PeerClient {
@@ -63,8 +61,6 @@ pub(crate) struct LinkState {
     /// When a byte was last received on the connection for heartbeats and votes.
     last_received: Mutex<Option<LastReceived>>,
     round_trips: Mutex<RoundTrips>,
-    /// The protocol version of the last connection for heartbeats and votes.
-    version: AtomicU32,
     /// Wakes the connection tasks to reconnect without waiting for their backoff.
     reconnect_now: Notify,
     /// Makes the connection for heartbeats and votes ping now, because another one has failed.
@@ -78,7 +74,6 @@ impl PeerClient {
             is_up: AtomicBool::new(false),
             last_received: Mutex::default(),
             round_trips: Mutex::default(),
-            version: AtomicU32::new(0),
             reconnect_now: Notify::new(),
             probe: Notify::new(),
         });
@@ -157,9 +152,6 @@ impl PeerClient {
 
     /// See [`crate::Peers::pipelined_round_trip`].
     pub(crate) fn pipelined_round_trip(&self) -> Option<Duration> {
-        if self.link.version.load(Ordering::Relaxed) < PIPELINE_VERSION {
-            return None;
-        }
         lock(&self.link.round_trips).shortest()
     }
 }
@@ -269,7 +261,6 @@ impl ConnectionTask {
         connections.iter().for_each(IntGauge::inc);
         if self.purpose == Purpose::Urgent {
             self.link.is_up.store(true, Ordering::Relaxed);
-            self.link.version.store(connection.0.version, Ordering::Relaxed);
             *lock(&self.link.last_received) = Some(connection.0.last_received());
             self.log.up(&self.shared, self.link.raft_id);
         }
@@ -333,7 +324,7 @@ impl ResponseHandler for RaftAckHandler {
         }
     }
 
-    fn on_response(&self, _frame: Frame, _version: u32) -> Result<(), ConnectionError> {
+    fn on_response(&self, _frame: Frame) -> Result<(), ConnectionError> {
         Err(ConnectionError::Protocol("the peer sent a response without a request".to_owned()))
     }
 }

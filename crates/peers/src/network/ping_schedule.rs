@@ -20,8 +20,6 @@ pub(crate) const PING_INTERVAL: Duration = Duration::from_millis(500);
 const RECORDS_PING_DELAY: Duration = Duration::from_millis(600);
 /// The longest time without a frame after a slow ping.
 pub(crate) const SLOW_PING_INTERVAL_MAX: Duration = PING_INTERVAL.saturating_mul(SLOWDOWN_MAX);
-/// The first protocol version that has slow pings.
-const SLOW_PING_VERSION: u32 = 4;
 /// The number of peers that a node pings at the full rate.
 const PEERS_AT_FULL_RATE: usize = 5;
 const SLOWDOWN_MAX: u32 = 60;
@@ -40,13 +38,12 @@ impl PingSchedule {
     }
 
     /// Returns the ping to send now, and when the next one is due.
-    pub(crate) fn next(&self, version: u32, awaits_response: bool) -> (Frame, Instant) {
+    pub(crate) fn next(&self, awaits_response: bool) -> (Frame, Instant) {
         let slowdown = self.shared.idle_slowdown();
         // The controller compares the voters' links, so each voter must notice a failure as soon.
         let is_watched =
             || self.purpose == Purpose::Urgent && self.shared.has_voter_on_link(self.link.raft_id);
-        let is_slow =
-            slowdown > 1 && version >= SLOW_PING_VERSION && !awaits_response && !is_watched();
+        let is_slow = slowdown > 1 && !awaits_response && !is_watched();
         let (frame, interval) = match is_slow {
             true => (Frame::SLOW_PING, PING_INTERVAL * slowdown),
             false => (Frame::PING, PING_INTERVAL),

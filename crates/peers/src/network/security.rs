@@ -21,6 +21,7 @@ use crate::{
 };
 
 /// The settings with which nodes authenticate each other. They have TLS, a login or both.
+#[derive(Clone)]
 pub struct PeerSecurity {
     /// This node's certificate, and the authorities that it trusts.
     pub tls: Option<Arc<NodeTls>>,
@@ -34,7 +35,7 @@ pub struct PeerSecurity {
 
 /// The principals that may act as nodes. An empty list admits every trusted certificate, but
 /// no user other than this node's.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct NodePrincipals(pub BTreeSet<Principal>);
 
 impl NodePrincipals {

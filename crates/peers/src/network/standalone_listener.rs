@@ -26,7 +26,6 @@ use crate::{
     wire::{FrameKind, is_standalone_frame, standalone_frame},
 };
 
-/// Nodes up to 0.4.0 search for exactly these words.
 const STANDALONE: &str = "that node is standalone. Restart it with the controller listeners of \
     all nodes in cluster.seeds";
 /// The listener serves one connection at a time, and each for at most this long.

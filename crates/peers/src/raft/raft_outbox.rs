@@ -82,7 +82,7 @@ impl OutboxReceiver {
 }
 
 impl FrameSource for OutboxReceiver {
-    async fn next(&mut self, _version: u32) -> Option<Frame> {
+    async fn next(&mut self) -> Option<Frame> {
         if !self.wait().await {
             return None;
         }
@@ -152,7 +152,7 @@ mod tests {
         }
         drop(outbox);
         let mut frames = Vec::new();
-        while let Some(frame) = receiver.next(crate::PROTOCOL_VERSION).await {
+        while let Some(frame) = receiver.next().await {
             let messages = raft_messages(&frame, 1, 2).expect("what was written");
             frames.push(messages.iter().map(|message| message.index).collect::<Vec<_>>());
         }

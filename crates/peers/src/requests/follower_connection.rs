@@ -67,7 +67,6 @@ async fn read_requests(
     replies: mpsc::Sender<QueuedFrame>,
 ) -> Result<(), ConnectionError> {
     reader.accept(&[FrameKind::Ping, FrameKind::SlowPing, FrameKind::Request]);
-    let version = reader.version;
     let fetches = Arc::new(Semaphore::new(FETCHES_MAX));
     let mut handlers = FuturesUnordered::new();
     let mut in_flight = InFlightRequests::default();
@@ -76,12 +75,12 @@ async fn read_requests(
             biased;
             Some((number, result)) = handlers.next(), if !handlers.is_empty() => {
                 in_flight.end(number);
-                queued_response(version, number, result)
+                queued_response(number, result)
             }
             frame = reader.read_with_timeout() => {
                 let frame = frame?;
                 if frame.kind == FrameKind::Request {
-                    match RpcRequest::parse(&frame, version)? {
+                    match RpcRequest::parse(&frame)? {
                         (number, RpcRequest::Cancel) => in_flight.cancel(number),
                         (number, RpcRequest::Request(request)) => {
                             let slots = slots_for(frame.body_bytes());
@@ -123,16 +122,12 @@ async fn handle_request(
 
 /// Builds the response frame for a request. Every request gets exactly one response, even if it was
 /// cancelled.
-fn queued_response(
-    version: u32,
-    number: u64,
-    result: Result<PendingResponse, Aborted>,
-) -> QueuedFrame {
+fn queued_response(number: u64, result: Result<PendingResponse, Aborted>) -> QueuedFrame {
     let (response, permit) = result.unwrap_or_else(|Aborted| {
         let message = "the request was cancelled".to_owned();
         (Response::Rejected { code: ErrorCode::RequestTimedOut, message }, None)
     });
-    (response_frame(version, number, RpcResponse::Response(response)), permit)
+    (response_frame(number, RpcResponse::Response(response)), permit)
 }
 
 /// Writes all queued frames in one batch, until the connection fails.

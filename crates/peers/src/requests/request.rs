@@ -32,8 +32,7 @@ pub enum Request {
     Heartbeat(Heartbeat),
     /// Forwards an anonymous client's request to the active controller.
     Forward(ClientRequest),
-    /// Forwards a request that the active controller must authorize. A release without an
-    /// authorizer lacks this variant, so it is never sent such a request.
+    /// Forwards a request that the active controller must authorize.
     ForwardAs {
         /// The identity of the client's connection.
         identity: Identity,
@@ -111,7 +110,7 @@ pub enum Request {
         /// Whether the election waits longer, because the leader's disk is slow.
         is_disk_slow: bool,
         /// The next leaders, where they are other brokers. Each must first have every acknowledged
-        /// record. Empty from a peer before protocol version 7.
+        /// record.
         successors: Vec<Successor>,
     },
     /// The controller queries the sizes of a broker's replicas and its free space, to plan moves.
@@ -148,8 +147,7 @@ pub enum Request {
         /// One record batch.
         batch: Bytes,
     },
-    /// A partition leader asks the controller to replace remote logs. It is sent only once
-    /// `tidelog.remote.version` is finalized.
+    /// A partition leader asks the controller to replace remote logs.
     CommitRemoteLogs(Vec<RemoteLogChange>),
     /// A step in taking or restoring a restore point.
     Backup(PeerBackupRequest),
@@ -194,12 +192,11 @@ pub struct Heartbeat {
     pub cannot_write: bool,
     /// The replicas that the broker cannot read back completely.
     pub damaged: Vec<DamagedReplica>,
-    /// The broker's links to other brokers that are down; `None` from a peer of protocol version 3.
+    /// The broker's links to other brokers that are down; `None` from an unregistered node.
     pub broken_links: Option<BrokenLinks>,
-    /// Whether the broker's disk has been slow for several writes; false from a peer of protocol
-    /// version 3.
+    /// Whether the broker's disk has been slow for several writes.
     pub is_disk_slow: bool,
-    /// The report on slow disks; `None` from a peer before protocol version 6.
+    /// The report on slow disks; `None` from an unregistered node.
     pub disk: Option<DiskReport>,
     /// The replicas that the broker's coordinators are still replaying as followers.
     pub replaying: Vec<TopicIdPartition>,
@@ -225,7 +222,7 @@ pub struct LogOffsets {
     pub high_watermark: Offset,
     /// The result of the requested search.
     pub next_record: Option<NextRecord>,
-    /// The estimated size that `retention.bytes` limits. 0 from an earlier release.
+    /// The estimated size that `retention.bytes` limits.
     pub size_bytes: u64,
 }
 
@@ -257,12 +254,11 @@ pub enum Response {
     Heartbeat {
         /// Whether the broker is fenced.
         is_fenced: bool,
-        /// How long the controller waits for a heartbeat before it fences a broker; 0 from a peer
-        /// of protocol version 3.
+        /// How long the controller waits for a heartbeat before it fences a broker.
         silence_timeout_ms: u64,
         /// How long ago a majority of voters last confirmed this controller.
         quorum_age_ms: u64,
-        /// The index of the controller's metadata image; 0 from a peer of protocol version 3.
+        /// The index of the controller's metadata image.
         index: u64,
         /// The broker that stays out of the ISRs that can spare it, because its disk is slow.
         slow_broker: Option<BrokerId>,
@@ -395,11 +391,5 @@ pub enum RpcError {
     NoResponse {
         /// The reason why no response arrived.
         why: String,
-    },
-    /// The request was not sent: the peer runs an older release that lacks it.
-    #[error("the peer speaks only version {version} of the protocol between nodes")]
-    Unsupported {
-        /// The protocol version of the connection.
-        version: u32,
     },
 }

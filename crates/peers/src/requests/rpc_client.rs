@@ -18,7 +18,7 @@ use crate::{
         outgoing_connections::SendQueue,
     },
     requests::request::{Request, RpcError},
-    wire::{ConnectionError, Frame, PROTOCOL_VERSION, RpcRequest, RpcResponse},
+    wire::{ConnectionError, Frame, RpcRequest, RpcResponse},
 };
 
 /// The maximum number of requests queued for a connection.
@@ -43,8 +43,6 @@ pub(crate) struct RpcClient {
 
 struct QueuedRequest {
     number: u64,
-    request: RpcRequest,
-    /// The request, already encoded in the newest protocol version.
     frame: Frame,
     waiter: ResponseWaiter,
 }
@@ -102,7 +100,7 @@ impl RpcClient {
         // Only fetches can be cancelled. Other requests complete immediately, or must complete even
         // if the caller is gone.
         let is_long_poll = matches!(request, RpcRequest::Request(Request::Fetch(_)));
-        let queued = QueuedRequest { number, request, frame, waiter };
+        let queued = QueuedRequest { number, frame, waiter };
         self.queue.send(queued).await.map_err(|_| stopped())?;
         let _cancel_guard =
             is_long_poll.then(|| CancelOnDrop { pending: &self.responses.0, number });
@@ -128,11 +126,11 @@ impl Drop for CancelOnDrop<'_> {
 }
 
 impl FrameSource for RequestQueue {
-    async fn next(&mut self, version: u32) -> Option<Frame> {
+    async fn next(&mut self) -> Option<Frame> {
         let pending = Arc::clone(&self.responses.0);
         loop {
             if let Some(number) = lock(&pending.cancelled).pop() {
-                return RpcRequest::Cancel.frame_in(version, number);
+                return Some(RpcRequest::Cancel.frame(number));
             }
             tokio::select! {
                 has_request = self.wait() => if !has_request {
@@ -140,15 +138,7 @@ impl FrameSource for RequestQueue {
                 },
                 () = pending.on_cancel.notified() => continue,
             }
-            let Some(QueuedRequest { number, request, frame, waiter }) = self.peeked.take() else {
-                continue;
-            };
-            let frame = match version {
-                PROTOCOL_VERSION => Some(frame),
-                older => request.frame_in(older, number),
-            };
-            let Some(frame) = frame else {
-                let _ = waiter.reply.send(Err(RpcError::Unsupported { version }));
+            let Some(QueuedRequest { number, frame, waiter }) = self.peeked.take() else {
                 continue;
             };
             // Register the waiter before checking it, so that a caller that cancels afterwards
@@ -201,8 +191,8 @@ impl SendQueue for RequestQueue {
 impl ResponseHandler for ResponseRouter {
     fn on_ack(&self, _round_trip: Duration) {}
 
-    fn on_response(&self, frame: Frame, version: u32) -> Result<(), ConnectionError> {
-        let (number, reply) = RpcResponse::parse(&frame, version)?;
+    fn on_response(&self, frame: Frame) -> Result<(), ConnectionError> {
+        let (number, reply) = RpcResponse::parse(&frame)?;
         let Some(waiter) = lock(&self.0.waiting).remove(&number) else {
             return Err(ConnectionError::Protocol(
                 "the peer sent a response with an unknown request id".to_owned(),

@@ -34,7 +34,7 @@ use tokio_util::codec::Decoder as _;
 
 use super::{harness::client_request, protocol_violations::seeds};
 use crate::{
-    ClientRequest, Heartbeat, PROTOCOL_VERSION, Request, Response,
+    ClientRequest, Heartbeat, Request, Response,
     wire::{Frame, FrameCodec, FrameKind, RpcRequest, RpcResponse, WriteBuffer},
 };
 
@@ -415,10 +415,9 @@ impl MessageGenerator {
             9 => Request::ShareState(ShareStateRequest {
                 group_id: "workers".to_owned(),
                 partition: self.id(),
-                operation: match self.0.random_range(0..4) {
+                operation: match self.0.random_range(0..3) {
                     0 => ShareStateOperation::Load(LeaderEpoch(self.0.random_range(0..3))),
-                    1 => ShareStateOperation::LegacyLoad(LeaderEpoch(self.0.random_range(0..3))),
-                    2 => ShareStateOperation::AnnounceReset,
+                    1 => ShareStateOperation::AnnounceReset,
                     _ => ShareStateOperation::Write(self.share_snapshot()),
                 },
             }),
@@ -523,13 +522,9 @@ fn requests_and_responses_survive_a_round_trip() {
         let number = generator.0.next_u64();
         let question = generator.rpc_request(seed);
         let frame = generator.round_trip(question.frame(number));
-        assert_eq!(
-            RpcRequest::parse(&frame, PROTOCOL_VERSION).expect("a question"),
-            (number, question)
-        );
+        assert_eq!(RpcRequest::parse(&frame).expect("a question"), (number, question));
         let reply = generator.rpc_response(seed);
-        let frame = generator
-            .round_trip(reply.frame_in(PROTOCOL_VERSION, number).expect("the newest version"));
-        assert_eq!(RpcResponse::parse(&frame, PROTOCOL_VERSION).expect("a reply"), (number, reply));
+        let frame = generator.round_trip(reply.frame(number));
+        assert_eq!(RpcResponse::parse(&frame).expect("a reply"), (number, reply));
     }
 }

@@ -30,7 +30,7 @@ const REFUSED: &str = "refused the login";
 
 /// Returns settings in which the first `USER:PASSWORD` is the login, and the others are listed. The
 /// users `a` and `b` are node principals.
-fn login(users: &str) -> PeerSecurity {
+pub(super) fn login(users: &str) -> PeerSecurity {
     let mut users = users.split(' ').map(|entry| {
         let (user, password) = entry.split_once(':').expect("USER:PASSWORD");
         (user.to_owned(), Secret::new(password))
@@ -64,7 +64,7 @@ fn keys(host: &str) -> Arc<NodeTls> {
     Arc::new(NodeTls::load_for_login(&stores(host)).expect("a valid pair"))
 }
 
-fn with_tls(security: PeerSecurity) -> PeerSecurity {
+pub(super) fn with_tls(security: PeerSecurity) -> PeerSecurity {
     PeerSecurity { tls: Some(keys("127.0.0.1")), ..security }
 }
 

@@ -55,11 +55,11 @@ fn tls_of(issuer: &CertificateAuthority, common_name: &str) -> PeerSecurity {
     }
 }
 
-fn required() -> Option<PeerSecurity> {
+pub(super) fn required() -> Option<PeerSecurity> {
     Some(tls_of(&AUTHORITY, "node"))
 }
 
-fn optional() -> Option<PeerSecurity> {
+pub(super) fn optional() -> Option<PeerSecurity> {
     required().map(|tls| PeerSecurity { is_plaintext_allowed: true, ..tls })
 }
 

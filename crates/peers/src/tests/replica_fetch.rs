@@ -30,7 +30,7 @@ use super::{
     protocol_violations::{connect_with_handshake, encode_frames, hello},
 };
 use crate::{
-    KnownPeer, NodeInfo, PROTOCOL_VERSION, PeerService, Request, Response, RpcError,
+    KnownPeer, NodeInfo, PeerService, Request, Response, RpcError,
     network::ping_schedule::PING_INTERVAL,
     wire::{Frame, FrameCodec, FrameKind, Purpose, RpcRequest, RpcResponse},
 };
@@ -320,7 +320,7 @@ async fn a_slow_follower_gets_everything_and_delays_no_other_follower() {
     while said.len() < 2 {
         let frame = replies.next();
         if frame.kind != FrameKind::Ack {
-            said.push(RpcResponse::parse(&frame, PROTOCOL_VERSION).expect("a reply"));
+            said.push(RpcResponse::parse(&frame).expect("a reply"));
         }
     }
     said.sort_by_key(|(number, _)| *number);

@@ -6,7 +6,7 @@ use tidelog_types::BrokerId;
 
 use super::harness::{Node, ProxyMode, TcpProxy, eventually, listener, member, refusing_address};
 use crate::{
-    KnownPeer, NodeInfo, PROTOCOL_VERSION, Request,
+    KnownPeer, NodeInfo, Request,
     network::ping_schedule::{PING_INTERVAL, PingSchedule, SLOW_PING_INTERVAL_MAX},
     wire::{FrameKind, Purpose},
 };
@@ -33,11 +33,11 @@ impl LargeCluster {
         LargeCluster { one, two, proxy, _refusing: refusing }
     }
 
-    fn next_ping(&self, purpose: Purpose, version: u32, awaits_response: bool) -> FrameKind {
+    fn next_ping(&self, purpose: Purpose, awaits_response: bool) -> FrameKind {
         let shared = self.one.peers.shared();
         let link = shared.outgoing(self.two.me.raft_id).link();
         let schedule = PingSchedule { shared: shared.clone(), link, purpose };
-        schedule.next(version, awaits_response).0.kind
+        schedule.next(awaits_response).0.kind
     }
 
     /// Waits until the second node has received a slow ping.
@@ -54,20 +54,19 @@ impl LargeCluster {
 fn pings_are_slow_only_on_idle_connections_that_no_voter_watches() {
     use FrameKind::{Ping, SlowPing};
     let small = LargeCluster::start(5);
-    assert_eq!(small.next_ping(Purpose::Urgent, PROTOCOL_VERSION, false), Ping);
+    assert_eq!(small.next_ping(Purpose::Urgent, false), Ping);
     let large = LargeCluster::start(6);
     let [one, two] = [&large.one, &large.two].map(|node| node.me.raft_id);
-    for (voter, purpose, version, awaits_response, expected) in [
-        (0, Purpose::Urgent, PROTOCOL_VERSION, false, SlowPing),
-        (0, Purpose::Urgent, 3, false, Ping),
-        (one, Purpose::Urgent, PROTOCOL_VERSION, false, Ping),
-        (two, Purpose::Urgent, PROTOCOL_VERSION, false, Ping),
-        (two, Purpose::Requests, PROTOCOL_VERSION, false, SlowPing),
-        (0, Purpose::Requests, PROTOCOL_VERSION, true, Ping),
+    for (voter, purpose, awaits_response, expected) in [
+        (0, Purpose::Urgent, false, SlowPing),
+        (one, Purpose::Urgent, false, Ping),
+        (two, Purpose::Urgent, false, Ping),
+        (two, Purpose::Requests, false, SlowPing),
+        (0, Purpose::Requests, true, Ping),
     ] {
         *large.one.group.voters.lock().unwrap() = vec![voter];
-        let found = large.next_ping(purpose, version, awaits_response);
-        assert_eq!(found, expected, "{voter} {purpose:?} {version} {awaits_response}");
+        let found = large.next_ping(purpose, awaits_response);
+        assert_eq!(found, expected, "{voter} {purpose:?} {awaits_response}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Encodes RPC messages as a sequence of plain fields, in the protocol version of the connection.
+//! Encodes RPC messages as a sequence of plain fields.
 //!
 //! Numbers are big-endian. Lists and byte strings have a length prefix, and enum variants a numeric
 //! tag. Large byte strings are copied neither when written nor when read.
@@ -24,24 +24,15 @@ const ZERO_COPY_BYTES_MIN: usize = 8 << 10;
 pub(crate) struct FieldWriter {
     done: Vec<Bytes>,
     last: BytesMut,
-    /// The protocol version to write.
-    pub(super) version: u32,
-    /// Set when a value was written that this version does not have.
-    pub(super) is_too_new: bool,
 }
 
-/// Bytes to read, and the protocol version in which they were written.
+/// The bytes that remain to be read.
 #[derive(Debug)]
 pub(crate) struct FieldReader {
     pub(super) bytes: Bytes,
-    pub(super) version: u32,
 }
 
 impl FieldWriter {
-    pub(super) fn new(version: u32) -> FieldWriter {
-        FieldWriter { version, ..FieldWriter::default() }
-    }
-
     fn push(&mut self, bytes: &Bytes) {
         if bytes.len() < ZERO_COPY_BYTES_MIN {
             return self.last.put_slice(bytes);
@@ -99,73 +90,43 @@ numbers! {
     i64: put_i64, try_get_i64;
 }
 
-/// Writes a field, unless it is newer than the connection's protocol version.
-macro_rules! write_field {
-    ($value:expr, $out:ident $(, $since:literal)?) => {
-        $(if $out.version >= $since)? {
-            $crate::wire::field_codec::Field::write($value, $out);
-        }
-    };
-}
-
-/// Reads a field. A field that is newer than the connection's protocol version gets its default
-/// value.
-macro_rules! read_field {
-    ($from:ident) => {
-        $crate::wire::field_codec::Field::read($from)?
-    };
-    ($from:ident, $since:literal) => {
-        match $from.version >= $since {
-            true => $crate::wire::field_codec::Field::read($from)?,
-            false => Default::default(),
-        }
-    };
-}
-
 /// Implements `Field` for structs from a list of their fields, with tuple fields given by index.
-/// `field @ 4` exists from protocol version 4 on.
 macro_rules! structs {
-    ($($type:ident { $($field:tt $(@ $since:literal)?),* $(,)? })*) => {$(
+    ($($type:ident { $($field:tt),* $(,)? })*) => {$(
         impl $crate::wire::field_codec::Field for $type {
             fn write(&self, out: &mut $crate::wire::field_codec::FieldWriter) {
-                $($crate::wire::field_codec::write_field!(&self.$field, out $(, $since)?);)*
+                $($crate::wire::field_codec::Field::write(&self.$field, out);)*
             }
 
             fn read(from: &mut $crate::wire::field_codec::FieldReader) -> Option<$type> {
-                Some($type {
-                    $($field: $crate::wire::field_codec::read_field!(from $(, $since)?)),*
-                })
+                Some($type { $($field: $crate::wire::field_codec::Field::read(from)?),* })
             }
         }
     )*};
 }
 
-/// Implements `Field` for enums from the tag and the fields of each variant. `8 @ 4 => Variant` and
-/// `field @ 4` exist from protocol version 4 on.
+/// Implements `Field` for enums from the tag and the fields of each variant.
 macro_rules! enums {
     ($($type:ident {$(
-        $number:literal $(@ $added:literal)? => $choice:ident
-            $(($inner:ident))? $({ $($field:ident $(@ $since:literal)?),* $(,)? })?,
+        $number:literal => $choice:ident
+            $(($inner:ident))? $({ $($field:ident),* $(,)? })?,
     )*})*) => {$(
         impl $crate::wire::field_codec::Field for $type {
             fn write(&self, out: &mut $crate::wire::field_codec::FieldWriter) {
                 match self {$(
                     $type::$choice $(($inner))? $({ $($field),* })? => {
-                        $(out.is_too_new |= out.version < $added;)?
                         <u8 as $crate::wire::field_codec::Field>::write(&$number, out);
                         $($crate::wire::field_codec::Field::write($inner, out);)?
-                        $($($crate::wire::field_codec::write_field!($field, out $(, $since)?);)*)?
+                        $($($crate::wire::field_codec::Field::write($field, out);)*)?
                     }
                 )*}
             }
 
             fn read(from: &mut $crate::wire::field_codec::FieldReader) -> Option<$type> {
                 match <u8 as $crate::wire::field_codec::Field>::read(from)? {
-                    $($number $(if from.version >= $added)? => {
+                    $($number => {
                         $(let $inner = $crate::wire::field_codec::Field::read(from)?;)?
-                        $($(
-                            let $field = $crate::wire::field_codec::read_field!(from $(, $since)?);
-                        )*)?
+                        $($(let $field = $crate::wire::field_codec::Field::read(from)?;)*)?
                         Some($type::$choice $(($inner))? $({ $($field),* })?)
                     })*
                     _ => None,
@@ -175,7 +136,7 @@ macro_rules! enums {
     )*};
 }
 
-pub(super) use {enums, read_field, structs, write_field};
+pub(super) use {enums, structs};
 
 structs! {
     BrokerId { 0 }
@@ -186,7 +147,7 @@ structs! {
     ProducerEpoch { 0 }
     ProducerId { 0 }
     TopicIdPartition { topic_id, partition }
-    Identity { principal, groups @ 5 }
+    Identity { principal, groups }
 }
 
 impl Field for () {
@@ -379,45 +340,4 @@ impl<T: Field> Field for std::ops::Range<T> {
 
 fn length(length: usize) -> u32 {
     u32::try_from(length).expect("a field's length must fit in 32 bits")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[derive(Debug, PartialEq)]
-    struct Extended {
-        old: u8,
-        new: u8,
-    }
-
-    #[derive(Debug, PartialEq)]
-    enum Message {
-        Old { inner: Extended, new: u8 },
-        New,
-    }
-
-    structs! { Extended { old, new @ 4 } }
-    enums! { Message { 1 => Old { inner, new @ 4 }, 2 @ 4 => New, } }
-
-    fn old(inner_new: u8, new: u8) -> Message {
-        Message::Old { inner: Extended { old: 7, new: inner_new }, new }
-    }
-
-    #[test]
-    fn an_older_connection_carries_neither_new_fields_nor_new_variants() {
-        for (message, version, bytes, read_back) in [
-            (old(8, 9), 4, &[1, 7, 8, 9][..], Some(old(8, 9))),
-            (old(8, 9), 3, &[1, 7], Some(old(0, 0))),
-            (Message::New, 4, &[2], Some(Message::New)),
-            (Message::New, 3, &[2], None),
-        ] {
-            let mut out = FieldWriter::new(version);
-            message.write(&mut out);
-            assert_eq!(out.is_too_new, read_back.is_none(), "{message:?} in {version}");
-            assert_eq!(out.finish().concat(), bytes);
-            let mut from = FieldReader { bytes: Bytes::from_static(bytes), version };
-            assert_eq!(Message::read(&mut from), read_back);
-        }
-    }
 }

@@ -35,7 +35,7 @@ pub(crate) enum FrameKind {
     Response = 8,
     /// A fetch response with records.
     Records = 9,
-    /// A ping after which the sender may be silent for long. Has no body. From version 4 on.
+    /// A ping after which the sender may be silent for long. Has no body.
     SlowPing = 10,
     /// Responds only to a hello that offers a login.
     Challenge = 11,

@@ -13,11 +13,11 @@ use crate::discovery::{
     node_info::{KnownPeer, NodeInfo},
 };
 
-/// The newest version of the peer protocol. Raised by every change that an older node would
-/// misunderstand.
+/// The version of the peer protocol. Raise it with every change to a request or a response.
 pub const PROTOCOL_VERSION: u32 = 7;
-/// The oldest version of the peer protocol that this release supports. Every hello includes it.
-pub(crate) const PROTOCOL_VERSION_MIN: u32 = 3;
+/// The lowest version that a hello offers. Every release accepts this one, so that its welcome
+/// shows which version it speaks. No connection uses it.
+const HELLO_VERSION: u32 = 3;
 
 const HELLO: Shape = Shape(&[(3, FLAT)]);
 const WELCOME: Shape = Shape(&[(1, FLAT), (2, FLAT), (20, FLAT)]);
@@ -57,7 +57,7 @@ impl Purpose {
 /// The first frame of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Hello {
-    /// The oldest protocol version that the sender speaks.
+    /// The lowest protocol version that the sender offers. `me` has the highest.
     pub(crate) version: u32,
     /// The connection's purpose; `None` if this release does not know it.
     pub(crate) purpose: Option<Purpose>,
@@ -73,7 +73,7 @@ pub(crate) struct Hello {
 impl Hello {
     /// Returns the hello of a node without TLS or a login, meant for any node.
     pub(crate) fn new(me: NodeInfo, purpose: Purpose) -> Hello {
-        let (version, purpose) = (PROTOCOL_VERSION_MIN, Some(purpose));
+        let (version, purpose) = (HELLO_VERSION, Some(purpose));
         Hello { version, purpose, me, wanted: None, supports_tls: false, login_nonce: None }
     }
 
@@ -236,10 +236,7 @@ pub(crate) fn standalone_frame(why: &str) -> Frame {
 pub(crate) fn is_standalone_frame(bytes: &[u8]) -> bool {
     let body = bytes.get(HEADER_BYTES..).unwrap_or_default().to_vec().into();
     let frame = Frame { kind: FrameKind::Refusal, body, more: Vec::new() };
-    frame.parse(FLAT).is_ok_and(|refusal: proto::Refusal| {
-        // A node up to 0.4.0 sends only the text.
-        refusal.get_is_standalone() || refusal.get_why().starts_with("that node is standalone.")
-    })
+    frame.parse(FLAT).is_ok_and(|refusal: proto::Refusal| refusal.get_is_standalone())
 }
 
 fn refusal(why: &str) -> proto::Refusal {
@@ -286,7 +283,7 @@ fn node_info_from_proto(mut me: proto::Introduction) -> Result<NodeInfo, Connect
         seeds: me.take_seeds().into_vec(),
         is_new: me.get_is_new(),
         generation: me.get_generation(),
-        version_max: me.get_version_max().max(PROTOCOL_VERSION_MIN),
+        version_max: me.get_version_max(),
     })
 }
 

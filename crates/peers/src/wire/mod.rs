@@ -10,12 +10,14 @@ mod write_buffer;
 
 use std::{io, time::Duration};
 
+use crate::discovery::outdated_nodes::OutdatedNode;
+
 pub use frame_codec::FETCH_BYTES_MAX;
 pub(crate) use frame_codec::{Frame, FrameCodec, FrameKind};
 pub use handshake::PROTOCOL_VERSION;
 pub(crate) use handshake::{
-    Challenge, Hello, PROTOCOL_VERSION_MIN, Proof, Purpose, Welcome, fits_in_hello,
-    is_standalone_frame, rejection_frame, standalone_frame, tls_offer_frame,
+    Challenge, Hello, Proof, Purpose, Welcome, fits_in_hello, is_standalone_frame, rejection_frame,
+    standalone_frame, tls_offer_frame,
 };
 pub(crate) use raft_frames::{
     GROUP, Lane, RAFT_BYTES_MAX, RAFT_MESSAGES_MAX, raft_frame, raft_messages, snapshot_message,
@@ -38,6 +40,9 @@ pub(crate) enum ConnectionError {
     /// One of the two nodes rejected the other's hello, certificate or login.
     #[error("{0}")]
     Rejected(String),
+    /// The peer doesn't speak this node's version of the protocol yet.
+    #[error(transparent)]
+    Outdated(OutdatedNode),
     /// The peer rejected a plaintext hello, and accepts TLS instead.
     #[error("{0}")]
     TlsOffered(String),

@@ -1,10 +1,8 @@
 //! The wire encoding of RPC requests and responses between nodes.
 
-use std::ops::Range;
-
 use bytes::Bytes;
 use tidelog_types::{
-    LeaderEpoch, Offset,
+    LeaderEpoch,
     backup::{
         CopyRequest, DamagedRange, PackRange, PeerBackupRequest, PeerBackupResponse, PointName,
         RestoreSource, RestoredOffset, RestoredOffsets,
@@ -34,7 +32,7 @@ use tidelog_types::{
 };
 
 use super::{
-    ConnectionError, Frame, FrameKind, PROTOCOL_VERSION,
+    ConnectionError, Frame, FrameKind,
     field_codec::{Field, FieldReader, FieldWriter, enums, structs},
 };
 use crate::requests::request::{
@@ -72,57 +70,39 @@ pub(crate) enum RpcResponse {
 }
 
 impl RpcRequest {
-    /// Encodes the request in the newest protocol version. `number` is its correlation id on the
-    /// connection, which the response repeats.
+    /// Encodes the request. `number` is its correlation id on the connection, which the response
+    /// repeats.
     pub(crate) fn frame(&self, number: u64) -> Frame {
-        self.frame_in(PROTOCOL_VERSION, number)
-            .expect("the newest peer protocol version must encode every request")
+        frame(FrameKind::Request, number, self)
     }
 
-    /// Encodes the request in the given protocol version. Returns `None` if that version lacks it.
-    pub(crate) fn frame_in(&self, version: u32, number: u64) -> Option<Frame> {
-        frame(FrameKind::Request, version, number, self)
-    }
-
-    pub(crate) fn parse(frame: &Frame, version: u32) -> Result<(u64, RpcRequest), ConnectionError> {
-        parse(frame, version)
+    pub(crate) fn parse(frame: &Frame) -> Result<(u64, RpcRequest), ConnectionError> {
+        parse(frame)
     }
 }
 
 impl RpcResponse {
-    /// Encodes the response in the given protocol version. Returns `None` if that version lacks it.
-    pub(crate) fn frame_in(&self, version: u32, number: u64) -> Option<Frame> {
+    pub(crate) fn frame(&self, number: u64) -> Frame {
         let has_records =
             matches!(self, RpcResponse::Response(Response::Fetched(_) | Response::Repair(_)));
-        frame(
-            if has_records { FrameKind::Records } else { FrameKind::Response },
-            version,
-            number,
-            self,
-        )
+        frame(if has_records { FrameKind::Records } else { FrameKind::Response }, number, self)
     }
 
-    pub(crate) fn parse(
-        frame: &Frame,
-        version: u32,
-    ) -> Result<(u64, RpcResponse), ConnectionError> {
-        parse(frame, version)
+    pub(crate) fn parse(frame: &Frame) -> Result<(u64, RpcResponse), ConnectionError> {
+        parse(frame)
     }
 }
 
-fn frame(kind: FrameKind, version: u32, number: u64, message: &impl Field) -> Option<Frame> {
-    let mut out = FieldWriter::new(version);
+fn frame(kind: FrameKind, number: u64, message: &impl Field) -> Frame {
+    let mut out = FieldWriter::default();
     number.write(&mut out);
     message.write(&mut out);
-    if out.is_too_new {
-        return None;
-    }
     let mut pieces = out.finish().into_iter();
-    Some(Frame { kind, body: pieces.next().unwrap_or_default(), more: pieces.collect() })
+    Frame { kind, body: pieces.next().unwrap_or_default(), more: pieces.collect() }
 }
 
-fn parse<T: Field>(frame: &Frame, version: u32) -> Result<(u64, T), ConnectionError> {
-    let mut body = FieldReader { bytes: frame.body.clone(), version };
+fn parse<T: Field>(frame: &Frame) -> Result<(u64, T), ConnectionError> {
+    let mut body = FieldReader { bytes: frame.body.clone() };
     let read = <(u64, T)>::read(&mut body).filter(|_| body.bytes.is_empty());
     read.ok_or_else(|| {
         let (kind, bytes) = (frame.kind, frame.body.len());
@@ -145,32 +125,32 @@ enums! {
         3 => Forward(request),
         4 => ProducerIds { broker_id, broker_epoch },
         5 => Fetch(fetch),
-        6 => DurableOffsets { broker_epoch, partitions, number @ 7 },
-        7 => AlterIsr { broker_id, broker_epoch, proposals, silent @ 4 },
-        10 @ 4 => Time,
-        25 @ 4 => LogOffsets(queries),
-        28 @ 5 => ReadHistories(ids),
-        26 @ 5 => ReportHolds(reports),
-        83 @ 7 => ReadProgress { group_id, id },
-        29 @ 5 => MetadataIndex,
-        15 @ 4 => DescribeLogs { metadata_index, partitions },
-        16 @ 4 => ReportLogConflicts { broker_id, broker_epoch, conflicts },
-        17 @ 4 => DiskUsage,
-        19 @ 5 => Repair(request),
-        22 @ 5 => FinishWrites { epochs, is_disk_slow @ 6, successors @ 7 },
-        30 @ 4 => WriteMarkers(markers),
-        31 @ 4 => Verify(request),
-        32 @ 4 => FindTransactions { shards, queries, after_write },
-        40 @ 4 => ForwardAs { identity, request },
-        41 @ 4 => Console { identity, request },
-        50 @ 4 => ShareState(request),
-        51 @ 4 => AppendDeadLetters { partition, batch },
-        60 @ 4 => CommitRemoteLogs(changes),
-        61 @ 4 => Backup(request),
-        70 @ 4 => Mirror(request),
-        80 @ 5 => ChangeLosses(changes),
-        81 @ 5 => AcknowledgeLosses(ids),
-        82 @ 5 => RaiseIdBound { topic, bound },
+        6 => DurableOffsets { broker_epoch, partitions, number },
+        7 => AlterIsr { broker_id, broker_epoch, proposals, silent },
+        10 => Time,
+        25 => LogOffsets(queries),
+        28 => ReadHistories(ids),
+        26 => ReportHolds(reports),
+        83 => ReadProgress { group_id, id },
+        29 => MetadataIndex,
+        15 => DescribeLogs { metadata_index, partitions },
+        16 => ReportLogConflicts { broker_id, broker_epoch, conflicts },
+        17 => DiskUsage,
+        19 => Repair(request),
+        22 => FinishWrites { epochs, is_disk_slow, successors },
+        30 => WriteMarkers(markers),
+        31 => Verify(request),
+        32 => FindTransactions { shards, queries, after_write },
+        40 => ForwardAs { identity, request },
+        41 => Console { identity, request },
+        50 => ShareState(request),
+        51 => AppendDeadLetters { partition, batch },
+        60 => CommitRemoteLogs(changes),
+        61 => Backup(request),
+        70 => Mirror(request),
+        80 => ChangeLosses(changes),
+        81 => AcknowledgeLosses(ids),
+        82 => RaiseIdBound { topic, bound },
     }
     RpcResponse {
         1 => Response(answer),
@@ -178,9 +158,7 @@ enums! {
     }
     Response {
         1 => Registered { broker_epoch, index },
-        2 => Heartbeat {
-            is_fenced, silence_timeout_ms @ 4, quorum_age_ms @ 4, index @ 4, slow_broker @ 6
-        },
+        2 => Heartbeat { is_fenced, silence_timeout_ms, quorum_age_ms, index, slow_broker },
         3 => Forwarded { frame, index },
         4 => ProducerIds { first, count },
         5 => NotLeader { leader },
@@ -188,27 +166,27 @@ enums! {
         7 => Fetched(fetched),
         8 => DurableOffsets(held),
         9 => IsrAltered { results, index },
-        10 @ 4 => Time { wall_ms },
-        25 @ 4 => LogOffsets(offsets),
-        28 @ 5 => ReadHistories(histories),
-        26 @ 5 => HoldsReported,
-        83 @ 7 => Progress(progress),
-        29 @ 5 => MetadataIndex(index),
-        15 @ 4 => Logs(logs),
-        16 @ 4 => LogConflictsReported,
-        17 @ 4 => DiskUsage { free_bytes, replica_bytes },
-        19 @ 5 => Repair(response),
-        22 @ 5 => WritesFinished,
-        23 @ 7 => SuccessorsBehind(successors),
-        30 @ 4 => MarkersWritten(codes),
-        31 @ 4 => Verified(results),
-        32 @ 4 => TransactionsFound(found),
-        50 @ 4 => ShareState(result),
-        51 @ 4 => DeadLettersAppended,
-        60 @ 4 => RemoteLogsCommitted { results, index },
-        61 @ 4 => Backup(response),
-        70 @ 4 => Mirror(response),
-        80 @ 5 => LossesChanged { index },
+        10 => Time { wall_ms },
+        25 => LogOffsets(offsets),
+        28 => ReadHistories(histories),
+        26 => HoldsReported,
+        83 => Progress(progress),
+        29 => MetadataIndex(index),
+        15 => Logs(logs),
+        16 => LogConflictsReported,
+        17 => DiskUsage { free_bytes, replica_bytes },
+        19 => Repair(response),
+        22 => WritesFinished,
+        23 => SuccessorsBehind(successors),
+        30 => MarkersWritten(codes),
+        31 => Verified(results),
+        32 => TransactionsFound(found),
+        50 => ShareState(result),
+        51 => DeadLettersAppended,
+        60 => RemoteLogsCommitted { results, index },
+        61 => Backup(response),
+        70 => Mirror(response),
+        80 => LossesChanged { index },
     }
     PeerBackupRequest {
         1 => Pause { attempt, timeout_ms },
@@ -224,7 +202,7 @@ enums! {
     PeerBackupResponse {
         1 => Done,
         2 => Copied { cuts, changes },
-        3 => Loads { ready, remaining_bytes, error, is_damaged @ 6 },
+        3 => Loads { ready, remaining_bytes, error, is_damaged },
         4 => PointCreated { after, point },
     }
     PeerMirrorRequest {
@@ -279,8 +257,7 @@ enums! {
     }
     FetchOutcome {
         1 => Records {
-            high_watermark, log_start_offset, batches, min_replica_offset @ 4,
-            last_deleted_epoch @ 7
+            high_watermark, log_start_offset, batches, min_replica_offset, last_deleted_epoch
         },
         2 => Diverging { epoch, end_offset },
         3 => OutOfRange { log_start_offset, log_end_offset },
@@ -311,7 +288,7 @@ structs! {
     ClientRequest { frame, listener, client }
     Heartbeat {
         broker_id, broker_epoch, metadata_index, wants_shutdown, cannot_write, damaged,
-        broken_links @ 4, is_disk_slow @ 4, disk @ 6, replaying @ 6, successors_behind @ 7
+        broken_links, is_disk_slow, disk, replaying, successors_behind
     }
     DiskReport { syncs, slow_broker }
     RecentSyncs { time, is_overloaded }
@@ -330,13 +307,11 @@ structs! {
     LocalOffsets { group_id, is_share_group, has_moved, offsets }
     LocalOffset { id, offset, origin }
     VerifyProgress { equal, different, failed, bytes, is_finished }
-    FetchRecords {
-        broker_epoch, session, number, positions, removed, bytes_max, wait_ms, pipeline @ 7
-    }
+    FetchRecords { broker_epoch, session, number, positions, removed, bytes_max, wait_ms, pipeline }
     FetchPipeline { waits_its_turn, pending_responses, pending_bytes_max }
     ReportNumber { series, number }
     FetchPosition { id, leader_epoch, fetch_offset, last_fetched_epoch }
-    DamagedReplica { id, is_suspect, is_repairing @ 5 }
+    DamagedReplica { id, is_suspect, is_repairing }
     RepairRequest { id, from, end }
     Successor { id, broker_id }
     DurableOffsets { id, leader_epoch, durable_end_offset, log_start_offset, is_damaged }
@@ -344,7 +319,8 @@ structs! {
     IsrRequest { id, leader_epoch, partition_epoch, isr }
     IsrResponse { id, result }
     OffsetsQuery { id, search_from }
-    LogOffsets { log_start_offset, high_watermark, next_record, size_bytes @ 5 }
+    LogOffsets { log_start_offset, high_watermark, next_record, size_bytes }
+    ReplicaHistory { leader_end, cuts }
     GroupProgress { offset, finished, is_pending, has_consumers, has_own_commit }
     NextRecord { offset, timestamp_ms, is_stable }
     LogConflict { id, leader_epoch }
@@ -374,37 +350,6 @@ structs! {
     RestoredOffset { id, offset, metadata }
 }
 
-/// What a history had before version 7: two lists of fetched offsets, the log starts with their
-/// times, the time of the response, and counts of markers. Empty values report no deletion.
-type RetiredHistory = (
-    (Vec<Range<Offset>>, Vec<Range<Offset>>),
-    ((Vec<(Offset, i64)>, i64), (Range<Offset>, (u32, u32))),
-);
-
-impl Field for ReplicaHistory {
-    fn write(&self, out: &mut FieldWriter) {
-        if out.version < 7 {
-            RetiredHistory::default().write(out);
-        }
-        self.leader_end.write(out);
-        self.cuts.write(out);
-        if out.version == 6 {
-            Range::<Offset>::default().write(out); // the deleted offsets without records
-        }
-    }
-
-    fn read(from: &mut FieldReader) -> Option<ReplicaHistory> {
-        if from.version < 7 {
-            RetiredHistory::read(from)?;
-        }
-        let history = ReplicaHistory { leader_end: Field::read(from)?, cuts: Field::read(from)? };
-        if from.version == 6 {
-            Range::<Offset>::read(from)?;
-        }
-        Some(history)
-    }
-}
-
 impl Field for LossKind {
     fn write(&self, out: &mut FieldWriter) {
         self.code().write(out);
@@ -415,11 +360,11 @@ impl Field for LossKind {
     }
 }
 
-/// Operations that release 3 lacks are loads with a negative epoch, which it rejects as fenced.
+/// A load and a reset share a tag. A load is written as -2 minus its epoch. A leader may repeat a
+/// fenced load with the plain epoch, which is read as the same load.
 impl Field for ShareStateOperation {
     fn write(&self, out: &mut FieldWriter) {
         let epoch = match self {
-            ShareStateOperation::LegacyLoad(epoch) => epoch.0,
             ShareStateOperation::Load(epoch) => (-2_i32).saturating_sub(epoch.0),
             ShareStateOperation::AnnounceReset => i32::MIN,
             ShareStateOperation::Write(snapshot) => {
@@ -436,7 +381,7 @@ impl Field for ShareStateOperation {
             1 => Some(match i32::read(from)? {
                 i32::MIN => ShareStateOperation::AnnounceReset,
                 epoch if epoch <= -2 => ShareStateOperation::Load(LeaderEpoch(-2 - epoch)),
-                epoch => ShareStateOperation::LegacyLoad(LeaderEpoch(epoch)),
+                epoch => ShareStateOperation::Load(LeaderEpoch(epoch)),
             }),
             2 => ShareSnapshot::read(from).map(ShareStateOperation::Write),
             _ => None,

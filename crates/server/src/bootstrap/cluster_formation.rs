@@ -1,14 +1,17 @@
 //! Cluster formation at startup: a node introduces itself to its peers, then founds, joins or
 //! rejoins a cluster.
 
-use std::{path::Path, slice, sync::Arc};
+use std::{collections::BTreeSet, path::Path, slice, sync::Arc};
 
 use anyhow::{Context as _, anyhow, bail};
 use prometheus::Registry;
 use tidelog_base::thread_priority;
 use tidelog_broker::{NodeSettings, random_uuid};
 use tidelog_journal::env::FileSystem;
-use tidelog_peers::{FormError, Formed, NodeInfo, PeerMetrics, PeerSecurity, Peers};
+use tidelog_peers::{
+    FormError, Formed, NodeInfo, PROTOCOL_VERSION, PeerMetrics, PeerSecurity, Peers,
+    find_outdated_node,
+};
 use tidelog_raft::{RaftHandle, Transport, eraftpb::Message};
 use tidelog_types::BrokerId;
 use tokio::time::{Duration, sleep};
@@ -112,7 +115,7 @@ pub fn standalone_identity(
 ///
 /// # Errors
 /// If the seeds belong to two clusters or to another cluster, the cluster has excluded this
-/// directory, a signal interrupted the wait, or I/O fails.
+/// directory or has an outdated node, a signal interrupted the wait, or I/O fails.
 pub fn join_cluster(
     data_dir: &DataDir<'_>,
     settings: &NodeSettings,
@@ -137,9 +140,7 @@ pub fn join_cluster(
     };
     info!(address, seeds = seeds.join(","), "advertising this address to other nodes");
     let addresses = [seeds.as_slice(), slice::from_ref(&address)].concat();
-    let stored =
-        existing.map(|existing| StoredMetadata::read(data_dir, (&existing, &current), &addresses));
-    let stored = stored.transpose()?;
+    let stored = existing.map(|existing| StoredMetadata::read(data_dir.dir, &existing));
     let me = NodeInfo {
         cluster_id: existing.map(|existing| existing.cluster_id),
         node_id: current.node_id,
@@ -150,11 +151,18 @@ pub fn join_cluster(
         seeds,
         is_new: existing.is_none(),
         generation: current.generation,
-        version_max: tidelog_peers::PROTOCOL_VERSION,
+        version_max: PROTOCOL_VERSION,
     };
     let metrics = PeerMetrics::register(registry)?;
     let security = peer_security(&nodes, settings, stored.as_ref());
-    if let Some(stored) = stored {
+    if let Some((before, mut stored)) = existing.zip(stored) {
+        // Later starts skip the search, so that a stray node can't keep a member from restarting.
+        if before.peer_protocol != Some(PROTOCOL_VERSION) {
+            let listener = &nodes.addresses.config.name;
+            let members = stored.member_addresses(me.node_id, listener, &addresses);
+            reject_outdated_cluster(&me, members, security.clone())?;
+        }
+        stored.record_start(data_dir, (&before, &current), &addresses)?;
         let state = (stored.state.clone(), stored.incarnations());
         let peers = Peers::start_with_state(me, state, nodes.socket, security, metrics)?;
         return Ok((
@@ -170,6 +178,21 @@ pub fn join_cluster(
         standalone_seed_check::watch(settings, &peers, form)??
     };
     Ok((identity, peers))
+}
+
+/// Fails if a seed or one of the `members` is running and outdated. Nothing may be written to the
+/// data directory before this, so that the operator can start the node's former binary on it again.
+fn reject_outdated_cluster(
+    me: &NodeInfo,
+    members: Vec<String>,
+    security: Option<PeerSecurity>,
+) -> anyhow::Result<()> {
+    let mut others: BTreeSet<String> = me.seeds.iter().cloned().chain(members).collect();
+    others.remove(&me.address);
+    match find_outdated_node(me, &Vec::from_iter(others), security)? {
+        Some(outdated) => bail!("{outdated}. This node's data directory is unchanged"),
+        None => Ok(()),
+    }
 }
 
 /// Returns how nodes authenticate each other. A cluster that has forbidden plaintext has that in

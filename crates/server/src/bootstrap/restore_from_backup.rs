@@ -15,7 +15,7 @@ use std::{
 };
 
 use anyhow::anyhow;
-use tidelog_broker::random_uuid;
+use tidelog_broker::{config::Endpoint, random_uuid};
 use tidelog_journal::{env::FileSystem, error::EXIT_CODE};
 use tidelog_metadata::MetadataImage;
 use tidelog_peers::{Heartbeat, Peers, Provenance, Request, StaleDirectory, StoredState, Survey};
@@ -64,23 +64,27 @@ pub struct StoredMetadata {
 }
 
 impl StoredMetadata {
-    /// Reads the metadata, and checks whether the directory was restored. `before` is the identity
-    /// on disk and `present` that of this start; `addresses` are this node's and its seeds.
+    /// Reads the metadata of the directory with this identity. It writes nothing.
+    pub fn read(dir: &Path, identity: &Identity) -> StoredMetadata {
+        // Raft reports damage when it starts. A restored node doesn't need its own metadata.
+        Self::inspect(dir, identity).unwrap_or_else(|_| Self::empty(identity))
+    }
+
+    /// Checks whether the directory was restored. `before` is the identity on disk and `present`
+    /// that of this start; `addresses` are this node's and its seeds.
     ///
     /// Unless the directory was restored, this stores `present` before any other node learns of
     /// it: a node that remembers a later start than the directory does has proof of a restore.
     ///
     /// # Errors
     /// If a file system operation fails.
-    pub fn read(
+    pub fn record_start(
+        &mut self,
         data_dir: &DataDir<'_>,
         (before, present): (&Identity, &Identity),
         addresses: &[String],
-    ) -> anyhow::Result<StoredMetadata> {
-        // Raft reports damage when it starts. A restored node doesn't need its own metadata.
-        let mut stored =
-            Self::inspect(data_dir.dir, before).unwrap_or_else(|_| Self::empty(before));
-        // An older release stores no location, so its directory may have moved.
+    ) -> anyhow::Result<()> {
+        // A directory without a stored location may have moved.
         let has_moved = before.location != present.location;
         let (provenance, evidence) = match copy_marker::check(data_dir.fs, data_dir.dir)? {
             copy_marker::CopyStatus::Copy => (
@@ -93,7 +97,7 @@ impl StoredMetadata {
                 Provenance::Snapshot,
                 Some("the marker file `original` was deleted, which signals a restore from backup"),
             ),
-            _ if has_moved && has_all_new_addresses(&stored.image, before.node_id, addresses) => {
+            _ if has_moved && has_all_new_addresses(&self.image, before.node_id, addresses) => {
                 copy_marker::unmark(data_dir.fs, data_dir.dir)?;
                 (
                     Provenance::Snapshot,
@@ -109,8 +113,19 @@ impl StoredMetadata {
                 (Provenance::Original, None)
             }
         };
-        (stored.state.provenance, stored.evidence) = (provenance, evidence);
-        Ok(stored)
+        (self.state.provenance, self.evidence) = (provenance, evidence);
+        Ok(())
+    }
+
+    /// Returns the addresses that the other nodes have registered for `listener`. A clone gets
+    /// none, because they lead to the original cluster.
+    pub fn member_addresses(&self, me: BrokerId, listener: &str, own: &[String]) -> Vec<String> {
+        if has_all_new_addresses(&self.image, me, own) {
+            return Vec::new();
+        }
+        let others = self.image.cluster().brokers().filter(|broker| broker.broker_id != me);
+        let endpoints = others.filter_map(|broker| broker.endpoint(listener));
+        endpoints.map(|at| Endpoint { host: at.host.clone(), port: at.port }.to_string()).collect()
     }
 
     /// The incarnation that each Raft id last registered with.

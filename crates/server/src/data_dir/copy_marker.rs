@@ -20,7 +20,7 @@ use crate::data_dir::identity::checksum;
 /// The marker of the whole directory.
 pub const FILE: &str = "original";
 /// The marker in `raft/`, which holds the creation time of [`FILE`], then its own. It is valid only
-/// while the first time matches, because an older release rewrites only `original`.
+/// while the first time matches, because the two files are not replaced together.
 const RAFT_FILE: &str = "raft/original";
 const FIELD: &str = "made_ns=";
 /// Replaces the creation time in the marker of a directory that peers found to be a copy.
@@ -45,7 +45,7 @@ pub enum CopyStatus {
 pub struct StandaloneMarker(CopyStatus);
 
 impl StandaloneMarker {
-    /// Reads the markers. A directory without any is new or from an earlier release, and no copy.
+    /// Reads the markers. A directory that has never had any is no copy.
     ///
     /// # Errors
     /// If a file system operation fails.
@@ -253,7 +253,7 @@ mod tests {
             marker.renew(&StdFileSystem, dir);
             marker.is_copy()
         };
-        assert_eq!([start(&dir), start(&dir)], [false, false], "an earlier release has no marker");
+        assert_eq!([start(&dir), start(&dir)], [false, false], "it has never had a marker");
         if created_ns(&dir.join(FILE)).is_none() {
             return; // no creation times on this file system
         }

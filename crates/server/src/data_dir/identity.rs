@@ -16,14 +16,12 @@ use std::{
 };
 
 use tidelog_journal::env::{Caching, File, FileSystem, OpenMode, read_exact_at, write_all_at};
-use tidelog_peers::{incarnation, start_number};
+use tidelog_peers::{PROTOCOL_VERSION, incarnation, start_number};
 use tidelog_types::{BrokerId, Uuid};
 
-/// The version 1 heading, for a node that began standalone. The first release reads only this
-/// version, and skips unknown lines.
+/// The heading of version 1, which is only read. It implies a node that began standalone.
 const HEADING_ALONE: &str = "tidelog identity 1";
-/// The version 2 heading. It adds a line that no release may skip: how the node entered its
-/// cluster.
+/// The heading that is written. A reader skips the lines that it doesn't know.
 const HEADING: &str = "tidelog identity 2";
 const FILE: &str = "identity";
 /// The temporary file that is renamed to `identity`. Between starts it reserves a disk block.
@@ -62,6 +60,9 @@ pub struct Identity {
     /// A checksum of the host name and the directory's path at the latest start as a cluster
     /// member.
     pub location: Option<u32>,
+    /// The version of the peer protocol at the latest start as a cluster member; `None` if that
+    /// start recorded none.
+    pub peer_protocol: Option<u32>,
 }
 
 /// How a node entered its cluster.
@@ -210,15 +211,16 @@ impl Identity {
             incarnation_id: None,
             generation: 0,
             location: None,
+            peer_protocol: None,
         }
     }
 
-    /// Returns this identity with the incarnation id of its next start as a cluster member.
+    /// Returns this identity as of its next start as a cluster member.
     #[must_use]
     pub fn next_start(self, random: &mut dyn FnMut() -> Uuid) -> Identity {
         let last = self.incarnation_id.as_ref().and_then(start_number).unwrap_or(0);
         let incarnation_id = Some(incarnation(last.saturating_add(1), random()));
-        Identity { incarnation_id, ..self }
+        Identity { incarnation_id, peer_protocol: Some(PROTOCOL_VERSION), ..self }
     }
 
     /// Writes this identity to a directory, atomically and durably.
@@ -268,27 +270,25 @@ impl Identity {
 
     fn encode(&self) -> String {
         let beginning = match self.beginning {
-            JoinMode::Alone if self.generation == 0 => None,
-            JoinMode::Alone => Some("alone"),
-            JoinMode::Founded => Some("founded"),
-            JoinMode::Joined => Some("joined"),
+            JoinMode::Alone => "alone",
+            JoinMode::Founded => "founded",
+            JoinMode::Joined => "joined",
         };
         let mut text = format!(
-            "{}\ncluster_id={}\nnode_id={}\ndirectory_id={}\nraft_id={}\n",
-            beginning.map_or(HEADING_ALONE, |_| HEADING),
-            self.cluster_id,
-            self.node_id,
-            self.directory_id,
-            self.raft_id
+            "{HEADING}\ncluster_id={}\nnode_id={}\ndirectory_id={}\nraft_id={}\n",
+            self.cluster_id, self.node_id, self.directory_id, self.raft_id
         );
         let mut add = |line: String| text.push_str(&line);
-        beginning.iter().for_each(|beginning| add(format!("beginning={beginning}\n")));
+        add(format!("beginning={beginning}\n"));
         self.incarnation_id.iter().for_each(|id| add(format!("incarnation_id={id}\n")));
         if self.generation > 0 {
             add(format!("generation={}\n", self.generation));
         }
         if let Some(location) = self.location {
             add(format!("location={location}\n"));
+        }
+        if let Some(version) = self.peer_protocol {
+            add(format!("peer_protocol={version}\n"));
         }
         let crc = checksum(&text);
         let written = writeln!(text, "crc32c={crc:08x}");
@@ -382,6 +382,7 @@ fn decode(text: &str) -> Result<Identity, &'static str> {
         },
         generation: field("generation").map_or(Ok(0), str::parse).map_err(|_| "no generation")?,
         location: field("location").and_then(|location| location.parse().ok()),
+        peer_protocol: field("peer_protocol").and_then(|version| version.parse().ok()),
     };
     if identity.raft_id == 0 { Err("raft_id is 0") } else { Ok(identity) }
 }
@@ -405,7 +406,7 @@ fn holds_data(fs: &dyn FileSystem, dir: &Path) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog_journal::env::os_file_system::StdFileSystem;
+    use tidelog_journal::env::{mem::MemFileSystem, os_file_system::StdFileSystem};
 
     fn counting() -> impl FnMut() -> Uuid {
         let mut count = 0_u128;
@@ -437,18 +438,18 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_that_began_with_others_needs_the_second_version() {
-        for (beginning, heading) in [
-            (JoinMode::Alone, "tidelog identity 1\n"),
-            (JoinMode::Founded, "tidelog identity 2\n"),
-            (JoinMode::Joined, "tidelog identity 2\n"),
+    fn every_identity_is_written_in_version_2_and_read_back() {
+        let started = Identity::generate(BrokerId(1), &mut counting()).next_start(&mut counting());
+        for (beginning, generation) in [
+            (JoinMode::Alone, 0),
+            (JoinMode::Alone, 1),
+            (JoinMode::Founded, 0),
+            (JoinMode::Joined, 2),
         ] {
-            let dir = tempfile::tempdir().expect("a directory");
-            let made = Identity { beginning, ..Identity::generate(BrokerId(1), &mut counting()) };
-            made.create(&StdFileSystem, dir.path()).expect("a file");
-            let text = std::fs::read_to_string(dir.path().join(FILE)).expect("text");
-            assert!(text.starts_with(heading), "{text}");
-            assert_eq!(load(dir.path(), 1), Ok(made));
+            let identity = Identity { beginning, generation, ..started };
+            let text = identity.encode();
+            assert!(text.starts_with("tidelog identity 2\n"), "{text}");
+            assert_eq!(decode(&text), Ok(identity));
         }
     }
 
@@ -465,37 +466,36 @@ mod tests {
         }
     }
 
-    /// Parses an identity file as the first release does.
-    fn first_release_reads(text: &str) -> Result<Vec<&str>, &'static str> {
-        let (body, tail) = text.rsplit_once("crc32c=").ok_or("no checksum")?;
-        if tail != format!("{:08x}\n", checksum(body)) {
-            return Err("wrong checksum");
-        }
-        let mut lines = body.lines();
-        if lines.next() != Some("tidelog identity 1") {
-            return Err("not an identity of version 1");
-        }
-        let fields = ["cluster_id", "node_id", "directory_id", "raft_id"];
-        let read = fields.map(|name| {
-            let (key, value) = lines.next()?.split_once('=')?;
-            (key == name).then_some(value)
-        });
-        read.into_iter().collect::<Option<_>>().ok_or("a field is missing")
-    }
-
     #[test]
-    fn the_first_release_opens_what_began_alone_and_refuses_what_went_on_without_a_majority() {
-        let alone = Identity::generate(BrokerId(1), &mut counting()).next_start(&mut counting());
-        let raft_id = alone.raft_id.to_string();
-        let text = alone.encode();
-        let read = first_release_reads(&text).expect("lines that it doesn't know are skipped");
-        assert_eq!((read[1], read[3]), ("1", &*raft_id));
-        for (beginning, generation) in
-            [(JoinMode::Alone, 1), (JoinMode::Founded, 0), (JoinMode::Joined, 2)]
-        {
-            let later = Identity { beginning, generation, ..alone };
-            assert_eq!(decode(&later.encode()), Ok(later));
-            assert_eq!(first_release_reads(&later.encode()), Err("not an identity of version 1"));
+    fn version_1_survives_a_power_cut_at_each_call_of_its_replacement() {
+        let dir = Path::new("/data");
+        let before = Identity::generate(BrokerId(1), &mut counting());
+        let Identity { cluster_id, directory_id, raft_id, .. } = before;
+        let body = format!(
+            "tidelog identity 1\ncluster_id={cluster_id}\nnode_id=1\n\
+             directory_id={directory_id}\nraft_id={raft_id}\n"
+        );
+        let stored = MemFileSystem::new();
+        stored.create_dir_all(dir).unwrap();
+        let text = format!("{body}crc32c={:08x}\n", checksum(&body));
+        overwrite(&stored, &dir.join(FILE), &text).unwrap().sync().unwrap();
+        dir.ancestors().for_each(|dir| stored.sync_dir(dir).unwrap());
+        let after = before.next_start(&mut counting());
+        for call in 1.. {
+            let mut is_written = false;
+            for seed in 0..16 {
+                let fs = stored.fork();
+                fs.crash_at(fs.calls() + call);
+                is_written = after.create(&fs, dir).is_ok();
+                fs.crash(seed);
+                let found = Identity::read(&fs, dir).expect("one of the two");
+                assert!(found == after || found == before && !is_written, "call {call}: {found:?}");
+                after.create(&fs, dir).expect("the next start repeats the step");
+                assert_eq!(Identity::read(&fs, dir).unwrap(), after);
+            }
+            if is_written {
+                return;
+            }
         }
     }
 

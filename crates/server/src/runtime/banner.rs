@@ -220,6 +220,7 @@ mod tests {
             incarnation_id: None,
             generation: 0,
             location: None,
+            peer_protocol: None,
         };
         let mut out = Vec::new();
         let (problem, dir) = (problem.map(str::to_owned), Path::new("data"));

@@ -366,7 +366,9 @@ impl Node {
         });
         let (foreign, wal_metrics) = (self.foreign_cluster.clone(), self.wal_metrics.clone());
         let (wal_volume, stray_logs) = (self.wal_volume.clone(), self.stray_logs.clone());
+        let peers = self.peers.clone();
         let problems = move || {
+            let outdated = peers.as_ref().and_then(Peers::outdated_node);
             let wal_space =
                 wal_volume.as_ref().and_then(|(dir, bytes)| wal_dir::missing_space(dir, *bytes));
             let foreign_seed = foreign.as_ref().and_then(ForeignClusterCheck::problem);
@@ -383,6 +385,7 @@ impl Node {
                 (ProblemKind::CertificateExpired, expired),
                 (ProblemKind::CertificateReload, failing),
                 (ProblemKind::ForeignSeed, foreign_seed),
+                (ProblemKind::NodeTooOld, outdated.map(|node| node.to_string())),
                 (ProblemKind::UnreadableRecords, skipped_records(&wal_metrics)),
                 (ProblemKind::ConnectionLimit, limit),
                 (ProblemKind::WalDiskTooSmall, wal_space),

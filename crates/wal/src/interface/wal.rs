@@ -221,12 +221,6 @@ impl Wal {
         }
     }
 
-    /// Lets checkpoints store [`Log::tombstones_removed_below`], in a format that earlier releases
-    /// reject. Until then, a restart raises that offset to the end of the compacted range.
-    pub fn allow_checkpoint_version_4(&self) {
-        self.shared.spill_status.allows_checkpoint_version_4.store(true, Ordering::Release);
-    }
-
     /// Starts a retention check of all logs as of `now_ms`, in milliseconds since 1970. Returns
     /// immediately.
     pub fn run_retention(&self, now_ms: i64) {

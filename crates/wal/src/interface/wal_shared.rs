@@ -68,7 +68,6 @@ pub(crate) struct RecoveredCounters {
     pub(crate) durable_sequence: u64,
     /// The first early file number that is not in use.
     pub(crate) next_early_file: u64,
-    pub(crate) allows_checkpoint_version_4: bool,
 }
 
 impl WalShared {
@@ -117,7 +116,7 @@ impl WalShared {
             disk_space: Arc::new(disk_space),
             damage: Arc::new(damage),
             read_jobs: Arc::new(ReadJobs::new(Arc::clone(&config), Arc::clone(&disk_load))),
-            spill_status: Arc::new(SpillStatus::new(recovered.allows_checkpoint_version_4)),
+            spill_status: Arc::new(SpillStatus::new()),
             reports: Arc::default(),
             shutdown: Arc::default(),
             may_have_truncated: AtomicBool::new(false),

@@ -1,6 +1,6 @@
 //! The single values that the spill thread exchanges with others without waking anyone.
 
-use crate::sync::{AtomicBool, AtomicU64};
+use crate::sync::AtomicU64;
 
 /// Thresholds and counters of the spill. No other data depends on them, so any ordering will do.
 #[derive(Debug)]
@@ -11,16 +11,14 @@ pub(crate) struct SpillStatus {
     pub(crate) spilled_since_miss: AtomicU64,
     /// The number of writes to segments that the spill thread has completed.
     pub(crate) writes: AtomicU64,
-    pub(crate) allows_checkpoint_version_4: AtomicBool,
 }
 
 impl SpillStatus {
-    pub(crate) fn new(allows_checkpoint_version_4: bool) -> SpillStatus {
+    pub(crate) fn new() -> SpillStatus {
         SpillStatus {
             due_bytes: AtomicU64::new(0),
             spilled_since_miss: AtomicU64::new(u64::MAX / 2),
             writes: AtomicU64::new(0),
-            allows_checkpoint_version_4: AtomicBool::new(allows_checkpoint_version_4),
         }
     }
 }

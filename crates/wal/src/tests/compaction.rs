@@ -186,8 +186,6 @@ struct World {
     dedupe_bytes: u64,
     /// Whether the log acts as a follower of a leader whose log already has compaction holes.
     is_follower: bool,
-    /// Whether checkpoints may use format version 4.
-    is_finalized: bool,
     max_lag_ms: i64,
     now_ms: i64,
     /// Every record that is durable, by offset.
@@ -232,7 +230,6 @@ impl World {
             node: None,
             dedupe_bytes,
             is_follower: seed.is_multiple_of(3),
-            is_finalized: seed.is_multiple_of(2),
             max_lag_ms: i64::MAX,
             now_ms: 1_000_000,
             records: BTreeMap::new(),
@@ -267,9 +264,6 @@ impl World {
         *lock(&partition.high_watermark) = log.durable_end_offset();
         for (producer, (_, end)) in &self.producers {
             lock(&partition.producers).insert(*producer, Offset(end - 1));
-        }
-        if self.is_finalized {
-            node.wal.allow_checkpoint_version_4();
         }
         let config = CleanerConfig { dedupe_bytes: self.dedupe_bytes, ..CleanerConfig::default() };
         let cleaner = node.wal.cleaner(Arc::new(Codec), config);

@@ -100,9 +100,8 @@ fn the_wal_moves_after_a_clean_stop_and_leaves_nothing_behind() {
         let elsewhere = Vec::from_iter(files.into_iter().filter(is_elsewhere));
         let checkpoints = ["data/wal/checkpoint", "data/wal/checkpoint.copy"].map(PathBuf::from);
         assert_eq!(elsewhere, if wal_dir.is_some() { &checkpoints[..] } else { &[] });
-        // The releases read versions up to 4.
         let version = mem.contents("/data/wal/checkpoint").unwrap()[8];
-        assert_eq!(version, if wal_dir.is_some() { 5 } else { 3 });
+        assert_eq!(version, if wal_dir.is_some() { 5 } else { 4 });
         assert_eq!(verify(&shared(&mem), "/data".as_ref()).unwrap().damage, []);
     }
 }

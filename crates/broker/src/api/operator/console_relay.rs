@@ -86,7 +86,7 @@ impl Broker {
     /// response has a length prefix.
     ///
     /// # Errors
-    /// `Unsupported` if that node's release has no console. Another kind if it sends no response.
+    /// If that node sends no response.
     pub async fn relay(
         self: Arc<Broker>,
         (identity, client): (Identity, SocketAddr),
@@ -168,10 +168,6 @@ fn relayed_frame(response: Result<Response, RpcError>) -> io::Result<Bytes> {
         Ok(Response::Forwarded { frame, .. }) => Ok(frame),
         Ok(Response::Rejected { message, .. }) => Err(io::Error::other(message)),
         Ok(_) => Err(io::Error::other("the node is still starting")),
-        Err(RpcError::Unsupported { .. }) => Err(io::Error::new(
-            io::ErrorKind::Unsupported,
-            "the node runs a release without a web console",
-        )),
         Err(RpcError::NotSent { why } | RpcError::NoResponse { why }) => {
             debug!(why, "a console request got no response");
             Err(io::Error::other("the node's controller listener doesn't respond"))

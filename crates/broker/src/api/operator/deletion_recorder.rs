@@ -9,8 +9,7 @@ use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tidelog_base::lock;
 use tidelog_coordinator::{GroupRequest, GroupResponse};
-use tidelog_peers::{Request, Response, RpcError};
-use tidelog_replica::retention_hold::REPORT_LIFETIME;
+use tidelog_peers::{Request, Response};
 use tidelog_types::{
     ErrorCode, LeaderEpoch, Offset, TopicIdPartition,
     offset_ranges::{offset_count, subtract, unite},
@@ -74,8 +73,6 @@ struct Attempts<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Obstacle {
     NoCoordinator,
-    /// The coordinator runs 0.5.0 or earlier, which only sends reports.
-    OldCoordinator,
     OpenTransaction,
     NoController,
     /// A group has gone back, the topic's settings or the leader have changed, or a backup's cut
@@ -182,7 +179,6 @@ impl DeletionRecorder {
         let request = Request::ReadProgress { group_id: group_id.to_owned(), id };
         match cluster.peers.send(coordinator, request, deadline).await {
             Ok(Response::Progress(progress)) => Ok(progress),
-            Err(RpcError::Unsupported { .. }) => Err(Obstacle::OldCoordinator),
             Ok(_) | Err(_) => Err(Obstacle::NoCoordinator),
         }
     }
@@ -220,7 +216,7 @@ impl Attempts<'_> {
         let awaited = match obstacle {
             Obstacle::NoCoordinator => Awaited::Coordinator,
             Obstacle::NoController => Awaited::Controller,
-            Obstacle::OldCoordinator | Obstacle::OpenTransaction | Obstacle::Outdated => {
+            Obstacle::OpenTransaction | Obstacle::Outdated => {
                 *stalled_since = Instant::now();
                 stalled.remove(&self.partition.id());
                 return;
@@ -267,12 +263,6 @@ impl Attempts<'_> {
         let progress = match self.recorder.progress(group_id, self.partition.id()).await {
             Ok(progress) => progress,
             Err(_) if is_disk_full => return Ok(by_report),
-            // By then, the reports have every commit that preceded the deletion's request.
-            Err(Obstacle::OldCoordinator)
-                if reported >= Some(offsets.end) || waited >= REPORT_LIFETIME =>
-            {
-                return Ok(by_report);
-            }
             Err(obstacle) => return Err(obstacle),
         };
         if progress.uncommitted(offsets.clone()).is_empty() {

@@ -7,7 +7,7 @@ use std::{
 
 use futures_util::future::join_all;
 use tidelog_metadata::ControllerResult;
-use tidelog_peers::{Request, Response, RpcError};
+use tidelog_peers::{Request, Response};
 use tidelog_types::{
     ErrorCode,
     recorded_loss::{LossChange, LossKind},
@@ -56,10 +56,6 @@ impl LossRecorder {
                     published.wait_for(|it| *it >= index).await.map(drop).map_err(|_| timed_out())
                 }
                 Ok(Response::Rejected { code, message }) => Err(Rejection { code, message }),
-                Err(RpcError::Unsupported { .. }) => {
-                    let text = "the active controller runs an earlier release; finish the upgrade";
-                    Err(Rejection::invalid(text))
-                }
                 Ok(_) | Err(_) => Err(timed_out()),
             }
         };

@@ -215,8 +215,6 @@ pub(crate) async fn send_for_client(
                 );
                 match error {
                     RpcError::NotSent { .. } => return Err(ErrorCode::NotController),
-                    // Don't retry as anonymous: the old release would allow everything.
-                    RpcError::Unsupported { .. } => return Err(ErrorCode::UnsupportedVersion),
                     RpcError::NoResponse { .. }
                         if is_idempotent(api_key) && Instant::now() < deadline => {}
                     RpcError::NoResponse { .. } => return Err(ErrorCode::RequestTimedOut),
@@ -226,8 +224,8 @@ pub(crate) async fn send_for_client(
     }
 }
 
-/// Wraps a client's request for the controller. Only a request that this broker would allow without
-/// any check may reach a release that has no authorizer.
+/// Wraps a client's request for the controller. It carries no identity only if this broker would
+/// allow it without any check.
 fn peer_request(broker: &Broker, context: &RequestContext, frame: Bytes) -> Request {
     let request = ClientRequest {
         frame,

@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use tidelog_metadata::{
     ElectionReason, Handover, Handovers, MetadataRecord, PlanTiming, record::PartitionRegistration,
 };
-use tidelog_peers::{Peers, Request, Response, RpcError};
+use tidelog_peers::{Peers, Request, Response};
 use tidelog_replica::write_pause::finish_writes_timeout;
 use tidelog_types::{BrokerId, ErrorCode, replication_messages::Successor};
 use tracing::info;
@@ -205,7 +205,7 @@ async fn finish_writes(
     let unconfirmed = if is_disk_slow { Vec::new() } else { successors.clone() };
     let request = Request::FinishWrites { epochs, is_disk_slow, successors };
     let why = match peers.send(node_id, request, deadline).await {
-        Ok(Response::WritesFinished) | Err(RpcError::Unsupported { .. }) => return Vec::new(),
+        Ok(Response::WritesFinished) => return Vec::new(),
         Ok(Response::SuccessorsBehind(behind)) => return behind,
         Ok(Response::Rejected { message, .. }) => message,
         _ if !unconfirmed.is_empty() => return unconfirmed,

@@ -115,7 +115,6 @@ impl Publisher {
     /// image that handlers see.
     pub fn publish(&mut self, image: Arc<MetadataImage>, delta: &MetadataDelta) {
         let before = mem::replace(&mut self.image, image);
-        self.parts.wal.allow_checkpoint_version_4();
         let is_own_id = self.image.cluster().broker(self.me).is_some_and(|known| self.is_me(known));
         let all_changed = self.apply_broker_settings(delta) | (is_own_id != self.is_own_id);
         self.is_own_id = is_own_id;

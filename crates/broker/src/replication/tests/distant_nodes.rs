@@ -174,7 +174,6 @@ async fn a_leader_rejects_a_report_that_a_later_one_has_overtaken() {
     let offsets = leader.partition(0).offsets(LeaderEpoch::NONE).expect("it leads");
     assert_eq!(offsets.high_watermark, Offset::ZERO);
     assert!(is_applied(8, 0, &[0]), "the follower has restarted");
-    assert!(is_applied(0, 0, &[1]) && is_applied(0, 0, &[2]), "an earlier release has no numbers");
 }
 
 #[tokio::test]

@@ -27,19 +27,15 @@ impl ModernPlanner<'_> {
         let stored = self.group.share_states.get(&request.partition);
         let stored = stored.ok_or(ErrorCode::FencedStateEpoch)?;
         match &request.operation {
-            ShareStateOperation::Load(epoch) | ShareStateOperation::LegacyLoad(epoch)
-                if *epoch < stored.leader_epoch =>
-            {
+            ShareStateOperation::Load(epoch) if *epoch < stored.leader_epoch => {
                 Err(ErrorCode::FencedLeaderEpoch)
             }
-            ShareStateOperation::Load(epoch) | ShareStateOperation::LegacyLoad(epoch) => {
+            ShareStateOperation::Load(_) => {
                 // The leader may fail before it has stored the state that fits its log. Its
                 // successor then still needs the earlier epoch.
-                let is_legacy = matches!(request.operation, ShareStateOperation::LegacyLoad(_));
                 let loaded = ShareSnapshot {
                     state_epoch: log_offset.0 as i32 & i32::MAX,
                     snapshot_epoch: 0,
-                    leader_epoch: if is_legacy { *epoch } else { stored.leader_epoch },
                     ..ShareSnapshot::clone(stored)
                 };
                 self.store(request.partition, loaded.clone());

@@ -89,9 +89,6 @@ fn the_leader_epoch_of_the_offsets_outlasts_leaders_that_only_load_them() {
         assert_eq!(test.load_state(0, epoch).unwrap().leader_epoch, LeaderEpoch(0));
         test.restart();
     }
-    // A leader of release 3 writes the epoch that its load has returned.
-    let loaded = test.share_state(0, ShareStateOperation::LegacyLoad(LeaderEpoch(3)));
-    assert_eq!(loaded.unwrap().unwrap().leader_epoch, LeaderEpoch(3));
 }
 
 #[test]

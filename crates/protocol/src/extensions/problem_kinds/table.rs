@@ -43,6 +43,9 @@ problem_kinds! {
     ForeignSeed: row("foreign_seed", Unready).code(3).exported().alert("NodeProblem")
         .remedy("correct cluster.seeds (the addresses of this cluster's nodes), or follow the \
             advice in the message above"),
+    /// The node refuses another one that doesn't speak its version of the peer protocol.
+    NodeTooOld: row("node_too_old", Warning).code(130).list(Skippable)
+        .remedy("stop the named node, and start it with the release of the other nodes"),
     /// The node's session has expired, so its metadata may be stale.
     SessionExpired: row("node_cut_off", Unready).code(4).exported_as("session_expired")
         .alert("NodeProblem")

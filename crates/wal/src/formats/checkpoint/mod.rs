@@ -22,20 +22,17 @@ use crate::formats::{checkpoint::pairing::Pairing, frame::SEQUENCE_END};
 pub(crate) use self::redundant_copies::{CheckpointCopies, read_and_repair};
 
 const MAGIC: [u8; 8] = *b"TIDECKP1";
-const VERSION: u16 = 3;
-/// The format version that adds [`PartitionEntry::tombstones_removed_below`]. Written only if that
-/// offset differs from `holes_below` for some partition.
-const TOMBSTONES_VERSION: u16 = 4;
-/// The format version that also adds [`Checkpoint::pairing`]. Written only with `wal.dir`, so that
-/// earlier releases refuse such a data directory.
+/// The format version that is written without `wal.dir`. Those before it lack
+/// [`PartitionEntry::tombstones_removed_below`].
+const VERSION: u16 = 4;
+/// The format version that adds [`Checkpoint::pairing`].
 const PAIRED_VERSION: u16 = 5;
-/// The first release's format version, which has a single copy and no checkpoint number.
+/// The oldest format version, which has a single copy and no checkpoint number.
 const FIRST_VERSION: u16 = 2;
 
 const FLAG_LOST: u16 = 1;
 const FLAG_CLOSED: u16 = 2;
-/// Only in [`PAIRED_VERSION`], whose number doesn't imply [`Checkpoint::allows_version_4`].
-const FLAG_ALLOWS_VERSION_4: u16 = 4;
+// Stored checkpoints may have the flag 4 too, which is ignored.
 
 const FLAG_REMOVED: u32 = 1;
 const FLAG_SUSPECT: u32 = 2;
@@ -67,8 +64,8 @@ impl SnapshotName {
         self.sequence.checked_sub(COMBINED)
     }
 
-    /// Returns the two stored fields. A release without combined snapshots takes such an entry for
-    /// a snapshot beyond the log's end, and drops it.
+    /// Returns the two stored fields. An entry of a combined snapshot has its file's number in the
+    /// first, counted down from the highest offset, and its end offset in the second.
     fn to_stored(self) -> (Offset, u64) {
         match self.combined_file() {
             Some(file) => (Offset(i64::MAX - file as i64), COMBINED | self.end_offset.0 as u64),
@@ -102,8 +99,8 @@ pub(crate) struct PartitionEntry {
     /// The first dirty offset: everything below it has been compacted.
     pub(crate) clean_below: Offset,
     /// No tombstone at or above this offset has been removed by compaction, either here or on a
-    /// leader that this log was replicated from. Never above `holes_below`, which format version 3
-    /// uses in its place.
+    /// leader that this log was replicated from. Never above `holes_below`, which stands in for it
+    /// in format versions 2 and 3.
     pub(crate) tombstones_removed_below: Offset,
     pub(crate) is_suspect: bool,
     /// Whether this entry is the removal entry of a deleted partition. Frames up to
@@ -136,7 +133,7 @@ impl PartitionEntry {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Checkpoint {
     /// A counter that increases with each checkpoint and identifies the newer of the two copies.
-    /// Always 0 in the first release's format.
+    /// Always 0 in format version 2.
     pub(crate) number: u64,
     /// The sequence up to which all WAL frames were durable when the checkpoint was written.
     pub(crate) durable_sequence: u64,
@@ -148,9 +145,6 @@ pub(crate) struct Checkpoint {
     /// Whether a clean shutdown wrote this checkpoint. If so, nothing was appended after
     /// `durable_sequence`, so recovery knows that no later frame is missing.
     pub(crate) is_closed: bool,
-    /// Whether format version 4 may be written, because the node can no longer be downgraded to a
-    /// release that rejects it.
-    pub(crate) allows_version_4: bool,
     /// The location of the WAL files, if they are not beside the checkpoint.
     pub(crate) pairing: Option<Pairing>,
     /// The partitions' entries, sorted by id.
@@ -206,19 +200,17 @@ impl Checkpoint {
         );
         let mut out = Vec::with_capacity(64 + 96 * self.partitions.len());
         out.extend_from_slice(&MAGIC);
-        let version = self.version();
+        let version = if self.pairing.is_some() { PAIRED_VERSION } else { VERSION };
         out.extend_from_slice(&version.to_le_bytes());
         let lost = if self.has_lost_frames { FLAG_LOST } else { 0 };
         let closed = if self.is_closed { FLAG_CLOSED } else { 0 };
-        let allows = version == PAIRED_VERSION && self.allows_version_4;
-        let allows = if allows { FLAG_ALLOWS_VERSION_4 } else { 0 };
-        out.extend_from_slice(&(lost | closed | allows).to_le_bytes());
+        out.extend_from_slice(&(lost | closed).to_le_bytes());
         out.extend_from_slice(&(self.partitions.len() as u32).to_le_bytes());
         out.extend_from_slice(&self.number.to_le_bytes());
         out.extend_from_slice(&self.durable_sequence.to_le_bytes());
         out.extend_from_slice(&self.oldest_needed.to_le_bytes());
         for (id, entry) in &self.partitions {
-            encode_entry(&mut out, *id, entry, version);
+            encode_entry(&mut out, *id, entry);
         }
         if let Some(Pairing { id, wal_dir, data_dir }) = &self.pairing {
             out.extend_from_slice(&id.to_le_bytes());
@@ -230,15 +222,6 @@ impl Checkpoint {
         let sum = crc32c(&[&out]);
         out.extend_from_slice(&sum.to_le_bytes());
         out
-    }
-
-    fn version(&self) -> u16 {
-        if self.pairing.is_some() {
-            return PAIRED_VERSION;
-        }
-        let mut entries = self.partitions.iter().map(|(_, entry)| entry);
-        let is_needed = entries.any(|entry| entry.tombstones_removed_below != entry.holes_below);
-        if self.allows_version_4 && is_needed { TOMBSTONES_VERSION } else { VERSION }
     }
 
     fn decode(bytes: &[u8]) -> Option<Checkpoint> {
@@ -273,7 +256,6 @@ impl Checkpoint {
             oldest_needed,
             has_lost_frames: flags & FLAG_LOST != 0,
             is_closed: flags & FLAG_CLOSED != 0,
-            allows_version_4: version == TOMBSTONES_VERSION || flags & FLAG_ALLOWS_VERSION_4 != 0,
             pairing,
             partitions,
         };
@@ -281,7 +263,7 @@ impl Checkpoint {
     }
 }
 
-fn encode_entry(out: &mut Vec<u8>, id: TopicIdPartition, entry: &PartitionEntry, version: u16) {
+fn encode_entry(out: &mut Vec<u8>, id: TopicIdPartition, entry: &PartitionEntry) {
     let removed = if entry.is_removed { FLAG_REMOVED } else { 0 };
     let suspect = if entry.is_suspect { FLAG_SUSPECT } else { 0 };
     out.extend_from_slice(&id.topic_id.0);
@@ -293,9 +275,7 @@ fn encode_entry(out: &mut Vec<u8>, id: TopicIdPartition, entry: &PartitionEntry,
     out.extend_from_slice(&entry.high_watermark.0.to_le_bytes());
     out.extend_from_slice(&entry.holes_below.0.to_le_bytes());
     out.extend_from_slice(&entry.clean_below.0.to_le_bytes());
-    if version >= TOMBSTONES_VERSION {
-        out.extend_from_slice(&entry.tombstones_removed_below.0.to_le_bytes());
-    }
+    out.extend_from_slice(&entry.tombstones_removed_below.0.to_le_bytes());
     out.extend_from_slice(&(entry.snapshots.len() as u32).to_le_bytes());
     out.extend_from_slice(&(entry.damaged.len() as u32).to_le_bytes());
     for snapshot in &entry.snapshots {
@@ -328,7 +308,7 @@ fn decode_entry(
         ..PartitionEntry::default()
     };
     entry.tombstones_removed_below =
-        if version >= TOMBSTONES_VERSION { input.offset()? } else { entry.holes_below };
+        if version >= VERSION { input.offset()? } else { entry.holes_below };
     let (snapshots, damaged) = (input.u32()?, input.u32()?);
     for _ in 0..snapshots {
         entry.snapshots.push(SnapshotName::from_stored(input.offset()?, input.u64()?)?);
@@ -397,7 +377,6 @@ mod tests {
             oldest_needed: 4,
             has_lost_frames: true,
             is_closed: true,
-            allows_version_4: true,
             pairing: None,
             partitions: vec![(TopicIdPartition::default(), PartitionEntry::default()), (id, entry)],
         };
@@ -414,27 +393,42 @@ mod tests {
     }
 
     #[test]
-    fn a_first_release_checkpoint_is_read_and_unknown_versions_are_rejected() {
-        let lost =
-            Checkpoint { durable_sequence: 9, has_lost_frames: true, ..Checkpoint::default() };
-        for (version, is_read) in [(1, false), (2, true), (3, true), (4, true), (6, false)] {
-            let mut bytes = lost.encode();
+    fn versions_2_to_4_are_read_and_unknown_versions_are_rejected() {
+        let with_tombstones_removed_below = |offset| {
+            let entry = PartitionEntry {
+                holes_below: Offset(15),
+                tombstones_removed_below: Offset(offset),
+                ..PartitionEntry::default()
+            };
+            let partitions = vec![(TopicIdPartition::default(), entry)];
+            Checkpoint {
+                durable_sequence: 9,
+                has_lost_frames: true,
+                partitions,
+                ..Checkpoint::default()
+            }
+        };
+        for (version, offset) in [(1, None), (2, Some(15)), (3, Some(15)), (4, Some(9)), (6, None)]
+        {
+            let mut bytes = with_tombstones_removed_below(9).encode();
             bytes[8] = version;
-            if version == 2 {
-                bytes.drain(16..24); // version 2 has no checkpoint number
+            if version < 4 {
+                bytes.drain(112..120); // the offset
+            }
+            if version < 3 {
+                bytes.drain(16..24); // the checkpoint number
             }
             bytes.truncate(bytes.len() - 4);
             bytes.extend_from_slice(&crc32c(&[&bytes]).to_le_bytes());
-            let allows_version_4 = version == 4;
-            let expected = is_read.then(|| Checkpoint { allows_version_4, ..lost.clone() });
+            let expected = offset.map(with_tombstones_removed_below);
             assert_eq!(Checkpoint::decode(&bytes), expected, "version {version}");
         }
     }
 
     #[test]
-    fn an_entry_of_a_combined_snapshot_is_stored_as_beyond_every_log_end() {
-        let (offset, _) = SnapshotName::combined(Offset(12), 1 << 60).to_stored();
-        assert!(offset > Offset(1 << 62), "earlier releases would take it for a file of its own");
+    fn an_entry_of_a_combined_snapshot_is_stored_as_its_file_and_its_end_offset() {
+        let stored = SnapshotName::combined(Offset(12), 3).to_stored();
+        assert_eq!(stored, (Offset(i64::MAX - 3), (1 << 63) + 12));
     }
 
     #[test]

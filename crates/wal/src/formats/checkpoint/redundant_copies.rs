@@ -18,7 +18,7 @@ use tidelog_journal::{
 use super::Checkpoint;
 use crate::common::fs_ops::{read_file, write_synced};
 
-/// The file names of the two copies. The first release writes only the first.
+/// The file names of the two copies. Format version 2 has only the first.
 const NAMES: [&str; 2] = ["checkpoint", "checkpoint.copy"];
 /// The number of the first checkpoint. A checkpoint with a higher number had a predecessor, so both
 /// files must exist.

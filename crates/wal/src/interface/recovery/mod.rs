@@ -156,7 +156,6 @@ pub(crate) fn recover(
         // lost frames. Keep it only if the disk has space to clear it again below.
         is_closed: checkpoint.is_closed
             && has_space(&fs, &config.dir, config.file_bytes + config.first_file_bytes),
-        allows_version_4: checkpoint.allows_version_4,
         pairing: checkpoint.pairing.clone(),
         ..Checkpoint::default()
     };
@@ -181,9 +180,7 @@ pub(crate) fn recover(
     let logs = into_logs(replay, &segments);
     metrics.wal_segments.set(pool.live_files().len() as i64);
     metrics.wal_recovery_seconds.observe(sync::elapsed(started).as_secs_f64());
-    let allows_checkpoint_version_4 = written.allows_version_4;
-    let counters =
-        RecoveredCounters { durable_sequence, next_early_file, allows_checkpoint_version_4 };
+    let counters = RecoveredCounters { durable_sequence, next_early_file };
     let logs = LogTable::new(logs, removal_entries, has_lost_frames);
     let shared = WalShared::new(config, files, metrics, pool, logs, counters);
     let recovered =

@@ -32,7 +32,7 @@ const PRECAUTION_PERCENT_MAX: u64 = 10;
 const DIRECTORY: &str = "truncated";
 /// The extension of a copy that is not complete.
 const UNFINISHED: &str = "tmp";
-/// Marks the name of a copy without a known loss. Releases up to 0.5.0 ignore such a file.
+/// Marks the name of a copy without a known loss.
 const PRECAUTION: &str = "precaution";
 /// Copies are skipped or deleted while the free disk space is less than this many WAL files.
 const FREE_WAL_FILES_MIN: u64 = 2;

@@ -8,8 +8,8 @@ const WEEK_MS: i64 = 7 * 86_400_000;
 const TOMBSTONE: i64 = 1;
 
 /// Returns a log whose tombstone is past its delete horizon but has not reached one replica.
-fn waiting_world(is_finalized: bool) -> World {
-    let mut world = World { is_finalized, ..World::new(1) };
+fn waiting_world() -> World {
+    let mut world = World::new(1);
     world.open().unwrap();
     let replicas = ReplicaProgress {
         replicated_below: Offset(TOMBSTONE),
@@ -53,7 +53,7 @@ fn waited_seconds(world: &mut World) -> i64 {
 
 #[test]
 fn a_tombstone_stays_until_every_replica_has_it() {
-    let mut world = waiting_world(true);
+    let mut world = waiting_world();
     assert!(has_tombstone_after(&mut world, 5_000));
     assert_eq!((removed_below(&world), waited_seconds(&mut world)), (0, 5));
     *lock(&world.node.as_ref().unwrap().2.replicas) = None;
@@ -63,23 +63,14 @@ fn a_tombstone_stays_until_every_replica_has_it() {
 
 #[test]
 fn a_dead_replica_holds_a_tombstone_for_a_week_and_its_offset_survives_a_crash() {
-    for (is_finalized, version) in [(true, 4), (false, 3)] {
-        let mut world = waiting_world(is_finalized);
-        assert!(has_tombstone_after(&mut world, WEEK_MS - 1));
-        assert!(!has_tombstone_after(&mut world, 1));
-        assert_eq!((removed_below(&world), waited_seconds(&mut world)), (TOMBSTONE + 1, 0));
-        let holes_below =
-            world.node.as_ref().unwrap().0.wal.shared().logs.all()[0].state().holes_below;
-        // Crash twice, because recovery writes a checkpoint before the metadata's feature level is
-        // known.
-        world.is_finalized = false;
-        world.crash().unwrap();
-        world.crash().unwrap();
-        let path = crate::common::paths::wal_dir(&small_config()).join("checkpoint");
-        let checkpoint = crate::common::fs_ops::read_file(&world.mem, &path).unwrap().unwrap();
-        let expected = if is_finalized { TOMBSTONE + 1 } else { holes_below.0 };
-        assert_eq!((checkpoint[8], removed_below(&world)), (version, expected));
-    }
+    let mut world = waiting_world();
+    assert!(has_tombstone_after(&mut world, WEEK_MS - 1));
+    assert!(!has_tombstone_after(&mut world, 1));
+    assert_eq!((removed_below(&world), waited_seconds(&mut world)), (TOMBSTONE + 1, 0));
+    // The second start reads the checkpoint that recovery wrote.
+    world.crash().unwrap();
+    world.crash().unwrap();
+    assert_eq!(removed_below(&world), TOMBSTONE + 1);
 }
 
 #[test]

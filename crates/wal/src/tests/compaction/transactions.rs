@@ -47,7 +47,7 @@ struct Transaction {
 impl History {
     pub(super) fn new(world: World) -> History {
         let mut history = History {
-            world: World { is_finalized: true, ..world },
+            world,
             records: BTreeMap::new(),
             transactions: Vec::new(),
             replicated_below: i64::MAX,

@@ -406,13 +406,11 @@ impl Spill {
         pass.covers_all_frames =
             outcomes.iter().all(|outcomes| outcomes.is_removed || outcomes.oldest_needed.is_none());
         self.checkpoint_number += 1;
-        let allows_version_4 = &self.shared.spill_status.allows_checkpoint_version_4;
         let head = Checkpoint {
             number: self.checkpoint_number,
             durable_sequence: context.durable_sequence,
             has_lost_frames,
             is_closed,
-            allows_version_4: allows_version_4.load(Ordering::Acquire),
             pairing: self.pairing.clone(),
             ..Checkpoint::default()
         };
