@@ -12,6 +12,7 @@ mod kills_lose_nothing;
 mod mirror_commands;
 mod quickstart;
 mod released_formats;
+mod released_power_cuts;
 mod scram_users;
 mod teams;
 mod user_import;

@@ -20,6 +20,7 @@ const FOURTH: &str = "tests/formats/6f12cc8";
 const FIFTH: &str = "tests/formats/a1ab0e7";
 const SIXTH: &str = "tests/formats/0ff439e";
 const SEVENTH: &str = "tests/formats/ca2bf81";
+const EIGHTH: &str = "tests/formats/5cd7bcc";
 
 /// The records that a start appends to the metadata log. Any other record would change the stored
 /// metadata.
@@ -97,11 +98,23 @@ fn what_the_seventh_release_stored_opens_whole_after_its_kill() {
 }
 
 #[test]
+fn what_the_eighth_release_stored_opens_whole_after_its_stop() {
+    opens_whole(EIGHTH, "stopped.tar.zst");
+}
+
+#[test]
+fn what_the_eighth_release_stored_opens_whole_after_its_kill() {
+    opens_whole(EIGHTH, "killed.tar.zst");
+}
+
+#[test]
 fn released_groups_holds_losses_and_policies_work_after_a_stop_and_a_kill() {
     groups_work(SIXTH, "stopped.tar.zst");
     groups_work(SIXTH, "killed.tar.zst");
     groups_work(SEVENTH, "stopped.tar.zst");
     groups_work(SEVENTH, "killed.tar.zst");
+    groups_work(EIGHTH, "stopped.tar.zst");
+    groups_work(EIGHTH, "killed.tar.zst");
 }
 
 #[test]
@@ -110,6 +123,7 @@ fn released_tiered_topics_backups_and_mirrors_work_after_a_stop() {
     features_work(FIFTH, "stopped.tar.zst");
     features_work(SIXTH, "stopped.tar.zst");
     features_work(SEVENTH, "stopped.tar.zst");
+    features_work(EIGHTH, "stopped.tar.zst");
 }
 
 #[test]
@@ -118,22 +132,17 @@ fn released_tiered_topics_backups_and_mirrors_work_after_a_kill() {
     features_work(FIFTH, "killed.tar.zst");
     features_work(SIXTH, "killed.tar.zst");
     features_work(SEVENTH, "killed.tar.zst");
+    features_work(EIGHTH, "killed.tar.zst");
 }
 
 #[test]
-fn wal_dir_needs_a_finalized_upgrade() {
-    for (release, is_finalized) in [(SECOND, false), (THIRD, true)] {
-        let unpacked = tempfile::tempdir().expect("a temporary directory");
-        unpack(&root().join(release).join("stopped.tar.zst"), unpacked.path());
-        let settings = "log.dirs=data\nwal.dir=fast\n";
-        fs::write(unpacked.path().join("node.properties"), settings).expect("a file");
-        let mut check = Command::new(tidelog());
-        check.current_dir(unpacked.path()).args(["config", "check", "node.properties"]);
-        let output = check.output().expect("the binary runs");
-        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        let found = (output.status.success(), said.contains("finalize-upgrade"));
-        assert_eq!(found, (is_finalized, !is_finalized), "{said}");
-    }
+fn the_wal_of_a_directory_at_an_old_metadata_level_moves_at_its_first_start() {
+    let unpacked = tempfile::tempdir().expect("a temporary directory");
+    unpack(&root().join(SECOND).join("stopped.tar.zst"), unpacked.path());
+    let options = Options::default().set("offsets.retention.minutes", "2147483647");
+    let mut node = Node::at(unpacked.path().join("data"), options.two_directories());
+    holds_what_was_stored(&mut node, SECOND);
+    assert!(node.wal_files_dir().join("files").exists());
 }
 
 fn opens_whole(release: &str, archive: &str) {
@@ -155,7 +164,7 @@ fn opens_whole(release: &str, archive: &str) {
     let (kept, added) = records.split_at(stored.len().min(records.len()));
     assert_eq!(kept, stored, "metadata is not rewritten");
     // These releases mark their directories, so the node knows a copy, and skips producer ids.
-    let is_known_copy = [FOURTH, FIFTH, SIXTH, SEVENTH].contains(&release);
+    let is_known_copy = [FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH].contains(&release);
     let is_usual = |record: &&String| {
         ADDED_BY_A_START.iter().any(|usual| record.starts_with(usual))
             || (is_known_copy && record.starts_with("ProducerIds {"))

@@ -11,10 +11,11 @@ use tidelog_tests::{
 };
 
 /// Schemas of all three formats, with references, a context, deletions, levels and a mode.
-const RELEASES: [&str; 3] = [
+const RELEASES: [&str; 4] = [
     "tests/formats/a1ab0e7/registry",
     "tests/formats/0ff439e/registry",
     "tests/formats/ca2bf81/registry",
+    "tests/formats/5cd7bcc/registry",
 ];
 
 #[test]

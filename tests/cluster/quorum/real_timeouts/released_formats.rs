@@ -22,11 +22,12 @@ const FOURTH: &str = "tests/formats/6f12cc8/cluster";
 const FIFTH: &str = "tests/formats/a1ab0e7/cluster";
 const SIXTH: &str = "tests/formats/0ff439e/cluster";
 const SEVENTH: &str = "tests/formats/ca2bf81/cluster";
+const EIGHTH: &str = "tests/formats/5cd7bcc/cluster";
 
 /// A release's archives are tested in one test, because they need the same ports.
 #[test]
 fn a_released_cluster_opens_whole_in_place_after_its_stop_and_its_kill() {
-    for release in [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH] {
+    for release in [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH] {
         cluster_opens_whole(release, "stopped.tar.zst", BackupKind::Snapshot);
         cluster_opens_whole(release, "killed.tar.zst", BackupKind::Snapshot);
     }
@@ -49,6 +50,7 @@ fn a_released_cluster_opens_whole_from_copies_after_its_kill() {
     cluster_opens_whole(FIFTH, "killed.tar.zst", BackupKind::Copy);
     cluster_opens_whole(SIXTH, "killed.tar.zst", BackupKind::Copy);
     cluster_opens_whole(SEVENTH, "killed.tar.zst", BackupKind::Copy);
+    cluster_opens_whole(EIGHTH, "killed.tar.zst", BackupKind::Copy);
 }
 
 /// Restores a released cluster and checks its data. Snapshots taken of all nodes at the same time
