@@ -24,7 +24,6 @@ read_one() { prints '^kept$' timeout 30 kcat -b 127.0.0.1:9092 -C -t kept -e -q;
 image() {
     start_docker || exit 1
     check "docker build of the latest release" build_image /lab/released /lab/released/tidelog --tag released
-    check "docker build of 0.2.0" build_image /lab/legacy /lab/legacy/tidelog --tag legacy
     check "docker build" build_image /src /lab/bin/tidelog --tag tidelog
     context() {
         printf 'FROM scratch\nCOPY . /\n' | docker build --file - --output /lab/context /src &&
@@ -119,13 +118,6 @@ copied() {
     check "Bitnami's variables work" applied
     check "  and KAFKA_CREATE_TOPICS gets a warning" prints 'KAFKA_CREATE_TOPICS.*tidelog topic create' docker logs node
     # Compose too gives a new container the volumes of the old one.
-    upgraded() {
-        serves "${on[@]}" "${bitnami[@]}" -v kafka-4:/bitnami/kafka legacy && write_one && docker stop node &&
-            docker rename node old && applied --volumes-from old && prints '^kept$' docker exec node tidelog consume kept &&
-            prints 'volume at /bitnami/kafka is not used' docker logs node
-    }
-    check "a container of 0.2.0 keeps its records with them" upgraded
-    remove old
     from_latest() {
         node "${on[@]}" "${bitnami[@]}" -v kafka-latest:/bitnami/kafka released &&
             docker exec node sh -c 'tidelog topic create kept && echo kept | tidelog produce kept' && docker stop node &&

@@ -4,4 +4,4 @@
 . "$(dirname "$0")/machine.sh"
 get_tools
 get_base_image
-run_inside docker-cases.sh add_releases
+run_inside docker-cases.sh add_release

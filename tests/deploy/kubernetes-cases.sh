@@ -41,7 +41,6 @@ cluster() {
     build() {
         start_docker && make_pause_image && build_image /src /lab/bin/tidelog --tag "$IMAGE:2" && load_image "$IMAGE:2" &&
             build_image /lab/released /lab/released/tidelog --tag "$IMAGE:released" && load_image "$IMAGE:released" &&
-            build_image /lab/legacy /lab/legacy/tidelog --tag "$IMAGE:legacy" && load_image "$IMAGE:legacy" &&
             kill "$(cat /var/run/docker.pid)" && iptables --policy FORWARD ACCEPT
     }
     check "the image is built" build
@@ -179,31 +178,30 @@ uninstall() {
 
 has_record() { prints '^kept$' in_pod consume kept; }
 
-# upgrade_from NAME: installs the chart and the image of /lab/NAME as kafka, and upgrades both.
-upgrade_from() {
-    earlier() {
-        helm install kafka "/lab/$1/docs/operations/deploy/chart" "${SMALL[@]}" --set "image.tag=$1,updates.readinessDelaySeconds=35" && rolled 300 &&
-            echo kept | kcat -b "$address" -P -t kept
-    }
-    check "the $1 chart is installed" earlier "$1"
-    objects() { kubectl get statefulsets,services,pvc -o json | jq -c '[.items[] | [.metadata.name, .metadata.uid, .spec.selector]]'; }
-    local before
-    before=$(objects)
-    roll() { upgrade --set image.tag=2 && rolled 900 && prints "$(tidelog --version | tr '()' ..)" in_pod --version && has_record; }
-    # The controller of 0.2.0 lets a new pod lead while DNS has its old address.
-    under_load "helm upgrade to this chart and this image" 90 roll
-    check "  names, selectors and volumes are the same" test "$(objects)" = "$before"
-}
+objects() { kubectl get statefulsets,services,pvc -o json | jq -c '[.items[] | [.metadata.name, .metadata.uid, .spec.selector]]'; }
+# install_with_record CHART VALUES
+install_with_record() { helm install kafka "$1" "${SMALL[@]}" --set "$2" && rolled 300 && echo kept | kcat -b "$address" -P -t kept; }
 
 from_release() {
     use released kafka kafka-tidelog
-    upgrade_from released
+    check "the chart of the latest release is installed" \
+        install_with_record /lab/released/docs/operations/deploy/chart image.tag=released,updates.readinessDelaySeconds=35
+    local before
+    before=$(objects)
+    roll() { upgrade --set image.tag=2 && rolled 900 && prints "$(tidelog --version | tr '()' ..)" in_pod --version && has_record; }
+    under_load "helm upgrade to this chart and this image" 10 roll
+    check "  names, selectors and volumes are the same" test "$(objects)" = "$before"
     check "helm uninstall ends the pods within a minute" gone
 }
 
-from_legacy() {
+# An installation with the names and labels of chart 0.2.0, which the chart must find by itself.
+legacy_names() {
     use legacy kafka kafka
-    upgrade_from legacy
+    check "a cluster with the legacy names is installed" install_with_record "$CHART" legacyNames=true,updates.readinessDelaySeconds=35
+    local before
+    before=$(objects)
+    detected() { upgrade --set legacyNames=auto && rolled 300 && has_record && test "$(objects)" = "$before"; }
+    check "an upgrade detects them, and keeps names, selectors and volumes" detected
     grow() {
         local pod
         pod=$(uid_of pod kafka-0) && kubectl delete statefulset kafka --cascade=orphan && upgrade --set storage.size=200Gi &&
@@ -300,4 +298,4 @@ secure() {
     check "helm uninstall ends the pods within a minute" gone
 }
 
-run_parts cluster manifests development from_release from_legacy install update failures guard scale mistakes uninstall secure
+run_parts cluster manifests development from_release legacy_names install update failures guard scale mistakes uninstall secure

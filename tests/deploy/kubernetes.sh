@@ -4,7 +4,7 @@
 . "$(dirname "$0")/machine.sh"
 
 add_release_and_java() {
-    add_releases
+    add_release
     [ -d "$TOOLS/java/lib" ] || scripts/setup clients
     [ -d "$WORK/java" ] || jlink --add-modules java.se,jdk.unsupported --output "$WORK/java"
     install -D -t "$STATE/lab/java" "$TOOLS"/java/lib/{kafka-clients,slf4j-api}-*.jar

@@ -135,17 +135,10 @@ run_inside() {
     rm -rf "$STATE"
 }
 
-# Provides the latest release in /lab/released, and 0.2.0 in /lab/legacy. That one ignores Bitnami's
-# variables and volume, and its chart has other names.
-add_releases() {
-    add_release "$LATEST_RELEASE" released
-    add_release 6f12cc8 legacy
-}
-
-# add_release COMMIT NAME: provides its binary and its sources in /lab/NAME.
+# Provides the binary and the sources of the latest release in /lab/released.
 add_release() {
     local binary
-    binary=$(scripts/lib/build-release "$1")
-    install -D --strip "$binary" "$STATE/lab/$2/tidelog"
-    git archive "$1" | tar -x -C "$STATE/lab/$2"
+    binary=$(scripts/lib/build-release "$LATEST_RELEASE")
+    install -D --strip "$binary" "$STATE/lab/released/tidelog"
+    git archive "$LATEST_RELEASE" | tar -x -C "$STATE/lab/released"
 }

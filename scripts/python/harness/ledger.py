@@ -195,13 +195,6 @@ class TopicLedger:
         below = (write for write in log.by_offset.values() if write.offset < offset)
         return offset <= log.last_offset + 2 and all(map(self.is_deleted, below))
 
-    def check_reported_deletion(self, partition: int, start: int, end: int) -> None:
-        """Checks offsets that the cluster calls deleted unread."""
-        for offset, write in self.logs[partition].by_offset.items():
-            if start <= offset < end and not self.is_deleted(write):
-                raise Failed(f"{self.where(partition, offset)}: reported as deleted unread, "
-                             "but nothing has allowed it to go")
-
     def is_compactable(self, write: Write) -> bool:
         log = self.logs[write.partition]
         end = math.inf if self.is_compacted else log.compacted_end

@@ -128,23 +128,7 @@ class Deployment:
             check_progress([], self.problems())
 
     def problems(self) -> list[str]:
-        problems = [problem for cluster in self.clusters for problem in cluster.problems()]
-        # Only 0.4.0 reports this for a group that no topic names.
-        if any("deleted unread" in problem for problem in problems):
-            for cluster in self.clusters:
-                self.acknowledge_deleted_unread(cluster)
-        return problems
-
-    def acknowledge_deleted_unread(self, cluster: OperatedCluster) -> None:
-        """A trim or a short retention may overtake any group."""
-        for loss in cluster.losses("deleted_unread"):
-            for application in (each for each in self.applications if each.topic == loss["topic"]):
-                with application.lock:
-                    application.allow_expiry()
-                    for start, end in loss["offsets"]:
-                        application.ledger.check_reported_deletion(loss["partition"], start, end)
-            self.run.say(f"  {loss['detail']}")
-            cluster.attempt("loss", "acknowledge", loss["id"], "--yes")  # it may have grown
+        return [problem for cluster in self.clusters for problem in cluster.problems()]
 
     def check(self) -> None:
         """Reads all topics and offsets, and the nodes' logs."""

@@ -1,1 +1,1 @@
-"""Upgrades from earlier releases, and downgrades to them."""
+"""The upgrade from the latest release, and the refusal of the one before it."""

@@ -1,7 +1,7 @@
 """The rolling upgrade behind `scripts/upgrade`: upgrade.main OLD_BINARY NEW_BINARY.
 
-Every step runs under `tidelog bench verify`. Two topics, a group and a recorded loss also live
-through all steps, so that each release reads what the other one stored.
+Every step runs under `tidelog bench verify`. Topics, groups and a recorded loss also live through
+all steps, so that each release reads what the other one stored.
 """
 
 import json
@@ -37,17 +37,15 @@ TRANSACTIONS = ["bench", "verify", "--transactions", "--concurrency=2", "--parti
                 "--replication-factor=3", "--rate=100", "--duration=3s"]
 GROUP_SETTING = ["group", "config", "queue", "share.auto.offset.reset=earliest"]
 SHARE_CONSUMER = ["consume", "kept", "--share-group=queue", "--max=5", "--follow"]
-# Releases from this metadata level on have transactions, group settings and share groups.
-FEATURES_LEVEL = 3
 TIERED_TOPIC = ["topic", "create", "tiered", "--partitions=1", "--replication-factor=3",
                 "--config=remote.storage.enable=true", "--config=local.retention.ms=1",
                 "--config=segment.bytes=65536"]
+TIERED_LINES = "".join(f"{number:01000}\n" for number in range(2000))
 STREAMS_SETTING = ["group", "config", "app", "streams.num.standby.replicas=1"]
 # StreamsGroupHeartbeat: a member joins the group `app` with a topology that reads `kept`.
 STREAMS_JOIN = (b"\0\x58\0\0\0\0\0\x01\xff\xff\0\x04app\x02m" + bytes(10) + b"\0\0\xea\x60"
                 b"\x01\0\0\0\0\x02\x020\x02\x05kept\x01\x01\x01\x01\x01\0\0"
                 b"\x01\x01\x01\x02p\xff\0\0\0\0\0")
-UNSUPPORTED_VERSION = 35
 KEPT_TOPICS = {"kept": "delete", "compacted": "compact"}
 RECORDS_PER_STEP = 300
 
@@ -58,7 +56,7 @@ class Cluster(harness.cluster.Cluster):
     def __init__(self, home: Path, old: Path, new: Path) -> None:
         (home / "store").mkdir()
         store = f"remote.storage.url=file://{home}/store"
-        super().__init__(str(old), home, [*SETTINGS, store])  # earlier releases ignore it
+        super().__init__(str(old), home, [*SETTINGS, store])
         self.home, self.client = home, new
         self.written = 0
         self.registry = f"http://{self.ports.address()}"
@@ -72,29 +70,22 @@ class Cluster(harness.cluster.Cluster):
     def command(self, *words: str) -> list[str]:
         return [str(self.client), *words, f"--bootstrap-servers={self.bootstrap}"]
 
-    def run(self, *words: str, given: str = "", succeeds: bool = True) -> str:
-        command = self.command(*words, REQUEST_TIMEOUT) if succeeds else self.command(*words)
-        done = subprocess.run(command, input=given, capture_output=True, text=True,
-                              timeout=TIMEOUT_SECONDS, check=False)
-        if (done.returncode == 0) != succeeds:
+    def run(self, *words: str, given: str = "", binary: str | None = None) -> str:
+        client, *arguments = self.command(*words, REQUEST_TIMEOUT)
+        done = subprocess.run([binary or client, *arguments], input=given, capture_output=True,
+                              text=True, timeout=TIMEOUT_SECONDS, check=False)
+        if done.returncode != 0:
             raise Failed(f"tidelog {' '.join(words)} exited with {done.returncode}:\n"
                          f"{done.stdout}{done.stderr}")
         return done.stdout
 
-    def level(self) -> dict[str, int]:
-        status = subprocess.run(self.command("status", "--output=json", REQUEST_TIMEOUT),
-                                capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False)
-        if not status.stdout:
-            raise Failed(f"tidelog status exited with {status.returncode}:\n{status.stderr}")
-        return dict(json.loads(status.stdout)["level"])
 
-
-def main() -> None:
+def main(scenario: Callable[[Cluster, Path, Path], None]) -> None:
     old, new = (Path(path).resolve() for path in sys.argv[1:])
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     cluster = Cluster(Path(tempfile.mkdtemp(prefix="tidelog-upgrade-")), old, new)
     try:
-        upgrade(cluster, old, new)
+        scenario(cluster, old, new)
     except (Failed, subprocess.TimeoutExpired) as failure:
         show_log_ends(cluster.home)
         sys.exit(f"FAILED: {failure}\nThe nodes' logs and data are in {cluster.home}")
@@ -108,58 +99,42 @@ def main() -> None:
 
 
 def upgrade(cluster: Cluster, old: Path, new: Path) -> None:
+    start_with_records(cluster)
+    use_features(cluster)
+    for roll, (name, binary) in enumerate([("new", new), ("old", old), ("new", new)]):
+        for node in cluster.nodes:
+            with under_load(cluster, f"node {node.number} to the {name} release"):
+                restart(cluster, node, binary)
+            if name == "new":
+                check_recorded_loss(cluster, node)
+            if node.number == NODES[0]:  # beside the other release, which must read all this
+                use_features(cluster)
+        if roll == 0:  # before the downgrade, for the same reason
+            cluster.run(*STREAMS_SETTING)
+            cluster.run(*TIERED_TOPIC)
+            cluster.run("produce", "tiered", given=TIERED_LINES)
+            cluster.run("cluster", "finalize-upgrade", "--yes")
+        wait_until("a Streams member joins", lambda: 0 in map(join_streams_group, cluster.nodes))
+        wait_until("a consumer reads from the remote store", lambda: is_read_remotely(cluster))
+    cluster.run("loss", "acknowledge", "--all", "--yes")
+    for node in cluster.nodes:
+        node.check_log()
+        # A node only warns of a snapshot that it can't read, and replays the log instead.
+        if found := re.search(".*cannot decode.*", node.log.read_text(errors="replace")):
+            raise Failed(f"node {node.number} logged: {found[0]}")
+
+
+def start_with_records(cluster: Cluster) -> None:
     cluster.start()
     for topic, policy in KEPT_TOPICS.items():
         cluster.run("topic", "create", topic, "--partitions=3", "--replication-factor=3",
                     f"--config=cleanup.policy={policy}")
     check_kept_records(cluster)
-    before = cluster.level()["finalized"]
-    old_has_features = before >= FEATURES_LEVEL
-    old_has_tiering = "remote.storage.url" in subprocess.check_output([old, "settings"], text=True)
-    old_has_streams = "group.streams." in subprocess.check_output([old, "settings"], text=True)
-    if old_has_features:
-        use_features(cluster)
-    for name, binary in [("new", new), ("old", old), ("new", new)]:
-        for node in cluster.nodes:
-            with under_load(cluster, f"node {node.number} to the {name} release"):
-                restart(cluster, node, binary)
-            level = cluster.level()
-            if level["finalized"] != before:
-                raise Failed(f"the metadata level changed by itself, from {before} to {level}")
-            if name == "new":
-                # The registry can't reach nodes of release 2.
-                check_recorded_loss(cluster, node, NODES[0] if old_has_features else NODES[-1])
-            is_mixed = node.number != NODES[-1]
-            if is_mixed and level["supported"] > before:
-                cluster.run("cluster", "finalize-upgrade", "--yes", succeeds=False)
-            if is_mixed and name == "old":  # the next downgrade must read all that this stores
-                use_features(cluster, succeeds=old_has_features)
-            if is_mixed and not old_has_tiering:
-                cluster.run(*TIERED_TOPIC, succeeds=False)
-            if is_mixed and not old_has_streams:
-                upgraded = node if name == "new" else cluster.nodes[-1]
-                if (code := join_streams_group(upgraded)) != UNSUPPORTED_VERSION:
-                    raise Failed(f"a Streams member got error code {code} beside an old node")
-        if name == "new" and old_has_features:
-            cluster.run(*STREAMS_SETTING)  # unlike a member, it doesn't rule out the downgrade
-    use_features(cluster)  # the first use switches each feature on
-    wait_until("a Streams member joins", lambda: 0 in map(join_streams_group, cluster.nodes))
-    with under_load(cluster, "finalize"):  # also succeeds if both releases have the same level
-        cluster.run("cluster", "finalize-upgrade", "--yes")
-    level = cluster.level()
-    if level["finalized"] != level["supported"]:
-        raise Failed(f"the upgrade is not finalized: {level}")
-    cluster.run("loss", "acknowledge", "--all", "--yes")
-    use_tiering(cluster)
-    with under_load(cluster, f"node {KILLED} restarts at level {level['finalized']}"):
-        restart(cluster, cluster.nodes[KILLED - 1], new)
-    for node in cluster.nodes:
-        node.check_log()
 
 
-def use_features(cluster: Cluster, succeeds: bool = True) -> None:
+def use_features(cluster: Cluster) -> None:
     for use in (TRANSACTIONS, GROUP_SETTING, SHARE_CONSUMER):
-        cluster.run(*use, succeeds=succeeds)
+        cluster.run(*use)
 
 
 def join_streams_group(node: Node) -> int:
@@ -171,8 +146,8 @@ def join_streams_group(node: Node) -> int:
     return high << 8 | low
 
 
-def check_recorded_loss(cluster: Cluster, upgraded: Node, lost_after: int) -> None:
-    """Causes a loss after one node's upgrade. A new controller stores it; old nodes keep it."""
+def check_recorded_loss(cluster: Cluster, upgraded: Node) -> None:
+    """Causes a loss after one node's upgrade. It must outlast the later restarts."""
     def listed() -> str:
         command = [str(cluster.client), "loss", "list", "--output=json", "-b", upgraded.address]
         return subprocess.check_output(command, text=True, timeout=TIMEOUT_SECONDS)
@@ -181,7 +156,7 @@ def check_recorded_loss(cluster: Cluster, upgraded: Node, lost_after: int) -> No
         if listed() != cluster.losses:
             raise Failed(f"the recorded losses were {cluster.losses}, and are {listed()}")
         return
-    if upgraded.number == lost_after:
+    if upgraded.number == NODES[0]:
         request = urllib.request.Request(f"{cluster.registry}/subjects/lost/versions",
                                          json.dumps({"schema": '"int"'}).encode(),
                                          {"Content-Type": "application/json"})
@@ -194,26 +169,19 @@ def check_recorded_loss(cluster: Cluster, upgraded: Node, lost_after: int) -> No
         cluster.losses = listed()
 
 
-def use_tiering(cluster: Cluster) -> None:
-    """Writes a tiered topic, and reads it until its records come from the store."""
-    def is_read_remotely() -> bool:
-        if cluster.run("consume", "tiered") != lines:
-            raise Failed("the tiered topic doesn't have the records that were written")
-        return any(re.search(r"^tidelog_remote_read_bytes_total \d{6}", node.page("/metrics") or "",
-                             re.MULTILINE) for node in cluster.nodes)
-
-    lines = "".join(f"{number:01000}\n" for number in range(2000))
-    cluster.run(*TIERED_TOPIC)
-    cluster.run("produce", "tiered", given=lines)
-    wait_until("a consumer reads from the remote store", is_read_remotely)
-    print("tiered storage works after the upgrade", flush=True)
+def is_read_remotely(cluster: Cluster) -> bool:
+    """Reads the tiered topic, and returns whether its records came from the store."""
+    if cluster.run("consume", "tiered") != TIERED_LINES:
+        raise Failed("the tiered topic doesn't have the records that were written")
+    return any(re.search(r"^tidelog_remote_read_bytes_total \d{6}", node.page("/metrics") or "",
+                         re.MULTILINE) for node in cluster.nodes)
 
 
 def restart(cluster: Cluster, node: Node, binary: Path) -> None:
     if node.process and node.number != KILLED:
-        node.process.terminate()
-        if code := node.process.wait(TIMEOUT_SECONDS):
-            raise Failed(f"node {node.number} stopped with exit code {code}")
+        # As in the chart's hook, the command has the release of the node that stops.
+        cluster.run("cluster", "can-stop", str(node.number), "--wait", binary=node.command[0])
+        stop(node)
     node.kill()
     command = [str(binary), *node.command[1:]]
     has_registry = node.number == NODES[0] and not cluster.losses
@@ -223,6 +191,14 @@ def restart(cluster: Cluster, node: Node, binary: Path) -> None:
     node.command = command
     wait_until("all nodes are ready",
                lambda: all(each.page("/readyz") is not None for each in cluster.nodes))
+
+
+def stop(node: Node) -> None:
+    assert node.process, f"node {node.number} is not running"
+    node.process.terminate()
+    if code := node.process.wait(TIMEOUT_SECONDS):
+        raise Failed(f"node {node.number} stopped with exit code {code}")
+    node.kill()
 
 
 @contextmanager
@@ -270,4 +246,4 @@ def wait_until(what: str, holds: Callable[[], bool]) -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main(upgrade)

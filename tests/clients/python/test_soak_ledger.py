@@ -172,9 +172,6 @@ class Groups(unittest.TestCase):
     def test_the_reports_of_what_a_group_misses_are_exact(self) -> None:
         self.group.check_deleted_unread({0: 3})
         self.assertRaises(Failed, self.group.check_deleted_unread, {0: 4})
-        self.topic.allow_deletion(0, 3)
-        self.topic.check_reported_deletion(0, 2, 3)
-        self.assertRaises(Failed, self.topic.check_reported_deletion, 0, 2, 4)
         check_invalidated({"a": 2, "b": 3}, 2, {"b": [2, 3]})
         self.assertRaises(Failed, check_invalidated, {"b": 3}, 2, {})
 
