@@ -62,15 +62,13 @@ pub(super) fn read(
     };
     let (chunks, read) = mpsc::channel(CHUNKS_MAX);
     let reading = move || {
-        let input: Box<dyn Read> = input;
-        let input = match if options.input == Input::Whole { Ok(input) } else { text(input) } {
-            Ok(input) => input,
+        let mut lines = match Lines::open(input, name.clone(), options) {
+            Ok(lines) => lines,
             Err(error) => {
                 let failure = Failure::new(Exit::Failed, format!("cannot read {name}: {error}"));
                 return drop(chunks.blocking_send(Err(failure)));
             }
         };
-        let mut lines = Lines::new(BufReader::with_capacity(BUFFER_BYTES, input), name, options);
         while let Some(chunk) = lines.next_chunk().transpose() {
             let is_last = chunk.is_err();
             // A closed channel means that the writer has stopped.
@@ -81,17 +79,6 @@ pub(super) fn read(
     };
     thread::Builder::new().name("input".to_owned()).spawn(reading)?;
     Ok(read)
-}
-
-/// Decodes text, and blocks for its first byte.
-fn text(input: impl Read + 'static) -> io::Result<Box<dyn Read>> {
-    let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
-    Ok(match input.fill_buf()?.first() {
-        None => Box::new(io::empty()),
-        // This is no byte order mark. The decoder would hold back a first line of one letter.
-        Some(first) if first.is_ascii() => Box::new(input),
-        Some(_) => Box::new(as_utf8(input)),
-    })
 }
 
 /// Names the input in messages.
@@ -105,13 +92,33 @@ struct Lines<R> {
     name: String,
     options: ParseOptions,
     line: u64,
+    /// Whether the input was converted from UTF-16. Other input may have any bytes.
+    is_converted: bool,
     /// An error to return after the records that were read before it.
     failure: Option<Failure>,
 }
 
+impl Lines<Box<dyn Read>> {
+    /// Blocks for the first byte.
+    fn open(input: impl Read + 'static, name: String, options: ParseOptions) -> io::Result<Self> {
+        let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
+        let start = input.fill_buf()?;
+        let is_text = options.input != Input::Whole;
+        let is_converted = is_text && matches!(start, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+        let input: Box<dyn Read> = match start.first() {
+            None => Box::new(io::empty()),
+            // ASCII is no byte order mark, and the decoder would hold back a line of one letter.
+            Some(first) if is_text && !first.is_ascii() => Box::new(as_utf8(input)),
+            Some(_) => Box::new(input),
+        };
+        let input = BufReader::with_capacity(BUFFER_BYTES, input);
+        Ok(Lines { is_converted, ..Lines::new(input, name, options) })
+    }
+}
+
 impl<R: Read> Lines<R> {
     fn new(input: BufReader<R>, name: String, options: ParseOptions) -> Lines<R> {
-        Lines { input, name, options, line: 0, failure: None }
+        Lines { input, name, options, line: 0, is_converted: false, failure: None }
     }
 
     /// Blocks for one line, then adds any further lines that are already buffered. Returns `None`
@@ -181,6 +188,13 @@ impl<R: Read> Lines<R> {
                 self.name
             );
             return Err(Failure::new(Exit::Usage, message));
+        }
+        // The decoder replaces what is damaged, and turns UTF-32 into text with zeros.
+        let invalid = ['\0', char::REPLACEMENT_CHARACTER];
+        if self.is_converted && String::from_utf8_lossy(&line).contains(invalid) {
+            let place = format!("{}, line {}", self.name, self.line);
+            let message = format!("{place}: invalid UTF-16; save the file as UTF-8");
+            return Err(Failure::new(Exit::Failed, message));
         }
         match read.map(|_| line.len()) {
             Ok(0) if self.line > 1 || is_text => return Ok(None),
@@ -254,8 +268,14 @@ mod tests {
     /// Reads all records as `line key=value`, and returns them with the error that ended the input,
     /// if any.
     fn all(input: &[u8], options: ParseOptions) -> (Vec<String>, Option<String>) {
-        let mut lines =
-            Lines::new(BufReader::with_capacity(64, input), "a file".to_owned(), options);
+        drain(Lines::new(BufReader::with_capacity(64, input), "a file".to_owned(), options))
+    }
+
+    fn open(input: impl Read + 'static) -> Lines<Box<dyn Read>> {
+        Lines::open(input, "a file".to_owned(), options(Input::Lines, None, None)).unwrap()
+    }
+
+    fn drain(mut lines: Lines<impl Read>) -> (Vec<String>, Option<String>) {
         let mut all = Vec::new();
         loop {
             match lines.next_chunk() {
@@ -310,9 +330,24 @@ mod tests {
         let (reader, mut writer) = std::os::unix::net::UnixStream::pair().unwrap();
         io::Write::write_all(&mut writer, b"a\n").unwrap();
         reader.set_nonblocking(true).unwrap();
-        let mut line = String::new();
-        BufReader::new(text(reader).unwrap()).read_line(&mut line).unwrap();
-        assert_eq!(line, "a\n");
+        assert_eq!(open(reader).next_line().unwrap(), Some(b"a".to_vec()));
+    }
+
+    #[test]
+    fn damaged_utf16_ends_the_input_at_its_line() {
+        for (bytes, count, line) in [
+            (&b"\xff\xfea\0\n\0b\0"[..], 2, None),
+            (b"\xff\xfea\0\n\0b\x002", 1, Some(2)),
+            (b"\xfe\xff\0a\0\n\xd8\0\0b", 1, Some(2)),
+            (b"\xff\xfe\0\0a\0\0\0\n\0\0\0", 0, Some(1)),
+            (b"\xff\xef\xbf\xbd\0", 1, None),
+        ] {
+            let (records, failure) = drain(open(bytes));
+            assert_eq!(records.len(), count, "{bytes:x?}");
+            let expected = line.map(|line| format!("line {line}: invalid UTF-16"));
+            assert_eq!(failure.is_some(), expected.is_some(), "{bytes:x?}");
+            assert!(failure.unwrap_or_default().contains(&expected.unwrap_or_default()));
+        }
     }
 
     #[test]
