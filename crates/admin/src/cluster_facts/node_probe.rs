@@ -149,7 +149,11 @@ fn read_report(fields: &BTreeMap<i32, Bytes>, sent: (i64, Instant)) -> ReceivedR
         "node {} runs Tidelog {version}, which this command of version {own} doesn't support",
         node.0
     );
-    Err(Failure::new(Exit::Failed, message).tip("use the tidelog binary that this node runs"))
+    let tip = format!(
+        "use the tidelog binary that this node runs. If other nodes run {own}, upgrade this one \
+         now, because they can't share a cluster with it"
+    );
+    Err(Failure::new(Exit::Failed, message).tip(tip))
 }
 
 fn with_clock_offset(report: NodeReport, (sent_ms, sent): (i64, Instant)) -> (NodeReport, i64) {
@@ -186,6 +190,7 @@ mod tests {
         fields.pop_last();
         let refusal = read_report(&fields, sent).unwrap_err().to_string();
         assert!(refusal.contains("node 2 runs Tidelog 1.2.3, which this command"), "{refusal}");
+        assert!(refusal.contains("can't share a cluster"), "{refusal}");
         assert_eq!(read_report(&BTreeMap::new(), sent).unwrap(), None);
     }
 }
