@@ -229,6 +229,10 @@ fn groups_work(release: &str, archive: &str) {
         let output = command(words).to_lowercase();
         assert!(output.contains(expected) && !output.contains("forgiven"), "{words}: {output}");
     }
+    // The first run on such old data continues the time of their last run.
+    assert!(node.terminate().success());
+    node.restart();
+    let command = |words: &str| run_against(&node, words, "");
     // A topic without a hold shows that retention has run.
     command("topic create unheld --config retention.ms=1");
     run_against(&node, "produce unheld", "expired\n");

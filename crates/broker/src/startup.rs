@@ -456,7 +456,8 @@ fn wire(
     let losses = LossQueue::new(Arc::clone(&image));
     let metrics = Arc::clone(&parts.metrics);
     let skew = metrics.clock_skew_seconds.clone();
-    let clock = Arc::new(ClusterClock::new(Arc::clone(&parts.clock), parts.peers.is_none(), skew));
+    let clock = ClusterClock::new(Arc::clone(&parts.clock), parts.peers.is_none(), skew);
+    let clock = Arc::new(clock.after_run_at(wal.last_run_ms()));
     // Transfers of whole objects have one half, and the cache of remote reads the other.
     let half = settings.remote_memory_max_bytes.unsigned_abs() / 2;
     let store = parts

@@ -119,7 +119,7 @@ pub use common::{
     config::{self, Durability, LogSettings, SegmentFilesMax, WalConfig},
     error::{self, ReadError, StorageError, WalError},
     metrics::{self, WalMetrics},
-    observer::{LogObserver, Snapshot, StableAborts},
+    observer::{LateRecords, LogObserver, Snapshot, StableAborts},
     topic_names::TopicNames,
 };
 pub use files::segment::{

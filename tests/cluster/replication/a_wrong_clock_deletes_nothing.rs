@@ -31,7 +31,9 @@ fn a_clock_30_days_ahead_deletes_nothing_on_a_follower_or_a_leader() {
     cluster.restart();
     let topics = [("followed", [1, AHEAD, 2]), ("led", [AHEAD, 1, 2]), ("expired", [AHEAD, 1, 2])];
     for (topic, replicas) in topics {
-        NewTopic::on(topic, &[&replicas]).create(&cluster[1]);
+        // Old records stay for a day after their arrival, unless the retention is shorter.
+        let retention_ms = if topic == "expired" { "1" } else { "604800000" };
+        NewTopic::on(topic, &[&replicas]).set("retention.ms", retention_ms).create(&cluster[1]);
         wait_until_in_sync(&cluster, topic, REPLICAS);
         elect_preferred(&mut cluster[1].wire(), topic, 1);
     }

@@ -58,6 +58,7 @@ pub(crate) struct ClusterClock {
     /// The monotonic time at which both offsets are recomputed.
     next_update_ms: AtomicI64,
     is_skewed: AtomicBool,
+    has_logged_downtime: AtomicBool,
     skew_seconds: IntGauge,
 }
 
@@ -76,8 +77,18 @@ impl ClusterClock {
             expiry_offset_ms: AtomicI64::new(NO_OFFSET),
             next_update_ms: AtomicI64::new(0),
             is_skewed: AtomicBool::new(false),
+            has_logged_downtime: AtomicBool::new(false),
             skew_seconds,
         }
+    }
+
+    /// Makes the clock distrust a time that is far ahead of the node's previous run.
+    pub fn after_run_at(self, last_run_ms: Option<i64>) -> ClusterClock {
+        if let Some(last_run_ms) = last_run_ms {
+            let elapsed = self.machine.elapsed();
+            lock(&self.time).on_last_run(offset_ms(last_run_ms, elapsed), elapsed);
+        }
+        self
     }
 
     /// Returns a clock for tests that don't depend on the time of day.
@@ -119,12 +130,30 @@ impl ClusterClock {
         let (timestamp, expiry) = match source {
             TimeSource::Unknown => (NO_OFFSET, None),
             TimeSource::Majority(majority) => (majority, Some(majority)),
-            TimeSource::OwnClock(trusted) => (NO_OFFSET, Some(trusted)),
+            TimeSource::OwnClock(trusted) | TimeSource::LastRun(trusted) => {
+                (NO_OFFSET, Some(trusted))
+            }
         };
         self.timestamp_offset_ms.store(timestamp, Ordering::Relaxed);
         self.expiry_offset_ms.store(expiry.unwrap_or(NO_OFFSET), Ordering::Relaxed);
         self.next_update_ms.store(milliseconds(elapsed) + UPDATE_INTERVAL_MS, Ordering::Release);
-        self.report_skew(source, expiry.map_or(0, |expiry| own.saturating_sub(expiry)));
+        let skew_ms = expiry.map_or(0, |expiry| own.saturating_sub(expiry));
+        match source {
+            TimeSource::LastRun(_) => self.report_downtime(skew_ms),
+            _ => self.report_skew(source, skew_ms),
+        }
+    }
+
+    /// Logs once, and reports no skew: a node that was really stopped for so long has no fault.
+    fn report_downtime(&self, downtime_ms: i64) {
+        if !self.has_logged_downtime.swap(true, Ordering::Relaxed) {
+            info!(
+                hours = downtime_ms / 3_600_000,
+                "by its clock, this node last wrote more than a day ago: retention and expiry \
+                 ignore that time for an hour. If the clock is wrong, correct it before then, and \
+                 before any restart"
+            );
+        }
     }
 
     /// Logs once when the clock becomes skewed, and once when it recovers.
@@ -136,7 +165,7 @@ impl ClusterClock {
         }
         match source {
             _ if !is_skewed => info!("this node trusts its clock again for retention and expiry"),
-            TimeSource::OwnClock(_) => warn!(
+            TimeSource::OwnClock(_) | TimeSource::LastRun(_) => warn!(
                 skew_seconds,
                 "this node's clock jumped forward: retention and expiry ignore the jump for an \
                  hour. If the new time is wrong, correct it before then, and before any restart"

@@ -10,6 +10,8 @@ use std::{collections::BTreeMap, time::Duration};
 pub(crate) const SKEW_MAX_MS: i64 = 30_000;
 /// How long a node that relies on its own clock ignores a forward jump.
 const JUMP_IGNORED_FOR: Duration = Duration::from_secs(3600);
+/// A start later than this after the previous run counts as a forward jump.
+const DOWNTIME_TRUSTED_MAX_MS: i64 = 86_400_000;
 
 /// The wall clocks of this node and of the voters.
 #[derive(Debug)]
@@ -40,12 +42,16 @@ pub(crate) enum TimeSource {
     Majority(i64),
     /// The offset of this node's own clock, without a recent forward jump.
     OwnClock(i64),
+    /// The offset that continues the previous run's time. The node was stopped for long, or its
+    /// clock is wrong, and it can't tell which.
+    LastRun(i64),
 }
 
 #[derive(Debug, Clone, Copy)]
 struct ForwardJump {
     offset_ms: i64,
     since: Duration,
+    is_at_start: bool,
 }
 
 impl ClusterTime {
@@ -58,6 +64,15 @@ impl ClusterTime {
             voters,
             trusted_offset_ms: own_offset_ms,
             jump: None,
+        }
+    }
+
+    /// Records the time of the previous run, as if that had ended at `elapsed`. Call this first.
+    pub fn on_last_run(&mut self, last_run_offset_ms: i64, elapsed: Duration) {
+        let offset_ms = self.trusted_offset_ms;
+        if offset_ms.saturating_sub(last_run_offset_ms) > DOWNTIME_TRUSTED_MAX_MS {
+            self.trusted_offset_ms = last_run_offset_ms;
+            self.jump = Some(ForwardJump { offset_ms, since: elapsed, is_at_start: true });
         }
     }
 
@@ -79,6 +94,9 @@ impl ClusterTime {
         let voters = self.voters.len() + usize::from(self.is_voter);
         let majority = voters / 2 + 1;
         let is_sole_voter = self.is_voter && voters == 1;
+        if is_sole_voter && self.jump.is_some_and(|jump| jump.is_at_start) {
+            return TimeSource::LastRun(self.trusted_offset_ms);
+        }
         if is_sole_voter {
             return TimeSource::OwnClock(self.trusted_offset_ms);
         }
@@ -95,7 +113,7 @@ impl ClusterTime {
         let is_beyond = |from_ms: i64| offset_ms.saturating_sub(from_ms) > SKEW_MAX_MS;
         // A further jump restarts the hour during which jumps are ignored.
         let jump = self.jump.filter(|jump| !is_beyond(jump.offset_ms));
-        let jump = jump.unwrap_or(ForwardJump { offset_ms, since: elapsed });
+        let jump = jump.unwrap_or(ForwardJump { offset_ms, since: elapsed, is_at_start: false });
         let is_recent = elapsed.saturating_sub(jump.since) < JUMP_IGNORED_FOR;
         self.jump = (is_beyond(self.trusted_offset_ms) && is_recent).then_some(jump);
         if self.jump.is_none() {
@@ -107,7 +125,7 @@ impl ClusterTime {
 #[cfg(test)]
 mod tests {
     use super::{
-        TimeSource::{Majority, OwnClock},
+        TimeSource::{LastRun, Majority, OwnClock},
         VoterClock::{Offset, Unknown},
         *,
     };
@@ -157,6 +175,20 @@ mod tests {
         time.set_voters(ME, &[ME, 2, 3]);
         time.on_response(1, Offset(1));
         assert_eq!(time.update(5, Duration::ZERO), TimeSource::Unknown);
+    }
+
+    #[test]
+    fn a_start_long_after_the_last_run_continues_its_time_for_an_hour() {
+        for (own, seconds, expected) in [
+            (DOWNTIME_TRUSTED_MAX_MS, 0, OwnClock(DOWNTIME_TRUSTED_MAX_MS)),
+            (-MONTH_MS, 0, OwnClock(-MONTH_MS)),
+            (MONTH_MS, 3599, LastRun(0)),
+            (MONTH_MS, 3600, OwnClock(MONTH_MS)),
+        ] {
+            let mut time = ClusterTime::new(true, own);
+            time.on_last_run(0, Duration::ZERO);
+            assert_eq!(time.update(own, Duration::from_secs(seconds)), expected);
+        }
     }
 
     #[test]

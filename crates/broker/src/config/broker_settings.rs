@@ -40,8 +40,9 @@ settings! {
         broker_decommission_enable: bool = "broker.decommission.enable",
             Kind::Boolean, "false", dynamic;
         /// Addresses that the node listens on for clients: NAME://HOST:PORT, separated by commas.
-        /// An empty host means every address, IPv4 and IPv6.
-        listeners: String = "listeners", Kind::Text, "PLAINTEXT://:9092";
+        /// An empty host means every address, IPv4 and IPv6. If this is not set, a node with
+        /// `advertised.listeners`, or in the container image, listens on every address.
+        listeners: String = "listeners", Kind::Text, "PLAINTEXT://localhost:9092";
         /// Addresses that clients are told to connect to, one for each listener. Set it if clients
         /// run on other machines or in containers. If empty, it is derived from `listeners`.
         advertised_listeners: String = "advertised.listeners", Kind::Text, "";
@@ -66,8 +67,9 @@ settings! {
         /// `super.users`. If that is empty too, mutual TLS admits every trusted certificate, and a
         /// login only the node's own user.
         cluster_node_principals: PrincipalList = "cluster.node.principals", PrincipalList::KIND, "";
-        /// Lets a node with TLS or a login between nodes also connect with nodes that lack them.
-        /// While it is true, anyone who reaches the controller listener can act as a node.
+        /// Lets nodes connect without TLS or a login, although this node has them, or requires
+        /// logins or ACLs of its clients. While it is true, anyone who reaches the controller
+        /// listener can act as a node.
         cluster_plaintext_allowed: bool = "cluster.plaintext.allowed",
             Kind::Boolean, "false", dynamic;
         /// The listener of `listeners` that other nodes connect to; CONTROLLER if empty. It is
@@ -404,7 +406,8 @@ settings! {
         /// and in reused files, in milliseconds. Each time, it replaces the files that it has used.
         log_erasure_interval_ms: i64 = "log.erasure.interval.ms",
             Kind::Long { min: 1000, max: i64::MAX }, "600000";
-        /// Free part of the disk below which retention no longer waits for `retention.groups`.
+        /// Free part of the disk below which retention no longer waits for `retention.groups`, nor
+        /// keeps expired records for a day after their arrival.
         hold_free_percent_min: i32 = "log.retention.groups.min.free.percent",
             Kind::Int { min: 0, max: 100 }, "15";
         /// Time in which the node reads and verifies all its segments in the background, in

@@ -277,12 +277,19 @@ impl Partition {
             followers,
         };
         let written = write(&mut appender);
+        let appended = match &written {
+            Ok(batch) if !batch.is_duplicate => Some(batch.header),
+            _ => None,
+        };
         let Appender { replica, followers, .. } = appender;
         let info = written.map(|batch| {
             let end_offset = batch.header.next_offset();
             let done = waiter.and_then(|waiter| replica.wait(acks, end_offset, waiter));
             (batch.info(log_start_offset), done)
         });
+        if let Some(header) = &appended {
+            state.late_arrivals.on_append(header, now_ms, now);
+        }
         state.count_producers();
         state.schedule_isr_check();
         drop(state);

@@ -268,8 +268,12 @@ impl Partition {
             self.log.append_as_follower(entries, reservation)?;
             state.last_fetched_at = self.shared.clock.elapsed();
         }
-        let replica = &mut state.replica;
         let now_ms = self.shared.clock.wall_ms();
+        let fetched_at = state.last_fetched_at;
+        for batch in headers.iter().skip(skip) {
+            state.late_arrivals.on_append(batch, now_ms, fetched_at);
+        }
+        let replica = &mut state.replica;
         for (index, batch) in headers.iter().enumerate().skip(skip) {
             let written_ms = written_at_ms(batch, high_watermark, now_ms);
             replica.on_follower_append(batch, markers.get(&index).copied(), written_ms);

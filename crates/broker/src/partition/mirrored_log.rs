@@ -100,6 +100,7 @@ impl Partition {
         self.log.append_as_follower(entries, reservation)?;
         let mut followers = Vec::new();
         for (header, marker, bytes) in &batches {
+            state.late_arrivals.on_append(header, now.wall_ms, now.elapsed);
             let written_ms = written_at_ms(header, Offset(i64::MAX), now.wall_ms);
             followers = state.replica.on_mirrored_append(
                 (header, *marker),

@@ -19,6 +19,7 @@ mod follower;
 pub(crate) mod handover;
 pub(crate) mod housekeeping;
 pub(crate) mod isr_watch;
+mod late_arrivals;
 mod leader;
 mod log_comparison;
 pub(crate) mod log_conflict_queue;
@@ -151,6 +152,7 @@ struct LockedReplica {
     /// The lag of the ISR above which producers wait, while `is_throttling` is set.
     throttled_above: Duration,
     write_pause: WritePause,
+    late_arrivals: late_arrivals::LateArrivals,
     /// Set while the topic is tiered.
     tier: Option<Box<remote_log::Tier>>,
     /// Whether the topic's tiering was turned off.
@@ -290,6 +292,12 @@ impl Partition {
     #[must_use]
     pub fn have_followers_deleted(&self, start: Offset) -> bool {
         self.shared.lock().replica.leader().is_some_and(|it| it.low_watermark(start) == start)
+    }
+
+    /// Returns the first offset that arrived late, and for how many more milliseconds retention by
+    /// time keeps such records.
+    pub(crate) fn remaining_grace(&self) -> Option<(Offset, i64)> {
+        self.shared.lock().late_arrivals.remaining_grace(self.shared.clock.elapsed())
     }
 
     /// Returns the active idempotent producers, ordered by id.

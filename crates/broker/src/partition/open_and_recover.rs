@@ -7,7 +7,7 @@ use tidelog_types::{Clock, Offset, TopicIdPartition};
 use tidelog_wal::{Log, LogObserver, LogSettings, RecoveredPartition, Wal, WalError};
 use tracing::{debug, warn};
 
-use super::{LockedReplica, Partition, PartitionInner};
+use super::{LockedReplica, Partition, PartitionInner, late_arrivals::LateArrivals};
 
 impl Partition {
     /// Opens a partition's log and rebuilds its state up to the log end. The partition is neither
@@ -25,6 +25,12 @@ impl Partition {
         let now_ms = clock.wall_ms();
         let replica = recovered.map_or_else(Replica::default, |it| restore(it, settings.is_tiered));
         let last_fetched_at = clock.elapsed();
+        let late_arrivals = match recovered {
+            Some(log) if log.log_start_offset < log.log_end_offset => {
+                LateArrivals::recovered(last_fetched_at)
+            }
+            _ => LateArrivals::default(),
+        };
         let shared = Arc::new(PartitionInner {
             id,
             clock,
@@ -36,6 +42,7 @@ impl Partition {
             state: Mutex::new(LockedReplica {
                 replica,
                 last_fetched_at,
+                late_arrivals,
                 ..LockedReplica::default()
             }),
         });

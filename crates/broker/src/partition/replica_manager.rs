@@ -115,6 +115,7 @@ fn log_settings(name: &str, settings: &TopicSettings, restored_ms: Option<i64>) 
         index_interval_bytes: u32::try_from(settings.index_interval_bytes).unwrap_or(0),
         retention_ms,
         retention_bytes,
+        grace_ms: if is_uploaded { 0 } else { super::late_arrivals::grace_ms(retention_ms) },
         hold_cap: settings.hold_cap().filter(|_| !is_uploaded),
         restored_ms: restored_ms.filter(|_| !is_uploaded),
         is_tiered: settings.remote_storage_enable,
@@ -626,6 +627,11 @@ impl ReplicaManager {
     fn apply_settings(&self, partition: &Partition, change: &RoleChange<'_>) {
         // The hold must begin before a shorter retention applies.
         partition.reset_hold(change.topic_settings, self);
+        // A mirrored topic has no retention, and its promotion must not count as lowering that.
+        let retention_ms = change.topic_settings.retention_ms;
+        if retention_ms >= 0 || self.mirrors.load().phase(change.id).is_none() {
+            partition.shared.lock().late_arrivals.on_retention(retention_ms);
+        }
         self.wal.update_settings(change.id, change.settings);
         let log = self.remote_logs.load().log(change.id);
         partition.set_tiering(&self.tiering_link, &change.settings, change.was_tiered, log);

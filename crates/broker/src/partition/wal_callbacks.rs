@@ -6,7 +6,7 @@ use tidelog_types::{
     ErrorCode, Offset,
     transaction_messages::{AbortFile, AbortedTransaction},
 };
-use tidelog_wal::{LogObserver, LogSettings, ReplicaProgress, Snapshot, StableAborts};
+use tidelog_wal::{LateRecords, LogObserver, LogSettings, ReplicaProgress, Snapshot, StableAborts};
 
 use super::{PartitionInner, wake_all};
 use crate::partition::purgatory::FetchWaiter;
@@ -106,6 +106,10 @@ impl LogObserver for PartitionInner {
 
     fn restored_end_offset(&self) -> Option<Offset> {
         self.lock().replica.copied_end_offset()
+    }
+
+    fn late_records(&self) -> Option<LateRecords> {
+        self.lock().late_arrivals.records(self.clock.elapsed())
     }
 
     fn held_from(&self) -> Option<Offset> {

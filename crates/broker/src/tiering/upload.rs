@@ -65,6 +65,7 @@ pub(super) async fn run(led: &LedPartition<'_>) -> Result<(), JobError> {
         is_repeated: may_be_damaged(&image, partition.id(), &first_offset),
         retention_ms: topic.settings.retention_ms,
         names_groups: topic.settings.hold_cap().is_some(),
+        grace: partition.remaining_grace(),
     };
     let mut uploader = Uploader {
         led,

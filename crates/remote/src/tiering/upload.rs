@@ -43,6 +43,8 @@ pub struct UploadFacts {
     pub retention_ms: i64,
     /// Whether the topic has `retention.groups`.
     pub names_groups: bool,
+    /// The first offset that arrived late, and for how many more milliseconds such records stay.
+    pub grace: Option<(Offset, i64)>,
 }
 
 /// What the shell has to do next. `E` is its error for a failed read.
@@ -411,6 +413,13 @@ impl<E: Debug> UploadRound<E> {
             // The chunk expires no earlier than now, so that a backfill waits for the groups too.
             chunk.newest_ms = chunk.newest_ms.max(now_ms.saturating_sub(retention_ms));
         }
+        if let Some((from, remaining_ms)) = self.facts.grace
+            && chunk.end > from
+        {
+            // A chunk has only one time, so it gets one that expires at the end of the grace.
+            let expires_ms = now_ms.saturating_add(remaining_ms);
+            chunk.newest_ms = chunk.newest_ms.max(expires_ms.saturating_sub(retention_ms));
+        }
         self.sent_chunks += 1;
         self.sent_bytes += chunk.bytes;
         self.manifest.append(chunk);
@@ -504,6 +513,7 @@ mod tests {
             is_repeated: false,
             retention_ms: -1,
             names_groups: false,
+            grace: None,
         };
         UploadRound { state, ..UploadRound::new(facts, ObjectIds::new(SweepEpoch(0), 0)) }
     }

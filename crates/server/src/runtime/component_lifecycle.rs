@@ -489,6 +489,7 @@ pub fn wal_config(settings: &BrokerSettings, dir: &Path) -> WalConfig {
         index_interval_bytes: u32::try_from(settings.log_index_interval_bytes)
             .expect("log.index.interval.bytes must not be negative"),
         snapshot_interval_bytes: bytes(settings.wal_snapshot_interval_bytes),
+        grace_free_percent_min: settings.hold_free_percent_min.unsigned_abs().into(),
         names: topic_names::for_log(dir.to_owned()),
         ..WalConfig::new(dir)
     }

@@ -80,6 +80,9 @@ pub struct WalConfig {
     /// The bytes that a partition must write through the WAL after its load dropped, before it may
     /// start another early file. It doubles with each short file, because each starts a segment.
     pub early_cooldown_bytes: u64,
+    /// The free part of the disk below which [`LogSettings::grace_ms`] ends.
+    /// `log.retention.groups.min.free.percent`
+    pub grace_free_percent_min: u64,
     /// Resolves topic ids to names for log messages about a partition.
     pub names: TopicNames,
 }
@@ -117,6 +120,7 @@ impl WalConfig {
             early_bytes_min: 256 << 10,
             early_sync_factor: 8,
             early_cooldown_bytes: 32 << 20,
+            grace_free_percent_min: 0,
             names: TopicNames::default(),
         }
     }
@@ -170,6 +174,8 @@ pub struct LogSettings {
     pub retention_ms: i64,
     /// The bytes to retain; a negative number means no limit. `retention.bytes`
     pub retention_bytes: i64,
+    /// Milliseconds after their arrival for which `retention_ms` deletes no late records.
+    pub grace_ms: i64,
     /// Set if this retention waits for groups. `retention.groups`
     pub hold_cap: Option<HoldCap>,
     /// When the log's restore ended, while retention by age spares the restored records.
@@ -209,6 +215,7 @@ impl Default for LogSettings {
             index_interval_bytes: 4096,
             retention_ms: -1,
             retention_bytes: -1,
+            grace_ms: 0,
             hold_cap: None,
             restored_ms: None,
             is_tiered: false,

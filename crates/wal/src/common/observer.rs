@@ -75,6 +75,10 @@ pub trait LogObserver: Send + Sync {
     fn restored_end_offset(&self) -> Option<Offset> {
         None
     }
+    /// Returns the records that get [`LogSettings::grace_ms`], if there are any.
+    fn late_records(&self) -> Option<LateRecords> {
+        None
+    }
     /// Returns the offset from which records wait until [`LogSettings::hold_cap`], or `None` while
     /// the hold is suspended.
     fn held_from(&self) -> Option<Offset> {
@@ -91,6 +95,15 @@ pub trait LogObserver: Send + Sync {
     fn on_log_start(&self, log_start: Offset) {
         let _ = log_start;
     }
+}
+
+/// The records of a log that may have been old when they arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LateRecords {
+    /// The first such offset.
+    pub from: Offset,
+    /// The time since the last of them arrived, in milliseconds.
+    pub last_arrival_age_ms: i64,
 }
 
 /// A partition's aborted transactions at one instant.

@@ -9,7 +9,7 @@ use tidelog_types::{
     retention_hold::{Hold, RetentionLimits},
 };
 
-use crate::files::segment::SegmentAge;
+use crate::{common::observer::LateRecords, files::segment::SegmentAge};
 
 impl SegmentAge {
     /// Merges this segment with `more`, which follows it.
@@ -32,11 +32,26 @@ impl SegmentAge {
             })
     }
 
+    /// Returns whether it may have a late record that arrived within the grace. Its file and the
+    /// log's last late batch each give a time by which all of them had arrived.
+    pub(crate) fn is_in_grace(self, Grace { late, grace_ms }: Grace, now_ms: i64) -> bool {
+        self.end > late.from
+            && late.last_arrival_age_ms < grace_ms
+            && self.arrived_ms > Some(now_ms.saturating_sub(grace_ms))
+    }
+
     /// Returns whether it is held, and has been here for less than the time of the cap.
     fn is_newly_held(self, Hold { from, cap }: Hold, now_ms: i64) -> bool {
         assert!(cap.extra_ms >= 0, "{cap:?} would end before a record arrives");
         self.end > from && self.arrived_ms > Some(now_ms.saturating_sub(cap.extra_ms))
     }
+}
+
+/// The records that retention by time keeps for a while after their arrival.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Grace {
+    pub(crate) late: LateRecords,
+    pub(crate) grace_ms: i64,
 }
 
 /// A request to check the retention of logs.
@@ -223,6 +238,23 @@ mod tests {
             let segments = segments(&newest).into_iter().map(Ok::<_, Infallible>);
             let Ok(end) = removable_below(segments, 400, Offset(40), limits, hold, NOW_MS);
             assert_eq!(end, expected.map(Offset), "{from} {limits:?}");
+        }
+    }
+
+    #[test]
+    fn the_grace_counts_from_the_earlier_of_the_file_and_the_last_late_batch() {
+        for (from, last_arrival_age_ms, arrived_ms, expected) in [
+            (9, 99, Some(NOW_MS - 99), true),
+            (9, 99, Some(i64::MAX), true), // only in the WAL
+            (9, 100, Some(i64::MAX), false),
+            (9, 0, Some(NOW_MS - 100), false),
+            (9, 0, None, false),
+            (10, 0, Some(NOW_MS), false),
+        ] {
+            let segment = SegmentAge { arrived_ms, ..segments(&[Some(0)])[0] };
+            let late = LateRecords { from: Offset(from), last_arrival_age_ms };
+            let grace = Grace { late, grace_ms: 100 };
+            assert_eq!(segment.is_in_grace(grace, NOW_MS), expected, "{late:?} {arrived_ms:?}");
         }
     }
 

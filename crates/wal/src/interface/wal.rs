@@ -28,7 +28,10 @@ use crate::{
         paths::checkpoint_dir,
     },
     decisions::{log_state::LogState, retention::RetentionCheck},
-    formats::{checkpoint::PartitionEntry, combined_snapshots},
+    formats::{
+        checkpoint::{PartitionEntry, redundant_copies},
+        combined_snapshots,
+    },
     interface::{
         partition_log::Log,
         recovery::{
@@ -70,6 +73,7 @@ pub struct Wal {
 
     running: Arc<WalResources>,
     latest_settings: Arc<Mutex<Arc<LogSettings>>>,
+    last_run_ms: Option<i64>,
 }
 
 /// The resources that are released when the WAL closes: its threads and the directory lock.
@@ -129,6 +133,9 @@ impl Wal {
     ) -> Result<(Wal, Recovered, Steppers), DiskError> {
         let config = config.block_aligned();
         let directory = wal_directory::lock_both(&*fs, &config)?;
+        // Recovery writes a new checkpoint.
+        let checkpoint = checkpoint_dir(&config.dir).join(redundant_copies::NAMES[0]);
+        let last_run_ms = fs.modified_ms(&checkpoint).ok();
         let Recovery { shared, chain, segments, recovered, checkpoint_number, pairing } =
             recover(config, fs, metrics)?;
         let combined_files =
@@ -151,7 +158,14 @@ impl Wal {
         };
         let directory = Mutex::new(Some(directory));
         let running = Arc::new(WalResources { threads: Mutex::default(), directory });
-        Ok((Wal { shared, running, latest_settings: Arc::default() }, recovered, steppers))
+        let wal = Wal { shared, running, latest_settings: Arc::default(), last_run_ms };
+        Ok((wal, recovered, steppers))
+    }
+
+    /// Returns when the previous process wrote its last checkpoint, in milliseconds since 1970.
+    #[must_use]
+    pub fn last_run_ms(&self) -> Option<i64> {
+        self.last_run_ms
     }
 
     /// Opens a partition's log, creating it if it is new.

@@ -1,4 +1,4 @@
-//! Tests the warnings about retention that deletes records at once, or too late for the disk.
+//! Tests retention that would delete records too early, or too late for the disk, and its warnings.
 
 use tidelog_tests::{
     batch::Batch,
@@ -44,19 +44,77 @@ fn start_offset(wire: &mut Wire, topic: &str) -> i64 {
     wire.list_offset(topic, -2).expect("a response").1
 }
 
+/// The grace of late records ends below this free part of the disk.
+fn quick_checks(free_percent: &str) -> Options {
+    Options::default()
+        .set("log.retention.check.interval.ms", "50")
+        .set("log.retention.groups.min.free.percent", free_percent)
+        .expect_log(EXPIRED_ON_ARRIVAL)
+}
+
+/// Waits for a whole check of all logs. The topic `timer` must have `retention.ms=1`.
+fn await_retention_check(wire: &mut Wire) {
+    // The second deletion comes from a check that began after this call.
+    for _ in 0..2 {
+        let end = start_offset(wire, "timer") + 1;
+        write(wire, "timer", &aged(0));
+        wait_until("a retention check", NODE_TIMEOUT, || start_offset(wire, "timer") == end);
+    }
+}
+
+#[test]
+fn a_backfill_outlasts_a_restart_until_retention_is_lowered_or_the_disk_is_low() {
+    let mut node = Node::start(quick_checks("0"));
+    run(&node, "tidelog topic create lowered kept && tidelog topic create timer -c retention.ms=1");
+    let topics = ["lowered", "kept"];
+    topics.iter().for_each(|topic| write(&mut node.wire(), topic, &aged(MONTH_MS)));
+    assert!(node.terminate().success());
+    node.restart();
+    let mut wire = node.wire();
+    await_retention_check(&mut wire);
+    assert_eq!(topics.map(|topic| start_offset(&mut wire, topic)), [0, 0]);
+    run(&node, "tidelog topic alter lowered -c retention.ms=6d --yes");
+    wait_until("the grace ends", NODE_TIMEOUT, || start_offset(&mut wire, "lowered") == 1);
+    assert_eq!(start_offset(&mut wire, "kept"), 0);
+    assert!(node.terminate().success());
+    node.change(|options| options.set("log.retention.groups.min.free.percent", "100"));
+    node.restart();
+    wait_until("the disk is low", NODE_TIMEOUT, || start_offset(&mut node.wire(), "kept") == 1);
+}
+
+#[test]
+fn a_start_with_the_clock_far_ahead_deletes_nothing_and_raises_no_alarm() {
+    // Without a grace, only the clock decides.
+    let mut node = Node::start(quick_checks("100"));
+    run(&node, "tidelog topic create current expired");
+    write(&mut node.wire(), "current", &aged(0));
+    assert!(node.terminate().success());
+    node.change(|options| options.env("TIDELOG_TEST_CLOCK_AHEAD_MS", &MONTH_MS.to_string()));
+    node.restart();
+    let mut wire = node.wire();
+    for end in [1, 2] {
+        write(&mut wire, "expired", &aged(MONTH_MS));
+        wait_until("a retention check", NODE_TIMEOUT, || start_offset(&mut wire, "expired") == end);
+    }
+    assert_eq!(start_offset(&mut wire, "current"), 0);
+    assert_eq!(node.metric("tidelog_clock_skew_seconds").unwrap(), 0.0);
+    node.wait_for_log("last wrote more than a day ago");
+}
+
 #[test]
 fn records_that_arrive_expired_are_named_and_each_remedy_keeps_the_next() {
-    let options = Options::default().set("log.retention.check.interval.ms", "50");
-    let node = Node::start(options.expect_log(EXPIRED_ON_ARRIVAL));
+    let node = Node::start(quick_checks("0"));
     let (mut wire, flags) = (node.wire(), format!("-b {}", node.bootstrap()));
-    run(&node, "tidelog topic create raised stamped timer");
+    run(&node, "tidelog topic create raised stamped");
+    run(&node, "tidelog topic create timer -c retention.ms=1");
     for (topic, quoted) in [
         ("raised", "tidelog topic alter raised -c retention.ms=60d"),
         ("stamped", "tidelog topic alter stamped -c message.timestamp.type="),
     ] {
         write(&mut wire, topic, &aged(MONTH_MS));
         write(&mut wire, topic, &aged(MONTH_MS / 2));
-        wait_until("they are deleted", NODE_TIMEOUT, || start_offset(&mut wire, topic) == 2);
+        await_retention_check(&mut wire);
+        assert_eq!(start_offset(&mut wire, topic), 0, "the warning comes before the deletion");
         let finding = wait_for_finding(&flags, EXPIRED);
         let expected = format!(
             "topic {topic} keeps records for 7d, and got 2 batches up to 30d old, the last from \
@@ -73,12 +131,13 @@ fn records_that_arrive_expired_are_named_and_each_remedy_keeps_the_next() {
         write(&mut wire, topic, &aged(MONTH_MS));
         wait_until_fixed(&flags, EXPIRED);
     }
-    // The second deletion comes from a check that began after those writes.
-    for end in [1, 2] {
-        write(&mut wire, "timer", &aged(MONTH_MS));
-        wait_until("a retention check", NODE_TIMEOUT, || start_offset(&mut wire, "timer") == end);
-    }
-    assert_eq!(["raised", "stamped"].map(|topic| start_offset(&mut wire, topic)), [2, 2]);
+    // A lower retention ends the grace, so only the remedies keep the records now.
+    run(&node, "tidelog topic alter raised -c retention.ms=59d --yes");
+    run(&node, "tidelog topic alter stamped -c retention.ms=6d --yes");
+    await_retention_check(&mut wire);
+    assert_eq!(start_offset(&mut wire, "raised"), 0);
+    assert!(start_offset(&mut wire, "stamped") <= 2);
+    write(&mut wire, "timer", &aged(MONTH_MS));
     node.wait_for_log("timer");
     let lines = node.log().into_iter().filter(|line| line.contains(EXPIRED_ON_ARRIVAL));
     let lines = Vec::from_iter(lines.filter(|line| line.contains("raised")));
@@ -109,7 +168,7 @@ fn only_appended_batches_that_retention_would_delete_are_counted() {
     write(&mut wire, "retried", &retried);
     let flags = format!("-b {}", node.bootstrap());
     let finding = wait_for_finding(&flags, EXPIRED);
-    let only = "check: topic retried keeps records for 7d, and got 1 batch up to";
+    let only = "low: topic retried keeps records for 7d, and got 1 batch up to";
     assert!(finding.text.contains(only) && !finding.text.contains(';'), "{finding:?}");
     run(&node, "tidelog topic delete retried --yes");
     wait_until_fixed(&flags, EXPIRED);

@@ -1,6 +1,6 @@
 //! Remembers for an hour which topics have received batches that were already past `retention.ms`.
 //!
-//! Retention goes by the records' timestamps, so it may delete such a batch at its next check.
+//! Retention goes by the records' timestamps, so it deletes such a batch when its grace ends.
 //! Mirrors and restores don't append through Produce, so they are never counted.
 
 use std::{
@@ -102,9 +102,10 @@ impl Broker {
             sender = %describe_client(arrivals.client.as_deref()),
             age = %show_ms(age_ms),
             retention = %show_ms(topic.settings.retention_ms),
-            "records arrive already older than retention.ms, so retention may delete them at its \
-             next check. Raise the topic's retention.ms, set its message.timestamp.type to \
-             LogAppendTime, or correct the producer's timestamps"
+            "records arrive already older than retention.ms, so retention deletes them a day \
+             later, or sooner if retention.ms is shorter or the disk is low. Raise the topic's \
+             retention.ms, set its message.timestamp.type to LogAppendTime, or correct the \
+             producer's timestamps"
         );
     }
 
@@ -135,8 +136,8 @@ impl Broker {
             _ => sentences.push(format!("{unlisted} topics are not listed here")),
         }
         Some(ProblemKind::ExpiredOnArrival.with_detail(format!(
-            "records have arrived already older than retention.ms, so retention may delete them \
-             at its next check: {}",
+            "records have arrived already older than retention.ms, so retention deletes them a \
+             day later, or sooner if retention.ms is shorter or the disk is low: {}",
             sentences.join("; ")
         )))
     }

@@ -111,11 +111,7 @@ problem_kinds! {
         .alert("CertificateExpired")
         .remedy("replace the keystore, which the node reloads by itself. Don't restart the node \
             before that: it doesn't start with an expired certificate"),
-    /// Clients must authenticate, but other nodes need not.
-    ControllerPortOpen: row("controller_port_open", Problem).code(19).exported()
-        .alert("ControllerPortOpen")
-        .remedy("make the nodes authenticate each other on the controller listener \
-            (docs/operations/security.md)"),
+    // Code 19 was released, and must not be used again.
     /// The node has founded a cluster, and some of its seeds have not registered yet.
     ClusterForming: row("cluster_forming", Problem).code(20).exported().alert("NodeProblem")
         .remedy("wait, or read the logs of the other nodes in cluster.seeds"),
@@ -263,11 +259,10 @@ problem_kinds! {
     GroupAclsInactive: row("group_acls_inactive", Problem).code(60).exported().alert("NodeProblem")
         .remedy("once all nodes are upgraded, `tidelog acl list` shows them as InactiveGroup:NAME. \
             Add each again as Group:NAME if it should apply, and then delete the inactive one"),
-    /// A listener doesn't verify the signature, the issuer or the audience of tokens.
+    /// A listener accepts unsigned tokens, although the node checks ACLs.
     TokensUnverified: row("tokens_unverified", Warning).code(61).list(Skippable).exported()
         .alert("TokensUnverified")
-        .remedy("add that setting, and restart the node. If your provider's tokens lack the \
-            claim, follow the runbook of the alert TokensUnverified"),
+        .remedy("add that setting, and restart the node"),
     /// Retention waits for a group that has no offset in the topic, or whose coordinator is silent.
     /// Or a deletion waits for such a coordinator, or for the controller.
     HoldWithoutOffset: row("hold_without_offset", Warning).code(44).exported()
@@ -297,8 +292,8 @@ problem_kinds! {
         .remedy("correct the producer's timestamps if they are wrong. Otherwise keep records for \
             longer than their age with `tidelog topic alter TOPIC -c retention.ms=TIME`, or \
             replace the timestamps of new records with `tidelog topic alter TOPIC -c \
-            message.timestamp.type=LogAppendTime`. Then produce the deleted records again. If \
-            they aren't needed, the warning ends an hour after the last one"),
+            message.timestamp.type=LogAppendTime`. Only a longer retention keeps those that have \
+            arrived. If they aren't needed, the warning ends an hour after the last one"),
     /// Producers retry writes to a mirrored topic, or a consumer an offset beyond its end.
     ClientsWaitForMirror: row("clients_wait_for_mirror", Warning).code(110).list(Skippable)
         .exported().test("a_producer_that_waits_for_a_promotion_is_reported_until_then")

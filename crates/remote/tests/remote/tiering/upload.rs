@@ -35,6 +35,7 @@ pub fn facts(status: TierStatus) -> UploadFacts {
         is_repeated: false,
         retention_ms: -1,
         names_groups: false,
+        grace: None,
     }
 }
 
@@ -206,6 +207,19 @@ fn a_backfill_expires_no_earlier_than_its_upload_in_a_topic_that_names_groups() 
         [(true, 300, 700), (true, 0, 1000), (true, 900, 200), (true, -1, 200), (false, 300, 200)]
     {
         let facts = UploadFacts { names_groups, retention_ms, ..facts(leader(0..20, 0..30)) };
+        let round = &mut reading(facts);
+        send_chunk(round, 20, EPOCH);
+        round.on_event(Done);
+        let WritingManifest { manifest, .. } = round.state() else { panic!("{round:?}") };
+        assert_eq!(manifest.extents[2], Extent { newest_ms: expected, ..chunk(20..30, 100, 200) });
+    }
+}
+
+#[test]
+fn a_chunk_with_late_records_expires_no_earlier_than_their_grace_ends() {
+    for (from, retention_ms, expected) in [(29, 300, 750), (30, 300, 200), (0, 900, 200)] {
+        let grace = Some((Offset(from), 50));
+        let facts = UploadFacts { grace, retention_ms, ..facts(leader(0..20, 0..30)) };
         let round = &mut reading(facts);
         send_chunk(round, 20, EPOCH);
         round.on_event(Done);

@@ -283,11 +283,11 @@ impl Segments {
 
     /// Returns each segment's end offset, size and age, oldest first. Reads the disk lazily, and
     /// reads timestamps only if `with_times`. A segment with one above `timestamp_max_ms` has the
-    /// age of its file. Only the segments above `held_from` get arrival times.
+    /// age of its file. Only the segments above `arrivals_from` get arrival times.
     pub(crate) fn ages(
         &self,
         with_times: bool,
-        held_from: Option<Offset>,
+        arrivals_from: Option<Offset>,
         timestamp_max_ms: i64,
     ) -> impl ExactSizeIterator<Item = io::Result<SegmentAge>> + '_ {
         (0..self.reader.segment_count()).map(move |index| {
@@ -304,7 +304,7 @@ impl Segments {
                 },
                 false => None,
             };
-            let arrived_ms = match with_times && held_from.is_some_and(|from| from < end) {
+            let arrived_ms = match with_times && arrivals_from.is_some_and(|from| from < end) {
                 true => segments[index].modified_ms(&self.files)?,
                 false => None,
             };

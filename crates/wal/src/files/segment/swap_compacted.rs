@@ -312,9 +312,7 @@ impl Segments {
         delay: Duration,
     ) -> Result<(), SegmentError> {
         let CompactedSegment { range, interval_bytes, extent, .. } = *new;
-        if extent.open.max_timestamp < 0 {
-            self.preserve_age(range, &replaced);
-        }
+        self.preserve_age(range, &replaced, extent.open.max_timestamp >= 0);
         for kind in [INDEX, LOG] {
             let (from, to) = (range.path(&self.dir, kind, CLEANED), self.swap_path(range, kind));
             if let Err(error) = self.files.fs().rename(&from, &to) {
@@ -339,11 +337,14 @@ impl Segments {
         self.finish_swap()
     }
 
-    /// Gives a compacted segment without records the age of the segments that it replaces.
-    /// Otherwise retention would count from the time of compaction and keep it longer.
-    fn preserve_age(&self, range: ReplacedRange, replaced: &[Arc<Segment>]) {
+    /// Gives a new file the arrival time of the segments that it replaces, or their age if it has
+    /// no timestamps. Otherwise retention would count from each compaction and keep it longer.
+    fn preserve_age(&self, range: ReplacedRange, replaced: &[Arc<Segment>], has_timestamps: bool) {
         let ends = replaced.iter().skip(1).map(|segment| segment.base).chain([range.end]);
-        let ages = replaced.iter().zip(ends).map(|(old, end)| old.newest_ms(&self.files, end));
+        let ages = replaced.iter().zip(ends).map(|(old, end)| match has_timestamps {
+            true => old.modified_ms(&self.files),
+            false => old.newest_ms(&self.files, end),
+        });
         let newest_ms = ages.collect::<io::Result<Vec<_>>>().map(|ages| ages.into_iter().max());
         let path = range.path(&self.dir, LOG, CLEANED);
         let kept = newest_ms.and_then(|newest_ms| match newest_ms.flatten() {

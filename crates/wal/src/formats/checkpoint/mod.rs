@@ -4,7 +4,7 @@
 //! Only one thread writes it. `docs/internals/formats.md` documents the layout.
 
 pub(crate) mod pairing;
-mod redundant_copies;
+pub(crate) mod redundant_copies;
 
 use std::{
     ffi::OsStr,

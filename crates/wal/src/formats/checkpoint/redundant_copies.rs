@@ -19,7 +19,7 @@ use super::Checkpoint;
 use crate::common::fs_ops::{read_file, write_synced};
 
 /// The file names of the two copies. Format version 2 has only the first.
-const NAMES: [&str; 2] = ["checkpoint", "checkpoint.copy"];
+pub(crate) const NAMES: [&str; 2] = ["checkpoint", "checkpoint.copy"];
 /// The number of the first checkpoint. A checkpoint with a higher number had a predecessor, so both
 /// files must exist.
 const FIRST_NUMBER: u64 = 1;

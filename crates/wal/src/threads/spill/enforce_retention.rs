@@ -25,7 +25,7 @@ use tidelog_types::{
 use super::{Spill, SpillPass, observe_high_watermark};
 use crate::{
     common::{config::LogSettings, paths::partition_dir},
-    decisions::retention::{RetentionCheck, removable_below},
+    decisions::retention::{Grace, RetentionCheck, removable_below},
     files::segment::{RollTracker, SegmentAge, Segments, roll_tracker},
     shared::{
         cleanup_reports::BlockedRetention,
@@ -62,10 +62,12 @@ struct LogEndSnapshot {
 }
 
 /// A log as one retention check sees it.
+#[derive(Clone, Copy)]
 struct RetentionView<'a> {
     segments: Option<&'a Segments>,
     log_end: &'a LogEndSnapshot,
     hold: Option<Hold>,
+    grace: Option<Grace>,
     now_ms: i64,
 }
 
@@ -156,15 +158,26 @@ impl Spill {
             }
             // As in Kafka, a future date doesn't keep uploaded records on the disk (KAFKA-20609).
             let timestamp_max_ms = if settings.is_uploaded { now_ms } else { i64::MAX };
-            let view = RetentionView { segments, log_end: &log_end, hold, now_ms };
+            let view = RetentionView { segments, log_end: &log_end, hold, grace: None, now_ms };
             let check = |limits| view.removable(limits, timestamp_max_ms);
             let spared = settings.restored_ms.map(|restored_ms| {
                 let end_offset = log.observer().and_then(|it| it.restored_end_offset());
                 SparedRecords { restored_ms, end_offset }
             });
-            let removable = check(limits)?;
+            let mut removable = check(limits)?;
             if checks_dates {
                 self.check_future_date(log, &view, limits, removable)?;
+            }
+            if removable.below.is_some()
+                && let Some(grace) = self.grace_of(log, &settings)
+            {
+                let expired_below = removable.below;
+                let view = RetentionView { grace: Some(grace), ..view };
+                removable = view.removable(limits, timestamp_max_ms)?;
+                if removable.below < expired_below {
+                    // Further late batches would renew the grace of the whole segment.
+                    self.seal_if_active(log, removable.first_kept);
+                }
             }
             let to = match removable.below {
                 Some(to)
@@ -199,6 +212,24 @@ impl Spill {
         }
     }
 
+    /// Returns the grace of a log's late records, unless it has ended or the disk is short.
+    fn grace_of(&self, log: &LogInner, settings: &LogSettings) -> Option<Grace> {
+        let late = log.observer()?.late_records()?;
+        let free_percent_min = self.shared.config.grace_free_percent_min;
+        let applies = late.last_arrival_age_ms < settings.grace_ms
+            && !self.shared.disk_space.has_less_free_than(free_percent_min);
+        applies.then_some(Grace { late, grace_ms: settings.grace_ms })
+    }
+
+    /// Ends the appends to a segment, so that its file ages.
+    fn seal_if_active(&self, log: &LogInner, segment: Option<SegmentAge>) {
+        let sealed_end = log.reader().map(|reader| reader.sealed_end());
+        if segment.map(|segment| segment.end) > sealed_end {
+            log.state().is_seal_wanted = true;
+            self.shared.mailbox.request_spill_of(log);
+        }
+    }
+
     /// Reports a future date at which retention has stopped, once the records around it have
     /// expired by the age of their files.
     fn check_future_date(
@@ -215,11 +246,7 @@ impl Spill {
             return Ok(());
         };
         // No later record exceeds `segment.ms` in such a segment, so its file would never age.
-        let sealed_end = log.reader().map(|reader| reader.sealed_end());
-        if removable.first_kept.map(|segment| segment.end) > sealed_end {
-            log.state().is_seal_wanted = true;
-            self.shared.mailbox.request_spill_of(log);
-        }
+        self.seal_if_active(log, removable.first_kept);
         let by_files = view.removable(limits, future_ms)?.below;
         let expired_below = by_files.filter(|below| Some(*below) > removable.below);
         let blocked =
@@ -470,10 +497,12 @@ impl UnspilledSegments {
 impl RetentionView<'_> {
     /// A segment with a timestamp above `timestamp_max_ms` has the age of its file.
     fn removable(&self, limits: RetentionLimits, timestamp_max_ms: i64) -> io::Result<Removable> {
-        let RetentionView { segments, log_end: snapshot, hold, now_ms } = *self;
+        let RetentionView { segments, log_end: snapshot, hold, grace, now_ms } = *self;
         let total_bytes = segments.map_or(0, Segments::bytes) + snapshot.unspilled.bytes();
-        let ages = segments
-            .map(|it| it.ages(limits.retention_ms >= 0, hold.map(|it| it.from), timestamp_max_ms));
+        let held_from = hold.map(|hold| hold.from);
+        let arrivals_from = held_from.into_iter().chain(grace.map(|grace| grace.late.from)).min();
+        let ages =
+            segments.map(|it| it.ages(limits.retention_ms >= 0, arrivals_from, timestamp_max_ms));
         let on_disk = ages.as_ref().map_or(0, ExactSizeIterator::len);
         let candidates = (1..).zip(ages.into_iter().flatten()).map(|(number, age)| {
             let segment = age?;
@@ -485,6 +514,13 @@ impl RetentionView<'_> {
         // A damaged range after the last batch counts as part of the last segment.
         let candidates = (1..).zip(candidates).map(|(number, segment)| match segment {
             Ok(segment) if number == count => Ok(SegmentAge { end: snapshot.log_end, ..segment }),
+            segment => segment,
+        });
+        // A segment without an age doesn't expire, but still counts for `retention.bytes`.
+        let candidates = candidates.map(|segment: io::Result<SegmentAge>| match segment {
+            Ok(segment) if grace.is_some_and(|grace| segment.is_in_grace(grace, now_ms)) => {
+                Ok(SegmentAge { newest_ms: None, ..segment })
+            }
             segment => segment,
         });
         let last_seen = Cell::new(None);
