@@ -54,6 +54,8 @@ ENV TIDELOG_IMAGE_NODE_FILE=/dev/shm/tidelog-node
 HEALTHCHECK --interval=5s --timeout=3s --start-period=30m CMD ["bash", "-c", \
     "IFS== read -r _ admin <\"$TIDELOG_IMAGE_NODE_FILE\" || admin=127.0.0.1/9644; [ -n \"$admin\" ] || exit 0; \
     exec 3<>\"/dev/tcp/$admin\" && printf 'GET /readyz HTTP/1.0\\r\\n\\r\\n' >&3 && read -r _ status _ <&3 && [ \"$status\" = 200 ]"]
+# A published port doesn't lead to the container's loopback, where a node listens by default.
+ENV TIDELOG_IMAGE_LISTENS_EVERYWHERE=true
 # Defaults that a file, a variable or a flag overrides. They are variables, so that arguments to
 # `docker run`, such as `--advertise HOST:PORT`, keep the data directory on the volume.
 ENV TIDELOG_FALLBACK_LOG_DIRS=/var/lib/tidelog \

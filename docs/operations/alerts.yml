@@ -214,21 +214,13 @@ groups:
           summary: "{{ $labels.instance }} allows every request"
           description: "It has no authorizer, while other nodes check ACLs."
           runbook_url: "docs/operations/runbooks.md#authorizermissing"
-      - alert: ControllerPortOpen
-        expr: tidelog_node_problem{job="tidelog", kind="controller_port_open"} == 1
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} admits anyone as a node"
-          description: "Its controller listener bypasses the logins and ACLs of its client listeners."
-          runbook_url: "docs/operations/runbooks.md#controllerportopen"
       - alert: TokensUnverified
         expr: tidelog_node_problem{job="tidelog", kind="tokens_unverified"} == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} admits tokens that are not meant for it"
-          description: "It doesn't verify their signature, issuer or audience."
+          description: "It doesn't verify their signature."
           runbook_url: "docs/operations/runbooks.md#tokensunverified"
       - alert: AclsNotEnforced
         expr: tidelog_authorizer_observing{job="tidelog"} == 1

@@ -989,25 +989,9 @@ tests:
           - exp_labels: {severity: warning, job: tidelog, instance: a, kind: tokens_unverified}
             exp_annotations:
               summary: "a admits tokens that are not meant for it"
-              description: "It doesn't verify their signature, issuer or audience."
+              description: "It doesn't verify their signature."
               runbook_url: "docs/operations/runbooks.md#tokensunverified"
       - {alertname: TokensUnverified, eval_time: 22m, exp_alerts: []}
-
-  - name: ControllerPortOpen ends when nodes must authenticate
-    interval: 1m
-    input_series:
-      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="controller_port_open"}', values: '1x19 0x5'}
-    alert_rule_test:
-      - {alertname: ControllerPortOpen, eval_time: 10m, exp_alerts: []}
-      - alertname: ControllerPortOpen
-        eval_time: 17m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: tidelog, instance: a, kind: controller_port_open}
-            exp_annotations:
-              summary: "a admits anyone as a node"
-              description: "Its controller listener bypasses the logins and ACLs of its client listeners."
-              runbook_url: docs/operations/runbooks.md#controllerportopen
-      - {alertname: ControllerPortOpen, eval_time: 22m, exp_alerts: []}
 
   - name: PartitionLeadersUnstable ignores topics that are deleted after a rolling restart
     interval: 1m

@@ -40,8 +40,7 @@ producer.abort_transaction()
 fn records_settings_acls_and_offsets_move_from_kafka_and_back() {
     let kafka = start_kafka();
     let options = AUTHORIZER.iter().fold(crate::quick_groups(), |it, (k, v)| it.set(k, v));
-    let cluster =
-        Cluster::start(3, options.expect_log("CONTROLLER is PLAINTEXT").expect_node_failures());
+    let cluster = Cluster::start(3, options.expect_node_failures());
     let mut shell = Shell::new(format!("127.0.0.1:{}", kafka.port()), cluster[1].bootstrap());
     fill_old_cluster(&shell);
 

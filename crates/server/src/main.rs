@@ -37,7 +37,7 @@ use crate::{
     cli::{
         Cli, Command, ConfigCommand, LogCommand, MetadataCommand, NodeArgs, ServeArgs, SettingsArgs,
     },
-    data_dir::{damage::Damage, owner::access_advice, security_files::SecurityFiles},
+    data_dir::{damage::Damage, owner::access_advice, permissions, security_files::SecurityFiles},
     monitoring::{
         log_queue::{self, FLUSH_TIMEOUT, QueuedStderr},
         logging::{self, Format},
@@ -143,6 +143,7 @@ fn run(args: &NodeArgs) -> ExitCode {
             return print_error("the parent process has ended", 1);
         }
     }
+    permissions::close_new_files();
     let mut loaded = read_and_secure(&args.serve);
     let tls = loaded.load_tls();
     let settings = &loaded.settings;
@@ -173,7 +174,7 @@ fn run(args: &NodeArgs) -> ExitCode {
 /// Reads the settings. A secure node's first start creates the files that some of them name.
 fn read_and_secure(args: &ServeArgs) -> LoadedSettings {
     let mut loaded = LoadedSettings::read(args);
-    loaded.check_directory();
+    loaded.check_setup();
     let is_needed = |files: &&SecurityFiles| loaded.problems.is_empty() && !files.exist();
     let Some(files) = loaded.security_files.as_ref().filter(is_needed) else { return loaded };
     let created = files.create_first_node(&loaded.advertised_hosts());

@@ -127,7 +127,6 @@ fn start(version: &'static str, authorizer: &str) -> (Migration, Servers) {
     let options = quick_groups()
         .set("authorizer.class.name", STANDARD_AUTHORIZER)
         .set("super.users", "User:ANONYMOUS")
-        .expect_log("CONTROLLER is PLAINTEXT")
         .expect_log("a mirror has stopped copying a partition");
     let mut migration = Migration::new(kafka, options);
     let properties = format!(

@@ -57,7 +57,8 @@ fn start_cluster() -> Cluster {
         .set("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer")
         .set("super.users", "User:root")
         .set("console.write", "true");
-    let mut cluster = Cluster::new(3, options.expect_node_failures().expect_log("PLAINTEXT"));
+    let mut cluster =
+        Cluster::new(3, options.expect_node_failures().set("cluster.plaintext.allowed", "true"));
     for number in cluster.numbers() {
         let (controller, node) = (cluster.address(number), &mut cluster[number]);
         let listeners = format!("SASL_PLAINTEXT://{},CONTROLLER://{controller}", node.bootstrap());

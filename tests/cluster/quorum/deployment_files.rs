@@ -125,6 +125,8 @@ impl Deployment {
         for port in listening.chain([CLIENT_PORT, CONTROLLER_PORT]) {
             self.ports.insert((host.clone(), port), ports::free());
         }
+        // The default listener has a fixed port, so a fallback stands in for it.
+        assert_eq!(image_variable("TIDELOG_IMAGE_LISTENS_EVERYWHERE"), "true");
         variables.extend([
             ("TIDELOG_FALLBACK_LOG_DIRS".to_owned(), node.dir().display().to_string()),
             ("TIDELOG_FALLBACK_ADMIN_LISTENER".to_owned(), admin),

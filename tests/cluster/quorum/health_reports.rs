@@ -9,7 +9,7 @@ use tidelog_tests::{
     alter_configs::{ConfigResource, alter},
     batch::Batch,
     cluster::{CLUSTER_TIMEOUT, Cluster},
-    external_programs::{root, wait_until},
+    external_programs::wait_until,
     groups::{await_coordinator, group_id, join_alone},
     node::{NODE_TIMEOUT, Node, Options, STANDARD_AUTHORIZER},
     ports,
@@ -95,43 +95,15 @@ fn missing_token_keys_and_an_expired_certificate_are_problems() {
 }
 
 #[test]
-fn a_forbidden_unverified_issuer_stops_only_a_new_cluster() {
-    const ALLOW: &str = "sasl.oauthbearer.allow.unverified.issuer";
-    let keys = root().join("crates/security/src/sasl/tests/signed_by_openssl.json");
-    let options = Options::default()
-        .set("sasl.enabled.mechanisms", "OAUTHBEARER")
-        .set("sasl.oauthbearer.jwks.endpoint.url", &format!("file:{}", keys.display()))
-        .set("sasl.oauthbearer.expected.audience", "kafka")
-        .set(ALLOW, "false");
-    let options = options.expect_node_failures().expect_log("PLAINTEXT");
-    let mut cluster = Cluster::new(2, options);
-    for number in cluster.numbers() {
-        cluster.add_sasl_listener(number);
-    }
-    cluster.spawn();
-    assert!(!cluster[1].wait_for_exit(CLUSTER_TIMEOUT).success());
-    cluster[1].wait_for_log("cannot create a new cluster");
-
-    cluster[1].change(|it| it.set(ALLOW, "true"));
-    cluster.restart();
-    let text = wait_for_problem(&cluster[2], "tokens_unverified");
-    assert!(text.starts_with("broker 2:") && text.ends_with("expected.issuer"), "{text}");
-
-    cluster[1].terminate();
-    cluster[1].change(|it| it.set(ALLOW, "false"));
-    cluster.restart();
-    assert!(wait_for_problem(&cluster[1], "tokens_unverified").starts_with("broker 1:"));
-}
-
-#[test]
-fn an_open_controller_port_and_a_node_without_the_authorizer_are_problems() {
+fn a_node_without_the_authorizer_is_a_problem() {
     let mut cluster = Cluster::new(2, Options::default().expect_node_failures());
     cluster[1].change(|options| {
         let options = options.set("authorizer.class.name", STANDARD_AUTHORIZER);
-        options.set("allow.everyone.if.no.acl.found", "true").expect_log("PLAINTEXT")
+        options
+            .set("allow.everyone.if.no.acl.found", "true")
+            .set("cluster.plaintext.allowed", "true")
     });
     cluster.restart();
-    assert!(wait_for_problem(&cluster[1], "controller_port_open").starts_with("broker 1:"));
     assert!(wait_for_finding(&flags(&cluster[1]), "authorizer_missing").text.contains("broker 2,"));
     assert_eq!(
         [1, 2].map(|it| cluster[it].metric("tidelog_authorizer_enabled").unwrap()),

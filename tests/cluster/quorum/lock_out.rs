@@ -23,7 +23,7 @@ fn run(servers: &str, line: &str) -> (Option<i32>, String) {
 fn the_operator_socket_ends_a_deny_for_all_in_a_cluster_without_super_users() {
     let options = Options::default()
         .expect_node_failures()
-        .expect_log("the controller listener CONTROLLER is PLAINTEXT")
+        .set("cluster.plaintext.allowed", "true")
         .set("authorizer.class.name", STANDARD_AUTHORIZER)
         .set("allow.everyone.if.no.acl.found", "true");
     let cluster = Cluster::start(3, options);

@@ -21,7 +21,7 @@ const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
 #[test]
 fn an_operator_sees_all_brokers_and_is_a_super_user_on_the_controller_too() {
     let options = Options::default().set("authorizer.class.name", AUTHORIZER);
-    let cluster = Cluster::start(3, options.expect_log("act as any user"));
+    let cluster = Cluster::start(3, options.set("cluster.plaintext.allowed", "true"));
     let follower = cluster.follower();
     let refused = cluster[follower].wire().create_topic("orders", &[]).unwrap();
     assert_eq!(refused, TOPIC_AUTHORIZATION_FAILED);

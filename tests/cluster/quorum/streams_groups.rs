@@ -19,7 +19,7 @@ fn internal_topics_are_created_with_the_members_rights_and_each_obstacle_is_show
         .set("auto.create.topics.enable", "false")
         .set("authorizer.class.name", STANDARD_AUTHORIZER)
         .set("allow.everyone.if.no.acl.found", "true")
-        .expect_log("CONTROLLER is PLAINTEXT")
+        .set("cluster.plaintext.allowed", "true")
         .expect_log("cannot create the internal topics of a Streams group");
     let cluster = Cluster::start(3, options);
     let follower = cluster.follower();

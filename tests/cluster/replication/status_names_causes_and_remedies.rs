@@ -255,7 +255,6 @@ fn a_wrong_certificate_and_a_wrong_protocol_are_named() {
             let options =
                 options.set("advertised.listeners", &format!("PLAINTEXT://{inside},{more}"));
             let options = options.expect_log("TLS").expect_log("settings without effect here");
-            let options = options.expect_log("the controller listener CONTROLLER is PLAINTEXT");
             options.set("ssl.keystore.location", &keystore.display().to_string())
         });
     }

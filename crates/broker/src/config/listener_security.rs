@@ -19,6 +19,12 @@ impl NodeSettings {
         has_secure_listener || broker.authenticates_nodes() || broker.authorizer_class_name.is_set()
     }
 
+    /// Returns whether clients are subject to ACLs, or all need a login or a certificate.
+    #[must_use]
+    pub fn restricts_clients(&self) -> bool {
+        self.broker.authorizer_class_name.is_set() || !self.admits_anonymous_clients()
+    }
+
     /// Returns whether any listener serves clients that have neither a login nor a certificate.
     /// A controller without client listeners counts as open unless it has security settings.
     #[must_use]

@@ -119,30 +119,6 @@ impl NodeSettings {
         valid.collect()
     }
 
-    /// Returns a key that demands a check of tokens which the other settings omit, and a message.
-    /// That stops only a new cluster, because clients depend on an existing one.
-    #[must_use]
-    pub fn forbidden_token_gap(&self) -> Option<(String, String)> {
-        let mut listeners = self.sasl_listeners();
-        // A separate controller founds the cluster, and has only the settings for all listeners.
-        if self.broker.is_only_controller() {
-            listeners.extend(SaslServerConfig::new(&self.sasl).map(|it| ("*".to_owned(), it)));
-        }
-        listeners.iter().find_map(|(name, config)| {
-            let own = format!("{LISTENER_PREFIX}{}.", name.to_ascii_lowercase());
-            config.token_gaps().iter().find_map(|gap| {
-                let key = gap.consent_key()?;
-                let keys = [format!("{own}oauthbearer.{key}"), format!("{own}{key}"), key.into()];
-                let key = keys.into_iter().find(|key| self.is_explicit(key))?;
-                let text = format!(
-                    "listener {name}: {key} is false, but {gap}. If your tokens lack that claim, \
-                     see TokensUnverified in docs/operations/runbooks.md"
-                );
-                Some((key, text))
-            })
-        })
-    }
-
     /// Sets the truststore for JWKS URLs whose JAAS line names none.
     pub fn set_default_truststore(&mut self, truststore: TlsSettings) {
         self.sasl.default_truststore = truststore;

@@ -80,7 +80,6 @@ impl SaslServerConfig {
             let problem = "the list is empty. Write a mechanism, such as SCRAM-SHA-256";
             errors.push(SaslConfigError::new(MECHANISMS_KEY, problem));
         }
-        config.warnings.extend(config.token_gaps.iter().map(ToString::to_string));
         errors.dedup();
         if errors.is_empty() { Ok(config) } else { Err(errors) }
     }
@@ -123,7 +122,7 @@ impl SaslServerConfig {
         &self.warnings
     }
 
-    /// Returns what is not verified of tokens. Each gap is among the warnings too.
+    /// Returns what is not verified of tokens.
     #[must_use]
     pub fn token_gaps(&self) -> &[TokenGap] {
         &self.token_gaps
@@ -263,6 +262,7 @@ impl SaslServerConfig {
             }
             (true, _) if names_unsigned_handler || has_unsigned_options => {
                 self.token_gaps.push(TokenGap::Signature);
+                self.warnings.push(TokenGap::Signature.to_string());
                 return unsigned_validator(options);
             }
             (true, _) => {

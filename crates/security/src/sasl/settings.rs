@@ -46,12 +46,12 @@ settings! {
         /// The audiences of which a token's `aud` claim must name one. If empty, a token must not
         /// have that claim.
         expected_audience: String = "sasl.oauthbearer.expected.audience", Kind::List(&[]), "";
-        /// Without an expected issuer: accepts any issuer without a warning, also with groups.
-        /// If you write `false`, a new cluster then refuses to start.
+        /// Without an expected issuer: accepts any issuer, also with groups. If `false`, such a
+        /// node doesn't start.
         allows_any_issuer: bool =
             "sasl.oauthbearer.allow.unverified.issuer", Kind::Boolean, "false";
-        /// Without an expected audience: accepts tokens with any `aud` claim.
-        /// If you write `false`, a new cluster then refuses to start.
+        /// Without an expected audience: accepts tokens with any `aud` claim. If `false`, such a
+        /// node doesn't start.
         allows_any_audience: bool =
             "sasl.oauthbearer.allow.unverified.audience", Kind::Boolean, "false";
         /// How many seconds the clocks of the token issuer and this node may differ.

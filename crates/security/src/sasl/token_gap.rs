@@ -30,7 +30,8 @@ pub enum TokenGap {
 }
 
 impl TokenGap {
-    /// Returns the key with which the operator accepts or forbids this gap.
+    /// Returns the key with which the operator accepts this gap. Unsigned tokens need none,
+    /// because only an explicit setting enables them.
     #[must_use]
     pub fn consent_key(self) -> Option<&'static str> {
         match self {

@@ -171,7 +171,7 @@ pub fn join_cluster(
         ));
     }
     let peers = Peers::start(me, nodes.socket, security, metrics)?;
-    let form = || found_or_join(data_dir, settings, current, &peers, start);
+    let form = || found_or_join(data_dir, current, &peers, start);
     let identity = if data_dir.known.is_some() {
         form()?
     } else {
@@ -228,7 +228,6 @@ fn peer_security(
 /// Waits until a node without metadata has founded or joined a cluster, and persists its identity.
 fn found_or_join(
     data_dir: &DataDir<'_>,
-    settings: &NodeSettings,
     generated: Identity,
     peers: &Peers,
     start: &StartupSignals,
@@ -248,11 +247,6 @@ fn found_or_join(
             data_dir.dir.display(),
             known.cluster_id
         );
-    }
-    if let (JoinMode::Founded, None) = (beginning, data_dir.known)
-        && let Some((_, problem)) = settings.forbidden_token_gap()
-    {
-        bail!("cannot create a new cluster: {problem}");
     }
     match (beginning, data_dir.known) {
         (JoinMode::Joined, Some(_)) => {

@@ -33,6 +33,12 @@ pub fn check(
     Ok(())
 }
 
+/// Returns whether a host resolves to this machine, and to no other.
+pub fn is_only_this_machine(endpoint: &Endpoint) -> bool {
+    let HostAddresses { local, remote } = resolve(endpoint);
+    !local.is_empty() && remote.is_empty()
+}
+
 /// The addresses of a host name.
 struct HostAddresses {
     /// Those of this machine.

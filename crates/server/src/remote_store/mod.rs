@@ -22,7 +22,9 @@ use self::{
     client::StoreClient,
     location::{StoreLocation, URL},
 };
-use crate::data_dir::{copy_marker::StandaloneMarker, owner::access_advice};
+use crate::data_dir::{
+    copy_marker::StandaloneMarker, owner::access_advice, permissions::close_directory,
+};
 
 /// The folder of the default store in the data directory.
 pub const DEFAULT_FOLDER: &str = "remote";
@@ -54,14 +56,16 @@ pub fn parts(
     })
 }
 
-/// Warns if this process may not write to a configured directory. A thread checks that, because a
-/// network volume may hang.
+/// Closes a configured directory to other users, and warns if this process may not write to it. A
+/// thread does that, because a network volume may hang.
 ///
 /// # Errors
 /// If the thread can't be started.
-pub fn warn_if_read_only(configured: Option<&StoreLocation>) -> io::Result<()> {
+pub fn prepare_directory(configured: Option<&StoreLocation>) -> io::Result<()> {
     let Some(StoreLocation::Directory { path, .. }) = configured.cloned() else { return Ok(()) };
     let check = move || {
+        // A network volume may have fixed permissions, which only its operator can change.
+        let _ = close_directory(&path);
         if let Err(error @ (Errno::ACCESS | Errno::ROFS)) =
             rustix::fs::access(&path, Access::WRITE_OK)
         {

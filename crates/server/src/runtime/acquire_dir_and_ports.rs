@@ -1,12 +1,6 @@
 //! Acquires the resources that a node needs exclusively: its data directory and its ports.
 
-use std::{
-    fs::{File, Permissions, set_permissions},
-    io,
-    os::unix::fs::PermissionsExt as _,
-    path::Path,
-    sync::Arc,
-};
+use std::{fs::File, io, path::Path, sync::Arc};
 
 use anyhow::{Context as _, bail};
 use prometheus::Registry;
@@ -21,6 +15,7 @@ use crate::{
     data_dir::{
         identity::{self, Identity},
         owner::reject_root,
+        permissions::close_directory,
         security_files::SECURED_FILE,
         wal_dir,
     },
@@ -72,16 +67,7 @@ impl ExclusiveResources {
         wal_dir::check(fs, &settings.broker, dir)?;
         let listening = sockets.nodes.as_ref().map(|nodes| nodes.addresses.listening);
         host_name_check::check(&settings.broker, listening, known.is_none())?;
-        let metadata_dir = dir.join(LOCKED);
-        // A node without security may get its users before its first secure listener.
-        if let Err(error) = deny_other_users(&metadata_dir)
-            && settings.has_security()
-        {
-            warn!(
-                dir = %metadata_dir.display(), %error,
-                "all local users can read the SCRAM keys: run `chmod o=` on this directory"
-            );
-        }
+        close_to_other_users(settings, dir);
         if settings.has_security() && !settings.broker.is_only_controller() {
             sockets.bind_operator(dir);
         }
@@ -89,15 +75,20 @@ impl ExclusiveResources {
     }
 }
 
-/// Closes a directory and all below it to users other than its owner and its group. Backups and
-/// Kubernetes volumes rely on the group.
-fn deny_other_users(dir: &Path) -> io::Result<()> {
-    const OTHERS: u32 = 0o007;
-    let mode = dir.metadata()?.permissions().mode();
-    if mode & OTHERS == 0 {
-        return Ok(());
+/// Closes the data directory and `wal.dir`. The metadata has the SCRAM keys, so it is closed even
+/// in a data directory that users share.
+fn close_to_other_users(settings: &NodeSettings, dir: &Path) {
+    for dir in [dir.to_owned(), dir.join(LOCKED)].into_iter().chain(settings.broker.wal_dir()) {
+        // Without security settings, local users can read everything through a listener anyway.
+        if let Err(error) = close_directory(&dir)
+            && settings.has_security()
+        {
+            warn!(
+                dir = %dir.display(), %error,
+                "all local users can read the node's files: run `chmod o=` on this directory"
+            );
+        }
     }
-    set_permissions(dir, Permissions::from_mode(mode & !OTHERS))
 }
 
 /// Rejects a data directory path that must be a mistake: a regular file, an Apache Kafka directory,

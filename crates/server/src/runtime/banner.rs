@@ -171,10 +171,10 @@ pub fn secure_examples(program: &str, files: &SecurityFiles, brokers: &str) -> S
     )
 }
 
-/// Returns whether a listener binds all interfaces but advertises `localhost`.
+/// Returns whether a listener advertises `localhost`, and has no IP address as its own host.
 fn advertises_only_localhost(listener: &ListenerAddresses) -> bool {
     let advertised = listener.advertised.as_ref();
-    listener.listening.ip().is_unspecified()
+    (listener.listening.ip().is_unspecified() || listener.config.address.host == "localhost")
         && advertised.is_some_and(|advertised| advertised.host == "localhost")
 }
 

@@ -125,7 +125,7 @@ fn start_and_serve(
     let ExclusiveResources { lock: _lock, known, mut sockets } =
         ExclusiveResources::acquire(&settings, tls, &*fs, &dir, &registry, client_limits)?;
     node_file::write(&sockets, &dir, settings.broker.is_standalone());
-    remote_store::warn_if_read_only(loaded.remote_store.as_ref())?;
+    remote_store::prepare_directory(loaded.remote_store.as_ref())?;
     let reloader = tls.start_reloading(&settings, &sockets, &dir, &registry)?;
     report::log_memory(loaded);
     log_client_limit(&settings, &open_files);

@@ -10,23 +10,30 @@ use super::{Diagnostic, LoadedSettings, Origin, RawSetting};
 /// Parts of the names under which container images and charts list a cluster's controllers.
 const CONTROLLER_LISTS: [&str; 3] = ["quorum.voter", "quorum.bootstrap", "initial.controllers"];
 const OFFSETS_FACTOR: &str = "offsets.topic.replication.factor";
+const FACTORS: [&str; 3] =
+    [OFFSETS_FACTOR, "transaction.state.log.replication.factor", "default.replication.factor"];
+const NO_MERGE: &str =
+    "Nodes that have run alone don't merge: all but one then need an empty data directory";
 const SET_SEEDS: &str = "set cluster.seeds on every node to the controller listeners of all \
                          nodes, as in KAFKA_CLUSTER_SEEDS=kafka-1:9093,kafka-2:9093,kafka-3:9093";
 
 impl LoadedSettings {
-    /// Warns about settings that may imply a cluster, and collects those that certainly do.
-    pub(super) fn note_cluster_signs(&mut self) {
+    /// Warns about settings that may imply a cluster, and rejects those that certainly do.
+    pub(super) fn check_cluster_signs(&mut self) {
         if !self.settings.broker.is_standalone() {
             return;
         }
         let own_ids = own_ids(&self.settings, &self.ignored);
+        let second_sign = self.second_cluster_sign();
         for given in self.ignored.iter().filter(|given| !given.value.is_empty()) {
             let remark = |text: String| Diagnostic { origin: given.origin.clone(), text };
-            if given.key.ends_with("zookeeper.connect") {
-                self.warnings.push(remark(format!(
-                    "zookeeper.connect has no effect, so this node runs alone and shares no topics \
-                     with other brokers. To form a cluster, {SET_SEEDS}. Nodes that have run alone \
-                     don't merge: all but one then need an empty data directory"
+            if given.key == "zookeeper.connect"
+                && let Some(sign) = &second_sign
+            {
+                self.problems.push(remark(format!(
+                    "zookeeper.connect and {sign} describe a cluster, but Tidelog doesn't use \
+                     ZooKeeper, so this node would run alone. To form a cluster, {SET_SEEDS}. \
+                     {NO_MERGE}. To run alone, remove zookeeper.connect"
                 )));
             }
             match controllers(given).as_slice() {
@@ -38,9 +45,9 @@ impl LoadedSettings {
                      node, {SET_SEEDS}",
                     name(given)
                 ))),
-                _ => self.new_directory_problems.push(remark(format!(
+                _ => self.problems.push(remark(format!(
                     "{} names other nodes, but Tidelog ignores it, so this node would run alone. \
-                     To form a cluster, {SET_SEEDS}. To run alone, remove it",
+                     To form a cluster, {SET_SEEDS}. {NO_MERGE}. To run alone, remove it",
                     name(given)
                 ))),
             }
@@ -56,6 +63,16 @@ impl LoadedSettings {
             );
             self.warnings.push(Diagnostic { origin: self.origin(OFFSETS_FACTOR).clone(), text });
         }
+    }
+
+    /// Describes a setting that a file for a single broker wouldn't have. Such files have
+    /// `zookeeper.connect` too, so that alone is no sign of a cluster.
+    fn second_cluster_sign(&self) -> Option<String> {
+        let keys = FACTORS.into_iter().chain(["node.id"]);
+        keys.filter(|key| self.settings.is_explicit(key)).find_map(|key| {
+            let value: i32 = self.settings.get(key)?.parse().ok()?;
+            (value > 1).then(|| format!("{key} = {value} ({})", self.origin(key)))
+        })
     }
 }
 

@@ -6,9 +6,22 @@ use tidelog_broker::config::{Endpoint, listeners::Listeners};
 use tidelog_net::config::PerIpOverrides;
 use tidelog_types::setting_definition::PropertyValue as _;
 
-use super::{Diagnostic, LoadedSettings, RawSetting};
+use super::{
+    Diagnostic, LoadedSettings, Origin, RawSetting, environment::on_all_interfaces, secure_mode,
+};
 
 impl LoadedSettings {
+    /// Moves the default listener from loopback to every address, if clients come from elsewhere:
+    /// the node advertises an address, or runs in the image, whose published ports are not on
+    /// loopback.
+    pub(super) fn widen_default_listener(&mut self, is_in_image: bool) {
+        let is_default = [Origin::Default, secure_mode::ORIGIN].contains(self.origin("listeners"));
+        let broker = &mut self.settings.broker;
+        if is_default && (is_in_image || !broker.advertised_listeners.trim().is_empty()) {
+            broker.listeners = on_all_interfaces(&broker.listeners);
+        }
+    }
+
     /// Warns about listeners on `0.0.0.0`, which in Java accept IPv6 too.
     pub(super) fn warn_about_ipv4_wildcards(&mut self) {
         let broker = &self.settings.broker;

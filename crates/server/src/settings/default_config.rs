@@ -14,15 +14,14 @@ const HEADING: &str = "\
 ";
 /// Settings that act differently once they are set, even to their default. For example, a new
 /// cluster would get one replica instead of three. The file has them as comments.
-const LEFT_UNSET: [&str; 8] = [
+const LEFT_UNSET: [&str; 7] = [
     "authorizer.mode",
     "broker.heartbeat.interval.ms",
     "broker.session.timeout.ms",
     "broker.silence.timeout.ms",
     "default.replication.factor",
+    "listeners",
     "min.insync.replicas",
-    "sasl.oauthbearer.allow.unverified.audience",
-    "sasl.oauthbearer.allow.unverified.issuer",
 ];
 const TOPIC_HEADING: &str = "
 # Topics have settings of their own, given when a topic is created. They do not belong in this file.

@@ -25,6 +25,9 @@ const KAFKA_PREFIX: &str = "KAFKA_";
 const FALLBACK: &str = "TIDELOG_FALLBACK_";
 /// Names the file of settings, as `--config` does.
 const CONFIG: &str = "TIDELOG_CONFIG";
+/// Set by the image, so that the default listener has every address. A fallback for `listeners`
+/// would also replace the protocol of `--secure`, and the ports of `KAFKA_ADVERTISED_LISTENERS`.
+const LISTENS_EVERYWHERE: &str = "TIDELOG_IMAGE_LISTENS_EVERYWHERE";
 /// `TIDELOG_*` variables that are not node settings: they belong to logging, the client commands,
 /// and the scripts and tests that start nodes.
 const NON_SETTING_VARIABLES: &[&str] = &[
@@ -93,6 +96,8 @@ pub struct Environment {
     pub config: Option<PathBuf>,
     /// In the container image: the data directories of Kafka's images.
     pub kafka_dirs: Option<String>,
+    /// Whether the container image asks for a default listener on every address.
+    pub listens_everywhere: bool,
     /// The JAAS file that `KAFKA_OPTS` names.
     pub jaas_file: Option<PathBuf>,
     /// The truststore that `KAFKA_OPTS` names.
@@ -141,6 +146,10 @@ pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Enviro
         }
         if name == KAFKA_DIRS {
             found.kafka_dirs = value.into_string().ok();
+            continue;
+        }
+        if name == LISTENS_EVERYWHERE {
+            found.listens_everywhere = value == "true";
             continue;
         }
         if name == JAVA_OPTIONS {
@@ -351,7 +360,7 @@ fn is_service_link(name: &str, value: &OsStr) -> bool {
 }
 
 /// Removes the host from each listener, so that it binds all interfaces.
-fn on_all_interfaces(listeners: &str) -> String {
+pub fn on_all_interfaces(listeners: &str) -> String {
     let everywhere = |listener: &str| match (listener.split_once("://"), listener.rsplit_once(':'))
     {
         (Some((name, _)), Some((_, port))) => format!("{name}://:{port}"),

@@ -20,6 +20,7 @@ mod secret_values;
 mod secure_mode;
 mod security;
 mod toml;
+mod unchecked_access;
 mod unimplemented_kafka_keys;
 
 use std::{
@@ -159,8 +160,6 @@ pub struct LoadedSettings {
     ignored: Vec<RawSetting>,
     /// Whether there are variables of Bitnami's, and none of them applies.
     ignores_bitnami: bool,
-    /// Ignored settings that name other nodes. They stop the start on a new directory.
-    new_directory_problems: Vec<Diagnostic>,
     /// Mistakes in security settings. They are only warnings if the node has no security, because
     /// it then uses none of those settings.
     security_problems: Vec<Diagnostic>,
@@ -230,6 +229,7 @@ impl LoadedSettings {
         }
         listener_keys::normalize(&mut layers);
         loaded.merge_layers(layers);
+        loaded.widen_default_listener(environment.listens_everywhere);
         loaded.advertise_controller_host();
         loaded.check_schema_registry();
         loaded.check_dir_and_addresses();
@@ -251,7 +251,6 @@ impl LoadedSettings {
         if let Some(volumes) = &volumes {
             loaded.warn_about_volumes(volumes);
         }
-        loaded.note_cluster_signs();
         loaded.problems.sort_by(|one, other| one.origin.cmp(&other.origin));
         loaded.redact_messages();
         loaded
@@ -262,22 +261,17 @@ impl LoadedSettings {
         self.origins.get(key).unwrap_or(&Origin::Default)
     }
 
-    /// Rejects a data directory with foreign files, and a new one if the node would run standalone
-    /// by mistake. An existing directory only gets a warning for the latter, since clients depend
-    /// on it.
-    pub fn check_directory(&mut self) {
+    /// Rejects a setup that defeats its own settings, and a data directory with foreign files. It
+    /// writes nothing.
+    ///
+    /// Loading doesn't run these checks: a node may ignore Bitnami's variables if they fail to
+    /// load, and would then start without its security settings.
+    pub fn check_setup(&mut self) {
+        self.check_cluster_signs();
+        self.check_controller_listener();
+        self.check_token_claims();
+        self.redact_messages();
         let Ok(dir) = self.settings.broker.data_dir() else { return };
-        match Identity::exists(&StdFileSystem, &dir) {
-            true => self.warnings.append(&mut self.new_directory_problems),
-            false => self.problems.append(&mut self.new_directory_problems),
-        }
-        // A node with seeds learns later whether its cluster is new.
-        if self.settings.broker.is_standalone()
-            && !Identity::exists(&StdFileSystem, &dir)
-            && let Some((key, text)) = self.settings.forbidden_token_gap()
-        {
-            self.problems.push(Diagnostic { origin: self.origin(&key).clone(), text });
-        }
         if let Err(error) = reject_foreign_dir(&StdFileSystem, &dir) {
             let origin = self.origin("log.dirs").clone();
             self.problems.push(Diagnostic { origin, text: error.to_string() });
@@ -286,7 +280,7 @@ impl LoadedSettings {
 
     /// Runs the checks of a start that need no port, lock or other node, for `config check`.
     pub fn check_without_starting(&mut self) {
-        self.check_directory();
+        self.check_setup();
         let broker = &self.settings.broker;
         if let Some(dir) = broker.data_dir().ok().filter(|it| Identity::exists(&StdFileSystem, it))
             && let Err(error) = Identity::find(&StdFileSystem, &dir, BrokerId(broker.node_id))
@@ -334,9 +328,9 @@ impl LoadedSettings {
     /// Warns about values that are valid but rarely intended.
     fn warn_about_risks(&mut self) {
         let broker = &self.settings.broker;
-        // A node with security settings has a warning of its own for this.
+        // A node that restricts its clients starts only if the operator has accepted this.
         let exposed =
-            broker.exposed_controller_listener().filter(|_| !self.settings.has_security());
+            broker.exposed_controller_listener().filter(|_| !self.settings.restricts_clients());
         let everywhere = exposed.map(|ListenerConfig { name, address, .. }| {
             let port = address.port;
             format!(
@@ -348,8 +342,8 @@ impl LoadedSettings {
         let factor = (factor > 1 && broker.is_standalone()).then(|| {
             format!(
                 "default.replication.factor = {factor}: there is one node, so topics with the \
-                 default replication factor cannot be created; set it to 1, or list all nodes in \
-                 cluster.seeds"
+                 default replication factor cannot be created; remove the setting, or list all \
+                 nodes in cluster.seeds"
             )
         });
         let durability = (self.settings.broker.wal_durability == "page-cache").then(|| {

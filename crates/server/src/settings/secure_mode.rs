@@ -17,7 +17,7 @@ pub(super) const ORIGIN: Origin = Origin::Flag("--secure");
 pub(super) fn layer(files: &SecurityFiles) -> Layer {
     let path = |name| files.path(name).display().to_string();
     let mut settings = vec![
-        ("listeners", "SASL_SSL://:9092".to_owned()),
+        ("listeners", "SASL_SSL://localhost:9092".to_owned()),
         ("listener.security.protocol.map", "CONTROLLER:SSL".to_owned()),
         ("ssl.keystore.location", path(NODE_KEYSTORE)),
         ("ssl.truststore.location", path(CA_CERTIFICATE)),

@@ -239,7 +239,7 @@ impl LoadedSettings {
     }
 
     /// Returns the source of a listener's setting, or else that of the listener.
-    fn origin_for(&self, listener: &str, setting: &str) -> Origin {
+    pub(super) fn origin_for(&self, listener: &str, setting: &str) -> Origin {
         let prefix = format!("{LISTENER_PREFIX}{}.", listener.to_ascii_lowercase());
         let general = SaslSettings::property(setting).map_or(setting, |property| property.key);
         let keys = [&format!("{prefix}{setting}"), &format!("{prefix}{general}"), general];
@@ -297,15 +297,6 @@ impl LoadedSettings {
     fn warn_about_weak_listeners(&mut self, listeners: &Listeners) {
         let (settings, mut found) = (&self.settings, Vec::new());
         let broker = &settings.broker;
-        if settings.has_security() && !broker.is_standalone() && !broker.authenticates_nodes() {
-            let name = listeners.controller_listener(broker).name;
-            let text = format!(
-                "the controller listener {name} is PLAINTEXT, so anyone who reaches its port can \
-                 read all records and act as any user; write {name}:SSL in \
-                 listener.security.protocol.map"
-            );
-            found.push(("listeners", text));
-        }
         found.extend(settings.unprotected_controllers_warning().map(|text| ("listeners", text)));
         for key in ["super.users", "cluster.node.principals"] {
             if settings.get(key).is_some_and(|value| value.replace(' ', "").contains(",User:")) {

@@ -291,7 +291,7 @@ fn count_seed_diagnostics(variables: &[(&str, &str)], is_in_use: bool) -> (usize
     }
     let log_dirs = format!("log.dirs={}", dir.path().display());
     let (mut loaded, _) = StartupInput { variables, set: &[&log_dirs], file: None }.load();
-    loaded.check_directory();
+    loaded.check_setup();
     let count =
         |all: &[Diagnostic]| all.iter().filter(|it| it.text.contains("cluster.seeds")).count();
     assert_eq!(count(&loaded.problems), loaded.problems.len(), "{:?}", loaded.problems);
@@ -299,7 +299,7 @@ fn count_seed_diagnostics(variables: &[(&str, &str)], is_in_use: bool) -> (usize
 }
 
 #[test]
-fn an_unread_list_of_other_nodes_stops_a_new_directory_and_warns_in_a_used_one() {
+fn an_unread_list_of_other_nodes_stops_a_new_and_a_used_directory() {
     const THREE: &str = "0@a:9093,1@b:9093,2@c:9093";
     for variables in [
         &[("KAFKA_KRAFT_QUORUM_BOOTSTRAP_SERVERS", "a:9093, b:9093")][..],
@@ -313,7 +313,7 @@ fn an_unread_list_of_other_nodes_stops_a_new_directory_and_warns_in_a_used_one()
         &[("controller.quorum.voters", THREE)],
     ] {
         assert_eq!(count_seed_diagnostics(variables, false), (1, 0), "{variables:?}");
-        assert_eq!(count_seed_diagnostics(variables, true), (0, 1), "{variables:?}");
+        assert_eq!(count_seed_diagnostics(variables, true), (1, 0), "{variables:?}");
     }
 }
 
@@ -330,11 +330,51 @@ fn settings_that_may_mean_one_node_start_and_warn_only_if_they_may_mean_a_cluste
         (&[("KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR", "1")], 0),
         (&[("KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR", "3")], 1),
         (&[("KAFKA_KRAFT_QUORUM_BOOTSTRAP_SERVERS", "kafka:9093")], 1),
-        (&[("KAFKA_ZOOKEEPER_CONNECT", "zookeeper:2181")], 1),
-        (&[("KAFKA_CFG_ZOOKEEPER_CONNECT", "zookeeper:2181")], 1),
         (&[("KAFKA_ZOOKEEPER_CONNECT", "z:2181"), ("KAFKA_CLUSTER_SEEDS", "localhost:1")], 0),
     ] {
         assert_eq!(count_seed_diagnostics(variables, false), (0, warnings), "{variables:?}");
+    }
+}
+
+#[test]
+fn zookeepers_address_stops_a_node_only_beside_a_second_sign_of_a_cluster() {
+    const ZOOKEEPER: (&str, &str) = ("KAFKA_ZOOKEEPER_CONNECT", "z:2181");
+    const SECOND: (&str, &str) = ("KAFKA_BROKER_ID", "2");
+    for (variables, errors) in [
+        (&[ZOOKEEPER][..], 0),
+        (&[ZOOKEEPER, ("KAFKA_BROKER_ID", "1"), ("KAFKA_DEFAULT_REPLICATION_FACTOR", "1")], 0),
+        (&[SECOND], 0),
+        (&[SECOND, ("REGISTRY_ZOOKEEPER_CONNECT", "z:2181")], 0),
+        (&[SECOND, ZOOKEEPER, ("KAFKA_CLUSTER_SEEDS", "localhost:1,localhost:2")], 0),
+        (&[SECOND, ZOOKEEPER], 1),
+        (&[SECOND, ("KAFKA_CFG_ZOOKEEPER_CONNECT", "z:2181")], 1),
+        (&[ZOOKEEPER, ("KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR", "3")], 1),
+        (&[ZOOKEEPER, ("KAFKA_TRANSACTION_STATE_LOG_REPLICATION_FACTOR", "2")], 1),
+        (&[ZOOKEEPER, ("KAFKA_DEFAULT_REPLICATION_FACTOR", "2")], 1),
+    ] {
+        for is_in_use in [false, true] {
+            assert_eq!(count_seed_diagnostics(variables, is_in_use).0, errors, "{variables:?}");
+        }
+    }
+}
+
+#[test]
+fn the_default_listener_is_on_loopback_unless_clients_come_from_elsewhere() {
+    const IMAGE: (&str, &str) = ("TIDELOG_IMAGE_LISTENS_EVERYWHERE", "true");
+    for (variables, secure, expected) in [
+        (&[][..], false, "PLAINTEXT://localhost:9092"),
+        (&[], true, "SASL_SSL://localhost:9092"),
+        (&[("TIDELOG_ADVERTISED_LISTENERS", "PLAINTEXT://a:1")], false, "PLAINTEXT://:9092"),
+        (&[("TIDELOG_ADVERTISED_LISTENERS", "SASL_SSL://a:1")], true, "SASL_SSL://:9092"),
+        (&[IMAGE], false, "PLAINTEXT://:9092"),
+        (&[IMAGE], true, "SASL_SSL://:9092"),
+        (&[IMAGE, ("KAFKA_ADVERTISED_LISTENERS", "PLAINTEXT://a:1")], false, "PLAINTEXT://:1"),
+        (&[IMAGE, ("KAFKA_LISTENERS", "SSL://localhost:1")], false, "SSL://localhost:1"),
+    ] {
+        let args = ServeArgs { secure, ..ServeArgs::default() };
+        let given = variables.iter().map(|(name, value)| (name.into(), value.into()));
+        let loaded = LoadedSettings::read_with(&args, given);
+        assert_eq!(loaded.settings.broker.listeners, expected, "{variables:?}");
     }
 }
 

@@ -251,6 +251,8 @@ fn a_login_gets_no_response_while_the_token_keys_are_missing() {
     let mut sasl = SaslNode::start(&[
         ("sasl.enabled.mechanisms", "OAUTHBEARER"),
         ("sasl.oauthbearer.jwks.endpoint.url", &url),
+        ("sasl.oauthbearer.expected.issuer", "provider"),
+        ("sasl.oauthbearer.expected.audience", "kafka"),
     ]);
     sasl.node.change(|options| options.expect_log("cannot refresh the token keys"));
     let mut wire = sasl.connect();

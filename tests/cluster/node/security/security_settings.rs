@@ -218,13 +218,57 @@ fn no_output_and_no_stored_file_has_a_secret_from_the_settings() {
 }
 
 #[test]
-fn other_users_cannot_read_the_metadata_of_a_new_or_an_existing_directory() {
-    let mut node = Node::start(Options::default());
-    let dir = node.dir().join("raft");
-    let mode = || fs::metadata(&dir).unwrap().permissions().mode() & 0o777;
-    assert_eq!(mode() & 0o007, 0);
-    node.kill();
-    fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).unwrap();
+fn other_users_cannot_read_new_or_existing_directories() {
+    let store = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", store.path().display());
+    let mut node =
+        Node::start(Options::default().two_directories().set("remote.storage.url", &url));
+    let dirs = [node.dir(), &node.dir().join("raft"), &node.wal_files_dir(), store.path()]
+        .map(Path::to_owned);
+    let modes =
+        || dirs.each_ref().map(|dir| fs::metadata(dir).unwrap().permissions().mode() & 0o777);
+    assert_eq!(modes()[..3].iter().map(|mode| mode & 0o007).max(), Some(0));
+    assert!(node.terminate().success());
+    for dir in &dirs {
+        fs::set_permissions(dir, fs::Permissions::from_mode(0o775)).unwrap();
+    }
     node.restart();
-    assert_eq!(mode(), 0o750);
+    wait_until("only the others have lost their rights", NODE_TIMEOUT, || modes() == [0o770; 4]);
+}
+
+#[test]
+fn a_node_without_settings_has_only_loopback_addresses() {
+    let output = command(&["settings", "--effective", "-o", "json"]).output().unwrap();
+    let settings: Vec<serde_json::Value> = serde_json::from_slice(&output.stdout).unwrap();
+    let value = |key| &settings.iter().find(|it| it["key"] == key).unwrap()["value"];
+    assert_eq!(value("listeners"), "PLAINTEXT://localhost:9092");
+    assert_eq!(value("admin.listener"), "127.0.0.1:9644");
+}
+
+#[test]
+fn a_setup_that_defeats_its_settings_fails_the_check_and_the_start_and_changes_no_file() {
+    let mut node = Node::start(Options::default());
+    assert!(node.terminate().success());
+    let files = || Vec::from_iter(files_below(node.dir()).into_iter().map(|it| fs::read(it).ok()));
+    let before = files();
+    let file = node.dir().with_file_name("server.properties");
+    let logins = format!("listeners=SASL_PLAINTEXT://{}", node.bootstrap());
+    for (lines, remedy) in [
+        ("cluster.seeds=127.0.0.1:1,127.0.0.1:2", "set cluster.plaintext.allowed=true"),
+        ("zookeeper.connect=z:1\ndefault.replication.factor=3", "remove zookeeper.connect"),
+        (
+            "sasl.enabled.mechanisms=OAUTHBEARER\n\
+             sasl.oauthbearer.jwks.endpoint.url=https://127.0.0.1:1/keys",
+            "set sasl.oauthbearer.allow.unverified.issuer=true",
+        ),
+    ] {
+        fs::write(&file, format!("log.dirs={}\n{logins}\n{lines}", node.dir().display())).unwrap();
+        for [first, second] in [["config", "check"], ["serve", "--config"]] {
+            let output = finish(command(&[first, second, text_of(&file)]), "");
+            let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            assert_eq!(output.status.code(), Some(2), "{text}");
+            assert!(text.contains("server.properties:3: ") && text.contains(remedy), "{text}");
+        }
+    }
+    assert!(files() == before);
 }

@@ -81,9 +81,7 @@ pub fn sasl_listener(port: u16) -> String {
 
 /// Starts a Tidelog cluster in which these users can log in.
 pub fn start_cluster(size: usize, users: &BTreeSet<User>) -> (Cluster, Vec<NodePorts>) {
-    let options = Options::default()
-        .expect_log("the controller listener CONTROLLER is PLAINTEXT")
-        .expect_node_failures();
+    let options = Options::default().expect_node_failures();
     let options = settings(users).iter().fold(options, |it, (key, value)| it.set(key, value));
     let mut cluster = Cluster::new(size, options);
     let nodes = cluster.numbers().map(|number| {

@@ -166,7 +166,6 @@ impl Clusters {
         source.restart();
         let (files, options) = SourceFiles::new(options().set("offsets.topic.num.partitions", "2"));
         let options = options.set("authorizer.class.name", STANDARD_AUTHORIZER);
-        let options = options.expect_log("is PLAINTEXT");
         let cluster = Cluster::start(3, options.set("super.users", "User:ANONYMOUS"));
         let admin = format!("{listen} TIDELOG_COMMAND_CONFIG={data}/security/client.properties");
         let (old, new) = (Commands(admin), Commands(cluster.bootstrap()));

@@ -103,6 +103,9 @@ public final class Cluster implements ClusterInstance {
         var voters = nodes.values().stream().filter(n -> n.controller).map(n -> n.id + "@localhost:" + n.peerPort);
         settings.put("controller.quorum.voters", voters.collect(Collectors.joining(",")));
         if (config.numControllers() > 3) settings.put("controller.quorum.voters.max", "" + config.numControllers());
+        // Kafka's tests combine logins and ACLs with a controller listener that has neither.
+        if (config.controllerSecurityProtocol() == SecurityProtocol.PLAINTEXT)
+            settings.put("cluster.plaintext.allowed", "true");
         if (node.needsLogin) configureLogins(settings, client, peer);
         if (node.needsTls) settings.putAll(Tls.SETTINGS);
         settings.putAll(config.serverProperties());

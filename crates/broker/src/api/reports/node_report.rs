@@ -80,8 +80,6 @@ impl Broker {
         let mut problems = self.problems(&self.limits(), &is_visible);
         // These need the partitions' locks, or a scan of the metadata.
         problems.extend(self.damage_problems(&image));
-        let unreplicated = self.replicas.describe_unreplicated(&is_visible);
-        problems.extend(unreplicated.map(|it| Kind::FollowersBehind.with_detail(it)));
         problems.extend(self.paused_moves(&image));
         problems.extend(self.blocked_retention(&image, &is_visible));
         problems.extend(self.group_problems(context));
@@ -93,7 +91,6 @@ impl Broker {
             has_metadata_leader: self.raft.status().leader.is_some(),
             voters: self.voter_ids(&image),
             problems,
-            has_unreplicated_writes: self.replicas.has_unreplicated(),
             disk_users: self.disk_users(&is_visible),
             peer_tls: self.peer_tls(),
             stalled_groups,
@@ -207,12 +204,11 @@ impl Broker {
         }
         for (listener, gap) in self.logins.token_gaps() {
             // Unsigned tokens without ACLs are a setup for development.
-            if gap != TokenGap::Signature || self.has_authorizer() {
+            if gap == TokenGap::Signature && self.has_authorizer() {
                 let detail = format!("listener {listener}: {gap}");
                 problems.push(Kind::TokensUnverified.with_detail(detail));
             }
         }
-        problems.extend(self.open_controller_port());
         problems.extend(self.missing_seeds());
         problems.extend(unreadable_records("group", &self.metrics.coordinator.runtime));
         let transactions = &self.metrics.transaction_coordinator.runtime;
@@ -252,15 +248,6 @@ impl Broker {
         let detail = "wal.durability is page-cache, so a power loss of this node can lose \
                       acknowledged records on all replicas";
         is_unsafe.then(|| Kind::WritesNotSynced.with_detail(detail))
-    }
-
-    /// Reports a controller listener that bypasses the logins or ACLs of the client listeners.
-    fn open_controller_port(&self) -> Option<NodeProblem> {
-        let admits_anyone = self.cluster.as_ref()?.peers.is_plaintext_allowed();
-        let restricts_clients = self.has_authorizer() || !self.settings.admits_anonymous_clients();
-        let detail = "anyone who reaches this node's controller listener can join as a node, and \
-                      so read all records and act as any user";
-        (restricts_clients && admits_anyone).then(|| Kind::ControllerPortOpen.with_detail(detail))
     }
 
     fn missing_seeds(&self) -> Option<NodeProblem> {

@@ -367,7 +367,7 @@ fn a_client_requests_one_token_with_the_keys_of_java_or_librdkafka() {
 fn groups_need_an_expected_issuer_or_the_opt_out() {
     let groups = ("sasl.oauthbearer.groups.claim.name", "groups");
     let audience = ("sasl.oauthbearer.expected.audience", "kafka");
-    for (extra, warnings) in [
+    for (extra, gaps) in [
         (ENABLED, None),
         (("sasl.oauthbearer.expected.issuer", "idp"), Some(0)),
         (("sasl.oauthbearer.allow.unverified.issuer", "true"), Some(0)),
@@ -379,7 +379,7 @@ fn groups_need_an_expected_issuer_or_the_opt_out() {
             audience,
             extra,
         ]));
-        assert_eq!(config.ok().map(|it| it.warnings().len()), warnings, "{extra:?}");
+        assert_eq!(config.ok().map(|it| it.token_gaps().len()), gaps, "{extra:?}");
     }
 }
 

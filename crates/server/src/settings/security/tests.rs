@@ -176,15 +176,14 @@ fn check_tokens(lines: &str) -> LoadedSettings {
 }
 
 #[test]
-fn an_unverified_issuer_or_audience_is_a_warning_unless_the_operator_has_decided() {
+fn an_unverified_issuer_or_audience_stops_the_start_unless_the_operator_accepts_it() {
     for claim in ["issuer", "audience"] {
         let allow = format!("sasl.oauthbearer.allow.unverified.{claim}");
         let expect = format!("sasl.oauthbearer.expected.{claim}");
         for (lines, expected) in [
-            (String::new(), [0, 1]),
-            (format!("{allow}=false"), [1, 1]),
-            (format!("listener.name.sasl_plaintext.{allow}=false"), [1, 1]),
-            (format!("listener.name.sasl_plaintext.oauthbearer.{allow}=false"), [1, 1]),
+            (String::new(), [1, 0]),
+            (format!("{allow}=true"), [0, 0]),
+            (format!("{allow}=true\nlistener.name.sasl_plaintext.{allow}=false"), [1, 0]),
             (format!("{allow}=false\nlistener.name.sasl_plaintext.{allow}=true"), [0, 0]),
             (format!("{allow}=false\n{expect}=a"), [0, 0]),
         ] {
@@ -197,13 +196,40 @@ fn an_unverified_issuer_or_audience_is_a_warning_unless_the_operator_has_decided
 }
 
 #[test]
-fn a_separate_controller_founds_no_cluster_with_a_forbidden_gap() {
-    let text = "process.roles=controller\nlisteners=CONTROLLER://localhost:9093\n\
-        controller.quorum.voters=1@localhost:9093\nsasl.enabled.mechanisms=OAUTHBEARER\n\
-        sasl.oauthbearer.jwks.endpoint.url=http://localhost/keys\n\
-        sasl.oauthbearer.allow.unverified.issuer=false";
-    let (_, message) = properties(text).load().0.settings.forbidden_token_gap().unwrap();
-    assert!(message.contains("expected.issuer") && message.contains("runbooks.md"), "{message}");
+fn a_node_that_restricts_clients_admits_unchecked_nodes_only_with_consent() {
+    const ACLS: &str =
+        "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer";
+    let dir = tempfile::tempdir().unwrap();
+    let log_dirs = format!("log.dirs={}", dir.path().display());
+    // The resolver reads this as 127.0.0.1, but the settings alone don't show that it is local.
+    let own_seed = "cluster.seeds=127.1:9093";
+    let advertised = "advertised.listeners=PLAINTEXT://a:9092";
+    for (lines, expected) in [
+        (&[][..], "in a cluster"),
+        (&["listeners=SSL://:9092"], "in a cluster"),
+        (&["listeners=PLAINTEXT://:1,SASL_PLAINTEXT://:2"], "in a cluster"),
+        (&[SASL], "refused"),
+        (&[ACLS], "refused"),
+        (&["listeners=SSL://:9092", "ssl.client.auth=required"], "refused"),
+        (&[ACLS, "process.roles=controller", "listeners=CONTROLLER://:1"], "refused"),
+        (&[SASL, "cluster.plaintext.allowed=true"], "in a cluster"),
+        (&[ACLS, "super.users=User:admin;User:ANONYMOUS"], "in a cluster"),
+        (&[ACLS, "listener.security.protocol.map=CONTROLLER:SSL"], "in a cluster"),
+        (&[SASL, "cluster.seeds=localhost:9093"], "standalone"),
+        (&[ACLS, own_seed, advertised], "standalone"),
+        (&[ACLS, "cluster.seeds=127.1:1", advertised], "refused"),
+    ] {
+        let set = [&[&*log_dirs, "cluster.seeds=localhost:1,localhost:2"], lines].concat();
+        let (mut loaded, _) = StartupInput { set: &set, ..StartupInput::default() }.load();
+        assert_eq!(loaded.problems, [], "{lines:?}");
+        loaded.check_setup();
+        let found = match (loaded.problems.is_empty(), loaded.settings.broker.is_standalone()) {
+            (false, _) => "refused",
+            (true, true) => "standalone",
+            (true, false) => "in a cluster",
+        };
+        assert_eq!(found, expected, "{lines:?}");
+    }
 }
 
 #[test]
@@ -245,18 +271,11 @@ fn a_security_setting_that_nothing_uses_is_reported() {
 
 #[test]
 fn a_listener_that_is_weaker_than_it_looks_gets_a_warning() {
-    for (lines, expected) in [
-        (
-            "cluster.seeds=localhost:1,localhost:2",
-            "the controller listener CONTROLLER is PLAINTEXT",
-        ),
-        ("ssl.client.auth=required", "set listener.name.sasl_ssl.ssl.client.auth"),
-    ] {
-        let [problems, warnings, _] =
-            properties(&format!("listeners=SASL_SSL://:9092\n{lines}")).diagnostics();
-        assert_eq!(problems, [""; 0]);
-        assert!(warnings.len() == 1 && warnings[0].contains(expected), "{warnings:?}");
-    }
+    let text = "listeners=SASL_SSL://:9092\nssl.client.auth=required";
+    let [problems, warnings, _] = properties(text).diagnostics();
+    assert_eq!(problems, [""; 0]);
+    let expected = "set listener.name.sasl_ssl.ssl.client.auth";
+    assert!(warnings.len() == 1 && warnings[0].contains(expected), "{warnings:?}");
 }
 
 #[test]
