@@ -47,10 +47,7 @@ pub use config::NodeSettings;
 pub use lifecycle::startup_signal::MetadataLoopError;
 pub use metadata::metadata_loop::ReconfigureCallback;
 pub use metrics::{BrokerMetrics, activity::traffic_history::StorageMetrics};
-pub use partition::{
-    acknowledged_ends::AcknowledgedEnd,
-    damaged_partition_report::{DamagedPartitions, PartitionNames},
-};
+pub use partition::damaged_partition_report::{DamagedPartitions, PartitionNames};
 pub use security::audit_log::{AuditSink, AuditStream};
 pub use security::logins::{AdminLogin, LoginStartError};
 pub use share::{ShareFetchLimits, ShareGroups, ShareRequest, ShareSession};

@@ -75,7 +75,6 @@ use crate::{
     mirror::{self, Mirrors, Sources},
     node_context::NodeContext,
     partition::{
-        acknowledged_ends::AcknowledgedEnd,
         compaction_scheduler, housekeeping,
         metrics_sampler::MetricsSampler,
         producer_budget::ProducerBudget,
@@ -116,8 +115,6 @@ pub struct BrokerParts {
     pub wal: Wal,
     /// The partitions that WAL recovery found.
     pub recovered: Vec<RecoveredPartition>,
-    /// What [`Broker::acknowledged_ends`] returned at the node's last clean stop.
-    pub acknowledged_ends: Vec<AcknowledgedEnd>,
     /// The handle to the Raft metadata log.
     pub raft: RaftHandle,
     /// The events that the Raft node emits.
@@ -327,6 +324,10 @@ impl Wiring {
         let mirrors = Mirrors::start(node.clone(), Arc::clone(sources), groups.clone(), &mut tasks);
         let losses = LossRecorder::start(node.clone(), &mut tasks);
         tasks.spawn(run_repairs(node.clone()));
+        if let Some(cluster) = node.cluster.clone() {
+            let replicas = Arc::clone(&node.replicas);
+            tasks.spawn(lifecycle::replica_verification::run(cluster, replicas, node.wal.clone()));
+        }
         tasks.spawn(Arc::clone(&self.unread).run());
         let deletions = DeletionRecorder::start(Arc::clone(&losses), groups.clone(), &mut tasks);
         if let Some(service) = service {
@@ -479,8 +480,6 @@ fn wire(
                 settings.producer_id_expiration_ms.into(),
             ))
             .with_lease_check(move || lease.as_ref().is_some_and(|it| it.is_expired()))
-            .with_loss_queue(losses.clone())
-            .with_acknowledged_ends(&parts.acknowledged_ends)
             .with_tiering_link(TieringLink { reader, ..TieringLink::default() })
             .with_open_transactions_max(settings.transaction_partition_max_open as usize);
     let node = NodeContext {

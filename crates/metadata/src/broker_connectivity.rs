@@ -4,15 +4,9 @@
 //! Only the active controller has this view, and no record stores it. It ranks the candidates of an
 //! election but never makes a replica eligible, so a wrong view can't lose a record.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::{cmp::Reverse, collections::BTreeMap};
 
-use tidelog_types::{
-    BrokerId, TopicId, TopicIdPartition,
-    replication_messages::{BrokenLinks, Successor},
-};
+use tidelog_types::{BrokerId, TopicIdPartition, replication_messages::BrokenLinks};
 
 use crate::{image::ClusterImage, record::PartitionRegistration};
 
@@ -21,8 +15,6 @@ use crate::{image::ClusterImage, record::PartitionRegistration};
 pub struct Reachability {
     reports: BTreeMap<BrokerId, BrokenLinks>,
     replaying: BTreeMap<BrokerId, Vec<TopicIdPartition>>,
-    /// The successors that each leader has rejected, because they lack acknowledged records.
-    successors_behind: BTreeMap<BrokerId, BTreeSet<Successor>>,
 }
 
 impl Reachability {
@@ -41,50 +33,10 @@ impl Reachability {
         self.replaying.get(&broker_id).map_or(&[], Vec::as_slice)
     }
 
-    /// Replaces the list of the successors that a leader would reject.
-    pub fn report_successors_behind(&mut self, leader: BrokerId, successors: &[Successor]) {
-        self.successors_behind.remove(&leader);
-        self.add_successors_behind(leader, successors);
-    }
-
-    /// Adds successors that a leader has just rejected. They stay until its next heartbeat.
-    pub fn add_successors_behind(&mut self, leader: BrokerId, successors: &[Successor]) {
-        if !successors.is_empty() {
-            self.successors_behind.entry(leader).or_default().extend(successors);
-        }
-    }
-
-    /// Returns whether any planned election waits for its successor.
-    #[must_use]
-    pub fn has_successors_behind(&self) -> bool {
-        !self.successors_behind.is_empty()
-    }
-
-    /// Returns whether `leader` would reject this successor.
-    #[must_use]
-    pub fn is_behind(&self, leader: BrokerId, successor: Successor) -> bool {
-        self.successors_behind.get(&leader).is_some_and(|behind| behind.contains(&successor))
-    }
-
-    /// Returns whether `leader` would reject `follower` as its successor in any partition of a
-    /// topic.
-    pub(crate) fn is_behind_in_topic(
-        &self,
-        leader: BrokerId,
-        follower: BrokerId,
-        topic_id: TopicId,
-    ) -> bool {
-        let Some(behind) = self.successors_behind.get(&leader) else { return false };
-        let id = TopicIdPartition { topic_id, partition: 0 };
-        let from_topic = behind.range(Successor { id, broker_id: BrokerId(i32::MIN) }..);
-        from_topic.take_while(|it| it.id.topic_id == topic_id).any(|it| it.broker_id == follower)
-    }
-
     /// Discards the report of a broker that may never send another.
     pub fn remove_report(&mut self, broker_id: BrokerId) {
         self.reports.remove(&broker_id);
         self.replaying.remove(&broker_id);
-        self.successors_behind.remove(&broker_id);
     }
 
     /// Returns whether every unfenced broker except the controller's own has sent a heartbeat to

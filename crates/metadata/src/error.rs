@@ -96,12 +96,6 @@ pub enum ControllerError {
     /// The partition's first replica can't lead yet.
     #[error("The preferred replica of the partition is not in sync, or is still replaying it.")]
     PreferredLeaderNotAvailable,
-    /// The partition's leader has rejected its first replica as its successor.
-    #[error(
-        "The preferred replica of the partition still lacks records that were acknowledged with \
-         acks=1. Try again once it has caught up."
-    )]
-    PreferredLeaderBehind,
     /// The partition has no reassignment in progress.
     #[error("No partition reassignment is in progress.")]
     NoReassignment,
@@ -156,8 +150,7 @@ impl ControllerError {
             }
             ControllerError::StaleBrokerEpoch { .. } => ErrorCode::StaleBrokerEpoch,
             ControllerError::ElectionNotNeeded => ErrorCode::ElectionNotNeeded,
-            ControllerError::PreferredLeaderNotAvailable
-            | ControllerError::PreferredLeaderBehind => ErrorCode::PreferredLeaderNotAvailable,
+            ControllerError::PreferredLeaderNotAvailable => ErrorCode::PreferredLeaderNotAvailable,
             ControllerError::NoReassignment => ErrorCode::NoReassignmentInProgress,
             ControllerError::NoReplicaAlive => ErrorCode::EligibleLeadersNotAvailable,
             ControllerError::NotBootstrapped => ErrorCode::NotController,

@@ -204,6 +204,7 @@ impl<S: Service> Connection<S> {
             ConnectionCommand::Evict => self.evict_if_stalled(now),
             ConnectionCommand::Drain => {
                 self.end_input();
+                self.info.mark_draining();
                 self.replies.on_shutdown();
             }
             ConnectionCommand::Displace => {

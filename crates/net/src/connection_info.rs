@@ -60,8 +60,9 @@ pub struct ConnectionControl {
     is_logged_in: AtomicBool,
     expects_bare_tokens: AtomicBool,
     may_pause_reading: AtomicBool,
-    /// The only field that the connection sets for the service.
+    /// The connection sets this field and the next for the service.
     is_abandoned: AtomicBool,
+    is_draining: AtomicBool,
     created: Instant,
     /// The end of the mute, in nanoseconds since `created`, or 0 if the connection isn't muted.
     muted_until_ns: AtomicU64,
@@ -74,6 +75,7 @@ impl Default for ConnectionControl {
             expects_bare_tokens: AtomicBool::new(false),
             may_pause_reading: AtomicBool::new(false),
             is_abandoned: AtomicBool::new(false),
+            is_draining: AtomicBool::new(false),
             created: Instant::now(),
             muted_until_ns: AtomicU64::new(0),
         }
@@ -137,6 +139,16 @@ impl ConnectionInfo {
 
     pub(crate) fn mark_abandoned(&self) {
         self.control.is_abandoned.store(true, Ordering::SeqCst);
+    }
+
+    /// Returns whether the connection closes as soon as its requests have their responses.
+    #[must_use]
+    pub fn is_draining(&self) -> bool {
+        self.control.is_draining.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn mark_draining(&self) {
+        self.control.is_draining.store(true, Ordering::SeqCst);
     }
 
     /// Ends the mute that lasted until `until`, unless the service has extended it meanwhile.

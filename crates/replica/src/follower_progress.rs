@@ -45,8 +45,6 @@ pub(crate) struct FollowerProgress {
     pub(crate) keeps_up: bool,
     /// Whether the follower has been the slow broker since it was last in the ISR.
     pub(crate) was_slow: bool,
-    /// Until when writes with `acks=1` wait for the follower, because it is about to be elected.
-    pub(crate) is_successor_until: Option<Duration>,
     /// The last time at which the follower was caught up with the leader's log end, or `None` if it
     /// never was.
     caught_up_at: Option<Duration>,
@@ -114,7 +112,6 @@ impl FollowerProgress {
             is_retrying: false,
             keeps_up: is_member,
             was_slow: false,
-            is_successor_until: None,
             caught_up_at: is_member.then_some(now),
             target: Some(CatchUpTarget { log_end_offset, sampled_at: now }),
             full_copy: None,
@@ -174,15 +171,6 @@ impl FollowerProgress {
             self.caught_up_at
         };
         caught_up_at.max(self.joined_at).map(|at| now.saturating_sub(at))
-    }
-
-    /// Returns an upper bound of the time since the follower last had the whole log on disk. Unlike
-    /// [`FollowerProgress::lag`], it includes the time before the follower joined the ISR.
-    pub(crate) fn behind_for(&self, now: Duration) -> Duration {
-        if self.is_matched && self.target.is_none() {
-            return Duration::ZERO; // it had the whole log at its last report or ISR check
-        }
-        self.caught_up_at.map_or(Duration::MAX, |at| now.saturating_sub(at))
     }
 
     /// Returns whether the leader has only just begun to track this follower.

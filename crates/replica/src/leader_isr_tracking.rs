@@ -123,14 +123,6 @@ impl Leader {
         Some(limit.map_or(durable_end_offset, |limit| limit.min(durable_end_offset)))
     }
 
-    /// Returns the offset up to which writes with `acks=1` may be acknowledged: the lowest durable
-    /// end offset among this leader and the followers that are about to be elected.
-    #[must_use]
-    pub fn acknowledgeable_end(&self, durable_end_offset: Offset) -> Offset {
-        let successors = self.followers.iter().filter(|(_, it)| it.is_successor_until.is_some());
-        successors.map(|(_, successor)| successor.durable_end).fold(durable_end_offset, Offset::min)
-    }
-
     /// Returns the lag limit that applies now. Followers that this leader's damage blocks stay in
     /// the ISR or rejoin it, so that the controller can elect one of them.
     #[must_use]
@@ -311,7 +303,6 @@ impl Leader {
         let Uncommitted { start_offset: floor, log_end_offset, .. } = *uncommitted;
         let (mut joining, mut leaving) = (Vec::new(), Vec::new());
         for (id, follower) in &mut self.followers {
-            follower.is_successor_until.take_if(|until| *until <= now);
             follower.update_caught_up(log_end_offset, now);
             let lag = follower.lag(uncommitted, now);
             let is_caught_up = lag.is_some_and(|lag| lag <= lag_max);
@@ -377,7 +368,6 @@ impl Leader {
         self.isr.proposed().is_none()
             && !self.is_under_min_isr()
             && self.uncommitted_damage.is_none()
-            && self.followers.iter().all(|(_, follower)| follower.is_successor_until.is_none())
             && self.followers.iter().all(is_stable)
     }
 
@@ -511,11 +501,6 @@ impl Leader {
             "the controller removed leader {} from the ISR {isr:?}",
             self.me
         );
-        for (id, follower) in &mut self.followers {
-            if self.isr.confirmed().contains(id) && !isr.contains(id) {
-                follower.is_successor_until = None; // the controller has dropped its election
-            }
-        }
         self.partition_epoch = partition_epoch;
         self.isr = Isr::new(isr);
         self.awaits_metadata = false;

@@ -16,8 +16,8 @@
 //! # Where to look
 //!
 //! * A batch that a producer must send again: `replica/batch_order.rs`.
-//! * A planned election: `write_pause.rs` pauses writes, and `replica/handover.rs` checks the
-//!   successor.
+//! * A write with `acks=1` below the minimum ISR: `min_isr_wait.rs`.
+//! * A planned election: `write_pause.rs` pauses writes.
 //! * What an elected leader waits for: `replica/elected_role.rs`.
 //! * Damage: `replica/range_repair.rs` chooses the batches that may repair a segment,
 //!   `repair_progress.rs` says when the controller may replace the replica, and
@@ -34,6 +34,7 @@ pub mod isr;
 pub mod leader_epoch_cache;
 pub mod leader_isr_tracking;
 pub mod leader_log_check;
+pub mod min_isr_wait;
 pub mod mirror_fetch;
 pub mod pending_deletion;
 pub mod producer_epoch_snapshot;
@@ -71,7 +72,7 @@ pub use purgatory::{OffsetWaits, Purgatory, Ticket, Watchers};
 pub use repair_progress::{OtherCopies, RepairDeadline};
 pub use replica::{
     Acknowledgement, FollowerAppendPlan, OfferVerdict, OfferedBatches, RecordsToSave, RecoveredLog,
-    Replica, ScannedBatches, SuccessorState,
+    Replica, ScannedBatches,
 };
 pub use transactions::{StableRange, Transactions};
 pub use verification::VerificationGuard;

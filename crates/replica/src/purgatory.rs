@@ -13,10 +13,7 @@ use tidelog_types::Offset;
 /// changes the log, and retry the fetches.
 #[derive(Debug)]
 pub struct Purgatory<P, F> {
-    /// Produces with `acks=1`, completed when the leader has synced the records. During a handover,
-    /// they wait for its successor too.
-    pub durable: OffsetWaits<P>,
-    /// Produces with `acks=all`, completed when every in-sync replica has synced the records.
+    /// Produces, completed when every in-sync replica has synced the records.
     pub replicated: OffsetWaits<P>,
     /// DeleteRecords requests, completed when every in-sync replica has deleted the records.
     pub deleted: OffsetWaits<P>,
@@ -30,7 +27,6 @@ pub struct Purgatory<P, F> {
 impl<P, F> Default for Purgatory<P, F> {
     fn default() -> Self {
         Purgatory {
-            durable: OffsetWaits::default(),
             replicated: OffsetWaits::default(),
             deleted: OffsetWaits::default(),
             fetches: Watchers::default(),
@@ -42,8 +38,7 @@ impl<P, F> Default for Purgatory<P, F> {
 impl<P, F> Purgatory<P, F> {
     /// Removes and returns all delayed requests.
     pub fn take_all(&mut self) -> (Vec<P>, Vec<F>) {
-        let mut produces = self.durable.take_all();
-        produces.append(&mut self.replicated.take_all());
+        let mut produces = self.replicated.take_all();
         produces.append(&mut self.deleted.take_all());
         let mut fetches = self.fetches.take_all();
         fetches.append(&mut self.follower_fetches.take_all());
@@ -87,13 +82,6 @@ impl<W> OffsetWaits<W> {
             let index = self.waits.partition_point(|other| other.offset <= offset);
             self.waits.insert(index, wait);
         }
-    }
-
-    /// Returns the highest offset of a waiter that `watermark` has reached.
-    #[must_use]
-    pub fn last_offset_up_to(&self, watermark: Offset) -> Option<Offset> {
-        let reached = self.waits.partition_point(|wait| wait.offset <= watermark);
-        Some(self.waits[reached.checked_sub(1)?].offset)
     }
 
     /// Removes and returns the waiters whose offset `watermark` has reached, in offset order.
@@ -210,7 +198,7 @@ mod tests {
     #[test]
     fn a_cancelled_waiter_is_removed_only_once() {
         let mut purgatory: Purgatory<&str, &str> = Purgatory::default();
-        purgatory.durable.add(Offset(3), "kept");
+        purgatory.replicated.add(Offset(3), "kept");
         let fetch = purgatory.fetches.add("gone too");
         let watches = purgatory.fetches.add("watches");
         purgatory.replicated.add(Offset(3), "replicated");

@@ -366,11 +366,6 @@ impl CommittedLog {
         }
     }
 
-    /// Returns whether this batch was committed at this offset.
-    pub fn has_batch_at(&self, offset: Offset, batch_id: BatchId) -> bool {
-        self.committed.get(&offset).is_some_and(|batch| batch.content == Content::Records(batch_id))
-    }
-
     fn check_acknowledged(&self, offset: Offset, batch_id: BatchId) {
         let found = self.committed.get(&offset).map(|batch| batch.content);
         ensure!(

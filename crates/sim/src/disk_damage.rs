@@ -6,7 +6,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use bytes::Bytes;
 use tidelog_metadata::MetadataImage;
 use tidelog_types::{BrokerId, TopicIdPartition};
 use tidelog_wal::ReadError;
@@ -18,19 +17,11 @@ use crate::{
 };
 
 /// The directory whose files hold records of all partitions. A disk lists relative paths.
-pub const WAL_DIRECTORY: &str = "data/wal";
+const WAL_DIRECTORY: &str = "data/wal";
 /// The directory of early files, each of which becomes a segment of some partition.
 const EARLY_DIRECTORY: &str = "data/early";
 /// The directory of all segments.
 pub const TOPICS_DIRECTORY: &str = "data/topics";
-
-/// One flipped bit.
-pub struct Flip {
-    pub file: PathBuf,
-    /// The position of its byte in the file.
-    pub position: usize,
-    pub bytes_before: Bytes,
-}
 
 /// Flipped bits and replaced disks.
 #[derive(Default)]

@@ -149,20 +149,6 @@ pub fn plan_for_restore_target(scenario: &Scenario) -> Vec<Fault> {
 }
 
 impl FaultKind {
-    /// Returns whether a healthy cluster has such events, so that they excuse no lost record.
-    pub fn is_routine(self) -> bool {
-        matches!(
-            self,
-            FaultKind::RollingRestart { .. }
-                | FaultKind::SlowLinks { .. }
-                | FaultKind::HangUp
-                | FaultKind::Reassign { .. }
-                | FaultKind::CancelReassignments
-                | FaultKind::DeleteTopic
-                | FaultKind::Decommission { .. }
-        )
-    }
-
     /// For a permanent fault, returns the situation that is reached when a write succeeds despite
     /// the fault.
     pub fn lasting(self) -> Option<Situation> {

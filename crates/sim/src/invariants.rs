@@ -19,7 +19,6 @@ use crate::{
     balancing,
     committed_log::{CommittedLog, TrueTime},
     disk_damage::Damage,
-    leader_acks::LeaderAcks,
     node::{Node, Running},
     scenario_config::Scenario,
     situation_coverage::{Situation, reach},
@@ -38,7 +37,6 @@ pub struct ClusterModel {
     pub partitions: BTreeMap<TopicIdPartition, CommittedLog>,
     pub transactions: TransactionModel,
     pub damage: Damage,
-    pub leader_acks: LeaderAcks,
     /// Set if the scenario loses records. The committed logs then stay empty.
     pub unclean_elections: Option<UncleanElections>,
     /// Set if the scenario has tiered storage.
@@ -84,7 +82,6 @@ impl ClusterModel {
             partitions: BTreeMap::new(),
             transactions: TransactionModel::default(),
             damage: Damage::default(),
-            leader_acks: LeaderAcks::default(),
             deletions: BTreeSet::new(),
             reassigned: BTreeSet::new(),
             newest: Arc::default(),

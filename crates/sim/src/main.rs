@@ -12,7 +12,6 @@
 //! the clients and checks of transactions. `unclean_elections.rs` checks the runs that lose
 //! records, `tiering/` has the store and the checks of tiered storage, `backups/` checks restore
 //! points and restores, and `mirror/` has the source and the checks of a mirror.
-//! `leader_acks.rs` checks the records of `acks=1`.
 //! `simulation/written/` has the scenarios whose faults are written down instead of random.
 
 mod backups;
@@ -26,7 +25,6 @@ mod distant_nodes;
 mod fault_plan;
 mod final_checks;
 mod invariants;
-mod leader_acks;
 mod libc_overrides;
 mod liveness;
 mod logging;

@@ -499,7 +499,6 @@ impl Network {
             }
         }
         match &response {
-            Response::SuccessorsBehind(_) => reach(Situation::HandoverDelayed),
             Response::TransactionsFound(_) => reach(Situation::HangingTransactionQuery),
             Response::MarkersWritten(codes)
                 if codes.contains(&ErrorCode::TransactionCoordinatorFenced) =>

@@ -32,7 +32,6 @@ use tokio::{
 };
 
 use crate::{
-    disk_damage::Flip,
     fault_plan::MILD_SYNC_MAX,
     libc_overrides,
     mirror::SourceSession,
@@ -52,7 +51,7 @@ pub const QUEUE_BYTES_MAX: u64 = 1 << 20;
 /// The size limit of the WAL files, which hold records until they are spilled to segments.
 pub const WAL_BYTES_MAX: u64 = 1 << 20;
 /// `log.index.interval.bytes`
-pub const INDEX_INTERVAL_BYTES: usize = 512;
+const INDEX_INTERVAL_BYTES: usize = 512;
 /// Memory for entries of the metadata log.
 pub const RAFT_MEMORY_BYTES: u64 = 16 << 10;
 /// The limits on a node's open segment files, set below the number of segments that it has.
@@ -295,9 +294,9 @@ impl Node {
         self.disk.set_capacity(u64::MAX - free);
     }
 
-    /// Flips one bit in a WAL or segment file whose directory `may_damage` allows, if there is
-    /// such a file.
-    pub fn flip(&self, choice: u64, may_damage: impl Fn(&Path) -> bool) -> Option<Flip> {
+    /// Flips one bit in a WAL or segment file whose directory `may_damage` allows. Returns the
+    /// file, if there is one.
+    pub fn flip(&self, choice: u64, may_damage: impl Fn(&Path) -> bool) -> Option<PathBuf> {
         let files = self.disk.files();
         let is_records = |path: &&PathBuf| {
             let path = path.to_string_lossy();
@@ -311,7 +310,7 @@ impl Node {
         let used = bytes.iter().rposition(|byte| *byte != 0)? as u64 + 1;
         let position = (choice >> 8) % used;
         self.disk.flip(path, position, (choice >> 4) as u8 % 8).ok()?;
-        Some(Flip { file: path.clone(), position: position as usize, bytes_before: bytes.into() })
+        Some(path.clone())
     }
 
     /// Clears the disk's capacity limit and its scheduled crash and sync failure.
@@ -381,7 +380,6 @@ impl Node {
         let hanging_aborts = metrics.open_transactions.hanging_aborted.clone();
         let remote_memory_bytes = metrics.remote.memory_bytes.clone();
         let parts = BrokerParts {
-            acknowledged_ends: Vec::new(),
             identity: BrokerIdentity {
                 cluster_id: self.scenario.cluster_id(),
                 node_id: self.id,

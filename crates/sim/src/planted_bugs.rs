@@ -78,10 +78,6 @@ pub enum PlantedBug {
     Overtaken,
     /// A planned election doesn't wait for the old leader's writes.
     WritesNotFinished,
-    /// A planned election doesn't wait for a successor that lacks records of `acks=1`.
-    SuccessorNotAwaited,
-    /// A replica truncates its log although it has not finished the copy of those records.
-    TruncatedRecordsNotSaved,
     /// A leader with a slow disk is replaced before it has finished its writes.
     SlowWritesNotFinished,
     /// The controller doesn't learn how long the brokers' syncs take.
@@ -277,8 +273,6 @@ impl PlantedBug {
             }
             PlantedBug::ForgottenProducers | PlantedBug::Overtaken => (Idempotence, &[]),
             PlantedBug::WritesNotFinished | PlantedBug::SlowWritesNotFinished => (Handover, &[]),
-            PlantedBug::SuccessorNotAwaited => (PlannedChanges, &[]),
-            PlantedBug::TruncatedRecordsNotSaved => (SavedRecords, &[]),
             PlantedBug::SlowSyncsNotReported
             | PlantedBug::PeersSeemFast
             | PlantedBug::SlowReplicaNeverJoins => (SlowDisks, &[]),
@@ -420,9 +414,6 @@ pub fn file_system(disk: &MemFileSystem) -> Arc<dyn FileSystem> {
             faults.inject(Fault::error_ignored(Call::Sync));
             faults.inject(Fault::error_ignored(Call::SyncAll));
         }
-        Some(PlantedBug::TruncatedRecordsNotSaved) => {
-            faults.inject(Fault::skipped(Call::Rename).on_path("/data/truncated"));
-        }
         Some(PlantedBug::FilesNotDeleted) => {
             faults.inject(Fault::skipped(Call::RemoveFile).on_path(TOPICS_DIRECTORY));
             faults.inject(Fault::skipped(Call::RemoveDir).on_path(TOPICS_DIRECTORY));
@@ -534,7 +525,6 @@ pub fn incarnation(id: BrokerId, incarnation_id: Uuid) -> Uuid {
 /// Returns the `acks` level for simulated producers: `all`, unless a planted bug weakens it.
 pub fn acks() -> Acks {
     match ENABLED.get() {
-        Some(PlantedBug::AcknowledgedByLeader) => Acks::Leader,
         Some(PlantedBug::AcknowledgedAtOnce) => Acks::None,
         _ => Acks::All,
     }
@@ -638,9 +628,6 @@ pub fn tamper_request(from: u64, mut request: Request) -> Request {
         }
         (Some(PlantedBug::WritesNotFinished), Request::FinishWrites { epochs, .. }) => {
             epochs.clear()
-        }
-        (Some(PlantedBug::SuccessorNotAwaited), Request::FinishWrites { successors, .. }) => {
-            successors.clear()
         }
         (Some(PlantedBug::EpochsNotCompared), Request::Fetch(fetch)) => {
             fetch.positions.iter_mut().for_each(|at| at.last_fetched_epoch = LeaderEpoch::NONE);

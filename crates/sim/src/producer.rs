@@ -12,15 +12,13 @@ use tidelog_broker::partition::{
 };
 use tidelog_replica::ClientRetries;
 use tidelog_types::{
-    Acks, BrokerId, Entry, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
-    TopicIdPartition, Uuid,
+    Acks, Entry, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
 };
 use tracing::{debug, info};
 
 use crate::{
     consumer::{leader_partition, node_of_process},
     invariants::ClusterModel,
-    leader_acks::LeaderAck,
     libc_overrides,
     node::Node,
     planted_bugs::{self, PlantedBug},
@@ -130,8 +128,6 @@ enum RequestStatus {
 /// The broker's response for one batch: its base offset, or an error code.
 struct BatchResponse {
     batch_id: BatchId,
-    crc: u32,
-    node: BrokerId,
     outcome: Result<Offset, ErrorCode>,
 }
 
@@ -300,19 +296,13 @@ impl Producer {
 
     fn on_response(
         &mut self,
-        BatchResponse { batch_id, crc, node, outcome }: BatchResponse,
+        BatchResponse { batch_id, outcome }: BatchResponse,
         model: &mut ClusterModel,
     ) {
         let record = batch_id.record;
         let code = match outcome {
             Ok(base_offset) => {
-                let partition = self.partition;
-                if self.has_leader_acks {
-                    let ack = LeaderAck { partition, leader: node, base_offset, batch_id, crc };
-                    model.leader_acks.acknowledge(ack);
-                } else {
-                    model.committed_log(partition).acknowledge(base_offset, batch_id);
-                }
+                model.committed_log(self.partition).acknowledge(base_offset, batch_id);
                 return self.batches.retain(|batch| batch.record != record);
             }
             Err(code) => code, // the batch may still end up in the log
@@ -404,7 +394,10 @@ impl Connection {
         }
         node.clock.install(now);
         self.record_late_rejections();
-        let responses = iter::from_fn(|| self.next_response(node.id, now)).collect();
+        if planted_bugs::is_enabled(PlantedBug::AcknowledgedByLeader) {
+            self.acknowledge_synced(node, partition);
+        }
+        let responses = iter::from_fn(|| self.next_response(now)).collect();
         let arrived = self.requests.iter_mut().filter(|request| request.is_in_flight());
         for request in arrived.take_while(|request| request.arrives_at <= now) {
             let batch = request.entry.batch_header();
@@ -427,6 +420,19 @@ impl Connection {
         Some(responses)
     }
 
+    /// Completes the requests whose batches the leader has synced, whatever its followers have.
+    fn acknowledge_synced(&mut self, node: &Node, partition: TopicIdPartition) {
+        let Some(leader) = leader_partition(node, partition) else { return };
+        for request in &mut self.requests {
+            if let RequestStatus::Appended(wait, base_offset) = &mut request.status
+                && *base_offset < leader.log().durable_end_offset()
+            {
+                *wait = ProduceWait::new(1);
+                ProduceWaiter { wait: Arc::clone(wait), slot: 0 }.complete(ErrorCode::None);
+            }
+        }
+    }
+
     /// Records appended batches that failed later. The log may be truncated, and this broker may
     /// become leader again before the next batch arrives.
     fn record_late_rejections(&mut self) {
@@ -442,15 +448,15 @@ impl Connection {
 
     /// Returns the response to the oldest request, once its outcome is known and its delay has
     /// passed.
-    fn next_response(&mut self, node: BrokerId, now: Duration) -> Option<BatchResponse> {
+    fn next_response(&mut self, now: Duration) -> Option<BatchResponse> {
         let is_in_turn = |first: &mut Request| first.respond_after <= now && first.is_complete();
-        let Request { batch_id, entry, status, .. } = self.requests.pop_front_if(is_in_turn)?;
+        let Request { batch_id, status, .. } = self.requests.pop_front_if(is_in_turn)?;
         let outcome = match status {
             RequestStatus::Appended(_, base_offset) => Ok(base_offset),
             RequestStatus::Rejected(code) => Err(code),
             RequestStatus::InFlight => unreachable!("a completed request is still in flight"),
         };
-        Some(BatchResponse { batch_id, crc: entry.batch_header().crc, node, outcome })
+        Some(BatchResponse { batch_id, outcome })
     }
 }
 

@@ -263,7 +263,6 @@ impl Simulation {
         self.run_until(Check::Deletion, "the files of removed replicas are deleted", |world| {
             final_checks::are_removed_logs_gone(&world.model, &world.nodes)
         });
-        self.model.leader_acks.check(&self.model.partitions, &self.nodes);
         self.finish_store(&old_backups);
     }
 

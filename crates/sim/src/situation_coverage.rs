@@ -48,16 +48,12 @@ pub enum Situation {
     /// A leader committed batches that were damaged on its disk, and no follower had its high
     /// watermark yet.
     DamagedBatchesCommitted,
-    /// A planned election waited for a successor that lacked records of `acks=1`.
-    HandoverDelayed,
     /// A follower with several fetches in flight had to truncate its log.
     DistantFollowerDiverged,
     /// A follower's report of its durable offsets arrived after a later one.
     ReportOvertaken,
     /// One of a follower's fetches or reports failed, and the others in flight did not.
     PipelinedRequestFailed,
-    /// A record of `acks=1` was truncated, and is in a saved copy.
-    AcknowledgedWriteSaved,
     /// The only faults were short pauses and slightly slow disks.
     MildSlowness,
     /// A new client wrote long after a node had died for good.

@@ -29,10 +29,6 @@ pub enum Check {
     Idempotence,
     /// A planned change of leader doubles no record of a producer without idempotence.
     Handover,
-    /// Without a crash, a cut or damage, every record that was acknowledged with `acks=1` stays.
-    PlannedChanges,
-    /// Each such record is in its topic, in a saved copy, or among the damaged batches.
-    SavedRecords,
     /// A log reports damage or a read error only where the simulator caused one.
     Readable,
     /// No node logs damage in a run without a flipped bit.

@@ -5,7 +5,8 @@
 pub enum Acks {
     /// 0: the broker sends no response.
     None,
-    /// 1: the broker responds once the leader has synced the batch.
+    /// 1: as [`Acks::All`], but the batch waits while the ISR is below its minimum, instead of
+    /// failing at once. Clients with this default hardly retry.
     Leader,
     /// -1: the broker responds once every in-sync replica has synced the batch.
     All,

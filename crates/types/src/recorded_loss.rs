@@ -28,7 +28,8 @@ pub enum LossKind {
     SchemasLost,
     /// A replica that may lack acknowledged records has become the leader.
     UncleanElection,
-    /// A former leader has truncated records that it had acknowledged with `acks=1`.
+    /// A former leader has truncated records that it had acknowledged with `acks=1`. Only stored
+    /// entries have this kind.
     UnreplicatedWrites,
     /// An operator has given up damaged records with `tidelog wal accept-loss`.
     DamageAccepted,

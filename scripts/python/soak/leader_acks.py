@@ -1,4 +1,4 @@
-"""The action of a soak in which a producer with acks=1 writes, while leaders change by plan."""
+"""The action of a soak in which a producer with acks=1 writes, while leaders change and fail."""
 
 import threading
 from typing import Self
@@ -63,11 +63,11 @@ class LeaderAcksProducer:
         if lost := sorted(set(self.acknowledged) - stored):
             raise Failed(f"{self.topic} lacks {len(lost)} records that were acknowledged with "
                          f"acks=1, from offset {lost[0][0]} on")
-        self.run.count("records_acknowledged_by_leader", len(self.acknowledged))
+        self.run.count("records_acknowledged_with_acks_1", len(self.acknowledged))
 
 
 def change_leaders_beside_acks_1(operator: Operator) -> None:
-    """Elects, restarts and moves the leader. No node fails, so no record may be lost."""
+    """Elects, restarts, kills and moves the leader. As with acks=all, no record may be lost."""
     cluster = operator.deployment.clusters[-1]  # no mirror copies its topics
     topic = create_own_topic(operator, cluster, "clicks")
     first, second, third = operator.draw.sample(cluster.brokers, 3)
@@ -78,6 +78,14 @@ def change_leaders_beside_acks_1(operator: Operator) -> None:
         cluster.command(*move, f"--leader={second.number}")
         producer.wait_for_bursts(2)
         operator.restart(cluster, second)
+        cluster.command(*move, f"--to={third.number},{first.number},{second.number}")
+        cluster.command(*move, f"--leader={third.number}")
+        producer.wait_for_bursts(1)
+        third.check_process()
+        third.kill()
+        cluster.start(third)
+        third.wait_until_ready()
+        producer.wait_for_bursts(1)
         cluster.command(*move, f"--to={third.number},{first.number}")
         producer.wait_for_bursts(2)
     producer.check()

@@ -100,15 +100,14 @@ fn status_does_not_wait_for_writes_that_too_few_replicas_cannot_commit() {
     wait_until_in_sync(&cluster, TOPIC, REPLICAS - 1);
     let batch = Batch::new(vec![b"uncommitted".to_vec()]);
     let batch = Batch { producer_id: 7_000_000, producer_epoch: 0, base_sequence: 0, ..batch };
-    let request = produce_request(TOPIC, batch.encode().freeze(), 1);
-    wait_until("the leader has synced the batch", CLUSTER_TIMEOUT, || {
-        let response = cluster[LEADER].wire().call(&request, 8).expect("a response");
-        response.responses[0].partition_responses[0].error_code == 0
-    });
-    let printed = unwrapped(&run(&cluster, &["status"]).0);
     let note =
         "open transactions: a partition with too few in-sync replicas has uncommitted writes";
-    assert!(printed.contains(note), "{printed}");
+    // A repeated batch is a duplicate.
+    let request = produce_request(TOPIC, batch.encode().freeze(), 0);
+    wait_with_backoff("status has the note", CLUSTER_TIMEOUT, || {
+        cluster[LEADER].wire().send_one_way(&request, 8).expect("a connection");
+        unwrapped(&run(&cluster, &["status"]).0).contains(note)
+    });
 }
 
 #[test]

@@ -15,7 +15,7 @@ use tidelog_tests::{
 
 use crate::{
     REPLICAS, options,
-    requests::{elect_preferred, produce_to, reassign, write},
+    requests::{elect_preferred, produce_to, reassign, wait_for_lags, write_unacknowledged},
 };
 
 const TOPIC: &str = "shortened";
@@ -84,7 +84,9 @@ fn a_trim_warns_until_enough_replicas_are_in_sync() {
     wait_until_in_sync(&cluster, "alone", 1);
     wait_until_in_sync(&cluster, TOPIC, 2);
     // The next leader inherits a record above its high watermark.
-    assert_eq!(write(&mut cluster[1].wire(), TOPIC, 0, 1), Some(0));
+    let second = Batch::new(vec![b"second".to_vec()]).encode().freeze();
+    write_unacknowledged(&mut cluster[1].wire(), TOPIC, second);
+    wait_for_lags(&cluster[1], &[(AWAY, 1.0), (2, 0.0)]);
     elect_preferred(&mut cluster[1].wire(), TOPIC, 1);
     wait_until_all(&cluster, TOPIC, "led by node 2", |it| it.leader == Some(2));
 

@@ -1,5 +1,6 @@
 //! Helpers that send admin and produce requests directly, without Kafka's tools or clients.
 
+use bytes::Bytes;
 use kafka_protocol::messages::{
     AlterPartitionReassignmentsRequest, ApiVersionsRequest, BrokerId, ElectLeadersRequest,
     MetadataRequest, UnregisterBrokerRequest,
@@ -43,6 +44,23 @@ pub fn write(wire: &mut Wire, topic: &str, partition: usize, acks: i16) -> Optio
     request.topic_data[0].partition_data[0].index = i32::try_from(partition).expect("few");
     let response = wire.call(&request, 9).ok()?;
     Some(response.responses[0].partition_responses[0].error_code)
+}
+
+/// Writes a batch with `acks=0`, and returns once the node has handled it. No replica need have it.
+pub fn write_unacknowledged(wire: &mut Wire, topic: &str, records: Bytes) {
+    wire.send_one_way(&produce_request(topic, records, 0), 9).expect("a connection");
+    wire.api_versions().expect("a rejected batch would close the connection");
+}
+
+/// Waits until `leader` reports these lags of its followers, in records. Lags are sampled, so one
+/// that is above 0 shows that the sample includes a write.
+pub fn wait_for_lags(leader: &Node, lags: &[(usize, f64)]) {
+    wait_until(&format!("the followers' lags are {lags:?}"), CLUSTER_TIMEOUT, || {
+        lags.iter().all(|(node, lag)| {
+            let name = format!("tidelog_replication_lag_records{{follower=\"{node}\"}}");
+            leader.metric(&name).ok() == Some(*lag)
+        })
+    });
 }
 
 /// Tries all nodes, over new connections, until one acknowledges a write with `acks=all`.

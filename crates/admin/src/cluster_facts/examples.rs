@@ -28,7 +28,6 @@ pub fn node(id: i32) -> NodeFacts {
         backups: None,
         spared_topics: Vec::new(),
         deletion_defaults: Vec::new(),
-        has_unreplicated_writes: false,
         disk_users: Vec::new(),
         has_metadata_leader: true,
         voters: (1..=3).map(BrokerId).collect(),

@@ -59,8 +59,7 @@ use crate::{
     metrics::BrokerMetrics,
     mirror::Mirrors,
     partition::{
-        acknowledged_ends::AcknowledgedEnd, damaged_partition_report::DamagedPartitions,
-        replica_manager::ReplicaManager, scrape,
+        damaged_partition_report::DamagedPartitions, replica_manager::ReplicaManager, scrape,
     },
     remote_store::RemoteStore,
     replication::Replication,
@@ -152,23 +151,15 @@ pub struct BrokerIdentity {
 
 impl Broker {
     /// Performs a controlled shutdown: hands Raft and partition leadership to other nodes, and
-    /// redirects clients to them. Blocks for at most twelve seconds, or longer for successors that
-    /// lack acknowledged records. Returns whether other brokers have taken over.
+    /// redirects clients to them. Blocks for at most twelve seconds. Returns whether other brokers
+    /// have taken over.
     pub fn controlled_shutdown(&self) -> bool {
-        let is_confirmed = self
-            .cluster
-            .as_ref()
-            .is_some_and(|cluster| cluster.controlled_shutdown(&self.replicas));
+        let is_confirmed =
+            self.cluster.as_ref().is_some_and(|cluster| cluster.controlled_shutdown());
         let image = self.image.load();
         let mut others =
             image.cluster().alive().filter(|broker| broker.broker_id != self.identity.node_id);
         is_confirmed && others.any(|broker| broker.is_active() && image.serves_clients(broker))
-    }
-
-    /// Returns the records of `acks=1` that may not be committed, for the node's next start.
-    #[must_use]
-    pub fn acknowledged_ends(&self) -> Vec<AcknowledgedEnd> {
-        self.replicas.acknowledged_ends()
     }
 
     /// Waits until the controller has removed this broker. The node must then stop.

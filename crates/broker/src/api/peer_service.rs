@@ -9,13 +9,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use tidelog_metadata::Handover;
 use tidelog_metadata::{RegisterBrokerRequest, decode_registration};
 use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_peers::{ClientRequest, NodeInfo, OffsetsQuery, PeerService, Request, Response};
 use tidelog_protocol::Outgoing;
 use tidelog_types::{
-    ErrorCode, Identity, Principal, TopicIdPartition, backup::PeerBackupRequest,
+    ErrorCode, Identity, LeaderEpoch, Principal, TopicIdPartition, backup::PeerBackupRequest,
     mirror::PeerMirrorRequest, retention_hold::HoldReport,
 };
 use tokio::{sync::oneshot, time::timeout_at};
@@ -33,7 +32,6 @@ use crate::{
     lifecycle::{BrokerRequest, Cluster, LifecycleManager},
     metadata::controller_handle::FailureSlot,
     mirror::Mirrors,
-    partition::handover::HandoverOutcome,
     replication::{Replication, ReplicationContext},
     share::ShareGroups,
     transactions::Transactions,
@@ -143,8 +141,8 @@ async fn handle_peer_request(
         },
         (Request::ReadProgress { group_id, id }, _) => read_progress(service, group_id, id).await,
         (Request::DiskUsage, _) => disk_usage(service).await,
-        (Request::FinishWrites { epochs, is_disk_slow, successors }, _) => {
-            finish_writes(service, Handover { epochs, successors }, is_disk_slow).await
+        (Request::FinishWrites { epochs, is_disk_slow, .. }, _) => {
+            finish_writes(service, epochs, is_disk_slow).await
         }
         (Request::DescribeLogs { metadata_index, partitions }, _) => {
             let Some(replication) = service.replication() else {
@@ -236,24 +234,20 @@ async fn disk_usage(service: &ClusterService) -> Response {
     measuring.await.unwrap_or_else(|_| unavailable())
 }
 
-/// Finishes the writes of these leader epochs, also on the client runtime.
+/// Finishes the writes of these leader epochs, also on the client runtime. It rejects no successor,
+/// because every replica that can be elected has all acknowledged records.
 async fn finish_writes(
     service: &ClusterService,
-    handover: Handover,
+    epochs: Vec<(TopicIdPartition, LeaderEpoch)>,
     is_disk_slow: bool,
 ) -> Response {
-    let Some(replication) = service.replication().cloned() else {
-        // The broker serves no clients yet, but may have acknowledged records before its restart.
-        return match handover.successors.is_empty() || is_disk_slow {
-            true => Response::WritesFinished,
-            false => Response::SuccessorsBehind(handover.successors),
-        };
+    let Some(replicas) = service.replication().map(|it| Arc::clone(it.replicas())) else {
+        return Response::WritesFinished; // the broker serves no clients yet
     };
-    let finished = async move { replication.finish_writes(&handover, is_disk_slow).await };
+    let finished = async move { replicas.finish_writes(&epochs, is_disk_slow).await };
     match service.cluster.runtime.spawn(finished).await {
-        Ok(HandoverOutcome::Finished) => Response::WritesFinished,
-        Ok(HandoverOutcome::SuccessorsBehind(behind)) => Response::SuccessorsBehind(behind),
-        Ok(HandoverOutcome::WritesWaiting) | Err(_) => {
+        Ok(true) => Response::WritesFinished,
+        Ok(false) | Err(_) => {
             rejection(ErrorCode::RequestTimedOut, "writes still wait for a replica".to_owned())
         }
     }

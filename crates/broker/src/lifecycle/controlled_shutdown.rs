@@ -12,15 +12,12 @@ use tokio::{
 use tracing::{debug, info};
 
 use super::Cluster;
-use crate::partition::{handover::STOP_WAIT_MAX, replica_manager::ReplicaManager};
 
 /// Timeout for transferring Raft leadership to another node.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for moving this broker's partition leaderships to other brokers.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for truncating the records that the new leaders lack, which records their loss.
-const TRUNCATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval between checks whether this node is still the Raft leader, or has truncated.
+/// Interval between checks whether this node is still the Raft leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a controller that is shutting down waits for in-flight forwarded requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,10 +51,9 @@ impl ForwardedRequests {
 
 impl Cluster {
     /// Hands Raft and partition leadership to other nodes. Blocks for at most twelve seconds, or
-    /// about two if no node responds because all are stopping together. Successors that lack
-    /// acknowledged records add up to 25 s. Returns whether the controller has confirmed the
-    /// handover.
-    pub fn controlled_shutdown(&self, replicas: &ReplicaManager) -> bool {
+    /// about two if no node responds because all are stopping together. Returns whether the
+    /// controller has confirmed the handover.
+    pub fn controlled_shutdown(&self) -> bool {
         let is_raft_leader = || self.raft.status().role == Role::Leader;
         let runtime = self.peers.runtime();
         if is_raft_leader() {
@@ -74,37 +70,26 @@ impl Cluster {
             // If the transfer times out, the other nodes elect a leader.
             let _ = runtime.block_on(async { timeout(TRANSFER_TIMEOUT, handed_over).await });
         }
-        let Some(task) = self.begin_handover(replicas).filter(|_| !is_raft_leader()) else {
+        let Some(task) = self.begin_handover().filter(|_| !is_raft_leader()) else {
             return false;
         };
-        runtime.block_on(await_handover(task, replicas))
+        runtime.block_on(await_handover(task))
     }
 
     /// Makes the lifecycle task ask the controller for a shutdown, and returns that task.
-    pub(crate) fn begin_handover(&self, replicas: &ReplicaManager) -> Option<JoinHandle<bool>> {
-        replicas.begin_stop();
+    pub(crate) fn begin_handover(&self) -> Option<JoinHandle<bool>> {
         self.shutting_down.send_replace(true);
         lock(&self.lifecycle_task).take()
     }
 }
 
 /// Waits for the lifecycle task's end. Returns whether the controller has confirmed the handover.
-pub(crate) async fn await_handover(mut task: JoinHandle<bool>, replicas: &ReplicaManager) -> bool {
-    let mut handover = timeout(HANDOVER_TIMEOUT, &mut task).await;
-    if handover.is_err() && replicas.is_stop_delayed() {
-        handover = timeout(STOP_WAIT_MAX, &mut task).await;
-    }
+pub(crate) async fn await_handover(task: JoinHandle<bool>) -> bool {
+    let handover = timeout(HANDOVER_TIMEOUT, task).await;
     if handover.is_err() {
         debug!("controlled shutdown timed out before all partition leaderships moved");
     }
-    let is_confirmed = matches!(handover, Ok(Ok(true)));
-    let truncated = async {
-        while is_confirmed && replicas.may_truncate_after_stop() {
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    let _ = timeout(TRUNCATION_TIMEOUT, truncated).await; // else the next start saves the records
-    is_confirmed
+    matches!(handover, Ok(Ok(true)))
 }
 
 /// Returns the active voter with the longest metadata log.

@@ -6,6 +6,7 @@ pub(crate) mod controlled_shutdown;
 mod lease;
 pub(crate) mod recently_fenced_brokers;
 mod registration;
+pub(crate) mod replica_verification;
 pub(crate) mod startup_signal;
 mod static_defaults;
 mod voter_clock_polling;
@@ -27,7 +28,7 @@ use tidelog_raft::{RaftHandle, Role};
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode,
     remote_log::RemoteLogChange,
-    replication_messages::{IsrRequest, LogConflict, Successor},
+    replication_messages::{IsrRequest, LogConflict},
 };
 use tokio::{
     runtime::Handle,
@@ -89,8 +90,8 @@ pub(crate) enum BrokerRequest {
     /// The automatic moves that this controller began to plan in `term`.
     MovesPlanned { term: u64, plan: Box<MovePlan> },
     /// The leaders of the handover with this number have finished their writes, or timed out.
-    /// `behind` has the successors that each leader has not confirmed.
-    HandoverEnded { number: u64, behind: Vec<(BrokerId, Vec<Successor>)> },
+    /// `is_confirmed` says whether all have confirmed their successors.
+    HandoverEnded { number: u64, is_confirmed: bool },
     /// This node has detected that a broker's process has exited.
     Died(BrokerId),
     /// The controller's response to this broker's own request for a block of producer ids.
@@ -126,6 +127,8 @@ pub(crate) struct Cluster {
     pub lease: Arc<BrokerLease>,
     /// The brokers that were fenced recently.
     pub recently_fenced: RecentlyFenced,
+    /// The replicas that this broker verifies before others are removed.
+    pub kept_replicas: replica_verification::KeptReplicas,
     /// The defaults for topics in the other brokers' files.
     pub static_defaults: StaticDefaults,
     /// Triggers an immediate heartbeat, when this broker is fenced or the controller has changed.
@@ -159,6 +162,7 @@ impl Cluster {
             founding_seeds: AtomicUsize::new(0),
             lease: Arc::default(),
             recently_fenced: RecentlyFenced::default(),
+            kept_replicas: replica_verification::KeptReplicas::default(),
             static_defaults: StaticDefaults::default(),
             heartbeat_now: Notify::new(),
             requests,

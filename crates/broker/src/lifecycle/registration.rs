@@ -159,20 +159,22 @@ impl LifecycleManager {
             }
             let (hangs, broken_links) = (self.is_disk_hung(), self.cluster.peers.broken_links());
             let replaying = self.metrics.replaying();
-            let successors_behind = self.replicas.successors_behind();
+            // In this order, a log that the heartbeat omits is verified, and its damage is listed.
+            let metadata_index = *self.cluster.applied.borrow();
+            let unverified = self.cluster.kept_replicas.unverified();
             let heartbeat = Request::Heartbeat(Heartbeat {
                 broker_id: self.registration.broker_id,
                 broker_epoch,
-                metadata_index: *self.cluster.applied.borrow(),
+                metadata_index,
                 wants_shutdown,
                 is_disk_slow: self.is_disk_slow(),
                 disk: Some(DiskReport {
                     syncs: self.wal.take_recent_syncs(),
                     slow_broker: self.replicas.isr_watch().slow_broker.id(),
                 }),
-                replaying: replaying.clone(),
-                successors_behind,
-                cannot_write: self.replicas.yields_to_full_disk(self.is_disk_full()) || hangs,
+                replaying: [replaying.clone(), unverified].concat(),
+                successors_behind: Vec::new(),
+                cannot_write: hangs || self.is_disk_full(),
                 damaged: self.replicas.mark_repairs(self.wal.damaged_logs()),
                 broken_links: Some(broken_links.clone()),
             });
@@ -189,8 +191,6 @@ impl LifecycleManager {
                 match response {
                     Ok(Response::Heartbeat { is_fenced: false, .. }) => {}
                     Ok(Response::Heartbeat { .. }) => return SessionEnd::HandedOver,
-                    // One lost response must not end the wait for a successor.
-                    Err(_) if self.replicas.is_stop_delayed() => {}
                     _ => return SessionEnd::ShutDown,
                 }
             }

@@ -129,7 +129,7 @@ struct ActiveController {
     throttle_expiry: ThrottleExpiry,
     /// The last metadata index at which no topic could get missing replicas.
     fully_grown_at: Option<u64>,
-    /// Whether a reassignment may have kept its leader for a successor that was behind.
+    /// Whether an earlier controller may have left a reassignment that only waits for its end.
     may_have_waiting_moves: bool,
 }
 
@@ -265,7 +265,7 @@ impl RunningLoop {
     fn bootstrap(&mut self) -> Result<(), MetadataLoopError> {
         let controller =
             &self.active.as_ref().expect("this node is not the active controller").controller;
-        let mut planned = controller.bootstrap(self.inputs.registration.cluster_id);
+        let planned = controller.bootstrap(self.inputs.registration.cluster_id);
         if planned.records.is_empty() {
             return Ok(());
         }
@@ -276,9 +276,6 @@ impl RunningLoop {
         let seeds = self.inputs.settings.broker.seeds().map_or(0, |seeds| seeds.len());
         let found = self.inputs.members.as_ref().map(|it| it.cluster.peers.nodes_behind_seeds());
         let seeds = seeds.max(found.unwrap_or(0));
-        // With separate roles, the seeds say nothing about the number of brokers.
-        let brokers = if self.inputs.registration.only_role.is_some() { usize::MAX } else { seeds };
-        planned.records.extend(controller.store_cluster_defaults(brokers));
         if let Some(members) = &self.inputs.members {
             members.cluster.founding_seeds.store(seeds, Ordering::Relaxed);
         }
@@ -606,7 +603,7 @@ impl OnCommit {
 }
 
 fn log_upgrade(records: &[MetadataRecord]) {
-    info!("raising the cluster's feature levels");
+    info!("upgrading the cluster's metadata");
     let acls = records.iter().filter(|record| record.adds_inactive_group_acl()).count();
     if acls > 0 {
         warn!(

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tidelog_protocol::batch::builder::marker_batch;
 use tidelog_replica::{
     AppendRejection, AppendVerdict, ClientRetries, ProducerError, Replica, TransactionError,
-    VerificationGuard, write_pause::WritePause,
+    VerificationGuard, min_isr_wait::MinIsrVerdict, write_pause::WritePause,
 };
 use tidelog_types::{
     Acks, BatchHeader, ClockReading, Entry, ErrorCode, LeaderEpoch, Offset,
@@ -112,6 +112,18 @@ impl Partition {
             );
         }
         appended.inspect_err(|error| self.warn_of_limit(error))
+    }
+
+    /// Returns whether a batch with `acks=1` must wait for the minimum ISR before its append.
+    pub(crate) fn check_min_isr(&self) -> MinIsrVerdict {
+        let now = self.shared.clock.elapsed();
+        let mut state = self.shared.lock();
+        let Some(leader) = state.replica.leader().filter(|_| !state.replica.is_mirrored()) else {
+            return MinIsrVerdict::Proceed; // the append has the error for it
+        };
+        let is_under_min_isr = leader.is_under_min_isr();
+        let partition_epoch = leader.partition_epoch();
+        state.min_isr_wait.check(is_under_min_isr, partition_epoch, now)
     }
 
     /// Appends a coordinator's batch or marker to its own partition, if this broker leads in

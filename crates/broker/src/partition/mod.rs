@@ -4,7 +4,6 @@
 //! afterwards. The lock order is `apply_lock`, `role_lock`, the replica state, the log, and last a
 //! fetch's set of changed partitions or the ISR watch.
 
-pub(crate) mod acknowledged_ends;
 mod append;
 pub(crate) mod backup_cut;
 pub(crate) mod batch_reads;
@@ -16,7 +15,7 @@ pub(crate) mod error_codes;
 mod fetch_watch;
 pub(crate) mod fetcher_assignments;
 mod follower;
-pub(crate) mod handover;
+mod handover;
 pub(crate) mod housekeeping;
 pub(crate) mod isr_watch;
 mod late_arrivals;
@@ -55,7 +54,9 @@ use std::{
 };
 
 use tidelog_base::lock;
-use tidelog_replica::{ActiveProducer, EpochEnd, Replica, Wakes, write_pause::WritePause};
+use tidelog_replica::{
+    ActiveProducer, EpochEnd, Replica, Wakes, min_isr_wait::MinIsrWait, write_pause::WritePause,
+};
 pub use tidelog_replica::{Leadership, TransactionError, VerificationGuard};
 use tidelog_types::{
     Acks, BatchHeader, BrokerId, Clock, ErrorCode, LeaderEpoch, Offset, TopicIdPartition,
@@ -87,8 +88,6 @@ pub struct Partition {
     log: Arc<Log>,
     shared: Arc<PartitionInner>,
     topic_counters: Arc<TopicCounters>,
-    /// Set once the replica manager hosts the partition.
-    truncation_losses: Option<Arc<truncation::TruncationLosses>>,
     /// The traffic since the last sample.
     pub(crate) counters: PartitionCounters,
 }
@@ -152,6 +151,7 @@ struct LockedReplica {
     /// The lag of the ISR above which producers wait, while `is_throttling` is set.
     throttled_above: Duration,
     write_pause: WritePause,
+    min_isr_wait: MinIsrWait,
     late_arrivals: late_arrivals::LateArrivals,
     /// Set while the topic is tiered.
     tier: Option<Box<remote_log::Tier>>,

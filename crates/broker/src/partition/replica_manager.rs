@@ -33,15 +33,12 @@ use tracing::{error, info, warn};
 use self::topic_map::HostedPartition;
 pub use self::topic_map::{LeaderAndEpoch, LookupError, Topic, Topics};
 use crate::{
-    common::loss_queue::LossQueue,
     config::BrokerSettings,
     metrics::{BrokerMetrics, topics::TopicCounters},
     partition::{
         Leadership, Partition,
-        acknowledged_ends::AcknowledgedEnd,
         damaged_partition_report::DamagedPartitions,
         fetcher_assignments::FetcherAssignments,
-        handover::WaitingHandovers,
         isr_watch::IsrWatch,
         log_conflict_queue::LogConflicts,
         producer_budget::ProducerBudget,
@@ -50,7 +47,7 @@ use crate::{
         replication_throttle::Throttles,
         retention_hold::{HoldProblems, LeaseCheck, UnconfirmedRewinds},
         transaction_watch::TransactionWatch,
-        truncation::{TruncationLosses, save_before_removals},
+        truncation::save_before_removals,
     },
 };
 
@@ -151,7 +148,6 @@ pub struct ReplicaManager {
     pending_reopen: Mutex<BTreeSet<TopicId>>,
     conflicts: LogConflicts,
     pub(crate) repairs: RepairStates,
-    pub(super) handovers: WaitingHandovers,
     transaction_watch: TransactionWatch,
     /// The topics that existed at the start, and the deadline of their startup checks. A restored
     /// disk can lack such a topic's log altogether.
@@ -160,8 +156,6 @@ pub struct ReplicaManager {
     open_transactions_max: usize,
     producer_budget: Arc<ProducerBudget>,
     tiering_link: Arc<TieringLink>,
-    truncation_losses: Option<Arc<TruncationLosses>>,
-    acknowledged_before_stop: BTreeMap<TopicIdPartition, AcknowledgedEnd>,
     /// The remote logs according to the metadata that is being applied.
     remote_logs: ArcSwap<RemoteImage>,
     /// The restored topics according to the metadata that is being applied.
@@ -199,14 +193,11 @@ impl ReplicaManager {
             pending_reopen: Mutex::default(),
             conflicts: LogConflicts::default(),
             repairs: RepairStates::default(),
-            handovers: WaitingHandovers::default(),
             transaction_watch: TransactionWatch::default(),
             at_startup: OnceLock::new(),
             open_transactions_max: OPEN_TRANSACTIONS_MAX,
             producer_budget: Arc::default(),
             tiering_link: Arc::default(),
-            truncation_losses: None,
-            acknowledged_before_stop: BTreeMap::new(),
             remote_logs: ArcSwap::default(),
             restores: ArcSwap::default(),
             mirrors: ArcSwap::default(),
@@ -227,18 +218,6 @@ impl ReplicaManager {
     /// Sets what the tiered partitions share.
     pub(crate) fn with_tiering_link(self, link: TieringLink) -> ReplicaManager {
         ReplicaManager { tiering_link: Arc::new(link), ..self }
-    }
-
-    /// Sets where the partitions report the acknowledged records that they truncate.
-    pub(crate) fn with_loss_queue(self, queue: LossQueue) -> ReplicaManager {
-        let losses = TruncationLosses { me: self.me, queue };
-        ReplicaManager { truncation_losses: Some(Arc::new(losses)), ..self }
-    }
-
-    /// Sets what the replicas had acknowledged at the node's last clean stop.
-    pub(crate) fn with_acknowledged_ends(self, ends: &[AcknowledgedEnd]) -> ReplicaManager {
-        let acknowledged_before_stop = ends.iter().map(|end| (end.id, *end)).collect();
-        ReplicaManager { acknowledged_before_stop, ..self }
     }
 
     /// Returns what the tiered partitions share.
@@ -479,10 +458,6 @@ impl ReplicaManager {
             let opened = Partition::open(&self.wal, found.id, Some(&found), settings, clock);
             // The replay has restored evicted producers, which must not pile up in all partitions.
             let opened = opened.inspect(|it| it.join_producer_budget(&self.producer_budget));
-            if let (Ok(opened), Some(end)) = (&opened, self.acknowledged_before_stop.get(&found.id))
-            {
-                opened.restore_acknowledged_end(end);
-            }
             (found.id, RecoveredReplica::Opened(opened))
         }));
         replicas
@@ -617,11 +592,7 @@ impl ReplicaManager {
         {
             partition.begin_startup_check(*deadline);
         }
-        Ok(Arc::new(Partition {
-            topic_counters: Arc::clone(change.counters),
-            truncation_losses: self.truncation_losses.clone(),
-            ..partition
-        }))
+        Ok(Arc::new(Partition { topic_counters: Arc::clone(change.counters), ..partition }))
     }
 
     fn apply_settings(&self, partition: &Partition, change: &RoleChange<'_>) {

@@ -6,18 +6,13 @@
 use std::{ops::Range, path::PathBuf, sync::Arc};
 
 use tidelog_replica::{Acknowledgement, RecordsToSave};
-use tidelog_types::{
-    BrokerId, LeaderEpoch, Offset,
-    recorded_loss::{ELECTION_PREFIX, LossKey, LossKind, LossReport},
-    replication_messages::FetchedPartition,
-};
+use tidelog_types::{LeaderEpoch, Offset, replication_messages::FetchedPartition};
 use tidelog_wal::{
     RecordsCopy, SaveTruncatedError, StorageError, TruncatedRecords, save_truncated,
 };
 use tracing::{info, warn};
 
 use super::{LockedReplica, Partition};
-use crate::common::loss_queue::LossQueue;
 
 /// The size from which a copy is made alone, so that it delays no other partition.
 const SMALL_COPY_BYTES_MAX: u64 = 1 << 20;
@@ -48,12 +43,6 @@ pub(super) enum NothingToSave {
     BelowRestoredStart(Offset),
 }
 
-/// Where a node reports the acknowledged records that its replicas truncate.
-pub(crate) struct TruncationLosses {
-    pub me: BrokerId,
-    pub queue: LossQueue,
-}
-
 /// A synced copy whose truncation has not happened yet.
 pub(super) struct SavedCopy {
     records: TruncatedRecords,
@@ -64,7 +53,6 @@ pub(super) struct SavedCopy {
 /// could not rejoin the ISR otherwise.
 struct AttemptedCopy {
     records: TruncatedRecords,
-    acknowledgement: Acknowledgement,
     outcome: Result<PathBuf, SaveTruncatedError>,
 }
 
@@ -134,8 +122,7 @@ impl Partition {
                 Err(error) if error.is_transient() => return Err(StorageError::Busy),
                 outcome => outcome,
             };
-            let acknowledgement = records_to_save.acknowledgement;
-            copies.push(AttemptedCopy { records, acknowledgement, outcome });
+            copies.push(AttemptedCopy { records, outcome });
         }
         Ok(Some(TruncationPermit { log_end_offset, copies }))
     }
@@ -196,8 +183,7 @@ impl Partition {
         records_to_save.offsets.end = records_to_save.offsets.end.max(self.log.log_end_offset());
         let records = self.describe_copy(&records_to_save);
         let outcome = self.save_copy(&records, &|| true);
-        let acknowledgement = records_to_save.acknowledgement;
-        self.report_copy(&AttemptedCopy { records, acknowledgement, outcome });
+        self.report_copy(&AttemptedCopy { records, outcome });
     }
 
     fn records_to_save_before_removal(&self, leader_epoch: LeaderEpoch) -> Option<RecordsToSave> {
@@ -233,7 +219,7 @@ impl Partition {
     }
 
     fn report_copy(&self, copy: &AttemptedCopy) {
-        let AttemptedCopy { records, acknowledgement, outcome } = copy;
+        let AttemptedCopy { records, outcome } = copy;
         let partition = self.log.name();
         let (first_offset, last_offset) = (records.offsets.start.0, records.offsets.end.0 - 1);
         match outcome {
@@ -252,42 +238,5 @@ impl Partition {
                 "truncated records that the leader may lack, and could not keep a copy of them"
             ),
         }
-        if let (Acknowledgement::ByThisReplica { end }, Some(losses)) =
-            (acknowledgement, &self.truncation_losses)
-        {
-            losses.report(copy, *end);
-        }
-    }
-}
-
-impl TruncationLosses {
-    /// Records the loss of a copy's records below `acknowledged_end`.
-    fn report(&self, copy: &AttemptedCopy, acknowledged_end: Offset) {
-        let TruncatedRecords { id, offsets, last_epoch, .. } = &copy.records;
-        // The topic may have been deleted meanwhile.
-        let Some(topic) = self.queue.topic_name(id.topic_id) else { return };
-        let kept = match &copy.outcome {
-            Ok(_) => {
-                "That node has saved the intact ones. `tidelog wal truncated` reads them for 7 \
-                      days, unless its disk fills"
-                    .to_owned()
-            }
-            Err(error) => format!("It has kept no copy: {error}"),
-        };
-        let detail = format!(
-            "{topic}-{} has lost records that broker {} had acknowledged with acks=1, because \
-             another replica took over without them. {kept}",
-            id.partition, self.me
-        );
-        // The leader epoch tells this loss from a later one at the same offsets.
-        let key = LossKey {
-            kind: LossKind::UnreplicatedWrites,
-            topic,
-            topic_id: id.topic_id,
-            partition: Some(id.partition),
-            subject: format!("{ELECTION_PREFIX}{last_epoch}"),
-        };
-        let lost = offsets.start..acknowledged_end;
-        self.queue.reopen(LossReport { key, offsets: vec![lost], count: 0, detail });
     }
 }

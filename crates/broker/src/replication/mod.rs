@@ -19,7 +19,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use tidelog_base::lock;
-use tidelog_metadata::{Handover, MetadataImage};
+use tidelog_metadata::MetadataImage;
 use tidelog_peers::{FETCH_BYTES_MAX, Response};
 use tidelog_types::{
     BrokerEpoch, BrokerId, Clock, ErrorCode, TopicIdPartition, replication_messages::RepairRequest,
@@ -35,7 +35,7 @@ use self::{
 use crate::{
     lifecycle::Cluster,
     metrics::BrokerMetrics,
-    partition::{error_codes, handover::HandoverOutcome, replica_manager::ReplicaManager},
+    partition::{error_codes, replica_manager::ReplicaManager},
 };
 
 /// The memory limit for fetch responses from all leaders. Responses to all followers have the same
@@ -93,12 +93,6 @@ impl Replication {
     /// Returns the partitions on this broker.
     pub fn replicas(&self) -> &Arc<ReplicaManager> {
         &self.context.replicas
-    }
-
-    /// See [`ReplicaManager::finish_writes`].
-    pub async fn finish_writes(&self, handover: &Handover, is_disk_slow: bool) -> HandoverOutcome {
-        let image = self.context.image.load_full();
-        self.context.replicas.finish_writes(handover, is_disk_slow, &image).await
     }
 
     /// Reports the sizes of this broker's replicas and its free disk space to the controller.

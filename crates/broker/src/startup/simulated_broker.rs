@@ -286,11 +286,10 @@ impl SteppedBroker {
     /// whether the controller has confirmed the handover.
     #[must_use]
     pub fn controlled_shutdown(&self) -> JoinHandle<bool> {
-        let lifecycle_task = self.cluster.begin_handover(&self.replicas);
-        let replicas = Arc::clone(&self.replicas);
+        let lifecycle_task = self.cluster.begin_handover();
         self.cluster.peers.runtime().spawn(async move {
             match lifecycle_task {
-                Some(task) => await_handover(task, &replicas).await,
+                Some(task) => await_handover(task).await,
                 None => false,
             }
         })

@@ -67,7 +67,6 @@ fn batches_rejected_by_a_full_disk_are_stored_once_after_a_retry() {
     let value = "x".repeat(100_000);
     let send = |sequence| {
         let batch = idempotent(7, 0, sequence, &[&value]);
-        // With acks=1, no timeout ends the wait.
         test.send(9, &produce_request("topic", 1, &[(0, batch)]))
     };
     // Send five batches at a time: the most that an idempotent producer has in flight and a

@@ -162,7 +162,6 @@ impl BrokerTest {
         });
         let audit = (settings.broker.audit_log_enable == "true").then(Arc::<AuditLines>::default);
         let broker = Broker::start(BrokerParts {
-            acknowledged_ends: Vec::new(),
             settings,
             identity,
             wal: wal.clone(),

@@ -26,8 +26,7 @@ use tidelog_client::{
     Cluster, MISSING_RIGHT_REMEDY,
     request_builders::{METADATA_VERSION, metadata_of},
 };
-use tidelog_protocol::extensions::{node_report::UNREPLICATED_AGE_MAX, problem_kinds::ProblemKind};
-use tokio::time::sleep;
+use tidelog_protocol::extensions::problem_kinds::ProblemKind;
 
 use crate::{
     cluster_connection::collect,
@@ -90,7 +89,7 @@ impl Objection {
 
 pub(crate) async fn run(args: &CanStopArgs) -> Result<(), Failure> {
     let node = args.node;
-    let check = async || find_objections(args).await;
+    let check = async || Ok(objections(&collect_stop_facts(args).await?, node));
     let mut objections = args.wait.until(check, |found: &Vec<_>| reason_to_wait(found)).await?;
     for objection in &mut objections {
         if let Some(Remedy::Command(command)) = &mut objection.remedy {
@@ -108,18 +107,6 @@ pub(crate) async fn run(args: &CanStopArgs) -> Result<(), Failure> {
     };
     // A closed pipe exits with 0, which a script would take for permission.
     if objections.is_empty() { printed } else { Err(Failure::Silent(Exit::Unhealthy)) }
-}
-
-async fn find_objections(args: &CanStopArgs) -> Result<Vec<Objection>, Failure> {
-    let facts = collect_stop_facts(args).await?;
-    let found = objections(&facts, args.node);
-    let report = facts.cluster.nodes.get(&args.node).and_then(|node| node.report.as_ref());
-    if !found.is_empty() || !report.is_some_and(|report| report.has_unreplicated_writes) {
-        return Ok(found);
-    }
-    // Any load of acks=1 has such records. Only time shows whether the followers are far behind.
-    sleep(UNREPLICATED_AGE_MAX).await;
-    Ok(objections(&collect_stop_facts(args).await?, args.node))
 }
 
 /// Waiting is useless while any objection needs the operator.
@@ -205,7 +192,6 @@ fn objections(facts: &StopFacts, node: i32) -> Vec<Objection> {
     let mut objections = Vec::from_iter(quorum_objection(&facts.cluster, node));
     objections.extend(partition_objections(facts, node));
     objections.extend(replay_objection(&facts.cluster, node));
-    objections.extend(backlog_objection(&facts.cluster, node));
     if facts.hidden_replicas > 0 {
         let replicas = count(facts.hidden_replicas as u64, "replica");
         let text = format!(
@@ -262,14 +248,6 @@ fn replay_objection(cluster: &ClusterFacts, node: i32) -> Option<Objection> {
     let text =
         format!("groups or transactions could stall until {names} can finish replaying them");
     Some(Objection { text, remedy: None })
-}
-
-/// Objects while in-sync followers lack records that the node has acknowledged with `acks=1`. Its
-/// stop would wait for them only briefly.
-fn backlog_objection(cluster: &ClusterFacts, node: i32) -> Option<Objection> {
-    let mut problems = cluster.nodes.get(&node)?.problems();
-    let backlog = problems.find(|problem| problem.kind == ProblemKind::FollowersBehind)?;
-    Some(Objection { text: backlog.detail.clone(), remedy: None })
 }
 
 fn partition_objections(facts: &StopFacts, node: i32) -> Vec<Objection> {

@@ -198,9 +198,10 @@ pub struct Heartbeat {
     pub is_disk_slow: bool,
     /// The report on slow disks; `None` from an unregistered node.
     pub disk: Option<DiskReport>,
-    /// The replicas that the broker's coordinators are still replaying as followers.
+    /// The replicas that the broker's coordinators are still replaying as followers, and those that
+    /// it has yet to verify for a reduction.
     pub replaying: Vec<TopicIdPartition>,
-    /// The successors that this leader has rejected, and that it would still reject.
+    /// Reserved: a broker sends none, and the controller ignores them.
     pub successors_behind: Vec<Successor>,
 }
 

@@ -30,10 +30,6 @@ const WARNINGS_TAG: i32 = DescribeClusterTag::Warnings as i32;
 /// The response's field with the [`DiskUser`]s, as a JSON list.
 const DISK_USERS_TAG: i32 = DescribeClusterTag::DiskUsers as i32;
 
-/// How long an in-sync follower may lack a record of `acks=1` before its leader reports
-/// [`ProblemKind::FollowersBehind`].
-pub const UNREPLICATED_AGE_MAX: Duration = Duration::from_secs(1);
-
 /// What a node knows about itself and Kafka's protocol has no field for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeReport {
@@ -71,9 +67,6 @@ pub struct NodeReport {
     pub spared_topics: Vec<(String, i64)>,
     /// Its defaults for the topic settings that delete records, by broker key.
     pub deletion_defaults: Vec<(String, String)>,
-    /// Whether an in-sync follower lacks a record that it has acknowledged with `acks=1`, however
-    /// briefly.
-    pub has_unreplicated_writes: bool,
     /// Its largest topics, if its disk is almost full.
     pub disk_users: Vec<DiskUser>,
 }
@@ -203,7 +196,7 @@ impl NodeReport {
         });
         out.push(0); // reserved
         put_list(&mut out, &notes, put_problem);
-        out.push(self.has_unreplicated_writes.into());
+        out.push(0); // reserved
         let in_order = problems.iter().chain(&notes).chain(&warnings);
         let facts = Vec::from_iter(in_order.map(|problem| &problem.facts));
         let mut skippable = Vec::new();
@@ -298,12 +291,11 @@ fn report(reader: &mut Reader<'_>) -> Result<NodeReport> {
         backups: reader.list(backup_status)?.pop(),
         spared_topics: reader.list(|it| Ok((it.owned_text()?, it.int64()?)))?,
         deletion_defaults: reader.list(|it| Ok((it.owned_text()?, it.owned_text()?)))?,
-        has_unreplicated_writes: false,
         disk_users: Vec::new(),
     };
     let _reserved = reader.int8()?;
     report.problems.extend(reader.list(problem)?);
-    report.has_unreplicated_writes = reader.int8()? != 0;
+    let _reserved = reader.int8()?;
     Ok(report)
 }
 
@@ -370,7 +362,6 @@ mod tests {
             }),
             spared_topics: vec![("s".to_owned(), 1 << 41)],
             deletion_defaults: vec![("k".to_owned(), "v".to_owned())],
-            has_unreplicated_writes: true,
             disk_users: Vec::new(),
             has_metadata_leader: true,
             voters: vec![BrokerId(1), BrokerId(3)],

@@ -240,7 +240,6 @@ impl<P, F> Replica<P, F> {
             self.damaged_below = self.damaged_below.map(|below| below.min(log_end_offset));
         }
         self.set_end_offsets(log_end_offset, durable_end_offset);
-        self.acknowledged_end = self.acknowledged_end.min(log_end_offset);
         self.leader_epochs.truncate_from_end(log_end_offset);
         self.needs_state_rebuild |= self.producers.truncate_from_end(log_end_offset) > 0;
         if self.transactions.extends_beyond(log_end_offset) {
@@ -253,7 +252,6 @@ impl<P, F> Replica<P, F> {
     /// restarted at `start`.
     pub fn on_reset(&mut self, start: Offset, durable_end_offset: Offset) {
         self.set_end_offsets(start, durable_end_offset);
-        self.acknowledged_end = Offset::ZERO;
         self.durable_log_start = start;
         self.leader_epochs = LeaderEpochCache::default();
         self.last_deleted = None;

@@ -23,7 +23,8 @@ use crate::{
 
 impl<P, F> Replica<P, F> {
     /// Checks that this replica accepts writes with these `acks`. Returns the leader epoch to write
-    /// in.
+    /// in. A write with `acks=1` waits for the ISR before this check. If the ISR has shrunk since,
+    /// the write waits again after its append.
     ///
     /// # Errors
     /// If it is not the leader, or its ISR is too small.
@@ -131,25 +132,14 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         notify_readable(&mut self.purgatory.follower_fetches, ReadableBytes::both(bytes))
     }
 
-    /// Parks a produce until the log is acknowledged up to `end_offset`, as `acks` requires.
+    /// Parks a produce until the high watermark reaches `end_offset`, unless it has `acks=0`.
     /// Returns the produce if it can complete immediately.
     pub fn wait(&mut self, acks: Acks, end_offset: Offset, produce: P) -> Option<P> {
-        let leader =
-            self.leader().expect("a leader append ran on a replica that is not the leader");
-        let (reached, waits) = match acks {
-            Acks::None => return Some(produce),
-            Acks::Leader => {
-                (leader.acknowledgeable_end(self.durable_end_offset), &mut self.purgatory.durable)
-            }
-            Acks::All => (self.high_watermark, &mut self.purgatory.replicated),
-        };
-        if end_offset <= reached {
-            if acks == Acks::Leader {
-                self.acknowledged_end = self.acknowledged_end.max(end_offset);
-            }
+        assert!(self.leader().is_some(), "a leader append ran on a replica that is not the leader");
+        if acks == Acks::None || end_offset <= self.high_watermark {
             return Some(produce);
         }
-        waits.add(end_offset, produce);
+        self.purgatory.replicated.add(end_offset, produce);
         None
     }
 

@@ -3,7 +3,6 @@
 mod batch_order;
 mod elected_role;
 mod follower_role;
-mod handover;
 mod leader_role;
 mod mirrored_log;
 mod range_repair;
@@ -27,7 +26,6 @@ use self::startup_log_comparison::StartupCheck;
 pub use self::{
     elected_role::{LeaderWait, PendingLeader},
     follower_role::{FollowerAppendPlan, may_truncate},
-    handover::{SUCCESSOR_WAIT_MAX, SuccessorState},
     range_repair::{OfferVerdict, OfferedBatches},
     records_to_save::{Acknowledgement, RecordsToSave},
     recovery::{RecoveredLog, ScannedBatches},
@@ -65,9 +63,6 @@ pub struct Replica<P, F> {
     /// The offset below which all records are synced.
     durable_end_offset: Offset,
     high_watermark: Offset,
-    /// The offset after the last record that this replica has acknowledged with `acks=1`. A crash
-    /// forgets it.
-    acknowledged_end: Offset,
     /// The offset below which all records are durably deleted.
     durable_log_start: Offset,
     /// The committed start of the remote log, if the partition has one.
@@ -128,7 +123,6 @@ impl<P, F> Default for Replica<P, F> {
             log_end_offset: Offset::ZERO,
             durable_end_offset: Offset::ZERO,
             high_watermark: Offset::ZERO,
-            acknowledged_end: Offset::ZERO,
             durable_log_start: Offset::ZERO,
             remote_start: None,
             replayed_end_offset: Offset::ZERO,
@@ -268,11 +262,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     /// the log and may still become durable, as after any retriable error. An idempotent producer's
     /// retry is then detected as a duplicate.
     pub fn abort_unsynced_produces(&mut self) -> Vec<P> {
-        let durable_end_offset = self.durable_end_offset;
-        let Purgatory { durable, replicated, .. } = &mut self.purgatory;
-        let mut aborted = durable.abort_above(durable_end_offset, P::is_abortable);
-        aborted.extend(replicated.abort_above(durable_end_offset, P::is_abortable));
-        aborted
+        self.purgatory.replicated.abort_above(self.durable_end_offset, P::is_abortable)
     }
 
     /// Advances the high and low watermarks, and completes the produces, deletions and fetches that
@@ -287,11 +277,6 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
                 self.purgatory.deleted.complete_up_to(deleted)
             }
         };
-        let acknowledgeable_end = leader.acknowledgeable_end(self.durable_end_offset);
-        if let Some(end) = self.purgatory.durable.last_offset_up_to(acknowledgeable_end) {
-            self.acknowledged_end = self.acknowledged_end.max(end);
-            produces.append(&mut self.purgatory.durable.complete_up_to(end));
-        }
         let Some(high_watermark) = bound.filter(|bound| *bound > self.high_watermark) else {
             return Wakes { produces, ..Wakes::NONE };
         };

@@ -22,15 +22,8 @@ pub struct RecordsToSave {
 /// Whether producers were told that some records are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acknowledgement {
-    /// This replica knows of no acknowledgement, as after an ordinary failover. A replica that has
-    /// crashed has forgotten those that it gave for `acks=1`.
+    /// This replica knows of no acknowledgement, as after an ordinary failover.
     Unknown,
-    /// This replica has acknowledged records below `end` with `acks=1`. No other node knows of
-    /// their loss, so the replica records it.
-    ByThisReplica {
-        /// The offset after the last acknowledged record.
-        end: Offset,
-    },
     /// The records may have been committed. An unclean election or an operator has given them up,
     /// which has recorded the loss.
     Committed,
@@ -115,7 +108,7 @@ impl<P, F> Replica<P, F> {
         if confirmed_epoch.is_some_and(|confirmed| leader_epoch.is_unclean_since(confirmed)) {
             return self.save_from(log_start_offset, Acknowledgement::Committed);
         }
-        if self.leader().is_some() && self.handover_end() <= self.high_watermark {
+        if self.leader().is_some_and(|leader| leader.start_offset() <= self.high_watermark) {
             return None; // the records above the high watermark were never acknowledged
         }
         self.save_unconfirmed(log_start_offset)
@@ -128,8 +121,6 @@ impl<P, F> Replica<P, F> {
         let has_committed = from < self.high_watermark && self.damaged_below.is_none();
         let acknowledgement = if self.accepts_loss() || has_committed {
             Acknowledgement::Committed
-        } else if from < self.acknowledged_end {
-            Acknowledgement::ByThisReplica { end: self.acknowledged_end }
         } else {
             Acknowledgement::Unknown
         };

@@ -5,7 +5,6 @@ mod batch_order;
 mod cluster;
 mod copied_logs;
 mod follower_log;
-mod handovers;
 mod isr_membership;
 mod leader_transactions;
 mod records_to_save;

@@ -3,7 +3,7 @@
 use std::{ops::Range, time::Duration};
 
 use tidelog_types::{
-    Acks, BatchHeader, BrokerId, LeaderEpoch, Offset,
+    BatchHeader, BrokerId, LeaderEpoch, Offset,
     replication_messages::{FetchOutcome, FetchedPartition},
 };
 
@@ -13,7 +13,7 @@ use super::{
     leader_metadata,
 };
 use crate::{
-    Acknowledgement::{self, ByThisReplica, Committed, Unknown},
+    Acknowledgement::{self, Committed, Unknown},
     LeaderLogCheck, RecordsToSave, Replica,
 };
 
@@ -36,15 +36,14 @@ fn returning_follower() -> Replica<u64, ()> {
     replica
 }
 
-/// A leader of epoch 1 that has synced the first three of four batches with these `acks`. Each has
-/// ten records, and no follower has any.
-fn leader_with(acks: [Acks; 4]) -> Replica<u64, ()> {
+/// A leader of epoch 1 that has synced the first three of four batches. Each has ten records, and
+/// no follower has any.
+fn leader() -> Replica<u64, ()> {
     let mut replica = Replica::default();
     let now = Duration::ZERO;
     let _ = replica.lead(BrokerId(1), &leader_metadata((1, 1), &[1, 2], &[1, 2], 1), now);
-    for acks in acks {
+    for _ in 0..4 {
         let _ = replica.on_append(&batch(replica.log_end_offset(), 10, LeaderEpoch(1)), 1, 0, now);
-        let _ = replica.wait(acks, replica.log_end_offset(), 0);
     }
     let _ = replica.on_durable(Offset(30));
     replica
@@ -76,32 +75,16 @@ fn a_follower_saves_what_its_leader_may_lack() {
 }
 
 #[test]
-fn a_former_leader_knows_which_truncated_records_it_has_acknowledged() {
-    use Acks::{All, Leader};
-    for (acks, from, expected) in [
-        ([All; 4], 0, Unknown),
-        ([Leader; 4], 10, ByThisReplica { end: Offset(30) }),
-        ([All, Leader, All, All], 10, ByThisReplica { end: Offset(20) }),
-        ([All, Leader, All, All], 20, Unknown),
-        // The last batch was never synced.
-        ([All, All, All, Leader], 0, Unknown),
-    ] {
-        let mut replica = leader_with(acks);
-        let _ = replica.follow(EPOCH);
-        let expected = Some(records(from..40, expected));
-        assert_eq!(saved(&replica, diverging(1, from)), expected, "{acks:?} from {from}");
-    }
-}
-
-#[test]
 fn a_replica_that_has_moved_away_saves_what_may_be_acknowledged_and_nowhere_else() {
     let mut matched = returning_follower();
     let _ = matched.on_fetch_applied(Offset(20));
+    let (mut reelected, leadership) = (leader(), leader_metadata((2, 2), &[1, 2], &[1, 2], 1));
+    let _ = reelected.lead(BrokerId(1), &leadership, Duration::ZERO);
     for (replica, expected) in [
         (returning_follower(), Some(records(20..40, Unknown))),
         (matched, None),
-        (leader_with([Acks::Leader; 4]), Some(records(0..40, Unknown))),
-        (leader_with([Acks::All; 4]), None),
+        (reelected, Some(records(0..40, Unknown))),
+        (leader(), None),
     ] {
         assert_eq!(replica.save_before_removal(EPOCH, Offset(0)), expected);
     }
@@ -110,7 +93,7 @@ fn a_replica_that_has_moved_away_saves_what_may_be_acknowledged_and_nowhere_else
 #[test]
 fn a_removed_replica_that_has_missed_an_unclean_election_saves_its_whole_log() {
     let unclean = LeaderEpoch(EPOCH.0 + LeaderEpoch::UNCLEAN_GAP);
-    for replica in [returning_follower(), leader_with([Acks::All; 4])] {
+    for replica in [returning_follower(), leader()] {
         let saved = replica.save_before_removal(unclean, Offset(10));
         assert_eq!(saved, Some(records(10..40, Committed)));
     }

@@ -73,7 +73,7 @@ fn only_produces_that_are_not_synced_are_aborted() {
     for (produce, (acks, end)) in (0..).zip(waits) {
         assert_eq!(replica.wait(acks, Offset(end), produce), None);
     }
-    assert_eq!(replica.on_durable(Offset(1)).produces, [0]);
+    assert_eq!(replica.on_durable(Offset(1)).produces, [], "the follower lacks the record");
     assert_eq!(replica.abort_unsynced_produces(), [2, 3]);
-    assert_eq!(replica.resign().produces, [1]);
+    assert_eq!(replica.resign().produces, [0, 1]);
 }

@@ -38,7 +38,6 @@ use crate::{
         foreign_cluster::ForeignClusterCheck,
     },
     data_dir::{
-        acknowledged_ends,
         copy_marker::{self, StandaloneMarker},
         damage::{Damage, reject_lost_metadata},
         disk_reserve,
@@ -64,7 +63,6 @@ const START_BYTES: u64 = 4 << 20;
 pub struct Node {
     /// The broker that handles client requests.
     pub broker: Arc<Broker>,
-    data_dir: PathBuf,
     wal: Wal,
     raft: RaftHandle,
     /// The connections to other nodes; `None` on a standalone node.
@@ -152,7 +150,6 @@ impl NodeParts<'_> {
             },
             wal: wal.clone(),
             recovered: recovered.partitions,
-            acknowledged_ends: acknowledged_ends::read(&dir),
             raft: raft.clone(),
             raft_events,
             peers: peers.clone(),
@@ -183,7 +180,6 @@ impl NodeParts<'_> {
             wal_metrics,
             wal_volume,
             stray_logs: StrayLogs::watch(&dir, &unknown)?,
-            data_dir: dir,
             _refilling: refilling,
         })
     }
@@ -411,13 +407,11 @@ impl Node {
     /// If the metadata log or the WAL cannot be closed cleanly.
     pub fn stop(&self) -> anyhow::Result<()> {
         self.broker.controlled_shutdown();
-        let acknowledged = self.broker.acknowledged_ends();
         self.raft.shutdown()?;
         self.broker.join();
         self.peers.iter().for_each(Peers::stop);
         self.audit.iter().for_each(AuditFiles::close);
         self.wal.flush_and_close()?;
-        acknowledged_ends::store(&self.data_dir, &acknowledged);
         info!("stopped");
         Ok(())
     }

@@ -54,9 +54,6 @@ impl Simulation {
         logging::set_context(self.now, None);
         warn!(?what, "a fault");
         self.availability.iter_mut().for_each(|rule| rule.on_fault(self.now, what.lasting()));
-        if !what.is_routine() {
-            self.model.leader_acks.on_failure();
-        }
         match what {
             FaultKind::PowerLoss { node, down } => self.lose_power(node, down),
             FaultKind::PowerLossAt { node, calls, down } => {
@@ -102,7 +99,6 @@ impl Simulation {
             }
             FaultKind::FullDisk { node, lasts } => {
                 self.nodes[node].fill_disk();
-                self.model.leader_acks.on_lost_copies(self.nodes[node].id);
                 self.repair_after(lasts, Repair::DiskSpace { node });
             }
             FaultKind::Wipe { node, down } => self.wipe(node, down),
@@ -325,10 +321,9 @@ impl Simulation {
             return info!("skipped: the fault could destroy the last copy of some data");
         }
         let may_damage = |directory: &Path| self.model.damage.can_flip(id, directory);
-        if let Some(flip) = self.nodes[index].flip(choice, may_damage) {
-            info!(file = %flip.file.display(), "flipped a bit on disk");
-            self.model.damage.flip(id, &flip.file);
-            self.model.leader_acks.on_flip(id, &flip);
+        if let Some(file) = self.nodes[index].flip(choice, may_damage) {
+            info!(file = %file.display(), "flipped a bit on disk");
+            self.model.damage.flip(id, &file);
             if choice.is_multiple_of(2) {
                 self.scrub_every_second();
             }
@@ -358,7 +353,6 @@ impl Simulation {
         self.stop(index, down);
         self.nodes[index].wipe();
         self.model.damage.replace_disk(id);
-        self.model.leader_acks.on_lost_copies(id);
     }
 
     /// Returns whether another node is the controller and a majority of voters is up without node

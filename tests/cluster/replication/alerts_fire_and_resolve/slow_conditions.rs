@@ -197,7 +197,8 @@ mod real_timeouts {
         NewTopic::on(TOPIC, &[&[1, 2]]).create(&cluster[1]);
         wait_until_in_sync(&cluster, TOPIC, 2);
         let (prometheus, mut wire) = (Prometheus::of(&cluster), cluster[1].wire());
-        let mut produce = || _ = wire.call(&produce_request(TOPIC, batch(1000), 1), 9).unwrap();
+        let request = produce_request(TOPIC, batch(1000), 0);
+        let mut produce = || wire.send_one_way(&request, 9).unwrap();
         cluster[2].kill();
         prometheus.wait_until_firing("FollowerFallingBehind", "follower='2'", &mut produce);
         prometheus.wait_until_firing("TooFewReplicasInSync", &instance(&cluster[1]), &mut produce);

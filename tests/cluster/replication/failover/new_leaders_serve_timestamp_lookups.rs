@@ -7,12 +7,12 @@ use tidelog_tests::{
     external_programs::wait_until,
     network_faults::LinkState,
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
-    wire::{fetch_request, produce_request, text},
+    wire::{fetch_request, text},
 };
 
 use crate::{
     REPLICAS, options,
-    requests::{elect_preferred, reassign},
+    requests::{elect_preferred, reassign, wait_for_lags, write_unacknowledged},
 };
 
 const TOPIC: &str = "timed";
@@ -38,14 +38,8 @@ fn a_new_leader_finds_records_below_its_unsettled_high_watermark() {
     // Node 3 stays in the ISR without the second record, so the high watermark stays at 1.
     cluster.links().set_replication_links_of(3, LinkState::Silent);
     let second = first.encode_with(&[time + 10]).freeze();
-    old.call(&produce_request(TOPIC, second, 1), 9).expect("a response");
-    wait_until("node 2 has the second record", CLUSTER_TIMEOUT, || {
-        let lag = |node| format!("tidelog_replication_lag_records{{follower=\"{node}\"}}");
-        // Lags are sampled. Node 3's shows that the sample includes the second record.
-        [(3, 1.0), (2, 0.0)]
-            .iter()
-            .all(|(node, it)| cluster[1].metric(&lag(node)).ok() == Some(*it))
-    });
+    write_unacknowledged(&mut old, TOPIC, second);
+    wait_for_lags(&cluster[1], &[(3, 1.0), (2, 0.0)]);
     reassign(&mut old, TOPIC, &[2, 1, 3]);
     elect_preferred(&mut old, TOPIC, 1);
     wait_until_all(&cluster, TOPIC, "node 2 leads", |partition| partition.leader == Some(2));

@@ -11,7 +11,7 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_in_sync},
 };
 
-use super::{ACKS_ALL, TOPIC, assert_has_first, flags, write_numbers};
+use super::{TOPIC, assert_has_first, flags, write_numbers};
 use crate::options;
 
 const COPIED: usize = 100;
@@ -23,13 +23,13 @@ fn the_copy_waits_for_the_death_of_its_original_and_the_loss_is_recorded() {
     let mut cluster = Cluster::start(3, options.clone());
     NewTopic::on(TOPIC, &[&[2]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, 1);
-    write_numbers(&cluster[2], TOPIC, 0..COPIED, ACKS_ALL);
+    write_numbers(&cluster[2], TOPIC, 0..COPIED);
     assert!(cluster[2].terminate().success());
     let mut cp = Command::new("cp");
     cp.args(["-a", "--sparse=always"]).arg(cluster[2].dir()).arg(cluster.scratch_path("copy"));
     run(cp, "");
     cluster[2].restart();
-    write_numbers(&cluster[2], TOPIC, COPIED..WRITTEN, ACKS_ALL);
+    write_numbers(&cluster[2], TOPIC, COPIED..WRITTEN);
 
     let seeds = Vec::from_iter(cluster.numbers().map(|node| cluster.address(node))).join(",");
     let options = options.set("node.id", "2").set("cluster.seeds", &seeds);

@@ -9,7 +9,7 @@ use tidelog_tests::{
 };
 
 use super::{
-    ACKS_ALL, BATCH_RECORDS, TOPIC, assert_has_first, damage_record, flags, read_numbers, tidelog,
+    BATCH_RECORDS, TOPIC, assert_has_first, damage_record, flags, read_numbers, tidelog,
     write_numbers,
 };
 use crate::{REPLICAS, options};
@@ -25,7 +25,7 @@ fn accepting_a_loss_spares_the_topics_that_have_other_replicas() {
     NewTopic::on(SINGLE, &[&[3]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
     for topic in [SINGLE, TOPIC] {
-        write_numbers(&cluster[3], topic, 0..WRITTEN, ACKS_ALL);
+        write_numbers(&cluster[3], topic, 0..WRITTEN);
         damage_record(&cluster[3], topic, 155);
     }
     assert_ne!(cluster[3].wire().fetch(SINGLE, 155, 1).expect("a response").error_code, 0);
@@ -50,7 +50,7 @@ fn a_follower_that_has_lost_its_wal_copies_its_records_again() {
     let mut cluster = Cluster::start(3, options.expect_log("lost").expect_log("missing"));
     NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
-    write_numbers(&cluster[1], TOPIC, 0..1000, ACKS_ALL);
+    write_numbers(&cluster[1], TOPIC, 0..1000);
     cluster[3].kill();
     fs::remove_dir_all(cluster[3].wal_files_dir()).expect("the node's wal.dir");
     accept_loss(&cluster, "--lost-wal-dir");
@@ -67,7 +67,7 @@ fn unnoticed_damage_is_not_given_up_with_that_of_all_replicas() {
     let mut cluster = Cluster::start(3, options.expect_log("loss"));
     NewTopic::on(TOPIC, &[&[3, 2]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, 2);
-    write_numbers(&cluster[3], TOPIC, 0..2 * WRITTEN, ACKS_ALL);
+    write_numbers(&cluster[3], TOPIC, 0..2 * WRITTEN);
     damage_record(&cluster[2], TOPIC, 155);
     damage_record(&cluster[3], TOPIC, 155);
     damage_record(&cluster[3], TOPIC, 3155);

@@ -10,7 +10,7 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
-use super::{ACKS_ALL, TOPIC, assert_has_first, flags, read_numbers, tidelog, write_numbers};
+use super::{TOPIC, assert_has_first, flags, read_numbers, tidelog, write_numbers};
 use crate::{REPLICAS, options, requests::reassign};
 
 const MIB: u64 = 1 << 20;
@@ -25,7 +25,7 @@ fn a_forgotten_throttle_is_named_and_removed() {
     wait_until_in_sync(&cluster, "slow", REPLICAS);
     tidelog(&cluster, "config set leader.replication.throttled.rate=1000 --yes");
     assert!(cluster[3].terminate().success());
-    write_numbers(&cluster[1], "slow", 0..5000, ACKS_ALL);
+    write_numbers(&cluster[1], "slow", 0..5000);
     cluster[3].spawn();
     let found = wait_for_findings(&flags(&cluster), |all| {
         all.iter().any(|it| it.remedy.starts_with("a replication throttle limits"))
@@ -67,7 +67,7 @@ fn a_group_that_has_jumped_over_records_is_reset_to_the_rest() {
     let options = options.set("log.retention.groups.min.free.percent", "0");
     let cluster = with_healthy_topic(Cluster::start(1, options), &[1]);
     NewTopic::on("read", &[&[1]]).set("retention.groups", "g").create(&cluster[1]);
-    write_numbers(&cluster[1], "read", 0..10, ACKS_ALL);
+    write_numbers(&cluster[1], "read", 0..10);
     tidelog(&cluster, "consume read --group g --max 2");
     tidelog(&cluster, "topic trim read --before 5 --yes");
     let finding = wait_for_finding(&flags(&cluster), "deleted_unread");
@@ -90,7 +90,7 @@ fn a_disk_that_is_almost_full_gets_advice_that_frees_space() {
     cluster.restart();
     let cluster = with_healthy_topic(cluster, &[1]);
     NewTopic::on("bulky", &[&[1]]).set("file.delete.delay.ms", "0").create(&cluster[1]);
-    write_numbers(&cluster[1], "bulky", 0..50_000, ACKS_ALL);
+    write_numbers(&cluster[1], "bulky", 0..50_000);
     let _ballast = disk.fill(15 * MIB);
     wait_for_finding(&flags(&cluster), "disk_almost_full").run_command("--yes");
     assert_is_healthy(&cluster);
@@ -101,7 +101,7 @@ fn a_disk_that_is_almost_full_gets_advice_that_frees_space() {
 fn with_healthy_topic(cluster: Cluster, replicas: &[usize]) -> Cluster {
     NewTopic::on(TOPIC, &[replicas]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, replicas.len());
-    write_numbers(&cluster[1], TOPIC, 0..KEPT, ACKS_ALL);
+    write_numbers(&cluster[1], TOPIC, 0..KEPT);
     cluster
 }
 

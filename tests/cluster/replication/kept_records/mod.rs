@@ -2,13 +2,14 @@
 
 mod a_copy_evicts_no_running_node;
 mod accept_loss_leaves_partitions_to_their_replicas;
+mod acks_1_waits_for_replicas;
 mod advice_ends_its_problem;
 mod moves_leave_room_on_their_target;
-mod planned_changes_wait_for_followers;
 mod truncated_records_are_saved;
 
-use std::{fs, os::unix::fs::FileExt as _};
+use std::{fs, ops::Range, os::unix::fs::FileExt as _};
 
+use bytes::Bytes;
 use tidelog_tests::{
     batch::Batch,
     cluster::{CLUSTER_TIMEOUT, Cluster},
@@ -21,21 +22,23 @@ use tidelog_tests::{
 const TOPIC: &str = "orders";
 const RECORD_BYTES: usize = 1000;
 const BATCH_RECORDS: usize = 100;
-const ACKS_ALL: i16 = -1;
-const ACKS_LEADER: i16 = 1;
 
 /// Writes records that begin with their topic and number, and waits for their acknowledgement.
-fn write_numbers(leader: &Node, topic: &str, numbers: std::ops::Range<usize>, acks: i16) {
+fn write_numbers(leader: &Node, topic: &str, numbers: Range<usize>) {
     let mut wire = leader.wire();
-    for chunk in Vec::from_iter(numbers).chunks(BATCH_RECORDS) {
-        let value = |number| format!("{:.<RECORD_BYTES$}", format!("{topic} {number} "));
-        let batch = Batch::new(chunk.iter().map(|number| value(number).into_bytes()).collect());
-        let request = produce_request(topic, batch.encode().freeze(), acks);
+    for batch in numbered_batches(topic, numbers) {
+        let request = produce_request(topic, batch, -1);
         wait_until("the leader acknowledges a batch", CLUSTER_TIMEOUT, || {
             let response = wire.call(&request, 9).expect("a response");
             response.responses[0].partition_responses[0].error_code == 0
         });
     }
+}
+
+fn numbered_batches(topic: &str, numbers: Range<usize>) -> Vec<Bytes> {
+    let value = |number| format!("{:.<RECORD_BYTES$}", format!("{topic} {number} ")).into_bytes();
+    let values = Vec::from_iter(numbers.map(value));
+    values.chunks(BATCH_RECORDS).map(|chunk| Batch::new(chunk.to_vec()).encode().freeze()).collect()
 }
 
 /// Returns the numbers of the records that a consumer gets.

@@ -9,7 +9,7 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
-use super::{ACKS_ALL, TOPIC, assert_has_first, flags, tidelog, write_numbers};
+use super::{TOPIC, assert_has_first, flags, tidelog, write_numbers};
 use crate::{options, requests::reassign};
 
 const MIB: u64 = 1 << 20;
@@ -30,7 +30,7 @@ fn a_move_that_would_fill_its_target_pauses_and_is_cancelled() {
     NewTopic::on(TOPIC, &[&[1, 2]]).create(&cluster[1]);
     NewTopic::on("busy", &[&[3]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, 2);
-    write_numbers(&cluster[1], TOPIC, 0..WRITTEN, ACKS_ALL);
+    write_numbers(&cluster[1], TOPIC, 0..WRITTEN);
 
     let line = format!("tidelog topic move orders -p 0 --to 1,3 --yes {}", flags(&cluster));
     let (code, text) = run_line(&line);
@@ -43,7 +43,7 @@ fn a_move_that_would_fill_its_target_pauses_and_is_cancelled() {
     let paused = wait_for_finding(&flags(&cluster), "move_paused");
     let moves = tidelog(&cluster, "cluster moves");
     assert!(moves.contains("free disk space on node 3"), "{moves}");
-    write_numbers(&cluster[3], "busy", 0..1000, ACKS_ALL);
+    write_numbers(&cluster[3], "busy", 0..1000);
     paused.run_command("--yes");
     wait_until_all(&cluster, TOPIC, "where it was", |it| it.replicas == [1, 2]);
     wait_until_fixed(&flags(&cluster), "move_paused");

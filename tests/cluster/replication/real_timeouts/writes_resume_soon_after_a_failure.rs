@@ -77,9 +77,7 @@ fn other_nodes_accept_writes_soon_when_a_leader_is_paused() {
 
 #[test]
 fn an_isolated_leader_rejects_its_clients_when_its_lease_expires() {
-    // The test writes with `acks=1`, and another replica may take over before the links heal.
-    let options = only_silence_expires().expect_log("truncated acknowledged records");
-    let cluster = Cluster::start_linked(3, options);
+    let cluster = Cluster::start_linked(3, only_silence_expires());
     NewTopic::on(TOPIC, &EVERYWHERE).create(&cluster[1]);
     for isolated in [cluster.follower(), cluster.leader()] {
         wait_until_in_sync(&cluster, TOPIC, REPLICAS);
@@ -107,6 +105,6 @@ fn only_silence_expires() -> Options {
 
 /// Returns whether a node rejects a write with `NOT_LEADER_OR_FOLLOWER` or closes the connection.
 fn rejects_writes(node: &Node, partition: usize) -> bool {
-    let code = write(&mut node.wire(), TOPIC, partition, 1);
+    let code = write(&mut node.wire(), TOPIC, partition, -1);
     code.is_none_or(|code| code == NOT_LEADER_OR_FOLLOWER)
 }

@@ -8,6 +8,7 @@ mod append;
 mod decompression;
 mod expired_lease;
 mod handover;
+mod min_isr;
 mod reply;
 mod transactional;
 
@@ -162,10 +163,12 @@ pub(crate) fn reject_over_quota(
     Ok(reject_all(broker, context, &request, ErrorCode::ThrottlingQuotaExceeded))
 }
 
-/// Appends the plan's batches, after a delay if followers are overloaded or a partition is handed
-/// over. The connection reads nothing meanwhile, which slows the producer and keeps its order.
-fn execute(broker: Arc<Broker>, context: RequestContext, plan: ProducePlan) -> Handled {
-    if !plan.has_overloaded_partition(&broker) && plan.paused_for().is_none() {
+/// Appends the plan's batches, after a delay if followers are overloaded, a partition is handed
+/// over, or an ISR is too small for `acks=1`. The connection reads nothing meanwhile, which slows
+/// the producer and keeps its order.
+fn execute(broker: Arc<Broker>, context: RequestContext, mut plan: ProducePlan) -> Handled {
+    if !plan.has_overloaded_partition(&broker) && plan.paused_for().is_none() && plan.has_min_isr()
+    {
         return start_append(broker, context, plan);
     }
     let deadline = Instant::now() + OVERLOAD_DELAY_MAX.min(timeout(plan.timeout_ms) / 2);
@@ -174,6 +177,10 @@ fn execute(broker: Arc<Broker>, context: RequestContext, plan: ProducePlan) -> H
             tokio::time::sleep(OVERLOAD_CHECK_INTERVAL).await;
         }
         plan.await_handovers(&broker).await;
+        // A follower's shutdown ends its handover by taking the ISR below the minimum.
+        let connection = Arc::clone(&context.connection().info);
+        let started = context.started();
+        plan.await_min_isr(&connection, started).await;
         start_append(broker, context, plan)
     }))
 }

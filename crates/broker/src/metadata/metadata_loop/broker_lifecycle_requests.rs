@@ -56,8 +56,8 @@ impl RunningLoop {
             BrokerRequest::LogsDescribed { term, replica, response } => {
                 self.on_logs_described(term, replica, response);
             }
-            BrokerRequest::HandoverEnded { number, behind } => {
-                self.on_handover_ended(number, &behind);
+            BrokerRequest::HandoverEnded { number, is_confirmed } => {
+                self.on_handover_ended(number, is_confirmed);
             }
             BrokerRequest::MovesPlanned { term, plan } => self.on_moves_planned(term, *plan),
             BrokerRequest::ProducerIds { broker_id, broker_epoch, reply } => {
@@ -114,10 +114,6 @@ impl RunningLoop {
     /// Handles a heartbeat. Unfences a broker once it has caught up to its own registration.
     fn on_heartbeat(&mut self, heartbeat: Heartbeat, reply: oneshot::Sender<Response>) {
         let Heartbeat { broker_id, broker_epoch, metadata_index, wants_shutdown, .. } = heartbeat;
-        let active = self.active.as_mut().expect("this node is not the active controller");
-        let behind = &heartbeat.successors_behind;
-        active.controller.reachability_mut().report_successors_behind(broker_id, behind);
-        active.may_have_waiting_moves |= !behind.is_empty();
         let controller =
             &self.active.as_ref().expect("this node is not the active controller").controller;
         let members = self.inputs.members.as_ref().expect("this node is not in cluster mode");
@@ -142,6 +138,7 @@ impl RunningLoop {
         }
         if planned.response.is_ok() && !was_fenced {
             self.replace_damaged(broker_id, &heartbeat.damaged);
+            self.finish_reductions(&heartbeat);
         }
         let is_slow =
             planned.response.is_ok() && (self.on_disk_report(&heartbeat) || heartbeat.is_disk_slow);
@@ -175,7 +172,13 @@ impl RunningLoop {
         controller
             .reachability_mut()
             .report(broker_id, heartbeat.broken_links.clone().unwrap_or_default());
-        controller.reachability_mut().report_replaying(broker_id, heartbeat.replaying.clone());
+        // Elections ignore the other topics' replicas, which the broker is only verifying.
+        let mut replaying = heartbeat.replaying.clone();
+        replaying.retain(|id| {
+            let topic = controller.image().topics().get_by_id(id.topic_id);
+            topic.is_some_and(|topic| tidelog_metadata::is_internal_topic(topic.name()))
+        });
+        controller.reachability_mut().report_replaying(broker_id, replaying);
         let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         if cannot_write {
             members.liveness.unwritable.insert(broker_id);
@@ -230,6 +233,20 @@ impl RunningLoop {
                 "removing damaged replicas from leadership and from the ISR"
             );
             self.propose_for(Some(ElectionReason::Damaged), planned.records, Vec::new());
+        }
+    }
+
+    /// Ends the reductions whose logs a broker has verified.
+    fn finish_reductions(&mut self, heartbeat: &Heartbeat) {
+        if heartbeat.metadata_index < self.image.index() {
+            return; // the broker may not know of a reduction yet
+        }
+        let controller =
+            &self.active.as_ref().expect("this node is not the active controller").controller;
+        let records =
+            controller.finish_reductions(heartbeat.broker_id, &self.image, &heartbeat.replaying);
+        if !records.is_empty() {
+            self.propose(records, Vec::new());
         }
     }
 

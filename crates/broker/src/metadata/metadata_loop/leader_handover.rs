@@ -2,8 +2,8 @@
 //!
 //! The controller plans on top of a held plan, as it does on top of an uncommitted one. So later
 //! plans queue behind it, and fail with it; their senders retry. A plan fails if a leader doesn't
-//! confirm that its successor has every acknowledged record. The controller then plans without that
-//! election until the leader's heartbeat says that the successor is close.
+//! confirm its successors. The peer protocol lets a leader reject one that lacks acknowledged
+//! records, which matters while a cluster is upgraded.
 
 use std::{
     collections::VecDeque,
@@ -18,7 +18,7 @@ use tidelog_metadata::{
 };
 use tidelog_peers::{Peers, Request, Response};
 use tidelog_replica::write_pause::finish_writes_timeout;
-use tidelog_types::{BrokerId, ErrorCode, replication_messages::Successor};
+use tidelog_types::{BrokerId, ErrorCode};
 use tracing::info;
 
 use super::{OnCommit, RunningLoop, periodic_tasks::LastRebalance};
@@ -61,9 +61,6 @@ impl RunningLoop {
         let handover = match timing {
             PlanTiming::AfterHandover(handovers) => {
                 let is_disk_slow = cause == Some(ElectionReason::SlowDisk);
-                if !is_disk_slow && self.has_rejected_successor(&handovers) {
-                    return self.fail_plan(replies);
-                }
                 self.begin_handover(handovers, is_disk_slow)
             }
             PlanTiming::Failover | PlanTiming::InOrder => None,
@@ -88,16 +85,13 @@ impl RunningLoop {
         }
     }
 
-    /// Submits or fails the plan of a handover. `behind` has each leader's unconfirmed successors.
-    pub(super) fn on_handover_ended(&mut self, number: u64, behind: &[(BrokerId, Vec<Successor>)]) {
+    /// Submits or fails the plan of a handover.
+    pub(super) fn on_handover_ended(&mut self, number: u64, is_confirmed: bool) {
         let active = self.active.as_mut().expect("this node is not the active controller");
         let is_awaited = |plan: &HeldPlan| plan.handover.is_some_and(|it| it.number == number);
         let Some(index) = active.held.iter().position(is_awaited) else { return };
         active.held[index].handover = None;
-        for (leader, successors) in behind {
-            active.controller.reachability_mut().add_successors_behind(*leader, successors);
-        }
-        if !behind.is_empty() {
+        if !is_confirmed {
             self.fail_held_from(index);
         }
         self.release_held();
@@ -122,14 +116,6 @@ impl RunningLoop {
             _ => false,
         };
         active.controller.image().plan_timing(records, still_works)
-    }
-
-    fn has_rejected_successor(&self, handovers: &Handovers) -> bool {
-        let active = self.active.as_ref().expect("this node is not the active controller");
-        let reachability = active.controller.reachability();
-        handovers.iter().any(|(leader, handover)| {
-            handover.successors.iter().any(|successor| reachability.is_behind(*leader, *successor))
-        })
     }
 
     /// Returns `None` on a standalone node.
@@ -185,30 +171,29 @@ impl RunningLoop {
 /// Asks all leaders at once to finish their writes, and reports the end to the metadata thread.
 async fn hand_over(cluster: Arc<Cluster>, number: u64, handovers: Handovers, is_disk_slow: bool) {
     let peers = &cluster.peers;
-    let requests = handovers.into_iter().map(|(leader, handover)| async move {
-        (leader, finish_writes(peers, leader, handover, is_disk_slow).await)
-    });
-    let mut behind = join_all(requests).await;
-    behind.retain(|(_, successors)| !successors.is_empty());
-    cluster.send(BrokerRequest::HandoverEnded { number, behind }).await;
+    let requests = handovers
+        .into_iter()
+        .map(|(leader, handover)| finish_writes(peers, leader, handover, is_disk_slow));
+    let is_confirmed = !join_all(requests).await.contains(&false);
+    cluster.send(BrokerRequest::HandoverEnded { number, is_confirmed }).await;
 }
 
-/// Asks one leader to finish its writes. Returns the successors that must not be elected yet.
+/// Asks one leader to finish its writes. Returns whether its successors may be elected.
 async fn finish_writes(
     peers: &Peers,
     node_id: BrokerId,
     Handover { epochs, successors }: Handover,
     is_disk_slow: bool,
-) -> Vec<Successor> {
+) -> bool {
     let deadline = Instant::now() + finish_writes_timeout(is_disk_slow) + RESPONSE_MARGIN;
     // A leader with a slow disk is replaced at the deadline, whatever its successors lack.
-    let unconfirmed = if is_disk_slow { Vec::new() } else { successors.clone() };
+    let needs_confirmation = !is_disk_slow && !successors.is_empty();
     let request = Request::FinishWrites { epochs, is_disk_slow, successors };
     let why = match peers.send(node_id, request, deadline).await {
-        Ok(Response::WritesFinished) => return Vec::new(),
-        Ok(Response::SuccessorsBehind(behind)) => return behind,
+        Ok(Response::WritesFinished) => return true,
+        Ok(Response::SuccessorsBehind(_)) => return false,
         Ok(Response::Rejected { message, .. }) => message,
-        _ if !unconfirmed.is_empty() => return unconfirmed,
+        _ if needs_confirmation => return false,
         Ok(other) => format!("unexpected response: {other:?}"),
         Err(error) => error.to_string(),
     };
@@ -217,5 +202,5 @@ async fn finish_writes(
         "a leader did not finish its writes before a planned election: producers without \
          idempotence may store them twice"
     );
-    Vec::new()
+    true
 }

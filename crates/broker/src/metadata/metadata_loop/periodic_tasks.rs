@@ -57,7 +57,7 @@ impl RunningLoop {
         let records = controller.grow_early_topics().records;
         let is_change = |record: &&_| matches!(record, MetadataRecord::PartitionChange(_));
         if let partitions @ 1.. = records.iter().filter(is_change).count() {
-            info!(partitions, "adding replicas to topics created before all brokers registered");
+            info!(partitions, "adding replicas to topics with the default replication factor");
         }
         if !records.is_empty() {
             self.propose(records, Vec::new());
@@ -73,8 +73,7 @@ impl RunningLoop {
         };
         let records = active.controller.finish_waiting_moves(scope);
         // A plan can fail, so only an empty one shows that nothing is left.
-        active.may_have_waiting_moves =
-            !records.is_empty() || active.controller.reachability().has_successors_behind();
+        active.may_have_waiting_moves = !records.is_empty();
         if !records.is_empty() {
             self.propose(records, Vec::new());
         }

@@ -3,10 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use tidelog_types::{
-    BrokerId, TopicIdPartition,
-    replication_messages::{DamagedReplica, Successor},
-};
+use tidelog_types::{BrokerId, TopicIdPartition, replication_messages::DamagedReplica};
 
 use super::{
     broker_state_changes::remove_from_isr_and_elr,
@@ -96,10 +93,6 @@ impl Controller {
             }
         }
         update_leader_and_isr(&mut after, cluster, rules);
-        let successor = after.leader.map(|broker_id| Successor { id, broker_id });
-        if successor.is_some_and(|successor| self.reachability.is_behind(broker_id, successor)) {
-            return None; // a later heartbeat tries again
-        }
         let mut change = diff_partition(id.topic_id, id.partition, before, &after)?;
         if resets_log {
             // A new leader epoch invalidates the offsets that the replica has reported. Otherwise
@@ -193,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_leader_yields_to_an_intact_member_of_the_elr_that_is_not_behind() {
+    fn a_damaged_leader_yields_to_an_intact_member_of_the_elr() {
         let (mut test, id, [first, second, third]) = partition(2);
         [third, second].into_iter().for_each(|id| test.fence(id.0).expect("it is registered"));
         let mut damaged = DamagedReplicas::default();
@@ -201,10 +194,6 @@ mod tests {
         damaged.report(second, &[]);
         assert_eq!(replace(&mut test, &damaged, first), 0, "the intact replica is down");
         test.unfence(second.0).expect("it is registered");
-        let behind = [Successor { id, broker_id: second }];
-        test.controller.reachability_mut().report_successors_behind(first, &behind);
-        assert_eq!(replace(&mut test, &damaged, first), 0, "it can still fetch what it lacks");
-        test.controller.reachability_mut().report_successors_behind(first, &[]);
         assert_eq!(replace(&mut test, &damaged, first), 1);
         let state = test.partition("copied", 0);
         assert_eq!((state.leader, &*state.isr), (Some(second), &[first, second][..]));

@@ -3,9 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidelog_types::{
-    BrokerId, PartitionEpoch, TopicId, TopicIdPartition, replication_messages::Successor,
-};
+use tidelog_types::{BrokerId, PartitionEpoch, TopicId, TopicIdPartition};
 
 use super::{
     damaged_replicas::DamagedReplicas,
@@ -83,8 +81,8 @@ impl Controller {
         }
     }
 
-    /// Returns the change that makes the preferred replica leader. Fails if it is not in sync, is
-    /// behind or is replaying, or if fewer followers can reach it than the current leader.
+    /// Returns the change that makes the preferred replica leader. Fails if it is not in sync or is
+    /// replaying, or if fewer followers can reach it than the current leader.
     fn elect_preferred(
         &self,
         (topic_id, number): (TopicId, i32),
@@ -101,11 +99,6 @@ impl Controller {
         let candidates = preferred.filter(may_lead).into_iter().chain(state.leader);
         if self.reachability.best_leader(candidates, state, self.image.cluster()) != preferred {
             return Err(ControllerError::PreferredLeaderNotAvailable);
-        }
-        if let Some((leader, broker_id)) = state.leader.zip(preferred)
-            && self.reachability.is_behind(leader, Successor { id: replica, broker_id })
-        {
-            return Err(ControllerError::PreferredLeaderBehind);
         }
         let mut after = PartitionRegistration { leader: preferred, ..state.clone() };
         update_leader_and_isr(&mut after, self.image.cluster(), rules);

@@ -20,9 +20,10 @@ pub(crate) struct ElectionRules<'a> {
     pub may_lose_records: bool,
     /// Of equally eligible replicas, the one that the most followers reach is elected.
     pub reachability: &'a Reachability,
-    /// In a tie, a broker that is not behind in this topic is elected, and then the one that is
-    /// replaying the fewest of its partitions.
+    /// In a tie, the broker that is replaying the fewest partitions of this topic is elected.
     pub topic_id: Option<TopicId>,
+    /// Whether a replica that stays has verified its log, so that a reduction may end.
+    pub is_verified: bool,
 }
 
 impl ElectionRules<'_> {
@@ -30,13 +31,6 @@ impl ElectionRules<'_> {
     fn replays_on(&self, broker_id: BrokerId) -> usize {
         let replaying = self.reachability.replaying(broker_id).iter();
         replaying.filter(|replica| Some(replica.topic_id) == self.topic_id).count()
-    }
-
-    /// Returns whether a partition's leader has rejected this broker as its successor, in any
-    /// partition of the topic.
-    fn is_behind(&self, state: &PartitionRegistration, broker_id: BrokerId) -> bool {
-        let Some((leader, topic_id)) = state.leader.zip(self.topic_id) else { return false };
-        self.reachability.is_behind_in_topic(leader, broker_id, topic_id)
     }
 }
 
@@ -112,7 +106,7 @@ pub(crate) fn update_leader_and_isr(
     if !state.leader.is_some_and(|leader| state.isr.contains(&leader)) {
         let in_sync = state.replicas.iter().copied().filter(|id| state.isr.contains(id));
         let mut in_sync = Vec::from_iter(in_sync);
-        in_sync.sort_by_key(|id| (rules.is_behind(state, *id), rules.replays_on(*id)));
+        in_sync.sort_by_key(|id| rules.replays_on(*id));
         state.leader = rules.reachability.best_leader(in_sync.into_iter(), state, cluster);
     }
     state.last_known_elr.retain(|id| state.replicas.contains(id) && !state.isr.contains(id));
@@ -142,6 +136,9 @@ fn finish_reassignment(state: &mut PartitionRegistration, rules: ElectionRules) 
     if !state.is_reassigning() || !state.adding_replicas.iter().all(|id| state.isr.contains(id)) {
         return false;
     }
+    if state.is_reducing() && !rules.is_verified {
+        return false; // see `finish_reductions`
+    }
     let mut finished = state.clone();
     let removed = std::mem::take(&mut finished.removing_replicas);
     finished.replicas.retain(|id| !removed.contains(id));
@@ -152,9 +149,7 @@ fn finish_reassignment(state: &mut PartitionRegistration, rules: ElectionRules) 
     }
     let removes_leader =
         state.leader.is_some_and(|id| state.isr.contains(&id) && removed.contains(&id));
-    let must_wait = finished.isr.iter().all(|id| rules.replays_on(*id) > 0)
-        || finished.isr.iter().any(|id| rules.is_behind(state, *id));
-    if removes_leader && must_wait {
+    if removes_leader && finished.isr.iter().all(|id| rules.replays_on(*id) > 0) {
         return false; // see `finish_waiting_moves`
     }
     *state = finished;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tidelog_types::{BrokerId, TopicIdPartition, replication_messages::Successor};
+use tidelog_types::{BrokerId, TopicIdPartition};
 
 use super::{
     internal_topic_replicas::FACTORS,
@@ -19,7 +19,7 @@ use crate::{
 pub enum MoveScope {
     /// Only their replicas must replay a partition before they lead it.
     InternalTopics,
-    /// A leader has rejected a successor, so a reassignment of any topic may wait.
+    /// An earlier controller may have left a reassignment of any topic waiting.
     AllTopics,
 }
 
@@ -51,12 +51,10 @@ impl Controller {
         partition: i32,
         before: &PartitionRegistration,
     ) -> Option<PartitionChange> {
-        let leader = before.leader.filter(|id| before.removing_replicas.contains(id))?;
+        before.leader.filter(|id| before.removing_replicas.contains(id))?;
         let id = TopicIdPartition { topic_id: topic.topic_id(), partition };
         let can_take_over = |broker_id: &BrokerId| {
-            before.isr.contains(broker_id)
-                && !self.reachability.replaying(*broker_id).contains(&id)
-                && !self.reachability.is_behind(leader, Successor { id, broker_id: *broker_id })
+            before.isr.contains(broker_id) && !self.reachability.replaying(*broker_id).contains(&id)
         };
         let (candidates, cluster) = (before.target_replicas(), self.image.cluster());
         let candidates = candidates.into_iter().filter(can_take_over);

@@ -223,7 +223,7 @@ problem_kinds! {
             once"),
     /// An unclean election may have lost acknowledged records.
     RecordsLost: row("records_lost", Problem).code(43).exported().alert("LossRecorded")
-        .test("unreplicated_writes_are_recorded_saved_and_cleared")
+        .test("the_loss_of_an_unclean_election_is_recorded_saved_and_cleared")
         .remedy("restart the partition's clients"),
     /// Records were deleted before a group read them.
     DeletedUnread: row("deleted_unread", Problem).code(50).exported().alert("LossRecorded")
@@ -276,11 +276,7 @@ problem_kinds! {
     /// The disk is nearly low enough for that.
     HoldEndsSoon: row("hold_ends_soon", Warning).code(90).list(Skippable).exported()
         .alert("RetentionHoldProblem").remedy("grow the disk, or let the named groups catch up"),
-    /// In-sync followers lack records that this leader has acknowledged with `acks=1`.
-    FollowersBehind: row("followers_behind", Warning).code(91).list(Skippable)
-        .alert("FollowerFallingBehind")
-        .remedy("wait, or check the followers' disks and network. With acks=all, every in-sync \
-            replica has each acknowledged record"),
+    // Code 91 is reserved.
     /// The node has stopped copying new replicas, because they would fill its disk.
     MovePaused: row("move_paused", Problem).code(92).list(Skippable)
         .test("a_move_that_would_fill_its_target_pauses_and_is_cancelled")
@@ -355,7 +351,7 @@ problem_kinds! {
         .test("a_move_to_a_lost_node_is_cancelled_and_the_node_is_removed"),
     /// A broker keeps a copy of lost records.
     RecordsTruncated: row("records_truncated", Problem).alert("TruncatedRecords")
-        .test("unreplicated_writes_are_recorded_saved_and_cleared"),
+        .test("the_loss_of_an_unclean_election_is_recorded_saved_and_cleared"),
     /// A topic of a cluster has one replica.
     SingleCopy: row("single_copy", Warning)
         .test("each_problem_is_named_and_ends_with_its_remedy"),

@@ -51,7 +51,7 @@ pub const SCENARIOS: &[WrittenScenario] = &[
     },
     WrittenScenario {
         name: "leader-stops-while-its-followers-lag",
-        planted_bugs: &[SuccessorNotAwaited],
+        planted_bugs: &[],
         cluster: |plain| plain.with_default_timings().with_leader_acks(),
         steps: |world| {
             let node = world.leader();
@@ -63,7 +63,7 @@ pub const SCENARIOS: &[WrittenScenario] = &[
     },
     WrittenScenario {
         name: "leader-moves-away-while-its-followers-lag",
-        planted_bugs: &[SuccessorNotAwaited],
+        planted_bugs: &[],
         cluster: |plain| plain.with_default_timings().with_leader_acks(),
         steps: |world| {
             world.let_followers_lag(ms(3000));
@@ -83,7 +83,7 @@ pub const SCENARIOS: &[WrittenScenario] = &[
     },
     WrittenScenario {
         name: "leader-dies-while-its-followers-lag",
-        planted_bugs: &[TruncatedRecordsNotSaved],
+        planted_bugs: &[AcknowledgedByLeader],
         cluster: |plain| plain.with_leader_acks(),
         steps: |world| {
             world.let_followers_lag(ms(500));
@@ -93,7 +93,7 @@ pub const SCENARIOS: &[WrittenScenario] = &[
 ];
 
 impl Simulation {
-    /// Slows the links down for this time, and waits until the followers lack records of `acks=1`.
+    /// Slows the links down for this time, and waits until the followers lack records.
     fn let_followers_lag(&mut self, lasts: Duration) {
         self.inject(SlowLinks { bytes_per_second: 10_000, lasts });
         self.run_for(ms(300));

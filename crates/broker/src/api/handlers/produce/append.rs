@@ -10,7 +10,7 @@ use tidelog_protocol::{
     leader_hint::CurrentLeader,
     produce::{ProducePartitionResponse, ProduceResponse},
 };
-use tidelog_replica::{ClientRetries, ProducerError};
+use tidelog_replica::{ClientRetries, ProducerError, min_isr_wait::response_timeout};
 use tidelog_types::{Acks, Entry, ErrorCode};
 use tidelog_wal::{Reservation, ReserveTicket, StorageError};
 
@@ -221,7 +221,8 @@ impl AppendingRequest {
         assert!(remaining.is_empty(), "a Produce response would lack a partition");
         let deadline = match acks {
             Acks::All => context.started().checked_add(timeout),
-            Acks::None | Acks::Leader => None,
+            Acks::Leader => context.started().checked_add(response_timeout(timeout)),
+            Acks::None => None,
         };
         ProduceReply { broker, context, response, wait, deadline }.respond(acks)
     }

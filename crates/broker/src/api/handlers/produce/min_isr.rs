@@ -1,0 +1,55 @@
+//! Delays a request with `acks=1` while one of its partitions is below its minimum ISR.
+
+use std::time::{Duration, Instant};
+
+use tidelog_net::request_handler_trait::ConnectionInfo;
+use tidelog_replica::{
+    AppendRejection,
+    min_isr_wait::{MinIsrVerdict, append_timeout},
+};
+use tidelog_types::Acks;
+
+use super::{BatchFailure, PlannedPartition, ProducePlan};
+use crate::{api::pending_reply::timeout, partition::AppendError};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+impl ProducePlan {
+    /// Returns whether [`ProducePlan::await_min_isr`] has nothing to do.
+    pub(super) fn has_min_isr(&self) -> bool {
+        self.acks != Acks::Leader
+            || self.partitions.iter().all(|planned| planned.verdict() == MinIsrVerdict::Proceed)
+    }
+
+    /// Waits until each partition has its minimum ISR or another leader, and then rejects the
+    /// batches of those that have neither. The wait also ends with the connection.
+    pub(super) async fn await_min_isr(&mut self, connection: &ConnectionInfo, started: Instant) {
+        if self.acks != Acks::Leader {
+            return;
+        }
+        let deadline = started + append_timeout(timeout(self.timeout_ms));
+        while self.partitions.iter().any(|planned| planned.verdict() == MinIsrVerdict::Wait) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() || connection.is_abandoned() || connection.is_draining() {
+                break;
+            }
+            tokio::time::sleep(CHECK_INTERVAL.min(remaining)).await;
+        }
+        for planned in &mut self.partitions {
+            if planned.verdict() != MinIsrVerdict::Proceed {
+                let error = AppendError::from(AppendRejection::NotEnoughReplicas);
+                planned
+                    .reject(BatchFailure::new(error.error_code()).with_message(error.to_string()));
+            }
+        }
+    }
+}
+
+impl PlannedPartition {
+    fn verdict(&self) -> MinIsrVerdict {
+        match &self.batch {
+            Ok((partition, _)) => partition.check_min_isr(),
+            Err(_) => MinIsrVerdict::Proceed,
+        }
+    }
+}
