@@ -19,7 +19,8 @@
 //! * Streams groups: `group/streams/topic_resolution.rs` derives the tasks and internal topics.
 //!   `assignor/sticky.rs` and `group/streams/reconciliation.rs` move the tasks.
 //! * Where a group starts in an added or held partition: `shard/added_partitions.rs`, and before
-//!   its first commit `shard/uncommitted_topics.rs`.
+//!   its first commit `shard/uncommitted_topics.rs`. `shard/empty_partitions.rs` and
+//!   `shard/new_topics.rs` have the other partitions that it reads from their start.
 //! * The reset of a running group: `shard/running_reset.rs` and `shard/provisional_members.rs`.
 //! * The offsets that a group has missed: `missed_records.rs`.
 //! * The offsets that a mirror changes or deletes: `shard/mirrored_offsets.rs`.

@@ -17,6 +17,8 @@ pub(crate) const PENDING_MEMBER_BYTES: usize = 256;
 pub(crate) const TOPIC_BYTES: usize = 512;
 /// The fixed overhead of a committed offset in bytes, excluding its metadata.
 pub(crate) const OFFSET_BYTES: usize = 192;
+/// The bytes of a partition that a group has found empty.
+pub(crate) const EMPTY_PARTITION_BYTES: usize = 16;
 /// What a reset adds to a committed offset, in bytes.
 pub(crate) const RESET_MARK_BYTES: usize = 96;
 /// The fixed overhead of a transactional id in bytes, excluding the id itself.

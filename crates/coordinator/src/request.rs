@@ -69,6 +69,8 @@ pub enum GroupRequest {
     Progress(String, TopicIdPartition),
     /// OffsetFetch.
     FetchOffsets(FetchOffsets),
+    /// Stores for a group which of the partitions with [`FetchedOffset::may_be_empty`] are empty.
+    StoreEmptyPartitions(String, Vec<TopicIdPartition>),
     /// OffsetDelete.
     DeleteOffsets(DeleteOffsets),
     /// ListGroups: the groups of this shard.
@@ -164,6 +166,8 @@ pub enum GroupResponse {
     MemberHeartbeat(Result<HeartbeatResult, GroupError>),
     /// The pattern's topics are stored, or no member needs them any more.
     PatternUpdated,
+    /// The response to [`GroupRequest::StoreEmptyPartitions`].
+    EmptyPartitionsStored,
     /// The ConsumerGroupDescribe or ShareGroupDescribe response.
     DescribeModern(Result<DescribedModernGroup, GroupError>),
     /// The StreamsGroupHeartbeat response.
@@ -457,6 +461,9 @@ pub struct FetchedOffset {
     /// Whether the shard's metadata lacks the partition, which may be new to the group if it
     /// exists. The caller must then check that it doesn't.
     pub is_unknown: bool,
+    /// Whether the caller must send [`GroupRequest::StoreEmptyPartitions`] if the partition is
+    /// empty.
+    pub may_be_empty: bool,
 }
 
 /// An OffsetDelete request.

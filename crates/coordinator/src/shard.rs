@@ -1,10 +1,12 @@
 //! The groups of one partition of the offsets topic.
 
 mod added_partitions;
+mod empty_partitions;
 mod eviction;
 mod group_entry;
 mod mirrored_offsets;
 mod modern_groups;
+pub(crate) mod new_topics;
 pub mod positions;
 mod provisional_members;
 mod restored_offsets;
@@ -333,6 +335,9 @@ impl GroupShard {
             GroupRequest::FetchOffsets(request) => {
                 self.respond(id, GroupResponse::FetchOffsets(self.fetch_offsets(request)))
             }
+            GroupRequest::StoreEmptyPartitions(group_id, partitions) => {
+                self.plan_empty_partitions(id, group_id, partitions)
+            }
             GroupRequest::DeleteOffsets(request) => self.plan_delete_offsets(id, request),
             GroupRequest::List(request) => {
                 let groups = self.groups.iter();
@@ -438,6 +443,9 @@ impl GroupShard {
                     self.on_assignment(group_id, Some(it.timestamp_ms), it.notes.as_deref());
                 }
             }
+            GroupRecord::TopicStart { group_id, topic_id, value } => {
+                self.with_group(group_id, |entry| entry.starts.replay(*topic_id, value.as_ref()));
+            }
             GroupRecord::Unknown { .. } => {}
         }
     }
@@ -482,7 +490,8 @@ impl GroupShard {
             let offsets = entry.offsets.reconcile(id, &topic_id_of);
             let lowered = entry.offsets.iter().filter_map(|it| self.lowered_to_cut_over(id, it));
             let counts = self.missing_counts(id, entry).into_iter();
-            counts.chain(offsets).chain(lowered).chain(self.stale_share_states(id, entry))
+            let stale = [self.stale_share_states(id, entry), self.stale_starts(id, entry)];
+            counts.chain(offsets).chain(lowered).chain(stale.into_iter().flatten())
         });
         Planned::default().with_records(records.collect())
     }
@@ -623,12 +632,14 @@ impl GroupShard {
             let (group_id, entry) = found.ok_or(ErrorCode::GroupIdNotFound)?;
             let (records, codes) =
                 offsets::delete(group_id, &entry.protected_topics()?, &entry.offsets, request);
-            Ok((self.with_new_counts(group_id, records), codes))
+            let accepted = request.partitions.iter().zip(&codes);
+            let accepted = accepted.filter(|(_, code)| **code == ErrorCode::None);
+            let topics = accepted.map(|((topic, _), _)| topic.as_str()).collect();
+            let planned = self.plan_lost_offsets(group_id, topics);
+            Ok((planned.with_records(self.with_new_counts(group_id, records)), codes))
         });
         match deleted {
-            Ok((records, codes)) => {
-                self.respond(id, GroupResponse::DeleteOffsets(Ok(codes))).with_records(records)
-            }
+            Ok((planned, codes)) => planned.with_reply(id, GroupResponse::DeleteOffsets(Ok(codes))),
             Err(error) => self.respond(id, GroupResponse::DeleteOffsets(Err(error))),
         }
     }
@@ -646,11 +657,12 @@ impl GroupShard {
 
     fn plan_sweep(&self, after: Option<&Arc<str>>, now: Now) -> Planned {
         let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(after.clone()));
-        let (mut records, mut offsets_seen, mut last) = (Vec::new(), 0, None);
+        let (mut planned, mut offsets_seen, mut last) = (Planned::default(), 0, None);
         let mut rest = self.groups.range((from, Bound::Unbounded));
         for (group_id, entry) in rest.by_ref().take(SWEPT_GROUPS_MAX) {
             let expired = entry.expire(&self.settings, &*self.metadata, group_id, now);
-            records.extend(self.with_new_counts(group_id, expired));
+            planned.append(self.plan_expired_offsets(group_id, &expired));
+            planned = planned.with_records(self.with_new_counts(group_id, expired));
             offsets_seen += entry.offsets.len();
             last = Some(group_id.clone());
             if offsets_seen >= SWEPT_OFFSETS_MAX {
@@ -662,7 +674,6 @@ impl GroupShard {
             Some(_) => swept(last, now.elapsed),
             None => swept(None, now.elapsed + interval),
         };
-        let mut planned = Planned::default().with_records(records);
         planned.events.push(swept);
         planned
     }

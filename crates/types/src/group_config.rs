@@ -35,9 +35,10 @@ settings! {
             "consumer.heartbeat.interval.ms", HEARTBEAT_MS, "5000";
         /// Which partitions without a committed offset are read from their first record, whatever
         /// `auto.offset.reset` says. With `none`, the client decides, as on Kafka. `new_topics`
-        /// includes `added_partitions`. It also applies to classic groups.
+        /// includes `added_partitions`, and partitions that the group found empty. It applies to
+        /// all types of groups.
         consumer_read_from_start: ReadFromStart =
-            "consumer.read.from.start", ReadFromStart::KIND, "added_partitions";
+            "consumer.read.from.start", ReadFromStart::KIND, "new_topics";
         /// Time without a heartbeat after which a consumer is removed, in milliseconds.
         consumer_session_timeout_ms: u32 = "consumer.session.timeout.ms", SESSION_MS, "45000";
         /// Whether a dead letter has the original key and value, besides the headers that locate
@@ -139,7 +140,7 @@ pub enum ReadFromStart {
     None,
     /// Those that were added after the group began to read their topic.
     AddedPartitions,
-    /// Those, and all of a topic that was created after the group.
+    /// Those, the ones that the group found empty, and all of a topic that is new to it.
     NewTopics,
 }
 

@@ -281,6 +281,9 @@ class GroupLedger:
             if offset < committed_before.get(partition, -1):
                 raise Failed(f"{where}, but it has committed {committed_before[partition]}")
             has_position = partition in committed_before or partition in self.topic.added_partitions
+            # After its first commit, a group starts a partition that was empty at its log start.
+            if self.sent and (offset == 0 or self.topic.logs[partition].last_offset >= 0):
+                has_position = True
             is_raised = has_position and self.topic.may_start_at(partition, offset)
             if (partition, offset) not in self.sent and not is_raised:
                 raise Failed(f"{where}, which it has not committed")

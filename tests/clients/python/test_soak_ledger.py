@@ -206,8 +206,10 @@ class Groups(unittest.TestCase):
         with self.assertRaisesRegex(Failed, "has not committed"):
             self.group.check_offsets({0: 1}, {0: 7})
 
-    def test_only_an_added_partition_has_its_log_start_as_an_offset_without_a_commit(self) -> None:
+    def test_before_any_commit_only_an_added_partition_starts_at_its_log_start(self) -> None:
         self.topic.on_offsets(send(self.topic, Record(1, 0, "a", "1")), [0])
+        self.group.check_offsets({0: 1}, {0: 1, 1: 0})
+        self.group = GroupLedger("new", self.topic)
         with self.assertRaisesRegex(Failed, "has not committed"):
             self.group.check_offsets({}, {1: 0})
         self.topic.added_partitions.add(1)

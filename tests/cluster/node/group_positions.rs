@@ -1,13 +1,19 @@
 //! Tests where a group starts in new partitions, `group reset --running`, and who sees its losses.
 
-use kafka_protocol::messages::OffsetFetchRequest;
+use bytes::BytesMut;
+use kafka_protocol::messages::{
+    ConsumerProtocolSubscription, JoinGroupRequest, OffsetFetchRequest, SyncGroupRequest,
+    join_group_request::JoinGroupRequestProtocol,
+};
+use kafka_protocol::protocol::Encodable;
 use tidelog_tests::{
     console::Console,
     external_programs::wait_until,
-    groups::{commit, commit_request, committed, group_id, join_alone},
+    groups::{commit, commit_request, committed, group_id, join_alone, leave},
     mirror::Commands,
     node::{NODE_TIMEOUT, Node, Options, STANDARD_AUTHORIZER},
     status::wait_for_finding,
+    wire::text,
 };
 
 use crate::commands::everyday_commands::run;
@@ -37,20 +43,25 @@ fn an_added_partition_starts_at_its_log_start_also_after_a_restore() {
 }
 
 #[test]
-fn only_a_group_that_chose_it_starts_a_later_topic_at_its_first_record() {
-    let mut node = Node::start(Options::default());
+fn a_group_that_has_begun_reads_an_empty_partition_and_a_new_topic_from_their_start() {
+    let mut node = Node::start(Options::default().set("group.initial.rebalance.delay.ms", "0"));
     run(
         &node,
-        "tidelog topic create old; tidelog topic create t
-         for g in g usual; do tidelog group reset $g --create -t t --to end --yes; done
-         tidelog group config g consumer.read.from.start=new_topics; tidelog topic create new",
+        "tidelog topic create quiet; for t in read old; do seq 3 | tidelog produce $t --create; done
+         tidelog group config kafka consumer.read.from.start=none
+         for g in g kafka; do tidelog group reset $g --create -t read --to end --yes; done",
     );
+    for group in ["g", "kafka"] {
+        assert_eq!(fetch_as_member(&node, group, &["read", "old", "quiet"]), [3, -1, -1]);
+    }
+    run(&node, "seq 3 | tidelog produce quiet; seq 3 | tidelog produce new --create");
     node.kill();
     node.restart();
-    run(&node, "tidelog group describe g usual");
-    for (group, topic, expected) in [("g", "new", 0), ("g", "old", -1), ("usual", "new", -1)] {
-        assert_eq!(committed(&mut node.wire(), group, topic), Some(expected), "{group} {topic}");
-    }
+    run(&node, "tidelog group describe g kafka");
+    assert_eq!(committed(&mut node.wire(), "g", "new"), Some(-1), "no member subscribes to it");
+    let topics = ["read", "old", "quiet", "new"];
+    assert_eq!(fetch_as_member(&node, "g", &topics), [3, -1, 0, 0]);
+    assert_eq!(fetch_as_member(&node, "kafka", &topics), [3, -1, -1, -1]);
 }
 
 #[test]
@@ -191,4 +202,30 @@ fn a_user_without_a_right_on_the_cluster_sees_one_line_for_each_of_its_own_group
     user.check("tidelog status -o json", 0, "idle_group_loss");
     user.succeed(&["tidelog group reset plain --to end --yes"]);
     user.wait_for("tidelog loss list -o json", |it| it.trim() == "[]");
+}
+
+/// Joins a group, fetches its offset in partition 0 of each subscribed topic, and leaves.
+fn fetch_as_member(node: &Node, group: &str, topics: &[&str]) -> Vec<i64> {
+    let mut wire = node.wire();
+    let mut metadata = BytesMut::from(&[0, 0][..]); // the version
+    let names = topics.iter().map(|topic| text(topic)).collect();
+    let subscription = ConsumerProtocolSubscription::default().with_topics(names);
+    subscription.encode(&mut metadata, 0).expect("a valid subscription");
+    let protocol = JoinGroupRequestProtocol::default().with_name("range".into());
+    let join = JoinGroupRequest::default()
+        .with_group_id(group_id(group))
+        .with_session_timeout_ms(300_000)
+        .with_protocol_type("consumer".into())
+        .with_rebalance_timeout_ms(300_000)
+        .with_protocols(vec![protocol.with_metadata(metadata.freeze())]);
+    let joined = wire.call(&join, 3).expect("a response");
+    let sync = SyncGroupRequest::default()
+        .with_group_id(group_id(group))
+        .with_generation_id(joined.generation_id)
+        .with_member_id(joined.member_id.clone());
+    assert_eq!(wire.call(&sync, 2).expect("a response").error_code, 0);
+    let fetch = |topic: &&str| committed(&mut wire, group, topic).expect("an offset");
+    let offsets = topics.iter().map(fetch).collect();
+    leave(&mut wire, group, joined.member_id);
+    offsets
 }

@@ -1,9 +1,10 @@
 //! Builds a plan for one group by applying changes to a copy of the group.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidelog_types::TopicIdPartition;
+use tidelog_types::{TopicId, TopicIdPartition};
 
 use super::Group;
 use super::in_memory_change::GroupChange;
@@ -97,8 +98,11 @@ impl<'a> PlanBuilder<'a> {
     pub(crate) fn record(&mut self, mut value: Option<GroupMetadataValue>) {
         self.group.replay(value.as_ref());
         if let Some(value) = &mut value {
-            let notes =
-                self.notes(&self.group.subscription(), |it| self.group.assigned_partitions(it));
+            let notes = self.notes(
+                &self.group.subscription(),
+                || self.group.common_topics(),
+                |it| self.group.assigned_partitions(it),
+            );
             let room = self.settings.group_record_bytes_max.saturating_sub(value.encoded_len());
             value.notes = notes.filter(|notes| notes.encoded_len() <= room);
         }
@@ -110,11 +114,18 @@ impl<'a> PlanBuilder<'a> {
     pub(crate) fn notes(
         &self,
         subscription: &Subscription,
+        common: impl FnOnce() -> BTreeSet<String>,
         assigned: impl FnOnce(&dyn ClusterMetadata) -> Vec<TopicIdPartition>,
     ) -> Option<Arc<AssignmentNotes>> {
+        let now_ms = self.now.wall_ms;
         let notes =
-            self.shard.assignment_notes(&self.group_id, subscription, assigned, self.now.wall_ms);
+            self.shard.assignment_notes(&self.group_id, subscription, common, assigned, now_ms);
         notes.filter(|notes| notes.encoded_len() <= self.settings.group_record_bytes_max)
+    }
+
+    /// Returns whether a topic is recent enough to be new to this share group.
+    pub(crate) fn is_recent_topic(&self, topic_id: TopicId) -> bool {
+        self.shard.is_recent_for_share_group(&self.group_id, topic_id, self.now.wall_ms)
     }
 
     /// Records the classic group that replaces an empty group of another type.

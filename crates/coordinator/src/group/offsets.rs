@@ -382,6 +382,7 @@ fn fetched(topic: &str, partition: i32, value: Option<&OffsetCommitValue>) -> Fe
         error_code: ErrorCode::None,
         needs_log_start: false,
         is_unknown: false,
+        may_be_empty: false,
     }
 }
 

@@ -10,6 +10,7 @@ use tidelog_types::TopicIdPartition;
 
 use super::{Group, modern::classic_partitions};
 use crate::ClusterMetadata;
+use crate::shard::new_topics::common_topics;
 
 /// The protocol type whose subscriptions can be read.
 pub(crate) const CONSUMER: &str = "consumer";
@@ -49,6 +50,16 @@ impl Group {
             }
         }
         Subscription::Topics(topics)
+    }
+
+    /// Returns the topics that all members subscribe to.
+    pub(crate) fn common_topics(&self) -> BTreeSet<String> {
+        let name = self.protocol_name.as_deref().unwrap_or_default();
+        common_topics(self.members.values().filter_map(|member| {
+            let mut topics = BTreeSet::new();
+            read_topics(member.metadata(name), &mut topics)?;
+            Some(topics)
+        }))
     }
 
     pub(crate) fn assigned_partitions(

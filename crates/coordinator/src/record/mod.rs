@@ -2,8 +2,8 @@
 //!
 //! Every record has a key and, unless it is a tombstone, a value. Both begin with a version. Key
 //! versions 0 and 1 are offset commits, and 2 is classic group metadata. `modern_codec.rs` lists
-//! those of consumer groups and share groups, and `streams_codec.rs` those of Streams groups. All
-//! others are preserved but not interpreted.
+//! those of consumer groups and share groups, and `streams_codec.rs` those of Streams groups.
+//! `topic_start.rs` has Tidelog's own. All others are preserved but not interpreted.
 
 mod assignment_notes;
 pub mod modern;
@@ -14,6 +14,7 @@ pub mod streams;
 pub(crate) mod streams_codec;
 #[cfg(test)]
 mod tests;
+mod topic_start;
 pub(crate) mod writer;
 
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use modern::ModernRecord;
 pub use offset_notes::{NextCommit, OffsetNotes, ResetMark};
 use reader::Reader;
 use streams::StreamsRecord;
+pub use topic_start::TopicStart;
 use writer::Writer;
 
 /// Longest string that a record's layout can carry, in bytes: its length is an `i16`.
@@ -89,6 +91,15 @@ pub enum GroupRecord {
         group_id: Arc<str>,
         /// The rest of the key, and the value.
         record: StreamsRecord,
+    },
+    /// How a group found a topic.
+    TopicStart {
+        /// The group id.
+        group_id: Arc<str>,
+        /// The topic id.
+        topic_id: TopicId,
+        /// The value, or `None` for a tombstone.
+        value: Option<Arc<TopicStart>>,
     },
     /// A record with an unknown key version, from another group type or a newer release.
     Unknown {
@@ -204,6 +215,10 @@ impl GroupRecord {
                 modern_codec::encode(*kind, group_id, record)
             }
             GroupRecord::Streams { group_id, record } => streams_codec::encode(group_id, record),
+            GroupRecord::TopicStart { group_id, topic_id, value } => (
+                topic_start::encode_key(group_id, *topic_id),
+                value.as_deref().map(TopicStart::encode),
+            ),
             GroupRecord::Unknown { key, value } => (key.clone(), value.clone()),
         }
     }
@@ -226,6 +241,7 @@ impl GroupRecord {
                 group_id: reader.string("a group id")?.into(),
                 value: value.map(GroupMetadataValue::decode).transpose()?,
             }),
+            topic_start::KEY_VERSION => topic_start::decode(&mut reader, value),
             version if streams_codec::is_key(version) => {
                 streams_codec::decode(version, &mut reader, value)
             }

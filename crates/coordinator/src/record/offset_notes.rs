@@ -14,7 +14,7 @@ const RESET_BYTES: usize = 33;
 pub struct OffsetNotes {
     /// The topic's partitions from this index on were added after the group began to read it.
     pub first_added: i32,
-    /// When the group began, in milliseconds since the epoch.
+    /// When the group began to read the topic, in milliseconds since the epoch.
     pub group_since_ms: i64,
     /// The last reset that removed the group's members.
     pub reset: Option<ResetMark>,

@@ -4,6 +4,7 @@
 //! So each offset has the topic's partition count at the group's first commit in its
 //! [`OffsetNotes`]. Until that commit, the group's assignments provide the count.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -46,6 +47,12 @@ impl GroupShard {
                 }
             }
         }
+        if let Some(entry) = entry
+            && rule == ReadFromStart::NewTopics
+            && request.partitions.is_some()
+        {
+            self.mark_empty(entry, &mut fetched);
+        }
         Ok(fetched)
     }
 
@@ -74,10 +81,7 @@ impl GroupShard {
         rule: ReadFromStart,
         fetched: &mut FetchedOffset,
     ) {
-        let Some((topic_id, count)) = self.metadata.topic(&fetched.topic) else {
-            fetched.is_unknown = rule == ReadFromStart::NewTopics;
-            return;
-        };
+        let Some((topic_id, count)) = self.metadata.topic(&fetched.topic) else { return };
         let Some(first_added) = entry.first_added(&fetched.topic, topic_id, rule) else { return };
         if fetched.partition >= count {
             fetched.is_unknown = true;
@@ -107,7 +111,7 @@ impl GroupShard {
                     self.metadata.topic(topic).filter(|(id, _)| *id == value.topic_id)?;
                 let rule = self.metadata.group_config(group_id).consumer_read_from_start;
                 let first_added = entry.first_added(topic, topic_id, rule).unwrap_or(count);
-                Some(entry.new_notes(first_added, value))
+                Some(entry.new_notes(topic, first_added, value))
             });
         }
     }
@@ -160,8 +164,8 @@ impl GroupShard {
         if value.notes.as_ref().is_some_and(|notes| notes.first_added >= count) {
             return None;
         }
-        let value =
-            Some(OffsetCommitValue { notes: Some(entry.new_notes(count, value)), ..value.clone() });
+        let notes = Some(entry.new_notes(topic, count, value));
+        let value = Some(OffsetCommitValue { notes, ..value.clone() });
         let group_id = group_id.clone();
         Some(GroupRecord::OffsetCommit { group_id, topic: topic.clone(), partition, value })
     }
@@ -204,12 +208,15 @@ impl GroupEntry {
         if let Some(count) = self.stored_count(topic, topic_id) {
             return Some(count);
         }
-        let assigned = self.uncommitted.first_added(topic_id);
-        let commits = !self.offsets.is_empty();
-        match self.is_new_topic(topic_id, rule) && (commits || assigned.is_none()) {
-            true => Some(0),
-            false => assigned,
+        if let Some(count) = self.uncommitted.first_added(topic_id) {
+            return Some(count);
         }
+        // A classic group's leader may have assigned the topic before this shard knew it.
+        let common = LazyCell::new(|| self.common_topics());
+        let is_new = rule == ReadFromStart::NewTopics
+            && self.is_new_topic(topic_id, |other| common.contains(other))
+            && self.subscribed_topics().contains(topic);
+        is_new.then_some(0)
     }
 
     /// Ignores the offsets of a deleted topic with the same name.
@@ -218,23 +225,19 @@ impl GroupEntry {
         Some(self.offsets.notes(topic)?.first_added)
     }
 
-    pub(super) fn is_new_topic(&self, topic_id: TopicId, rule: ReadFromStart) -> bool {
-        rule == ReadFromStart::NewTopics
-            && topic_id
-                .created_ms()
-                .zip(self.since_ms())
-                .is_some_and(|(topic, group)| topic > group)
-    }
-
-    /// Returns when the group began. Each topic's notes have inherited that time.
-    fn since_ms(&self) -> Option<i64> {
-        let notes = self.offsets.topics().next().and_then(|topic| self.offsets.notes(topic));
-        notes.map(|notes| notes.group_since_ms).or(self.uncommitted.since_ms)
-    }
-
-    fn new_notes(&self, first_added: i32, value: &OffsetCommitValue) -> Arc<OffsetNotes> {
+    fn new_notes(
+        &self,
+        topic: &str,
+        first_added: i32,
+        value: &OffsetCommitValue,
+    ) -> Arc<OffsetNotes> {
         assert!(first_added >= 0, "a topic has {first_added} partitions");
-        let group_since_ms = self.since_ms().unwrap_or(value.commit_timestamp_ms);
+        let is_first_commit = self.offsets.topics().next().is_none();
+        let group_since_ms = match (self.offsets.notes(topic), self.uncommitted.since_ms) {
+            (Some(notes), _) => notes.group_since_ms,
+            (None, Some(assigned_ms)) if is_first_commit => assigned_ms,
+            (None, _) => value.commit_timestamp_ms,
+        };
         let reset = value.notes.as_ref().and_then(|notes| notes.reset.clone());
         Arc::new(OffsetNotes { first_added, group_since_ms, reset })
     }

@@ -1,11 +1,13 @@
 //! What a shard stores under one group id, and the rules that depend on the group's kind.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tidelog_types::{ErrorCode, TopicIdPartition};
 
 use self::TypedGroup::{Classic, Modern, Streams};
+use super::empty_partitions::TopicStarts;
 use super::uncommitted_topics::UncommittedTopics;
 use crate::ClusterMetadata;
 use crate::group::modern::ModernGroup;
@@ -30,6 +32,7 @@ pub(super) struct GroupEntry {
     pub(super) streams: Option<Box<StreamsGroup>>,
     pub(super) offsets: Offsets,
     pub(super) uncommitted: UncommittedTopics,
+    pub(super) starts: TopicStarts,
 }
 
 /// The group that an id stands for.
@@ -75,16 +78,19 @@ impl GroupEntry {
     }
 
     pub(super) fn is_unused(&self) -> bool {
-        self.group.is_unused()
-            && self.modern.is_empty()
-            && self.streams.is_none()
-            && self.offsets.is_empty()
+        !self.has_group() && self.offsets.is_empty() && self.starts.is_empty()
+    }
+
+    /// Returns whether a group of any type has this id. A non-member's commit creates none.
+    pub(super) fn has_group(&self) -> bool {
+        !self.group.is_unused() || !self.modern.is_empty() || self.streams.is_some()
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
         let modern: usize = self.modern.iter().map(ModernGroup::memory_bytes).sum();
         let streams = self.streams.as_deref().map_or(0, StreamsGroup::memory_bytes);
-        self.group.memory_bytes() + modern + streams + self.offsets.memory_bytes()
+        let offsets = self.offsets.memory_bytes() + self.starts.memory_bytes();
+        self.group.memory_bytes() + modern + streams + offsets
     }
 
     pub(super) fn next_deadline(&self) -> Option<Duration> {
@@ -210,6 +216,23 @@ impl GroupEntry {
         }
     }
 
+    /// Returns the topics that any member is known to subscribe to. A share group has none here.
+    pub(super) fn subscribed_topics(&self) -> BTreeSet<String> {
+        match self.protected_topics() {
+            Ok(Subscription::Topics(topics)) => topics,
+            Ok(Subscription::Unknown | Subscription::NotConsumerGroup) | Err(_) => BTreeSet::new(),
+        }
+    }
+
+    /// Returns the topics that all members subscribe to.
+    pub(super) fn common_topics(&self) -> BTreeSet<String> {
+        match self.typed() {
+            Classic(group) => group.common_topics(),
+            Modern(group) => group.common_topics(),
+            Streams(group) => group.common_topics(),
+        }
+    }
+
     /// Returns the tombstones that delete an empty group and its offsets, pending ones included.
     /// The group's tombstones come last, so a crash midway still leaves a valid group.
     pub(super) fn delete(&self, group_id: &Arc<str>) -> Result<Vec<GroupRecord>, ErrorCode> {
@@ -267,7 +290,8 @@ impl GroupEntry {
     }
 
     fn group_tombstones(&self, group_id: &Arc<str>) -> Vec<GroupRecord> {
-        match self.typed() {
+        let mut tombstones = self.starts.tombstones(group_id, |_| true);
+        tombstones.extend(match self.typed() {
             Modern(group) => records_of(group.kind, group_id, group.tombstones()),
             Streams(group) => {
                 let complete = |record| GroupRecord::Streams { group_id: group_id.clone(), record };
@@ -276,7 +300,8 @@ impl GroupEntry {
             Classic(_) => {
                 vec![GroupRecord::GroupMetadata { group_id: group_id.clone(), value: None }]
             }
-        }
+        });
+        tombstones
     }
 }
 

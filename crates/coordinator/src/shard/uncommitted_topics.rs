@@ -2,7 +2,9 @@
 //!
 //! Each assignment's record has the counts, so the next coordinator needs no earlier record.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use tidelog_types::{TopicId, TopicIdPartition, group_config::ReadFromStart};
 
@@ -45,21 +47,21 @@ impl TargetEpoch {
 }
 
 impl GroupShard {
-    /// Returns the notes for a group's next assignment, if it needs any.
+    /// Returns the notes for a group's next assignment, if it needs any. `common` returns the
+    /// topics that all members subscribe to.
     pub(crate) fn assignment_notes(
         &self,
         group_id: &str,
         subscription: &Subscription,
+        common: impl FnOnce() -> BTreeSet<String>,
         assigned: impl FnOnce(&dyn ClusterMetadata) -> Vec<TopicIdPartition>,
         now_ms: i64,
     ) -> Option<Arc<AssignmentNotes>> {
         let unknown = GroupEntry::default();
         let entry = self.groups.get(group_id).unwrap_or(&unknown);
-        let topics = entry.next_counts(group_id, &*self.metadata, subscription, assigned);
+        let topics = entry.next_counts(group_id, &*self.metadata, subscription, common, assigned);
         let since_ms = entry.uncommitted.since_ms.unwrap_or(now_ms);
-        let rule = self.metadata.group_config(group_id).consumer_read_from_start;
-        let is_needed = !topics.is_empty() || rule == ReadFromStart::NewTopics;
-        is_needed.then(|| Arc::new(AssignmentNotes { since_ms, topics }))
+        (!topics.is_empty()).then(|| Arc::new(AssignmentNotes { since_ms, topics }))
     }
 
     /// Notes that a group has a new assignment, or has lost its last member.
@@ -90,8 +92,11 @@ impl GroupEntry {
 
     fn count_in_memory(&mut self, group_id: &str, metadata: &dyn ClusterMetadata) {
         let subscription = self.protected_topics().unwrap_or(Subscription::Unknown);
+        let common = || self.common_topics();
         self.uncommitted.topics =
-            self.next_counts(group_id, metadata, &subscription, |it| self.assigned_partitions(it));
+            self.next_counts(group_id, metadata, &subscription, common, |it| {
+                self.assigned_partitions(it)
+            });
     }
 
     fn next_counts(
@@ -99,21 +104,28 @@ impl GroupEntry {
         group_id: &str,
         metadata: &dyn ClusterMetadata,
         subscription: &Subscription,
+        common: impl FnOnce() -> BTreeSet<String>,
         assigned: impl FnOnce(&dyn ClusterMetadata) -> Vec<TopicIdPartition>,
     ) -> BTreeMap<TopicId, AssignedCounts> {
         let mut topics = BTreeMap::new();
         let Subscription::Topics(subscribed) = subscription else { return topics };
         let rule = metadata.group_config(group_id).consumer_read_from_start;
+        let common = LazyCell::new(common);
+        let is_new = |id| {
+            rule == ReadFromStart::NewTopics
+                && self.is_new_topic(id, |other| common.contains(other))
+        };
         for name in subscribed.iter().filter(|name| self.offsets.notes(name).is_none()) {
             let Some((id, count)) = metadata.topic(name) else { continue };
             let previous = match self.uncommitted.topics.get(&id) {
                 Some(counts) => counts.current,
-                None if self.is_new_topic(id, rule) => 0,
+                None if is_new(id) => 0,
                 None => count,
             };
             topics.insert(id, unchanged(previous));
         }
-        if topics.is_empty() {
+        // A group that commits keeps its counts until its first commit in each topic.
+        if topics.is_empty() || !self.offsets.is_empty() {
             return topics;
         }
         for id in assigned(metadata) {

@@ -19,10 +19,10 @@ use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_peers::OffsetsQuery;
 use tidelog_protocol::{Outgoing, RequestError, request};
 use tidelog_types::{
-    ErrorCode, LeaderEpoch, TopicId, TopicIdPartition,
+    ErrorCode, LeaderEpoch, Principal, TopicId, TopicIdPartition,
     acl::{AclOperation, Resource},
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
     api::{
@@ -33,7 +33,9 @@ use crate::{
         },
         request_context::RequestContext,
         routing::{
-            group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
+            group_shard_routing::{
+                COMMIT_TIMEOUT, GroupCall, ShardResult, call_group, call_shards,
+            },
             shard_routing::Finished,
         },
     },
@@ -52,6 +54,8 @@ const BATCHED_FROM: i16 = 8;
 const TOPIC_IDS_FROM: i16 = 10;
 /// How long a request waits for the controller and for leaders. Some clients retry only briefly.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long it then waits to learn and store which partitions are empty.
+const EMPTY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One group in a request, with its topic names resolved.
 struct RequestedGroup {
@@ -89,13 +93,19 @@ pub(crate) fn handle(
     let calls = calls.collect();
     let owner = Arc::clone(broker);
     Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |mut results| {
-        if !results.iter_mut().flat_map(offsets_of).any(|it| it.needs_log_start || it.is_unknown) {
+        let is_open = |it: &FetchedOffset| it.needs_log_start || it.is_unknown || it.may_be_empty;
+        if !results.iter_mut().flat_map(offsets_of).any(|it| is_open(it)) {
             return Finished::Now(encode(&owner, &context, wanted, results));
         }
         Finished::Later(Box::pin(async move {
             let deadline = Instant::now() + LOOKUP_TIMEOUT;
             check_unknown_partitions(&owner, &mut results, deadline).await;
             raise_to_log_starts(&owner, &mut results, deadline).await;
+            let deadline = Instant::now() + EMPTY_LOOKUP_TIMEOUT;
+            for (wanted, result) in wanted.iter().zip(&mut results) {
+                let group_id = wanted.group.group_id.as_str();
+                store_empty_partitions(&owner, context.user(), group_id, result, deadline).await;
+            }
             encode(&owner, &context, wanted, results)
         }))
     }))
@@ -125,8 +135,6 @@ async fn check_unknown_partitions(broker: &Broker, results: &mut [ShardResult], 
 /// Raises offsets to their partitions' log starts. A partition without a leader gets the last known
 /// one at once, so that the consumer can read its other partitions.
 async fn raise_to_log_starts(broker: &Broker, results: &mut [ShardResult], deadline: Instant) {
-    let id_of =
-        |it: &FetchedOffset| TopicIdPartition { topic_id: it.topic_id, partition: it.partition };
     let mut open = Vec::from_iter(results.iter_mut().flat_map(offsets_of));
     open.retain(|it| it.needs_log_start);
     let mut backoff = RETRY_BACKOFF;
@@ -152,6 +160,51 @@ async fn raise_to_log_starts(broker: &Broker, results: &mut [ShardResult], deadl
         }
         sleep(backoff.delay()).await;
     }
+}
+
+/// Tells the shard which partitions without an offset are empty. The consumer gets its offsets even
+/// if that can't be stored, as on a full disk. The group's next OffsetFetch then tries again.
+async fn store_empty_partitions(
+    broker: &Broker,
+    user: Option<Principal>,
+    group_id: &str,
+    result: &mut ShardResult,
+    deadline: Instant,
+) {
+    let open = offsets_of(result).iter().filter(|it| it.may_be_empty);
+    let mut open = Vec::from_iter(open.map(|it| OffsetsQuery { id: id_of(it), search_from: None }));
+    let mut backoff = RETRY_BACKOFF;
+    while !open.is_empty() {
+        let query = query_only_leaders(&broker.replicas, broker.cluster.as_ref(), &open);
+        let Ok(logs) = timeout_at(deadline, query).await else { return };
+        let image = broker.image.load_full();
+        let mut empty = Vec::new();
+        for (query, log) in std::mem::take(&mut open).into_iter().zip(logs) {
+            let has_leader =
+                image.topics().partition(query.id).is_some_and(|it| it.leader.is_some());
+            match log {
+                Some(log) if log.high_watermark <= log.log_start_offset => empty.push(query.id),
+                // The leader of a new partition may not have opened its log yet.
+                None if has_leader && Instant::now() < deadline => open.push(query),
+                Some(_) | None => {}
+            }
+        }
+        if !empty.is_empty() {
+            let request = GroupRequest::StoreEmptyPartitions(group_id.to_owned(), empty);
+            let stored = timeout_at(deadline, call_group(broker, user.clone(), group_id, request));
+            if matches!(stored.await, Ok(Err(ErrorCode::NotCoordinator))) {
+                *result = Err(ErrorCode::NotCoordinator);
+                return;
+            }
+        }
+        if !open.is_empty() {
+            sleep(backoff.delay()).await;
+        }
+    }
+}
+
+fn id_of(fetched: &FetchedOffset) -> TopicIdPartition {
+    TopicIdPartition { topic_id: fetched.topic_id, partition: fetched.partition }
 }
 
 fn offsets_of(result: &mut ShardResult) -> &mut [FetchedOffset] {

@@ -1,10 +1,13 @@
 //! What administrators, metrics and the expiration of offsets see of a modern group.
 
+use std::{collections::BTreeSet, sync::Arc};
+
 use tidelog_types::TopicIdPartition;
 
 use super::ModernGroup;
 use crate::group::subscription::Subscription;
 use crate::modern_request::{DescribedModernGroup, DescribedModernMember, GroupKind};
+use crate::shard::new_topics::common_topics;
 
 impl ModernGroup {
     /// Returns Kafka's name for the group's state.
@@ -54,6 +57,12 @@ impl ModernGroup {
     /// Returns the union of the members' subscriptions.
     pub(crate) fn subscription(&self) -> Subscription {
         Subscription::Topics(self.index.topics.keys().map(ToString::to_string).collect())
+    }
+
+    /// Returns the topics that all members subscribe to.
+    pub(crate) fn common_topics(&self) -> BTreeSet<String> {
+        let subscriptions = self.members.values().map(|it| self.topics_of(it).collect());
+        common_topics::<&Arc<str>>(subscriptions).into_iter().map(ToString::to_string).collect()
     }
 
     /// Returns when the last member left, which caused the last assignment.

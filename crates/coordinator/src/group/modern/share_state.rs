@@ -104,6 +104,27 @@ impl ModernPlanner<'_> {
         Ok(())
     }
 
+    /// Starts the recent topics without states at offset 0, if all members also subscribe to a
+    /// topic that the group has begun to read.
+    pub(super) fn start_new_topics(&mut self, topics: &[(TopicId, i32)]) {
+        let mut recent = Vec::from_iter(topics.iter().map(|(topic_id, _)| *topic_id));
+        recent.retain(|topic_id| {
+            self.group.states_of(*topic_id).next().is_none() && self.base.is_recent_topic(*topic_id)
+        });
+        let has_begun = |name: &String| {
+            let Some((topic_id, _)) = self.metadata.topic(name) else { return false };
+            self.group.states_of(topic_id).any(|state| state.start_offset.is_some())
+        };
+        if recent.is_empty() || !self.group.common_topics().iter().any(has_begun) {
+            return;
+        }
+        // The topic's other partitions then count as added.
+        for topic_id in recent {
+            let id = TopicIdPartition { topic_id, partition: 0 };
+            self.store(id, initial_state(Some(Offset::ZERO)));
+        }
+    }
+
     /// Creates the missing states of a topic. Partitions that were added to a topic that the group
     /// already reads start at offset 0, or their first records would be skipped.
     pub(super) fn create_share_states(&mut self, topic_id: TopicId, partition_count: i32) {
@@ -158,6 +179,11 @@ impl ModernGroup {
     pub(crate) fn share_tombstones(&self, selects: impl Fn(TopicId) -> bool) -> Vec<ModernRecord> {
         let selected = self.share_states.keys().filter(|id| selects(id.topic_id));
         selected.map(|id| ModernRecord::ShareState(*id, None)).collect()
+    }
+
+    fn states_of(&self, topic_id: TopicId) -> impl Iterator<Item = &ShareSnapshot> {
+        let id = |partition| TopicIdPartition { topic_id, partition };
+        self.share_states.range(id(0)..=id(i32::MAX)).map(|(_, state)| &**state)
     }
 }
 

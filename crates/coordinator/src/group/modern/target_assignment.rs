@@ -66,6 +66,7 @@ impl ModernPlanner<'_> {
         members.sort_by_key(|(_, member)| (member.instance_id.is_none(), &member.instance_id));
         let spec = self.group_spec(&group, &members);
         if group.kind == GroupKind::Share {
+            self.start_new_topics(&spec.topics);
             spec.topics.iter().for_each(|(id, count)| self.create_share_states(*id, *count));
         }
         let targets = group.assignor().assign(&spec);
@@ -82,9 +83,11 @@ impl ModernPlanner<'_> {
         }
         let (epoch, timestamp_ms) = (group.group_epoch(), self.base.now.wall_ms);
         let notes = match group.kind {
-            GroupKind::Consumer => {
-                self.base.notes(&group.subscription(), |_| self.group.target_partitions().collect())
-            }
+            GroupKind::Consumer => self.base.notes(
+                &group.subscription(),
+                || group.common_topics(),
+                |_| self.group.target_partitions().collect(),
+            ),
             GroupKind::Share => None,
         };
         self.record(ModernRecord::TargetEpoch(Some(TargetEpoch { epoch, timestamp_ms, notes })));

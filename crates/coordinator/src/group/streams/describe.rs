@@ -1,5 +1,6 @@
 //! What administrators, metrics and the expiration of offsets see of a Streams group.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tidelog_types::TopicIdPartition;
@@ -76,8 +77,13 @@ impl StreamsGroup {
 
     /// Returns the source and repartition topics, while the group has members.
     pub(crate) fn subscription(&self) -> Subscription {
+        Subscription::Topics(self.common_topics())
+    }
+
+    /// Returns the topics that all members subscribe to. They share one topology.
+    pub(crate) fn common_topics(&self) -> BTreeSet<String> {
         let running = self.topology().subtopologies.iter().filter(|_| !self.members.is_empty());
-        Subscription::Topics(running.flat_map(|it| it.inputs()).map(str::to_owned).collect())
+        running.flat_map(|it| it.inputs()).map(str::to_owned).collect()
     }
 
     /// Returns when the last member left, which caused the last assignment.

@@ -65,7 +65,11 @@ impl StreamsPlanner<'_> {
         self.record(StreamsRecord::TargetEpoch(Some(TargetEpoch {
             epoch: group.group_epoch(),
             timestamp_ms: self.base.now.wall_ms,
-            notes: self.base.notes(&group.subscription(), |it| self.group.target_partitions(it)),
+            notes: self.base.notes(
+                &group.subscription(),
+                || group.common_topics(),
+                |it| self.group.target_partitions(it),
+            ),
         })));
         let reported: usize = threads.iter().map(|thread| 1 + thread.offsets.len()).sum();
         let pause = assignment_pause(reported + tasks.len() * (1 + standbys));

@@ -2,6 +2,7 @@
 
 mod added_partitions;
 mod consumer_groups;
+mod first_records;
 mod migration;
 mod positions;
 mod random_histories;
