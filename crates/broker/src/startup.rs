@@ -60,7 +60,7 @@ use crate::{
         transaction::{self, TransactionCoordinator, TransactionHandle},
     },
     lifecycle::{
-        self, BrokerRequest, Cluster, LifecycleManager,
+        self, BrokerRequest, Cluster, LifecycleManager, replica_verification,
         startup_signal::{MetadataLoopError, StartupSignal},
     },
     metadata::{
@@ -326,7 +326,7 @@ impl Wiring {
         tasks.spawn(run_repairs(node.clone()));
         if let Some(cluster) = node.cluster.clone() {
             let replicas = Arc::clone(&node.replicas);
-            tasks.spawn(lifecycle::replica_verification::run(cluster, replicas, node.wal.clone()));
+            tasks.spawn(replica_verification::run(cluster, replicas, node.wal.clone()));
         }
         tasks.spawn(Arc::clone(&self.unread).run());
         let deletions = DeletionRecorder::start(Arc::clone(&losses), groups.clone(), &mut tasks);

@@ -256,7 +256,7 @@ mod tests {
         const TOPIC: &str = "__consumer_offsets";
         for leader_fails in [false, true] {
             let mut test = ControllerTest::with_brokers(3);
-            let broker_ids = [1, 2, 3].map(BrokerId).to_vec();
+            let broker_ids = [1, 2].map(BrokerId).to_vec();
             let assignments = vec![ReplicaAssignment { partition: 0, broker_ids }];
             let defaults = CreateTopic::with_defaults(TOPIC);
             test.create(&[CreateTopic { assignments, is_internal: true, ..defaults }]);
@@ -270,7 +270,12 @@ mod tests {
             let request = Reassignment { topic: TOPIC.into(), partition: 0, replicas };
             let planned = test.controller.alter_reassignments(&[request], true);
             assert_eq!(test.play(planned), [Ok(())]);
-            assert_eq!(test.partition(TOPIC, 0).leader, Some(BrokerId(1)));
+            let caught_up = PartitionChange {
+                isr: Some([1, 2, 3].map(BrokerId).to_vec()),
+                ..PartitionChange::new(topic_id, 0, PartitionEpoch(2))
+            };
+            let records = vec![MetadataRecord::PartitionChange(caught_up)];
+            test.play(ControllerResult { records, response: () });
             assert_eq!(test.controller.finish_waiting_moves(MoveScope::InternalTopics), []);
             if leader_fails {
                 test.fence(1).expect("its present registration");

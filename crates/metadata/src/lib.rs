@@ -66,8 +66,9 @@ pub use control::{
         BEST_LOG_TIMEOUT, BestLogElected, BestLogElections, CreatePartitions,
         CreatePartitionsResult, CreateTopic, CreateTopicResult, CreatedTopic, DamagedReplicas,
         DeleteTopicResult, DeletedTopic, Election, ElectionReason, Handover, Handovers,
-        LeaderChange, LeaderIsolation, MIN_INSYNC, MinInsync, MoveScope, PlanTiming, Reassignment,
-        ReplicaAssignment, TopicReference, TopicToRestore, is_internal_topic,
+        LeaderChange, LeaderIsolation, MIN_INSYNC, MinInsync, MoveScope, PlanTiming,
+        REPLICATION_FACTOR, Reassignment, ReplicaAssignment, TopicReference, TopicToRestore,
+        is_internal_topic,
     },
     scram_credentials::{AlterScramCredential, ScramChange, ScramResults},
 };

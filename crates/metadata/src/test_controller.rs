@@ -7,7 +7,8 @@ use tidelog_types::{BrokerEpoch, BrokerId, TopicId, Uuid, replication_messages::
 
 use crate::{
     BEST_LOG_TIMEOUT, BestLogElections, Controller, ControllerError, ControllerResult, CreateTopic,
-    CreateTopicResult, MetadataDelta, MetadataImage, RegisterBrokerRequest, TopicReference,
+    CreateTopicResult, MIN_INSYNC, MetadataDelta, MetadataImage, MetadataRecord,
+    REPLICATION_FACTOR, Reassignment, RegisterBrokerRequest, TopicReference,
     control::features::supported_features,
     decode_records, encode_records,
     record::{Endpoint, PartitionRegistration, SecurityProtocol},
@@ -41,7 +42,7 @@ impl ControllerTest {
 
     pub(crate) fn empty() -> ControllerTest {
         let image = Arc::new(MetadataImage::default());
-        let controller = Controller::new(Arc::clone(&image));
+        let controller = controller(&image);
         let own = registration(1, 1);
         ControllerTest { controller, image, deltas: Vec::new(), own, next_id: 100 }
     }
@@ -74,7 +75,25 @@ impl ControllerTest {
 
     /// Replaces the controller with a new one built from the committed image.
     pub(crate) fn restart(&mut self) {
-        self.controller = Controller::new(Arc::clone(&self.image));
+        self.controller = controller(&self.image);
+    }
+
+    /// Ends all reductions, as if every broker had verified its logs.
+    pub(crate) fn finish_reductions(&mut self) {
+        let image = Arc::clone(&self.image);
+        for broker in image.cluster().brokers() {
+            let records = self.controller.finish_reductions(broker.broker_id, &self.image, &[]);
+            self.play(ControllerResult { records, response: () });
+        }
+    }
+
+    /// Returns the records that would end a reduction of the partition to one broker.
+    pub(crate) fn plan_reduction(&self, name: &str, kept: BrokerId) -> Vec<MetadataRecord> {
+        let replicas = Some(vec![kept]);
+        let request = Reassignment { topic: name.to_owned(), partition: 0, replicas };
+        let mut controller = self.controller.clone();
+        controller.replay_all(&self.controller.alter_reassignments(&[request], true).records);
+        controller.finish_reductions(kept, controller.image(), &[])
     }
 
     /// Makes a broker the active controller and registers it with its existing data directory.
@@ -242,4 +261,11 @@ pub(crate) fn registration_from(
 
 pub(crate) fn topic(name: &str, num_partitions: i32, replication_factor: i16) -> CreateTopic {
     CreateTopic { num_partitions, replication_factor, ..CreateTopic::with_defaults(name) }
+}
+
+/// Creates a controller whose replication factor and minimum ISR size are explicitly 1.
+fn controller(image: &Arc<MetadataImage>) -> Controller {
+    let mut controller = Controller::new(Arc::clone(image));
+    controller.config.explicit.extend([MIN_INSYNC, REPLICATION_FACTOR]);
+    controller
 }

@@ -12,13 +12,14 @@ use bytes::Bytes;
 use tidelog_types::{Principal, acl::Acl};
 
 use crate::{
-    Controller, DecodeError, MetadataImage, MetadataRecord,
+    Controller, DecodeError, MIN_INSYNC, MetadataImage, MetadataRecord,
     control::features::{
         FEATURES, Feature, REMOTE_FEATURE, SECURITY_FEATURE, STREAMS_FEATURE,
         STREAMS_LOWERED_FEATURE, is_kafka_feature,
     },
     decode_records,
     image::FeaturesImage,
+    record::ConfigResource,
 };
 
 /// The principal type of a group ACL that has never applied. 0.3.0 stored `Group:` ACLs and ignored
@@ -54,6 +55,25 @@ impl Controller {
             }
         }
         records.extend(missing_levels(self.image.features()));
+        records.extend(self.store_missing_defaults());
+        records
+    }
+
+    /// Plans the replication defaults of a cluster for which 0.6.0 stored none, because it began
+    /// with fewer than three seeds. Such a cluster stored the minimum of 1 as a setting instead.
+    fn store_missing_defaults(&self) -> Vec<MetadataRecord> {
+        let configs = self.image.configs();
+        let mut records = Vec::new();
+        if !self.is_cluster() || configs.cluster_defaults().is_some() {
+            return records;
+        }
+        let resource = ConfigResource::Broker(None);
+        let minimum = configs.get(&resource).and_then(|set| set.get(MIN_INSYNC));
+        if minimum.is_none_or(|value| value == "1") && !self.config.is_explicit(MIN_INSYNC) {
+            records.push(MetadataRecord::Config { resource, key: MIN_INSYNC.into(), value: None });
+        }
+        records.extend(self.plan_cluster_min_insync());
+        self.add_config_effects(&mut records);
         records
     }
 

@@ -1,4 +1,4 @@
-//! Tests that a cluster formed with default settings replicates its topics.
+//! Tests that a cluster with default settings replicates its topics, however it began.
 
 use std::process::Command;
 
@@ -57,6 +57,25 @@ fn a_new_cluster_has_three_replicas_and_a_minimum_of_two_also_while_a_node_is_do
     ];
     let values = described.map(|(kind, name, key)| describe(&cluster[1], kind, name, key));
     assert_eq!(values, ["2", "1", "2", "3"]);
+}
+
+#[test]
+fn a_single_node_that_grows_to_three_gets_the_same_defaults() {
+    const FACTOR: &str = "default.replication.factor";
+    let options = Options::default().expect_node_failures();
+    let mut cluster = Cluster::start(1, options.clone());
+    wait_until_all(&cluster, "early", "created by a Metadata request", |it| it.replicas == [1]);
+    NewTopic::new("explicit", 1, 1).create(&cluster[1]);
+    assert_eq!(describe(&cluster[1], BROKER, "1", FACTOR), "1");
+    cluster.join(options.clone());
+    cluster.join(options);
+    wait_until_in_sync(&cluster, "early", 3);
+    wait_until_in_sync(&cluster, "later", 3);
+    wait_until_in_sync(&cluster, "explicit", 1);
+    let described =
+        [(TOPIC, "early", MIN_INSYNC), (BROKER, "1", MIN_INSYNC), (BROKER, "1", FACTOR)];
+    let values = described.map(|(kind, name, key)| describe(&cluster[1], kind, name, key));
+    assert_eq!(values, ["2", "2", "3"]);
 }
 
 #[test]

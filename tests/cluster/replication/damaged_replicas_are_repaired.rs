@@ -19,7 +19,7 @@ use tidelog_tests::{
     topics::{NewTopic, partitions, wait_until_in_sync},
 };
 
-use crate::options;
+use crate::{options, requests::reassign};
 
 /// Number of records written to each partition before the corruption.
 const RECORDS: u64 = 1000;
@@ -123,6 +123,17 @@ fn status_offers_to_accept_a_loss_only_once_no_replica_has_the_records() {
     wait_for_status(&cluster, |text| {
         text.contains("no other replica has the records") && text.contains("accept-loss")
     });
+}
+
+#[test]
+fn unnoticed_damage_is_repaired_before_the_last_intact_replica_is_removed() {
+    let cluster = with_old_segments(&[1, 2]);
+    let segment = first_segment(&cluster[2]);
+    flip_bit(&segment, DAMAGED_AT[0]);
+    let intact = fs::read(first_segment(&cluster[1])).expect("a segment");
+    reassign(&mut cluster[1].wire(), TOPIC, &[2]);
+    wait_until_in_sync(&cluster, TOPIC, 1);
+    assert!(fs::read(&segment).expect("a segment") == intact, "the only replica is damaged");
 }
 
 #[test]

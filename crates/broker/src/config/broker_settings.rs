@@ -246,7 +246,7 @@ settings! {
         /// Partitions of a new topic unless the request specifies a number.
         num_partitions: i32 = "num.partitions", Kind::Int { min: 1, max: 10_000 }, "1";
         /// Replicas of a new topic unless the request specifies a number. Each is on another node.
-        /// In a cluster that was formed from three or more seeds, the default is 3.
+        /// Unless this is set, it gets one on each broker, up to 3, and grows as brokers join.
         default_replication_factor: i32 = "default.replication.factor",
             Kind::Int { min: 1, max: 32767 }, "1";
         /// Creates a topic when a client asks for one that is missing. Turn it off if a mistyped
@@ -287,8 +287,8 @@ settings! {
             Kind::Int { min: 1, max: 1_000_000 }, "5000";
         /// Replicas that must be in sync for a write with `acks=all`. A number above a topic's
         /// replicas counts as all of them. In a cluster the first node's value holds for all:
-        /// change it with `tidelog config set`. In a cluster that was formed from three or more
-        /// seeds, the default is 2 for partitions with three or more replicas.
+        /// change it with `tidelog config set`. Unless this is set, it is 2 for partitions with
+        /// three or more replicas.
         min_insync_replicas: i32 = "min.insync.replicas",
             Kind::Int { min: 1, max: INT_MAX }, "1", dynamic;
         /// Size at which the active segment is rolled, in bytes. Space is freed by whole segments.
@@ -565,7 +565,7 @@ settings! {
             "classic,consumer,streams";
         /// Default of a group's `consumer.read.from.start`.
         group_consumer_read_from_start: ReadFromStart = "group.consumer.read.from.start",
-            ReadFromStart::KIND, "added_partitions";
+            ReadFromStart::KIND, "new_topics";
         /// Default of a group's `consumer.session.timeout.ms`.
         group_consumer_session_timeout_ms: u32 = "group.consumer.session.timeout.ms",
             Kind::Int { min: 1, max: INT_MAX }, "45000";

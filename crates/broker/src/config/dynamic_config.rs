@@ -126,7 +126,7 @@ fn malformed_values(image: &MetadataImage) -> impl Iterator<Item = (&ConfigResou
 }
 
 /// The broker settings in the metadata that apply to one broker, by key. All were set by request,
-/// except `min.insync.replicas`, which is stored when a cluster forms.
+/// except `min.insync.replicas`, which is stored when the second node joins.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct DynamicOverrides {
     values: BTreeMap<String, Override>,

@@ -32,6 +32,8 @@ const SETTINGS: &[(&str, &str)] = &[
     ("auto.leader.rebalance.enable", "false"),
     ("broker.heartbeat.interval.ms", "100"),
     ("raft.tick.ms", "34"),
+    ("default.replication.factor", "1"),
+    ("min.insync.replicas", "1"),
 ];
 
 /// One broker of the cluster, with its peer connections.

@@ -16,12 +16,12 @@ const LIFE_CYCLE: &str = "\
 Turn one node into three. Stop it, and start it again with these flags. Then start two new nodes in
 the same way, each with its own id and host name, and an empty directory:
   tidelog serve --node-id 1 --data-dir DIR --advertise kafka-1:9092 \\
-    --set cluster.seeds=kafka-1:9093,kafka-2:9093,kafka-3:9093 \\
-    --set default.replication.factor=3 --set min.insync.replicas=2
+    --set cluster.seeds=kafka-1:9093,kafka-2:9093,kafka-3:9093
 On one machine, each node also needs its own ports, and the seeds name the CONTROLLER ports:
     --listen PLAINTEXT://:9192,CONTROLLER://:9193 --advertise localhost:9192 --admin :9744
 
-Once `tidelog status` lists all three, copy the topics to them:
+Topics with the default replication factor grow to three replicas. If `tidelog status` names others
+with a single copy, copy them too:
   tidelog topic alter --all --replicas 3
 
 Add a node. Start it like the others, with the same seeds. Then give it its share:

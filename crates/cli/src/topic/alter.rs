@@ -1,7 +1,6 @@
 //! `tidelog topic alter`: changes the settings, partition count and replication factor of topics.
 
 use tidelog_admin::{
-    cluster_facts::{ClusterFacts, broker_list},
     command_error::Failure,
     config::{
         requests::Mode,
@@ -17,7 +16,7 @@ use tidelog_client::Cluster;
 
 use super::AlterArgs;
 use crate::{
-    cluster_connection::{collect, connect},
+    cluster_connection::connect,
     config::preview::print_preview,
     output,
     reassignment::{change_replication_factor, execute::ExitNote},
@@ -36,17 +35,6 @@ pub(super) async fn run(args: &AlterArgs) -> Result<(), Failure> {
         TargetCounts { partitions: args.partitions, replicas: args.replicas, is_for_all: args.all };
     let mut plan = plan(&mut cluster, counts, &topics, &changes).await?;
     require_force(plan.schemas_risk.take(), args.force)?;
-    let mut partitions = cluster.metadata.topics.iter().flat_map(|topic| &topic.partitions);
-    if let Some(factor) = args.replicas.map(usize::from)
-        && partitions.any(|partition| partition.replica_nodes.len() > factor)
-    {
-        let (_, facts) = Box::pin(collect(&args.brokers)).await?;
-        for topic in &topics {
-            if let Some(warning) = damage_warning(&facts, topic, factor) {
-                plan.preview.warn(topic, warning);
-            }
-        }
-    }
     plan.send(&mut cluster, Mode::ValidateOnly).await?;
     print_preview(&plan.preview)?;
     let what = count(plan.topics, "topic");
@@ -84,35 +72,4 @@ async fn select_topics(cluster: &mut Cluster, args: &AlterArgs) -> Result<Vec<St
     names.sort_unstable();
     names.dedup();
     Ok(names)
-}
-
-/// Warns if a partition loses replicas while one of its nodes reports damage.
-fn damage_warning(facts: &ClusterFacts, topic: &str, factor: usize) -> Option<String> {
-    let shrinking =
-        facts.partitions.iter().filter(|it| it.topic == topic && it.replicas.len() > factor);
-    let replicas = shrinking.flat_map(|partition| &partition.replicas).copied();
-    let damaged = Vec::from_iter(replicas.filter(|id| facts.has_damage(*id)));
-    damaged.first()?;
-    Some(format!(
-        "there are damaged replicas on {}, so this may delete the only intact copy. Repair them \
-         first: see `tidelog status`",
-        broker_list(damaged)
-    ))
-}
-
-#[cfg(test)]
-mod tests {
-    use tidelog_admin::cluster_facts::examples::three_nodes;
-    use tidelog_protocol::extensions::problem_kinds::ProblemKind;
-
-    use super::*;
-
-    #[test]
-    fn fewer_replicas_have_a_warning_while_a_node_reports_damage() {
-        let mut facts = three_nodes();
-        assert_eq!(damage_warning(&facts, "t", 1), None);
-        facts.add_problem(2, ProblemKind::DamagedPartitions);
-        assert_eq!(damage_warning(&facts, "t", 3), None);
-        assert!(damage_warning(&facts, "t", 1).is_some_and(|it| it.contains("on broker 2,")));
-    }
 }

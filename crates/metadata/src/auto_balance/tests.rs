@@ -73,6 +73,7 @@ impl BalancerTest {
     }
 
     fn catch_up(&mut self) {
+        self.test.finish_reductions();
         for (partition, state) in (0..).zip(self.states()) {
             let cluster = self.test.image.cluster();
             let active = state.replicas.iter().filter_map(|id| cluster.broker(*id));

@@ -266,15 +266,14 @@ impl Controller {
         Ok(property.canonical(&value))
     }
 
-    /// Returns the value to store when a key is deleted. This is `None`, except for the
-    /// cluster-wide `min.insync.replicas`, on which all brokers must agree.
+    /// Returns the value to store when a key is deleted. This is `None`, except for a static
+    /// `min.insync.replicas`, on which all brokers must agree.
     fn value_after_delete(&self, resource: &ConfigResource, key: &str) -> Option<String> {
         let is_shared = *resource == ConfigResource::Broker(None) && key == MIN_INSYNC;
-        let has_default =
-            self.image.configs().cluster_defaults().is_some() && !self.config.is_explicit(key);
         let setting = || self.setting(resource, key).ok();
-        let (_, value) =
-            (is_shared && self.is_cluster() && !has_default).then(setting).flatten()?;
+        let (_, value) = (is_shared && self.is_cluster() && self.config.is_explicit(key))
+            .then(setting)
+            .flatten()?;
         Some(value)
     }
 

@@ -287,6 +287,7 @@ mod tests {
         };
         let planned = test.controller.alter_reassignments(&[wanted], true);
         assert_eq!(test.play(planned), [Ok(())]);
+        test.finish_reductions();
         let planned = test.controller.unregister_broker(BrokerId(2));
         test.play(planned).expect("nobody needs it");
         assert!(test.image.cluster().broker(BrokerId(2)).is_none());

@@ -14,6 +14,7 @@ use tidelog_types::{
     topic_policy::{TOPIC_POLICY, TopicFacts, TopicPolicy, Violation},
 };
 
+use super::replication::FULL_FACTOR;
 use crate::{
     Controller, ControllerError, MIN_INSYNC, MetadataImage, MetadataRecord, MinInsync,
     broker_defaults::BrokerDefaults,
@@ -85,10 +86,10 @@ impl Controller {
         overrides: &BTreeMap<String, String>,
     ) -> Result<(), ControllerError> {
         let topic = self.image.topics().get(name).expect("an altered topic must exist");
-        let is_growing = self.image.configs().growing_topics().any(|id| id == topic.topic_id());
+        let is_growing = self.image.configs().is_growing(topic.topic_id());
         let counts = topic.partitions().map(|(_, state)| state.target_replicas().len());
         BTreeSet::from_iter(counts).into_iter().try_for_each(|replicas| {
-            let before = self.topic_facts(topic, self.final_replicas(replicas, is_growing));
+            let before = self.topic_facts(topic, final_replicas(replicas, is_growing));
             self.check_policy(Some(before), TopicFacts { overrides, ..before })
         })
     }
@@ -136,12 +137,6 @@ impl Controller {
         TopicFacts { name, partitions, replicas, overrides: overrides.map_or(&NONE, AsRef::as_ref) }
     }
 
-    /// Returns the replicas that a partition has once all brokers have registered.
-    pub(super) fn final_replicas(&self, replicas: usize, is_growing: bool) -> usize {
-        let defaults = self.image.configs().cluster_defaults().filter(|_| is_growing);
-        defaults.map_or(replicas, |it| replicas.max(it.replication_factor as usize))
-    }
-
     fn violations(
         &self,
         policy: &TopicPolicy,
@@ -158,6 +153,11 @@ impl Controller {
         }
         policy.violations(topic, &settings)
     }
+}
+
+/// Returns the replicas that a partition has once enough brokers have registered.
+pub(super) fn final_replicas(replicas: usize, is_growing: bool) -> usize {
+    if is_growing { replicas.max(FULL_FACTOR) } else { replicas }
 }
 
 /// Validates a new policy among the config records of brokers.

@@ -44,8 +44,7 @@ impl ConfigsImage {
         })
     }
 
-    /// The defaults that the cluster was formed with. `None` for a cluster that began with fewer
-    /// than three seeds, or with a release that stored none.
+    /// The cluster's replication defaults. They are stored when its second node joins.
     #[must_use]
     pub fn cluster_defaults(&self) -> Option<ClusterDefaults> {
         self.cluster_defaults
@@ -54,6 +53,10 @@ impl ConfigsImage {
     /// Topics that still have to grow to the cluster's default replication factor.
     pub fn growing_topics(&self) -> impl Iterator<Item = TopicId> {
         self.growing_topics.iter().copied()
+    }
+
+    pub(crate) fn is_growing(&self, topic_id: TopicId) -> bool {
+        self.growing_topics.contains(&topic_id)
     }
 
     pub(super) fn replay_cluster_defaults(&mut self, defaults: ClusterDefaults) {

@@ -185,10 +185,8 @@ pub fn arguments(
     }
     let registry = ports[node].registry_url(dir).map(|url| url.replace("127.0.0.1", bind));
     arguments.extend(registry.into_iter().flat_map(|url| ["--registry".to_owned(), url]));
-    // Replicate by default, so that killing a node loses no records.
-    let replicas = format!("default.replication.factor={}", ports.len().min(3));
     let store = format!("{URL}=file://{}", store_dir(dir).display());
-    let mut defaults = vec![replicas, store, "console.write=true".to_owned()];
+    let mut defaults = vec![store, "console.write=true".to_owned()];
     // Any Kafka client can read them too.
     defaults.extend((bind != "127.0.0.1").then(|| "console.records.anonymous=true".to_owned()));
     let ours =
@@ -385,7 +383,6 @@ mod tests {
                 assert!(broker.listeners.starts_with(&format!("PLAINTEXT://{bind}:")));
                 assert!(broker.advertised_listeners.starts_with("PLAINTEXT://127.0.0.1:"));
                 assert_eq!(broker.remote_storage_url, "file:///data/remote");
-                assert_eq!(broker.default_replication_factor, count as i32);
             }
         }
     }

@@ -4,6 +4,7 @@
 use std::{
     collections::btree_map::Entry,
     io,
+    ops::Range,
     sync::{Arc, Mutex, atomic::Ordering},
     task::{Poll, Waker},
     time::Duration,
@@ -14,7 +15,7 @@ use tidelog_journal::{
     error::DiskError,
 };
 use tidelog_types::{
-    TopicIdPartition,
+    Offset, TopicIdPartition,
     replication_messages::{DamagedReplica, RecentSyncs},
 };
 
@@ -22,7 +23,7 @@ use crate::{
     common::{
         compaction::{BatchRewriter, CleanerConfig, CompactionTime},
         config::{Durability, LogSettings, WalConfig},
-        error::{StorageError, WalError},
+        error::{ReadError, StorageError, WalError},
         metrics::WalMetrics,
         observer::LogObserver,
         paths::checkpoint_dir,
@@ -49,9 +50,16 @@ use crate::{
     },
     sync::{self, JoinHandle, lock},
     threads::{
-        Step, cleaner::Cleaner, preallocator::Preallocator, readers::ColdReader, remover::Remover,
-        scrubber::Scrubber, spawn, spawn_in_background, spawn_once, spill::Spill,
-        summary_loader::SummaryLoader, writer::Writer,
+        Step,
+        cleaner::Cleaner,
+        preallocator::Preallocator,
+        readers::ColdReader,
+        remover::Remover,
+        scrubber::{self, Scrubber},
+        spawn, spawn_in_background, spawn_once,
+        spill::Spill,
+        summary_loader::SummaryLoader,
+        writer::Writer,
     },
 };
 
@@ -424,6 +432,21 @@ impl Wal {
     #[must_use]
     pub fn append_error(&self) -> Option<StorageError> {
         self.shared.budget.rejection()
+    }
+
+    /// Verifies the first batches of a range in a partition's segments, as the scrub does, and
+    /// returns the offset at which to continue. [`Wal::damaged_logs`] then has any damage. Blocks.
+    ///
+    /// # Errors
+    /// If the log is closed, or a segment can't be read now.
+    pub fn verify_segments(
+        &self,
+        id: TopicIdPartition,
+        offsets: Range<Offset>,
+    ) -> Result<Offset, ReadError> {
+        let log = self.shared.logs.lock().get(&id).cloned().ok_or(ReadError::Closed)?;
+        let (next, _) = scrubber::verify(&log, offsets, &self.shared.damage)?;
+        Ok(next)
     }
 
     /// Returns the partitions that are suspect or have damaged records.

@@ -1,7 +1,7 @@
 //! Reads and verifies all segments slowly, so that damage is found while another copy exists.
 
 use std::{
-    ops::Bound,
+    ops::{Bound, Range},
     path::PathBuf,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -146,34 +146,48 @@ impl Scrubber {
 
     fn read(&mut self, log: &LogInner) -> Option<u64> {
         let ScrubCursor { next, end, .. } = self.cursor;
-        let state = log.state();
-        let from = next.max(state.log_start);
-        let upper = end.min(state.spilled_end);
-        let truncation_count = state.truncation_count;
-        drop(state);
-        let Some(reader) = log.reader().filter(|_| from < upper && log.is_open()) else {
-            self.cursor.next = end;
-            return Some(0);
-        };
-        let read = reader.scrub(from..upper, READ_BYTES);
-        let read =
-            read.inspect_err(|it| self.shared.damage.report_read_error(log, truncation_count, it));
-        let (next, bytes) = match read {
-            Ok((_, 0)) | Err(ReadError::Closed | ReadError::Suspect) => (end, 0),
+        let (next, bytes) = match verify(log, next..end, &self.shared.damage) {
             Ok(verified) => verified,
-            Err(ReadError::Damaged { range }) => (range.end.max(from.plus(1)), 0),
-            Err(ReadError::OffsetOutOfRange { log_start_offset: start, .. }) => {
-                (if from < start { start } else { end }, 0)
-            }
+            Err(ReadError::Busy | ReadError::TooManyOpenFiles) => return None,
             Err(ReadError::Io { .. }) => {
                 self.shared.metrics.scrub_errors.inc();
-                (reader.span_of(from).map_or(end, |(it, _)| it.end), 0)
+                let from = next.max(log.state().log_start);
+                let span = log.reader().and_then(|reader| reader.span_of(from));
+                (span.map_or(end, |(it, _)| it.end), 0)
             }
-            Err(ReadError::Busy | ReadError::TooManyOpenFiles) => return None,
+            Err(_) => (end, 0),
         };
-        assert!(next > from, "the scrub of partition {} stays at offset {from}", log.id);
+        assert!(next > self.cursor.next, "the scrub of partition {} stays at {next}", log.id);
         self.cursor.next = next;
         Some(bytes)
+    }
+}
+
+/// Verifies the first batches of a range in a log's segments, and reports any damage. Returns the
+/// offset at which to continue, and the number of intact bytes.
+pub(crate) fn verify(
+    log: &LogInner,
+    offsets: Range<Offset>,
+    damage: &DamageReports,
+) -> Result<(Offset, u64), ReadError> {
+    if !log.is_open() {
+        return Err(ReadError::Closed);
+    }
+    let end = offsets.end;
+    let state = log.state();
+    let from = offsets.start.max(state.log_start);
+    let upper = end.min(state.spilled_end);
+    let truncation_count = state.truncation_count;
+    drop(state);
+    let Some(reader) = log.reader().filter(|_| from < upper) else { return Ok((end, 0)) };
+    let read = reader.scrub(from..upper, READ_BYTES);
+    match read.inspect_err(|error| damage.report_read_error(log, truncation_count, error)) {
+        Ok((_, 0)) | Err(ReadError::Suspect) => Ok((end, 0)),
+        Err(ReadError::Damaged { range }) => Ok((range.end.max(from.plus(1)), 0)),
+        Err(ReadError::OffsetOutOfRange { log_start_offset: start, .. }) => {
+            Ok((if from < start { start } else { end }, 0))
+        }
+        other => other,
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{run, tidelog, wait_until},
-    topics::{partitions, wait_until_all},
+    topics::{partitions, wait_until_all, wait_until_in_sync},
 };
 
 use crate::{REPLICAS, options};
@@ -55,6 +55,7 @@ fn run_life_cycle(move_replicas: impl Fn(&mut Cluster, &str, usize)) {
     assert!(cluster[1].terminate().success());
     cluster.configure_node(1);
     cluster.restart();
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
     tidelog_at(&cluster, "topic alter --all --replicas 3 --yes", "");
     let load = Load::start(&cluster, REPLICAS);
     early_load.finish();

@@ -20,7 +20,7 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 use tidelog_metadata::{
-    ControllerError, MIN_INSYNC, MetadataImage, MinInsync,
+    ControllerError, MIN_INSYNC, MetadataImage, MinInsync, REPLICATION_FACTOR,
     image::placement::{CORDONED_LOG_DIRS, DECOMMISSION},
     record::ConfigResource,
 };
@@ -395,20 +395,21 @@ fn broker_synonyms(
         Some((property.key, value.to_owned(), source))
     });
     let mut synonyms: Vec<Synonym> = changed.collect();
-    // The cluster's stored `min.insync.replicas` overrides this node's setting. The stored
-    // replication factor does not.
+    // The cluster's stored `min.insync.replicas` overrides this node's setting.
     if let Some(defaults) = image.configs().min_insync_defaults().filter(|_| key == MIN_INSYNC) {
-        let value = defaults.min_insync_replicas.to_string();
+        let brokers = image.cluster().brokers().filter(|node| image.serves_clients(node)).count();
+        let value = MinInsync::from(defaults).for_replicas(brokers).to_string();
         synonyms.push((property.key, value, ConfigSource::DynamicDefaultBroker));
     }
     if broker.settings.is_explicit(key) {
         let value = broker.settings.get(key).expect("the config key must be a known node setting");
         synonyms.push((property.key, value, ConfigSource::StaticBroker));
     }
-    let stored = image.configs().cluster_defaults().filter(|_| key == "default.replication.factor");
-    let stored = stored.map(|defaults| defaults.replication_factor.to_string());
+    // Some clients create topics with this factor, so it must not exceed the brokers.
+    let factor =
+        (key == REPLICATION_FACTOR).then(|| image.default_replication_factor().to_string());
     let fitted = broker.settings.fitted_default(key).map(|value| value.to_string());
-    let default = stored.or(fitted).unwrap_or_else(|| property.default.to_owned());
+    let default = factor.or(fitted).unwrap_or_else(|| property.default.to_owned());
     synonyms.push((property.key, default, ConfigSource::Default));
     synonyms
 }

@@ -3,7 +3,7 @@
 
 use tidelog_metadata::{
     ControllerError, ControllerResult, ElectionReason, LeaseLimit, MetadataImage,
-    RegisterBrokerRequest,
+    RegisterBrokerRequest, is_internal_topic,
 };
 use tidelog_peers::{Heartbeat, Response};
 use tidelog_types::{BrokerEpoch, BrokerId, ErrorCode, replication_messages::DamagedReplica};
@@ -176,7 +176,7 @@ impl RunningLoop {
         let mut replaying = heartbeat.replaying.clone();
         replaying.retain(|id| {
             let topic = controller.image().topics().get_by_id(id.topic_id);
-            topic.is_some_and(|topic| tidelog_metadata::is_internal_topic(topic.name()))
+            topic.is_some_and(|topic| is_internal_topic(topic.name()))
         });
         controller.reachability_mut().report_replaying(broker_id, replaying);
         let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");

@@ -179,6 +179,7 @@ impl Members {
         if let Some(tick_ms) = image.cluster().tick_ms().filter(|_| delta.tick_length) {
             self.raft.set_tick(Duration::from_millis(tick_ms.into()));
         }
+        self.cluster.kept_replicas.replace(image.replicas_to_verify(self.me));
         self.cluster.applied.send_replace(image.index());
     }
 

@@ -133,7 +133,9 @@ fn the_first_other_node_turns_a_single_node_into_a_cluster_in_one_entry() {
         key: "min.insync.replicas".to_owned(),
         value: Some("1".to_owned()),
     };
-    assert_eq!(planned.records, [register(1, false), shared, register(2, true)]);
+    let defaults = crate::record::ClusterDefaults { replication_factor: 3, min_insync_replicas: 2 };
+    let defaults = MetadataRecord::ClusterDefaults(defaults);
+    assert_eq!(planned.records, [register(1, false), shared, defaults, register(2, true)]);
     assert_eq!(test.play(planned), Ok(BrokerEpoch(2)));
 
     let planned = test.plan_join(3, 1, 0);

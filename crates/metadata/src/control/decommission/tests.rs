@@ -75,7 +75,9 @@ fn topic_on(name: &str, replicas: &[i32]) -> CreateTopic {
 fn reassign(test: &mut ControllerTest, name: &str, replicas: &[i32]) -> Result<(), ErrorCode> {
     let request = Reassignment { topic: name.into(), partition: 0, replicas: Some(ids(replicas)) };
     let planned = test.controller.alter_reassignments(&[request], true);
-    test.play(planned).remove(0).map_err(|error| error.error_code())
+    let result = test.play(planned).remove(0);
+    test.finish_reductions();
+    result.map_err(|error| error.error_code())
 }
 
 fn may_vote(test: &ControllerTest) -> Vec<i32> {

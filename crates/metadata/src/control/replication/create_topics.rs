@@ -12,6 +12,7 @@ use crate::{
     control::{
         configs::{check_topic_configs, topic_config_records},
         limits::Usage,
+        topic_policy::final_replicas,
     },
     controller::{Controller, ControllerResult},
     error::ControllerError,
@@ -165,7 +166,7 @@ impl Controller {
         let facts = TopicFacts {
             name: &topic.name,
             partitions: replicas.len(),
-            replicas: self.final_replicas(replicas[0].len(), is_growing),
+            replicas: final_replicas(replicas[0].len(), is_growing),
             overrides: &configs,
         };
         self.check_policy(None, facts)?;

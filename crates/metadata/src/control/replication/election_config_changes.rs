@@ -8,7 +8,10 @@
 
 use tidelog_types::{BrokerId, PartitionEpoch};
 
-use super::partition_change::{ElectionRules, diff_partition, update_leader_and_isr};
+use super::{
+    partition_change::{ElectionRules, diff_partition, update_leader_and_isr},
+    replication_defaults::DEFAULTS,
+};
 use crate::{
     controller::Controller,
     error::ControllerError,
@@ -40,25 +43,30 @@ impl Controller {
             may_lose_records: may_lose_records.unwrap_or(defaults.unclean_leader_election_enable),
             topic_id: self.image.topics().get(topic).map(|topic| topic.topic_id()),
             reachability: &self.reachability,
+            is_verified: false,
         }
     }
 
     /// Returns the records that give a cluster a single default for `min.insync.replicas` and
-    /// remove per-broker values. The default is the active controller's, unless the cluster has
-    /// stored defaults.
+    /// remove per-broker values. The active controller's value is stored only if it is explicit.
     pub(crate) fn plan_cluster_min_insync(&self) -> Vec<MetadataRecord> {
         let configs = self.image.configs();
-        let all = ConfigResource::Broker(None);
-        let mut records = Vec::new();
-        let is_unset = configs.get(&all).is_none_or(|set| !set.contains_key(MIN_INSYNC));
-        if is_unset && configs.cluster_defaults().is_none() {
-            let value = Some(self.config.topic_defaults.min_insync_replicas.to_string());
-            records.push(MetadataRecord::Config { resource: all, key: MIN_INSYNC.into(), value });
-        }
+        let is_set = |resource: &ConfigResource| {
+            configs.get(resource).is_some_and(|set| set.contains_key(MIN_INSYNC))
+        };
         let own = self.image.cluster().brokers().map(|b| ConfigResource::Broker(Some(b.broker_id)));
-        let own =
-            own.filter(|own| configs.get(own).is_some_and(|set| set.contains_key(MIN_INSYNC)));
-        records.extend(own.map(|resource| MetadataRecord::Config {
+        let own: Vec<ConfigResource> = own.filter(is_set).collect();
+        let mut records = Vec::new();
+        if configs.cluster_defaults().is_none() {
+            let all = ConfigResource::Broker(None);
+            if !is_set(&all) && (self.config.is_explicit(MIN_INSYNC) || !own.is_empty()) {
+                let key = MIN_INSYNC.into();
+                let value = Some(self.config.topic_defaults.min_insync_replicas.to_string());
+                records.push(MetadataRecord::Config { resource: all, key, value });
+            }
+            records.push(MetadataRecord::ClusterDefaults(DEFAULTS));
+        }
+        records.extend(own.into_iter().map(|resource| MetadataRecord::Config {
             resource,
             key: MIN_INSYNC.into(),
             value: None,

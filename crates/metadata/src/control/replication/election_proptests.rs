@@ -127,6 +127,7 @@ fn reassign(world: &mut TestCluster, partition: i32, replicas: Option<Vec<Broker
     let wanted = [Reassignment { topic: "topic".to_owned(), partition, replicas }];
     let planned = world.test.controller.alter_reassignments(&wanted, true);
     let results = world.test.play(planned);
+    world.test.finish_reductions();
     let topic = world.test.image.topics().get("topic").expect("created");
     let state = topic.partition(partition).expect("created");
     assert!(!is_cancel || !state.is_reassigning(), "cancelling waits for nobody");

@@ -154,8 +154,8 @@ mod tests {
         let preferred = controller.elect_leaders(&[("topic".to_owned(), 0)], Election::Preferred);
         for (records, expected) in [
             (preferred.records, &handover),
-            (reassign(&test, &[follower]).records, &handover),
-            (reassign(&test, &[leader]).records, &same_leader),
+            (test.plan_reduction("topic", follower), &handover),
+            (test.plan_reduction("topic", leader), &same_leader),
             (controller.begin_shutdown(leader, epoch(leader)).records, &handover),
             (controller.begin_shutdown(follower, epoch(follower)).records, &PlanTiming::InOrder),
             (controller.set_fenced(leader, epoch(leader), true).records, &PlanTiming::Failover),

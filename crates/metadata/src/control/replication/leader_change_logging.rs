@@ -188,7 +188,7 @@ mod tests {
                 ElectionReason::ControlledShutdown,
             ),
             (controller.hand_over_leaders(one, epoch, &[].into()).records, Some(full), full),
-            (reassign(&test, &[two]).records, Some(full), ElectionReason::Reassigned),
+            (test.plan_reduction("topic", two), Some(full), ElectionReason::Reassigned),
             (preferred.records, None, ElectionReason::Preferred),
         ] {
             let (partition, leader_epoch) = ("topic-0".to_owned(), LeaderEpoch(1));
@@ -198,7 +198,7 @@ mod tests {
         }
 
         // A replica may join the ISR in the change that completes the reassignment.
-        let records = reassign(&test, &[two]).records;
+        let records = test.plan_reduction("topic", two);
         let MetadataRecord::PartitionChange(change) = &records[0] else { panic!("{records:?}") };
         let topic = test.image.topics().get_by_id(change.topic_id).unwrap();
         let mut before = PartitionRegistration::clone(topic.partition(0).unwrap());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tidelog_types::{BrokerId, TopicIdPartition, topic_policy::TopicFacts};
+use tidelog_types::{BrokerId, TopicId, TopicIdPartition, topic_policy::TopicFacts};
 
 use super::{
     create_topics::invalid_request,
@@ -33,14 +33,39 @@ impl Controller {
     /// request order.
     ///
     /// New replicas are added first. The old ones are removed once the new ones are in sync and
-    /// enough in-sync replicas remain. `allow_factor_change` permits a different replication
-    /// factor.
+    /// enough in-sync replicas remain. Without new ones, see [`Controller::finish_reductions`].
+    /// `allow_factor_change` permits a different replication factor.
     pub fn alter_reassignments(
         &self,
         requests: &[Reassignment],
         allow_factor_change: bool,
     ) -> ControllerResult<Vec<Result<(), ControllerError>>> {
-        self.plan_reassignments(requests, allow_factor_change, self.config.limits)
+        let mut planned =
+            self.plan_reassignments(requests, allow_factor_change, self.config.limits);
+        // The operator has chosen a lower factor, so the controller must not raise it again.
+        let mut lowered = BTreeSet::new();
+        for (request, result) in requests.iter().zip(&planned.response) {
+            if result.is_ok() {
+                lowered.extend(self.lowered_growing_topic(request));
+            }
+        }
+        let end_growth = |topic_id| MetadataRecord::GrowTopic { topic_id, is_pending: false };
+        planned.records.splice(..0, lowered.into_iter().map(end_growth));
+        planned
+    }
+
+    /// Returns the request's topic if it is still growing, and the partition gets fewer replicas
+    /// than it was to have.
+    fn lowered_growing_topic(&self, request: &Reassignment) -> Option<TopicId> {
+        let topic = self.image.topics().get(&request.topic)?;
+        let state = topic.partition(request.partition)?;
+        let factor = match &request.replicas {
+            Some(replicas) => replicas.len(),
+            None => state.replicas.len() - state.adding_replicas.len(),
+        };
+        let is_lowered = factor < state.target_replicas().len();
+        let topic_id = topic.topic_id();
+        (is_lowered && self.image.configs().is_growing(topic_id)).then_some(topic_id)
     }
 
     /// Plans the controller's own moves. No limit or policy applies, so that none blocks a repair.

@@ -1,21 +1,25 @@
-//! The replication defaults of a cluster that was formed from three or more seeds.
+//! The default replication factor and minimum ISR size, and the growth of topics as brokers join.
 //!
-//! They are stored when the cluster is formed, so an upgrade changes no existing cluster. They are
-//! not stored as settings, because an explicit value must stay distinguishable: it applies as in
-//! Kafka, while a default yields to small topics and to brokers that have not registered yet.
+//! The defaults are stored when the second node joins, so that all nodes apply the same minimum.
+//! They are not stored as settings, because an explicit value must stay distinguishable: it applies
+//! as in Kafka, while a default yields to small topics and to small clusters.
 
 use tidelog_types::TopicId;
 
 use super::election_config_changes::MIN_INSYNC;
 use crate::{
     controller::{Controller, ControllerResult},
-    image::ConfigsImage,
+    image::{ConfigsImage, MetadataImage},
     record::{ClusterDefaults, ConfigResource, MetadataRecord},
 };
 
 /// With these, acknowledged records and writes both survive the loss of one node.
-const DEFAULTS: ClusterDefaults = ClusterDefaults { replication_factor: 3, min_insync_replicas: 2 };
-const REPLICATION_FACTOR: &str = "default.replication.factor";
+pub(super) const DEFAULTS: ClusterDefaults =
+    ClusterDefaults { replication_factor: 3, min_insync_replicas: 2 };
+/// The number of replicas that a topic with the default replication factor grows to.
+pub(crate) const FULL_FACTOR: usize = DEFAULTS.replication_factor as usize;
+/// The key of the broker setting that replaces the default replication factor.
+pub const REPLICATION_FACTOR: &str = "default.replication.factor";
 
 /// A topic's `min.insync.replicas`, and the partitions that it applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,49 +69,44 @@ impl ConfigsImage {
     }
 }
 
-impl Controller {
-    /// The records that store the defaults of a cluster that is being formed from this many seeds.
-    /// They belong in the entry of [`Controller::bootstrap`].
+impl MetadataImage {
+    /// Returns the default of `default.replication.factor`: three, as far as brokers take new
+    /// replicas. A broker that is down counts.
     #[must_use]
-    pub fn store_cluster_defaults(&self, seeds: usize) -> Vec<MetadataRecord> {
-        if seeds < DEFAULTS.replication_factor as usize {
-            return Vec::new();
-        }
-        let mut records = vec![MetadataRecord::ClusterDefaults(DEFAULTS)];
-        if self.config.is_explicit(MIN_INSYNC) {
-            records.extend(self.plan_cluster_min_insync());
-        }
-        records
+    pub fn default_replication_factor(&self) -> usize {
+        let open = self.cluster().brokers().filter(|broker| self.is_open(broker.broker_id));
+        open.take(FULL_FACTOR).count().max(1)
     }
+}
 
+impl Controller {
     /// Plans more replicas for topics that were created before enough brokers had registered.
     pub fn grow_early_topics(&self) -> ControllerResult<()> {
         let mut records = Vec::new();
-        let Some(defaults) = self.image.configs().cluster_defaults() else {
-            return ControllerResult::unchanged(());
-        };
-        let factor = defaults.replication_factor as usize;
+        let brokers = self.remaining_brokers().count();
         for topic_id in self.image.configs().growing_topics() {
             let topic = self.image.topics().get_by_id(topic_id);
             let topic = topic.expect("a topic that gains replicas must exist");
-            if topic.partitions().all(|(_, state)| state.replicas.len() >= factor) {
+            let factors =
+                topic.partitions().map(|(_, it)| it.replicas.len() - it.removing_replicas.len());
+            let smallest = factors.min().expect("a topic must have a partition");
+            if smallest >= FULL_FACTOR {
                 records.push(MetadataRecord::GrowTopic { topic_id, is_pending: false });
+            } else if smallest < brokers {
+                let changes = self.add_replicas(topic, FULL_FACTOR).into_iter();
+                records.extend(changes.map(MetadataRecord::PartitionChange));
             }
-            let changes = self.add_replicas(topic, factor).into_iter();
-            records.extend(changes.map(MetadataRecord::PartitionChange));
         }
         ControllerResult { records, response: () }
     }
 
-    /// Returns the replication factor for a topic created without one. The cluster's default is
-    /// capped at the number of brokers that are not being decommissioned;
-    /// [`Controller::grow_early_topics`] adds the other replicas later.
+    /// Returns the replication factor for a topic created without one.
+    /// [`Controller::grow_early_topics`] adds the replicas that a small cluster has no brokers for.
     pub(super) fn default_replication_factor(&self) -> i16 {
-        let Some(factor) = self.stored_replication_factor() else {
+        if self.config.is_explicit(REPLICATION_FACTOR) {
             return self.config.replication_factor;
-        };
-        let brokers = self.remaining_brokers().count().max(1);
-        i16::try_from(factor.min(brokers)).unwrap_or(i16::MAX)
+        }
+        i16::try_from(self.image.default_replication_factor()).expect("it must be at most three")
     }
 
     /// Returns the record that marks a new topic for additional replicas later, if too few brokers
@@ -117,13 +116,8 @@ impl Controller {
     }
 
     pub(super) fn lacks_brokers(&self) -> bool {
-        self.stored_replication_factor().is_some_and(|it| self.remaining_brokers().count() < it)
-    }
-
-    fn stored_replication_factor(&self) -> Option<usize> {
-        let defaults = self.image.configs().cluster_defaults()?;
-        let factor = defaults.replication_factor as usize;
-        (!self.config.is_explicit(REPLICATION_FACTOR)).then_some(factor)
+        !self.config.is_explicit(REPLICATION_FACTOR)
+            && self.image.default_replication_factor() < FULL_FACTOR
     }
 }
 

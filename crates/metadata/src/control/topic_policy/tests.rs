@@ -46,10 +46,11 @@ fn policy_record(text: &str) -> MetadataRecord {
     MetadataRecord::Config { resource: ConfigResource::Broker(None), key, value }
 }
 
-/// Returns a cluster that was formed from three seeds.
+/// Returns a cluster with the default replication factor and minimum ISR size.
 fn cluster(brokers: i32, policy: &str) -> ControllerTest {
     let mut test = ControllerTest::with_brokers(brokers);
-    let mut records = test.controller.store_cluster_defaults(3);
+    test.controller.config.explicit.clear();
+    let mut records = test.controller.plan_cluster_min_insync();
     records.push(policy_record(policy));
     test.play(ControllerResult { records, response: () });
     test

@@ -107,11 +107,13 @@ fn a_move_completes_beside_a_replica_that_is_down_if_the_minimum_stays_in_sync()
 }
 
 #[test]
-fn a_reassignment_without_new_replicas_completes_immediately() {
+fn a_reassignment_without_new_replicas_copies_nothing() {
     let mut test = four();
     reassign(&mut test, &[2, 1]).expect("known brokers");
     assert_eq!(state(&test), "1: 2,1 in sync 1,2", "another preferred leader");
     reassign(&mut test, &[2]).expect("known brokers");
+    assert_eq!(state(&test), "1: 2,1 in sync 1,2 removing 1");
+    test.finish_reductions();
     assert_eq!(state(&test), "2: 2 in sync 2");
     reassign(&mut test, &[2]).expect("it is there");
     assert_eq!(state(&test), "2: 2 in sync 2");
@@ -136,6 +138,7 @@ fn a_move_is_cancelled_at_once_though_a_broker_is_down_and_may_begin_again() {
 fn cancelling_keeps_a_new_replica_that_alone_has_all_records() {
     let mut test = four();
     reassign(&mut test, &[1]).expect("known brokers");
+    test.finish_reductions();
     reassign(&mut test, &[2, 3]).expect("known brokers");
     in_sync(&mut test, &[1, 2]);
     test.register(4, 1).expect("another one leads the metadata");
@@ -213,6 +216,45 @@ fn a_changed_or_cancelled_move_keeps_a_new_replica_that_is_the_last_intact_one()
         assert_eq!(result.map_err(|it| it.error_code()), Err(ErrorCode::InvalidReplicaAssignment));
     }
     assert_eq!(reassign(&mut test, &[1, 2, 3]), Ok(()));
+}
+
+#[test]
+fn a_reduction_ends_once_a_replica_that_stays_is_verified_and_no_better_one_would_be_lost() {
+    // The reporting broker, whether it is done, the damaged replicas, and whether they repair.
+    for (broker_id, is_verified, damaged, is_repairing, ends) in [
+        (2, true, &[][..], false, true),
+        (2, false, &[], false, false),
+        (1, true, &[], false, false),
+        (2, true, &[1], false, true),
+        (2, true, &[2], false, false),
+        (2, true, &[1, 2], true, false),
+        (2, true, &[1, 2], false, true),
+    ] {
+        let mut test = four();
+        reassign(&mut test, &[2]).unwrap();
+        report_damage(&mut test, damaged, is_repairing);
+        let id = TopicIdPartition { topic_id: test.topic_id("topic"), partition: 0 };
+        let unverified = if is_verified { vec![] } else { vec![id] };
+        let records =
+            test.controller.finish_reductions(BrokerId(broker_id), &test.image, &unverified);
+        test.play(ControllerResult { records, response: () });
+        let expected = if ends { "2: 2 in sync 2" } else { "1: 2,1 in sync 1,2 removing 1" };
+        assert_eq!(state(&test), expected, "{broker_id} {is_verified} {damaged:?} {is_repairing}");
+    }
+}
+
+#[test]
+fn a_reduction_waits_for_a_replica_that_is_out_of_sync_or_has_not_seen_it() {
+    let mut test = four();
+    in_sync(&mut test, &[1]);
+    let before = test.image.clone();
+    reassign(&mut test, &[2]).unwrap();
+    test.finish_reductions();
+    assert_eq!(state(&test), "1: 2,1 in sync 1 removing 1");
+    in_sync(&mut test, &[1, 2]);
+    assert_eq!(test.controller.finish_reductions(BrokerId(2), &before, &[]), []);
+    test.finish_reductions();
+    assert_eq!(state(&test), "2: 2 in sync 2");
 }
 
 fn report_damage(test: &mut ControllerTest, brokers: &[i32], is_repairing: bool) {

@@ -1,18 +1,20 @@
-//! New clusters with and without stored defaults.
+//! Tests of the defaults in clusters that grow, shrink and are upgraded.
 
-use tidelog_types::topic_settings::TopicSettings;
+use tidelog_types::{BrokerId, topic_settings::TopicSettings};
 
 use super::*;
 use crate::{
-    AlterConfigs, Alteration, BrokerSetting, ConfigOperation, CreateTopic, TopicReference,
+    AlterConfigs, Alteration, BrokerSetting, ConfigOperation, CreateTopic, Reassignment,
+    TopicReference,
+    image::placement::CORDONED_LOG_DIRS,
     test_controller::{CLUSTER, ControllerTest, topic},
 };
 
-/// A cluster that node 1 formed from `seeds` seeds with these explicit settings. Brokers 1 to
-/// `brokers` have registered.
-fn formed(seeds: usize, brokers: i32, explicit: &[(&'static str, u8)]) -> ControllerTest {
+/// A cluster that began as node 1 with these explicit settings. Brokers 2 to `brokers` have joined.
+fn formed(brokers: i32, explicit: &[(&'static str, u8)]) -> ControllerTest {
     let mut test = ControllerTest::empty();
     let config = &mut test.controller.config;
+    config.explicit.clear();
     for (key, value) in explicit {
         config.explicit.insert(key);
         match *key {
@@ -27,8 +29,7 @@ fn formed(seeds: usize, brokers: i32, explicit: &[(&'static str, u8)]) -> Contro
     }));
     let value = config.topic_defaults.min_insync_replicas.to_string();
     config.broker_settings = vec![BrokerSetting { property, value }];
-    let mut planned = test.controller.bootstrap(CLUSTER);
-    planned.records.extend(test.controller.store_cluster_defaults(seeds));
+    let planned = test.controller.bootstrap(CLUSTER);
     test.play(planned);
     test.register(1, 1).expect("a valid registration");
     (2..=brokers).for_each(|broker_id| join(&mut test, broker_id));
@@ -59,27 +60,26 @@ fn grow(test: &mut ControllerTest) {
 }
 
 #[test]
-fn three_seeds_give_three_replicas_and_a_minimum_of_two_unless_settings_are_explicit() {
-    for (seeds, explicit, default, pair) in [
+fn a_topic_gets_up_to_three_replicas_and_a_minimum_of_two_unless_settings_are_explicit() {
+    for (brokers, explicit, default, pair) in [
         (3, &[][..], (3, 2), (2, 1)),
         (5, &[], (3, 2), (2, 1)),
-        (2, &[], (1, 1), (2, 1)),
-        (0, &[], (1, 1), (2, 1)),
+        (2, &[], (2, 1), (2, 1)),
         (3, &[(MIN_INSYNC, 1)], (3, 1), (2, 1)),
         (3, &[(MIN_INSYNC, 2)], (3, 2), (2, 2)),
         (3, &[(REPLICATION_FACTOR, 1)], (1, 1), (2, 1)),
     ] {
-        let mut test = formed(seeds, 3, explicit);
+        let mut test = formed(brokers, explicit);
         test.create(&[CreateTopic::with_defaults("default"), topic("pair", 1, 2)]);
         let found = (replication(&test, "default"), replication(&test, "pair"));
-        assert_eq!(found, (default, pair), "{seeds} seeds, {explicit:?}");
+        assert_eq!(found, (default, pair), "{brokers} brokers, {explicit:?}");
     }
 }
 
 #[test]
 fn a_dynamic_minimum_overrides_the_default_until_it_is_deleted() {
     for resource in [ConfigResource::Broker(None), ConfigResource::Topic("pair".to_owned())] {
-        let mut test = formed(3, 3, &[]);
+        let mut test = formed(3, &[]);
         test.create(&[topic("pair", 1, 2), topic("triple", 1, 3)]);
         alter(&mut test, resource.clone(), ConfigOperation::Set("2".to_owned()));
         assert_eq!(replication(&test, "pair"), (2, 2), "{resource:?}");
@@ -92,7 +92,7 @@ fn a_dynamic_minimum_overrides_the_default_until_it_is_deleted() {
 
 #[test]
 fn a_topic_gets_three_replicas_while_a_broker_is_down() {
-    let mut test = formed(3, 3, &[]);
+    let mut test = formed(3, &[]);
     test.fence(3).expect("its present registration");
     test.create(&[CreateTopic::with_defaults("orders")]);
     assert_eq!(replication(&test, "orders"), (3, 2));
@@ -101,17 +101,18 @@ fn a_topic_gets_three_replicas_while_a_broker_is_down() {
 
 #[test]
 fn a_topic_created_before_all_brokers_registered_grows_unless_its_factor_was_explicit() {
-    let mut test = formed(3, 2, &[]);
+    let mut test = formed(1, &[]);
     let defaults = ["early", "deleted"].map(CreateTopic::with_defaults);
     test.create(&[&defaults[..], &[topic("single", 1, 1)]].concat());
     test.delete(&[TopicReference::Name("deleted".to_owned())]);
     grow(&mut test);
-    assert_eq!(replication(&test, "early"), (2, 1));
+    assert_eq!(replication(&test, "early"), (1, 1));
 
+    join(&mut test, 2);
     test.restart();
     join(&mut test, 3);
     grow(&mut test);
-    assert_eq!(replication(&test, "early"), (3, 1), "the new replica is still being added");
+    assert_eq!(replication(&test, "early"), (3, 1), "the new replicas are still being added");
     assert_eq!(replication(&test, "single"), (1, 1));
     grow(&mut test);
     assert_eq!(test.image.configs().growing_topics().count(), 0);
@@ -119,8 +120,71 @@ fn a_topic_created_before_all_brokers_registered_grows_unless_its_factor_was_exp
 
 #[test]
 fn an_explicit_default_factor_is_refused_while_brokers_are_missing() {
-    let mut test = formed(3, 2, &[(REPLICATION_FACTOR, 3)]);
+    let mut test = formed(2, &[(REPLICATION_FACTOR, 3)]);
     let created = test.create(&[CreateTopic::with_defaults("orders")]).remove(0);
     let rejection = created.result.expect_err("two brokers cannot hold three replicas");
     assert!(rejection.to_string().contains("only 2 broker(s) are registered"), "{rejection}");
+}
+
+#[test]
+fn a_cordoned_broker_gets_its_replica_once_it_is_open_again() {
+    let mut test = formed(3, &[]);
+    let cordon = |test: &mut ControllerTest, value: &str| {
+        let resource = ConfigResource::Broker(Some(BrokerId(3)));
+        store(test, resource, CORDONED_LOG_DIRS, value);
+    };
+    cordon(&mut test, "*");
+    test.create(&[CreateTopic::with_defaults("orders")]);
+    grow(&mut test);
+    assert_eq!(replication(&test, "orders"), (2, 1));
+    cordon(&mut test, "");
+    grow(&mut test);
+    assert_eq!(replication(&test, "orders"), (3, 1));
+}
+
+#[test]
+fn a_topic_stops_growing_when_an_operator_lowers_its_factor_but_not_when_it_moves() {
+    for (target, is_growing) in [(Some(&[1][..]), false), (None, false), (Some(&[2, 1]), true)] {
+        let mut test = formed(1, &[]);
+        test.create(&[CreateTopic::with_defaults("orders")]);
+        join(&mut test, 2);
+        grow(&mut test);
+        let replicas = target.map(|ids| ids.iter().copied().map(BrokerId).collect());
+        let request = Reassignment { topic: "orders".to_owned(), partition: 0, replicas };
+        assert_eq!(test.play(test.controller.alter_reassignments(&[request], true)), [Ok(())]);
+        assert_eq!(
+            test.image.configs().is_growing(test.topic_id("orders")),
+            is_growing,
+            "{target:?}"
+        );
+    }
+}
+
+#[test]
+fn an_upgrade_replaces_an_implicit_minimum_of_one_and_adds_no_replica() {
+    for (stored, explicit, minimum) in
+        [("1", &[][..], 2), ("1", &[(MIN_INSYNC, 1)], 1), ("3", &[], 3)]
+    {
+        let mut source = formed(3, explicit);
+        source.create(&[topic("single", 1, 1), topic("triple", 1, 3)]);
+        let mut records = source.image.to_records();
+        records.retain(|record| !matches!(record, MetadataRecord::ClusterDefaults(_)));
+        let mut test = ControllerTest::empty();
+        test.controller.config = source.controller.config.clone();
+        test.play(ControllerResult { records, response: () });
+        store(&mut test, ConfigResource::Broker(None), MIN_INSYNC, stored);
+
+        test.play(ControllerResult { records: test.controller.upgrade_metadata(), response: () });
+        assert_eq!(test.controller.upgrade_metadata(), []);
+        grow(&mut test);
+        let found = (replication(&test, "single"), replication(&test, "triple"));
+        assert_eq!(found, ((1, 1), (3, minimum)), "{stored}, {explicit:?}");
+        let has_new_epoch = test.partition("triple", 0).partition_epoch.0 > 0;
+        assert_eq!(has_new_epoch, minimum == 2, "the leader must learn of a new minimum");
+    }
+}
+
+fn store(test: &mut ControllerTest, resource: ConfigResource, key: &str, value: &str) {
+    let record = MetadataRecord::Config { resource, key: key.into(), value: Some(value.into()) };
+    test.play(ControllerResult { records: vec![record], response: () });
 }
