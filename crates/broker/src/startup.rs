@@ -473,6 +473,10 @@ fn wire(
         Arc::new(Cluster::new(peers, runtime.clone(), raft.clone(), Arc::clone(&clock), requests))
     });
     let lease = cluster.as_ref().map(|it| Arc::clone(&it.lease));
+    let may_be_deposed = {
+        let (lease, image) = (lease.clone(), Arc::clone(&image));
+        move |id| lease.as_ref().is_some_and(|lease| lease.may_be_deposed(me, &image, id))
+    };
     let replicas =
         ReplicaManager::new(me, wal.clone(), Arc::clone(&clock) as _, Arc::clone(&metrics))
             .with_producer_budget(ProducerBudget::new(
@@ -480,6 +484,7 @@ fn wire(
                 settings.producer_id_expiration_ms.into(),
             ))
             .with_lease_check(move || lease.as_ref().is_some_and(|it| it.is_expired()))
+            .with_leadership_check(may_be_deposed)
             .with_tiering_link(TieringLink { reader, ..TieringLink::default() })
             .with_open_transactions_max(settings.transaction_partition_max_open as usize);
     let node = NodeContext {

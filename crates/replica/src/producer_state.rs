@@ -257,6 +257,22 @@ impl ProducerState {
         before - self.producers.len()
     }
 
+    /// Returns the producers with only their batches and markers below this offset.
+    pub(crate) fn below(&self, offset: Offset) -> ProducerState {
+        let mut producers = self.producers.clone();
+        producers.retain(|_, producer| {
+            producer.truncate_from_end(offset);
+            producer.last_marker.take_if(|marker| marker.offset >= offset);
+            producer.last_offset().is_some()
+        });
+        ProducerState { producers, ..ProducerState::default() }
+    }
+
+    /// Returns the offset of the newest marker of any producer.
+    pub(crate) fn last_marker_offset(&self) -> Option<Offset> {
+        self.producers.values().filter_map(|producer| Some(producer.last_marker?.offset)).max()
+    }
+
     /// Forgets the batches and markers below this offset, and the producers that have no others.
     pub(crate) fn forget_below(&mut self, offset: Offset) {
         self.producers.retain(|_, producer| {

@@ -236,6 +236,17 @@ impl Transactions {
         self.unknown.take_if(|unknown| unknown.end <= log_start_offset);
     }
 
+    /// Returns only the open transactions that have begun below this offset. `last_marker` is the
+    /// newest marker that the producer state has there.
+    pub(crate) fn open_below(&self, offset: Offset, last_marker: Option<Offset>) -> Transactions {
+        let mut open = self.open.clone();
+        open.retain(|_, open| open.first_offset < offset);
+        let first_offsets = BTreeSet::from_iter(open.values().map(|open| open.first_offset));
+        let last_offset = first_offsets.last().copied().max(last_marker);
+        let end_offset = last_offset.map_or(Offset::ZERO, |last| last.plus(1));
+        Transactions { open, first_offsets, end_offset, ..Transactions::default() }
+    }
+
     /// Removes all open transactions, after their markers may have been deleted unseen. Any that
     /// still has records is opened again when those are replayed.
     pub fn clear_open(&mut self) {

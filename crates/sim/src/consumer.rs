@@ -141,7 +141,7 @@ pub fn local_partition(node: &Node, id: TopicIdPartition) -> Option<Arc<Partitio
     topics.with_id(id.topic_id)?.log(id.partition).cloned()
 }
 
-/// Returns the partition if this node serves clients as its leader.
+/// Returns the partition if this node serves clients as its leader. Install the node's clock first.
 pub fn leader_partition(node: &Node, id: TopicIdPartition) -> Option<Arc<Partition>> {
     let topics = node.running.as_ref()?.broker.replicas().topics();
     let topic = topics.with_id(id.topic_id)?;

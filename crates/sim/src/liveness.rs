@@ -142,6 +142,7 @@ impl StaleLeaders {
                 else {
                     continue;
                 };
+                node.clock.install(*now);
                 match leader_partition(node, *id) {
                     Some(_) => serving.push((view.leader_epoch, node.id)),
                     None => reach(Situation::LeaseExpired),

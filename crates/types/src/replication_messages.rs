@@ -331,6 +331,21 @@ pub struct RepairRequest {
     pub end: Offset,
 }
 
+impl RepairRequest {
+    /// Requests the leader's producer state below `offset` instead of batches. No damaged range
+    /// ends before it begins. A node that takes this for one has no such batches, and says so.
+    #[must_use]
+    pub fn for_state_below(id: TopicIdPartition, offset: Offset) -> RepairRequest {
+        RepairRequest { id, from: Offset(i64::MAX), end: offset }
+    }
+
+    /// Returns whether the request is for the producer state below `end`.
+    #[must_use]
+    pub fn is_for_state(&self) -> bool {
+        self.end < self.from
+    }
+}
+
 /// What a replica has at the first offset of a [`RepairRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RepairResponse {
@@ -347,6 +362,8 @@ pub enum RepairResponse {
     Missing(Offset),
     /// The replica may have lost records at unknown offsets, and serves none.
     Suspect,
+    /// An encoded partition snapshot, only for [`RepairRequest::for_state_below`].
+    State(Bytes),
 }
 
 impl RepairResponse {

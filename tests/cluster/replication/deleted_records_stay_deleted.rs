@@ -1,5 +1,5 @@
 //! Tests that records deleted while a node was down are removed from every disk, and stay deleted
-//! under any leader. `topic trim` warns if too few replicas are in sync to promise that.
+//! under any leader. `topic trim` fails if too few replicas are in sync to promise that.
 
 use std::path::PathBuf;
 
@@ -24,6 +24,8 @@ const RECORDS: i64 = 30_000;
 const DELETED: i64 = 20_000;
 /// The node that is down during the deletion, and becomes leader after it returns.
 const AWAY: usize = 3;
+const NOT_LEADER_OR_FOLLOWER: i16 = 6;
+const EARLIEST: i64 = -2;
 
 #[test]
 fn records_deleted_while_a_node_was_down_stay_deleted_under_any_leader() {
@@ -71,9 +73,9 @@ fn records_deleted_while_a_node_was_down_stay_deleted_under_any_leader() {
 }
 
 #[test]
-fn a_trim_warns_until_enough_replicas_are_in_sync() {
+fn a_leader_confirms_no_trim_and_no_old_end_until_enough_replicas_are_in_sync() {
     let mut cluster = Cluster::start(3, options().keep_leaders());
-    NewTopic::on("alone", &[&[1, AWAY]]).create(&cluster[1]);
+    NewTopic::on("alone", &[&[1, AWAY]]).set("min.insync.replicas", "2").create(&cluster[1]);
     NewTopic::on(TOPIC, &[&[1, 2, AWAY]]).set("min.insync.replicas", "3").create(&cluster[1]);
     for (topic, replicas) in [("alone", 2), (TOPIC, REPLICAS)] {
         wait_until_in_sync(&cluster, topic, replicas);
@@ -90,20 +92,46 @@ fn a_trim_warns_until_enough_replicas_are_in_sync() {
     elect_preferred(&mut cluster[1].wire(), TOPIC, 1);
     wait_until_all(&cluster, TOPIC, "led by node 2", |it| it.leader == Some(2));
 
+    let mut wire = cluster[2].wire();
+    let mut fetch = |offset| wire.fetch(TOPIC, offset, 1 << 20).expect("a response").error_code;
+    wait_until("node 2 serves", CLUSTER_TIMEOUT, || fetch(0) == 0);
+    assert_eq!([fetch(1), fetch(2)], [NOT_LEADER_OR_FOLLOWER, 0]);
+
     let address = cluster.bootstrap();
     let trim =
         |topic, before| format!("tidelog topic trim {topic} --before {before} -y -b {address}");
-    for (topic, before, expected_code, expected) in [
-        ("alone", "end", 0, "warning: partition 0: only the leader is in sync"),
-        (TOPIC, "2", 1, "can't be trimmed beyond offset 1 yet"),
-        (TOPIC, "end", 0, "warning: partition 0: the leader is new and can't confirm its end"),
-    ] {
-        let (code, output) = run_line(&trim(topic, before));
-        assert!(code == expected_code && unwrapped(&output).contains(expected), "{code}: {output}");
+    let (code, output) = run_line(&trim(TOPIC, "2"));
+    assert!(code == 1 && unwrapped(&output).contains("beyond offset 1 yet"), "{code}: {output}");
+    for (topic, leader) in [("alone", 1), (TOPIC, 2)] {
+        let (code, output) = run_line(&format!("{} --timeout 2s", trim(topic, "end")));
+        assert!(code != 0 && unwrapped(&output).contains("repeat the trim"), "{code}: {output}");
+        let start = cluster[leader].wire().list_offset(topic, EARLIEST).expect("a response");
+        assert_eq!(start, (0, 1), "the leader frees its disk");
     }
 
     cluster[AWAY].restart();
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
     let repeated = succeed(&trim(TOPIC, "end"));
     assert!(repeated.contains("deleted 1 record ") && !repeated.contains("warning"), "{repeated}");
+}
+
+#[test]
+fn a_replica_that_has_missed_a_deleted_batch_detects_its_retry() {
+    let mut cluster = Cluster::start(3, options().keep_leaders());
+    NewTopic::on(TOPIC, &[&[1, 2, AWAY]]).create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    reassign(&mut cluster[1].wire(), TOPIC, &[3, 1, 2]);
+    let producer_id = cluster[1].wire().init_producer_id().expect("a response");
+    cluster[AWAY].kill();
+    wait_until_in_sync(&cluster, TOPIC, 2);
+    let batch = Batch::new(vec![b"payment".to_vec()]);
+    let batch = Batch { producer_id, producer_epoch: 0, base_sequence: 0, ..batch };
+    assert_eq!(produce_to(&cluster[1], TOPIC, &batch), 0);
+    succeed(&format!("tidelog topic trim {TOPIC} --before end -y -b {}", cluster.bootstrap()));
+
+    cluster[AWAY].restart();
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    elect_preferred(&mut cluster[1].wire(), TOPIC, 1);
+    wait_until_all(&cluster, TOPIC, "led by who was away", |it| it.leader == Some(AWAY));
+    assert_eq!(produce_to(&cluster[AWAY], TOPIC, &batch), 0, "the offset of the original");
 }

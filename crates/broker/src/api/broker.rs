@@ -348,29 +348,21 @@ impl Broker {
         topics: impl IntoIterator<Item = &'a str>,
     ) -> bool {
         let Some(cluster) = &self.cluster else { return false };
-        cluster.lease.may_have_stale_leaders(
-            self.identity.node_id,
-            &self.image,
-            &self.replicas,
-            topics,
-        )
+        cluster.lease.may_have_stale_leaders(self.identity.node_id, &self.image, topics)
     }
 
     /// Returns whether another broker may lead a partition that this broker's metadata assigns to
-    /// it: the lease has expired, and an electable replica has stopped fetching. Call this before
-    /// reading the state that a response reports.
+    /// it: the lease has expired, and another replica is out of sync or has stopped fetching. Call
+    /// this before reading the state that a response reports.
     pub(crate) fn may_be_deposed(&self, id: TopicIdPartition) -> bool {
         let Some(cluster) = &self.cluster else { return false };
-        cluster.lease.may_be_deposed(self.identity.node_id, &self.image, &self.replicas, id)
+        cluster.lease.may_be_deposed(self.identity.node_id, &self.image, id)
     }
 
-    /// Rejects client requests for topics in which another broker may have taken over a leadership.
-    /// Calls `disconnect_clients` each time this begins. Runs until it is dropped.
+    /// Calls `disconnect_clients` each time that another broker may have taken over a leadership.
+    /// Runs until it is dropped.
     pub async fn watch_lease(&self, disconnect_clients: impl Fn()) -> Infallible {
         let Some(cluster) = &self.cluster else { return pending().await };
-        cluster
-            .lease
-            .watch(self.identity.node_id, &self.image, &self.replicas, disconnect_clients)
-            .await
+        cluster.lease.watch(self.identity.node_id, &self.image, disconnect_clients).await
     }
 }

@@ -1,10 +1,10 @@
 //! The broker's lease, which keeps it from serving clients as a stale partition leader.
 //!
 //! Each acknowledged heartbeat renews the lease. After the lease expires, this broker can't know
-//! who leads its partitions. An electable replica that has stopped fetching may be the new leader.
-//! Clients of such a partition are disconnected, so that they get metadata from another broker.
-//! Partitions that no other replica could lead stay available. So do all partitions if only the
-//! controller is missing.
+//! who leads its partitions. The new leader may be an electable replica that has stopped fetching,
+//! or any other replica after an election with loss. Requests for such a partition are rejected,
+//! and clients are disconnected, so that they get metadata from another broker. Partitions without
+//! other replicas stay available. So do those whose replicas are all in sync and keep fetching.
 
 use std::{
     collections::BTreeMap,
@@ -20,14 +20,12 @@ use arc_swap::ArcSwap;
 use tidelog_base::lock;
 use tidelog_metadata::{MetadataImage, image::TopicImage, record::PartitionRegistration};
 use tidelog_peers::Request;
-use tidelog_types::{BrokerId, TopicId, TopicIdPartition};
+use tidelog_types::{BrokerId, TopicIdPartition};
 use tokio::{
     sync::Notify,
     time::{sleep, timeout},
 };
 use tracing::warn;
-
-use crate::partition::replica_manager::ReplicaManager;
 
 /// Interval between checks for partitions that another broker may lead.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -217,7 +215,6 @@ impl BrokerLease {
         &self,
         me: BrokerId,
         image: &ArcSwap<MetadataImage>,
-        replicas: &ReplicaManager,
         topics: impl IntoIterator<Item = &'a str>,
     ) -> bool {
         if !self.is_expired() {
@@ -225,36 +222,33 @@ impl BrokerLease {
         }
         let image = image.load();
         let mut topics = topics.into_iter().filter_map(|name| image.topics().get(name));
-        topics.any(|topic| self.has_rivals(me, topic, replicas))
+        topics.any(|topic| self.has_rivals(me, topic))
     }
 
-    /// Whether another broker may lead this partition although `image` assigns it to `me`.
+    /// Whether another broker may lead this partition although `image` assigns it to `me`. This
+    /// reads the clock, so it is right from the first request after a pause of the process.
     pub fn may_be_deposed(
         &self,
         me: BrokerId,
         image: &ArcSwap<MetadataImage>,
-        replicas: &ReplicaManager,
         id: TopicIdPartition,
     ) -> bool {
         if !self.is_expired() {
             return false;
         }
-        let is_unclean = allows_unclean_elections(replicas, id.topic_id);
-        let image = image.load();
-        image.topics().partition(id).is_some_and(|state| self.has_rival(me, state, is_unclean))
+        image.load().topics().partition(id).is_some_and(|state| self.has_rival(me, state))
     }
 
-    fn has_rivals(&self, me: BrokerId, topic: &TopicImage, replicas: &ReplicaManager) -> bool {
-        let is_unclean = allows_unclean_elections(replicas, topic.topic_id());
-        topic.partitions().any(|(_, state)| self.has_rival(me, state, is_unclean))
+    fn has_rivals(&self, me: BrokerId, topic: &TopicImage) -> bool {
+        topic.partitions().any(|(_, state)| self.has_rival(me, state))
     }
 
-    /// With `is_unclean`, the controller may also elect a replica outside the ISR and the ELR. No
-    /// write waits for that replica, so its recent fetches don't make a write safe.
-    fn has_rival(&self, me: BrokerId, state: &PartitionRegistration, is_unclean: bool) -> bool {
-        let is_rival = |id: BrokerId| match state.isr.contains(&id) || state.elr.contains(&id) {
-            true => self.may_have_taken_over(id),
-            false => is_unclean,
+    /// An unclean election or an operator may elect a replica outside the ISR and the ELR. No write
+    /// waits for that replica, so its recent fetches don't make a write safe.
+    fn has_rival(&self, me: BrokerId, state: &PartitionRegistration) -> bool {
+        let is_rival = |id: BrokerId| {
+            let is_electable = state.isr.contains(&id) || state.elr.contains(&id);
+            !is_electable || self.may_have_taken_over(id)
         };
         state.leader == Some(me) && state.replicas.iter().any(|id| *id != me && is_rival(*id))
     }
@@ -265,13 +259,11 @@ impl BrokerLease {
         self.is_revoked.load(Ordering::Relaxed) || self.is_silent(replica)
     }
 
-    /// Rejects clients of topics where another broker may have replaced `me` as a leader, and calls
-    /// `disconnect_clients` each time that this begins.
+    /// Calls `disconnect_clients` each time that another broker may have replaced `me` as a leader.
     pub async fn watch(
         &self,
         me: BrokerId,
         image: &ArcSwap<MetadataImage>,
-        replicas: &ReplicaManager,
         disconnect_clients: impl Fn(),
     ) -> Infallible {
         let mut checks_with_rivals: u32 = 0;
@@ -282,7 +274,9 @@ impl BrokerLease {
                 let _ = timeout(wait, self.shortened.notified()).await; // either ends the wait
                 continue;
             }
-            checks_with_rivals = match self.mark_rivals(me, &image.load(), replicas) {
+            let has_rivals = self.is_expired()
+                && image.load().topics().iter().any(|topic| self.has_rivals(me, topic));
+            checks_with_rivals = match has_rivals {
                 true => checks_with_rivals.saturating_add(1),
                 false => 0,
             };
@@ -295,24 +289,6 @@ impl BrokerLease {
             }
         }
     }
-
-    /// Marks each topic in which another broker may have taken over a leadership. Returns whether
-    /// there is any.
-    fn mark_rivals(&self, me: BrokerId, image: &MetadataImage, replicas: &ReplicaManager) -> bool {
-        let (is_expired, mut found) = (self.is_expired(), false);
-        for topic in replicas.topics().iter() {
-            let known = image.topics().get_by_id(topic.id).filter(|_| is_expired);
-            let has_rivals = known.is_some_and(|known| self.has_rivals(me, known, replicas));
-            topic.set_has_rivals(has_rivals);
-            found |= has_rivals;
-        }
-        found
-    }
-}
-
-fn allows_unclean_elections(replicas: &ReplicaManager, topic_id: TopicId) -> bool {
-    let topics = replicas.topics();
-    topics.with_id(topic_id).is_some_and(|topic| topic.settings.unclean_leader_election_enable)
 }
 
 /// Converts a duration to milliseconds, the unit of the peer protocol and the lease.
@@ -408,12 +384,10 @@ mod tests {
     }
 
     #[test]
-    fn with_unclean_elections_a_replica_outside_the_isr_is_a_rival_even_while_it_fetches() {
+    fn a_replica_outside_the_isr_is_a_rival_even_while_it_fetches() {
         let (lease, me, follower) = (after_heartbeat(51, 0), BrokerId(1), BrokerId(2));
         lease.on_fetch(follower, Instant::now());
-        for (isr, is_unclean, has_rival) in
-            [(vec![me], true, true), (vec![me], false, false), (vec![me, follower], true, false)]
-        {
+        for (isr, has_rival) in [(vec![me], true), (vec![me, follower], false)] {
             let state = PartitionRegistration {
                 replicas: vec![me, follower],
                 isr,
@@ -427,11 +401,7 @@ mod tests {
                 leader_recovery_state: Default::default(),
                 directories: Vec::new(),
             };
-            assert_eq!(
-                lease.has_rival(me, &state, is_unclean),
-                has_rival,
-                "{is_unclean}: {state:?}"
-            );
+            assert_eq!(lease.has_rival(me, &state), has_rival, "{state:?}");
         }
     }
 }

@@ -64,7 +64,7 @@ impl Mirrors {
         let not_leader = || rejection(ErrorCode::NotLeaderOrFollower);
         let topics = node.replicas.topics();
         if let Some(cluster) = &node.cluster
-            && cluster.lease.may_be_deposed(node.me, &node.image, &node.replicas, id)
+            && cluster.lease.may_be_deposed(node.me, &node.image, id)
         {
             return Err(not_leader());
         }

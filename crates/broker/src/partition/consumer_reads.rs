@@ -29,6 +29,12 @@ impl Partition {
         self.log.damage().is_some_and(|damage| damage.is_suspect)
     }
 
+    /// Returns the highest offset that an earlier leader may have reported as its high watermark.
+    #[must_use]
+    pub fn inherited_end_offset(&self) -> Offset {
+        self.shared.lock().replica.inherited_end_offset()
+    }
+
     /// Like [`Partition::offsets`], but also on a follower. A follower returns its own high
     /// watermark, which is never reported as the latest offset.
     ///

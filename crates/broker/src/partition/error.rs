@@ -131,4 +131,8 @@ pub enum DeleteRecordsError {
         /// The first offset that cannot be deleted yet.
         high_watermark: Offset,
     },
+    /// The leader has deleted the records, which frees a full disk. But a replica outside the ISR
+    /// may become the leader with them, so the client must retry.
+    #[error("fewer than min.insync.replicas replicas are in sync")]
+    NotEnoughReplicas,
 }

@@ -31,6 +31,7 @@ impl DeleteRecordsError {
             DeleteRecordsError::Mirrored => ErrorCode::PolicyViolation,
             DeleteRecordsError::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
             DeleteRecordsError::NotCommitted { .. } => ErrorCode::OffsetNotAvailable,
+            DeleteRecordsError::NotEnoughReplicas => ErrorCode::NotEnoughReplicas,
         }
     }
 }

@@ -256,9 +256,17 @@ impl Partition {
         let log_start = self.log.log_start_offset();
         let planned = state.replica.plan_follower_append(&headers, log_start, log_start_offset);
         let FollowerAppendPlan { skip, restart_at } = planned?;
+        let is_empty = log_start == state.replica.log_end_offset();
         if let Some(offset) = restart_at {
+            // After an election with loss, the state may be that of other batches.
+            let keeps_state = is_empty && !state.replica.accepts_loss();
+            let kept = state.replica.state_below(offset).filter(|_| keeps_state);
             let permit = self.permit_without_copy(NothingToSave::BelowLogStart(log_start_offset));
             self.truncate_fully(&mut state, fetched.leader_epoch, offset, permit)?;
+            if let Some(kept) = kept.filter(|kept| !kept.producers.is_empty()) {
+                state.replica.adopt_log_start_state(&kept);
+                self.log.request_snapshot();
+            }
         }
         let marker_of = |(index, entry)| Some((index, EndTxnMarker::in_batch(entry)?));
         let markers: BTreeMap<usize, _> =
@@ -267,6 +275,9 @@ impl Partition {
             entries.drain(..skip);
             self.log.append_as_follower(entries, reservation)?;
             state.last_fetched_at = self.shared.clock.elapsed();
+            if is_empty {
+                self.log.retry_requested_snapshot();
+            }
         }
         let now_ms = self.shared.clock.wall_ms();
         let fetched_at = state.last_fetched_at;

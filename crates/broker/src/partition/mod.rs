@@ -22,6 +22,7 @@ mod late_arrivals;
 mod leader;
 mod log_comparison;
 pub(crate) mod log_conflict_queue;
+mod log_start_state;
 pub(crate) mod metrics_sampler;
 mod mirrored_log;
 mod open_and_recover;
@@ -248,7 +249,7 @@ impl Partition {
     /// on disk. On an error, the waiter is dropped without being completed.
     ///
     /// # Errors
-    /// See [`DeleteRecordsError`]. Only `NotCommitted` changes the partition.
+    /// See [`DeleteRecordsError`]. Only `NotCommitted` and `NotEnoughReplicas` change the partition.
     pub fn delete_records(
         &self,
         before: Option<Offset>,
@@ -261,9 +262,10 @@ impl Partition {
             return Err(DeleteRecordsError::Mirrored);
         }
         let high_watermark = state.replica.high_watermark();
-        let offset = before.unwrap_or(high_watermark);
         // The previous leader may have reported any high watermark up to the start of this epoch.
-        if offset < Offset::ZERO || offset > high_watermark.max(epoch_start) {
+        let end = high_watermark.max(epoch_start);
+        let offset = before.unwrap_or(end);
+        if offset < Offset::ZERO || offset > end {
             return Err(DeleteRecordsError::OffsetOutOfRange { offset, high_watermark });
         }
         let log_start_offset = offset.min(high_watermark).max(state.log_start_offset(&self.log));
@@ -272,6 +274,11 @@ impl Partition {
             drop(state);
             wake_all(wakes);
             return Err(DeleteRecordsError::NotCommitted { offset, high_watermark });
+        }
+        if state.replica.leader().is_some_and(|leader| leader.is_under_min_isr()) {
+            drop(state);
+            wake_all(wakes);
+            return Err(DeleteRecordsError::NotEnoughReplicas);
         }
         let done = state.replica.wait_until_deleted(log_start_offset, waiter);
         drop(state);

@@ -91,7 +91,9 @@ impl Partition {
             RepairResponse::Missing(until) if until > damaged.start => {
                 return Err(OtherCopies::NoneBelow(until));
             }
-            RepairResponse::Missing(_) | RepairResponse::Suspect => return Err(unproven),
+            RepairResponse::Missing(_) | RepairResponse::Suspect | RepairResponse::State(_) => {
+                return Err(unproven);
+            }
         };
         let batches = read_batches(&[batches]).map_err(|_| unproven)?;
         match self.check_offer(damaged, &batches, epoch_at_end, is_in_sync) {

@@ -30,7 +30,7 @@ use tidelog_types::{
 use tidelog_wal::{CompactionConfig, LogSettings, RecoveredPartition, Wal, WalError};
 use tracing::{error, info, warn};
 
-use self::topic_map::HostedPartition;
+use self::topic_map::{HostedPartition, LeadershipCheck};
 pub use self::topic_map::{LeaderAndEpoch, LookupError, Topic, Topics};
 use crate::{
     config::BrokerSettings,
@@ -134,6 +134,7 @@ pub struct ReplicaManager {
     pub(crate) rewinds: UnconfirmedRewinds,
     pub(crate) deletions: Arc<super::pending_deletion::DeletionQueue>,
     pub(super) is_lease_expired: LeaseCheck,
+    leadership_check: LeadershipCheck,
     wal: Wal,
     pub(super) clock: Arc<dyn Clock>,
     metrics: Arc<BrokerMetrics>,
@@ -185,6 +186,7 @@ impl ReplicaManager {
             rewinds: UnconfirmedRewinds::default(),
             deletions: Arc::default(),
             is_lease_expired: Arc::new(|| false),
+            leadership_check: Arc::new(|_| false),
             assignments: Arc::default(),
             isr_watch: Arc::default(),
             throttles: Throttles::default(),
@@ -502,8 +504,8 @@ impl ReplicaManager {
             self.count_led(change.before, &now);
             hosted.push(now);
         }
-        let has_rivals = Default::default();
-        Topic { id: topic_id, name, settings, counters, partitions: hosted, has_rivals }
+        let may_be_deposed = Arc::clone(&self.leadership_check);
+        Topic { id: topic_id, name, settings, counters, partitions: hosted, may_be_deposed }
     }
 
     /// Gives a partition its new role. A follower is first removed from its previous leader's

@@ -108,11 +108,19 @@ impl Replication {
     }
 
     /// Serves a damaged replica's request for batches.
-    pub async fn serve_repair(&self, RepairRequest { id, from, end }: RepairRequest) -> Response {
+    pub async fn serve_repair(&self, request: RepairRequest) -> Response {
+        let RepairRequest { id, from, end } = request;
         let Some(partition) = self.context.replicas.local_replica(id) else {
             let message = format!("this broker has no replica of partition {id}");
             return Response::Rejected { code: ErrorCode::NotLeaderOrFollower, message };
         };
+        if request.is_for_state() {
+            let Some(response) = partition.read_state_below(end) else {
+                let message = format!("this broker doesn't lead partition {id}");
+                return Response::Rejected { code: ErrorCode::NotLeaderOrFollower, message };
+            };
+            return Response::Repair(response);
+        }
         match partition.read_for_repair(from..end).await {
             Ok(response) => {
                 self.context.metrics.replication.bytes_out.inc_by(response.batch_bytes());

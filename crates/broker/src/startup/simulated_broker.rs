@@ -86,9 +86,7 @@ impl SteppedBroker {
         let walker = RecordWalker::without_thread();
         let services =
             wiring.start_services(&groups, &transaction_coordinator, None, walker, Some(&service));
-        let NodeContext { me, image, replicas, wal, clock, .. } = wiring.node.clone();
-        let leased = Arc::clone(&cluster);
-        wiring.runtime.spawn(async move { leased.lease.watch(me, &image, &replicas, || {}).await });
+        let NodeContext { me, wal, clock, .. } = wiring.node.clone();
         SteppedBroker {
             me,
             scrub: scrub_steps(&wiring.node),
@@ -186,7 +184,7 @@ impl SteppedBroker {
     /// this topic. A Metadata response then names no leader for this broker's partitions.
     #[must_use]
     pub fn may_have_stale_leaders(&self, topic: &str) -> bool {
-        self.cluster.lease.may_have_stale_leaders(self.me, &self.published, &self.replicas, [topic])
+        self.cluster.lease.may_have_stale_leaders(self.me, &self.published, [topic])
     }
 
     /// Returns the broker's replica manager.
@@ -302,7 +300,7 @@ impl SteppedBroker {
         request: Request,
     ) -> Option<ResponseReceiver<Response>> {
         let (sender, receiver) = oneshot::channel();
-        if self.cluster.lease.may_be_deposed(self.me, &self.published, &self.replicas, shard) {
+        if self.cluster.lease.may_be_deposed(self.me, &self.published, shard) {
             ReplyTo(sender).respond(Err(ErrorCode::NotCoordinator));
             return Some(receiver);
         }

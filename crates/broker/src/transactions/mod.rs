@@ -91,10 +91,10 @@ impl Transactions {
         shard: TopicIdPartition,
         request: Request,
     ) -> impl Future<Output = Result<Response, ErrorCode>> + use<Request, Response> {
-        let NodeContext { me, image, replicas, cluster, .. } = &self.node;
+        let NodeContext { me, image, cluster, .. } = &self.node;
         let (sender, receiver) = oneshot::channel();
         let reply = ReplyTo(sender);
-        if cluster.as_ref().is_some_and(|it| it.lease.may_be_deposed(*me, image, replicas, shard)) {
+        if cluster.as_ref().is_some_and(|it| it.lease.may_be_deposed(*me, image, shard)) {
             reply.respond(Err(ErrorCode::NotCoordinator));
         } else {
             let partition = shard.partition;

@@ -1,6 +1,6 @@
 //! `tidelog topic trim`: deletes the records before an offset or a time, with DeleteRecords.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use chrono::Utc;
 use kafka_protocol::messages::{
@@ -35,6 +35,8 @@ use crate::{
 
 /// Every broker since Kafka 2.0 supports this version.
 const DELETE_RECORDS_VERSION: i16 = 1;
+/// The offset with which the leader deletes up to its high watermark, once it can confirm that.
+const HIGH_WATERMARK: i64 = -1;
 
 /// One partition's offsets before the deletion, and its start offset afterwards.
 struct Trim {
@@ -63,24 +65,33 @@ pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
     let trims = plan(&mut cluster, args).await?;
     let deleted = trims.iter().map(|it| (it.partition, it.range.start..it.new_start)).collect();
     let mut warnings = trim_warnings(&mut cluster, &args.topic, &groups, &deleted).await;
-    warnings.extend(replica_warnings(&cluster, &args.topic, &trims));
+    warnings.extend(unconfirmed_end_warning(args, &trims));
     match args.output {
         Output::Json => output::json(&to_json(args, &trims, &warnings))?,
         Output::Table => output::text(&to_text(args, &trims))?,
     }
     warnings.iter().for_each(|warning| output::note(&format!("warning: {warning}")));
     let total = trims.iter().map(Trim::deleted).fold(0, i64::saturating_add);
-    // Even a trim that deletes nothing gives up a lost store.
-    let needed = trims.iter().filter(|trim| is_tiered || trim.deleted() > 0);
-    let pending = needed.map(|trim| (trim.partition, trim.new_start)).collect();
-    if total == 0 {
+    let mut pending = PendingStarts::new();
+    let mut deletes_more = false;
+    for trim in &trims {
+        if !trim.is_end_confirmed && matches!(args.before, Position::End) {
+            pending.insert(trim.partition, HIGH_WATERMARK);
+            deletes_more = true;
+        } else if is_tiered || trim.deleted() > 0 {
+            // Even a trim that deletes nothing gives up a lost store.
+            pending.insert(trim.partition, trim.new_start);
+        }
+    }
+    if total == 0 && !deletes_more {
         if is_tiered && args.change.yes && !args.change.dry_run {
             delete(&mut cluster, &args.topic, is_tiered, pending).await?;
         }
         output::note("nothing to delete");
         return Ok(());
     }
-    let what = format!("{} of topic {}", count(total, "record"), args.topic);
+    let at_least = if deletes_more { "at least " } else { "" };
+    let what = format!("{at_least}{} of topic {}", count(total, "record"), args.topic);
     if !args.change.should_apply(&format!("Permanently delete {what}?"))? {
         return Ok(());
     }
@@ -153,31 +164,21 @@ async fn plan(cluster: &mut Cluster, args: &TrimArgs) -> Result<Vec<Trim>, Failu
     Ok(starts.into_iter().map(trim).collect())
 }
 
-/// Warns of the partitions that may keep records which the user wants deleted, because too few
-/// replicas are in sync.
-fn replica_warnings(cluster: &Cluster, topic: &str, trims: &[Trim]) -> Vec<String> {
-    let partitions = cluster.topic(topic).into_iter().flat_map(|topic| &topic.partitions);
-    let alone = partitions.filter(|it| it.isr_nodes.len() == 1 && it.replica_nodes.len() > 1);
-    let alone = BTreeSet::from_iter(alone.map(|it| it.partition_index));
-    let warn = |is_affected: &dyn Fn(&Trim) -> bool, what: &str| {
-        let affected = trims.iter().filter(|it| is_affected(it)).map(|it| it.partition);
-        let affected = Vec::from_iter(affected);
-        let noun = if affected.len() == 1 { "partition" } else { "partitions" };
-        (!affected.is_empty()).then(|| {
-            let list = abbreviated_list(&affected);
-            format!("{noun} {list}: {what}. Repeat the trim once the replicas are in sync")
-        })
-    };
-    let unconfirmed = warn(
-        &|trim| !trim.is_end_confirmed,
-        "the leader is new and can't confirm its end offset, so more records may remain than shown",
-    );
-    let unreplicated = warn(
-        &|trim| trim.deleted() > 0 && alone.contains(&trim.partition),
-        "only the leader is in sync, so the deleted records return if another replica becomes \
-         leader before it has caught up",
-    );
-    unconfirmed.into_iter().chain(unreplicated).collect()
+/// Warns of the partitions in which a time or a distance was resolved without the newest records.
+fn unconfirmed_end_warning(args: &TrimArgs, trims: &[Trim]) -> Option<String> {
+    if !matches!(args.before, Position::Time(_) | Position::BeforeEnd(_)) {
+        return None;
+    }
+    let unconfirmed = trims.iter().filter(|trim| !trim.is_end_confirmed);
+    let unconfirmed = Vec::from_iter(unconfirmed.map(|trim| trim.partition));
+    let noun = if unconfirmed.len() == 1 { "partition" } else { "partitions" };
+    (!unconfirmed.is_empty()).then(|| {
+        format!(
+            "{noun} {}: the leader is new and can't confirm its end offset, so more records may \
+             remain than shown. Repeat the trim once the replicas are in sync",
+            abbreviated_list(&unconfirmed)
+        )
+    })
 }
 
 /// Adds to a timeout that the leader keeps the request, and what it may be waiting for.
@@ -258,6 +259,14 @@ async fn delete_once(
                     "a compacted topic can't be trimmed, and a mirrored topic follows its source: \
                      trim it in the source cluster, or run `tidelog mirror promote` first. \
                      `tidelog mirror describe` lists the mirrored topics",
+                );
+            }
+            let unconfirmed = [ErrorCode::NotEnoughReplicas, ErrorCode::OffsetNotAvailable];
+            if unconfirmed.iter().any(|code| code.code() == error_code) {
+                failure = failure.tip(
+                    "the leader has deleted the records that it could, which frees its disk. They \
+                     may return with another leader, so repeat the trim once the replicas are in \
+                     sync",
                 );
             }
             error = Some((failure, is_retriable_code(error_code)));

@@ -268,6 +268,7 @@ enums! {
         2 => Withheld,
         3 => Missing(until),
         4 => Suspect,
+        5 => State(snapshot),
     }
     TransactionResult {
         0 => Abort,

@@ -258,6 +258,7 @@ impl<P, F> Replica<P, F> {
         self.producers.replace(ProducerState::default());
         self.transactions = Transactions::default();
         self.needs_state_rebuild = false;
+        self.lacks_state_at = (start > Offset::ZERO).then_some(start);
         self.damaged_below = None;
     }
 

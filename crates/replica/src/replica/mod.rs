@@ -4,6 +4,7 @@ mod batch_order;
 mod elected_role;
 mod follower_role;
 mod leader_role;
+mod log_start_state;
 mod mirrored_log;
 mod range_repair;
 mod records_to_save;
@@ -84,6 +85,8 @@ pub struct Replica<P, F> {
     /// Whether producer state, transactions or leader epochs miss some batches of the log, and must
     /// be rebuilt by reading it.
     needs_state_rebuild: bool,
+    /// The offset at which the log has restarted without the producer state of earlier batches.
+    lacks_state_at: Option<Offset>,
     /// The offset below which batches, and with them whole leader epochs, may be lost. A value
     /// above the log end offset marks the replica as suspect: any batch may be lost, and the true
     /// log end is unknown.
@@ -136,6 +139,7 @@ impl<P, F> Default for Replica<P, F> {
             leader_epochs: LeaderEpochCache::default(),
             last_deleted: None,
             needs_state_rebuild: false,
+            lacks_state_at: None,
             damaged_below: None,
             purgatory: Purgatory::default(),
             uncommitted: VecDeque::new(),
@@ -269,6 +273,11 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     /// waited for them.
     fn advance_watermarks(&mut self) -> Wakes<P, F> {
         let Role::Leader(leader) = &self.role else { return Wakes::NONE };
+        if leader.is_under_min_isr() && !self.purgatory.deleted.is_empty() {
+            // A replica that has left the ISR may become the leader, and still have the records.
+            let produces = self.purgatory.deleted.complete_up_to(Offset(i64::MAX));
+            return Wakes { outcome: ErrorCode::NotEnoughReplicas, produces, ..Wakes::NONE };
+        }
         let bound = leader.high_watermark_bound(self.durable_end_offset);
         let mut produces = match self.purgatory.deleted.is_empty() {
             true => Vec::new(),
@@ -370,6 +379,16 @@ impl<P, F> Replica<P, F> {
     #[must_use]
     pub fn is_high_watermark_current(&self) -> bool {
         self.leader().is_some_and(|leader| self.high_watermark >= leader.start_offset())
+    }
+
+    /// Returns the end of the records from before the current leader epoch. An earlier leader may
+    /// have committed them all, so a high watermark below this offset is not the partition's end.
+    #[must_use]
+    pub fn inherited_end_offset(&self) -> Offset {
+        match self.leader_epochs.entries().last() {
+            Some(latest) if latest.leader_epoch == self.leader_epoch() => latest.start_offset,
+            Some(_) | None => self.log_end_offset,
+        }
     }
 
     /// Returns the size of the batches above the high watermark, in bytes.

@@ -42,6 +42,7 @@ impl<P, F> Replica<P, F> {
     pub fn restore(log: RecoveredLog) -> Replica<P, F> {
         let RecoveredLog { log_start_offset, log_end_offset, high_watermark, snapshot, is_tiered } =
             log;
+        let lacks_state = snapshot.is_none() && log_start_offset > Offset::ZERO;
         let (snapshot_offset, snapshot) =
             snapshot.unwrap_or_else(|| (log_start_offset, PartitionSnapshot::default()));
         assert!(
@@ -73,6 +74,7 @@ impl<P, F> Replica<P, F> {
             high_watermark: high_watermark.min(log_end_offset),
             durable_log_start: log_start_offset,
             replayed_end_offset: snapshot_offset,
+            lacks_state_at: lacks_state.then_some(log_start_offset),
             producers,
             transactions,
             leader_epochs,

@@ -428,6 +428,22 @@ fn the_controllers_response_decides_whether_a_proposal_is_withdrawn() {
 }
 
 #[test]
+fn a_deletion_fails_if_the_isr_shrinks_below_its_minimum_meanwhile() {
+    let mut replica: crate::Replica<u64, ()> = crate::Replica::default();
+    let mut lead = |partition_epoch, isr| {
+        let leadership = super::leader_metadata((0, partition_epoch), isr, &[1, 2], 2);
+        let wakes = replica.lead(BrokerId(1), &leadership, Duration::ZERO);
+        let _ = replica.on_durable_log_start(Offset(6));
+        if partition_epoch == 0 {
+            assert_eq!(replica.wait_until_deleted(Offset(6), 77), None);
+        }
+        (wakes.outcome, wakes.produces)
+    };
+    lead(0, &[1, 2]);
+    assert_eq!(lead(1, &[1]), (ErrorCode::NotEnoughReplicas, vec![77]));
+}
+
+#[test]
 fn a_deletion_completes_once_all_isr_members_have_deleted_the_records() {
     let mut fixture = TestLeader::new(&[1, 2, 3], 1);
     fixture.match_at(B, 10);

@@ -100,7 +100,8 @@ impl ShareConsumer {
         if now < self.next_request_at {
             return;
         }
-        let connection = self.connection.take().or_else(|| Connection::open(member, nodes, random));
+        let connection =
+            self.connection.take().or_else(|| Connection::open(member, nodes, random, now));
         self.connection = connection.and_then(|it| it.step(deliveries, random, now));
         if self.connection.as_ref().is_none_or(|connection| connection.sent_at.is_none()) {
             // The longer pause lets locks expire.
@@ -112,9 +113,17 @@ impl ShareConsumer {
 }
 
 impl Connection {
-    fn open(member: &Member, nodes: &[Node], random: &mut StdRng) -> Option<Connection> {
+    fn open(
+        member: &Member,
+        nodes: &[Node],
+        random: &mut StdRng,
+        now: Duration,
+    ) -> Option<Connection> {
         let partition = *member.owned.iter().choose(random)?;
-        let leaders = nodes.iter().filter(|node| leader_partition(node, partition).is_some());
+        let leaders = nodes.iter().filter(|node| {
+            node.clock.install(now);
+            leader_partition(node, partition).is_some()
+        });
         let running = leaders.choose(random)?.running.as_ref()?;
         let ((requests, mut received), (sender, responses)) = (mpsc::channel(1), mpsc::channel(1));
         let shares = Arc::clone(running.broker.shares());

@@ -247,7 +247,10 @@ impl Simulation {
         let mut base_offset = Offset::ZERO;
         self.run_until(Check::Restores, "a restored topic takes a batch", |world| {
             let (node, partition) = (world.nodes.iter())
-                .find_map(|node| Some((node, leader_partition(node, id)?)))
+                .find_map(|node| {
+                    node.clock.install(world.now);
+                    Some((node, leader_partition(node, id)?))
+                })
                 .ok_or("it has no leader")?;
             node.clock.install(world.now);
             let wal = node.running.as_ref().expect("a leader must be running").wal.wal();

@@ -276,6 +276,7 @@ impl LogState {
         self.spilled_end = start;
         self.high_watermark = start;
         self.snapshots.clear();
+        self.is_snapshot_wanted = false;
         self.combined_snapshot = None;
         self.rebuilt_abort_file = None;
         self.damaged.clear();

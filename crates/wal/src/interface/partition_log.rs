@@ -126,6 +126,15 @@ impl Log {
         self.shared.spill.request_spill_of(&self.inner);
     }
 
+    /// Repeats a request for a producer snapshot that is still open. A log that has never had a
+    /// batch has no directory for one.
+    pub fn retry_requested_snapshot(&self) {
+        let is_wanted = self.inner.state().is_snapshot_wanted;
+        if is_wanted {
+            self.shared.spill.request_spill_of(&self.inner);
+        }
+    }
+
     /// Returns how often the log was truncated or reset since it was opened.
     #[must_use]
     pub fn truncation_count(&self) -> u64 {

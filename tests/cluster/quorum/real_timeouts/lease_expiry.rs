@@ -3,6 +3,10 @@
 
 use std::{process::Command, time::Instant};
 
+use kafka_protocol::messages::{
+    BrokerId, FetchRequest, ListOffsetsRequest, ProduceRequest,
+    list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},
+};
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{finish, tidelog, wait_until},
@@ -12,6 +16,7 @@ use tidelog_tests::{
     producer_load::{Load, PARTITIONS},
     seeded_random::Random,
     topics::{NewTopic, partitions, partitions_by, wait_until_all},
+    wire::{fetch_request, produce_request, topic_name},
 };
 
 use crate::partition_requests::{leaders, partition_of, produce, record, wait_until_fenced};
@@ -89,6 +94,48 @@ fn clients_of_a_broker_that_may_have_been_replaced_look_for_another_one() {
     cluster.links().set_links_of(1, LinkState::Open);
     wait_until_all(&cluster, "shared", "all are in sync", |partition| partition.isr.len() == 3);
     load.finish_and_verify(&cluster.bootstrap());
+}
+
+/// The requests wait in the sockets, so the leader reads them before its timers have run.
+#[test]
+fn a_paused_leader_that_wakes_after_its_replacement_confirms_nothing() {
+    let mut cluster = Cluster::start(3, Options::default().short_sessions().expect_node_failures());
+    let (paused, next) = (cluster.follower(), cluster.leader());
+    let topic = NewTopic::on("shared", &[&[paused, next]]);
+    topic.set("min.insync.replicas", "1").create(&cluster[next]);
+    wait_until_all(&cluster, "shared", "all are in sync", |partition| partition.isr.len() == 2);
+    let mut wires = [(); 3].map(|()| cluster[paused].wire());
+    for wire in &mut wires {
+        wait_until("the first leader takes a write", CLUSTER_TIMEOUT, || {
+            produce(wire, "shared", 0, record("old")).expect("a response").0 == 0
+        });
+    }
+    cluster[paused].pause();
+    let mut wire = cluster[next].wire();
+    wait_until("the next leader takes a write", CLUSTER_TIMEOUT, || {
+        produce(&mut wire, "shared", 0, record("new")).is_ok_and(|(code, _)| code == 0)
+    });
+
+    let latest = ListOffsetsPartition::default().with_timestamp(-1).with_current_leader_epoch(-1);
+    let topic = ListOffsetsTopic::default().with_name(topic_name("shared"));
+    let list_offsets = ListOffsetsRequest::default()
+        .with_replica_id(BrokerId(-1))
+        .with_topics(vec![topic.with_partitions(vec![latest])]);
+    let [lists, fetches, produces] = &mut wires;
+    lists.send(&list_offsets, 7).expect("room in the socket");
+    fetches.send(&fetch_request("shared", 3, 1 << 20), 11).expect("room in the socket");
+    produces.send(&produce_request("shared", record("lost"), 1), 9).expect("room in the socket");
+    cluster[paused].resume();
+    // The broker may close a connection instead of responding.
+    if let Ok(response) = lists.receive::<ListOffsetsRequest>(7) {
+        assert_ne!(response.topics[0].partitions[0].error_code, 0, "{response:?}");
+    }
+    if let Ok(response) = fetches.receive::<FetchRequest>(11) {
+        assert_ne!(response.responses[0].partitions[0].error_code, 0, "{response:?}");
+    }
+    if let Ok(response) = produces.receive::<ProduceRequest>(9) {
+        assert_ne!(response.responses[0].partition_responses[0].error_code, 0, "{response:?}");
+    }
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Handles DeleteRecords (KIP-107). The response waits until every in-sync replica has the new log
-//! start offset on disk.
+//! start offset on disk, and is an error if those are fewer than `min.insync.replicas`.
 
 use std::{
     sync::Arc,
@@ -96,7 +96,7 @@ fn find(topics: &Topics, topic: &str, index: i32) -> Result<Arc<Partition>, Erro
     if is_internal_topic(&topic.name) {
         return Err(ErrorCode::InvalidTopicException);
     }
-    let partition = topic.partition(index).map_err(|error| error.error_code())?;
+    let partition = topic.partition_for_client(index).map_err(|error| error.error_code())?;
     // A compact-only topic must keep the last record of each key, so deletion is rejected.
     match topic.settings.is_compacted() && !topic.settings.has_delete_policy() {
         true => Err(ErrorCode::PolicyViolation),

@@ -231,7 +231,8 @@ impl Fetch {
             || self.scope.are_all_unknown(&self.targets)
     }
 
-    fn finish(&self, round: ReadRound) -> Outgoing {
+    fn finish(&self, mut round: ReadRound) -> Outgoing {
+        round.withhold_unconfirmed_ends(self.deadline.is_none());
         let response = self.scope.response(&self.broker, &self.targets, round);
         let Ok(mut response) = response else {
             return self.encode(self.scope.superseded_response());

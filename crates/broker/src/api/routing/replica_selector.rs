@@ -70,6 +70,11 @@ impl ReplicaSelector {
         ReplicaSelector { follower_reads, brokers: brokers.unwrap_or_default() }
     }
 
+    /// Returns whether the client compares replicas, and so wants each one's own offsets.
+    pub fn is_debugging(&self) -> bool {
+        self.follower_reads == FollowerReads::Always
+    }
+
     /// Returns the consumer's preferred read replica, if this broker leads the partition. It must
     /// be in the consumer's rack, in sync and undamaged, and have `from` on disk. Of several, the
     /// one with the longest log wins.

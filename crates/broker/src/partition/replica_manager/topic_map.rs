@@ -1,24 +1,26 @@
 //! An immutable, structurally shared map of the cluster's topics and this broker's replicas of
 //! them.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::Arc;
 
 use tidelog_protocol::{
     TopicRef,
     batch::validation::{BatchRules, TimestampType},
 };
 use tidelog_types::{
-    BrokerId, ErrorCode, LeaderEpoch, TopicId,
+    BrokerId, ErrorCode, LeaderEpoch, TopicId, TopicIdPartition,
     topic_settings::{RECORD_BYTES_MAX, TopicSettings},
 };
 
+use super::ReplicaManager;
 use crate::{
     metrics::topics::TopicCounters,
     partition::{Partition, damaged_partition_report::DamagedPartitions},
 };
+
+/// Returns whether another broker may have taken over a partition that this broker's metadata
+/// assigns to it.
+pub(super) type LeadershipCheck = Arc<dyn Fn(TopicIdPartition) -> bool + Send + Sync>;
 
 /// A snapshot of all topics.
 #[derive(Clone, Default)]
@@ -39,9 +41,7 @@ pub struct Topic {
     pub(crate) counters: Arc<TopicCounters>,
     /// The local state of each partition, by partition index.
     pub(super) partitions: Vec<HostedPartition>,
-    /// Whether another broker may have taken over a partition that this broker's metadata assigns
-    /// to it.
-    pub(super) has_rivals: AtomicBool,
+    pub(super) may_be_deposed: LeadershipCheck,
 }
 
 /// The state of a partition on this broker.
@@ -103,6 +103,17 @@ impl LookupError {
             LookupError::Duplicate => ErrorCode::InvalidRequest,
             LookupError::Unauthorized => ErrorCode::TopicAuthorizationFailed,
         }
+    }
+}
+
+impl ReplicaManager {
+    /// Makes [`Topic::partition_for_client`] depend on this broker's lease.
+    pub(crate) fn with_leadership_check(
+        mut self,
+        may_be_deposed: impl Fn(TopicIdPartition) -> bool + Send + Sync + 'static,
+    ) -> ReplicaManager {
+        self.leadership_check = Arc::new(may_be_deposed);
+        self
     }
 }
 
@@ -197,15 +208,11 @@ impl Topic {
     /// # Errors
     /// As [`Topic::partition`].
     pub fn partition_for_client(&self, index: i32) -> Result<&Arc<Partition>, LookupError> {
-        match self.has_rivals.load(Ordering::Relaxed) {
-            true => Err(LookupError::NotLeader),
-            false => self.partition(index),
+        let partition = self.partition(index)?;
+        if (self.may_be_deposed)(TopicIdPartition { topic_id: self.id, partition: index }) {
+            return Err(LookupError::NotLeader);
         }
-    }
-
-    /// Sets whether another broker may have taken over one of this topic's partitions.
-    pub fn set_has_rivals(&self, has_rivals: bool) {
-        self.has_rivals.store(has_rivals, Ordering::Relaxed);
+        Ok(partition)
     }
 
     /// Returns the topic's total partition count.

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tidelog_journal::env::mem::MemFileSystem;
 use tidelog_protocol::batch::builder::BatchBuilder;
-use tidelog_types::{Entry, Offset};
+use tidelog_types::{Entry, Offset, replication_messages::FetchOutcome};
 
 use super::{ONE, TWO, TestBroker, batch};
 use crate::partition::purgatory::{ProduceWait, ProduceWaiter};
@@ -86,5 +87,66 @@ fn a_follower_that_has_missed_a_commit_keeps_the_sequences_of_the_deleted_batche
         follower.lead(3);
         let retried = follower.append(batch(0), None).unwrap();
         assert_eq!(retried.base_offset, Offset(0), "the leader restarts: {leader_restarts}");
+    }
+}
+
+/// Returns a replica that has copied its leader's log from `start`, and has then restarted. The
+/// leader has deleted an idempotent record at offset 1.
+fn follower_after_trim(start: i64, has_directory: bool) -> TestBroker {
+    let fs = Arc::new(MemFileSystem::new());
+    let (mut leader, mut follower) =
+        (TestBroker::new(ONE), TestBroker::start(TWO, fs.clone(), || ()));
+    leader.lead_alone(0);
+    follower.follow(0);
+    leader.append(plain_batch(1), None).unwrap();
+    if has_directory {
+        follower.catch_up(&leader, 0);
+        follower.sync();
+        follower.partition.log().request_snapshot();
+        follower.wal.run_until_idle().expect("a healthy disk");
+    }
+    for entry in [batch(0), plain_batch(2)] {
+        leader.append(entry, None).unwrap();
+    }
+    leader.sync();
+    leader.trim(start);
+    follower.apply(leader.answer(&follower), 0).expect("a valid leader");
+    assert!(follower.partition.lacks_log_start_state());
+    let position = follower.partition.position().expect("it follows");
+    let response = leader.partition.read_state_below(position.fetch_offset).expect("it leads");
+    follower.partition.adopt_log_start_state(position, &response);
+    follower.wal.run_until_idle().expect("a healthy disk");
+    let outcome = FetchOutcome::Records {
+        high_watermark: Offset(4),
+        log_start_offset: Offset(start),
+        min_replica_offset: Offset::ZERO,
+        last_deleted_epoch: None,
+        batches: if start < 4 { vec![last_batch()] } else { Vec::new() },
+    };
+    follower.apply(outcome, 0).expect("a valid leader");
+    follower.wal.run_until_idle().expect("a healthy disk");
+    drop(follower);
+    TestBroker::start(TWO, fs, || ())
+}
+
+/// Returns a batch of leader epoch 0 with the offsets 2 and 3.
+fn last_batch() -> Bytes {
+    let leader = TestBroker::new(ONE);
+    leader.lead(0);
+    for _ in 0..2 {
+        leader.append(plain_batch(2), None).unwrap();
+    }
+    leader.bytes().remove(1)
+}
+
+#[test]
+fn a_follower_that_starts_at_the_log_start_detects_retries_also_after_its_restart() {
+    // The log starts at a batch, inside it, or after it.
+    for (start, has_directory) in [(2, true), (3, true), (4, true), (2, false), (3, false)] {
+        let replica = follower_after_trim(start, has_directory);
+        replica.lead(1);
+        let retried = replica.append(batch(0), None).unwrap();
+        let outcome = (retried.base_offset, retried.duplicate);
+        assert_eq!(outcome, (Offset(1), true), "{start}, {has_directory}");
     }
 }

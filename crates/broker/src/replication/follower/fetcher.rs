@@ -18,13 +18,15 @@ use tidelog_peers::{OffsetsQuery, Request, Response, RpcError};
 use tidelog_replica::{LeaderLogCheck, LeaderLogVerdict};
 use tidelog_types::{
     BrokerEpoch, ErrorCode, TopicIdPartition,
-    replication_messages::{FetchOutcome, FetchPipeline, FetchRecords, FetchedPartition},
+    replication_messages::{
+        FetchOutcome, FetchPipeline, FetchPosition, FetchRecords, FetchedPartition, RepairRequest,
+    },
 };
 use tidelog_wal::{Reservation, ReserveTicket, StorageError};
 use tokio::{
     sync::watch,
     task::{JoinError, JoinHandle, JoinSet},
-    time::sleep_until,
+    time::{sleep, sleep_until},
 };
 use tracing::{debug, warn};
 
@@ -54,6 +56,8 @@ const LOG_STARTS_TIMEOUT: Duration = Duration::from_secs(2);
 const WINDOW_MIN: usize = 64 << 10;
 /// Backoff for a partition whose leader epoch is ahead of the published metadata.
 const METADATA_BACKOFF: Duration = Duration::from_millis(10);
+/// Backoff after a failed request for the leader's producer state.
+const STATE_BACKOFF: Duration = Duration::from_millis(100);
 /// How often a partition checks whether its log has restarted at the remote end.
 const RESTART_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest time until a throttled partition notices a new rate, or that it is in sync.
@@ -327,6 +331,11 @@ impl Fetcher {
                 NextFetch::From(_) if partition.defer_fetch() => {
                     self.delay(id, Instant::now() + RESTART_CHECK_INTERVAL);
                 }
+                NextFetch::From(position)
+                    if position == own && partition.lacks_log_start_state() =>
+                {
+                    self.copy_state_in_background(partition, own);
+                }
                 NextFetch::From(position) => {
                     state.since = self.number;
                     state.delayed_until = None;
@@ -514,6 +523,30 @@ impl Fetcher {
             return self.delay(id, Instant::now() + METADATA_BACKOFF);
         }
         self.run_in_background(id, on_blocking_thread(move || partition.discard_log(&check)));
+    }
+
+    /// Requests the producer state for a log that has restarted at the leader's log start. The
+    /// partition doesn't fetch meanwhile, so it can't join the ISR without that state.
+    fn copy_state_in_background(&mut self, partition: Arc<Partition>, position: FetchPosition) {
+        let (cluster, leader) = (Arc::clone(&self.context.cluster), self.assignment.leader);
+        let request = RepairRequest::for_state_below(position.id, position.fetch_offset);
+        self.run_in_background(position.id, async move {
+            let deadline = Instant::now() + REQUEST_TIMEOUT;
+            match cluster.peers.send(leader, Request::Repair(request), deadline).await {
+                Ok(Response::Repair(response)) => {
+                    partition.adopt_log_start_state(position, &response)
+                }
+                failed => {
+                    debug!(
+                        partition = partition.log().name(),
+                        ?failed,
+                        "got no producer state from the leader"
+                    );
+                    sleep(STATE_BACKOFF).await;
+                }
+            }
+            Ok(ApplyOutcome::FetchFrom(position))
+        });
     }
 
     fn run_in_background(

@@ -542,6 +542,12 @@ impl Spill {
             if state.segment_truncation == Some(truncation) {
                 state.segment_truncation = None;
             }
+            // The truncation has kept the log out of this pass.
+            let is_snapshot_wanted = state.is_snapshot_wanted;
+            drop(state);
+            if is_snapshot_wanted {
+                self.shared.mailbox.request_spill_of(log);
+            }
         }
         Ok(())
     }

@@ -55,6 +55,15 @@ pub(super) struct ReadRound {
     is_full: bool,
     /// Set if a partition was read from the remote store.
     pub(super) remote_loads: Option<LoadWait>,
+    unconfirmed_ends: Vec<UnconfirmedEnd>,
+}
+
+/// A partition whose consumer has reached a high watermark that may hide committed records.
+struct UnconfirmedEnd {
+    /// The partition's index among the responses.
+    index: usize,
+    /// The offset up to which an earlier leader may have committed records.
+    inherited_end: Offset,
 }
 
 /// Passes the result of a disk read to the waiting fetch.
@@ -199,6 +208,11 @@ impl Fetch {
             return failed(ErrorCode::OffsetOutOfRange);
         }
         let from = request.fetch_offset;
+        if let Some(inherited_end) = self.unconfirmed_end(partition, &view, from) {
+            let index = round.responses.len() + round.queued.len();
+            round.unconfirmed_ends.push(UnconfirmedEnd { index, inherited_end });
+            return self.no_records(&view, request);
+        }
         if let Some(replica) = self.nearby.preferred(&self.broker, partition, from) {
             let response = partition_response(&view, request, self.limits, RecordChunks::None);
             let response =
@@ -206,6 +220,24 @@ impl Fetch {
             return PartitionRead::Ready(response, Some(view.leader_epoch));
         }
         self.read_log(round, partition, &view, request)
+    }
+
+    /// Returns the end of the earlier leaders' records, if the consumer can read nothing at `from`
+    /// although they may have committed more.
+    fn unconfirmed_end(
+        &self,
+        partition: &Partition,
+        view: &OffsetSnapshot,
+        from: Offset,
+    ) -> Option<Offset> {
+        if view.is_high_watermark_current
+            || from < self.limits.readable_end(view)
+            || self.nearby.is_debugging()
+        {
+            return None;
+        }
+        let inherited_end = partition.inherited_end_offset();
+        (from.max(view.high_watermark) < inherited_end).then_some(inherited_end)
     }
 
     /// Returns whether the offset may be in a remote log that only the leader knows of yet.
@@ -439,6 +471,25 @@ impl ReadRound {
             queued_bytes: 0,
             is_full: false,
             remote_loads: None,
+            unconfirmed_ends: Vec::new(),
+        }
+    }
+
+    /// Keeps consumers from taking an old high watermark for the end of a partition.
+    ///
+    /// After the whole wait they get an error on which all clients retry. A response that other
+    /// partitions have ended sooner shows more records instead, because an error would make the
+    /// client back off in every election.
+    pub(super) fn withhold_unconfirmed_ends(&mut self, has_waited: bool) {
+        for UnconfirmedEnd { index, inherited_end } in self.unconfirmed_ends.drain(..) {
+            let response = &mut self.responses[index];
+            if has_waited {
+                let code = ErrorCode::NotLeaderOrFollower;
+                *response = FetchPartitionResponse::failed(response.partition, code);
+            } else {
+                response.high_watermark = inherited_end;
+                response.last_stable_offset = inherited_end;
+            }
         }
     }
 

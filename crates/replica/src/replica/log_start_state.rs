@@ -1,0 +1,90 @@
+//! The producers and open transactions that a follower copies when its log restarts at the leader's
+//! log start. The deleted batches can't tell it, so it would store their retries again.
+
+use tidelog_types::Offset;
+
+use super::Replica;
+use crate::PartitionSnapshot;
+
+impl<P, F> Replica<P, F> {
+    /// Returns whether the log is empty, and lacks the state of the batches before its start.
+    #[must_use]
+    pub fn lacks_log_start_state(&self) -> bool {
+        self.lacks_state_at == Some(self.log_end_offset)
+    }
+
+    /// Returns the state from which a replay of the batches from `offset` on leads to this
+    /// replica's producers and open transactions. Returns `None` if this replica doesn't know it.
+    #[must_use]
+    pub fn state_below(&self, offset: Offset) -> Option<PartitionSnapshot> {
+        // A marker among unreadable batches may have ended a transaction that seems open.
+        if offset > self.log_end_offset
+            || self.needs_state_rebuild
+            || !self.transactions.is_complete()
+        {
+            return None;
+        }
+        let producers = self.producers.below(offset);
+        let transactions = self.transactions.open_below(offset, producers.last_marker_offset());
+        Some(PartitionSnapshot { producers, transactions, ..PartitionSnapshot::default() })
+    }
+
+    /// Gives an empty log the state of the batches before its start.
+    pub fn adopt_log_start_state(&mut self, state: &PartitionSnapshot) {
+        // The state may be a peer's. Anything at or above the log end would fail a later replay.
+        let end = self.log_end_offset;
+        let producers = state.producers.below(end);
+        self.transactions = state.transactions.open_below(end, producers.last_marker_offset());
+        self.producers.replace(producers);
+        self.producers.pin(&self.transactions);
+        self.lacks_state_at = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_types::{
+        BatchHeader, LeaderEpoch, ProducerEpoch, ProducerId,
+        batch_header::TRANSACTIONAL_BIT,
+        transaction_messages::{EndTxnMarker, TransactionResult},
+    };
+
+    use super::*;
+    use crate::tests::batch;
+
+    #[test]
+    fn the_state_at_any_offset_and_the_later_batches_give_the_leaders_producers_and_transactions() {
+        let commit =
+            EndTxnMarker { result: TransactionResult::Commit, coordinator_epoch: LeaderEpoch(0) };
+        // Producer 1 ends its first transaction, and the other two stay open.
+        let writes =
+            [(1, 0, None), (2, 0, None), (1, -1, Some(commit)), (1, 1, None), (2, 1, None)];
+        let append = |replica: &mut Replica<u64, ()>, from: usize| {
+            for &(producer_id, base_sequence, marker) in &writes[from..] {
+                let header = BatchHeader {
+                    attributes: TRANSACTIONAL_BIT,
+                    producer_id: ProducerId(producer_id),
+                    producer_epoch: ProducerEpoch(0),
+                    base_sequence,
+                    ..batch(replica.log_end_offset(), 1, LeaderEpoch(0))
+                };
+                replica.track_appended_batch(&header, marker, 0);
+            }
+        };
+        let mut leader = Replica::default();
+        append(&mut leader, 0);
+        for start in 1..=writes.len() {
+            let offset = Offset(start as i64);
+            let mut follower = Replica::default();
+            follower.on_reset(offset, offset);
+            assert!(follower.lacks_log_start_state());
+            let sent = leader.state_below(offset).expect("the leader has its state").encode();
+            follower.adopt_log_start_state(&PartitionSnapshot::decode(&sent).unwrap());
+            assert!(!follower.lacks_log_start_state());
+            append(&mut follower, start);
+            assert!(follower.active_producers(0).eq(leader.active_producers(0)), "{start}");
+            assert!(follower.transactions.open().eq(leader.transactions.open()), "{start}");
+        }
+        assert_eq!(leader.state_below(Offset(6)), None);
+    }
+}
