@@ -9,7 +9,7 @@ from pathlib import Path
 
 from twin.application import Application
 from twin.generator import generate
-from twin.ledger import Promise, Sent, Stored, contradictions
+from twin.ledger import Promise, Sent, Stored, contradictions, may_lose_records
 from twin.library import LIBRARIES, Library, settings_of
 from twin.scenario import Scenario
 from twin.search import Trial, confirm, repeat, shrink
@@ -59,14 +59,24 @@ class Verdict(unittest.TestCase):
 
     def test_an_accepted_delay_has_a_cause_and_a_limit(self):
         elected = replace(SCENARIO, steps=("elect",))
+        acks_1 = replace(SCENARIO, needs=("acks-1",), steps=("lose_zone 1",))
         for scenario, tidelog, is_accepted in [
             (elected, outcome(6), True),
             (SCENARIO, outcome(6), False),
             (elected, outcome(8), False),
             (elected, outcome(6, stalled_step=0), False),
+            (acks_1, outcome(3.5), True),
+            (acks_1, outcome(4), False),
+            (acks_1, outcome(0, symptoms=[(0, "lost")]), False),
+            (replace(acks_1, steps=("elect",)), outcome(3.5), False),
+            (replace(acks_1, needs=("acks-all",)), outcome(3.5), False),
         ]:
             [difference] = differences(tidelog, [outcome(0)])
             self.assertEqual(bool(acceptance(scenario, difference)), is_accepted)
+
+    def test_an_entry_has_a_kind_or_says_why_no_scenario_reaches_it(self):
+        for name, entry in ACCEPTED.items():
+            self.assertNotEqual(entry.kind is None, entry.unreached is None, name)
 
     def test_the_manual_names_each_accepted_difference(self):
         manual = (Path(__file__).parents[3] / "docs/compatibility.md").read_text()
@@ -93,6 +103,20 @@ class Ledger(unittest.TestCase):
             log = [Stored("t", 0, offset, name) for offset, name in enumerate(names.split())]
             found = {it.kind for it in contradictions(sent, log, may_reorder=False)}
             self.assertEqual(found, expected, (changes, names))
+
+    def test_only_kafka_may_lose_records_of_acks_1(self):
+        for delivery, step, on_kafka, on_tidelog in [
+            ("acks-0", "read", False, False),
+            ("acks-0", "deny write", True, True),
+            ("acks-1", "deny write", False, False),
+            ("acks-1", "elect", True, False),
+            ("acks-1", "restart 1", True, False),
+            ("acks-1", "lose_zone 1", True, False),
+            ("acks-all", "lose_zone 1", False, False),
+        ]:
+            scenario = replace(SCENARIO, needs=(delivery,), steps=(step,))
+            found = [may_lose_records(scenario, is_kafka) for is_kafka in (True, False)]
+            self.assertEqual(found, [on_kafka, on_tidelog], (delivery, step))
 
 
 class Generator(unittest.TestCase):

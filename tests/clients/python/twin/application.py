@@ -5,10 +5,11 @@ import time
 
 from .administrator import DENY, GROUP, POLL_SECONDS, READ, TOPIC, WRITE, acl
 from .consuming import Consumers
-from .ledger import Promise, contradictions
+from .ledger import Promise, contradictions, may_lose_records
 from .outage import Outage
 from .producing import Producer
 from .run import Client, Run, Stalled
+from .scenario import DISTURBANCES
 from .topics import Topics
 
 DENIALS = {"write": (TOPIC, WRITE), "read": (TOPIC, READ), "group": (GROUP, READ)}
@@ -16,8 +17,6 @@ DENIALS = {"write": (TOPIC, WRITE), "read": (TOPIC, READ), "group": (GROUP, READ
 EPISODE_SECONDS = 7
 # How long an acknowledged record may take to become readable.
 VISIBLE_SECONDS = 10
-# These steps can make a producer lose its connection, or repeat a batch.
-DISTURBANCES = ("send_flawed", "deny", "recreate", "quota", "elect", "restart", "lose_zone")
 LARGE_RECORD_BYTES = 1_100_000
 
 
@@ -242,8 +241,7 @@ class Application:
     async def _check_records(self) -> None:
         scenario, sent = self._run.scenario, self._producer.sent
         is_disturbed = scenario.has(*DISTURBANCES)
-        may_lose = {"acks-0": is_disturbed, "acks-1": scenario.has("elect", "restart", "lose_zone")}
-        if not may_lose.get(scenario.delivery):
+        if not may_lose_records(scenario, self._administrator.cluster.is_kafka):
             await self._read_promised_records()
             # Without responses, kafka-go spreads a partition's batches over several connections.
             is_plain = scenario.delivery.startswith("acks")

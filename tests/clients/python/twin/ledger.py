@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
+from .scenario import DISTURBANCES, LEADER_CHANGES, Scenario
 from .verdict import Symptom
 
 
@@ -43,6 +44,14 @@ class Sent:
     @property
     def must_be_stored(self) -> bool:
         return self.promise == Promise.STORED and not self.is_excused
+
+
+def may_lose_records(scenario: Scenario, is_kafka: bool) -> bool:
+    """Says whether the broker may lose a record that the producer has reported as sent."""
+    if scenario.delivery == "acks-0":
+        return scenario.has(*DISTURBANCES)
+    # Tidelog serves acks=1 as acks=all.
+    return is_kafka and scenario.delivery == "acks-1" and scenario.has(*LEADER_CHANGES)
 
 
 def contradictions(

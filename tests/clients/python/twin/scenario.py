@@ -6,6 +6,9 @@ from dataclasses import asdict, dataclass, replace
 
 # These steps stop a node, so all scenarios on the cluster take them together.
 OUTAGES = ("restart", "lose_zone")
+LEADER_CHANGES = ("elect", *OUTAGES)
+# These steps can make a producer lose its connection, or repeat a batch.
+DISTURBANCES = ("send_flawed", "deny", "recreate", "quota", *LEADER_CHANGES)
 
 
 @dataclass(frozen=True)

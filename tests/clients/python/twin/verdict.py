@@ -66,13 +66,16 @@ class Outcome:
 class Accepted:
     """An entry of accepted.toml."""
 
-    kind: str
-    scenario: str
     gain: str
     manual: str
+    kind: str | None = None
+    scenario: str = ""
+    unreached: str | None = None
     excess_seconds_max: float = 0.0
 
     def covers(self, scenario: Scenario, difference: Symptom) -> bool:
+        if self.kind is None:
+            return False
         matches = re.match(self.kind, difference.kind) and re.search(self.scenario, str(scenario))
         return bool(matches) and difference.excess_seconds <= self.excess_seconds_max
 
