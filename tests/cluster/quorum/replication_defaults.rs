@@ -62,13 +62,16 @@ fn a_new_cluster_has_three_replicas_and_a_minimum_of_two_also_while_a_node_is_do
 #[test]
 fn a_single_node_that_grows_to_three_gets_the_same_defaults() {
     const FACTOR: &str = "default.replication.factor";
-    let options = Options::default().expect_node_failures();
-    let mut cluster = Cluster::start(1, options.clone());
+    let mut cluster = Cluster::new(3, Options::default().expect_node_failures());
+    let alone = cluster.address(1);
+    cluster[1].change(|options| options.set("cluster.seeds", &alone));
+    cluster[1].restart();
     wait_until_all(&cluster, "early", "created by a Metadata request", |it| it.replicas == [1]);
     NewTopic::new("explicit", 1, 1).create(&cluster[1]);
     assert_eq!(describe(&cluster[1], BROKER, "1", FACTOR), "1");
-    cluster.join(options.clone());
-    cluster.join(options);
+    assert!(cluster[1].terminate().success());
+    cluster.configure_node(1);
+    cluster.restart();
     wait_until_in_sync(&cluster, "early", 3);
     wait_until_in_sync(&cluster, "later", 3);
     wait_until_in_sync(&cluster, "explicit", 1);
