@@ -26,7 +26,6 @@ use tidelog_client::{
     Cluster, MISSING_RIGHT_REMEDY,
     request_builders::{METADATA_VERSION, metadata_of},
 };
-use tidelog_protocol::extensions::problem_kinds::ProblemKind;
 
 use crate::{
     cluster_connection::collect,
