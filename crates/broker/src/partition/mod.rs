@@ -249,7 +249,8 @@ impl Partition {
     /// on disk. On an error, the waiter is dropped without being completed.
     ///
     /// # Errors
-    /// See [`DeleteRecordsError`]. Only `NotCommitted` and `NotEnoughReplicas` change the partition.
+    /// See [`DeleteRecordsError`]. Only `NotCommitted` and `NotEnoughReplicas` change the
+    /// partition.
     pub fn delete_records(
         &self,
         before: Option<Offset>,

@@ -116,7 +116,8 @@ fn relieve(user: &DiskUser, hosted: &[i32]) -> (String, Option<String>) {
             let remedy = format!(
                 ". Or delete ALL records of {which}topic {topic}, which frees {size} on that \
                  disk. Its partitions have too few segments for a smaller step. If the trim fails \
-                 for lack of in-sync replicas, it still frees the disk: repeat it once they are back"
+                 for lack of in-sync replicas, it still frees the disk: repeat it once they are \
+                 back"
             );
             (remedy, Some(trim_command(topic, &format!("{flags}--before end"))))
         }

@@ -14,7 +14,7 @@ use tidelog_metadata::{
 };
 use tidelog_peers::{KnownPeer, NodeInfo, PeerMetrics, Peers, Request, RpcError, SimulatedNetwork};
 use tidelog_raft::{NoTransport, RaftConfig, RaftEvent, RaftMetrics, RaftNode};
-use tidelog_types::replication_messages::{IsrResponse, IsrState};
+use tidelog_types::replication_messages::{IsrResponse, IsrState, RepairResponse};
 use tidelog_wal::ReadOutcome;
 use tokio::{
     sync::oneshot,
@@ -474,6 +474,10 @@ fn a_full_truncation_delays_no_other_partition() {
         let response = vec![out_of_range, one_record(1).await];
         let (sent, received) = std::sync::mpsc::sync_channel(100);
         let answers_once = move |request| {
+            // The follower goes on without the producer state of a leader that gives none.
+            if let Request::Repair(request) = request {
+                return Some(Response::Repair(RepairResponse::Missing(request.end)));
+            }
             let Request::Fetch(request) = request else { panic!("{request:?}") };
             sent.send(request.positions.clone()).expect("the test waits");
             (request.number == 0).then(|| Response::Fetched(response.clone()))
