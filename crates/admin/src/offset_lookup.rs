@@ -121,6 +121,10 @@ async fn fetch_high_watermark(
     let client = cluster.broker(cluster.leader(topic, *partition)?).await.ok()?;
     let response = client.call(&request, FETCH_VERSION).await.ok()?;
     let fetched = response.responses.first()?.partitions.first()?;
+    // A new leader responds so if it has no record below its high watermark.
+    if fetched.error_code == ErrorCode::NotLeaderOrFollower.code() {
+        return Some(start);
+    }
     (fetched.error_code == 0).then_some(fetched.high_watermark)
 }
 

@@ -100,14 +100,15 @@ fn a_leader_confirms_no_trim_and_no_old_end_until_enough_replicas_are_in_sync() 
     let address = cluster.bootstrap();
     let trim =
         |topic, before| format!("tidelog topic trim {topic} --before {before} -y -b {address}");
-    let (code, output) = run_line(&trim(TOPIC, "2"));
-    assert!(code == 1 && unwrapped(&output).contains("beyond offset 1 yet"), "{code}: {output}");
-    for (topic, leader) in [("alone", 1), (TOPIC, 2)] {
-        let (code, output) = run_line(&format!("{} --timeout 2s", trim(topic, "end")));
+    // The command first waits 3 s for a new leader's end offset.
+    for (topic, leader, timeout) in [("alone", 1, "2s"), (TOPIC, 2, "5s")] {
+        let (code, output) = run_line(&format!("{} --timeout {timeout}", trim(topic, "end")));
         assert!(code != 0 && unwrapped(&output).contains("repeat the trim"), "{code}: {output}");
         let start = cluster[leader].wire().list_offset(topic, EARLIEST).expect("a response");
         assert_eq!(start, (0, 1), "the leader frees its disk");
     }
+    let (code, output) = run_line(&trim(TOPIC, "2"));
+    assert!(code == 1 && unwrapped(&output).contains("beyond offset 1 yet"), "{code}: {output}");
 
     cluster[AWAY].restart();
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
