@@ -11,6 +11,7 @@ use tidelog_tests::{
     replica_comparison::{CompareMode, assert_agree, segments},
     status::{run_line, succeed, unwrapped},
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
+    wire::fetch_request,
 };
 
 use crate::{
@@ -96,6 +97,11 @@ fn a_leader_confirms_no_trim_and_no_old_end_until_enough_replicas_are_in_sync() 
     let mut fetch = |offset| wire.fetch(TOPIC, offset, 1 << 20).expect("a response").error_code;
     wait_until("node 2 serves", CLUSTER_TIMEOUT, || fetch(0) == 0);
     assert_eq!([fetch(1), fetch(2)], [NOT_LEADER_OR_FOLLOWER, 0]);
+    // A response that needs no records doesn't wait, and has neither an error nor an end.
+    let request = fetch_request(TOPIC, 1, 1 << 20).with_max_wait_ms(30_000).with_min_bytes(0);
+    let response = wire.call(&request, 11).expect("a response");
+    let fetched = &response.responses[0].partitions[0];
+    assert_eq!((fetched.error_code, fetched.high_watermark), (0, -1));
 
     let address = cluster.bootstrap();
     let trim =

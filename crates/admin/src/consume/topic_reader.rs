@@ -453,6 +453,9 @@ impl Reader {
             Isolation::ReadCommitted => partition.last_stable_offset,
             Isolation::ReadUncommitted => partition.high_watermark,
         };
+        if records.is_empty() && log_end < 0 {
+            return; // a new leader doesn't know its end yet
+        }
         let (last_stable_offset, lists_aborted) =
             (partition.last_stable_offset, isolation == Isolation::ReadCommitted);
         let marking = self.marks.then_some(Marking { last_stable_offset, lists_aborted });

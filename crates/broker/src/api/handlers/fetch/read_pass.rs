@@ -32,6 +32,7 @@ use crate::{
 const FIRST_BATCH_BYTES: u64 = 1 << 20;
 /// The reply memory for reads in flight at which a fetch starts no further read.
 const QUEUED_BYTES_MAX: usize = 8 << 20;
+const UNKNOWN_OFFSET: Offset = Offset(-1);
 
 /// The state of one read pass over the partitions.
 pub(super) struct ReadRound {
@@ -55,15 +56,8 @@ pub(super) struct ReadRound {
     is_full: bool,
     /// Set if a partition was read from the remote store.
     pub(super) remote_loads: Option<LoadWait>,
-    unconfirmed_ends: Vec<UnconfirmedEnd>,
-}
-
-/// A partition whose consumer has reached a high watermark that may hide committed records.
-struct UnconfirmedEnd {
-    /// The partition's index among the responses.
-    index: usize,
-    /// The offset up to which an earlier leader may have committed records.
-    inherited_end: Offset,
+    /// The indexes of the responses whose high watermark may hide committed records.
+    unconfirmed_ends: Vec<usize>,
 }
 
 /// Passes the result of a disk read to the waiting fetch.
@@ -208,9 +202,8 @@ impl Fetch {
             return failed(ErrorCode::OffsetOutOfRange);
         }
         let from = request.fetch_offset;
-        if let Some(inherited_end) = self.unconfirmed_end(partition, &view, from) {
-            let index = round.responses.len() + round.queued.len();
-            round.unconfirmed_ends.push(UnconfirmedEnd { index, inherited_end });
+        if self.is_at_unconfirmed_end(partition, &view, from) {
+            round.unconfirmed_ends.push(round.responses.len() + round.queued.len());
             return self.no_records(&view, request);
         }
         if let Some(replica) = self.nearby.preferred(&self.broker, partition, from) {
@@ -222,22 +215,18 @@ impl Fetch {
         self.read_log(round, partition, &view, request)
     }
 
-    /// Returns the end of the earlier leaders' records, if the consumer can read nothing at `from`
-    /// although they may have committed more.
-    fn unconfirmed_end(
+    /// Returns whether the consumer can read nothing at `from`, although an earlier leader may have
+    /// committed more.
+    fn is_at_unconfirmed_end(
         &self,
         partition: &Partition,
         view: &OffsetSnapshot,
         from: Offset,
-    ) -> Option<Offset> {
-        if view.is_high_watermark_current
-            || from < self.limits.readable_end(view)
-            || self.nearby.is_debugging()
-        {
-            return None;
-        }
-        let inherited_end = partition.inherited_end_offset();
-        (from.max(view.high_watermark) < inherited_end).then_some(inherited_end)
+    ) -> bool {
+        !view.is_high_watermark_current
+            && from >= self.limits.readable_end(view)
+            && !self.nearby.is_debugging()
+            && from.max(view.high_watermark) < partition.inherited_end_offset()
     }
 
     /// Returns whether the offset may be in a remote log that only the leader knows of yet.
@@ -478,17 +467,17 @@ impl ReadRound {
     /// Keeps consumers from taking an old high watermark for the end of a partition.
     ///
     /// After the whole wait they get an error on which all clients retry. A response that other
-    /// partitions have ended sooner shows more records instead, because an error would make the
+    /// partitions have ended sooner has unknown offsets instead, because an error would make the
     /// client back off in every election.
     pub(super) fn withhold_unconfirmed_ends(&mut self, has_waited: bool) {
-        for UnconfirmedEnd { index, inherited_end } in self.unconfirmed_ends.drain(..) {
+        for index in self.unconfirmed_ends.drain(..) {
             let response = &mut self.responses[index];
             if has_waited {
                 let code = ErrorCode::NotLeaderOrFollower;
                 *response = FetchPartitionResponse::failed(response.partition, code);
             } else {
-                response.high_watermark = inherited_end;
-                response.last_stable_offset = inherited_end;
+                response.high_watermark = UNKNOWN_OFFSET;
+                response.last_stable_offset = UNKNOWN_OFFSET;
             }
         }
     }
