@@ -239,8 +239,8 @@ impl Cluster {
         self.try_send(BrokerRequest::Died(broker_id));
     }
 
-    /// Sends a request to the metadata thread. Returns false if its queue is full. If the thread has
-    /// ended, the request is dropped with its reply channel, as when the controller resigns.
+    /// Sends a request to the metadata thread. Returns false if its queue is full. If the thread
+    /// has ended, the request is dropped with its reply channel, as when the controller resigns.
     pub fn try_send(&self, request: BrokerRequest) -> bool {
         !matches!(self.requests.try_send(request), Err(TrySendError::Full(_)))
     }
