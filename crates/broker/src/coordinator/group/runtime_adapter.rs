@@ -120,6 +120,7 @@ impl Shard for GroupShard {
             GroupRequest::ResetOffsets(request) => Some(&request.commit.group_id),
             GroupRequest::MemberHeartbeat(_, heartbeat) => Some(&heartbeat.group_id),
             GroupRequest::StreamsHeartbeat(heartbeat) => Some(&heartbeat.group_id),
+            GroupRequest::DeleteOffsets(request) => Some(&request.group_id),
             GroupRequest::ShareState(request) => Some(&request.group_id),
             GroupRequest::RestoreOffsets(request) => Some(&request.group_id),
             GroupRequest::MirrorOffsets(request) => Some(&request.group.group_id),
