@@ -199,6 +199,13 @@ impl Partition {
         request
     }
 
+    /// Returns whether the replica has been notified that all its records are synced.
+    #[cfg(test)]
+    pub(crate) fn has_synced_all(&self) -> bool {
+        let state = self.shared.lock();
+        state.replica.durable_end_offset() == state.replica.log_end_offset()
+    }
+
     pub(super) fn damaged_ranges(&self) -> Vec<Range<Offset>> {
         self.log.damage().map(|damage| damage.ranges).unwrap_or_default()
     }

@@ -29,7 +29,6 @@ use crate::{
     common::clock::SystemClock,
     partition::{
         ApplyOutcome, Leadership, Partition,
-        purgatory::{ProduceWait, ProduceWaiter},
         replica_manager::{LeaderAndEpoch, Role, TopicSpec},
     },
 };
@@ -137,10 +136,8 @@ impl Node {
         let reserved = self.wal.try_reserve(entry.memory_bytes()).expect("an open log");
         let partition = self.partition(partition);
         let mut reservation = reserved.expect("there is room");
-        let wait = ProduceWait::new(1);
-        let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot: 0 };
-        partition.append(entry, Acks::Leader, Some(waiter), &mut reservation).expect("a leader");
-        while !wait.is_complete() {
+        partition.append(entry, Acks::None, None, &mut reservation).expect("a leader");
+        while !partition.has_synced_all() {
             std::thread::yield_now();
         }
     }
