@@ -185,11 +185,6 @@ fn remarks(proposal: &Proposal) -> Vec<String> {
         let (all, names) =
             (count(shrinking.len() as u64, "partition"), partition_names(&shrinking));
         lines.push(format!("warning: {all} will have fewer replicas than now: {names}"));
-        lines.push(
-            "Damage that no node has noticed in the remaining replicas then becomes final. To \
-             check them first, see \"When a disk damages records\" in docs/operations/failures.md"
-                .to_owned(),
-        );
     }
     for (topic, key) in REGROWING_TOPICS {
         if shrinking.iter().any(|(name, _)| name == topic) {
@@ -290,9 +285,7 @@ sizes may be too low, because these nodes reported no sizes: 3
         let moves = vec![moved(0, &[1], &[1, 2]), moved(1, &[1, 2, 3], &[1, 2])];
         let proposal = proposal(snapshot(3, &[&[1], &[1, 2, 3]]), moves, Vec::new());
         let expected = "warning: 1 partition will have fewer replicas than now: t-1";
-        let lines = remarks(&proposal);
-        assert_eq!((&*lines[0], lines.len()), (expected, 2));
-        assert!(lines[1].contains("then becomes final"), "{lines:?}");
+        assert_eq!(remarks(&proposal), [expected]);
     }
 
     #[test]

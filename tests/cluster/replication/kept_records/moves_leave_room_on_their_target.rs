@@ -36,7 +36,7 @@ fn a_move_that_would_fill_its_target_pauses_and_is_cancelled() {
     let (code, text) = run_line(&line);
     assert!(code == 1 && text.contains("node 3 would receive"), "{text}");
     let preview = tidelog(&cluster, "topic move orders -p 0 --to 1 --dry-run");
-    assert!(preview.contains("Damage that no node has noticed"), "{preview}");
+    assert!(preview.contains("will have fewer replicas than now"), "{preview}");
 
     // Kafka's tools have no preview.
     reassign(&mut cluster[1].wire(), TOPIC, &[1, 3]);
