@@ -245,7 +245,7 @@ mod tests {
     fn the_preview_names_the_setting_that_undoes_a_move() {
         let shrink = Move { topic: "__consumer_offsets".to_owned(), ..moved(0, &[1, 2], &[1]) };
         let lines = remarks(&proposal(snapshot(2, &[&[1, 2]]), vec![shrink], Vec::new()));
-        assert!(lines[2].contains("offsets.topic.replication.factor"), "{lines:?}");
+        assert!(lines[1].contains("offsets.topic.replication.factor"), "{lines:?}");
     }
 
     #[test]

@@ -145,7 +145,9 @@ impl ThreeBrokers {
         let controller = &self.test.state.active.as_ref().expect("it is active").controller;
         let planned = controller.begin_shutdown(PAIR[0], self.epochs[&PAIR[0]]);
         self.test.state.propose(planned.records, Vec::new());
-        let created = self.test.create("later");
+        // With more replicas, a death would shrink its ISR to one, and wait for signs of life.
+        let later = CreateTopic { replication_factor: 1, ..CreateTopic::with_defaults("later") };
+        let created = self.test.create_topic(later);
         assert_eq!(self.held_plans(), 2);
         created
     }
