@@ -112,7 +112,9 @@ fn a_backfill_waits_from_its_arrival_until_the_cap() {
     let options = few_shards().quick_tiering().store_directory(store.path());
     let node = Node::start(options.expect_log("unread"));
     let commands = Commands(node.bootstrap());
-    let held = "--partitions 1 -c retention.groups=g -c retention.groups.max.ms=3100";
+    // With a longer retention, the record would stay for that long even without the group.
+    let held = "--partitions 1 -c retention.ms=100 -c retention.groups=g \
+                -c retention.groups.max.ms=3100";
     for (topic, flags) in [("local", ""), ("tiered", "-c remote.storage.enable=true")] {
         commands.succeed(&[&format!("tidelog topic create {topic} {held} {flags}")]);
         let (began, record) = (Instant::now(), r#"{"value":"old","timestamp":1}"#);
