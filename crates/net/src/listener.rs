@@ -4,7 +4,7 @@ use std::{
     fs::File,
     future::Future,
     io,
-    net::{IpAddr, SocketAddr, TcpListener as StdListener},
+    net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener as StdListener},
     os::fd::AsRawFd as _,
     pin::{Pin, pin},
     sync::{
@@ -81,6 +81,8 @@ pub struct ListenerSecurity {
 #[derive(Debug)]
 pub struct Listener {
     socket: StdListener,
+    /// A socket on another address, whose connections count against the same limits.
+    second_socket: Option<StdListener>,
     address: SocketAddr,
     state: ListenerState,
 }
@@ -137,7 +139,19 @@ impl Listener {
             Ok((socket, address))
         });
         let (socket, bound) = bound.map_err(|source| BindError { address, source })?;
-        Ok(Listener { socket, address: bound, state: ListenerState::new(name, limits) })
+        let state = ListenerState::new(name, limits);
+        Ok(Listener { socket, second_socket: None, address: bound, state })
+    }
+
+    /// Also listens on `::1`, with the same port and the same limits.
+    ///
+    /// # Errors
+    /// If that address cannot be bound.
+    pub fn add_ipv6_loopback(&mut self) -> Result<(), BindError> {
+        let address = SocketAddr::from((Ipv6Addr::LOCALHOST, self.address.port()));
+        let socket = listen(address, true, &self.state.limits.config);
+        self.second_socket = Some(socket.map_err(|source| BindError { address, source })?);
+        Ok(())
     }
 
     /// Sets what the listener requires of its clients.
@@ -175,7 +189,10 @@ impl Listener {
         service: Arc<S>,
         shutdown: impl Future<Output = ()> + Send,
     ) -> io::Result<Drained> {
-        let listener = TcpListener::from_std(self.socket)?;
+        let sockets = ListeningSockets {
+            first: TcpListener::from_std(self.socket)?,
+            second: self.second_socket.map(TcpListener::from_std).transpose()?,
+        };
         let state = Arc::new(self.state);
         let mut shutdown = pin!(shutdown);
         let mut ticks = pin!(state.pauses.run());
@@ -185,17 +202,17 @@ impl Listener {
                 biased;
                 () = &mut shutdown => break,
                 never = &mut ticks => match never {},
-                accepted = acceptor.accept(&listener) => match accepted {
+                accepted = acceptor.accept(&sockets) => match accepted {
                     Ok((socket, peer)) => acceptor.admit(socket, peer, &service),
                     Err(error) => {
-                        if let Some((socket, peer)) = acceptor.recover(&listener, &error).await {
+                        if let Some((socket, peer)) = acceptor.recover(&sockets, &error).await {
                             acceptor.admit(socket, peer, &service);
                         }
                     }
                 },
             }
         }
-        drop(listener);
+        drop(sockets);
         Ok(state.drain().await)
     }
 }
@@ -342,7 +359,7 @@ impl<'a> Acceptor<'a> {
 
     /// Accepts the next connection once the rate limit allows. As in Kafka, throttled connections
     /// wait in the backlog, where they cost nothing.
-    async fn accept(&mut self, listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
+    async fn accept(&mut self, sockets: &ListeningSockets) -> io::Result<(TcpStream, SocketAddr)> {
         let now = Instant::now();
         let (limits, name) = (&self.state.limits, &self.state.name);
         let delay = limits.accept_delay(name, &mut self.creation_rate, now);
@@ -354,7 +371,7 @@ impl<'a> Acceptor<'a> {
             }
             sleep(delay).await;
         }
-        accept(listener).await
+        sockets.accept().await
     }
 
     fn admit<S: Service>(&mut self, socket: TcpStream, peer: SocketAddr, service: &Arc<S>) {
@@ -394,7 +411,7 @@ impl<'a> Acceptor<'a> {
     /// spare descriptor, and returns it only if a new spare can be opened.
     async fn recover(
         &mut self,
-        listener: &TcpListener,
+        sockets: &ListeningSockets,
         error: &io::Error,
     ) -> Option<(TcpStream, SocketAddr)> {
         self.state.metrics.accept_errors.inc();
@@ -406,7 +423,7 @@ impl<'a> Acceptor<'a> {
         let mut accepted = None;
         if self.spare.take().is_some() {
             // The timeout covers a client that has disconnected meanwhile.
-            accepted = timeout(ACCEPT_BACKOFF, accept(listener)).await.ok().and_then(Result::ok);
+            accepted = timeout(ACCEPT_BACKOFF, sockets.accept()).await.ok().and_then(Result::ok);
         }
         self.spare = spare_descriptor();
         if self.spare.is_none()
@@ -423,10 +440,24 @@ impl<'a> Acceptor<'a> {
     }
 }
 
-/// Accepts a connection, converting an IPv4-mapped IPv6 peer address to IPv4.
-async fn accept(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
-    let (socket, peer) = listener.accept().await?;
-    Ok((socket, SocketAddr::new(peer.ip().to_canonical(), peer.port())))
+/// The sockets of a listener that serves.
+struct ListeningSockets {
+    first: TcpListener,
+    second: Option<TcpListener>,
+}
+
+impl ListeningSockets {
+    /// Accepts a connection, converting an IPv4-mapped IPv6 peer address to IPv4.
+    async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        let (socket, peer) = match &self.second {
+            None => self.first.accept().await?,
+            Some(second) => tokio::select! {
+                accepted = self.first.accept() => accepted?,
+                accepted = second.accept() => accepted?,
+            },
+        };
+        Ok((socket, SocketAddr::new(peer.ip().to_canonical(), peer.port())))
+    }
 }
 
 fn spare_descriptor() -> Option<File> {
@@ -490,7 +521,7 @@ fn is_local_peer(peer: IpAddr, local: IpAddr) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{Ipv4Addr, Ipv6Addr};
+    use std::net::Ipv4Addr;
 
     use super::*;
     use crate::{limits::DescriptorLimits, metrics::NetMetrics};

@@ -34,9 +34,9 @@ const LOCALHOST: &str = "localhost";
 
 /// Every socket that a node listens on.
 pub struct Sockets {
-    /// The sockets of the client listeners. A listener on `localhost` may have two.
+    /// The client listeners.
     pub clients: Vec<Listener>,
-    /// The addresses of each client listener.
+    /// The addresses of each of `clients`, in the same order.
     pub addresses: Vec<ListenerAddresses>,
     /// The controller listener for other nodes; `None` on a standalone node.
     pub nodes: Option<NodeSocket>,
@@ -132,12 +132,11 @@ impl Sockets {
                      Metadata responses"
                 );
             }
-            let second = bind_ipv6_loopback(&config, listening.port(), &limits);
-            clients.extend([socket].into_iter().chain(second).map(|it| (it, config.clone())));
+            clients.push(socket);
             addresses.push(ListenerAddresses { config, listening, advertised });
         }
-        let secured = clients.into_iter().map(|(socket, config): (Listener, ListenerConfig)| {
-            socket.with_security(client_security(&config, &addresses, tls))
+        let secured = clients.into_iter().zip(&addresses).map(|(socket, own)| {
+            socket.with_security(client_security(&own.config, &addresses, tls))
         });
         let clients = secured.collect::<io::Result<_>>()?;
         let admin = settings.broker.admin()?;
@@ -292,25 +291,24 @@ fn client_security(
 }
 
 fn bind_clients(config: &ListenerConfig, limits: &Arc<Limits>) -> anyhow::Result<Listener> {
-    let address = match config.address.host.as_str() {
-        LOCALHOST => (Ipv4Addr::LOCALHOST, config.address.port).into(),
-        _ => resolve(&config.address)?,
-    };
+    if config.address.host == LOCALHOST {
+        return Ok(bind_localhost(config, limits)?);
+    }
+    let address = resolve(&config.address)?;
     let bind = if config.ipv6_only { Listener::bind_ipv6_only } else { Listener::bind };
     Ok(bind(&config.name, address, limits)?)
 }
 
-/// Binds `::1` for a listener on `localhost`, because some clients try only that address of the
-/// name. The machine may have no IPv6.
-fn bind_ipv6_loopback(
-    config: &ListenerConfig,
-    port: u16,
-    limits: &Arc<Limits>,
-) -> Option<Listener> {
-    if config.address.host != LOCALHOST {
-        return None;
+/// Binds both addresses of `localhost`, because some clients try only one of them.
+fn bind_localhost(config: &ListenerConfig, limits: &Arc<Limits>) -> Result<Listener, BindError> {
+    let port = config.address.port;
+    let mut listener = Listener::bind(&config.name, (Ipv4Addr::LOCALHOST, port).into(), limits)?;
+    match listener.add_ipv6_loopback() {
+        // The other process would get some of this node's clients.
+        Err(error) if error.source.kind() == io::ErrorKind::AddrInUse && port != 0 => Err(error),
+        // The machine may have no IPv6.
+        Ok(()) | Err(_) => Ok(listener),
     }
-    Listener::bind_ipv6_only(&config.name, (Ipv6Addr::LOCALHOST, port).into(), limits).ok()
 }
 
 /// Adds advice to an address-in-use error.
