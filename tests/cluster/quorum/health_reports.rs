@@ -13,7 +13,7 @@ use tidelog_tests::{
     groups::{await_coordinator, group_id, join_alone},
     node::{NODE_TIMEOUT, Node, Options, STANDARD_AUTHORIZER},
     ports,
-    status::{wait_for_finding, wait_for_findings, wait_until_fixed},
+    status::{run_line, wait_for_finding, wait_for_findings, wait_until_fixed},
     topics::NewTopic,
     wire::{Wire, produce_request},
 };
@@ -109,6 +109,28 @@ fn a_node_without_the_authorizer_is_a_problem() {
         [1, 2].map(|it| cluster[it].metric("tidelog_authorizer_enabled").unwrap()),
         [1., 0.]
     );
+}
+
+#[test]
+fn a_node_without_the_authorizer_never_serves_a_cluster_that_has_acls() {
+    let open = Options::default().expect_node_failures().expect_log("the cluster has ACLs");
+    let closed = |options: Options| {
+        let options = options.set("authorizer.class.name", STANDARD_AUTHORIZER);
+        options.set("super.users", "User:ANONYMOUS")
+    };
+    let mut cluster = Cluster::start(2, closed(open.clone()));
+    let add = format!("tidelog acl add -u shop --producer -t orders {}", flags(&cluster[1]));
+    assert_eq!(run_line(&add).0, 0);
+    let new = cluster.add(open);
+    // The first start fetches the ACLs, and the second finds them on its disk.
+    for start in 1..=2 {
+        cluster[new].spawn();
+        assert_eq!(cluster[new].wait_for_exit(CLUSTER_TIMEOUT).code(), Some(1));
+        let log = cluster[new].log_text();
+        assert_eq!(log.matches("authorizer.class.name is not set").count(), start, "{log}");
+    }
+    cluster[new].change(closed);
+    cluster[new].restart();
 }
 
 #[test]

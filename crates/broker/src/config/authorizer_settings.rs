@@ -16,7 +16,27 @@ pub(crate) const AUTHORIZER_MODE: &str = "authorizer.mode";
 /// The value of `authorizer.mode` with which no request is refused.
 pub(crate) const OBSERVE: &str = "observe";
 
+/// The error of a node whose settings omit the authorizer, although its cluster has ACLs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the cluster has ACLs, but authorizer.class.name is not set, so this node would allow every \
+     request. Set it to {STANDARD_AUTHORIZER}, with the same super.users as on the other nodes. To \
+     turn ACLs off, set it to the empty string"
+)]
+pub struct IgnoredAcls;
+
 impl NodeSettings {
+    /// Checks that a node may start in a cluster with this many ACLs.
+    ///
+    /// # Errors
+    /// If there are ACLs, and the settings neither name the authorizer nor turn it off.
+    pub fn check_authorizer(&self, acl_count: usize) -> Result<(), IgnoredAcls> {
+        if acl_count > 0 && !self.is_explicit("authorizer.class.name") {
+            return Err(IgnoredAcls);
+        }
+        Ok(())
+    }
+
     /// Returns a key and a message if the operator expects ACLs that this node would not apply.
     #[must_use]
     pub fn authorizer_problem(&self) -> Option<(&'static str, String)> {

@@ -64,8 +64,8 @@ settings! {
         /// separated by commas, the same on every node. If empty, the node is standalone.
         cluster_seeds: String = "cluster.seeds", Kind::Text, "";
         /// The principals that may act as nodes, separated by semicolons. If empty, those of
-        /// `super.users`. If that is empty too, mutual TLS admits every trusted certificate, and a
-        /// login only the node's own user.
+        /// `super.users`. If that is empty too, a login admits only the node's own user. Mutual TLS
+        /// then admits every trusted certificate, so it needs a list beside ACLs or logins.
         cluster_node_principals: PrincipalList = "cluster.node.principals", PrincipalList::KIND, "";
         /// Lets nodes connect without TLS or a login, although this node has them, or requires
         /// logins or ACLs of its clients. While it is true, anyone who reaches the controller
@@ -216,7 +216,8 @@ settings! {
         logging_level: String = "logging.level",
             Kind::Choice(&["off", "error", "warn", "info", "debug", "trace"]), "info", dynamic;
         /// Turns ACLs on: org.apache.kafka.metadata.authorizer.StandardAuthorizer. If empty, every
-        /// client may do everything. Set it on all nodes.
+        /// client may do everything. Set it on all nodes. If the cluster has ACLs, a node starts
+        /// only if this is set, even to the empty string.
         authorizer_class_name: AuthorizerClass = "authorizer.class.name", AuthorizerClass::KIND, "";
         /// What happens to a request that the ACLs don't allow: `enforce` refuses it, `observe`
         /// serves it and lists it in `tidelog acl preview`.

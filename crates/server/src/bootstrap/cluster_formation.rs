@@ -115,7 +115,8 @@ pub fn standalone_identity(
 ///
 /// # Errors
 /// If the seeds belong to two clusters or to another cluster, the cluster has excluded this
-/// directory or has an outdated node, a signal interrupted the wait, or I/O fails.
+/// directory or has an outdated node, this node would ignore the stored ACLs, a signal interrupted
+/// the wait, or I/O fails.
 pub fn join_cluster(
     data_dir: &DataDir<'_>,
     settings: &NodeSettings,
@@ -162,6 +163,7 @@ pub fn join_cluster(
             let members = stored.member_addresses(me.node_id, listener, &addresses);
             reject_outdated_cluster(&me, members, security.clone())?;
         }
+        settings.check_authorizer(stored.image.acls().count())?;
         stored.record_start(data_dir, (&before, &current), &addresses)?;
         let state = (stored.state.clone(), stored.incarnations());
         let peers = Peers::start_with_state(me, state, nodes.socket, security, metrics)?;

@@ -162,6 +162,12 @@ fn start_and_serve(
     let node = parts.start(&start, &runtime, stage, known.is_some());
     let wal_dir = settings.broker.wal_dir();
     let node = node.map_err(|error| explain_full_disk(error, &**fs, dir, wal_dir.as_deref()))?;
+    // A standalone or a new node learns of the ACLs only now. It has served no client yet.
+    if let Err(ignored) = settings.check_authorizer(node.broker.acl_count()) {
+        runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+        node.stop()?;
+        bail!(ignored);
+    }
     starting.admit_http_clients(&mut sockets, tls, &access, (&node.broker, identity.cluster_id))?;
     node.share_process_info(Arc::clone(&sockets.limits), &reloader, starting.schemas.get());
 

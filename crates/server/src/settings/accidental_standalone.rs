@@ -40,7 +40,8 @@ impl LoadedSettings {
                 [] => {}
                 [(Some(id), _)]
                     if own_ids.is_empty() || own_ids.iter().any(|identity| identity == id) => {}
-                [(None, address)] => self.warnings.push(remark(format!(
+                // The address may be this node's own, unless another setting suggests a cluster.
+                [(None, address)] if second_sign.is_none() => self.warnings.push(remark(format!(
                     "{} is ignored by Tidelog, so this node runs alone. If {address} is another \
                      node, {SET_SEEDS}",
                     name(given)
@@ -66,7 +67,7 @@ impl LoadedSettings {
     }
 
     /// Describes a setting that a file for a single broker wouldn't have. Such files have
-    /// `zookeeper.connect` too, so that alone is no sign of a cluster.
+    /// `zookeeper.connect` or one controller too, so that alone is no sign of a cluster.
     fn second_cluster_sign(&self) -> Option<String> {
         let keys = FACTORS.into_iter().chain(["node.id"]);
         keys.filter(|key| self.settings.is_explicit(key)).find_map(|key| {

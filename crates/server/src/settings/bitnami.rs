@@ -79,7 +79,7 @@ impl LoadedSettings {
         let why = format!("{} has the data of node {}", dir.display(), then.node_id);
         if !dir.join(BITNAMI_APPLIED_FILE).exists() && earlier.problems.is_empty() {
             let mut trial = load_without(&unread, &why);
-            trial.load_tls();
+            trial.load_tls_unchecked();
             let problem = trial.problems.first().map(Diagnostic::to_string);
             if let Some(problem) = problem.or_else(|| trial.foreign_listener()) {
                 let why = format!("{why}, and the {PREFIX}* variables would stop it ({problem})");

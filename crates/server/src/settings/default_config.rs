@@ -14,7 +14,8 @@ const HEADING: &str = "\
 ";
 /// Settings that act differently once they are set, even to their default. For example, a new
 /// cluster would get one replica instead of three. The file has them as comments.
-const LEFT_UNSET: [&str; 7] = [
+const LEFT_UNSET: [&str; 8] = [
+    "authorizer.class.name",
     "authorizer.mode",
     "broker.heartbeat.interval.ms",
     "broker.session.timeout.ms",

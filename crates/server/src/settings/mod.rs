@@ -297,6 +297,7 @@ impl LoadedSettings {
             let origin = self.origin("wal.dir").clone();
             self.problems.push(Diagnostic { origin, text: format!("{error:#}") });
         }
+        self.check_stored_acls();
         self.warn_about_ipv4_wildcards();
         self.warn_about_broker_file();
         self.warn_about_missing_store_directory();

@@ -60,6 +60,13 @@ fn is_limit(key: &str) -> bool {
 impl LoadedSettings {
     /// Reads the keystores and truststores. Returns `None` if the node can't start.
     pub fn load_tls(&mut self) -> Option<ListenerTls> {
+        let tls = self.load_tls_unchecked()?;
+        self.check_node_certificates(&tls);
+        self.problems.is_empty().then_some(tls)
+    }
+
+    /// As [`Self::load_tls`], but accepts an unsafe setup. [`Self::check_setup`] says why.
+    pub(super) fn load_tls_unchecked(&mut self) -> Option<ListenerTls> {
         // The errors would only repeat a problem with the settings, which also keeps `--secure`
         // from creating its files.
         let can_load = self.has_valid_listeners && self.security_files.is_none();
@@ -70,10 +77,7 @@ impl LoadedSettings {
 
     fn read_stores(&mut self) -> Option<ListenerTls> {
         let errors = match ListenerTls::load(&self.settings) {
-            Ok(tls) => {
-                self.warn_about_unlisted_nodes(&tls);
-                return Some(tls);
-            }
+            Ok(tls) => return Some(tls),
             Err(errors) => errors,
         };
         for (listener, error) in errors {
@@ -82,16 +86,6 @@ impl LoadedSettings {
             self.problems.push(Diagnostic { origin, text: format!("listener {listener}: {text}") });
         }
         None
-    }
-
-    fn warn_about_unlisted_nodes(&mut self, tls: &ListenerTls) {
-        let is_mutual = tls.nodes.is_some() && tls.node_login.is_none();
-        if is_mutual && self.settings.broker.node_principals().0.is_empty() {
-            let text = "every certificate that the truststore accepts can act as a node, and so as \
-                        any user; list the nodes' principals in cluster.node.principals";
-            let origin = self.origin("cluster.node.principals").clone();
-            self.warnings.push(Diagnostic { origin, text: text.to_owned() });
-        }
     }
 
     /// Reads the JAAS file, and checks everything about security that needs no other file.

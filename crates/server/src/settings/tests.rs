@@ -337,7 +337,8 @@ fn settings_that_may_mean_one_node_start_and_warn_only_if_they_may_mean_a_cluste
 }
 
 #[test]
-fn zookeepers_address_stops_a_node_only_beside_a_second_sign_of_a_cluster() {
+fn an_unread_address_stops_a_node_only_beside_a_second_sign_of_a_cluster() {
+    const CONTROLLER: (&str, &str) = ("KAFKA_KRAFT_QUORUM_BOOTSTRAP_SERVERS", "kafka-0:9093");
     const ZOOKEEPER: (&str, &str) = ("KAFKA_ZOOKEEPER_CONNECT", "z:2181");
     const SECOND: (&str, &str) = ("KAFKA_BROKER_ID", "2");
     for (variables, errors) in [
@@ -346,6 +347,9 @@ fn zookeepers_address_stops_a_node_only_beside_a_second_sign_of_a_cluster() {
         (&[SECOND], 0),
         (&[SECOND, ("REGISTRY_ZOOKEEPER_CONNECT", "z:2181")], 0),
         (&[SECOND, ZOOKEEPER, ("KAFKA_CLUSTER_SEEDS", "localhost:1,localhost:2")], 0),
+        (&[CONTROLLER, ("KAFKA_BROKER_ID", "1")], 0),
+        (&[SECOND, CONTROLLER], 1),
+        (&[CONTROLLER, ("KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR", "3")], 1),
         (&[SECOND, ZOOKEEPER], 1),
         (&[SECOND, ("KAFKA_CFG_ZOOKEEPER_CONNECT", "z:2181")], 1),
         (&[ZOOKEEPER, ("KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR", "3")], 1),

@@ -9,6 +9,7 @@ use super::{Diagnostic, LoadedSettings};
 use crate::{
     bootstrap::{host_name_check::is_only_this_machine, restore_from_backup::StoredMetadata},
     data_dir::identity::Identity,
+    runtime::listener_tls::ListenerTls,
 };
 
 impl LoadedSettings {
@@ -45,6 +46,40 @@ impl LoadedSettings {
              cluster.plaintext.allowed=true"
         );
         self.problems.push(Diagnostic { origin: self.origin("cluster.seeds").clone(), text });
+    }
+
+    /// Rejects mutual TLS that admits every trusted certificate as a node, if that would bypass the
+    /// ACLs or the logins. Otherwise its holder may do everything as a client too.
+    pub(super) fn check_node_certificates(&mut self, tls: &ListenerTls) {
+        let broker = &self.settings.broker;
+        let (Some((_, keys)), None) = (&tls.nodes, &tls.node_login) else { return };
+        let Ok(Listeners { clients, .. }) = Listeners::read(broker) else { return };
+        let requires_login =
+            !clients.is_empty() && clients.iter().all(|client| client.security_protocol.has_sasl());
+        let is_restricted = requires_login || broker.authorizer_class_name.is_set();
+        if !is_restricted || !broker.node_principals().0.is_empty() {
+            return;
+        }
+        let own = keys.own_principal().expect("mutual TLS must have mapped the node's certificate");
+        let text = format!(
+            "clients need a login or ACLs, but any certificate that the truststore accepts could \
+             join as a node, read all records and act as any user. List the principals of all \
+             nodes in cluster.node.principals, separated by semicolons. This node's is {}",
+            own.as_str().escape_debug()
+        );
+        self.problems.push(Diagnostic { origin: self.origin("cluster.seeds").clone(), text });
+    }
+
+    /// Rejects a node that would ignore the ACLs in its data directory. A start checks this later,
+    /// when it has read the metadata anyway.
+    pub(super) fn check_stored_acls(&mut self) {
+        let Ok(dir) = self.settings.broker.data_dir() else { return };
+        let Ok(identity) = Identity::read(&StdFileSystem, &dir) else { return };
+        let acls = StoredMetadata::read(&dir, &identity).image.acls().count();
+        if let Err(error) = self.settings.check_authorizer(acls) {
+            let origin = self.origin("log.dirs").clone();
+            self.problems.push(Diagnostic { origin, text: error.to_string() });
+        }
     }
 
     /// Rejects a listener that doesn't verify the issuer or the audience of tokens.

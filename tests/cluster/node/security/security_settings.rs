@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::{Command, Output},
@@ -13,9 +14,9 @@ use kafka_protocol::messages::{
 use tidelog_tests::{
     alter_configs::{ConfigResource, alter},
     external_programs::{files_below, finish, run, tidelog, wait_until},
-    node::{NODE_TIMEOUT, Node, Options},
+    node::{NODE_TIMEOUT, Node, Options, STANDARD_AUTHORIZER},
     ports,
-    wire::text,
+    wire::{Wire, text},
 };
 
 const INVALID_REQUEST: i16 = 42;
@@ -243,6 +244,62 @@ fn a_node_without_settings_has_only_loopback_addresses() {
     let value = |key| &settings.iter().find(|it| it["key"] == key).unwrap()["value"];
     assert_eq!(value("listeners"), "PLAINTEXT://localhost:9092");
     assert_eq!(value("admin.listener"), "127.0.0.1:9644");
+}
+
+#[test]
+fn a_listener_on_localhost_needs_both_addresses_and_has_one_limit_for_them() {
+    /// The limit, and the places that local clients have beyond it.
+    const ADMITTED: usize = 2 + 5;
+    let port = ports::free();
+    let [ipv4, ipv6] = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()]
+        .map(|ip| SocketAddr::new(ip, port));
+    let Ok(other_program) = TcpListener::bind(ipv6) else {
+        return; // this machine has no IPv6
+    };
+    let options = Options::default()
+        .listen(&format!("LOCAL://localhost:{port}"))
+        .set("listener.security.protocol.map", "LOCAL:PLAINTEXT")
+        .set("listener.name.local.max.connections", "2");
+    let dir = tempfile::tempdir().unwrap();
+    let options = options.expect_log("cannot listen").expect_log("refus");
+    let mut node = Node::at(dir.path().join("data"), options);
+    node.spawn();
+    assert_eq!(node.wait_for_exit(NODE_TIMEOUT).code(), Some(1));
+    node.wait_for_log(&format!("cannot listen on {ipv6}"));
+
+    drop(other_program);
+    node.restart();
+    let serve = |address| {
+        let mut wire = Wire::connect_to(address)?;
+        wire.api_versions().map(|_| wire)
+    };
+    let mut served = vec![serve(ipv6).unwrap()];
+    served.extend((1..ADMITTED).map(|_| serve(ipv4).unwrap()));
+    assert_eq!([ipv4, ipv6].map(|address| serve(address).is_ok()), [false, false]);
+    drop(served);
+}
+
+#[test]
+fn a_directory_with_acls_needs_the_authorizer_or_an_empty_setting() {
+    const REFUSAL: &str = "the cluster has ACLs, but authorizer.class.name is not set";
+    let options = Options::default().set("authorizer.class.name", STANDARD_AUTHORIZER);
+    let mut node = Node::start(options.set("super.users", "User:ANONYMOUS"));
+    let server = node.bootstrap();
+    run(command(&["acl", "add", "-u", "shop", "--producer", "-t", "orders", "-b", &server]), "");
+    assert!(node.terminate().success());
+
+    let file = node.dir().with_file_name("server.properties");
+    for (line, code) in [("", 2), ("authorizer.class.name=", 0)] {
+        fs::write(&file, format!("log.dirs={}\n{line}", node.dir().display())).unwrap();
+        let output = finish(command(&["config", "check", text_of(&file)]), "");
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+    }
+    node.change(|_| Options::default().expect_log("the cluster has ACLs"));
+    node.spawn();
+    assert_eq!(node.wait_for_exit(NODE_TIMEOUT).code(), Some(1));
+    node.wait_for_log(REFUSAL);
+    node.change(|options| options.env("KAFKA_AUTHORIZER_CLASS_NAME", ""));
+    node.restart();
 }
 
 #[test]

@@ -66,6 +66,12 @@ impl Broker {
         self.audit.change(user.0, user.1, REGISTRY_API, change, result);
     }
 
+    /// Returns the number of ACLs in the cluster's metadata.
+    #[must_use]
+    pub fn acl_count(&self) -> usize {
+        self.image.load().acls().count()
+    }
+
     /// Returns whether requests are checked against ACLs, which they are in observe mode too.
     pub(crate) fn has_authorizer(&self) -> bool {
         self.authorizer.is_some()

@@ -47,7 +47,7 @@ fn a_node_logs_in_unless_its_certificate_identifies_it_and_stops_if_nothing_does
     for (protocols, set, expected) in [
         (SASL, &[][..], "login as b"),
         (["SASL_SSL", "SASL_PLAINTEXT"], &[], "login as c"),
-        (["SASL_SSL", "SSL"], &[], "mutual TLS"),
+        (["SASL_SSL", "SSL"], &["cluster.node.principals=User:CN=node"], "mutual TLS"),
         (["SSL", "PLAINTEXT"], &["super.users=User:CN=node;User:c"], "mutual TLS"),
         (["SSL", "PLAINTEXT"], &["super.users=User:c"], "login as c"),
         (["SASL_SSL", "SSL"], &["super.users=User:admin"], "login as b"),
@@ -56,6 +56,25 @@ fn a_node_logs_in_unless_its_certificate_identifies_it_and_stops_if_nothing_does
         (SASL, &["cluster.node.principals=User:CN=node"], "add User:b to"),
         (SASL, &["sasl.mechanism.inter.broker.protocol=OAUTHBEARER"], "write PLAIN, SCRAM"),
         (SASL, &["sasl.mechanism.inter.broker.protocol=PLAIN"], "Write listener.name.in.plain."),
+    ] {
+        let (outcome, _) = load(protocols, set);
+        assert!(outcome.contains(expected), "{protocols:?} {set:?}: {outcome}");
+    }
+}
+
+#[test]
+fn an_unlisted_certificate_is_a_nodes_only_if_it_bypasses_no_login_and_no_acl() {
+    const ACLS: &str =
+        "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer";
+    let refused = "This node's is User:CN=node";
+    for (protocols, set, expected) in [
+        (["SSL", "SSL"], &[ACLS][..], refused),
+        (["SSL", "PLAINTEXT"], &[ACLS], refused),
+        (["SASL_SSL", "SSL"], &[], refused),
+        (["SSL", "SSL"], &[ACLS, "super.users=User:CN=node"], "mutual TLS"),
+        (["SSL", "PLAINTEXT"], &["ssl.client.auth=required"], "mutual TLS"),
+        (["PLAINTEXT", "SSL"], &[], "mutual TLS"),
+        (["SASL_SSL", "SASL_SSL"], &[ACLS], "login as c"),
     ] {
         let (outcome, _) = load(protocols, set);
         assert!(outcome.contains(expected), "{protocols:?} {set:?}: {outcome}");
