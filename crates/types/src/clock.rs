@@ -7,6 +7,11 @@ use std::time::Duration;
 pub trait Clock: Send + Sync {
     /// Returns the wall-clock time in milliseconds since 1970, as in record timestamps. May jump.
     fn wall_ms(&self) -> i64;
+    /// Like [`Clock::wall_ms`], but later if another node's clock is ahead, and too few nodes have
+    /// responded to tell which is right.
+    fn latest_wall_ms(&self) -> i64 {
+        self.wall_ms()
+    }
     /// Returns the time to use for retention and expiry, in milliseconds since 1970. It is never
     /// later than [`Clock::wall_ms`], and is 0 while the wall clock can't be trusted.
     fn expiry_ms(&self) -> i64 {

@@ -53,9 +53,11 @@ pub(crate) struct ClusterClock {
     time: Mutex<ClusterTime>,
     /// Added to the monotonic clock: the earliest time that a timestamp may have.
     timestamp_offset_ms: AtomicI64,
+    /// Added to the monotonic clock: the earliest time of [`Clock::latest_wall_ms`].
+    latest_offset_ms: AtomicI64,
     /// Added to the monotonic clock: the latest time by which data may expire.
     expiry_offset_ms: AtomicI64,
-    /// The monotonic time at which both offsets are recomputed.
+    /// The monotonic time at which these offsets are recomputed.
     next_update_ms: AtomicI64,
     is_skewed: AtomicBool,
     has_logged_downtime: AtomicBool,
@@ -74,6 +76,7 @@ impl ClusterClock {
             machine,
             time: Mutex::new(time),
             timestamp_offset_ms: AtomicI64::new(NO_OFFSET),
+            latest_offset_ms: AtomicI64::new(NO_OFFSET),
             expiry_offset_ms: AtomicI64::new(NO_OFFSET),
             next_update_ms: AtomicI64::new(0),
             is_skewed: AtomicBool::new(false),
@@ -134,7 +137,9 @@ impl ClusterClock {
                 (NO_OFFSET, Some(trusted))
             }
         };
+        let latest = time.latest_offset_ms(own).filter(|latest| *latest > own);
         self.timestamp_offset_ms.store(timestamp, Ordering::Relaxed);
+        self.latest_offset_ms.store(latest.unwrap_or(NO_OFFSET), Ordering::Relaxed);
         self.expiry_offset_ms.store(expiry.unwrap_or(NO_OFFSET), Ordering::Relaxed);
         self.next_update_ms.store(milliseconds(elapsed) + UPDATE_INTERVAL_MS, Ordering::Release);
         let skew_ms = expiry.map_or(0, |expiry| own.saturating_sub(expiry));
@@ -183,6 +188,11 @@ impl Clock for ClusterClock {
     fn wall_ms(&self) -> i64 {
         let offset_ms = self.timestamp_offset_ms.load(Ordering::Relaxed);
         self.machine.wall_ms().max(milliseconds(self.elapsed()).saturating_add(offset_ms))
+    }
+
+    fn latest_wall_ms(&self) -> i64 {
+        let offset_ms = self.latest_offset_ms.load(Ordering::Relaxed);
+        self.wall_ms().max(milliseconds(self.elapsed()).saturating_add(offset_ms))
     }
 
     fn expiry_ms(&self) -> i64 {
@@ -254,6 +264,24 @@ mod tests {
             clock.on_voter_time(3, NOW_MS);
             let actual = (clock.wall_ms(), clock.expiry_ms(), skew.get());
             assert_eq!(actual, (timestamp_ms, expiry_ms, skew_ms / 1000));
+        }
+    }
+
+    #[test]
+    fn the_latest_time_follows_a_voter_that_no_majority_contradicts() {
+        for (own_ms, voters_ms, expected_ms) in [
+            (-MONTH_MS, &[0][..], 0),
+            (-MONTH_MS, &[0, 0], 0),
+            (0, &[-MONTH_MS], 0),
+            (0, &[MONTH_MS], MONTH_MS),
+            (0, &[MONTH_MS, 0], 0),
+            (0, &[], 0),
+        ] {
+            let skew = IntGauge::new("skew", "skew").unwrap();
+            let clock = ClusterClock::new(Arc::new(FrozenClock(NOW_MS + own_ms)), false, skew);
+            clock.set_voters(1, &[1, 2, 3]);
+            (2..).zip(voters_ms).for_each(|(voter, ms)| clock.on_voter_time(voter, NOW_MS + ms));
+            assert_eq!(clock.latest_wall_ms(), NOW_MS + expected_ms, "{own_ms} {voters_ms:?}");
         }
     }
 }

@@ -100,13 +100,27 @@ impl ClusterTime {
         if is_sole_voter {
             return TimeSource::OwnClock(self.trusted_offset_ms);
         }
+        let offsets = self.sorted_offsets(own_offset_ms);
+        offsets.into_iter().nth_back(majority - 1).map_or(TimeSource::Unknown, TimeSource::Majority)
+    }
+
+    /// Returns the offset that a majority has reached if the silent voters agree with the latest
+    /// known clock.
+    pub fn latest_offset_ms(&self, own_offset_ms: i64) -> Option<i64> {
+        let voters = self.voters.len() + usize::from(self.is_voter);
+        let offsets = self.sorted_offsets(own_offset_ms);
+        let silent = voters - offsets.len();
+        offsets.into_iter().nth_back((voters / 2).saturating_sub(silent))
+    }
+
+    fn sorted_offsets(&self, own_offset_ms: i64) -> Vec<i64> {
         let reported = self.voters.values().filter_map(|clock| match clock {
             VoterClock::Offset(offset_ms) => Some(*offset_ms),
             VoterClock::Unknown => None,
         });
         let mut offsets: Vec<_> = reported.chain(self.is_voter.then_some(own_offset_ms)).collect();
         offsets.sort_unstable();
-        offsets.into_iter().nth_back(majority - 1).map_or(TimeSource::Unknown, TimeSource::Majority)
+        offsets
     }
 
     fn track_jump(&mut self, offset_ms: i64, elapsed: Duration) {
