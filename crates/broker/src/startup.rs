@@ -52,7 +52,9 @@ use crate::{
         topic_defaults::topic_defaults,
     },
     coordinator::{
-        group::{self, GroupCoordinator, unread::UnreadCheck},
+        group::{
+            self, GroupCoordinator, empty_partitions::EmptyPartitionSearch, unread::UnreadCheck,
+        },
         runtime::{
             command_queue::CoordinatorHandle, coordinator_thread::CoordinatorThread,
             event_loop::Coordinator,
@@ -218,6 +220,7 @@ impl Broker {
             groups,
             shares,
             unread: wiring.unread,
+            empty_partitions: wiring.empty_partitions,
             heartbeat_pacer: Mutex::default(),
             streams_topics: Default::default(),
             pattern_turn: Arc::new(Semaphore::new(1)),
@@ -267,6 +270,7 @@ struct MetadataComponents {
 struct Wiring {
     node: NodeContext,
     unread: Arc<UnreadCheck>,
+    empty_partitions: Arc<EmptyPartitionSearch>,
     runtime: Handle,
     groups_mailbox: Arc<CoordinatorMailbox>,
     transactions_mailbox: Arc<CoordinatorMailbox>,
@@ -330,6 +334,7 @@ impl Wiring {
         }
         tasks.spawn(Arc::clone(&self.unread).run());
         let deletions = DeletionRecorder::start(Arc::clone(&losses), groups.clone(), &mut tasks);
+        tasks.spawn(Arc::clone(&self.empty_partitions).run(groups.clone()));
         if let Some(service) = service {
             service.accept_requests(PeerServices {
                 transactions: Arc::downgrade(&transactions),
@@ -371,7 +376,8 @@ fn start_metadata_thread(
 fn start_coordinator_threads(
     wiring: &Wiring,
 ) -> io::Result<(GroupCoordinator, TransactionCoordinator)> {
-    let groups = group::start(&wiring.node, &wiring.groups_mailbox, &wiring.unread)?;
+    let Wiring { node, groups_mailbox, unread, empty_partitions, .. } = wiring;
+    let groups = group::start(node, groups_mailbox, unread, empty_partitions)?;
     let (handle, coordinator) = wiring.transaction_coordinator();
     Ok((groups, CoordinatorThread::start("transactions", handle, coordinator)?))
 }
@@ -503,6 +509,7 @@ fn wire(
     };
     Wiring {
         unread: UnreadCheck::new(&node),
+        empty_partitions: EmptyPartitionSearch::new(&node),
         node,
         runtime: runtime.clone(),
         groups_mailbox: Arc::default(),

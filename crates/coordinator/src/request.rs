@@ -69,8 +69,11 @@ pub enum GroupRequest {
     Progress(String, TopicIdPartition),
     /// OffsetFetch.
     FetchOffsets(FetchOffsets),
-    /// Stores for a group which of the partitions with [`FetchedOffset::may_be_empty`] are empty.
-    StoreEmptyPartitions(String, Vec<TopicIdPartition>),
+    /// Like [`GroupRequest::FetchOffsets`], but all of a group's offsets include the starts of the
+    /// partitions that it has found empty. A mirror copies those.
+    FetchOffsetsWithStarts(FetchOffsets),
+    /// Reports what the leaders have in partitions in which a group has no offset.
+    ReportLogs(String, Vec<(TopicIdPartition, LogContent)>),
     /// OffsetDelete.
     DeleteOffsets(DeleteOffsets),
     /// ListGroups: the groups of this shard.
@@ -166,8 +169,8 @@ pub enum GroupResponse {
     MemberHeartbeat(Result<HeartbeatResult, GroupError>),
     /// The pattern's topics are stored, or no member needs them any more.
     PatternUpdated,
-    /// The response to [`GroupRequest::StoreEmptyPartitions`].
-    EmptyPartitionsStored,
+    /// The response to [`GroupRequest::ReportLogs`].
+    LogsReported,
     /// The ConsumerGroupDescribe or ShareGroupDescribe response.
     DescribeModern(Result<DescribedModernGroup, GroupError>),
     /// The StreamsGroupHeartbeat response.
@@ -461,9 +464,19 @@ pub struct FetchedOffset {
     /// Whether the shard's metadata lacks the partition, which may be new to the group if it
     /// exists. The caller must then check that it doesn't.
     pub is_unknown: bool,
-    /// Whether the caller must send [`GroupRequest::StoreEmptyPartitions`] if the partition is
-    /// empty.
+    /// Whether the caller must send [`GroupRequest::ReportLogs`] if the partition is empty.
     pub may_be_empty: bool,
+    /// Whether the partition would then start at its log start, because the group has committed.
+    pub starts_if_empty: bool,
+}
+
+/// Whether a partition has records that consumers can read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogContent {
+    /// It has none.
+    Empty,
+    /// It has some.
+    Records,
 }
 
 /// An OffsetDelete request.

@@ -335,9 +335,10 @@ impl GroupShard {
             GroupRequest::FetchOffsets(request) => {
                 self.respond(id, GroupResponse::FetchOffsets(self.fetch_offsets(request)))
             }
-            GroupRequest::StoreEmptyPartitions(group_id, partitions) => {
-                self.plan_empty_partitions(id, group_id, partitions)
+            GroupRequest::FetchOffsetsWithStarts(request) => {
+                self.respond(id, GroupResponse::FetchOffsets(self.fetch_with_starts(request)))
             }
+            GroupRequest::ReportLogs(group_id, logs) => self.plan_logs(id, group_id, logs, now),
             GroupRequest::DeleteOffsets(request) => self.plan_delete_offsets(id, request),
             GroupRequest::List(request) => {
                 let groups = self.groups.iter();

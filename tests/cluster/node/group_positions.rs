@@ -10,7 +10,7 @@ use tidelog_tests::{
     console::Console,
     external_programs::wait_until,
     groups::{commit, commit_request, committed, group_id, join_alone, leave},
-    mirror::Commands,
+    mirror::{Commands, SourceFiles},
     node::{NODE_TIMEOUT, Node, Options, STANDARD_AUTHORIZER},
     status::wait_for_finding,
     wire::text,
@@ -52,7 +52,9 @@ fn a_group_that_has_begun_reads_an_empty_partition_and_a_new_topic_from_their_st
          for g in g kafka; do tidelog group reset $g --create -t read --to end --yes; done",
     );
     for group in ["g", "kafka"] {
-        assert_eq!(fetch_as_member(&node, group, &["read", "old", "quiet"]), [3, -1, -1]);
+        // The periodic search may find `quiet` empty before the member's fetch does.
+        let offsets = fetch_as_member(&node, group, &["read", "old", "quiet"]);
+        assert!(offsets == [3, -1, -1] || (group == "g" && offsets == [3, -1, 0]), "{offsets:?}");
     }
     run(&node, "seq 3 | tidelog produce quiet; seq 3 | tidelog produce new --create");
     node.kill();
@@ -62,6 +64,31 @@ fn a_group_that_has_begun_reads_an_empty_partition_and_a_new_topic_from_their_st
     let topics = ["read", "old", "quiet", "new"];
     assert_eq!(fetch_as_member(&node, "g", &topics), [3, -1, 0, 0]);
     assert_eq!(fetch_as_member(&node, "kafka", &topics), [3, -1, -1, -1]);
+}
+
+#[test]
+fn a_mirror_and_a_restore_keep_the_start_of_an_empty_partition() {
+    let node = Node::start(Options::default().set("group.initial.rebalance.delay.ms", "0"));
+    run(
+        &node,
+        "tidelog topic create quiet; seq 3 | tidelog produce read --create
+         tidelog group reset g --create -t read --to end --yes",
+    );
+    fetch_as_member(&node, "g", &["read", "quiet"]);
+
+    let (files, options) = SourceFiles::new(Options::default());
+    files.write("old", &format!("bootstrap.servers={}", node.bootstrap()));
+    let copy = Node::start(options);
+    run(&copy, "tidelog mirror create old --yes");
+    wait_until("the group is copied", NODE_TIMEOUT, || {
+        ["read", "quiet"].map(|topic| committed(&mut copy.wire(), "g", topic)) == [Some(3), Some(0)]
+    });
+    drop(copy);
+
+    run(&node, "seq 3 | tidelog produce quiet");
+    run(&node, "tidelog config set backup.enable=true --yes; tidelog backup create");
+    run(&node, "tidelog topic delete quiet --yes; tidelog topic restore quiet --yes");
+    assert_eq!(fetch_as_member(&node, "g", &["read", "quiet"]), [3, 0]);
 }
 
 #[test]

@@ -51,7 +51,7 @@ use crate::{
     },
     config::{NodeSettings, dynamic_config},
     coordinator::{
-        group::{GroupCoordinator, unread::UnreadCheck},
+        group::{GroupCoordinator, empty_partitions::EmptyPartitionSearch, unread::UnreadCheck},
         transaction::TransactionCoordinator,
     },
     lifecycle::Cluster,
@@ -104,6 +104,7 @@ pub struct Broker {
     pub(crate) awaited_brokers: AwaitedBrokers,
     pub(crate) groups: GroupCoordinator,
     pub(crate) unread: Arc<UnreadCheck>,
+    pub(crate) empty_partitions: Arc<EmptyPartitionSearch>,
     pub(crate) shares: Arc<ShareGroups>,
     pub(crate) heartbeat_pacer: Mutex<HeartbeatPacer>,
     pub(crate) streams_topics: StreamsTopics,

@@ -383,6 +383,7 @@ fn fetched(topic: &str, partition: i32, value: Option<&OffsetCommitValue>) -> Fe
         needs_log_start: false,
         is_unknown: false,
         may_be_empty: false,
+        starts_if_empty: false,
     }
 }
 

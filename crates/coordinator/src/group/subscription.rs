@@ -43,11 +43,17 @@ impl Group {
             return Subscription::NotConsumerGroup;
         }
         let mut topics = BTreeSet::new();
+        // Each member's OffsetFetch needs the union, and most members list the same topics.
+        let mut previous: Option<Bytes> = None;
         for member in self.members.values() {
-            let name = self.protocol_name.as_deref().unwrap_or_default();
-            if read_topics(member.metadata(name), &mut topics).is_none() {
-                return Subscription::Unknown;
+            let subscription = member.metadata(self.protocol_name.as_deref().unwrap_or_default());
+            if previous.as_ref().is_some_and(|previous| subscription.starts_with(previous)) {
+                continue;
             }
+            let Some(read_bytes) = read_topics(subscription.clone(), &mut topics) else {
+                return Subscription::Unknown;
+            };
+            previous = Some(subscription.slice(..read_bytes));
         }
         Subscription::Topics(topics)
     }
@@ -74,9 +80,10 @@ impl Group {
     }
 }
 
-/// Adds the topics of one subscription to `topics`. Returns `None` if it is malformed. Lengths are
-/// checked against the available bytes.
-fn read_topics(mut subscription: Bytes, topics: &mut BTreeSet<String>) -> Option<()> {
+/// Adds the topics of one subscription to `topics`. Returns how many bytes it has read, or `None`
+/// if the subscription is malformed. Lengths are checked against the available bytes.
+fn read_topics(mut subscription: Bytes, topics: &mut BTreeSet<String>) -> Option<usize> {
+    let total_bytes = subscription.len();
     let version = subscription.try_get_i16().ok()?;
     let count = subscription.try_get_i32().ok()?;
     if version < 0 || count < 0 {
@@ -89,7 +96,7 @@ fn read_topics(mut subscription: Bytes, topics: &mut BTreeSet<String>) -> Option
         }
         topics.insert(String::from_utf8(subscription.split_to(length).to_vec()).ok()?);
     }
-    Some(())
+    Some(total_bytes - subscription.len())
 }
 
 #[cfg(test)]

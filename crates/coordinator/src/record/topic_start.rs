@@ -10,7 +10,7 @@ use super::{GroupRecord, RecordError, reader::Reader, writer::Writer};
 pub(super) const KEY_VERSION: i16 = 10_005;
 const VALUE_VERSION: i16 = 0;
 /// The most that a value needs besides its partitions.
-const FIXED_BYTES_MAX: usize = 9;
+const FIXED_BYTES_MAX: usize = 18;
 
 /// What decides where a group starts in those partitions of a topic that have no offset.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -19,6 +19,11 @@ pub struct TopicStart {
     pub(crate) has_lost_offsets: bool,
     /// The partitions that were empty while the group subscribed to the topic.
     pub(crate) empty_partitions: BTreeSet<i32>,
+    /// When the topic had no offset, but records that the group would read from their start. In
+    /// milliseconds since the epoch.
+    pub(crate) records_found_ms: Option<i64>,
+    /// Whether the group then kept committing only in other topics.
+    pub(crate) is_never_committed: bool,
 }
 
 impl TopicStart {
@@ -30,6 +35,8 @@ impl TopicStart {
         let mut value = BytesMut::with_capacity(self.encoded_len_max());
         value.put_i16(VALUE_VERSION);
         value.put_u8(self.has_lost_offsets.into());
+        value.put_u8(self.is_never_committed.into());
+        value.put_i64(self.records_found_ms.unwrap_or(-1));
         let mut writer = Writer::new(&mut value, true);
         writer.list(self.empty_partitions.iter(), |writer, index| writer.i32(*index));
         writer.no_tags();
@@ -44,9 +51,11 @@ impl TopicStart {
             return Err(RecordError::UnknownVersion { field, version });
         }
         let has_lost_offsets = reader.i8(field)? != 0;
+        let is_never_committed = reader.i8(field)? != 0;
+        let records_found_ms = Some(reader.i64(field)?).filter(|ms| *ms >= 0);
         let empty_partitions = reader.list(field, |reader| reader.i32(field))?;
         reader.tagged_fields(|_, _| ())?;
-        Ok(TopicStart { has_lost_offsets, empty_partitions })
+        Ok(TopicStart { has_lost_offsets, empty_partitions, records_found_ms, is_never_committed })
     }
 }
 

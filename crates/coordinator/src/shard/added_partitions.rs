@@ -4,7 +4,7 @@
 //! So each offset has the topic's partition count at the group's first commit in its
 //! [`OffsetNotes`]. Until that commit, the group's assignments provide the count.
 
-use std::cell::LazyCell;
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -16,6 +16,13 @@ use crate::ClusterMetadata;
 use crate::group::offsets;
 use crate::record::{GroupRecord, OffsetCommitValue, OffsetNotes};
 use crate::request::{FetchOffsets, FetchedOffset};
+
+/// A group's subscriptions, which one request reads at most once.
+#[derive(Default)]
+struct CachedSubscriptions {
+    common: OnceCell<BTreeSet<String>>,
+    any: OnceCell<BTreeSet<String>>,
+}
 
 impl GroupShard {
     pub(super) fn fetch_offsets(
@@ -38,12 +45,13 @@ impl GroupShard {
         }
         let rule = self.metadata.group_config(&request.group_id).consumer_read_from_start;
         if rule != ReadFromStart::None {
+            let subscriptions = CachedSubscriptions::default();
             for it in fetched.iter_mut().filter(|it| it.error_code == ErrorCode::None) {
                 if request.partitions.is_some() {
                     self.mark_held(&request.group_id, it);
                 }
                 if let Some(entry) = entry.filter(|_| it.offset.is_none()) {
-                    self.mark_added(entry, request, rule, it);
+                    self.mark_added(entry, request, rule, &subscriptions, it);
                 }
             }
         }
@@ -79,10 +87,14 @@ impl GroupShard {
         entry: &GroupEntry,
         request: &FetchOffsets,
         rule: ReadFromStart,
+        subscriptions: &CachedSubscriptions,
         fetched: &mut FetchedOffset,
     ) {
         let Some((topic_id, count)) = self.metadata.topic(&fetched.topic) else { return };
-        let Some(first_added) = entry.first_added(&fetched.topic, topic_id, rule) else { return };
+        let Some(first_added) = entry.first_added(&fetched.topic, topic_id, rule, subscriptions)
+        else {
+            return;
+        };
         if fetched.partition >= count {
             fetched.is_unknown = true;
             // A Streams task requests its partition of each input once, even if a smaller topic
@@ -97,9 +109,10 @@ impl GroupShard {
         }
     }
 
-    /// Adds its topic's notes to each new offset.
+    /// Adds its topic's notes to each new offset of one group.
     pub(super) fn add_notes(&self, records: &mut [GroupRecord]) {
         let unknown = GroupEntry::default();
+        let subscriptions = CachedSubscriptions::default();
         for record in records {
             let GroupRecord::OffsetCommit { group_id, topic, value: Some(value), .. } = record
             else {
@@ -110,8 +123,8 @@ impl GroupShard {
                 let (topic_id, count) =
                     self.metadata.topic(topic).filter(|(id, _)| *id == value.topic_id)?;
                 let rule = self.metadata.group_config(group_id).consumer_read_from_start;
-                let first_added = entry.first_added(topic, topic_id, rule).unwrap_or(count);
-                Some(entry.new_notes(topic, first_added, value))
+                let first_added = entry.first_added(topic, topic_id, rule, &subscriptions);
+                Some(entry.new_notes(topic, first_added.unwrap_or(count), value))
             });
         }
     }
@@ -195,7 +208,7 @@ impl GroupEntry {
         &self,
         group_id: &str,
         metadata: &dyn ClusterMetadata,
-        topic: &Arc<str>,
+        topic: &str,
         partition: i32,
     ) -> bool {
         let count = metadata.topic(topic).and_then(|(id, _)| self.stored_count(topic, id));
@@ -204,18 +217,27 @@ impl GroupEntry {
     }
 
     /// Returns the index from which a topic's partitions are new to the group, if that is known.
-    fn first_added(&self, topic: &str, topic_id: TopicId, rule: ReadFromStart) -> Option<i32> {
+    fn first_added(
+        &self,
+        topic: &str,
+        topic_id: TopicId,
+        rule: ReadFromStart,
+        subscriptions: &CachedSubscriptions,
+    ) -> Option<i32> {
         if let Some(count) = self.stored_count(topic, topic_id) {
             return Some(count);
+        }
+        if self.never_commits_in(topic, topic_id) {
+            return None;
         }
         if let Some(count) = self.uncommitted.first_added(topic_id) {
             return Some(count);
         }
         // A classic group's leader may have assigned the topic before this shard knew it.
-        let common = LazyCell::new(|| self.common_topics());
+        let common = || subscriptions.common.get_or_init(|| self.common_topics());
         let is_new = rule == ReadFromStart::NewTopics
-            && self.is_new_topic(topic_id, |other| common.contains(other))
-            && self.subscribed_topics().contains(topic);
+            && subscriptions.any.get_or_init(|| self.subscribed_topics()).contains(topic)
+            && self.is_new_topic(topic_id, |other| common().contains(other));
         is_new.then_some(0)
     }
 

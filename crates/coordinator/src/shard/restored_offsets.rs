@@ -24,7 +24,7 @@ pub struct StoredOffset<'a> {
     pub id: TopicIdPartition,
     /// The topic's name, which a share group doesn't store.
     pub topic: &'a str,
-    /// The offset of the next record to consume, or `None` for the start of an added partition.
+    /// The offset of the next record to consume, or `None` for the partition's log start.
     pub offset: Option<Offset>,
     /// The string that the client committed with it.
     pub metadata: &'a str,
@@ -40,10 +40,13 @@ impl GroupShard {
         self.groups.iter().flat_map(move |(group_id, entry)| {
             let added = entry.added_partitions(group_id, metadata);
             let added = added.filter_map(move |(topic, partition)| {
-                let id = TopicIdPartition { topic_id: metadata.topic(topic)?.0, partition };
+                Some((&**topic, TopicIdPartition { topic_id: metadata.topic(topic)?.0, partition }))
+            });
+            let starts = added.chain(entry.empty_partitions(group_id, metadata));
+            let starts = starts.map(move |(topic, id)| {
                 let offset = None;
                 let is_share_group = false;
-                Some(StoredOffset { group_id, is_share_group, id, topic, offset, metadata: "" })
+                StoredOffset { group_id, is_share_group, id, topic, offset, metadata: "" }
             });
             let committed = entry.offsets.iter().map(|(topic, partition, value)| StoredOffset {
                 group_id,
@@ -54,7 +57,7 @@ impl GroupShard {
                 metadata: &value.metadata,
             });
             let shared = entry.modern.iter().flat_map(|group| group.share_offsets());
-            committed.chain(added).chain(shared.filter_map(|(id, state)| {
+            committed.chain(starts).chain(shared.filter_map(|(id, state)| {
                 let offset = Some(state.start_offset?);
                 let is_share_group = true;
                 Some(StoredOffset { group_id, is_share_group, id, topic: "", offset, metadata: "" })

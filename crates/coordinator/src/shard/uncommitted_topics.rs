@@ -19,6 +19,8 @@ use crate::record::{AssignedCounts, AssignmentNotes, modern::TargetEpoch};
 pub(super) struct UncommittedTopics {
     /// The time of the first known assignment, in milliseconds since the epoch.
     pub(super) since_ms: Option<i64>,
+    /// The time of the latest assignment.
+    pub(super) assigned_ms: Option<i64>,
     topics: BTreeMap<TopicId, AssignedCounts>,
 }
 
@@ -72,8 +74,10 @@ impl GroupShard {
         notes: Option<&AssignmentNotes>,
     ) {
         let Some(entry) = self.groups.get_mut(group_id) else { return };
+        entry.uncommitted.assigned_ms = time_ms;
         if let Some(AssignmentNotes { since_ms, topics }) = notes.cloned() {
-            entry.uncommitted = UncommittedTopics { since_ms: Some(since_ms), topics };
+            entry.uncommitted.since_ms = Some(since_ms);
+            entry.uncommitted.topics = topics;
         } else {
             entry.uncommitted.since_ms = entry.uncommitted.since_ms.or(time_ms);
             entry.count_in_memory(group_id, &*self.metadata);

@@ -78,6 +78,7 @@ fn committed_offsets_are_fetched_even_after_a_restart() {
         needs_log_start: false,
         is_unknown: false,
         may_be_empty: false,
+        starts_if_empty: false,
         topic: "nothing".into(),
         topic_id: TopicId::ZERO,
         partition: 0,

@@ -10,6 +10,9 @@ use super::tags::DescribeClusterTag;
 
 /// The tag of both the request and the response.
 pub const TAG: i32 = DescribeClusterTag::Mirror as i32;
+/// The tag of an empty field of OffsetFetch. It also requests the log starts of the partitions that
+/// a group has found empty.
+pub const GROUP_STARTS_TAG: i32 = 10_000;
 /// In a message, opens a command in backticks that must not get the flags for this cluster.
 pub const AT_SOURCE: &str = "at the source with `";
 

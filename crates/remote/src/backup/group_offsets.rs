@@ -24,7 +24,7 @@ pub struct GroupOffset {
     pub id: TopicIdPartition,
     /// The topic's name, which a share group doesn't store.
     pub topic: String,
-    /// The offset of the next record to consume, or `None` for the start of an added partition.
+    /// The offset of the next record to consume, or `None` for the partition's log start.
     pub offset: Option<Offset>,
     /// The string that the client committed with it.
     pub metadata: String,

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use futures_util::future::try_join_all;
 use kafka_protocol::messages::{
     DescribeShareGroupOffsetsRequest, GroupId, ListGroupsRequest, OffsetFetchRequest,
@@ -10,6 +11,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use tidelog_broker::mirror::{KnownGroups, SourceGroup, SourceGroupOffset};
+use tidelog_protocol::extensions::mirror::GROUP_STARTS_TAG;
 use tidelog_types::{BrokerId, ErrorCode, LeaderEpoch, Offset};
 
 use super::{
@@ -151,7 +153,9 @@ async fn committed_offsets(
     ids: &[GroupId],
     require_stable: bool,
 ) -> Result<Vec<Result<SourceGroup>>> {
-    let request = OffsetFetchRequest::default().with_require_stable(require_stable);
+    let request = OffsetFetchRequest::default()
+        .with_require_stable(require_stable)
+        .with_unknown_tagged_field(GROUP_STARTS_TAG, Bytes::new());
     if ids.is_empty() || broker.version::<OffsetFetchRequest>()? < BATCHED_FROM {
         let calls = Vec::from_iter(ids.iter().cloned().map(|id| {
             let request = request.clone().with_group_id(id).with_topics(None);

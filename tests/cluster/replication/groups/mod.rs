@@ -3,6 +3,7 @@
 mod a_commit_hides_no_loss;
 mod a_lagging_coordinator_skips_no_partition;
 mod an_election_waits_for_a_replay;
+mod an_outage_hides_no_empty_partition;
 mod an_unclean_election_names_its_groups;
 mod committed_offsets_survive_the_first_node;
 mod group_lag_covers_all_partitions;

@@ -13,11 +13,11 @@ use kafka_protocol::messages::{
 };
 use tidelog_coordinator::{
     GroupRequest, GroupResponse,
-    request::{FetchOffsets, FetchedOffset},
+    request::{FetchOffsets, FetchedOffset, LogContent},
 };
 use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_peers::OffsetsQuery;
-use tidelog_protocol::{Outgoing, RequestError, request};
+use tidelog_protocol::{Outgoing, RequestError, extensions::mirror::GROUP_STARTS_TAG, request};
 use tidelog_types::{
     ErrorCode, LeaderEpoch, Principal, TopicId, TopicIdPartition,
     acl::{AclOperation, Resource},
@@ -79,6 +79,7 @@ pub(crate) fn handle(
     broker.check_topic_items(&context, request.groups.iter().map(items).sum())?;
     let wanted = request.groups.into_iter().map(|group| authorize(broker, &context, group));
     let wanted: Vec<RequestedGroup> = wanted.collect();
+    let with_starts = request.unknown_tagged_fields.contains_key(&GROUP_STARTS_TAG);
     let mut seen = BTreeSet::new();
     let calls = wanted.iter().map(|wanted| {
         if let Err(code) = wanted.allowed {
@@ -86,7 +87,7 @@ pub(crate) fn handle(
         }
         // Reject duplicates, because each result may contain all of a group's offsets.
         match seen.insert(wanted.group.group_id.as_str()) {
-            true => shard_call(wanted, request.require_stable),
+            true => shard_call(wanted, request.require_stable, with_starts),
             false => GroupCall::Failed(ErrorCode::InvalidRequest),
         }
     });
@@ -96,6 +97,9 @@ pub(crate) fn handle(
         let is_open = |it: &FetchedOffset| it.needs_log_start || it.is_unknown || it.may_be_empty;
         if !results.iter_mut().flat_map(offsets_of).any(|it| is_open(it)) {
             return Finished::Now(encode(&owner, &context, wanted, results));
+        }
+        for (wanted, result) in wanted.iter().zip(&mut results) {
+            mark_unstored_empty_partitions(&owner, wanted.group.group_id.as_str(), result);
         }
         Finished::Later(Box::pin(async move {
             let deadline = Instant::now() + LOOKUP_TIMEOUT;
@@ -109,6 +113,14 @@ pub(crate) fn handle(
             encode(&owner, &context, wanted, results)
         }))
     }))
+}
+
+/// Starts the partitions at their log start that were empty while the shard couldn't store that.
+fn mark_unstored_empty_partitions(broker: &Broker, group_id: &str, result: &mut ShardResult) {
+    let group_id = group_id.into();
+    for fetched in offsets_of(result).iter_mut().filter(|it| it.starts_if_empty) {
+        fetched.needs_log_start |= broker.empty_partitions.was_empty(&group_id, id_of(fetched));
+    }
 }
 
 /// Makes a consumer retry if it may have newer metadata than its shard. Without an offset, it would
@@ -162,8 +174,8 @@ async fn raise_to_log_starts(broker: &Broker, results: &mut [ShardResult], deadl
     }
 }
 
-/// Tells the shard which partitions without an offset are empty. The consumer gets its offsets even
-/// if that can't be stored, as on a full disk. The group's next OffsetFetch then tries again.
+/// Reports to the shard which partitions without an offset are empty. The consumer gets its offsets
+/// even if a leader is offline or the shard can't write. The search's task then tries again.
 async fn store_empty_partitions(
     broker: &Broker,
     user: Option<Principal>,
@@ -171,30 +183,37 @@ async fn store_empty_partitions(
     result: &mut ShardResult,
     deadline: Instant,
 ) {
-    let open = offsets_of(result).iter().filter(|it| it.may_be_empty);
-    let mut open = Vec::from_iter(open.map(|it| OffsetsQuery { id: id_of(it), search_from: None }));
+    let search = &broker.empty_partitions;
+    let mut open =
+        Vec::from_iter(offsets_of(result).iter().filter(|it| it.may_be_empty).map(id_of));
     let mut backoff = RETRY_BACKOFF;
     while !open.is_empty() {
-        let query = query_only_leaders(&broker.replicas, broker.cluster.as_ref(), &open);
-        let Ok(logs) = timeout_at(deadline, query).await else { return };
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        let contents = search.look_up(&open, time_left).await;
         let image = broker.image.load_full();
         let mut empty = Vec::new();
-        for (query, log) in std::mem::take(&mut open).into_iter().zip(logs) {
-            let has_leader =
-                image.topics().partition(query.id).is_some_and(|it| it.leader.is_some());
-            match log {
-                Some(log) if log.high_watermark <= log.log_start_offset => empty.push(query.id),
+        let mut unknown = Vec::new();
+        for (id, content) in std::mem::take(&mut open).into_iter().zip(contents) {
+            let has_leader = image.topics().partition(id).is_some_and(|it| it.leader.is_some());
+            match content {
+                Some(LogContent::Empty) => empty.push(id),
+                Some(LogContent::Records) => {}
                 // The leader of a new partition may not have opened its log yet.
-                None if has_leader && Instant::now() < deadline => open.push(query),
-                Some(_) | None => {}
+                None if has_leader && Instant::now() < deadline => open.push(id),
+                None => unknown.push(id),
             }
         }
+        search.queue(group_id, &unknown, None);
         if !empty.is_empty() {
-            let request = GroupRequest::StoreEmptyPartitions(group_id.to_owned(), empty);
-            let stored = timeout_at(deadline, call_group(broker, user.clone(), group_id, request));
-            if matches!(stored.await, Ok(Err(ErrorCode::NotCoordinator))) {
-                *result = Err(ErrorCode::NotCoordinator);
-                return;
+            let logs = empty.iter().map(|id| (*id, LogContent::Empty)).collect();
+            let request = GroupRequest::ReportLogs(group_id.to_owned(), logs);
+            match timeout_at(deadline, call_group(broker, user.clone(), group_id, request)).await {
+                Ok(Ok(_)) => {}
+                Ok(Err(ErrorCode::NotCoordinator)) => {
+                    *result = Err(ErrorCode::NotCoordinator);
+                    return;
+                }
+                Ok(Err(_)) | Err(_) => search.queue(group_id, &empty, Some(LogContent::Empty)),
             }
         }
         if !open.is_empty() {
@@ -284,6 +303,7 @@ fn authorize(
 fn shard_call(
     RequestedGroup { group, names, .. }: &RequestedGroup,
     require_stable: bool,
+    with_starts: bool,
 ) -> GroupCall {
     let partitions = group.topics.as_ref().map(|topics| {
         let known = topics.iter().zip(names).filter_map(|(topic, name)| {
@@ -299,7 +319,11 @@ fn shard_call(
         partitions,
         require_stable,
     };
-    GroupCall::ForGroup(fetch.group_id.clone(), GroupRequest::FetchOffsets(fetch))
+    let group_id = fetch.group_id.clone();
+    match with_starts {
+        true => GroupCall::ForGroup(group_id, GroupRequest::FetchOffsetsWithStarts(fetch)),
+        false => GroupCall::ForGroup(group_id, GroupRequest::FetchOffsets(fetch)),
+    }
 }
 
 /// One group's result, independent of the API version.

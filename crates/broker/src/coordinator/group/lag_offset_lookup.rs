@@ -39,7 +39,7 @@ pub(crate) async fn query(
     queries: &[OffsetsQuery],
 ) -> Vec<Option<LogOffsets>> {
     let Some(cluster) = cluster else { return look_up(replicas, queries).await };
-    let mut results = query_leaders(replicas, cluster, queries).await;
+    let mut results = query_leaders(replicas, cluster, queries, REQUEST_TIMEOUT).await;
     let unresolved = queries.iter().zip(&mut results).filter(|(_, result)| result.is_none());
     let (unresolved, slots): (Vec<OffsetsQuery>, Vec<_>) = unresolved.unzip();
     let local = look_up(replicas, &unresolved).await;
@@ -53,8 +53,18 @@ pub(crate) async fn query_only_leaders(
     cluster: Option<&Arc<Cluster>>,
     queries: &[OffsetsQuery],
 ) -> Vec<Option<LogOffsets>> {
+    query_leaders_within(replicas, cluster, queries, REQUEST_TIMEOUT).await
+}
+
+/// As [`query_only_leaders`], with another timeout for each leader.
+pub(crate) async fn query_leaders_within(
+    replicas: &ReplicaManager,
+    cluster: Option<&Arc<Cluster>>,
+    queries: &[OffsetsQuery],
+    timeout: Duration,
+) -> Vec<Option<LogOffsets>> {
     let Some(cluster) = cluster else { return look_up(replicas, queries).await };
-    let mut results = query_leaders(replicas, cluster, queries).await;
+    let mut results = query_leaders(replicas, cluster, queries, timeout).await;
     let local = look_up(replicas, queries).await;
     let topics = replicas.topics();
     for ((OffsetsQuery { id, .. }, result), local) in queries.iter().zip(&mut results).zip(local) {
@@ -70,8 +80,9 @@ async fn query_leaders(
     replicas: &ReplicaManager,
     cluster: &Arc<Cluster>,
     queries: &[OffsetsQuery],
+    timeout: Duration,
 ) -> Vec<Option<LogOffsets>> {
-    let (deadline, mut requests) = (Instant::now() + REQUEST_TIMEOUT, JoinSet::new());
+    let (deadline, mut requests) = (Instant::now() + timeout, JoinSet::new());
     for (leader, indexes) in by_other_leader(replicas, cluster, queries) {
         for indexes in indexes.chunks(QUERIES_MAX) {
             let request =
@@ -121,7 +132,7 @@ pub(crate) async fn look_up(
     for OffsetsQuery { id, search_from } in queries {
         let partition = topics.with_id(id.topic_id).and_then(|topic| topic.log(id.partition));
         let served = partition.and_then(|it| Some((it, it.local_offsets(LeaderEpoch::NONE).ok()?)));
-        let Some((partition, view)) = served else {
+        let Some((partition, view)) = served.filter(|(_, view)| !only_looks_empty(view)) else {
             results.push(None);
             continue;
         };
@@ -139,6 +150,13 @@ pub(crate) async fn look_up(
         }));
     }
     results
+}
+
+/// Returns whether a new leader's old high watermark hides all records of its log.
+fn only_looks_empty(view: &OffsetSnapshot) -> bool {
+    !view.is_high_watermark_current
+        && view.high_watermark <= view.log_start_offset
+        && view.log_start_offset < view.log_end_offset
 }
 
 /// Searches for records within the limits of one lookup.
@@ -205,5 +223,24 @@ mod tests {
         assert_eq!(time_of(&header), 1000);
         header.set_delete_horizon(86_400_000);
         assert_eq!(time_of(&header), 5000);
+    }
+
+    #[test]
+    fn a_new_leader_does_not_report_a_log_with_records_as_empty() {
+        for (is_high_watermark_current, high_watermark, log_end, expected) in
+            [(false, 3, 9, true), (false, 4, 9, false), (false, 3, 3, false), (true, 3, 9, false)]
+        {
+            let view = OffsetSnapshot {
+                leader_epoch: LeaderEpoch(1),
+                log_start_offset: Offset(3),
+                local_start_offset: Offset(3),
+                remote_end_offset: None,
+                high_watermark: Offset(high_watermark),
+                last_stable_offset: Offset(high_watermark),
+                log_end_offset: Offset(log_end),
+                is_high_watermark_current,
+            };
+            assert_eq!(only_looks_empty(&view), expected, "{view:?}");
+        }
     }
 }

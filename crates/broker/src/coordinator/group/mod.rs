@@ -1,5 +1,6 @@
 //! The group coordinator: starts its thread and gives handlers access to it.
 
+pub(crate) mod empty_partitions;
 pub(crate) mod hold_reports;
 pub(crate) mod lag;
 mod lag_coverage;
@@ -13,12 +14,13 @@ use std::{io, sync::Arc, time::Duration};
 
 use tidelog_base::lock;
 use tidelog_coordinator::{GroupRequest, GroupResponse, GroupSettings, GroupShard, Rebalance};
+use tidelog_types::Clock;
 use tracing::info;
 
 use super::{
     group::{
-        hold_reports::HoldReporter, lag::LagMeter, runtime_adapter::GroupNotice,
-        unread::UnreadCheck,
+        empty_partitions::EmptyPartitionSearch, hold_reports::HoldReporter, lag::LagMeter,
+        runtime_adapter::GroupNotice, unread::UnreadCheck,
     },
     runtime::{
         command_queue::{CoordinatorHandle, commands},
@@ -54,6 +56,23 @@ struct GroupsVersion {
     with_dormant: bool,
 }
 
+/// The groups' clock. Offsets expire by its timestamps, so it takes the later time when in doubt.
+struct GroupClock(Arc<dyn Clock>);
+
+impl Clock for GroupClock {
+    fn wall_ms(&self) -> i64 {
+        self.0.latest_wall_ms()
+    }
+
+    fn expiry_ms(&self) -> i64 {
+        self.0.expiry_ms()
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.0.elapsed()
+    }
+}
+
 /// Starts the coordinator thread, which receives metadata changes through `shared`.
 ///
 /// # Errors
@@ -62,6 +81,7 @@ pub(crate) fn start(
     node: &NodeContext,
     shared: &Arc<CoordinatorMailbox>,
     unread: &Arc<UnreadCheck>,
+    search: &Arc<EmptyPartitionSearch>,
 ) -> io::Result<GroupCoordinator> {
     let meter = LagMeter {
         replicas: Arc::clone(&node.replicas),
@@ -70,7 +90,8 @@ pub(crate) fn start(
         metrics: Arc::clone(&node.metrics.coordinator),
         series_max: usize::try_from(node.settings.broker.group_lag_metrics_max).unwrap_or(0),
     };
-    let (handle, parts) = coordinator(node, shared, unread, stats_reporter(meter)?);
+    let report = stats_reporter(meter, Arc::clone(search))?;
+    let (handle, parts) = coordinator(node, shared, unread, report);
     CoordinatorThread::start("groups", handle, parts)
 }
 
@@ -98,7 +119,7 @@ pub(crate) fn coordinator(
         memory: MemoryBudget::new(settings.group_memory_max_bytes, settings.node_memory_bytes),
         replicas,
         wal,
-        clock,
+        clock: Arc::new(GroupClock(clock)),
         metrics: Arc::clone(&metrics.coordinator.runtime),
         shared: Arc::clone(shared),
         commands,
@@ -133,11 +154,15 @@ fn notice_reporter(node: &NodeContext, unread: Arc<UnreadCheck>) -> Reporter<Gro
 }
 
 /// Starts the lag thread. Returns the callback that updates the group, member and memory gauges,
-/// and triggers a lag measurement.
-fn stats_reporter(meter: LagMeter) -> io::Result<StatsReporter<GroupShard>> {
+/// and triggers a lag measurement and the search for empty partitions.
+fn stats_reporter(
+    meter: LagMeter,
+    search: Arc<EmptyPartitionSearch>,
+) -> io::Result<StatsReporter<GroupShard>> {
     let (metrics, clock) = (Arc::clone(&meter.metrics), Arc::clone(&meter.clock));
     let (series_max, measurements) = (meter.series_max, meter.start()?);
     let (mut dormant_at, mut measured) = (Duration::ZERO, GroupsVersion::default());
+    let mut next_searched_group = 0;
     Ok(Box::new(move |shards| {
         let (mut counts, mut members, mut memory_bytes) = ([0; STATES.len()], 0, 0);
         let mut metadata_versions = Vec::new();
@@ -150,6 +175,7 @@ fn stats_reporter(meter: LagMeter) -> io::Result<StatsReporter<GroupShard>> {
             counts[index.expect("the group's state must have a metric")] += 1;
             members += group.members;
         }
+        search.queue_slice(&groups, &mut next_searched_group);
         metrics.set_groups(&counts);
         lock(&metrics.rebalance_history).update_oversized(&groups);
         metrics.members.set(i64::try_from(members).unwrap_or(i64::MAX));

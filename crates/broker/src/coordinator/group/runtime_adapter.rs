@@ -125,7 +125,7 @@ impl Shard for GroupShard {
             GroupRequest::RestoreOffsets(request) => Some(&request.group_id),
             GroupRequest::MirrorOffsets(request) => Some(&request.group.group_id),
             GroupRequest::UpdatePattern { group_id, .. }
-            | GroupRequest::StoreEmptyPartitions(group_id, _)
+            | GroupRequest::ReportLogs(group_id, _)
             | GroupRequest::ShareOffsets(group_id, _) => Some(group_id),
             _ => None,
         }
@@ -194,7 +194,8 @@ impl Shard for GroupShard {
             | GroupRequest::WriteMarker(_)
             | GroupRequest::AbortHanging(_)
             | GroupRequest::FetchOffsets(_)
-            | GroupRequest::StoreEmptyPartitions(..)
+            | GroupRequest::FetchOffsetsWithStarts(_)
+            | GroupRequest::ReportLogs(..)
             | GroupRequest::DeleteOffsets(_)
             | GroupRequest::DescribeReset(_)
             | GroupRequest::Progress(..)

@@ -4,7 +4,7 @@ use tidelog_types::group_config::ReadFromStart;
 
 use super::*;
 use crate::modern_request::ShareOffsetsRequest;
-use crate::request::{DeleteOffsets, FetchedOffset};
+use crate::request::{DeleteOffsets, FetchedOffset, LogContent};
 
 /// The steps are explained at [`Scenario::take_step`]. Topic `a` exists before the group.
 #[test]
@@ -15,7 +15,8 @@ fn a_group_that_has_begun_reads_a_partition_that_it_found_empty_from_its_start()
         ("+b 11m x=ab commit:a empty:b x= x=ab", &[1]),
         ("x=a commit:a x= x=a", &[]),
         ("x=a empty:a x= x=a", &[]),
-        ("x=a commit:a x= empty:a x=a", &[]),
+        // Its leader was offline until the group had stopped.
+        ("x=a commit:a x= empty:a x=a", &[1]),
         ("x=a empty:a commit:a x=", &[]),
         ("+b x=ab empty:a commit:a commit:b x= delete:a load x=ab", &[]),
         ("+b x=ab empty:a commit:b x= delete:a load x=ab", &[]),
@@ -56,6 +57,77 @@ fn a_topic_is_new_only_beside_one_that_the_group_was_reading_at_its_creation() {
             let topic = if steps.contains("+m") { "m" } else { "b" };
             assert_eq!(scenario.read_from_start(topic), expected, "{protocol:?}: {steps}");
         }
+    }
+}
+
+#[test]
+fn a_group_that_keeps_committing_elsewhere_does_not_read_a_topic_again() {
+    for (steps, is_read_from_start) in [
+        ("records:b 6m commit:a records:b", false),
+        ("records:b load 6m commit:a records:b load empty:b x= x=ab", false),
+        ("records:b 4m commit:a records:b", true),
+        // The records have just arrived.
+        ("6m commit:a records:b records:b", true),
+        // The member commits nothing, or has just started.
+        ("records:b 6m records:b", true),
+        ("records:b x= 1d x=ab commit:a records:b", true),
+        ("records:b 6m x= x=ab load commit:a records:b", true),
+        // It has begun to commit there.
+        ("records:b commit:b 6m commit:a records:b", true),
+        ("records:b 6m commit:a records:b commit:b empty:b", true),
+    ] {
+        for start in ["+b x=ab commit:a empty:b", "x=a commit:a +b x=ab"] {
+            for protocol in [Protocol::Classic, Protocol::Consumer] {
+                let mut scenario = Scenario::after(protocol, &format!("{start} {steps}"));
+                let actual = scenario.read_from_start("b").contains(&1);
+                assert_eq!(actual, is_read_from_start, "{protocol:?}: {start} {steps}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_running_group_needs_lookups_only_where_they_may_change_its_start() {
+    for (steps, expected) in [
+        ("x=a", "a0 a1"),
+        ("x=a commit:a load", "a1"),
+        ("x=a commit:a empty:a", ""),
+        ("x=a commit:a x=", ""),
+        ("x=a only-added", ""),
+        ("+b x=ab empty:a empty:b", "a0 b0"),
+        ("+b x=ab empty:a empty:b commit:a", "b0 b1"),
+        ("+b x=ab empty:a empty:b commit:a records:b 6m commit:a records:b", ""),
+    ] {
+        for protocol in [Protocol::Classic, Protocol::Consumer] {
+            let Scenario { test, cluster, .. } = Scenario::after(protocol, steps);
+            let ids = test.shard.groups().flat_map(|group| group.partitions_to_look_up());
+            let name = |id: TopicIdPartition| cluster.topic_name(id.topic_id).unwrap();
+            let names = Vec::from_iter(ids.map(|id| format!("{}{}", name(id), id.partition)));
+            assert_eq!(names.join(" "), expected, "{protocol:?}: {steps}");
+        }
+    }
+}
+
+#[test]
+fn only_backups_and_mirrors_list_the_starts_of_empty_partitions() {
+    for (steps, expected) in [
+        ("x=a empty:a commit:a x= load", "a1"),
+        ("+b x=ab empty:a empty:b commit:b", "a1 b1"),
+        ("x=a empty:a", ""),
+        ("x=a empty:a commit:a only-added", ""),
+        ("+b x=ab empty:b commit:a records:b 6m commit:a records:b", ""),
+    ] {
+        let Scenario { mut test, cluster, .. } = Scenario::after(Protocol::Consumer, steps);
+        let stored = test.shard.stored_offsets(&cluster).filter(|it| it.offset.is_none());
+        let restored = Vec::from_iter(stored.map(|it| format!("{}{}", it.topic, it.id.partition)));
+        let mut starts = |request| {
+            let GroupResponse::FetchOffsets(Ok(fetched)) = test.call(request) else { panic!() };
+            let starts = fetched.iter().filter(|it| it.needs_log_start);
+            Vec::from_iter(starts.map(|it| format!("{}{}", it.topic, it.partition))).join(" ")
+        };
+        let mirrored = starts(GroupRequest::FetchOffsetsWithStarts(fetch_all(GROUP)));
+        let listed = starts(GroupRequest::FetchOffsets(fetch_all(GROUP)));
+        assert_eq!([restored.join(" "), mirrored, listed], [expected, expected, ""], "{steps}");
     }
 }
 
@@ -159,7 +231,7 @@ impl Scenario {
     }
 
     /// `+b` creates a topic, and `+m` a mirrored one. `x=ab` subscribes member `x` to two topics,
-    /// and `x=` makes it leave. `commit` is for partition 0, and `empty` for partition 1.
+    /// and `x=` makes it leave. `commit` is for partition 0, `empty` and `records` for partition 1.
     fn take_step(&mut self, step: &str) {
         if let Some((member, topics)) = step.split_once('=') {
             return self.subscribe(member, topics);
@@ -175,6 +247,8 @@ impl Scenario {
         let id = |partition| TopicIdPartition { topic_id, partition };
         let group_id = GROUP.to_owned();
         let request = match verb {
+            "4m" => return self.test.advance(Duration::from_mins(4)),
+            "6m" => return self.test.advance(Duration::from_mins(6)),
             "9m" => return self.test.advance(Duration::from_mins(9)),
             "11m" => return self.test.advance(Duration::from_mins(11)),
             "1d" => return self.test.advance(Duration::from_hours(24)),
@@ -185,7 +259,8 @@ impl Scenario {
                 self.cluster.config.consumer_read_from_start = ReadFromStart::AddedPartitions;
                 return self.publish();
             }
-            "empty" => GroupRequest::StoreEmptyPartitions(group_id, vec![id(1)]),
+            "empty" => GroupRequest::ReportLogs(group_id, vec![(id(1), LogContent::Empty)]),
+            "records" => GroupRequest::ReportLogs(group_id, vec![(id(1), LogContent::Records)]),
             "delete-group" => GroupRequest::Delete { group_id },
             "delete" => {
                 let partitions = vec![(topic.to_owned(), 0)];

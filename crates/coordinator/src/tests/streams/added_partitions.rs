@@ -1,9 +1,9 @@
 //! Tests which partitions without an offset a Streams group reads from their start.
 
-use tidelog_types::group_config::ReadFromStart;
+use tidelog_types::{TopicIdPartition, group_config::ReadFromStart};
 
 use super::*;
-use crate::request::FetchedOffset;
+use crate::request::{FetchedOffset, LogContent};
 
 #[test]
 fn the_next_coordinator_finds_added_partitions_in_the_last_assignment() {
@@ -55,6 +55,28 @@ fn a_task_starts_at_zero_in_a_partition_that_its_smaller_topic_lacks_so_far() {
     }
 }
 
+#[test]
+fn a_group_that_has_committed_reads_empty_partitions_and_new_inputs_from_their_start() {
+    for (steps, topic, expected) in [
+        ("empty commit", "in", &[1][..]),
+        ("empty commit leave compact load beat", "in", &[1]),
+        ("empty leave beat", "in", &[]),
+        ("commit leave beat", "in", &[]),
+        ("commit leave later=2 reads:in,later beat compact load", "later", &[0, 1]),
+        ("commit leave later=2 reads:later beat", "later", &[]),
+        ("commit leave reads:in,old beat", "old", &[]),
+    ] {
+        let mut test = StreamsTest::new("in=2 old=2", "in");
+        test.beat("a", 0, "").unwrap();
+        steps.split(' ').for_each(|step| take_step(&mut test, step));
+        let partitions = Some(vec![(topic.into(), 0), (topic.into(), 1)]);
+        let fetch = GroupRequest::FetchOffsets(FetchOffsets { partitions, ..fetch_all(GROUP) });
+        let GroupResponse::FetchOffsets(Ok(fetched)) = test.group.call(fetch) else { panic!() };
+        let from_start = fetched.iter().filter(|it| it.needs_log_start).map(|it| it.partition);
+        assert_eq!(Vec::from_iter(from_start), expected, "{steps}");
+    }
+}
+
 fn fetch_input(test: &mut StreamsTest, member_id: Option<&str>) -> Vec<FetchedOffset> {
     let partitions = Some((0..4).map(|index| ("in".into(), index)).collect());
     let member_id = member_id.map(str::to_owned);
@@ -65,7 +87,15 @@ fn fetch_input(test: &mut StreamsTest, member_id: Option<&str>) -> Vec<FetchedOf
 }
 
 fn take_step(test: &mut StreamsTest, step: &str) {
+    if let Some(inputs) = step.strip_prefix("reads:") {
+        test.topology = topology(&inputs.replace(',', " "));
+        return;
+    }
     match step {
+        "empty" => {
+            let id = TopicIdPartition { topic_id: topic_id("in"), partition: 1 };
+            test.group.call(GroupRequest::ReportLogs(GROUP.into(), vec![(id, LogContent::Empty)]));
+        }
         "beat" => drop(test.beat("a", 0, "").unwrap()),
         "leave" => drop(test.beat("a", LEAVE_EPOCH, "").unwrap()),
         "commit" => drop(test.group.commit(input_commit("a", 2, 0))),

@@ -51,7 +51,11 @@ impl Cluster {
     }
 }
 
+/// The topic `later` is created after any group.
 fn topic_id(name: &str) -> TopicId {
+    if name == "later" {
+        return Uuid([1; 16]).with_creation_time(1 << 47);
+    }
     Uuid(name.bytes().fold(0_u128, |id, byte| (id << 8) | u128::from(byte)).to_be_bytes())
 }
 
