@@ -1,6 +1,9 @@
 //! Decodes a restore point's metadata, and has the controller commit it.
 
-use std::{collections::BTreeMap, mem};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+};
 
 use tidelog_metadata::{
     Controller, MetadataRecord, TopicToRestore,
@@ -79,6 +82,7 @@ impl Backups {
         let cluster_id = self.node.image.load().cluster().cluster_id().unwrap_or_default();
         let keeps_id = restored_topics::keeps_topic_ids(source, cluster_id);
         let mut mirrors = restored_mirrors(records, held);
+        let growing = growing_topics(records);
         let mut topics = Vec::new();
         for selected in restored_topics::select(source, point, is_internal_topic) {
             let SelectedTopic { source_id, name, backup } = selected;
@@ -91,6 +95,7 @@ impl Backups {
                 configs: own_configs.unwrap_or_default(),
                 defaults: defaults.clone(),
                 replication_factor: backup.replication_factor.into(),
+                is_growing: growing.contains(&source_id),
                 leader_epoch: backup.leader_epoch,
                 remote_logs: backup.partitions.iter().map(|backup| backup.copy.remote).collect(),
                 commits: commits.get(&backup.name).cloned().unwrap_or_default(),
@@ -118,6 +123,15 @@ pub(super) fn settings_by_resource(
         }
     }
     settings
+}
+
+/// Returns the topics of a point that were waiting for more brokers.
+fn growing_topics(records: &[MetadataRecord]) -> BTreeSet<TopicId> {
+    let topic_id = |record: &MetadataRecord| match record {
+        MetadataRecord::GrowTopic { topic_id, is_pending: true } => Some(*topic_id),
+        _ => None,
+    };
+    records.iter().filter_map(topic_id).collect()
 }
 
 /// Returns the topics of a point that are or were mirrored.

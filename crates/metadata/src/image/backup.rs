@@ -288,6 +288,8 @@ impl MetadataImage {
             matches!(record, MetadataRecord::Config { resource, .. }
                 if !matches!(resource, ConfigResource::Broker(_)) || record.is_topic_policy())
         });
+        let growing = |topic_id| MetadataRecord::GrowTopic { topic_id, is_pending: true };
+        records.extend(self.configs.growing_topics().map(growing));
         self.producer_ids.to_records(&mut records);
         self.scram.to_records(&mut records);
         if self.acls.has_active_groups() {

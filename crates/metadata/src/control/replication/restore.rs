@@ -12,11 +12,14 @@ use tidelog_types::{
     remote_log::{RemoteLog, SweepEpoch},
 };
 
-use super::topic_name::{check_topic_name, is_internal_topic};
+use super::{
+    replication_defaults::REPLICATION_FACTOR,
+    topic_name::{check_topic_name, is_internal_topic},
+};
 use crate::{
     Controller, ControllerError, ControllerResult, EPOCH_JUMP, MetadataImage, MetadataRecord,
     PRODUCER_ID_JUMP, StoreState,
-    control::{configs::topic_config_records, limits::Usage},
+    control::{configs::topic_config_records, limits::Usage, topic_policy::final_replicas},
     image::{
         backup::{PreparedCommit, Restore, RestorePhase, RestoredTopic},
         mirrors::{MirroredPartition, MirroredTopic},
@@ -51,6 +54,8 @@ pub struct TopicToRestore {
     pub defaults: BTreeMap<String, String>,
     /// Its number of replicas, which is lowered if there are too few brokers.
     pub replication_factor: usize,
+    /// Whether it has the default replication factor, and lacked the brokers for it.
+    pub is_growing: bool,
     /// The highest leader epoch of its partitions.
     pub leader_epoch: LeaderEpoch,
     /// One entry for each partition: its remote log, if it has one.
@@ -301,7 +306,9 @@ impl Controller {
         let is_used = topics.get_by_id(*source_id).is_some()
             || topics.deleted().any(|(deleted, _)| deleted == *source_id);
         let topic_id = if topic.keeps_id && !is_used { *source_id } else { topic.new_id };
-        let factor = topic.replication_factor.min(candidates.len()).max(1);
+        let has_default_factor = topic.is_growing && !self.config.is_explicit(REPLICATION_FACTOR);
+        let wanted_factor = final_replicas(topic.replication_factor, has_default_factor);
+        let factor = wanted_factor.min(candidates.len()).max(1);
         let placed = place_replicas(&candidates, topic.remote_logs.len(), factor, first);
         let placed = placed.map_err(|error| self.unable_to_place(factor, error))?;
         usage.add_partitions(&placed)?;
@@ -333,7 +340,7 @@ impl Controller {
                 PartitionRegistration { leader_epoch, ..self.new_partition(replicas) };
             records.push(MetadataRecord::Partition { topic_id, partition, registration });
         }
-        if factor < topic.replication_factor {
+        if factor < wanted_factor {
             records.extend(self.grow_later(topic_id));
         }
         let (source_id, commits) = (*source_id, topic.commits.clone());

@@ -30,6 +30,7 @@ fn backed_up() -> TopicToRestore {
         configs: BTreeMap::new(),
         defaults: BTreeMap::new(),
         replication_factor: 1,
+        is_growing: false,
         leader_epoch: LeaderEpoch(0),
         remote_logs: vec![None],
         commits: Vec::new(),
@@ -191,4 +192,19 @@ fn a_node_that_learns_of_a_restore_from_a_snapshot_sees_the_same_changes() {
     let topic = TopicToRestore { configs, remote_logs, ..backed_up() };
     test.play(test.controller.restore_topics(&[topic])).expect("a free name");
     assert_eq!(Some(&MetadataDelta::between(&before, &test.image)), test.deltas.last());
+}
+
+#[test]
+fn a_restored_topic_with_the_default_factor_gets_the_replicas_that_its_source_lacked() {
+    for (is_growing, brokers, expected) in
+        [(true, 3, (3, false)), (true, 1, (1, true)), (false, 3, (1, false))]
+    {
+        let mut test = ControllerTest::with_brokers(brokers);
+        test.play(test.controller.begin_restore(source(false))).expect("a new cluster");
+        let topics = [TopicToRestore { is_growing, ..backed_up() }];
+        test.play(test.controller.restore_topics(&topics)).expect("a free name");
+        let mark = MetadataRecord::GrowTopic { topic_id: test.topic_id("topic"), is_pending: true };
+        let is_marked = test.image.backup_records().contains(&mark);
+        assert_eq!((test.partition("topic", 0).replicas.len(), is_marked), expected);
+    }
 }
