@@ -139,6 +139,30 @@ fn a_paused_leader_that_wakes_after_its_replacement_confirms_nothing() {
 }
 
 #[test]
+fn a_write_that_waits_beyond_the_lease_is_not_acknowledged() {
+    let mut cluster = Cluster::start(3, Options::default().short_sessions().expect_node_failures());
+    let topics = [("waiting", "2"), ("writable", "1")];
+    for (topic, minimum) in topics {
+        NewTopic::on(topic, &[&[1, 2]]).set("min.insync.replicas", minimum).create(&cluster[1]);
+        wait_until_all(&cluster, topic, "all are in sync", |partition| partition.isr.len() == 2);
+    }
+    cluster[2].kill();
+    for (topic, _) in topics {
+        wait_until_all(&cluster, topic, "only the leader is in sync", |it| it.isr == [1]);
+    }
+    // The first topic delays the second, whose other replica an operator could elect.
+    let mut request = produce_request("waiting", record("a"), 1).with_timeout_ms(60_000);
+    request.topic_data.extend(produce_request("writable", record("b"), 1).topic_data);
+    let mut wire = cluster[1].wire();
+    wire.send(&request, 9).expect("a connection");
+    cluster[3].kill();
+    // The broker may close the connection instead of responding.
+    if let Ok(response) = wire.receive::<ProduceRequest>(9) {
+        assert_ne!(response.responses[1].partition_responses[0].error_code, 0, "{response:?}");
+    }
+}
+
+#[test]
 fn an_outage_of_the_metadata_stops_no_partition() {
     let options = Options::default().short_sessions().expect_torn_tails().expect_node_failures();
     let mut cluster = Cluster::start(3, options);

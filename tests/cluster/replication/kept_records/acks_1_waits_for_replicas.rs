@@ -1,15 +1,21 @@
 //! Tests that a write with `acks=1` waits for all in-sync replicas, and for the minimum ISR.
 
+use std::time::{Duration, Instant};
+
 use kafka_protocol::{error::ResponseError, messages::ProduceRequest};
 use tidelog_tests::{
-    cluster::Cluster,
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::wait_until,
     network_faults::LinkState,
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
     wire::{Wire, produce_request},
 };
 
 use super::{TOPIC, assert_has_first, numbered_batches};
-use crate::options;
+use crate::{
+    options,
+    requests::{connect, elect_preferred, reassign},
+};
 
 const LEADER: usize = 1;
 const FOLLOWER: usize = 2;
@@ -35,6 +41,45 @@ fn a_write_is_acknowledged_only_once_enough_replicas_have_it() {
     cluster.links().set_replication_links_of(LEADER, LinkState::Silent);
     send(&mut wire, 2, 0);
     assert_eq!(receive(&mut wire), ResponseError::RequestTimedOut.code());
+}
+
+#[test]
+fn a_waiting_write_ends_with_an_election_a_disconnect_or_a_stop_and_is_not_stored() {
+    /// A write that waits for its whole limit takes 25 s.
+    const WAIT_MAX: Duration = Duration::from_secs(20);
+    let mut cluster = Cluster::start(3, options().keep_leaders());
+    NewTopic::on(TOPIC, &[&[1, 2, 3]]).set("min.insync.replicas", "3").create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, 3);
+    reassign(&mut cluster[1].wire(), TOPIC, &[2, 1, 3]);
+    assert!(cluster[3].terminate().success());
+    wait_until_in_sync(&cluster, TOPIC, 2);
+
+    let mut wire = cluster[1].wire();
+    send(&mut wire, 1, 60_000);
+    elect_preferred(&mut cluster[1].wire(), TOPIC, 1);
+    assert_eq!(receive(&mut wire), ResponseError::NotLeaderOrFollower.code());
+
+    wait_until_all(&cluster, TOPIC, "led by node 2", |it| it.leader == Some(2));
+    let gauge = r#"tidelog_client_connections{software_name="leaver",software_version="1.0"}"#;
+    let is_open = || cluster[2].metric(gauge).is_ok_and(|count| count > 0.0);
+    let mut wire = connect(&cluster[2], "leaver");
+    wait_until("the connection is counted", CLUSTER_TIMEOUT, is_open);
+    send(&mut wire, 2, 60_000);
+    drop(wire);
+    wait_until("the connection is closed", WAIT_MAX, || !is_open());
+
+    let mut wire = connect(&cluster[2], "stayer");
+    send(&mut wire, 3, 60_000);
+    let sent = Instant::now();
+    assert!(cluster[2].terminate().success());
+    assert!(sent.elapsed() < WAIT_MAX, "the stop took {:?}", sent.elapsed());
+    cluster.restart();
+    wait_until_in_sync(&cluster, TOPIC, 3);
+    wait_until_all(&cluster, TOPIC, "led by node 1", |it| it.leader == Some(1));
+    let mut wire = cluster[1].wire();
+    send(&mut wire, 0, 60_000);
+    assert_eq!(receive(&mut wire), 0);
+    assert_has_first(&cluster, TOPIC, 1);
 }
 
 fn send(wire: &mut Wire, number: usize, timeout_ms: i32) {

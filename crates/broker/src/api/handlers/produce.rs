@@ -181,6 +181,7 @@ fn execute(broker: Arc<Broker>, context: RequestContext, mut plan: ProducePlan) 
         let connection = Arc::clone(&context.connection().info);
         let started = context.started();
         plan.await_min_isr(&connection, started).await;
+        plan.reject_deposed(&broker);
         start_append(broker, context, plan)
     }))
 }
@@ -288,6 +289,16 @@ impl ProducePlan {
         let topics = topics.collect();
         let partitions = VecDeque::with_capacity(count);
         ProducePlan { acks, timeout_ms: request.timeout_ms, topics, partitions }
+    }
+
+    /// Repeats the check of the lease, which may have expired while the request waited.
+    fn reject_deposed(&mut self, broker: &Broker) {
+        for planned in &mut self.partitions {
+            let Ok((partition, _)) = &planned.batch else { continue };
+            if broker.may_be_deposed(partition.id()) {
+                planned.reject(BatchFailure::new(ErrorCode::NotLeaderOrFollower));
+            }
+        }
     }
 
     fn has_overloaded_partition(&self, broker: &Broker) -> bool {
