@@ -81,7 +81,7 @@ pub async fn offset_ranges(
 
 /// Returns the ranges that DeleteRecords accepts, and the partitions whose range may end too early.
 /// A new leader confirms no end offset while its followers are down or their disks are full. Its
-/// range then ends at a high watermark that may be out of date.
+/// range then ends at a last stable offset that may be out of date.
 ///
 /// # Errors
 /// As [`offset_ranges`].
@@ -101,7 +101,7 @@ pub async fn deletable_ranges(
     for (partition, start) in starts {
         let end = match ends.get(&partition) {
             Some(end) => Some(*end),
-            None => fetch_high_watermark(cluster, &partition, start).await,
+            None => fetch_committed_end(cluster, &partition, start).await,
         };
         let Some(end) = end else {
             return Ok((offset_ranges(cluster, partitions, isolation).await?, Vec::new()));
@@ -112,7 +112,9 @@ pub async fn deletable_ranges(
     Ok((ranges, unconfirmed))
 }
 
-async fn fetch_high_watermark(
+/// Returns an offset below which a new leader knows all records to be committed. The high watermark
+/// in its response may be above that.
+async fn fetch_committed_end(
     cluster: &mut Cluster,
     (topic, partition): &Partition,
     start: i64,
@@ -125,7 +127,7 @@ async fn fetch_high_watermark(
     if fetched.error_code == ErrorCode::NotLeaderOrFollower.code() {
         return Some(start);
     }
-    (fetched.error_code == 0).then_some(fetched.high_watermark)
+    (fetched.error_code == 0).then_some(fetched.last_stable_offset)
 }
 
 /// Returns all partitions of the given topics, with the start and end offsets that are available

@@ -97,16 +97,24 @@ fn a_leader_confirms_no_trim_and_no_old_end_until_enough_replicas_are_in_sync() 
     let mut fetch = |offset| wire.fetch(TOPIC, offset, 1 << 20).expect("a response").error_code;
     wait_until("node 2 serves", CLUSTER_TIMEOUT, || fetch(0) == 0);
     assert_eq!([fetch(1), fetch(2)], [NOT_LEADER_OR_FOLLOWER, 0]);
-    // A response that needs no records doesn't wait, and has neither an error nor an end.
-    let request = fetch_request(TOPIC, 1, 1 << 20).with_max_wait_ms(30_000).with_min_bytes(0);
-    let response = wire.call(&request, 11).expect("a response");
-    let fetched = &response.responses[0].partitions[0];
-    assert_eq!((fetched.error_code, fetched.high_watermark), (0, -1));
+    // No response has the old end. One that needs no records doesn't wait, and has no error.
+    for (offset, isolation, expected) in
+        [(0, 0, (2, 1, 0)), (0, 1, (2, 2, 0)), (1, 0, (2, 1, -1)), (1, 1, (2, 2, -1))]
+    {
+        let request = fetch_request(TOPIC, offset, 1 << 20).with_isolation_level(isolation);
+        let request = request.with_max_wait_ms(30_000).with_min_bytes(0);
+        let response = wire.call(&request, 11).expect("a response");
+        let fetched = &response.responses[0].partitions[0];
+        let found = (fetched.high_watermark, fetched.last_stable_offset, fetched.log_start_offset);
+        assert_eq!((fetched.error_code, found), (0, expected), "{offset}, {isolation}");
+    }
 
     let address = cluster.bootstrap();
     let trim =
         |topic, before| format!("tidelog topic trim {topic} --before {before} -y -b {address}");
     // The command first waits 3 s for a new leader's end offset.
+    let (code, output) = run_line(&trim(TOPIC, "-1"));
+    assert!(code == 1 && unwrapped(&output).contains("repeat the trim"), "{code}: {output}");
     for (topic, leader, timeout) in [("alone", 1, "2s"), (TOPIC, 2, "5s")] {
         let (code, output) = run_line(&format!("{} --timeout {timeout}", trim(topic, "end")));
         assert!(code != 0 && unwrapped(&output).contains("repeat the trim"), "{code}: {output}");
@@ -134,11 +142,31 @@ fn a_replica_that_has_missed_a_deleted_batch_detects_its_retry() {
     let batch = Batch::new(vec![b"payment".to_vec()]);
     let batch = Batch { producer_id, producer_epoch: 0, base_sequence: 0, ..batch };
     assert_eq!(produce_to(&cluster[1], TOPIC, &batch), 0);
-    succeed(&format!("tidelog topic trim {TOPIC} --before end -y -b {}", cluster.bootstrap()));
+    // The log starts inside this batch, so the replica's log restarts twice.
+    produce_to(&cluster[1], TOPIC, &Batch::new(vec![b"deleted".to_vec(), b"kept".to_vec()]));
+    succeed(&format!("tidelog topic trim {TOPIC} --before 2 -y -b {}", cluster.bootstrap()));
 
     cluster[AWAY].restart();
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
     elect_preferred(&mut cluster[1].wire(), TOPIC, 1);
     wait_until_all(&cluster, TOPIC, "led by who was away", |it| it.leader == Some(AWAY));
     assert_eq!(produce_to(&cluster[AWAY], TOPIC, &batch), 0, "the offset of the original");
+}
+
+#[test]
+fn a_followers_low_disk_ends_the_grace_of_late_records() {
+    const FREE_PERCENT: &str = "log.retention.groups.min.free.percent";
+    let options = options().keep_leaders().set("log.retention.check.interval.ms", "50");
+    let options = options.set(FREE_PERCENT, "0").expect_log("older than retention.ms");
+    let mut cluster = Cluster::start(3, options);
+    NewTopic::on(TOPIC, &[&[1, AWAY]]).create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, 2);
+    produce_to(&cluster[1], TOPIC, &Batch { timestamp_ms: 1, ..Batch::new(vec![b"old".to_vec()]) });
+    assert!(cluster[AWAY].terminate().success());
+    let mut wire = cluster[1].wire();
+    let mut start = || wire.list_offset(TOPIC, EARLIEST).expect("a response");
+    assert_eq!(start(), (0, 0));
+    cluster[AWAY].change(|options| options.set(FREE_PERCENT, "100"));
+    cluster[AWAY].restart();
+    wait_until("the leader deletes the record", CLUSTER_TIMEOUT, || start() == (0, 1));
 }

@@ -453,8 +453,8 @@ impl Reader {
             Isolation::ReadCommitted => partition.last_stable_offset,
             Isolation::ReadUncommitted => partition.high_watermark,
         };
-        if records.is_empty() && log_end < 0 {
-            return; // a new leader doesn't know its end yet
+        if records.is_empty() && partition.log_start_offset < 0 {
+            return; // a new leader withholds records until it knows that they are committed
         }
         let (last_stable_offset, lists_aborted) =
             (partition.last_stable_offset, isolation == Isolation::ReadCommitted);

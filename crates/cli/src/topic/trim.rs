@@ -64,8 +64,7 @@ pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
     let TrimPolicy { is_tiered, groups } = check_policy(&cluster, &args.topic).await?;
     let trims = plan(&mut cluster, args).await?;
     let deleted = trims.iter().map(|it| (it.partition, it.range.start..it.new_start)).collect();
-    let mut warnings = trim_warnings(&mut cluster, &args.topic, &groups, &deleted).await;
-    warnings.extend(unconfirmed_end_warning(args, &trims));
+    let warnings = trim_warnings(&mut cluster, &args.topic, &groups, &deleted).await;
     match args.output {
         Output::Json => output::json(&to_json(args, &trims, &warnings))?,
         Output::Table => output::text(&to_text(args, &trims))?,
@@ -87,16 +86,18 @@ pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
         if is_tiered && args.change.yes && !args.change.dry_run {
             delete(&mut cluster, &args.topic, is_tiered, pending).await?;
         }
+        check_complete(args, &trims)?;
         output::note("nothing to delete");
         return Ok(());
     }
     let at_least = if deletes_more { "at least " } else { "" };
     let what = format!("{at_least}{} of topic {}", count(total, "record"), args.topic);
     if !args.change.should_apply(&format!("Permanently delete {what}?"))? {
-        return Ok(());
+        return check_complete(args, &trims);
     }
     let deleted = delete(&mut cluster, &args.topic, is_tiered, pending).await;
     deleted.map_err(|failure| explain_timeout(failure, &groups))?;
+    check_complete(args, &trims)?;
     match args.output {
         Output::Json => Ok(()),
         Output::Table => output::text(&format!("deleted {what}\n")),
@@ -164,21 +165,21 @@ async fn plan(cluster: &mut Cluster, args: &TrimArgs) -> Result<Vec<Trim>, Failu
     Ok(starts.into_iter().map(trim).collect())
 }
 
-/// Warns of the partitions in which a time or a distance was resolved without the newest records.
-fn unconfirmed_end_warning(args: &TrimArgs, trims: &[Trim]) -> Option<String> {
-    if !matches!(args.before, Position::Time(_) | Position::BeforeEnd(_)) {
-        return None;
+/// Fails if a time or a distance was resolved without a partition's newest records.
+fn check_complete(args: &TrimArgs, trims: &[Trim]) -> Result<(), Failure> {
+    let incomplete = trims.iter().filter(|trim| trim.may_leave_records(args.before));
+    let partitions = Vec::from_iter(incomplete.map(|trim| trim.partition));
+    if partitions.is_empty() {
+        return Ok(());
     }
-    let unconfirmed = trims.iter().filter(|trim| !trim.is_end_confirmed);
-    let unconfirmed = Vec::from_iter(unconfirmed.map(|trim| trim.partition));
-    let noun = if unconfirmed.len() == 1 { "partition" } else { "partitions" };
-    (!unconfirmed.is_empty()).then(|| {
-        format!(
-            "{noun} {}: the leader is new and can't confirm its end offset, so more records may \
-             remain than shown. Repeat the trim once the replicas are in sync",
-            abbreviated_list(&unconfirmed)
-        )
-    })
+    let noun = if partitions.len() == 1 { "partition" } else { "partitions" };
+    let why = format!(
+        "the trim may leave more records than shown in {noun} {} of topic {}, because the leader \
+         can't confirm its end offset; repeat the trim later",
+        abbreviated_list(&partitions),
+        args.topic
+    );
+    Err(Failure::new(Exit::Failed, why).tip(NEW_LEADER_TEXT))
 }
 
 /// Adds to a timeout that the leader keeps the request, and what it may be waiting for.
@@ -302,6 +303,16 @@ async fn call_leader(
 }
 
 impl Trim {
+    /// Returns whether the new start depends on an end offset that may be too low.
+    fn may_leave_records(&self, before: Position) -> bool {
+        match before {
+            Position::BeforeEnd(_) => !self.is_end_confirmed,
+            Position::Time(_) => !self.is_end_confirmed && self.kept() == 0,
+            // The leader resolves `end`, and an offset beyond the range is refused.
+            Position::Start | Position::End | Position::Offset(_) => false,
+        }
+    }
+
     fn deleted(&self) -> i64 {
         self.new_start - self.range.start
     }

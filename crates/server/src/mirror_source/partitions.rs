@@ -128,7 +128,7 @@ fn to_result(
     }
     // A response that withholds records must not look like a gap in the log.
     let batches = data.records.clone().unwrap_or_default();
-    if batches.is_empty() && (is_throttled || data.high_watermark < 0) {
+    if batches.is_empty() && (is_throttled || data.log_start_offset < 0) {
         return Ok(SourceFetchResult::Omitted);
     }
     if batches.is_empty() && data.preferred_read_replica.0 >= 0 {

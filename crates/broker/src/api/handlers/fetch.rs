@@ -232,7 +232,7 @@ impl Fetch {
     }
 
     fn finish(&self, mut round: ReadRound) -> Outgoing {
-        round.withhold_unconfirmed_ends(self.deadline.is_none());
+        round.withhold_unconfirmed_ends(self.deadline.is_none(), self.limits.read_committed);
         let response = self.scope.response(&self.broker, &self.targets, round);
         let Ok(mut response) = response else {
             return self.encode(self.scope.superseded_response());

@@ -56,8 +56,18 @@ pub(super) struct ReadRound {
     is_full: bool,
     /// Set if a partition was read from the remote store.
     pub(super) remote_loads: Option<LoadWait>,
-    /// The indexes of the responses whose high watermark may hide committed records.
-    unconfirmed_ends: Vec<usize>,
+    unconfirmed_ends: Vec<UnconfirmedEnd>,
+}
+
+/// A partition whose high watermark may hide records that an earlier leader has committed.
+struct UnconfirmedEnd {
+    response_index: usize,
+    /// The end of those records.
+    offset: Offset,
+    /// Whether the consumer is below that offset.
+    is_ahead_of_consumer: bool,
+    /// Whether the consumer can read nothing at its offset.
+    is_blocking: bool,
 }
 
 /// Passes the result of a disk read to the waiting fetch.
@@ -202,9 +212,17 @@ impl Fetch {
             return failed(ErrorCode::OffsetOutOfRange);
         }
         let from = request.fetch_offset;
-        if self.is_at_unconfirmed_end(partition, &view, from) {
-            round.unconfirmed_ends.push(round.responses.len() + round.queued.len());
-            return self.no_records(&view, request);
+        if let Some(offset) = self.unconfirmed_end(partition, &view) {
+            let response_index = round.responses.len() + round.queued.len();
+            let is_ahead_of_consumer = from < offset;
+            let is_blocking = is_ahead_of_consumer && from >= self.limits.readable_end(&view);
+            // A deferred read has left an entry.
+            round.unconfirmed_ends.pop_if(|end| end.response_index == response_index);
+            let end = UnconfirmedEnd { response_index, offset, is_ahead_of_consumer, is_blocking };
+            round.unconfirmed_ends.push(end);
+            if is_blocking {
+                return self.no_records(&view, request);
+            }
         }
         if let Some(replica) = self.nearby.preferred(&self.broker, partition, from) {
             let response = partition_response(&view, request, self.limits, RecordChunks::None);
@@ -215,18 +233,13 @@ impl Fetch {
         self.read_log(round, partition, &view, request)
     }
 
-    /// Returns whether the consumer can read nothing at `from`, although an earlier leader may have
-    /// committed more.
-    fn is_at_unconfirmed_end(
-        &self,
-        partition: &Partition,
-        view: &OffsetSnapshot,
-        from: Offset,
-    ) -> bool {
-        !view.is_high_watermark_current
-            && from >= self.limits.readable_end(view)
-            && !self.nearby.is_debugging()
-            && from.max(view.high_watermark) < partition.inherited_end_offset()
+    /// Returns the offset up to which an earlier leader may have committed records, if that is
+    /// above the high watermark.
+    fn unconfirmed_end(&self, partition: &Partition, view: &OffsetSnapshot) -> Option<Offset> {
+        if view.is_high_watermark_current || self.nearby.is_debugging() {
+            return None;
+        }
+        Some(partition.inherited_end_offset()).filter(|end| *end > view.high_watermark)
     }
 
     /// Returns whether the offset may be in a remote log that only the leader knows of yet.
@@ -466,18 +479,27 @@ impl ReadRound {
 
     /// Keeps consumers from taking an old high watermark for the end of a partition.
     ///
-    /// After the whole wait they get an error on which all clients retry. A response that other
-    /// partitions have ended sooner has unknown offsets instead, because an error would make the
-    /// client back off in every election.
-    pub(super) fn withhold_unconfirmed_ends(&mut self, has_waited: bool) {
-        for index in self.unconfirmed_ends.drain(..) {
-            let response = &mut self.responses[index];
-            if has_waited {
+    /// They get the end of the inherited records instead. One that can read nothing gets an error
+    /// on which all clients retry, but only after the whole wait: if other partitions end the wait
+    /// sooner, an error would make the client back off in every election.
+    pub(super) fn withhold_unconfirmed_ends(&mut self, has_waited: bool, read_committed: bool) {
+        for end in self.unconfirmed_ends.drain(..) {
+            let response = &mut self.responses[end.response_index];
+            if end.is_blocking && has_waited {
                 let code = ErrorCode::NotLeaderOrFollower;
                 *response = FetchPartitionResponse::failed(response.partition, code);
-            } else {
-                response.high_watermark = UNKNOWN_OFFSET;
-                response.last_stable_offset = UNKNOWN_OFFSET;
+            }
+            if response.error_code != ErrorCode::None {
+                continue;
+            }
+            response.high_watermark = response.high_watermark.max(end.offset);
+            // The other consumers may use it to tell which of their records are committed.
+            if read_committed {
+                response.last_stable_offset = response.last_stable_offset.max(end.offset);
+            }
+            // Mirrors and `tidelog consume` would otherwise take the offsets for compacted ones.
+            if end.is_ahead_of_consumer && response.records.is_empty() {
+                response.log_start_offset = UNKNOWN_OFFSET;
             }
         }
     }
