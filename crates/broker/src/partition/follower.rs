@@ -100,7 +100,18 @@ impl Partition {
     /// thread that does. It must then not run on an async task.
     #[must_use]
     pub fn needs_disk(&self, outcome: &FetchOutcome) -> bool {
-        self.may_truncate(outcome) || self.is_busy()
+        self.may_truncate(outcome) || self.may_restart(outcome) || self.is_busy()
+    }
+
+    /// Returns whether the log is empty, and starts inside the response's first batch.
+    fn may_restart(&self, outcome: &FetchOutcome) -> bool {
+        let FetchOutcome::Records { batches, .. } = outcome else { return false };
+        let Some(header) = batches.first().and_then(|piece| piece.first_chunk()) else {
+            return false;
+        };
+        let log_end_offset = self.log.log_end_offset();
+        BatchHeader::decode(header).base_offset < log_end_offset
+            && self.log.log_start_offset() == log_end_offset
     }
 
     fn may_truncate(&self, outcome: &FetchOutcome) -> bool {
@@ -115,7 +126,8 @@ impl Partition {
 
     /// Applies a fetch response: appends or truncates, and adopts the leader's high watermark and
     /// log start offset. Apply responses in the order sent. After any result other than
-    /// [`ApplyOutcome::Appended`], discard the responses to earlier requests.
+    /// [`ApplyOutcome::Appended`], discard the responses to earlier requests. If the partition
+    /// then awaits a snapshot of its state, apply this response again afterwards.
     ///
     /// # Errors
     /// See [`ApplyError`]. Nothing was appended, and the follower must send its fetch position
@@ -152,8 +164,7 @@ impl Partition {
             }
             FollowerStep::Retry => drop(state),
             FollowerStep::Append => {
-                self.append_fetched(state, entries, &fetched, reservation)?;
-                return Ok(ApplyOutcome::Appended);
+                return self.append_fetched(state, entries, &fetched, reservation);
             }
             FollowerStep::TruncateTo(to)
                 if state.replica.may_undo_compaction(
@@ -246,26 +257,27 @@ impl Partition {
         mut entries: Vec<Entry>,
         fetched: &FetchedPartition,
         reservation: &mut Reservation,
-    ) -> Result<(), ApplyError> {
+    ) -> Result<ApplyOutcome, ApplyError> {
         let FetchOutcome::Records { high_watermark, log_start_offset, min_replica_offset, .. } =
             fetched.outcome
         else {
-            return Ok(());
+            return Ok(ApplyOutcome::Appended);
         };
         let headers: SmallVec<[BatchHeader; 2]> = entries.iter().map(Entry::batch_header).collect();
         let log_start = self.log.log_start_offset();
         let planned = state.replica.plan_follower_append(&headers, log_start, log_start_offset);
         let FollowerAppendPlan { skip, restart_at } = planned?;
-        let is_empty = log_start == state.replica.log_end_offset();
         if let Some(offset) = restart_at {
+            let is_empty = log_start == state.replica.log_end_offset();
             // After an election with loss, the state may be that of other batches.
             let keeps_state = is_empty && !state.replica.accepts_loss();
             let kept = state.replica.state_below(offset).filter(|_| keeps_state);
             let permit = self.permit_without_copy(NothingToSave::BelowLogStart(log_start_offset));
             self.truncate_fully(&mut state, fetched.leader_epoch, offset, permit)?;
             if let Some(kept) = kept.filter(|kept| !kept.producers.is_empty()) {
-                state.replica.adopt_log_start_state(&kept);
-                self.log.request_snapshot();
+                state.adopt_log_start_state(&self.log, &kept);
+                let position = state.replica.fetch_position(self.id());
+                return Ok(position.map_or(ApplyOutcome::Ignored, ApplyOutcome::FetchFrom));
             }
         }
         let marker_of = |(index, entry)| Some((index, EndTxnMarker::in_batch(entry)?));
@@ -275,9 +287,6 @@ impl Partition {
             entries.drain(..skip);
             self.log.append_as_follower(entries, reservation)?;
             state.last_fetched_at = self.shared.clock.elapsed();
-            if is_empty {
-                self.log.retry_requested_snapshot();
-            }
         }
         let now_ms = self.shared.clock.wall_ms();
         let fetched_at = state.last_fetched_at;
@@ -305,7 +314,7 @@ impl Partition {
         if let Some((on_durable, offsets)) = offsets {
             on_durable(offsets);
         }
-        Ok(())
+        Ok(ApplyOutcome::Appended)
     }
 
     /// Empties the log and restarts it at the given offset.

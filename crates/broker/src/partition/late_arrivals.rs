@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use tidelog_replica::retention_hold::REPORT_LIFETIME;
 use tidelog_types::{BatchHeader, Offset};
 use tidelog_wal::LateRecords;
 
@@ -22,6 +23,8 @@ pub(super) struct LateArrivals {
     batches: Option<LateBatches>,
     /// The topic's `retention.ms`, once it is known.
     retention_ms: Option<i64>,
+    /// The time until which another replica's disk counts as low.
+    suspended_until: Duration,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +42,7 @@ impl LateArrivals {
     /// Returns the state of a log that was found on the disk.
     pub fn recovered(now: Duration) -> LateArrivals {
         let batches = Some(LateBatches { from: Offset::ZERO, last_at: now });
-        LateArrivals { batches, retention_ms: None }
+        LateArrivals { batches, ..LateArrivals::default() }
     }
 
     /// Records an appended batch.
@@ -62,9 +65,14 @@ impl LateArrivals {
         }
     }
 
-    /// Returns the records that may be late, if there are any.
+    /// Records a report that a replica's disk is low. It suspends the grace while it is repeated.
+    pub fn on_low_disk(&mut self, now: Duration) {
+        self.suspended_until = now + REPORT_LIFETIME;
+    }
+
+    /// Returns the records that may be late, unless there are none or their grace is suspended.
     pub fn records(&self, now: Duration) -> Option<LateRecords> {
-        let LateBatches { from, last_at } = self.batches?;
+        let LateBatches { from, last_at } = self.batches.filter(|_| now >= self.suspended_until)?;
         let age_ms = i64::try_from(now.saturating_sub(last_at).as_millis()).unwrap_or(i64::MAX);
         Some(LateRecords { from, last_arrival_age_ms: age_ms })
     }

@@ -5,17 +5,32 @@ use tidelog_types::{
     Offset,
     replication_messages::{FetchPosition, RepairResponse},
 };
+use tidelog_wal::Log;
 use tracing::warn;
 
-use super::Partition;
+use super::{LockedReplica, Partition};
 
 impl Partition {
     /// Returns whether this follower must request its leader's producer state before it fetches.
-    /// The manifest of a remote log has that state too.
     pub(crate) fn lacks_log_start_state(&self) -> bool {
-        let state = self.shared.lock();
-        state.replica.lacks_log_start_state()
-            && state.remote_log().is_none_or(|remote| remote.records.is_none())
+        self.shared.lock().lacks_log_start_state()
+    }
+
+    /// Returns whether the copied state is not durable yet, and then repeats the request for its
+    /// snapshot. The follower must append nothing meanwhile: after a crash, it copies the state
+    /// again only if its log is empty.
+    pub(crate) fn awaits_state_snapshot(&self) -> bool {
+        let mut state = self.shared.lock();
+        let Some(truncation_count) = state.unsaved_state else { return false };
+        if truncation_count != self.log.truncation_count() || self.log.has_durable_snapshot() {
+            state.unsaved_state = None;
+            return false;
+        }
+        // A pass that began before the log's reset was durable has skipped the request.
+        if !self.log.is_disk_full() {
+            self.log.request_snapshot();
+        }
+        true
     }
 
     /// Returns the response for a follower whose log starts at `offset`, or `None` unless this
@@ -51,10 +66,24 @@ impl Partition {
         {
             return;
         }
-        state.replica.adopt_log_start_state(&snapshot);
-        state.count_producers();
+        state.adopt_log_start_state(&self.log, &snapshot);
+    }
+}
+
+impl LockedReplica {
+    /// The manifest of a remote log has that state too.
+    pub(super) fn lacks_log_start_state(&self) -> bool {
+        self.replica.lacks_log_start_state()
+            && self.remote_log().is_none_or(|remote| remote.records.is_none())
+    }
+
+    /// Gives an empty log the state of the batches before its start, and begins to save it.
+    pub(super) fn adopt_log_start_state(&mut self, log: &Log, snapshot: &PartitionSnapshot) {
+        self.replica.adopt_log_start_state(snapshot);
+        self.count_producers();
         if !snapshot.producers.is_empty() {
-            self.log.request_snapshot();
+            self.unsaved_state = Some(log.truncation_count());
+            log.request_snapshot();
         }
     }
 }

@@ -154,6 +154,8 @@ struct LockedReplica {
     write_pause: WritePause,
     min_isr_wait: MinIsrWait,
     late_arrivals: late_arrivals::LateArrivals,
+    /// The log's truncation count, until the producer state that it has copied is durable.
+    unsaved_state: Option<u64>,
     /// Set while the topic is tiered.
     tier: Option<Box<remote_log::Tier>>,
     /// Whether the topic's tiering was turned off.

@@ -110,6 +110,9 @@ impl ReplicaManager {
             let (mut state, now) = (partition.shared.lock(), partition.shared.clock.elapsed());
             let log_end = state.replica.log_end_offset();
             state.hold.iter_mut().for_each(|hold| hold.reports.on_report(fact, log_end, now));
+            if matches!(fact, HoldFact::DiskLow) {
+                state.late_arrivals.on_low_disk(now);
+            }
             if let (HoldFact::Rewind(to), Some(gate)) = (fact, &mut state.deletions) {
                 gate.pending.on_rewind(*to);
             }
@@ -136,6 +139,14 @@ impl Partition {
     /// Returns the records that wait for groups under these settings.
     pub(crate) fn hold(&self, settings: &TopicSettings) -> Option<Hold> {
         Some(Hold { cap: settings.hold_cap()?, from: self.shared.first_held_offset()? })
+    }
+
+    /// Returns whether late records may take space here, and no hold reports a low disk for them.
+    pub(crate) fn has_only_grace(&self) -> bool {
+        let (state, now) = (self.shared.lock(), self.shared.clock.elapsed());
+        state.hold.is_none()
+            && state.tier.is_none()
+            && state.late_arrivals.remaining_grace(now).is_some()
     }
 
     /// Returns the named groups of which no coordinator reports.

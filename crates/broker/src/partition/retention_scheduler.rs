@@ -39,6 +39,7 @@ impl Retention {
         let mut erase_at = erasure_interval;
         TimerThread::start("retention", Duration::ZERO, move || {
             let now = started.elapsed();
+            self.wal.measure_room_for_grace();
             if now >= check_at || self.wal.has_less_free_than(FREE_PERCENT_MIN) {
                 self.check();
                 check_at = now.saturating_add(check_interval);

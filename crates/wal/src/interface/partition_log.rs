@@ -126,13 +126,11 @@ impl Log {
         self.shared.spill.request_spill_of(&self.inner);
     }
 
-    /// Repeats a request for a producer snapshot that is still open. A log that has never had a
-    /// batch has no directory for one.
-    pub fn retry_requested_snapshot(&self) {
-        let is_wanted = self.inner.state().is_snapshot_wanted;
-        if is_wanted {
-            self.shared.spill.request_spill_of(&self.inner);
-        }
+    /// Returns whether recovery would find a producer snapshot from after the log's last reset.
+    #[must_use]
+    pub fn has_durable_snapshot(&self) -> bool {
+        let state = self.inner.state();
+        state.snapshots.last().is_some_and(|name| state.entry.snapshots.contains(name))
     }
 
     /// Returns how often the log was truncated or reset since it was opened.

@@ -427,6 +427,18 @@ impl Wal {
         self.shared.disk_space.has_less_free_than(percent)
     }
 
+    /// Updates [`Wal::lacks_room_for_grace`]. Blocks on the disk.
+    pub fn measure_room_for_grace(&self) {
+        self.shared.disk_space.measure_room_for_grace();
+    }
+
+    /// Returns whether less than [`WalConfig::grace_free_percent_min`] was free at the last
+    /// measurement.
+    #[must_use]
+    pub fn lacks_room_for_grace(&self) -> bool {
+        self.shared.disk_space.lacks_room_for_grace()
+    }
+
     /// Returns the error with which appends are currently rejected, if any: the disk is full, or
     /// the WAL is closed.
     #[must_use]

@@ -10,7 +10,7 @@ use crate::{
         mailbox::Sender, memory_reservations::MemoryBudget, requests::WriterRequests,
         write_queue::WriteQueue,
     },
-    sync::{AtomicU64, lock},
+    sync::{AtomicBool, AtomicU64, lock},
 };
 
 /// The state of a full disk.
@@ -25,6 +25,8 @@ pub(crate) struct DiskSpace {
     disk_full: Mutex<SpaceNeeded>,
     /// The bytes that only compaction may use. No other data depends on it.
     compaction_room: AtomicU64,
+    /// The last measurement, for callers that must not block.
+    lacks_room_for_grace: AtomicBool,
 }
 
 /// The thread that found the disk full.
@@ -63,6 +65,7 @@ impl DiskSpace {
             writer,
             disk_full: Mutex::default(),
             compaction_room: AtomicU64::new(0),
+            lacks_room_for_grace: AtomicBool::new(false),
         }
     }
 
@@ -78,6 +81,15 @@ impl DiskSpace {
         let space = fs.free_bytes(dir).ok().zip(fs.used_bytes(dir).ok());
         self.is_data_volume_full()
             || space.is_some_and(|(free, used)| free < free.saturating_add(used) / 100 * percent)
+    }
+
+    pub(crate) fn measure_room_for_grace(&self) {
+        let is_low = self.has_less_free_than(self.config.grace_free_percent_min);
+        self.lacks_room_for_grace.store(is_low, Ordering::Relaxed);
+    }
+
+    pub(crate) fn lacks_room_for_grace(&self) -> bool {
+        self.lacks_room_for_grace.load(Ordering::Relaxed)
     }
 
     /// Sets the bytes that the spill and the preallocator leave to compaction.

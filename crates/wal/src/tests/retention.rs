@@ -19,7 +19,7 @@ use tidelog_journal::{
 use tidelog_types::{BatchHeader, Offset};
 
 use super::support::*;
-use crate::{BlockedRetention, Log, LogSettings, WalConfig, threads::Step};
+use crate::{BlockedRetention, LateRecords, Log, LogSettings, WalConfig, threads::Step};
 
 struct Test {
     mem: MemFileSystem,
@@ -595,4 +595,23 @@ fn a_future_date_is_reported_once_its_file_has_expired_with_a_trim_that_keeps_th
     test.node.spill().unwrap();
     assert_eq!((test.retain(151), test.node.wal.blocked_retention()), (Offset(30), vec![]));
     assert_eq!(test.retain(301), Offset(40));
+}
+
+#[test]
+fn an_active_segment_that_only_the_grace_keeps_is_sealed_and_then_ages() {
+    let mut test = Test::new();
+    let settings = LogSettings { retention_ms: 100, grace_ms: 100, ..LogSettings::default() };
+    test.node.wal.update_settings(id(0), settings);
+    // Late batches keep arriving, so only the time of a file ends its grace.
+    let late = LateRecords { from: Offset(0), last_arrival_age_ms: 0 };
+    *lock(&test.observer.late_records) = Some(late);
+    test.append(10);
+    test.node.spill().unwrap();
+    let first =
+        test.mem.files().into_iter().find(|it| it.extension().is_some_and(|it| it == "log"));
+    test.mem.set_modified_ms(&first.unwrap(), 1000).unwrap();
+    assert_eq!(test.retain(1050), Offset(0));
+    test.node.spill().unwrap();
+    test.append(20);
+    assert_eq!([1099, 1100].map(|now_ms| test.retain(now_ms)), [Offset(0), Offset(10)]);
 }

@@ -18,8 +18,8 @@ use tidelog_types::{
 };
 
 use crate::{
-    Log, LogObserver, LogSettings, ReadOutcome, Recovered, Snapshot, Wal, WalConfig, WalMetrics,
-    interface::wal::Steppers, threads::Step,
+    LateRecords, Log, LogObserver, LogSettings, ReadOutcome, Recovered, Snapshot, Wal, WalConfig,
+    WalMetrics, interface::wal::Steppers, threads::Step,
 };
 
 pub(crate) const EPOCH: LeaderEpoch = LeaderEpoch(1);
@@ -106,6 +106,7 @@ pub(crate) struct TestObserver {
     pub(crate) snapshot: Mutex<Option<Snapshot>>,
     /// The number of disk-full notifications received.
     pub(crate) disk_full_count: Mutex<u32>,
+    pub(crate) late_records: Mutex<Option<LateRecords>>,
 }
 
 impl LogObserver for TestObserver {
@@ -123,6 +124,10 @@ impl LogObserver for TestObserver {
 
     fn snapshot(&self) -> Option<Snapshot> {
         lock(&self.snapshot).clone()
+    }
+
+    fn late_records(&self) -> Option<LateRecords> {
+        *lock(&self.late_records)
     }
 }
 

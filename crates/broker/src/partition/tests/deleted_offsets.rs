@@ -8,7 +8,10 @@ use tidelog_protocol::batch::builder::BatchBuilder;
 use tidelog_types::{Entry, Offset, replication_messages::FetchOutcome};
 
 use super::{ONE, TWO, TestBroker, batch};
-use crate::partition::purgatory::{ProduceWait, ProduceWaiter};
+use crate::partition::{
+    ApplyOutcome,
+    purgatory::{ProduceWait, ProduceWaiter},
+};
 
 fn plain_batch(count: usize) -> Entry {
     (0..count).fold(BatchBuilder::new(1000), |batch, _| batch.record(1000, None, None)).entry()
@@ -19,6 +22,12 @@ impl TestBroker {
         let waiter = ProduceWaiter { wait: ProduceWait::new(1), slot: 0 };
         self.partition.delete_records(Some(Offset(to)), waiter).expect("it leads");
         self.wal.run_until_idle().expect("a healthy disk");
+    }
+
+    fn save_state(&mut self) {
+        assert!(self.partition.awaits_state_snapshot());
+        self.wal.run_until_idle().expect("a healthy disk");
+        assert!(!self.partition.awaits_state_snapshot());
     }
 }
 
@@ -90,8 +99,8 @@ fn a_follower_that_has_missed_a_commit_keeps_the_sequences_of_the_deleted_batche
     }
 }
 
-/// Returns a replica that has copied its leader's log from `start`, and has then restarted. The
-/// leader has deleted an idempotent record at offset 1.
+/// Returns a replica that has copied its leader's log from `start`, and has crashed after its first
+/// sync. The leader has deleted an idempotent record at offset 1.
 fn follower_after_trim(start: i64, has_directory: bool) -> TestBroker {
     let fs = Arc::new(MemFileSystem::new());
     let (mut leader, mut follower) =
@@ -111,11 +120,14 @@ fn follower_after_trim(start: i64, has_directory: bool) -> TestBroker {
     leader.sync();
     leader.trim(start);
     follower.apply(leader.answer(&follower), 0).expect("a valid leader");
+    // A snapshot that is due for another reason must not take the place of the copied state.
+    follower.partition.log().request_snapshot();
+    follower.wal.run_until_idle().expect("a healthy disk");
     assert!(follower.partition.lacks_log_start_state());
     let position = follower.partition.position().expect("it follows");
     let response = leader.partition.read_state_below(position.fetch_offset).expect("it leads");
     follower.partition.adopt_log_start_state(position, &response);
-    follower.wal.run_until_idle().expect("a healthy disk");
+    follower.save_state();
     let outcome = FetchOutcome::Records {
         high_watermark: Offset(4),
         log_start_offset: Offset(start),
@@ -123,10 +135,15 @@ fn follower_after_trim(start: i64, has_directory: bool) -> TestBroker {
         last_deleted_epoch: None,
         batches: if start < 4 { vec![last_batch()] } else { Vec::new() },
     };
-    follower.apply(outcome, 0).expect("a valid leader");
-    follower.wal.run_until_idle().expect("a healthy disk");
-    drop(follower);
-    TestBroker::start(TWO, fs, || ())
+    if follower.partition.needs_disk(&outcome) {
+        follower.apply(outcome.clone(), 0).expect("a valid leader");
+        follower.save_state();
+    }
+    assert_eq!(follower.apply(outcome, 0).expect("a valid leader"), ApplyOutcome::Appended);
+    follower.sync();
+    let disk = fs.fork();
+    disk.crash(0);
+    TestBroker::start(TWO, Arc::new(disk), || ())
 }
 
 /// Returns a batch of leader epoch 0 with the offsets 2 and 3.
@@ -140,9 +157,11 @@ fn last_batch() -> Bytes {
 }
 
 #[test]
-fn a_follower_that_starts_at_the_log_start_detects_retries_also_after_its_restart() {
+fn a_follower_that_starts_at_the_log_start_detects_retries_also_after_a_crash() {
     // The log starts at a batch, inside it, or after it.
-    for (start, has_directory) in [(2, true), (3, true), (4, true), (2, false), (3, false)] {
+    for (start, has_directory) in
+        [2, 3, 4].into_iter().flat_map(|start| [(start, true), (start, false)])
+    {
         let replica = follower_after_trim(start, has_directory);
         replica.lead(1);
         let retried = replica.append(batch(0), None).unwrap();

@@ -21,6 +21,7 @@ use tidelog_types::{
     replication_messages::{
         FetchOutcome, FetchPipeline, FetchPosition, FetchRecords, FetchedPartition, RepairRequest,
     },
+    retention_hold::{HoldFact, HoldReport},
 };
 use tidelog_wal::{Reservation, ReserveTicket, StorageError};
 use tokio::{
@@ -58,10 +59,15 @@ const WINDOW_MIN: usize = 64 << 10;
 const METADATA_BACKOFF: Duration = Duration::from_millis(10);
 /// Backoff after a failed request for the leader's producer state.
 const STATE_BACKOFF: Duration = Duration::from_millis(100);
-/// How often a partition checks whether its log has restarted at the remote end.
+/// How often a partition checks whether its log has restarted at the remote end, or has saved its
+/// producer state.
 const RESTART_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest time until a throttled partition notices a new rate, or that it is in sync.
 const THROTTLE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a follower with a low disk reports that to its leader.
+const LOW_DISK_INTERVAL: Duration = Duration::from_secs(5);
+/// The most partitions in one such report.
+const LOW_DISK_PARTITIONS_MAX: usize = 2_000;
 /// A placeholder request number for a position that has not been sent yet.
 const UNSENT: u64 = u64::MAX;
 
@@ -94,6 +100,7 @@ pub(crate) struct Fetcher {
     depth: PipelineDepth,
     /// The size limit of the next response, in bytes.
     window: usize,
+    low_disk_reported_at: Option<Instant>,
 }
 
 /// The fetch state of one partition.
@@ -187,6 +194,7 @@ impl Fetcher {
             number: 0,
             in_flight: VecDeque::new(),
             window: WINDOW_MIN,
+            low_disk_reported_at: None,
         }
     }
 
@@ -316,6 +324,7 @@ impl Fetcher {
 
     async fn send_fetch(&mut self) -> Result<(), SessionFailure> {
         let broker_epoch = self.broker_epoch.ok_or(SessionFailure::Unregistered)?;
+        self.report_low_disk();
         // Only wait for WAL memory. Holding it during a long poll would take it from local
         // producers.
         drop(self.context.reserve(self.window as u64).await?);
@@ -328,7 +337,9 @@ impl Fetcher {
             // If the partition is no longer a follower, an assignment change arrives soon.
             let Some(own) = partition.position() else { continue };
             match state.mode.next_fetch(&self.context, &partition, own) {
-                NextFetch::From(_) if partition.defer_fetch() => {
+                NextFetch::From(_)
+                    if partition.defer_fetch() || partition.awaits_state_snapshot() =>
+                {
                     self.delay(id, Instant::now() + RESTART_CHECK_INTERVAL);
                 }
                 NextFetch::From(position)
@@ -372,6 +383,29 @@ impl Fetcher {
         });
         self.in_flight.push_back(InFlightFetch { response, has_changes });
         Ok(())
+    }
+
+    /// Makes the leader suspend the grace of late records, while this broker's disk is low.
+    fn report_low_disk(&mut self) {
+        if !self.context.wal.lacks_room_for_grace() {
+            return;
+        }
+        let now = Instant::now();
+        if self.low_disk_reported_at.is_some_and(|at| now < at + LOW_DISK_INTERVAL) {
+            return;
+        }
+        self.low_disk_reported_at = Some(now);
+        let late = self.partitions.iter().filter(|(_, state)| state.partition.has_only_grace());
+        let reports = late.map(|(id, _)| HoldReport { id: *id, fact: HoldFact::DiskLow });
+        let reports = Vec::from_iter(reports);
+        let (cluster, leader) = (Arc::clone(&self.context.cluster), self.assignment.leader);
+        tokio::spawn(async move {
+            for chunk in reports.chunks(LOW_DISK_PARTITIONS_MAX) {
+                let request = Request::ReportHolds(chunk.into());
+                // The next report replaces a lost one.
+                let _ = cluster.peers.send(leader, request, now + LOW_DISK_INTERVAL).await;
+            }
+        });
     }
 
     /// Applies a fetch response to each partition, so that one group commit can sync it all.
@@ -511,8 +545,16 @@ impl Fetcher {
             let (context, mut saved) = (Arc::clone(&self.context), saved.clone());
             self.run_in_background(fetched.id, async move {
                 let _ = saved.changed().await;
-                let mut reservation = context.reserve(fetched.bytes() as u64).await?;
-                on_blocking_thread(move || partition.apply_fetch(fetched, &mut reservation)).await
+                let outcome = apply_blocking(&context, &partition, fetched.clone()).await?;
+                if !partition.awaits_state_snapshot() {
+                    return Ok(outcome);
+                }
+                // The log has restarted at the response's first batch. That is below the leader's
+                // log start, so no fetch could get the batch again.
+                while partition.awaits_state_snapshot() && partition.position().is_some() {
+                    sleep(RESTART_CHECK_INTERVAL).await;
+                }
+                apply_blocking(&context, &partition, fetched).await
             });
         }
     }
@@ -648,6 +690,16 @@ impl Fetcher {
             _ => self.window,
         };
     }
+}
+
+async fn apply_blocking(
+    context: &ReplicationContext,
+    partition: &Arc<Partition>,
+    fetched: FetchedPartition,
+) -> Result<ApplyOutcome, ApplyError> {
+    let mut reservation = context.reserve(fetched.bytes() as u64).await?;
+    let partition = Arc::clone(partition);
+    on_blocking_thread(move || partition.apply_fetch(fetched, &mut reservation)).await
 }
 
 async fn on_blocking_thread(

@@ -2,7 +2,7 @@
 //! Tidelog index.
 //!
 //! There is one writer and any number of readers. A segment ends at the next segment's base offset.
-//! A partition has no directory before its first append. No change is durable before
+//! The first append creates a partition's directory. No change is durable before
 //! [`Segments::sync`], including the unlinks of [`Segments::open`]. The exceptions are
 //! [`Segments::truncate`], [`Segments::reset`] and the removals, which are durable when they
 //! return.

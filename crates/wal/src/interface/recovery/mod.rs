@@ -522,7 +522,7 @@ fn sync_parent_dirs<'a>(
     partitions: impl Iterator<Item = &'a TopicIdPartition>,
 ) -> Result<(), DiskError> {
     let sync = |path: &Path| match sync_dir(fs, path) {
-        // A partition has no directory before its first spill.
+        // A partition has no directory before its first spill or requested snapshot.
         Err(DiskError::Fatal(fatal)) if fatal.source.kind() == std::io::ErrorKind::NotFound => {
             Ok(())
         }

@@ -220,6 +220,29 @@ fn a_segment_without_records_keeps_the_age_of_those_it_replaces() {
     }
 }
 
+/// Otherwise each compaction would renew the grace of late records.
+#[test]
+fn a_compacted_segment_keeps_the_file_time_of_those_it_replaces() {
+    const ARRIVED_MS: i64 = 5000;
+    let mut world = World::new(3);
+    world.open().unwrap();
+    (0..60).for_each(|n| write(&mut world, n));
+    world.node.as_mut().unwrap().0.spill().unwrap();
+    let segments = |world: &World| {
+        let mut paths = world.mem.files();
+        paths.retain(|path| path.extension().is_some_and(|found| found == "log"));
+        paths
+    };
+    for path in segments(&world) {
+        world.mem.set_modified_ms(&path, ARRIVED_MS).unwrap();
+    }
+    world.compact().unwrap();
+    assert!(world.passes() > 0);
+    for path in segments(&world) {
+        assert_eq!(world.mem.modified_ms(&path).ok(), Some(ARRIVED_MS), "{}", path.display());
+    }
+}
+
 #[test]
 fn a_damaged_log_is_reported_as_uncleanable_until_it_is_deleted() {
     let mut world = World::new(3);

@@ -73,9 +73,9 @@ fn interval(configured: u64, partitions: u64) -> u64 {
     share.max(INTERVAL_BYTES_MIN).min(configured)
 }
 
-/// Writes a partition's snapshot, unless the partition has no directory yet or already has a
-/// snapshot at this offset. The file is durable on return if `is_synced`; otherwise the caller must
-/// sync the file system.
+/// Writes a partition's snapshot, unless the partition already has one at this offset. Only a
+/// requested snapshot creates the partition's directory. The file is durable on return if
+/// `is_synced`; otherwise the caller must sync the file system.
 ///
 /// # Errors
 /// If a file system operation fails.
@@ -87,19 +87,30 @@ fn save_snapshot(
     is_synced: bool,
 ) -> Result<Option<SnapshotName>, DiskError> {
     let dir: PathBuf = partition_dir(&shared.config, log.id);
-    let (known, referenced) = {
+    let (known, referenced, is_requested) = {
         let state = log.state();
         let all = state.snapshots.iter().chain(&state.entry.snapshots).copied();
-        (state.snapshots.clone(), all.collect::<Vec<_>>())
+        (state.snapshots.clone(), all.collect::<Vec<_>>(), state.is_snapshot_wanted)
     };
     let dir_exists = shared.fs.exists(&dir).map_err(|e| DiskError::of("cannot stat", &dir, e))?;
-    if !dir_exists || known.iter().any(|name| name.end_offset == snapshot.end_offset) {
+    let is_known = known.iter().any(|name| name.end_offset == snapshot.end_offset);
+    if is_known || !(dir_exists || is_requested) {
         return Ok(None);
+    }
+    if !dir_exists {
+        shared.fs.create_dir_all(&dir).map_err(|e| DiskError::of("cannot create", &dir, e))?;
     }
     producer_snapshot::remove_unreferenced(&*shared.fs, &dir, &referenced)?;
     let name = producer_snapshot::write(&*shared.fs, &dir, snapshot, sequence, is_synced)?;
     if is_synced {
         sync_dir(&*shared.fs, &dir)?;
+        // Until a log has segments, nothing else syncs the entries of its own and its topic's
+        // directories.
+        if log.reader().is_none() {
+            for parent in dir.ancestors().skip(1).take(2) {
+                sync_dir(&*shared.fs, parent)?;
+            }
+        }
     }
     Ok(Some(name))
 }
