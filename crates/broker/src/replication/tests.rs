@@ -28,7 +28,7 @@ use super::*;
 use crate::{
     common::clock::SystemClock,
     partition::{
-        ApplyOutcome, Leadership, Partition,
+        ApplyOutcome, LOCKS_TAKEN, Leadership, Partition,
         replica_manager::{LeaderAndEpoch, Role, TopicSpec},
     },
 };
@@ -137,9 +137,11 @@ impl Node {
         let partition = self.partition(partition);
         let mut reservation = reserved.expect("there is room");
         partition.append(entry, Acks::None, None, &mut reservation).expect("a leader");
+        let locks_taken = LOCKS_TAKEN.get();
         while !partition.has_synced_all() {
             std::thread::yield_now();
         }
+        LOCKS_TAKEN.set(locks_taken); // the number of polls varies
     }
 
     fn wait_until_durable(&self, partition: &Partition) {

@@ -605,13 +605,14 @@ fn an_active_segment_that_only_the_grace_keeps_is_sealed_and_then_ages() {
     // Late batches keep arriving, so only the time of a file ends its grace.
     let late = LateRecords { from: Offset(0), last_arrival_age_ms: 0 };
     *lock(&test.observer.late_records) = Some(late);
-    test.append(10);
-    test.node.spill().unwrap();
-    let first =
-        test.mem.files().into_iter().find(|it| it.extension().is_some_and(|it| it == "log"));
-    test.mem.set_modified_ms(&first.unwrap(), 1000).unwrap();
-    assert_eq!(test.retain(1050), Offset(0));
-    test.node.spill().unwrap();
-    test.append(20);
+    for arrived_ms in [1000, 1090] {
+        test.append(10);
+        test.node.spill().unwrap();
+        let mut paths = test.mem.files();
+        paths.retain(|path| path.extension().is_some_and(|found| found == "log"));
+        test.mem.set_modified_ms(paths.iter().max().unwrap(), arrived_ms).unwrap();
+        assert_eq!(test.retain(arrived_ms), Offset(0));
+        test.node.spill().unwrap();
+    }
     assert_eq!([1099, 1100].map(|now_ms| test.retain(now_ms)), [Offset(0), Offset(10)]);
 }

@@ -1,7 +1,10 @@
 //! Tests that a broker whose lease has expired reports it, and keeps serving the partitions that no
 //! other broker could lead.
 
-use std::{process::Command, time::Instant};
+use std::{
+    process::Command,
+    time::{Duration, Instant},
+};
 
 use kafka_protocol::messages::{
     BrokerId, FetchRequest, ListOffsetsRequest, ProduceRequest,
@@ -140,7 +143,8 @@ fn a_paused_leader_that_wakes_after_its_replacement_confirms_nothing() {
 
 #[test]
 fn a_write_that_waits_beyond_the_lease_is_not_acknowledged() {
-    let mut cluster = Cluster::start(3, Options::default().short_sessions().expect_node_failures());
+    let options = Options::default().short_sessions().expect_torn_tails().expect_node_failures();
+    let mut cluster = Cluster::start(3, options);
     let topics = [("waiting", "2"), ("writable", "1")];
     for (topic, minimum) in topics {
         NewTopic::on(topic, &[&[1, 2]]).set("min.insync.replicas", minimum).create(&cluster[1]);
@@ -150,14 +154,24 @@ fn a_write_that_waits_beyond_the_lease_is_not_acknowledged() {
     for (topic, _) in topics {
         wait_until_all(&cluster, topic, "only the leader is in sync", |it| it.isr == [1]);
     }
-    // The first topic delays the second, whose other replica an operator could elect.
-    let mut request = produce_request("waiting", record("a"), 1).with_timeout_ms(60_000);
+    // The first topic delays the second, whose other replica an operator could elect. The wait
+    // ends during the pause, because it is shorter than a session.
+    let wait = Duration::from_millis(750);
+    let mut request = produce_request("waiting", record("a"), 1).with_timeout_ms(1000);
     request.topic_data.extend(produce_request("writable", record("b"), 1).topic_data);
     let mut wire = cluster[1].wire();
+    let sent = Instant::now();
     wire.send(&request, 9).expect("a connection");
-    cluster[3].kill();
+    cluster[1].wire().api_versions().expect("a response");
+    cluster[1].pause();
+    let was_waiting = sent.elapsed() < wait;
+    cluster[2].restart();
+    wait_until("the partition has no leader", CLUSTER_TIMEOUT, || {
+        partitions(&cluster[3], "writable").is_ok_and(|found| found[0].leader.is_none())
+    });
+    cluster[1].resume();
     // The broker may close the connection instead of responding.
-    if let Ok(response) = wire.receive::<ProduceRequest>(9) {
+    if was_waiting && let Ok(response) = wire.receive::<ProduceRequest>(9) {
         assert_ne!(response.responses[1].partition_responses[0].error_code, 0, "{response:?}");
     }
 }

@@ -4,7 +4,7 @@ use super::{
     scripted_peers::{Fixture, TIMEOUT},
     *,
 };
-use crate::{partition::LOCKS_TAKEN, replication::leader::alter_isr::LagChecks};
+use crate::replication::leader::alter_isr::LagChecks;
 
 /// A leader whose follower has fetched and reported all partitions.
 struct Replicated {

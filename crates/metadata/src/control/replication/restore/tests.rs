@@ -201,6 +201,7 @@ fn a_restored_topic_with_the_default_factor_gets_the_replicas_that_its_source_la
     {
         let mut test = ControllerTest::with_brokers(brokers);
         test.play(test.controller.begin_restore(source(false))).expect("a new cluster");
+        test.controller.config.explicit.remove(REPLICATION_FACTOR);
         let topics = [TopicToRestore { is_growing, ..backed_up() }];
         test.play(test.controller.restore_topics(&topics)).expect("a free name");
         let mark = MetadataRecord::GrowTopic { topic_id: test.topic_id("topic"), is_pending: true };
