@@ -36,6 +36,7 @@ use crate::{
     limits::{Limits, MemoryAccount},
     listener::ListenerState,
     muted_input::{MutedInput, READ_AHEAD_BYTES},
+    pause_detection::is_backed_up,
     pending_logins::{LOGIN_BYTES_MAX, LOGIN_READ_BYTES, LoginStage, PendingLogin},
     request_handler_trait::{CloseReason, Handled, Phase, Reply, Service},
     response_memory_budget::ReplyReservation,
@@ -222,22 +223,28 @@ impl<S: Service> Connection<S> {
         let drained = self.input_ended && self.replies.is_empty() && self.waiting.is_none();
         match self.closing {
             _ if blocked => Ok(()),
+            Some(reason @ CloseReason::ProduceFailed) => self.linger(cx, now, reason),
             Some(reason) => Err(reason),
-            None if drained => self.linger(cx, now),
+            None if drained => self.linger(cx, now, CloseReason::Shutdown),
             None => Ok(()),
         }
     }
 
     /// Lets the client read its last responses. Closing a socket with unread requests resets it,
     /// and a producer would then send acknowledged batches again.
-    fn linger(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<(), CloseReason> {
+    fn linger(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Instant,
+        reason: CloseReason,
+    ) -> Result<(), CloseReason> {
         let drain_timeout = milliseconds(self.limits().config.drain_ms).unwrap_or_default();
         let until = self.deadlines.last_active() + LINGER_MAX.min(drain_timeout / 2);
         if self.login.is_some()
             || now >= until
             || SCRATCH.with_borrow_mut(|scratch| self.socket.poll_close(cx, scratch)).is_ready()
         {
-            return Err(CloseReason::Shutdown);
+            return Err(reason);
         }
         self.alarm.arm(Some(until), cx, now);
         Ok(())
@@ -297,6 +304,7 @@ impl<S: Service> Connection<S> {
         self.update_mute(now);
         if self.waiting.is_some() {
             self.check_abandoned(now);
+            self.info.set_backed_up(is_backed_up(&self.socket, self.arrived, now));
         }
         if let Some((waiting, request)) = &mut self.waiting {
             let Poll::Ready(handled) = waiting.as_mut().poll(cx) else { return Ok(false) };

@@ -60,8 +60,9 @@ pub struct ConnectionControl {
     is_logged_in: AtomicBool,
     expects_bare_tokens: AtomicBool,
     may_pause_reading: AtomicBool,
-    /// The connection sets this field and the next for the service.
+    /// The connection sets this field and the next two for the service.
     is_abandoned: AtomicBool,
+    is_backed_up: AtomicBool,
     is_draining: AtomicBool,
     created: Instant,
     /// The end of the mute, in nanoseconds since `created`, or 0 if the connection isn't muted.
@@ -75,6 +76,7 @@ impl Default for ConnectionControl {
             expects_bare_tokens: AtomicBool::new(false),
             may_pause_reading: AtomicBool::new(false),
             is_abandoned: AtomicBool::new(false),
+            is_backed_up: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
             created: Instant::now(),
             muted_until_ns: AtomicU64::new(0),
@@ -139,6 +141,17 @@ impl ConnectionInfo {
 
     pub(crate) fn mark_abandoned(&self) {
         self.control.is_abandoned.store(true, Ordering::SeqCst);
+    }
+
+    /// Returns whether so much input is queued behind a waiting request that
+    /// [`ConnectionInfo::is_abandoned`] may miss the client's close.
+    #[must_use]
+    pub fn is_backed_up(&self) -> bool {
+        self.control.is_backed_up.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_backed_up(&self, is_backed_up: bool) {
+        self.control.is_backed_up.store(is_backed_up, Ordering::SeqCst);
     }
 
     /// Returns whether the connection closes as soon as its requests have their responses.

@@ -142,7 +142,8 @@ pub enum CloseReason {
     Oversized,
     /// An API key or version that is not served.
     Unsupported,
-    /// A write with `acks=0` failed, or a producer's topic id is stale. Only closing notifies it.
+    /// A write with `acks=0` failed, a producer's topic id is stale, or a producer must send its
+    /// queued requests again. Only closing notifies it.
     ProduceFailed,
     /// The client is not authorized or has not authenticated.
     Unauthorized,

@@ -1,25 +1,23 @@
 //! How long a write with `acks=1` waits for the ISR, before and after its append.
 //!
 //! The first wait also delays the request's other partitions and the connection's later requests.
-//! That keeps their order, and a client that gives up meanwhile doubles nothing.
+//! If it times out, none of them is stored. That keeps their order, and doubles nothing.
 
 use std::time::Duration;
 
 use tidelog_types::PartitionEpoch;
 
-/// The limit of one request's first wait. sarama reads for 30 s, whatever the request's timeout.
-const BEFORE_APPEND_MAX: Duration = Duration::from_secs(25);
 /// The least time for replication. Kafka ignores the timeout with `acks=1`, so a client may send 0.
 const AFTER_APPEND_MIN: Duration = Duration::from_secs(5);
 /// How long a partition makes writes wait. A longer outage must not stall the other partitions of
-/// its producers.
-const OUTAGE_MAX: Duration = Duration::from_secs(60);
+/// its producers, or use up their retries: sarama has three, and each wait of 7.5 s costs one.
+const OUTAGE_MAX: Duration = Duration::from_secs(20);
 
 /// Returns the age at which a request stops waiting for the minimum ISR. The rest of its timeout is
 /// for replication.
 #[must_use]
 pub fn append_timeout(request_timeout: Duration) -> Duration {
-    (request_timeout * 3 / 4).min(BEFORE_APPEND_MAX)
+    request_timeout * 3 / 4
 }
 
 /// Returns the age at which a request stops waiting for its followers. Many clients disconnect at
@@ -79,7 +77,7 @@ mod tests {
             (5000, 3750, 5000),       // kafka-go, which reads for twice as long
             (10_000, 7500, 9000),     // sarama
             (30_000, 22_500, 27_000), // Java, kafka-python and librdkafka
-            (40_000, 25_000, 36_000), // aiokafka
+            (40_000, 30_000, 36_000), // aiokafka
         ] {
             let timeout = Duration::from_millis(request_ms);
             let expected = [append_ms, response_ms].map(Duration::from_millis);
@@ -88,15 +86,15 @@ mod tests {
     }
 
     #[test]
-    fn writes_wait_for_the_first_minute_of_each_outage() {
+    fn writes_wait_for_the_first_twenty_seconds_of_each_outage() {
         let mut wait = MinIsrWait::default();
         for (seconds, is_under_min_isr, epoch, expected) in [
             (0, false, 0, Proceed),
             (100, true, 1, Wait),
-            (159, true, 1, Wait),
-            (160, true, 1, Reject),
+            (119, true, 1, Wait),
+            (120, true, 1, Reject),
             (200, true, 3, Wait),
-            (260, true, 3, Reject),
+            (220, true, 3, Reject),
             (261, false, 3, Proceed),
             (262, true, 3, Wait),
         ] {

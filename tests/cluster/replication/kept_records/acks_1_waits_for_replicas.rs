@@ -1,6 +1,9 @@
 //! Tests that a write with `acks=1` waits for all in-sync replicas, and for the minimum ISR.
 
-use std::time::{Duration, Instant};
+use std::{
+    io::ErrorKind,
+    time::{Duration, Instant},
+};
 
 use kafka_protocol::{error::ResponseError, messages::ProduceRequest};
 use tidelog_tests::{
@@ -29,13 +32,25 @@ fn a_write_is_acknowledged_only_once_enough_replicas_have_it() {
     wait_until_all(&cluster, TOPIC, "below its minimum", |it| it.isr == [LEADER]);
 
     let mut wire = cluster[LEADER].wire();
-    send(&mut wire, 0, 200);
-    assert_eq!(receive(&mut wire), ResponseError::NotEnoughReplicas.code());
+    // A write that times out takes the later ones with it, so that none overtakes its retry.
+    send(&mut wire, 0, 500);
+    send(&mut wire, 1, 60_000);
+    assert_is_closed(&mut wire);
+    // The close of this client would wait behind its requests, so they aren't stored either.
+    let mut backed_up = cluster[LEADER].wire();
+    for _ in 0..500 {
+        send(&mut backed_up, 2, 60_000);
+    }
+    let mut timer = cluster[LEADER].wire();
+    send(&mut timer, 2, 2000); // no client gives up within a second
+    assert_is_closed(&mut timer);
     // The retry waits, and the next write stays behind it.
+    let mut wire = cluster[LEADER].wire();
     send(&mut wire, 0, 60_000);
     send(&mut wire, 1, 60_000);
     cluster[FOLLOWER].restart();
     assert_eq!([receive(&mut wire), receive(&mut wire)], [0, 0]);
+    assert_is_closed(&mut backed_up);
     assert_has_first(&cluster, TOPIC, 2);
 
     cluster.links().set_replication_links_of(LEADER, LinkState::Silent);
@@ -45,8 +60,8 @@ fn a_write_is_acknowledged_only_once_enough_replicas_have_it() {
 
 #[test]
 fn a_waiting_write_ends_with_an_election_a_disconnect_or_a_stop_and_is_not_stored() {
-    /// A write that waits for its whole limit takes 25 s.
-    const WAIT_MAX: Duration = Duration::from_secs(20);
+    /// A write that waits for its whole limit takes 20 s.
+    const WAIT_MAX: Duration = Duration::from_secs(18);
     let mut cluster = Cluster::start(3, options().keep_leaders());
     NewTopic::on(TOPIC, &[&[1, 2, 3]]).set("min.insync.replicas", "3").create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, 3);
@@ -86,6 +101,12 @@ fn send(wire: &mut Wire, number: usize, timeout_ms: i32) {
     let batch = numbered_batches(TOPIC, number..number + 1).remove(0);
     let request = produce_request(TOPIC, batch, 1).with_timeout_ms(timeout_ms);
     wire.send(&request, 9).expect("a connection");
+}
+
+fn assert_is_closed(wire: &mut Wire) {
+    let error = wire.receive::<ProduceRequest>(9).expect_err("no response");
+    let is_closed = matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset);
+    assert!(is_closed, "{error}");
 }
 
 fn receive(wire: &mut Wire) -> i16 {

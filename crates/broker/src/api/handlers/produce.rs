@@ -21,7 +21,7 @@ use std::{
 
 use bytes::Bytes;
 use tidelog_metadata::is_internal_topic;
-use tidelog_net::request_handler_trait::Handled;
+use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_protocol::{
     RequestError, TopicRef,
     batch::validation::{self, BatchError},
@@ -180,7 +180,9 @@ fn execute(broker: Arc<Broker>, context: RequestContext, mut plan: ProducePlan) 
         // A follower's shutdown ends its handover by taking the ISR below the minimum.
         let connection = Arc::clone(&context.connection().info);
         let started = context.started();
-        plan.await_min_isr(&connection, started).await;
+        if plan.await_min_isr(&connection, started).await == min_isr::AfterWait::Close {
+            return Handled::Close(CloseReason::ProduceFailed);
+        }
         plan.reject_deposed(&broker);
         start_append(broker, context, plan)
     }))

@@ -14,6 +14,17 @@ use crate::{api::pending_reply::timeout, partition::AppendError};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
+/// How a request continues after the wait.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum AfterWait {
+    /// The batches that aren't rejected can be appended.
+    Append,
+    /// The connection must close, so that the client resends this request and the later ones in
+    /// their order. An error would let those overtake the retry. And if the client has given up
+    /// unnoticed, it has sent them again already.
+    Close,
+}
+
 impl ProducePlan {
     /// Returns whether [`ProducePlan::await_min_isr`] has nothing to do.
     pub(super) fn has_min_isr(&self) -> bool {
@@ -21,19 +32,28 @@ impl ProducePlan {
             || self.partitions.iter().all(|planned| planned.verdict() == MinIsrVerdict::Proceed)
     }
 
-    /// Waits until each partition has its minimum ISR or another leader, and then rejects the
-    /// batches of those that have neither. The wait also ends with the connection.
-    pub(super) async fn await_min_isr(&mut self, connection: &ConnectionInfo, started: Instant) {
+    /// Waits until each partition has its minimum ISR or another leader, or has lacked both for
+    /// long. Rejects the batches of the latter.
+    pub(super) async fn await_min_isr(
+        &mut self,
+        connection: &ConnectionInfo,
+        started: Instant,
+    ) -> AfterWait {
         if self.acks != Acks::Leader {
-            return;
+            return AfterWait::Append;
         }
+        let mut has_waited = false;
         let deadline = started + append_timeout(timeout(self.timeout_ms));
         while self.partitions.iter().any(|planned| planned.verdict() == MinIsrVerdict::Wait) {
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() || connection.is_abandoned() || connection.is_draining() {
-                break;
+                return AfterWait::Close;
             }
             tokio::time::sleep(CHECK_INTERVAL.min(remaining)).await;
+            has_waited = true;
+        }
+        if has_waited && connection.is_backed_up() {
+            return AfterWait::Close;
         }
         for planned in &mut self.partitions {
             if planned.verdict() != MinIsrVerdict::Proceed {
@@ -42,6 +62,7 @@ impl ProducePlan {
                     .reject(BatchFailure::new(error.error_code()).with_message(error.to_string()));
             }
         }
+        AfterWait::Append
     }
 }
 
