@@ -82,6 +82,31 @@ fn a_single_node_that_grows_to_three_gets_the_same_defaults() {
 }
 
 #[test]
+fn a_topic_that_grew_onto_a_second_node_shrinks_when_it_is_removed_and_then_grows_again() {
+    let mut cluster = Cluster::new(3, Options::default().expect_node_failures());
+    let alone = cluster.address(1);
+    cluster[1].change(|options| options.set("cluster.seeds", &alone));
+    cluster[1].restart();
+    wait_until_in_sync(&cluster, "early", 1);
+    assert!(cluster[1].terminate().success());
+    cluster.configure_node(1);
+    cluster[1].restart();
+    cluster[2].restart();
+    wait_until_in_sync(&cluster, "early", 2);
+    cluster[2].kill();
+    wait_until_fenced(&cluster, 1, &[2]);
+
+    let mut remove = Command::new(tidelog());
+    remove.args(["cluster", "remove", "2", "--yes", "-b", &cluster[1].bootstrap()]);
+    let output = run(remove, "");
+    assert!(output.contains("removed node 2"), "{output}");
+    cluster[3].restart();
+    wait_until_all(&cluster, "early", "on nodes 1 and 3", |it| {
+        it.isr.len() == 2 && it.isr.contains(&3)
+    });
+}
+
+#[test]
 fn a_minimum_that_changed_in_a_nodes_settings_is_ignored_with_a_warning_that_names_the_command() {
     const COMMAND: &str = "tidelog config set min.insync.replicas=3";
     let options = Options::default().set(MIN_INSYNC, "1").expect_node_failures();

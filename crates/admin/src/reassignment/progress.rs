@@ -150,10 +150,10 @@ pub fn first_obstacle(snapshot: &Snapshot, pending: &BTreeSet<PartitionKey>) -> 
     }
     // The controller plans with the same rules.
     let skipped = tidelog_balancer::plan(&snapshot.layout, Goal::Required).skipped;
-    // But it shrinks an internal topic that has more replicas than there are nodes left.
+    // But it shrinks some topics that have more replicas than there are nodes left.
     let staying = snapshot.layout.brokers.len() - snapshot.draining().len();
     let shrinks = |key: &PartitionKey| {
-        snapshot.internal_topics.contains(&key.0)
+        snapshot.shrinking_topics.contains(&key.0)
             && snapshot.partition(key).is_some_and(|it| it.replication_factor > staying)
     };
     skipped.into_iter().find_map(|skipped| {

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use kafka_protocol::messages::{
-    DescribeClusterRequest, metadata_response::MetadataResponsePartition,
+    DescribeClusterRequest, DescribeClusterResponse, metadata_response::MetadataResponsePartition,
 };
 use tidelog_balancer::{Broker, Layout, Partition, Placement};
 use tidelog_client::Cluster;
-use tidelog_protocol::extensions::copy_room;
+use tidelog_protocol::extensions::{copy_room, growing_topics, mirror};
 use tidelog_types::BrokerId;
 
 use super::{
@@ -31,8 +32,9 @@ pub struct Snapshot {
     /// The brokers in the order of their ids, and the partitions in the order of their keys.
     pub layout: Layout,
     pub running: BTreeMap<PartitionKey, RunningMove>,
-    /// The topics that shrink with the cluster, including the schema registry's.
-    pub internal_topics: BTreeSet<String>,
+    /// The topics that shrink with the cluster: the internal ones, the schema registry's, and those
+    /// that are still growing to the default replication factor.
+    pub shrinking_topics: BTreeSet<String>,
     pub log_dirs: LogDirs,
     pub configs: BrokerConfigs,
 }
@@ -76,10 +78,14 @@ impl Snapshot {
         running.extend(requests::list(cluster).await?);
 
         let mut snapshot = Snapshot { running, ..Snapshot::default() };
-        snapshot.layout.brokers = registered_brokers(cluster).await?;
+        let described = describe_cluster(cluster).await?;
+        snapshot.layout.brokers = brokers_in(&described);
+        let growing = described.unknown_tagged_fields.get(&growing_topics::TAG);
+        snapshot.shrinking_topics =
+            growing.and_then(|json| mirror::decode(json)).unwrap_or_default();
         snapshot.log_dirs = log_dirs::describe(cluster, None).await;
         snapshot.add_partitions(cluster)?;
-        snapshot.internal_topics.extend(SchemasTopic::find(cluster).await?.configured);
+        snapshot.shrinking_topics.extend(SchemasTopic::find(cluster).await?.configured);
         snapshot.add_unlisted_brokers();
         if reads_configs {
             snapshot.configs = BrokerConfigs::read(cluster, &snapshot.layout.brokers).await?;
@@ -97,7 +103,7 @@ impl Snapshot {
             let Some(name) = &topic.name else { continue };
             check(topic.error_code, &format!("topic {}", name.as_str()), None)?;
             if topic.is_internal {
-                self.internal_topics.insert(name.to_string());
+                self.shrinking_topics.insert(name.to_string());
             }
             for partition in &topic.partitions {
                 self.layout.partitions.push(self.to_partition(name, partition));
@@ -184,16 +190,25 @@ impl Snapshot {
 
 /// Lists the brokers, with the fenced ones if the cluster reports them.
 pub async fn registered_brokers(cluster: &Cluster) -> Result<Vec<Broker>, Failure> {
+    Ok(brokers_in(&describe_cluster(cluster).await?))
+}
+
+async fn describe_cluster(cluster: &Cluster) -> Result<DescribeClusterResponse, Failure> {
     let version = cluster.version::<DescribeClusterRequest>(0..=FENCED_BROKERS_FROM).unwrap_or(0);
     let request = DescribeClusterRequest::default()
-        .with_include_fenced_brokers(version >= FENCED_BROKERS_FROM);
+        .with_include_fenced_brokers(version >= FENCED_BROKERS_FROM)
+        .with_unknown_tagged_field(growing_topics::TAG, Bytes::new());
     let response = cluster.send(&request, version).await?;
     check(response.error_code, "cannot list the nodes", response.error_message.as_deref())?;
+    Ok(response)
+}
+
+fn brokers_in(response: &DescribeClusterResponse) -> Vec<Broker> {
     let brokers = response.brokers.iter().map(|broker| {
         let rack = broker.rack.as_ref().map(ToString::to_string);
         open_broker(BrokerId(broker.broker_id.0), rack, !broker.is_fenced)
     });
-    Ok(brokers.collect())
+    brokers.collect()
 }
 
 pub(super) fn open_broker(id: BrokerId, rack: Option<String>, is_alive: bool) -> Broker {

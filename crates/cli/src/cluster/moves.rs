@@ -275,7 +275,7 @@ node 1 is being removed, and has 2 replicas left
         let expected = "node 1 is being removed, and has 1 replica left\n\
                         t-0 can't move: too few brokers can take a replica\n";
         assert_eq!(to_text(&cluster, None), expected);
-        cluster.internal_topics.insert("t".to_owned());
+        cluster.shrinking_topics.insert("t".to_owned());
         assert_eq!(to_text(&cluster, None), "node 1 is being removed, and has 1 replica left\n");
     }
 }

@@ -177,9 +177,9 @@ fn propose(mut snapshot: Snapshot, node: BrokerId) -> Result<Proposal, Failure> 
         return Err(Failure::new(Exit::Failed, message).tip("start the new node first"));
     }
     if snapshot.configs.has_decommission() {
-        // Tidelog's controller shrinks the internal topics to the nodes that stay.
+        // Tidelog's controller shrinks these topics to the nodes that stay.
         let partitions = snapshot.layout.partitions.iter_mut();
-        for partition in partitions.filter(|it| snapshot.internal_topics.contains(&it.topic)) {
+        for partition in partitions.filter(|it| snapshot.shrinking_topics.contains(&it.topic)) {
             partition.replication_factor = partition.replication_factor.min(staying);
         }
     }

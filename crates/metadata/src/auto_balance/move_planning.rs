@@ -114,7 +114,14 @@ impl PlanningJob {
         let is_stuck = !lost.is_empty() || copying(state).next().is_none();
         if is_stuck && state.replicas.iter().any(|id| leaving.contains(id)) {
             partition.is_movable = true;
-            partition.replicas.retain(|id| !lost.contains(id));
+            // A partition that shrinks may need no replacement. Without its leaving replica it
+            // would look finished, and no move would end the reassignment.
+            let staying = partition.replicas.iter().filter(|id| !leaving.contains(id)).count();
+            let only_shrinks = staying >= partition.replication_factor
+                && lost.iter().all(|id| leaving.contains(id));
+            if !only_shrinks {
+                partition.replicas.retain(|id| !lost.contains(id));
+            }
         }
     }
 }

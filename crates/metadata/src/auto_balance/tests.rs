@@ -127,6 +127,29 @@ impl BalancerTest {
 }
 
 #[test]
+fn a_growing_topic_gives_up_its_unfinished_copy_on_a_decommissioned_broker() {
+    for factor in [1, 2] {
+        let joined = i32::from(factor) + 1;
+        let mut cluster = BalancerTest::new(factor.into(), joined, 1, factor);
+        let topic_id = cluster.test.topic_id("t");
+        let records = vec![MetadataRecord::GrowTopic { topic_id, is_pending: true }];
+        cluster.test.play(ControllerResult { records, response: () });
+        cluster.test.play(cluster.test.controller.grow_early_topics());
+        assert_eq!(cluster.states()[0].adding_replicas, [BrokerId(joined)]);
+        cluster.fence(joined);
+        cluster.decommission(joined);
+        cluster.run(10);
+        let state = cluster.states().remove(0);
+        assert!(
+            !state.is_reassigning() && !state.replicas.contains(&BrokerId(joined)),
+            "{state:?}"
+        );
+        assert_eq!(state.isr.len(), factor as usize);
+        assert!(cluster.test.image.configs().is_growing(topic_id));
+    }
+}
+
+#[test]
 fn a_new_broker_gets_its_share_only_if_balancing_is_enabled() {
     let mut cluster = BalancerTest::new(3, 4, 4, 3);
     cluster.is_enabled = false;

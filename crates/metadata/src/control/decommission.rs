@@ -94,20 +94,33 @@ impl Controller {
     }
 
     /// Returns the topics that have a replica on any draining broker for which no other broker is
-    /// left. An internal topic needs only one broker, because it shrinks.
+    /// left. A topic that shrinks with the cluster needs fewer brokers than it has replicas.
     fn topics_without_room(&self) -> Vec<String> {
         let draining: Vec<_> = self.image.draining_brokers().collect();
         let possible_holders = self.image.possible_holders();
         let lacks_room = |topic: &TopicImage| {
+            let fewest = self.fewest_replicas(topic);
             topic.partitions().map(|(_, state)| state.target_replicas()).any(|replicas| {
-                let needed =
-                    if self.image.follows_cluster_size(topic.name()) { 1 } else { replicas.len() };
+                let needed = fewest.unwrap_or(replicas.len()).min(replicas.len());
                 replicas.iter().any(|id| draining.contains(id))
                     && possible_holders(&replicas) < needed
             })
         };
         let topics = self.image.topics().iter().filter(|topic| lacks_room(topic));
         topics.map(|topic| topic.name().to_owned()).collect()
+    }
+
+    /// Returns how far a topic may shrink with the cluster, or `None` if it keeps its replicas.
+    fn fewest_replicas(&self, topic: &TopicImage) -> Option<usize> {
+        if self.image.follows_cluster_size(topic.name()) {
+            return Some(1);
+        }
+        if !self.image.configs().is_growing(topic.topic_id()) {
+            return None;
+        }
+        // Fewer replicas than an explicit `min.insync.replicas` would block all writes.
+        let min_insync = self.election_rules(topic.name()).min_insync_replicas;
+        Some(min_insync.for_replicas(1) as usize)
     }
 
     /// Returns the records that unregister a drained broker, bar its data directory, and delete its

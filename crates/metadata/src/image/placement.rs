@@ -69,8 +69,8 @@ impl MetadataImage {
     }
 
     /// Describes the cluster to the balancer. A partition that is being reassigned appears with its
-    /// target replicas, and may not move. Internal topics shrink to the brokers that remain after a
-    /// decommission, as they grow when brokers join.
+    /// target replicas, and may not move. Internal topics, and those that are still growing,
+    /// shrink to the brokers that remain after a decommission, as they grow when brokers join.
     #[must_use]
     pub fn layout(
         &self,
@@ -92,7 +92,9 @@ impl MetadataImage {
             for (partition, state) in topic.partitions() {
                 let id = TopicIdPartition { topic_id: topic.topic_id(), partition };
                 let mut described = describe_partition(topic, partition, state, size_bytes(id));
-                if self.follows_cluster_size(topic.name()) {
+                if self.follows_cluster_size(topic.name())
+                    || self.configs.is_growing(topic.topic_id())
+                {
                     let holders = possible_holders(&described.replicas).max(1);
                     described.replication_factor = described.replication_factor.min(holders);
                 }

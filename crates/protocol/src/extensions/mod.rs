@@ -6,6 +6,7 @@ pub mod backup;
 pub mod copy_room;
 pub mod disk_users;
 pub mod group_reset;
+pub mod growing_topics;
 pub mod loss;
 pub mod lost_records;
 pub mod mirror;

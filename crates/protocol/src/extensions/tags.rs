@@ -18,6 +18,7 @@ pub(super) enum DescribeClusterTag {
     DiskUsers = 10_007,
     Loss = 10_010,
     RegistryTopic = 10_014,
+    GrowingTopics = 10_015,
     GroupReset = 10_062,
 }
 

@@ -15,7 +15,7 @@ use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
     RequestError,
     extensions::{
-        activity, backup, group_reset, loss, mirror,
+        activity, backup, group_reset, growing_topics, loss, mirror,
         node_report::NodeReport,
         registry::{self, RegistryReport},
     },
@@ -103,6 +103,13 @@ pub(crate) fn handle(
         && broker.may_list(&context, Resource::topic(topic))
     {
         response.unknown_tagged_fields.insert(tag, mirror::encode(topic));
+    }
+    if request.unknown_tagged_fields.contains_key(&growing_topics::TAG) {
+        let growing = image.configs().growing_topics();
+        let names = growing.filter_map(|id| Some(image.topics().get_by_id(id)?.name()));
+        let names: Vec<_> =
+            names.filter(|name| broker.may_list(&context, Resource::topic(name))).collect();
+        response.unknown_tagged_fields.insert(growing_topics::TAG, mirror::encode(&names));
     }
     Ok(context.respond(&broker.metrics, &response))
 }

@@ -221,6 +221,27 @@ fn internal_topics_shrink_to_the_brokers_that_remain() {
 }
 
 #[test]
+fn a_growing_topic_shrinks_to_the_brokers_that_remain_but_not_below_an_explicit_minimum() {
+    for (is_pending, minimum, factor) in [(true, "1", 1), (true, "2", 2), (false, "1", 2)] {
+        let mut test = cluster(2);
+        test.create(&[topic_on("early", &[1, 2])]);
+        let resource = ConfigResource::Topic("early".to_owned());
+        let records = vec![
+            MetadataRecord::GrowTopic { topic_id: test.topic_id("early"), is_pending },
+            MetadataRecord::Config {
+                resource,
+                key: crate::MIN_INSYNC.into(),
+                value: Some(minimum.into()),
+            },
+        ];
+        test.play(ControllerResult { records, response: () });
+        let is_accepted = decommission(&mut test, 2).is_ok();
+        let planned = test.image.layout(|_| 0, |_| None).partitions[0].replication_factor;
+        assert_eq!((is_accepted, planned), (factor == 1, factor), "{is_pending} {minimum}");
+    }
+}
+
+#[test]
 fn a_broker_is_removed_only_without_replicas_and_vote_and_after_redirecting_clients() {
     let (mut test, mut progress) = (cluster(3), Decommissions::default());
     test.create(&[topic_on("topic", &[1, 3])]);

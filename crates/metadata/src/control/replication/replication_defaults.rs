@@ -90,9 +90,11 @@ impl Controller {
             let factors =
                 topic.partitions().map(|(_, it)| it.replicas.len() - it.removing_replicas.len());
             let smallest = factors.min().expect("a topic must have a partition");
-            if smallest >= FULL_FACTOR {
+            // The mark stays during the last copy, so that the topic shrinks if that broker leaves.
+            let is_copying = topic.partitions().any(|(_, it)| !it.adding_replicas.is_empty());
+            if smallest >= FULL_FACTOR && !is_copying {
                 records.push(MetadataRecord::GrowTopic { topic_id, is_pending: false });
-            } else if smallest < brokers {
+            } else if smallest < brokers.min(FULL_FACTOR) {
                 let changes = self.add_replicas(topic, FULL_FACTOR).into_iter();
                 records.extend(changes.map(MetadataRecord::PartitionChange));
             }

@@ -1,6 +1,8 @@
 //! Tests of the defaults in clusters that grow, shrink and are upgraded.
 
-use tidelog_types::{BrokerId, topic_settings::TopicSettings};
+use tidelog_types::{
+    BrokerId, TopicIdPartition, replication_messages::IsrRequest, topic_settings::TopicSettings,
+};
 
 use super::*;
 use crate::{
@@ -114,6 +116,18 @@ fn a_topic_created_before_all_brokers_registered_grows_unless_its_factor_was_exp
     grow(&mut test);
     assert_eq!(replication(&test, "early"), (3, 1), "the new replicas are still being added");
     assert_eq!(replication(&test, "single"), (1, 1));
+    grow(&mut test);
+    assert_eq!(test.image.configs().growing_topics().count(), 1);
+
+    let id = TopicIdPartition { topic_id: test.topic_id("early"), partition: 0 };
+    let isr: Vec<_> =
+        test.image.cluster().brokers().map(|it| (it.broker_id, it.broker_epoch)).collect();
+    let (leader, epoch) = isr[0];
+    let state = test.partition("early", 0);
+    let (leader_epoch, partition_epoch) = (state.leader_epoch, state.partition_epoch);
+    let requests = [IsrRequest { id, leader_epoch, partition_epoch, isr }];
+    let planned = test.controller.alter_isr(leader, epoch, &requests, &Default::default());
+    test.play(planned).expect("a registered leader");
     grow(&mut test);
     assert_eq!(test.image.configs().growing_topics().count(), 0);
 }
