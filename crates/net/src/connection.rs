@@ -36,7 +36,7 @@ use crate::{
     limits::{Limits, MemoryAccount},
     listener::ListenerState,
     muted_input::{MutedInput, READ_AHEAD_BYTES},
-    pause_detection::is_backed_up,
+    pause_detection::PAUSE_MIN,
     pending_logins::{LOGIN_BYTES_MAX, LOGIN_READ_BYTES, LoginStage, PendingLogin},
     request_handler_trait::{CloseReason, Handled, Phase, Reply, Service},
     response_memory_budget::ReplyReservation,
@@ -57,6 +57,8 @@ const START_BYTES: usize = 1024;
 const COSTLY_BYTES: u64 = 64 * 1024;
 /// How long after its last response a drained connection waits for the client to close.
 const LINGER_MAX: Duration = Duration::from_millis(250);
+/// With this many unread bytes, a socket's receive window may be closed.
+const BACKED_UP_BYTES: u64 = 16 * 1024;
 /// The maximum number of read/write rounds before the task yields.
 const ROUNDS_MAX: usize = 8;
 /// The API key recorded for a non-Kafka request or a bare SASL token.
@@ -297,6 +299,13 @@ impl<S: Service> Connection<S> {
         }
     }
 
+    /// Reports to the service what a request holds up once it has waited for long.
+    fn report_pressure(&self, now: Instant) {
+        let is_delayed = now >= self.arrived + PAUSE_MIN;
+        self.info.set_backed_up(is_delayed && self.socket.unread_bytes() >= BACKED_UP_BYTES);
+        self.info.set_blocks_others(is_delayed && self.limits().is_exhausted());
+    }
+
     /// Dispatches requests from leftover input or from one read. Returns whether it made progress,
     /// in which case another round may find more work.
     fn process_input(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<bool, CloseReason> {
@@ -304,7 +313,7 @@ impl<S: Service> Connection<S> {
         self.update_mute(now);
         if self.waiting.is_some() {
             self.check_abandoned(now);
-            self.info.set_backed_up(is_backed_up(&self.socket, self.arrived, now));
+            self.report_pressure(now);
         }
         if let Some((waiting, request)) = &mut self.waiting {
             let Poll::Ready(handled) = waiting.as_mut().poll(cx) else { return Ok(false) };

@@ -60,9 +60,10 @@ pub struct ConnectionControl {
     is_logged_in: AtomicBool,
     expects_bare_tokens: AtomicBool,
     may_pause_reading: AtomicBool,
-    /// The connection sets this field and the next two for the service.
+    /// The connection sets this field and the next three for the service.
     is_abandoned: AtomicBool,
     is_backed_up: AtomicBool,
+    blocks_others: AtomicBool,
     is_draining: AtomicBool,
     created: Instant,
     /// The end of the mute, in nanoseconds since `created`, or 0 if the connection isn't muted.
@@ -77,6 +78,7 @@ impl Default for ConnectionControl {
             may_pause_reading: AtomicBool::new(false),
             is_abandoned: AtomicBool::new(false),
             is_backed_up: AtomicBool::new(false),
+            blocks_others: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
             created: Instant::now(),
             muted_until_ns: AtomicU64::new(0),
@@ -144,7 +146,7 @@ impl ConnectionInfo {
     }
 
     /// Returns whether so much input is queued behind a waiting request that
-    /// [`ConnectionInfo::is_abandoned`] may miss the client's close.
+    /// [`ConnectionInfo::is_abandoned`] may miss the client's close, which arrives after it.
     #[must_use]
     pub fn is_backed_up(&self) -> bool {
         self.control.is_backed_up.load(Ordering::SeqCst)
@@ -152,6 +154,16 @@ impl ConnectionInfo {
 
     pub(crate) fn set_backed_up(&self, is_backed_up: bool) {
         self.control.is_backed_up.store(is_backed_up, Ordering::SeqCst);
+    }
+
+    /// Returns whether a request has waited for long while the request memory is used up.
+    #[must_use]
+    pub fn blocks_others(&self) -> bool {
+        self.control.blocks_others.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_blocks_others(&self, blocks_others: bool) {
+        self.control.blocks_others.store(blocks_others, Ordering::SeqCst);
     }
 
     /// Returns whether the connection closes as soon as its requests have their responses.

@@ -286,8 +286,13 @@ impl Limits {
         u64::try_from(elapsed).unwrap_or(u64::MAX).max(1)
     }
 
+    /// Returns whether the request memory is used up.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.used.load(Ordering::SeqCst) >= self.bound
+    }
+
     fn has_capacity(&self, id: u64) -> bool {
-        self.used.load(Ordering::SeqCst) < self.bound || self.granted.load(Ordering::SeqCst) == id
+        !self.is_exhausted() || self.granted.load(Ordering::SeqCst) == id
     }
 
     /// Wakes waiting connections once an eighth of the request memory is free. Complete requests

@@ -9,17 +9,9 @@ use std::{
 use crate::socket::Socket;
 
 /// No client gives up on a request sooner.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+pub(crate) const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// How long after a pause its requests may still be unread.
 const BACKLOG_TIME: Duration = Duration::from_secs(10);
-/// With this many unread bytes, a socket's receive window may be closed.
-const BACKED_UP_BYTES: u64 = 16 * 1024;
-
-/// Returns whether a client may have given up unnoticed on the input that was read at `arrived`.
-/// Its close arrives only after all that it has sent, so a full socket hides it.
-pub(crate) fn is_backed_up(socket: &Socket, arrived: Instant, now: Instant) -> bool {
-    now >= arrived + PAUSE_MIN && socket.unread_bytes() >= BACKED_UP_BYTES
-}
 
 /// Finds a pause as a gap between two ticks. Its times are milliseconds since `created`.
 #[derive(Debug)]

@@ -14,7 +14,7 @@ use tidelog_tests::{
     wire::{Wire, produce_request},
 };
 
-use super::{TOPIC, assert_has_first, numbered_batches};
+use super::{Batch, TOPIC, assert_has_first, numbered_batches};
 use crate::{
     options,
     requests::{connect, elect_preferred, reassign},
@@ -95,6 +95,21 @@ fn a_waiting_write_ends_with_an_election_a_disconnect_or_a_stop_and_is_not_store
     send(&mut wire, 0, 60_000);
     assert_eq!(receive(&mut wire), 0);
     assert_has_first(&cluster, TOPIC, 1);
+}
+
+#[test]
+fn a_waiting_write_gives_up_the_request_memory_that_other_clients_need() {
+    let mut cluster = Cluster::start(3, options().set("queued.max.request.bytes", "524288"));
+    NewTopic::on(TOPIC, &[&[LEADER, FOLLOWER]]).set("min.insync.replicas", "2").create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, 2);
+    assert!(cluster[FOLLOWER].terminate().success());
+    wait_until_all(&cluster, TOPIC, "below its minimum", |it| it.isr == [LEADER]);
+
+    let mut wire = cluster[LEADER].wire();
+    let batch = Batch::new(vec![vec![0; 600_000]]).encode().freeze();
+    wire.send(&produce_request(TOPIC, batch, 1).with_timeout_ms(60_000), 9).expect("a connection");
+    // After its whole wait, the write would get an error instead.
+    assert_is_closed(&mut wire);
 }
 
 fn send(wire: &mut Wire, number: usize, timeout_ms: i32) {

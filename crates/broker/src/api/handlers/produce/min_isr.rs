@@ -46,7 +46,8 @@ impl ProducePlan {
         let deadline = started + append_timeout(timeout(self.timeout_ms));
         while self.partitions.iter().any(|planned| planned.verdict() == MinIsrVerdict::Wait) {
             let remaining = deadline.saturating_duration_since(Instant::now());
-            if remaining.is_zero() || connection.is_abandoned() || connection.is_draining() {
+            let is_ending = connection.is_abandoned() || connection.is_draining();
+            if remaining.is_zero() || is_ending || connection.blocks_others() {
                 return AfterWait::Close;
             }
             tokio::time::sleep(CHECK_INTERVAL.min(remaining)).await;
