@@ -23,8 +23,8 @@ pub fn append_timeout(request_timeout: Duration) -> Duration {
 /// Returns the age at which a request stops waiting for its followers. Many clients disconnect at
 /// the request's timeout, and would then resend the batches of its other partitions too.
 #[must_use]
-pub fn response_timeout(request_timeout: Duration) -> Duration {
-    (request_timeout * 9 / 10).max(AFTER_APPEND_MIN)
+pub fn response_timeout(request_timeout: Duration, age_at_append: Duration) -> Duration {
+    (request_timeout * 9 / 10).max(age_at_append + AFTER_APPEND_MIN)
 }
 
 /// What becomes of a write with `acks=1` that is not appended yet.
@@ -81,8 +81,15 @@ mod tests {
         ] {
             let timeout = Duration::from_millis(request_ms);
             let expected = [append_ms, response_ms].map(Duration::from_millis);
-            assert_eq!([append_timeout(timeout), response_timeout(timeout)], expected);
+            let response = response_timeout(timeout, Duration::ZERO);
+            assert_eq!([append_timeout(timeout), response], expected);
         }
+    }
+
+    #[test]
+    fn a_write_that_is_appended_late_still_gets_time_for_its_sync() {
+        let [timeout, age, expected] = [10, 31, 36].map(Duration::from_secs);
+        assert_eq!(response_timeout(timeout, age), expected);
     }
 
     #[test]

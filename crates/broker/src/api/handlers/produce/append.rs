@@ -221,7 +221,10 @@ impl AppendingRequest {
         assert!(remaining.is_empty(), "a Produce response would lack a partition");
         let deadline = match acks {
             Acks::All => context.started().checked_add(timeout),
-            Acks::Leader => context.started().checked_add(response_timeout(timeout)),
+            Acks::Leader => {
+                let started = context.started();
+                started.checked_add(response_timeout(timeout, started.elapsed()))
+            }
             Acks::None => None,
         };
         ProduceReply { broker, context, response, wait, deadline }.respond(acks)
