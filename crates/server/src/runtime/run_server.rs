@@ -171,6 +171,8 @@ fn start_and_serve(
     starting.admit_http_clients(&mut sockets, tls, &access, (&node.broker, identity.cluster_id))?;
     node.share_process_info(Arc::clone(&sockets.limits), &reloader, starting.schemas.get());
 
+    // Recovery has freed much memory, and a busy node may not be quiet enough to trim for long.
+    tidelog_base::heap_trim::trim();
     let signals = start.end(&runtime)?;
     starting.announce(&node, &identity, &sockets, admin, output);
     systemd.ready();
