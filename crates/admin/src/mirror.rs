@@ -64,6 +64,7 @@ pub fn failure_context(request: &MirrorRequest) -> &'static str {
             "cannot verify the mirror"
         }
         MirrorRequest::Delete { .. } => "cannot delete the mirror",
+        MirrorRequest::ReportWayBack { .. } => "cannot report the state of the way back",
     }
 }
 

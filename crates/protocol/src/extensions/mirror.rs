@@ -15,6 +15,8 @@ pub const TAG: i32 = DescribeClusterTag::Mirror as i32;
 pub const GROUP_STARTS_TAG: i32 = 10_000;
 /// In a message, opens a command in backticks that must not get the flags for this cluster.
 pub const AT_SOURCE: &str = "at the source with `";
+/// The start of each [`way_back_group`].
+pub const WAY_BACK_GROUP_PREFIX: &str = "tidelog-way-back-";
 
 /// An operator's request. `Describe` needs Describe on the cluster, and the others need Alter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +81,14 @@ pub enum MirrorRequest {
         name: String,
         /// Whether to change nothing.
         validate_only: bool,
+    },
+    /// Reports the state of `tidelog mirror copy-back`, about once a second. The command writes
+    /// nothing to the source before the active controller has accepted its first report.
+    ReportWayBack {
+        /// The mirror.
+        name: String,
+        /// The state.
+        report: WayBackReport,
     },
 }
 
@@ -162,6 +172,41 @@ pub struct MirrorReport {
     pub groups_age_ms: Option<u64>,
     /// That comparison, by group and topic, if it was requested.
     pub groups: Vec<GroupReport>,
+    /// Set once `tidelog mirror copy-back` has run for this mirror.
+    pub way_back: Option<WayBack>,
+}
+
+/// What the active controller knows about `tidelog mirror copy-back`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WayBack {
+    /// The last report, unless this controller has received none.
+    pub report: Option<WayBackReport>,
+    /// The time since that report, or else since this node became the active controller.
+    pub report_age_ms: u64,
+}
+
+/// How far `tidelog mirror copy-back` has copied this cluster's records to the mirror's source.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WayBackReport {
+    /// The mirror's [`MirrorDefinition::exclude`] that the command follows.
+    pub exclude: Option<String>,
+    /// The number of topics that it copies.
+    pub topics: usize,
+    /// The number of offsets that the source lacks.
+    pub lag_records: u64,
+    /// The age of the newest state of this cluster of which the source has every record.
+    pub lag_ms: u64,
+    /// The age of the group offsets that the source has.
+    pub round_age_ms: u64,
+    /// The reason why newer group offsets wait.
+    pub round_waits_for: Option<String>,
+    /// The first few problems. A `Stopped` partition differs at the source. What is `Failing` has
+    /// been refused, or has failed for a while, and is retried.
+    pub problems: Vec<MirrorProblem>,
+    /// The topic settings with which the source would keep less than this cluster.
+    pub differences: Vec<Difference>,
 }
 
 /// One way in which a copy differs from its source.
@@ -380,6 +425,13 @@ impl MirrorProblemKind {
         (MirrorProblemKind::SourceWritten, "source_written"),
         (MirrorProblemKind::Failing, "failing"),
     ];
+}
+
+/// Returns the group as which `tidelog mirror copy-back` reads this cluster. Its offsets are those
+/// up to which the source is known to have the same records.
+#[must_use]
+pub fn way_back_group(mirror: &str) -> String {
+    format!("{WAY_BACK_GROUP_PREFIX}{mirror}")
 }
 
 /// Encodes a request or a response.
