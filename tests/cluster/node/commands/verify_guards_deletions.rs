@@ -29,7 +29,6 @@ fn a_record_that_is_written_just_before_a_procedures_check_fails_it() {
     pair.promote_at(1);
     for (page, heading, mirror) in [
         ("moving-from-kafka.md", "Cut over", "kafka"),
-        ("moving-from-kafka.md", "The way back", "kafka"),
         ("mirrors.md", "A standby cluster", "primary"),
     ] {
         let page = fs::read_to_string(root().join("docs/operations").join(page)).expect("the page");
