@@ -327,15 +327,25 @@ def is_ready(address):
 
 def call(address, api_key, version, body=b""):
     """One request in Kafka's protocol, without a client id, and the body of its answer."""
+    with connect(address) as connection:
+        return exchange(connection, api_key, version, body)
+
+
+def connect(address: str) -> socket.socket:
     host, port = address.rsplit(":", 1)
+    return socket.create_connection((host, int(port)), timeout=60)
+
+
+def exchange(connection: socket.socket, api_key: int, version: int, body: bytes) -> bytes:
+    """As `call`, on a connection that stays open."""
+    host, port = connection.getpeername()[:2]
     request = struct.pack(">hhih", api_key, version, 0, -1) + body
-    with socket.create_connection((host, int(port)), timeout=60) as connection:
-        connection.sendall(struct.pack(">i", len(request)) + request)
-        with connection.makefile("rb") as answers:
-            head = answers.read(4)
-            if len(head) < 4:
-                raise ConnectionError(f"{address} hangs up instead of an answer")
-            return answers.read(*struct.unpack(">i", head))[4:]
+    connection.sendall(struct.pack(">i", len(request)) + request)
+    with connection.makefile("rb") as answers:
+        head = answers.read(4)
+        if len(head) < 4:
+            raise ConnectionError(f"{host}:{port} hangs up instead of an answer")
+        return answers.read(*struct.unpack(">i", head))[4:]
 
 
 def string(text):

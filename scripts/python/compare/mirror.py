@@ -12,8 +12,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from compare.brokers import JVM, Broker, call, create_topic, kafka_cluster, string, tidelog_cluster
@@ -30,19 +30,14 @@ WARM_UP_SHARE = 0.2
 MEASURED_SECONDS_MAX = 10
 STALLED_SECONDS_MAX = 120
 POLL_SECONDS = 0.02
-# MirrorMaker gets a task for each processor, and larger batches than its default.
+READ_UNCOMMITTED, READ_COMMITTED = 0, 1
+# MirrorMaker gets a task for each processor, and `flow` gives it larger batches than its default.
 MIRROR_MAKER = f"""
-clusters = old, new
-old->new.enabled = true
-old->new.topics = {BACKLOG}
 tasks.max = {os.cpu_count()}
-new.producer.batch.size = 524288
-new.producer.linger.ms = 20
 replication.policy.class = org.apache.kafka.connect.mirror.IdentityReplicationPolicy
 offset-syncs.topic.location = target
 emit.heartbeats.enabled = false
 plugin.discovery = service_load
-new.plugin.discovery = service_load
 replication.factor = 1
 checkpoints.topic.replication.factor = 1
 heartbeats.topic.replication.factor = 1
@@ -83,7 +78,8 @@ def print_rates(arguments: argparse.Namespace, source: Broker) -> None:
                     create_mirror(arguments, node, BACKLOG)
                     rates[True].append(measure_rate(node, records))
                 else:
-                    with mirror_maker(arguments, source, node, home):
+                    settings = "clusters = old, new\n" + flow("old", source, "new", node, BACKLOG)
+                    with mirror_maker(arguments, settings, home):
                         rates[False].append(measure_rate(node, records))
         say(f"round {number + 1}: {rates[True][-1]:.0f} MB/s with a mirror, "
             f"{rates[False][-1]:.0f} MB/s with MirrorMaker")
@@ -138,21 +134,38 @@ def create_mirror(arguments: argparse.Namespace, node: Broker, topic: str) -> No
     tidelog(arguments, node, "mirror", "create", "kafka", "--topics", topic, "--yes")
 
 
-@contextmanager
-def mirror_maker(arguments: argparse.Namespace, source: Broker, node: Broker,
-                 home: Path) -> Iterator[None]:
-    file, log = home / "mirror-maker.properties", home / "mirror-maker.log"
-    file.write_text(f"old.bootstrap.servers = {source.address}\n"
-                    f"new.bootstrap.servers = {node.address}{MIRROR_MAKER}")
+def flow(old: str, source: Broker, new: str, target: Broker, topics: str) -> str:
+    """Returns MirrorMaker's settings for copying between two clusters, named `old` and `new`."""
+    return (f"{old}.bootstrap.servers = {source.address}\n"
+            f"{new}.bootstrap.servers = {target.address}\n"
+            f"{old}->{new}.enabled = true\n"
+            f"{old}->{new}.topics = {topics}\n"
+            f"{new}.producer.batch.size = 524288\n"
+            f"{new}.producer.linger.ms = 20\n"
+            f"{new}.plugin.discovery = service_load\n")
+
+
+def mirror_maker(arguments: argparse.Namespace, settings: str,
+                 home: Path) -> AbstractContextManager[Broker]:
+    file = home / "mirror-maker.properties"
+    file.write_text(settings + MIRROR_MAKER)
     command = ["java", *JVM, "-cp", f"{arguments.connect}/classes:{arguments.connect}/lib/*",
                "org.apache.kafka.connect.mirror.MirrorMaker", str(file)]
-    with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output) as java:
+    return copying("MirrorMaker", command, home / "mirror-maker.log")
+
+
+@contextmanager
+def copying(name: str, command: list[str], log: Path) -> Iterator[Broker]:
+    """Runs a program that copies, and shows the end of its log if the block times out."""
+    with (log.open("wb") as output,
+          subprocess.Popen(command, stdout=output, stderr=output) as process):
         try:
-            yield
-        except TimeoutError as error:
-            sys.exit(f"{error}. MirrorMaker said:\n{log.read_text(errors='replace')[-2000:]}")
+            yield Broker(name, process.pid)
+        except TimeoutError:
+            say(f"{name} said:\n{log.read_text(errors='replace')[-2000:]}")
+            raise
         finally:
-            java.kill()
+            process.kill()
 
 
 def await_records(node: Broker, topic: str, partitions: int, records: int) -> int:
@@ -166,11 +179,17 @@ def await_records(node: Broker, topic: str, partitions: int, records: int) -> in
 
 
 def count_records(broker: Broker, topic: str, partitions: int) -> int:
-    """Returns the sum of the end offsets, from ListOffsets. A missing partition counts as empty."""
-    head = struct.pack(">i", 1) + string(topic) + struct.pack(">i", partitions)
-    latest = b"".join(struct.pack(">iq", index, -1) for index in range(partitions))
-    response = call(broker.address, 2, 1, struct.pack(">i", -1) + head + latest)
-    return sum(max(end, 0) for *_, end in struct.iter_unpack(">ihqq", response[len(head):]))
+    return sum(end_offsets(broker, topic, range(partitions)).values())
+
+
+def end_offsets(broker: Broker, topic: str, partitions: Sequence[int],
+                isolation: int = READ_COMMITTED) -> dict[int, int]:
+    """Returns the end offsets, from ListOffsets. A missing partition counts as empty."""
+    head = struct.pack(">i", 1) + string(topic) + struct.pack(">i", len(partitions))
+    latest = b"".join(struct.pack(">iq", index, -1) for index in partitions)
+    response = call(broker.address, 2, 2, struct.pack(">ib", -1, isolation) + head + latest)
+    found = struct.iter_unpack(">ihqq", response[4 + len(head):])  # after the throttle time
+    return {index: max(end, 0) for index, _, _, end in found}
 
 
 def tidelog(arguments: argparse.Namespace, broker: Broker, *words: str, lines: str = "") -> None:
@@ -180,20 +199,30 @@ def tidelog(arguments: argparse.Namespace, broker: Broker, *words: str, lines: s
         sys.exit(f"tidelog {' '.join(words)} failed: {done.stderr[-2000:]}")
 
 
-def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="scripts/compare mirror", description=__doc__)
+def new_parser(name: str, description: str | None) -> argparse.ArgumentParser:
+    """Returns a parser with the flags of every comparison with MirrorMaker."""
+    parser = argparse.ArgumentParser(prog=f"scripts/compare {name}", description=description)
     for internal in ["--tidelog", "--kafka", "--connect"]:
         parser.add_argument(internal, type=Path, required=True, help=argparse.SUPPRESS)
-    parser.add_argument("--dir", type=Path, default=tempfile.gettempdir(),
+    parser.add_argument("--dir", type=directory, default=tempfile.gettempdir(),
                         help="where data directories go: on the disk that is to be measured")
     parser.add_argument("--rounds", type=int, default=3, help="of each measurement (default: 3)")
+    return parser
+
+
+def directory(name: str) -> Path:
+    if not Path(name).is_dir():
+        raise argparse.ArgumentTypeError(f"{name}: there is no such directory")
+    return Path(name)
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = new_parser("mirror", __doc__)
     parser.add_argument("--gigabytes", type=float, default=2,
                         help="the size of the backlog (default: 2)")
     parser.add_argument("--partitions", type=int, default=1000,
                         help="of the topic that is cut over (default: 1000)")
     arguments = parser.parse_args()
-    if not arguments.dir.is_dir():
-        parser.error(f"--dir {arguments.dir}: there is no such directory")
     if min(arguments.rounds, arguments.partitions) < 1 or arguments.gigabytes < 0.05:
         parser.error("--rounds and --partitions must be at least 1, --gigabytes at least 0.05")
     return arguments
