@@ -179,7 +179,7 @@ def await_records(node: Broker, topic: str, partitions: int, records: int) -> in
 
 
 def count_records(broker: Broker, topic: str, partitions: int) -> int:
-    return sum(end_offsets(broker, topic, range(partitions)).values())
+    return sum(end_offsets(broker, topic, range(partitions), READ_UNCOMMITTED).values())
 
 
 def end_offsets(broker: Broker, topic: str, partitions: Sequence[int],
