@@ -80,6 +80,14 @@ groups:
           description: "Under-replicated partitions: {{ $value }}. If one more node fails, they may refuse writes."
           runbook_url: "docs/operations/runbooks.md#underreplicated"
       # A follower that is catching up raises no alert, however far behind it is.
+      - alert: RackLossWouldStopWrites
+        expr: max by (job, kind) (tidelog_node_problem{job="tidelog", kind=~"replicas_in_one_rack|voters_in_one_rack"}) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The loss of one rack would stop writes ({{ $labels.kind }})"
+          description: "`tidelog status` names the rack and the repair, which is usually `tidelog cluster rebalance`."
+          runbook_url: "docs/operations/runbooks.md#racklosswouldstopwrites"
       - alert: FollowerFallingBehind
         expr: tidelog_replication_lag_records{job="tidelog"} > 10000 and tidelog_replication_lag_records{job="tidelog"} > tidelog_replication_lag_records{job="tidelog"} offset 5m
         for: 10m
@@ -170,7 +178,7 @@ groups:
         expr: sum by (job, group, topic) (tidelog_group_lag_records{job="tidelog"})
       # No number of records suits every topic, so the age of the oldest unread record decides.
       - alert: ConsumerLagGrowing
-        expr: group_topic:tidelog_group_lag_records:sum > group_topic:tidelog_group_lag_records:sum offset 5m and max by (job, group, topic) (tidelog_group_lag_seconds{job="tidelog"}) > 300
+        expr: group_topic:tidelog_group_lag_records:sum{group!~"tidelog-way-back-.*"} > group_topic:tidelog_group_lag_records:sum offset 5m and max by (job, group, topic) (tidelog_group_lag_seconds{job="tidelog"}) > 300
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -417,6 +425,25 @@ groups:
           summary: "A mirror's source has deleted records before they were copied"
           description: "The copy continues after them. The leader's log names the partition and the offsets."
           runbook_url: "docs/operations/runbooks.md#mirrormissedrecords"
+      - alert: WayBackBroken
+        expr: max by (job, mirror) (tidelog_mirror_way_back_broken{job="tidelog"}) == 1
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "The way back of mirror {{ $labels.mirror }} is broken"
+          description: "The mirror's source may lack new records. `tidelog status` has the cause and the remedy."
+          runbook_url: "docs/operations/runbooks.md#waybackbroken"
+      # Group offsets wait for all partitions, so their age covers the lag.
+      - alert: WayBackBehind
+        expr: >-
+          min by (job, mirror) (tidelog_mirror_way_back_round_age_seconds{job="tidelog"}) > 600
+          unless on (job, mirror) min_over_time(tidelog_mirror_way_back_broken{job="tidelog"}[3m]) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The way back of mirror {{ $labels.mirror }} is behind"
+          description: "If this cluster failed now, groups would go back by {{ $value | humanizeDuration }} at the mirror's source."
+          runbook_url: "docs/operations/runbooks.md#waybackbehind"
 
   - name: tidelog-metadata
     rules:

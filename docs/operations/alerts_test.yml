@@ -447,6 +447,24 @@ tests:
               runbook_url: docs/operations/runbooks.md#slowdisk
       - {alertname: SlowDisk, eval_time: 7m, exp_alerts: []}
 
+  - name: RackLossWouldStopWrites fires once for all nodes, and not while the voters change
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="replicas_in_one_rack"}', values: '1x20 0x5'}
+      - {series: 'tidelog_node_problem{job="tidelog",instance="b",kind="replicas_in_one_rack"}', values: '1x20 0x5'}
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="voters_in_one_rack"}', values: '0x13 1x4 0x7'}
+    alert_rule_test:
+      - {alertname: RackLossWouldStopWrites, eval_time: 14m, exp_alerts: []}
+      - alertname: RackLossWouldStopWrites
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, kind: replicas_in_one_rack}
+            exp_annotations:
+              summary: The loss of one rack would stop writes (replicas_in_one_rack)
+              description: "`tidelog status` names the rack and the repair, which is usually `tidelog cluster rebalance`."
+              runbook_url: docs/operations/runbooks.md#racklosswouldstopwrites
+      - {alertname: RackLossWouldStopWrites, eval_time: 22m, exp_alerts: []}
+
   - name: CompactionBehind warns, and a coordinator's replay fires nothing
     interval: 1m
     input_series:
@@ -1228,6 +1246,35 @@ tests:
               description: "After a disaster, groups would go back by 18m 0s, and as much may be lost."
               runbook_url: docs/operations/runbooks.md#mirrorbehind
       - {alertname: MirrorBehind, eval_time: 23m, exp_alerts: []}
+
+  - name: WayBackBroken fires after three minutes, and WayBackBehind unless that explains the lag
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_mirror_way_back_round_age_seconds{job="tidelog",instance="a",mirror="m"}', values: '0+60x20 5x5'}
+      - {series: 'tidelog_mirror_way_back_broken{job="tidelog",instance="a",mirror="m"}', values: '0 1 1 0x23'}
+      - {series: 'tidelog_mirror_way_back_round_age_seconds{job="tidelog",instance="a",mirror="n"}', values: '0+60x20 5x5'}
+      - {series: 'tidelog_mirror_way_back_broken{job="tidelog",instance="a",mirror="n"}', values: '1x20 0x5'}
+    alert_rule_test:
+      - {alertname: WayBackBroken, eval_time: 2m, exp_alerts: []}
+      - alertname: WayBackBroken
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog, mirror: "n"}
+            exp_annotations:
+              summary: "The way back of mirror n is broken"
+              description: "The mirror's source may lack new records. `tidelog status` has the cause and the remedy."
+              runbook_url: docs/operations/runbooks.md#waybackbroken
+      - {alertname: WayBackBehind, eval_time: 14m, exp_alerts: []}
+      - alertname: WayBackBehind
+        eval_time: 18m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, mirror: m}
+            exp_annotations:
+              summary: "The way back of mirror m is behind"
+              description: "If this cluster failed now, groups would go back by 18m 0s at the mirror's source."
+              runbook_url: docs/operations/runbooks.md#waybackbehind
+      - {alertname: WayBackBroken, eval_time: 23m, exp_alerts: []}
+      - {alertname: WayBackBehind, eval_time: 23m, exp_alerts: []}
 
   - name: MirrorMissedRecords fires for an hour
     interval: 1m

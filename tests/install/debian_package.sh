@@ -75,6 +75,7 @@ check_unit() {
     say "checking the unit, and running its command"
     # It exits with 0 for a key or a value that it ignores.
     expect "systemd-analyze verify" "" "$(systemd-analyze verify "$UNIT" 2>&1)"
+    expect "the copier's unit" "" "$(systemd-analyze verify "${UNIT%.service}-copy-back@old.service" 2>&1)"
     start_node
     echo kept | tidelog produce greetings --create
 }

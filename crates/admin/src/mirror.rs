@@ -5,7 +5,8 @@ use std::time::Duration;
 use kafka_protocol::messages::DescribeClusterRequest;
 use tidelog_client::Cluster;
 use tidelog_protocol::extensions::mirror::{
-    MirrorReport, MirrorRequest, MirrorResponse, TAG, TopicReport, TopicState, decode, encode,
+    MirrorReport, MirrorRequest, MirrorResponse, TAG, TopicReport, TopicState, WayBack, decode,
+    encode,
 };
 use tidelog_types::ErrorCode;
 
@@ -72,6 +73,23 @@ pub fn failure_context(request: &MirrorRequest) -> &'static str {
 #[must_use]
 pub fn show_lag(mirror: &MirrorReport) -> String {
     format!("{} and {}", count(mirror.lag_records, "record"), show_ms(mirror.lag_ms))
+}
+
+/// Formats the state of a mirror's way back, to follow "the way back".
+#[must_use]
+pub fn show_way_back(way_back: &WayBack) -> String {
+    match way_back.current_report() {
+        Some(report) => format!(
+            "copies {} to the source, and is {} and {} behind",
+            count(report.topics as u64, "topic"),
+            count(report.lag_records, "record"),
+            show_ms(report.lag_ms)
+        ),
+        None if way_back.needs_copier => {
+            format!("has sent no report for {}", show_ms(way_back.report_age_ms))
+        }
+        None => "has no topic to copy".to_owned(),
+    }
 }
 
 /// Formats a report's duration in whole seconds.

@@ -31,6 +31,11 @@ pub trait ClusterMetadata: Send + Sync {
         false
     }
 
+    /// Returns whether a mirror's way back has this group, whose offsets then never expire.
+    fn is_way_back(&self, _group_id: &str) -> bool {
+        false
+    }
+
     /// Returns the groups for which the retention of any topic waits.
     fn named_groups(&self) -> BTreeSet<&str> {
         BTreeSet::new()

@@ -81,7 +81,7 @@ pub enum Obstacle {
 }
 
 /// A partition at the source.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PartitionName {
     /// The topic's name.
     pub topic: Arc<str>,

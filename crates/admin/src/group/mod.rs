@@ -14,6 +14,7 @@ pub mod reset;
 pub mod running_reset;
 pub mod share;
 pub mod streams;
+pub mod way_back;
 
 use std::collections::BTreeMap;
 

@@ -78,6 +78,7 @@ impl Status {
                 "retention_seconds": backups.retention.as_secs(),
             })),
             "mirrors": Vec::from_iter(self.facts.mirrors.iter().map(mirror_json)),
+            "ways_back": Vec::from_iter(self.facts.mirrors.iter().filter_map(way_back_json)),
             "blocking_transactions": Vec::from_iter(transactions),
             "groups": Vec::from_iter(self.groups.iter().map(group)),
         })
@@ -241,6 +242,28 @@ fn mirror_json(mirror: &MirrorReport) -> Value {
         "lag_seconds": is_copying.then_some(mirror.lag_ms / 1000),
         "round_age_seconds": mirror.round_age_ms.filter(|_| is_copying).map(|age| age / 1000),
     })
+}
+
+fn way_back_json(mirror: &MirrorReport) -> Option<Value> {
+    let way_back = mirror.way_back.as_ref()?;
+    let problems = way_back.problems(&mirror.definition.name);
+    let report = way_back.current_report();
+    let state = match (report, problems.iter().map(|problem| problem.kind).min()) {
+        (None, Some(_)) => "down",
+        (Some(_), Some(MirrorProblemKind::Stopped)) => "stopped",
+        (Some(_), Some(_)) => "failing",
+        (Some(_), None) => "copying",
+        (None, None) if way_back.needs_copier => "unknown",
+        (None, None) => "idle",
+    };
+    Some(json!({
+        "mirror": mirror.definition.name,
+        "state": state,
+        "topics": report.map(|report| report.topics),
+        "lag_records": report.map(|report| report.lag_records),
+        "lag_seconds": report.map(|report| report.lag_ms / 1000),
+        "round_age_seconds": report.map(|report| report.round_age_ms / 1000),
+    }))
 }
 
 fn peer_tls_json(tls: &PeerTlsState) -> Value {

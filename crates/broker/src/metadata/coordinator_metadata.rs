@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use tidelog_coordinator::{ClusterMetadata, MirroredPartition};
 use tidelog_metadata::MetadataImage;
+use tidelog_protocol::extensions::mirror::WAY_BACK_GROUP_PREFIX;
 use tidelog_types::{
     LeaderEpoch, TopicId, TopicIdPartition,
     group_config::GroupConfig,
@@ -39,6 +40,11 @@ impl ClusterMetadata for CoordinatorMetadata {
     fn is_held_for(&self, topic: &str, group_id: &str) -> bool {
         let named = self.image.configs().topic(topic).find(|(key, _)| *key == RETENTION_GROUPS);
         named.is_some_and(|(_, list)| group_ids(list).any(|id| id == group_id))
+    }
+
+    fn is_way_back(&self, group_id: &str) -> bool {
+        let mirror = group_id.strip_prefix(WAY_BACK_GROUP_PREFIX);
+        mirror.is_some_and(|name| self.image.mirrors().get(name).is_some())
     }
 
     fn named_groups(&self) -> BTreeSet<&str> {

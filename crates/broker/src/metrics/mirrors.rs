@@ -21,5 +21,17 @@ metrics_table! {
             gauge_table("tidelog_mirror_round_age_seconds", ["mirror"]);
         /// 1 while a mirror has a problem of this kind, which `tidelog mirror describe` explains.
         pub problem: SeriesTable<2> = gauge_table("tidelog_mirror_problem", ["mirror", "kind"]);
+        /// Offsets that `tidelog mirror copy-back` has yet to copy to a mirror's source.
+        pub way_back_lag_records: SeriesTable<1> =
+            gauge_table("tidelog_mirror_way_back_lag_records", ["mirror"]);
+        /// Seconds since a mirror's source last had all records that its way back copies.
+        pub way_back_lag_seconds: SeriesTable<1> =
+            gauge_table("tidelog_mirror_way_back_lag_seconds", ["mirror"]);
+        /// The age of the group offsets that a way back has copied to its mirror's source.
+        pub way_back_round_age_seconds: SeriesTable<1> =
+            gauge_table("tidelog_mirror_way_back_round_age_seconds", ["mirror"]);
+        /// 1 while a mirror's way back has a problem, or its copier has sent no report for 30 s.
+        pub way_back_broken: SeriesTable<1> =
+            gauge_table("tidelog_mirror_way_back_broken", ["mirror"]);
     }
 }

@@ -82,6 +82,7 @@ impl Mirrors {
                     info!(mirror = name, "deleted a mirror");
                 }
             }
+            MirrorRequest::ReportWayBack { name, report } => self.accept_way_back(&name, report)?,
         }
         Ok(encode(&response))
     }

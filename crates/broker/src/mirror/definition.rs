@@ -20,10 +20,10 @@ use tracing::info;
 
 use super::{
     Mirrors, Source, SourceConfigs, SourceError, SourceListing,
-    access::{is_fence, plan_access},
+    access::is_fence,
     commands::{SOURCE_TIMEOUT, find},
     differences::{Differences, OwnTopic, reads_any},
-    source_state::select,
+    source_state::{read_groups, select},
     topics::TopicSelection,
 };
 use crate::common::{Rejection, random_u64};
@@ -59,7 +59,14 @@ impl Mirrors {
     ) -> Result<CreatePreview, Rejection> {
         let old = find(&self.node.image.load(), &definition.name)?.clone();
         let (name, mirror) = defined(definition, old);
-        let preview = self.preview(&name, &mirror).await?;
+        let preview = if mirror.is_promoted {
+            // It copies nothing, so the source needn't respond.
+            TopicSelection::of(&mirror)?;
+            let source_cluster_id = mirror.source_cluster_id.clone();
+            CreatePreview { source_cluster_id, ..CreatePreview::default() }
+        } else {
+            self.preview(&name, &mirror).await?
+        };
         if preview.source_cluster_id != mirror.source_cluster_id {
             return Err(Rejection::invalid(format!(
                 "{name}.properties names another cluster than the mirror's source; correct \
@@ -126,13 +133,16 @@ impl Mirrors {
         name: &str,
         mirror: &Mirror,
     ) -> Result<CreatePreview, Rejection> {
-        let selection = TopicSelection::of(mirror)?;
+        let mut selection = TopicSelection::of(mirror)?;
         let image = &*self.node.image.load_full();
         let mut listing = source.topics(None).await?;
         if image.cluster().cluster_id().is_some_and(|own| own.to_string() == listing.cluster_id) {
             return Err(Rejection::invalid(
                 "the source is this cluster; correct bootstrap.servers",
             ));
+        }
+        if self.running(name).is_ok_and(|running| running.has_way_back()) {
+            selection.leave_out_own_topics(&self.node.image.load(), name, &listing);
         }
         select(&mut listing, image, name, &selection);
         listing.topics.retain(|topic, _| !is_promoted(image, name, topic));
@@ -154,7 +164,7 @@ impl Mirrors {
         };
         self.compare_topics(image, mirror, &listing, &configs, replicas, &mut differences).await;
         preview.groups = preview_groups(source, image, &names, &mut differences).await;
-        if names.is_empty() {
+        if names.is_empty() && image.mirrors().topics_of(name).next().is_none() {
             let text = "No topic matches yet. --topics is a regular expression for the whole name, \
                 such as 'orders|payments' or 'order.*'";
             preview.warnings.push(text.to_owned());
@@ -175,19 +185,9 @@ impl Mirrors {
         differences: &mut Differences,
     ) -> Result<(), Rejection> {
         let access = source.access().await?;
-        plan_access(image, mirror, &access, differences);
-        differences.add(
-            "These ACLs apply only to the groups in tokens (sasl.oauthbearer.groups.claim.name)",
-            access.acls.iter().filter(|acl| acl.principal.is_group()),
-        );
+        differences.compare_access(image, mirror, &access);
         preview.acls = access.acls.iter().filter(|acl| !is_fence(acl)).count();
         preview.quotas = access.quotas.len();
-        let known = BTreeSet::from_iter(image.scram().iter().map(|(user, ..)| user));
-        let users = access.scram_users.iter().filter(|user| !known.contains(user.as_str()));
-        differences.add(
-            "A mirror can't read passwords, so copy these users with `tidelog user import`",
-            users,
-        );
         if !self.node.settings.broker.authorizer_class_name.is_set() {
             preview.warnings.push("This cluster checks no ACLs; set authorizer.class.name".into());
         }
@@ -214,7 +214,7 @@ async fn preview_groups(
     topics: &[Arc<str>],
     differences: &mut Differences,
 ) -> Vec<String> {
-    let groups = match source.groups(BTreeMap::new()).await {
+    let groups = match read_groups(source, BTreeMap::new()).await {
         Ok(groups) => groups,
         Err(error) => {
             differences.add("The source's groups can't be read now", [error]);

@@ -1,9 +1,10 @@
 //! Collects the reasons why `verify` must fail after a promotion: what only the source has.
 
-use std::{fmt::Display, sync::Arc};
+use std::{collections::BTreeSet, fmt::Display, sync::Arc};
 
 use tidelog_mirror::late_writes::Finding;
 use tidelog_protocol::extensions::mirror::AT_SOURCE;
+use tidelog_types::TopicId;
 
 use super::differences::Differences;
 
@@ -11,6 +12,8 @@ use super::differences::Differences;
 #[derive(Debug, Default)]
 pub(super) struct LeftAtSource {
     reasons: Vec<Reason>,
+    /// The topics that a way back has created again at the source, from this cluster's records.
+    pub recopied: BTreeSet<TopicId>,
 }
 
 #[derive(Debug)]
@@ -37,15 +40,34 @@ impl LeftAtSource {
     }
 
     /// Adds a topic that the mirror selects, but whose name a promotion has given to this cluster.
-    pub fn add_uncopied(&mut self, topic: &str, differences: &mut Differences) {
-        let text = "These topics are not copied, because they match the --topics of an earlier \
-            `tidelog mirror promote`";
-        differences.add_topic(text, topic);
+    pub fn add_uncopied(&mut self, topic: &str) {
         let reason = format!(
             "the source has the topic {topic}, of which this cluster has no copy; copy it with \
              another mirror, and leave it out of --topics"
         );
         self.add(Some(topic), reason);
+    }
+
+    /// Adds a finding of a mirror with a way back. The copier watches the topics that it covers.
+    /// The others have gone back, so the source's records are no problem, but must be kept.
+    pub fn add_with_way_back(&mut self, finding: &Finding, is_covered: impl Fn(&str) -> bool) {
+        let topic = match finding {
+            Finding::StillPromoting(partition) => {
+                return self.add(Some(&partition.topic), finding.to_string());
+            }
+            Finding::Records(partition, _)
+            | Finding::RecordsInNewTopic(partition)
+            | Finding::OpenTransaction(partition) => &partition.topic,
+            Finding::Unreadable(topic, _) => topic,
+        };
+        let is_added = self.reasons.last().is_some_and(|last| last.topic.as_ref() == Some(topic));
+        if !is_covered(topic) && !is_added {
+            let reason = format!(
+                "the topic {topic} has gone back to the source, or is excluded from the way back; \
+                 keep it there, and leave it out of --topics"
+            );
+            self.add(Some(topic), reason);
+        }
     }
 
     pub fn add_finding(&mut self, finding: &Finding, differences: &mut Differences) {

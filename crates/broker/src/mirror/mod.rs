@@ -6,7 +6,8 @@
 //! Each leader fetches its partitions from the source (`fetcher`, `partition_copy`). The active
 //! controller copies topics, settings, ACLs and group offsets in `rounds`, and executes the
 //! operator's `commands`. After a `promotion` has begun, each leader reports its `cut_over`.
-//! From then on, `late_writes` and `forced_aborts` record what only the source has.
+//! From then on, `late_writes` and `forced_aborts` record what only the source has, unless a
+//! `way_back` writes there.
 //!
 //! Architecture invariants:
 //! * Without a mirror or a promotion, no task of this folder runs a timer.
@@ -37,6 +38,7 @@ mod source_batches;
 mod source_state;
 mod topics;
 mod verify;
+mod way_back;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -62,15 +64,18 @@ use tokio::{
     time::timeout,
 };
 
+pub use tidelog_mirror::settings::way_back_obstacles;
 pub use tidelog_mirror::source::{
     KnownGroups, SourceConfigs, SourceError, SourceGroup, SourceGroupOffset, SourceLeadership,
     SourceListing, SourcePartition, SourceTopic,
 };
 
+pub use self::differences::{Differences, OwnTopic};
 pub use self::source::{
     Source, SourceAccess, SourceFetch, SourceFetchResult, SourceFuture, SourceOffsetKind,
     SourceRecords, Sources,
 };
+pub use self::topics::TopicSelection;
 pub(crate) use self::topics::reserved_names;
 use crate::{
     common::{Rejection, rejection, service_tasks::ServiceTasks},
@@ -111,6 +116,7 @@ struct RunningMirror {
     comparison: verify::ComparisonSlot,
     /// The last run of `verify` that has compared its records, and needs a cycle after that.
     compared_run: Mutex<Option<u64>>,
+    way_back: Mutex<way_back::WayBackState>,
 }
 
 impl Mirrors {

@@ -22,7 +22,7 @@ use tidelog_types::{
 use super::{
     Mirrors, RunningMirror, commands::find, differences::Differences, rounds::RoundStatus,
 };
-use crate::common::Rejection;
+use crate::{common::Rejection, metrics::mirrors::MirrorMetrics};
 
 /// The most problems of one kind in a report.
 const PROBLEMS_PER_KIND: usize = 5;
@@ -100,6 +100,7 @@ impl Mirrors {
             },
             source_cluster_id: mirror.source_cluster_id.clone(),
             is_promoted: mirror.is_promoted,
+            promoted_patterns: mirror.promoted_patterns.iter().cloned().collect(),
             lag_records: topics.iter().fold(0, |sum, topic| topic.lag_records.saturating_add(sum)),
             lag_ms: topics.iter().map(|topic| topic.lag_ms).max().unwrap_or(0),
             round_age_ms: mirror.last_round_ms.map(|ms| distance(ms, now_ms)),
@@ -115,6 +116,7 @@ impl Mirrors {
                 .as_ref()
                 .map(|groups| distance(groups.began_ms, now_ms)),
             groups,
+            way_back: running.describe_way_back(&image, mirror),
         })
     }
 
@@ -183,7 +185,29 @@ impl Mirrors {
                 ([report.definition.name.clone(), label.to_owned()], f64::from(has_kind))
             })
         }));
+        export_ways_back(metrics, &reports);
     }
+}
+
+fn export_ways_back(metrics: &MirrorMetrics, reports: &[MirrorReport]) {
+    let mut lag_records = Vec::new();
+    let mut lag_seconds = Vec::new();
+    let mut round_age_seconds = Vec::new();
+    let mut broken = Vec::new();
+    for mirror in reports {
+        let Some(way_back) = &mirror.way_back else { continue };
+        let name = &mirror.definition.name;
+        broken.push(([name.clone()], f64::from(!way_back.problems(name).is_empty())));
+        if let Some(report) = way_back.current_report() {
+            lag_records.push(([name.clone()], report.lag_records as f64));
+            lag_seconds.push(([name.clone()], report.lag_ms as f64 / 1000.0));
+            round_age_seconds.push(([name.clone()], report.round_age_ms as f64 / 1000.0));
+        }
+    }
+    metrics.way_back_lag_records.replace(lag_records);
+    metrics.way_back_lag_seconds.replace(lag_seconds);
+    metrics.way_back_round_age_seconds.replace(round_age_seconds);
+    metrics.way_back_broken.replace(broken);
 }
 
 impl Facts<'_> {

@@ -28,11 +28,14 @@ use super::{
     late_writes::LeftAtSource,
     source_state::{list, read_state, select},
     topics::TopicSelection,
+    way_back::{WayBackState, covered_topics},
 };
 
 pub(super) const CYCLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest time until a node notices that it has become the active controller.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const UNCOPIED: &str = "These topics are not copied, because they match the --topics of an \
+    earlier `tidelog mirror promote`";
 
 /// The result of a cycle, with what it has found while it read the source.
 #[derive(Debug, Default)]
@@ -43,6 +46,16 @@ pub(super) struct RoundStatus {
     pub left_at_source: LeftAtSource,
     /// The last run of `verify` that had compared its records when the cycle began.
     pub follows_run: Option<u64>,
+}
+
+/// What looks for other clients' writes to the promoted topics at the source.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Watcher {
+    Controller,
+    /// The mirror has a way back.
+    Copier,
+    /// It may have one, so this cycle reports nothing.
+    Unknown,
 }
 
 /// What a node knows about a mirror for as long as it is the active controller.
@@ -63,6 +76,7 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, running: Arc<RunningMirror>) {
         while !mirrors.is_active_controller() {
             sleep(POLL_INTERVAL).await;
         }
+        lock(&running.way_back).on_activation();
         let mut session = None;
         let mut runner = CycleRunner {
             mirrors: &mirrors,
@@ -81,6 +95,7 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, running: Arc<RunningMirror>) {
         }
         running.status.send_replace(Arc::default());
         *lock(&running.exported) = None;
+        *lock(&running.way_back) = WayBackState::default();
         mirrors.export_metrics();
     }
 }
@@ -150,7 +165,11 @@ impl CycleRunner<'_> {
 
     async fn list_offsets(&self) -> Event {
         match self.mirrors.local_offsets().await {
-            Ok(local) => Event::OffsetsListed(local),
+            Ok(mut local) => {
+                let image = self.mirrors.node.image.load();
+                lock(&self.running.way_back).on_offsets(&image, self.name, &mut local);
+                Event::OffsetsListed(local)
+            }
             Err(error) => Event::Failed(error),
         }
     }
@@ -179,7 +198,9 @@ impl CycleRunner<'_> {
                     // The source may be gone for good, so this is no problem.
                     let text = "The source can't be read, so producers that still write to it go \
                         unnoticed; if it is gone, delete the mirror";
-                    status.differences.add(text, [error]);
+                    if !self.running.has_way_back() {
+                        status.differences.add(text, [error]);
+                    }
                 } else {
                     // The preview of a forced promotion must still name the last differences.
                     status.differences = self.running.status.borrow().differences.clone();
@@ -201,11 +222,25 @@ impl CycleRunner<'_> {
         let mirrors = self.mirrors;
         let name = self.name;
         let began_ms = mirrors.node.clock.wall_ms();
-        let selection = TopicSelection::of(mirror).map_err(|error| SourceError(error.message))?;
+        let mut selection =
+            TopicSelection::of(mirror).map_err(|error| SourceError(error.message))?;
         let mut listing = list(source, image, name, None).await?;
+        let watcher = self.watcher();
+        if watcher == Watcher::Copier {
+            selection.leave_out_own_topics(&mirrors.node.image.load(), name, &listing);
+        }
+        let is_reported = match watcher {
+            Watcher::Controller => true,
+            // After all topics have gone back, clients create their new ones at the source.
+            Watcher::Copier => !covered_topics(image, name, mirror).is_empty(),
+            Watcher::Unknown => false,
+        };
         for topic in listing.topics.keys() {
             if copy_of(image, name, topic).is_none() && selection.is_taken_by_promotion(topic) {
-                status.left_at_source.add_uncopied(topic, &mut status.differences);
+                status.left_at_source.add_uncopied(topic);
+                if is_reported {
+                    status.differences.add_topic(UNCOPIED, topic);
+                }
             }
         }
         select(&mut listing, image, name, &selection);
@@ -220,8 +255,17 @@ impl CycleRunner<'_> {
         let image = &*mirrors.node.image.load_full();
         let known_groups = self.cycles.known_groups(image);
         let state = read_state(source, image, name, &selection, listing, known_groups).await?;
-        self.find_late_writes(image, &state, status).await;
-        self.find_late_commits(image, mirror, &state, status)?;
+        match self.watcher() {
+            Watcher::Controller => {
+                self.find_late_writes(image, &state, status).await;
+                self.find_late_commits(image, mirror, &state, status)?;
+            }
+            Watcher::Copier => self.find_left_by_way_back(image, mirror, &state, status),
+            Watcher::Unknown => {
+                let cause = "a group coordinator in this cluster has not listed its offsets";
+                status.left_at_source.add_unchecked(None, cause);
+            }
+        }
         let differences = &mut status.differences;
         if let Ok(groups) = &state.groups
             && !mirror.is_promoted
@@ -255,6 +299,43 @@ impl CycleRunner<'_> {
         Ok(())
     }
 
+    /// The result holds for what was read from the source before the call.
+    fn watcher(&self) -> Watcher {
+        if self.running.has_way_back() {
+            return Watcher::Copier;
+        }
+        // A first report may have reached this controller's predecessor, or its successor.
+        if self.cycles.local_offsets().is_none() || !self.mirrors.is_active_controller() {
+            return Watcher::Unknown;
+        }
+        Watcher::Controller
+    }
+
+    /// Collects what `verify` needs beside the copier's report. It raises no alarm.
+    fn find_left_by_way_back(
+        &self,
+        image: &MetadataImage,
+        mirror: &Mirror,
+        state: &SourceState,
+        status: &mut RoundStatus,
+    ) {
+        let covered = covered_topics(image, self.name, mirror);
+        let covered_copy = |topic: &str| {
+            copy_of(image, self.name, topic).filter(|copy| covered.contains(&copy.id))
+        };
+        let left = &mut status.left_at_source;
+        for finding in &LateWrites::find(image, self.name, state, &self.late_aborts).findings {
+            left.add_with_way_back(finding, |topic| covered_copy(topic).is_some());
+        }
+        for (topic, listed) in &state.listing.topics {
+            if let Some(copy) = covered_copy(topic)
+                && listed.as_ref().is_ok_and(|listed| listed.id != copy.state.source_id)
+            {
+                left.recopied.insert(copy.id);
+            }
+        }
+    }
+
     /// Reports the records that the source has received since a promotion.
     async fn find_late_writes(
         &mut self,
@@ -281,8 +362,9 @@ impl CycleRunner<'_> {
         state: &SourceState,
         status: &mut RoundStatus,
     ) -> Result<(), SourceError> {
-        match (&state.groups, self.cycles.local_offsets()) {
-            (Ok(groups), Some(local)) => {
+        match &state.groups {
+            Ok(groups) => {
+                let local = self.cycles.local_offsets().unwrap_or_default();
                 for late in self.late_commits.on_offsets(image, self.name, groups, local) {
                     let topic = Some(&*late.partition.topic);
                     let remedy = "stop its consumers there, check its offsets in this cluster, and \
@@ -294,12 +376,8 @@ impl CycleRunner<'_> {
                     status.problems.push(problem);
                 }
             }
-            (Ok(_), None) => {
-                let cause = "a group coordinator in this cluster has not listed its offsets";
-                status.left_at_source.add_unchecked(None, cause);
-            }
-            (Err(error), _) if mirror.is_promoted => return Err(error.clone()),
-            (Err(error), _) => status.left_at_source.add_unchecked(None, error),
+            Err(error) if mirror.is_promoted => return Err(error.clone()),
+            Err(error) => status.left_at_source.add_unchecked(None, error),
         }
         Ok(())
     }

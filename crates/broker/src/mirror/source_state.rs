@@ -10,9 +10,10 @@ use tidelog_mirror::{
     lookup::copy_of,
     source::{SourceLog, SourceState, TopicLogs},
 };
+use tidelog_protocol::extensions::mirror::is_way_back_group;
 
 use super::{
-    KnownGroups, Source, SourceError, SourceListing, SourceOffsetKind, commands::find,
+    KnownGroups, Source, SourceError, SourceGroup, SourceListing, SourceOffsetKind, commands::find,
     topics::TopicSelection,
 };
 
@@ -71,7 +72,7 @@ pub(super) async fn read_state(
     }
     // The order matters: the ends must cover the output of all input that the groups have read.
     let starts = source.offsets(SourceOffsetKind::Start, leaders.clone()).await?;
-    let groups = source.groups(known_groups).await;
+    let groups = read_groups(source, known_groups).await;
     let ends = source.offsets(SourceOffsetKind::End, leaders.clone()).await?;
     let stables = source.offsets(SourceOffsetKind::Stable, leaders.clone()).await?;
     let offsets = starts.into_iter().zip(ends).zip(stables);
@@ -88,6 +89,16 @@ pub(super) async fn read_state(
     select(&mut relisting, image, mirror, selection);
     let hidden = find_hidden(source, image, mirror, &listing).await?;
     Ok(SourceState { listing, relisting, logs, groups, hidden })
+}
+
+/// Reads the source's groups. If the source has a way back itself, that group stays there.
+pub(super) async fn read_groups(
+    source: &mut dyn Source,
+    known_groups: KnownGroups,
+) -> Result<Vec<SourceGroup>, SourceError> {
+    let mut groups = source.groups(known_groups).await?;
+    groups.retain(|group| !is_way_back_group(&group.id));
+    Ok(groups)
 }
 
 /// Requests the copied topics that the listing lacks by name. The source omits only deleted ones.

@@ -27,6 +27,7 @@ use super::{
     log_comparison::LogDifference,
     log_reader::{ATTEMPTS, CompareError, Logs, RETRY_DELAY, Session},
     topics::TopicPattern,
+    way_back::{covered_topics, verification_failures},
 };
 use crate::{
     common::Rejection,
@@ -138,6 +139,7 @@ impl Mirrors {
         let selection = TopicPattern::new(pattern.unwrap_or(".*"))?;
         let mut all =
             Verification { is_finished: true, checks_late_writes: true, ..Default::default() };
+        let status = running.status.borrow().clone();
         let mut topic_ids = Vec::new();
         let mut partitions = BTreeSet::new();
         for (id, mirrored) in image.mirrors().topics_of(name) {
@@ -150,9 +152,20 @@ impl Mirrors {
             }
         }
         all.partitions = partitions.len();
-        let request = match pattern {
-            Some(_) => self.verify_topics_request(name, run, topic_ids)?,
-            None => PeerMirrorRequest::Verify { mirror: name.to_owned(), run },
+        if pattern.is_some() && topic_ids.is_empty() {
+            return Err(Rejection::invalid(format!(
+                "no topic of the mirror {name} matches --topics"
+            )));
+        }
+        // Those topics have none of the source's batches any more, and the copier compares them.
+        let recopied = &status.left_at_source.recopied;
+        partitions.retain(|id| !recopied.contains(&id.topic_id));
+        all.equal = all.partitions - partitions.len();
+        let request = if pattern.is_none() && recopied.is_empty() {
+            PeerMirrorRequest::Verify { mirror: name.to_owned(), run }
+        } else {
+            let topics = topic_ids.iter().copied().filter(|id| !recopied.contains(id)).collect();
+            PeerMirrorRequest::VerifyTopics { mirror: name.to_owned(), run, topics }
         };
         self.collect_progress(request, &image, partitions, &mut all).await?;
         if !all.is_finished {
@@ -163,28 +176,20 @@ impl Mirrors {
         }
         // Before a promotion, the command itself waits for that cycle, to compare the groups.
         if has_promoted(&image, name)? {
-            let status = running.status.borrow().clone();
             all.is_finished = status.follows_run == Some(run);
             if all.is_finished {
                 all.differences
                     .extend(status.left_at_source.reasons(|topic| selection.matches(topic)));
+                let mirror = find(&image, name)?;
+                let covered = covered_topics(&image, name, mirror);
+                if let Some(way_back) = running.describe_way_back(&image, mirror)
+                    && topic_ids.iter().any(|id| covered.contains(id))
+                {
+                    all.differences.extend(verification_failures(name, &way_back));
+                }
             }
         }
         Ok(all)
-    }
-
-    fn verify_topics_request(
-        &self,
-        name: &str,
-        run: u64,
-        topics: Vec<TopicId>,
-    ) -> Result<PeerMirrorRequest, Rejection> {
-        if topics.is_empty() {
-            return Err(Rejection::invalid(format!(
-                "no topic of the mirror {name} matches --topics"
-            )));
-        }
-        Ok(PeerMirrorRequest::VerifyTopics { mirror: name.to_owned(), run, topics })
     }
 
     /// Adds each node's progress to `all`. An `open` partition that ends without a result fails.

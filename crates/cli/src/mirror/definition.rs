@@ -3,13 +3,18 @@
 use serde_json::json;
 use tidelog_admin::{
     command_error::{Exit, Failure},
+    group::{queries, way_back},
     text::{abbreviated_list, count, printable},
 };
-use tidelog_protocol::extensions::mirror::{CreatePreview, MirrorDefinition, MirrorRequest};
+use tidelog_client::Cluster;
+use tidelog_protocol::extensions::mirror::{
+    CreatePreview, MirrorDefinition, MirrorRequest, way_back_group,
+};
 
 use super::{
-    AlterArgs, CreateArgs, DeleteArgs, call, connect, describe::definition_text, describe_one,
-    line, required, suggestion,
+    AlterArgs, CreateArgs, DeleteArgs, call, connect,
+    describe::{definition_text, way_back_text},
+    describe_one, line, required, suggestion,
 };
 use crate::{
     ignored_inputs::warn_of_repeated_keys,
@@ -17,6 +22,9 @@ use crate::{
     output::{self, Align, format_table},
     schema_registry::foreign_ids_warning,
 };
+
+const WAY_BACK_WARNING: &str =
+    "The way back stops copying the excluded topics, and copies those that are no longer excluded.";
 
 pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
     warn_of_repeated_keys(&args.config);
@@ -53,7 +61,8 @@ pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
 pub(super) async fn alter(args: &AlterArgs) -> Result<(), Failure> {
     warn_of_repeated_keys(&args.config);
     let mut cluster = connect(&args.brokers).await?;
-    let mut definition = describe_one(&mut cluster, &args.name).await?.definition;
+    let mirror = describe_one(&mut cluster, &args.name).await?;
+    let mut definition = mirror.definition;
     if let Some(key) = args.unset.iter().find(|key| definition.configs.remove(*key).is_none()) {
         let text = format!("the mirror doesn't set {}", printable(key));
         return Err(
@@ -68,7 +77,14 @@ pub(super) async fn alter(args: &AlterArgs) -> Result<(), Failure> {
         |validate_only| MirrorRequest::Alter { definition: definition.clone(), validate_only };
     let preview = required(call(&mut cluster, &request(true)).await?.preview)?;
     json_preview::add(|| json!(preview));
-    output::text(&preview_text(&definition, &preview))?;
+    if mirror.is_promoted {
+        output::text(&definition_text(&definition, &preview.source_cluster_id))?;
+    } else {
+        output::text(&preview_text(&definition, &preview))?;
+    }
+    if mirror.way_back.is_some() && args.exclude.is_some() {
+        output::text(&line("warning", WAY_BACK_WARNING))?;
+    }
     if !args.change.should_apply("Alter the mirror?")? {
         return Ok(());
     }
@@ -79,16 +95,38 @@ pub(super) async fn alter(args: &AlterArgs) -> Result<(), Failure> {
 pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
     let (mut cluster, name) = (connect(&args.brokers).await?, printable(&args.name));
     let request = |validate_only| MirrorRequest::Delete { name: args.name.clone(), validate_only };
-    call(&mut cluster, &request(true)).await?;
+    let group = way_back_group(&args.name);
+    match call(&mut cluster, &request(true)).await {
+        Ok(_) => {}
+        Err(failure @ Failure::Message { exit: Exit::NotFound, .. }) => {
+            if !matches!(queries::describe(&mut cluster, &group).await, Ok(Some(_))) {
+                return Err(failure);
+            }
+            output::text(&format!(
+                "The mirror {name} is deleted, but its way back has a group.\n"
+            ))?;
+            if !args.change.should_apply("Delete that group?")? {
+                return Ok(());
+            }
+            return remove_way_back(&mut cluster, &group).await;
+        }
+        Err(failure) => return Err(failure),
+    }
     output::text(&format!(
         "The promoted topics of the mirror {name} stay. This cluster stops reading the source, so \
          it no longer reports writes that still arrive there, and `tidelog mirror verify` can't \
          compare them. Run that first if you will delete the source's topics.\n"
     ))?;
     let mirror = describe_one(&mut cluster, &args.name).await?;
+    if mirror.way_back.is_some() {
+        output::text(&format!(
+            "This also ends the way back for good: `tidelog mirror copy-back` exits, the source \
+             gets no more records, and the group {group} is deleted.\n"
+        ))?;
+    }
     let problems = mirror.problems.iter().map(|it| line("problem", &it.detail));
     let differences = mirror.differences.iter().map(|it| line("differs", &it.to_string()));
-    output::text(&String::from_iter(problems.chain(differences)))?;
+    output::text(&(String::from_iter(problems.chain(differences)) + &way_back_text(&mirror)))?;
     if !args.change.should_apply("Delete the mirror?")? {
         return Ok(());
     }
@@ -96,9 +134,27 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
         // A repeated request doesn't find the mirror if the first one took effect.
         Ok(_) | Err(Failure::Message { exit: Exit::NotFound, .. }) => output::text(&format!(
             "deleted the mirror {name}; remove {name}.properties from mirror.sources.dir\n"
-        )),
-        Err(failure) => Err(failure),
+        ))?,
+        Err(failure) => return Err(failure),
     }
+    if mirror.way_back.is_some() {
+        remove_way_back(&mut cluster, &group).await?;
+    }
+    Ok(())
+}
+
+async fn remove_way_back(cluster: &mut Cluster, group: &str) -> Result<(), Failure> {
+    let unread = way_back::remove(cluster, group).await.map_err(|failure| {
+        failure.append_tip("Retention may still wait for the way back, so run the command again")
+    })?;
+    let group = printable(group);
+    let mut text = format!("removed the group {group} from retention.groups, and deleted it\n");
+    if !unread.is_empty() {
+        let topics = abbreviated_list(&unread);
+        text +=
+            &line("warning", &format!("cannot check retention.groups of these topics: {topics}"));
+    }
+    output::text(&text)
 }
 
 fn preview_text(definition: &MirrorDefinition, preview: &CreatePreview) -> String {

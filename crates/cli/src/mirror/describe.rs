@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use serde_json::json;
 use tidelog_admin::{
     command_error::Failure,
-    mirror::{show_lag, show_ms},
+    mirror::{show_lag, show_ms, show_way_back},
     text::{NONE, count},
 };
 use tidelog_protocol::extensions::mirror::{
@@ -72,7 +72,9 @@ pub(super) fn cut_over_table(topics: &[TopicReport]) -> Option<String> {
 
 fn to_text(mirror: &MirrorReport) -> String {
     let mut text = definition_text(&mirror.definition, &mirror.source_cluster_id);
-    if mirror.is_promoted {
+    if mirror.is_promoted && mirror.way_back.is_some() {
+        text += &line("state", "promoted; it copies nothing into this cluster");
+    } else if mirror.is_promoted {
         text += &line(
             "state",
             "promoted; it copies nothing, and only reports writes that still arrive at the source",
@@ -89,9 +91,26 @@ fn to_text(mirror: &MirrorReport) -> String {
     }
     text.extend(mirror.problems.iter().map(|problem| line("problem", &problem.detail)));
     text.extend(mirror.differences.iter().map(|it| line("differs", &it.to_string())));
+    text += &way_back_text(mirror);
     let (topics, groups) = (&mirror.topics, group_table(&mirror.groups));
     let tables = [topic_table(topics), partition_table(topics), groups, cut_over_table(topics)];
     text.extend(tables.iter().flatten().map(|table| format!("\n{table}")));
+    text
+}
+
+/// Formats the state of a mirror's way back, if it has one.
+pub(super) fn way_back_text(mirror: &MirrorReport) -> String {
+    let Some(way_back) = &mirror.way_back else { return String::new() };
+    let mut text = line("way back", &show_way_back(way_back));
+    if let Some(report) = way_back.current_report() {
+        let age = show_ms(report.round_age_ms);
+        text += &line("", &format!("the group offsets at the source are {age} old"));
+        text.extend(report.round_waits_for.iter().map(|reason| line("delayed", reason)));
+        text.extend(report.differences.iter().map(|it| line("differs", &it.to_string())));
+    }
+    for problem in way_back.problems(&mirror.definition.name) {
+        text += &line("problem", &format!("the way back is broken: {}", problem.detail));
+    }
     text
 }
 

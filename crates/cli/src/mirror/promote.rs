@@ -13,7 +13,7 @@ use tidelog_admin::{
 };
 use tidelog_client::Cluster;
 use tidelog_protocol::extensions::mirror::{
-    MirrorReport, MirrorRequest, Promotion, TopicReport, TopicState,
+    MirrorReport, MirrorRequest, Promotion, TopicReport, TopicState, WayBack,
 };
 use tokio::time::sleep;
 
@@ -32,6 +32,13 @@ const FENCE_WARNING: &str = "\
 warning   If the source has allow.everyone.if.no.acl.found=true, a topic's first ACL
           locks out all other users, including the mirror's user. Before you add
           this ACL, allow those users to read the topic.
+warning   This ACL also denies `tidelog mirror copy-back`. To keep a way back, make its
+          user a super user at the source, or deny each producer by name instead.
+";
+
+const CONSUMER_NOTE: &str = "\
+note      This command can't see a consumer without a group, such as Spark's or Flink's.
+          Stop those at the source yourself.
 ";
 
 const REGISTRY_WARNING: &str = "\
@@ -165,6 +172,7 @@ fn preview(args: &PromoteArgs, promotion: &Promotion, mirror: &MirrorReport) -> 
             (None, false) => "The mirror will copy no new topics.",
         },
     );
+    text += CONSUMER_NOTE;
     text.extend(mirror.differences.iter().map(|it| line("differs", &it.to_string())));
     if !promotion.moved_groups.is_empty() {
         let groups = abbreviated_list(&promotion.moved_groups);
@@ -221,10 +229,17 @@ fn result_text(args: &PromoteArgs, promotion: &Promotion, mirror: &MirrorReport)
         text += &line("note", "Topics that you may not describe may become writable a bit later.");
     }
     text += &line("next", "restart the topics' producers and consumers against this cluster");
+    if mirror.way_back.as_ref().and_then(WayBack::current_report).is_none() {
+        let copy_back = suggestion("copy-back", &args.name, &args.brokers);
+        text += &line("", &format!("to keep a way back to the source, keep {copy_back} running"));
+    }
     if mirror.is_promoted {
         let [verify, delete] =
             ["verify", "delete"].map(|it| suggestion(it, &args.name, &args.brokers));
-        text += &line("then", &format!("once no producer can write to the source, run {verify}"));
+        text += &line(
+            "then",
+            &format!("to stay here, run {verify} once no producer can write to the source"),
+        );
         text += &line("", &format!("if that succeeds, or the source is lost, run {delete}"));
     }
     text

@@ -5,7 +5,7 @@ use tidelog_admin::{
     cluster_facts::QuorumFacts,
     group::queries::ListedGroupInfo,
     log_dirs::DiskSpace,
-    mirror::show_lag,
+    mirror::{show_lag, show_way_back},
     reassignment::progress::format_duration,
     status::{
         Status,
@@ -109,7 +109,11 @@ fn summary(status: &Status, brokers: &BrokerArgs) -> String {
                 count(mirror.group_count as u64, "group")
             ),
         };
-        labelled("mirror", &format!("{} is {state}", mirror.definition.name))
+        let mut text = format!("{} is {state}", mirror.definition.name);
+        text.extend(
+            mirror.way_back.iter().map(|it| format!("; its way back {}", show_way_back(it))),
+        );
+        labelled("mirror", &text)
     }));
     text.extend(status.peer_tls().map(|tls| labelled("peers", &peer_tls_text(tls))));
     let lags = Vec::from_iter(status.groups.iter().map(|(_, lag)| *lag));

@@ -277,7 +277,7 @@ fn tone(state: &str) -> &'static str {
     match state {
         "up" | "in sync" | "Stable" => "good",
         "down" | "offline" | "fenced" | "unreachable" | "stopped" => "problem",
-        "Empty" | "Ongoing" | "copying" | "promoted" => "",
+        "Empty" | "Ongoing" | "copying" | "promoted" | "idle" => "",
         _ => "warning",
     }
 }

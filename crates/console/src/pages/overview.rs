@@ -69,6 +69,12 @@ const MIRRORS: Table = Table {
     rows_per_page: 10,
     empty: "no mirror copies topics into this cluster",
 };
+const WAYS_BACK: Table = Table {
+    id: "ways_back",
+    title: "Ways back to the mirrors' sources",
+    empty: "no mirror has a way back",
+    ..MIRRORS
+};
 const BUSIEST: Table = Table {
     id: "busiest",
     title: "Busiest topics",
@@ -157,12 +163,14 @@ fn view(visit: &Visit, data: &Value) -> Markup {
         nodes => format!("Traffic, without {} nodes", nodes.len()),
     };
     let mirrors = &data["status"]["mirrors"];
+    let ways_back = &data["status"]["ways_back"];
     let no_chart = if sees_all { NO_SAMPLES } else { NEEDS_DESCRIBE };
     html! {
         (health(visit, &data["status"], sees_all))
         (charts::section(visit, &title, &CHARTS, &data["traffic"], no_chart))
         (NODES.render(visit, &data["status"]["brokers"]))
         @if !items(mirrors).is_empty() { (MIRRORS.render(visit, mirrors)) }
+        @if !items(ways_back).is_empty() { (WAYS_BACK.render(visit, ways_back)) }
         div.columns {
             @if sees_all { (BUSIEST.render(visit, &data["busiest_topics"])) }
             (LAGGING.render(visit, &data["lagging_groups"]))

@@ -51,6 +51,7 @@ pub(crate) fn expire(
         if !is_in_use
             && has_expired(settings, value, since, now)
             && !metadata.is_held_for(topic, group_id)
+            && !metadata.is_way_back(group_id)
         {
             records.push(tombstone(group_id, topic, partition));
         }

@@ -85,13 +85,19 @@ impl Controller {
         Ok(vec![mirror_record(name, mirror), jump])
     }
 
-    /// Plans to give a mirror the patterns, the settings and `copies_acls` of `new`.
+    /// Plans to give a mirror the patterns, the settings and `copies_acls` of `new`. A promoted
+    /// mirror takes only `exclude`, which its way back follows.
     pub fn alter_mirror(&self, name: &str, new: Mirror) -> MirrorPlan {
         let (old, configs) = (self.mirror(name)?.clone(), self.check_mirror_configs(&new)?);
-        if old.is_promoted {
-            return refuse(format!("the mirror {name} is promoted; create a new mirror"));
-        }
         let Mirror { pattern, exclude, copies_acls, .. } = new;
+        let changes_copy =
+            pattern != old.pattern || copies_acls != old.copies_acls || configs != old.configs;
+        if old.is_promoted && changes_copy {
+            return refuse(format!(
+                "the mirror {name} is promoted, so only its --exclude can change; create a new \
+                 mirror"
+            ));
+        }
         Ok(vec![mirror_record(name, Mirror { pattern, exclude, copies_acls, configs, ..old })])
     }
 

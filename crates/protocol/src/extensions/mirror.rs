@@ -150,6 +150,8 @@ pub struct MirrorReport {
     pub source_cluster_id: String,
     /// Whether all of it was promoted, so that it only watches the source for late writes.
     pub is_promoted: bool,
+    /// The patterns of its partial promotions. Those names belong to this cluster.
+    pub promoted_patterns: Vec<String>,
     /// The sum of its topics' lags.
     pub lag_records: u64,
     /// The longest of its topics' lags.
@@ -184,6 +186,8 @@ pub struct WayBack {
     pub report: Option<WayBackReport>,
     /// The time since that report, or else since this node became the active controller.
     pub report_age_ms: u64,
+    /// Whether the mirror has a promoted topic that [`MirrorDefinition::exclude`] doesn't match.
+    pub needs_copier: bool,
 }
 
 /// How far `tidelog mirror copy-back` has copied this cluster's records to the mirror's source.
@@ -416,6 +420,38 @@ impl fmt::Display for Difference {
     }
 }
 
+impl WayBack {
+    /// The time without a report after which the copier counts as not running.
+    pub const REPORT_AGE_MAX_MS: u64 = 30_000;
+
+    /// Returns the last report, unless the copier has stopped since.
+    #[must_use]
+    pub fn current_report(&self) -> Option<&WayBackReport> {
+        self.report.as_ref().filter(|_| self.report_age_ms < Self::REPORT_AGE_MAX_MS)
+    }
+
+    /// Returns the copier's problems, or the problem that it doesn't run.
+    #[must_use]
+    pub fn problems(&self, mirror: &str) -> Vec<MirrorProblem> {
+        if let Some(report) = self.current_report() {
+            return report.problems.clone();
+        }
+        if !self.needs_copier || self.report_age_ms < Self::REPORT_AGE_MAX_MS {
+            return Vec::new();
+        }
+        let cause = format!(
+            "its copier has sent no report for {} s, so the source may lack this cluster's new \
+             records",
+            self.report_age_ms / 1000
+        );
+        let remedy = format!(
+            "run `tidelog mirror copy-back {mirror}`, or delete the mirror if you need no way back"
+        );
+        let problem = MirrorProblem::new(MirrorProblemKind::Failing, None, cause);
+        vec![problem.with_remedy(remedy.as_str())]
+    }
+}
+
 impl MirrorProblemKind {
     /// All kinds, with their labels in metrics.
     pub const LABELS: [(MirrorProblemKind, &str); 5] = [
@@ -432,6 +468,13 @@ impl MirrorProblemKind {
 #[must_use]
 pub fn way_back_group(mirror: &str) -> String {
     format!("{WAY_BACK_GROUP_PREFIX}{mirror}")
+}
+
+/// Returns whether this is any mirror's [`way_back_group`]. Such a group is no consumer: the way
+/// back reports its own lag, and nothing may reset its offsets.
+#[must_use]
+pub fn is_way_back_group(group: &str) -> bool {
+    group.starts_with(WAY_BACK_GROUP_PREFIX)
 }
 
 /// Encodes a request or a response.

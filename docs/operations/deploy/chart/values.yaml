@@ -58,6 +58,14 @@ remoteStorage:
 mirrors:
   # A Secret with NAME.properties for each mirror. Its files appear in /etc/tidelog/mirrors.
   secretName: ""
+  copyBack:
+    # The mirrors that keep a way back. Each gets a Deployment that runs `tidelog mirror copy-back`.
+    names: []
+    # A Secret like the one above, whose user may write to the source. By default, that one.
+    secretName: ""
+    resources:
+      requests: {cpu: 250m, memory: 256Mi}
+      limits: {memory: 512Mi}
 
 registry:
   # Serves the schema registry on port 8081 of the Service NAME-bootstrap, with the cluster's TLS and users.
@@ -98,6 +106,8 @@ updates:
 monitoring:
   # Creates a PodMonitor and the alerts. Needs the Prometheus Operator.
   enabled: false
+  # Also provides Kafka's metric names, with the labels that Strimzi's dashboards and alerts select.
+  kafkaMetrics: false
   # Each cluster that one Prometheus scrapes needs its own job.
   job: tidelog
   # The labels that your Prometheus selects.

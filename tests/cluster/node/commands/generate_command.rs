@@ -18,7 +18,9 @@ fn generate_prints_the_files_of_the_manual() {
     for (name, file) in [
         ("alerts", "alerts.yml"),
         ("dashboard", "dashboard.json"),
+        ("kafka-metrics", "kafka-metrics.yml"),
         ("systemd", "deploy/tidelog.service"),
+        ("systemd-copy-back", "deploy/tidelog-copy-back@.service"),
     ] {
         let expected = fs::read_to_string(root().join("docs/operations").join(file)).unwrap();
         assert!(run(command(&["generate", name]), "") == expected, "{name} differs from {file}");

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use kafka_protocol::messages::DescribeClusterRequest;
 use serde_json::{Value, json};
 use tidelog_tests::{
     batch::Batch,
@@ -70,6 +71,62 @@ fn an_operator_sees_what_keeps_a_mirror_from_its_promotion_and_forces_it() {
         ["delete the mirror old", "OK"],
     ]);
     assert_eq!(changes(), expected);
+}
+
+#[test]
+fn an_operator_sees_the_state_of_a_way_back_and_ends_it_with_the_mirror() {
+    const GROUP: &str = "tidelog-way-back-old";
+    let Pair { source, destination: node, .. } = &Pair::start();
+    run(source, "tidelog topic create orders; tidelog topic create shared");
+    run(node, "tidelog mirror create old --yes");
+    wait_until("a round completes", NODE_TIMEOUT, || describe(node)["round_age_ms"].is_u64());
+    let advice = ["without a group", "also denies", "keep `tidelog mirror copy-back old -b "];
+    expect(node, 0, "tidelog mirror promote old --force --yes", &advice);
+    let hold = |topic: &str, groups: &str| {
+        run(node, &format!("tidelog group reset {GROUP} --create -t {topic} --to 0 --yes"));
+        run(node, &format!("tidelog topic alter {topic} -c retention.groups={groups} --yes"));
+    };
+    run(node, "tidelog group reset billing --create -t shared --to 0 --yes");
+    hold("orders", GROUP);
+    hold("shared", &format!("billing,{GROUP}"));
+
+    report_way_back(node, json!({ "topics": 2, "lag_records": 7 }));
+    let lag = "copies 2 topics to the source, and is 7 records and 0s behind";
+    expect(node, 0, "tidelog status", &[lag]);
+    let stopped = json!({
+        "kind": "stopped", "detail": "why; act", "cause": "why", "remedy": "act",
+        "is_recorded_loss": false,
+    });
+    report_way_back(node, json!({ "topics": 2, "problems": [stopped] }));
+    let finding = wait_for_finding(&format!("-b {}", node.bootstrap()), "way_back_broken");
+    expect(node, 0, &finding.command, &["the way back is broken: why; act"]);
+    let console = Console::of(node, &[]);
+    assert_eq!(console.json("")["status"]["ways_back"][0]["state"], "stopped");
+    assert!(console.get("").1.contains("Ways back"));
+    wait_until("the metrics have the problem", NODE_TIMEOUT, || {
+        metrics_of(node).contains(r#"tidelog_mirror_way_back_broken{mirror="old"} 1"#)
+    });
+
+    expect(node, 0, "tidelog mirror alter old --exclude shared --yes", &["stops copying"]);
+    expect(node, 0, "tidelog mirror delete old --yes", &["ends the way back", "and deleted it"]);
+    let get = |topic: &str| run(node, &format!("tidelog topic describe {topic} -o json"));
+    assert!(!(get("orders") + &get("shared")).contains(GROUP));
+    assert!(get("shared").contains(r#""billing""#));
+    expect(node, 3, &format!("tidelog group describe {GROUP}"), &[]);
+    // A second run finishes what an interrupted one has left.
+    hold("orders", GROUP);
+    expect(node, 0, "tidelog mirror delete old --yes", &["is deleted, but", "and deleted it"]);
+    assert!(!get("orders").contains(GROUP));
+    expect(node, 3, "tidelog mirror delete old --yes", &["there is no mirror old"]);
+}
+
+/// Sends a report as `tidelog mirror copy-back old` does.
+fn report_way_back(node: &Node, report: Value) {
+    const MIRROR_TAG: i32 = 10_003;
+    let request = json!({ "report_way_back": { "name": "old", "report": report } });
+    let fields = [(MIRROR_TAG, request.to_string().into())].into();
+    let request = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
+    assert_eq!(node.wire().call(&request, 0).expect("a response").error_code, 0);
 }
 
 fn create_with_a_moved_group(source: &Node, node: &Node) {
@@ -171,8 +228,9 @@ fn check_rights(node: &Node) {
 pub fn mirror_metrics() -> String {
     let Pair { destination: node, .. } = &Pair::start();
     run(node, "tidelog mirror create old --yes");
+    report_way_back(node, json!({}));
     wait_until("the mirror is measured", NODE_TIMEOUT, || {
-        metrics_of(node).contains("tidelog_mirror_problem{")
+        metrics_of(node).contains("tidelog_mirror_way_back_lag_records{")
     });
     metrics_of(node).split_inclusive('\n').filter(|it| it.contains("tidelog_mirror_")).collect()
 }

@@ -54,6 +54,7 @@ fn the_chart_passes_lint_and_rejects_unsafe_or_misspelled_values() {
         ("tls.secret=tls", "secret"),
         ("antiAffinity=hard", "antiAffinity"),
         ("external.firstNodePort=30090", "needs external.domain"),
+        ("mirrors.copyBack.names={old}", "needs mirrors.secretName"),
         ("users.secretName=users", "needs tls.secretName"),
         ("tls.secretName=tls,external.domain=example.com", "needs users.secretName"),
         (&format!("{ALL_FEATURES},monitoring.loginSecretName="), "needs monitoring.login"),
@@ -223,6 +224,41 @@ fn the_pods_get_the_files_of_mirrors_from_a_secret() {
 }
 
 #[test]
+fn a_way_back_runs_in_a_pod_that_reaches_the_nodes_and_that_no_service_selects() {
+    for (values, secret, port) in [
+        ("legacyNames=true", "sources", 9092),
+        ("tls.secretName=tls,mirrors.copyBack.secretName=writers", "writers", 9095),
+    ] {
+        let manifests = render(&format!(
+            "mirrors.secretName=sources,mirrors.copyBack.names={{Old_1}},{values}"
+        ));
+        let deployment = find(&manifests, "Deployment");
+        assert_eq!(deployment["metadata"]["name"], "tidelog-copy-back-old-1");
+        let pod = &deployment["spec"]["template"];
+        let container = &pod["spec"]["containers"][0];
+        let command = json!(["tidelog", "mirror", "copy-back", "--yes", "--", "Old_1"]);
+        assert_eq!(container["command"], command);
+        assert_eq!(pod["spec"]["volumes"][0]["secret"]["secretName"], secret);
+        assert_eq!(pod["spec"]["securityContext"], pod_of(&manifests)["securityContext"]);
+        let first_server = format!("tidelog-0.tidelog.default.svc.cluster.local:{port},");
+        assert!(text(&container["env"][0]["value"]).starts_with(&first_server), "{container}");
+
+        let selects = |selector: &Value| {
+            let mut labels = selector.as_object().expect("labels").iter();
+            labels.all(|(key, value)| pod["metadata"]["labels"][key] == *value)
+        };
+        assert!(!selects(&find(&manifests, "Service")["spec"]["selector"]), "{values}");
+        let rules = list(&find(&manifests, "NetworkPolicy")["spec"]["ingress"]);
+        let admits = |rule: &Value| {
+            let from = &rule["from"][0]["podSelector"]["matchLabels"];
+            list(&rule["ports"]).contains(&json!({"port": port}))
+                && (from.is_null() || selects(from))
+        };
+        assert!(rules.iter().any(admits), "{values}");
+    }
+}
+
+#[test]
 fn the_registry_gets_a_port_and_the_clusters_tls() {
     for (values, listener) in [("", ":8081"), (",tls.secretName=tls", "https://:8081")] {
         let manifests = render(&format!("registry.enabled=true{values}"));
@@ -245,6 +281,25 @@ fn the_alerts_select_the_job_of_the_pod_monitor() {
     let alerts = fs::read_to_string(deploy_file("../alerts.yml")).unwrap();
     let alerts = read_yaml(&alerts.replace("\"tidelog\"", "\"east\""));
     assert_eq!(find(&manifests, "PrometheusRule")["spec"], alerts[0]);
+}
+
+#[test]
+fn the_rules_with_kafkas_names_come_with_the_labels_that_strimzi_selects() {
+    let manifests = render(&format!("{ALL_FEATURES},monitoring.kafkaMetrics=true"));
+    let monitor = find(&manifests, "PodMonitor");
+    let name = monitor["metadata"]["name"].as_str().unwrap();
+    let relabelings = monitor["spec"]["podMetricsEndpoints"][0]["relabelings"].as_array().unwrap();
+    let pod_name = "__meta_kubernetes_pod_name";
+    let expected = [
+        json!({"targetLabel": "kubernetes_pod_name", "sourceLabels": [pod_name]}),
+        json!({"targetLabel": "strimzi_io_cluster", "replacement": name}),
+        json!({"targetLabel": "strimzi_io_name", "replacement": format!("{name}-kafka")}),
+    ];
+    assert_eq!(relabelings[2..], expected);
+    let rules = fs::read_to_string(deploy_file("../kafka-metrics.yml")).unwrap();
+    let rules = read_yaml(&rules.replace("\"tidelog\"", "\"east\""));
+    let last = manifests.iter().rfind(|manifest| manifest["kind"] == "PrometheusRule").unwrap();
+    assert_eq!(last["spec"], rules[0]);
 }
 
 #[test]

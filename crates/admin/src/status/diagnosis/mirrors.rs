@@ -1,9 +1,9 @@
-//! Diagnoses mirrors: their problems and differences, and group offsets that have grown old.
+//! Diagnoses mirrors: their problems and differences, old group offsets, and their ways back.
 
 use std::time::Duration;
 
 use tidelog_protocol::extensions::{
-    mirror::{MirrorProblem, MirrorProblemKind as Kind, MirrorReport},
+    mirror::{MirrorProblem, MirrorProblemKind as Kind, MirrorReport, WayBack},
     problem_kinds::ProblemKind,
 };
 
@@ -22,7 +22,12 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
         let by_kind = unlisted.chunk_by(|a, b| a.kind == b.kind);
         findings.extend(by_kind.map(|problems| of_one_kind(mirror, problems)));
         findings.extend(old_round(mirror, facts.stalled_after));
-        findings.extend(mirror.differences.iter().map(|difference| {
+        let mut differences = Vec::from_iter(&mirror.differences);
+        if let Some(way_back) = &mirror.way_back {
+            findings.extend(of_way_back(mirror, way_back, facts.stalled_after));
+            differences.extend(way_back.current_report().iter().flat_map(|it| &it.differences));
+        }
+        findings.extend(differences.into_iter().map(|difference| {
             let text =
                 format!("mirror {} differs from its source: {difference}", mirror.definition.name);
             let finding = Finding::new(
@@ -86,6 +91,43 @@ fn old_round(mirror: &MirrorReport, stalled_after: Duration) -> Option<Finding> 
     // The first copy may take days.
     let is_expected = mirror.round_age_ms.is_none() || age < ROUND_AGE_MAX;
     Some(finding.with_command(command("describe", mirror)).warning_if(is_expected))
+}
+
+/// Reports a way back's first problem, or else its lag. A partition that lacks records holds back
+/// all group offsets, so the problem explains their age.
+fn of_way_back(
+    mirror: &MirrorReport,
+    way_back: &WayBack,
+    stalled_after: Duration,
+) -> Option<Finding> {
+    let name = &mirror.definition.name;
+    let problems = way_back.problems(name);
+    if let Some(MirrorProblem { cause, remedy, .. }) = problems.iter().min_by_key(|it| it.kind) {
+        let more = if problems.len() > 1 { " (and more)" } else { "" };
+        let text = format!("the way back of mirror {name} is broken: {cause}{more}");
+        let retries = format!("remove the cause; `tidelog mirror copy-back {name}` keeps trying");
+        let finding =
+            Finding::new(ProblemKind::WayBackBroken, text, remedy.clone().unwrap_or(retries));
+        return Some(finding.with_command(command("describe", mirror)));
+    }
+    let report = way_back.current_report()?;
+    let age = Duration::from_millis(report.lag_ms.max(report.round_age_ms));
+    if report.topics == 0 || age < stalled_after {
+        return None;
+    }
+    let mut text = format!(
+        "the way back of mirror {name} is behind: the source's records are {} old, and its group \
+         offsets {}",
+        show_ms(report.lag_ms),
+        show_ms(report.round_age_ms)
+    );
+    text.extend(report.round_waits_for.iter().map(|reason| format!(": {reason}")));
+    let remedy = format!(
+        "end a long transaction in this cluster. If the lag doesn't shrink, give `tidelog mirror \
+         copy-back {name}` more bandwidth, or higher quotas in both clusters"
+    );
+    let finding = Finding::new(ProblemKind::WayBackBehind, text, remedy);
+    Some(finding.with_command(command("describe", mirror)).warning_if(age < ROUND_AGE_MAX))
 }
 
 fn command(subcommand: &str, mirror: &MirrorReport) -> String {

@@ -3,7 +3,7 @@
 use tidelog_protocol::extensions::{
     disk_users::{DiskUser, Relief},
     loss::ListedLoss,
-    mirror::{Difference, MirrorProblem, MirrorProblemKind},
+    mirror::{Difference, MirrorProblem, MirrorProblemKind, WayBack, WayBackReport},
     node_report::{NodeProblem, NodeReport},
     problem_facts::{FutureDate, ProblemFacts},
     problem_kinds::ProblemKind as Kind,
@@ -408,6 +408,53 @@ fn risks_are_warnings_and_follow_the_problems() {
     ]);
 }
 
+/// Gives the cluster one node for each character, and `t` these replicas.
+fn place(facts: &mut StatusFacts, racks: &str, replicas: &[i32]) {
+    facts.cluster.nodes = (1..=racks.len() as i32).map(|id| (id, examples::node(id))).collect();
+    set_racks(facts, racks);
+    facts.cluster.partitions = vec![partition("t", replicas, replicas)];
+}
+
+#[test]
+fn a_partition_that_depends_on_one_rack_is_named_with_its_repair() {
+    check(&[
+        (|it| place(it, "abcc", &[1, 2, 4]), "", &[]),
+        (
+            |it| place(it, "abcc", &[1, 3, 4]),
+            "(replicas_in_one_rack)",
+            &["rack c would stop the writes to 1 partition: t-0", "$ tidelog cluster rebalance\n"],
+        ),
+        (|it| place(it, "abcc", &[3, 4]), "(replicas_in_one_rack)", &["take 1 of them offline"]),
+        (
+            |it| {
+                place(it, "abcc", &[1, 3, 4]);
+                it.cluster.kill_and_fence(2);
+            },
+            "node_down (replicas_in_one_rack)",
+            &["bring back broker 2. Then spread"],
+        ),
+        (
+            |it| {
+                place(it, "abcc", &[2, 1, 3, 4]);
+                it.configs.entry("t".to_owned()).or_default().min_insync_replicas = 3;
+            },
+            "(replicas_in_one_rack)",
+            &["no placement on these brokers avoids that"],
+        ),
+        // One warning is enough for two racks.
+        (|it| place(it, "abab", &[1, 2, 3]), "(voters_in_one_rack)", &["run nodes in three racks"]),
+        (
+            |it| {
+                place(it, "abcc", &[1, 3, 4]);
+                it.cluster.partitions.push(partition("single", &[1], &[1]));
+                it.cluster.kill_and_fence(2);
+            },
+            "node_down (replicas_in_one_rack) (single_copy)",
+            &["bring back broker 2. Then add replicas"],
+        ),
+    ]);
+}
+
 fn start_move(facts: &mut StatusFacts, idle: Duration) {
     let moving = PartitionFacts { adding: vec![3], ..partition("t", &[3, 1, 2], &[1, 2]) };
     facts.cluster.partitions = vec![moving];
@@ -561,6 +608,48 @@ fn a_mirror_has_one_finding_for_each_kind_of_problem_or_else_for_an_old_round() 
             "(mirror_behind)",
             &["has copied no group offsets yet"],
         ),
+    ]);
+}
+
+#[test]
+fn a_way_back_is_reported_if_it_is_broken_silent_or_behind() {
+    use MirrorProblemKind::{Failing, Stopped};
+    /// Adds a promoted mirror, whose copier has sent its last report this many seconds ago.
+    fn add(facts: &mut StatusFacts, seconds: u64, report: Option<WayBackReport>) -> &mut WayBack {
+        add_mirror(facts, 0, &[]);
+        facts.mirrors[0].is_promoted = true;
+        let way_back = WayBack { report, report_age_ms: seconds * 1000, needs_copier: true };
+        facts.mirrors[0].way_back.insert(way_back)
+    }
+    fn report(minutes: u64, kinds: &[MirrorProblemKind]) -> WayBackReport {
+        let problem =
+            |kind: &MirrorProblemKind| MirrorProblem::new(*kind, None, format!("{kind:?}"));
+        WayBackReport {
+            topics: 1,
+            round_age_ms: minutes * 60_000,
+            round_waits_for: Some("t-0 is behind".to_owned()),
+            problems: kinds.iter().map(problem).collect(),
+            ..WayBackReport::default()
+        }
+    }
+    const START: &[&str] = &["no report for 30 s", "run `tidelog mirror copy-back m`"];
+    check(&[
+        (|facts| _ = add(facts, 29, Some(report(0, &[]))), "", &[]),
+        (|facts| _ = add(facts, 29, None), "", &[]),
+        (|facts| _ = add(facts, 30, None), "way_back_broken", START),
+        (|facts| _ = add(facts, 30, Some(report(15, &[Failing]))), "way_back_broken", START),
+        (|facts| add(facts, 30, Some(report(15, &[Stopped]))).needs_copier = false, "", &[]),
+        (
+            |facts| _ = add(facts, 0, Some(report(15, &[Failing, Stopped]))),
+            "way_back_broken",
+            &["is broken: Stopped (and more)\n", "$ tidelog mirror describe m\n"],
+        ),
+        (
+            |facts| _ = add(facts, 0, Some(report(2, &[]))),
+            "(way_back_behind)",
+            &["group offsets 2m: t-0 is behind\n", "`tidelog mirror copy-back m`"],
+        ),
+        (|facts| _ = add(facts, 0, Some(report(15, &[]))), "way_back_behind", &[]),
     ]);
 }
 

@@ -10,6 +10,7 @@ use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tidelog_base::lock;
 use tidelog_coordinator::{GroupRequest, GroupResponse};
 use tidelog_peers::{Request, Response};
+use tidelog_protocol::extensions::mirror::is_way_back_group;
 use tidelog_types::{
     ErrorCode, LeaderEpoch, Offset, TopicIdPartition,
     offset_ranges::{offset_count, subtract, unite},
@@ -290,6 +291,9 @@ impl Attempts<'_> {
         let reads_here = progress.has_consumers || progress.has_own_commit;
         if replicas.is_mirrored(self.partition.id()) && !reads_here {
             return None; // the group reads at the mirror's source
+        }
+        if is_way_back_group(group_id) {
+            return None; // the mirror's source needs no record that this cluster has deleted
         }
         let mut lost = Vec::new();
         for uncommitted in progress.uncommitted(offsets) {

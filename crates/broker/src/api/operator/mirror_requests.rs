@@ -6,8 +6,8 @@ use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::extensions::mirror::{
-    MirrorDefinition, MirrorProblem, MirrorReport, MirrorRequest, MirrorResponse, TAG, decode,
-    encode,
+    Difference, MirrorDefinition, MirrorProblem, MirrorReport, MirrorRequest, MirrorResponse, TAG,
+    decode, encode,
 };
 use tidelog_types::{
     ErrorCode,
@@ -23,8 +23,12 @@ use crate::{
 
 /// How long the controller may take. It may have to wait for the source.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(25);
-/// The same for a description, for which `status` and the console wait.
+/// The same for a description, for which `status` and the console wait, and for a report.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The largest report of a way back. The controller keeps it, and repeats it in each description.
+const WAY_BACK_BYTES_MAX: usize = 256 << 10;
+/// Replaces a text that may name a topic.
+const HIDDEN: &str = "a topic that you may not describe";
 
 /// Responds to a DescribeCluster request that carries a [`MirrorRequest`].
 pub(crate) fn respond(broker: Arc<Broker>, context: RequestContext, request: Bytes) -> Handled {
@@ -42,10 +46,18 @@ async fn execute(
     let request: MirrorRequest = decode(&encoded).ok_or_else(unknown)?;
     let (operation, limit) = match request {
         MirrorRequest::Describe { .. } => (AclOperation::Describe, DESCRIBE_TIMEOUT),
+        MirrorRequest::ReportWayBack { .. } => (AclOperation::Alter, DESCRIBE_TIMEOUT),
         _ => (AclOperation::Alter, COMMAND_TIMEOUT),
     };
     if !broker.authorize(&context, operation, Resource::CLUSTER) {
         return Err(rejection(ErrorCode::ClusterAuthorizationFailed));
+    }
+    if matches!(request, MirrorRequest::ReportWayBack { .. }) && encoded.len() > WAY_BACK_BYTES_MAX
+    {
+        return Err(Rejection::invalid(format!(
+            "the report has {} bytes, and the limit is {WAY_BACK_BYTES_MAX}",
+            encoded.len()
+        )));
     }
     let image = broker.image.load_full();
     if matches!(request, MirrorRequest::Describe { name: None, .. }) && !image.mirrors().is_in_use()
@@ -60,7 +72,8 @@ async fn execute(
     audit(&broker, &context, &request, &result);
     if let Ok(response) = &mut result {
         let may_see = |topic: &str| broker.may_list(&context, Resource::topic(topic));
-        response.mirrors.iter_mut().for_each(|mirror| hide_topics(mirror, may_see));
+        let may_see_all = || image.topics().iter().all(|topic| may_see(topic.name()));
+        response.mirrors.iter_mut().for_each(|mirror| hide_topics(mirror, may_see, may_see_all));
     }
     result
 }
@@ -107,18 +120,36 @@ fn describe(
 }
 
 /// Removes the names of the topics that the user may not describe.
-fn hide_topics(mirror: &mut MirrorReport, may_see: impl Fn(&str) -> bool) {
-    const HIDDEN: &str = "a topic that you may not describe";
+fn hide_topics(
+    mirror: &mut MirrorReport,
+    may_see: impl Fn(&str) -> bool,
+    may_see_all: impl Fn() -> bool,
+) {
     let count = mirror.topics.len();
     mirror.topics.retain(|topic| may_see(&topic.name));
     if mirror.topics.len() < count {
         mirror.round_waits_for = mirror.round_waits_for.as_ref().map(|_| HIDDEN.to_owned());
     }
     mirror.groups.retain(|group| may_see(&group.topic));
-    for difference in mirror.differences.iter_mut().filter(|it| it.are_topics) {
+    hide_in_findings(&mut mirror.problems, &mut mirror.differences, &may_see);
+    if let Some(report) = mirror.way_back.as_mut().and_then(|way_back| way_back.report.as_mut()) {
+        hide_in_findings(&mut report.problems, &mut report.differences, &may_see);
+        // The way back also copies topics that are not the mirror's.
+        if report.round_waits_for.is_some() && !may_see_all() {
+            report.round_waits_for = Some(HIDDEN.to_owned());
+        }
+    }
+}
+
+fn hide_in_findings(
+    problems: &mut [MirrorProblem],
+    differences: &mut [Difference],
+    may_see: impl Fn(&str) -> bool,
+) {
+    for difference in differences.iter_mut().filter(|it| it.are_topics) {
         difference.names.retain(|topic| may_see(topic));
     }
-    for problem in &mut mirror.problems {
+    for problem in problems {
         if problem.topic.take_if(|topic| !may_see(topic)).is_some() {
             let hidden = MirrorProblem::new(problem.kind, None, HIDDEN.to_owned());
             *problem = MirrorProblem { is_recorded_loss: problem.is_recorded_loss, ..hidden };
@@ -128,7 +159,7 @@ fn hide_topics(mirror: &mut MirrorReport, may_see: impl Fn(&str) -> bool) {
 
 #[cfg(test)]
 mod tests {
-    use tidelog_protocol::extensions::mirror::MirrorProblemKind;
+    use tidelog_protocol::extensions::mirror::{MirrorProblemKind, WayBack, WayBackReport};
 
     use super::*;
 
@@ -137,8 +168,17 @@ mod tests {
         let kind = MirrorProblemKind::SourceWritten;
         let problem = MirrorProblem::new(kind, Some("secret"), "secret-0".to_owned());
         let problem = MirrorProblem { is_recorded_loss: true, ..problem.with_remedy("secret") };
-        let mut mirror = MirrorReport { problems: vec![problem], ..MirrorReport::default() };
-        hide_topics(&mut mirror, |_| false);
+        let names = vec!["secret".to_owned()];
+        let report = WayBackReport {
+            problems: vec![problem.clone()],
+            differences: vec![Difference { names, are_topics: true, ..Difference::default() }],
+            round_waits_for: Some("secret-0 is behind".to_owned()),
+            ..WayBackReport::default()
+        };
+        let way_back = Some(WayBack { report: Some(report), ..WayBack::default() });
+        let mut mirror =
+            MirrorReport { problems: vec![problem], way_back, ..MirrorReport::default() };
+        hide_topics(&mut mirror, |_| false, || false);
         assert!(!format!("{mirror:?}").contains("secret"), "{mirror:?}");
         assert!(mirror.problems[0].is_recorded_loss);
     }

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use tidelog_protocol::extensions::node_report::StalledGroup;
+use tidelog_protocol::extensions::{mirror::is_way_back_group, node_report::StalledGroup};
 use tidelog_types::Offset;
 
 use super::lag::Series;
@@ -77,6 +77,7 @@ impl StallDetector {
             };
             self.0.insert(series, progress);
         }
+        stalls.retain(|stall| !is_way_back_group(&stall.group_id));
         stalls.sort_by_key(|stall| Reverse(stall.duration));
         let mut seen = BTreeSet::new();
         stalls.retain(|stall| seen.insert((stall.group_id.clone(), stall.topic.clone())));

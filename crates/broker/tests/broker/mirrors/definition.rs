@@ -101,13 +101,16 @@ fn fewer_replicas_are_reported_and_the_old_limit_on_timestamps_is_translated() {
     }
 }
 
-/// Reports also show a loss that is only queued, but that one doesn't outlast a restart.
-fn has_stored_loss(test: &BrokerTest) -> bool {
+pub fn losses(test: &BrokerTest) -> Vec<ListedLoss> {
     let fields = [(loss::TAG, encode(&LossRequest::List))].into();
     let request = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
     let fields = test.call(0, &request).unknown_tagged_fields;
-    let losses: Vec<ListedLoss> = decode(&fields[&loss::TAG]).expect("a list");
-    losses.iter().any(|loss| loss.id.is_some())
+    decode(&fields[&loss::TAG]).expect("a list")
+}
+
+/// Reports also show a loss that is only queued, but that one doesn't outlast a restart.
+fn has_stored_loss(test: &BrokerTest) -> bool {
+    losses(test).iter().any(|loss| loss.id.is_some())
 }
 
 #[test]

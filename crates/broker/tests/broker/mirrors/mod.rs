@@ -11,6 +11,7 @@ mod records;
 mod rounds;
 mod tiering;
 mod verification;
+mod way_back;
 
 use std::sync::Arc;
 

@@ -326,7 +326,11 @@ problem_kinds! {
     /// A clock differs from the others.
     ClockWrong: row("clock_wrong", Problem).alert("ClockSkewed"),
     /// Most voters are in one rack.
-    VotersInOneRack: row("voters_in_one_rack", Warning),
+    VotersInOneRack: row("voters_in_one_rack", Warning).exported().alert("RackLossWouldStopWrites"),
+    /// One rack has so many of a partition's replicas that its loss would stop the partition.
+    ReplicasInOneRack: row("replicas_in_one_rack", Warning).exported()
+        .alert("RackLossWouldStopWrites")
+        .test("replicas_that_crowd_a_rack_are_previewed_reported_and_repaired"),
     /// Some nodes check ACLs, and others don't.
     AuthorizerMissing: row("authorizer_missing", Problem).alert("AuthorizerMissing"),
     /// The brokers have different defaults for a setting that deletes records.
@@ -379,6 +383,10 @@ problem_kinds! {
     MirrorDiffers: row("mirror_differs", Warning),
     /// A mirror's group offsets are old.
     MirrorBehind: row("mirror_behind", Problem).alert("MirrorBehind"),
+    /// A mirror's way back has a problem, or its copier doesn't run.
+    WayBackBroken: row("way_back_broken", Problem).alert("WayBackBroken"),
+    /// A way back's records or group offsets at the mirror's source are old.
+    WayBackBehind: row("way_back_behind", Problem).alert("WayBackBehind"),
     /// One of the command's own requests has failed.
     CheckFailed: row("check_failed", Problem),
 }

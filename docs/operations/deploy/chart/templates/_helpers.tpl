@@ -81,6 +81,28 @@ which have the labels of its selector. The result is stored, because each lookup
 {{- toJson $merged }}
 {{- end }}
 
+{{- define "tidelog.podSecurity" -}}
+{{- $security := dict "runAsNonRoot" true "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532 }}
+{{- $_ := set $security "fsGroupChangePolicy" "OnRootMismatch" }}
+{{- $_ = set $security "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- include "tidelog.override" (list $security .Values.podSecurityContext) }}
+{{- end }}
+
+{{- define "tidelog.containerSecurity" -}}
+{{- $security := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true }}
+{{- $_ := set $security "capabilities" (dict "drop" (list "ALL")) }}
+{{- include "tidelog.override" (list $security .Values.securityContext) }}
+{{- end }}
+
+{{- define "tidelog.image" -}}
+{{ required "set image.repository to where you pushed the image" .Values.image.repository }}:{{ include "tidelog.text" (.Values.image.tag | default .Chart.AppVersion) }}
+{{- end }}
+
+{{/* The labels of the pods that run `tidelog mirror copy-back`. No Service selects them. */}}
+{{- define "tidelog.copyBackSelector" -}}
+{{- dict "app.kubernetes.io/name" (print (include "tidelog.name" .) "-copy-back") "app.kubernetes.io/instance" .Release.Name | toJson }}
+{{- end }}
+
 {{/* Prints a value as text. Only JSON prints a large number without an exponent. */}}
 {{- define "tidelog.text" -}}
 {{- kindIs "string" . | ternary . (toJson .) }}

@@ -19,6 +19,12 @@ spec:
         - {targetLabel: job, replacement: {{ quote .Values.monitoring.job }}}
         # Unlike its address, a pod's name survives a restart.
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+        {{- if .Values.monitoring.kafkaMetrics }}
+        # Strimzi's dashboards and alerts select by these labels.
+        - {targetLabel: kubernetes_pod_name, sourceLabels: [__meta_kubernetes_pod_name]}
+        - {targetLabel: strimzi_io_cluster, replacement: {{ quote $name }}}
+        - {targetLabel: strimzi_io_name, replacement: {{ printf "%s-kafka" $name | quote }}}
+        {{- end }}
       {{- with .Values.tls.secretName }}
       scheme: https
       tlsConfig:
@@ -40,4 +46,14 @@ metadata:
 spec:
   {{- $job := printf "job=%q" .Values.monitoring.job }}
   {{- .Files.Get "files/alerts.yml" | replace `job="tidelog"` $job | nindent 2 }}
+{{- if .Values.monitoring.kafkaMetrics }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: {{ $name }}-kafka-metrics
+  labels: {{ toJson .Values.monitoring.labels }}
+spec:
+  {{- .Files.Get "files/kafka-metrics.yml" | replace `job="tidelog"` $job | nindent 2 }}
+{{- end }}
 {{- end }}

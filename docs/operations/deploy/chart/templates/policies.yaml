@@ -25,3 +25,9 @@ spec:
       from:
         - podSelector:
             matchLabels: {{ include "tidelog.selector" . }}
+    {{- if and .Values.tls.secretName (.Values.mirrors.copyBack).names }}
+    - ports: [{port: 9095}]
+      from:
+        - podSelector:
+            matchLabels: {{ include "tidelog.copyBackSelector" . }}
+    {{- end }}

@@ -24,12 +24,7 @@
   {{- if deepEqual (lookup "v1" "Service" .Release.Namespace $other | dig "spec" "selector" "") $label }}
     {{- fail (printf "the Service %s would select this release's pods; set nameOverride" $other) }}
   {{- end }}
-{{- end }}
-{{- $podSecurity := dict "runAsNonRoot" true "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532 }}
-{{- $_ := set $podSecurity "fsGroupChangePolicy" "OnRootMismatch" }}
-{{- $_ = set $podSecurity "seccompProfile" (dict "type" "RuntimeDefault") }}
-{{- $security := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true }}
-{{- $_ = set $security "capabilities" (dict "drop" (list "ALL")) -}}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -56,7 +51,7 @@ spec:
       enableServiceLinks: false
       # The wait of the preStop hook, and five minutes for the shutdown.
       terminationGracePeriodSeconds: {{ add .Values.updates.canStopTimeoutSeconds 300 }}
-      securityContext: {{ include "tidelog.override" (list $podSecurity .Values.podSecurityContext) }}
+      securityContext: {{ include "tidelog.podSecurity" . }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ quote . }}
       {{- end }}
@@ -97,7 +92,7 @@ spec:
       {{- end }}
       containers:
         - name: tidelog
-          image: {{ required "set image.repository to where you pushed the image" .Values.image.repository }}:{{ include "tidelog.text" (.Values.image.tag | default .Chart.AppVersion) }}
+          image: {{ include "tidelog.image" . }}
           # The pod {{ $name }}-2 is node 2.
           command:
             - sh
@@ -183,7 +178,7 @@ spec:
             terminationGracePeriodSeconds: 60
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
-          securityContext: {{ include "tidelog.override" (list $security .Values.securityContext) }}
+          securityContext: {{ include "tidelog.containerSecurity" . }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/tidelog}
             {{- if (.Values.storage.wal).size }}

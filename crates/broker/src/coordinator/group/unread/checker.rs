@@ -15,6 +15,7 @@ use tidelog_coordinator::{
 };
 use tidelog_metadata::MetadataImage;
 use tidelog_peers::{LogOffsets, NextRecord, OffsetsQuery};
+use tidelog_protocol::extensions::mirror::is_way_back_group;
 use tidelog_types::{
     LeaderEpoch, Offset, TopicId, TopicIdPartition,
     recorded_loss::{LossChange, LossKind, LossReport},
@@ -86,6 +87,7 @@ impl<'a> Checker<'a> {
         let (image, topics) =
             (self.node.image.load_full(), Arc::clone(&self.node.replicas.topics()));
         observations.retain(|it| self.is_read_here(&it.position));
+        observations.retain(|it| !is_way_back_group(&it.position.group_id));
         let logs = self.query(observations.iter().map(|it| (it.position.id, None)).collect()).await;
         let mut cases = Vec::with_capacity(observations.len());
         for (mut observed, log) in observations.into_iter().zip(logs) {
