@@ -1,11 +1,14 @@
 //! Runs Apache Kafka, for tests that compare Tidelog with it or run commands against it.
 
+mod quorum;
+
 use std::{
     fs::{self, File},
     path::PathBuf,
     process::{Child, Command},
 };
 
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::{
@@ -26,6 +29,8 @@ pub struct ApacheKafka {
     port: u16,
     /// The port of the cluster's only controller, or of its ZooKeeper.
     controller_port: u16,
+    /// The broker's `-javaagent:`.
+    agent: Option<String>,
     dir: TempDir,
 }
 
@@ -65,9 +70,37 @@ impl ApacheKafka {
     /// As [`ApacheKafka::start`].
     #[must_use]
     pub fn add_broker(&self, id: usize, settings: &[(&str, String)]) -> ApacheKafka {
+        self.add_broker_with_listener(id, "", settings)
+    }
+
+    /// Like [`ApacheKafka::add_broker`], with a second listener.
+    #[must_use]
+    pub fn add_broker_with_listener(
+        &self,
+        id: usize,
+        listener: &str,
+        settings: &[(&str, String)],
+    ) -> ApacheKafka {
         let mut kafka = ApacheKafka::new(self.version, self.controller_port);
-        kafka.start_broker(id, "", settings);
+        kafka.start_broker(id, listener, settings);
         kafka
+    }
+
+    /// Sends the broker a signal that ends it, and waits until it has exited.
+    pub fn stop(&mut self, signal: Signal) {
+        let broker = self.processes.last_mut().expect("the broker runs");
+        kill_process(Pid::from_child(broker), signal).expect("a child process");
+        wait_until("Kafka exits", PROGRAM_TIMEOUT, || {
+            broker.try_wait().expect("a child process").is_some()
+        });
+        self.processes.pop();
+    }
+
+    /// Starts a stopped broker again, without waiting for it.
+    pub fn respawn(&mut self) {
+        let mut server = self.java("kafka.Kafka");
+        server.arg(self.dir.path().join("server.properties"));
+        self.spawn(server, || true);
     }
 
     /// Returns the `host:port` of the PLAINTEXT listener.
@@ -92,7 +125,7 @@ impl ApacheKafka {
         machine::take_share_for_jvms(2);
         let dir = tempfile::Builder::new().prefix("tidelog-kafka-").tempdir();
         let (dir, port) = (dir.expect("a temporary directory"), ports::free());
-        ApacheKafka { processes: Vec::new(), version, port, controller_port, dir }
+        ApacheKafka { processes: Vec::new(), version, port, controller_port, agent: None, dir }
     }
 
     fn has_zookeeper(&self) -> bool {
@@ -177,6 +210,9 @@ impl ApacheKafka {
 
     fn java(&self, class: &str) -> Command {
         let mut command = Command::new("java");
+        if let (Some(agent), "kafka.Kafka") = (&self.agent, class) {
+            command.arg(format!("-javaagent:{agent}"));
+        }
         command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx512m", "-cp"]);
         command.arg(tool(&format!("kafka-{}", self.version)).join("*")).arg(class);
         command

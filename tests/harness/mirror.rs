@@ -1,6 +1,6 @@
 //! Writes the files of mirrors' sources, runs commands, and waits for a mirror's state.
 
-use std::{fs, thread, time::Duration};
+use std::{fs, path::Path, thread, time::Duration};
 
 use serde_json::Value;
 use tempfile::TempDir;
@@ -21,6 +21,11 @@ impl SourceFiles {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let options = options.set("mirror.sources.dir", &dir.path().to_string_lossy());
         (SourceFiles(dir), options.expect_log("a mirror has a problem"))
+    }
+
+    /// Returns the directory.
+    pub fn dir(&self) -> &Path {
+        self.0.path()
     }
 
     /// Replaces a mirror's file at once.

@@ -6,11 +6,13 @@ import org.apache.kafka.streams.KafkaStreams;
 import org.apache.kafka.streams.StreamsBuilder;
 import org.apache.kafka.streams.kstream.Consumed;
 import org.apache.kafka.streams.kstream.Produced;
+import org.apache.kafka.streams.kstream.Repartitioned;
 
 /**
  * Counts the records of each key of {@code input} with Kafka Streams and {@code exactly_once_v2},
  * and writes every new count to {@code copy.input}. After a kill, Streams restores its store from
  * the compacted changelog. The optional third argument is a file with more settings.
+ * There, {@code output} names another topic, and {@code repartition=true} adds a repartition topic.
  */
 public final class StreamsCounter {
     public static void main(String[] arguments) throws IOException {
@@ -28,13 +30,17 @@ public final class StreamsCounter {
         settings.put("topic.segment.ms", "1000");
         settings.put("topic.min.cleanable.dirty.ratio", "0.01");
 
+        String output = settings.getProperty("output", "copy.input");
         StreamsBuilder builder = new StreamsBuilder();
-        builder.stream("input", Consumed.with(Serdes.String(), Serdes.String()))
-            .groupByKey()
+        var input = builder.stream("input", Consumed.with(Serdes.String(), Serdes.String()));
+        if ("true".equals(settings.getProperty("repartition"))) {
+            input = input.repartition(Repartitioned.with(Serdes.String(), Serdes.String()));
+        }
+        input.groupByKey()
             .count()
             .toStream()
             .mapValues(count -> count.toString())
-            .to("copy.input", Produced.with(Serdes.String(), Serdes.String()));
+            .to(output, Produced.with(Serdes.String(), Serdes.String()));
         KafkaStreams streams = new KafkaStreams(builder.build(), settings);
         streams.setStateListener((state, before) -> {
             if (state == KafkaStreams.State.ERROR) {
