@@ -72,7 +72,7 @@ const LAYERS: &[Layer] = &[
         ours: &[
             "base", "types", "protocol", "metadata", "journal", "wal", "raft", "peers", "net",
             "broker", "bench", "admin", "cli", "console", "security", "records", "client",
-            "registry",
+            "registry", "coordinator",
         ],
         effects: &["tokio", "axum", "hyper", "clap", "rustix", "crossbeam"],
     },
@@ -83,8 +83,16 @@ const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "cli",
-        ours: &["base", "types", "protocol", "balancer", "client", "security", "admin", "records"],
+        ours: &[
+            "base", "types", "protocol", "balancer", "client", "security", "admin", "records",
+            "way-back",
+        ],
         effects: &["tokio", "clap", "dialoguer", "indicatif", "rustix"],
+    },
+    Layer {
+        name: "way-back",
+        ours: &["types", "protocol", "mirror", "client", "admin"],
+        effects: &["tokio"],
     },
     Layer {
         name: "admin",

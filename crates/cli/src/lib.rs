@@ -61,6 +61,7 @@ use std::{
 };
 
 use tidelog_admin::command_error::{Exit, Failure};
+use tidelog_client::ClientConfig;
 use tokio::{runtime::Builder, select, signal::ctrl_c};
 
 pub use self::{
@@ -69,10 +70,14 @@ pub use self::{
     consume::write_batch_json,
     ignored_inputs::Invocation,
     lazy_args::LazyArgs,
+    mirror::CheckArgs as MirrorCheckArgs,
     profile::{NODE_FILE, ProfileFlags, profile_flags},
 };
 
 /// Runs a client command, prints any error, and returns the exit code.
+///
+/// # Panics
+/// For `mirror check`, which the server runs: see [`ClientCommand::as_mirror_check`].
 pub fn run(command: ClientCommand) -> ExitCode {
     run_to_exit_code(run_command(command))
 }
@@ -85,6 +90,18 @@ pub fn show_quorum(brokers: &BrokerArgs, output: Output) -> ExitCode {
 /// Shows or changes the settings of running brokers, prints any error, and returns the exit code.
 pub fn run_config(command: &BrokerConfigCommand) -> ExitCode {
     run_to_exit_code(interruptible(config::run(command)))
+}
+
+/// Runs a command of the server's with the settings of a client that has reached `brokers`, prints
+/// any error, and returns the exit code.
+pub fn run_as_client(
+    brokers: &BrokerArgs,
+    command: impl AsyncFnOnce(ClientConfig) -> Result<(), Failure>,
+) -> ExitCode {
+    run_to_exit_code(interruptible(async {
+        let config = cluster_connection::connect(brokers).await?.config;
+        command(config).await
+    }))
 }
 
 fn run_to_exit_code(command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
@@ -130,6 +147,12 @@ async fn run_command(command: ClientCommand) -> Result<(), Failure> {
         ClientCommand::Quota(command) => interruptible(quota::run(&command.0)).await,
         ClientCommand::Cluster(command) => interruptible(Box::pin(cluster::run(&command.0))).await,
         ClientCommand::Backup(command) => interruptible(backup::run(&command.0)).await,
+        // The copier leaves its group when it is interrupted.
+        ClientCommand::Mirror(command)
+            if matches!(*command.0, mirror::MirrorCommand::CopyBack(_)) =>
+        {
+            Box::pin(mirror::run(&command.0)).await
+        }
         ClientCommand::Mirror(command) => interruptible(Box::pin(mirror::run(&command.0))).await,
         ClientCommand::Loss(command) => interruptible(loss::run(&command.0)).await,
         ClientCommand::Top(args) => interruptible(top::run(&args.0)).await,

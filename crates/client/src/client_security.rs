@@ -56,6 +56,26 @@ pub struct CommandConfigError {
     problem: String,
 }
 
+/// Returns the `bootstrap.servers` in the text of a mirror's file.
+///
+/// # Errors
+/// If they are missing or malformed. The message quotes no value.
+pub fn bootstrap_servers(text: &str) -> Result<Vec<String>, String> {
+    let entry = properties::read(text).0.into_iter().rfind(|it| it.key == "bootstrap.servers");
+    let list = entry.map(|entry| entry.value).unwrap_or_default();
+    let servers = list.split(',').map(str::trim).filter(|server| !server.is_empty());
+    let servers = Vec::from_iter(servers.map(str::to_owned));
+    let is_address = |server: &String| {
+        server.rsplit_once(':').is_some_and(|(host, port)| {
+            port.parse::<u16>().is_ok() && !host.contains(['@', '=', ' '])
+        })
+    };
+    if servers.is_empty() || !servers.iter().all(is_address) {
+        return Err("set bootstrap.servers to the source's brokers, as HOST:PORT,..".to_owned());
+    }
+    Ok(servers)
+}
+
 impl ClientSecurity {
     /// Reads a file with the keys of Kafka's Java client or of librdkafka, and the stores that it
     /// names. Keys that don't concern security are ignored. Blocks.

@@ -28,7 +28,7 @@ mod security_error;
 pub mod shutdown_signal;
 mod socket;
 
-pub use client_security::{ClientSecurity, CommandConfigError};
+pub use client_security::{ClientSecurity, CommandConfigError, bootstrap_servers};
 pub use cluster::{Cluster, ClusterError};
 pub use connection::{
     Client, ClientConfig, ClientError, ServedVersions, decode_response, encode_request,

@@ -20,6 +20,7 @@
 //! | [`forced_commits`] | each broker | which commits are lowered after a forced promotion |
 //! | [`late_writes`], [`late_commits`] | the controller | what only the source has afterwards |
 //! | [`forced_aborts`] | each leader | whether the source has committed what was aborted here |
+//! | [`way_back`] | `mirror copy-back` | when records and offsets may be written to the source |
 //!
 //! `tidelog_replica::mirror_fetch` compares a fetch response with the log, and plans the gaps.
 
@@ -42,6 +43,7 @@ pub mod settings;
 pub mod snapshot;
 pub mod source;
 pub mod standstill;
+pub mod way_back;
 
 #[cfg(test)]
 mod fixtures;

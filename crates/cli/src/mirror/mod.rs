@@ -4,6 +4,7 @@ mod definition;
 mod describe;
 mod promote;
 mod verify;
+mod way_back;
 
 use std::time::Duration;
 
@@ -29,6 +30,14 @@ use crate::{
 /// The delay between two polls.
 const POLL_DELAY: Duration = Duration::from_millis(500);
 
+const CHECK_EXAMPLES: &str = "\
+-b names Kafka. The command only reads, and needs no Tidelog node. It lists the settings that
+Tidelog refuses or treats differently, the load, the machines for it, and a command to imitate it.
+
+Examples:
+  tidelog mirror check -b kafka-1:9092
+  tidelog mirror check -b kafka-1:9092 --topics 'orders.*' --duration 5m -o json";
+
 const CREATE_EXAMPLES: &str = "\
 First put NAME.properties into mirror.sources.dir on every node. It is a client's file, with the
 source's bootstrap.servers and its settings for TLS and SASL.
@@ -50,6 +59,9 @@ Examples:
 /// The subcommands of `tidelog mirror`.
 #[derive(Debug, Subcommand)]
 pub enum MirrorCommand {
+    /// Checks a running Kafka before a move; exits with 1 if Tidelog refuses something
+    #[command(after_help = CHECK_EXAMPLES)]
+    Check(CheckArgs),
     /// Begins to copy another cluster's topics, with their offsets, settings and group offsets
     #[command(after_help = CREATE_EXAMPLES)]
     Create(CreateArgs),
@@ -62,8 +74,31 @@ pub enum MirrorCommand {
     /// Ends the copy, and makes the topics writable
     #[command(after_help = PROMOTE_EXAMPLES)]
     Promote(PromoteArgs),
+    /// Keeps the source current after a promotion, with the same offsets; runs until it is stopped
+    #[command(after_help = way_back::COPY_BACK_EXAMPLES)]
+    CopyBack(way_back::CopyBackArgs),
+    /// Waits until the source has everything, verifies that, and ends the way back
+    #[command(after_help = way_back::GO_BACK_EXAMPLES)]
+    GoBack(way_back::GoBackArgs),
     /// Deletes a mirror whose topics are all promoted, and keeps the topics
     Delete(DeleteArgs),
+}
+
+/// Arguments of `tidelog mirror check`.
+#[derive(Debug, Args)]
+pub struct CheckArgs {
+    /// Check only the topics whose whole name matches, and their groups
+    #[arg(long, value_parser = parse_pattern, value_name = "REGEX", default_value = ".*")]
+    pub topics: String,
+    /// How long to measure the load
+    #[arg(long, value_parser = tidelog_base::parse_timeout, default_value = "10s")]
+    pub duration: Duration,
+    /// The output format
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
+    /// Kafka's brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
 }
 
 /// Arguments of `tidelog mirror create`.
@@ -215,6 +250,7 @@ fn parse_pattern(text: &str) -> Result<String, &'static str> {
 
 pub(crate) async fn run(command: &MirrorCommand) -> Result<(), Failure> {
     match command {
+        MirrorCommand::Check(_) => unreachable!("the server runs `mirror check`"),
         MirrorCommand::Create(args) => {
             json_preview::run((args.output, args.change), &[], definition::create(args)).await
         }
@@ -226,6 +262,8 @@ pub(crate) async fn run(command: &MirrorCommand) -> Result<(), Failure> {
         MirrorCommand::Promote(args) => {
             json_preview::run((args.output, args.change), &[], promote::run(args)).await
         }
+        MirrorCommand::CopyBack(args) => way_back::copy_back(args).await,
+        MirrorCommand::GoBack(args) => way_back::go_back(args).await,
         MirrorCommand::Delete(args) => definition::delete(args).await,
     }
 }

@@ -102,11 +102,7 @@ impl BatchBuilder {
         value: Option<&[u8]>,
         headers: &[(&str, Option<&[u8]>)],
     ) {
-        let header = &mut self.header;
         let mut record = Vec::with_capacity(32 + value.map_or(0, <[u8]>::len));
-        record.push(0); // record attributes: unused
-        record.put_varlong(timestamp_ms - header.base_timestamp);
-        record.put_varlong(i64::from(header.records_count));
         put_bytes(&mut record, key);
         put_bytes(&mut record, value);
         record.put_varlong(headers.len() as i64);
@@ -114,8 +110,20 @@ impl BatchBuilder {
             put_bytes(&mut record, Some(name.as_bytes()));
             put_bytes(&mut record, *value);
         }
-        self.records.put_varlong(record.len() as i64);
-        self.records.raw(&record);
+        self.push_encoded(timestamp_ms, &record);
+    }
+
+    /// Appends a record whose key, value and headers are encoded already, as in another batch.
+    pub fn push_encoded(&mut self, timestamp_ms: i64, content: &[u8]) {
+        let header = &mut self.header;
+        let timestamp_delta = timestamp_ms.wrapping_sub(header.base_timestamp);
+        let offset_delta = i64::from(header.records_count);
+        let length = 1 + varlong_len(timestamp_delta) + varlong_len(offset_delta) + content.len();
+        self.records.put_varlong(length as i64);
+        self.records.push(0); // record attributes: unused
+        self.records.put_varlong(timestamp_delta);
+        self.records.put_varlong(offset_delta);
+        self.records.raw(content);
         header.max_timestamp = header.max_timestamp.max(timestamp_ms);
         header.records_count += 1;
         header.last_offset_delta += 1;
@@ -162,6 +170,11 @@ impl BatchBuilder {
         header[field::CRC..][..4].copy_from_slice(&crc.to_be_bytes());
         Entry { header, records: records.into() }
     }
+}
+
+fn varlong_len(value: i64) -> usize {
+    let zigzag = (value << 1) ^ (value >> 63);
+    (64 - (zigzag | 1).leading_zeros() as usize).div_ceil(7)
 }
 
 fn put_bytes(record: &mut Vec<u8>, bytes: Option<&[u8]>) {

@@ -41,6 +41,21 @@ pub struct RecordSpan {
     pub has_value: bool,
 }
 
+impl RecordSpan {
+    /// Returns the byte range of the encoded key, value and headers, which are the same in any
+    /// batch. `decompressed` is what [`scan_records`] returned.
+    #[must_use]
+    pub fn content(&self, decompressed: &[u8]) -> Range<usize> {
+        let mut reader = Reader::new(&decompressed[self.bytes.clone()]);
+        let intact = "a validated record must decode";
+        reader.varint().expect(intact);
+        reader.int8().expect(intact);
+        reader.varlong().expect(intact);
+        reader.varint().expect(intact);
+        self.bytes.start + reader.position()..self.bytes.end
+    }
+}
+
 /// Decompresses a batch and calls `visit` for each record in order. Returns the decompressed bytes
 /// that the spans refer to.
 ///
@@ -127,7 +142,8 @@ pub fn emptied(before: &BatchHeader) -> Entry {
 }
 
 /// Joins a header and its records, and sets the length and the checksum.
-pub(crate) fn finish(mut header: BatchHeader, records: Bytes) -> Entry {
+#[must_use]
+pub fn finish(mut header: BatchHeader, records: Bytes) -> Entry {
     let length = BATCH_HEADER_LEN - BATCH_OVERHEAD_LEN + records.len();
     header.length = i32::try_from(length).expect("the batch must be smaller than 2 GiB");
     let mut bytes = header.encode();
