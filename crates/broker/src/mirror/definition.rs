@@ -133,16 +133,13 @@ impl Mirrors {
         name: &str,
         mirror: &Mirror,
     ) -> Result<CreatePreview, Rejection> {
-        let mut selection = TopicSelection::of(mirror)?;
+        let selection = TopicSelection::of(mirror)?;
         let image = &*self.node.image.load_full();
         let mut listing = source.topics(None).await?;
         if image.cluster().cluster_id().is_some_and(|own| own.to_string() == listing.cluster_id) {
             return Err(Rejection::invalid(
                 "the source is this cluster; correct bootstrap.servers",
             ));
-        }
-        if self.running(name).is_ok_and(|running| running.has_way_back()) {
-            selection.leave_out_own_topics(&self.node.image.load(), name, &listing);
         }
         select(&mut listing, image, name, &selection);
         listing.topics.retain(|topic, _| !is_promoted(image, name, topic));

@@ -100,7 +100,6 @@ impl Mirrors {
             },
             source_cluster_id: mirror.source_cluster_id.clone(),
             is_promoted: mirror.is_promoted,
-            promoted_patterns: mirror.promoted_patterns.iter().cloned().collect(),
             lag_records: topics.iter().fold(0, |sum, topic| topic.lag_records.saturating_add(sum)),
             lag_ms: topics.iter().map(|topic| topic.lag_ms).max().unwrap_or(0),
             round_age_ms: mirror.last_round_ms.map(|ms| distance(ms, now_ms)),

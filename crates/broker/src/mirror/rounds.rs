@@ -222,27 +222,9 @@ impl CycleRunner<'_> {
         let mirrors = self.mirrors;
         let name = self.name;
         let began_ms = mirrors.node.clock.wall_ms();
-        let mut selection =
-            TopicSelection::of(mirror).map_err(|error| SourceError(error.message))?;
+        let selection = TopicSelection::of(mirror).map_err(|error| SourceError(error.message))?;
         let mut listing = list(source, image, name, None).await?;
-        let watcher = self.watcher();
-        if watcher == Watcher::Copier {
-            selection.leave_out_own_topics(&mirrors.node.image.load(), name, &listing);
-        }
-        let is_reported = match watcher {
-            Watcher::Controller => true,
-            // After all topics have gone back, clients create their new ones at the source.
-            Watcher::Copier => !covered_topics(image, name, mirror).is_empty(),
-            Watcher::Unknown => false,
-        };
-        for topic in listing.topics.keys() {
-            if copy_of(image, name, topic).is_none() && selection.is_taken_by_promotion(topic) {
-                status.left_at_source.add_uncopied(topic);
-                if is_reported {
-                    status.differences.add_topic(UNCOPIED, topic);
-                }
-            }
-        }
+        self.find_uncopied(mirror, &selection, &listing, status);
         select(&mut listing, image, name, &selection);
         // The ACLs come first, so that they protect the new topics from the start.
         if mirror.copies_acls {
@@ -309,6 +291,35 @@ impl CycleRunner<'_> {
             return Watcher::Unknown;
         }
         Watcher::Controller
+    }
+
+    /// Reports the source's topics whose names a promotion has given to this cluster.
+    fn find_uncopied(
+        &self,
+        mirror: &Mirror,
+        selection: &TopicSelection,
+        listing: &SourceListing,
+        status: &mut RoundStatus,
+    ) {
+        // This image has each topic that the copier had created at the time of the listing.
+        let image = self.mirrors.node.image.load();
+        let watcher = self.watcher();
+        let is_reported = match watcher {
+            Watcher::Controller => true,
+            // After all topics have gone back, clients create their new ones at the source.
+            Watcher::Copier => !covered_topics(&image, self.name, mirror).is_empty(),
+            Watcher::Unknown => false,
+        };
+        for topic in listing.topics.keys().filter(|topic| selection.is_taken_by_promotion(topic)) {
+            let is_copied_back = watcher == Watcher::Copier && image.topics().get(topic).is_some();
+            if is_copied_back || copy_of(&image, self.name, topic).is_some() {
+                continue;
+            }
+            status.left_at_source.add_uncopied(topic);
+            if is_reported {
+                status.differences.add_topic(UNCOPIED, topic);
+            }
+        }
     }
 
     /// Collects what `verify` needs beside the copier's report. It raises no alarm.

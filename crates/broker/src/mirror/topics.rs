@@ -1,9 +1,6 @@
 //! Creates a mirror's topics and partitions, and keeps their settings equal to the source's.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use regex::bytes::Regex;
 use tidelog_metadata::{
@@ -36,8 +33,6 @@ pub struct TopicSelection {
     exclude: Option<TopicPattern>,
     promoted: Vec<TopicPattern>,
     is_promoted: bool,
-    /// This cluster's own topics, which a way back has created at the source.
-    copied_back: BTreeSet<Arc<str>>,
 }
 
 /// One cycle's update of a mirror's topics.
@@ -93,13 +88,7 @@ impl TopicSelection {
     /// Returns the selection of a new mirror with this pattern, or why the pattern is invalid.
     pub fn matching(pattern: &str) -> Result<TopicSelection, String> {
         let pattern = TopicPattern(topic_pattern::compile(pattern)?);
-        Ok(TopicSelection {
-            pattern,
-            exclude: None,
-            promoted: Vec::new(),
-            is_promoted: false,
-            copied_back: BTreeSet::new(),
-        })
+        Ok(TopicSelection { pattern, exclude: None, promoted: Vec::new(), is_promoted: false })
     }
 
     pub(super) fn of(mirror: &Mirror) -> Result<TopicSelection, Rejection> {
@@ -109,26 +98,7 @@ impl TopicSelection {
             exclude: mirror.exclude.as_deref().map(TopicPattern::new).transpose()?,
             promoted: promoted.collect::<Result<_, _>>()?,
             is_promoted: mirror.is_promoted,
-            copied_back: BTreeSet::new(),
         })
-    }
-
-    /// Leaves out the listed topics that have begun in this cluster, for a mirror with a way back.
-    /// `image` must be newer than the listing.
-    pub(super) fn leave_out_own_topics(
-        &mut self,
-        image: &MetadataImage,
-        mirror: &str,
-        listing: &SourceListing,
-    ) {
-        for name in listing.topics.keys() {
-            if let Some(topic) = image.topics().get(name)
-                && !image.mirrors().is_mirrored(topic.topic_id())
-                && copy_of(image, mirror, name).is_none()
-            {
-                self.copied_back.insert(Arc::clone(name));
-            }
-        }
     }
 
     /// Returns whether the mirror copies a new topic of this name.
@@ -145,7 +115,6 @@ impl TopicSelection {
     fn is_defined_for(&self, name: &str) -> bool {
         self.pattern.matches(name)
             && !self.exclude.as_ref().is_some_and(|exclude| exclude.matches(name))
-            && !self.copied_back.contains(name)
             && !is_internal_topic(name)
             && !BROKERS_TOPICS.contains(&name)
     }

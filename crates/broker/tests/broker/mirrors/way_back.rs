@@ -61,19 +61,20 @@ fn what_the_copier_writes_is_no_late_write_also_for_a_controller_without_a_repor
         cluster.topic("topic").logs[1].fill(1);
         cluster.commit("group", "topic", 2);
         cluster.create_topic("new", &[]);
-        cluster.sent_bytes = 0;
     });
     assert_eq!(verify_with_copier(&test, 1, &[]), NO_TEXT);
     assert_no_alarm(&test);
-    assert_eq!(source.change(|cluster| cluster.sent_bytes), 0, "the copied records were read");
 
     let stopped = MirrorProblem::new(MirrorProblemKind::Stopped, Some("topic"), "why".into());
     assert_eq!(verify_with_copier(&test, 2, &[stopped]), ["the way back has stopped: why"]);
 
-    let test = restart(test, &source);
+    let stopped_disk = test.stop();
+    source.change(|cluster| cluster.sent_bytes = 0);
+    let test = start_on(stopped_disk, &source, None, &[]);
     await_end(&test, "topic", 0);
     committed(&test, &way_back_group(MIRROR), "topic");
     assert!(verify(&test, 3).differences.concat().ends_with("`tidelog mirror copy-back old`"));
+    assert_eq!(source.change(|cluster| cluster.sent_bytes), 0, "the copied records were read");
     assert_no_alarm(&test);
     let way_back = describe(&test).way_back.expect("the group shows the way back");
     assert!(way_back.needs_copier);
@@ -126,7 +127,7 @@ fn topics_that_have_gone_back_raise_no_alarm_but_verify_keeps_them_at_the_source
 fn after_a_partial_promotion_the_mirror_ignores_the_copiers_topics_and_group() {
     let source = MemorySource::with_topics(&["moved", "staying"], &[]);
     let test = mirroring(&source);
-    force(&test, Some("moved"));
+    force(&test, Some("moved|own"));
     start_copier(&test, "moved");
     commit_here(&test, &way_back_group(MIRROR), "staying", (0, -1));
     test.create_topic("own", 1, &[]);
@@ -142,6 +143,7 @@ fn after_a_partial_promotion_the_mirror_ignores_the_copiers_topics_and_group() {
     exclude(&test, "moved");
     run_cycle(&test);
     assert_eq!(problems(&test), []);
+    assert!(!differences(&test).concat().contains("not copied"));
     let groups = Vec::from_iter(describe(&test).groups.into_iter().map(|report| report.group));
     assert_eq!(groups, ["group"]);
     assert_eq!(committed(&test, &way_back_group("of-the-source"), "staying").0, -1);
