@@ -35,6 +35,7 @@ pub(crate) struct Assignment<'a> {
 pub(crate) struct BrokerState {
     pub id: BrokerId,
     rack: usize,
+    pub has_rack: bool,
     pub is_alive: bool,
     pub placement: Placement,
     /// The bytes that new replicas may still take. A replica that leaves adds none, because it is
@@ -147,7 +148,21 @@ impl<'a> Assignment<'a> {
             let cost = (self.rack_mates(*broker, replicas), self.needs_copy(partition, *broker));
             (cost, load.count, load.bytes, load.count_of_topic(&self[partition]))
         });
-        best.ok_or(SkipReason::NoSpace)
+        let best = best.ok_or(SkipReason::NoSpace)?;
+        let crowding = self.rack_mates(best, replicas);
+        let is_better_but_down = |broker: BrokerSlot| {
+            let BrokerState { has_rack, is_alive, placement, .. } = self[broker];
+            has_rack
+                && !is_alive
+                && placement == Placement::Open
+                && !replicas.contains(&broker)
+                && self.rack_mates(broker, replicas) < crowding
+        };
+        // The partition would keep this replica long after the outage.
+        if crowding > 0 && self.brokers().any(is_better_but_down) {
+            return Err(SkipReason::RackDown);
+        }
+        Ok(best)
     }
 
     /// Whether the open broker `to` can take over the replica on `from`, with racks no worse.
@@ -327,6 +342,7 @@ fn broker_states(layout: &Layout) -> Vec<BrokerState> {
         BrokerState {
             id,
             rack: *racks.entry(broker.and_then(|it| it.rack.as_ref())).or_insert(next_rack),
+            has_rack: broker.is_some_and(|it| it.rack.is_some()),
             is_alive: broker.is_some_and(|it| it.is_alive),
             placement: broker.map_or(Placement::Open, |it| it.placement),
             room: broker.and_then(|it| it.free_bytes).map(Bytes::from),

@@ -5,6 +5,7 @@
 //! [`Plan`] as ordinary reassignments.
 //! - The order of the brokers and partitions in a layout doesn't change the plan.
 //! - Every target has a replica that is in sync, or a new one that copies from the leader.
+//! - A replica waits for a rack that is down, rather than go to a rack that has more of them.
 //! - No step undoes an earlier one. Racks come first, then replica counts, then bytes, then
 //!   preferred leaders. Each step runs until it finds no improvement, so a second plan is empty,
 //!   unless the first one was limited by disk space and has freed some.
@@ -13,6 +14,7 @@ mod assignment;
 mod layout;
 mod leaders;
 mod load;
+mod node_loss;
 mod plan;
 mod racks;
 mod replica_bytes;
@@ -23,6 +25,7 @@ mod tests;
 
 use assignment::Assignment;
 pub use layout::{Broker, Layout, Partition, Placement};
+pub use node_loss::{LossEffect, RackMember, RackRisk, RackShare, Racks};
 pub use plan::{Goal, Move, Plan, SkipReason, Skipped};
 
 /// Returns the moves that reach `goal` and copy as few bytes as the planner can find. Moves and

@@ -57,6 +57,9 @@ pub enum SkipReason {
     /// Too few brokers are alive and open.
     #[error("too few brokers can take a replica")]
     TooFewBrokers,
+    /// The replica belongs in a rack whose open brokers are all down.
+    #[error("the rack that needs the replica is down")]
+    RackDown,
     /// No broker has room for a replica.
     #[error("no broker has enough free disk space")]
     NoSpace,

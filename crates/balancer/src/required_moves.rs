@@ -64,8 +64,8 @@ fn fill(
     Ok(())
 }
 
-/// Chooses the replica to drop: one that is down or behind, else one in a crowded rack, else the
-/// one on the fullest broker.
+/// Chooses the replica to drop: one in a crowded rack, else one that is down or behind, else the
+/// one on the fullest broker. A broker without a rack may be unregistered, so racks don't spare it.
 pub(crate) fn most_dispensable(
     assignment: &Assignment,
     partition: PartitionSlot,
@@ -76,7 +76,8 @@ pub(crate) fn most_dispensable(
         let health = (!assignment.will_be_in_sync(partition, *broker), !state.is_alive);
         let is_new = assignment.needs_copy(partition, *broker);
         let rack_mates = assignment.rack_mates(*broker, replicas);
-        (health, rack_mates, is_new, state.load.count, state.load.bytes)
+        let is_useless = !state.has_rack && health != (false, false);
+        (is_useless, rack_mates, health, is_new, state.load.count, state.load.bytes)
     });
     dispensable.expect("a partition must have a replica")
 }

@@ -13,7 +13,7 @@ pub struct Candidate {
     /// The broker's rack. Brokers without a rack count as one rack.
     pub rack: Option<String>,
     /// Whether the broker may lead now. An inactive broker is used only as a follower, and only if
-    /// there are too few active ones.
+    /// no active one spreads the replicas over the racks as well.
     pub active: bool,
 }
 
@@ -40,8 +40,9 @@ pub enum PlacementError {
 ///
 /// Leaders are assigned round-robin over the active brokers, alternating racks, starting at index
 /// `first`. `first` advances with each partition in the cluster, so that small topics are spread
-/// too. Followers prefer racks that the partition doesn't use yet. A leader's followers differ from
-/// round to round, so that a failed broker's load is spread over many brokers.
+/// too. Each follower goes to a rack with the fewest of the partition's replicas, also to one that
+/// is down, as long as `min_isr` replicas can be active. A leader's followers differ from round to
+/// round, so that a failed broker's load is spread over many brokers.
 ///
 /// # Errors
 /// If there are too few brokers.
@@ -49,6 +50,7 @@ pub fn place_replicas(
     candidates: &[Candidate],
     partitions: usize,
     replication_factor: usize,
+    min_isr: usize,
     first: usize,
 ) -> Result<Vec<Vec<BrokerId>>, PlacementError> {
     assert!(replication_factor > 0, "invalid replication factor {replication_factor}");
@@ -60,8 +62,9 @@ pub fn place_replicas(
     if active.is_empty() {
         return Err(PlacementError::NoneActive);
     }
-    let inactive = interleave_racks(candidates.iter().filter(|c| !c.active).collect());
-    let replicas_of = |turn| replicas(&active, &inactive, replication_factor, turn);
+    let mut inactive = Vec::from_iter(candidates.iter().filter(|c| !c.active));
+    inactive.sort_by_key(|broker| (&broker.rack, broker.broker_id));
+    let replicas_of = |turn| replicas(&active, &inactive, replication_factor, min_isr, turn);
     Ok((first..first + partitions).map(replicas_of).collect())
 }
 
@@ -81,27 +84,36 @@ fn interleave_racks(mut brokers: Vec<&Candidate>) -> Vec<&Candidate> {
     interleaved
 }
 
-/// Chooses the replicas of one partition.
+/// Chooses the replicas of one partition. `inactive` is ordered by rack.
 fn replicas(
     active: &[&Candidate],
     inactive: &[&Candidate],
     replication_factor: usize,
+    min_isr: usize,
     turn: usize,
 ) -> Vec<BrokerId> {
     let leader = turn % active.len();
     let shift = (turn / active.len()) % active.len().saturating_sub(1).max(1);
     let others = active.len() - 1;
     let followers = (0..others).map(|n| active[(leader + 1 + (shift + n) % others) % active.len()]);
-    let mut remaining: Vec<&Candidate> = followers.chain(inactive.iter().copied()).collect();
-
-    let mut racks = BTreeSet::from([&active[leader].rack]);
-    let mut chosen = vec![active[leader].broker_id];
-    while chosen.len() < replication_factor {
-        let new_rack = remaining.iter().position(|c| c.active && !racks.contains(&c.rack));
-        let next = remaining.remove(new_rack.unwrap_or(0));
-        racks.insert(&next.rack);
-        chosen.push(next.broker_id);
+    let mut remaining = Vec::from_iter(followers);
+    for rack in inactive.chunk_by(|a, b| a.rack == b.rack) {
+        remaining.extend(rack.iter().cycle().skip(turn % rack.len()).take(rack.len()));
     }
+
+    let mut chosen = vec![active[leader]];
+    while chosen.len() < replication_factor {
+        let active_count = chosen.iter().filter(|broker| broker.active).count();
+        let must_be_active = active_count + (replication_factor - chosen.len()) <= min_isr;
+        // Of equal candidates the first wins, and the active ones come first.
+        let best = (0..remaining.len()).min_by_key(|index| {
+            let candidate = remaining[*index];
+            let rack_mates = chosen.iter().filter(|broker| broker.rack == candidate.rack).count();
+            (must_be_active && !candidate.active, rack_mates)
+        });
+        chosen.push(remaining.remove(best.expect("there must be a broker for each replica")));
+    }
+    let chosen = Vec::from_iter(chosen.iter().map(|broker| broker.broker_id));
     let distinct: BTreeSet<_> = chosen.iter().collect();
     assert_eq!(distinct.len(), chosen.len(), "a replica assignment repeats a broker: {chosen:?}");
     chosen
@@ -116,20 +128,20 @@ mod tests {
     use super::*;
 
     /// The test cases, one per line: brokers as `id@rack` (with `!` if inactive), partitions,
-    /// replication factor, start index, and the expected replicas.
+    /// replication factor, minimum ISR size, start index, and the expected replicas.
     const CASES: &str = include_str!("../tests/data/placement.txt");
 
     #[test]
     fn replicas_are_placed_as_the_data_file_says() {
         for line in CASES.lines().filter(|line| !line.starts_with('#') && !line.is_empty()) {
             let fields: Vec<_> = line.split('|').map(str::trim).collect();
-            let [brokers, partitions, factor, first, expected] = fields[..] else {
-                panic!("five fields, not {line:?}");
+            let [brokers, partitions, factor, min_isr, first, expected] = fields[..] else {
+                panic!("six fields, not {line:?}");
             };
             let candidates: Vec<_> = brokers.split(' ').map(candidate).collect();
-            let [partitions, factor, first] =
-                [partitions, factor, first].map(|field| field.parse().unwrap());
-            let placed = match place_replicas(&candidates, partitions, factor, first) {
+            let [partitions, factor, min_isr, first] =
+                [partitions, factor, min_isr, first].map(|field| field.parse().unwrap());
+            let placed = match place_replicas(&candidates, partitions, factor, min_isr, first) {
                 Ok(placed) => placed.iter().map(|ids| join(ids)).collect::<Vec<_>>().join(" "),
                 Err(error) => error.to_string(),
             };
@@ -151,7 +163,7 @@ mod tests {
     }
 
     fn candidates() -> impl Strategy<Value = Vec<Candidate>> {
-        let broker = (prop::option::of("[a-c]"), prop::bool::weighted(0.8));
+        let broker = (prop::option::of("[a-c]"), prop::bool::weighted(0.7));
         prop::collection::vec(broker, 1..9).prop_map(|brokers| {
             let candidate =
                 |(id, (rack, active))| Candidate { broker_id: BrokerId(id), rack, active };
@@ -161,12 +173,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn leaders_are_active_spread_evenly_and_racks_are_used_first(
+        fn leaders_are_active_and_even_and_partitions_are_writable_and_spread_over_all_racks(
             candidates in candidates(), partitions in 1_usize..50, factor in 1_usize..6,
-            first in 0_usize..1000,
+            min_isr in 1_usize..4, first in 0_usize..1000,
         ) {
             let active: Vec<_> = candidates.iter().filter(|c| c.active).collect();
-            let placed = match place_replicas(&candidates, partitions, factor, first) {
+            let placed = match place_replicas(&candidates, partitions, factor, min_isr, first) {
                 Ok(placed) => placed,
                 Err(_) => {
                     prop_assert!(factor > candidates.len() || active.is_empty());
@@ -175,16 +187,23 @@ mod tests {
             };
             let mut leads: BTreeMap<BrokerId, usize> =
                 active.iter().map(|c| (c.broker_id, 0)).collect();
-            let racks: BTreeSet<_> = active.iter().map(|c| &c.rack).collect();
             for replicas in &placed {
                 prop_assert_eq!(replicas.len(), factor);
                 *leads.get_mut(&replicas[0]).expect("a leader is active") += 1;
-                let used: BTreeSet<_> = candidates
-                    .iter()
-                    .filter(|c| c.active && replicas.contains(&c.broker_id))
-                    .map(|c| &c.rack)
-                    .collect();
-                prop_assert_eq!(used.len(), factor.min(racks.len()));
+                let (used, unused): (Vec<&Candidate>, Vec<&Candidate>) =
+                    candidates.iter().partition(|c| replicas.contains(&c.broker_id));
+                let in_sync = used.iter().filter(|c| c.active).count();
+                prop_assert!(in_sync >= min_isr.min(factor).min(active.len()));
+                // No exchange of one broker improves the racks, or adds an active one for free.
+                let share = |of: &Candidate| used.iter().filter(|c| c.rack == of.rack).count();
+                for (from, to) in used.iter().flat_map(|a| unused.iter().map(move |b| (*a, *b))) {
+                    let stops_writes = from.active && !to.active && in_sync <= min_isr;
+                    prop_assert!(share(from) <= share(to) + 1 || stops_writes, "{:?}", used);
+                    if !from.active && to.active {
+                        let crowds_rack = from.rack != to.rack && share(to) >= share(from);
+                        prop_assert!(crowds_rack, "{:?}", used);
+                    }
+                }
             }
             let (least, most) = (leads.values().min().unwrap(), leads.values().max().unwrap());
             prop_assert!(most - least <= 1, "{:?}", leads);

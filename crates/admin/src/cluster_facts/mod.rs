@@ -11,10 +11,12 @@ pub mod topic_configs;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tidelog_balancer::{RackMember, Racks};
 use tidelog_protocol::extensions::{
     node_report::{NodeProblem, NodeReport},
     problem_kinds::ProblemKind,
 };
+use tidelog_types::BrokerId;
 
 pub use self::node_probe::require_supported;
 use self::topic_configs::TopicConfig;
@@ -24,9 +26,6 @@ use crate::text::{abbreviated_list, count};
 const TOPICS_MAX: usize = 10;
 /// The maximum number of partitions of one topic that a list names. More are only counted.
 const NAMED_PARTITIONS_MAX: usize = 10;
-/// Tidelog's default `min.insync.replicas` for a partition with at least `DEFAULT_REPLICAS`.
-const DEFAULT_MIN_ISR: usize = 2;
-const DEFAULT_REPLICAS: usize = 3;
 
 /// A cluster, as a client on this machine finds it.
 #[derive(Debug, Clone, Default)]
@@ -131,6 +130,15 @@ impl ClusterFacts {
     /// Returns the ids of the nodes that serve clients.
     pub fn brokers(&self) -> impl Iterator<Item = i32> {
         self.nodes.iter().filter(|(_, node)| !node.is_only_controller).map(|(id, _)| *id)
+    }
+
+    /// Returns the racks of all nodes, also of those that are down.
+    pub fn racks(&self) -> Racks<'_> {
+        Racks::new(self.nodes.iter().map(|(id, node)| RackMember {
+            id: BrokerId(*id),
+            rack: node.rack.as_deref(),
+            is_broker: !node.is_only_controller,
+        }))
     }
 
     /// Names nodes by their role: `controller 1 and brokers 4, 5`.
@@ -240,13 +248,7 @@ impl PartitionFacts {
 
     /// Returns the number of in-sync replicas that a write with `acks=all` needs.
     pub fn min_isr(&self, configs: &BTreeMap<String, TopicConfig>) -> usize {
-        let configured = configs.get(&self.topic).map_or(1, |config| {
-            match config.has_default_minimum && self.replication_factor() >= DEFAULT_REPLICAS {
-                true => DEFAULT_MIN_ISR,
-                false => config.min_insync_replicas,
-            }
-        });
-        configured.min(self.replication_factor()).max(1)
+        configs.get(&self.topic).map_or(1, |config| config.min_isr(self.replication_factor()))
     }
 }
 

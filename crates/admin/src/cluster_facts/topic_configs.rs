@@ -11,7 +11,6 @@ use tidelog_client::{
 };
 use tidelog_types::ErrorCode;
 
-use super::ClusterFacts;
 use crate::{
     command_error::Failure, config::settings::Origin,
     reassignment::throttle_settings::KAFKA_REPLICAS,
@@ -22,6 +21,9 @@ const CLEANUP_POLICY: &str = "cleanup.policy";
 const SEGMENT_BYTES: &str = "segment.bytes";
 const IS_TIERED: &str = "remote.storage.enable";
 const IS_COPY_DISABLED: &str = "remote.log.copy.disable";
+/// Tidelog's default `min.insync.replicas` for a partition with at least `DEFAULT_REPLICAS`.
+const DEFAULT_MIN_ISR: usize = 2;
+const DEFAULT_REPLICAS: usize = 3;
 /// The maximum number of topics in one request.
 const TOPICS_AT_ONCE: usize = 1000;
 
@@ -49,13 +51,25 @@ pub enum SizeLimit {
     LocalRetention,
 }
 
+impl TopicConfig {
+    /// Returns how many of a partition's `replicas` must be in sync for a write with `acks=all`.
+    pub fn min_isr(&self, replicas: usize) -> usize {
+        let configured = match self.has_default_minimum {
+            true if replicas >= DEFAULT_REPLICAS => DEFAULT_MIN_ISR,
+            true => 1,
+            false => self.min_insync_replicas,
+        };
+        configured.min(replicas).max(1)
+    }
+}
+
 /// Describes these topics, except for those that were deleted meanwhile.
 ///
 /// # Errors
 /// Fails if the user may not describe the settings of one of them.
 pub async fn describe_topic_configs(
     cluster: &Cluster,
-    facts: &ClusterFacts,
+    is_tidelog: bool,
     topics: BTreeSet<&str>,
 ) -> Result<BTreeMap<String, TopicConfig>, Failure> {
     let keys = [MIN_INSYNC, CLEANUP_POLICY, SEGMENT_BYTES, IS_TIERED, IS_COPY_DISABLED];
@@ -68,7 +82,7 @@ pub async fn describe_topic_configs(
         for topic in cluster.send(&request, DESCRIBE_CONFIGS_VERSION).await?.results {
             let name = topic.resource_name.to_string();
             if topic.error_code == 0 {
-                configs.insert(name, config_of(&topic, facts.is_tidelog()));
+                configs.insert(name, config_of(&topic, is_tidelog));
             } else if topic.error_code != ErrorCode::UnknownTopicOrPartition.code() {
                 let what = format!("cannot read the settings of topic {name}");
                 let message = topic.error_message.as_deref();

@@ -14,7 +14,7 @@ use super::{
     Status,
     admin_port::{self, AdminPages},
     blocking_transactions,
-    diagnosis::{StatusFacts, Storage, StuckGroup, diagnose, full_disks::is_almost_full},
+    diagnosis::{StatusFacts, Storage, StuckGroup, diagnose, full_disks::is_almost_full, racks},
     size_limits,
 };
 use crate::{
@@ -155,8 +155,11 @@ impl Checks {
             in_sync.count() < partition.replication_factor()
         });
         let sized = storage.values().flat_map(|storage| storage.topics.keys());
-        let topics = degraded.map(|partition| &partition.topic).chain(sized).map(String::as_str);
-        let configs = describe_topic_configs(&self.cluster, cluster, topics.collect()).await;
+        let racks = cluster.racks();
+        let partitions = degraded.chain(racks::suspects(cluster, &racks));
+        let topics = partitions.map(|partition| &partition.topic).chain(sized);
+        let topics = BTreeSet::from_iter(topics.map(String::as_str));
+        let configs = describe_topic_configs(&self.cluster, cluster.is_tidelog(), topics).await;
         self.facts.configs = self.or_default("settings of topics", configs);
     }
 

@@ -46,7 +46,7 @@ fn change(layout: &mut Layout, changes: &str) {
 
 #[test]
 fn required_moves_drain_brokers_and_change_factors() {
-    use SkipReason::{LastInSyncReplica, NoLeader, NoSpace, TooFewBrokers};
+    use SkipReason::{LastInSyncReplica, NoLeader, NoSpace, RackDown, TooFewBrokers};
     for (racks, partitions, changes, expected, skipped) in [
         ("----", "123 123", "", "123 123", None),
         ("----", "123", "d1", "234", None),
@@ -67,6 +67,14 @@ fn required_moves_drain_brokers_and_change_factors() {
         ("---", "123", "r2 d2", "13", None),
         ("---", "123 3", "r1 s1 s2", "3 3", None),
         ("---", "123", "r2 d1 s2 s3", "123", Some(LastInSyncReplica)),
+        ("aabbcc", "135", "d5 s6", "135", Some(RackDown)),
+        ("aabbcc", "135", "d5 s5 d6 s6", "123", None),
+        ("aabbcc", "135", "d5 c6 s6", "123", None),
+        ("aabbcc", "135", "d1 s5 s6", "235", None),
+        ("aabc", "13", "r3 s4", "13", Some(RackDown)),
+        ("aabcd", "13", "r3 s4", "135", None),
+        ("aabc", "1234 1", "r3 s4 p1", "234 1", None),
+        ("aa", "129", "r2", "12", None),
         ("--", "19", "r1", "1", None), // broker 9 is not registered
     ] {
         let mut layout = layout(racks, partitions);

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, ops::Range};
 use tidelog_types::BrokerId;
 
 use super::{GIB, applied, brokers, bytes, copied_bytes, counts, gap, leaders, partition, stop};
-use crate::{Goal, Layout, Move, Partition, Placement, Plan, assignment::scramble, plan};
+use crate::{Goal, Layout, Move, Partition, Placement, Plan, Skipped, assignment::scramble, plan};
 
 const SEEDS: Range<u32> = 0..300;
 
@@ -164,6 +164,38 @@ fn each_partition_ends_in_as_many_racks_as_it_can() {
             assert_eq!(BTreeSet::from_iter(used).len(), possible, "seed {seed}: {partition:?}");
         }
     }
+}
+
+#[test]
+fn a_new_replica_crowds_a_rack_only_if_no_open_broker_of_any_state_is_in_an_emptier_one() {
+    let mut checked = 0;
+    for seed in SEEDS {
+        let mut layout = Random::new(seed).troubled_layout();
+        layout.brokers.iter_mut().for_each(|it| _ = it.rack.get_or_insert("d".to_owned()));
+        let rack = |id: &BrokerId| &layout.brokers[id.0 as usize - 1].rack;
+        let plan = plan(&layout, Goal::Required);
+        for planned in &plan.moves {
+            let is_it =
+                |it: &Skipped| it.topic == planned.topic && it.partition == planned.partition;
+            if plan.skipped.iter().any(is_it) {
+                continue;
+            }
+            let share = |id: &BrokerId| planned.to.iter().filter(|it| rack(it) == rack(id)).count();
+            let open = layout.brokers.iter().filter(|it| it.placement == Placement::Open);
+            let unused = open.map(|it| it.id).filter(|id| !planned.to.contains(id));
+            // A replica that is behind is no target, because no move waits for it.
+            let emptiest =
+                unused.filter(|id| !planned.from.contains(id)).map(|id| share(&id)).min();
+            for added in planned.to.iter().filter(|id| !planned.from.contains(id)) {
+                assert!(
+                    emptiest.is_none_or(|it| share(added) <= it + 1),
+                    "seed {seed}: {planned:?}"
+                );
+                checked += 1;
+            }
+        }
+    }
+    assert!(checked > 500, "{checked}");
 }
 
 /// Asserts that `layout` becomes even, and returns the copied bytes in percent of the minimum: what

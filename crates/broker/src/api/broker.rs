@@ -37,7 +37,7 @@ use super::{
     pending_reply::{DEFAULT_TIMEOUT, timeout},
     reports::{
         early_clients::EarlyClients, expired_on_arrival::ExpiredArrivals, node_report::ProcessInfo,
-        stalls::Stalls,
+        rack_risks::RackRiskCache, stalls::Stalls,
     },
     request_context::RequestContext,
     routing::silent_brokers::AwaitedBrokers,
@@ -92,6 +92,7 @@ pub struct Broker {
     pub(crate) unsupported: UnsupportedFeatureLog,
     pub(crate) expired_arrivals: ExpiredArrivals,
     pub(crate) early_clients: EarlyClients,
+    pub(crate) rack_risk_cache: RackRiskCache,
     pub(crate) logins: Logins,
     /// `None` without `authorizer.class.name`.
     pub(crate) authorizer: Option<Arc<Authorizer>>,

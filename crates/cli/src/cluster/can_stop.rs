@@ -1,10 +1,13 @@
-//! `tidelog cluster can-stop`: whether stopping a node would interrupt anything.
+//! `tidelog cluster can-stop`: whether stopping some nodes together would interrupt anything.
 //!
 //! One broker's metadata may still list a node as in sync that has just stopped or restarted. So
 //! another node counts only if it responds and is ready, and the partitions must be safe in the
 //! metadata of every node. A restarted node serves no metadata from before its restart.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use clap::Args;
 use futures_util::future::try_join_all;
@@ -22,6 +25,7 @@ use tidelog_admin::{
     status::diagnosis::more_replicas_command,
     text::{abbreviated_list, count, printable},
 };
+use tidelog_balancer::LossEffect;
 use tidelog_client::{
     Cluster, MISSING_RIGHT_REMEDY,
     request_builders::{METADATA_VERSION, metadata_of},
@@ -35,16 +39,21 @@ use crate::{
     wait::WaitArgs,
 };
 
-const EXIT_CODES: &str = "Exits with 0 if the node can stop, 5 if it can't, 3 if there is no such \
-                          node, and 4 if no broker responds.";
+const EXIT_CODES: &str = "Exits with 0 if the nodes can stop together, 5 if they can't, 3 if there \
+                          is no such node or rack, and 4 if no broker responds.";
+const FEWER_NODES: &str = "stop fewer nodes at a time";
 
 /// Arguments of `tidelog cluster can-stop`.
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_CODES)]
 pub struct CanStopArgs {
-    /// The node's id
+    /// The ids of the nodes that stop together
+    #[arg(value_name = "NODE", required_unless_present = "rack")]
     #[arg(value_parser = clap::value_parser!(i32).range(0..))]
-    pub node: i32,
+    pub nodes: Vec<i32>,
+    /// Also all nodes with this broker.rack
+    #[arg(long, value_name = "RACK")]
+    pub rack: Option<String>,
     /// Whether to wait.
     #[command(flatten)]
     pub wait: WaitArgs,
@@ -58,14 +67,22 @@ pub struct CanStopArgs {
 
 /// What the decision is based on.
 struct StopFacts {
-    /// Its partitions are the node's, once for each state in which some broker's metadata has them.
+    /// The nodes that would stop.
+    stopping: BTreeSet<i32>,
+    /// Its partitions are those nodes', once for each state in which some broker's metadata has them.
     cluster: ClusterFacts,
     configs: BTreeMap<String, TopicConfig>,
-    /// The number of the node's replicas that are in no Metadata response.
+    /// The number of those nodes' replicas that are in no Metadata response.
     hidden_replicas: usize,
 }
 
-/// A reason not to stop the node.
+/// The nodes that were judged, and every reason not to stop them.
+struct Verdict {
+    nodes: Vec<i32>,
+    objections: Vec<Objection>,
+}
+
+/// A reason not to stop the nodes.
 #[derive(Debug, PartialEq, Eq)]
 struct Objection {
     text: String,
@@ -87,9 +104,12 @@ impl Objection {
 }
 
 pub(crate) async fn run(args: &CanStopArgs) -> Result<(), Failure> {
-    let node = args.node;
-    let check = async || Ok(objections(&collect_stop_facts(args).await?, node));
-    let mut objections = args.wait.until(check, |found: &Vec<_>| reason_to_wait(found)).await?;
+    let check = async || {
+        let facts = collect_stop_facts(args).await?;
+        Ok(Verdict { objections: objections(&facts), nodes: Vec::from_iter(facts.stopping) })
+    };
+    let verdict = args.wait.until(check, |found: &Verdict| reason_to_wait(&found.objections));
+    let Verdict { nodes, mut objections } = verdict.await?;
     for objection in &mut objections {
         if let Some(Remedy::Command(command)) = &mut objection.remedy {
             *command = with_connection_flags(command, &args.brokers);
@@ -100,9 +120,15 @@ pub(crate) async fn run(args: &CanStopArgs) -> Result<(), Failure> {
             let objection = |it: &Objection| json!({ "text": it.text, "remedy": it.remedy_text() });
             let listed: Vec<_> = objections.iter().map(objection).collect();
             let can_stop = objections.is_empty();
-            output::json(&json!({ "node": node, "can_stop": can_stop, "objections": listed }))
+            let node = if let [node] = nodes[..] { Some(node) } else { None };
+            output::json(&json!({
+                "node": node,
+                "nodes": nodes,
+                "can_stop": can_stop,
+                "objections": listed,
+            }))
         }
-        Output::Table => output::text(&to_text(node, &objections)),
+        Output::Table => output::text(&to_text(&nodes, &objections)),
     };
     // A closed pipe exits with 0, which a script would take for permission.
     if objections.is_empty() { printed } else { Err(Failure::Silent(Exit::Unhealthy)) }
@@ -114,11 +140,15 @@ fn reason_to_wait(objections: &[Objection]) -> Option<String> {
     objections.first().filter(|_| can_end).map(|objection| objection.text.clone())
 }
 
-fn to_text(node: i32, objections: &[Objection]) -> String {
+fn to_text(nodes: &[i32], objections: &[Objection]) -> String {
+    let subject = match nodes {
+        [node] => format!("node {node}"),
+        _ => format!("nodes {}", abbreviated_list(nodes)),
+    };
     if objections.is_empty() {
-        return format!("node {node} can stop\n");
+        return format!("{subject} can stop\n");
     }
-    let mut text = format!("node {node} can't stop now:\n");
+    let mut text = format!("{subject} can't stop now:\n");
     for objection in objections {
         text += &format!("  {}\n", printable(&objection.text));
         text.extend(objection.remedy_text().map(|it| format!("    fix  {}\n", printable(it))));
@@ -127,23 +157,24 @@ fn to_text(node: i32, objections: &[Objection]) -> String {
 }
 
 async fn collect_stop_facts(args: &CanStopArgs) -> Result<StopFacts, Failure> {
-    let node = args.node;
     let (mut cluster, mut facts) = collect(&args.brokers).await?;
-    check_preconditions(&cluster, &facts, node)?;
+    check_preconditions(&cluster, &facts)?;
+    let stopping = select_nodes(&facts, &args.nodes, args.rack.as_deref())?;
     let mut views = partition_views(&mut cluster, &facts).await?;
-    views.retain(|partition| partition.replicas.contains(&node));
+    views.retain(|partition| partition.replicas.iter().any(|id| stopping.contains(id)));
     facts.partitions = views;
     let topics = facts.partitions.iter().map(|partition| partition.topic.as_str());
     let topics: BTreeSet<&str> = topics.collect();
     let log_dirs = log_dirs::describe(&mut cluster, None).await;
-    let hosted = log_dirs.brokers.get(&node).into_iter().flat_map(|dirs| dirs.replicas.keys());
+    let hosted = stopping.iter().filter_map(|id| log_dirs.brokers.get(id));
+    let hosted = hosted.flat_map(|dirs| dirs.replicas.keys());
     let is_hidden = |topic: &str| !topics.contains(topic) && cluster.topic(topic).is_none();
     let hidden_replicas = hosted.filter(|(topic, _)| is_hidden(topic)).count();
-    let configs = describe_topic_configs(&cluster, &facts, topics).await?;
-    Ok(StopFacts { cluster: facts, configs, hidden_replicas })
+    let configs = describe_topic_configs(&cluster, facts.is_tidelog(), topics).await?;
+    Ok(StopFacts { stopping, cluster: facts, configs, hidden_replicas })
 }
 
-fn check_preconditions(cluster: &Cluster, facts: &ClusterFacts, node: i32) -> Result<(), Failure> {
+fn check_preconditions(cluster: &Cluster, facts: &ClusterFacts) -> Result<(), Failure> {
     if !facts.may_describe_cluster {
         let what = "cannot check the metadata quorum: this user lacks Describe on the cluster";
         return Err(Failure::new(Exit::Refused, what).tip(MISSING_RIGHT_REMEDY));
@@ -153,12 +184,35 @@ fn check_preconditions(cluster: &Cluster, facts: &ClusterFacts, node: i32) -> Re
                     node (the one in -b unix:DIR)";
         return Err(Failure::new(Exit::Usage, what).tip("use -b HOST:PORT"));
     }
-    if !facts.nodes.contains_key(&node) && !facts.quorum.voters().contains(&node) {
+    Ok(())
+}
+
+/// Returns the named nodes and those of the named rack.
+fn select_nodes(
+    facts: &ClusterFacts,
+    named: &[i32],
+    rack: Option<&str>,
+) -> Result<BTreeSet<i32>, Failure> {
+    let is_known = |id: &i32| facts.nodes.contains_key(id) || facts.quorum.voters().contains(id);
+    if let Some(node) = named.iter().find(|id| !is_known(id)) {
         let ids = abbreviated_list(&Vec::from_iter(facts.brokers()));
         let what = format!("there is no node {node}");
         return Err(Failure::new(Exit::NotFound, what).tip(format!("the brokers are {ids}")));
     }
-    Ok(())
+    let mut selected = BTreeSet::from_iter(named.iter().copied());
+    let Some(rack) = rack else { return Ok(selected) };
+    let in_rack = facts.nodes.iter().filter(|(_, node)| node.rack.as_deref() == Some(rack));
+    let in_rack = Vec::from_iter(in_rack.map(|(id, _)| *id));
+    if in_rack.is_empty() {
+        let racks = BTreeSet::from_iter(facts.nodes.values().filter_map(|it| it.rack.as_deref()));
+        let tip = match racks.is_empty() {
+            true => "no node has a broker.rack".to_owned(),
+            false => format!("the racks are {}", abbreviated_list(&Vec::from_iter(racks))),
+        };
+        return Err(Failure::new(Exit::NotFound, format!("there is no rack {rack}")).tip(tip));
+    }
+    selected.extend(in_rack);
+    Ok(selected)
 }
 
 /// Returns each distinct state in which a running broker's metadata has a partition, sorted.
@@ -186,15 +240,16 @@ async fn partition_views(
     Ok(Vec::from_iter(views))
 }
 
-/// Returns every reason not to stop `node`.
-fn objections(facts: &StopFacts, node: i32) -> Vec<Objection> {
-    let mut objections = Vec::from_iter(quorum_objection(&facts.cluster, node));
-    objections.extend(partition_objections(facts, node));
-    objections.extend(replay_objection(&facts.cluster, node));
+/// Returns every reason not to stop the nodes together.
+fn objections(facts: &StopFacts) -> Vec<Objection> {
+    let mut objections = Vec::from_iter(quorum_objection(&facts.cluster, &facts.stopping));
+    objections.extend(partition_objections(facts));
+    objections.extend(replay_objection(&facts.cluster, &facts.stopping));
     if facts.hidden_replicas > 0 {
         let replicas = count(facts.hidden_replicas as u64, "replica");
+        let owner = if facts.stopping.len() == 1 { "the node has" } else { "the nodes have" };
         let text = format!(
-            "the node has {replicas} of topics that this user may not describe, so the check is \
+            "{owner} {replicas} of topics that this user may not describe, so the check is \
              incomplete"
         );
         // No remedy, because the replicas of a topic that was just deleted look the same.
@@ -210,10 +265,9 @@ fn is_dependable(cluster: &ClusterFacts, id: i32) -> bool {
     })
 }
 
-fn quorum_objection(cluster: &ClusterFacts, node: i32) -> Option<Objection> {
+fn quorum_objection(cluster: &ClusterFacts, stopping: &BTreeSet<i32>) -> Option<Objection> {
     let QuorumFacts::Led { voters, active, .. } = &cluster.quorum else {
-        let text =
-            "no active controller responds, so this node's partitions would get no new leaders";
+        let text = "no active controller responds, so partitions would get no new leaders";
         return Some(Objection { text: text.to_owned(), remedy: None });
     };
     // Apache Kafka can have voters that are no brokers.
@@ -221,27 +275,38 @@ fn quorum_objection(cluster: &ClusterFacts, node: i32) -> Option<Objection> {
         active.contains(id) && (!cluster.nodes.contains_key(id) || is_dependable(cluster, *id))
     };
     let (working, absent): (BTreeSet<i32>, BTreeSet<i32>) =
-        voters.iter().copied().filter(|id| *id != node).partition(is_working);
-    if !voters.contains(&node) || working.len() > voters.len() / 2 {
+        voters.iter().copied().filter(|id| !stopping.contains(id)).partition(is_working);
+    let survives =
+        |remaining| LossEffect::on_quorum(remaining, voters.len()) == LossEffect::Survives;
+    let others = working.len() + absent.len();
+    if others == voters.len() || survives(working.len()) {
         return None;
     }
+    let nodes = if stopping.len() == 1 { "this node" } else { "these nodes" };
     let text = match absent.is_empty() {
-        true => "the metadata quorum would have no majority without this node".to_owned(),
+        true => format!("the metadata quorum would have no majority without {nodes}"),
         false => format!("the metadata quorum would lose its majority{}", absence(cluster, absent)),
     };
     let (candidates, remedy) = match cluster.nodes.len() - cluster.brokers().count() {
         0 => (cluster.nodes.len(), "grow the cluster to three nodes"),
         controllers => (controllers, "run three controllers"),
     };
-    let remedy = (voters.len() < 3 && candidates < 3).then(|| Remedy::Advice(remedy.to_owned()));
-    Some(Objection { text, remedy })
+    let remedy = if voters.len() < 3 && candidates < 3 {
+        Some(remedy)
+    } else if voters.len() - others > 1 && !survives(others) {
+        Some(FEWER_NODES)
+    } else {
+        None
+    };
+    Some(Objection { text, remedy: remedy.map(|advice| Remedy::Advice(advice.to_owned())) })
 }
 
-/// Objects while a node that could take over this one's groups or transactions is replaying.
-fn replay_objection(cluster: &ClusterFacts, node: i32) -> Option<Objection> {
-    let shared = cluster.partitions.iter().filter(|it| it.is_internal && it.isr.contains(&node));
+/// Objects while a node that could take over their groups or transactions is replaying.
+fn replay_objection(cluster: &ClusterFacts, stopping: &BTreeSet<i32>) -> Option<Objection> {
+    let internal = cluster.partitions.iter().filter(|it| it.is_internal);
+    let shared = internal.filter(|it| it.isr.iter().any(|id| stopping.contains(id)));
     let mut ids = BTreeSet::from_iter(shared.flat_map(|partition| &partition.isr).copied());
-    ids.retain(|id| *id != node && cluster.is_replaying(*id));
+    ids.retain(|id| !stopping.contains(id) && cluster.is_replaying(*id));
     ids.first()?;
     let names = cluster.names(ids);
     let text =
@@ -249,39 +314,84 @@ fn replay_objection(cluster: &ClusterFacts, node: i32) -> Option<Objection> {
     Some(Objection { text, remedy: None })
 }
 
-fn partition_objections(facts: &StopFacts, node: i32) -> Vec<Objection> {
-    let cluster = &facts.cluster;
+/// Why a partition would have too few in-sync replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Shortage {
+    /// Enough replicas stay, but some of them are down or behind.
+    Temporary,
+    /// The partition can't spare any replica.
+    TooFewReplicas,
+    /// The nodes have more of its replicas than it can spare.
+    TooManyNodes,
+}
+
+fn partition_objections(facts: &StopFacts) -> Vec<Objection> {
+    let StopFacts { cluster, stopping, .. } = facts;
     let remains = |partition: &PartitionFacts, id: &i32| {
         let is_intact = is_dependable(cluster, *id) && !cluster.has_damage(*id);
-        *id != node && partition.isr.contains(id) && is_intact
+        !stopping.contains(id) && partition.isr.contains(id) && is_intact
     };
-    // By whether the partition would still have a leader, and whether it has too few replicas.
-    let mut affected: BTreeMap<(bool, bool), Vec<&PartitionFacts>> = BTreeMap::new();
+    let mut affected: BTreeMap<(LossEffect, Shortage), Vec<&PartitionFacts>> = BTreeMap::new();
     // Apache Kafka keeps a dead last leader in the ISR.
-    let depends_on_node = |it: &&PartitionFacts| {
-        it.isr.contains(&node) && (it.leader.is_some() || cluster.is_serving(node))
+    let depends_on_nodes = |it: &&PartitionFacts| {
+        let mut leaving = it.isr.iter().filter(|id| stopping.contains(id));
+        leaving.any(|id| it.leader.is_some() || cluster.is_serving(*id))
     };
-    for partition in cluster.partitions.iter().filter(depends_on_node) {
+    for partition in cluster.partitions.iter().filter(depends_on_nodes) {
         let remaining = partition.isr.iter().filter(|id| remains(partition, id)).count();
         let min_isr = partition.min_isr(&facts.configs);
-        if remaining < min_isr {
-            let is_too_small = partition.replicas.len() <= min_isr;
-            affected.entry((remaining > 0, is_too_small)).or_default().push(partition);
+        let effect = LossEffect::on_partition(remaining, min_isr);
+        if effect == LossEffect::Survives {
+            continue;
         }
+        let staying = partition.replicas.iter().filter(|id| !stopping.contains(id)).count();
+        let shortage = if partition.replicas.len() <= min_isr {
+            Shortage::TooFewReplicas
+        } else if staying < min_isr {
+            Shortage::TooManyNodes
+        } else {
+            Shortage::Temporary
+        };
+        affected.entry((effect, shortage)).or_default().push(partition);
     }
-    let objection = |((has_leader, is_too_small), mut partitions): (_, Vec<&PartitionFacts>)| {
+    let objection = |((effect, shortage), mut partitions): (_, Vec<&PartitionFacts>)| {
         let absent = partitions.iter().flat_map(|it| {
-            it.replicas.iter().copied().filter(|id| *id != node && !remains(it, id))
+            it.replicas.iter().copied().filter(|id| !stopping.contains(id) && !remains(it, id))
         });
         let absence = absence(cluster, absent.collect());
         partitions.dedup_by_key(|it| (it.topic.clone(), it.index));
-        let effect = if has_leader { "refuse writes with acks=all" } else { "go offline" };
+        let is_offline = effect == LossEffect::Offline;
+        let effect = if is_offline { "go offline" } else { "refuse writes with acks=all" };
         let (number, names) = (partitions.len() as u64, partition_list(&partitions));
         let text = format!("{} would {effect}{absence}: {names}", count(number, "partition"));
-        let remedy = if is_too_small { more_replicas(facts, &partitions) } else { None };
+        let remedy = match shortage {
+            Shortage::Temporary => None,
+            Shortage::TooFewReplicas => more_replicas(facts, &partitions),
+            Shortage::TooManyNodes => Some(fewer_nodes(facts, &partitions)),
+        };
         Objection { text, remedy }
     };
+    let mut affected = Vec::from_iter(affected);
+    affected.sort_by_key(|((effect, _), _)| Reverse(*effect));
     affected.into_iter().map(objection).collect()
+}
+
+/// Returns the remedy for partitions that have too many replicas on the nodes. If those are in one
+/// rack, a rebalance may move some away.
+fn fewer_nodes(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Remedy {
+    let racks = facts.cluster.racks();
+    let is_repairable = |partition: &&PartitionFacts| {
+        let replicas = partition.replicas.iter().copied().map(tidelog_types::BrokerId);
+        let risk = racks.partition_risk(replicas, partition.min_isr(&facts.configs));
+        risk.is_some_and(|risk| {
+            let rack_of = |id: &i32| facts.cluster.nodes.get(id)?.rack.as_deref();
+            risk.is_avoidable && facts.stopping.iter().all(|id| rack_of(id) == Some(risk.rack))
+        })
+    };
+    match racks.are_enough() && partitions.iter().all(is_repairable) {
+        true => Remedy::Command("tidelog cluster rebalance".to_owned()),
+        false => Remedy::Advice(FEWER_NODES.to_owned()),
+    }
 }
 
 /// Says why these nodes can't take over, as a parenthesis.
@@ -336,9 +446,10 @@ mod tests {
     fn verdict(change: fn(&mut StopFacts)) -> Vec<Objection> {
         let config = TopicConfig { min_insync_replicas: 2, ..TopicConfig::default() };
         let configs = [("t".to_owned(), config)].into();
-        let mut facts = StopFacts { cluster: three_nodes(), configs, hidden_replicas: 0 };
+        let mut facts =
+            StopFacts { stopping: [1].into(), cluster: three_nodes(), configs, hidden_replicas: 0 };
         change(&mut facts);
-        objections(&facts, 1)
+        objections(&facts)
     }
 
     #[test]
@@ -449,12 +560,60 @@ mod tests {
         }
     }
 
+    /// Makes the cluster nodes 1 to 6 in the racks a, b, c, a, b, c. The first three vote.
+    fn stop_of_six(facts: &mut StopFacts, replicas: &[i32], stopping: &[i32]) {
+        for (id, rack) in (1..).zip(["a", "b", "c", "a", "b", "c"]) {
+            facts.cluster.nodes.insert(id, node(id));
+            facts.cluster.node_mut(id).rack = Some(rack.to_owned());
+        }
+        facts.cluster.partitions = vec![partition("t", replicas, replicas)];
+        facts.stopping = stopping.iter().copied().collect();
+    }
+
+    #[test]
+    fn several_nodes_are_judged_together() {
+        let no_majority = "the metadata quorum would have no majority without these nodes";
+        let cases: [Case; 5] = [
+            ("a rack", |it| stop_of_six(it, &[1, 2, 3], &[1, 4]), vec![]),
+            (
+                "two replicas",
+                |it| stop_of_six(it, &[4, 5, 6], &[4, 5]),
+                vec![format!("{NO_WRITES}: t-0 [{FEWER_NODES}]")],
+            ),
+            (
+                "two voters",
+                |it| stop_of_six(it, &[4, 5, 6], &[1, 2]),
+                vec![format!("{no_majority} [{FEWER_NODES}]")],
+            ),
+            (
+                "a rack with two replicas",
+                |it| stop_of_six(it, &[1, 4, 2], &[1, 4]),
+                vec![format!("{NO_WRITES}: t-0 [tidelog cluster rebalance]")],
+            ),
+            (
+                "a rack, while another replica is down",
+                |it| {
+                    stop_of_six(it, &[4, 5, 6], &[1, 4]);
+                    it.cluster.kill_and_fence(5);
+                },
+                vec![format!("{NO_WRITES} (broker 5 down): t-0 []")],
+            ),
+        ];
+        for (name, change, expected) in cases {
+            let describe =
+                |it: &Objection| format!("{} [{}]", it.text, it.remedy_text().unwrap_or(""));
+            assert_eq!(Vec::from_iter(verdict(change).iter().map(describe)), expected, "{name}");
+        }
+    }
+
     #[test]
     fn a_node_waits_for_the_replay_of_those_that_share_an_internal_partition_with_it() {
         let mut cluster = three_nodes();
         cluster.partitions.push(partition("__offsets", &[1, 2], &[1, 2]));
         cluster.add_problem(2, ProblemKind::CoordinatorReplaying);
-        let remedies = [1, 2, 3].map(|node| replay_objection(&cluster, node).map(|it| it.remedy));
-        assert_eq!(remedies, [Some(None), None, None]);
+        let remedies = [&[1][..], &[2], &[3], &[1, 2]].map(|nodes| {
+            replay_objection(&cluster, &nodes.iter().copied().collect()).map(|it| it.remedy)
+        });
+        assert_eq!(remedies, [Some(None), None, None, None]);
     }
 }

@@ -49,7 +49,7 @@ pub enum ClusterCommand {
     /// Shows, throttles or cancels the running moves of replicas
     #[command(after_help = moves::HELP)]
     Moves(moves::MovesArgs),
-    /// Says whether stopping a node would interrupt anything
+    /// Says whether stopping some nodes, or a rack, would interrupt anything
     CanStop(can_stop::CanStopArgs),
     /// Shows what the replicas of offline partitions have, then runs an unclean election
     Recover(recover::RecoverArgs),

@@ -24,7 +24,7 @@ use super::{
     follow::{Awaited, follow},
     preview,
     proposal::Proposal,
-    throttle,
+    rack_risks, throttle,
 };
 use crate::{
     connection_flags::for_this_cluster,
@@ -110,8 +110,9 @@ pub(crate) async fn show(
     if args.throttle.is_some() {
         throttle_settings::check_available(cluster, &proposal.snapshot).await?;
     }
-    json_preview::add(|| preview::to_json(proposal));
-    output::text(&preview::format(proposal, args.throttle))
+    let warnings = rack_risks::warnings(cluster, proposal).await;
+    json_preview::add(|| preview::to_json(proposal, &warnings));
+    output::text(&preview::format(proposal, &warnings, args.throttle))
 }
 
 /// Fails if another client has reassigned a planned partition while the question was open.

@@ -7,6 +7,7 @@ pub(crate) mod execute;
 pub(crate) mod follow;
 mod preview;
 pub(crate) mod proposal;
+mod rack_risks;
 pub(crate) mod throttle;
 
 use std::collections::BTreeSet;

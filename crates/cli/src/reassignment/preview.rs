@@ -51,7 +51,7 @@ struct NodeChange {
     received_bytes: u64,
 }
 
-pub(crate) fn format(proposal: &Proposal, throttle: Option<u64>) -> String {
+pub(crate) fn format(proposal: &Proposal, warnings: &[String], throttle: Option<u64>) -> String {
     let changes = node_changes(proposal);
     let rows = proposal
         .snapshot
@@ -64,12 +64,13 @@ pub(crate) fn format(proposal: &Proposal, throttle: Option<u64>) -> String {
         text += &(largest_moves(&proposal.plan.moves) + "\n");
     }
     let received_max = changes.values().map(|change| change.received_bytes).max().unwrap_or(0);
-    let lines = remarks(proposal).into_iter().chain([summary(proposal, throttle, received_max)]);
+    let lines = remarks(proposal).into_iter().chain(warnings.iter().cloned());
+    let lines = lines.chain([summary(proposal, throttle, received_max)]);
     lines.fold(text, |text, line| text + &line + "\n")
 }
 
 /// Returns the fields that [`super::MOVE_LISTS`] names, with every move.
-pub(crate) fn to_json(proposal: &Proposal) -> Value {
+pub(crate) fn to_json(proposal: &Proposal, warnings: &[String]) -> Value {
     let ids = |ids: &[BrokerId]| Vec::from_iter(ids.iter().map(|id| id.0));
     let load = |it: NodeLoad| {
         let NodeLoad { replicas, leaders, size_bytes } = it;
@@ -98,11 +99,12 @@ pub(crate) fn to_json(proposal: &Proposal) -> Value {
     let skipped = proposal.plan.skipped.iter().map(|it| {
         json!({ "topic": it.topic, "partition": it.partition, "reason": it.reason.to_string() })
     });
+    let notes = [&remarks(proposal), warnings].concat();
     json!({
         "nodes": Value::from_iter(nodes),
         "moves": Value::from_iter(moves),
         "skipped": Value::from_iter(skipped),
-        "notes": remarks(proposal),
+        "notes": notes,
     })
 }
 
@@ -273,7 +275,7 @@ this preview assumes that 1 running move will finish
 sizes may be too low, because these nodes reported no sizes: 3
 2 moves, 1.0 MiB to copy, 3 leader changes; at least 1m 4s at 16.0 KiB/s
 ";
-        assert_eq!(format(&proposal, Some(MIB / 64)), expected);
+        assert_eq!(format(&proposal, &[], Some(MIB / 64)), expected);
         let error = proposal.check_complete().unwrap_err().to_string();
         let reason = "1 partition could not move; t-2: the partition has no leader";
         assert!(error.contains(reason), "{error}");
@@ -292,7 +294,8 @@ sizes may be too low, because these nodes reported no sizes: 3
     fn the_preview_of_ten_thousand_partitions_fits_on_a_screen() {
         let cluster = snapshot(2, &vec![&[1][..]; 10_000]);
         let moves = (0..5000).map(|index| moved(index, &[1], &[2])).collect();
-        let text = format(&proposal(cluster, moves, (5000..10_000).map(offline).collect()), None);
+        let text =
+            format(&proposal(cluster, moves, (5000..10_000).map(offline).collect()), &[], None);
         assert!(text.lines().count() <= 24 && text.len() < 1500, "{text}");
         assert!(text.contains("... and 4990 more\n"), "{text}");
         assert!(text.ends_with("5000 moves, 4.9 GiB to copy, 5000 leader changes\n"), "{text}");

@@ -107,6 +107,10 @@ impl Proposal {
                  recover`, which keeps tiered records and the topic's other partitions"
             }
             SkipReason::TooFewBrokers => "start or add a node",
+            SkipReason::RackDown => {
+                "start a node of that rack. If the rack won't return, remove each of its nodes \
+                 with `tidelog cluster remove`"
+            }
             SkipReason::LastInSyncReplica => {
                 "wait until the partition's other replicas are in sync"
             }

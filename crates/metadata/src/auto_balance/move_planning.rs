@@ -94,6 +94,14 @@ impl PlanningJob {
         for id in &self.rules.leaving {
             drain(&mut layout.brokers, *id);
         }
+        // A rebuild has waited long enough, and balancing restores the racks afterwards.
+        if self.rules.leaving.iter().any(|id| self.image.placement(*id) != Placement::Draining) {
+            for broker in layout.brokers.iter_mut().filter(|broker| !broker.is_alive) {
+                if broker.placement == Placement::Open {
+                    broker.placement = Placement::Cordoned;
+                }
+            }
+        }
         let states = self.image.topics().iter().flat_map(|topic| topic.partitions());
         for (partition, (_, state)) in layout.partitions.iter_mut().zip(states) {
             if state.is_reassigning() {

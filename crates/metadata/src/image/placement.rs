@@ -1,10 +1,13 @@
 //! Which brokers take new replicas, and the image as the balancer sees it.
 
-use tidelog_balancer::{Broker, Layout, Partition, Placement};
+use tidelog_balancer::{Broker, Layout, Partition, Placement, RackMember, Racks};
 use tidelog_types::{BrokerId, TopicIdPartition};
 
 use super::{BrokerRegistration, MetadataImage, TopicImage};
-use crate::record::{ConfigResource, PartitionRegistration, ProcessRole};
+use crate::{
+    MIN_INSYNC, MinInsync,
+    record::{ConfigResource, PartitionRegistration, ProcessRole},
+};
 
 /// The key of the broker setting that keeps new replicas off a broker (KIP-1066).
 pub const CORDONED_LOG_DIRS: &str = "cordoned.log.dirs";
@@ -66,6 +69,39 @@ impl MetadataImage {
         move |replicas: &[BrokerId]| {
             open + replicas.iter().filter(|id| self.placement(**id) == Placement::Cordoned).count()
         }
+    }
+
+    /// Returns the racks of all registered nodes.
+    #[must_use]
+    pub fn racks(&self) -> Racks<'_> {
+        Racks::new(self.cluster.brokers().map(|node| RackMember {
+            id: node.broker_id,
+            rack: node.rack.as_deref(),
+            is_broker: self.serves_clients(node),
+        }))
+    }
+
+    /// Returns whether the loss of one rack would stop a partition that is not being reassigned.
+    #[must_use]
+    pub fn has_rack_risk(&self) -> bool {
+        let racks = self.racks();
+        self.topics.iter().any(|topic| {
+            topic.partitions().any(|(_, state)| {
+                let replicas = state.replicas.iter().copied();
+                if state.is_reassigning() || !racks.is_suspect(replicas.clone()) {
+                    return false;
+                }
+                let min_isr = state.min_insync_replicas(self.stored_min_insync(topic.name()));
+                racks.partition_risk(replicas, min_isr).is_some()
+            })
+        })
+    }
+
+    /// Returns a topic's `min.insync.replicas`. A cluster of several nodes has stored its default.
+    fn stored_min_insync(&self, topic: &str) -> MinInsync {
+        let resources = [ConfigResource::Topic(topic.to_owned()), ConfigResource::Broker(None)];
+        let value = resources.iter().find_map(|it| self.configs.get(it)?.get(MIN_INSYNC));
+        self.configs.min_insync(topic, value.and_then(|value| value.parse().ok()).unwrap_or(1))
     }
 
     /// Describes the cluster to the balancer. A partition that is being reassigned appears with its

@@ -8,6 +8,7 @@ mod a_node_on_a_full_disk_still_votes;
 mod a_returned_node_leads_again;
 mod a_slow_disk_leaves_the_isr;
 mod a_wiped_node_replicates_everything_again;
+mod a_zone_outage_stops_no_writes;
 mod absent_nodes_catch_up;
 mod bench_verify_passes_under_faults;
 mod clients_learn_of_a_silent_node;

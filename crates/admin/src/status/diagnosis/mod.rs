@@ -7,6 +7,7 @@ pub(crate) mod full_disks;
 mod mirrors;
 pub(crate) mod nodes;
 pub(crate) mod partitions;
+pub(super) mod racks;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,7 +44,7 @@ pub struct StatusFacts {
     pub cluster: ClusterFacts,
     /// The storage of the brokers that describe their log directories, by id.
     pub storage: BTreeMap<i32, Storage>,
-    /// The settings of the topics that lack in-sync replicas or fill a disk.
+    /// The settings of the topics that lack in-sync replicas, crowd a rack or fill a disk.
     pub configs: BTreeMap<String, TopicConfig>,
     /// The known limits on the size of each topic's replicas.
     pub size_limits: BTreeMap<String, ReplicaLimit>,
@@ -120,6 +121,7 @@ pub enum Severity {
 /// Returns the problems and then the warnings.
 pub fn diagnose(facts: &StatusFacts) -> Vec<Finding> {
     let mut findings = nodes::findings(facts);
+    findings.extend(racks::findings(facts));
     findings.extend(partitions::findings(facts));
     findings.extend(mirrors::findings(facts));
     findings.extend(disk_limits::finding(facts));

@@ -1,4 +1,4 @@
-//! Diagnoses the nodes: whether they run and can be reached, and their disks, clocks and votes.
+//! Diagnoses the nodes: whether they run and can be reached, and their disks and clocks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use crate::{
     cluster_facts::{ClusterFacts, Contact, NodeFacts, NodeState, QuorumFacts},
     group::losses::reset_command,
     offset_argument::local_time,
-    text::{abbreviated_list, count, shell_word},
+    text::{abbreviated_list, shell_word},
     transaction::show_age,
 };
 
@@ -58,7 +58,6 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
         }),
     );
     findings.extend(wrong_clocks(cluster));
-    findings.extend(voters_in_one_rack(cluster));
     findings.extend(missing_authorizer(cluster));
     findings.extend(acls_not_enforced(cluster));
     findings.extend(stores_on_data_disks(cluster));
@@ -330,22 +329,6 @@ fn wrong_clocks(cluster: &ClusterFacts) -> Vec<Finding> {
     let nodes = known.iter().filter_map(|(id, ms)| wrong(cluster.names([*id]), *ms, others));
     let own = wrong("this machine".to_owned(), 0, "the cluster's").map(|it| it.warning_if(true));
     nodes.map(|finding| finding.warning_if(is_ambiguous)).chain(own).collect()
-}
-
-fn voters_in_one_rack(cluster: &ClusterFacts) -> Option<Finding> {
-    let voters = cluster.quorum.voters();
-    let mut racks: BTreeMap<&str, usize> = BTreeMap::new();
-    for rack in voters.iter().filter_map(|id| cluster.nodes.get(id)?.rack.as_deref()) {
-        *racks.entry(rack).or_default() += 1;
-    }
-    let (rack, in_rack) = racks.into_iter().find(|(_, n)| *n > 1 && *n > voters.len() / 2)?;
-    let text = format!(
-        "{in_rack} of {} are in rack {rack}: if it fails, the metadata quorum loses its majority",
-        count(voters.len() as u64, "voter")
-    );
-    let remedy = "run nodes in three racks, each with its broker.rack. The controller then \
-                  spreads the voters over the racks";
-    Some(Finding::new(Kind::VotersInOneRack, text, remedy))
 }
 
 fn missing_authorizer(cluster: &ClusterFacts) -> Option<Finding> {

@@ -211,7 +211,11 @@ fn single_copies(cluster: &ClusterFacts) -> Option<Finding> {
         "add replicas: a single copy is offline while its node is down, and lost if the disk fails";
     let absent = Vec::from_iter(cluster.brokers().filter(|id| !cluster.is_serving(*id)));
     let mut singles = cluster.partitions.iter().filter(|it| it.replicas.len() == 1);
+    let serving_racks = cluster.brokers().filter(|id| !absent.contains(id));
+    let serving_racks = BTreeSet::from_iter(serving_racks.map(|id| &cluster.nodes[&id].rack));
+    let is_rack_down = absent.iter().any(|id| !serving_racks.contains(&cluster.nodes[id].rack));
     let must_wait = cluster.brokers().count() - absent.len() < cluster.brokers().count().min(3)
+        || (is_rack_down && serving_racks.len() < 3)
         || singles.any(|partition| absent.contains(&partition.replicas[0]));
     if must_wait {
         let remedy = format!("bring back {}. Then {remedy}", broker_list(absent));

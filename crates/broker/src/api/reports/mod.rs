@@ -9,6 +9,7 @@ pub(crate) mod loss_report;
 pub(crate) mod node_limits;
 pub(crate) mod node_report;
 mod oversized_groups;
+pub(crate) mod rack_risks;
 mod remote_store_report;
 pub(crate) mod retention_holds;
 pub(crate) mod stalls;

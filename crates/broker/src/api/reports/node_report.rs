@@ -144,6 +144,7 @@ impl Broker {
         kinds.extend(self.oversized_group_problems(&|_| true).iter().map(|problem| problem.kind));
         kinds.extend(self.reset_problems(&|_| true).iter().map(|problem| problem.kind));
         kinds.extend(self.hold_problems(&|_| true).iter().map(|problem| problem.kind));
+        kinds.extend(self.rack_risks());
         if logs.unavailable.get() + logs.damaged.get() > 0 {
             kinds.push(Kind::DamagedPartitions);
         }
@@ -163,6 +164,8 @@ impl Broker {
         metrics.limit_usage.replace(ratios);
         metrics.nodes.set(self.image.load().cluster().brokers().count() as i64);
         let voters = self.voter_ids(&self.image.load());
+        metrics.is_voter.set(voters.contains(&self.identity.node_id).into());
+        metrics.is_broker.set((!self.settings.broker.is_only_controller()).into());
         let unreachable = self.cluster.iter().flat_map(|it| it.peers.broken_links().outbound);
         metrics.unreachable_voters.set(unreachable.filter(|id| voters.contains(id)).count() as i64);
         self.metrics.authorizer.enabled.set(self.has_authorizer().into());
@@ -263,7 +266,7 @@ impl Broker {
     }
 
     /// Returns the node id of each voter that is registered.
-    fn voter_ids(&self, image: &MetadataImage) -> Vec<BrokerId> {
+    pub(super) fn voter_ids(&self, image: &MetadataImage) -> Vec<BrokerId> {
         let voters = self.raft.group().voters;
         let voting = image.cluster().brokers().filter(|broker| {
             [broker.raft_id, broker.replaced_raft_id].iter().flatten().any(|id| voters.contains(id))

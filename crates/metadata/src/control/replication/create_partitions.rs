@@ -86,7 +86,7 @@ impl Controller {
         let first_replicas = topic.partition(0).map(|partition| partition.target_replicas().len());
         let factor = first_replicas.expect("a topic must have a partition");
         let replicas = match &request.assignments {
-            None => self.place_more(more, factor, records.len())?,
+            None => self.place_more(&request.name, more, factor, records.len())?,
             Some(assignments) => {
                 self.check_new_assignments(topic, assignments, more, factor)?;
                 assignments.clone()
@@ -111,12 +111,14 @@ impl Controller {
 
     fn place_more(
         &self,
+        topic: &str,
         more: usize,
         factor: usize,
         planned: usize,
     ) -> Result<Vec<Vec<BrokerId>>, ControllerError> {
         let first = self.image.topics().partition_count() as usize + planned;
-        let placed = place_replicas(&self.candidates(), more, factor, first);
+        let min_isr = self.initial_min_isr(topic, None, factor);
+        let placed = place_replicas(&self.candidates(), more, factor, min_isr, first);
         placed.map_err(|error| self.unable_to_place(factor, error))
     }
 

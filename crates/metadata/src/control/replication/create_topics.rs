@@ -7,7 +7,10 @@ use tidelog_types::{
     topic_settings::TopicSettings,
 };
 
-use super::topic_name::{check_topic_name, is_internal_topic};
+use super::{
+    MIN_INSYNC,
+    topic_name::{check_topic_name, is_internal_topic},
+};
 use crate::{
     control::{
         configs::{check_topic_configs, topic_config_records},
@@ -154,7 +157,7 @@ impl Controller {
         }
         let enables_store = self.admit_tiering(&topic.name, &configs)?;
         let replicas = match topic.assignments.as_slice() {
-            [] => self.place_partitions(topic, plan)?,
+            [] => self.place_partitions(topic, &configs, plan)?,
             assignments => {
                 check_manual_assignment(topic)?;
                 plan.check_partitions(assignments.len())?;
@@ -229,6 +232,7 @@ impl Controller {
     fn place_partitions(
         &self,
         topic: &CreateTopic,
+        configs: &BTreeMap<String, String>,
         plan: &CreateTopicsPlan<'_>,
     ) -> Result<Vec<Vec<BrokerId>>, ControllerError> {
         let replication_factor = match topic.replication_factor {
@@ -253,8 +257,23 @@ impl Controller {
         let (partitions, replicas) = (num_partitions as usize, replication_factor as usize);
         plan.check_partitions(partitions)?;
         let first = self.image.topics().partition_count() as usize + plan.partitions;
-        let placed = place_replicas(&plan.candidates, partitions, replicas, first);
+        let min_isr = self.initial_min_isr(&topic.name, configs.get(MIN_INSYNC), replicas);
+        let placed = place_replicas(&plan.candidates, partitions, replicas, min_isr, first);
         placed.map_err(|error| self.unable_to_place(replicas, error))
+    }
+
+    /// Returns a new partition's `min.insync.replicas`. `requested` is a value that the image
+    /// doesn't have yet.
+    pub(super) fn initial_min_isr(
+        &self,
+        topic: &str,
+        requested: Option<&String>,
+        replicas: usize,
+    ) -> usize {
+        match requested.and_then(|value| value.parse().ok()) {
+            Some(minimum) => minimum,
+            None => self.election_rules(topic).min_insync_replicas.for_replicas(replicas) as usize,
+        }
     }
 
     /// Builds the error for partitions that too few brokers can take.

@@ -7,7 +7,7 @@ use tidelog_types::BrokerId;
 use super::partition_change::{diff_partition, update_leader_and_isr};
 use crate::{
     controller::{Controller, ControllerResult},
-    image::TopicImage,
+    image::{ClusterImage, TopicImage},
     record::{MetadataRecord, PartitionChange},
     replica_placement::Candidate,
 };
@@ -50,14 +50,15 @@ impl Controller {
             load.entry(state.replicas[0]).or_default().preferred += 1;
             state.replicas.iter().for_each(|id| load.entry(*id).or_default().replicas += 1);
         }
-        let active: Vec<_> = self.candidates().into_iter().filter(|it| it.active).collect();
+        let (candidates, cluster) = (self.candidates(), self.image.cluster());
         let rules = self.election_rules(topic.name());
         let mut changes = Vec::new();
         for (number, before) in topic.partitions() {
             if before.is_reassigning() || before.replicas.len() >= factor {
                 continue;
             }
-            let new_replicas = choose_new_replicas(&active, &before.replicas, factor, &mut load);
+            let new_replicas =
+                choose_new_replicas(&candidates, cluster, &before.replicas, factor, &mut load);
             if new_replicas.is_empty() {
                 continue;
             }
@@ -72,26 +73,31 @@ impl Controller {
     }
 }
 
-/// Chooses the brokers for the missing replicas, preferring unused racks and then the brokers with
-/// the fewest replicas.
+/// Chooses the brokers for the missing replicas, preferring the racks and then the brokers with
+/// the fewest replicas. A replica waits for a better rack that is down, unless it is the second.
 fn choose_new_replicas(
-    active: &[Candidate],
+    candidates: &[Candidate],
+    cluster: &ClusterImage,
     present: &[BrokerId],
     factor: usize,
     load: &mut BTreeMap<BrokerId, BrokerLoad>,
 ) -> Vec<BrokerId> {
     let mut holders = present.to_vec();
     while holders.len() < factor {
-        let has_rack = |candidate: &Candidate| {
-            let mut there = active.iter().filter(|other| holders.contains(&other.broker_id));
-            there.any(|other| other.rack == candidate.rack)
+        let rack_mates = |candidate: &Candidate| {
+            let registered = holders.iter().filter_map(|id| cluster.broker(*id));
+            registered.filter(|holder| holder.rack == candidate.rack).count()
         };
-        let free = active.iter().filter(|candidate| !holders.contains(&candidate.broker_id));
-        let next = free.min_by_key(|candidate| {
+        let free = candidates.iter().filter(|candidate| !holders.contains(&candidate.broker_id));
+        let usable = free.filter(|candidate| candidate.active || holders.len() > 1);
+        let next = usable.min_by_key(|candidate| {
             let load = load.get(&candidate.broker_id).copied().unwrap_or_default();
-            (has_rack(candidate), load.replicas, candidate.broker_id)
+            (rack_mates(candidate), !candidate.active, load.replicas, candidate.broker_id)
         });
-        let Some(next) = next.map(|candidate| candidate.broker_id) else { break };
+        let next = match next {
+            Some(candidate) if candidate.active => candidate.broker_id,
+            _ => break,
+        };
         load.entry(next).or_default().replicas += 1;
         holders.push(next);
     }

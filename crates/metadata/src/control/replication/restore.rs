@@ -309,7 +309,8 @@ impl Controller {
         let has_default_factor = topic.is_growing && !self.config.is_explicit(REPLICATION_FACTOR);
         let wanted_factor = final_replicas(topic.replication_factor, has_default_factor);
         let factor = wanted_factor.min(candidates.len()).max(1);
-        let placed = place_replicas(&candidates, topic.remote_logs.len(), factor, first);
+        let min_isr = self.initial_min_isr(name, topic.configs.get(super::MIN_INSYNC), factor);
+        let placed = place_replicas(&candidates, topic.remote_logs.len(), factor, min_isr, first);
         let placed = placed.map_err(|error| self.unable_to_place(factor, error))?;
         usage.add_partitions(&placed)?;
 

@@ -1,13 +1,15 @@
-//! Tests of how the offsets topic of a single node gains replicas as other nodes join.
+//! Tests of how the offsets topic of a single node gains replicas as other nodes join, and of
+//! the racks that new replicas go to.
 
 use std::collections::BTreeSet;
 
+use proptest::prelude::*;
 use tidelog_types::setting_definition::{Kind, Property};
 
 use super::*;
 use crate::{
-    BrokerSetting, CreateTopic,
-    test_controller::{ControllerTest, topic},
+    BrokerSetting, CreatePartitions, CreateTopic, RegisterBrokerRequest,
+    test_controller::{ControllerTest, registration, topic},
 };
 
 const TOPIC: &str = "__consumer_offsets";
@@ -80,4 +82,71 @@ fn internal_topics_reach_their_replication_factor_as_brokers_join() {
     let mut leaders: Vec<_> = leaders.collect();
     leaders.sort_unstable();
     assert_eq!(leaders, [1, 1, 2, 2, 3, 3], "each leads a third");
+}
+
+#[test]
+fn a_third_replica_waits_for_the_rack_that_is_down() {
+    let mut test = alone();
+    // Broker 2 shares the first broker's lack of a rack.
+    for (broker_id, rack) in [(2, None), (3, Some("b")), (4, Some("c"))] {
+        join_rack(&mut test, broker_id, rack, false);
+    }
+    test.fence(4).expect("its present registration");
+    for (is_back, expected) in [(false, &[1, 3][..]), (true, &[1, 3, 4])] {
+        if is_back {
+            test.unfence(4).expect("its present registration");
+        }
+        let planned = test.controller.grow_internal_topics();
+        test.play(planned);
+        catch_up(&mut test);
+        assert_eq!(test.controller.grow_internal_topics().records, []);
+        for partition in 0..6 {
+            let replicas = test.partition(TOPIC, partition).replicas.iter().map(|id| id.0);
+            assert_eq!(Vec::from_iter(BTreeSet::from_iter(replicas)), expected);
+        }
+    }
+}
+
+fn join_rack(test: &mut ControllerTest, broker_id: i32, rack: Option<&str>, is_cordoned: bool) {
+    let rack = rack.map(str::to_owned);
+    let request = RegisterBrokerRequest { rack, is_cordoned, ..registration(broker_id, 1) };
+    let planned = test.controller.register_broker(&request, &test.own);
+    test.play(planned).expect("a valid registration");
+    test.unfence(broker_id).expect("its present registration");
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn new_partitions_use_every_rack_with_a_node_that_is_not_cordoned(
+        nodes in prop::collection::vec(("[a-d]", any::<bool>(), prop::bool::weighted(0.2)), 2..8),
+    ) {
+        let mut test = ControllerTest::with_brokers(1);
+        let mut open = BTreeMap::from([(BrokerId(1), None)]);
+        for (broker_id, (rack, is_down, is_cordoned)) in (2..).zip(&nodes) {
+            join_rack(&mut test, broker_id, Some(rack), *is_cordoned);
+            if *is_down {
+                test.fence(broker_id).expect("its present registration");
+            }
+            if !is_cordoned {
+                open.insert(BrokerId(broker_id), Some(rack));
+            }
+        }
+        let factor = open.len().min(3);
+        test.create(&[topic("t", 4, factor as i16)]);
+        let more = CreatePartitions { name: "t".to_owned(), count: 8, assignments: None };
+        let planned = test.controller.create_partitions(&[more], false);
+        test.play(planned);
+        let racks = BTreeSet::from_iter(open.values()).len();
+        for partition in 0..8 {
+            let state = test.partition("t", partition);
+            prop_assert!(state.replicas.iter().all(|id| open.contains_key(id)), "{:?}", state);
+            let used = BTreeSet::from_iter(state.replicas.iter().map(|id| open[id]));
+            prop_assert_eq!(used.len(), racks.min(factor));
+            let active = state.replicas.iter().filter(|id| test.image.cluster().is_active(**id));
+            prop_assert_eq!(&state.isr, &Vec::from_iter(active.copied()));
+            prop_assert!(state.elr.is_empty() && state.leader == Some(state.replicas[0]));
+        }
+    }
 }
