@@ -3,8 +3,10 @@
 use std::{process::Command, thread, time::Duration};
 
 use tidelog_tests::{
-    cluster::Cluster,
-    external_programs::{run, tool},
+    batch::Batch,
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::{run, tool, wait_until},
+    groups::{commit, coordinator},
     interactive_process::InteractiveProcess,
     node::{Node, Options},
     topics::{NewTopic, wait_until_in_sync},
@@ -40,6 +42,23 @@ fn kafka_go_consumes_in_a_group() {
 #[test]
 fn sarama_consumes_in_a_group() {
     assert_passes(Command::new(tool("go/sarama-groups")), &grouping_node());
+}
+
+#[test]
+fn the_requests_of_kafka_exporter_find_offsets_and_lags() {
+    let cluster = Cluster::start(3, Options::default().set("offsets.topic.num.partitions", "3"));
+    NewTopic::on("orders", &[&[1, 2, 3]]).create(&cluster[1]);
+    wait_until_in_sync(&cluster, "orders", 3);
+    let records = Batch::new(vec![vec![7; 10]; 5]).encode().freeze();
+    assert_eq!(cluster[1].wire().produce("orders", records).unwrap(), (0, 0));
+    wait_until("the group commits", CLUSTER_TIMEOUT, || {
+        let Some(node) = coordinator(&mut cluster[1].wire(), "billing") else { return false };
+        commit(&mut cluster[node].wire(), "billing", "orders", 2).unwrap() == 0
+    });
+    let mut program = Command::new(tool("go/sarama-exporter"));
+    program.arg(cluster[2].bootstrap());
+    let expected = "3 brokers, 3 in sync, offsets 0 to 5\nbilling: 0 members, lag 3\n";
+    assert_eq!(run(program, ""), expected);
 }
 
 /// With `acks=all`, sarama would give up after 0.3 s, and kafka-go after 7 s.

@@ -27,7 +27,7 @@ image() {
     check "docker build" build_image /src /lab/bin/tidelog --tag tidelog
     context() {
         printf 'FROM scratch\nCOPY . /\n' | docker build --file - --output /lab/context /src &&
-            (cd /lab/context && ls Cargo.lock docs/operations/{alerts.yml,dashboard.json,deploy/tidelog.service} crates/*/proto)
+            (cd /lab/context && ls Cargo.lock docs/operations/{alerts.yml,dashboard.json,kafka-metrics.yml,deploy/tidelog.service} crates/*/proto)
     }
     check "the build context has what the build includes" context
     edited() {

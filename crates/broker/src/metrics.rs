@@ -126,6 +126,10 @@ metrics_table! {
         pub bytes: IntCounter = counter("tidelog_produce_bytes_total");
         /// Records that producers wrote.
         pub records: IntCounter = counter("tidelog_produce_records_total");
+        /// Produce requests, counted once for each of their partitions.
+        pub partition_requests: IntCounter = counter("tidelog_produce_partition_requests_total");
+        /// Errors in Produce responses that Kafka counts as failures, such as too small an ISR.
+        pub failures: IntCounter = counter("tidelog_produce_failures_total");
         /// Produce requests that were dropped because the client had closed its connection.
         pub abandoned: IntCounter = counter("tidelog_produce_abandoned_requests_total");
         /// Batches that producers sent again. They are acknowledged and not written twice.
@@ -150,6 +154,10 @@ metrics_table! {
         pub bytes: IntCounter = counter("tidelog_fetch_bytes_total");
         /// Partitions that fetch requests checked. Fetch sessions save most of this work.
         pub partition_reads: IntCounter = counter("tidelog_fetch_partition_looks_total");
+        /// Fetch requests of consumers, counted once for each partition that they read.
+        pub partition_requests: IntCounter = counter("tidelog_fetch_partition_requests_total");
+        /// Errors in Fetch responses that Kafka counts as failures, such as damaged records.
+        pub failures: IntCounter = counter("tidelog_fetch_failures_total");
         /// Open fetch sessions.
         pub sessions: IntGauge = gauge("tidelog_fetch_sessions");
         /// Partitions in all fetch sessions together.
@@ -164,6 +172,13 @@ metrics_table! {
     pub struct LogMetrics {
         /// Partitions that this node leads.
         pub partitions: IntGauge = gauge("tidelog_partitions");
+        /// Partitions that have a replica on this node, as the leader or as a follower.
+        pub hosted: IntGauge = gauge("tidelog_partitions_hosted");
+        /// Partitions in the whole cluster.
+        pub in_cluster: IntGauge = gauge("tidelog_partitions_in_cluster");
+        /// Partitions that their first replica doesn't lead, in the whole cluster.
+        pub without_preferred_leader: IntGauge =
+            gauge("tidelog_partitions_without_preferred_leader");
         /// Partitions that refuse all reads and writes, because records may be missing.
         pub unavailable: IntGauge = gauge("tidelog_partitions_unavailable");
         /// Partitions that refuse reads of damaged records. Their other records are served.
@@ -198,6 +213,23 @@ metrics_table! {
         pub under_replicated: IntGauge = gauge("tidelog_partitions_under_replicated");
         /// Partitions led here that refuse writes with acks=all: too few replicas are in sync.
         pub under_min_isr: IntGauge = gauge("tidelog_partitions_under_min_isr");
+        /// Partitions led here that have exactly their minimum of replicas in sync.
+        pub at_min_isr: IntGauge = gauge("tidelog_partitions_at_min_isr");
+        /// 1 for a partition led here whose ISR is `at` or `under` its minimum size.
+        pub min_isr: SeriesTable<3> =
+            gauge_table("tidelog_partition_min_isr", ["state", "topic", "partition"]);
+        /// Replicas of a partition led here, including those being added.
+        pub replicas: SeriesTable<2> =
+            gauge_table("tidelog_partition_replicas", ["topic", "partition"]);
+        /// Partitions led here whose replicas are being moved.
+        pub reassigning: IntGauge = gauge("tidelog_partitions_reassigning");
+        /// Times that this leader removed lagging followers from an ISR. Fenced ones don't count.
+        pub isr_shrinks: IntCounter = counter("tidelog_replication_isr_shrinks_total");
+        /// Times that this leader added a follower to an ISR.
+        pub isr_expansions: IntCounter = counter("tidelog_replication_isr_expansions_total");
+        /// Changes of an ISR that this leader proposed and the controller refused.
+        pub isr_update_failures: IntCounter =
+            counter("tidelog_replication_isr_update_failures_total");
         /// Records that a follower has not synced yet, in the partition with the largest lag.
         pub lag: SeriesTable<1> = gauge_table("tidelog_replication_lag_records", ["follower"]);
         /// Times that this node became the leader of a partition, except as its first leader.
@@ -244,6 +276,14 @@ metrics_table! {
         pub losses: SeriesTable<1> = gauge_table("tidelog_node_recorded_losses", ["kind"]);
         /// Nodes that are registered in the cluster, including those that are down.
         pub nodes: IntGauge = gauge("tidelog_nodes_registered");
+        /// Brokers in the cluster that are registered and not fenced.
+        pub active_brokers: IntGauge = gauge("tidelog_nodes_active_brokers");
+        /// Brokers in the cluster that are fenced, mostly because they are down.
+        pub fenced_brokers: IntGauge = gauge("tidelog_nodes_fenced_brokers");
+        /// 1 if this node has the broker role.
+        pub is_broker: IntGauge = gauge("tidelog_node_is_broker");
+        /// 1 while this node votes in the metadata group.
+        pub is_voter: IntGauge = gauge("tidelog_node_is_voter");
         /// Voters to which this node has no connection.
         pub unreachable_voters: IntGauge = gauge("tidelog_raft_voters_unreachable");
         /// The share of a limit that is in use.

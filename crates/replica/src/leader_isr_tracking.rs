@@ -437,6 +437,12 @@ impl Leader {
         self.isr.confirmed().len() < self.min_isr
     }
 
+    /// Whether the ISR has exactly its minimum size, so that it can't lose another replica.
+    #[must_use]
+    pub fn is_at_min_isr(&self) -> bool {
+        self.isr.confirmed().len() == self.min_isr
+    }
+
     /// Returns this leader's epoch.
     #[must_use]
     pub fn leader_epoch(&self) -> LeaderEpoch {

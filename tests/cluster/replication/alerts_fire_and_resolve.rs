@@ -1,6 +1,7 @@
 //! Tests the shipped alerts and dashboard in a real Prometheus: each test causes a condition, sees
 //! its alert fire, repairs it, and sees the alert resolve.
 
+mod kafka_metrics;
 mod many_groups;
 mod prometheus;
 #[allow(dead_code, reason = "the tests of clients use the rest")]

@@ -18,6 +18,8 @@ pub struct ReplicationStatus {
     pub in_sync: usize,
     /// Whether the ISR is too small for writes with `acks=all`.
     pub is_under_min_isr: bool,
+    /// Whether the ISR has exactly its minimum size.
+    pub is_at_min_isr: bool,
     /// Each follower, with the number of records that it has not synced yet.
     pub lags: Vec<(BrokerId, i64)>,
 }
@@ -276,6 +278,7 @@ impl Partition {
         Some(ReplicationStatus {
             in_sync: leader.isr().confirmed().len(),
             is_under_min_isr: leader.is_under_min_isr(),
+            is_at_min_isr: leader.is_at_min_isr(),
             lags: leader.followers().map(|(id, durable_end)| (id, lag(durable_end))).collect(),
         })
     }

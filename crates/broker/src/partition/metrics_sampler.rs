@@ -19,6 +19,8 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_PER_REPLICA: Duration = Duration::from_millis(1);
 /// The number of series of `tidelog_log_largest_bytes`.
 const LARGEST_LOGS: usize = 50;
+/// How many partitions of each state `tidelog_partition_min_isr` names.
+const MIN_ISR_PARTITIONS_MAX: usize = 100;
 
 /// The inputs of a sample.
 pub(crate) struct MetricsSampler {
@@ -37,6 +39,14 @@ struct ReplicaSize<'a> {
     is_leader: bool,
 }
 
+/// The partitions led here that are at their minimum ISR, or those that are under it.
+#[derive(Default)]
+struct MinIsrPartitions<'a> {
+    count: usize,
+    /// The topic and index of the first `MIN_ISR_PARTITIONS_MAX`.
+    named: Vec<(&'a str, i32)>,
+}
+
 impl MetricsSampler {
     /// Takes the first sample, and starts a thread that takes the others.
     ///
@@ -52,25 +62,36 @@ impl MetricsSampler {
         self.sample_replication(&topics);
         let sizes = replica_sizes(&topics);
         self.export_topic_sizes(&sizes);
-        self.export_partition_sizes(sizes);
+        self.export_partitions(&topics, sizes);
         let damage = self.replicas.damaged_partitions();
+        self.metrics.logs.hosted.set(damage.hosted as i64);
         self.metrics.logs.unavailable.set(damage.unavailable.count as i64);
         self.metrics.logs.damaged.set(damage.damaged.count as i64);
         PAUSE_MIN.max(PAUSE_PER_REPLICA * u32::try_from(damage.hosted).unwrap_or(u32::MAX))
     }
 
     fn sample_replication(&self, topics: &Topics) {
-        let (mut under_min_isr, mut lags) = (0, BTreeMap::<BrokerId, i64>::new());
-        let led = topics.iter().flat_map(|topic| topic.led_partitions());
-        for replication in led.filter_map(|partition| partition.replication_status()) {
-            under_min_isr += i64::from(replication.is_under_min_isr);
-            for (follower, lag) in replication.lags {
-                let greatest = lags.entry(follower).or_default();
-                *greatest = lag.max(*greatest);
+        let mut at_min_isr = MinIsrPartitions::default();
+        let mut under_min_isr = MinIsrPartitions::default();
+        let mut lags = BTreeMap::<BrokerId, i64>::new();
+        for topic in topics.iter() {
+            for partition in topic.led_partitions() {
+                let Some(replication) = partition.replication_status() else { continue };
+                if replication.is_under_min_isr {
+                    under_min_isr.add(&topic.name, partition.id().partition);
+                } else if replication.is_at_min_isr {
+                    at_min_isr.add(&topic.name, partition.id().partition);
+                }
+                for (follower, lag) in replication.lags {
+                    let greatest = lags.entry(follower).or_default();
+                    *greatest = lag.max(*greatest);
+                }
             }
         }
         let metrics = &self.metrics.replication;
-        metrics.under_min_isr.set(under_min_isr);
+        metrics.at_min_isr.set(at_min_isr.count as i64);
+        metrics.under_min_isr.set(under_min_isr.count as i64);
+        metrics.min_isr.replace(at_min_isr.series("at").chain(under_min_isr.series("under")));
         metrics.lag.replace(lags.into_iter().map(|(id, lag)| ([id.to_string()], lag as f64)));
     }
 
@@ -84,13 +105,43 @@ impl MetricsSampler {
         self.metrics.logs.topic_sizes.replace(series);
     }
 
-    fn export_partition_sizes(&self, mut sizes: Vec<ReplicaSize<'_>>) {
+    fn export_partitions(&self, topics: &Topics, mut sizes: Vec<ReplicaSize<'_>>) {
         let metrics = &self.metrics.logs;
         let led = || sizes.iter().filter(|size| size.is_leader && size.bytes > 0);
         metrics.size.set(led().map(|size| size.bytes as i64).sum());
         export_sizes(&metrics.largest, led().take(LARGEST_LOGS));
         keep_first(&mut sizes, self.partitions_max, &self.metrics.omitted.partition_sizes);
         export_sizes(&metrics.partition_sizes, sizes.iter());
+        self.metrics.replication.replicas.replace(sizes.iter().filter_map(|size| {
+            let led = topics.named(size.topic).ok()?.partition(size.partition).ok()?;
+            let followers = led.replication_status()?.lags.len();
+            Some((size.labels(), (followers + 1) as f64))
+        }));
+    }
+}
+
+impl ReplicaSize<'_> {
+    fn labels(&self) -> [String; 2] {
+        [self.topic.to_owned(), self.partition.to_string()]
+    }
+}
+
+impl<'a> MinIsrPartitions<'a> {
+    fn add(&mut self, topic: &'a str, partition: i32) {
+        self.count += 1;
+        if self.named.len() < MIN_ISR_PARTITIONS_MAX {
+            self.named.push((topic, partition));
+        }
+    }
+
+    /// Returns a series for each named partition, and one without a topic that counts the others.
+    /// So their sum is exact, and is 0 rather than absent in a healthy cluster.
+    fn series(&self, state: &str) -> impl Iterator<Item = ([String; 3], f64)> {
+        let named = self.named.iter().map(move |(topic, partition)| {
+            ([state.to_owned(), (*topic).to_owned(), partition.to_string()], 1.0)
+        });
+        let others = (self.count - self.named.len()) as f64;
+        named.chain([([state.to_owned(), String::new(), String::new()], others)])
     }
 }
 
@@ -109,6 +160,5 @@ fn replica_sizes(topics: &Topics) -> Vec<ReplicaSize<'_>> {
 }
 
 fn export_sizes<'a>(table: &SeriesTable<2>, sizes: impl Iterator<Item = &'a ReplicaSize<'a>>) {
-    let labels = |size: &ReplicaSize<'_>| [size.topic.to_owned(), size.partition.to_string()];
-    table.replace(sizes.map(|size| (labels(size), size.bytes as f64)));
+    table.replace(sizes.map(|size| (size.labels(), size.bytes as f64)));
 }

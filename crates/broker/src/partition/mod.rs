@@ -183,6 +183,11 @@ impl Partition {
         self.topic_counters.produced(bytes, records);
     }
 
+    /// Counts a Fetch request that has read this partition, with or without a result.
+    pub(crate) fn count_fetch_request(&self) {
+        self.topic_counters.fetch_requested();
+    }
+
     /// Adds batches for a consumer to the traffic of the partition and of its topic.
     pub(crate) fn count_fetched(&self, bytes: u64) {
         self.counters.fetched(bytes);

@@ -2,7 +2,9 @@
 //!
 //! Nothing here takes the lock of a partition or of its log. `metrics_sampler` has what needs one.
 
-use tidelog_metadata::MetadataImage;
+use std::cell::LazyCell;
+
+use tidelog_metadata::{MetadataImage, ProcessRole};
 
 use crate::{metrics::BrokerMetrics, partition::replica_manager::Topics};
 
@@ -13,14 +15,8 @@ pub(crate) fn refresh_metrics(
     topics: &Topics,
     topics_max: usize,
 ) {
-    let states = image.topics().iter().flat_map(|topic| topic.partitions());
-    let leaderless = states.filter(|(_, state)| state.leader.is_none());
-    metrics.logs.without_leader.set(leaderless.count() as i64);
-
-    let led = topics.iter().flat_map(|topic| topic.led_partitions());
-    let states = led.filter_map(|partition| image.topics().partition(partition.id()));
-    let under_replicated = states.filter(|state| state.is_under_replicated());
-    metrics.replication.under_replicated.set(under_replicated.count() as i64);
+    count_partitions(metrics, image, topics);
+    count_brokers(metrics, image);
 
     // A hosted topic's series start at 0, or Prometheus would miss their first increase.
     let used = topics
@@ -29,6 +25,36 @@ pub(crate) fn refresh_metrics(
     let counters = used.map(|topic| (&*topic.name, &*topic.counters));
     metrics.topics.export(counters, topics_max, &metrics.omitted.topic_traffic);
     metrics.client_software.export();
+}
+
+fn count_partitions(metrics: &BrokerMetrics, image: &MetadataImage, topics: &Topics) {
+    let mut without_leader = 0;
+    let mut without_preferred_leader = 0;
+    let mut under_replicated = 0;
+    let mut reassigning = 0;
+    for topic in image.topics().iter() {
+        // Most partitions are healthy, and need no lookup of their topic.
+        let hosted = LazyCell::new(|| topics.with_id(topic.topic_id()));
+        let is_led_here = |index| hosted.is_some_and(|topic| topic.partition(index).is_ok());
+        for (index, state) in topic.partitions() {
+            without_leader += i64::from(state.leader.is_none());
+            without_preferred_leader += i64::from(state.leader.as_ref() != state.replicas.first());
+            under_replicated += i64::from(state.is_under_replicated() && is_led_here(index));
+            reassigning += i64::from(state.is_reassigning() && is_led_here(index));
+        }
+    }
+    metrics.logs.in_cluster.set(image.topics().partition_count() as i64);
+    metrics.logs.without_leader.set(without_leader);
+    metrics.logs.without_preferred_leader.set(without_preferred_leader);
+    metrics.replication.under_replicated.set(under_replicated);
+    metrics.replication.reassigning.set(reassigning);
+}
+
+fn count_brokers(metrics: &BrokerMetrics, image: &MetadataImage) {
+    let brokers =
+        || image.cluster().brokers().filter(|node| node.only_role != Some(ProcessRole::Controller));
+    metrics.health.active_brokers.set(brokers().filter(|broker| !broker.fenced).count() as i64);
+    metrics.health.fenced_brokers.set(brokers().filter(|broker| broker.fenced).count() as i64);
 }
 
 #[cfg(test)]
@@ -97,6 +123,11 @@ mod tests {
         });
         let page = page.recv_timeout(Duration::from_secs(60)).expect("a scrape takes no lock");
         assert_eq!(page.matches("\ntidelog_partition_size_bytes{").count(), 100);
+        assert_eq!(page.matches("\ntidelog_partition_replicas{").count(), 100);
+        // A hundred partitions at the minimum ISR, the rest of them, and none under it.
+        assert_eq!(page.matches("\ntidelog_partition_min_isr{").count(), 102);
+        let rest = "\ntidelog_partition_min_isr{partition=\"\",state=\"at\",topic=\"\"} 9900\n";
+        assert!(page.contains(rest));
         assert!(page.contains("\ntidelog_metrics_omitted{kind=\"partition_sizes\"} 9900\n"));
         assert!(page.contains("\ntidelog_topic_produce_bytes_total{topic=\"many\"} 0\n"));
     }

@@ -4,6 +4,7 @@ pub mod admin_access;
 pub mod audit_files;
 pub mod console_admission;
 pub mod console_routes;
+pub mod disk_io;
 pub mod log_queue;
 pub mod log_throttle;
 pub mod logging;

@@ -36,7 +36,9 @@ use crate::{
     data_dir::{accepted_losses, identity::Identity, rejoined_copy},
     monitoring::{
         admin_access::AdminAccess,
-        console_routes, log_queue,
+        console_routes,
+        disk_io::DiskIoMetrics,
+        log_queue,
         logging::Level,
         metrics_health_http::{self, AdminState},
         readiness::{JoinDelay, LifecycleState, NodeStatus},
@@ -463,8 +465,10 @@ fn register_process_metrics(
     log_queue::register_metrics(registry)?;
     // CPU time, memory and descriptors, under the standard Prometheus names.
     registry.register(Box::new(ProcessCollector::for_self()))?;
+    let disk_io = DiskIoMetrics::register(registry)?;
     let (fs, dir) = (Arc::clone(fs), dir.to_owned());
     let refresh = move || {
+        disk_io.refresh();
         let gauge = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         serving.set(stage.is_serving().into());
         free.set(gauge(fs.free_bytes(&dir).unwrap_or(0)));

@@ -40,10 +40,18 @@ impl Prometheus {
 
     /// Starts a Prometheus that scrapes these nodes.
     pub fn start<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Prometheus {
+        Prometheus::with_files(&[
+            ("prometheus.yml", configuration(0, nodes)),
+            ("alerts.yml", shorten_rules(&shipped("alerts.yml"))),
+        ])
+    }
+
+    /// Starts a Prometheus in a folder with these files. One must be `prometheus.yml`.
+    pub fn with_files(files: &[(&str, String)]) -> Prometheus {
         let (dir, port) = (tempfile::tempdir().expect("a temporary directory"), ports::free());
-        let write = |name, text| fs::write(dir.path().join(name), text).expect("a new file");
-        write("prometheus.yml", configuration(&Vec::from_iter(nodes.into_iter().map(target))));
-        write("alerts.yml", shorten_rules(&shipped("alerts.yml")));
+        for (name, text) in files {
+            fs::write(dir.path().join(name), text).expect("a new file");
+        }
         let log = File::create(dir.path().join("log")).expect("a new file");
         let mut command = on_path("prometheus");
         command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
@@ -123,9 +131,11 @@ fn target(node: &Node) -> String {
     format!("127.0.0.1:{}", node.admin_port())
 }
 
-fn configuration(targets: &[String]) -> String {
+/// Returns one of the manual's examples of `prometheus.yml`, with these nodes as its targets.
+pub fn configuration<'a>(example: usize, nodes: impl IntoIterator<Item = &'a Node>) -> String {
+    let targets = Vec::from_iter(nodes.into_iter().map(target));
     let page = shipped("monitoring.md");
-    let (_, rest) = page.split_once("```yaml\n").expect("the page has a prometheus.yml");
+    let rest = page.split("```yaml\n").nth(example + 1).expect("the page has a prometheus.yml");
     let (example, _) = rest.split_once("```").expect("the block ends");
     assert!(example.contains(EXAMPLE_TARGETS), "{example}");
     example.replace(EXAMPLE_TARGETS, &format!("{targets:?}")).replace("15s", SCRAPE_INTERVAL)

@@ -37,6 +37,7 @@ use crate::{
         request_context::RequestContext,
         routing::{leader_hints, replica_selector::ReplicaSelector, silent_brokers},
     },
+    metrics::topics::is_fetch_failure,
     partition::{Partition, replica_manager::LookupError},
     remote_store::LoadWait,
 };
@@ -233,6 +234,7 @@ impl Fetch {
 
     fn finish(&self, mut round: ReadRound) -> Outgoing {
         round.withhold_unconfirmed_ends(self.deadline.is_none(), self.limits.read_committed);
+        self.broker.metrics.fetch.partition_requests.inc_by(round.responses.len() as u64);
         let response = self.scope.response(&self.broker, &self.targets, round);
         let Ok(mut response) = response else {
             return self.encode(self.scope.superseded_response());
@@ -313,7 +315,9 @@ fn count_errors_by_topic(broker: &Broker, response: &FetchResponse) {
         if errors > 0
             && let Ok(topic) = broker.replicas.topics().find(topic)
         {
-            topic.counters.fetch_failed(errors as u64);
+            let failures = partitions.iter().filter(|it| is_fetch_failure(it.error_code)).count();
+            topic.counters.fetch_failed(errors as u64, failures as u64);
+            broker.metrics.fetch.failures.inc_by(failures as u64);
         }
     }
 }

@@ -202,6 +202,9 @@ fn plan(
     for (topic_position, (topic, partitions)) in request.topics().enumerate() {
         let hosted = broker.authorized_topic(context, AclOperation::Write, &topics, topic);
         for records in partitions {
+            if let Ok(hosted) = hosted {
+                hosted.counters.produce_requested();
+            }
             let target = find(hosted, records.index);
             let (sent, error) = check_earlier_rejection(rejections, topic, target, records);
             let planned = match error {
@@ -211,6 +214,7 @@ fn plan(
             plan.partitions.push_back(PlannedPartition { topic_position, sent, ..planned });
         }
     }
+    broker.metrics.produce.partition_requests.inc_by(plan.partitions.len() as u64);
     plan
 }
 

@@ -288,7 +288,7 @@ impl ReplicationContext {
                     return self.on_isr_request_failed(&ids);
                 }
                 results.iter().for_each(|entry| self.on_isr_response(entry));
-                self.log_isr_changes(&before, &results);
+                self.report_isr_changes(&before, &results);
             }
             other => {
                 debug!(?other, "an AlterPartition request failed");
@@ -297,13 +297,24 @@ impl ReplicationContext {
         }
     }
 
-    /// Logs one line for each node that joined or left ISRs, and names its first partition.
-    fn log_isr_changes(&self, before: &MetadataImage, results: &[IsrResponse]) {
+    /// Counts the changes. Logs one line for each node that joined or left ISRs, and names its
+    /// first partition.
+    fn report_isr_changes(&self, before: &MetadataImage, results: &[IsrResponse]) {
+        let metrics = &self.metrics.replication;
         let mut changes = BTreeMap::new();
         for IsrResponse { id, result } in results {
-            let (Some(old), Ok(new)) = (before.topics().partition(*id), result) else { continue };
+            let Ok(new) = result else {
+                metrics.isr_update_failures.inc();
+                continue;
+            };
+            let Some(old) = before.topics().partition(*id) else { continue };
             let joined = new.isr.iter().filter(|node| !old.isr.contains(node));
             let left = old.isr.iter().filter(|node| !new.isr.contains(node));
+            // As in Kafka, each replica that joins is an expansion. Several leave in one shrink.
+            metrics.isr_expansions.inc_by(joined.clone().count() as u64);
+            if left.clone().next().is_some() {
+                metrics.isr_shrinks.inc();
+            }
             for change in
                 joined.map(|node| (*node, "joined")).chain(left.map(|node| (*node, "left")))
             {

@@ -504,12 +504,12 @@ impl ReadRound {
         }
     }
 
-    /// Adds the records of a round that becomes the response to their topics' counters.
-    pub(super) fn count_bytes_by_topic(&self, targets: &[FetchTarget]) {
+    /// Adds the reads of a round that becomes the response to their topics' counters.
+    pub(super) fn count_by_topic(&self, targets: &[FetchTarget]) {
         for (target, response) in targets.iter().zip(&self.responses) {
-            if let Ok(partition) = &target.partition
-                && !response.records.is_empty()
-            {
+            let Ok(partition) = &target.partition else { continue };
+            partition.count_fetch_request();
+            if !response.records.is_empty() {
                 partition.count_fetched(response.records.len() as u64);
             }
         }

@@ -230,7 +230,7 @@ impl FetchScope {
 impl FullFetch {
     fn response(&self, broker: &Broker, wanted: &[FetchTarget], round: ReadRound) -> FetchResponse {
         let session_id = self.create_session(broker, wanted, &round);
-        round.count_bytes_by_topic(wanted);
+        round.count_by_topic(wanted);
         let mut responses = round.responses.into_iter();
         let topic = |(topic, count): &(TopicRef, usize)| FetchTopicResponse {
             topic: topic.clone(),
@@ -313,7 +313,7 @@ impl IncrementalFetch {
         round: ReadRound,
     ) -> Result<FetchResponse, Superseded> {
         let included = self.fetch.complete(self.summaries(wanted, &round))?;
-        round.count_bytes_by_topic(wanted);
+        round.count_by_topic(wanted);
         let mut topics: Vec<FetchTopicResponse> = Vec::new();
         let responses = self.slots.iter().zip(round.responses).zip(included);
         for (((_, topic), response), _) in responses.filter(|(_, is_included)| *is_included) {

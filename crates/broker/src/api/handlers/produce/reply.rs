@@ -20,6 +20,7 @@ use crate::{
         request_context::RequestContext,
         routing::{leader_hints, silent_brokers, stuck_producers},
     },
+    metrics::topics::is_produce_failure,
     partition::purgatory::ProduceWait,
 };
 
@@ -84,7 +85,10 @@ impl ProduceReply {
             if errors > 0
                 && let Ok(topic) = self.broker.replicas.topics().find(topic)
             {
-                topic.counters.produce_failed(errors as u64);
+                let failures = partitions.iter().filter(|it| is_produce_failure(it.error_code));
+                let failures = failures.count() as u64;
+                topic.counters.produce_failed(errors as u64, failures);
+                self.broker.metrics.produce.failures.inc_by(failures);
                 if partitions.iter().any(|it| it.error_code == ErrorCode::NotEnoughReplicas) {
                     self.broker.note_if_mirrored(topic.id);
                 }
