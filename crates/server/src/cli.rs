@@ -19,6 +19,7 @@ use crate::{
     tools::{
         accept_loss::AcceptLoss,
         cert::CertCommand,
+        export::Export,
         force_sole_voter::LeadAlone,
         generate::GenerateCommand,
         inspect::{Output, RaftCommand, WalCommand},
@@ -74,7 +75,7 @@ pub enum Command {
     /// majority.
     #[command(subcommand)]
     Raft(MetadataCommand),
-    /// Shows or verifies a node's records on disk, or accepts their loss.
+    /// Shows, verifies or exports a node's records on disk, or accepts their loss.
     #[command(subcommand)]
     Wal(LogCommand),
 }
@@ -101,6 +102,9 @@ pub enum LogCommand {
     Truncated(Truncated),
     /// Prints the records of segment files as JSON lines, for `tidelog produce --input json`.
     Dump(Dump),
+    /// Prints the acknowledged records of stopped nodes by topic, for `tidelog produce --input
+    /// json`; exits with 1 if any may be missing.
+    Export(Export),
 }
 
 /// Arguments of `tidelog settings`.

@@ -13,6 +13,7 @@ mod bootstrap;
 mod cli;
 mod data_dir;
 mod dev;
+mod mirror_check;
 mod mirror_source;
 mod monitoring;
 mod remote_store;
@@ -47,7 +48,7 @@ use crate::{
     tools::{
         accept_loss,
         cert::{self, CertCommand},
-        force_sole_voter, generate,
+        export, force_sole_voter, generate,
         inspect::{self, Output},
         segment_dump, truncated_records,
     },
@@ -67,7 +68,10 @@ fn main() -> ExitCode {
     match command {
         None => run(&node),
         Some(Command::Serve(node)) => run(&node),
-        Some(Command::Client(command)) => tidelog_cli::run(command),
+        Some(Command::Client(command)) => match command.as_mirror_check() {
+            Some(args) => mirror_check::run(args),
+            None => tidelog_cli::run(command),
+        },
         Some(Command::Settings(args)) => print_settings(&args),
         Some(Command::Config(command)) => match *command.0 {
             ConfigCommand::Brokers(command) => tidelog_cli::run_config(&command),
@@ -81,6 +85,9 @@ fn main() -> ExitCode {
         }
         Some(Command::Wal(LogCommand::Dump(args))) => {
             segment_dump::run(&args).unwrap_or_else(|error| print_tool_error(&error))
+        }
+        Some(Command::Wal(LogCommand::Export(args))) => {
+            export::run(&args).unwrap_or_else(|error| print_tool_error(&error))
         }
         Some(Command::Wal(LogCommand::Look(command))) => match inspect::wal(&command) {
             Ok(true) => ExitCode::SUCCESS,

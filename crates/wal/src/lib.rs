@@ -18,7 +18,7 @@
 //!
 //! | layer | holds |
 //! |---|---|
-//! | `tools` | `inspect` and `data_loss_repair`, for a stopped node |
+//! | `tools` | `inspect`, `data_loss_repair` and `RecoveredLogs`, for a stopped node |
 //! | `interface` | `Wal`, `Log`, recovery and the stepped WAL; it gives each thread its parts |
 //! | `threads` | each thread's own state, and its `step` |
 //! | `shared` | the parts that several threads use, and their mailboxes |
@@ -143,7 +143,7 @@ pub use shared::{
     repair_job::{RepairDone, RepairError},
 };
 pub use threads::scrubber::Scrubber;
-pub use tools::{data_loss_repair, inspect};
+pub use tools::{data_loss_repair, inspect, recovered_logs::RecoveredLogs};
 
 // Lets the fuzz targets refer to this crate by its external name.
 #[cfg(test)]

@@ -272,7 +272,7 @@ fn start_broker(
 }
 
 /// Moves the WAL's records to the segments if `error` means that the node may never start again,
-/// because `tidelog wal dump` reads only those. Returns the error to report.
+/// because `tidelog wal dump` needs a partition's files. Returns the error to report.
 fn spill_if_metadata_is_lost(wal: &Wal, error: anyhow::Error) -> anyhow::Error {
     if Damage::of(&error) == Some(Damage::Metadata)
         && let Err(failure) = wal.flush_and_close()

@@ -35,7 +35,7 @@ use crate::data_dir::{identity::Identity, topic_names};
 
 /// The id of the only Raft group, which holds the metadata.
 const GROUP: u32 = 0;
-const DEFAULT_DATA_DIR: &str = "./tidelog-data";
+pub(super) const DEFAULT_DATA_DIR: &str = "./tidelog-data";
 /// The width, in characters, of a table whose cells wrap.
 const COLUMNS: u16 = 100;
 

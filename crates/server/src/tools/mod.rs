@@ -3,6 +3,7 @@
 pub mod accept_loss;
 pub mod cert;
 pub mod completions;
+pub mod export;
 pub mod force_sole_voter;
 pub mod generate;
 pub mod inspect;

@@ -1,25 +1,29 @@
 //! `tidelog wal dump`: prints the records of segment files that no node serves.
+//!
+//! A partition's newest records may be only in the WAL. They follow those of its newest file.
 
 use std::{
+    collections::BTreeMap,
     fs::File,
     io::{self, BufRead, BufReader, BufWriter, Read as _, Write},
-    path::{Path, PathBuf},
+    path::{self, Path, PathBuf},
     process::ExitCode,
     sync::Arc,
 };
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use clap::Args;
 use tidelog_journal::env::{FileSystem, os_file_system::StdFileSystem};
-use tidelog_types::{BATCH_HEADER_LEN, BatchHeader};
+use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Offset, TopicIdPartition, Uuid};
 use tidelog_wal::inspect::batches_end;
 
-use crate::tools::inspect::ignore_broken_pipe;
+use crate::tools::{export::stopped_logs::StoppedLogs, inspect::ignore_broken_pipe};
 
 /// Arguments of `tidelog wal dump`.
 #[derive(Debug, Args)]
 pub struct Dump {
-    /// The .log files. Records of aborted transactions are printed too
+    /// The .log files. Records of aborted transactions are printed too, unlike with `tidelog
+    /// wal export`
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
 }
@@ -36,20 +40,112 @@ pub fn run(args: &Dump) -> anyhow::Result<ExitCode> {
 
 fn print_files(out: &mut impl Write, files: &[PathBuf]) -> anyhow::Result<()> {
     let mut failures = Vec::new();
+    let mut recovered = BTreeMap::new();
     for path in files {
-        let print = |_, batch| tidelog_cli::write_batch_json(out, partition_of(path), 0, batch);
-        let printed = for_each_batch(path, print);
-        if let Err(error) = ignore_broken_pipe(printed.and(out.flush())) {
+        let mut last = None;
+        let printed = for_each_batch(path, |header, batch| {
+            last = Some(header);
+            tidelog_cli::write_batch_json(out, partition_of(path), 0, batch)
+        });
+        let printed = match (printed, NewestSegment::at(path)) {
+            (Ok(()), Some(segment)) => {
+                let logs = recovered.entry(segment.data_dir.clone());
+                match logs.or_insert_with_key(|dir| recover_or_warn(dir)) {
+                    Some(logs) => segment.print_rest(out, logs, last),
+                    None => Ok(()),
+                }
+            }
+            (printed, _) => ignore_broken_pipe(printed),
+        };
+        if let Err(error) = printed.and(ignore_broken_pipe(out.flush())) {
             failures.push(format!("{}: {error:#}", path.display()));
         }
     }
     ensure!(
         failures.is_empty(),
-        "cannot print all records of {}. For the rest of a damaged file, use another replica or a \
-         backup",
+        "cannot print all records of {}. `tidelog wal export` also reads the write-ahead log and \
+         skips damaged batches; another replica or a backup has their records",
         failures.join("; ")
     );
     Ok(())
+}
+
+/// The last segment file of a partition in a data directory.
+struct NewestSegment {
+    data_dir: PathBuf,
+    id: TopicIdPartition,
+    base_offset: Offset,
+}
+
+impl NewestSegment {
+    /// Returns `None` for any other file, such as one in a folder that was set aside.
+    fn at(path: &Path) -> Option<NewestSegment> {
+        let path = path::absolute(path).ok()?;
+        let [file, folder, topic, topics, data_dir] =
+            *Vec::from_iter(path.ancestors()).first_chunk()?;
+        let partition = folder.file_name()?.to_str()?.parse().ok()?;
+        let topic_id = Uuid::parse(topic.file_name()?.to_str()?)?;
+        let base_offset = Offset(file.file_stem()?.to_str()?.parse().ok()?);
+        let files = StdFileSystem.list(folder).ok()?;
+        let newest =
+            files.iter().rfind(|it| it.extension().is_some_and(|ending| ending == "log"))?;
+        let id = TopicIdPartition { topic_id, partition };
+        (newest == file && topics.ends_with("topics")).then(|| NewestSegment {
+            data_dir: data_dir.to_owned(),
+            id,
+            base_offset,
+        })
+    }
+
+    /// Prints the batches that follow `last`, the file's last one.
+    fn print_rest(
+        &self,
+        out: &mut impl Write,
+        logs: &StoppedLogs,
+        last: Option<BatchHeader>,
+    ) -> anyhow::Result<()> {
+        if !logs.has_log(self.id) {
+            return Ok(());
+        }
+        let extent = logs.extent(self.id);
+        if let Some(last) = last.filter(|last| last.last_offset() >= extent.start) {
+            let is_kept = match logs.batches(self.id, last.last_offset()).next() {
+                Some(Ok(batch)) => batch.batch_header().leader_epoch == last.leader_epoch,
+                Some(Err(_)) => true,
+                None => false,
+            };
+            ensure!(is_kept, "the write-ahead log has truncated or replaced its last records");
+        }
+        let from = last.map_or(self.base_offset, |last| last.next_offset());
+        let topic = self.id.topic_id.to_string();
+        for batch in logs.batches(self.id, from) {
+            let batch = match batch {
+                Ok(batch) => [&batch.header[..], &batch.records[..]].concat(),
+                Err(lost) => bail!("cannot read offset {}: {}", lost.offsets.start, lost.cause),
+            };
+            let source = (topic.as_str(), self.id.partition);
+            if let Err(error) = tidelog_cli::write_batch_json(out, source, from.0, batch) {
+                return ignore_broken_pipe(Err(error));
+            }
+        }
+        ensure!(!extent.is_suspect, "the write-ahead log may have lost later records");
+        Ok(())
+    }
+}
+
+/// The files are worth printing even if the WAL is in use or damaged.
+fn recover_or_warn(data_dir: &Path) -> Option<StoppedLogs> {
+    match StoppedLogs::open(data_dir, &[]) {
+        Ok(logs) => Some(logs),
+        Err(error) => {
+            eprintln!(
+                "warning: the newest records may be missing, because the write-ahead log of {} \
+                 can't be read: {error}",
+                data_dir.display()
+            );
+            None
+        }
+    }
 }
 
 /// Passes each batch of a file to `visit`, whole and with its decoded header.

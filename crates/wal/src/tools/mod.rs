@@ -2,3 +2,4 @@
 
 pub mod data_loss_repair;
 pub mod inspect;
+pub(crate) mod recovered_logs;

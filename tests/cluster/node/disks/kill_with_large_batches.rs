@@ -1,5 +1,5 @@
 //! Tests `kill -9` while large batches are written directly to segment files, new or recycled.
-//! Acknowledged records must survive byte for byte.
+//! Acknowledged records must survive byte for byte, and an export must find what a start does.
 
 use std::{
     io,
@@ -13,6 +13,7 @@ use tidelog_tests::{
     external_programs::wait_until,
     node::{NODE_TIMEOUT, Node, Options},
     seeded_random::Random,
+    status::succeed,
     wire::{Wire, produce_request},
 };
 
@@ -77,6 +78,11 @@ fn kill_under_load(options: Options, mut random: Random) {
             wait_until("enough is written", NODE_TIMEOUT, is_enough);
             early_bytes += node.0.metric("tidelog_wal_early_bytes_total").expect("a metric");
         });
+        let exported_from = ends[0].load(Ordering::Relaxed) - 2;
+        let exported = succeed(&format!(
+            "set -o pipefail; tidelog wal export a --from {exported_from} --data-dir {} | wc -l",
+            node.dir().display()
+        ));
         node.restart();
         for (topic, end) in TOPICS.iter().zip(&ends) {
             let recovered_end = read_all(&mut node.wire(), topic);
@@ -86,6 +92,8 @@ fn kill_under_load(options: Options, mut random: Random) {
                 "{topic} ends at {recovered_end}, not {acknowledged}"
             );
         }
+        let recovered = ends[0].load(Ordering::Relaxed) - exported_from;
+        assert!(exported.starts_with(&format!("{recovered}\n")), "not {recovered}: {exported}");
     }
     assert!(early_bytes > 0.0, "no batch went to an early file");
     eprintln!("{:.0} MB went to early files", early_bytes / 1e6);

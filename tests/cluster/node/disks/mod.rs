@@ -5,6 +5,7 @@ mod compaction;
 mod corruption_reporting;
 mod damaged_metadata;
 pub(crate) mod disk_corruption;
+mod export;
 mod file_systems;
 mod full_disk;
 mod kill_with_large_batches;

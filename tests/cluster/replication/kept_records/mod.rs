@@ -4,6 +4,7 @@ mod a_copy_evicts_no_running_node;
 mod accept_loss_leaves_partitions_to_their_replicas;
 mod acks_1_waits_for_replicas;
 mod advice_ends_its_problem;
+mod killed_nodes_are_exported;
 mod moves_leave_room_on_their_target;
 mod truncated_records_are_saved;
 
