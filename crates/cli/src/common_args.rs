@@ -6,10 +6,22 @@ use clap::{Args, Subcommand, ValueEnum};
 use tidelog_base::parse_timeout;
 
 use crate::{
-    acl::AclCommand, backup::BackupCommand, cluster::ClusterCommand, consume::ConsumeArgs,
-    group::GroupCommand, lazy_args::LazyArgs, loss::LossCommand, mirror::MirrorCommand,
-    produce::ProduceArgs, profile::ProfileCommand, quota::QuotaCommand, schema::SchemaCommand,
-    status::StatusArgs, top::TopArgs, topic::TopicCommand, transaction::TransactionCommand,
+    acl::AclCommand,
+    backup::BackupCommand,
+    cluster::ClusterCommand,
+    consume::ConsumeArgs,
+    group::GroupCommand,
+    lazy_args::LazyArgs,
+    loss::LossCommand,
+    mirror::{CheckArgs, MirrorCommand},
+    produce::ProduceArgs,
+    profile::ProfileCommand,
+    quota::QuotaCommand,
+    schema::SchemaCommand,
+    status::StatusArgs,
+    top::TopArgs,
+    topic::TopicCommand,
+    transaction::TransactionCommand,
     user::UserCommand,
 };
 
@@ -60,6 +72,16 @@ pub enum ClientCommand {
     /// Lists and acknowledges the recorded losses of records and schemas.
     #[command(subcommand)]
     Loss(LazyArgs<LossCommand>),
+}
+
+impl ClientCommand {
+    /// Returns the arguments of `mirror check`, which needs the server's rules for settings.
+    #[must_use]
+    pub fn as_mirror_check(&self) -> Option<&CheckArgs> {
+        let ClientCommand::Mirror(command) = self else { return None };
+        let MirrorCommand::Check(args) = &*command.0 else { return None };
+        Some(args)
+    }
 }
 
 /// Connection arguments: the bootstrap servers, the credentials and the request timeout.

@@ -1,6 +1,7 @@
 //! Tests mirrors whose source is Apache Kafka, with stock clients on both sides.
 
 mod applications;
+mod check;
 mod restarts;
 mod under_load;
 mod versions;
@@ -21,7 +22,7 @@ const STATE: &str = "state";
 const COMMITTED: &str = "read_committed";
 const UNCOMMITTED: &str = "read_uncommitted";
 /// Settings for a Kafka with one broker, which cleans compacted topics soon.
-const KAFKA_SETTINGS: [(&str, &str); 8] = [
+pub const KAFKA_SETTINGS: [(&str, &str); 8] = [
     ("offsets.topic.replication.factor", "1"),
     ("offsets.topic.num.partitions", "1"),
     ("transaction.state.log.replication.factor", "1"),

@@ -10,7 +10,7 @@ use tidelog_mirror::settings::{Configs, OLD_TIMESTAMP_LIMIT, is_compacted, is_co
 use tidelog_protocol::extensions::mirror::Difference;
 use tidelog_types::TopicSettings;
 
-use super::{SourceConfigs, SourceGroup, SourceTopic};
+use super::{SourceAccess, SourceConfigs, SourceGroup, SourceTopic, access::plan_access};
 use crate::config::topic_defaults::describe_other_default;
 
 /// The most names that one difference lists.
@@ -22,14 +22,18 @@ const MIN_ISR: &str = "min.insync.replicas";
 
 /// The differences, by their text.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Differences(BTreeMap<String, Difference>);
+pub struct Differences(BTreeMap<String, Difference>);
 
 /// A topic as it is or will be in this cluster.
-pub(super) struct OwnTopic<'a> {
+#[derive(Debug)]
+pub struct OwnTopic<'a> {
+    /// Its name.
     pub name: &'a str,
+    /// Its replication factor.
     pub replicas: usize,
     /// Unlike that in `settings`, it includes the default that the cluster was formed with.
     pub min_insync: u32,
+    /// Its effective settings.
     pub settings: &'a TopicSettings,
     /// The mirror's own settings.
     pub overrides: &'a Configs,
@@ -48,6 +52,7 @@ impl Differences {
         }
     }
 
+    /// Adds a difference that concerns this topic.
     pub fn add_topic(&mut self, text: &str, topic: &str) {
         self.add(text, [topic]);
         if let Some(difference) = self.0.get_mut(text) {
@@ -151,6 +156,23 @@ impl Differences {
         }
     }
 
+    /// Adds the ACLs, quotas and users that a mirror can't copy, or that mean something else here.
+    pub fn compare_access(&mut self, image: &MetadataImage, mirror: &str, access: &SourceAccess) {
+        plan_access(image, mirror, access, self);
+        self.add(
+            "These ACLs apply only to the groups in tokens (sasl.oauthbearer.groups.claim.name)",
+            access.acls.iter().filter(|acl| acl.principal.is_group()),
+        );
+        let known = BTreeSet::from_iter(image.scram().iter().map(|(user, ..)| user));
+        let users = access.scram_users.iter().filter(|user| !known.contains(user.as_str()));
+        self.add(
+            "A mirror can't read passwords, so copy these users with `tidelog user import`",
+            users,
+        );
+    }
+
+    /// Returns the differences in the order of their texts.
+    #[must_use]
     pub fn into_vec(self) -> Vec<Difference> {
         self.0.into_values().collect()
     }

@@ -39,6 +39,7 @@ mod source_state;
 mod topics;
 mod verify;
 mod way_back;
+mod way_back_topics;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -64,11 +65,11 @@ use tokio::{
     time::timeout,
 };
 
-pub use tidelog_mirror::settings::way_back_obstacles;
 pub use tidelog_mirror::source::{
     KnownGroups, SourceConfigs, SourceError, SourceGroup, SourceGroupOffset, SourceLeadership,
     SourceListing, SourcePartition, SourceTopic,
 };
+pub use tidelog_mirror::way_back::settings::required_changes as changes_for_way_back;
 
 pub use self::differences::{Differences, OwnTopic};
 pub use self::source::{

@@ -23,13 +23,15 @@ use super::{
 /// The most bytes of names in all ACLs and quotas. A response shares a name among its entries.
 const NAME_BYTES_MAX: usize = 64 << 20;
 
-pub(super) async fn read(session: &mut Session) -> Result<SourceAccess> {
+/// Without `needs_authorizer`, a source that has none has no ACLs.
+pub(super) async fn read(session: &mut Session, needs_authorizer: bool) -> Result<SourceAccess> {
     let (broker, mut access) = (session.any_broker().await?, SourceAccess::default());
     let acls = broker.call(&to_describe_request(&AclFilter::default())).await?;
-    if acls.error_code == ErrorCode::SecurityDisabled.code() {
+    if acls.error_code != ErrorCode::SecurityDisabled.code() {
+        check(acls.error_code, "Describe", "the cluster")?;
+    } else if needs_authorizer {
         return Err(error("the source has no authorizer; use the mirror without --acls"));
     }
-    check(acls.error_code, "Describe", "the cluster")?;
     let quotas = broker.call(&DescribeClientQuotasRequest::default()).await?;
     check(quotas.error_code, "DescribeConfigs", "the cluster")?;
     let quotas = quotas.entries.unwrap_or_default();

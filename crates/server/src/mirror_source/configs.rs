@@ -26,7 +26,7 @@ const TOPICS_PER_REQUEST: usize = 200;
 /// Kafka's source of a value that a topic has of its own.
 const TOPIC_CONFIG: i8 = 1;
 /// Kafka's source of a value that is set nowhere.
-const DEFAULT_CONFIG: i8 = 5;
+pub(super) const DEFAULT_CONFIG: i8 = 5;
 
 /// Each broker's defaults, by key.
 type Defaults = BTreeMap<BrokerId, BTreeMap<String, String>>;

@@ -12,9 +12,9 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use kafka_protocol::{
     messages::{
         ConsumerGroupDescribeRequest, DescribeAclsRequest, DescribeClientQuotasRequest,
-        DescribeConfigsRequest, DescribeGroupsRequest, DescribeShareGroupOffsetsRequest,
-        DescribeUserScramCredentialsRequest, FetchRequest, GroupId, ListGroupsRequest,
-        ListOffsetsRequest, MetadataRequest, OffsetFetchRequest,
+        DescribeConfigsRequest, DescribeGroupsRequest, DescribeLogDirsRequest,
+        DescribeShareGroupOffsetsRequest, DescribeUserScramCredentialsRequest, FetchRequest,
+        GroupId, ListGroupsRequest, ListOffsetsRequest, MetadataRequest, OffsetFetchRequest,
     },
     protocol::{Encodable as _, Request},
 };
@@ -62,6 +62,7 @@ read_requests! {
     FetchRequest: 12..=13,
     ListOffsetsRequest: 6..=7,
     DescribeConfigsRequest: 4..=4,
+    DescribeLogDirsRequest: 2..=4,
     ListGroupsRequest: 4..=5,
     DescribeGroupsRequest: 5..=5,
     ConsumerGroupDescribeRequest: 0..=0,

@@ -6,6 +6,7 @@
 //! * No response can end the node or hold a call beyond its timeout, and no error has a secret.
 
 mod access;
+mod brokers;
 mod configs;
 mod connection;
 mod group_details;
@@ -28,7 +29,7 @@ use tidelog_client::{ClientConfig, ResponseMemory};
 use tidelog_types::{BrokerId, Offset, mirror::MIRROR_CLIENT_ID};
 use tokio::time::timeout;
 
-use self::session::Session;
+pub use self::session::Session;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for all requests of one call, with the delays that the source's quotas impose.
@@ -104,7 +105,14 @@ impl Source for Session {
     }
 
     fn access(&mut self) -> SourceFuture<'_, SourceAccess> {
-        in_time(access::read(self.begin_call()))
+        in_time(access::read(self.begin_call(), true))
+    }
+}
+
+impl Session {
+    /// Like [`Source::access`], but a source without an authorizer has its quotas and users too.
+    pub fn any_access(&mut self) -> SourceFuture<'_, SourceAccess> {
+        in_time(access::read(self.begin_call(), false))
     }
 }
 

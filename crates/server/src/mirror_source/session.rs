@@ -12,12 +12,13 @@ use std::{
 
 use kafka_protocol::messages::MetadataResponse;
 use tidelog_broker::mirror::SourceError;
+use tidelog_cli::BrokerArgs;
 use tidelog_client::{
-    ClientConfig, ClientSecurity, operator_socket, request_builders::metadata_of,
+    ClientConfig, ClientSecurity, bootstrap_servers, operator_socket, request_builders::metadata_of,
 };
 use tidelog_metadata::control::mirrors::check_mirror_name;
 use tidelog_security::text_file;
-use tidelog_types::{BrokerId, properties};
+use tidelog_types::BrokerId;
 use tokio::task::spawn_blocking;
 
 use super::{
@@ -30,10 +31,8 @@ const BROKERS_MAX: usize = 1000;
 const HOST_BYTES_MAX: usize = 255;
 
 /// A session with a source.
-pub(super) struct Session {
-    sources: FileSources,
-    mirror: String,
-    file: Option<Arc<SourceFile>>,
+pub struct Session {
+    settings: SessionSettings,
     /// The connection for the requests that any broker can serve.
     bootstrap: Option<Connection>,
     /// The advertised addresses in the last metadata.
@@ -49,6 +48,15 @@ pub(super) struct Session {
     pub denied_settings: BTreeSet<String>,
 }
 
+enum SessionSettings {
+    /// A node reads the mirror's file at the first call.
+    Unread {
+        sources: FileSources,
+        mirror: String,
+    },
+    Read(Arc<SourceFile>),
+}
+
 /// What a session's connections share.
 pub(super) struct SourceFile {
     pub path: PathBuf,
@@ -59,11 +67,21 @@ pub(super) struct SourceFile {
 }
 
 impl Session {
-    pub fn new(sources: FileSources, mirror: &str) -> Session {
+    pub(super) fn new(sources: FileSources, mirror: &str) -> Session {
+        Session::with(SessionSettings::Unread { sources, mirror: mirror.to_owned() })
+    }
+
+    /// Returns a session with the cluster that a command's flags name.
+    pub fn of_command(args: &BrokerArgs, config: ClientConfig) -> Session {
+        let path = args.command_config.clone().unwrap_or_else(|| "--command-config".into());
+        let servers = args.bootstrap_servers.clone();
+        let file = SourceFile { path, servers, config, received_bytes: 0.into() };
+        Session::with(SessionSettings::Read(Arc::new(file)))
+    }
+
+    fn with(settings: SessionSettings) -> Session {
         Session {
-            sources,
-            mirror: mirror.to_owned(),
-            file: None,
+            settings,
             bootstrap: None,
             addresses: BTreeMap::new(),
             brokers: BTreeMap::new(),
@@ -75,8 +93,10 @@ impl Session {
     }
 
     /// Forgets the connections that have closed since the last call, as idle ones do.
-    pub fn begin_call(&mut self) -> &mut Session {
-        self.file.iter().for_each(|file| file.received_bytes.store(0, Ordering::Relaxed));
+    pub(super) fn begin_call(&mut self) -> &mut Session {
+        if let SessionSettings::Read(file) = &self.settings {
+            file.received_bytes.store(0, Ordering::Relaxed);
+        }
         self.bootstrap.take_if(|connection| connection.is_closed());
         self.brokers.retain(|id, connection| {
             let is_current = self.addresses.get(id) == Some(&connection.server);
@@ -85,7 +105,7 @@ impl Session {
         self
     }
 
-    pub async fn any_broker(&mut self) -> Result<Connection> {
+    pub(super) async fn any_broker(&mut self) -> Result<Connection> {
         if let Some(connection) = &self.bootstrap {
             return Ok(connection.clone());
         }
@@ -95,7 +115,7 @@ impl Session {
     }
 
     /// Requests the metadata of these topics, or of all, and stores the brokers' addresses.
-    pub async fn metadata(&mut self, topics: Option<&[String]>) -> Result<MetadataResponse> {
+    pub(super) async fn metadata(&mut self, topics: Option<&[String]>) -> Result<MetadataResponse> {
         let metadata = self.any_broker().await?.call(&metadata_of(topics)).await?;
         if !(1..=BROKERS_MAX).contains(&metadata.brokers.len()) {
             return Err(malformed(format!("a list of {} brokers", metadata.brokers.len())));
@@ -113,7 +133,7 @@ impl Session {
     }
 
     /// Returns a connection to each of these distinct brokers, in their order.
-    pub async fn brokers(&mut self, ids: &[BrokerId]) -> Result<Vec<Connection>> {
+    pub(super) async fn brokers(&mut self, ids: &[BrokerId]) -> Result<Vec<Connection>> {
         if ids.iter().any(|id| !self.addresses.contains_key(id)) {
             self.metadata(Some(&[])).await?;
         }
@@ -129,26 +149,28 @@ impl Session {
     }
 
     /// Returns the connection for fetches from this leader, which is the same in each call.
-    pub async fn leader(&mut self, id: BrokerId) -> Result<Connection> {
+    pub(super) async fn leader(&mut self, id: BrokerId) -> Result<Connection> {
         let connection = self.brokers(&[id]).await?.remove(0);
         (self.has_fetched, self.bootstrap) = (true, None);
         Ok(connection)
     }
 
     async fn file(&mut self) -> Result<Arc<SourceFile>> {
-        if let Some(file) = &self.file {
-            return Ok(Arc::clone(file));
-        }
-        check_mirror_name(&self.mirror).map_err(error)?;
-        let FileSources { dir, node_id, config } = self.sources.clone();
-        let path = dir.join(format!("{}.properties", self.mirror));
+        let (sources, mirror) = match &self.settings {
+            SessionSettings::Read(file) => return Ok(Arc::clone(file)),
+            SessionSettings::Unread { sources, mirror } => (sources, mirror),
+        };
+        check_mirror_name(mirror).map_err(error)?;
+        let FileSources { dir, node_id, config } = sources.clone();
+        let path = dir.join(format!("{mirror}.properties"));
         let read = spawn_blocking(move || {
             SourceFile::read(&path, config).map_err(|problem| {
                 error(format!("{} on node {node_id}: {problem}", path.display()))
             })
         });
-        let file = read.await.map_err(|cause| SourceError(cause.to_string()))??;
-        Ok(Arc::clone(self.file.insert(Arc::new(file))))
+        let file = Arc::new(read.await.map_err(|cause| SourceError(cause.to_string()))??);
+        self.settings = SessionSettings::Read(Arc::clone(&file));
+        Ok(file)
     }
 }
 
@@ -162,18 +184,7 @@ impl SourceFile {
             )
         })?;
         let config = ClientConfig { security: ClientSecurity::parse(&text)?, ..config };
-        let entry = properties::read(&text).0.into_iter().rfind(|it| it.key == "bootstrap.servers");
-        let list = entry.map(|entry| entry.value).unwrap_or_default();
-        let servers = list.split(',').map(str::trim).filter(|server| !server.is_empty());
-        let mut servers = Vec::from_iter(servers.map(str::to_owned));
-        let is_address = |server: &String| {
-            server.rsplit_once(':').is_some_and(|(host, port)| {
-                port.parse::<u16>().is_ok() && !host.contains(['@', '=', ' '])
-            })
-        };
-        if servers.is_empty() || !servers.iter().all(is_address) {
-            return Err("set bootstrap.servers to the source's brokers, as HOST:PORT,..".to_owned());
-        }
+        let mut servers = bootstrap_servers(&text)?;
         // A broker that is cut off from its cluster has outdated metadata, so sessions take turns.
         let first = RandomState::new().hash_one(()) as usize % servers.len();
         servers.rotate_left(first);

@@ -15,10 +15,12 @@ pub mod memory_detection;
 mod process_roles;
 mod remote_store;
 pub mod report;
+pub mod running_broker;
 pub mod schema_registry;
 mod secret_values;
 mod secure_mode;
 mod security;
+mod slow_failover;
 mod toml;
 mod unchecked_access;
 mod unimplemented_kafka_keys;
@@ -302,6 +304,9 @@ impl LoadedSettings {
         self.warn_about_broker_file();
         self.warn_about_missing_store_directory();
         self.warn_about_shared_names();
+        if !self.settings.broker.is_standalone() {
+            self.warnings.extend(self.slow_failover_warnings());
+        }
         self.check_token_key_files();
         self.load_tls();
     }

@@ -96,7 +96,7 @@ impl LoadedSettings {
         if let Some(path) = jaas_file {
             self.read_jaas_file(path, &listeners);
         }
-        self.check_sasl(&listeners, jaas_file);
+        self.check_sasl(&listeners, jaas_file, |_| true);
         if let Err(problem) = self.settings.node_login() {
             let origin = self.origins.get(problem.key).unwrap_or_else(|| self.origin("listeners"));
             self.problems.push(Diagnostic { origin: origin.clone(), text: problem.to_string() });
@@ -105,6 +105,11 @@ impl LoadedSettings {
         self.report_unused_keys(&listeners);
         self.report_unread_variables();
         self.warn_about_weak_listeners(&listeners);
+        self.report_security_problems();
+    }
+
+    /// Makes the mistakes in security settings errors, or warnings if the node has no security.
+    pub(super) fn report_security_problems(&mut self) {
         match self.settings.has_security() {
             true => self.problems.append(&mut self.security_problems),
             false => self.warnings.append(&mut self.security_problems),
@@ -187,7 +192,13 @@ impl LoadedSettings {
         }
     }
 
-    fn check_sasl(&mut self, listeners: &Listeners, jaas_file: Option<&Path>) {
+    /// Reports the listeners' SASL settings, with those errors whose keys `is_reported` selects.
+    pub(super) fn check_sasl(
+        &mut self,
+        listeners: &Listeners,
+        jaas_file: Option<&Path>,
+        is_reported: fn(&str) -> bool,
+    ) {
         for listener in listeners.clients.iter().filter(|it| it.security_protocol.has_sasl()) {
             let name = &listener.name;
             let config = SaslServerConfig::new(&self.settings.sasl_for(name));
@@ -196,7 +207,8 @@ impl LoadedSettings {
                 let text = format!("listener {name}: {warning}");
                 self.warnings.push(Diagnostic { origin, text });
             }
-            for SaslConfigError { key, problem } in config.err().into_iter().flatten() {
+            let errors = config.err().into_iter().flatten();
+            for SaslConfigError { key, problem } in errors.filter(|it| is_reported(&it.key)) {
                 let origin = match jaas_file.filter(|_| key == JAAS_FILE) {
                     Some(path) => Origin::File { path: path.to_owned(), line: 0 },
                     None => self.origin_for(name, &key),
