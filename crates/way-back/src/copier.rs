@@ -29,12 +29,12 @@ use tokio::{
 };
 
 use crate::{
-    WayBack,
+    Logger, WayBack,
     brokers::{Listing, Result, Side, Trouble},
     logs::Lookup,
     membership::{Membership, Tenure},
     mirror_client::MirrorClient,
-    partition::{COMPACTED, LogPair, Partition, SharedPartition, TroubleSlot},
+    partition::{COMPACTED, LogPair, Partition, STOPPED, SharedPartition, TroubleSlot},
     route::{Leaders, Route, RouteContext},
     topics::{Inspections, Layout, Mode, differences},
 };
@@ -95,12 +95,21 @@ impl WayBack {
         &self,
         stop: impl Future<Output = T>,
     ) -> std::result::Result<Option<T>, Failure> {
+        self.stand_by_until(stop, &*self.log).await
+    }
+
+    /// `log` receives the reasons why this process doesn't copy.
+    pub(crate) async fn stand_by_until<T>(
+        &self,
+        stop: impl Future<Output = T>,
+        log: &Logger,
+    ) -> std::result::Result<Option<T>, Failure> {
         let membership = Membership::new(way_back_group(&self.mirror), self.tidelog.separate());
         let copying = self.separate();
         let result = select! {
             result = stop => Ok(Some(result)),
             () = copying.lead(&membership) => Ok(None),
-            trouble = membership.run(&*self.log) => Err(trouble.into()),
+            trouble = membership.run(log) => Err(trouble.into()),
         };
         membership.leave().await;
         result
@@ -296,8 +305,8 @@ impl<'a> Copier<'a> {
                 cut_over,
                 appender: Appender::new(stored.map_or(rechecked_from(cut_over), |it| it.offset)),
                 batch_bytes_max: usize::MAX,
-                was_compacted: stored.is_some_and(|stored| stored.metadata == COMPACTED),
-                has_stopped: false,
+                was_compacted: stored.is_some_and(|stored| stored.metadata.contains(COMPACTED)),
+                has_stopped: stored.is_some_and(|stored| stored.metadata.contains(STOPPED)),
                 trouble: TroubleSlot::default(),
                 committed: None,
             };
@@ -377,12 +386,10 @@ impl<'a> Copier<'a> {
         let mut changed = Vec::new();
         let mut offsets = GroupOffsets::new();
         for (name, shared) in &self.shared.borrow().partitions {
-            let partition = shared.borrow();
-            let (offset, was_compacted) = (partition.appender.position(), partition.was_compacted);
-            if partition.committed != Some((offset, was_compacted)) {
-                let metadata = if was_compacted { COMPACTED } else { "" }.to_owned();
-                offsets.insert(name.clone(), CommittedOffset { offset, metadata });
-                changed.push((Rc::clone(shared), (offset, was_compacted)));
+            let progress = shared.borrow().progress();
+            if shared.borrow().committed.as_ref() != Some(&progress) {
+                offsets.insert(name.clone(), progress.clone());
+                changed.push((Rc::clone(shared), progress));
             }
         }
         if offsets.is_empty() {

@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     WayBack,
     brokers::{Brokers, Result, Side, Trouble},
-    log_slice::Record,
+    log_slice::{Damage, History, Record},
     logs::{Log, Lookup},
     partition::{COMPACTED, Comparison, LogPair},
     topics::{Inspections, Layout, Mode, change_command},
@@ -106,7 +106,7 @@ impl WayBack {
             self.end(pattern, timeout).await?;
             Ok(returned)
         };
-        match self.copy_until(Box::pin(finish)).await? {
+        match self.stand_by_until(Box::pin(finish), &|_, _| ()).await? {
             Some(result) => result,
             None => Err(Failure::new(Exit::NotFound, "the mirror was deleted meanwhile")),
         }
@@ -189,6 +189,7 @@ impl Return<'_> {
         if self.unchanged.as_ref().is_none_or(|(_, since)| since.elapsed() < STANDSTILL) {
             return Err(Trouble::passing("records or commits have arrived in the last 5 s"));
         }
+        self.require_unread_records(&layout, &own).await?;
         let inspections = self.way_back.inspect(&layout, Mode::Validate).await?;
         let began_at = Instant::now();
         let compared = self.compare(&layout, &own, &copied, &inspections).await;
@@ -296,6 +297,28 @@ impl Return<'_> {
         Ok(())
     }
 
+    /// Fails if Kafka has deleted records that a group could still read in this cluster.
+    async fn require_unread_records(&self, layout: &Layout, own: &Snapshot) -> Result<()> {
+        let WayBack { tidelog, kafka, .. } = self.way_back;
+        let own_starts = tidelog.offsets(&layout.own, Lookup::Start, own.ends.keys()).await?;
+        let kafka_starts = kafka.offsets(&layout.kafka, Lookup::Start, own.ends.keys()).await?;
+        for (Group { id, .. }, offsets) in &own.groups {
+            for (name, committed) in offsets {
+                let start = kafka_starts[name];
+                if (own_starts[name]..start).contains(&committed.offset) {
+                    let cause = format!(
+                        "the group {id} is at offset {} of {name}, and Kafka has deleted the \
+                         records below {start}",
+                        committed.offset
+                    );
+                    let remedy = "let the group read those in Tidelog first, or reset or delete it";
+                    return Err(Trouble::lasting(cause, remedy));
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// The copier has checked the offset of every write. This reads each partition's last records
     /// again, and the keys of the partitions that compaction has overtaken.
     async fn compare(
@@ -320,8 +343,8 @@ impl Return<'_> {
         let mut tombstones = 0;
         for (pair, end) in &pairs {
             let name = &pair.own.name;
-            let was_overtaken =
-                copied[name].metadata == COMPACTED && is_compacted(&inspections[&name.topic].own);
+            let was_overtaken = copied[name].metadata.contains(COMPACTED)
+                && is_compacted(&inspections[&name.topic].own);
             if !was_overtaken || self.equal_keys.get(name) == Some(end) {
                 continue;
             }
@@ -351,9 +374,10 @@ impl WayBack {
         let tidelog = self.tidelog.broker(pair.own.leader.broker).await?;
         let kafka = self.kafka.broker(pair.kafka.leader.broker).await?;
         let cut_over = layout.cut_over(&name.topic, name.partition);
+        let history = History { cut_over, has_stopped: false };
         let mut offset = rechecked_from(end);
         while offset < end {
-            match pair.compare(&tidelog, &kafka, offset..end, cut_over).await? {
+            match pair.compare(&tidelog, &kafka, offset..end, history).await? {
                 Comparison::Equal { up_to, .. } => offset = up_to,
                 Comparison::Different(found) => return Err(found.in_partition(name, &self.mirror)),
             }
@@ -426,8 +450,7 @@ async fn read_all(
             return Err(Trouble::passing(cause));
         }
         offsets.start = slice.offsets().end;
-        let in_partition =
-            |damage: crate::log_slice::Damage| damage.in_partition(brokers.side, &log.name);
+        let in_partition = |damage: Damage| damage.in_partition(brokers.side, &log.name);
         while let Some(record) = slice.take_record_below(offsets.end).map_err(in_partition)? {
             visit(record);
         }

@@ -180,6 +180,11 @@ impl Connection {
     }
 
     async fn start_offsets(&self, group: &Group) -> Result<GroupOffsets> {
+        if self.version::<AlterShareGroupOffsetsRequest>().is_none() {
+            let cause =
+                format!("{} can't store the offsets of the share group {}", self.side, group.id);
+            return Err(Trouble::lasting(cause, "upgrade it, or delete that group in Tidelog"));
+        }
         let wanted = DescribeShareGroupOffsetsRequestGroup::default()
             .with_group_id(group_id(&group.id))
             .with_topics(None);

@@ -38,8 +38,10 @@ pub(crate) struct LogSlice {
 
 #[derive(Debug)]
 enum Item {
-    /// A batch without gaps.
+    /// A batch that Kafka would store as it is.
     Batch(Entry),
+    /// Any other batch. It is decompressed only once it is the first item.
+    Irregular(Entry),
     Record(Record),
 }
 
@@ -75,7 +77,7 @@ pub(crate) enum DifferenceKind {
     ForeignRecord,
     /// The way back has written the record in Kafka, and it belongs at another offset.
     ShiftedRecord,
-    /// Kafka has a marker or an aborted record in place of the record.
+    /// Kafka has, or had, something else in place of the record.
     MissingRecord,
     /// This cluster's log ends here.
     BeyondEnd,
@@ -118,10 +120,10 @@ impl LogSlice {
             if has_own_timestamps && !has_gaps && header.base_offset >= from {
                 slice.items.push_back(Item::Batch(entry));
             } else if header.records_count > 0 {
-                let records = records_of(&entry)?.into_iter();
-                slice.items.extend(records.filter(|it| it.offset >= from).map(Item::Record));
+                slice.items.push_back(Item::Irregular(entry));
             }
         }
+        slice.open_irregular()?;
         Ok(slice)
     }
 
@@ -163,6 +165,7 @@ impl LogSlice {
             Some(entry) => entry,
             None => self.merge(bytes_max.min(MERGED_BYTES_MAX))?,
         };
+        self.open_irregular()?;
         self.offsets.start = self.offsets.start.plus(entry.batch_header().records_count.into());
         Ok(Some(entry))
     }
@@ -202,14 +205,31 @@ impl LogSlice {
         loop {
             match self.items.pop_front() {
                 None => return Ok(None),
-                Some(Item::Record(record)) => return Ok(Some(record)),
-                Some(Item::Batch(entry)) => {
-                    for record in records_of(&entry)?.into_iter().rev() {
-                        self.items.push_front(Item::Record(record));
-                    }
+                Some(Item::Record(record)) => {
+                    self.open_irregular()?;
+                    return Ok(Some(record));
                 }
+                Some(Item::Batch(entry) | Item::Irregular(entry)) => self.push_records(&entry)?,
             }
         }
+    }
+
+    /// Makes the first item's offset that of a record.
+    fn open_irregular(&mut self) -> Result<(), Damage> {
+        while let Some(Item::Irregular(entry)) = self.items.front() {
+            let entry = entry.clone();
+            self.items.pop_front();
+            self.push_records(&entry)?;
+        }
+        Ok(())
+    }
+
+    fn push_records(&mut self, entry: &Entry) -> Result<(), Damage> {
+        let records = records_of(entry)?.into_iter().rev();
+        for record in records.take_while(|record| record.offset >= self.offsets.start) {
+            self.items.push_front(Item::Record(record));
+        }
+        Ok(())
     }
 
     /// Takes the next record below `end`.
@@ -226,13 +246,21 @@ impl LogSlice {
     }
 }
 
-/// Compares two slices below `end`. Either cluster may have removed a record, but from `cut_over`
-/// on, Kafka has only the way back's records.
+/// What a comparison knows besides the records.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct History {
+    /// From this offset on, Kafka has only the way back's records.
+    pub cut_over: Offset,
+    /// Whether the logs have differed. Deleting what differed in Kafka doesn't make them equal.
+    pub has_stopped: bool,
+}
+
+/// Compares two slices below `end`. Either cluster may have removed a record.
 pub(crate) fn first_difference(
     mut own: LogSlice,
     mut kafka: LogSlice,
     end: Offset,
-    cut_over: Offset,
+    history: History,
 ) -> Result<Option<Difference>, (Side, Damage)> {
     let own_damage = |damage| (Side::Tidelog, damage);
     let kafka_damage = |damage| (Side::Kafka, damage);
@@ -248,8 +276,8 @@ pub(crate) fn first_difference(
             (Some(expected), Some(found)) => {
                 expected.timestamp_ms != found.timestamp_ms || expected.content != found.content
             }
-            (Some(_), None) => kafka.hides(offset),
-            (None, _) => own.hides(offset) || (!is_copy && offset >= cut_over),
+            (Some(_), None) => kafka.hides(offset) || history.has_stopped,
+            (None, _) => own.hides(offset) || (!is_copy && offset >= history.cut_over),
         };
         if differs {
             let kind = match found_here {
@@ -289,7 +317,7 @@ fn records_of(entry: &Entry) -> Result<Vec<Record>, Damage> {
 impl Item {
     fn offset(&self) -> Offset {
         match self {
-            Item::Batch(entry) => entry.batch_header().base_offset,
+            Item::Batch(entry) | Item::Irregular(entry) => entry.batch_header().base_offset,
             Item::Record(record) => record.offset,
         }
     }
@@ -317,14 +345,15 @@ impl Difference {
                 "Kafka has a copied record that Tidelog doesn't have at this offset"
             }
             DifferenceKind::MissingRecord => {
-                "a marker or an aborted record has taken a record's offset in Kafka"
+                "Kafka lacks the record, because a marker or another write has taken its offset"
             }
             DifferenceKind::BeyondEnd => "Tidelog's log ends, and Kafka's continues",
         };
         let remedy = format!(
             "stop the topic's producers in Kafka, and produce the records that you need from \
-             there to Tidelog. Then delete the topic in Kafka, and the way back copies it again. \
-             Or give up its way back with the --exclude of `tidelog mirror alter {mirror}`"
+             there to Tidelog. Then delete the topic in Kafka: the way back copies it again, and \
+             writes a marker for each offset below Tidelog's log start. Or give up its way back \
+             with the --exclude of `tidelog mirror alter {mirror}`"
         );
         Trouble::lasting(format!("{name} differs at offset {}: {what}", self.offset), remedy)
     }

@@ -4,20 +4,25 @@ use std::{cell::RefCell, ops::Range, rc::Rc, time::Duration};
 
 use tidelog_mirror::{
     obstacle::PartitionName,
-    way_back::appender::{Appender, Failure, Task},
+    way_back::{
+        appender::{Appender, Failure, Task},
+        rounds::CommittedOffset,
+    },
 };
 use tidelog_protocol::extensions::mirror::{MirrorProblem, MirrorProblemKind};
 use tidelog_types::Offset;
 
 use crate::{
     brokers::{Connection, Result, Trouble},
-    log_slice::{Difference, DifferenceKind, first_difference},
+    log_slice::{Difference, DifferenceKind, History, first_difference},
     logs::{Log, Lookup},
 };
 
-/// The offset metadata of a partition in which compaction has removed records before they were
+/// In the group's offset metadata, says that compaction has removed records before they were
 /// copied. A tombstone may have been among them.
 pub(crate) const COMPACTED: &str = "compacted";
+/// In the same place, says that the logs differ at the offset.
+pub(crate) const STOPPED: &str = "stopped";
 /// How long a failure that may pass by itself lasts before it is a problem.
 const PASSING_TROUBLE_MAX: Duration = Duration::from_secs(30);
 
@@ -34,8 +39,8 @@ pub(crate) struct Partition {
     pub was_compacted: bool,
     pub has_stopped: bool,
     pub trouble: TroubleSlot,
-    /// The position and [`Partition::was_compacted`] in the last commit of the copier's group.
-    pub committed: Option<(Offset, bool)>,
+    /// The last commit of the copier's group.
+    pub committed: Option<CommittedOffset>,
 }
 
 /// The current failure of one activity.
@@ -55,9 +60,21 @@ pub(crate) enum Comparison {
 }
 
 impl Partition {
+    /// Returns what the copier's group should have committed.
+    pub fn progress(&self) -> CommittedOffset {
+        let words = [(self.was_compacted, COMPACTED), (self.has_stopped, STOPPED)];
+        let words =
+            Vec::from_iter(words.iter().filter(|(is_set, _)| *is_set).map(|(_, word)| *word));
+        CommittedOffset { offset: self.appender.position(), metadata: words.join(" ") }
+    }
+
+    pub fn history(&self) -> History {
+        History { cut_over: self.cut_over, has_stopped: self.has_stopped }
+    }
+
     pub fn on_failed(&mut self, trouble: Trouble, failure: Failure, now: Duration) {
         self.appender.on_failed(failure, now);
-        if !self.has_stopped {
+        if !self.has_stopped || self.trouble.current().is_none() {
             self.trouble.set(trouble, now);
         }
     }
@@ -128,7 +145,7 @@ impl LogPair {
         tidelog: &Connection,
         kafka: &Connection,
         offsets: Range<Offset>,
-        cut_over: Offset,
+        history: History,
     ) -> Result<Comparison> {
         let name = &self.own.name;
         let (own, copy) = tokio::join!(
@@ -146,8 +163,8 @@ impl LogPair {
             let kind = DifferenceKind::BeyondEnd;
             return Ok(Comparison::Different(Difference { offset: own_end, kind }));
         }
-        let has_removed_records = own.has_removed_records() && up_to > cut_over;
-        match first_difference(own, copy, up_to, cut_over) {
+        let has_removed_records = own.has_removed_records() && up_to > history.cut_over;
+        match first_difference(own, copy, up_to, history) {
             Ok(None) => Ok(Comparison::Equal { up_to, has_removed_records }),
             Ok(Some(difference)) => Ok(Comparison::Different(difference)),
             Err((side, damage)) => Err(damage.in_partition(side, name)),

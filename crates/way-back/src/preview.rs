@@ -1,5 +1,7 @@
 //! Checks the rights and settings of the way back without changing either cluster.
 
+use std::collections::BTreeSet;
+
 use tidelog_admin::command_error::Failure;
 use tidelog_mirror::{obstacle::PartitionName, way_back::appender::Producer};
 use tidelog_protocol::extensions::mirror::Difference;
@@ -37,15 +39,19 @@ pub struct TopicPreview {
     pub partitions: usize,
     /// How many of them Kafka lacks.
     pub new_partitions: usize,
+    /// Whether it is writable in this cluster. The way back copies it only from then on.
+    pub is_promoted: bool,
 }
 
 impl WayBack {
-    /// Previews the topics that match `pattern`.
+    /// Previews the topics that match `pattern`, also those that are not promoted yet.
     ///
     /// # Errors
     /// If a cluster is unreachable or the wrong one, or nothing at all can be copied.
     pub async fn preview(&self, pattern: Option<&str>) -> std::result::Result<Preview, Failure> {
-        let layout = self.layout(pattern).await?;
+        let mut layout = self.layout(pattern).await?;
+        let unpromoted = BTreeSet::from_iter(layout.selection.unpromoted.drain(..));
+        layout.selection.topics.extend(unpromoted.iter().map(|topic| (topic.clone(), Vec::new())));
         self.check_marker_right().await?;
         let inspections = self.inspect(&layout, Mode::Validate).await?;
         let mut topics = Vec::new();
@@ -54,7 +60,9 @@ impl WayBack {
             let [partitions, in_kafka] =
                 inspection.shape.map(|it| it.map_or(0, |(_, count)| count));
             let new_partitions = partitions.saturating_sub(in_kafka);
-            topics.push(TopicPreview { name: name.to_string(), partitions, new_partitions });
+            let is_promoted = !unpromoted.contains(&**name);
+            let name = name.to_string();
+            topics.push(TopicPreview { name, partitions, new_partitions, is_promoted });
             let troubles = inspection.obstacle.iter().chain(&inspection.trouble);
             refusals.extend(troubles.map(ToString::to_string));
         }

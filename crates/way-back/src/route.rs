@@ -146,9 +146,9 @@ impl Route {
             }
             let member = &self.members[index];
             let Task::Compare(offsets) = member.task(self.now()) else { continue };
-            let cut_over = member.state.borrow().cut_over;
+            let history = member.state.borrow().history();
             let result = match connections.clone().expect("just connected") {
-                Ok((own, kafka)) => member.logs.compare(&own, &kafka, offsets, cut_over).await,
+                Ok((own, kafka)) => member.logs.compare(&own, &kafka, offsets, history).await,
                 Err(trouble) => Err(trouble),
             };
             let context = Rc::clone(&self.context);

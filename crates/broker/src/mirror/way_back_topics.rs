@@ -24,23 +24,29 @@ pub(super) fn way_back_topics(
     let exclude = mirror.exclude.as_deref().map(TopicPattern::new).transpose()?;
     let pattern = pattern.map(TopicPattern::new).transpose()?;
     let mut topics = BTreeMap::new();
+    let mut unpromoted = Vec::new();
     for topic in image.topics().iter() {
         let id = topic.topic_id();
         let copy = image.mirrors().topic(id).filter(|copy| copy.mirror.is_some());
         let is_selected = match copy {
-            Some(copy) => copy.mirror.as_deref() == Some(name) && !image.mirrors().is_mirrored(id),
+            Some(copy) => copy.mirror.as_deref() == Some(name),
             None => selection.is_taken_by_promotion(topic.name()),
         };
         let is_left_out = exclude.as_ref().is_some_and(|exclude| exclude.matches(topic.name()))
             || pattern.as_ref().is_some_and(|pattern| !pattern.matches(topic.name()));
-        if is_selected && !is_left_out {
+        if !is_selected || is_left_out {
+            continue;
+        }
+        if image.mirrors().is_mirrored(id) {
+            unpromoted.push(topic.name().to_owned());
+        } else {
             let partitions = copy.into_iter().flat_map(|copy| copy.partition_ids(id));
             let cut_overs = partitions.filter_map(|id| image.mirrors().partition(id).cut_over);
             topics.insert(topic.name().to_owned(), cut_overs.map(|it| it.offset.0).collect());
         }
     }
     let source_cluster_id = mirror.source_cluster_id.clone();
-    Ok(WayBackTopics { source_cluster_id, exclude: mirror.exclude.clone(), topics })
+    Ok(WayBackTopics { source_cluster_id, exclude: mirror.exclude.clone(), topics, unpromoted })
 }
 
 impl Mirrors {

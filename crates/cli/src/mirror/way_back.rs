@@ -99,7 +99,8 @@ pub(super) async fn copy_back(args: &CopyBackArgs) -> Result<(), Failure> {
 pub(super) async fn go_back(GoBackArgs { copy: args, topics }: &GoBackArgs) -> Result<(), Failure> {
     let command = async {
         let way_back = open(args).await?;
-        let preview = way_back.preview(topics.as_deref()).await?;
+        let mut preview = way_back.preview(topics.as_deref()).await?;
+        preview.topics.retain(|topic| topic.is_promoted);
         if preview.topics.is_empty() {
             let text = "the way back has no such topic: none is promoted, or all have gone back";
             let describe = suggestion("describe", &args.name, &args.brokers);
@@ -161,6 +162,7 @@ fn show_preview(args: &CopyBackArgs, preview: &Preview) -> Result<(), Failure> {
                 "name": topic.name,
                 "partitions": topic.partitions,
                 "new_partitions": topic.new_partitions,
+                "is_promoted": topic.is_promoted,
             })
         });
         json!({
@@ -185,10 +187,12 @@ fn show_preview(args: &CopyBackArgs, preview: &Preview) -> Result<(), Failure> {
     text += &line("writes", &format!("to the cluster {}", preview.source_cluster_id));
     text += &line("copies", &count(preview.topics.len() as u64, "topic"));
     text += &line("", &groups_text(&preview.groups));
+    if preview.topics.iter().any(|topic| !topic.is_promoted) {
+        text += &line("note", "The copy of a mirrored topic begins when it is promoted.");
+    }
     if !preview.other_topics.is_empty() {
         let topics = abbreviated_list(&preview.other_topics);
-        text +=
-            &line("omits", &format!("the topics that are not promoted or not selected: {topics}"));
+        text += &line("omits", &format!("the topics that are not selected: {topics}"));
     }
     text +=
         &line("omits", "users, ACLs, quotas, changed settings, deletions of topics and groups,");

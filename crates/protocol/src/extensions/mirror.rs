@@ -90,6 +90,21 @@ pub enum MirrorRequest {
         /// The state.
         report: WayBackReport,
     },
+    /// Fills [`MirrorResponse::way_back_topics`].
+    ListWayBack {
+        /// The mirror.
+        name: String,
+        /// A pattern that selects some of the topics.
+        topics: Option<String>,
+    },
+    /// Ends the way back of topics whose clients return to the source, by extending the mirror's
+    /// [`MirrorDefinition::exclude`]. It may be repeated.
+    EndWayBack {
+        /// The mirror.
+        name: String,
+        /// A pattern for the topics. `None` selects all that promotions have given to this cluster.
+        topics: Option<String>,
+    },
 }
 
 /// What a mirror copies.
@@ -120,6 +135,23 @@ pub struct MirrorResponse {
     pub promotion: Option<Promotion>,
     /// The state of a comparison.
     pub verification: Option<Verification>,
+    /// What `tidelog mirror copy-back` copies.
+    pub way_back_topics: Option<WayBackTopics>,
+}
+
+/// The topics that the way back copies: the mirror's promoted ones, and this cluster's own ones
+/// that the mirror's patterns select.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WayBackTopics {
+    /// The source's cluster id.
+    pub source_cluster_id: String,
+    /// The mirror's [`MirrorDefinition::exclude`].
+    pub exclude: Option<String>,
+    /// The cut-over offsets of each topic's partitions that came from the source.
+    pub topics: BTreeMap<String, Vec<i64>>,
+    /// The mirror's topics that will join them once they are promoted.
+    pub unpromoted: Vec<String>,
 }
 
 /// What a new mirror will copy.
@@ -150,8 +182,6 @@ pub struct MirrorReport {
     pub source_cluster_id: String,
     /// Whether all of it was promoted, so that it only watches the source for late writes.
     pub is_promoted: bool,
-    /// The patterns of its partial promotions. Those names belong to this cluster.
-    pub promoted_patterns: Vec<String>,
     /// The sum of its topics' lags.
     pub lag_records: u64,
     /// The longest of its topics' lags.

@@ -55,6 +55,10 @@ fn slice(from: i64, entries: &[Entry]) -> LogSlice {
     LogSlice::from_response(Offset(from), &bytes, &[(ABORTING, Offset::ZERO)]).unwrap()
 }
 
+fn history(cut_over: i64, has_stopped: bool) -> History {
+    History { cut_over: Offset(cut_over), has_stopped }
+}
+
 /// Returns the offsets of each batch that a copy writes, after it has compared that copy.
 fn copy(from: i64, entries: &[Entry], bytes_max: usize) -> Vec<Range<i64>> {
     let mut source = slice(from, entries);
@@ -76,7 +80,7 @@ fn copy(from: i64, entries: &[Entry], bytes_max: usize) -> Vec<Range<i64>> {
     }
     let copy = slice(from, &written);
     assert_eq!(copy.offsets().end, end);
-    assert_eq!(first_difference(slice(from, entries), copy, end, Offset::ZERO), Ok(None));
+    assert_eq!(first_difference(slice(from, entries), copy, end, history(0, true)), Ok(None));
     batches
 }
 
@@ -143,8 +147,19 @@ fn a_comparison_tolerates_compaction_and_nothing_else() {
         (vec![plain(0..4)], vec![plain(0..3), marker(3)], Some((3, MissingRecord))),
         (vec![plain(0..4)], vec![plain(0..2), at(2, plain(0..2))], Some((2, ShiftedRecord))),
     ] {
-        let found = first_difference(slice(0, &own), slice(0, &kafka), Offset(4), Offset(2));
+        let found =
+            first_difference(slice(0, &own), slice(0, &kafka), Offset(4), history(2, false));
         let expected = expected.map(|(offset, kind)| Difference { offset: Offset(offset), kind });
         assert_eq!(found, Ok(expected));
+    }
+}
+
+#[test]
+fn deleting_a_foreign_record_in_kafka_does_not_end_a_stop() {
+    for (has_stopped, expected) in [(false, None), (true, Some(DifferenceKind::MissingRecord))] {
+        let trimmed = LogSlice::without_records(Offset(0)..Offset(2));
+        let history = history(0, has_stopped);
+        let found = first_difference(slice(0, &[plain(0..2)]), trimmed, Offset(2), history);
+        assert_eq!(found.unwrap().map(|difference| difference.kind), expected);
     }
 }
