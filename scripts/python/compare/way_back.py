@@ -355,8 +355,8 @@ def parse_arguments() -> argparse.Namespace:
     parser = new_parser("way-back", __doc__)
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=[*LOADS], metavar="LOAD",
                         help=f"some of {', '.join(LOADS)} (default: all)")
-    parser.add_argument("--megabytes", type=int, default=300,
-                        help="the size of the largest backlogs (default: 300)")
+    parser.add_argument("--megabytes", type=int, default=200,
+                        help="the size of the largest backlogs (default: 200)")
     parser.add_argument("--duration", type=int, default=10,
                         help="the seconds of a steady load (default: 10)")
     arguments = parser.parse_args()
