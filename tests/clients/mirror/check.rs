@@ -29,6 +29,12 @@ const RIGHTS: [&str; 3] = [
     "--operation describe --group '*'",
     "--operation describe,describe-configs --cluster",
 ];
+const FINDINGS: [&str; 4] = [
+    "refused delegation.token.secret.key",
+    "failover replica.lag.time.max.ms=30000",
+    "way_back message.timestamp.type=LogAppendTime",
+    "no_effect num.network.threads",
+];
 
 #[test]
 #[ignore = "slow"]
@@ -99,15 +105,11 @@ fn assert_checks(version: &'static str, authorizer: &str) {
         checker.wait_for(&line, |output| !output.contains("\"unknown\""));
         parse(&checker.check(&format!("{check} --duration 2s -o json"), 1, ""))
     });
-    assert_eq!(
-        findings(&report),
-        [
-            "refused delegation.token.secret.key",
-            "failover replica.lag.time.max.ms=30000",
-            "way_back message.timestamp.type=LogAppendTime",
-            "no_effect num.network.threads",
-        ]
-    );
+    let mut expected = Vec::from(FINDINGS.map(str::to_owned));
+    if authorizer != STANDARD_AUTHORIZER {
+        expected.insert(0, format!("refused authorizer.class.name = {authorizer:?}"));
+    }
+    assert_eq!(findings(&report), expected);
     assert!(!report.to_string().contains(PASSWORD), "{report}");
     let text = checker.check(&format!("{check} --duration 100ms --topics 'ord.*'"), 1, "refused ");
     assert!(text.contains("1 topic with 2 partitions") && !text.contains("stamped"), "{text}");

@@ -43,17 +43,18 @@ pub(super) struct Machines {
 }
 
 impl Machines {
-    /// Takes the smallest example that carries the load, or else more nodes of the largest.
+    /// Takes the smallest example that carries the load, or else the largest. Only a higher rate
+    /// adds nodes, because a partition takes little memory.
     pub fn estimate(load: &Load) -> Option<Machines> {
         let written = load.written_bytes_per_second?;
         let partitions = load.partitions? as f64;
-        let usage = |example: &Example| {
-            f64::max(written / example.written_bytes_per_second, partitions / example.partitions)
+        let fits = |example: &&Example| {
+            written <= example.written_bytes_per_second && partitions <= example.partitions
         };
         let [.., largest] = &EXAMPLES;
-        let example = EXAMPLES.iter().find(|example| usage(example) <= 1.0).unwrap_or(largest);
+        let example = EXAMPLES.iter().find(fits).unwrap_or(largest);
         let replicas = f64::from(REPLICAS);
-        let nodes = (replicas * usage(example)).ceil().max(replicas);
+        let nodes = (replicas * written / example.written_bytes_per_second).ceil().max(replicas);
 
         let ingest = written * replicas / nodes;
         let stored = load.stored_bytes? as f64 * replicas / nodes;
@@ -95,7 +96,7 @@ mod tests {
             (10, 12, 3, 4, 8, 1500, 23, 20),
             (0, 2001, 3, 8, 32, 1500, 0, 0),
             (200, 12, 6, 8, 32, 750, 230, 200),
-            (0, 10_000, 6, 8, 32, 750, 0, 0),
+            (0, 10_000, 3, 8, 32, 1500, 0, 0),
         ] {
             let expected = Machines {
                 nodes,
