@@ -114,6 +114,15 @@ impl ControllerTest {
         self.play(result)
     }
 
+    /// Registers and unfences another broker with a rack.
+    pub(crate) fn join_rack(&mut self, broker_id: i32, rack: Option<&str>, is_cordoned: bool) {
+        let rack = rack.map(str::to_owned);
+        let request = RegisterBrokerRequest { rack, is_cordoned, ..registration(broker_id, 1) };
+        let planned = self.controller.register_broker(&request, &self.own);
+        self.play(planned).expect("a valid registration");
+        self.unfence(broker_id).expect("its present registration");
+    }
+
     pub(crate) fn plan_join(
         &self,
         broker_id: i32,

@@ -69,7 +69,7 @@ pub struct CanStopArgs {
 struct StopFacts {
     /// The nodes that would stop.
     stopping: BTreeSet<i32>,
-    /// Its partitions are those nodes', once for each state in which some broker's metadata has them.
+    /// Its partitions are theirs, once for each state in which some broker's metadata has them.
     cluster: ClusterFacts,
     configs: BTreeMap<String, TopicConfig>,
     /// The number of those nodes' replicas that are in no Metadata response.

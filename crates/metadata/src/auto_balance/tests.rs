@@ -206,6 +206,43 @@ fn replicas_are_rebuilt_once_their_broker_has_been_down_for_the_whole_delay() {
     assert_eq!(cluster.counts(), [4, 4, 4, 0]);
 }
 
+/// Puts a partition on brokers 1, 3 and 4, and stops rack c. Its broker 5 has no replica.
+fn rack_outage() -> BalancerTest {
+    let mut cluster = BalancerTest::new(1, 1, 1, 1);
+    for (id, rack) in [(2, "b"), (3, "b"), (4, "c"), (5, "c")] {
+        cluster.test.join_rack(id, Some(rack), false);
+        cluster.disks.insert(BrokerId(id), DiskUsage::default());
+    }
+    cluster.reassign(0, &[1, 3, 4]);
+    cluster.catch_up();
+    cluster.fence(4);
+    cluster.fence(5);
+    cluster
+}
+
+#[test]
+fn a_removal_waits_for_a_rack_that_is_down_until_all_its_brokers_are_removed() {
+    let mut cluster = rack_outage();
+    cluster.is_enabled = false;
+    cluster.decommission(4);
+    cluster.run(2 * REBUILD_SECONDS);
+    assert_eq!(cluster.counts(), [1, 0, 1, 1, 0]);
+    assert_eq!(cluster.skip_reasons, [SkipReason::RackDown]);
+    cluster.decommission(5);
+    cluster.run(10);
+    assert_eq!(cluster.counts(), [1, 1, 1, 0, 0]);
+}
+
+#[test]
+fn a_rebuild_uses_another_rack_until_the_gone_one_returns() {
+    let mut cluster = rack_outage();
+    cluster.run(REBUILD_SECONDS + 10);
+    assert_eq!(cluster.counts(), [1, 1, 1, 0, 0]);
+    cluster.test.unfence(5).unwrap();
+    cluster.run(20);
+    assert_eq!([cluster.counts()[0], cluster.counts()[4]], [1, 1]);
+}
+
 #[test]
 fn the_last_replica_of_a_gone_broker_stays_and_is_reported_once() {
     let mut cluster = BalancerTest::new(3, 3, 3, 1);

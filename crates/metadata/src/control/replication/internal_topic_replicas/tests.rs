@@ -8,8 +8,8 @@ use tidelog_types::setting_definition::{Kind, Property};
 
 use super::*;
 use crate::{
-    BrokerSetting, CreatePartitions, CreateTopic, RegisterBrokerRequest,
-    test_controller::{ControllerTest, registration, topic},
+    BrokerSetting, CreatePartitions, CreateTopic,
+    test_controller::{ControllerTest, topic},
 };
 
 const TOPIC: &str = "__consumer_offsets";
@@ -89,7 +89,7 @@ fn a_third_replica_waits_for_the_rack_that_is_down() {
     let mut test = alone();
     // Broker 2 shares the first broker's lack of a rack.
     for (broker_id, rack) in [(2, None), (3, Some("b")), (4, Some("c"))] {
-        join_rack(&mut test, broker_id, rack, false);
+        test.join_rack(broker_id, rack, false);
     }
     test.fence(4).expect("its present registration");
     for (is_back, expected) in [(false, &[1, 3][..]), (true, &[1, 3, 4])] {
@@ -107,14 +107,6 @@ fn a_third_replica_waits_for_the_rack_that_is_down() {
     }
 }
 
-fn join_rack(test: &mut ControllerTest, broker_id: i32, rack: Option<&str>, is_cordoned: bool) {
-    let rack = rack.map(str::to_owned);
-    let request = RegisterBrokerRequest { rack, is_cordoned, ..registration(broker_id, 1) };
-    let planned = test.controller.register_broker(&request, &test.own);
-    test.play(planned).expect("a valid registration");
-    test.unfence(broker_id).expect("its present registration");
-}
-
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
@@ -125,7 +117,7 @@ proptest! {
         let mut test = ControllerTest::with_brokers(1);
         let mut open = BTreeMap::from([(BrokerId(1), None)]);
         for (broker_id, (rack, is_down, is_cordoned)) in (2..).zip(&nodes) {
-            join_rack(&mut test, broker_id, Some(rack), *is_cordoned);
+            test.join_rack(broker_id, Some(rack), *is_cordoned);
             if *is_down {
                 test.fence(broker_id).expect("its present registration");
             }
