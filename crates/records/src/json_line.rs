@@ -1,8 +1,10 @@
 //! Formats a record as the line of JSON that `produce --input json` reads.
 
+use std::io::{self, Write as _};
+
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use serde_json::{Map, Value, json};
+use serde_json::{json, to_writer};
 use tidelog_protocol::batch::record_iterator::KeyedRecord;
 
 use crate::{Content, DecodedRecord, Field, RecordPart};
@@ -11,6 +13,8 @@ use crate::{Content, DecodedRecord, Field, RecordPart};
 const ESCAPED_BYTES_MAX: usize = 6;
 /// What a header takes in a line apart from its name and its value.
 const HEADER_OVERHEAD_BYTES: usize = 25;
+/// About what the names and the numbers take in a line.
+const LINE_OVERHEAD_BYTES: usize = 128;
 
 /// Formats a record, without a line break. It keeps the exact bytes, in a `_base64` field if they
 /// aren't UTF-8. What was decoded is added as `_decoded` and `_schema`, and the reason for a
@@ -21,16 +25,10 @@ pub fn json_line(
     record: &KeyedRecord,
     decoded: Option<&DecodedRecord<'_>>,
 ) -> String {
-    let mut fields = Map::new();
-    fields.insert("topic".to_owned(), json!(topic));
-    fields.insert("partition".to_owned(), json!(partition));
-    fields.insert("offset".to_owned(), json!(record.info.offset.0));
-    fields.insert("timestamp".to_owned(), json!(record.info.timestamp_ms));
-    put_bytes(&mut fields, "key", record.key.as_ref());
-    put_bytes(&mut fields, "value", record.value.as_ref());
-    let object = Value::Object(fields).to_string();
-    let members = &object[1..object.len() - 1];
-    let mut line = format!("{{\"headers\":[{}],{members}", header_items(record));
+    let mut line = Vec::with_capacity(record.info.bytes + topic.len() + LINE_OVERHEAD_BYTES);
+    let written = write_members(&mut line, (topic, partition), record);
+    written.expect("writing to memory must not fail");
+    let mut line = String::from_utf8(line).expect("JSON must be UTF-8");
     if let Some(decoded) = decoded {
         for part in RecordPart::BOTH {
             if let Some(field) = decoded.field(part) {
@@ -41,19 +39,32 @@ pub fn json_line(
     line + "}"
 }
 
-/// Formats one header at a time, because a record may have millions.
-fn header_items(record: &KeyedRecord) -> String {
-    let mut items = String::new();
-    for (name, value) in record.headers.iter() {
-        let mut header = Map::new();
-        header.insert("name".to_owned(), json!(String::from_utf8_lossy(&name)));
-        put_bytes(&mut header, "value", value.as_ref());
-        if !items.is_empty() {
-            items.push(',');
+/// Writes the object without its closing brace. It builds no JSON values, because an export prints
+/// millions of records, and a record may have millions of headers.
+fn write_members(
+    line: &mut Vec<u8>,
+    (topic, partition): (&str, i32),
+    record: &KeyedRecord,
+) -> io::Result<()> {
+    line.extend_from_slice(b"{\"headers\":[");
+    for (index, (name, value)) in record.headers.iter().enumerate() {
+        if index > 0 {
+            line.push(b',');
         }
-        items += &Value::Object(header).to_string();
+        line.extend_from_slice(b"{\"name\":");
+        to_writer(&mut *line, &*String::from_utf8_lossy(&name))?;
+        write_bytes(line, "value", value.as_ref())?;
+        line.push(b'}');
     }
-    items
+    line.push(b']');
+    write_bytes(line, "key", record.key.as_ref())?;
+    write!(
+        line,
+        ",\"offset\":{},\"partition\":{partition},\"timestamp\":{},\"topic\":",
+        record.info.offset.0, record.info.timestamp_ms
+    )?;
+    to_writer(&mut *line, topic)?;
+    write_bytes(line, "value", record.value.as_ref())
 }
 
 /// Appends the members that say what a key or value was decoded to, or why it was not.
@@ -84,13 +95,14 @@ pub fn fits_json_line(record: &KeyedRecord, bytes_max: usize) -> bool {
     own.into_iter().chain(headers).try_fold(bytes_max, usize::checked_sub).is_some()
 }
 
-fn put_bytes(fields: &mut Map<String, Value>, name: &str, bytes: Option<&Bytes>) {
-    let Some(bytes) = bytes else {
-        fields.insert(name.to_owned(), Value::Null);
-        return;
-    };
+/// Writes a comma and a member.
+fn write_bytes(line: &mut Vec<u8>, name: &str, bytes: Option<&Bytes>) -> io::Result<()> {
+    let Some(bytes) = bytes else { return write!(line, ",\"{name}\":null") };
     match str::from_utf8(bytes) {
-        Ok(text) => fields.insert(name.to_owned(), json!(text)),
-        Err(_) => fields.insert(format!("{name}_base64"), json!(BASE64_STANDARD.encode(bytes))),
-    };
+        Ok(text) => {
+            write!(line, ",\"{name}\":")?;
+            Ok(to_writer(line, text)?)
+        }
+        Err(_) => write!(line, ",\"{name}_base64\":\"{}\"", BASE64_STANDARD.encode(bytes)),
+    }
 }

@@ -12,7 +12,7 @@ use anyhow::ensure;
 use tidelog_journal::env::os_file_system::StdFileSystem;
 use tidelog_types::{Entry, LeaderEpoch, Offset, TopicIdPartition};
 use tidelog_wal::{
-    ReadError, RecoveredLogs, WalConfig, WalMetrics,
+    ReadError, RecoveredLogs, SegmentFilesMax, WalConfig, WalMetrics,
     wal_directory::{self, WalStart},
 };
 
@@ -20,6 +20,8 @@ use super::overlay_fs::OverlayFileSystem;
 
 /// The size of one read.
 const READ_BYTES: usize = 1 << 20;
+/// Small enough that the directories of a dozen nodes fit a shell's limit of 1,024 open files.
+const OPEN_FILES_MAX: SegmentFilesMax = SegmentFilesMax { reading: 24, writing: 16, sending: 0 };
 
 /// What a node would serve after a start. The node can't start while this exists.
 pub struct StoppedLogs {
@@ -67,7 +69,7 @@ impl StoppedLogs {
             Some(wal_dir) => Some(path::absolute(wal_dir)?),
             None => wal_directory::recorded(&StdFileSystem, &dir)?,
         };
-        let config = WalConfig { wal_dir, ..WalConfig::new(dir) };
+        let config = WalConfig { wal_dir, open_files_max: OPEN_FILES_MAX, ..WalConfig::new(dir) };
         let metrics = WalMetrics::register(&prometheus::Registry::new())?;
         let overlay = Arc::new(OverlayFileSystem::default());
         let (logs, recovered) = RecoveredLogs::open(config, overlay, metrics)?;
