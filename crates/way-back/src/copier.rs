@@ -1,7 +1,7 @@
 //! Runs the way back while this process is the leader of its group.
 //!
-//! Once a second, the copier reads the groups' offsets, then the topics, and then their end offsets.
-//! In that order, the ends cover all output of the input that the groups have committed.
+//! Once a second, the copier reads the groups' offsets, then the topics, and then their ends. In
+//! that order, the ends cover all output of the input that the groups have committed.
 
 use std::{
     cell::{Cell, RefCell},

@@ -86,7 +86,7 @@ impl WayBack {
         let probe = Markers { name, producer: Producer::default(), count: 1 };
         match self.kafka.any().await?.write_markers(&[probe]).await?.remove(0) {
             Err(Trouble { remedy: Some(_), .. }) => Err(Trouble::lasting(
-                "Kafka denies the markers that keep the offsets equal (CLUSTER_AUTHORIZATION_FAILED)",
+                "Kafka denies the markers that fill unused offsets (CLUSTER_AUTHORIZATION_FAILED)",
                 Side::Kafka.grant(MARKER_RIGHT),
             )),
             Ok(()) | Err(_) => Ok(()),

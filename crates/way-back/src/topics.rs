@@ -278,7 +278,7 @@ impl WayBack {
         Ok(())
     }
 
-    /// Ends the wait of retention in topics that the way back no longer copies. A topic may be gone.
+    /// Ends the wait of retention in topics that are no longer copied. A topic may be gone.
     pub(crate) async fn release_retention(&self, topics: &[Arc<str>]) -> Result<()> {
         self.name_group(topics, SUBTRACT, Mode::Apply).await.map(drop)
     }
