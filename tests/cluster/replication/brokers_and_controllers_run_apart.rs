@@ -92,6 +92,13 @@ fn a_sole_controller_admits_brokers_that_get_the_defaults_of_three_nodes() {
     nodes.iter_mut().for_each(Node::wait_until_ready);
     let status = wait_for_layout(&flags, "brokers 1 2 3, controllers 4*");
     assert!((0..3).all(|index| status["brokers"][index]["replicas"] == 1), "{status}");
+    let roles = |node: &Node| {
+        ["node_is_broker", "node_is_voter", "nodes_active_brokers"]
+            .map(|name| node.metric(&format!("tidelog_{name}")).expect("metrics"))
+    };
+    wait_until("the metrics show the roles", CLUSTER_TIMEOUT, || {
+        [roles(&nodes[0]), roles(&nodes[3])] == [[1.0, 0.0, 3.0], [0.0, 1.0, 3.0]]
+    });
     for (command, refusal) in
         [("can-stop 4", "run three controllers"), ("remove 4 --yes", "Add another voter first")]
     {

@@ -56,7 +56,8 @@ fn kafkas_names_show_the_same_as_the_jmx_exporter() {
     let agent = |target| format!("{}={target}:{}", agent.display(), rules.display());
     let kafka = ApacheKafka::start_quorum(&targets.each_ref().map(agent));
     let cluster = Cluster::start(3, options());
-    let labels = "{namespace: kafka, strimzi_io_cluster: apache, kubernetes_pod_name: apache-0}";
+    let labels = "{namespace: kafka, strimzi_io_cluster: apache, strimzi_io_name: apache-kafka, \
+                  kubernetes_pod_name: apache-0}";
     let job = format!(
         "  - job_name: kafka\n    scrape_interval: 5s\n    \
          static_configs: [{{targets: {targets:?}, labels: {labels}}}]\n"
@@ -267,7 +268,11 @@ impl Scenario {
             // The exporter gives an MBean only one name, here Strimzi's.
             let name = name.replace("raft_metrics", "raftmetrics");
             for cluster in &self.clusters[1..] {
-                let kafka = self.label_names(cluster, &name);
+                let mut kafka = self.label_names(cluster, &name);
+                // Kafka creates a topic's series at its first failure, and no fetch fails here.
+                if name.ends_with("failedfetchrequests_total") {
+                    kafka.insert("topic".to_owned());
+                }
                 assert!(tidelog.is_subset(&kafka), "{name}: {tidelog:?}, Kafka has {kafka:?}");
             }
         }
