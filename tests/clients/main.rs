@@ -35,6 +35,7 @@ mod streams_groups;
 mod tiered_storage;
 mod token_oracle;
 mod transactions;
+mod way_back;
 
 use std::process::Command;
 

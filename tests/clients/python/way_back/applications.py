@@ -42,6 +42,7 @@ def run(testbed: Testbed) -> None:
     assert min(starts.values()) > 0, "Streams has trimmed its repartition topic"
     wait_until(f"Kafka's copy starts at {starts}", lambda: kafka.starts([repartition]) == starts)
 
+    tidelog.run("tidelog mirror verify kafka")
     journey.go_back()
     assert copier.terminate() == 0
     java.assert_continues_exactly(journey.ledger)

@@ -3,7 +3,7 @@
 import os
 import subprocess
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -55,6 +55,20 @@ class Cluster:
         note(f"$ {line}\n{output}".rstrip())
         assert has_succeeded == succeeds, f"{line} has {'failed' if succeeds else 'succeeded'}"
         return output
+
+    def run_quoted(self, advice: str, start: str) -> None:
+        """Runs the command that the advice quotes and that begins like this."""
+        [command] = [it for it in advice.split("`")[1::2] if it.startswith(start)]
+        self.run(f"{command} --yes")
+
+    def wait_for(self, line: str, is_expected: Callable[[str], bool]) -> None:
+        """Kafka's brokers apply a change only after the controller has acknowledged it."""
+
+        def is_done() -> bool:
+            has_succeeded, output = self.attempt(line)
+            return has_succeeded and is_expected(output)
+
+        wait_until(f"{line} has the expected output", is_done)
 
     def attempt(self, line: str) -> tuple[bool, str]:
         result = subprocess.run(

@@ -46,7 +46,6 @@ class Journey:
         testbed.go_back([it for it in testbed.tidelog.topics() if not it.startswith("__")])
         for cluster in (testbed.tidelog, testbed.kafka):
             self.ledger.assert_stored(cluster, [STATE])
-        testbed.tidelog.run("tidelog mirror verify kafka")
 
         Load(testbed.kafka, self.ledger).write_rounds(2)
         for group in (self.live, self.lagging):

@@ -4,7 +4,7 @@ from .cluster import Record, assert_same, in_order
 from .journey import Journey
 from .load import BURST, PLAIN, STATE, TOPICS, WORK, live_records
 from .proxy import Action, Api
-from .testbed import Testbed
+from .testbed import Testbed, page_block
 from .waiting import note, wait_until
 
 
@@ -22,8 +22,9 @@ def run(testbed: Testbed) -> None:
     # So that Kafka lacks records, and some transactions in only some of their partitions.
     fault = testbed.proxy.arm(Action.DELAY_RESPONSE, Api.PRODUCE, WORK, 20)
     wait_until("the copier waits for a response", fault.has_hit.is_set)
-    rounds = journey.load.rounds
-    wait_until("the load continues", lambda: journey.load.rounds >= rounds + 5)
+    wait_for_rounds(journey, 3)
+    testbed.proxy.set_reachable(False)
+    wait_for_rounds(journey, 3)
     testbed.request("kill-all-nodes")
     journey.abandon()
     assert copier.terminate() == 0
@@ -31,7 +32,7 @@ def run(testbed: Testbed) -> None:
     written, copied = journey.ledger.of([PLAIN, WORK]), kafka.records([PLAIN, WORK])
     ends = kafka.ends(TOPICS)
     rest = [record for record in written if record.offset >= ends[record.topic, record.partition]]
-    assert rest, "Kafka lacks records"
+    assert {record.topic for record in rest} == {PLAIN, WORK}
     assert set(written) - set(rest) <= set(copied)
     for group in (journey.live, journey.lagging):
         group.assert_skips_nothing(kafka)
@@ -49,16 +50,20 @@ def run(testbed: Testbed) -> None:
         assert_same(f"what {group.name} reads", in_order(group.read[-len(unread) :]), unread)
 
 
+def wait_for_rounds(journey: Journey, count: int) -> None:
+    rounds = journey.load.rounds + count
+    wait_until("the load continues", lambda: journey.load.rounds >= rounds)
+
+
 def export(testbed: Testbed) -> None:
-    directories = " ".join(f"--data-dir {it}" for it in testbed.data_dirs)
-    testbed.kafka.run(f"""
-        cd {testbed.dir}
-        tidelog topic describe {" ".join(TOPICS)} -o json > ends.json
-        tidelog wal export {directories} --from ends.json --output-dir rest
-        for file in rest/*.jsonl; do
-            tidelog produce "$(basename "$file" .jsonl)" "$file" --input json --keep-partitions \\
-                --key-schema none --value-schema none
-        done""")
+    """Runs the manual's commands, with this test's topics, directories and address."""
+    starts = ["tidelog topic describe orders payments -b kafka:9092 -o json > ends", "for file in"]
+    script = "\n".join(page_block("failures.md", start) for start in starts)
+    script = script.replace("orders payments", " ".join(TOPICS))
+    script = script.replace("kafka:9092", testbed.kafka.bootstrap)
+    for number, directory in enumerate(testbed.data_dirs, 1):
+        (testbed.dir / f"node{number}").symlink_to(directory)
+    testbed.kafka.run(f"cd {testbed.dir}\n{script}")
 
 
 def assert_completed(stored: list[Record], acknowledged: list[Record]) -> None:

@@ -3,7 +3,6 @@
 import re
 from typing import Any
 
-from .cluster import Cluster
 from .group import Group
 from .load import Ledger, Writer, padded
 from .testbed import Testbed
@@ -25,20 +24,22 @@ def run(testbed: Testbed) -> None:
     testbed.grant_way_back_rights()
     write_to_all(Writer(kafka, ledger), ledger, 1)
     group.consume(kafka, len(TOPICS))
+    kafka.run(f"tidelog acl add {FENCE}")
+    kafka.wait_for("tidelog acl list", lambda acls: "Deny" in acls)
+    assert f"topic {DENIED} in Kafka" in refusals(testbed)
     testbed.promote()
     writer = Writer(tidelog, ledger)
     write_to_all(writer, ledger, 20)
     writer.write(SMALL, None, b"large" * 1000)
+    Writer(tidelog, Ledger()).write(GIVEN_UP, None, b"never copied")
     group.consume(tidelog, 20 * len(TOPICS) + 1)
 
     untouched = kafka.ends(TOPICS)
     assert_start_fails(testbed)
-    kafka.run(f"tidelog acl add {FENCE}")
     kafka.run(f"tidelog topic alter {STAMPED} -c message.timestamp.type=LogAppendTime --yes")
     kafka.run(f"tidelog topic alter {SMALL} -c max.message.bytes=1000 --yes")
-    preview = tidelog.run(testbed.command("copy-back", "--dry-run"), succeeds=False)
-    refusals = " ".join(preview[preview.index("refused") :].split())
-    assert f"topic {DENIED} in Kafka" in refusals and f"alter {STAMPED}" in refusals
+    kafka.wait_for(f"tidelog topic describe {SMALL}", lambda topic: "max.message.bytes" in topic)
+    assert f"tidelog topic alter {STAMPED}" in refusals(testbed)
     assert kafka.ends(TOPICS) == untouched
 
     for topic in (FOREIGN, GIVEN_UP):
@@ -58,9 +59,12 @@ def run(testbed: Testbed) -> None:
     refusal = tidelog.run(testbed.command("go-back", "--timeout 1s --yes"), succeeds=False)
     assert "the way back has stopped" in refusal
 
+    # The partition must stay stopped, because Kafka still lacks Tidelog's record.
+    wait_for_problem(testbed, GIVEN_UP)
+    kafka.run(f"tidelog topic trim {GIVEN_UP} --before end --yes")
     assert "deny each producer by name" in problems[DENIED]["remedy"]
-    kafka.run(f"tidelog acl delete {FENCE}")
-    run_quoted(kafka, problems[STAMPED]["remedy"], "tidelog topic alter")
+    kafka.run(f"tidelog acl delete {FENCE} --yes")
+    kafka.run_quoted(problems[STAMPED]["remedy"], "tidelog topic alter")
     size = re.search(r"(\d+) bytes, so raise the topic's max.message", problems[SMALL]["remedy"])
     assert size, problems[SMALL]
     kafka.run(f"tidelog topic alter {SMALL} -c max.message.bytes={size[1]} --yes")
@@ -92,9 +96,15 @@ def assert_start_fails(testbed: Testbed) -> None:
     assert re.search(r"Kafka.*127\.0\.0\.1:\d+", tidelog.run(line, succeeds=False))
     testbed.proxy.set_reachable(True)
 
-    kafka.run(f"tidelog acl delete {MARKER_RIGHT}")
+    kafka.run(f"tidelog acl delete {MARKER_RIGHT} --yes")
+    kafka.wait_for("tidelog acl list --cluster", lambda acls: "Alter" not in acls)
     assert "Alter on the cluster" in tidelog.run(line, succeeds=False)
     kafka.run(f"tidelog acl add {MARKER_RIGHT}")
+
+
+def refusals(testbed: Testbed) -> str:
+    preview = testbed.tidelog.run(testbed.command("copy-back", "--dry-run"), succeeds=False)
+    return "\n".join(line for line in preview.splitlines() if line.startswith("refused"))
 
 
 def wait_for_problem(testbed: Testbed, topic: str) -> dict[str, Any]:
@@ -111,8 +121,3 @@ def recopy_stopped_topic(testbed: Testbed, topic: str) -> None:
     assert problem["kind"] == "stopped" and "delete the topic" in problem["remedy"], problem
     testbed.kafka.run(f"tidelog topic delete {topic} --yes")
     testbed.wait_until_copied([topic])
-
-
-def run_quoted(cluster: Cluster, remedy: str, start: str) -> None:
-    [command] = [it for it in remedy.split("`")[1::2] if it.startswith(start)]
-    cluster.run(f"{command} --yes")

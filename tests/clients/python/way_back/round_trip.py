@@ -56,10 +56,12 @@ def run(testbed: Testbed) -> None:
 
     watcher = testbed.watch_for_alarms()
     producers.write_rounds(2)
-    testbed.go_back([*TOPICS, SCHEMAS, NEW])
-    testbed.follow_page("tidelog acl delete")
-    assert "User:shop" not in kafka.run("tidelog acl list")
     tidelog.run("tidelog mirror verify kafka")
+    kafka.run_quoted(testbed.go_back([*TOPICS, SCHEMAS, NEW]), f"tidelog topic alter {STATE}")
+    testbed.follow_page("tidelog acl delete", "--yes")
+    kafka.wait_for("tidelog acl list", lambda acls: "User:shop" not in acls)
+    # Its success would mean that Kafka's topics can be deleted.
+    assert "has gone back" in tidelog.run("tidelog mirror verify kafka", succeeds=False)
     for cluster in (tidelog, kafka):
         ledger.assert_stored(cluster, [STATE])
     assert "123456789" in kafka.run(f"tidelog topic describe {NEW}")

@@ -153,9 +153,10 @@ class Testbed:
         words = [str(self._binary), *shlex.split(self.command("copy-back", "--yes"))[1:]]
         return self.start(f"copier {len(self._processes) + 1}", words, is_shown=True)
 
-    def go_back(self, topics: list[str]) -> None:
-        self.tidelog.run(self.command("go-back", "--timeout 4m --yes"))
+    def go_back(self, topics: list[str]) -> str:
+        output = self.tidelog.run(self.command("go-back", "--timeout 4m --yes"))
         assert self.kafka.ends(topics) == self.tidelog.ends(topics)
+        return output
 
     def wait_until_copied(self, topics: list[str]) -> None:
         """Waits until Kafka has the offsets that Tidelog has now."""
