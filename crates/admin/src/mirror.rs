@@ -66,6 +66,8 @@ pub fn failure_context(request: &MirrorRequest) -> &'static str {
         }
         MirrorRequest::Delete { .. } => "cannot delete the mirror",
         MirrorRequest::ReportWayBack { .. } => "cannot report the state of the way back",
+        MirrorRequest::ListWayBack { .. } => "cannot list the topics of the way back",
+        MirrorRequest::EndWayBack { .. } => "cannot end the way back",
     }
 }
 

@@ -31,11 +31,12 @@ use tokio::{
 use crate::{
     Logger, WayBack,
     brokers::{Listing, Result, Side, Trouble},
+    log_slice::RETURNED_REMEDY,
     logs::Lookup,
     membership::{Membership, Tenure},
     mirror_client::MirrorClient,
-    partition::{COMPACTED, LogPair, Partition, STOPPED, SharedPartition, TroubleSlot},
-    route::{Leaders, Route, RouteContext},
+    partition::{COMPACTED, LogPair, Partition, SharedPartition, TroubleSlot, UNVERIFIED},
+    route::{Leaders, REPARTITION_SUFFIX, Route, RouteContext},
     topics::{Inspections, Layout, Mode, differences},
 };
 
@@ -49,8 +50,6 @@ const BUFFER_BYTES: usize = 24 << 20;
 const ROUTE_BYTES_MIN: usize = 128 << 10;
 const ROUTE_BYTES_MAX: usize = 8 << 20;
 const PROBLEMS_MAX: usize = 10;
-/// Kafka Streams deletes the processed records of these topics itself, and gives them no retention.
-const REPARTITION_SUFFIX: &str = "-repartition";
 
 /// The state of one tenure.
 struct Copier<'a> {
@@ -147,7 +146,11 @@ impl WayBack {
         loop {
             sleep(CYCLE_INTERVAL).await;
             let report = shared.borrow().report(tenure.elapsed());
-            for problem in report.problems.iter().filter(|problem| !logged.contains(problem)) {
+            // A cause may quote a broker's clock.
+            let is_new = |new: &&MirrorProblem| {
+                !logged.iter().any(|old| (&old.topic, &old.remedy) == (&new.topic, &new.remedy))
+            };
+            for problem in report.problems.iter().filter(is_new) {
                 (self.log)("problem", &problem.detail);
             }
             if report.problems.is_empty() && !logged.is_empty() {
@@ -171,7 +174,12 @@ impl<'a> Copier<'a> {
         let mirror = way_back.mirror.clone();
         Copier {
             way_back,
-            context: Rc::new(RouteContext { mirror, tenure, buffer_bytes: Cell::default() }),
+            context: Rc::new(RouteContext {
+                mirror,
+                tenure,
+                buffer_bytes: Cell::default(),
+                log: Rc::clone(&way_back.log),
+            }),
             shared,
             own_group,
             tasks: JoinSet::new(),
@@ -306,7 +314,8 @@ impl<'a> Copier<'a> {
                 appender: Appender::new(stored.map_or(rechecked_from(cut_over), |it| it.offset)),
                 batch_bytes_max: usize::MAX,
                 was_compacted: stored.is_some_and(|stored| stored.metadata.contains(COMPACTED)),
-                has_stopped: stored.is_some_and(|stored| stored.metadata.contains(STOPPED)),
+                is_unverified: stored.is_none_or(|stored| stored.metadata.contains(UNVERIFIED)),
+                has_stopped: false,
                 trouble: TroubleSlot::default(),
                 committed: None,
             };
@@ -423,16 +432,20 @@ impl<'a> Copier<'a> {
             let mut stored = coordinator.group_offsets(group, &|_| false).await?;
             let commits = self.shared.borrow().commits(group, &stored, &layout.kafka);
             let mut offsets = GroupOffsets::new();
-            let mut at_start = Vec::new();
+            let mut at_start = BTreeMap::new();
+            let mut conflict = None;
             for (name, commit) in commits {
                 match commit {
                     Commit::Offset(committed) => _ = offsets.insert(name, committed),
-                    Commit::LogStart => at_start.push(name),
+                    Commit::LogStart(highest) => _ = at_start.insert(name, highest),
+                    Commit::Conflict(own) => {
+                        conflict.get_or_insert_with(|| ahead_in_kafka(group, &name, own));
+                    }
                 }
             }
-            let starts =
-                self.way_back.kafka.offsets(&layout.kafka, Lookup::Start, &at_start).await?;
-            for (name, offset) in starts {
+            let starts = self.way_back.kafka.offsets(&layout.kafka, Lookup::Start, at_start.keys());
+            for (name, start) in starts.await? {
+                let offset = start.min(at_start[&name]);
                 offsets.insert(name, CommittedOffset { offset, metadata: String::new() });
             }
             if !offsets.is_empty() {
@@ -440,7 +453,7 @@ impl<'a> Copier<'a> {
                 coordinator.commit(group, &offsets, None).await?;
             }
             stored.extend(offsets);
-            Ok(stored)
+            conflict.map_or(Ok(stored), Err)
         };
         let results = self.way_back.kafka.for_each_group(groups.iter(), update).await;
         let now = self.now();
@@ -504,6 +517,16 @@ impl<'a> Copier<'a> {
     }
 }
 
+fn ahead_in_kafka(group: &Group, name: &PartitionName, own: Offset) -> Trouble {
+    Trouble::lasting(
+        format!("the group {} is further in {name} in Kafka than in Tidelog", group.id),
+        format!(
+            "{RETURNED_REMEDY} If you have reset the group in Tidelog, reset it in Kafka too, to \
+             offset {own} or below"
+        ),
+    )
+}
+
 impl RunningRoute {
     fn has(&self, wanted: &[(LogPair, SharedPartition)]) -> bool {
         self.partitions.len() == wanted.len()
@@ -528,7 +551,9 @@ impl Progress {
         stored: &GroupOffsets,
         kafka: &Listing,
     ) -> Vec<(PartitionName, Commit)> {
-        self.rounds.commits(group, stored, |name| kafka.leader(name).and(self.confirmed(name)))
+        let mut commits = self.rounds.commits(group, stored);
+        commits.retain(|(name, _)| kafka.leader(name).is_some());
+        commits
     }
 
     /// Returns the offset below which Kafka has the same records.
@@ -584,7 +609,13 @@ impl Progress {
         let of_group = self.group_trouble.values().find_map(TroubleSlot::current);
         let round_waits_for = match (self.trouble.current().or(of_group), &self.waits_for) {
             (Some(trouble), _) => Some(trouble.cause.clone()),
-            (None, Some(name)) => Some(format!("Kafka lacks records of {name}")),
+            (None, Some(name)) => {
+                let partition = self.partitions.get(name).map(|partition| partition.borrow());
+                Some(match partition.as_ref().and_then(|partition| partition.trouble.current()) {
+                    Some(trouble) => trouble.cause.clone(),
+                    None => format!("Kafka lacks records of {name}"),
+                })
+            }
             (None, None) => None,
         };
         WayBackReport {

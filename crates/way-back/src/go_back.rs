@@ -25,7 +25,7 @@ use tidelog_mirror::{
 };
 use tidelog_protocol::{
     batch::builder::BatchBuilder,
-    extensions::mirror::{MirrorProblemKind, way_back_group},
+    extensions::mirror::{GroupState, MirrorProblemKind, way_back_group},
 };
 use tidelog_types::Offset;
 use tokio::time::{Instant, sleep};
@@ -36,7 +36,7 @@ use crate::{
     log_slice::{Damage, History, Record},
     logs::{Log, Lookup},
     partition::{COMPACTED, Comparison, LogPair},
-    topics::{Inspections, Layout, Mode, change_command},
+    topics::{Inspections, Layout, Mode, extra_partitions},
 };
 
 /// How long no record and no commit may have arrived, as for a promotion.
@@ -55,6 +55,8 @@ pub struct Returned {
     pub partitions: usize,
     /// The groups whose offsets are equal.
     pub groups: Vec<String>,
+    /// The running groups that read topics here that are still mirrored. Kafka lacks their offsets.
+    pub staying_groups: Vec<String>,
     /// The topics whose settings differ in Kafka.
     pub settings: Vec<SettingChange>,
 }
@@ -123,7 +125,7 @@ impl WayBack {
                     is_excluded = true;
                 }
                 let exclude = self.controller.topics(pattern).await?.exclude;
-                let way_back = self.controller.describe().await?;
+                let way_back = self.controller.describe(false).await?.way_back;
                 if way_back.and_then(|it| it.report).is_some_and(|it| it.exclude == exclude) {
                     return Ok(());
                 }
@@ -155,7 +157,8 @@ impl Return<'_> {
                 Err(trouble) => trouble,
             };
             let is_late = began_at.elapsed() >= timeout + self.comparing;
-            let way_back = self.way_back.controller.describe().await.ok().flatten();
+            let way_back =
+                self.way_back.controller.describe(false).await.ok().and_then(|it| it.way_back);
             let report = way_back.as_ref().and_then(|way_back| way_back.current_report());
             let problem = report.and_then(|report| report.problems.first());
             if is_late {
@@ -168,10 +171,13 @@ impl Return<'_> {
                     Some(problem) => {
                         failure.tip(format!("the way back is failing: {}", problem.detail))
                     }
-                    None => failure.tip(
-                        "stop the topics' producers and consumers, or raise --timeout. The way \
-                         back continues",
-                    ),
+                    None => {
+                        let reason = report.and_then(|report| report.round_waits_for.as_deref());
+                        reason.into_iter().fold(failure, Failure::detail).tip(
+                            "stop the topics' producers and consumers, or raise --timeout. The \
+                             way back continues",
+                        )
+                    }
                 });
             }
             on_wait(problem.map_or(&trouble.cause, |problem| &problem.cause));
@@ -205,14 +211,17 @@ impl Return<'_> {
         for (topic, inspection) in &inspections {
             let settings = settings::differing(&inspection.own, &inspection.kafka);
             if !settings.is_empty() {
-                let advice = change_command(topic, &settings);
+                let advice = self.way_back.change_command(topic, &settings);
                 changes.push(SettingChange { topic: topic.to_string(), settings, advice });
             }
         }
+        let mut groups = BTreeSet::from_iter(own.groups.into_keys().map(|group| group.id));
+        let staying_groups = self.way_back.return_moved_groups(&layout, &mut groups).await?;
         Ok(Returned {
+            staying_groups,
             topics: layout.selection.topics.into_keys().collect(),
             partitions: own.ends.len(),
-            groups: own.groups.into_keys().map(|group| group.id).collect(),
+            groups: groups.into_iter().collect(),
             settings: changes,
         })
     }
@@ -255,6 +264,11 @@ impl Return<'_> {
     /// Returns the offsets of the way back's group, once they are the ends in both clusters.
     async fn require_same_ends(&self, layout: &Layout, own: &Snapshot) -> Result<GroupOffsets> {
         let WayBack { tidelog, kafka, mirror, .. } = self.way_back;
+        for topic in layout.selection.topics.keys() {
+            if let Some(trouble) = extra_partitions(topic, layout.shape(topic)) {
+                return Err(trouble);
+            }
+        }
         let group = Group { id: way_back_group(mirror), is_share_group: false };
         let copied =
             async { tidelog.coordinator(&group.id).await?.group_offsets(&group, &|_| false).await };
@@ -369,12 +383,46 @@ impl Return<'_> {
 }
 
 impl WayBack {
+    /// An application may have moved before its input was promoted. Commits the offsets of such
+    /// groups in Kafka if they have stopped, and adds them to `returned`. Returns the others.
+    async fn return_moved_groups(
+        &self,
+        layout: &Layout,
+        returned: &mut BTreeSet<String>,
+    ) -> Result<Vec<String>> {
+        let compared = self.controller.describe(true).await?.groups;
+        let moved = compared.iter().filter(|group| group.state == GroupState::Moved);
+        let moved = BTreeSet::from_iter(moved.map(|it| (it.group.as_str(), it.topic.as_str())));
+        if moved.is_empty() {
+            return Ok(Vec::new());
+        }
+        let unpromoted = self.controller.topics(None).await?.unpromoted;
+        let mut staying = Vec::new();
+        for (group, mut listed) in self.tidelog.all_groups(&layout.own, &|_| false).await? {
+            listed.offsets.retain(|name, _| {
+                moved.contains(&(&group.id, &name.topic))
+                    && unpromoted.iter().any(|topic| **topic == *name.topic)
+            });
+            if listed.offsets.is_empty() {
+                continue;
+            }
+            if listed.has_members {
+                staying.push(group.id);
+                continue;
+            }
+            self.kafka.forget_coordinator(&group.id);
+            self.kafka.coordinator(&group.id).await?.commit(&group, &listed.offsets, None).await?;
+            returned.insert(group.id);
+        }
+        Ok(staying)
+    }
+
     async fn compare_last(&self, layout: &Layout, pair: &LogPair, end: Offset) -> Result<()> {
         let name = &pair.own.name;
         let tidelog = self.tidelog.broker(pair.own.leader.broker).await?;
         let kafka = self.kafka.broker(pair.kafka.leader.broker).await?;
         let cut_over = layout.cut_over(&name.topic, name.partition);
-        let history = History { cut_over, has_stopped: false };
+        let history = History { cut_over, is_unverified: false };
         let mut offset = rechecked_from(end);
         while offset < end {
             match pair.compare(&tidelog, &kafka, offset..end, history).await? {

@@ -22,6 +22,9 @@ const MERGED_BYTES_MAX: usize = 512 << 10;
 /// The most that a record's length, attributes, timestamp and offset take.
 const RECORD_FRAME_BYTES_MAX: usize = 21;
 const DECOMPRESSED_BYTES_MAX: usize = i32::MAX as usize;
+/// Begins each remedy that would harm clients that have returned to Kafka.
+pub(crate) const RETURNED_REMEDY: &str =
+    "if the clients have gone back to Kafka, stop the copier and delete the mirror.";
 
 /// The committed records of some offsets.
 #[derive(Debug, Default)]
@@ -251,8 +254,9 @@ impl LogSlice {
 pub(crate) struct History {
     /// From this offset on, Kafka has only the way back's records.
     pub cut_over: Offset,
-    /// Whether the logs have differed. Deleting what differed in Kafka doesn't make them equal.
-    pub has_stopped: bool,
+    /// Whether Kafka must have each record from there on. What it has deleted may have been a
+    /// foreign record, or one of an earlier topic with the same name.
+    pub is_unverified: bool,
 }
 
 /// Compares two slices below `end`. Either cluster may have removed a record.
@@ -276,7 +280,9 @@ pub(crate) fn first_difference(
             (Some(expected), Some(found)) => {
                 expected.timestamp_ms != found.timestamp_ms || expected.content != found.content
             }
-            (Some(_), None) => kafka.hides(offset) || history.has_stopped,
+            (Some(_), None) => {
+                kafka.hides(offset) || (history.is_unverified && offset >= history.cut_over)
+            }
             (None, _) => own.hides(offset) || (!is_copy && offset >= history.cut_over),
         };
         if differs {
@@ -350,10 +356,11 @@ impl Difference {
             DifferenceKind::BeyondEnd => "Tidelog's log ends, and Kafka's continues",
         };
         let remedy = format!(
-            "stop the topic's producers in Kafka, and produce the records that you need from \
-             there to Tidelog. Then delete the topic in Kafka: the way back copies it again, and \
-             writes a marker for each offset below Tidelog's log start. Or give up its way back \
-             with the --exclude of `tidelog mirror alter {mirror}`"
+            "{RETURNED_REMEDY} Otherwise stop the topic's producers in Kafka, and produce the \
+             records that you need from there to Tidelog. Then delete the topic in Kafka, as you \
+             must also after creating it again in Tidelog: the way back copies it again, and \
+             writes a marker for each offset below Tidelog's log start. Or give up its way back, \
+             by adding it to the --exclude of `tidelog mirror alter {mirror}`"
         );
         Trouble::lasting(format!("{name} differs at offset {}: {what}", self.offset), remedy)
     }

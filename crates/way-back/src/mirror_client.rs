@@ -8,7 +8,7 @@ use tidelog_admin::{
 };
 use tidelog_client::{Cluster, RetryPolicy};
 use tidelog_protocol::extensions::mirror::{
-    MirrorRequest, MirrorResponse, WayBack, WayBackReport, WayBackTopics,
+    MirrorReport, MirrorRequest, MirrorResponse, WayBackReport, WayBackTopics,
 };
 
 use crate::brokers::{Brokers, Result, Trouble};
@@ -45,11 +45,10 @@ impl MirrorClient {
         self.call(&MirrorRequest::ReportWayBack { name: self.name.clone(), report }).await.map(drop)
     }
 
-    pub async fn describe(&self) -> Result<Option<WayBack>> {
+    pub async fn describe(&self, with_partitions: bool) -> Result<MirrorReport> {
         let name = Some(self.name.clone());
-        let mut response =
-            self.call(&MirrorRequest::Describe { name, with_partitions: false }).await?;
-        Ok(response.mirrors.pop().ok_or_else(incomplete)?.way_back)
+        let mut response = self.call(&MirrorRequest::Describe { name, with_partitions }).await?;
+        response.mirrors.pop().ok_or_else(incomplete)
     }
 
     pub async fn end(&self, pattern: Option<&str>) -> Result<()> {

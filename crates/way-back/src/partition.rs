@@ -21,8 +21,8 @@ use crate::{
 /// In the group's offset metadata, says that compaction has removed records before they were
 /// copied. A tombstone may have been among them.
 pub(crate) const COMPACTED: &str = "compacted";
-/// In the same place, says that the logs differ at the offset.
-pub(crate) const STOPPED: &str = "stopped";
+/// In the same place, stands for [`Partition::is_unverified`].
+pub(crate) const UNVERIFIED: &str = "unverified";
 /// How long a failure that may pass by itself lasts before it is a problem.
 const PASSING_TROUBLE_MAX: Duration = Duration::from_secs(30);
 
@@ -37,6 +37,8 @@ pub(crate) struct Partition {
     /// Halved whenever Kafka refuses a batch as too large.
     pub batch_bytes_max: usize,
     pub was_compacted: bool,
+    /// Whether the logs have not been equal yet, or not since they differed.
+    pub is_unverified: bool,
     pub has_stopped: bool,
     pub trouble: TroubleSlot,
     /// The last commit of the copier's group.
@@ -62,19 +64,19 @@ pub(crate) enum Comparison {
 impl Partition {
     /// Returns what the copier's group should have committed.
     pub fn progress(&self) -> CommittedOffset {
-        let words = [(self.was_compacted, COMPACTED), (self.has_stopped, STOPPED)];
+        let words = [(self.was_compacted, COMPACTED), (self.is_unverified, UNVERIFIED)];
         let words =
             Vec::from_iter(words.iter().filter(|(is_set, _)| *is_set).map(|(_, word)| *word));
         CommittedOffset { offset: self.appender.position(), metadata: words.join(" ") }
     }
 
     pub fn history(&self) -> History {
-        History { cut_over: self.cut_over, has_stopped: self.has_stopped }
+        History { cut_over: self.cut_over, is_unverified: self.is_unverified }
     }
 
     pub fn on_failed(&mut self, trouble: Trouble, failure: Failure, now: Duration) {
         self.appender.on_failed(failure, now);
-        if !self.has_stopped || self.trouble.current().is_none() {
+        if !self.has_stopped {
             self.trouble.set(trouble, now);
         }
     }
@@ -87,13 +89,15 @@ impl Partition {
 
     pub fn on_difference(&mut self, difference: Difference, mirror: &str, now: Duration) {
         self.appender.on_difference(difference.offset, now);
+        self.is_unverified = true;
         self.has_stopped = true;
         self.trouble.set(difference.in_partition(&self.name, mirror), now);
     }
 
     /// Ends a stop once the logs no longer differ.
     pub fn resume_if_equal(&mut self, now: Duration) {
-        if self.has_stopped && self.appender.task(now) == Task::Copy {
+        if self.is_unverified && self.appender.task(now) == Task::Copy {
+            self.is_unverified = false;
             self.has_stopped = false;
             self.trouble.clear();
         }

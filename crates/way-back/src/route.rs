@@ -5,16 +5,19 @@
 
 use std::{
     cell::Cell,
+    ops::Range,
     rc::Rc,
     time::{Duration, SystemTime},
 };
 
+use futures_util::future::join;
 use kafka_protocol::messages::{BrokerId, produce_response::PartitionProduceResponse};
 use tidelog_mirror::way_back::appender::{Failure, Task};
-use tidelog_types::{ErrorCode, Offset};
+use tidelog_types::{ErrorCode, Offset, batch_header::NO_TIMESTAMP};
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
+    Logger,
     brokers::{Brokers, Connection, Result, Side, Trouble},
     log_slice::{Difference, DifferenceKind, LogSlice},
     logs::{FetchLimits, Log, Lookup},
@@ -36,6 +39,9 @@ const PARTITION_FETCH_BYTES_MIN: usize = 64 << 10;
 const MARKERS_MAX: usize = 5000;
 const PARTITION_MARKERS_MAX: usize = 500;
 
+/// Kafka Streams deletes the processed records of these topics itself, and gives them no retention.
+pub(crate) const REPARTITION_SUFFIX: &str = "-repartition";
+
 /// The leaders of a route: the one here, and the one in Kafka.
 pub(crate) type Leaders = (BrokerId, BrokerId);
 
@@ -45,6 +51,7 @@ pub(crate) struct RouteContext {
     pub tenure: Tenure,
     /// How many fetched bytes each route may hold.
     pub buffer_bytes: Cell<usize>,
+    pub log: Rc<Logger>,
 }
 
 pub(crate) struct Route {
@@ -224,6 +231,14 @@ impl Route {
                     self.members[index].state.borrow_mut().trouble.clear();
                 }
                 Ok(Some(slice)) => {
+                    let name = &self.members[index].logs.own.name;
+                    if slice.bytes() == 0 && !name.topic.ends_with(REPARTITION_SUFFIX) {
+                        let Range { start, end } = slice.offsets();
+                        let text = format!(
+                            "{name} from offset {start} to {end}, which Tidelog has deleted"
+                        );
+                        (self.context.log)("skipping", &text);
+                    }
                     is_behind |= slice.bytes() >= limits.partition_bytes / 2;
                     self.members[index].state.borrow_mut().was_compacted |=
                         slice.has_removed_records();
@@ -332,7 +347,11 @@ impl Route {
             return true;
         }
         self.context.tenure.require().await;
-        let results = match leader.write_markers(&markers).await {
+        // The leader handles a connection's requests in order.
+        let logs = self.kafka_logs(&sent);
+        let ends = leader.offsets(Lookup::HighWatermark, &logs);
+        let (results, ends) = join(leader.write_markers(&markers), ends).await;
+        let results = match results {
             Ok(results) => results,
             Err(trouble) => {
                 for index in sent {
@@ -343,7 +362,7 @@ impl Route {
                 return false;
             }
         };
-        let ends = self.high_watermarks(&sent).await;
+        let ends = for_each_of(ends, sent.len());
         for ((index, result), end) in sent.into_iter().zip(results).zip(ends) {
             self.update(index, |partition, now| match result.and(end) {
                 Ok(end) => on_stored(partition, end, now),
@@ -404,7 +423,13 @@ fn on_produced(
     let name = &partition.name;
     let subject = format_args!("the batch at offset {} of {name}", partition.appender.position());
     let Err(trouble) = Side::Kafka.check(response.error_code, subject, WRITE_RIGHT) else {
-        on_stored(partition, Offset(response.base_offset).plus(batch.records.into()), now);
+        // Kafka responds with a time only for a duplicate, or if it has replaced the timestamps.
+        if response.log_append_time_ms == NO_TIMESTAMP {
+            on_stored(partition, Offset(response.base_offset).plus(batch.records.into()), now);
+        } else {
+            let cause = format!("Kafka may not have stored a batch of {name} as it was sent");
+            partition.on_error(Trouble::passing(cause), now);
+        }
         return;
     };
     let of_record =

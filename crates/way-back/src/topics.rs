@@ -13,13 +13,13 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
-use tidelog_admin::text::shell_operand;
+use tidelog_admin::text::{shell_operand, shell_word};
 use tidelog_client::request_builders::{TOPIC_RESOURCE, config_resource, metadata_of, topic_name};
 use tidelog_mirror::{
     settings::Configs,
     way_back::settings::{self, Change},
 };
-use tidelog_protocol::extensions::mirror::{Difference, WayBackTopics, way_back_group};
+use tidelog_protocol::extensions::mirror::{AT_SOURCE, Difference, WayBackTopics, way_back_group};
 use tidelog_types::{
     ErrorCode, Offset,
     retention_hold::{RETENTION_GROUPS, group_ids},
@@ -127,7 +127,7 @@ impl WayBack {
                     "with its settings in Kafka, the topic {topic} would replace or refuse the \
                      records' timestamps"
                 );
-                let remedy = format!("change them {}", change_command(topic, &changes));
+                let remedy = format!("change them {}", self.change_command(topic, &changes));
                 inspection.obstacle.get_or_insert(Trouble::lasting(cause, remedy));
             }
         }
@@ -135,6 +135,14 @@ impl WayBack {
         self.create_partitions(&mut inspections, mode).await?;
         self.hold_retention(&mut inspections, mode).await?;
         Ok(inspections)
+    }
+
+    /// Returns the end of a sentence, with the command that changes a topic's settings in Kafka.
+    pub(crate) fn change_command(&self, topic: &str, changes: &[Change]) -> String {
+        let flags = changes.iter().map(|(key, value)| format!(" -c {key}={value}"));
+        let flags = String::from_iter(flags);
+        let server = shell_word(&self.kafka.endpoint.servers[0]);
+        format!("{AT_SOURCE}tidelog topic alter {}{flags} -b {server}`", shell_operand(topic))
     }
 
     async fn read_configs(&self, brokers: &Brokers, inspections: &mut Inspections) -> Result<()> {
@@ -238,13 +246,8 @@ impl WayBack {
             if own > kafka && inspection.obstacle.is_none() {
                 let wanted = CreatePartitionsTopic::default().with_name(topic_name(topic));
                 topics.push(wanted.with_count(own as i32).with_assignments(None));
-            } else if own < kafka {
-                let cause = format!(
-                    "the topic {topic} has {kafka} partitions in Kafka, and {own} in Tidelog"
-                );
-                let remedy = "add partitions in Tidelog, so that keys stay in their partitions";
-                inspection.trouble = Some(Trouble::lasting(cause, remedy));
             }
+            inspection.trouble = extra_partitions(topic, inspection.shape);
         }
         if topics.is_empty() {
             return Ok(());
@@ -383,9 +386,13 @@ pub(crate) fn differences(inspections: &Inspections) -> Vec<Difference> {
     by_key.into_iter().map(to_difference).collect()
 }
 
-/// Returns the end of a sentence, with the command that changes a topic's settings in Kafka.
-pub(crate) fn change_command(topic: &str, changes: &[Change]) -> String {
-    let flags = changes.iter().map(|(key, value)| format!(" -c {key}={value}"));
-    let topic = shell_operand(topic);
-    format!("at the source with `tidelog topic alter {topic}{}`", String::from_iter(flags))
+/// Returns the trouble of a topic whose producers would choose other partitions in Kafka.
+pub(crate) fn extra_partitions(topic: &str, shape: Shape) -> Option<Trouble> {
+    let [Some((_, own)), Some((_, kafka))] = shape else { return None };
+    (own < kafka).then(|| {
+        Trouble::lasting(
+            format!("the topic {topic} has {kafka} partitions in Kafka, and {own} in Tidelog"),
+            "add partitions in Tidelog, so that keys stay in their partitions",
+        )
+    })
 }

@@ -13,7 +13,7 @@ use tidelog_protocol::extensions::mirror::{MirrorRequest, MirrorResponse, decode
 use tidelog_types::ErrorCode;
 use tracing::info;
 
-use super::{Mirrors, SourceError};
+use super::{Mirrors, SourceError, way_back_topics::way_back_topics};
 use crate::common::Rejection;
 
 /// How long a command waits for the source, or for cycles.
@@ -83,6 +83,11 @@ impl Mirrors {
                 }
             }
             MirrorRequest::ReportWayBack { name, report } => self.accept_way_back(&name, report)?,
+            MirrorRequest::ListWayBack { name, topics } => {
+                let image = self.node.image.load();
+                response.way_back_topics = Some(way_back_topics(&image, &name, topics.as_deref())?);
+            }
+            MirrorRequest::EndWayBack { name, topics } => self.end_way_back(name, topics).await?,
         }
         Ok(encode(&response))
     }

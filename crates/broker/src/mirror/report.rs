@@ -115,7 +115,7 @@ impl Mirrors {
                 .as_ref()
                 .map(|groups| distance(groups.began_ms, now_ms)),
             groups,
-            way_back: running.describe_way_back(&image, mirror),
+            way_back: running.describe_way_back(&image),
         })
     }
 

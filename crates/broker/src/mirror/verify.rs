@@ -182,7 +182,7 @@ impl Mirrors {
                     .extend(status.left_at_source.reasons(|topic| selection.matches(topic)));
                 let mirror = find(&image, name)?;
                 let covered = covered_topics(&image, name, mirror);
-                if let Some(way_back) = running.describe_way_back(&image, mirror)
+                if let Some(way_back) = running.describe_way_back(&image)
                     && topic_ids.iter().any(|id| covered.contains(id))
                 {
                     all.differences.extend(verification_failures(name, &way_back));

@@ -17,7 +17,7 @@ use tidelog_types::{TopicId, mirror::LocalOffsets};
 use tokio::time::Instant;
 use tracing::info;
 
-use super::{Mirrors, RunningMirror, topics::TopicPattern};
+use super::{Mirrors, RunningMirror, topics::TopicPattern, way_back_topics::way_back_topics};
 use crate::common::Rejection;
 
 /// The age up to which `verify` trusts a report. The copier sends one about once a second.
@@ -78,15 +78,12 @@ impl RunningMirror {
         lock(&self.way_back).exists
     }
 
-    pub(super) fn describe_way_back(
-        &self,
-        image: &MetadataImage,
-        mirror: &Mirror,
-    ) -> Option<WayBack> {
+    pub(super) fn describe_way_back(&self, image: &MetadataImage) -> Option<WayBack> {
         if !self.has_way_back() {
             return None;
         }
-        let needs_copier = !covered_topics(image, &self.name, mirror).is_empty();
+        let selected = way_back_topics(image, &self.name, None);
+        let needs_copier = selected.is_ok_and(|selected| !selected.topics.is_empty());
         let state = lock(&self.way_back);
         let age = state.since.map_or(Duration::ZERO, |since| since.elapsed());
         let report_age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);

@@ -138,7 +138,8 @@ pub struct AlterArgs {
     /// Copy the new topics whose whole name matches. Those that it has already stay
     #[arg(long, value_parser = parse_pattern, value_name = "REGEX", group = "changes")]
     pub topics: Option<String>,
-    /// Leave out the new topics whose whole name matches; '' leaves out none
+    /// Leave out the new topics whose whole name matches, and end the way back of any that match;
+    /// '' leaves out none
     #[arg(long, value_parser = parse_pattern, value_name = "REGEX", group = "changes")]
     pub exclude: Option<String>,
     /// Copy ACLs and quotas. The source's administrators can then grant rights in this cluster

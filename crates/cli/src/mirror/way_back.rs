@@ -103,8 +103,7 @@ pub(super) async fn go_back(GoBackArgs { copy: args, topics }: &GoBackArgs) -> R
         preview.topics.retain(|topic| topic.is_promoted);
         if preview.topics.is_empty() {
             let text = "the way back has no such topic: none is promoted, or all have gone back";
-            let describe = suggestion("describe", &args.name, &args.brokers);
-            let tip = format!("{describe} shows the promoted topics, and those that it excludes");
+            let tip = "`tidelog mirror describe` shows the promoted topics, and the excluded ones";
             return Err(Failure::new(Exit::NotFound, text).tip(tip));
         }
         show_preview(args, &preview)?;
@@ -210,15 +209,21 @@ fn show_result(args: &CopyBackArgs, returned: &Returned) -> Result<(), Failure> 
             (change.topic.clone(), serde_json::Map::from_iter(settings).into())
         });
         json!({
-            "returned_topics": returned.topics,
-            "groups": returned.groups,
-            "settings": serde_json::Map::from_iter(settings),
-        })
+                   "returned_topics": returned.topics,
+        "staying_groups": returned.staying_groups,
+                   "groups": returned.groups,
+                   "settings": serde_json::Map::from_iter(settings),
+               })
     });
     let topics = count(returned.topics.len() as u64, "topic");
     let partitions = count(returned.partitions as u64, "partition");
     let mut text = line("verified", &format!("Kafka has all of {topics} with {partitions},"));
     text += &line("", &format!("and the offsets of {}", groups_text(&returned.groups)));
+    if !returned.staying_groups.is_empty() {
+        let groups = abbreviated_list(&returned.staying_groups);
+        let text_of = "These groups still read mirrored topics here, and are behind in Kafka";
+        text += &line("warning", &format!("{text_of}: {groups}"));
+    }
     for change in &returned.settings {
         text +=
             &line("differs", &format!("to keep Tidelog's settings, change them {}", change.advice));

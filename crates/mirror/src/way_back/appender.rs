@@ -238,6 +238,9 @@ impl Appender {
 
     /// Takes the offset after a write that Kafka has acknowledged: the end of a batch, or the high
     /// watermark after markers. Returns whether it is the expected one.
+    ///
+    /// A batch that Kafka calls a duplicate is a [`Failure::Retriable`] instead. Once Kafka has
+    /// expired the producer, a delayed batch with other records may have had the same sequence.
     pub fn on_stored(&mut self, stored_end: Offset, now: Duration) -> bool {
         let AppenderState::Writing { producer_afterwards, end } = self.state else {
             unreachable!("no write is in flight: {self:?}")

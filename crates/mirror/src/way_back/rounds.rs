@@ -3,6 +3,9 @@
 //! A snapshot has the groups' offsets, and the end offsets that were read after them. It becomes a
 //! round once Kafka has all partitions up to those ends, so no group is ahead of its output. An
 //! offset that only repeats input needs no round: a lower one, or a new group's log start.
+//!
+//! An offset in Kafka is lowered only if the copier has seen the group that far in this cluster.
+//! Otherwise a consumer may have committed it in Kafka, after the clients have returned.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -50,6 +53,8 @@ pub struct Rounds {
     /// The oldest one that it hasn't. A newer one doesn't replace it, or none might ever complete.
     pending: Option<Snapshot>,
     newest: Snapshot,
+    /// The highest offsets that the groups of the newest snapshot have had.
+    highest: BTreeMap<Group, BTreeMap<PartitionName, Offset>>,
 }
 
 /// What to commit in Kafka for a group in one partition.
@@ -57,8 +62,10 @@ pub struct Rounds {
 pub enum Commit {
     /// This offset.
     Offset(CommittedOffset),
-    /// Kafka's log start, so that a group without an offset can't reset to the end.
-    LogStart,
+    /// Kafka's log start, but at most this offset. A group without any could reset to the end.
+    LogStart(Offset),
+    /// Nothing, although Kafka's offset is ahead of this one.
+    Conflict(Offset),
 }
 
 impl Snapshot {
@@ -116,6 +123,15 @@ impl Rounds {
         confirmed: impl Fn(&PartitionName) -> Option<Offset>,
     ) -> Option<PartitionName> {
         self.newest = snapshot.within_logs();
+        let mut earlier = std::mem::take(&mut self.highest);
+        for (group, offsets) in &self.newest.groups {
+            let earlier = earlier.remove(group).unwrap_or_default();
+            let highest = offsets.iter().map(|(name, committed)| {
+                let earlier = earlier.get(name).copied().unwrap_or(Offset::ZERO);
+                (name.clone(), committed.offset.max(earlier))
+            });
+            self.highest.insert(group.clone(), highest.collect());
+        }
         for older in [&mut self.reached, &mut self.pending].into_iter().flatten() {
             older.lower_to(&self.newest);
         }
@@ -146,19 +162,13 @@ impl Rounds {
 
     /// Returns the commits for a group that has these offsets in Kafka.
     #[must_use]
-    pub fn commits(
-        &self,
-        group: &Group,
-        in_kafka: &GroupOffsets,
-        confirmed: impl Fn(&PartitionName) -> Option<Offset>,
-    ) -> Vec<(PartitionName, Commit)> {
+    pub fn commits(&self, group: &Group, in_kafka: &GroupOffsets) -> Vec<(PartitionName, Commit)> {
         let reached = self.reached.as_ref().and_then(|snapshot| snapshot.groups.get(group));
         let mut commits = Vec::new();
         for (name, newest) in self.newest.groups.get(group).into_iter().flatten() {
-            let Some(confirmed) = confirmed(name) else { continue };
             let stored = in_kafka.get(name);
-            // Only a consumer in Kafka can have read beyond what this cluster has written there.
-            if stored.is_some_and(|stored| stored.offset > confirmed) {
+            if stored.is_some_and(|stored| stored.offset > self.highest[group][name]) {
+                commits.push((name.clone(), Commit::Conflict(newest.offset)));
                 continue;
             }
             let wanted = match (reached.and_then(|offsets| offsets.get(name)), stored) {
@@ -166,7 +176,7 @@ impl Rounds {
                 (None, Some(stored)) if newest.offset < stored.offset => newest,
                 (None, Some(stored)) => stored,
                 (None, None) => {
-                    commits.push((name.clone(), Commit::LogStart));
+                    commits.push((name.clone(), Commit::LogStart(newest.offset)));
                     continue;
                 }
             };
@@ -209,7 +219,7 @@ mod tests {
             let confirmed =
                 |it: &PartitionName| Some(Offset(if &*it.topic == "in" { 100 } else { copied }));
             rounds.on_snapshot(snapshot(offset, output_end), confirmed);
-            commits = rounds.commits(&group(), &in_kafka, confirmed);
+            commits = rounds.commits(&group(), &in_kafka);
         }
         commits.pop().map(|(_, commit)| commit)
     }
@@ -225,16 +235,17 @@ mod tests {
             (&[(10, 5, 4), (20, 9, 4), (30, 12, 9)], Some(3), offset(10)),
             (&[(10, 5, 4), (20, 9, 5), (30, 12, 9)], Some(10), offset(20)),
             // A new group gets the log start, and an offset that Kafka has expired returns.
-            (&[(10, 5, 4)], None, Some(Commit::LogStart)),
+            (&[(10, 5, 4)], None, Some(Commit::LogStart(Offset(10)))),
             (&[(10, 5, 5), (20, 9, 5)], None, offset(10)),
             // A reset takes effect at once, also in a round that was waiting.
-            (&[(2, 5, 4)], Some(3), offset(2)),
+            (&[(3, 5, 4), (2, 5, 4)], Some(3), offset(2)),
             (&[(10, 5, 5), (2, 9, 5), (7, 12, 5)], Some(10), offset(2)),
             (&[(10, 5, 4), (2, 9, 4), (7, 12, 5)], Some(3), offset(2)),
             // An offset beyond the log becomes its end.
             (&[(500, 5, 5)], Some(3), offset(100)),
-            // A consumer in Kafka has read records that this cluster lacks.
-            (&[(10, 5, 5)], Some(101), None),
+            // The group may have continued in Kafka.
+            (&[(10, 5, 5)], Some(20), Some(Commit::Conflict(Offset(10)))),
+            (&[(10, 5, 5), (25, 5, 5)], Some(20), offset(25)),
         ] {
             assert_eq!(last_commit(steps, in_kafka), expected, "{steps:?} {in_kafka:?}");
         }

@@ -216,7 +216,7 @@ pub struct WayBack {
     pub report: Option<WayBackReport>,
     /// The time since that report, or else since this node became the active controller.
     pub report_age_ms: u64,
-    /// Whether the mirror has a promoted topic that [`MirrorDefinition::exclude`] doesn't match.
+    /// Whether the way back has any topic: see [`WayBackTopics`].
     pub needs_copier: bool,
 }
 

@@ -55,8 +55,8 @@ fn slice(from: i64, entries: &[Entry]) -> LogSlice {
     LogSlice::from_response(Offset(from), &bytes, &[(ABORTING, Offset::ZERO)]).unwrap()
 }
 
-fn history(cut_over: i64, has_stopped: bool) -> History {
-    History { cut_over: Offset(cut_over), has_stopped }
+fn history(cut_over: i64, is_unverified: bool) -> History {
+    History { cut_over: Offset(cut_over), is_unverified }
 }
 
 /// Returns the offsets of each batch that a copy writes, after it has compared that copy.
@@ -155,10 +155,10 @@ fn a_comparison_tolerates_compaction_and_nothing_else() {
 }
 
 #[test]
-fn deleting_a_foreign_record_in_kafka_does_not_end_a_stop() {
-    for (has_stopped, expected) in [(false, None), (true, Some(DifferenceKind::MissingRecord))] {
+fn a_record_that_kafka_has_deleted_counts_as_equal_only_in_a_verified_partition() {
+    for (is_unverified, expected) in [(false, None), (true, Some(DifferenceKind::MissingRecord))] {
         let trimmed = LogSlice::without_records(Offset(0)..Offset(2));
-        let history = history(0, has_stopped);
+        let history = history(0, is_unverified);
         let found = first_difference(slice(0, &[plain(0..2)]), trimmed, Offset(2), history);
         assert_eq!(found.unwrap().map(|difference| difference.kind), expected);
     }

@@ -46,7 +46,9 @@ async fn execute(
     let request: MirrorRequest = decode(&encoded).ok_or_else(unknown)?;
     let (operation, limit) = match request {
         MirrorRequest::Describe { .. } => (AclOperation::Describe, DESCRIBE_TIMEOUT),
-        MirrorRequest::ReportWayBack { .. } => (AclOperation::Alter, DESCRIBE_TIMEOUT),
+        MirrorRequest::ReportWayBack { .. } | MirrorRequest::ListWayBack { .. } => {
+            (AclOperation::Alter, DESCRIBE_TIMEOUT)
+        }
         _ => (AclOperation::Alter, COMMAND_TIMEOUT),
     };
     if !broker.authorize(&context, operation, Resource::CLUSTER) {
@@ -99,6 +101,10 @@ fn audit(
             format!("promote topics {} of the mirror {name}{how}", topics.unwrap_or(".*"))
         }
         MirrorRequest::Delete { name, validate_only: false } => format!("delete the mirror {name}"),
+        MirrorRequest::EndWayBack { name, topics } => {
+            let topics = topics.as_deref().unwrap_or(".*");
+            format!("end the way back of topics {topics} of the mirror {name}")
+        }
         _ => return,
     };
     let code = match result {

@@ -24,8 +24,6 @@ pub enum Write {
 pub struct Kafka {
     pub log: Vec<Slot>,
     producer: Option<Producer>,
-    /// The base sequences, lengths and end offsets of the producer's last batches.
-    recent: Vec<(i32, i32, Offset)>,
     /// The requests that are still in the network, with their times of arrival.
     pub delayed: Vec<(Duration, Write)>,
 }
@@ -53,10 +51,9 @@ impl Kafka {
 
     pub fn expire_producer(&mut self) {
         self.producer = None;
-        self.recent.clear();
     }
 
-    /// Follows Kafka's `ProducerAppendInfo`. Returns the end of the write, unless it is refused.
+    /// Follows Kafka's `ProducerAppendInfo`. Returns the end of the write, if it is stored.
     pub fn execute(&mut self, write: Write) -> Option<Offset> {
         let (Write::Batch { stamp, .. } | Write::Markers { stamp, .. }) = write;
         let mut known =
@@ -64,23 +61,17 @@ impl Kafka {
         if stamp.epoch < known.epoch {
             return None;
         }
-        let is_new_epoch = stamp.epoch > known.epoch;
-        if is_new_epoch {
+        if stamp.epoch > known.epoch {
             known = Producer { epoch: stamp.epoch, next_sequence: 0, ..known };
         }
-        let mut recent = if is_new_epoch { Vec::new() } else { self.recent.clone() };
         match write {
             Write::Batch { first, count, .. } => {
                 let sequence = stamp.next_sequence;
-                let mut last_five = recent.iter().rev().take(5);
-                if let Some(duplicate) = last_five.find(|it| (it.0, it.1) == (sequence, count)) {
-                    return Some(duplicate.2);
-                }
+                // The caller treats a duplicate like a wrong sequence.
                 if self.producer.is_some() && sequence != known.next_sequence {
                     return None;
                 }
                 self.log.extend((first..first + i64::from(count)).map(Slot::Record));
-                recent.push((sequence, count, self.end()));
                 known.next_sequence = sequence + count;
             }
             Write::Markers { count, .. } => {
@@ -92,7 +83,6 @@ impl Kafka {
             }
         }
         self.producer = Some(known);
-        self.recent = recent;
         Some(self.end())
     }
 }
