@@ -56,11 +56,6 @@ class Cluster:
         assert has_succeeded == succeeds, f"{line} has {'failed' if succeeds else 'succeeded'}"
         return output
 
-    def run_quoted(self, advice: str, start: str) -> None:
-        """Runs the command that the advice quotes and that begins like this."""
-        [command] = [it for it in advice.split("`")[1::2] if it.startswith(start)]
-        self.run(f"{command} --yes")
-
     def wait_for(self, line: str, is_expected: Callable[[str], bool]) -> None:
         """Kafka's brokers apply a change only after the controller has acknowledged it."""
 

@@ -64,7 +64,7 @@ def run(testbed: Testbed) -> None:
     kafka.run(f"tidelog topic trim {GIVEN_UP} --before end --yes")
     assert "deny each producer by name" in problems[DENIED]["remedy"]
     kafka.run(f"tidelog acl delete {FENCE} --yes")
-    kafka.run_quoted(problems[STAMPED]["remedy"], "tidelog topic alter")
+    testbed.alter_as_advised(problems[STAMPED]["remedy"], STAMPED)
     size = re.search(r"(\d+) bytes, so raise the topic's max.message", problems[SMALL]["remedy"])
     assert size, problems[SMALL]
     kafka.run(f"tidelog topic alter {SMALL} -c max.message.bytes={size[1]} --yes")

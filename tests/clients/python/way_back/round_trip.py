@@ -20,7 +20,7 @@ def run(testbed: Testbed) -> None:
     first = testbed.start_copier()
     Load(kafka, ledger).write_rounds(2)
     writer = Writer(kafka, ledger)
-    writer.write(STATE, b"doomed", b"until its tombstone")
+    writer.write(STATE, b"doomed", b"until its tombstone", partition=0)
     write_schema(writer, 1)
     lagging.consume(kafka, 10)
     testbed.promote()
@@ -56,8 +56,10 @@ def run(testbed: Testbed) -> None:
 
     watcher = testbed.watch_for_alarms()
     producers.write_rounds(2)
-    tidelog.run("tidelog mirror verify kafka")
-    kafka.run_quoted(testbed.go_back([*TOPICS, SCHEMAS, NEW]), f"tidelog topic alter {STATE}")
+    tidelog.run(f"tidelog mirror verify kafka --topics '{PLAIN}|{WORK}|{SCHEMAS}'")
+    # Kafka keeps the deleted key until `go-back`.
+    assert f"{STATE}-0: the key" in tidelog.run("tidelog mirror verify kafka", succeeds=False)
+    testbed.alter_as_advised(testbed.go_back([*TOPICS, SCHEMAS, NEW]), STATE)
     testbed.follow_page("tidelog acl delete", "--yes")
     kafka.wait_for("tidelog acl list", lambda acls: "User:shop" not in acls)
     # Its success would mean that Kafka's topics can be deleted.
@@ -86,7 +88,7 @@ def expire_a_tombstone(testbed: Testbed, writer: Writer) -> None:
     """Deletes a key that Kafka has, and waits until compaction has left no trace of it."""
     tidelog = testbed.tidelog
     tidelog.run(f"tidelog topic alter {STATE} -c delete.retention.ms=100 -c segment.ms=500 --yes")
-    writer.write(STATE, b"doomed", None)
+    writer.write(STATE, b"doomed", None, partition=0)
 
     def is_gone() -> bool:
         for partition in range(2):

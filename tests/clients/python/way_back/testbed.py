@@ -1,6 +1,7 @@
 """Both clusters, the mirror between them, and the processes that a scenario starts."""
 
 import json
+import re
 import select
 import shlex
 import signal
@@ -132,6 +133,13 @@ class Testbed:
         """Runs a block of `moving-from-kafka.md`, and adds flags to its last command."""
         variables = f"OLD={self.kafka.bootstrap} NEW={self.tidelog.bootstrap}"
         return self.tidelog.run(f"{variables}\n{page_block('moving-from-kafka.md', start)} {flags}")
+
+    def alter_as_advised(self, advice: str, topic: str) -> None:
+        """Runs the quoted command for a topic in Kafka, through the super user's listener."""
+        [command] = re.findall(f"`(tidelog topic alter {topic} [^`]*)`", advice)
+        command, server = command.split(" -b ")
+        assert server in self.proxy.bootstrap.split(",")
+        self.kafka.run(f"{command} --yes")
 
     def create_mirror(self) -> None:
         self.follow_page("tidelog acl add --user mirror --operation read,")
