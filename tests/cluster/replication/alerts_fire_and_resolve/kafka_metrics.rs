@@ -136,6 +136,10 @@ impl Scenario {
             }
         }
         self.expect_health();
+        // Not after a crash: Kafka may have lost unsynced records, so it counts the return of a
+        // partition's only replica as an unclean election.
+        let unclean = "sum(kafka_controller_controllerstats_uncleanleaderelections_total{$})";
+        self.expect(&[(unclean, 0)]);
     }
 
     fn expect_health(&self) {
@@ -159,7 +163,6 @@ impl Scenario {
             ("sum(kafka_controller_kafkacontroller_fencedbrokercount{$})", 0),
             ("sum(kafka_controller_kafkacontroller_globalpartitioncount{$})", 9),
             ("max(kafka_controller_kafkacontroller_globaltopiccount{$})", 3),
-            ("sum(kafka_controller_controllerstats_uncleanleaderelections_total{$})", 0),
             ("count(ALERTS{$}) or vector(0)", 0),
         ]);
     }
