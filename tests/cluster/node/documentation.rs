@@ -28,6 +28,7 @@ const LONG: &[&str] = &[
     "bench compare",
     "tidelog serve",
     "wal accept-loss",
+    "wal export",
     "wal truncated",
     "raft lead-alone",
     "transaction describe",

@@ -57,10 +57,10 @@ def wait_for_rounds(journey: Journey, count: int) -> None:
 
 def export(testbed: Testbed) -> None:
     """Runs the manual's commands, with this test's topics, directories and address."""
-    starts = ["tidelog topic describe orders payments -b kafka:9092 -o json > ends", "for file in"]
-    script = "\n".join(page_block("failures.md", start) for start in starts)
+    starts = ['tidelog topic describe orders payments -b "$OLD" -o json > ends', "for file in"]
+    script = "\n".join(page_block("way-back.md", start) for start in starts)
     script = script.replace("orders payments", " ".join(TOPICS))
-    script = script.replace("kafka:9092", testbed.kafka.bootstrap)
+    script = script.replace("$OLD", testbed.kafka.bootstrap)
     for number, directory in enumerate(testbed.data_dirs, 1):
         (testbed.dir / f"node{number}").symlink_to(directory)
     testbed.kafka.run(f"cd {testbed.dir}\n{script}")

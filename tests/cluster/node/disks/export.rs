@@ -73,16 +73,7 @@ fn the_manuals_commands_supply_exactly_what_another_cluster_lacks() {
     let moved = "tidelog wal export --data-dir moved --wal-dir moved-wal 2>/dev/null | sort";
     assert_eq!(succeed(&within(moved)), expected);
 
-    let blocks = page_blocks("docs/operations/failures.md", "sh");
-    let block = |word: &str| {
-        let block = blocks.iter().find(|block| block.contains(word)).expect("the manual has it");
-        let dirs = "--data-dir node1 --data-dir node2 --data-dir node3";
-        within(
-            &block
-                .replace("kafka:9092", &to)
-                .replace(dirs, &format!("--data-dir {}", dir.display())),
-        )
-    };
+    let block = |word: &str| within(&manual_block(word, &node, &other));
     assert!(succeed(&block("> ends.json")).contains("exported 15 records of 2 topics"));
     // The first attempt is interrupted after two records.
     succeed(&within(&format!(
@@ -95,6 +86,45 @@ fn the_manuals_commands_supply_exactly_what_another_cluster_lacks() {
     succeed(&block("rest/*.jsonl"));
     assert_eq!(records(&other), expected);
     assert!([snapshot(&dir), snapshot(&wal_dir)] == before, "the export has changed a file");
+}
+
+#[test]
+fn the_manuals_commands_supply_new_topics_new_partitions_and_large_records() {
+    let work = tempfile::tempdir().expect("a temporary directory");
+    let within = |line: &str| format!("set -e -o pipefail; cd {}; {line}", work.path().display());
+    let mut node = Node::start(options());
+    let other = Node::start(options());
+    for topic in ["orders", "payments", "unused"] {
+        create(&node, topic);
+    }
+    NewTopic::on("orders", &[&[1]]).create(&other);
+    // Either cluster accepts this record only compressed.
+    fs::write(work.path().join("large"), "x".repeat(3_000_000)).expect("a file of ours");
+    let [from, to] = [&node, &other].map(Node::bootstrap);
+    succeed(&within(&format!(
+        "tidelog produce orders large -p 1 -z zstd -b {from}; echo a | tidelog produce payments \
+         -b {from}"
+    )));
+    let expected = records(&node);
+    node.kill();
+
+    let ends = succeed(&format!("tidelog topic describe orders -o json -b {to}"));
+    let utf16 = Vec::from_iter(format!("\u{feff}{ends}").encode_utf16().flat_map(u16::to_le_bytes));
+    fs::write(work.path().join("utf16.json"), utf16).expect("a file of ours");
+    let export =
+        format!("tidelog wal export --data-dir {} --from utf16.json", node.dir().display());
+    let (code, output) = run_line(&within(&format!("{export} > /dev/null")));
+    let lacks = "incomplete: not exported, because the file of --from lacks them: payments\n";
+    assert!(code == 1 && output.contains(lacks), "{output}");
+    succeed(&within(&format!("{export} orders > /dev/null")));
+
+    let alter = output.split('`').find(|part| part.starts_with("tidelog topic alter"));
+    succeed(&format!("{} --yes -b {to}", alter.expect("advice for the new partition")));
+    create(&other, "payments");
+    for word in ["> ends.json", "rest/*.jsonl"] {
+        succeed(&within(&manual_block(word, &node, &other)));
+    }
+    assert!(records(&other) == expected, "the clusters have different records");
 }
 
 #[test]
@@ -122,6 +152,15 @@ fn damage_fails_the_export_and_hides_no_intact_record() {
     assert!(succeed(&format!("{export} --from 2")).contains("exported 1 record of 1 topic"));
     fs::remove_dir_all(node.dir().join("raft")).expect("a directory of ours");
     assert_fails_with("topics are named by their ids");
+}
+
+/// Returns the manual's commands that contain `word`, for the export from `node` to `other`.
+fn manual_block(word: &str, node: &Node, other: &Node) -> String {
+    let blocks = page_blocks("docs/operations/way-back.md", "sh");
+    let block = blocks.iter().find(|block| block.contains(word)).expect("the manual has it");
+    let dirs = "--data-dir node1 --data-dir node2 --data-dir node3";
+    let block = block.replace(dirs, &format!("--data-dir {}", node.dir().display()));
+    format!("OLD={}; {block}", other.bootstrap())
 }
 
 /// Retention would delete the record with an old timestamp.

@@ -1,9 +1,10 @@
 //! Reads another cluster's end offsets from the output of `tidelog topic describe -o json`.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{collections::BTreeMap, fs::File, io, path::Path};
 
 use anyhow::{Context as _, bail};
 use serde::Deserialize;
+use tidelog_security::text_file::as_utf8;
 use tidelog_types::Offset;
 
 /// The end offsets of each topic's partitions.
@@ -26,7 +27,8 @@ impl EndOffsets {
     /// # Errors
     /// If the file can't be read, has another format, or lacks a partition's end.
     pub fn read(path: &Path) -> anyhow::Result<EndOffsets> {
-        let parsed = fs::read(path).map_err(Into::into).and_then(|json| EndOffsets::parse(&json));
+        let json = File::open(path).and_then(|file| io::read_to_string(as_utf8(file)));
+        let parsed = json.map_err(Into::into).and_then(|json| EndOffsets::parse(json.as_bytes()));
         parsed.with_context(|| format!("cannot read the end offsets in {}", path.display()))
     }
 
@@ -52,6 +54,10 @@ impl EndOffsets {
 
     pub fn has_topic(&self, topic: &str) -> bool {
         self.0.contains_key(topic)
+    }
+
+    pub fn partition_count(&self, topic: &str) -> usize {
+        self.0.get(topic).map_or(0, BTreeMap::len)
     }
 
     /// A partition that the other cluster lacks counts as empty.

@@ -6,6 +6,7 @@
 //! Architecture invariant: it succeeds only if no acknowledged record can be missing. Otherwise it
 //! still prints all that it can read.
 
+mod copier_progress;
 mod end_offsets;
 mod overlay_fs;
 mod partition_export;
@@ -29,9 +30,10 @@ use tidelog_metadata::is_internal_topic;
 use tidelog_types::Offset;
 
 use self::{
+    copier_progress::{CopierProgress, CopyState},
     end_offsets::EndOffsets,
     partition_export::{Exporter, PartitionRequest},
-    report::{Report, note},
+    report::{Cause, Report, note, show_offsets},
     stopped_cluster::{StoppedCluster, StoredTopic},
 };
 use crate::tools::inspect::{DEFAULT_DATA_DIR, ignore_broken_pipe};
@@ -39,7 +41,7 @@ use crate::tools::inspect::{DEFAULT_DATA_DIR, ignore_broken_pipe};
 const EXAMPLES: &str = "\
 Examples:
   tidelog wal export orders --data-dir node1 > orders.jsonl
-  tidelog topic describe orders payments -b kafka:9092 -o json > ends.json
+  tidelog topic describe orders payments -b \"$KAFKA\" -o json > ends.json
   tidelog wal export --data-dir node1 --data-dir node2 --from ends.json --output-dir rest";
 
 const BUFFER_BYTES: usize = 256 << 10;
@@ -50,7 +52,7 @@ const UNFINISHED_FILE: &str = "unfinished";
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Export {
-    /// The topics; by default those in the file of --from, or else all but the internal ones
+    /// The topics; by default all but the internal ones
     #[arg(value_name = "TOPIC")]
     topics: Vec<String>,
     /// A stopped node's data directory (log.dirs), or a copy of it; repeat it for each node
@@ -94,9 +96,14 @@ pub fn run(args: &Export) -> anyhow::Result<ExitCode> {
     let start = Start::read(args)?;
     let mut report = Report::default();
     let cluster = StoppedCluster::open(&args.data_dir, &args.wal_dir, &mut report)?;
-    let topics = select_topics(&cluster, &args.topics, &start)?;
+    let topics = select_topics(&cluster, &args.topics, &start, &mut report)?;
     let requests = topics.iter().map(|topic| start.requests(topic));
-    let requests: Vec<Vec<PartitionRequest<'_>>> = requests.collect::<anyhow::Result<_>>()?;
+    let mut requests: Vec<Vec<PartitionRequest<'_>>> = requests.collect::<anyhow::Result<_>>()?;
+    if matches!(start, Start::AfterCopy { .. })
+        && let Some(progress) = CopierProgress::read(&cluster, &mut report)
+    {
+        start_at_differences(&progress, &mut requests);
+    }
     if let Some(dir) = &args.output_dir {
         create_empty_dir(dir)?;
     }
@@ -138,13 +145,8 @@ impl Start {
 
     fn requests<'a>(&self, topic: &'a StoredTopic) -> anyhow::Result<Vec<PartitionRequest<'a>>> {
         let name = &topic.name;
-        let request = |id, from| PartitionRequest {
-            topic: name,
-            id,
-            from,
-            continues_copy: false,
-            written: 0,
-        };
+        let request =
+            |id, from| PartitionRequest { topic: name, id, from, copy_end: None, written: 0 };
         let (ends, written) = match self {
             Start::Offset(from) => {
                 return Ok(topic.partitions.iter().map(|id| request(*id, *from)).collect());
@@ -158,6 +160,13 @@ impl Start {
                  its own"
             );
         }
+        let partitions = topic.partitions.len();
+        if written.partition_count(name) < partitions {
+            note(&format!(
+                "the other cluster lacks partitions of {name}. Before you produce it, run `tidelog \
+                 topic alter {name} --partitions {partitions}` with that cluster's -b"
+            ));
+        }
         let mut requests = Vec::new();
         for id in &topic.partitions {
             let from = ends.end(name, id.partition);
@@ -169,17 +178,49 @@ impl Start {
                     id.partition
                 );
             };
-            requests.push(PartitionRequest { continues_copy: true, written, ..request(*id, from) });
+            let copy_end = Some(from);
+            requests.push(PartitionRequest { copy_end, written, ..request(*id, from) });
         }
         Ok(requests)
     }
 }
 
-/// Returns the named topics. Without names, it returns the default ones and notes the others.
+/// Moves each start back to the first offset at which Kafka may have another record.
+fn start_at_differences(progress: &CopierProgress<'_>, requests: &mut [Vec<PartitionRequest<'_>>]) {
+    let mut unconfirmed = Vec::new();
+    for request in requests.iter_mut().flatten() {
+        let name = format!("{}-{}", request.topic, request.id.partition);
+        let end = request.from;
+        match progress.state(request.id, end) {
+            CopyState::Equal => {}
+            CopyState::UnconfirmedFrom(offset) => {
+                unconfirmed.push(format!("{name} ({})", show_offsets(&(offset..end))));
+            }
+            CopyState::ForeignFrom(offset) => {
+                note(&format!(
+                    "{name}: exported from offset {offset} instead of {end}, because Kafka's \
+                     records differ from there on, or the copier has not compared them"
+                ));
+                request.from = offset;
+            }
+        }
+    }
+    if !unconfirmed.is_empty() {
+        note(&format!(
+            "not exported, because Kafka has these offsets, although they are newer than the \
+             copier's last commit: {}. If another producer may have written them, export those \
+             topics with --from OFFSET",
+            unconfirmed.join(", ")
+        ));
+    }
+}
+
+/// Returns the named topics. Without names, it returns the default ones and reports the others.
 fn select_topics(
     cluster: &StoppedCluster,
     named: &[String],
     start: &Start,
+    report: &mut Report,
 ) -> anyhow::Result<Vec<StoredTopic>> {
     let mut topics = cluster.topics();
     if let Some(name) = named.iter().find(|name| topics.iter().all(|it| it.name != **name)) {
@@ -190,18 +231,27 @@ fn select_topics(
         return Ok(topics);
     }
     topics.retain(|topic| !is_internal_topic(&topic.name));
-    let mut leave_out = |why: &str, is_left_out: &dyn Fn(&StoredTopic) -> bool| {
+    let mut leave_out = |is_left_out: &dyn Fn(&StoredTopic) -> bool| {
         let names = Vec::from_iter(topics.extract_if(.., |it| is_left_out(it)).map(|it| it.name));
-        if !names.is_empty() {
-            note(&format!("not exported, because {why}: {}", names.join(", ")));
-        }
+        (!names.is_empty()).then(|| names.join(", "))
     };
-    if !cluster.image.topics().is_empty() {
-        let why = "the metadata has no topic with these ids (name an id to export its logs)";
-        leave_out(why, &|topic| !topic.is_in_metadata);
+    if !cluster.image.topics().is_empty()
+        && let Some(names) = leave_out(&|topic| !topic.is_in_metadata)
+    {
+        note(&format!(
+            "not exported, because the metadata has no topic with these ids (name an id to export \
+             its logs): {names}"
+        ));
     }
     if let Start::AfterCopy { ends, .. } = start {
-        leave_out("the file of --from lacks them", &|topic| !ends.has_topic(&topic.name));
+        let why = "not exported, because the file of --from lacks them";
+        let is_missing = |topic: &StoredTopic| !ends.has_topic(&topic.name);
+        if let Some(names) = leave_out(&|it| is_missing(it) && cluster.has_no_own_records(it)) {
+            note(&format!("{why}, and no client has written to them here: {names}"));
+        }
+        if let Some(names) = leave_out(&is_missing) {
+            report.problem(Cause::UndescribedTopic, &format!("{why}: {names}"));
+        }
     }
     Ok(topics)
 }

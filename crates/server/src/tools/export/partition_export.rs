@@ -6,6 +6,7 @@ use std::{
     collections::BTreeMap,
     io::{self, Write},
     ops::Range,
+    sync::Arc,
 };
 
 use tidelog_admin::{text::count, transaction::queries::STATE_TOPIC};
@@ -41,8 +42,8 @@ pub struct PartitionRequest<'a> {
     pub topic: &'a str,
     pub id: TopicIdPartition,
     pub from: Offset,
-    /// Whether `from` is the end of a copy. All records from there on must then still exist.
-    pub continues_copy: bool,
+    /// The end of the copy that the export continues. All records from `from` on must then exist.
+    pub copy_end: Option<Offset>,
     /// The number of first records to skip, because an earlier export has delivered them.
     pub written: u64,
 }
@@ -234,43 +235,58 @@ impl<'a> Exporter<'a> {
         let Some(topic) = self.cluster.image.topics().get(STATE_TOPIC) else { return states };
         for (partition, _) in topic.partitions() {
             let id = TopicIdPartition { topic_id: topic.topic_id(), partition };
-            let choice = self.cluster.replicas(id);
-            let mut complete_logs = choice.logs.iter().filter(|_| choice.is_complete);
-            let Some(records) = complete_logs.find_map(|log| self.newest_states(id, log)) else {
+            let Some(records) = newest_states(self.cluster, id) else {
                 states.is_complete = false;
                 continue;
             };
-            for TransactionRecord { transactional_id, value } in records {
+            for TransactionRecord { transactional_id, value } in records.into_values() {
                 let state = value.map(|it| (it.producer.id, (transactional_id, it)));
                 states.by_producer.extend(state);
             }
         }
         states
     }
+}
 
-    /// Returns each transactional id's last record, or `None` if any record is unreadable.
-    fn newest_states(
-        &self,
-        id: TopicIdPartition,
-        log: &ReplicaLog,
-    ) -> Option<Vec<TransactionRecord>> {
-        let mut newest = BTreeMap::new();
-        for batch in self.cluster.nodes[log.node].logs.batches(id, Offset::ZERO) {
+/// Returns each transactional id's last record, or `None` if any record is unreadable.
+fn newest_states(
+    cluster: &StoppedCluster,
+    id: TopicIdPartition,
+) -> Option<BTreeMap<Arc<str>, TransactionRecord>> {
+    replay_log(cluster, id, |newest: &mut BTreeMap<_, _>, KeyedRecord { key, value, .. }| {
+        let record = TransactionRecord::decode(&key?, value.as_ref()).ok()?;
+        match record.value {
+            Some(_) => newest.insert(record.transactional_id.clone(), record),
+            None => newest.remove(&record.transactional_id),
+        };
+        Some(())
+    })
+}
+
+/// Builds a state from all records of a coordinator's partition. Returns `None` unless a complete
+/// replica is readable, and `replay` accepts each of its records.
+pub fn replay_log<State: Default>(
+    cluster: &StoppedCluster,
+    id: TopicIdPartition,
+    replay: impl Fn(&mut State, KeyedRecord) -> Option<()>,
+) -> Option<State> {
+    let choice = cluster.replicas(id);
+    if !choice.is_complete {
+        return None;
+    }
+    choice.logs.iter().find_map(|log| {
+        let mut state = State::default();
+        for batch in cluster.nodes[log.node].logs.batches(id, Offset::ZERO) {
             let batch = batch.ok()?;
             if batch.batch_header().is_control() {
                 continue;
             }
             for record in records_of(&batch) {
-                let KeyedRecord { key, value, .. } = record.ok()?;
-                let record = TransactionRecord::decode(&key?, value.as_ref()).ok()?;
-                match record.value {
-                    Some(_) => newest.insert(record.transactional_id.clone(), record),
-                    None => newest.remove(&record.transactional_id),
-                };
+                replay(&mut state, record.ok()?)?;
             }
         }
-        Some(newest.into_values().collect())
-    }
+        Some(state)
+    })
 }
 
 fn records_of(batch: &Entry) -> impl Iterator<Item = Result<KeyedRecord, RecordsError>> + use<> {
@@ -302,9 +318,9 @@ fn check_range(
             problems.push((cause, format!("{} {why}", show_offsets(&offsets))));
         }
     };
-    if request.continues_copy {
+    if let Some(copy_end) = request.copy_end {
         lacks(Cause::Deleted, request.from..log_start, "were deleted before they were copied");
-        lacks(Cause::TargetAhead, log_end..request.from, "are only in the other cluster");
+        lacks(Cause::TargetAhead, log_end..copy_end, "are only in the other cluster");
     }
     lacks(Cause::Tiered, from..local.start, "are only in the remote store");
     lacks(Cause::Tiered, from.max(local.end)..log_end, "are only in the remote store");
@@ -335,8 +351,9 @@ mod tests {
             (22, true, Some(4..30), 22, &[(Tiered, "22 to 29")]),
         ] {
             let id = TopicIdPartition { topic_id: Uuid([1; 16]), partition: 0 };
+            let copy_end = continues_copy.then_some(Offset(from));
             let request =
-                PartitionRequest { topic: "a", id, from: Offset(from), continues_copy, written: 0 };
+                PartitionRequest { topic: "a", id, from: Offset(from), copy_end, written: 0 };
             let local = LogExtent { start: Offset(10), end: Offset(20), is_suspect: false };
             let remote = remote.map(|offsets: Range<i64>| RemoteLog {
                 start: Offset(offsets.start),

@@ -19,6 +19,7 @@ pub enum Cause {
     Tiered,
     Deleted,
     TargetAhead,
+    UndescribedTopic,
 }
 
 impl Cause {
@@ -43,6 +44,10 @@ impl Cause {
             Cause::TargetAhead => {
                 "check that the end offsets were saved before the first `tidelog produce`, that no \
                  client has written to the other cluster, and that the directories are the newest"
+            }
+            Cause::UndescribedTopic => {
+                "before the first `tidelog produce`, create the topics that the other cluster \
+                 lacks, and describe all of them again. To leave topics out, name the others"
             }
         }
     }

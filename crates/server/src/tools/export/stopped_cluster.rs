@@ -9,7 +9,7 @@ use anyhow::{bail, ensure};
 use tidelog_admin::text::abbreviated_list;
 use tidelog_journal::{env::os_file_system::StdFileSystem, error::DiskError};
 use tidelog_metadata::MetadataImage;
-use tidelog_types::{BrokerId, TopicId, TopicIdPartition};
+use tidelog_types::{BrokerId, Offset, TopicId, TopicIdPartition};
 
 use super::{
     replica_choice::{self, ReplicaChoice, ReplicaLog},
@@ -174,6 +174,15 @@ impl StoppedCluster {
         }
         let is_given = |broker: &BrokerId| self.nodes.iter().any(|node| node.id == Some(*broker));
         replica_choice::choose(logs, !replicas.is_empty() && replicas.iter().all(is_given))
+    }
+
+    /// Returns whether a topic is known to have no record that was written to this cluster.
+    pub fn has_no_own_records(&self, topic: &StoredTopic) -> bool {
+        topic.partitions.iter().all(|id| {
+            let choice = self.replicas(*id);
+            let is_unused = choice.logs.iter().all(|log| log.extent.end == Offset::ZERO);
+            self.image.mirrors().is_read_only(*id) || (choice.is_complete && is_unused)
+        })
     }
 
     /// Says which nodes have all records of a partition, for a message.
