@@ -16,3 +16,4 @@ mod record_decoding;
 mod record_encoding;
 mod topic_usage;
 mod verify_guards_deletions;
+mod way_back;
