@@ -317,6 +317,7 @@ impl<'a> Copier<'a> {
                 is_unverified: stored.is_none_or(|stored| stored.metadata.contains(UNVERIFIED)),
                 has_stopped: false,
                 trouble: TroubleSlot::default(),
+                checked_at: None,
                 committed: None,
             };
             self.shared.borrow_mut().partitions.insert(name, Rc::new(RefCell::new(partition)));
@@ -606,6 +607,7 @@ impl Progress {
             u64::try_from(end.0 - self.confirmed(name).unwrap_or(position).0).ok()
         };
         let age_ms = |at: Duration| now.saturating_sub(at).as_millis() as u64;
+        let checked_at = self.partitions.values().map(|partition| partition.borrow().checked_at);
         let of_group = self.group_trouble.values().find_map(TroubleSlot::current);
         let round_waits_for = match (self.trouble.current().or(of_group), &self.waits_for) {
             (Some(trouble), _) => Some(trouble.cause.clone()),
@@ -624,6 +626,7 @@ impl Progress {
             lag_records: self.rounds.newest().ends.iter().filter_map(lag_of).sum(),
             lag_ms: age_ms(self.rounds.reached_at().unwrap_or_default()),
             round_age_ms: age_ms(self.applied_at),
+            checked_age_ms: checked_at.min().flatten().map(age_ms),
             round_waits_for,
             problems,
             differences: differences(&self.inspections),

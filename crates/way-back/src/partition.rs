@@ -40,6 +40,8 @@ pub(crate) struct Partition {
     /// Whether the logs have not been equal yet, or not since they differed.
     pub is_unverified: bool,
     pub has_stopped: bool,
+    /// When Kafka's log last ended at the position.
+    pub checked_at: Option<Duration>,
     pub trouble: TroubleSlot,
     /// The last commit of the copier's group.
     pub committed: Option<CommittedOffset>,

@@ -181,10 +181,16 @@ impl Route {
 
     async fn find_foreign_writes(&mut self) {
         let ready = self.members_with(|task| task == Task::Copy);
+        let requested_at = self.now();
         let results = self.high_watermarks(&ready).await;
         for (index, result) in ready.into_iter().zip(results) {
             self.update(index, |partition, now| match result {
-                Ok(offset) => partition.appender.on_high_watermark(offset, now),
+                Ok(offset) => {
+                    partition.appender.on_high_watermark(offset, now);
+                    if partition.appender.task(now) == Task::Copy {
+                        partition.checked_at = Some(requested_at);
+                    }
+                }
                 Err(trouble) => partition.on_error(trouble, now),
             });
         }

@@ -27,7 +27,7 @@ use super::{
     log_comparison::LogDifference,
     log_reader::{ATTEMPTS, CompareError, Logs, RETRY_DELAY, Session},
     topics::TopicPattern,
-    way_back::{covered_topics, verification_failures},
+    way_back::covered_topics,
 };
 use crate::{
     common::Rejection,
@@ -172,6 +172,7 @@ impl Mirrors {
             return Ok(all);
         }
         if lock(&running.compared_run).replace(run) != Some(run) {
+            lock(&running.way_back).compared_at = Some(Instant::now());
             running.start_cycle.notify_one();
         }
         // Before a promotion, the command itself waits for that cycle, to compare the groups.
@@ -182,10 +183,11 @@ impl Mirrors {
                     .extend(status.left_at_source.reasons(|topic| selection.matches(topic)));
                 let mirror = find(&image, name)?;
                 let covered = covered_topics(&image, name, mirror);
-                if let Some(way_back) = running.describe_way_back(&image)
-                    && topic_ids.iter().any(|id| covered.contains(id))
-                {
-                    all.differences.extend(verification_failures(name, &way_back));
+                if running.has_way_back() && topic_ids.iter().any(|id| covered.contains(id)) {
+                    match lock(&running.way_back).verification_failures(name) {
+                        Some(failures) => all.differences.extend(failures),
+                        None => all.is_finished = false,
+                    }
                 }
             }
         }

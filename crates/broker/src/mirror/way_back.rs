@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, time::Duration};
 use tidelog_base::lock;
 use tidelog_metadata::{MetadataImage, image::mirrors::Mirror};
 use tidelog_protocol::extensions::mirror::{
-    MirrorProblemKind, WayBack, WayBackReport, is_way_back_group, way_back_group,
+    MirrorProblem, MirrorProblemKind, WayBack, WayBackReport, is_way_back_group, way_back_group,
 };
 use tidelog_types::{TopicId, mirror::LocalOffsets};
 use tokio::time::Instant;
@@ -20,6 +20,8 @@ use tracing::info;
 use super::{Mirrors, RunningMirror, topics::TopicPattern, way_back_topics::way_back_topics};
 use crate::common::Rejection;
 
+/// How long `verify` waits for the copier to check the source. That usually takes three seconds.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// The age up to which `verify` trusts a report. The copier sends one about once a second.
 const VERIFIED_REPORT_AGE_MAX: Duration = Duration::from_secs(5);
 
@@ -31,6 +33,8 @@ pub(super) struct WayBackState {
     report: Option<WayBackReport>,
     /// The time of that report, or else of this controller's first cycle.
     since: Option<Instant>,
+    /// When the last run of `verify` had compared its records.
+    pub compared_at: Option<Instant>,
 }
 
 impl WayBackState {
@@ -54,6 +58,38 @@ impl WayBackState {
         }
         local.retain(|group| !is_way_back_group(&group.group_id));
     }
+
+    /// Returns the reasons why the copier can't rule out another client's records at the source,
+    /// or `None` if it has yet to check the source after the comparison.
+    pub fn verification_failures(&self, mirror: &str) -> Option<Vec<String>> {
+        const UNCHECKED: &str = "cannot check the source for writes since the promotion";
+        let unreported = format!(
+            "{UNCHECKED}: the way back has sent no current report; run `tidelog mirror copy-back \
+             {mirror}`"
+        );
+        let received_at = self.since.filter(|since| since.elapsed() <= VERIFIED_REPORT_AGE_MAX);
+        let (Some(report), Some(received_at)) = (&self.report, received_at) else {
+            return Some(vec![unreported]);
+        };
+        let mut failures = Vec::new();
+        for MirrorProblem { kind, detail, .. } in &report.problems {
+            failures.push(match kind {
+                MirrorProblemKind::Stopped => format!("the way back has stopped: {detail}"),
+                _ => format!("{UNCHECKED}: the way back is failing: {detail}"),
+            });
+        }
+        let compared_at = self.compared_at.unwrap_or(received_at);
+        let since_comparison = received_at.checked_duration_since(compared_at);
+        let is_checked = match (report.checked_age_ms, since_comparison) {
+            (Some(age_ms), Some(since)) => Duration::from_millis(age_ms) <= since,
+            (None, _) | (_, None) => false,
+        };
+        if is_checked || !failures.is_empty() {
+            return Some(failures);
+        }
+        let is_late = compared_at.elapsed() >= CHECK_TIMEOUT;
+        is_late.then(|| vec![format!("{UNCHECKED}: the copier can't reach all of its partitions")])
+    }
 }
 
 impl Mirrors {
@@ -63,10 +99,10 @@ impl Mirrors {
         report: WayBackReport,
     ) -> Result<(), Rejection> {
         let running = self.running(name)?;
-        let state =
-            WayBackState { exists: true, report: Some(report), since: Some(Instant::now()) };
-        let previous = std::mem::replace(&mut *lock(&running.way_back), state);
-        if !previous.exists {
+        let mut state = lock(&running.way_back);
+        state.report = Some(report);
+        state.since = Some(Instant::now());
+        if !std::mem::replace(&mut state.exists, true) {
             info!(mirror = name, "a mirror has a way back, whose copier now watches the source");
         }
         Ok(())
@@ -107,24 +143,4 @@ pub(super) fn covered_topics(
         }
     }
     covered
-}
-
-/// Returns the reasons why the copier can't rule out another client's records at the source.
-pub(super) fn verification_failures(mirror: &str, way_back: &WayBack) -> Vec<String> {
-    const UNCHECKED: &str = "cannot check the source for writes since the promotion";
-    let is_fresh = Duration::from_millis(way_back.report_age_ms) <= VERIFIED_REPORT_AGE_MAX;
-    let Some(report) = way_back.report.as_ref().filter(|_| is_fresh) else {
-        return vec![format!(
-            "{UNCHECKED}: the way back has sent no current report; run `tidelog mirror copy-back \
-             {mirror}`"
-        )];
-    };
-    let mut failures = Vec::new();
-    for problem in &report.problems {
-        failures.push(match problem.kind {
-            MirrorProblemKind::Stopped => format!("the way back has stopped: {}", problem.detail),
-            _ => format!("{UNCHECKED}: the way back is failing: {}", problem.detail),
-        });
-    }
-    failures
 }

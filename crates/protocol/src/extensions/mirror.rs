@@ -234,6 +234,9 @@ pub struct WayBackReport {
     pub lag_ms: u64,
     /// The age of the group offsets that the source has.
     pub round_age_ms: u64,
+    /// The time since the source last had no other client's records in each partition, unless some
+    /// partition is not checked yet.
+    pub checked_age_ms: Option<u64>,
     /// The reason why newer group offsets wait.
     pub round_waits_for: Option<String>,
     /// The first few problems. A `Stopped` partition differs at the source. What is `Failing` has

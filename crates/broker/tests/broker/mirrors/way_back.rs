@@ -1,18 +1,17 @@
 //! Tests that a mirror with a way back takes the copier's writes for no late ones. The tests act as
 //! the copier.
 
-use tidelog_protocol::extensions::mirror::{MirrorProblem, WayBackReport, way_back_group};
-
-use super::{
-    verification::{try_verify, verify},
-    *,
+use tidelog_protocol::extensions::mirror::{
+    MirrorProblem, Verification, WayBackReport, way_back_group,
 };
+
+use super::{verification::verify, *};
 use crate::admin_apis::delete_records;
 
 const NO_TEXT: [&str; 0] = [];
 
 fn report_request(name: &str, problems: Vec<MirrorProblem>) -> MirrorRequest {
-    let report = WayBackReport { problems, ..WayBackReport::default() };
+    let report = WayBackReport { problems, checked_age_ms: Some(0), ..WayBackReport::default() };
     MirrorRequest::ReportWayBack { name: name.into(), report }
 }
 
@@ -28,12 +27,20 @@ fn start_copier(test: &BrokerTest, topic: &str) {
     send_report(test, Vec::new());
 }
 
-/// Returns the differences that `verify` finds while the copier reports these problems.
+/// Runs `verify` while the copier keeps reporting these problems.
 #[track_caller]
-fn verify_with_copier(test: &BrokerTest, run: u64, problems: &[MirrorProblem]) -> Vec<String> {
-    verify(test, run);
-    send_report(test, problems.to_vec());
-    verify(test, run).differences
+fn verify_with_copier(test: &BrokerTest, run: u64, problems: &[MirrorProblem]) -> Verification {
+    let mut result = None;
+    wait_until("the comparison ends", || {
+        send_report(test, problems.to_vec());
+        result = poll_verify(test, run).filter(|it| it.is_finished);
+        result.is_some()
+    });
+    result.expect("it has just ended")
+}
+
+fn poll_verify(test: &BrokerTest, run: u64) -> Option<Verification> {
+    execute(test, &MirrorRequest::Verify { name: MIRROR.into(), run }).verification
 }
 
 #[track_caller]
@@ -62,11 +69,14 @@ fn what_the_copier_writes_is_no_late_write_also_for_a_controller_without_a_repor
         cluster.commit("group", "topic", 2);
         cluster.create_topic("new", &[]);
     });
-    assert_eq!(verify_with_copier(&test, 1, &[]), NO_TEXT);
+    assert_eq!(verify_with_copier(&test, 1, &[]).differences, NO_TEXT);
     assert_no_alarm(&test);
 
     let stopped = MirrorProblem::new(MirrorProblemKind::Stopped, Some("topic"), "why".into());
-    assert_eq!(verify_with_copier(&test, 2, &[stopped]), ["the way back has stopped: why"]);
+    assert_eq!(
+        verify_with_copier(&test, 2, &[stopped]).differences,
+        ["the way back has stopped: why"]
+    );
 
     let stopped_disk = test.stop();
     source.change(|cluster| cluster.sent_bytes = 0);
@@ -91,9 +101,9 @@ fn verify_accepts_a_topic_that_the_copier_has_created_again() {
         cluster.create_topic("topic", &[]);
         cluster.log("topic").fill(3);
     });
-    try_verify(&test, 1); // its cycle finds the new topic
-    assert_eq!(verify_with_copier(&test, 2, &[]), NO_TEXT);
-    assert_eq!(verify(&test, 2).equal, 1);
+    verify_with_copier(&test, 1, &[]); // its cycle finds the new topic
+    let result = verify_with_copier(&test, 2, &[]);
+    assert_eq!((result.equal, result.differences, result.failures), (1, vec![], vec![]));
     assert_no_alarm(&test);
 }
 
@@ -174,4 +184,14 @@ fn a_trim_beyond_the_copiers_offset_is_no_loss() {
     assert_eq!(delete_records(&test, "topic", 2), (0, 2));
     let losses = format!("{:?}", super::definition::losses(&test));
     assert!(losses.contains("reader") && !losses.contains(&copier), "{losses}");
+}
+
+#[test]
+fn verify_trusts_no_report_from_before_it_began() {
+    let source = MemorySource::with_topics(&["topic"], &[]);
+    let test = mirroring(&source);
+    force(&test, None);
+    start_copier(&test, "topic");
+    let differences = verify(&test, 1).differences;
+    assert!(differences.concat().contains("has sent no current report"), "{differences:?}");
 }
