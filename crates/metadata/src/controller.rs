@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use tidelog_types::{setting_definition::Property, topic_settings::TopicSettings};
+use tidelog_types::{BrokerId, setting_definition::Property, topic_settings::TopicSettings};
 
 use crate::{
     broker_connectivity::Reachability,
@@ -28,6 +28,8 @@ pub struct Controller {
     pub(crate) config: ControllerConfig,
     pub(crate) reachability: Reachability,
     pub(crate) damaged: DamagedReplicas,
+    /// The brokers whose last heartbeat said that they can't write.
+    pub(crate) unwritable: BTreeSet<BrokerId>,
     /// The image's policy, parsed once for each change.
     pub(crate) topic_policy: Option<ParsedPolicy>,
     /// The brokers' distinct defaults for topics. Without any, the policy judges this node's.
@@ -128,6 +130,7 @@ impl Controller {
             config,
             reachability: Reachability::default(),
             damaged: DamagedReplicas::default(),
+            unwritable: BTreeSet::new(),
         }
     }
 

@@ -43,9 +43,18 @@ impl Controller {
         ControllerResult { records, response: Ok(still_led) }
     }
 
+    /// Records whether a broker can't write to its disk, as its heartbeat says.
+    pub fn report_cannot_write(&mut self, broker_id: BrokerId, cannot_write: bool) {
+        if cannot_write {
+            self.unwritable.insert(broker_id);
+        } else {
+            self.unwritable.remove(&broker_id);
+        }
+    }
+
     /// Plans moving leadership away from a broker that can't write, wherever another replica can
     /// take over. Returns the number of partitions that only this broker can lead, which it keeps
-    /// serving. None of the `unwritable` brokers takes over, because it would hand back at once.
+    /// serving. No other such broker takes over, because it would hand back at once.
     ///
     /// The condition is not stored in the metadata. Once the broker can write again, it catches up
     /// and regains its preferred leaderships.
@@ -53,13 +62,12 @@ impl Controller {
         &self,
         broker_id: BrokerId,
         broker_epoch: BrokerEpoch,
-        unwritable: &BTreeSet<BrokerId>,
     ) -> ControllerResult<Result<usize, ControllerError>> {
         if let Err(error) = self.check_broker_epoch(broker_id, broker_epoch) {
             return ControllerResult::unchanged(Err(error));
         }
         let (mut records, still_led) =
-            self.move_leaderships(broker_id, BrokerEvent::CannotWrite, unwritable);
+            self.move_leaderships(broker_id, BrokerEvent::CannotWrite, &self.unwritable);
         records.retain(|record| self.moves_from(broker_id, record));
         ControllerResult { records, response: Ok(still_led) }
     }
@@ -103,6 +111,26 @@ mod tests {
     use crate::test_controller::{ControllerTest, topic};
 
     #[test]
+    fn new_partitions_avoid_a_full_disk_unless_every_disk_is_full() {
+        let mut test = ControllerTest::with_brokers(1);
+        for (broker_id, rack) in [(2, "b"), (3, "c"), (4, "c")] {
+            test.join_rack(broker_id, Some(rack), false);
+        }
+        test.fence(2).expect("its present registration");
+        test.controller.report_cannot_write(BrokerId(4), true);
+        test.create(&[topic("t", 6, 3)]);
+        for number in 0..6 {
+            let state = test.partition("t", number);
+            let replicas = BTreeSet::from_iter(state.replicas.iter().map(|id| id.0));
+            assert_eq!(replicas, BTreeSet::from([1, 2, 3]));
+        }
+        test.controller.report_cannot_write(BrokerId(1), true);
+        test.controller.report_cannot_write(BrokerId(3), true);
+        test.create(&[topic("all-full", 1, 3)]);
+        assert_eq!(test.partition("all-full", 0).isr.len(), 2);
+    }
+
+    #[test]
     fn a_broker_with_a_full_disk_keeps_only_leaderships_that_cannot_move() {
         let mut test = ControllerTest::with_brokers(1);
         test.join(2, 1, 0).expect("a valid registration");
@@ -114,11 +142,13 @@ mod tests {
         };
         let followed: Vec<_> = (0..4).filter(|number| led_by_1(&test, *number)).collect();
         assert_eq!(followed.len(), 2);
-        let all_full = BTreeSet::from([BrokerId(1), BrokerId(2)]);
-        let planned = test.controller.hand_over_leaders(BrokerId(2), epoch, &all_full);
+        test.controller.report_cannot_write(BrokerId(1), true);
+        test.controller.report_cannot_write(BrokerId(2), true);
+        let planned = test.controller.hand_over_leaders(BrokerId(2), epoch);
         assert_eq!((planned.records.len(), planned.response), (0, Ok(4)));
+        test.controller.report_cannot_write(BrokerId(1), false);
         for records in [2, 0] {
-            let planned = test.controller.hand_over_leaders(BrokerId(2), epoch, &BTreeSet::new());
+            let planned = test.controller.hand_over_leaders(BrokerId(2), epoch);
             assert_eq!(planned.records.len(), records);
             assert_eq!(test.play(planned), Ok(2));
         }
@@ -130,10 +160,7 @@ mod tests {
             assert_eq!(single.leader, Some(single.replicas[0]));
         }
         assert!(test.image.cluster().is_active(BrokerId(2)), "it may lead again");
-        let stale = test
-            .controller
-            .hand_over_leaders(BrokerId(2), BrokerEpoch(0), &BTreeSet::new())
-            .response;
+        let stale = test.controller.hand_over_leaders(BrokerId(2), BrokerEpoch(0)).response;
         assert_eq!(stale, Err(ControllerError::StaleBrokerEpoch { broker_id: BrokerId(2) }));
     }
 }

@@ -179,12 +179,8 @@ impl RunningLoop {
             topic.is_some_and(|topic| is_internal_topic(topic.name()))
         });
         controller.reachability_mut().report_replaying(broker_id, replaying);
+        controller.report_cannot_write(broker_id, cannot_write);
         let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
-        if cannot_write {
-            members.liveness.unwritable.insert(broker_id);
-        } else {
-            members.liveness.unwritable.remove(&broker_id);
-        }
         let now = members.now();
         let sessions =
             members.sessions.as_mut().expect("the active controller must track heartbeats");
@@ -257,9 +253,7 @@ impl RunningLoop {
         }
         let controller =
             &self.active.as_ref().expect("this node is not the active controller").controller;
-        let members = self.inputs.members.as_ref().expect("this node is not in cluster mode");
-        let unwritable = &members.liveness.unwritable;
-        let records = controller.hand_over_leaders(broker_id, broker_epoch, unwritable).records;
+        let records = controller.hand_over_leaders(broker_id, broker_epoch).records;
         if !records.is_empty() {
             info!(
                 node_id = %broker_id,

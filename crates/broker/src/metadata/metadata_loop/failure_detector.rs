@@ -4,7 +4,7 @@
 //! no record. Its next heartbeat unfences it.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     time::{Duration, Instant},
 };
 
@@ -43,8 +43,6 @@ pub(super) struct Liveness {
     dead: BTreeMap<BrokerId, Instant>,
     /// The brokers that have requested to leave every ISR, and since when.
     leaving: BTreeMap<BrokerId, Instant>,
-    /// The brokers whose last heartbeat said that they can't write.
-    pub unwritable: BTreeSet<BrokerId>,
     /// The Raft id of the most recent controller.
     last_leader: Option<u64>,
 }
@@ -66,7 +64,6 @@ impl Liveness {
     ) {
         self.seen.clear();
         self.dead.clear();
-        self.unwritable.clear();
         for broker in image.cluster().alive() {
             let id = broker.broker_id;
             let Some(heard_at) = peers.last_received_at(id) else { continue };

@@ -118,7 +118,8 @@ impl Controller {
     ) -> Result<Vec<Vec<BrokerId>>, ControllerError> {
         let first = self.image.topics().partition_count() as usize + planned;
         let min_isr = self.initial_min_isr(topic, None, factor);
-        let placed = place_replicas(&self.candidates(), more, factor, min_isr, first);
+        let candidates = self.candidates_for_new_partitions();
+        let placed = place_replicas(&candidates, more, factor, min_isr, first);
         placed.map_err(|error| self.unable_to_place(factor, error))
     }
 

@@ -119,7 +119,7 @@ impl Controller {
         let mut plan = CreateTopicsPlan {
             validate_only,
             ids,
-            candidates: self.candidates(),
+            candidates: self.candidates_for_new_partitions(),
             collision_names: BTreeMap::new(),
             topic_ids: BTreeSet::new(),
             partitions: 0,
@@ -435,6 +435,18 @@ impl Controller {
             leader_recovery_state: LeaderRecoveryState::Recovered,
             directories: Vec::new(),
         }
+    }
+
+    /// Counts a broker that can't write as inactive, unless none could lead then.
+    pub(super) fn candidates_for_new_partitions(&self) -> Vec<Candidate> {
+        let mut candidates = self.candidates();
+        let can_write = |broker: &Candidate| !self.unwritable.contains(&broker.broker_id);
+        if candidates.iter().any(|broker| broker.active && can_write(broker)) {
+            for broker in &mut candidates {
+                broker.active &= can_write(broker);
+            }
+        }
+        candidates
     }
 
     /// Returns the brokers that take new replicas.

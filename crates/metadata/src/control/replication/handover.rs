@@ -160,10 +160,7 @@ mod tests {
             (controller.begin_shutdown(follower, epoch(follower)).records, &PlanTiming::InOrder),
             (controller.set_fenced(leader, epoch(leader), true).records, &PlanTiming::Failover),
             (controller.set_fenced(follower, epoch(follower), true).records, &PlanTiming::Failover),
-            (
-                controller.hand_over_leaders(leader, epoch(leader), &[].into()).records,
-                &PlanTiming::Failover,
-            ),
+            (controller.hand_over_leaders(leader, epoch(leader)).records, &PlanTiming::Failover),
         ] {
             assert_eq!(&test.image.plan_timing(&records, |_, _| false), expected, "{records:?}");
         }

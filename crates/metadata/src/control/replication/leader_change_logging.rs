@@ -187,7 +187,7 @@ mod tests {
                 None,
                 ElectionReason::ControlledShutdown,
             ),
-            (controller.hand_over_leaders(one, epoch, &[].into()).records, Some(full), full),
+            (controller.hand_over_leaders(one, epoch).records, Some(full), full),
             (test.plan_reduction("topic", two), Some(full), ElectionReason::Reassigned),
             (preferred.records, None, ElectionReason::Preferred),
         ] {

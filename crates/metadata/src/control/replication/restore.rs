@@ -302,7 +302,7 @@ impl Controller {
     ) -> Result<TopicId, ControllerError> {
         let TopicToRestore { source_id, name, .. } = topic;
         self.image.check_restored_name(name)?;
-        let (topics, candidates) = (self.image.topics(), self.candidates());
+        let (topics, candidates) = (self.image.topics(), self.candidates_for_new_partitions());
         let is_used = topics.get_by_id(*source_id).is_some()
             || topics.deleted().any(|(deleted, _)| deleted == *source_id);
         let topic_id = if topic.keeps_id && !is_used { *source_id } else { topic.new_id };
