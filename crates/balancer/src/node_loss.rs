@@ -134,6 +134,17 @@ impl<'a> Racks<'a> {
         self.suspect_share(replicas).is_some()
     }
 
+    /// Returns how many of `factor` evenly placed replicas these brokers can have at most.
+    #[must_use]
+    pub fn most_replicas_on(&self, brokers: &[BrokerId], factor: usize) -> usize {
+        let mut by_rack: BTreeMap<Option<&usize>, usize> = BTreeMap::new();
+        for id in brokers {
+            *by_rack.entry(self.positions.get(id)).or_default() += 1;
+        }
+        let share = self.smallest_share(factor);
+        by_rack.values().map(|count| share.min(*count)).sum::<usize>().min(factor)
+    }
+
     fn suspect_share(
         &self,
         replicas: impl ExactSizeIterator<Item = BrokerId> + Clone,

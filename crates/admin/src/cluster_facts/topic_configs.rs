@@ -16,7 +16,7 @@ use crate::{
     reassignment::throttle_settings::KAFKA_REPLICAS,
 };
 
-const MIN_INSYNC: &str = "min.insync.replicas";
+pub(crate) const MIN_INSYNC: &str = "min.insync.replicas";
 const CLEANUP_POLICY: &str = "cleanup.policy";
 const SEGMENT_BYTES: &str = "segment.bytes";
 const IS_TIERED: &str = "remote.storage.enable";
@@ -93,7 +93,7 @@ pub async fn describe_topic_configs(
     Ok(configs)
 }
 
-fn config_of(topic: &DescribeConfigsResult, is_tidelog: bool) -> TopicConfig {
+pub(crate) fn config_of(topic: &DescribeConfigsResult, is_tidelog: bool) -> TopicConfig {
     let config = |key| topic.configs.iter().find(|it| it.name.as_str() == key);
     let value = |key| config(key)?.value.as_deref();
     let origin = config(MIN_INSYNC).map(|it| Origin::from_wire(it.config_source));

@@ -1,6 +1,6 @@
 //! Reads and changes the settings that control placement and throttling.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use kafka_protocol::messages::{
     DescribeConfigsRequest, IncrementalAlterConfigsRequest,
@@ -97,15 +97,18 @@ impl BrokerConfigs {
     }
 }
 
-/// Returns those of these nodes that Tidelog's controller is removing.
-pub(crate) async fn leaving_nodes(
+/// Returns whether each of these Tidelog nodes is open, cordoned or being removed.
+pub(crate) async fn node_placements(
     cluster: &Cluster,
     ids: impl Iterator<Item = i32>,
-) -> Result<BTreeSet<i32>, Failure> {
+) -> Result<BTreeMap<i32, Placement>, Failure> {
     let resources = Vec::from_iter(ids.map(Resource::Node));
-    let mut results = describe(cluster, &resources, &[DECOMMISSION]).await?;
-    results.retain(|it| placement(value(it, DECOMMISSION), None, None) == Placement::Draining);
-    Ok(results.iter().filter_map(|result| result.resource_name.parse().ok()).collect())
+    let results = describe(cluster, &resources, &[CORDONED_LOG_DIRS, DECOMMISSION]).await?;
+    let placement_of = |result: &DescribeConfigsResult| {
+        let found = placement(value(result, DECOMMISSION), value(result, CORDONED_LOG_DIRS), None);
+        Some((result.resource_name.parse().ok()?, found))
+    };
+    Ok(results.iter().filter_map(placement_of).collect())
 }
 
 /// A broker is cordoned if all its log directories are. It accepts only its own in the list.

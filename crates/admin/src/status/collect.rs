@@ -7,6 +7,7 @@ use std::{
 
 use chrono::Utc;
 use kafka_protocol::messages::BrokerId;
+use tidelog_balancer::Placement;
 use tidelog_client::{Cluster, PageError};
 use tidelog_protocol::extensions::{lost_records::LossReport, problem_kinds::ProblemKind};
 
@@ -61,8 +62,8 @@ pub async fn check(
         responding.filter(|it| !it.1.is_only_controller).map(|(id, _)| BrokerId(*id)).collect();
     let level = Level::of(&mut checks.cluster, responding).await;
     checks.storage().await;
-    checks.topic_configs().await;
     checks.size_limits().await;
+    checks.topic_configs().await;
     checks.throttle().await;
     checks.own_problems().await;
     checks.removals().await;
@@ -149,26 +150,35 @@ impl Checks {
     }
 
     async fn topic_configs(&mut self) {
-        let StatusFacts { cluster, storage, .. } = &self.facts;
+        let StatusFacts { cluster, storage, configs, .. } = &self.facts;
         let degraded = cluster.partitions.iter().filter(|partition| {
             let in_sync = partition.isr.iter().filter(|id| cluster.is_serving(**id));
             in_sync.count() < partition.replication_factor()
         });
         let sized = storage.values().flat_map(|storage| storage.topics.keys());
         let racks = cluster.racks();
-        let partitions = degraded.chain(racks::suspects(cluster, &racks));
+        let suspects = racks::suspects(cluster, &racks);
+        let partitions = degraded.chain(suspects.filter(|it| !configs.contains_key(&it.topic)));
         let topics = partitions.map(|partition| &partition.topic).chain(sized);
         let topics = BTreeSet::from_iter(topics.map(String::as_str));
         let configs = describe_topic_configs(&self.cluster, cluster.is_tidelog(), topics).await;
-        self.facts.configs = self.or_default("settings of topics", configs);
+        let configs = self.or_default("settings of topics", configs);
+        self.facts.configs.extend(configs);
     }
 
     async fn size_limits(&mut self) {
         if self.facts.storage.values().all(|storage| storage.disk.is_none()) {
             return;
         }
-        match size_limits::describe(&self.cluster, &self.facts.cluster).await {
-            Ok(limits) => self.facts.size_limits = limits,
+        let cluster = &self.facts.cluster;
+        let racks = cluster.racks();
+        let suspects = racks::suspects(cluster, &racks).map(|partition| partition.topic.as_str());
+        let suspects = BTreeSet::from_iter(suspects);
+        match size_limits::describe(&self.cluster, cluster, &suspects).await {
+            Ok(described) => {
+                self.facts.size_limits = described.limits;
+                self.facts.configs = described.min_insync;
+            }
             // It can find only a warning, so its failure is no problem either.
             Err(failure) => self.unchecked.push(format!("size limits of topics: {failure}")),
         }
@@ -203,9 +213,15 @@ impl Checks {
     async fn removals(&mut self) {
         let cluster = &self.facts.cluster;
         if cluster.is_tidelog() && matches!(cluster.quorum, QuorumFacts::Led { .. }) {
-            let leaving =
-                configs::leaving_nodes(&self.cluster, cluster.nodes.keys().copied()).await;
-            self.facts.leaving = self.or_default("removals of nodes", leaving);
+            let placements =
+                configs::node_placements(&self.cluster, cluster.nodes.keys().copied()).await;
+            for (id, placement) in self.or_default("removals of nodes", placements) {
+                match placement {
+                    Placement::Open => {}
+                    Placement::Cordoned => self.facts.cordoned.extend([id]),
+                    Placement::Draining => self.facts.leaving.extend([id]),
+                }
+            }
         }
     }
 

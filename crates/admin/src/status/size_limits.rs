@@ -1,6 +1,6 @@
 //! Queries the settings that limit the size of each topic's replicas on the brokers' disks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::messages::{
     DescribeConfigsRequest, MetadataRequest, describe_configs_response::DescribeConfigsResult,
@@ -12,7 +12,10 @@ use tidelog_client::{
 use tidelog_types::acl::AclOperation;
 
 use crate::{
-    cluster_facts::{ClusterFacts, topic_configs::SizeLimit},
+    cluster_facts::{
+        ClusterFacts,
+        topic_configs::{MIN_INSYNC, SizeLimit, TopicConfig, config_of},
+    },
     command_error::Failure,
 };
 
@@ -37,25 +40,43 @@ pub struct ReplicaLimit {
     pub setting: Option<SizeLimit>,
 }
 
-/// Returns the limits by topic, without the topics whose settings the user may not describe.
+/// What one pass over the settings of all topics finds, by topic.
+#[derive(Debug, Default)]
+pub(super) struct DescribedTopics {
+    pub limits: BTreeMap<String, ReplicaLimit>,
+    /// Only [`TopicConfig::min_isr`] is valid in these.
+    pub min_insync: BTreeMap<String, TopicConfig>,
+}
+
+/// Describes the topics whose settings the user may describe. For those in `with_min_insync` it
+/// also reads `min.insync.replicas`, which saves a second pass over what may be all topics.
 pub(super) async fn describe(
     cluster: &Cluster,
     facts: &ClusterFacts,
-) -> Result<BTreeMap<String, ReplicaLimit>, Failure> {
+    with_min_insync: &BTreeSet<&str>,
+) -> Result<DescribedTopics, Failure> {
     let keys =
         [CLEANUP_POLICY, RETENTION_BYTES, LOCAL_BYTES, LOCAL_MS, IS_TIERED, IS_COPY_DISABLED];
-    let resource = |name: &String| config_resource(TOPIC_RESOURCE, name, Some(&keys));
-    let mut limits = BTreeMap::new();
+    let more_keys = [&keys[..], &[MIN_INSYNC]].concat();
+    let resource = |name: &String| {
+        let keys = if with_min_insync.contains(name.as_str()) { &more_keys[..] } else { &keys[..] };
+        config_resource(TOPIC_RESOURCE, name, Some(keys))
+    };
+    let mut described = DescribedTopics::default();
     for names in describable_topics(cluster, facts).await?.chunks(TOPICS_AT_ONCE) {
         let resources = names.iter().map(resource).collect();
         let request = DescribeConfigsRequest::default().with_resources(resources);
         for topic in cluster.send(&request, DESCRIBE_CONFIGS_VERSION).await?.results {
             if let Some(limit) = limit_of(|key| value_of(&topic, key)) {
-                limits.insert(topic.resource_name.to_string(), limit);
+                described.limits.insert(topic.resource_name.to_string(), limit);
+            }
+            if value_of(&topic, MIN_INSYNC).is_some() {
+                let config = config_of(&topic, facts.is_tidelog());
+                described.min_insync.insert(topic.resource_name.to_string(), config);
             }
         }
     }
-    Ok(limits)
+    Ok(described)
 }
 
 /// Queries the user's rights first. Otherwise each run would add a refusal for every topic to the

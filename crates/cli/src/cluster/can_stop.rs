@@ -418,7 +418,12 @@ fn absence(cluster: &ClusterFacts, ids: BTreeSet<i32>) -> String {
 /// internal topics by itself.
 fn more_replicas(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Option<Remedy> {
     let nodes = Vec::from_iter(facts.cluster.brokers());
-    let needed = partitions.iter().map(|it| it.min_isr(&facts.configs) + 1).max()?;
+    // The minimum depends on the number of replicas.
+    let min_isr = |factor: usize| {
+        let configs = partitions.iter().filter_map(|it| facts.configs.get(&it.topic));
+        configs.map(|config| config.min_isr(factor)).max().unwrap_or(1)
+    };
+    let needed = min_isr(nodes.len()) + 1;
     if needed > nodes.len() {
         let advice = format!("these partitions need {needed} replicas, so add a node first");
         return Some(Remedy::Advice(advice));
@@ -426,8 +431,18 @@ fn more_replicas(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Option<Re
     let is_tidelog = facts.cluster.is_tidelog();
     let fixed = partitions.iter().filter(|it| !(it.is_internal && is_tidelog && nodes.len() >= 3));
     let topics = BTreeSet::from_iter(fixed.map(|it| it.topic.as_str()));
-    (!topics.is_empty())
-        .then(|| Remedy::Command(more_replicas_command(topics, needed, nodes.len())))
+    if topics.is_empty() {
+        return None;
+    }
+    let racks = facts.cluster.racks();
+    let stopping = nodes.iter().copied().filter(|id| facts.stopping.contains(id));
+    let stopping = Vec::from_iter(stopping.map(tidelog_types::BrokerId));
+    let is_enough =
+        |factor: &usize| factor - racks.most_replicas_on(&stopping, *factor) >= min_isr(*factor);
+    Some(match (nodes.len().min(3)..=nodes.len()).find(is_enough) {
+        Some(factor) => Remedy::Command(more_replicas_command(topics, factor, nodes.len())),
+        None => Remedy::Advice(FEWER_NODES.to_owned()),
+    })
 }
 
 #[cfg(test)]
@@ -603,6 +618,30 @@ mod tests {
             let describe =
                 |it: &Objection| format!("{} [{}]", it.text, it.remedy_text().unwrap_or(""));
             assert_eq!(Vec::from_iter(verdict(change).iter().map(describe)), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn the_advised_replicas_are_enough_for_all_nodes_that_stop() {
+        for (min_insync_replicas, stopping, expected) in [
+            (3, &[4][..], "tidelog topic alter t --replicas 4"),
+            (3, &[1, 4], "tidelog topic alter t --replicas 5"),
+            (3, &[4, 5, 6], "tidelog topic alter t --replicas 6"),
+            (4, &[4], "tidelog topic alter t --replicas 5"),
+            (5, &[1, 4], FEWER_NODES),
+            (6, &[4], "these partitions need 7 replicas, so add a node first"),
+        ] {
+            let config = TopicConfig { min_insync_replicas, ..TopicConfig::default() };
+            let mut facts = StopFacts {
+                stopping: BTreeSet::new(),
+                cluster: three_nodes(),
+                configs: [("t".to_owned(), config)].into(),
+                hidden_replicas: 0,
+            };
+            stop_of_six(&mut facts, &[4, 5, 6], stopping);
+            let objections = objections(&facts);
+            let remedies = Vec::from_iter(objections.iter().filter_map(Objection::remedy_text));
+            assert_eq!(remedies, [expected], "{min_insync_replicas}, {stopping:?}");
         }
     }
 

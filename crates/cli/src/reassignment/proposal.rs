@@ -109,7 +109,7 @@ impl Proposal {
             SkipReason::TooFewBrokers => "start or add a node",
             SkipReason::RackDown => {
                 "start a node of that rack. If the rack won't return, remove each of its nodes \
-                 with `tidelog cluster remove`"
+                 with `tidelog cluster remove NODE`"
             }
             SkipReason::LastInSyncReplica => {
                 "wait until the partition's other replicas are in sync"

@@ -50,6 +50,8 @@ pub struct StatusFacts {
     pub size_limits: BTreeMap<String, ReplicaLimit>,
     /// The nodes that the controller is removing.
     pub leaving: BTreeSet<i32>,
+    /// The other nodes that get no new replicas.
+    pub cordoned: BTreeSet<i32>,
     /// Whether a throttle limits the reassignments. Queried only if one of them has stalled.
     pub is_throttled: bool,
     /// Whether a rate of Kafka's replication throttle is set. Queried only if a topic that lacks

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tidelog_balancer::{LossEffect, RackRisk, Racks};
+use tidelog_balancer::{LossEffect, RackMember, RackRisk, Racks};
 use tidelog_protocol::extensions::problem_kinds::ProblemKind as Kind;
 use tidelog_types::BrokerId;
 
@@ -23,7 +23,7 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     let (avoidable, unavoidable): (Vec<_>, Vec<_>) = risks.partition(|(_, risk)| risk.is_avoidable);
 
     let mut findings = Vec::from_iter(voters_in_one_rack(cluster, &racks));
-    findings.extend(summary(&avoidable).map(|text| spread_replicas(cluster, text)));
+    findings.extend(summary(&avoidable).map(|text| spread_replicas(facts, &avoidable, text)));
     findings.extend(summary(&unavoidable).map(|text| {
         let remedy = "no placement on these brokers avoids that. Add brokers in another rack, or \
                       give the topics more replicas (docs/operations/zones.md)";
@@ -88,7 +88,21 @@ fn summary(risks: &[(&PartitionFacts, RackRisk)]) -> Option<String> {
     Some(format!("{text}: {}", partition_list(&partitions)))
 }
 
-fn spread_replicas(cluster: &ClusterFacts, text: String) -> Finding {
+fn spread_replicas(
+    facts: &StatusFacts,
+    risks: &[(&PartitionFacts, RackRisk)],
+    text: String,
+) -> Finding {
+    let cluster = &facts.cluster;
+    let cordoned = Vec::from_iter(cluster.brokers().filter(|id| facts.cordoned.contains(id)));
+    if !cordoned.is_empty() && risks.iter().any(|(partition, _)| needs_cordoned(facts, partition)) {
+        let remedy = format!(
+            "a rebalance needs a node that is not cordoned in each rack. Add one, or clear \
+             cordoned.log.dirs on {}. Then run `tidelog cluster rebalance`",
+            broker_list(cordoned)
+        );
+        return Finding::new(Kind::ReplicasInOneRack, text, remedy);
+    }
     let remedy = "spread their replicas over the racks. Each rack needs a node that is not \
                   cordoned and has room";
     let absent = Vec::from_iter(cluster.brokers().filter(|id| !cluster.is_serving(*id)));
@@ -98,4 +112,50 @@ fn spread_replicas(cluster: &ClusterFacts, text: String) -> Finding {
     }
     let command = "tidelog cluster rebalance".to_owned();
     Finding::new(Kind::ReplicasInOneRack, text, remedy).with_command(command)
+}
+
+/// Returns whether only a new replica on a cordoned broker would lower a partition's risk.
+fn needs_cordoned(facts: &StatusFacts, partition: &PartitionFacts) -> bool {
+    let may_hold = |id: &i32| !facts.cordoned.contains(id) || partition.replicas.contains(id);
+    let racks = Racks::new(facts.cluster.nodes.iter().map(|(id, node)| RackMember {
+        id: BrokerId(*id),
+        rack: node.rack.as_deref(),
+        is_broker: !node.is_only_controller && may_hold(id),
+    }));
+    let min_isr = partition.min_isr(&facts.configs);
+    let risk = racks.partition_risk(broker_ids(&partition.replicas), min_isr);
+    !risk.is_some_and(|risk| risk.is_avoidable)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster_facts::{
+        examples::{node, partition, three_nodes},
+        topic_configs::TopicConfig,
+    };
+
+    #[test]
+    fn a_rebalance_is_the_command_unless_a_cordon_makes_it_useless() {
+        for (cordoned, blocking) in [
+            (&[][..], None),
+            (&[2], None), // it has a replica already
+            (&[3], None), // node 5 is in the same rack
+            (&[3, 5], Some("on brokers 3, 5.")),
+        ] {
+            let mut facts = StatusFacts { cluster: three_nodes(), ..StatusFacts::default() };
+            for (id, rack) in (1..).zip(["a", "b", "c", "a", "c"]) {
+                facts.cluster.nodes.insert(id, node(id));
+                facts.cluster.node_mut(id).rack = Some(rack.to_owned());
+            }
+            facts.cluster.partitions = vec![partition("t", &[1, 4, 2], &[1, 4, 2])];
+            let config = TopicConfig { min_insync_replicas: 2, ..TopicConfig::default() };
+            facts.configs.insert("t".to_owned(), config);
+            facts.cordoned.extend(cordoned);
+            let found = findings(&facts);
+            let [finding] = &found[..] else { panic!("one finding, not {found:?}") };
+            assert_eq!(finding.command.is_none(), blocking.is_some(), "{cordoned:?}");
+            assert!(finding.remedy.contains(blocking.unwrap_or("spread")), "{finding:?}");
+        }
+    }
 }
