@@ -159,10 +159,24 @@ impl<'a> Assignment<'a> {
                 && self.rack_mates(broker, replicas) < crowding
         };
         // The partition would keep this replica long after the outage.
-        if crowding > 0 && self.brokers().any(is_better_but_down) {
+        if crowding > self.accepted_crowding(partition) && self.brokers().any(is_better_but_down) {
             return Err(SkipReason::RackDown);
         }
         Ok(best)
+    }
+
+    /// Returns how many rack mates a new replica may have without waiting for a better rack. The
+    /// partition may refuse writes until a dead replica is replaced, so that waits only if it
+    /// would crowd a rack more than now.
+    fn accepted_crowding(&self, partition: PartitionSlot) -> usize {
+        let replicas = &self[partition].replicas;
+        let is_lost = |broker: &BrokerSlot| {
+            !self[*broker].is_alive && self[*broker].placement == Placement::Draining
+        };
+        if !replicas.iter().any(is_lost) {
+            return 0;
+        }
+        replicas.iter().map(|broker| self.rack_mates(*broker, replicas)).max().unwrap_or(0)
     }
 
     /// Whether the open broker `to` can take over the replica on `from`, with racks no worse.

@@ -186,9 +186,19 @@ fn a_new_replica_crowds_a_rack_only_if_no_open_broker_of_any_state_is_in_an_empt
             // A replica that is behind is no target, because no move waits for it.
             let emptiest =
                 unused.filter(|id| !planned.from.contains(id)).map(|id| share(&id)).min();
+            // The replacement of a dead replica may crowd a rack as much as one was before.
+            let is_lost = |id: &BrokerId| {
+                let broker = &layout.brokers[id.0 as usize - 1];
+                !broker.is_alive && broker.placement == Placement::Draining
+            };
+            let before = |id| planned.from.iter().filter(|it| rack(it) == rack(id)).count();
+            let accepted = match planned.from.iter().any(is_lost) {
+                true => planned.from.iter().map(before).max().unwrap_or(0),
+                false => 0,
+            };
             for added in planned.to.iter().filter(|id| !planned.from.contains(id)) {
                 assert!(
-                    emptiest.is_none_or(|it| share(added) <= it + 1),
+                    emptiest.is_none_or(|it| share(added) <= accepted.max(it + 1)),
                     "seed {seed}: {planned:?}"
                 );
                 checked += 1;

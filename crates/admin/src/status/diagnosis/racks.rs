@@ -49,12 +49,20 @@ fn broker_ids(ids: &[i32]) -> impl ExactSizeIterator<Item = BrokerId> + Clone {
 fn voters_in_one_rack(cluster: &ClusterFacts, racks: &Racks) -> Option<Finding> {
     let voters = cluster.quorum.voters();
     let share = racks.quorum_risk(broker_ids(voters))?;
-    let text = format!(
+    let mut text = format!(
         "{} of {} are in rack {}: if it fails, the metadata quorum loses its majority",
         share.nodes,
         count(voters.len() as u64, "voter"),
         share.rack
     );
+    // No finding lists these partitions, because no move helps them.
+    let names = BTreeSet::from_iter(cluster.nodes.values().filter_map(|node| node.rack.as_deref()));
+    if let [first, second] = Vec::from_iter(names)[..] {
+        text += &format!(
+            ". The loss of rack {first} or of rack {second} also stops the writes to each \
+             partition that has fewer than min.insync.replicas in the other"
+        );
+    }
     let remedy = match racks.are_enough() {
         true => {
             "start or add nodes that may vote in the other racks. The controller then spreads the \
@@ -134,6 +142,17 @@ mod tests {
         examples::{node, partition, three_nodes},
         topic_configs::TopicConfig,
     };
+
+    #[test]
+    fn with_two_racks_the_warning_about_the_voters_names_both() {
+        let mut facts = StatusFacts { cluster: three_nodes(), ..StatusFacts::default() };
+        for (id, rack) in (1..).zip(["a", "b", "a"]) {
+            facts.cluster.node_mut(id).rack = Some(rack.to_owned());
+        }
+        let found = findings(&facts);
+        let [finding] = &found[..] else { panic!("one finding, not {found:?}") };
+        assert!(finding.text.contains("The loss of rack a or of rack b also"), "{finding:?}");
+    }
 
     #[test]
     fn a_rebalance_is_the_command_unless_a_cordon_makes_it_useless() {
