@@ -29,7 +29,7 @@ use tokio::{
 };
 
 use crate::{
-    Logger, WayBack,
+    WayBack,
     brokers::{Listing, Result, Side, Trouble},
     log_slice::RETURNED_REMEDY,
     logs::Lookup,
@@ -101,7 +101,7 @@ impl WayBack {
     pub(crate) async fn stand_by_until<T>(
         &self,
         stop: impl Future<Output = T>,
-        log: &Logger,
+        log: &dyn Fn(&str, &str),
     ) -> std::result::Result<Option<T>, Failure> {
         let membership = Membership::new(way_back_group(&self.mirror), self.tidelog.separate());
         let copying = self.separate();
@@ -431,6 +431,7 @@ impl<'a> Copier<'a> {
         let groups = Vec::from_iter(self.shared.borrow().rounds.newest().groups.keys().cloned());
         let update = async |coordinator: &crate::brokers::Connection, group: &Group| {
             let mut stored = coordinator.group_offsets(group, &|_| false).await?;
+            self.forget_offsets_beyond_the_end(group, &mut stored, &layout.kafka).await?;
             let commits = self.shared.borrow().commits(group, &stored, &layout.kafka);
             let mut offsets = GroupOffsets::new();
             let mut at_start = BTreeMap::new();
@@ -482,6 +483,21 @@ impl<'a> Copier<'a> {
             let trouble = self.trim_repartition_topics(layout, &in_kafka).await.err();
             self.shared.borrow_mut().trim_trouble = trouble.filter(|(_, it)| it.remedy.is_some());
         }
+    }
+
+    /// No consumer has continued in Kafka at an offset that its log has not reached.
+    async fn forget_offsets_beyond_the_end(
+        &self,
+        group: &Group,
+        stored: &mut GroupOffsets,
+        kafka: &Listing,
+    ) -> Result<()> {
+        let mut commits = self.shared.borrow().commits(group, stored, kafka);
+        commits.retain(|(_, commit)| matches!(commit, Commit::Conflict(_)));
+        let names = commits.iter().map(|(name, _)| name);
+        let ends = self.way_back.kafka.offsets(kafka, Lookup::LogEnd, names).await?;
+        stored.retain(|name, committed| ends.get(name).is_none_or(|end| committed.offset <= *end));
+        Ok(())
     }
 
     /// Deletes in Kafka what Streams has deleted here, as far as all groups there have read it.

@@ -35,6 +35,7 @@ use crate::{
     brokers::{Brokers, Result, Side, Trouble},
     log_slice::{Damage, History, Record},
     logs::{Log, Lookup},
+    membership::STANDING_BY,
     partition::{COMPACTED, Comparison, LogPair},
     topics::{Inspections, Layout, Mode, extra_partitions},
 };
@@ -108,7 +109,13 @@ impl WayBack {
             self.end(pattern, timeout).await?;
             Ok(returned)
         };
-        match self.stand_by_until(Box::pin(finish), &|_, _| ()).await? {
+        // The other copier need not stop for this command.
+        let log = |label: &str, text: &str| {
+            if text != STANDING_BY {
+                (self.log)(label, text);
+            }
+        };
+        match self.stand_by_until(Box::pin(finish), &log).await? {
             Some(result) => result,
             None => Err(Failure::new(Exit::NotFound, "the mirror was deleted meanwhile")),
         }
@@ -171,6 +178,10 @@ impl Return<'_> {
                     Some(problem) => {
                         failure.tip(format!("the way back is failing: {}", problem.detail))
                     }
+                    None if report.is_none() => failure.tip(
+                        "no copier could run in that time; `tidelog status` names what stops \
+                         Tidelog, such as a full disk",
+                    ),
                     None => {
                         let reason = report.and_then(|report| report.round_waits_for.as_deref());
                         reason.into_iter().fold(failure, Failure::detail).tip(

@@ -30,6 +30,7 @@ const LEASE: Duration = Duration::from_secs(8);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// After this time, the member looks for another coordinator.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const STANDING_BY: &str = "for the other copier of this mirror to stop";
 const PROTOCOL: StrBytes = StrBytes::from_static_str("tidelog-way-back");
 
 pub(crate) struct Membership {
@@ -82,7 +83,7 @@ impl Membership {
             let state = match result {
                 Ok(()) if self.role.get() == Role::Joining => continue,
                 Ok(()) if self.role.get() == Role::Leader => None,
-                Ok(()) => Some("for the other copier of this mirror to stop".to_owned()),
+                Ok(()) => Some(STANDING_BY.to_owned()),
                 Err(trouble) if trouble.remedy.is_some() => return trouble,
                 Err(trouble) => {
                     self.brokers.forget_coordinator(&self.group);

@@ -56,6 +56,12 @@ impl MirrorClient {
         self.call(&MirrorRequest::EndWayBack { name: self.name.clone(), topics }).await.map(drop)
     }
 
+    /// Returns whether the cluster responds as only Tidelog does.
+    pub async fn is_tidelog(&self) -> bool {
+        let request = MirrorRequest::Describe { name: None, with_partitions: false };
+        matches!(self.call_once(&request).await, Ok(Some(_)))
+    }
+
     async fn call(&self, request: &MirrorRequest) -> Result<MirrorResponse> {
         let result = self.call_once(request).await;
         self.is_deleted.set(matches!(result, Err(Failure::Message { exit: Exit::NotFound, .. })));

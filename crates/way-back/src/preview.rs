@@ -3,14 +3,18 @@
 use std::collections::BTreeSet;
 
 use tidelog_admin::command_error::Failure;
-use tidelog_mirror::{obstacle::PartitionName, way_back::appender::Producer};
-use tidelog_protocol::extensions::mirror::Difference;
+use tidelog_mirror::{
+    obstacle::PartitionName,
+    way_back::{appender::Producer, rounds::Group},
+};
+use tidelog_protocol::extensions::mirror::{Difference, way_back_group};
 
 use crate::{
     WayBack,
     brokers::{Result, Side, Trouble},
+    mirror_client::MirrorClient,
     topics::{Layout, Mode, differences},
-    writes::{MARKER_RIGHT, Markers},
+    writes::{MARKER_RIGHT, Markers, TIDELOG_REMEDY},
 };
 
 /// What the way back will copy.
@@ -53,6 +57,7 @@ impl WayBack {
         let unpromoted = BTreeSet::from_iter(layout.selection.unpromoted.drain(..));
         layout.selection.topics.extend(unpromoted.iter().map(|topic| (topic.clone(), Vec::new())));
         self.check_marker_right().await?;
+        self.check_own_group().await?;
         let inspections = self.inspect(&layout, Mode::Validate).await?;
         let mut topics = Vec::new();
         let mut refusals = Vec::new();
@@ -65,6 +70,9 @@ impl WayBack {
             topics.push(TopicPreview { name, partitions, new_partitions, is_promoted });
             let troubles = inspection.obstacle.iter().chain(&inspection.trouble);
             refusals.extend(troubles.map(ToString::to_string));
+        }
+        if MirrorClient::new(&self.mirror, &self.kafka).is_tidelog().await {
+            refusals.push(format!("the source is Tidelog; {TIDELOG_REMEDY}"));
         }
         let groups = self.check_groups(&layout, &mut refusals).await;
         let is_other = |name: &str| !layout.selection.topics.contains_key(name);
@@ -89,6 +97,18 @@ impl WayBack {
                 "Kafka denies the markers that fill unused offsets (CLUSTER_AUTHORIZATION_FAILED)",
                 Side::Kafka.grant(MARKER_RIGHT),
             )),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    async fn check_own_group(&self) -> Result<()> {
+        let group = Group { id: way_back_group(&self.mirror), is_share_group: false };
+        let checked =
+            async { self.tidelog.coordinator(&group.id).await?.check_commit_right(&group).await };
+        match checked.await {
+            Err(Trouble { cause, remedy: Some(_) }) => {
+                Err(Trouble::lasting(cause, Side::Tidelog.grant("Read on that group")))
+            }
             Ok(()) | Err(_) => Ok(()),
         }
     }

@@ -20,17 +20,21 @@ use tidelog_mirror::{
 };
 use tidelog_protocol::batch::compaction_rewrite::finish;
 use tidelog_types::{
-    BatchHeader, Entry, LeaderEpoch, Offset, ProducerEpoch, batch_header::TRANSACTIONAL_BIT,
+    BatchHeader, Entry, ErrorCode, LeaderEpoch, Offset, ProducerEpoch,
+    batch_header::TRANSACTIONAL_BIT,
 };
 
 use crate::{
-    brokers::{BROKER_TIMEOUT_MS, Connection, Result},
+    brokers::{BROKER_TIMEOUT_MS, Connection, Result, Trouble},
     logs::{ByPartition, Log, Lookup},
 };
 
 pub(crate) const MARKER_RIGHT: &str = "Alter on the cluster, or ClusterAction before Kafka 3.8";
 pub(crate) const WRITE_RIGHT: &str = "Write on the topic. A Deny for User:* applies to that user \
     too, unless it is a super user: deny each producer by name instead";
+/// Tidelog stores no marker without a transaction.
+pub(crate) const TIDELOG_REMEDY: &str = "only Apache Kafka accepts the markers for transactions \
+    and compacted records. Between two Tidelog clusters, use a mirror in the other direction";
 /// The most partitions in a DescribeProducers request. Each may have thousands of producers.
 const DESCRIBED_PARTITIONS_MAX: usize = 200;
 
@@ -160,7 +164,12 @@ impl Connection {
         }
         let result_of = |Markers { name, .. }: &Markers| {
             let code = errors.get(name).copied().unwrap_or(0);
-            self.side.check(code, format_args!("markers in {name}"), MARKER_RIGHT)
+            match self.side.check(code, format_args!("markers in {name}"), MARKER_RIGHT) {
+                Err(trouble) if code == ErrorCode::InvalidTxnState.code() => {
+                    Err(Trouble::lasting(trouble.cause, TIDELOG_REMEDY))
+                }
+                result => result,
+            }
         };
         Ok(markers.iter().map(result_of).collect())
     }
