@@ -13,6 +13,7 @@ TOPICS = [HEALTHY, DENIED, STAMPED, SMALL, FOREIGN]
 # It also gets a foreign record, and takes the other remedy.
 GIVEN_UP = "given-up"
 MARKER_RIGHT = "--user mirror --operation alter --cluster"
+OWN_GROUP_DENY = "--user mirror --deny --operation read --group tidelog-way-back-kafka"
 FENCE = f"--user '*' --deny --operation write --topic {DENIED}"
 
 
@@ -100,6 +101,10 @@ def assert_start_fails(testbed: Testbed) -> None:
     kafka.wait_for("tidelog acl list --cluster", lambda acls: "Alter" not in acls)
     assert "Alter on the cluster" in tidelog.run(line, succeeds=False)
     kafka.run(f"tidelog acl add {MARKER_RIGHT}")
+
+    tidelog.run(f"tidelog acl add {OWN_GROUP_DENY}")
+    assert "Read on that group" in tidelog.run(line.replace("--yes", "--dry-run"), succeeds=False)
+    tidelog.run(f"tidelog acl delete {OWN_GROUP_DENY} --yes")
 
 
 def refusals(testbed: Testbed) -> str:

@@ -29,7 +29,9 @@ struct Copier(Child);
 #[test]
 fn no_group_is_rewound_and_no_record_is_skipped_on_the_way_back() {
     let mut pair = Pair::start();
+    the_preview_says_that_this_source_takes_no_markers(&pair);
     let copier = Copier::start(&pair);
+    an_offset_beyond_the_sources_end_is_replaced(&pair);
     go_back_commits_a_group_that_moved_before_its_input(&pair);
     a_topic_that_is_selected_again_rewinds_no_group(&pair);
     diverge_while_no_copier_runs(&pair, copier);
@@ -38,6 +40,19 @@ fn no_group_is_rewound_and_no_record_is_skipped_on_the_way_back() {
     copier.stop();
     pair.destination.kill();
     the_export_starts_where_the_logs_differ(&pair);
+}
+
+fn the_preview_says_that_this_source_takes_no_markers(pair: &Pair) {
+    let flags = format!("--dry-run --source-config {}", pair.source_config());
+    pair.new.check(&format!("tidelog mirror copy-back old {flags}"), 1, "the source is Tidelog");
+}
+
+fn an_offset_beyond_the_sources_end_is_replaced(pair: &Pair) {
+    commit_offset(&pair.source, "stale", "events", 14);
+    commit_offset(&pair.destination, "stale", "events", 4);
+    wait_with_backoff("the offset is copied", NODE_TIMEOUT, || {
+        pair.at_source("stale", "events") == Some(4)
+    });
 }
 
 fn go_back_commits_a_group_that_moved_before_its_input(pair: &Pair) {
