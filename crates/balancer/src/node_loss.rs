@@ -149,7 +149,8 @@ impl<'a> Racks<'a> {
         &self,
         replicas: impl ExactSizeIterator<Item = BrokerId> + Clone,
     ) -> Option<RackShare<'a>> {
-        if self.names.len() < 2 {
+        let has_shared_rack = self.positions.len() > self.names.len();
+        if self.names.len() < 2 || !has_shared_rack {
             return None;
         }
         let factor = replicas.len();

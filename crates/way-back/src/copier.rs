@@ -36,7 +36,7 @@ use crate::{
     membership::{Membership, Tenure},
     mirror_client::MirrorClient,
     partition::{COMPACTED, LogPair, Partition, SharedPartition, TroubleSlot, UNVERIFIED},
-    route::{Leaders, REPARTITION_SUFFIX, Route, RouteContext},
+    route::{REPARTITION_SUFFIX, Route, RouteContext, RouteId},
     topics::{Inspections, Layout, Mode, differences},
 };
 
@@ -49,6 +49,8 @@ const LAG_LOG_INTERVAL: Duration = Duration::from_mins(1);
 const BUFFER_BYTES: usize = 24 << 20;
 const ROUTE_BYTES_MIN: usize = 128 << 10;
 const ROUTE_BYTES_MAX: usize = 8 << 20;
+/// With two routes, one can fetch while the other waits for Kafka.
+const ROUTES_MIN: usize = 2;
 const PROBLEMS_MAX: usize = 10;
 
 /// The state of one tenure.
@@ -59,7 +61,7 @@ struct Copier<'a> {
     shared: &'a RefCell<Progress>,
     own_group: Group,
     tasks: JoinSet<()>,
-    routes: BTreeMap<Leaders, RunningRoute>,
+    routes: BTreeMap<RouteId, RunningRoute>,
     /// The last listing of this cluster, whose brokers know the groups.
     own_listing: Option<Listing>,
     inspected_at: Option<Instant>,
@@ -326,13 +328,17 @@ impl<'a> Copier<'a> {
     }
 
     /// Returns the partitions that can be copied now, by their leaders.
-    fn wanted_routes(&self, layout: &Layout) -> BTreeMap<Leaders, Vec<(LogPair, SharedPartition)>> {
+    fn wanted_routes(&self, layout: &Layout) -> BTreeMap<RouteId, Vec<(LogPair, SharedPartition)>> {
         let shared = self.shared.borrow();
-        let mut routes: BTreeMap<Leaders, Vec<_>> = BTreeMap::new();
+        let pairs = layout.own.brokers.len() * layout.kafka.brokers.len();
+        let routes_per_pair = ROUTES_MIN.div_ceil(pairs.max(1));
+        let mut routes: BTreeMap<RouteId, Vec<_>> = BTreeMap::new();
         for (name, partition) in shared.partitions.iter().filter(|(it, _)| !shared.is_held(it)) {
             match (layout.own.log(Side::Tidelog, name), layout.kafka.log(Side::Kafka, name)) {
                 (Ok(own), Ok(kafka)) => {
-                    let route = routes.entry((own.leader.broker, kafka.leader.broker)).or_default();
+                    let leaders = (own.leader.broker, kafka.leader.broker);
+                    let id = (leaders, name.partition as usize % routes_per_pair);
+                    let route = routes.entry(id).or_default();
                     route.push((LogPair { own, kafka }, Rc::clone(partition)));
                 }
                 (Err(trouble), _) | (_, Err(trouble)) => {
@@ -349,8 +355,8 @@ impl<'a> Copier<'a> {
     fn stop_changed_routes(&mut self, layout: &Layout) {
         let wanted = self.wanted_routes(layout);
         let now = self.now();
-        self.routes.retain(|leaders, route| {
-            let is_unchanged = wanted.get(leaders).is_some_and(|wanted| route.has(wanted));
+        self.routes.retain(|id, route| {
+            let is_unchanged = wanted.get(id).is_some_and(|wanted| route.has(wanted));
             if !is_unchanged {
                 // The task is on this thread, so it is not running, and never runs again.
                 route.task.abort();
@@ -378,8 +384,8 @@ impl<'a> Copier<'a> {
         let wanted = self.wanted_routes(layout);
         let share = BUFFER_BYTES / wanted.len().max(1);
         self.context.buffer_bytes.set(share.clamp(ROUTE_BYTES_MIN, ROUTE_BYTES_MAX));
-        for (leaders, partitions) in wanted {
-            self.routes.entry(leaders).or_insert_with(|| {
+        for (id, partitions) in wanted {
+            self.routes.entry(id).or_insert_with(|| {
                 let route = Route::new(
                     Rc::clone(&self.context),
                     self.way_back.tidelog.separate(),

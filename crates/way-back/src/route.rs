@@ -44,6 +44,8 @@ pub(crate) const REPARTITION_SUFFIX: &str = "-repartition";
 
 /// The leaders of a route: the one here, and the one in Kafka.
 pub(crate) type Leaders = (BrokerId, BrokerId);
+/// The leaders, and which of their routes it is.
+pub(crate) type RouteId = (Leaders, usize);
 
 /// What all routes share.
 pub(crate) struct RouteContext {

@@ -149,7 +149,9 @@ def mirror_maker(arguments: argparse.Namespace, settings: str,
                  home: Path) -> AbstractContextManager[Broker]:
     file = home / "mirror-maker.properties"
     file.write_text(settings + MIRROR_MAKER)
-    command = ["java", *JVM, "-cp", f"{arguments.connect}/classes:{arguments.connect}/lib/*",
+    # With a broker's heap, it runs out of memory in 2,000 partitions.
+    command = ["java", *JVM, "-Xmx4G",
+               "-cp", f"{arguments.connect}/classes:{arguments.connect}/lib/*",
                "org.apache.kafka.connect.mirror.MirrorMaker", str(file)]
     return copying("MirrorMaker", command, home / "mirror-maker.log")
 

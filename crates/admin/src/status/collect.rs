@@ -62,8 +62,9 @@ pub async fn check(
         responding.filter(|it| !it.1.is_only_controller).map(|(id, _)| BrokerId(*id)).collect();
     let level = Level::of(&mut checks.cluster, responding).await;
     checks.storage().await;
-    checks.size_limits().await;
-    checks.topic_configs().await;
+    let suspects = checks.suspect_topics();
+    checks.size_limits(&suspects).await;
+    checks.topic_configs(&suspects).await;
     checks.throttle().await;
     checks.own_problems().await;
     checks.removals().await;
@@ -149,31 +150,35 @@ impl Checks {
         self.facts.storage = brokers.map(|(id, dirs)| (id, storage_of(dirs, &topics))).collect();
     }
 
-    async fn topic_configs(&mut self) {
+    /// Returns the topics whose `min.insync.replicas` decides whether a rack's loss stops them.
+    fn suspect_topics(&self) -> BTreeSet<String> {
+        let cluster = &self.facts.cluster;
+        let racks = cluster.racks();
+        let topics = racks::suspects(cluster, &racks).map(|partition| &partition.topic);
+        BTreeSet::from_iter(topics).into_iter().cloned().collect()
+    }
+
+    async fn topic_configs(&mut self, suspects: &BTreeSet<String>) {
         let StatusFacts { cluster, storage, configs, .. } = &self.facts;
         let degraded = cluster.partitions.iter().filter(|partition| {
             let in_sync = partition.isr.iter().filter(|id| cluster.is_serving(**id));
             in_sync.count() < partition.replication_factor()
         });
         let sized = storage.values().flat_map(|storage| storage.topics.keys());
-        let racks = cluster.racks();
-        let suspects = racks::suspects(cluster, &racks);
-        let partitions = degraded.chain(suspects.filter(|it| !configs.contains_key(&it.topic)));
-        let topics = partitions.map(|partition| &partition.topic).chain(sized);
+        let suspects = suspects.iter().filter(|topic| !configs.contains_key(*topic));
+        let topics = degraded.map(|partition| &partition.topic).chain(suspects).chain(sized);
         let topics = BTreeSet::from_iter(topics.map(String::as_str));
         let configs = describe_topic_configs(&self.cluster, cluster.is_tidelog(), topics).await;
         let configs = self.or_default("settings of topics", configs);
         self.facts.configs.extend(configs);
     }
 
-    async fn size_limits(&mut self) {
+    async fn size_limits(&mut self, suspects: &BTreeSet<String>) {
         if self.facts.storage.values().all(|storage| storage.disk.is_none()) {
             return;
         }
         let cluster = &self.facts.cluster;
-        let racks = cluster.racks();
-        let suspects = racks::suspects(cluster, &racks).map(|partition| partition.topic.as_str());
-        let suspects = BTreeSet::from_iter(suspects);
+        let suspects = BTreeSet::from_iter(suspects.iter().map(String::as_str));
         match size_limits::describe(&self.cluster, cluster, &suspects).await {
             Ok(described) => {
                 self.facts.size_limits = described.limits;
