@@ -111,7 +111,7 @@ def main() -> None:
         signal.signal(number, end)
     # Each backlog is in both clusters, for both programs.
     shares = sum(LOADS[name].share for name in arguments.loads) * (arguments.rounds + 1)
-    check_disk(arguments.dir, False, int(4 * (shares + SLICES_MAX) * arguments.megabytes * MB))
+    check_disk(arguments.dir, False, int(4 * (shares + 2 * SLICES_MAX) * arguments.megabytes * MB))
     backlogs = [("| backlog, median (range) | copier, MB/s | MirrorMaker, MB/s | ratio | "
                  "copier, CPU s | MirrorMaker, CPU s | copier's peak RSS, MiB |"),
                 "|---|--:|--:|--:|--:|--:|--:|"]
@@ -191,8 +191,10 @@ class Comparison:
         for program, topic in topics.items():
             self.copy_backlog(program, topic)
         self.compare_records(topics[COPIER])
-        if not self.is_warm:
-            warm_up(lambda: self.copy_backlog(MIRROR_MAKER, topics[MIRROR_MAKER]).mb_per_second)
+        # Kafka compiles its code for markers only once the copier has written many.
+        if not self.is_warm or LOADS[name].is_transactional:
+            for program, topic in topics.items():
+                warm_up(partial(self.backlog_rate, program, topic))
             self.is_warm = True
         runs: dict[str, list[Run]] = {program: [] for program in topics}
         for number in range(self.arguments.rounds):
@@ -211,6 +213,9 @@ class Comparison:
         return row(f"{load.title}, {load.share * self.arguments.megabytes:g} MB",
                    *map(cell, [*rates, ratios]), *(f"{seconds:.2f}" for seconds in cpu_seconds),
                    f"{resident_mib:.0f}")
+
+    def backlog_rate(self, program: str, topic: Topic) -> float:
+        return self.copy_backlog(program, topic).mb_per_second
 
     def copy_backlog(self, program: str, topic: Topic) -> Run:
         load, process = topic.load, self.processes[program]

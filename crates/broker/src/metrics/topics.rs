@@ -38,7 +38,7 @@ metrics_table! {
         /// Records that producers wrote to a topic.
         produce_records: SeriesTable<1> =
             counter_table("tidelog_topic_produce_records_total", "topic");
-        /// Produce requests for a topic, counted once for each of its partitions in them.
+        /// Produce requests for a topic, once for each partition in them. Absent before the first.
         produce_requests: SeriesTable<1> =
             counter_table("tidelog_topic_produce_requests_total", "topic");
         /// A topic's Produce errors that Kafka counts as failures. Absent before the first.
@@ -49,7 +49,7 @@ metrics_table! {
             counter_table("tidelog_topic_produce_errors_total", "topic");
         /// Bytes of a topic's record batches sent to consumers.
         fetch_bytes: SeriesTable<1> = counter_table("tidelog_topic_fetch_bytes_total", "topic");
-        /// Fetch requests of consumers, counted once for each partition of a topic that they read.
+        /// Consumers' Fetch requests for a topic, once for each partition. Absent before the first.
         fetch_requests: SeriesTable<1> =
             counter_table("tidelog_topic_fetch_requests_total", "topic");
         /// A topic's Fetch errors that Kafka counts as failures. Absent before the first.
@@ -139,11 +139,11 @@ impl TopicMetrics {
         };
         export(&self.produce_bytes, 0, |counters| &counters.produce_bytes);
         export(&self.produce_records, 0, |counters| &counters.produce_records);
-        export(&self.produce_requests, 0, |counters| &counters.produce_requests);
+        export(&self.produce_requests, 1, |counters| &counters.produce_requests);
         export(&self.produce_errors, 0, |counters| &counters.produce_errors);
         export(&self.produce_failures, 1, |counters| &counters.produce_failures);
         export(&self.fetch_bytes, 0, |counters| &counters.fetch_bytes);
-        export(&self.fetch_requests, 0, |counters| &counters.fetch_requests);
+        export(&self.fetch_requests, 1, |counters| &counters.fetch_requests);
         export(&self.fetch_errors, 0, |counters| &counters.fetch_errors);
         export(&self.fetch_failures, 1, |counters| &counters.fetch_failures);
     }
