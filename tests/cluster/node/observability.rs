@@ -74,6 +74,8 @@ fn the_documentation_lists_every_metric() {
     batch.timestamp_ms -= 6 * 86_400_000; // a named group that hasn't read it is at risk
     let batch = batch.encode().freeze();
     assert_eq!(node.wire().produce("measured", batch).expect("a response"), (0, 0));
+    // Read it, so that the topic's counter of fetch requests has a sample.
+    node.wire().fetch("measured", 0, 1024).expect("a response");
     let metrics = || http::get(node.admin_port(), "/metrics").expect("a response").1;
     wait_with_backoff("logs are measured", NODE_TIMEOUT, || {
         metrics().contains("tidelog_log_largest_bytes{")
