@@ -16,6 +16,9 @@ use super::{
     series_table::{SeriesTable, counter_table},
 };
 
+/// The most topics that have request counts. With 1,000, a scrape would take a fifth longer.
+const REQUEST_TOPICS_MAX: usize = 200;
+
 /// One topic's traffic on this node. Its partitions share it.
 #[derive(Debug, Default)]
 pub struct TopicCounters {
@@ -128,6 +131,22 @@ impl TopicMetrics {
             });
         }
         keep_first(&mut ranked, topics_max, omitted);
+        let mut busiest = ranked.clone();
+        if busiest.len() > REQUEST_TOPICS_MAX {
+            busiest.select_nth_unstable_by_key(REQUEST_TOPICS_MAX, |(traffic, name, _)| {
+                (Reverse(*traffic), *name)
+            });
+            busiest.truncate(REQUEST_TOPICS_MAX);
+        }
+        let export_requests =
+            |table: &SeriesTable<1>, counter: fn(&TopicCounters) -> &AtomicU64| {
+                table.replace(busiest.iter().filter_map(|(_, name, counters)| {
+                    let count = counter(counters).load(Relaxed);
+                    (count > 0).then(|| ([(*name).to_owned()], count as f64))
+                }));
+            };
+        export_requests(&self.produce_requests, |counters| &counters.produce_requests);
+        export_requests(&self.fetch_requests, |counters| &counters.fetch_requests);
         // Each table sorts its series by name, which takes one pass if they are sorted already.
         ranked.sort_unstable_by_key(|(_, name, _)| *name);
         // A table has no series whose count is below `least`.
@@ -139,11 +158,9 @@ impl TopicMetrics {
         };
         export(&self.produce_bytes, 0, |counters| &counters.produce_bytes);
         export(&self.produce_records, 0, |counters| &counters.produce_records);
-        export(&self.produce_requests, 1, |counters| &counters.produce_requests);
         export(&self.produce_errors, 0, |counters| &counters.produce_errors);
         export(&self.produce_failures, 1, |counters| &counters.produce_failures);
         export(&self.fetch_bytes, 0, |counters| &counters.fetch_bytes);
-        export(&self.fetch_requests, 1, |counters| &counters.fetch_requests);
         export(&self.fetch_errors, 0, |counters| &counters.fetch_errors);
         export(&self.fetch_failures, 1, |counters| &counters.fetch_failures);
     }
