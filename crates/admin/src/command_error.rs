@@ -5,7 +5,11 @@ use std::{fmt, io};
 use tidelog_client::{MISSING_RIGHT_REMEDY, is_authorization_code};
 use tidelog_types::ErrorCode;
 
-use crate::text::printable;
+use crate::{
+    advice,
+    advice::{Advice, ConnectionFlags},
+    text::printable,
+};
 
 /// Exit codes, as documented in `docs/command-line.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +55,7 @@ pub enum Failure {
     Silent(Exit),
     /// An error message, with an optional tip on how to fix the problem.
     #[allow(missing_docs, reason = "the variant describes its fields")]
-    Message { exit: Exit, message: String, tip: Option<String> },
+    Message { exit: Exit, message: String, tip: Option<Advice> },
 }
 
 impl Failure {
@@ -81,30 +85,35 @@ impl Failure {
     }
 
     /// Sets the tip that tells the user what to do. A refusal keeps its remedy as a first tip.
-    pub fn tip(self, text: impl Into<String>) -> Failure {
-        let text = printable(&text.into());
+    pub fn tip(self, advice: impl Into<Advice>) -> Failure {
+        let advice = advice.into().printable();
         match self {
             Failure::Message { exit: exit @ Exit::Refused, message, tip: Some(remedy) } => {
-                let tip = Some(format!("{remedy}\n  tip: {text}"));
+                let tip = Some(advice![remedy, "\n  tip: ", advice]);
                 Failure::Message { exit, message, tip }
             }
             Failure::Message { exit, message, .. } => {
-                Failure::Message { exit, message, tip: Some(text) }
+                Failure::Message { exit, message, tip: Some(advice) }
             }
             other => other,
         }
     }
 
     /// Appends another suggestion to the tip.
-    pub fn append_tip(self, more: &str) -> Failure {
-        match self {
-            Failure::Message { exit, message, tip } => {
-                let more = printable(more);
-                let tip = tip.map_or(more.clone(), |tip| format!("{tip} {more}"));
-                Failure::Message { exit, message, tip: Some(tip) }
-            }
-            other => other,
+    pub fn append_tip(mut self, more: impl Into<Advice>) -> Failure {
+        if let Failure::Message { tip, .. } = &mut self {
+            let before = tip.take().map(|tip| tip.and(" ")).unwrap_or_default();
+            *tip = Some(before.and(more.into().printable()));
         }
+        self
+    }
+
+    /// Makes the commands in the tip reach the cluster.
+    pub fn with_flags(mut self, flags: &ConnectionFlags) -> Failure {
+        if let Failure::Message { tip, .. } = &mut self {
+            *tip = tip.take().map(|tip| tip.with_flags(flags));
+        }
+        self
     }
 
     /// Adds a line below the message.

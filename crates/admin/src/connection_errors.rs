@@ -8,6 +8,8 @@ use tidelog_client::{
 };
 
 use crate::{
+    advice,
+    advice::{Advice, suggest},
     command_error::{Exit, Failure},
     name_suggestions,
     text::{abbreviated_list, printable},
@@ -18,11 +20,6 @@ pub const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// How long a broker's storage error is retried before it is reported. A busy disk recovers within
 /// this time; corruption does not.
 pub(crate) const STORAGE_ERROR_TIMEOUT: Duration = Duration::from_secs(2);
-/// The tip for a server that accepts a connection but never responds.
-const NO_RESPONSE_TIP: &str = "a node doesn't respond to clients while it starts or waits for \
-                               its cluster. A new cluster forms once all nodes in cluster.seeds \
-                               run: start the others. The node's log says what it waits for, and \
-                               so does `tidelog status --admin HOST:PORT` (port 9644 by default)";
 
 /// Sleeps before the next attempt if `code` is retriable and time remains. Fails otherwise.
 pub async fn backoff_or_fail(retries: Retries, code: i16, what: &str) -> Result<(), Failure> {
@@ -39,12 +36,13 @@ impl From<ClusterError> for Failure {
             ClusterError::BootstrapRequest {
                 server,
                 source: source @ ClientError::Disconnected(_),
-            } => Failure::from(&source).context(&server).tip(
+            } => Failure::from(&source).context(&server).tip(advice![
                 "a broker closes its connections when it stops or loses contact with a majority of \
-                 the metadata quorum: `tidelog status` checks that. Or, if this port requires a \
-                 login (SASL), pass --command-config FILE with security.protocol=SASL_PLAINTEXT or \
-                 SASL_SSL",
-            ),
+                 the metadata quorum: ",
+                suggest("status"),
+                " checks that. Or, if this port requires a login (SASL), pass --command-config \
+                 FILE with security.protocol=SASL_PLAINTEXT or SASL_SSL",
+            ]),
             ClusterError::BootstrapRequest { server, source }
             | ClusterError::Request { server, source } => Failure::from(&source).context(&server),
             ClusterError::Unreachable { id, server, bootstrap, is_only_broker, source } => {
@@ -88,7 +86,7 @@ impl From<&ClientError> for Failure {
             ClientError::TimedOut(_) => (Exit::Unavailable, error.to_string()),
             ClientError::Security(error) => {
                 let exit = if error.is_retriable { Exit::Unavailable } else { Exit::Refused };
-                return Failure::new(exit, &error.problem).tip(error.remedy);
+                return Failure::new(exit, &error.problem).tip(Advice::of_node(error.remedy));
             }
             _ => (Exit::Failed, error.to_string()),
         };
@@ -102,7 +100,8 @@ pub fn no_leader(topic: &str, partitions: &[i32]) -> Failure {
         [partition] => format!("partition {partition} of topic {topic} has no leader"),
         _ => format!("partitions {} of topic {topic} have no leader", abbreviated_list(partitions)),
     };
-    Failure::new(Exit::Unavailable, what).tip("`tidelog status` names the brokers that are missing")
+    let tip = advice![suggest("status"), " names the nodes that are missing"];
+    Failure::new(Exit::Unavailable, what).tip(tip)
 }
 
 /// Builds the error for a broker that is unreachable at its advertised address.
@@ -119,7 +118,7 @@ fn advertised_address_failure(
     if !is_only_broker {
         return Failure::new(
             Exit::Unavailable,
-            format!("broker {id} should be at {advertised}, but {reason}"),
+            format!("node {id} should be at {advertised}, but {reason}"),
         )
         .tip(
             "if the broker is running, set its advertised.listeners to an address that this \
@@ -161,15 +160,27 @@ fn bootstrap_failure(error: &ConnectError) -> Failure {
         ClientError::Disconnected(cause) if cause.kind() == io::ErrorKind::InvalidData => {
             failure.tip("use the port of a Kafka listener, by default 9092")
         }
-        ClientError::Disconnected(_) => failure.tip(
+        ClientError::Disconnected(_) => failure.tip(advice![
             "if this port has TLS, pass --command-config FILE with security.protocol=SSL or \
              SASL_SSL. Otherwise it may be Tidelog's admin port, or the node may have reached \
-             its connection limit (the metric tidelog_connections_limit), which `tidelog status \
-             --admin HOST:PORT` reports",
-        ),
-        ClientError::TimedOut(_) => failure.tip(NO_RESPONSE_TIP),
+             its connection limit (the metric tidelog_connections_limit), which ",
+            suggest("status --admin HOST:PORT"),
+            " reports",
+        ]),
+        ClientError::TimedOut(_) => failure.tip(no_response_tip()),
         _ => failure,
     }
+}
+
+/// Returns the tip for a server that accepts a connection but never responds.
+fn no_response_tip() -> Advice {
+    advice![
+        "a node doesn't respond to clients while it starts or waits for its cluster. A new cluster \
+         forms once all nodes in cluster.seeds run: start the others. The node's log says what it \
+         waits for, and so does ",
+        suggest("status --admin HOST:PORT"),
+        " (port 9644 by default)",
+    ]
 }
 
 /// Describes a connection error, as text to follow the server's address.
@@ -214,13 +225,13 @@ fn all_bootstrap_servers_failed(mut failures: Vec<Failure>) -> Failure {
     let failure =
         Failure::new(Exit::Unavailable, format!("no broker responds: {}", messages.join("; ")));
     let tips = failures.iter().filter_map(|failure| match failure {
-        Failure::Message { tip, .. } => tip.as_deref(),
+        Failure::Message { tip, .. } => tip.clone(),
         _ => None,
     });
-    let tips: Vec<&str> = tips.collect();
+    let tips: Vec<Advice> = tips.collect();
     match tips.as_slice() {
-        _ if tips.contains(&NO_RESPONSE_TIP) => failure.tip(NO_RESPONSE_TIP),
-        [first, rest @ ..] if rest.iter().all(|tip| tip == first) => failure.tip(*first),
+        _ if tips.contains(&no_response_tip()) => failure.tip(no_response_tip()),
+        [first, rest @ ..] if rest.iter().all(|tip| tip == first) => failure.tip(first.clone()),
         _ => failure,
     }
 }

@@ -1,14 +1,15 @@
 //! Formats counts and sizes, escapes names for terminals and shells, and parses `KEY=VALUE`.
 
-use serde_json::Value;
+use serde::Serialize;
 
 /// The placeholder for a cell without a value.
 pub const NONE: &str = "-";
 
 /// Formats JSON, with all control characters escaped.
 #[must_use]
-pub fn format_json(value: &Value) -> String {
-    printable_json(&format!("{value:#}\n"))
+pub fn format_json(result: &(impl Serialize + ?Sized)) -> String {
+    let json = serde_json::to_string_pretty(result).expect("a result's keys are strings");
+    printable_json(&(json + "\n"))
 }
 
 /// Escapes the control characters that a JSON serializer leaves, which are those beyond ASCII's.
@@ -116,6 +117,8 @@ pub fn parse_pair(text: &str) -> Result<(String, String), String> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
 
     #[test]

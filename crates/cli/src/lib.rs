@@ -110,7 +110,7 @@ fn run_to_exit_code(command: impl Future<Output = Result<(), Failure>>) -> ExitC
         Ok(runtime) => runtime.block_on(command),
         Err(error) => Err(error.into()),
     };
-    match result.map_err(connection_flags::add_to_tip) {
+    match result.map_err(|failure| failure.with_flags(&connection_flags::current())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             // If standard error is closed, the exit code still reports the failure.

@@ -3,7 +3,7 @@
 use std::io::{self, Write as _};
 
 use dialoguer::console::measure_text_width;
-use serde_json::Value;
+use serde::Serialize;
 use tidelog_admin::{
     command_error::Failure,
     text::{format_json, printable, shell_word},
@@ -30,8 +30,8 @@ pub(crate) fn table(
     text(&format_table(columns, rows))
 }
 
-pub(crate) fn json(value: &Value) -> Result<(), Failure> {
-    text(&format_json(value))
+pub(crate) fn json(result: &(impl Serialize + ?Sized)) -> Result<(), Failure> {
+    text(&format_json(result))
 }
 
 /// Prints lines of text. A caller must still pass a name through [`printable`], which also escapes

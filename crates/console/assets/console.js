@@ -5,12 +5,15 @@ const REFRESH_MAX_MS = 10000;
 // A page that is expensive to build is refreshed less often.
 const PAUSE_PER_LOAD_TIME = 100;
 const LOAD_TIMEOUT_MS = 30000;
+// A refresh that takes this much longer than the last one shows that the page is out of date.
+const LATE_MS = 3000;
 const COPIED_MS = 2000;
 
 const main = document.querySelector("main");
 const offline = document.getElementById("offline");
 const pause = document.getElementById("pause");
 let isPaused = false;
+let updatedAt = new Date();
 
 function parse(html) {
   return new DOMParser().parseFromString(html, "text/html");
@@ -44,16 +47,31 @@ function mergeChildren(current, next) {
   unused.forEach((it) => it.remove());
 }
 
-async function refresh() {
+function showOffline() {
+  offline.querySelector("time").textContent = updatedAt.toLocaleTimeString();
+  const links = [...main.querySelectorAll("a.other-console")].map(({ href, host }) =>
+    Object.assign(document.createElement("a"), { href, textContent: host }),
+  );
+  offline.querySelector(".consoles").replaceChildren(...links);
+  offline.hidden = false;
+}
+
+async function refresh(usualMs) {
+  const late = setTimeout(showOffline, LATE_MS + usualMs);
   try {
     // The page's own URL may have a password in it, which fetch rejects.
     const url = location.origin + location.pathname + location.search;
     const response = await fetch(url, { signal: AbortSignal.timeout(LOAD_TIMEOUT_MS) });
     const next = parse(await response.text()).querySelector("main");
-    offline.hidden = next !== null && response.status !== 429;
-    if (offline.hidden && !isPaused) merge(main, next);
+    if (next === null || response.status === 429) return showOffline();
+    offline.hidden = true;
+    if (isPaused) return;
+    merge(main, next);
+    updatedAt = new Date();
   } catch {
-    offline.hidden = false;
+    showOffline();
+  } finally {
+    clearTimeout(late);
   }
 }
 
@@ -64,7 +82,7 @@ async function refreshWhileLive() {
     const delayMs = Math.min(Math.max(PAUSE_PER_LOAD_TIME * loadMs, REFRESH_MIN_MS), REFRESH_MAX_MS);
     await new Promise((resolve) => setTimeout(resolve, delayMs));
     const start = performance.now();
-    if (!isPaused && !document.hidden) await refresh();
+    if (!isPaused && !document.hidden) await refresh(loadMs);
     loadMs = performance.now() - start;
   }
   pause?.toggleAttribute("hidden", true);
@@ -82,11 +100,12 @@ function followScan(scan) {
   scan.classList.add("open");
   events.onmessage = ({ data }) => {
     mergeChildren(scan, parse(data).body);
+    updatedAt = new Date();
     if (!isRunning()) stop();
   };
   events.onerror = () => {
     stop();
-    offline.hidden = false;
+    showOffline();
   };
   addEventListener("pagehide", stop);
   document.getElementById("stop").addEventListener("click", () => {
@@ -107,7 +126,8 @@ function originalText(field) {
 // Without HTTPS or localhost, a browser has no clipboard API and copies only a selection.
 async function copy(button) {
   const field = button.parentElement.previousElementSibling.querySelector("samp");
-  const text = originalText(field);
+  const { stored } = button.dataset;
+  const text = stored === undefined ? originalText(field) : JSON.parse(stored);
   try {
     await navigator.clipboard.writeText(text);
     button.textContent = "Copied";
@@ -126,6 +146,10 @@ async function copy(button) {
 
 document.body.classList.add("scripted");
 main.addEventListener("click", ({ target }) => target.matches(".copy") && copy(target));
+// An edit withdraws the preview. Without this script, the server does that at the confirmation.
+main.addEventListener("input", ({ target }) => {
+  if (!target.closest("#preview")) target.closest("form.change")?.querySelector("#preview")?.remove();
+});
 pause?.addEventListener("click", () => {
   isPaused = !isPaused;
   pause.textContent = isPaused ? "Resume" : "Pause";

@@ -3,7 +3,8 @@
 //! Architecture invariants:
 //! * This crate reads no state of the broker and checks no ACL. It sends Kafka requests as its
 //!   user, through the queries of the `tidelog` commands.
-//! * A page is a function of its JSON, so both have the same data.
+//! * A page and its JSON are views of one typed result, so both have the same data.
+//! * Every change goes through `form::serve`.
 //! * No user's text reaches a page unescaped: `maud::PreEscaped` is never used.
 //! * Pages are built on a thread of their own, so they delay neither Kafka clients nor probes.
 //! * Schemas are compiled and applied only in the child process of `tidelog_records`.
@@ -11,6 +12,7 @@
 mod assets;
 mod browser_checks;
 mod cluster_activity;
+mod form;
 mod html;
 mod page;
 mod pages;

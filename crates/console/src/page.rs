@@ -7,21 +7,22 @@ use axum::{
     response::{Html, IntoResponse as _, Redirect, Response},
 };
 use maud::{Markup, html};
-use serde_json::{Value, json};
-use tidelog_admin::session::{Exit, Failure, format_json};
+use serde::Serialize;
+use tidelog_admin::{
+    advice::Advice,
+    command_error::{Exit, Failure},
+    text::format_json,
+};
 
 use crate::{
     html::{
         layout,
-        text::{headline, sentence},
+        text::{advice, headline, sentence},
     },
     visit::{Format, Visit},
 };
 
 pub(crate) type PageResult = Result<Response, PageError>;
-
-/// Renders a page's content from its data.
-pub(crate) type View = fn(&Visit, &Value) -> Markup;
 
 /// Whether the browser keeps reloading a page's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,12 +32,12 @@ pub(crate) enum Refresh {
 }
 
 /// Responds with the data, or with its view.
-pub(crate) fn show(
+pub(crate) fn show<D: Serialize>(
     visit: &Visit,
     title: &str,
     refresh: Refresh,
-    data: &Value,
-    view: View,
+    data: &D,
+    view: fn(&Visit, &D) -> Markup,
 ) -> PageResult {
     Ok(match visit.query.format() {
         Format::Json => json_response(data),
@@ -48,27 +49,68 @@ pub(crate) fn show(
 
 /// Sends the browser on after a change, so that reloading the page doesn't repeat it.
 pub(crate) fn redirect(visit: &Visit, url: &str) -> PageResult {
+    #[derive(Serialize)]
+    struct Redirected<'a> {
+        location: &'a str,
+    }
     Ok(match visit.query.format() {
-        Format::Json => json_response(&json!({ "location": url })),
+        Format::Json => json_response(&Redirected { location: url }),
         Format::Html | Format::Events => Redirect::to(url).into_response(),
     })
 }
 
-fn json_response(data: &Value) -> Response {
+fn json_response(data: &impl Serialize) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], format_json(data)).into_response()
 }
 
 /// The reason why a page or a change has failed, and what the user should do.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize)]
 pub(crate) struct PageError {
+    #[serde(skip)]
     pub status: StatusCode,
     message: String,
-    tip: String,
+    tip: Advice,
+}
+
+/// The data of one part of a page, or an error in its place, so that the others are still shown.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub(crate) enum Section<T> {
+    Shown(T),
+    Failed { error: PageError },
+}
+
+impl<T> Section<T> {
+    pub fn of(visit: &Visit, result: Result<T, impl Into<PageError>>) -> Section<T> {
+        match result {
+            Ok(data) => Section::Shown(data),
+            Err(error) => Section::Failed { error: error.into().for_user(visit) },
+        }
+    }
+
+    pub fn shown(&self) -> Option<&T> {
+        match self {
+            Section::Shown(data) => Some(data),
+            Section::Failed { .. } => None,
+        }
+    }
+
+    /// Renders the data with `view`, or else the error.
+    pub fn render(&self, visit: &Visit, view: impl FnOnce(&T) -> Markup) -> Markup {
+        match self {
+            Section::Shown(data) => view(data),
+            Section::Failed { error } => error_box(visit, error),
+        }
+    }
 }
 
 impl PageError {
-    pub fn new(status: StatusCode, message: impl Into<String>, tip: &str) -> PageError {
-        PageError { status, message: message.into(), tip: tip.to_owned() }
+    pub fn new(
+        status: StatusCode,
+        message: impl Into<String>,
+        tip: impl Into<Advice>,
+    ) -> PageError {
+        PageError { status, message: message.into(), tip: tip.into() }
     }
 
     pub fn invalid(field: &str, why: impl Display) -> PageError {
@@ -91,41 +133,53 @@ impl PageError {
     /// Adds advice for the case that the cluster was not available.
     pub fn if_unavailable(mut self, advice: &str) -> PageError {
         if self.status == StatusCode::SERVICE_UNAVAILABLE {
-            self.tip = format!("{}. {advice}", self.tip);
+            self.tip = self.tip.and(format!(". {advice}"));
         }
         self
     }
 
-    pub fn to_json(&self) -> Value {
-        json!({ "message": self.message, "tip": self.tip })
+    /// Gives the tip's commands the flags with which they reach this cluster.
+    pub fn for_user(mut self, visit: &Visit) -> PageError {
+        self.tip = self.tip.with_flags(&visit.connection_flags());
+        self
     }
 
-    /// Responds with an error page. `visit` is `None` if the request was not admitted.
-    pub fn respond(&self, format: Format, visit: Option<&Visit>) -> Response {
-        let (title, refresh) = match self.status {
+    /// Responds with an error page to a request that was not admitted.
+    pub fn reject(self, format: Format) -> Response {
+        let content = problem(&self.message, sentence(&self.tip.to_string()), &self.tip);
+        self.page(format, None, content)
+    }
+
+    /// Responds with an error page, which has `more` below the error.
+    pub fn respond_with(self, visit: &Visit, more: Markup) -> Response {
+        let error = self.for_user(visit);
+        let content = html! { (error_box(visit, &error)) (more) };
+        error.page(visit.query.format(), Some(visit), content)
+    }
+
+    fn page(self, format: Format, visit: Option<&Visit>, content: Markup) -> Response {
+        let status = self.status;
+        // A reload would replace the input of a form.
+        let is_form = visit.is_some_and(|visit| visit.form.is_some());
+        let (title, refresh) = match status {
             StatusCode::UNAUTHORIZED => ("Log in", Refresh::Never),
             StatusCode::FORBIDDEN => ("Not allowed", Refresh::Never),
             StatusCode::NOT_FOUND => ("Not found", Refresh::Never),
+            StatusCode::SERVICE_UNAVAILABLE if is_form => ("Not available", Refresh::Never),
             StatusCode::SERVICE_UNAVAILABLE => ("Not available", Refresh::Live),
             _ => ("The request has failed", Refresh::Never),
         };
-        let content = html! { h1 { (title) } (error_box(&self.to_json())) };
+        let content = html! { h1 { (title) } (content) };
         let mut response = match format {
-            Format::Json => json_response(&json!({ "error": self.to_json() })),
+            Format::Json => json_response(&Section::<()>::Failed { error: self }),
             _ => Html(layout::document(visit, title, refresh, content)).into_response(),
         };
-        *response.status_mut() = self.status;
-        if self.status == StatusCode::UNAUTHORIZED {
+        *response.status_mut() = status;
+        if status == StatusCode::UNAUTHORIZED {
             let challenge = HeaderValue::from_static("Basic realm=\"tidelog\", charset=\"UTF-8\"");
             response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
         }
         response
-    }
-
-    /// Responds with a page that has this error in its data, such as a form with the user's input.
-    pub fn within(&self, visit: &Visit, title: &str, mut data: Value, view: View) -> PageResult {
-        data["error"] = self.to_json();
-        Ok((self.status, show(visit, title, Refresh::Never, &data, view)?).into_response())
     }
 }
 
@@ -136,31 +190,25 @@ impl From<Failure> for PageError {
         };
         let (status, default_tip) = match exit {
             Exit::Refused => (StatusCode::FORBIDDEN, ""),
-            Exit::NotFound => {
-                (StatusCode::NOT_FOUND, "check the spelling, or choose from the list")
-            }
+            Exit::NotFound => (StatusCode::NOT_FOUND, "check the spelling"),
             Exit::Failed | Exit::Usage => (StatusCode::BAD_REQUEST, ""),
             Exit::Unavailable | Exit::Retriable | Exit::Unhealthy | Exit::Interrupted => {
                 (StatusCode::SERVICE_UNAVAILABLE, "the overview names the nodes that are down")
             }
         };
-        PageError::new(status, message, tip.as_deref().unwrap_or(default_tip))
+        PageError::new(status, message, tip.unwrap_or_else(|| default_tip.into()))
     }
 }
 
-/// Returns the data of one section, or an `error` in its place, so that the others are still shown.
-pub(crate) fn or_error(section: Result<Value, Failure>) -> Value {
-    section.unwrap_or_else(|failure| json!({ "error": PageError::from(failure).to_json() }))
+pub(crate) fn error_box(visit: &Visit, error: &PageError) -> Markup {
+    problem(&error.message, advice(visit, &error.tip), &error.tip)
 }
 
-/// Renders the JSON of a [`PageError`]. Renders nothing for null.
-pub(crate) fn error_box(error: &Value) -> Markup {
+fn problem(message: &str, shown_tip: Markup, tip: &Advice) -> Markup {
     html! {
-        @if !error.is_null() {
-            div.box.problem role="alert" {
-                p { (headline(&error["message"])) }
-                @if error["tip"] != "" { p { (sentence(&error["tip"])) } }
-            }
+        div.box.problem role="alert" {
+            p { (headline(message)) }
+            @if !tip.is_empty() { p { (shown_tip) } }
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Maps a path to its page, and applies the settings that switch pages off.
 
 use axum::{http::StatusCode, response::Response};
+use maud::Markup;
+use tidelog_admin::{advice, advice::suggest};
 
 use crate::{
     page::{PageError, PageResult, redirect},
@@ -25,7 +27,7 @@ pub(crate) async fn respond(visit: &Visit) -> Response {
         ["topics", topic, "records", ref rest @ ..] => read_records(visit, topic, rest).await,
         _ => view(visit, &path).await,
     };
-    result.unwrap_or_else(|error| error.respond(visit.query.format(), Some(visit)))
+    result.unwrap_or_else(|error| error.respond_with(visit, Markup::default()))
 }
 
 async fn view(visit: &Visit, path: &[&str]) -> PageResult {
@@ -104,12 +106,13 @@ fn hidden(visit: &Visit, what: &str) -> PageError {
              console.records.anonymous is off"
     );
     let tip = match visit.user.can_log_in {
-        true => "log in, or start the node with `console.records.anonymous=true`",
-        false => {
+        true => advice!["log in, or start the node with `console.records.anonymous=true`"],
+        false => advice![
             "start the node with `console.records.anonymous=true`, or with \
-                 `TIDELOG_CONSOLE_RECORDS_ANONYMOUS=true` in its environment. `tidelog consume` \
-                 prints records too"
-        }
+             `TIDELOG_CONSOLE_RECORDS_ANONYMOUS=true` in its environment. ",
+            suggest("consume TOPIC"),
+            " prints records too"
+        ],
     };
     PageError::new(StatusCode::FORBIDDEN, message, tip)
 }

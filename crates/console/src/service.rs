@@ -24,6 +24,7 @@ use tokio::{
 
 use crate::{
     assets, browser_checks,
+    form::Submissions,
     page::PageError,
     records::scan::TAIL_TIME_MAX,
     routes,
@@ -31,8 +32,8 @@ use crate::{
     visit::{Fields, Visit, WorkLimits},
 };
 
-/// The size limit of a form, which may hold a record or the offsets of all partitions of a topic.
-const FORM_BYTES_MAX: usize = 512 << 10;
+/// The size limit of a form. It may hold a record of 1 MiB, which URL encoding can triple.
+const FORM_BYTES_MAX: usize = 4 << 20;
 /// The maximum number of pages that are built at once. Each may hold the metadata of all topics.
 const PAGES_MAX: usize = 4;
 /// The maximum number of tails and searches.
@@ -65,6 +66,8 @@ pub struct User {
     pub can_log_in: bool,
     /// This node's advertised address.
     pub server: String,
+    /// Whether a client needs TLS or a login at that address.
+    pub needs_client_file: bool,
     /// Sends Kafka requests as this user.
     pub relay: Arc<dyn UserSession>,
     /// Uses the node's schema registry as this user, if it is on.
@@ -75,6 +78,9 @@ pub struct User {
 pub trait UserSession: Relay {
     /// Returns whether the user's token has expired, or the user was deleted.
     fn has_ended(&self) -> bool;
+
+    /// Returns whether the user may create a topic of some name. No Kafka request reveals that.
+    fn may_create_topics(&self) -> bool;
 }
 
 /// The reason why a request has no [`User`].
@@ -119,7 +125,8 @@ impl Console {
     #[must_use]
     pub fn new(config: ConsoleConfig) -> Console {
         let scans = UserSlots::new((config.connections_max / 2).clamp(1, SCANS_MAX));
-        let limits = Arc::new(WorkLimits { pages: Semaphore::new(PAGES_MAX), scans });
+        let pages = Semaphore::new(PAGES_MAX);
+        let limits = Arc::new(WorkLimits { pages, scans, submissions: Submissions::new() });
         let connections = UserSlots::new(config.connections_max);
         let registry = config.schema_registry.clone().unwrap_or_default();
         let schemas = Arc::new(SchemaCodec::new(registry, config.decoder_bytes_max));
@@ -138,7 +145,7 @@ impl Console {
             Some(asset) => asset,
             None => match self.serve(request, slot, login).await {
                 Ok(response) => response,
-                Err(error) => error.respond(format, None),
+                Err(error) => error.reject(format),
             },
         };
         browser_checks::protect(response.headers_mut());
@@ -158,8 +165,9 @@ impl Console {
         let busy = || PageError::busy("too many pages are loading from this node at once");
         let permit = self.connections.take(&user).ok_or_else(busy)?;
         let body = to_bytes(body, FORM_BYTES_MAX).await.map_err(|_| {
-            let message = format!("the form is incomplete or over {} KiB", FORM_BYTES_MAX >> 10);
-            PageError::new(StatusCode::PAYLOAD_TOO_LARGE, message, "use the `tidelog` command")
+            let message = format!("the form is incomplete or over {} MiB", FORM_BYTES_MAX >> 20);
+            let tip = "go back to the form and shorten its text, or use the `tidelog` command";
+            PageError::new(StatusCode::PAYLOAD_TOO_LARGE, message, tip)
         })?;
         let form = match head.method {
             Method::GET | Method::HEAD => None,

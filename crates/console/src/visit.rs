@@ -3,11 +3,11 @@
 use std::{collections::BTreeMap, fmt::Display, str::FromStr, sync::Arc};
 
 use axum::http::{StatusCode, Uri};
-use tidelog_admin::session::Session;
+use tidelog_admin::{advice::ConnectionFlags, session::Session};
 use tidelog_records::SchemaCodec;
 use tokio::sync::Semaphore;
 
-use crate::{User, page::PageError, urls, user_slots::UserSlots};
+use crate::{User, form::Submissions, page::PageError, urls, user_slots::UserSlots};
 
 /// The maximum number of fields that are read from a query or a form.
 const FIELDS_MAX: usize = 64;
@@ -32,10 +32,11 @@ pub(crate) struct Visit {
     pub schemas: Option<Arc<SchemaCodec>>,
 }
 
-/// The permits that all requests share.
+/// The permits and the submitted forms that all requests share.
 pub(crate) struct WorkLimits {
     pub pages: Semaphore,
     pub scans: UserSlots,
+    pub submissions: Submissions,
 }
 
 /// The representation that a request asks for.
@@ -48,12 +49,21 @@ pub(crate) enum Format {
 }
 
 /// The fields of a query or a form. An empty field counts as absent.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Hash)]
 pub(crate) struct Fields(BTreeMap<String, String>);
 
 impl Visit {
     pub async fn session(&self) -> Result<Session, PageError> {
         Ok(Session::open(self.user.server.clone(), Arc::clone(&self.user.relay) as _).await?)
+    }
+
+    /// Returns the flags with which a suggested command reaches this cluster. The console can't
+    /// know the name of the user's file, so it uses the manual's.
+    pub fn connection_flags(&self) -> ConnectionFlags {
+        ConnectionFlags {
+            servers: vec![self.user.server.clone()],
+            command_config: self.user.needs_client_file.then(|| "client.properties".to_owned()),
+        }
     }
 
     pub fn require_writable(&self) -> Result<(), PageError> {
@@ -89,6 +99,11 @@ impl Fields {
         self.0.get(name).map_or("", String::as_str)
     }
 
+    /// Returns the fields with these names.
+    pub fn only(&self, names: &[&str]) -> Fields {
+        Fields::of_pairs(&Vec::from_iter(self.lasting().filter(|(name, _)| names.contains(name))))
+    }
+
     /// Returns whether a switch is on.
     pub fn is_on(&self, name: &str) -> bool {
         ["1", "true"].contains(&self.get(name))
@@ -120,6 +135,16 @@ impl Fields {
             let number = text.parse().ok().filter(|number| *number >= min);
             number.ok_or_else(|| format!("expected a whole number of at least {min}, not {text}"))
         })
+    }
+
+    /// Parses the field `partition`. It is `None` for all partitions.
+    pub fn partition(&self) -> Result<Option<i32>, PageError> {
+        let partition = self.read("partition", |text| match text.parse() {
+            Ok(number @ 0..) => Ok(Some(number)),
+            _ if text.eq_ignore_ascii_case("all") => Ok(None),
+            _ => Err(format!("expected a partition's number, or all, not {text}")),
+        });
+        partition.map(Option::flatten)
     }
 
     pub fn format(&self) -> Format {

@@ -2,16 +2,21 @@
 
 use std::time::Duration;
 
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
-use tidelog_admin::command_error::{Exit, Failure};
-use tidelog_records::{RegistryClient, RegistrySettings, SchemaCodec, SendError, encode_subject};
+use tidelog_admin::{
+    advice::{ConnectionFlags, SuggestedCommand, suggest},
+    command_error::{Exit, Failure},
+};
+use tidelog_records::{
+    RegistryClient, RegistrySettings, SchemaCodec, SchemaSubmission, SendError, encode_subject,
+};
 
 use super::CommonArgs;
 use crate::{
     cluster_connection::connect,
     common_args::Output,
-    output, prompt,
+    connection_flags, output, prompt,
     schema_registry::{DECODER_BYTES_MAX, built_in, invalid},
 };
 
@@ -23,6 +28,9 @@ pub(super) struct Api {
     /// The flag that names the file with the login.
     login_flag: &'static str,
     pub output: Output,
+    /// The flags with which a suggested command reaches the same registry.
+    flags: ConnectionFlags,
+    is_named: bool,
     pub codec: SchemaCodec,
 }
 
@@ -31,7 +39,9 @@ impl Api {
     pub async fn open(
         CommonArgs { brokers, registry, output }: &CommonArgs,
     ) -> Result<Api, Failure> {
-        let settings = match registry.named(brokers) {
+        let named = registry.named(brokers);
+        let is_named = named.is_some();
+        let settings = match named {
             Some(named) => named,
             None => {
                 built_in(&mut connect(brokers).await?, brokers).await?.ok_or_else(no_registry)?.0
@@ -45,6 +55,8 @@ impl Api {
             codec,
             timeout: brokers.timeout,
             output: *output,
+            flags: connection_flags::of(brokers),
+            is_named,
             login_flag: "--command-config",
         })
     }
@@ -63,8 +75,16 @@ impl Api {
             codec,
             timeout: self.timeout,
             output: self.output,
+            flags: ConnectionFlags::default(),
+            is_named: true,
             login_flag: "--source-config",
         })
+    }
+
+    /// Suggests a command for this registry.
+    pub fn suggest(&self, words: &str) -> SuggestedCommand {
+        let command = suggest(words).with_flags(&self.flags);
+        if self.is_named { command.flag("schema-registry", &self.client.url) } else { command }
     }
 
     pub fn get(&self, path: &str) -> Result<Value, Failure> {
@@ -73,7 +93,20 @@ impl Api {
 
     /// Like [`Api::get`], but fails if the response has another form.
     pub fn get_as<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        serde_json::from_value(self.get(path)?).map_err(|why| {
+        self.parse(path, self.get(path)?)
+    }
+
+    /// Sends a schema, and fails if the response has another form than `T`.
+    pub fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        schema: &SchemaSubmission,
+    ) -> Result<T, Failure> {
+        self.parse(path, self.send("POST", path, Some(&schema.request_body()))?)
+    }
+
+    fn parse<T: DeserializeOwned>(&self, path: &str, response: Value) -> Result<T, Failure> {
+        serde_json::from_value(response).map_err(|why| {
             let text = format!("{}{path} has sent an unexpected response: {why}", self.client.url);
             Failure::new(Exit::Failed, text).tip("check that the URL is a schema registry's")
         })
@@ -116,11 +149,15 @@ impl Api {
         })
     }
 
-    /// Prints the JSON, or the text for people.
-    pub fn print(&self, json: &Value, text: &str) -> Result<(), Failure> {
+    /// Prints a result as JSON, or its text for people.
+    pub fn print<R: Serialize>(
+        &self,
+        result: &R,
+        text: impl FnOnce(&R) -> String,
+    ) -> Result<(), Failure> {
         match self.output {
-            Output::Json => output::json(json),
-            Output::Table => output::text(text),
+            Output::Json => output::json(result),
+            Output::Table => output::text(&text(result)),
         }
     }
 }

@@ -1,113 +1,155 @@
 //! The subcommands of `tidelog schema` that change the registry, or ask whether they could.
 
 use std::{
+    collections::BTreeMap,
     fs::File,
     io::{self, Read},
 };
 
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tidelog_admin::{
     command_error::{Exit, Failure},
     text::{count, printable},
 };
+use tidelog_records::{SchemaCheck, SchemaSubmission};
 use tidelog_security::text_file::as_utf8;
 
 use super::{
     DeleteArgs, SchemaType, ScopeArgs, SubmissionArgs,
     api::{Api, optional, segment},
-    views::{MODE, Setting, items, version_table, versions},
+    views::{MODE, SchemaVersion, Setting, version_table, versions},
 };
-use crate::{
-    json_preview,
-    output::{self, note},
-};
+use crate::output::{self, note};
 
 /// More than any registry takes. It ends the reading of a wrong file.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
+/// A registry's response to a registration or a lookup. An older one omits a new version's number.
+#[derive(Deserialize)]
+struct StoredResponse {
+    id: i64,
+    version: Option<i32>,
+}
+
+#[derive(Serialize)]
+struct Registered<'a> {
+    subject: &'a str,
+    version: Option<i32>,
+    id: i64,
+}
+
+/// What `schema delete` would delete.
+#[derive(Default, Serialize)]
+pub(super) struct DeletionPreview {
+    subject: String,
+    permanent: bool,
+    versions: Vec<SchemaVersion>,
+}
+
+/// The level or the mode that applies to a subject, or to the whole registry.
+#[derive(Serialize)]
+struct SettingValue<'a> {
+    subject: Option<&'a str>,
+    /// The value, under the setting's name.
+    #[serde(flatten)]
+    value: BTreeMap<&'static str, &'a str>,
+}
+
+/// The part of a schema that tells Avro from JSON Schema.
+#[derive(Deserialize)]
+struct TypedSchema {
+    r#type: String,
+}
+
 pub(super) async fn register(api: &Api, args: &SubmissionArgs) -> Result<(), Failure> {
-    let (path, body) = (format!("/subjects/{}", segment(&args.subject)?), args.body()?);
-    let mut stored = api.send("POST", &format!("{path}/versions{}", args.query()), Some(&body))?;
-    if stored["version"].is_null() {
-        // Older registries respond with only the id.
-        stored = api.send("POST", &format!("{path}{}", args.query()), Some(&body))?;
+    let path = format!("/subjects/{}", segment(&args.subject)?);
+    let schema = args.read()?;
+    let mut stored: StoredResponse =
+        api.post(&format!("{path}/versions{}", args.query()), &schema)?;
+    if stored.version.is_none() {
+        stored = api.post(&format!("{path}{}", args.query()), &schema)?;
     }
-    warn_if_unusable(api, args, &body).await;
-    let (subject, version, id) = (&args.subject, &stored["version"], &stored["id"]);
-    let text =
-        format!("the schema is version {version} of {}, with the id {id}\n", printable(subject));
-    api.print(&json!({ "subject": subject, "version": version, "id": id }), &text)
+    warn_if_unusable(api, args, &schema).await;
+    let registered = Registered { subject: &args.subject, version: stored.version, id: stored.id };
+    api.print(&registered, |Registered { subject, version, id }| {
+        let version = version.map_or("a version".to_owned(), |number| format!("version {number}"));
+        format!("the schema is {version} of {}, with the id {id}\n", printable(subject))
+    })
 }
 
 pub(super) async fn check(api: &Api, args: &SubmissionArgs) -> Result<(), Failure> {
-    let (encoded, body, subject) =
-        (segment(&args.subject)?, args.body()?, printable(&args.subject));
+    let encoded = segment(&args.subject)?;
+    let schema = args.read()?;
+    let subject = printable(&args.subject);
     let path = format!("/compatibility/subjects/{encoded}/versions{}", args.query());
-    let verdict = api.send("POST", &(path + "&asRegistration=true"), Some(&body))?;
-    let mut is_compatible = verdict["is_compatible"] == true;
-    let mut problems = items(&verdict["messages"]).to_vec();
-    let mut warnings = Vec::new();
-    if is_compatible {
-        warnings.extend(warn_if_unusable(api, args, &body).await);
-        if let Some(mode) = refusing_mode(api, args, &body)? {
-            problems.push(format!("{subject} is in {mode} mode; set READWRITE first").into());
-            is_compatible = false;
+    let verdict = api.post(&(path + "&asRegistration=true"), &schema)?;
+    let mut check = SchemaCheck::of(&args.subject, verdict);
+    if check.compatible {
+        check.warnings.extend(warn_if_unusable(api, args, &schema).await);
+        let lookup = api.post(&format!("/subjects/{encoded}{}", args.query()), &schema);
+        let existing: Option<StoredResponse> = optional(lookup)?;
+        check.existing_version = existing.as_ref().and_then(|stored| stored.version);
+        // Registering an existing version succeeds in any mode.
+        if existing.is_none()
+            && let Some(mode) = refusing_mode(api, args)?
+        {
+            check.problems.push(format!("{subject} is in {mode} mode; set READWRITE first"));
+            check.compatible = false;
         }
     }
-    let json = json!({
-        "subject": args.subject,
-        "compatible": is_compatible,
-        "problems": problems,
-        "warnings": warnings,
-    });
-    if is_compatible {
+    if !check.compatible {
+        api.print(&check, |check| {
+            let lines = check.problems.iter().map(|problem| format!("  {}\n", printable(problem)));
+            format!("{subject} would refuse the schema:\n{}", String::from_iter(lines))
+        })?;
+        return Err(Failure::Silent(Exit::Failed));
+    }
+    if let Some(version) = check.existing_version {
+        note(&format!("the schema is version {version} of {subject} already"));
+    } else if optional(api.get(&format!("/subjects/{encoded}/versions")))?.is_none() {
         // A misspelled subject takes any schema.
-        if optional(api.get(&format!("/subjects/{encoded}/versions")))?.is_none() {
-            note(&format!("{subject} has no version yet"));
-        }
-        return api.print(&json, &format!("the schema is compatible with {subject}\n"));
+        note(&format!("{subject} has no version yet"));
     }
-    let lines =
-        problems.iter().map(|it| format!("  {}\n", printable(it.as_str().unwrap_or_default())));
-    api.print(&json, &format!("{subject} would refuse the schema:\n{}", String::from_iter(lines)))?;
-    Err(Failure::Silent(Exit::Failed))
+    api.print(&check, |_| format!("the schema is compatible with {subject}\n"))
 }
 
-async fn warn_if_unusable(api: &Api, args: &SubmissionArgs, body: &Value) -> Option<String> {
-    let warning = api.codec.warning_for(&args.subject, body).await?;
+async fn warn_if_unusable(
+    api: &Api,
+    args: &SubmissionArgs,
+    schema: &SchemaSubmission,
+) -> Option<String> {
+    let warning = api.codec.warning_for(&args.subject, schema).await?;
     note(&format!("warning: {}", printable(&warning)));
     Some(warning)
 }
 
-/// Returns the mode that keeps the subject from taking the schema. Other registries ignore
+/// Returns the mode that keeps the subject from taking a new schema. Other registries ignore
 /// `asRegistration`, and some have no modes or don't show them.
-fn refusing_mode(
-    api: &Api,
-    args: &SubmissionArgs,
-    body: &Value,
-) -> Result<Option<String>, Failure> {
-    let mode = match MODE.read(api, Some(&args.subject)) {
-        Ok(mode) if mode.starts_with("READONLY") || mode == "IMPORT" => mode,
-        Err(failure @ Failure::Message { exit: Exit::Unavailable, .. }) => return Err(failure),
-        _ => return Ok(None),
-    };
-    // Registering an existing version succeeds in any mode.
-    let path = format!("/subjects/{}{}", segment(&args.subject)?, args.query());
-    Ok(optional(api.send("POST", &path, Some(body)))?.is_none().then_some(mode))
+fn refusing_mode(api: &Api, args: &SubmissionArgs) -> Result<Option<String>, Failure> {
+    match MODE.read(api, Some(&args.subject)) {
+        Ok(mode) if mode.starts_with("READONLY") || mode == "IMPORT" => Ok(Some(mode)),
+        Err(failure @ Failure::Message { exit: Exit::Unavailable, .. }) => Err(failure),
+        _ => Ok(None),
+    }
 }
 
-pub(super) fn delete(api: &Api, args: &DeleteArgs) -> Result<(), Failure> {
+pub(super) fn delete(
+    api: &Api,
+    args: &DeleteArgs,
+    preview: &mut DeletionPreview,
+) -> Result<(), Failure> {
     let mut versions = versions(api, &args.subject, args.version)?;
     let has_live = versions.iter().any(|version| !version.deleted);
     versions.retain(|version| args.permanent || !version.deleted);
-    json_preview::add(
-        || json!({ "subject": args.subject, "permanent": args.permanent, "versions": versions }),
-    );
+    *preview =
+        DeletionPreview { subject: args.subject.clone(), permanent: args.permanent, versions };
+    let versions = &preview.versions;
     if versions.is_empty() {
         note("it is soft-deleted already; --permanent removes it");
         return Ok(());
     }
-    output::text(&version_table(&versions))?;
+    output::text(&version_table(versions))?;
     note(match args.permanent {
         true => "consumers can't decode records with these ids, unless another subject has them",
         false => "the schemas stay readable by their ids",
@@ -138,7 +180,7 @@ pub(super) fn setting(
     let subject = scope.subject.as_deref();
     let path = setting.path_of(subject)?;
     if let Some(value) = value {
-        let body = json!({ setting.name: value.to_ascii_uppercase() });
+        let body = Value::from_iter([(setting.name, value.to_ascii_uppercase())]);
         api.send("PUT", &(path + if force { "?force=true" } else { "" }), Some(&body))?;
     } else if scope.reset {
         let before = optional(api.send("DELETE", &path, None))?.unwrap_or_default();
@@ -150,7 +192,8 @@ pub(super) fn setting(
         }
     }
     let value = setting.read(api, subject)?;
-    api.print(&json!({ "subject": subject, setting.name: value }), &format!("{value}\n"))
+    let applied = SettingValue { subject, value: BTreeMap::from([(setting.name, &*value)]) };
+    api.print(&applied, |_| format!("{value}\n"))
 }
 
 impl SubmissionArgs {
@@ -158,7 +201,7 @@ impl SubmissionArgs {
         if self.normalize { "?verbose=true&normalize=true" } else { "?verbose=true" }
     }
 
-    fn body(&self) -> Result<Value, Failure> {
+    fn read(&self) -> Result<SchemaSubmission, Failure> {
         let usage =
             |why: String| Failure::new(Exit::Usage, format!("{}: {why}", self.file.display()));
         let input: Box<dyn Read> = match self.file.to_str() {
@@ -172,8 +215,8 @@ impl SubmissionArgs {
         }
         // As a JSON Schema, an Avro schema in a .json file would be invalid.
         let is_avro = || {
-            let json = serde_json::from_str::<Value>(&text).unwrap_or_default();
-            ["record", "enum", "fixed"].iter().any(|name| json["type"] == *name)
+            let schema = serde_json::from_str::<TypedSchema>(&text);
+            schema.is_ok_and(|schema| matches!(&*schema.r#type, "record" | "enum" | "fixed"))
         };
         let schema_type = match (self.schema_type, self.file.extension().and_then(|it| it.to_str()))
         {
@@ -186,6 +229,7 @@ impl SubmissionArgs {
                     .tip("add --type avro, protobuf or json"));
             }
         };
-        Ok(json!({ "schemaType": schema_type, "schema": text, "references": self.reference }))
+        let schema_type = schema_type.to_owned();
+        Ok(SchemaSubmission { schema_type, schema: text, references: self.reference.clone() })
     }
 }

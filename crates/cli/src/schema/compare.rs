@@ -6,6 +6,7 @@ use std::{
 };
 
 use clap::Args;
+use serde::Serialize;
 use serde_json::{Value, json};
 use tidelog_admin::{
     command_error::{Exit, Failure},
@@ -45,6 +46,20 @@ struct Findings {
     differences: Vec<String>,
     /// What needs an action although the registries agree.
     warnings: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct Comparison<'a> {
+    subjects: usize,
+    differences: Vec<Finding<'a>>,
+    warnings: Vec<Finding<'a>>,
+}
+
+#[derive(Serialize)]
+struct Finding<'a> {
+    /// A subject or a context, or `None` for the whole registry.
+    subject: Option<&'a str>,
+    text: &'a str,
 }
 
 /// The findings by scope. The whole registry's is the empty string.
@@ -217,26 +232,33 @@ fn context_of(subject: &str) -> &str {
 }
 
 fn print(api: &Api, report: &Report, subjects: usize) -> Result<(), Failure> {
-    let mut text = String::new();
-    let mut differences = Vec::new();
-    let mut warnings = Vec::new();
+    let mut comparison = Comparison { subjects, differences: Vec::new(), warnings: Vec::new() };
     for (scope, findings) in report {
         let subject = Some(scope.as_str()).filter(|it| !it.is_empty());
-        let mut add = |label: &str, finding: &String| {
-            let name = subject.unwrap_or("the registry");
-            text += &(printable(&format!("{label}  {name}: {finding}")) + "\n");
-            json!({ "subject": subject, "text": finding })
-        };
-        differences.extend(findings.differences.iter().map(|it| add("differs", it)));
-        warnings.extend(findings.warnings.iter().map(|it| add("warning", it)));
+        comparison
+            .differences
+            .extend(findings.differences.iter().map(|text| Finding { subject, text }));
+        comparison.warnings.extend(findings.warnings.iter().map(|text| Finding { subject, text }));
     }
-    text += &format!(
-        "compared {}: {}, {}\n",
-        count(subjects as u64, "subject"),
-        count(differences.len() as u64, "difference"),
-        count(warnings.len() as u64, "warning")
-    );
-    let json = json!({ "subjects": subjects, "differences": differences, "warnings": warnings });
-    api.print(&json, &text)?;
-    if differences.is_empty() { Ok(()) } else { Err(Failure::Silent(Exit::Failed)) }
+    api.print(&comparison, Comparison::text)?;
+    if comparison.differences.is_empty() { Ok(()) } else { Err(Failure::Silent(Exit::Failed)) }
+}
+
+impl Comparison<'_> {
+    fn text(&self) -> String {
+        let differences = self.differences.iter().map(|finding| ("differs", finding));
+        let warnings = self.warnings.iter().map(|finding| ("warning", finding));
+        let mut findings = Vec::from_iter(differences.chain(warnings));
+        findings.sort_by_key(|(_, finding)| finding.subject);
+        let lines = findings.into_iter().map(|(label, Finding { subject, text })| {
+            printable(&format!("{label}  {}: {text}", subject.unwrap_or("the registry"))) + "\n"
+        });
+        let summary = format!(
+            "compared {}: {}, {}\n",
+            count(self.subjects as u64, "subject"),
+            count(self.differences.len() as u64, "difference"),
+            count(self.warnings.len() as u64, "warning")
+        );
+        lines.chain([summary]).collect()
+    }
 }

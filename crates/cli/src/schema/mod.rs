@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 use tidelog_admin::command_error::Failure;
-use tidelog_records::{COMPATIBILITY_LEVELS, REGISTRY_MODES, parse_reference};
+use tidelog_records::{COMPATIBILITY_LEVELS, REGISTRY_MODES, SchemaReference, parse_reference};
 
 use self::api::Api;
 use crate::{
@@ -111,7 +111,7 @@ pub struct SubmissionArgs {
     schema_type: Option<SchemaType>,
     /// A schema that this one imports or names; may be repeated
     #[arg(long, value_name = "NAME=SUBJECT:VERSION", value_parser = parse_reference)]
-    reference: Vec<serde_json::Value>,
+    reference: Vec<SchemaReference>,
     /// Sort the parts whose order has no meaning
     #[arg(long)]
     normalize: bool,
@@ -174,8 +174,10 @@ pub(crate) async fn run(command: &SchemaCommand) -> Result<(), Failure> {
         SchemaCommand::Check(args) => changes::check(&Api::open(&args.common).await?, args).await,
         SchemaCommand::Compare(args) => compare::run(args).await,
         SchemaCommand::Delete(args) => {
-            let delete = async { changes::delete(&Api::open(&args.common).await?, args) };
-            json_preview::run((args.common.output, args.change), &["versions"], delete).await
+            json_preview::run((args.common.output, args.change), async |preview| {
+                changes::delete(&Api::open(&args.common).await?, args, preview)
+            })
+            .await
         }
         SchemaCommand::Config { set, scope } => {
             let api = Api::open(&scope.common).await?;

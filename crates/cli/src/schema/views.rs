@@ -1,14 +1,21 @@
 //! The subcommands of `tidelog schema` that only read.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::{
+    collections::BTreeSet,
+    io::{self, IsTerminal as _, Write as _},
+};
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::{Map, Value};
 use tidelog_admin::{
+    advice,
     command_error::Failure,
     text::{NONE, printable, printable_json},
 };
-use tidelog_records::json::{canonical, indent};
+use tidelog_records::{
+    SchemaReference,
+    json::{canonical, indent},
+};
 
 use super::api::{Api, optional, segment};
 use crate::{
@@ -34,7 +41,28 @@ pub(super) struct SchemaVersion {
     #[serde(rename = "type")]
     schema_type: String,
     pub deleted: bool,
-    references: Vec<Value>,
+    references: Vec<SchemaReference>,
+}
+
+#[derive(Serialize)]
+struct ListedSubject {
+    subject: String,
+}
+
+#[derive(Serialize)]
+struct DescribedSubject<'a> {
+    subject: &'a str,
+    compatibility: String,
+    mode: String,
+    versions: Vec<SchemaVersion>,
+}
+
+/// A schema's text, and the other members of a registry's response.
+#[derive(Serialize, Deserialize)]
+struct SchemaText {
+    schema: String,
+    #[serde(flatten)]
+    others: Map<String, Value>,
 }
 
 /// A version as a registry sends it.
@@ -43,7 +71,7 @@ pub(super) struct SchemaVersion {
 struct VersionResponse {
     id: i64,
     schema_type: Option<String>,
-    references: Option<Vec<Value>>,
+    references: Option<Vec<SchemaReference>>,
 }
 
 pub(super) const LEVEL: Setting =
@@ -51,27 +79,31 @@ pub(super) const LEVEL: Setting =
 pub(super) const MODE: Setting = Setting { path: "/mode", name: "mode", member: "mode" };
 
 pub(super) fn list(api: &Api, with_deleted: bool) -> Result<(), Failure> {
-    let subjects = api.get(&format!("/subjects?deleted={with_deleted}"))?;
-    if api.output == Output::Json {
-        return output::json(&items(&subjects).iter().map(|it| json!({ "subject": it })).collect());
+    let names: Vec<String> = api.get_as(&format!("/subjects?deleted={with_deleted}"))?;
+    let subjects = Vec::from_iter(names.into_iter().map(|subject| ListedSubject { subject }));
+    if subjects.is_empty() && api.output == Output::Table {
+        let register = api.suggest("schema register SUBJECT FILE");
+        note(&advice!["there is no subject; ", register, " creates one"].to_string());
     }
-    if items(&subjects).is_empty() {
-        note("there is no subject; `tidelog schema register SUBJECT FILE` creates one");
-    }
-    let rows = items(&subjects).iter().map(|it| vec![name_cell(it.as_str().unwrap_or_default())]);
-    output::table(&[("subject", Align::Left)], rows)
+    api.print(&subjects, |subjects| {
+        let rows = subjects.iter().map(|listed| vec![name_cell(&listed.subject)]);
+        output::format_table(&[("subject", Align::Left)], rows)
+    })
 }
 
 pub(super) fn describe(api: &Api, subject: &str) -> Result<(), Failure> {
-    let versions = versions(api, subject, None)?;
-    let (level, mode) = (LEVEL.read(api, Some(subject))?, MODE.read(api, Some(subject))?);
-    let json =
-        json!({ "subject": subject, "compatibility": level, "mode": mode, "versions": versions });
-    let head = format!(
-        "subject        {}\ncompatibility  {level}\nmode           {mode}\n\n",
-        printable(subject)
-    );
-    api.print(&json, &(head + &version_table(&versions)))
+    let described = DescribedSubject {
+        subject,
+        versions: versions(api, subject, None)?,
+        compatibility: LEVEL.read(api, Some(subject))?,
+        mode: MODE.read(api, Some(subject))?,
+    };
+    api.print(&described, |DescribedSubject { subject, compatibility, mode, versions }| {
+        let subject = printable(subject);
+        format!(
+            "subject        {subject}\ncompatibility  {compatibility}\nmode           {mode}\n\n"
+        ) + &version_table(versions)
+    })
 }
 
 pub(super) fn get(
@@ -80,21 +112,21 @@ pub(super) fn get(
     version: Option<i32>,
     id: Option<i32>,
 ) -> Result<(), Failure> {
-    let schema = api.get(&match (id, version) {
+    let schema: SchemaText = api.get_as(&match (id, version) {
         (Some(id), _) => format!("/schemas/ids/{id}"),
         (None, None) => format!("/subjects/{}/versions/latest", segment(subject)?),
         (None, Some(number)) => {
             format!("/subjects/{}/versions/{number}?deleted=true", segment(subject)?)
         }
     })?;
-    let text = schema["schema"].as_str().unwrap_or_default();
+    let text = schema.schema.as_str();
     let json = canonical(text.as_bytes()).map(|json| printable_json(&indent(&json)));
     let text = json.as_deref().unwrap_or(text).trim_end();
     if api.output == Output::Table && !io::stdout().is_terminal() {
         // The escapes that protect a terminal would change a Protobuf file.
         return Ok(writeln!(io::stdout(), "{text}")?);
     }
-    api.print(&schema, &format!("{text}\n"))
+    api.print(&schema, |_| format!("{text}\n"))
 }
 
 /// Describes one version of a subject or all, including soft-deleted ones.
@@ -108,7 +140,7 @@ pub(super) fn versions(
         Some(number) => vec![i64::from(number)],
         None => api.get_as(&format!("{path}?deleted=true"))?,
     };
-    let live: Vec<i64> = optional(api.get_as(&path))?.unwrap_or_default();
+    let live: BTreeSet<i64> = optional(api.get_as(&path))?.unwrap_or_default();
     let describe = |version| {
         let response: VersionResponse = api.get_as(&format!("{path}/{version}?deleted=true"))?;
         Ok(SchemaVersion {
@@ -123,9 +155,8 @@ pub(super) fn versions(
 }
 
 pub(super) fn version_table(versions: &[SchemaVersion]) -> String {
-    let plain = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let rows = versions.iter().map(|version| {
-        let reference = |it: &Value| format!("{}:{}", plain(&it["subject"]), it["version"]);
+        let reference = |it: &SchemaReference| format!("{}:{}", it.subject, it.version);
         let references = Vec::from_iter(version.references.iter().map(reference));
         vec![
             version.version.to_string(),

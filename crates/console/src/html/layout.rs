@@ -2,13 +2,11 @@
 
 use chrono::Local;
 use maud::{DOCTYPE, Markup, html};
-use serde_json::Value;
-use tidelog_admin::session::printable;
+use tidelog_admin::{advice::Advice, text::printable};
 
 use super::{
-    items,
     table::Column,
-    text::{hint, name, sentence},
+    text::{advice, name, sentence},
 };
 use crate::{
     assets,
@@ -49,7 +47,8 @@ pub(crate) fn document(
                 a.skip href="#content" { "Skip to the content" }
                 (menu(visit))
                 p #offline role="status" hidden {
-                    "This page has lost contact with its node. Reload it, or use another node."
+                    "This page has lost contact with its node, and was last updated at "
+                    time {} ". Reload it, or use another node. " span.consoles {}
                 }
                 main #content data-live[refresh == Refresh::Live] {
                     @if let Some(text) = visit.and_then(notice) {
@@ -99,6 +98,9 @@ fn footer(visit: &Visit) -> Markup {
         footer {
             span { "Node " (visit.user.server) }
             span { "Times are in UTC" (Local::now().format("%:z")) }
+            @if visit.user.name.is_some() {
+                span { "To change users, close the browser or open a private window" }
+            }
             a href=(visit.url_with(&[("format", "json")])) { "This page as JSON" }
         }
     }
@@ -113,6 +115,7 @@ fn notice(visit: &Visit) -> Option<&'static str> {
         "delete-group" => Some("The group was deleted."),
         "produce" => Some("The record was written."),
         "register" => Some("The schema is registered."),
+        "registered-before" => Some("The subject had this schema already. Nothing has changed."),
         "reset" => Some("The offsets were reset."),
         _ => None,
     }
@@ -143,23 +146,23 @@ pub(crate) fn tabs(visit: &Visit, base: &str, pages: &[(&str, &str)]) -> Markup 
     }
 }
 
-/// Renders some values of an object as large figures.
-pub(crate) fn figures(object: &Value, columns: &[Column]) -> Markup {
+/// Renders some values of a result as large figures.
+pub(crate) fn figures<R>(result: &R, columns: &[Column<R>]) -> Markup {
     html! {
         dl.figures {
-            @for (key, label, cell) in columns {
-                div { dt { (label) } dd { (cell.render(object, key)) } }
-            }
+            @for (_, label, cell) in columns { div { dt { (label) } dd { (cell(result)) } } }
         }
     }
 }
 
-/// Renders an array of warnings.
-pub(crate) fn warnings(texts: &Value) -> Markup {
-    html! { @for text in items(texts) { p.box.warning { (sentence(text)) } } }
+pub(crate) fn warnings<'a>(
+    visit: &Visit,
+    warnings: impl IntoIterator<Item = &'a Advice>,
+) -> Markup {
+    html! { @for warning in warnings { p.box.warning { (advice(visit, warning)) } } }
 }
 
 /// Renders the text that stands in for missing content.
 pub(crate) fn empty(text: &'static str) -> Markup {
-    html! { p.empty { (hint(text)) } }
+    html! { p.empty { (sentence(text)) } }
 }

@@ -1,11 +1,13 @@
 //! Renders users' text so that every character is visible and none has an effect.
 
 use maud::{Markup, html};
-use serde_json::Value;
-use tidelog_admin::session::is_control;
+use tidelog_admin::{
+    advice::{Advice, Part},
+    text::is_control,
+};
 use tidelog_records::json::tokens;
 
-use super::string;
+use crate::visit::Visit;
 
 /// The length at which a name is abbreviated. No topic has a longer one.
 const NAME_BYTES_MAX: usize = 255;
@@ -73,14 +75,49 @@ fn marked<'a>(
     html! { @for part in parts { (part) } }
 }
 
-/// Renders a command's message as a sentence. Plain words between backticks are code.
-pub(crate) fn sentence(message: &Value) -> Markup {
-    let text = punctuate(string(message));
+/// Renders advice as sentences. Its commands get the flags with which they reach this cluster.
+pub(crate) fn advice(visit: &Visit, advice: &Advice) -> Markup {
+    let advice = advice.clone().with_flags(&visit.connection_flags());
+    let parts = advice.parts();
+    html! {
+        @for (index, part) in parts.iter().enumerate() {
+            @match part {
+                Part::Text(text) if index == 0 => (with_code(&capitalise(text))),
+                Part::Text(text) => (with_code(text)),
+                Part::Command(command) => code { (command) },
+            }
+        }
+        @match parts.last() {
+            Some(Part::Text(text)) => (full_stop(text)),
+            Some(Part::Command(_)) => ".",
+            None => {},
+        }
+    }
+}
+
+/// Renders a message as a sentence. Plain words between backticks, such as settings, are code.
+pub(crate) fn sentence(message: &str) -> Markup {
+    with_code(&punctuate(message))
+}
+
+/// Renders a message that may have any name in it as a sentence.
+pub(crate) fn literal_sentence(message: &str) -> Markup {
+    block(&punctuate(message), "")
+}
+
+/// Renders a message as a sentence, in bold up to its details.
+pub(crate) fn headline(message: &str) -> Markup {
+    let text = punctuate(message);
+    let (lead, details) = text.split_at(text.find(": ").map_or(text.len(), |colon| colon + 1));
+    html! { strong { (block(lead, "")) } (block(details, "")) }
+}
+
+fn with_code(text: &str) -> Markup {
     let parts = Vec::from_iter(text.split('`'));
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || " -_.,:=/".contains(letter);
     // Any other backtick is part of a name that a client chose.
     if parts.len() % 2 == 0 || !parts.iter().skip(1).step_by(2).all(|it| it.chars().all(is_plain)) {
-        return literal_sentence(message);
+        return block(text, "");
     }
     html! {
         @for (index, part) in parts.into_iter().enumerate() {
@@ -89,31 +126,22 @@ pub(crate) fn sentence(message: &Value) -> Markup {
     }
 }
 
-/// Renders a message that has no commands, but may have any name in it, as a sentence.
-pub(crate) fn literal_sentence(message: &Value) -> Markup {
-    block(&punctuate(string(message)), "")
-}
-
-/// Renders a message as a sentence, in bold up to its details.
-pub(crate) fn headline(message: &Value) -> Markup {
-    let text = punctuate(string(message));
-    let (lead, details) = text.split_at(text.find(": ").map_or(text.len(), |colon| colon + 1));
-    html! { strong { (block(lead, "")) } (block(details, "")) }
-}
-
-/// Renders Tidelog's own text as a sentence. Text between backticks is code.
-pub(crate) fn hint(text: &str) -> Markup {
-    sentence(&text.into())
-}
-
 fn punctuate(message: &str) -> String {
+    capitalise(message) + full_stop(message)
+}
+
+fn capitalise(message: &str) -> String {
     let mut text = message.to_owned();
     // A setting's key or an address keeps its case.
     let first_word = text.split(' ').next().unwrap_or_default().trim_end_matches([':', ',']);
     if !first_word.is_empty() && first_word.bytes().all(|byte| byte.is_ascii_lowercase()) {
         text[..1].make_ascii_uppercase();
     }
-    if text.ends_with(['.', '?']) { text } else { text + "." }
+    text
+}
+
+fn full_stop(text: &str) -> &'static str {
+    if text.ends_with(['.', '?']) { "" } else { "." }
 }
 
 fn escape(text: &str, is_hidden: fn(char) -> bool) -> Markup {
@@ -142,9 +170,9 @@ mod tests {
             r"<bdi>&lt;b&gt;[10 \n][8238 \u{202e}]x</bdi>"
         );
         assert_eq!(bracketed(block("a\r\n<b", "<")), "a[13 \\r]\n<mark>&lt;</mark>b");
-        assert_eq!(bracketed(sentence(&"run `<a>`".into())), "Run `&lt;a&gt;`.");
-        assert_eq!(bracketed(sentence(&"run `a -b`".into())), "Run <code>a -b</code>.");
-        assert_eq!(bracketed(sentence(&"über".into())), "über.");
+        assert_eq!(bracketed(sentence("run `<a>`")), "Run `&lt;a&gt;`.");
+        assert_eq!(bracketed(sentence("run `a -b`")), "Run <code>a -b</code>.");
+        assert_eq!(bracketed(sentence("über")), "über.");
     }
 
     #[test]

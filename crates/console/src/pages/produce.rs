@@ -1,17 +1,23 @@
 //! The form that writes one record, encoded with a schema if the topic has one.
 
+use std::hash::Hash;
+
 use axum::http::StatusCode;
 use maud::{Markup, html};
-use serde_json::{Value, json};
-use tidelog_admin::session::{NewRecord, parse_pair};
+use serde::Serialize;
+use tidelog_admin::{
+    produce::NewRecord,
+    rights::{AclOperation, Rights},
+    text::parse_pair,
+};
 use tidelog_records::{RecordPart, RecordSample, SchemaChoice};
 
 use super::topics::header;
 use crate::{
+    form::{self, Form},
     html::{
-        forms::{self, CONFIRM, Form, Submitted, checkbox, input, text_area},
-        layout,
-        text::hint,
+        inputs::{self, checkbox, input, text_area},
+        text::sentence,
     },
     page::{PageError, PageResult},
     records::scan::{LIMITS, take_slot},
@@ -19,40 +25,114 @@ use crate::{
     visit::{Fields, Visit},
 };
 
-const FIELDS: &[&str] =
-    &["key", "value", "null", "headers", "partition", "key_schema", "value_schema", CONFIRM];
 const SCHEMA_HELP: &str = "with a schema, type JSON. `auto` takes the latest schema of the \
     topic's subject, if there is one. You can also enter `none`, a schema id, `SUBJECT` or \
     `SUBJECT:VERSION`";
 
+#[derive(Serialize)]
+struct ProduceForm {
+    topic: String,
+    #[serde(skip)]
+    rights: Rights,
+}
+
+/// The encoded record. The user confirms it only if there is a warning.
+#[derive(Serialize)]
+struct RecordPreview {
+    warnings: Vec<String>,
+    #[serde(skip)]
+    record: NewRecord,
+    #[serde(skip)]
+    partition: Option<i32>,
+}
+
 pub(crate) async fn page(visit: &Visit, topic: &str) -> PageResult {
-    let submit = async |form: &Fields| {
-        let (partition, mut record) = (form.number("partition", 0)?, record_of(form)?);
-        let mut session = visit.session().await?;
+    let load = async || {
         // A schema's field names are not for a user who may not see the topic.
-        session.require_topic(topic).await?;
+        let rights = visit.session().await?.topic_summary(topic).await?.rights;
+        Ok(ProduceForm { topic: topic.to_owned(), rights })
+    };
+    form::serve(visit, topic, load).await
+}
+
+impl Form for ProduceForm {
+    type Preview = RecordPreview;
+
+    const HAS_PREVIEW: bool = true;
+    const TITLE: &str = "Produce a record";
+    const PREVIEW_BUTTON: &str = "Write the record";
+    const BUTTON: &str = "Write it without a schema";
+    const INPUTS: &[&str] =
+        &["key", "value", "null", "headers", "partition", "key_schema", "value_schema"];
+
+    async fn preview(&self, visit: &Visit, fields: &Fields) -> Result<RecordPreview, PageError> {
+        let partition = fields.partition()?;
+        let mut record = record_of(fields)?;
         let mut unencoded = Vec::new();
         for part in RecordPart::BOTH {
-            if encode(visit, topic, part, form, &mut record).await? == Encoding::NoSchemaFound {
+            let encoding = encode(visit, &self.topic, part, fields, &mut record).await?;
+            if encoding == Encoding::NoSchemaFound {
                 unencoded.push(part);
             }
         }
-        if !unencoded.is_empty() && !form.is_on(CONFIRM) {
-            let warnings = warnings(visit, topic, &unencoded).await?;
-            if !warnings.is_empty() {
-                return Ok(Submitted::Preview(json!({ "warnings": warnings })));
-            }
-        }
-        let report = session.produce(topic, partition, record).await?;
-        let written = &report["partitions"][0];
-        let url = match written["first_offset"].as_i64().filter(|_| visit.may_read_records) {
-            Some(offset) => urls::record(topic, &written["partition"], offset),
-            None => urls::topic(topic),
+        let warnings = match unencoded.is_empty() {
+            true => Vec::new(),
+            false => warnings(visit, &self.topic, &unencoded).await?,
         };
-        Ok(Submitted::Done(url + "?done=produce"))
-    };
-    forms::serve(visit, topic, json!({ "topic": topic }), Form { fields: FIELDS, view }, submit)
-        .await
+        Ok(RecordPreview { warnings, record, partition })
+    }
+
+    async fn apply(
+        &self,
+        visit: &Visit,
+        _: &Fields,
+        RecordPreview { record, partition, .. }: &RecordPreview,
+    ) -> Result<String, PageError> {
+        let session = visit.session().await?;
+        let produced = session.produce(&self.topic, *partition, record.clone()).await?;
+        let written = produced.partitions.first().filter(|_| visit.may_read_records);
+        let url = match written.and_then(|it| Some((it.partition, it.first_offset?))) {
+            Some((partition, offset)) if self.rights.allows(AclOperation::Read) => {
+                urls::record(&self.topic, partition, offset)
+            }
+            _ => urls::topic(&self.topic),
+        };
+        Ok(url + "?done=produce")
+    }
+
+    /// A schema that was registered after the warning changes these bytes.
+    fn promise(RecordPreview { record, .. }: &RecordPreview) -> impl Hash {
+        (&record.key, &record.value)
+    }
+
+    fn applies_at_once(preview: &RecordPreview) -> bool {
+        preview.warnings.is_empty()
+    }
+
+    fn heading(&self, visit: &Visit) -> Markup {
+        header(visit, &self.topic, self.rights)
+    }
+
+    fn inputs(&self, visit: &Visit, fields: &Fields) -> Markup {
+        html! {
+            (input(fields, "key", "Key", "none"))
+            (text_area(fields, "value", "Value", ""))
+            (checkbox(fields, "null", "Null value: deletes the key in a compacted topic"))
+            @if visit.schemas.is_some() {
+                div.pair {
+                    (input(fields, "key_schema", "Key schema", "auto"))
+                    (input(fields, "value_schema", "Value schema", "auto"))
+                    small.soft { (sentence(SCHEMA_HELP)) }
+                }
+            }
+            (text_area(fields, "headers", "Headers, one NAME=VALUE on each line", ""))
+            (input(fields, "partition", "Partition", "chosen by the key"))
+        }
+    }
+
+    fn show_preview(&self, _: &Visit, preview: &RecordPreview) -> Markup {
+        html! { @for warning in &preview.warnings { p.box.warning { (sentence(warning)) } } }
+    }
 }
 
 #[derive(PartialEq, Eq)]
@@ -76,7 +156,7 @@ fn record_of(form: &Fields) -> Result<NewRecord, PageError> {
         }
     };
     let key = Some(form.get("key")).filter(|key| !key.is_empty()).map(Vec::from);
-    let headers = forms::pairs(form, "headers", parse_pair)?.into_iter();
+    let headers = inputs::pairs(form, "headers", parse_pair)?.into_iter();
     let headers = headers.map(|(name, value)| (name, Some(value.into_bytes()))).collect();
     Ok(NewRecord { key, value, headers, ..NewRecord::default() })
 }
@@ -161,31 +241,4 @@ async fn read_sample(
         sample.add(visit.schemas.as_deref(), topic, &records).await;
     }
     Ok(())
-}
-
-fn view(visit: &Visit, data: &Value) -> Markup {
-    let form = &forms::submitted(visit);
-    let content = html! {
-        (input(form, "key", "Key", "none"))
-        (text_area(form, "value", "Value", ""))
-        (checkbox(form, "null", "Null value: deletes the key in a compacted topic"))
-        @if visit.schemas.is_some() {
-            div.pair {
-                (input(form, "key_schema", "Key schema", "auto"))
-                (input(form, "value_schema", "Value schema", "auto"))
-                small.soft { (hint(SCHEMA_HELP)) }
-            }
-        }
-        (text_area(form, "headers", "Headers, one NAME=VALUE on each line", ""))
-        (input(form, "partition", "Partition", "chosen by the key"))
-        button.primary { "Write the record" }
-    };
-    html! {
-        (header(visit, data))
-        @if !data["preview"].is_null() {
-            @let warnings = layout::warnings(&data["preview"]["warnings"]);
-            (forms::confirmation(visit, "Write it without a schema", warnings))
-        }
-        (forms::form(visit, "Produce a record", data, content))
-    }
 }

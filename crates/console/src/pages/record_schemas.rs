@@ -1,15 +1,15 @@
 //! Shows the schemas of one record. Only a user who can read a record gets to see them.
 
 use maud::{Markup, html};
-use serde_json::{Value, json};
-use tidelog_records::json::{canonical, indent};
+use serde::Serialize;
+use tidelog_records::{
+    RecordPart, SchemaId,
+    json::{canonical, indent},
+};
 
 use crate::{
-    html::{
-        items, string,
-        text::{block, coloured_json, name, sentence},
-    },
-    records::scan::Scan,
+    html::text::{block, coloured_json, name, sentence},
+    records::excerpt::RecordExcerpt,
     urls,
     visit::Visit,
 };
@@ -17,58 +17,91 @@ use crate::{
 /// A larger schema, with its references, is shown as it is. Formatting multiplies its size.
 pub(super) const FORMATTED_BYTES_MAX: usize = 256 << 10;
 
-/// Fetches the schemas of the scan's first record.
-pub(super) async fn fetch(visit: &Visit, topic: &str, scan: &Scan) -> Value {
-    let mut schemas = Vec::new();
-    for (codec, (part, id)) in visit.schemas.iter().cycle().zip(scan.first_schemas()) {
-        let mut schema = json!({ "part": part.name(), "id": id, "subject": *part.subject(topic) });
-        match codec.describe(topic, part, id).await {
-            Ok((text, references)) => {
-                let named = |(name, text)| json!({ "name": name, "text": text });
-                schema["text"] = text.into();
-                schema["references"] = references.into_iter().map(named).collect();
-            }
-            Err(why) => schema["problem"] = why.into(),
-        }
-        schemas.push(schema);
-    }
-    schemas.into()
+/// The schema of a record's key or value.
+#[derive(Serialize)]
+pub(super) struct RecordSchema {
+    part: &'static str,
+    id: SchemaId,
+    subject: String,
+    #[serde(flatten)]
+    content: SchemaContent,
 }
 
-pub(super) fn view(visit: &Visit, schemas: &Value) -> Markup {
+#[derive(Serialize)]
+#[serde(untagged)]
+enum SchemaContent {
+    Found { text: String, references: Vec<Reference> },
+    Missing { problem: String },
+}
+
+#[derive(Serialize)]
+struct Reference {
+    name: String,
+    text: String,
+}
+
+/// Fetches the schemas of a record's key and value.
+pub(super) async fn fetch(visit: &Visit, topic: &str, record: &RecordExcerpt) -> Vec<RecordSchema> {
+    let mut schemas = Vec::new();
+    let Some(codec) = &visit.schemas else { return schemas };
+    for part in RecordPart::BOTH {
+        let Some(schema) = record.field(part).and_then(|field| field.schema.as_ref()) else {
+            continue;
+        };
+        let content = match codec.describe(topic, part, schema.id).await {
+            Ok((text, references)) => {
+                let references =
+                    references.into_iter().map(|(name, text)| Reference { name, text });
+                SchemaContent::Found { text, references: references.collect() }
+            }
+            Err(problem) => SchemaContent::Missing { problem },
+        };
+        let subject = part.subject(topic).to_string();
+        schemas.push(RecordSchema { part: part.name(), id: schema.id, subject, content });
+    }
+    schemas
+}
+
+pub(super) fn view(visit: &Visit, schema: &RecordSchema) -> Markup {
+    let is_local = visit.schemas.as_ref().is_some_and(|codec| codec.is_local());
     html! {
-        @for schema in items(schemas) {
-            @let part = string(&schema["part"]);
-            @let texts = items(&schema["references"]).iter().chain([schema]);
-            @let bytes = texts.map(|it| string(&it["text"]).len()).sum::<usize>();
-            @let source = |text| source(string(text), bytes <= FORMATTED_BYTES_MAX);
-            section.card.schema id={ (part) "-schema" } {
-                div.heading {
-                    h2 { "The " (part) "'s " (label(&schema["id"])) }
-                    @if visit.schemas.as_ref().is_some_and(|it| it.is_local())
-                        && schema["id"].is_number()
-                    {
-                        @let id = schema["id"].to_string();
-                        @let query = [("id", &*id), ("subject", string(&schema["subject"]))];
-                        a href=(urls::with_query(&urls::page("schemas"), query)) { "Subjects" }
-                    }
+        section.card.schema id={ (schema.part) "-schema" } {
+            div.heading {
+                h2 { "The " (schema.part) "'s " (label(schema.id)) }
+                @if let (SchemaId::Number(id), true) = (schema.id, is_local) {
+                    @let id = id.to_string();
+                    @let query = [("id", &*id), ("subject", &*schema.subject)];
+                    a href=(urls::with_query(&urls::page("schemas"), query)) { "Subjects" }
                 }
-                @if schema["problem"].is_null() { (source(&schema["text"])) }
-                @else { p.reason { (sentence(&schema["problem"])) } }
-                @for reference in items(&schema["references"]) {
-                    details {
-                        summary { "Reference " (name(string(&reference["name"]))) }
-                        (source(&reference["text"]))
-                    }
-                }
+            }
+            @match &schema.content {
+                SchemaContent::Missing { problem } => p.reason { (sentence(problem)) },
+                SchemaContent::Found { text, references } => (with_references(text, references)),
+            }
+        }
+    }
+}
+
+fn with_references(text: &str, references: &[Reference]) -> Markup {
+    let bytes = text.len() + references.iter().map(|it| it.text.len()).sum::<usize>();
+    let is_formatted = bytes <= FORMATTED_BYTES_MAX;
+    html! {
+        (source(text, is_formatted))
+        @for reference in references {
+            details {
+                summary { "Reference " (name(&reference.name)) }
+                (source(&reference.text, is_formatted))
             }
         }
     }
 }
 
 /// Names a schema by its id or its GUID.
-pub(super) fn label(id: &Value) -> String {
-    format!("schema {}", id.as_str().map_or_else(|| id.to_string(), str::to_owned))
+pub(super) fn label(id: SchemaId) -> String {
+    match id {
+        SchemaId::Number(number) => format!("schema {number}"),
+        SchemaId::Guid(guid) => format!("schema {guid}"),
+    }
 }
 
 pub(super) fn source(text: &str, is_formatted: bool) -> Markup {

@@ -3,12 +3,15 @@
 use std::time::{Duration, Instant};
 
 use maud::{Markup, html};
-use serde_json::{Value, json};
+use serde::Serialize;
 use similar::{Algorithm, ChangeTag, capture_diff_slices_deadline, group_diff_ops};
-use tidelog_records::json::{canonical, indent};
+use tidelog_records::{
+    SchemaReference, StoredSchema,
+    json::{canonical, indent},
+};
 
 use super::record_schemas::FORMATTED_BYTES_MAX;
-use crate::html::{items, string, text::block};
+use crate::html::text::block;
 
 /// After this time, the rest of a difference is shown as removed and added.
 const TIME_MAX: Duration = Duration::from_millis(100);
@@ -17,13 +20,25 @@ const LINES_MAX: usize = 10_000;
 /// Enough to show the name of a field whose union has changed.
 const CONTEXT_LINES: usize = 4;
 
-/// Returns the earlier version as `from`, and the `lines`, each after `-`, `+` or a space. A line
-/// with `@` begins each group.
-pub(super) fn between(earlier: &Value, later: &Value) -> Value {
-    let texts = [earlier, later].map(|version| {
-        let references = items(&version["references"]).iter().map(|it| format!("\nreference {it}"));
-        indented(string(&version["schema"])) + &String::from_iter(references)
-    });
+/// The changes of a schema.
+#[derive(Serialize)]
+pub(super) struct Difference {
+    /// The earlier version.
+    pub from: i32,
+    /// Each line follows `-`, `+` or a space. A line with `@` begins each group.
+    lines: Vec<String>,
+}
+
+pub(super) fn between(
+    earlier: &StoredSchema,
+    schema: &str,
+    references: &[SchemaReference],
+) -> Difference {
+    let text = |schema: &str, references: &[SchemaReference]| {
+        let lines = references.iter().map(|reference| format!("\nreference {reference}"));
+        indented(schema) + &String::from_iter(lines)
+    };
+    let texts = [text(&earlier.schema, earlier.references()), text(schema, references)];
     let [old, new] = texts.each_ref().map(|text| Vec::from_iter(text.lines()));
     let deadline = Some(Instant::now() + TIME_MAX);
     let operations = capture_diff_slices_deadline(Algorithm::Myers, &old, &new, deadline);
@@ -37,7 +52,7 @@ pub(super) fn between(earlier: &Value, later: &Value) -> Value {
             ChangeTag::Equal => format!("  {}", change.value()),
         }))
     });
-    json!({ "from": earlier["version"], "lines": Vec::from_iter(lines.take(LINES_MAX)) })
+    Difference { from: earlier.version, lines: lines.take(LINES_MAX).collect() }
 }
 
 /// Indents a schema if it is JSON and not too large.
@@ -46,17 +61,13 @@ pub(super) fn indented(text: &str) -> String {
     json.map_or_else(|| text.trim_end().to_owned(), |json| indent(&json))
 }
 
-/// Renders nothing for null.
-pub(super) fn view(difference: &Value) -> Markup {
-    let lines = items(&difference["lines"]);
+pub(super) fn view(Difference { from, lines }: &Difference) -> Markup {
     html! {
-        @if !difference.is_null() {
-            section.card.schema #difference {
-                div.heading { h2 { "Changes from version " (difference["from"]) } }
-                @if lines.is_empty() { p.soft { "The texts and the references are equal." } }
-                @else { pre { @for line in lines { (line_view(string(line))) "\n" } } }
-                @if lines.len() == LINES_MAX { p.soft { "Further lines are left out." } }
-            }
+        section.card.schema #difference {
+            div.heading { h2 { "Changes from version " (from) } }
+            @if lines.is_empty() { p.soft { "The texts and the references are equal." } }
+            @else { pre { @for line in lines { (line_view(line)) "\n" } } }
+            @if lines.len() == LINES_MAX { p.soft { "Further lines are left out." } }
         }
     }
 }

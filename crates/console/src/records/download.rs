@@ -2,10 +2,16 @@
 
 use std::{collections::BTreeSet, io};
 
-use axum::body::Body;
+use axum::{body::Body, http::StatusCode};
 use futures_util::stream;
-use serde_json::json;
-use tidelog_admin::session::{Isolation, PartitionBuffer, Position};
+use serde::Serialize;
+use tidelog_admin::{
+    advice,
+    advice::{Advice, SuggestedCommand, suggest},
+    consume::partition_buffer::PartitionBuffer,
+    offset_argument::Position,
+    offset_lookup::Isolation,
+};
 use tidelog_records::{Formats, decode_each, fits_json_line, json_line};
 use tokio::{sync::mpsc, task::spawn_local};
 
@@ -15,9 +21,21 @@ use crate::{page::PageError, visit::Visit};
 /// The limit of a record's estimated line. A line is built on the thread that all pages share.
 const LINE_BYTES_MAX: usize = 16 << 20;
 
-/// Returns the body for these partitions and offsets, in their order and each once. It leaves out
-/// the records that no longer exist. A record that is too large becomes a line with an `error`, or
-/// an error page if it is the only one. A later error breaks the connection, so no partial file
+const MISSING: &str = "the record was deleted or compacted, or has never existed";
+const TOO_LARGE: &str = "the record is too large for a download";
+
+/// The line that stands in for a record.
+#[derive(Serialize)]
+struct Omission<'a> {
+    topic: &'a str,
+    partition: i32,
+    offset: i64,
+    error: Advice,
+}
+
+/// Returns the body for these partitions and offsets, in their order and each once. A record that
+/// no longer exists becomes a line with an `error`. So does one that is too large, unless it is the
+/// only one: that gives an error page. A later error breaks the connection, so no partial file
 /// looks complete.
 pub(crate) async fn start(
     visit: &Visit,
@@ -26,7 +44,7 @@ pub(crate) async fn start(
     formats: Formats,
 ) -> Result<Body, PageError> {
     if !(1..=RECORDS_PER_PAGE as usize).contains(&wanted.len()) {
-        let why = format!("expected 1 to {RECORDS_PER_PAGE} records; tidelog consume reads more");
+        let why = format!("expected 1 to {RECORDS_PER_PAGE} records");
         return Err(PageError::invalid("records", why));
     }
     let (slot, isolation) = (take_slot(visit)?, Isolation::ReadUncommitted);
@@ -34,28 +52,36 @@ pub(crate) async fn start(
     let only = Some(wanted[0].0).filter(|first| wanted.iter().all(|it| it.0 == *first));
     let logs = session.locate(topic, only, Position::End, isolation).await?;
     let mut seen = BTreeSet::new();
-    wanted.retain(|(partition, offset)| {
-        logs.get(partition).is_some_and(|(log, _)| (log.start..log.end).contains(offset))
-            && seen.insert((*partition, *offset))
-    });
+    wanted.retain(|record| seen.insert(*record));
     let is_single = wanted.len() == 1;
     let mut reader = session.into_reader(topic, isolation, Vec::new(), LIMITS);
     let (topic, schemas) = (topic.to_owned(), visit.schemas.clone());
+    let flags = visit.connection_flags();
     let (lines, mut queue) = mpsc::channel::<Result<String, PageError>>(1);
     spawn_local(async move {
         let _slot = slot;
         for (partition, offset) in wanted {
-            reader.add(PartitionBuffer::new(partition, offset, Some(offset + 1), offset + 1));
-            let (mut line, mut fetched) = (String::new(), Ok(()));
+            let omitted = |error| {
+                let omission = Omission { topic: &topic, partition, offset, error };
+                serde_json::to_string(&omission).expect("its keys are strings") + "\n"
+            };
+            if logs.get(&partition).is_some_and(|(log, _)| (log.start..log.end).contains(&offset)) {
+                reader.add(PartitionBuffer::new(partition, offset, Some(offset + 1), offset + 1));
+            }
+            let (mut line, mut fetched) = (omitted(MISSING.into()), Ok(()));
             while fetched.is_ok() && !reader.is_done() {
                 let Some(chunk) = reader.next_chunk() else {
                     fetched = reader.fetch().await.map_err(PageError::from);
                     continue;
                 };
                 if !chunk.records.iter().all(|it| fits_json_line(it, LINE_BYTES_MAX)) {
-                    match refuse(&topic, (partition, offset), is_single) {
-                        Ok(refusal) => line = refusal,
-                        Err(error) => fetched = Err(error),
+                    let command = consume_one(&topic, partition, offset).with_flags(&flags);
+                    let tip = advice![command, " prints it"];
+                    match is_single {
+                        true => {
+                            fetched = Err(PageError::new(StatusCode::BAD_REQUEST, TOO_LARGE, tip))
+                        }
+                        false => line = omitted(advice![TOO_LARGE, "; ", tip]),
                     }
                     continue;
                 }
@@ -81,19 +107,8 @@ pub(crate) async fn start(
     })))
 }
 
-/// Returns the line that replaces a record that is too large, or the error if it is the only one.
-fn refuse(
-    topic: &str,
-    (partition, offset): (i32, i64),
-    is_single: bool,
-) -> Result<String, PageError> {
-    let why = format!(
-        "the record is too large for a download; `tidelog consume -p {partition} --from {offset} \
-         -n 1 --read-uncommitted -o json -- {topic}` prints it"
-    );
-    if is_single {
-        return Err(PageError::invalid("records", why));
-    }
-    let line = json!({ "topic": topic, "partition": partition, "offset": offset, "error": why });
-    Ok(format!("{line}\n"))
+/// Suggests the command that prints one record in full.
+pub(crate) fn consume_one(topic: &str, partition: i32, offset: i64) -> SuggestedCommand {
+    let record = format!("-p {partition} --from {offset} -n 1 --read-uncommitted -o json");
+    suggest("consume").operand(topic).words(record)
 }

@@ -1,39 +1,74 @@
 //! Copies the beginning of a decoded record, as a page shows it.
 
-use serde_json::{Value, json};
-use tidelog_admin::session::TransactionMark;
-use tidelog_records::{
-    Content, DecodedRecord, Field, FieldSchema, Format, RecordPart, SchemaId, hex, json::indent,
-};
+use serde::{Serialize, Serializer};
+use tidelog_admin::consume::partition_buffer::TransactionMark;
+use tidelog_records::{Content, DecodedRecord, Field, FieldSchema, Format, RecordPart, hex, json};
 
 /// What a header counts against the limit apart from its bytes, so that empty ones count too.
 const HEADER_OVERHEAD_BYTES: usize = 128;
 
 /// What is shown of a record. It keeps no fetched batch in memory.
-pub(super) struct RecordExcerpt {
-    timestamp_ms: i64,
-    mark: Option<TransactionMark>,
-    key: Option<Excerpt>,
-    value: Option<Excerpt>,
-    headers: Vec<(Excerpt, Option<Excerpt>)>,
-    headers_omitted: usize,
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct RecordExcerpt {
+    pub partition: i32,
+    pub offset: i64,
+    #[serde(rename = "timestamp")]
+    pub timestamp_ms: i64,
+    pub transaction: Option<Transaction>,
+    pub key: Option<Excerpt>,
+    pub value: Option<Excerpt>,
+    pub headers: Vec<HeaderExcerpt>,
+    pub headers_omitted: usize,
 }
 
-/// The beginning of a field. It is formatted only if its record stays on the page.
-struct Excerpt {
-    format: &'static str,
-    start: Vec<u8>,
-    is_truncated: bool,
+/// Why `read_committed` would hide a record.
+#[derive(Debug, Clone, Copy, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Transaction {
+    Aborted,
+    Uncommitted,
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct HeaderExcerpt {
+    pub name: Excerpt,
+    pub value: Option<Excerpt>,
+}
+
+/// The beginning of a field.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Excerpt {
+    #[serde(flatten)]
+    pub start: FieldStart,
+    /// The text of a whole JSON value as it is stored, or as its schema has decoded it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stored_text: Option<String>,
+    #[serde(rename = "truncated")]
+    pub is_truncated: bool,
     /// The field's size before decoding.
-    bytes: usize,
-    schema: Option<FieldSchema>,
-    problem: Option<String>,
+    pub bytes: usize,
+    pub schema_type: Option<&'static str>,
+    pub schema: Option<FieldSchema>,
+    pub problem: Option<String>,
+}
+
+/// The first bytes of a field. They are formatted only if their record stays on the page.
+#[derive(Debug, Clone, Serialize)]
+#[serde(tag = "format", content = "text", rename_all = "lowercase")]
+pub(crate) enum FieldStart {
+    Text(String),
+    #[serde(serialize_with = "indented")]
+    Json(String),
+    Integer(String),
+    #[serde(serialize_with = "as_hex")]
+    Hex(Vec<u8>),
 }
 
 impl RecordExcerpt {
     /// Copies up to `bytes_max` of the key, of the value, and of all headers together.
     pub fn new(
         record: &DecodedRecord<'_>,
+        partition: i32,
         mark: Option<TransactionMark>,
         bytes_max: usize,
     ) -> RecordExcerpt {
@@ -43,12 +78,18 @@ impl RecordExcerpt {
         {
             let size = name.len() + value.as_deref().map_or(0, <[u8]>::len);
             let excerpt = |bytes: &[u8]| Excerpt::new(&Field::new(bytes, Format::Auto), left);
-            headers.push((excerpt(&name), value.as_deref().map(excerpt)));
+            let value = value.as_deref().map(excerpt);
+            headers.push(HeaderExcerpt { name: excerpt(&name), value });
             left = left.saturating_sub(HEADER_OVERHEAD_BYTES + size);
         }
         RecordExcerpt {
+            partition,
+            offset: record.raw.info.offset.0,
             timestamp_ms: record.raw.info.timestamp_ms,
-            mark,
+            transaction: mark.map(|mark| match mark {
+                TransactionMark::Aborted => Transaction::Aborted,
+                TransactionMark::Uncommitted => Transaction::Uncommitted,
+            }),
             key: record.key.as_ref().map(|key| Excerpt::new(key, bytes_max)),
             value: record.value.as_ref().map(|value| Excerpt::new(value, bytes_max)),
             headers,
@@ -56,75 +97,70 @@ impl RecordExcerpt {
         }
     }
 
-    /// Returns the schema ids of the key and the value, where they have one.
-    pub fn schemas(&self) -> Vec<(RecordPart, SchemaId)> {
-        let fields = RecordPart::BOTH.into_iter().zip([&self.key, &self.value]);
-        fields.filter_map(|(part, it)| Some((part, it.as_ref()?.schema.as_ref()?.id))).collect()
-    }
-
-    pub fn to_json(&self, partition: i32, offset: i64) -> Value {
-        let field = |field: &Option<Excerpt>| field.as_ref().map(Excerpt::to_json);
-        let headers = self.headers.iter();
-        let headers = headers.map(|it| json!({ "name": it.0.to_json(), "value": field(&it.1) }));
-        let transaction = self.mark.map(|mark| match mark {
-            TransactionMark::Aborted => "aborted",
-            TransactionMark::Uncommitted => "uncommitted",
-        });
-        json!({
-            "partition": partition,
-            "offset": offset,
-            "timestamp": self.timestamp_ms,
-            "transaction": transaction,
-            "key": field(&self.key),
-            "value": field(&self.value),
-            "headers": Value::from_iter(headers),
-            "headers_omitted": self.headers_omitted,
-        })
+    /// Returns the key or the value, unless it is null.
+    pub fn field(&self, part: RecordPart) -> Option<&Excerpt> {
+        match part {
+            RecordPart::Key => self.key.as_ref(),
+            RecordPart::Value => self.value.as_ref(),
+        }
     }
 }
 
 impl Excerpt {
     fn new(field: &Field<'_>, bytes_max: usize) -> Excerpt {
-        let number;
-        let (format, whole, end) = match &field.content {
-            Content::Text(text) => ("text", text.as_bytes(), text.floor_char_boundary(bytes_max)),
-            Content::Json(json) => ("json", json.as_bytes(), json.floor_char_boundary(bytes_max)),
-            Content::Hex => ("hex", field.bytes, field.bytes.len().min(bytes_max)),
-            Content::Integer(value) => {
-                number = value.to_string();
-                ("integer", number.as_bytes(), number.len())
+        let cut = |text: &str| text[..text.floor_char_boundary(bytes_max)].to_owned();
+        let (start, length) = match &field.content {
+            Content::Text(text) => (FieldStart::Text(cut(text)), text.len()),
+            Content::Json(json) => (FieldStart::Json(cut(json)), json.len()),
+            Content::Integer(value) => (FieldStart::Integer(value.to_string()), 0),
+            Content::Hex => {
+                let start = &field.bytes[..field.bytes.len().min(bytes_max)];
+                (FieldStart::Hex(start.to_vec()), field.bytes.len())
             }
         };
+        let stored_text = match &field.content {
+            Content::Json(_) if length.max(field.bytes.len()) > bytes_max => None,
+            Content::Json(_) if json::canonical(field.bytes).is_ok() => {
+                String::from_utf8(field.bytes.to_vec()).ok()
+            }
+            Content::Json(decoded) => Some(decoded.to_string()),
+            _ => None,
+        };
         Excerpt {
-            format,
-            start: whole[..end].to_vec(),
-            is_truncated: end < whole.len(),
+            start,
+            stored_text,
+            is_truncated: length > bytes_max,
             bytes: field.bytes.len(),
+            schema_type: field.schema.as_ref().and_then(|schema| schema.format),
             schema: field.schema.clone(),
             problem: field.problem.clone(),
         }
     }
+}
 
-    fn to_json(&self) -> Value {
-        let text = match self.format {
-            "hex" => hex(&self.start),
-            "json" => indent(&String::from_utf8_lossy(&self.start)),
-            _ => String::from_utf8_lossy(&self.start).into_owned(),
-        };
-        json!({
-            "format": self.format,
-            "text": text,
-            "bytes": self.bytes,
-            "truncated": self.is_truncated,
-            "schema_type": self.schema.as_ref().and_then(|schema| schema.format),
-            "schema": self.schema,
-            "problem": self.problem,
-        })
+impl FieldStart {
+    /// Returns the text that a page shows.
+    pub fn text(&self) -> String {
+        match self {
+            FieldStart::Text(text) | FieldStart::Integer(text) => text.clone(),
+            FieldStart::Json(compact) => json::indent(compact),
+            FieldStart::Hex(bytes) => hex(bytes),
+        }
     }
+}
+
+fn indented<S: Serializer>(compact: &str, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&json::indent(compact))
+}
+
+fn as_hex<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&hex(bytes))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -134,9 +170,17 @@ mod tests {
             ("aü".as_bytes(), 2, "text", "a"),
             (b"{\"a\" : \"long\"}", 8, "json", "{\n  \"a\": \"lo"),
         ] {
-            let shown = Excerpt::new(&Field::new(bytes, Format::Auto), bytes_max).to_json();
+            let shown = json!(Excerpt::new(&Field::new(bytes, Format::Auto), bytes_max));
             assert_eq!([&shown["format"], &shown["text"]], [format, text]);
             assert_eq!(shown["truncated"], true);
         }
+    }
+
+    #[test]
+    fn json_keeps_its_stored_text() {
+        let stored = "{\"a\":\r\n\"\\u00e9\"}";
+        let excerpt = Excerpt::new(&Field::new(stored.as_bytes(), Format::Auto), 100);
+        assert_eq!(excerpt.start.text(), "{\n  \"a\": \"é\"\n}");
+        assert_eq!(excerpt.stored_text.as_deref(), Some(stored));
     }
 }

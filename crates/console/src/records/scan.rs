@@ -3,13 +3,19 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::http::StatusCode;
-use serde_json::{Value, json};
-use tidelog_admin::session::{
-    Chunk, FailedPartition, Isolation, OffsetRange, PartitionBuffer, Position, ReadLimits, Reader,
-    count,
+use tidelog_admin::{
+    advice,
+    advice::{Advice, suggest},
+    consume::{
+        partition_buffer::PartitionBuffer,
+        topic_reader::{Chunk, FailedPartition, ReadLimits, Reader},
+    },
+    offset_argument::Position,
+    offset_lookup::{Isolation, OffsetRange},
+    text::count,
 };
 use tidelog_protocol::batch::record_iterator::KeyedRecord;
-use tidelog_records::{Filter, Formats, RecordPart, SchemaCodec, SchemaId, decode_each};
+use tidelog_records::{Filter, Formats, SchemaCodec, decode_each};
 use tokio::{
     task::yield_now,
     time::{Instant, sleep, timeout_at},
@@ -17,6 +23,7 @@ use tokio::{
 
 use super::{
     excerpt::RecordExcerpt,
+    results::{ScanResults, ScanState},
     selection::{Keep, Selection},
 };
 use crate::{UserSession, page::PageError, urls, user_slots::Slot, visit::Visit};
@@ -191,20 +198,20 @@ impl Scan {
     }
 
     pub fn is_running(&self) -> bool {
-        self.state() == "running"
+        self.state() == ScanState::Running
     }
 
-    fn state(&self) -> &'static str {
+    fn state(&self) -> ScanState {
         if self.error.is_some() {
-            "failed"
+            ScanState::Failed
         } else if self.reader.is_done() {
-            "finished"
+            ScanState::Finished
         } else if self.bytes() >= BYTES_MAX {
-            "byte_limit"
+            ScanState::ByteLimit
         } else if Instant::now() >= self.deadline {
-            "time_limit"
+            ScanState::TimeLimit
         } else {
-            "running"
+            ScanState::Running
         }
     }
 
@@ -310,7 +317,7 @@ impl Scan {
                 if !is_match && let Some(problem) = record.problems().next() {
                     self.undecoded.get_or_insert_with(|| (0, problem.to_owned())).0 += 1;
                 }
-                is_match.then(|| RecordExcerpt::new(record, mark, bytes_max))
+                is_match.then(|| RecordExcerpt::new(record, partition, mark, bytes_max))
             };
             if let Some(done) = self.selection.offer((time, partition, info.offset.0), matched) {
                 self.reader.remove(done);
@@ -319,13 +326,8 @@ impl Scan {
         .await;
     }
 
-    /// Returns the schema ids of the page's first record.
-    pub fn first_schemas(&self) -> Vec<(RecordPart, SchemaId)> {
-        self.selection.records().first().map(|(_, _, record)| record.schemas()).unwrap_or_default()
-    }
-
-    /// Returns the records and the progress so far, with the `cursor` at which to continue.
-    pub fn to_json(&self) -> Value {
+    /// Returns the records and the progress so far.
+    pub fn results(&self, visit: &Visit) -> ScanResults {
         let mut next = BTreeMap::from_iter(self.reader.unfinished());
         let unread: i64 = next
             .iter()
@@ -339,47 +341,56 @@ impl Scan {
         let can_continue =
             !next.is_empty() && (self.kind != ScanKind::Newest || self.reader.is_done());
         let mut cursor = can_continue.then(|| urls::encode_offsets(next));
-        let mut notes = self.reader.notes.clone();
-        let has_found_nothing = self.selection.is_empty() && self.read_records > 0;
-        notes.extend(self.filter.mistake());
-        notes.extend(self.filter.suggestion().filter(|_| has_found_nothing));
-        notes.extend(self.lacks_registry.then(|| {
-            "some records have a schema id: set `console.schema.registry.url` to decode them"
-                .to_owned()
-        }));
-        notes.extend(self.undecoded.iter().map(|(number, why)| {
-            let records = count(*number, "record");
-            format!("{records} could not be decoded, so matches may be missing. First error: {why}")
-        }));
-        notes.extend(self.blocked.iter().map(|partitions| {
-            format!("an open transaction hides the newest records of {partitions}")
-        }));
-        for FailedPartition { partition, offset, why } in self.reader.failed.iter().take(NOTES_MAX)
-        {
-            notes.push(format!(
-                "partition {partition} was not read from offset {offset} on: {why}. Try `tidelog \
-                 consume`, which has higher limits"
-            ));
-        }
+        let mut notes = self.notes();
         if cursor.take_if(|cursor| cursor.len() > CURSOR_BYTES_MAX).is_some() {
-            notes.push(
+            notes.push(advice![
                 "this topic has too many partitions for paging: choose one partition or a start \
                  time to see other records"
-                    .to_owned(),
-            );
+            ]);
         }
-        let records = self.selection.records().into_iter();
-        let records = records.map(|(partition, offset, record)| record.to_json(partition, offset));
-        json!({
-            "state": self.state(),
-            "is_newest": self.kind == ScanKind::Newest,
-            "progress": (self.kind != ScanKind::Tail).then_some(progress),
-            "read_records": self.read_records,
-            "read_bytes": self.bytes(),
-            "records": Value::from_iter(records),
-            "cursor": cursor,
-            "notes": notes,
-            "error": self.error.as_ref().map(PageError::to_json),
-        })
+        let flags = visit.connection_flags();
+        let records = self.selection.records().into_iter().map(|(_, _, record)| record.clone());
+        ScanResults {
+            state: self.state(),
+            is_newest: self.kind == ScanKind::Newest,
+            progress: (self.kind != ScanKind::Tail).then_some(progress),
+            read_records: self.read_records,
+            read_bytes: self.bytes(),
+            records: records.collect(),
+            cursor,
+            notes: notes.into_iter().map(|note| note.with_flags(&flags)).collect(),
+            error: self.error.clone().map(|error| error.for_user(visit)),
+        }
+    }
+
+    fn notes(&self) -> Vec<Advice> {
+        let mut notes = Vec::from_iter(self.reader.notes.iter().cloned().map(Advice::from));
+        let has_found_nothing = self.selection.is_empty() && self.read_records > 0;
+        notes.extend(self.filter.mistake().map(Advice::from));
+        notes.extend(self.filter.suggestion().filter(|_| has_found_nothing).map(Advice::from));
+        if self.lacks_registry {
+            let text =
+                "some records have a schema id: set `console.schema.registry.url` to decode them";
+            notes.push(text.into());
+        }
+        if let Some((number, why)) = &self.undecoded {
+            let records = count(*number, "record");
+            let text = "could not be decoded, so matches may be missing. First error:";
+            notes.push(format!("{records} {text} {why}").into());
+        }
+        if let Some(partitions) = &self.blocked {
+            let text = format!("an open transaction hides the newest records of {partitions}");
+            notes.push(text.into());
+        }
+        for FailedPartition { partition, offset, why } in self.reader.failed.iter().take(NOTES_MAX)
+        {
+            let consume = suggest("consume").operand(&self.topic);
+            notes.push(advice![
+                format!("partition {partition} was not read from offset {offset} on: {why}. Try "),
+                consume.words(format!("-p {partition} --from {offset}")),
+                ", which has higher limits"
+            ]);
+        }
+        notes
     }
 }

@@ -37,6 +37,8 @@ struct ConsoleState {
     stage: Arc<NodeStatus>,
     /// Whether a listener has users with passwords or tokens.
     has_logins: bool,
+    /// Whether clients need TLS or a login at the address that the console shows.
+    needs_client_file: bool,
     schemas: Arc<OnceLock<RunningRegistry>>,
 }
 
@@ -65,11 +67,16 @@ pub fn routes(
         .extend(sockets.addresses.iter().filter_map(|it| Some(it.advertised.clone()?.host)));
     let console = Console::new(config);
     let has_logins = sockets.has_logins();
+    // The console shows the first advertised listener.
+    let listener = sockets.addresses.iter().find(|listener| listener.advertised.is_some());
+    let protocol = listener.map(|listener| listener.config.security_protocol);
+    let needs_client_file = protocol.is_some_and(|it| it.has_tls() || it.has_sasl());
     let routes = Router::new()
         .route("/console", any(Redirect::temporary(HOME)))
         .route(HOME, any(serve))
         .route("/console/{*page}", any(serve));
-    Some(routes.with_state(Arc::new(ConsoleState { console, access, stage, has_logins, schemas })))
+    let state = ConsoleState { console, access, stage, has_logins, needs_client_file, schemas };
+    Some(routes.with_state(Arc::new(state)))
 }
 
 fn console_config(settings: &BrokerSettings, ip: IpAddr, connections_max: usize) -> ConsoleConfig {
@@ -118,6 +125,7 @@ async fn serve(
             name: (!principal.is_anonymous()).then(|| principal.as_str().to_owned()),
             can_log_in: state.has_logins && reader.is_private(),
             server: broker.relay_address(),
+            needs_client_file: state.needs_client_file,
             relay: Arc::new(UserRelay { broker, user: (identity, client), login }),
         })
     };
@@ -177,6 +185,11 @@ impl Relay for UserRelay {
 impl UserSession for UserRelay {
     fn has_ended(&self) -> bool {
         self.login.as_ref().is_some_and(|login| self.broker.has_login_ended(login))
+    }
+
+    fn may_create_topics(&self) -> bool {
+        let (identity, client) = &self.user;
+        self.broker.may_create_topics(identity, client.ip())
     }
 }
 

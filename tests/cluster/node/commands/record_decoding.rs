@@ -105,7 +105,12 @@ fn what_cannot_be_decoded_is_hex_with_a_reason_and_the_other_records_are_decoded
     assert!(registry.requests() - requests < repeated_misses.len(), "misses are not cached");
 
     let (status, lines) = console.get("topics/t/records/download?records=0.7_0.1_0.99_7.0");
-    assert_eq!((status, json_lines(&lines)), (200, json!([printed[7], printed[1]])));
+    let missing = |partition, offset| {
+        let error = "the record was deleted or compacted, or has never existed";
+        json!({ "topic": "t", "partition": partition, "offset": offset, "error": error })
+    };
+    let expected = json!([printed[7], printed[1], missing(0, 99), missing(7, 0)]);
+    assert_eq!((status, json_lines(&lines)), (200, expected));
     assert_eq!(console.get("topics/t/records/download").0, 400);
 }
 
