@@ -11,6 +11,7 @@ mod priorities;
 mod stored_aborts;
 mod tombstone_retention;
 mod transactions;
+mod write_cost;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -43,6 +43,11 @@ impl OffsetMap {
         used_max(self.slots_max)
     }
 
+    /// Returns the memory that the map has now.
+    pub(crate) fn bytes(&self) -> u64 {
+        (self.slots.len() * SLOT_BYTES) as u64
+    }
+
     /// Returns how many more keys are guaranteed to fit.
     pub(crate) fn remaining_capacity(&self) -> usize {
         self.capacity() - self.used

@@ -10,6 +10,9 @@ use crate::{common::compaction::CompactionConfig, files::segment::SegmentInfo};
 /// The maximum offset span of a segment: its offsets are stored as 32-bit values relative to its
 /// base offset.
 const OFFSETS_MAX: i64 = i32::MAX as i64;
+/// A pass for tombstones also takes a dirty range above `min.cleanable.dirty.ratio` divided by
+/// this.
+const EARLY_RATIO_DIVISOR: f64 = 5.0;
 
 /// The offsets that bound the cleanable part of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +52,12 @@ impl DirtyRange {
     /// Returns whether the log is overdue or dirty enough to be compacted.
     pub(crate) fn is_due(&self, limits: &CompactionConfig) -> bool {
         self.is_overdue || self.ratio > limits.min_dirty_ratio
+    }
+
+    /// Returns whether a pass that is due only for its tombstones compacts this range too. The
+    /// range's own tombstones then start another pass, so a small one would keep a log busy.
+    pub(crate) fn joins_tombstone_pass(&self, limits: &CompactionConfig) -> bool {
+        self.ratio > limits.min_dirty_ratio / EARLY_RATIO_DIVISOR
     }
 }
 

@@ -104,7 +104,8 @@ fn a_pass_deletes_the_files_that_it_has_replaced_when_it_needs_their_space() {
 #[test]
 fn a_pass_without_room_leaves_the_rest_of_the_disk_and_backs_off_and_is_reported() {
     let mut test = Test::new(7000, 0.0);
-    [0, 50, 100, 150, 200].into_iter().for_each(|first_key| assert!(test.append(first_key)));
+    // One key is repeated, because a segment that stays as it is needs no room.
+    [0, 49, 100, 150, 200].into_iter().for_each(|first_key| assert!(test.append(first_key)));
     test.leave_free(9000);
     let failures = [(); 5].map(|()| {
         test.compact();

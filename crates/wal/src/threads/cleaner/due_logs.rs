@@ -57,8 +57,16 @@ impl Cleaner {
             }
             looks_for_tombstones = self.schedules[&log.id].tombstones == KeptTombstones::Unknown;
         }
+        let compacts_dirty_range = is_dirty_due || dirty.joins_tombstone_pass(&limits);
         let LogSurvey { truncation_count, segments, .. } = survey;
-        Some(DueLog { limits, truncation_count, dirty, segments, looks_for_tombstones })
+        Some(DueLog {
+            limits,
+            looks_for_tombstones,
+            compacts_dirty_range,
+            truncation_count,
+            dirty,
+            segments,
+        })
     }
 
     /// Returns `None` if nothing can be compacted now.

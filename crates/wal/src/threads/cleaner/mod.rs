@@ -7,6 +7,8 @@
 mod due_logs;
 mod pass;
 mod pass_outcome;
+mod postponed_passes;
+mod segment_rewrite;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -25,6 +27,7 @@ use self::{
     due_logs::sealed_end,
     pass::{CleanerPass, PassContext, WaitingTombstones},
     pass_outcome::{PassError, PassProgress},
+    postponed_passes::PostponedPasses,
 };
 use crate::{
     common::{
@@ -116,6 +119,9 @@ struct CleanerRun {
     /// The logs still to be compacted: the internal ones first, and otherwise the dirtiest.
     due: VecDeque<Arc<LogInner>>,
     pass: Option<CleanerPass>,
+    postponed: PostponedPasses,
+    /// Whether a pass has completed since the run last requested a checkpoint.
+    has_unrecorded_pass: bool,
     /// The logs whose active segment the spill thread is to seal, with their earlier sealed end.
     sealing: Vec<(TopicIdPartition, Offset)>,
 }
@@ -129,6 +135,27 @@ struct LogScan {
 }
 
 impl CleanerRun {
+    fn new(time: CompactionTime, began: Duration, due: VecDeque<Arc<LogInner>>) -> CleanerRun {
+        CleanerRun {
+            time,
+            began,
+            due,
+            pass: None,
+            postponed: PostponedPasses::default(),
+            has_unrecorded_pass: false,
+            sealing: Vec::new(),
+        }
+    }
+
+    fn is_done(&self) -> bool {
+        self.pass.is_none() && self.due.is_empty() && self.postponed.is_empty()
+    }
+
+    /// Returns whether a pass over a user's topic has begun and not ended.
+    fn has_user_pass(&self) -> bool {
+        self.pass.iter().chain(self.postponed.iter()).any(|pass| !pass.log.settings().is_internal)
+    }
+
     /// Returns the current time, rounded down to whole seconds since the run began. A run over
     /// large logs takes hours, and a late pass must count its delete horizons from its own start.
     fn time_at(&self, now: Duration) -> CompactionTime {
@@ -187,7 +214,10 @@ impl Cleaner {
         };
         let Some(pass) = run.pass.as_mut() else {
             run.pass = self.next_pass(&mut run);
-            if run.pass.is_none() && run.due.is_empty() {
+            if run.is_done() {
+                if mem::take(&mut run.has_unrecorded_pass) {
+                    self.shared.spill.request_checkpoint();
+                }
                 self.export_delay(run.time_at(began));
                 self.run = self.interrupted.take();
                 if self.run.is_some() {
@@ -224,14 +254,14 @@ impl Cleaner {
         if self.run.is_some() {
             self.export_delay(time);
         }
-        if pass.is_some_and(|pass| !pass.log.settings().is_internal) {
+        if self.run.as_ref().is_some_and(CleanerRun::has_user_pass) {
             let mut due = VecDeque::from(self.shared.logs.all());
             due.retain(|log| {
                 log.settings().is_internal && self.find_due(log, time.expiry_ms).is_some()
             });
             let began = sync::elapsed(self.started);
             assert!(self.interrupted.is_none(), "a compaction run was interrupted twice");
-            let run = CleanerRun { time, began, due, pass: None, sealing: Vec::new() };
+            let run = CleanerRun::new(time, began, due);
             if !run.due.is_empty() {
                 self.interrupted = self.run.replace(run);
             }
@@ -266,6 +296,9 @@ impl Cleaner {
                 return Ok(Step::Worked);
             }
             Ok(PassProgress::Waiting) => return Ok(Step::Backoff),
+            Ok(PassProgress::NeedsCheckpoint) => {
+                run.postponed.push(run.pass.take().expect("only a pass in progress can wait"));
+            }
             Ok(PassProgress::NeedsSpace) => {
                 self.awaits_space = true;
                 let requests = RemoverRequests { release_space: true, ..Default::default() };
@@ -278,6 +311,7 @@ impl Cleaner {
                 self.waiting.remove(&pass.log.id);
                 self.waiting.extend(pass.expired.waiting.map(|waiting| (pass.log.id, waiting)));
                 self.on_done(pass, pass.covers_dirty_range());
+                run.has_unrecorded_pass = true;
             }
             Ok(PassProgress::NothingToRemove) => {
                 let pass = run.pass.as_ref().expect("only a pass in progress can complete");
@@ -338,7 +372,7 @@ impl Cleaner {
                 );
             }
         }
-        match pass.abandon() {
+        match pass.abandon(&*self.shared.fs) {
             Err(DiskError::Fatal(fatal)) => Err(fatal),
             Err(error) => {
                 let partition = self.shared.config.names.partition(pass.log.id);
@@ -352,12 +386,12 @@ impl Cleaner {
         }
     }
 
-    /// Abandons the pass in progress and deletes its partial output. The next startup would also
+    /// Abandons the passes that have begun, and deletes their output. The next startup would also
     /// delete that output.
     fn stop(&mut self) -> Result<Step, Fatal> {
         let runs = self.run.take().into_iter().chain(self.interrupted.take());
-        for mut pass in runs.filter_map(|run| run.pass) {
-            if let Err(DiskError::Fatal(fatal)) = pass.abandon() {
+        for mut pass in runs.flat_map(|run| run.postponed.into_passes().chain(run.pass)) {
+            if let Err(DiskError::Fatal(fatal)) = pass.abandon(&*self.shared.fs) {
                 return Err(fatal);
             }
         }
@@ -383,7 +417,7 @@ impl Cleaner {
         self.due_since_ms = due.iter().map(|log| since_ms(log.id)).collect();
         self.failing.retain(|id, _| self.due_since_ms.contains_key(id));
         due.retain(|log| !self.schedules.get_mut(&log.id).is_some_and(LogSchedule::skips_run));
-        Some(CleanerRun { time, began, due, pass: None, sealing })
+        Some(CleanerRun { sealing, ..CleanerRun::new(time, began, due) })
     }
 
     fn scan_logs(&mut self, now_ms: i64) -> LogScan {
@@ -418,7 +452,7 @@ impl Cleaner {
     /// Continues the paused run with the logs that have become due by being sealed.
     fn resume_run(&mut self) -> Option<CleanerRun> {
         let mut run = self.paused.take()?;
-        assert!(run.pass.is_none() && run.due.is_empty(), "a compaction run paused with work left");
+        assert!(run.is_done(), "a compaction run paused with work left");
         let now_ms = run.time_at(sync::elapsed(self.started)).expiry_ms;
         run.sealing.retain(|(id, earlier_end)| {
             let Some(log) = self.shared.logs.lock().get(id).cloned() else { return false };
@@ -462,7 +496,16 @@ impl Cleaner {
         self.shared.metrics.cleaner_tombstone_wait.set(waited_ms / 1000);
     }
 
+    /// Continues a postponed pass, or begins one over the next due log.
     fn next_pass(&self, run: &mut CleanerRun) -> Option<CleanerPass> {
+        let next_bytes = run.due.front().map(|log| log.size_bytes());
+        if run.postponed.release(next_bytes, self.free_bytes) {
+            run.has_unrecorded_pass = false;
+            self.shared.spill.request_checkpoint();
+        }
+        if let Some(pass) = run.postponed.pop_released() {
+            return Some(pass);
+        }
         let log = run.due.pop_front()?;
         let time = run.time_at(sync::elapsed(self.started));
         let due = self.find_due(&log, time.expiry_ms)?;
@@ -493,7 +536,7 @@ mod tests {
     fn a_late_pass_uses_the_current_time() {
         let began = Duration::from_secs(50);
         let time = CompactionTime::at(1_000_000);
-        let run = CleanerRun { time, began, due: VecDeque::new(), pass: None, sealing: Vec::new() };
+        let run = CleanerRun::new(time, began, VecDeque::new());
         for (later_ms, now_ms) in [(0, 1_000_000), (999, 1_000_000), (7_200_000, 8_200_000)] {
             assert_eq!(
                 run.time_at(began + Duration::from_millis(later_ms)),

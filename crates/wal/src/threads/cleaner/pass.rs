@@ -9,10 +9,13 @@ use std::{
     sync::Arc,
 };
 
-use tidelog_journal::error::DiskError;
+use tidelog_journal::{env::FileSystem, error::DiskError};
 use tidelog_types::{Entry, LeaderEpoch, Offset, transaction_messages::EndTxnMarker};
 
-use super::pass_outcome::{PassError, PassProgress};
+use super::{
+    pass_outcome::{PassError, PassProgress},
+    segment_rewrite::{RewriteStep, SegmentRewrite},
+};
 use crate::{
     common::{
         compaction::{
@@ -49,6 +52,8 @@ use crate::{
 
 /// The most bytes read in one step.
 const STEP_BYTES: u64 = 1 << 20;
+/// An estimate of what even the smallest pass holds, besides its offset map and its records.
+const PASS_OVERHEAD_BYTES: u64 = 8 << 10;
 /// The number of keys hashed before the first lookup; a batch may have millions. Smaller in tests,
 /// so that most batches need several chunks.
 const KEYS_AT_ONCE: usize = if cfg!(test) { 2 } else { 1024 };
@@ -98,7 +103,7 @@ pub(super) struct CleanerPass {
     stage: PassStage,
     decompressed: DecompressedBatch,
     /// Scratch space for the hashes of one chunk of the current batch's keys.
-    hashes: Box<[Option<KeyHash>; KEYS_AT_ONCE]>,
+    hashes: Vec<Option<KeyHash>>,
     keeps: Vec<bool>,
 }
 
@@ -135,21 +140,11 @@ enum PassStage {
     /// Reading the compacted part from this offset on, to see whether a pass is needed at all.
     FindingTombstones(Offset),
     BuildingOffsetMap,
-    /// Waiting for a checkpoint to record that the log may have holes.
-    AwaitingCheckpoint,
     Writing(Box<SegmentRewrite>),
+    /// Waiting for a checkpoint to record the holes and the removed tombstones of this segment.
+    AwaitingCheckpoint(Box<CompactedSegment>),
     /// Waiting for the spill thread to swap in a compacted segment.
     AwaitingSwap,
-}
-
-struct SegmentRewrite {
-    group: SegmentGroup,
-    writer: CompactedWriter,
-    next: Offset,
-    /// Whether the output differs from the original segments, so that a swap is needed.
-    has_changed: bool,
-    /// Whether the remover has deleted the waiting files for this output.
-    has_released_space: bool,
 }
 
 /// A log that is due for a pass.
@@ -157,6 +152,8 @@ pub(super) struct DueLog {
     pub(super) limits: CompactionConfig,
     /// Whether the pass is needed only if the log has a removable tombstone, which is unknown.
     pub(super) looks_for_tombstones: bool,
+    /// If false, the pass only removes expired tombstones from the compacted part.
+    pub(super) compacts_dirty_range: bool,
     /// The log's truncation count, read before the other fields were computed.
     pub(super) truncation_count: u64,
     pub(super) dirty: DirtyRange,
@@ -174,7 +171,7 @@ impl CleanerPass {
         keys: OffsetMap,
         spill: &Sender<SpillRequests>,
     ) -> Option<CleanerPass> {
-        let DueLog { limits, looks_for_tombstones, truncation_count, dirty, segments } = due;
+        let DueLog { limits, looks_for_tombstones, truncation_count, dirty, segments, .. } = due;
         let (reader, observer) = (log.reader()?, log.observer()?);
         let all_aborts = observer.stable_aborts();
         // A truncation since the scan may have removed an abort and reopened its transaction.
@@ -207,7 +204,7 @@ impl CleanerPass {
             oldest_snapshot,
             wants_snapshot: false,
             segments,
-            upper: dirty.upper,
+            upper: if due.compacts_dirty_range { dirty.upper } else { dirty.from },
             keys,
             leader_epoch: None,
             end: dirty.from,
@@ -215,7 +212,7 @@ impl CleanerPass {
             has_unreadable_batch: false,
             stage,
             decompressed: DecompressedBatch::default(),
-            hashes: Box::new([None; KEYS_AT_ONCE]),
+            hashes: Vec::new(),
             keeps: Vec::new(),
         })
     }
@@ -227,7 +224,7 @@ impl CleanerPass {
         context: &PassContext<'_>,
         swap_outcome: Option<SwapOutcome>,
     ) -> Result<PassProgress, PassError> {
-        // the swap outcome reports changes
+        // The swap's outcome reports changes.
         if !self.is_swapping()
             && (self.log.is_removed() || self.log.state().truncation_count != self.truncation_count)
         {
@@ -236,8 +233,8 @@ impl CleanerPass {
         match std::mem::replace(&mut self.stage, PassStage::BuildingOffsetMap) {
             PassStage::FindingTombstones(from) => self.find_tombstones(from, context),
             PassStage::BuildingOffsetMap => self.build_offset_map(context),
-            PassStage::AwaitingCheckpoint => self.await_checkpoint(context),
             PassStage::Writing(writing) => self.write(writing, context),
+            PassStage::AwaitingCheckpoint(compacted) => Ok(self.request_swap(compacted, context)),
             PassStage::AwaitingSwap => self.await_swap(swap_outcome, context),
         }
     }
@@ -256,13 +253,18 @@ impl CleanerPass {
         self.end >= self.upper
     }
 
-    /// Deletes the partly written segment, if there is one.
-    pub(super) fn abandon(&mut self) -> Result<(), DiskError> {
+    /// Returns a bound of the memory and the disk space that the pass holds between two groups.
+    pub(super) fn held_bytes(&self) -> u64 {
+        PASS_OVERHEAD_BYTES + self.keys.bytes() + self.log.size_bytes()
+    }
+
+    /// Deletes the segment that is not swapped in yet, if there is one.
+    pub(super) fn abandon(&mut self, fs: &dyn FileSystem) -> Result<(), DiskError> {
         match std::mem::replace(&mut self.stage, PassStage::BuildingOffsetMap) {
             PassStage::Writing(writing) => Ok(writing.writer.discard()?),
+            PassStage::AwaitingCheckpoint(compacted) => Ok(compacted.discard(fs)?),
             PassStage::FindingTombstones(_)
             | PassStage::BuildingOffsetMap
-            | PassStage::AwaitingCheckpoint
             | PassStage::AwaitingSwap => Ok(()),
         }
     }
@@ -274,8 +276,7 @@ impl CleanerPass {
         upper: Offset,
         context: &PassContext<'_>,
     ) -> Result<(Vec<Entry>, u64), PassError> {
-        let max_bytes = context.shared.disk_load.background_bytes_max().min(STEP_BYTES) as usize;
-        let (batches, bytes) = read(&self.reader, from, upper, max_bytes)?;
+        let (batches, bytes) = read(&self.reader, from, upper, context)?;
         let end = batches.last().map_or(from, |last| last.batch_header().next_offset());
         let StableAborts { recent, files, .. } = &self.all_aborts;
         let mut aborts = context.shared.aborts.read(&self.log, files, &(from..end))?;
@@ -323,13 +324,13 @@ impl CleanerPass {
 
     fn build_offset_map(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
         if self.end >= self.upper {
-            return self.request_checkpoint(context);
+            return self.begin_rewrite(context);
         }
         let (batches, bytes) = self.read_step(self.end, self.upper, context)?;
         metrics(context).cleaner_read_bytes.inc_by(bytes);
         for batch in batches {
             if !self.map_batch_keys(&batch, context) {
-                return self.request_checkpoint(context);
+                return self.begin_rewrite(context);
             }
             self.end = batch.batch_header().next_offset();
         }
@@ -349,7 +350,7 @@ impl CleanerPass {
         let CleanerPass { decompressed, keys, hashes, .. } = self;
         for records in decompressed.records.chunks(KEYS_AT_ONCE) {
             hash_keys(keys, decompressed, records, hashes);
-            for (record, key) in records.iter().zip(&**hashes) {
+            for (record, key) in records.iter().zip(&*hashes) {
                 if let Some(key) = key {
                     keys.put(*key, batch_header.base_offset.plus(i64::from(record.offset_delta)));
                 }
@@ -358,9 +359,9 @@ impl CleanerPass {
         true
     }
 
-    // ---- stage 2: record in the checkpoint that the log will have holes
+    // ---- stage 2: rewrite the segments
 
-    fn request_checkpoint(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
+    fn begin_rewrite(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
         self.groups = groups(&self.segments, self.end, self.segment_bytes()).into();
         let Some(last) = self.groups.back() else { return Ok(self.finish(context)) };
         {
@@ -370,25 +371,8 @@ impl CleanerPass {
             }
             state.expect_holes(last.end);
         }
-        context.shared.spill.request_spill_of(&self.log);
-        self.stage = PassStage::AwaitingCheckpoint;
-        Ok(PassProgress::Worked(0))
-    }
-
-    fn await_checkpoint(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
-        let end = self
-            .groups
-            .back()
-            .expect("a compaction pass must have a group of segments left to compact")
-            .end;
-        if !are_holes_checkpointed(&self.log, end) {
-            self.stage = PassStage::AwaitingCheckpoint;
-            return Ok(PassProgress::Waiting);
-        }
         self.next_group(context)
     }
-
-    // ---- stage 3: rewrite the segments
 
     fn next_group(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
         let start = self.reader.start_offset();
@@ -400,11 +384,9 @@ impl CleanerPass {
         let (base, end) = (group.base, group.end);
         let writer =
             CompactedWriter::create(&context.shared.files, &dir, base, end, interval_bytes)?;
-        let next = base.max(start);
-        let has_changed =
+        let is_merge =
             self.segments.iter().all(|segment| segment.base != base || segment.end != end);
-        let rewrite =
-            SegmentRewrite { group, writer, next, has_changed, has_released_space: false };
+        let rewrite = SegmentRewrite::new(group, writer, base.max(start), is_merge);
         self.stage = PassStage::Writing(Box::new(rewrite));
         Ok(PassProgress::Worked(0))
     }
@@ -419,21 +401,18 @@ impl CleanerPass {
         mut writing: Box<SegmentRewrite>,
         context: &PassContext<'_>,
     ) -> Result<PassProgress, PassError> {
-        let group = writing.group;
-        if writing.next >= group.end {
-            if !self.record_removed_tombstones(context) {
-                self.stage = PassStage::Writing(writing);
-                return Ok(PassProgress::Waiting);
-            }
-            return self.request_swap(*writing, context);
+        let step = writing.next_step();
+        if step == RewriteStep::Finish {
+            return self.finish_group(*writing, context);
         }
         let before = writing.writer.bytes();
-        if !writing.has_released_space && !has_room(before, STEP_BYTES, context) {
+        let is_write = !matches!(step, RewriteStep::Filter(_));
+        if is_write && !writing.has_released_space && !has_room(before, STEP_BYTES, context) {
             writing.has_released_space = true;
             self.stage = PassStage::Writing(writing);
             return Ok(PassProgress::NeedsSpace);
         }
-        let done = self.write_some(&mut writing, context);
+        let done = self.write_some(&mut writing, step, context);
         let written = writing.writer.bytes() - before;
         // Restore the stage before returning an error, so that `abandon` can delete the partial
         // segment.
@@ -444,41 +423,37 @@ impl CleanerPass {
         Ok(PassProgress::Worked(read + written))
     }
 
+    /// Returns the bytes read.
     fn write_some(
         &mut self,
         writing: &mut SegmentRewrite,
+        step: RewriteStep,
         context: &PassContext<'_>,
     ) -> Result<u64, PassError> {
-        let end = writing.group.end;
-        let (batches, bytes) = self.read_step(writing.next, end, context)?;
-        let in_flight_max = context.shared.disk_load.background_bytes_max();
-        let mut output = Vec::new();
-        for batch in batches {
-            let batch_header = batch.batch_header();
-            let ends_segment = batch_header.next_offset() == end;
-            let retained = self.filter_batch(&batch, ends_segment, context);
-            writing.has_changed |= retained.as_ref() != Some(&batch);
-            if let Some(retained) = retained {
-                assert!(
-                    retained.batch_header().next_offset() == batch_header.next_offset(),
-                    "compaction changed a batch's end offset from {} to {}",
-                    batch_header.next_offset(),
-                    retained.batch_header().next_offset()
-                );
-                output.push(retained);
+        let (output, read_bytes) = match step {
+            RewriteStep::Filter(rest) => {
+                let (batches, bytes) = self.read_step(rest.start, rest.end, context)?;
+                for batch in batches {
+                    let ends_segment = batch.batch_header().next_offset() == rest.end;
+                    writing.on_filtered(&batch, self.filter_batch(&batch, ends_segment, context));
+                }
+                return Ok(bytes);
             }
-            writing.next = batch_header.next_offset();
-        }
+            RewriteStep::Copy(unchanged) => {
+                let (batches, bytes) = read(&self.reader, unchanged.start, unchanged.end, context)?;
+                writing.on_copied(&batches);
+                (batches, bytes)
+            }
+            RewriteStep::WriteRetained => (writing.take_retained(), 0),
+            RewriteStep::Finish => unreachable!("a finished rewrite has nothing to write"),
+        };
         let output_bytes = output.iter().map(|batch| batch.len() as u64).sum();
-        if output_bytes > 0 && !has_room(writing.writer.bytes(), output_bytes, context) {
+        if !has_room(writing.writer.bytes(), output_bytes, context) {
             let path = partition_dir(&context.shared.config, self.log.id);
             return Err(DiskError::DiskFull { path }.into());
         }
-        for batch in output {
-            writing.writer.add(batch)?;
-            writing.writer.pace(in_flight_max)?;
-        }
-        Ok(bytes)
+        writing.write(output, context.shared.disk_load.background_bytes_max())?;
+        Ok(read_bytes)
     }
 
     /// Returns what compaction retains of a batch, or `None` if the whole batch is dropped.
@@ -598,7 +573,7 @@ impl CleanerPass {
         let mut starts_horizon = false;
         for records in decompressed.records.chunks(KEYS_AT_ONCE) {
             hash_keys(keys, decompressed, records, hashes);
-            for (record, key) in records.iter().zip(&**hashes) {
+            for (record, key) in records.iter().zip(&*hashes) {
                 let candidate = RecordInfo {
                     offset: base.plus(i64::from(record.offset_delta)),
                     key: *key,
@@ -622,30 +597,9 @@ impl CleanerPass {
         RecordFilter { keys: &self.keys, end, tombstones: self.tombstones, keeps_tombstones }
     }
 
-    // ---- stage 4: swap in the rewritten segments
+    // ---- stage 3: swap in a rewritten segment, once a checkpoint allows that
 
-    /// Returns whether the durable checkpoint covers the removed tombstones, and requests a
-    /// checkpoint if it does not.
-    fn record_removed_tombstones(&self, context: &PassContext<'_>) -> bool {
-        let removed_below = self.expired.removed_below;
-        assert!(
-            removed_below <= self.end,
-            "compaction removed tombstones up to offset {removed_below}, but its offset map ends \
-             at {}",
-            self.end
-        );
-        let mut state = self.log.state();
-        if state.truncation_count != self.truncation_count {
-            return false; // the log was truncated, so the next step aborts the pass
-        }
-        if state.tombstones_removed_below < removed_below {
-            state.on_tombstones_removed(removed_below);
-            context.shared.spill.request_spill_of(&self.log);
-        }
-        state.entry.tombstones_removed_below >= removed_below
-    }
-
-    fn request_swap(
+    fn finish_group(
         &mut self,
         writing: SegmentRewrite,
         context: &PassContext<'_>,
@@ -655,7 +609,7 @@ impl CleanerPass {
             return self.next_group(context);
         }
         let SegmentGroup { base, end } = writing.group;
-        let compacted: CompactedSegment = match writing.writer.finish() {
+        let compacted = match writing.writer.finish() {
             Ok(compacted) => compacted,
             Err(error @ SegmentError::Fatal(_)) => return Err(error.into()),
             Err(error) => {
@@ -664,11 +618,56 @@ impl CleanerPass {
                 return Err(error.into());
             }
         };
+        self.stage = PassStage::AwaitingCheckpoint(Box::new(compacted));
+        self.record_removed_tombstones()?;
+        if self.is_checkpointed(end) {
+            return Ok(PassProgress::Worked(0));
+        }
+        // The cleaner may postpone the pass, and `held_bytes` doesn't count these.
+        self.decompressed = DecompressedBatch::default();
+        self.hashes = Vec::new();
+        self.keeps = Vec::new();
+        Ok(PassProgress::NeedsCheckpoint)
+    }
+
+    /// Makes the next checkpoint cover the tombstones that the pass has left out so far.
+    fn record_removed_tombstones(&self) -> Result<(), PassError> {
+        let removed_below = self.expired.removed_below;
+        assert!(
+            removed_below <= self.end,
+            "compaction removed tombstones up to offset {removed_below}, but its offset map ends \
+             at {}",
+            self.end
+        );
+        let mut state = self.log.state();
+        if state.truncation_count != self.truncation_count {
+            return Err(PassError::Changed);
+        }
+        state.on_tombstones_removed(removed_below);
+        Ok(())
+    }
+
+    /// Returns whether the durable checkpoint allows holes below `end`, and covers the removed
+    /// tombstones.
+    fn is_checkpointed(&self, end: Offset) -> bool {
+        let entry = &self.log.state().entry;
+        entry.holes_below >= end && entry.tombstones_removed_below >= self.expired.removed_below
+    }
+
+    fn request_swap(
+        &mut self,
+        compacted: Box<CompactedSegment>,
+        context: &PassContext<'_>,
+    ) -> PassProgress {
+        if !self.is_checkpointed(compacted.end()) {
+            self.stage = PassStage::AwaitingCheckpoint(compacted);
+            return PassProgress::Waiting;
+        }
         let (log, truncation_count) = (Arc::clone(&self.log), self.truncation_count);
-        let swap = Some(SwapJob { log, truncation_count, compacted });
+        let swap = Some(SwapJob { log, truncation_count, compacted: *compacted });
         context.shared.spill.send(SpillRequests { swap, ..Default::default() });
         self.stage = PassStage::AwaitingSwap;
-        Ok(PassProgress::Worked(0))
+        PassProgress::Worked(0)
     }
 
     fn await_swap(
@@ -687,12 +686,14 @@ impl CleanerPass {
         }
     }
 
+    /// The cleaner requests the checkpoint that records this, at the latest when the run ends.
     fn finish(&mut self, context: &PassContext<'_>) -> PassProgress {
         let mut state = self.log.state();
         if state.truncation_count == self.truncation_count && self.end <= state.holes_below {
             state.on_cleaned(self.end);
             state.is_snapshot_wanted |= self.wants_snapshot;
-            context.shared.spill.request_spill_of(&self.log);
+            let logs = BTreeSet::from([self.log.id]);
+            context.shared.spill.send(SpillRequests { logs, ..Default::default() });
         }
         PassProgress::Done
     }
@@ -710,21 +711,15 @@ fn hash_keys(
     keys: &OffsetMap,
     decompressed: &DecompressedBatch,
     records: &[DecompressedRecord],
-    hashes: &mut [Option<KeyHash>; KEYS_AT_ONCE],
+    hashes: &mut Vec<Option<KeyHash>>,
 ) {
     assert!(
         records.len() <= KEYS_AT_ONCE,
         "the log cleaner took {} records at once; the limit is {KEYS_AT_ONCE}",
         records.len()
     );
-    for (hash, record) in hashes.iter_mut().zip(records) {
-        *hash = decompressed.key(record).map(|key| keys.hash(key));
-    }
-}
-
-/// Returns whether the durable checkpoint records that there may be holes below `end`.
-fn are_holes_checkpointed(log: &LogInner, end: Offset) -> bool {
-    log.state().entry.holes_below >= end
+    hashes.clear();
+    hashes.extend(records.iter().map(|record| decompressed.key(record).map(|key| keys.hash(key))));
 }
 
 fn metrics<'a>(context: &PassContext<'a>) -> &'a WalMetrics {
@@ -737,8 +732,9 @@ fn read(
     reader: &SegmentReader,
     from: Offset,
     upper: Offset,
-    max_bytes: usize,
+    context: &PassContext<'_>,
 ) -> Result<(Vec<Entry>, u64), PassError> {
+    let max_bytes = context.shared.disk_load.background_bytes_max().min(STEP_BYTES) as usize;
     let chunks = reader.read(from, upper, max_bytes, true)?;
     let mut batches = Vec::new();
     let mut bytes = 0;

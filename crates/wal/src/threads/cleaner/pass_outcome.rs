@@ -11,6 +11,8 @@ pub(super) enum PassProgress {
     Worked(u64),
     /// The pass is waiting for the spill thread.
     Waiting,
+    /// The pass continues once a checkpoint is written, which the cleaner has to request.
+    NeedsCheckpoint,
     /// The pass continues once the files that await deletion are gone.
     NeedsSpace,
     /// The pass has ended without a write, because no tombstone is due.
