@@ -1,5 +1,7 @@
 //! Builds record batches for internal topics, the load generator and tests.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use tidelog_types::{
     BATCH_HEADER_LEN, BatchHeader, Compression, Entry, LeaderEpoch, Offset, ProducerEpoch,
@@ -102,28 +104,42 @@ impl BatchBuilder {
         value: Option<&[u8]>,
         headers: &[(&str, Option<&[u8]>)],
     ) {
-        let mut record = Vec::with_capacity(32 + value.map_or(0, <[u8]>::len));
-        put_bytes(&mut record, key);
-        put_bytes(&mut record, value);
-        record.put_varlong(headers.len() as i64);
+        let count = headers.len() as i64;
+        let header_bytes = |(name, value): &(&str, Option<&[u8]>)| {
+            bytes_len(Some(name.as_bytes())) + bytes_len(*value)
+        };
+        let headers_bytes = varlong_len(count) + headers.iter().map(header_bytes).sum::<usize>();
+        self.begin_record(timestamp_ms, bytes_len(key) + bytes_len(value) + headers_bytes);
+        put_bytes(&mut self.records, key);
+        put_bytes(&mut self.records, value);
+        self.records.put_varlong(count);
         for (name, value) in headers {
-            put_bytes(&mut record, Some(name.as_bytes()));
-            put_bytes(&mut record, *value);
+            put_bytes(&mut self.records, Some(name.as_bytes()));
+            put_bytes(&mut self.records, *value);
         }
-        self.push_encoded(timestamp_ms, &record);
     }
 
     /// Appends a record whose key, value and headers are encoded already, as in another batch.
     pub fn push_encoded(&mut self, timestamp_ms: i64, content: &[u8]) {
+        self.begin_record(timestamp_ms, content.len());
+        self.records.raw(content);
+    }
+
+    /// Makes room for records of this size.
+    pub fn reserve(&mut self, bytes: usize) {
+        self.records.reserve(bytes);
+    }
+
+    /// Appends what precedes a record's key.
+    fn begin_record(&mut self, timestamp_ms: i64, content_bytes: usize) {
         let header = &mut self.header;
         let timestamp_delta = timestamp_ms.wrapping_sub(header.base_timestamp);
         let offset_delta = i64::from(header.records_count);
-        let length = 1 + varlong_len(timestamp_delta) + varlong_len(offset_delta) + content.len();
+        let length = 1 + varlong_len(timestamp_delta) + varlong_len(offset_delta) + content_bytes;
         self.records.put_varlong(length as i64);
         self.records.push(0); // record attributes: unused
         self.records.put_varlong(timestamp_delta);
         self.records.put_varlong(offset_delta);
-        self.records.raw(content);
         header.max_timestamp = header.max_timestamp.max(timestamp_ms);
         header.records_count += 1;
         header.last_offset_delta += 1;
@@ -153,23 +169,36 @@ impl BatchBuilder {
     /// Encodes the batch as a producer would send it.
     #[must_use]
     pub fn build(self) -> Bytes {
-        let Entry { header, records } = self.entry();
-        Bytes::from([&header[..], &records].concat())
+        let records = match self.compression {
+            Compression::None => Cow::Borrowed(&self.records[..]),
+            codec => Cow::Owned(compress(codec, &self.records)),
+        };
+        Bytes::from([&self.header_for(&records)[..], &records].concat())
     }
 
     /// Encodes the batch as an entry that can be appended to a log.
     #[must_use]
-    pub fn entry(mut self) -> Entry {
-        assert!(self.header.records_count > 0, "cannot build a batch without records");
+    pub fn entry(self) -> Entry {
         let records = compress(self.compression, &self.records);
-        self.header.attributes |= self.compression as i16;
-        let length = BATCH_HEADER_LEN - BATCH_OVERHEAD_LEN + records.len();
-        self.header.length = i32::try_from(length).expect("the batch must be smaller than 2 GiB");
-        let mut header = self.header.encode();
-        let crc = crc(&header, &records);
-        header[field::CRC..][..4].copy_from_slice(&crc.to_be_bytes());
-        Entry { header, records: records.into() }
+        Entry { header: self.header_for(&records), records: records.into() }
     }
+
+    /// Encodes the header that precedes the compressed records.
+    fn header_for(&self, records: &[u8]) -> [u8; BATCH_HEADER_LEN] {
+        assert!(self.header.records_count > 0, "cannot build a batch without records");
+        let attributes = self.header.attributes | self.compression as i16;
+        let length = BATCH_HEADER_LEN - BATCH_OVERHEAD_LEN + records.len();
+        let length = i32::try_from(length).expect("the batch must be smaller than 2 GiB");
+        let mut header = BatchHeader { attributes, length, ..self.header }.encode();
+        let crc = crc(&header, records);
+        header[field::CRC..][..4].copy_from_slice(&crc.to_be_bytes());
+        header
+    }
+}
+
+/// Returns how many bytes [`put_bytes`] appends.
+fn bytes_len(bytes: Option<&[u8]>) -> usize {
+    bytes.map_or(varlong_len(-1), |bytes| varlong_len(bytes.len() as i64) + bytes.len())
 }
 
 fn varlong_len(value: i64) -> usize {
