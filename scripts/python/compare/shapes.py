@@ -102,9 +102,6 @@ SHAPES = {
                                neighbours=[*large("gzip", 900), "--idempotent"]),
     "fan-out": fan_out(1024),
     "fan-out-small": fan_out(32),
-    "connections": Shape("5,000 connections, each with one record a second",
-                         [*short_records(5000, 1).flags, "--rate", 5000], ("p99",),
-                         partitions=100, warmup_seconds=4),
 }
 
 

@@ -1,0 +1,207 @@
+"""Times every feature through every interface, beside a peer, and prints the worst rows first.
+
+    scripts/compare features                         all rows: about five minutes
+    scripts/compare features --only 'ListOffsets|^command: consume' --rounds 5
+    scripts/compare features --size 170 --seed 2 --report features.json
+
+Each row runs at --size and at ten times that. The table has the larger run: by default 1,000 groups,
+3,000 partitions, a partition of a million records, and 300,000 records for the commands.
+
+    ratio     Tidelog's time over the peer's: the median of the rounds, whose range is the spread
+    limit     the highest ratio that passes; "sync" if Tidelog waits for syncs that Kafka doesn't make
+    growth    the time at ten times the size over the time at the size, divided by ten: 1 is linear
+
+The exit code is 1 if a row fails, misses its limit, or has a growth above 1.5.
+"""
+
+import argparse
+import json
+import re
+import signal
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from http.client import HTTPException
+from pathlib import Path
+
+from compare.brokers import Cluster, await_brokers, free_port, kafka_cluster, tidelog_cluster
+from compare.features import api, commands, console, metrics, registry
+from compare.features.rows import FACTOR, Outcome, Row, Times, Trial, results_table, worst_first
+from compare.features.shapes import Shapes
+from compare.features.site import SESSION_MS, Addresses, Site, eventually
+from compare.features.wire import WrongResult
+from compare.main import ENDING, KEPT_KAFKA, check_disk, end, rotated, say
+from compare.rounds import ROUNDS_MIN, DisturbanceMeter
+from compare.setup import conditions
+
+INTERFACES = {"api": api.ROWS, "command": commands.ROWS, "console": console.ROWS,
+              "registry": registry.ROWS, "metrics": metrics.ROWS}
+# A turn repeats its trial for this long, and counts the median.
+TURN_SECONDS = 0.05
+# A row whose round takes longer has no further round at that size.
+ROUND_SECONDS_MAX = 10
+SIZE_MIN = 10
+DISK_BYTES_PER_UNIT = 30 * 10**6
+# Both brokers get these. Members stay without heartbeats, and the clients may do everything.
+SETTINGS = [
+    "group.initial.rebalance.delay.ms=0",
+    *(f"group.{kind}.{bound}session.timeout.ms={SESSION_MS}"
+      for kind in ["consumer", "share"] for bound in ["", "max."]),
+    "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+    "super.users=User:ANONYMOUS",
+]
+ONE_KAFKA = [f"{log}.{setting}=1" for log in ["transaction.state.log", "share.coordinator.state.topic"]
+             for setting in ["replication.factor", "min.isr"]]
+
+
+def main() -> None:
+    arguments = parse_arguments()
+    for ending in ENDING:
+        signal.signal(ending, end)
+    outcomes = [Outcome(row) for row in arguments.rows]
+    with ExitStack() as stack:
+        home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=arguments.dir)))
+        check_disk(home, False, arguments.size * DISK_BYTES_PER_UNIT)
+        brokers, addresses = start_brokers(arguments, home, stack)
+        meter = DisturbanceMeter(brokers.cpu_seconds())
+        for size in [arguments.size, FACTOR * arguments.size]:
+            shapes = Shapes(size, arguments.seed, home)
+            measure(arguments, outcomes, [Site(arguments, each, shapes) for each in addresses])
+        disturbance = meter.share(brokers.cpu_seconds())
+    report(arguments, worst_first(outcomes), disturbance)
+    sys.exit(any(outcome.misses() for outcome in outcomes))
+
+
+def start_brokers(arguments: argparse.Namespace, home: Path,
+                  stack: ExitStack) -> tuple[Cluster, list[Addresses]]:
+    """Starts Tidelog, and then Kafka if a row needs it."""
+    registry_address = f"127.0.0.1:{free_port()}"
+    starts = [(tidelog_cluster, [f"registry.listener={registry_address}"])]
+    if any(row.peer and row.peer.is_on_kafka for row in arguments.rows):
+        starts.append((kafka_cluster, KEPT_KAFKA + ONE_KAFKA))
+    nodes = []
+    for start, settings in starts:
+        cluster = stack.enter_context(
+            start(arguments, Path(tempfile.mkdtemp(dir=home)), 1, *SETTINGS, *settings))
+        stack.callback(cluster.send, signal.SIGKILL)  # a shutdown can take minutes
+        await_brokers(cluster)
+        nodes += cluster.nodes
+    ours = Addresses(nodes[0].address, nodes[0].metrics.split("/")[2], registry_address)
+    return Cluster(nodes, 1), [ours, *(Addresses(node.address) for node in nodes[1:])]
+
+
+def measure(arguments: argparse.Namespace, outcomes: list[Outcome], sites: list[Site]) -> None:
+    """Prepares all rows at one size, and then runs rounds over all of them. So every round meets
+    the same data, and Java's compiler has time between a row's warm-up and its first round."""
+    size, started = sites[0].size, time.monotonic()
+    prepared = []
+    for outcome in outcomes:
+        if not outcome.error:
+            with noting_failure(outcome, size):
+                prepared.append((outcome, prepare(outcome.row, sites, arguments.warmup)))
+    say(f"size {size}: prepared in {time.monotonic() - started:.0f} s")
+    for number in range(arguments.rounds):
+        started = time.monotonic()
+        for outcome, trials in prepared:
+            times = outcome.small if size == arguments.size else outcome.large
+            if not outcome.error and sum(times.ours[:1] + times.peers[:1]) < ROUND_SECONDS_MAX:
+                with noting_failure(outcome, size):
+                    measure_round(trials, times, number)
+        say(f"size {size}: round {number + 1} took {time.monotonic() - started:.0f} s")
+
+
+def prepare(row: Row, sites: list[Site], warmup_seconds: float) -> list[Trial]:
+    """Tidelog's trial, and then the peer's if there is one."""
+    trials = [row.prepare(sites[0])]
+    if row.peer and row.peer.is_on_kafka:
+        trials.append(row.peer.prepare(sites[1]))
+        eventually(lambda: turn(trials[1], warmup_seconds))
+    elif row.peer:
+        trials.append(row.peer.prepare(sites[0]))
+    return trials
+
+
+def measure_round(trials: list[Trial], times: Times, number: int) -> None:
+    sides = [*zip(trials, [times.ours, times.peers], strict=False)]
+    for trial, seconds in rotated(sides, number):
+        seconds.append(turn(trial, TURN_SECONDS))
+
+
+def turn(trial: Trial, seconds: float) -> float:
+    deadline = time.monotonic() + seconds
+    times = [trial()]
+    while time.monotonic() < deadline:
+        times.append(trial())
+    return statistics.median(times)
+
+
+@contextmanager
+def noting_failure(outcome: Outcome, size: int) -> Iterator[None]:
+    """A row's failure ends only that row. A LookupError means that a response has another form."""
+    try:
+        yield
+    except (WrongResult, OSError, HTTPException, LookupError, ValueError) as error:
+        outcome.error = f"at size {size}: {error or repr(error)}"
+        say(f"{outcome.row.name} has failed {outcome.error}")
+
+
+def report(arguments: argparse.Namespace, outcomes: list[Outcome], disturbance: float) -> None:
+    described = (f"Size {arguments.size} and {FACTOR * arguments.size:,}, seed {arguments.seed}, "
+                 f"{arguments.rounds} rounds, beside {arguments.kafka.name} {conditions(arguments)}. "
+                 f"Other processes and the hypervisor took {disturbance:.0%} of the processors.")
+    print(described, "", results_table(outcomes), sep="\n")
+    for outcome in outcomes:
+        if outcome.error:
+            print(f"* {outcome.row.name} has failed {outcome.error}")
+    print(f"{sum(not outcome.misses() for outcome in outcomes)} of {len(outcomes)} rows pass.")
+    if arguments.report:
+        content = {"conditions": described, "size": arguments.size, "seed": arguments.seed,
+                   "disturbance": disturbance, "rows": [outcome.to_json() for outcome in outcomes]}
+        arguments.report.write_text(json.dumps(content, indent=2) + "\n")
+
+
+def all_rows() -> list[Row]:
+    return [row._replace(name=f"{interface}: {row.name}")
+            for interface, rows in INTERFACES.items() for row in rows]
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="scripts/compare features", description=__doc__,
+        epilog="rows:\n" + "\n".join(f"  {row.name}" for row in all_rows()),
+        formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--size", type=int, default=100,
+                        help="the groups of the smaller run; all other counts follow (default: 100)")
+    parser.add_argument("--seed", type=int, default=1,
+                        help="draws names, record sizes, keys and partition counts (default: 1)")
+    parser.add_argument("--only", default="", metavar="PATTERN",
+                        help="only the rows in whose name this regular expression is found")
+    parser.add_argument("--rounds", type=int, default=ROUNDS_MIN)
+    parser.add_argument("--warmup", type=float, default=0.3, metavar="SECONDS",
+                        help="Kafka's warm-up for each row at each size (default: %(default)s)")
+    parser.add_argument("--report", type=Path, metavar="FILE", help="also write the results as JSON")
+    parser.add_argument("--dir", type=Path, default=tempfile.gettempdir(),
+                        help="where data directories go: on the disk that is to be measured")
+    for internal in ["--tidelog", "--kafka", "--serializers"]:
+        parser.add_argument(internal, type=Path, help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    try:
+        arguments.rows = [row for row in all_rows() if re.search(arguments.only, row.name)]
+    except re.error as error:
+        parser.error(f"--only {arguments.only}: expected a regular expression: {error}")
+    if not arguments.rows:
+        parser.error(f"--only {arguments.only}: no row has such a name; --help lists them")
+    if arguments.size < SIZE_MIN or arguments.rounds < 1 or arguments.warmup < 0:
+        parser.error(f"--size must be at least {SIZE_MIN}, --rounds at least 1, --warmup at least 0")
+    for flag, directory in [("--dir", arguments.dir),
+                            ("--report", arguments.report and arguments.report.parent)]:
+        if directory and not directory.is_dir():
+            parser.error(f"{flag}: there is no directory {directory}")
+    return arguments
+
+
+if __name__ == "__main__":
+    main()
