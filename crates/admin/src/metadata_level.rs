@@ -1,10 +1,11 @@
 //! Queries a cluster's finalized and supported metadata levels.
 
+use futures_util::future::join_all;
 use kafka_protocol::{
     messages::{ApiVersionsRequest, ApiVersionsResponse, BrokerId},
     protocol::StrBytes,
 };
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_client::Cluster;
 
 /// The feature whose level determines which formats Tidelog's nodes may store.
@@ -13,7 +14,7 @@ pub const METADATA_FEATURE: &str = "tidelog.metadata.version";
 const API_VERSIONS_VERSION: i16 = 3;
 
 /// A cluster's metadata level.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Level {
     pub finalized: i16,
     /// The highest level that any responding broker supports.
@@ -28,14 +29,13 @@ impl Level {
         let request = ApiVersionsRequest::default()
             .with_client_software_name(StrBytes::from_static_str("tidelog-cli"))
             .with_client_software_version(StrBytes::from_static_str(env!("CARGO_PKG_VERSION")));
-        let mut levels = Vec::new();
+        let mut clients = Vec::new();
         for broker in brokers {
             // The controller checks the brokers that don't respond, by their registrations.
-            let Ok(client) = cluster.broker(broker).await else { continue };
-            let response = client.call(&request, version).await;
-            levels.extend(response.ok().as_ref().and_then(Level::read));
+            clients.extend(cluster.broker(broker).await.ok());
         }
-        levels.into_iter().reduce(|one, other| Level {
+        let responses = join_all(clients.iter().map(|client| client.call(&request, version))).await;
+        responses.iter().flatten().filter_map(Level::read).reduce(|one, other| Level {
             finalized: one.finalized.max(other.finalized),
             supported: one.supported.max(other.supported),
         })
@@ -52,9 +52,5 @@ impl Level {
 
     pub(crate) fn is_below(self, level: i16) -> bool {
         self.finalized < level
-    }
-
-    pub fn to_json(self) -> Value {
-        json!({ "finalized": self.finalized, "supported": self.supported })
     }
 }

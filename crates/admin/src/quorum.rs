@@ -5,7 +5,7 @@ use kafka_protocol::messages::{
     describe_quorum_request::{PartitionData as AskedPartition, TopicData as AskedTopic},
     describe_quorum_response::{PartitionData, ReplicaState},
 };
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_client::{Cluster, is_retriable_code, request_builders::topic_name};
 use tidelog_types::ErrorCode;
 
@@ -15,7 +15,7 @@ use crate::command_error::{Exit, Failure};
 const METADATA_TOPIC: &str = "__cluster_metadata";
 
 /// The state of the metadata quorum, as its leader reports it.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct Quorum {
     pub leader: i32,
     pub term: i32,
@@ -23,16 +23,41 @@ pub struct Quorum {
     pub members: Vec<Member>,
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct Member {
     pub node: i32,
-    pub is_voter: bool,
+    pub role: Role,
     /// The member's log end offset, or `None` if the leader has had no contact with it yet.
     pub log_end: Option<i64>,
     pub lag: Option<i64>,
     /// The time since the leader's last contact with the member, or `None` if the broker doesn't
     /// report it.
+    #[serde(rename = "heard_ms_ago")]
     pub last_fetch_ms_ago: Option<i64>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(into = "&str")]
+pub enum Role {
+    Leader,
+    Voter,
+    Observer,
+}
+
+impl From<Role> for &str {
+    fn from(role: Role) -> Self {
+        match role {
+            Role::Leader => "leader",
+            Role::Voter => "voter",
+            Role::Observer => "observer",
+        }
+    }
+}
+
+impl Member {
+    pub fn is_voter(&self) -> bool {
+        self.role != Role::Observer
+    }
 }
 
 pub async fn describe_quorum(cluster: &Cluster) -> Result<Quorum, Failure> {
@@ -103,13 +128,17 @@ impl Quorum {
         let quorum = partition(response)?;
         let leader =
             quorum.current_voters.iter().find(|voter| voter.replica_id == quorum.leader_id)?;
-        let member = |replica: &ReplicaState, is_voter| {
+        let member = |replica: &ReplicaState, is_voter: bool| {
             // Both timestamps come from the leader's clock.
             let (now, last_fetch) = (leader.last_fetch_timestamp, replica.last_fetch_timestamp);
             let log_end = Some(replica.log_end_offset).filter(|end| *end >= 0);
             Member {
                 node: replica.replica_id.0,
-                is_voter,
+                role: match (replica.replica_id == quorum.leader_id, is_voter) {
+                    (_, false) => Role::Observer,
+                    (true, true) => Role::Leader,
+                    (false, true) => Role::Voter,
+                },
                 log_end,
                 lag: log_end.map(|end| (leader.log_end_offset - end).max(0)),
                 last_fetch_ms_ago: (now >= 0 && last_fetch >= 0).then(|| (now - last_fetch).max(0)),
@@ -118,38 +147,12 @@ impl Quorum {
         let voters = quorum.current_voters.iter().map(|voter| member(voter, true));
         let observers = quorum.observers.iter().map(|observer| member(observer, false));
         let mut members: Vec<Member> = voters.chain(observers).collect();
-        members.sort_by_key(|member| (!member.is_voter, member.node));
+        members.sort_by_key(|member| (!member.is_voter(), member.node));
         Some(Quorum {
             leader: quorum.leader_id.0,
             term: quorum.leader_epoch,
             high_watermark: quorum.high_watermark,
             members,
-        })
-    }
-
-    pub fn role(&self, member: &Member) -> &'static str {
-        match (member.node == self.leader, member.is_voter) {
-            (true, _) => "leader",
-            (false, true) => "voter",
-            (false, false) => "observer",
-        }
-    }
-
-    pub fn to_json(&self) -> Value {
-        let member = |member: &Member| {
-            json!({
-                "node": member.node,
-                "role": self.role(member),
-                "log_end": member.log_end,
-                "lag": member.lag,
-                "heard_ms_ago": member.last_fetch_ms_ago,
-            })
-        };
-        json!({
-            "leader": self.leader,
-            "term": self.term,
-            "high_watermark": self.high_watermark,
-            "members": self.members.iter().map(member).collect::<Vec<_>>(),
         })
     }
 }

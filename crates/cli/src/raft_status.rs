@@ -17,7 +17,7 @@ use crate::{
 pub(crate) async fn run(brokers: &BrokerArgs, output: Output) -> Result<(), Failure> {
     let quorum = describe_quorum(&connect(brokers).await?).await?;
     match output {
-        Output::Json => output::json(&quorum.to_json()),
+        Output::Json => output::json(&quorum),
         Output::Table => output::text(&to_text(&quorum)),
     }
 }
@@ -38,7 +38,7 @@ fn to_text(quorum: &Quorum) -> String {
         let shown = |number: Option<i64>| number.map_or(NONE.to_owned(), |n| n.to_string());
         vec![
             member.node.to_string(),
-            quorum.role(member).to_owned(),
+            <&str>::from(member.role).to_owned(),
             shown(member.log_end),
             shown(member.lag),
             last_fetch.unwrap_or_else(|| NONE.to_owned()),
@@ -107,7 +107,7 @@ mod tests {
                         \x20  3  voter         100   20  1s 50ms ago\n\
                         \x20  4  observer        -    -  -\n";
         assert_eq!(to_text(&found), expected);
-        let json = found.to_json();
+        let json = json!(found);
         let member = json!({
             "node": 3, "role": "voter", "log_end": 100, "lag": 20, "heard_ms_ago": 1050,
         });

@@ -7,12 +7,14 @@ use std::{
 };
 
 use clap::Args;
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_admin::{
-    activity::ClusterActivity,
-    cluster_facts::require_supported,
+    activity::{ClientLoad, ClusterActivity, PartitionLoad},
+    advice,
+    advice::suggest,
+    cluster_facts::{node_list, require_supported},
     command_error::{Exit, Failure},
-    text::{NONE, abbreviated_list, bytes},
+    text::{NONE, bytes},
 };
 use tidelog_client::Cluster;
 use tidelog_protocol::extensions::activity::ActivityQuery;
@@ -70,96 +72,102 @@ pub struct TopArgs {
     pub brokers: BrokerArgs,
 }
 
+/// The load of a cluster.
+#[derive(Serialize)]
+struct Load {
+    clients: Vec<ClientLoad>,
+    partitions: Vec<PartitionLoad>,
+    /// Always empty, because every node reports its partitions.
+    nodes_without_partitions: [i32; 0],
+    /// Whether the user sees the clients of all users.
+    all_users: bool,
+    missing_nodes: Vec<i32>,
+}
+
 pub(crate) async fn run(args: &TopArgs) -> Result<(), Failure> {
     let cluster = &mut connect(&args.brokers).await?;
     require_supported(cluster).await?;
     if args.output == Output::Table && !args.once && io::stdout().is_terminal() {
         return watch::repeat(async || {
-            let activity = collect(cluster).await?;
-            let notes = String::from_iter(notes(&activity).iter().map(|note| format!("{note}\n")));
-            Ok(notes + &tables(&activity, args))
+            let load = collect(cluster, args).await?;
+            let notes = String::from_iter(notes(&load).iter().map(|note| format!("{note}\n")));
+            Ok(notes + &tables(&load, args))
         })
         .await;
     }
-    let activity = collect(cluster).await?;
-    notes(&activity).iter().for_each(|note| output::note(note));
+    let load = collect(cluster, args).await?;
+    notes(&load).iter().for_each(|note| output::note(note));
     match args.output {
-        Output::Table => output::text(&tables(&activity, args)),
-        Output::Json => output::json(&json!({
-            "clients": activity.client_rates(args.by_user),
-            "partitions": activity.partition_rates(),
-            "nodes_without_partitions": [], // every node reports them
-            "all_users": activity.may_describe_cluster(),
-            "missing_nodes": activity.missing,
-        })),
+        Output::Table => output::text(&tables(&load, args)),
+        Output::Json => output::json(&load),
     }
 }
 
-async fn collect(cluster: &mut Cluster) -> Result<ClusterActivity, Failure> {
+async fn collect(cluster: &mut Cluster, args: &TopArgs) -> Result<Load, Failure> {
     let query =
         ActivityQuery { client_rates: true, partition_rates: true, ..ActivityQuery::default() };
     let activity = ClusterActivity::collect(cluster, &query, RESPONSE_TIMEOUT).await?;
     if activity.reports.is_empty() {
-        let tip = "Apache Kafka reports no rates. `tidelog status` checks the nodes";
+        let tip =
+            advice!["Apache Kafka reports no rates. ", suggest("status"), " checks the nodes"];
         return Err(Failure::new(Exit::Failed, "no node reports the rates of its clients").tip(tip));
     }
-    Ok(activity)
+    Ok(Load {
+        clients: activity.client_rates(args.by_user),
+        partitions: activity.partition_rates(),
+        nodes_without_partitions: [],
+        all_users: activity.may_describe_cluster(),
+        missing_nodes: activity.missing,
+    })
 }
 
-fn notes(activity: &ClusterActivity) -> Vec<String> {
+fn notes(load: &Load) -> Vec<String> {
     let mut notes = Vec::new();
-    if !activity.missing.is_empty() {
-        let nodes = abbreviated_list(&activity.missing);
-        notes.push(format!("these nodes have sent no rates: {nodes}"));
+    if !load.missing_nodes.is_empty() {
+        let nodes = node_list(load.missing_nodes.iter().copied());
+        notes.push(format!("the rates of {nodes} are missing"));
     }
-    if !activity.may_describe_cluster() {
+    if !load.all_users {
         let own = "only your own clients are shown: this user lacks Describe on the cluster";
         notes.push(own.to_owned());
     }
     notes
 }
 
-fn tables(activity: &ClusterActivity, args: &TopArgs) -> String {
-    let partitions = activity.partition_rates();
-    let partition_rows = partitions.iter().map(partition_row);
+fn tables(load: &Load, args: &TopArgs) -> String {
+    let partition_rows = load.partitions.iter().map(partition_row);
     if args.partitions {
         return format_table(&PARTITION_COLUMNS, partition_rows);
     }
-    let clients = activity.client_rates(args.by_user);
-    let clients = format_table(&CLIENT_COLUMNS, clients.iter().map(client_row));
-    if partitions.is_empty() {
+    let clients = format_table(&CLIENT_COLUMNS, load.clients.iter().map(client_row));
+    if load.partitions.is_empty() {
         return clients;
     }
     clients + "\n" + &format_table(&PARTITION_COLUMNS, partition_rows.take(PARTITIONS_SHOWN))
 }
 
-fn client_row(rates: &Value) -> Vec<String> {
+fn client_row(client: &ClientLoad) -> Vec<String> {
     vec![
-        rates["principal"].as_str().unwrap_or("(others)").to_owned(),
-        rates["client_id"].as_str().map_or(NONE.to_owned(), name_cell),
-        byte_rate(&rates["produce_bytes"]),
-        byte_rate(&rates["fetch_bytes"]),
-        format!("{:.1}", number(&rates["requests"])),
-        format!("{}%", (100.0 * number(&rates["throttled"])).ceil()),
+        client.principal.as_deref().unwrap_or("(others)").to_owned(),
+        client.client_id.as_deref().map_or(NONE.to_owned(), name_cell),
+        byte_rate(client.produce_bytes),
+        byte_rate(client.fetch_bytes),
+        format!("{:.1}", client.requests),
+        format!("{}%", (100.0 * client.throttled).ceil()),
     ]
 }
 
-fn partition_row(rates: &Value) -> Vec<String> {
-    let nodes = rates["nodes"].as_array().into_iter().flatten().map(Value::to_string);
+fn partition_row(load: &PartitionLoad) -> Vec<String> {
     vec![
-        rates["topic"].as_str().unwrap_or_default().to_owned(),
-        rates["partition"].to_string(),
-        Vec::from_iter(nodes).join(","),
-        byte_rate(&rates["produce_bytes"]),
-        format!("{:.1}", number(&rates["produce_records"])),
-        byte_rate(&rates["fetch_bytes"]),
+        load.topic.clone(),
+        load.partition.to_string(),
+        Vec::from_iter(load.nodes.iter().map(i32::to_string)).join(","),
+        byte_rate(load.rate.produce_bytes),
+        format!("{:.1}", load.rate.produce_records),
+        byte_rate(load.rate.fetch_bytes),
     ]
 }
 
-fn byte_rate(rate: &Value) -> String {
-    format!("{}/s", bytes(number(rate) as u64))
-}
-
-fn number(rate: &Value) -> f64 {
-    rate.as_f64().unwrap_or_default()
+fn byte_rate(rate: f64) -> String {
+    format!("{}/s", bytes(rate as u64))
 }

@@ -1,13 +1,73 @@
 //! Adds up the activity reports of all nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::Utc;
-use serde_json::{Value, json};
-use tidelog_admin::session::ClusterActivity;
-use tidelog_protocol::extensions::activity::{Buckets, Lag, TopicRate, Traffic, Window};
+use serde::Serialize;
+use tidelog_admin::{activity::ClusterActivity, advice::Advice, figure::Figure, figure_keys};
+use tidelog_protocol::extensions::activity::{Buckets, TopicRate, Traffic, Window};
 
-use crate::{page::PageError, visit::Visit};
+use crate::{html::charts::Point, page::PageError, visit::Visit};
+
+figure_keys!(produce_bytes, produce_records, fetch_bytes);
+
+/// The cluster's rates and percentiles in one interval.
+#[derive(Debug, Serialize)]
+pub(crate) struct TrafficPoint {
+    /// The interval's end.
+    pub time_ms: i64,
+    /// The nodes without a sample. The rates lack their share.
+    pub missing_nodes: Vec<i32>,
+    pub produce_bytes: f64,
+    pub produce_records: f64,
+    pub fetch_bytes: f64,
+    pub raft_memory_reads: f64,
+    pub raft_cache_reads: f64,
+    pub raft_disk_reads: f64,
+    pub produce_p50_ms: Option<f64>,
+    pub produce_p99_ms: Option<f64>,
+    pub sync_p50_ms: Option<f64>,
+    pub sync_p99_ms: Option<f64>,
+}
+
+/// A topic's traffic per second.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(crate) struct Rates {
+    #[serde(flatten, serialize_with = "produce_bytes")]
+    pub produce_bytes: Figure<f64>,
+    #[serde(flatten, serialize_with = "produce_records")]
+    pub produce_records: Figure<f64>,
+    #[serde(flatten, serialize_with = "fetch_bytes")]
+    pub fetch_bytes: Figure<f64>,
+}
+
+impl Point for TrafficPoint {
+    fn time_ms(&self) -> i64 {
+        self.time_ms
+    }
+
+    fn missing_nodes(&self) -> &[i32] {
+        &self.missing_nodes
+    }
+}
+
+impl Rates {
+    /// `rate` is the topic's entry in [`topic_rates`], which a topic without traffic lacks.
+    pub fn of(activity: &ClusterActivity, rate: Option<TopicRate>) -> Rates {
+        let rate = rate.unwrap_or_default();
+        let figure = |value: f64| match activity.may_describe_cluster() {
+            false => Figure::Hidden,
+            true if activity.missing.is_empty() => Figure::Exact(value),
+            true if value > 0.0 => Figure::AtLeast(value),
+            true => Figure::Unknown,
+        };
+        Rates {
+            produce_bytes: figure(rate.produce_bytes),
+            produce_records: figure(rate.produce_records),
+            fetch_bytes: figure(rate.fetch_bytes),
+        }
+    }
+}
 
 /// Returns the window that the query's `range` selects.
 pub(crate) fn window(visit: &Visit) -> Result<Window, PageError> {
@@ -20,7 +80,7 @@ pub(crate) fn window(visit: &Visit) -> Result<Window, PageError> {
 }
 
 /// Returns the reasons why a page may be incomplete or stale.
-pub(crate) fn gaps(activity: &ClusterActivity) -> Vec<String> {
+pub(crate) fn gaps(activity: &ClusterActivity) -> Vec<Advice> {
     let missing = activity.missing.iter().map(|id| format!("the metrics of node {id} are missing"));
     let cut_off = activity.reports.iter().find(|(_, report)| report.lacks_controller);
     let stale = cut_off.map(|(id, _)| {
@@ -28,34 +88,41 @@ pub(crate) fn gaps(activity: &ClusterActivity) -> Vec<String> {
             "node {id} has no known controller, so this page may be out of date. See the overview"
         )
     });
-    stale.into_iter().chain(missing).collect()
+    stale.into_iter().chain(missing).map(Advice::from).collect()
 }
 
 /// Returns the cluster's rates and percentiles in each interval, oldest first.
-pub(crate) fn traffic(activity: &ClusterActivity, window: Window) -> Value {
-    let mut intervals: BTreeMap<i64, Vec<&Traffic>> = BTreeMap::new();
-    for (end_s, traffic) in activity.reports.values().flat_map(|report| &report.traffic) {
-        intervals.entry(*end_s).or_default().push(traffic);
-    }
-    let points = intervals.into_iter().map(|(end_s, nodes)| {
+pub(crate) fn traffic(activity: &ClusterActivity, window: Window) -> Vec<TrafficPoint> {
+    let mut all_nodes = BTreeSet::from_iter(activity.reports.keys());
+    all_nodes.extend(activity.missing.iter().chain(&activity.fenced));
+    let ends = activity.reports.values().flat_map(|report| report.traffic.keys());
+    let points = BTreeSet::from_iter(ends).into_iter().map(|end_s| {
+        let (mut nodes, mut missing_nodes) = (Vec::<&Traffic>::new(), Vec::new());
+        for id in all_nodes.iter().copied() {
+            match activity.reports.get(id).and_then(|report| report.traffic.get(end_s)) {
+                Some(traffic) => nodes.push(traffic),
+                None => missing_nodes.push(*id),
+            }
+        }
         let rate = |count: fn(&&Traffic) -> u64| {
             nodes.iter().map(count).sum::<u64>() as f64 / window.step_s as f64
         };
         let produce = |share| percentile_ms(nodes.iter().map(|it| &it.produce_times), share);
         let sync = |share| percentile_ms(nodes.iter().map(|it| &it.sync_times), share);
-        json!({
-            "time_ms": end_s * 1000,
-            "produce_bytes": rate(|it| it.produce_bytes),
-            "produce_records": rate(|it| it.produce_records),
-            "fetch_bytes": rate(|it| it.fetch_bytes),
-            "raft_memory_reads": rate(|it| it.raft_memory_reads),
-            "raft_cache_reads": rate(|it| it.raft_cache_reads),
-            "raft_disk_reads": rate(|it| it.raft_disk_reads),
-            "produce_p50_ms": produce(0.5),
-            "produce_p99_ms": produce(0.99),
-            "sync_p50_ms": sync(0.5),
-            "sync_p99_ms": sync(0.99),
-        })
+        TrafficPoint {
+            time_ms: end_s * 1000,
+            missing_nodes,
+            produce_bytes: rate(|it| it.produce_bytes),
+            produce_records: rate(|it| it.produce_records),
+            fetch_bytes: rate(|it| it.fetch_bytes),
+            raft_memory_reads: rate(|it| it.raft_memory_reads),
+            raft_cache_reads: rate(|it| it.raft_cache_reads),
+            raft_disk_reads: rate(|it| it.raft_disk_reads),
+            produce_p50_ms: produce(0.5),
+            produce_p99_ms: produce(0.99),
+            sync_p50_ms: sync(0.5),
+            sync_p99_ms: sync(0.99),
+        }
     });
     points.collect()
 }
@@ -89,39 +156,24 @@ pub(crate) fn topic_rates(activity: &ClusterActivity) -> BTreeMap<&str, TopicRat
     totals
 }
 
-/// Returns the lags by group and topic. A group that has just moved is reported twice, and counts
-/// once.
-pub(crate) fn lags(activity: &ClusterActivity) -> BTreeMap<&str, &BTreeMap<String, Lag>> {
-    let groups = activity.reports.values().flat_map(|report| &report.lags);
-    groups.map(|(group, topics)| (group.as_str(), topics)).collect()
-}
-
-/// Sets a row's `produce_bytes`, `produce_records` and `fetch_bytes` per second.
-pub(crate) fn set_rate(row: &mut Value, rate: Option<TopicRate>) {
-    row["produce_bytes"] = rate.map(|rate| rate.produce_bytes).into();
-    row["produce_records"] = rate.map(|rate| rate.produce_records).into();
-    row["fetch_bytes"] = rate.map(|rate| rate.fetch_bytes).into();
-}
-
-/// Sets a row's `lag` and `lag_seconds`.
-pub(crate) fn set_lag(row: &mut Value, lag: Option<Lag>) {
-    row["lag"] = lag.and_then(|lag| lag.records).into();
-    row["lag_seconds"] = lag.and_then(|lag| lag.seconds).into();
-}
-
-/// Adds the `topics` and the total lag to each row that has a `group`.
-pub(crate) fn add_group_lags(groups: &mut Value, activity: &ClusterActivity) {
-    let lags = lags(activity);
-    for row in groups.as_array_mut().into_iter().flatten() {
-        let topics = row["group"].as_str().and_then(|group| lags.get(group).copied());
-        set_lag(row, topics.and_then(|topics| topics.values().copied().reduce(Lag::plus)));
-        row["topics"] = topics.into_iter().flat_map(BTreeMap::keys).cloned().collect();
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use tidelog_protocol::extensions::activity::ActivityReport;
+
     use super::*;
+
+    #[test]
+    fn a_point_names_the_nodes_whose_samples_it_lacks() {
+        let report = |ends: &[i64]| ActivityReport {
+            traffic: ends.iter().map(|end_s| (*end_s, Traffic::default())).collect(),
+            ..ActivityReport::default()
+        };
+        let reports = [(1, report(&[5, 10])), (2, report(&[10]))].into();
+        let activity = ClusterActivity { reports, missing: vec![3], fenced: [4].into() };
+        let points = traffic(&activity, Window { end_s: 10, step_s: 5 });
+        let missing = Vec::from_iter(points.into_iter().map(|point| point.missing_nodes));
+        assert_eq!(missing, [vec![2, 3, 4], vec![3, 4]]);
+    }
 
     #[test]
     fn a_percentile_weighs_each_node_by_its_requests() {

@@ -50,9 +50,9 @@ impl fmt::Display for OtherCopies {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             OtherCopies::NoneBelow(_) => write!(f, "no other replica has the records"),
-            OtherCopies::Possible(id) => write!(f, "broker {id} may have the records"),
+            OtherCopies::Possible(id) => write!(f, "node {id} may have the records"),
             OtherCopies::InStore => write!(f, "the remote store has records that are damaged here"),
-            OtherCopies::On(id) => write!(f, "broker {id} has records that are damaged here"),
+            OtherCopies::On(id) => write!(f, "node {id} has records that are damaged here"),
         }
     }
 }

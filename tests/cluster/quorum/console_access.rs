@@ -46,7 +46,7 @@ const PAGES: [&str; 19] = [
     "cluster/access",
 ];
 
-fn start_cluster() -> Cluster {
+pub fn start_cluster() -> Cluster {
     let users = ["root", "alice", "ops", "nobody"];
     let users = users.map(|name| format!("SCRAM-SHA-256=[name={name},password=secret]"));
     let options = Options::default()
@@ -83,7 +83,7 @@ fn start_cluster() -> Cluster {
 }
 
 /// Writes the file with a user's login, and returns its path.
-fn command_config(cluster: &Cluster, user: &str) -> String {
+pub fn command_config(cluster: &Cluster, user: &str) -> String {
     let config = cluster.scratch_path(&format!("{user}.properties"));
     let login = format!(
         "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n\
@@ -93,7 +93,7 @@ fn command_config(cluster: &Cluster, user: &str) -> String {
     config.display().to_string()
 }
 
-fn console(node: &Node, user: &str) -> Console {
+pub fn console(node: &Node, user: &str) -> Console {
     Console::of(node, &["--user", &format!("{user}:secret")])
 }
 

@@ -91,7 +91,7 @@ fn missing_token_keys_and_an_expired_certificate_are_problems() {
     );
     assert!(wait_for_problem(&node, "no_token_keys").contains(&keys));
     let text = wait_for_problem(&node, "certificate_expired");
-    assert_eq!(text, "broker 1: a certificate of SASL_SSL has expired");
+    assert_eq!(text, "node 1: a certificate of SASL_SSL has expired");
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn a_node_without_the_authorizer_is_a_problem() {
             .set("cluster.plaintext.allowed", "true")
     });
     cluster.restart();
-    assert!(wait_for_finding(&flags(&cluster[1]), "authorizer_missing").text.contains("broker 2,"));
+    assert!(wait_for_finding(&flags(&cluster[1]), "authorizer_missing").text.contains("node 2,"));
     assert_eq!(
         [1, 2].map(|it| cluster[it].metric("tidelog_authorizer_enabled").unwrap()),
         [1., 0.]

@@ -6,6 +6,7 @@
 mod authorization;
 mod cluster_formation;
 mod console_access;
+mod console_nodes;
 mod controller_kills;
 mod copied_settings;
 mod deployment_files;

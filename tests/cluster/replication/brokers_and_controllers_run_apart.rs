@@ -57,9 +57,9 @@ fn three_controllers_and_three_brokers_with_sasl_ssl_pass_verify_through_a_rolli
         });
         assert!(nodes[id - 1].terminate().success());
         if id == 1 {
-            assert!(wait_for_finding(&flags, "node_down").text.starts_with("controller 1 at"));
+            assert!(wait_for_finding(&flags, "node_down").text.starts_with("node 1 at"));
             let (code, text) = run_line(&format!("tidelog cluster can-stop 2 {flags}"));
-            assert!(code == 5 && text.contains("majority (controller 1 down)"), "{text}");
+            assert!(code == 5 && text.contains("majority (node 1 down)"), "{text}");
             wait_until("a broker misses a voter", CLUSTER_TIMEOUT, || {
                 nodes[3].metric("tidelog_raft_voters_unreachable").is_ok_and(|count| count > 0.0)
             });

@@ -117,7 +117,7 @@ fn status_offers_to_accept_a_loss_only_once_no_replica_has_the_records() {
     scrub_every_second(&cluster);
     wait_for_status(&cluster, |text| {
         assert!(!text.contains("accept-loss"), "{text}");
-        text.contains("broker 2 may have the records")
+        text.contains("node 2 may have the records")
     });
     cluster[2].restart();
     wait_for_status(&cluster, |text| {

@@ -81,7 +81,7 @@ fn a_move_that_stands_still(cluster: &Cluster) {
     reassign(&mut cluster[1].wire(), "moved", &[1, 2, 3]);
     let flags = format!("{} --stalled-after 1s", flags(cluster));
     let stalled = wait_for_finding(&flags, "move_stalled");
-    assert!(stalled.text.starts_with("1 partition can't move to broker 3,"), "{stalled:?}");
+    assert!(stalled.text.starts_with("1 partition can't move to node 3,"), "{stalled:?}");
     assert!(stalled.command.contains("--throttle off"), "{stalled:?}");
     stalled.run_command("");
     wait_until_in_sync(cluster, "moved", REPLICAS);
@@ -94,7 +94,7 @@ fn a_wrong_address_and_a_wrong_clock(cluster: &mut Cluster) {
     restart(cluster, 3, |options| options.set("advertised.listeners", &advertised));
     let wrong = wait_for_finding(&flags(cluster), "wrong_advertised_address");
     let text =
-        format!("broker 3 runs and tells clients to connect to {nowhere}, but nothing listens");
+        format!("node 3 runs and tells clients to connect to {nowhere}, but nothing listens");
     assert!(wrong.text.starts_with(&text) && wrong.remedy.contains("advertised."), "{wrong:?}");
 
     cluster.configure_node(3);
@@ -102,7 +102,7 @@ fn a_wrong_address_and_a_wrong_clock(cluster: &mut Cluster) {
     let found = wait_for_findings(&flags(cluster), |all| {
         kinds(all) == ["clock_wrong", "voters_in_one_rack"]
     });
-    assert_eq!(found[0].text, "the clock of broker 3 is 2h ahead of the others");
+    assert_eq!(found[0].text, "the clock of node 3 is 2h ahead of the others");
 }
 
 fn one_and_then_two_nodes_down(cluster: &mut Cluster) {
@@ -113,14 +113,14 @@ fn one_and_then_two_nodes_down(cluster: &mut Cluster) {
         kinds(all) == ["node_down", "under_replicated", "voters_in_one_rack"]
     });
     let down = |cluster: &Cluster, node: usize| {
-        format!("broker {node} at {} is down: nothing listens there", cluster[node].bootstrap())
+        format!("node {node} at {} is down: nothing listens there", cluster[node].bootstrap())
     };
     assert_eq!(found[0].text, down(cluster, 3));
 
     cluster[2].kill();
     let found = wait_for_findings(&flags(cluster), |all| kinds(all).contains(&"majority_lost"));
     assert_eq!([&found[0].text, &found[1].text], [&down(cluster, 2), &down(cluster, 3)]);
-    assert!(found[2].remedy.starts_with("start 1 of brokers 2, 3"), "{found:?}");
+    assert!(found[2].remedy.starts_with("start 1 of nodes 2, 3"), "{found:?}");
     assert_eq!(tidelog(cluster, "status --wait=1ms").0, UNHEALTHY);
 
     cluster[2].change(|options| options.set("broker.rack", "north"));
@@ -156,13 +156,13 @@ fn recover_shows_the_loss_and_elects_only_what_it_was_asked_to() {
     let mut preview = String::new();
     wait_until("node 3 is unfenced", CLUSTER_TIMEOUT, || {
         preview = tidelog(&cluster, "cluster recover --dry-run").1;
-        preview.contains("broker 3 would lead")
+        preview.contains("node 3 would lead")
     });
     for expected in [
-        &format!("orders-0: broker 3 would lead; any records from offset {end} on would be lost"),
+        &format!("orders-0: node 3 would lead; any records from offset {end} on would be lost"),
         "stranded-0: no replica runs",
         "Waiting loses nothing",
-        "Start broker 2 if you can",
+        "Start node 2 if you can",
     ] {
         assert!(preview.contains(expected), "no {expected:?}: {preview}");
     }
@@ -223,7 +223,7 @@ fn silent_nodes_are_checked_concurrently_and_not_relied_on() {
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
     cluster[3].pause();
     let (code, text) = tidelog(&cluster, "cluster can-stop 1");
-    assert!(code == UNHEALTHY && text.contains("(broker 3 down): orders-0"), "{text}");
+    assert!(code == UNHEALTHY && text.contains("(node 3 down): orders-0"), "{text}");
     cluster[2].pause();
     let began = Instant::now();
     let (code, text) = tidelog(&cluster, "status");
@@ -264,7 +264,7 @@ fn a_wrong_certificate_and_a_wrong_protocol_are_named() {
     let flags = format!("-b 127.0.0.1:{} --command-config {}", outside[0], config.display());
     let found =
         wait_for_findings(&flags, |all| kinds(all) == ["node_rejects_client", "wrong_protocol"]);
-    assert!(found[0].text.starts_with("broker 2 ") && found[1].text.starts_with("broker 3 "));
+    assert!(found[0].text.starts_with("node 2 ") && found[1].text.starts_with("node 3 "));
     assert!(found[0].remedy.contains("subjectAltName"), "{found:?}");
 }
 

@@ -8,7 +8,10 @@ use kafka_protocol::messages::{
     MetadataResponse,
 };
 use tidelog_client::{Client, Cluster, is_retriable_code};
-use tidelog_protocol::extensions::problem_kinds::ProblemKind;
+use tidelog_protocol::extensions::{
+    activity::{self, ActivityQuery, ActivityReport},
+    problem_kinds::ProblemKind,
+};
 use tidelog_types::acl::AclOperation;
 use tokio::time::{sleep, timeout};
 
@@ -28,7 +31,7 @@ const UNLISTED_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time within which a running node fetches from the controller. Kafka's wait up to 500 ms.
 const FETCH_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The first DescribeCluster version that can include fenced brokers.
-pub(super) const FENCED_BROKERS_VERSION: i16 = 2;
+pub(crate) const FENCED_BROKERS_VERSION: i16 = 2;
 
 /// Checks every node, with a client that is connected to one of these bootstrap servers. The
 /// returned [`Cluster`] has the metadata of all topics, and sends no further request to a broker
@@ -39,7 +42,7 @@ pub async fn collect_on(
 ) -> Result<(Cluster, ClusterFacts), Failure> {
     let (mut cluster, mut facts) = check_nodes(cluster, servers).await?;
     // The reports of a forming cluster can be newer than the list of its nodes.
-    if list_nodes(&cluster).await.0.len() > facts.nodes.len() {
+    if list_nodes(&cluster).await.nodes.len() > facts.nodes.len() {
         (cluster, facts) = check_nodes(cluster, servers).await?;
     }
     if let Some(address) = better_informed_server(&facts).filter(|_| !cluster.is_operator()) {
@@ -89,9 +92,10 @@ async fn check_nodes(
     servers: &[String],
 ) -> Result<(Cluster, ClusterFacts), Failure> {
     cluster.refresh(Some(&[])).await?;
-    let (mut nodes, may_describe_cluster) = list_nodes(&cluster).await;
+    let mut facts = list_nodes(&cluster).await;
+    let nodes = &mut facts.nodes;
     let probes = join_all(nodes.iter().map(|(id, node)| probe_node(&cluster, *id, node)));
-    let (probed, foreign_servers) = join(probes, foreign_servers(&cluster, servers, &nodes)).await;
+    let (probed, foreign_servers) = join(probes, foreign_servers(&cluster, servers, nodes)).await;
     for ((id, node), probed) in nodes.iter_mut().zip(probed) {
         match probed {
             Ok(Responder { client, report }) => {
@@ -99,25 +103,23 @@ async fn check_nodes(
                 (node.report, node.clock_offset_ms) = report?.unzip();
                 // Further requests might wait for the stuck thread until they time out.
                 let stuck = node.problems().find(|it| it.kind == ProblemKind::ThreadStuck);
-                let failure = stuck.map(|problem| format!("broker {id}: {}", problem.detail));
+                let failure = stuck.map(|problem| format!("node {id}: {}", problem.detail));
                 cluster.set_connection(BrokerId(*id), failure.map_or(Ok(client), Err));
             }
             Err(contact) => {
                 if let Some(why) = contact.failure() {
-                    cluster.set_connection(BrokerId(*id), Err(format!("broker {id}: {why}")));
+                    cluster.set_connection(BrokerId(*id), Err(format!("node {id}: {why}")));
                 }
                 node.contact = contact;
             }
         }
     }
-    let server = cluster.server.clone();
-    let facts = ClusterFacts { server, may_describe_cluster, nodes, ..ClusterFacts::default() };
     Ok((cluster, ClusterFacts { foreign_servers, ..facts }))
 }
 
-/// Returns the brokers, and whether the user may describe the cluster. Apache Kafka lists fenced
-/// brokers from version 4.0 on.
-async fn list_nodes(cluster: &Cluster) -> (BTreeMap<i32, NodeFacts>, bool) {
+/// Returns the facts with only the brokers and the user's rights. Apache Kafka lists fenced brokers
+/// from version 4.0 on.
+async fn list_nodes(cluster: &Cluster) -> ClusterFacts {
     let node = |host: &str, port: i32, rack: Option<&str>, is_fenced| NodeFacts {
         address: Some(format!("{host}:{port}")),
         rack: rack.map(str::to_owned),
@@ -125,22 +127,32 @@ async fn list_nodes(cluster: &Cluster) -> (BTreeMap<i32, NodeFacts>, bool) {
         ..NodeFacts::default()
     };
     let listed = cluster.metadata.brokers.iter();
-    let mut nodes: BTreeMap<i32, NodeFacts> = listed
+    let nodes = listed
         .map(|it| (it.node_id.0, node(&it.host, it.port, it.rack.as_deref(), false)))
         .collect();
+    let server = cluster.server.clone();
+    let mut facts =
+        ClusterFacts { server, nodes, may_describe_cluster: true, ..ClusterFacts::default() };
     let Some(version) = cluster.version::<DescribeClusterRequest>(0..=FENCED_BROKERS_VERSION)
     else {
-        return (nodes, true);
+        return facts;
     };
     let request = DescribeClusterRequest::default()
         .with_include_cluster_authorized_operations(true)
-        .with_include_fenced_brokers(version >= FENCED_BROKERS_VERSION);
-    let Ok(response) = cluster.send(&request, version).await else { return (nodes, true) };
+        .with_include_fenced_brokers(version >= FENCED_BROKERS_VERSION)
+        .with_unknown_tagged_fields(activity::to_tagged_fields(&ActivityQuery::default()));
+    let Ok(response) = cluster.send(&request, version).await else { return facts };
     for it in &response.brokers {
-        nodes.insert(it.broker_id.0, node(&it.host, it.port, it.rack.as_deref(), it.is_fenced));
+        facts
+            .nodes
+            .insert(it.broker_id.0, node(&it.host, it.port, it.rack.as_deref(), it.is_fenced));
     }
     let operations = response.cluster_authorized_operations;
-    (nodes, operations < 0 || operations & (1 << AclOperation::Describe.code()) != 0)
+    facts.may_describe_cluster =
+        operations < 0 || operations & (1 << AclOperation::Describe.code()) != 0;
+    let report = activity::from_tagged_fields::<ActivityReport>(&response.unknown_tagged_fields);
+    facts.hides_topics = !facts.may_describe_cluster || report.is_some_and(|it| it.hides_topics);
+    facts
 }
 
 async fn probe_node(cluster: &Cluster, id: i32, node: &NodeFacts) -> Result<Responder, Contact> {
@@ -213,11 +225,13 @@ async fn describe_quorum(cluster: &Cluster, facts: &ClusterFacts) -> QuorumFacts
 fn led_quorum(quorum: &Quorum) -> QuorumFacts {
     let recent_ms = FETCH_INTERVAL_MAX.as_millis() as i64;
     let members = quorum.members.iter();
-    let voters = Vec::from_iter(members.clone().filter(|it| it.is_voter).map(|it| it.node));
+    let voters = Vec::from_iter(members.clone().filter(|it| it.is_voter()).map(|it| it.node));
     // A node with a new directory is an observer, while its lost directory is still the voter.
-    let active = members.filter(|it| it.is_voter || !voters.contains(&it.node)).filter(|member| {
-        member.node == quorum.leader || member.last_fetch_ms_ago.is_some_and(|ms| ms < recent_ms)
-    });
+    let active =
+        members.filter(|it| it.is_voter() || !voters.contains(&it.node)).filter(|member| {
+            member.node == quorum.leader
+                || member.last_fetch_ms_ago.is_some_and(|ms| ms < recent_ms)
+        });
     let active = active.map(|member| member.node).collect();
     QuorumFacts::Led { controller: quorum.leader, voters, active }
 }

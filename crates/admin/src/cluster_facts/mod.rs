@@ -9,8 +9,12 @@ pub mod examples;
 pub(crate) mod node_probe;
 pub mod topic_configs;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
+use serde::Serialize;
 use tidelog_balancer::{RackMember, Racks};
 use tidelog_protocol::extensions::{
     node_report::{NodeProblem, NodeReport},
@@ -34,6 +38,8 @@ pub struct ClusterFacts {
     pub server: String,
     /// Whether the user may describe the cluster. Otherwise no node sends a report.
     pub may_describe_cluster: bool,
+    /// Whether `partitions` may lack topics, because the user may not describe them.
+    pub hides_topics: bool,
     /// The brokers that are registered or have replicas, and Tidelog's controllers, by id.
     pub nodes: BTreeMap<i32, NodeFacts>,
     pub quorum: QuorumFacts,
@@ -126,6 +132,49 @@ pub struct PartitionFacts {
     pub adding: Vec<i32>,
 }
 
+/// One node's replica of a partition.
+#[derive(Debug, Serialize)]
+pub struct NodeReplica {
+    pub topic: String,
+    pub partition: i32,
+    /// `None` while the node is down.
+    pub role: Option<&'static str>,
+    pub state: &'static str,
+    pub bytes: Option<u64>,
+}
+
+/// A number of partitions. Its text names the internal ones apart, because the lists omit them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub struct PartitionCount {
+    pub regular: usize,
+    pub internal: usize,
+}
+
+impl PartitionCount {
+    pub fn of<'a>(partitions: impl IntoIterator<Item = &'a PartitionFacts>) -> PartitionCount {
+        let mut counted = PartitionCount::default();
+        for partition in partitions {
+            match partition.is_internal {
+                true => counted.internal += 1,
+                false => counted.regular += 1,
+            }
+        }
+        counted
+    }
+}
+
+impl fmt::Display for PartitionCount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let regular = count(self.regular as u64, "partition");
+        let internal = count(self.internal as u64, "internal partition");
+        match (self.regular, self.internal) {
+            (_, 0) => f.write_str(&regular),
+            (0, _) => f.write_str(&internal),
+            _ => write!(f, "{regular} and {internal}"),
+        }
+    }
+}
+
 impl ClusterFacts {
     /// Returns the ids of the nodes that serve clients.
     pub fn brokers(&self) -> impl Iterator<Item = i32> {
@@ -139,15 +188,6 @@ impl ClusterFacts {
             rack: node.rack.as_deref(),
             is_broker: !node.is_only_controller,
         }))
-    }
-
-    /// Names nodes by their role: `controller 1 and brokers 4, 5`.
-    pub fn names(&self, ids: impl IntoIterator<Item = i32>) -> String {
-        let is_controller = |id: &i32| self.nodes.get(id).is_some_and(|it| it.is_only_controller);
-        let (controllers, brokers): (Vec<_>, Vec<_>) = ids.into_iter().partition(is_controller);
-        let roles = [("controller", controllers), ("broker", brokers)].into_iter();
-        let lists = roles.filter(|(_, ids)| !ids.is_empty()).map(|(role, ids)| id_list(role, ids));
-        Vec::from_iter(lists).join(" and ")
     }
 
     pub fn state_of(&self, id: i32) -> NodeState {
@@ -226,7 +266,7 @@ impl Contact {
             Contact::ForeignCluster(id) => {
                 Some(format!("a broker of another cluster ({id}) responds at that address"))
             }
-            Contact::OtherNode(id) => Some(format!("broker {id} is there")),
+            Contact::OtherNode(id) => Some(format!("node {id} is there")),
         }
     }
 }
@@ -269,14 +309,10 @@ pub fn partition_list(partitions: &[&PartitionFacts]) -> String {
     shown.join("; ")
 }
 
-/// Names brokers: `broker 3`, `brokers 2, 3`.
-pub fn broker_list(ids: impl IntoIterator<Item = i32>) -> String {
-    id_list("broker", ids)
-}
-
-fn id_list(noun: &str, ids: impl IntoIterator<Item = i32>) -> String {
+/// Names nodes: `node 3`, `nodes 2, 3`.
+pub fn node_list(ids: impl IntoIterator<Item = i32>) -> String {
     let ids = Vec::from_iter(BTreeSet::from_iter(ids));
-    format!("{noun}{} {}", if ids.len() == 1 { "" } else { "s" }, abbreviated_list(&ids))
+    format!("node{} {}", if ids.len() == 1 { "" } else { "s" }, abbreviated_list(&ids))
 }
 
 #[cfg(test)]

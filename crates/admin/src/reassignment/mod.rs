@@ -8,45 +8,80 @@ pub mod snapshot;
 pub mod test_snapshot;
 pub mod throttle_settings;
 
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_client::Cluster;
 use tidelog_types::BrokerId;
 
 use self::{
-    progress::{Copied, obstacle},
+    progress::{Copied, first_obstacle, obstacle},
     snapshot::Snapshot,
 };
 use crate::command_error::Failure;
 
+/// The running moves and removals.
+#[derive(Debug, Serialize)]
+pub struct Moves {
+    pub moves: Vec<MoveRow>,
+    pub removals: Vec<Removal>,
+    /// Why the removals don't advance, if no partition is moving.
+    pub removal_obstacle: Option<String>,
+    pub throttle_bytes_per_second: Option<u64>,
+}
+
+/// One partition's move.
+#[derive(Debug, Serialize)]
+pub struct MoveRow {
+    pub topic: String,
+    pub partition: i32,
+    pub from: Vec<i32>,
+    pub to: Vec<i32>,
+    #[serde(flatten)]
+    pub copied: Copied,
+    /// What keeps it from finishing, other than the time to copy.
+    pub waits_for: Option<String>,
+}
+
+/// A node that the controller is removing.
+#[derive(Debug, Serialize)]
+pub struct Removal {
+    pub node: i32,
+    pub replicas_left: usize,
+}
+
 /// Describes the running moves, and changes nothing.
-pub(crate) async fn describe(cluster: &mut Cluster) -> Result<Value, Failure> {
+pub(crate) async fn describe(cluster: &mut Cluster) -> Result<Moves, Failure> {
     let snapshot = Snapshot::read(cluster).await?;
     let rate =
         if snapshot.is_idle() { None } else { throttle_settings::rate(cluster, &snapshot).await? };
-    Ok(to_json(&snapshot, rate))
+    Ok(Moves::of(&snapshot, rate))
 }
 
-pub fn to_json(snapshot: &Snapshot, rate: Option<u64>) -> Value {
-    let ids = |ids: Vec<BrokerId>| ids.iter().map(|id| id.0).collect::<Vec<i32>>();
-    let moves = snapshot.running.iter().map(|(key, running)| {
-        let copied = Copied::of(snapshot, key);
-        json!({
-            "topic": key.0,
-            "partition": key.1,
-            "from": ids(running.original_replicas()),
-            "to": ids(running.target_replicas()),
-            "copied_bytes": copied.done_bytes,
-            "total_bytes": copied.total_bytes,
-            "waits_for": obstacle(snapshot, key),
-        })
-    });
-    let removals = snapshot
-        .draining()
-        .into_iter()
-        .map(|node| json!({ "node": node.0, "replicas_left": snapshot.partitions_on(node).len() }));
-    json!({
-        "moves": moves.collect::<Vec<_>>(),
-        "removals": removals.collect::<Vec<_>>(),
-        "throttle_bytes_per_second": rate,
-    })
+impl Moves {
+    pub fn of(snapshot: &Snapshot, rate: Option<u64>) -> Moves {
+        let moves = snapshot.running.iter().map(|(key, running)| MoveRow {
+            topic: key.0.clone(),
+            partition: key.1,
+            from: node_ids(&running.original_replicas()),
+            to: node_ids(&running.target_replicas()),
+            copied: Copied::of(snapshot, key),
+            waits_for: obstacle(snapshot, key),
+        });
+        let removal = |node: BrokerId| Removal {
+            node: node.0,
+            replicas_left: snapshot.partitions_on(node).len(),
+        };
+        Moves {
+            moves: moves.collect(),
+            removals: snapshot.draining().into_iter().map(removal).collect(),
+            removal_obstacle: match snapshot.running.is_empty() {
+                true => first_obstacle(snapshot, &snapshot.all_pending()),
+                false => None,
+            },
+            throttle_bytes_per_second: rate,
+        }
+    }
+}
+
+pub fn node_ids(ids: &[BrokerId]) -> Vec<i32> {
+    ids.iter().map(|id| id.0).collect()
 }

@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use serde::Serialize;
 use tidelog_balancer::Goal;
 use tidelog_types::BrokerId;
 
@@ -20,8 +21,9 @@ const RATE_WINDOW: Duration = Duration::from_secs(30);
 const RATE_WINDOW_MIN: Duration = Duration::from_secs(2);
 
 /// How much of its bytes a move has copied.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Copied {
+    #[serde(rename = "copied_bytes")]
     pub done_bytes: u64,
     pub total_bytes: u64,
 }

@@ -181,6 +181,12 @@ impl Snapshot {
         assigned.map(key_of).chain(self.moves_off(node)).collect()
     }
 
+    /// Returns the partitions that move, or that must leave a node that is being removed.
+    pub fn all_pending(&self) -> BTreeSet<PartitionKey> {
+        let leaving = self.draining().into_iter().flat_map(|node| self.partitions_on(node));
+        leaving.chain(self.running.keys().cloned()).collect()
+    }
+
     /// Returns the partitions whose running move removes their replica from a node.
     pub fn moves_off(&self, node: BrokerId) -> Vec<PartitionKey> {
         let leaving = self.running.iter().filter(|(_, running)| running.removing.contains(&node));

@@ -16,9 +16,10 @@ use super::{
     snapshot::Snapshot,
 };
 use crate::{
+    advice,
+    advice::{SuggestedCommand, suggest},
     command_error::{Exit, Failure},
     config::requests::Resource,
-    text::shell_word,
 };
 
 const RATE: &str = "reassignment.throttled.rate";
@@ -35,7 +36,7 @@ struct KafkaThrottle {
     /// The topics whose lists have the `OWNER_MARK`.
     own_topics: Vec<String>,
     /// A setting that another tool made, and the command that deletes it.
-    foreign: Option<(String, String)>,
+    foreign: Option<(String, SuggestedCommand)>,
 }
 
 /// Returns the rate that the commands have set, in bytes per second.
@@ -71,18 +72,18 @@ pub async fn check_available(cluster: &mut Cluster, snapshot: &Snapshot) -> Resu
     let throttle = KafkaThrottle::read(cluster).await?;
     let mut foreign = throttle.foreign;
     if let Some((id, key)) = snapshot.configs.own_rate() {
-        let command = format!("tidelog config unset {key} --node {id}");
+        let command = suggest("config unset").words(key).flag("node", id);
         foreign = Some((format!("{key} of node {id}"), command));
     }
     for key in KAFKA_RATES {
         if throttle.own_topics.is_empty() && cluster_rate(cluster, key).await?.is_some() {
-            foreign = Some((key.to_owned(), format!("tidelog config unset {key}")));
+            foreign = Some((key.to_owned(), suggest("config unset").words(key)));
         }
     }
     let Some((setting, command)) = foreign else { return Ok(()) };
     let message = format!("cannot throttle the moves: another tool has set {setting}");
     Err(Failure::new(Exit::Failed, message)
-        .tip(format!("leave out --throttle, or delete that setting with `{command}`")))
+        .tip(advice!["leave out --throttle, or delete that setting with ", command]))
 }
 
 /// Limits the running moves and those that are about to start.
@@ -167,7 +168,7 @@ impl KafkaThrottle {
         let is_own = |list: &str| list.ends_with(OWNER_MARK);
         let mut keyed = KAFKA_REPLICAS.into_iter().zip(lists);
         if let Some((key, _)) = keyed.find(|(_, list)| list.is_some_and(|list| !is_own(list))) {
-            let command = format!("tidelog topic alter {} --unset {key}", shell_word(topic));
+            let command = suggest("topic alter").operand(topic).flag("unset", key);
             self.foreign = Some((format!("{key} of topic {topic}"), command));
         } else if lists.iter().any(Option::is_some) {
             self.own_topics.push(topic.to_owned());
@@ -227,6 +228,9 @@ mod tests {
         throttle.add("theirs", [Some(&own), Some("*")]);
         assert_eq!(throttle.own_topics, ["ours"]);
         let (_, command) = throttle.foreign.unwrap();
-        assert_eq!(command, format!("tidelog topic alter theirs --unset {}", KAFKA_REPLICAS[1]));
+        assert_eq!(
+            command.to_string(),
+            format!("tidelog topic alter theirs --unset {}", KAFKA_REPLICAS[1])
+        );
     }
 }

@@ -171,13 +171,7 @@ fn read_metrics(page: &str) -> BTreeMap<&str, f64> {
 fn problems(metrics: &BTreeMap<&str, f64>) -> Vec<String> {
     let value = |name| metrics.get(name).copied().unwrap_or_default();
     let damage = CORRUPTION_METRICS.iter().filter(|(name, _)| value(name) > 0.0);
-    let problems = damage.map(|(name, what)| {
-        format!(
-            "{} {what}; the node's log says where, and `tidelog wal verify` checks all records",
-            value(name)
-        )
-    });
-    problems.collect()
+    damage.map(|(name, what)| format!("{} {what}", value(name))).collect()
 }
 
 #[cfg(test)]
@@ -206,8 +200,8 @@ mod tests {
         };
         assert_eq!(problems(&read_metrics(&page(0))), Vec::<String>::new());
         let damaged = problems(&read_metrics(&page(2)));
-        let text = "2 damaged partitions that the log cleaner can't compact; ";
-        assert!(damaged.len() == 1 && damaged[0].starts_with(text), "{damaged:?}");
+        let text = "2 damaged partitions that the log cleaner can't compact";
+        assert_eq!(damaged, [text]);
     }
 
     #[test]

@@ -2,20 +2,21 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_client::Cluster;
 use tidelog_protocol::extensions::problem_kinds::ProblemKind;
 use tokio::time::timeout;
 
 use super::diagnosis::{Finding, StatusFacts};
 use crate::{
+    advice::{ConnectionFlags, SuggestedCommand, suggest},
     command_error::{Exit, Failure},
     offset_lookup::{Partition, blocked_partitions, by_leader},
     text::printable,
     transaction::{
         abort_command,
         open_in_partitions::{self, OpenTransaction},
-        queries::{STATE_TOPIC, Transaction, partitions_json},
+        queries::{STATE_TOPIC, Transaction, named_partitions},
         show_age, show_partitions,
     },
 };
@@ -32,6 +33,28 @@ pub enum BlockingTransaction {
     /// Its coordinator knows it. It has only the partitions in which it has records.
     Known(Transaction),
     Hanging(OpenTransaction),
+}
+
+/// A blocking transaction in the report, with the command that ends it.
+#[derive(Debug, Serialize)]
+pub struct BlockingTransactionRow {
+    #[serde(flatten)]
+    transaction: Described,
+    command: Option<SuggestedCommand>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum Described {
+    Known(Transaction),
+    Hanging {
+        /// Always null, because only a coordinator knows the transactional id.
+        id: (),
+        producer_id: i64,
+        producer_epoch: i16,
+        #[serde(serialize_with = "named_partitions")]
+        partitions: Vec<Partition>,
+    },
 }
 
 /// Returns the blocking transactions, hanging ones first and then from oldest to newest. Needs the
@@ -103,28 +126,29 @@ impl BlockingTransaction {
         finding.warning_if(!self.is_problem())
     }
 
-    pub fn to_json(&self) -> Value {
-        let mut value = match self {
-            BlockingTransaction::Known(known) => known.to_json(),
-            BlockingTransaction::Hanging(open) => json!({
-                "id": null,
-                "producer_id": open.producer_id,
-                "producer_epoch": open.producer_epoch,
-                "partitions": partitions_json(std::slice::from_ref(&open.partition)),
-            }),
+    pub(super) fn to_row(&self, flags: &ConnectionFlags) -> BlockingTransactionRow {
+        let transaction = match self {
+            BlockingTransaction::Known(known) => Described::Known(known.clone()),
+            BlockingTransaction::Hanging(open) => Described::Hanging {
+                id: (),
+                producer_id: open.producer_id,
+                producer_epoch: open.producer_epoch,
+                partitions: vec![open.partition.clone()],
+            },
         };
-        value["command"] = self.abort_command().into();
-        value
+        let command = self.abort_command().map(|command| command.with_flags(flags));
+        BlockingTransactionRow { transaction, command }
     }
 
     /// Returns the command that aborts the transaction, or `None` if its outcome is decided.
-    fn abort_command(&self) -> Option<String> {
+    fn abort_command(&self) -> Option<SuggestedCommand> {
         match self {
             BlockingTransaction::Known(known) => {
                 known.is_ongoing().then(|| abort_command(&known.id))
             }
             BlockingTransaction::Hanging(OpenTransaction { partition: (topic, index), .. }) => {
-                Some(format!("tidelog transaction abort --topic={topic} --partition={index}"))
+                let flags = format!("--topic={topic} --partition={index}");
+                Some(suggest("transaction abort").words(flags))
             }
         }
     }
@@ -179,8 +203,9 @@ mod tests {
             ),
         ] {
             let finding = transaction.to_finding();
+            let suggested = finding.command.as_ref().map(ToString::to_string);
             assert_eq!(
-                (transaction.is_problem(), finding.text.as_str(), finding.command.as_deref()),
+                (transaction.is_problem(), finding.text.as_str(), suggested.as_deref()),
                 (is_problem, text, command)
             );
         }

@@ -20,11 +20,12 @@ use super::{
 };
 use crate::{
     cluster_facts::{
-        ClusterFacts, Contact, NodeState, QuorumFacts, broker_list,
+        ClusterFacts, Contact, NodeState, QuorumFacts, node_list,
         topic_configs::describe_topic_configs,
     },
     command_error::{Exit, Failure},
     group::{
+        list::{self, GroupRow},
         losses,
         queries::{self, ListedGroupInfo, Listing},
         rebalances, running_reset,
@@ -97,7 +98,7 @@ fn unchecked(cluster: &Cluster, facts: &ClusterFacts) -> Vec<String> {
     let (controllers, silent): (Vec<_>, Vec<_>) =
         silent.into_iter().partition(|id| facts.nodes[id].is_only_controller);
     if !controllers.is_empty() {
-        let names = facts.names(controllers);
+        let names = node_list(controllers);
         unchecked
             .push(format!("the health of {names}, where the user lacks Describe on the cluster"));
     }
@@ -109,7 +110,7 @@ fn unchecked(cluster: &Cluster, facts: &ClusterFacts) -> Vec<String> {
         unchecked.push(format!(
             "the clock, readiness, and stalled groups and reassignments of {}: Apache Kafka \
              doesn't report them",
-            broker_list(silent)
+            node_list(silent)
         ));
     }
     unchecked
@@ -294,8 +295,10 @@ impl Checks {
     }
 
     async fn unready_groups(&mut self, groups: &[ListedGroupInfo]) {
-        for listed in groups.iter().filter(|it| it.kind == STREAMS && it.state != "Empty") {
-            let described = streams::describe(&mut self.cluster, &listed.name).await;
+        let running = groups.iter().filter(|it| it.kind == STREAMS && it.state != "Empty");
+        let running = Vec::from_iter(running);
+        let described = streams::describe_all(&mut self.cluster, &running).await;
+        for (listed, described) in running.into_iter().zip(described) {
             if let Some(reason) = described.iter().flatten().find_map(streams::shutdown_reason) {
                 self.facts.stopping_groups.insert(listed.name.clone(), reason);
                 continue;
@@ -308,25 +311,15 @@ impl Checks {
         }
     }
 
-    async fn groups(&mut self) -> Result<Vec<(ListedGroupInfo, Option<i64>)>, Failure> {
+    async fn groups(&mut self) -> Result<Vec<GroupRow>, Failure> {
         let Listing { groups, gaps } = queries::list(&mut self.cluster).await?;
         if !gaps.is_empty() && !self.cluster.is_operator() {
             let gaps = Failure::new(Exit::Unavailable, gaps.join("; "));
-            self.or_default::<()>("groups of some brokers", Err(gaps));
+            self.or_default::<()>("groups of some nodes", Err(gaps));
         }
         self.unready_groups(&groups).await;
-        // The console shows the lags that the coordinators measure, which take no request per
-        // group.
-        let lags = match self.cluster.is_relayed() {
-            false => queries::lags(&mut self.cluster, &groups).await?,
-            true => BTreeMap::new(),
-        };
-        let with_lag = |group: ListedGroupInfo| {
-            let lag = lags.get(&group.name).and_then(|lag| lag.total);
-            (group, lag)
-        };
-        let mut groups = Vec::from_iter(groups.into_iter().map(with_lag));
-        groups.sort_by_key(|(it, _)| std::cmp::Reverse(lags.get(&it.name).map(|lag| lag.at_least)));
+        let mut groups = list::rows(&mut self.cluster, &groups).await?;
+        list::sort_by_lag(&mut groups);
         Ok(groups)
     }
 }

@@ -5,17 +5,11 @@ pub mod queries;
 
 use std::time::Duration;
 
-use serde_json::Value;
-
-use self::queries::Transaction;
 use crate::{
+    advice::{SuggestedCommand, suggest},
     offset_lookup::Partition,
-    text::{NONE, abbreviated_list, shell_operand},
+    text::{NONE, abbreviated_list},
 };
-
-pub fn to_json(transactions: &[Transaction]) -> Value {
-    transactions.iter().map(Transaction::to_json).collect()
-}
 
 /// Formats an age in whole seconds, such as `3m 20s`.
 pub fn show_age(age: Duration) -> String {
@@ -36,6 +30,6 @@ pub fn partition_names(partitions: &[Partition]) -> Vec<String> {
 }
 
 /// Returns the command that aborts the open transaction of an id.
-pub fn abort_command(id: &str) -> String {
-    format!("tidelog transaction abort {}", shell_operand(id))
+pub fn abort_command(id: &str) -> SuggestedCommand {
+    suggest("transaction abort").operand(id)
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::join_all;
 use kafka_protocol::messages::{
     DescribeProducersRequest, describe_producers_request::TopicRequest,
 };
@@ -90,7 +91,7 @@ pub async fn describe_producers(
     cluster: &mut Cluster,
     partitions: &[Partition],
 ) -> Result<BTreeSet<OpenTransaction>, Failure> {
-    let mut open = BTreeSet::new();
+    let mut calls = Vec::new();
     let partitions: BTreeSet<&Partition> = partitions.iter().collect();
     for (leader, topics) in by_leader(cluster, partitions) {
         let Some(leader) = leader else {
@@ -102,8 +103,12 @@ pub async fn describe_producers(
             TopicRequest::default().with_name(topic_name(topic)).with_partition_indexes(partitions)
         });
         let request = DescribeProducersRequest::default().with_topics(topics.collect());
-        let response =
-            cluster.broker(leader).await?.call(&request, DESCRIBE_PRODUCERS_VERSION).await;
+        let client = cluster.broker(leader).await?;
+        calls
+            .push(async move { (leader, client.call(&request, DESCRIBE_PRODUCERS_VERSION).await) });
+    }
+    let mut open = BTreeSet::new();
+    for (leader, response) in join_all(calls).await {
         for topic in response.map_err(|error| cluster.request_failure(leader, &error))?.topics {
             for described in &topic.partitions {
                 let (name, index) = (topic.name.as_str(), described.partition_index);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use chrono::Utc;
+use futures_util::future::join_all;
 use kafka_protocol::{
     messages::{
         BrokerId, DescribeTransactionsRequest, DescribeTransactionsResponse,
@@ -10,9 +11,9 @@ use kafka_protocol::{
     },
     protocol::{Request, StrBytes},
 };
-use serde_json::{Value, json};
+use serde::{Serialize, Serializer};
 use tidelog_client::{
-    Cluster, ClusterError, is_authorization_code,
+    Client, Cluster, ClusterError, RetryPolicy, is_authorization_code,
     request_builders::{CoordinatorType, transactional_id},
 };
 use tidelog_types::ErrorCode;
@@ -39,19 +40,22 @@ const PROBE_ID: &str = "(any transactional id)";
 const ID_BYTES_MAX: usize = 64 << 10;
 
 /// A transactional id, as its coordinator describes it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Transaction {
     pub id: String,
     /// Kafka's name of the state, such as `Ongoing`.
     pub state: String,
     pub producer_id: i64,
     pub producer_epoch: i16,
+    #[serde(rename = "timeout_ms", serialize_with = "milliseconds")]
     pub timeout: Duration,
     /// When the open transaction began, in milliseconds since 1970. `None` if there is none.
     pub start_ms: Option<i64>,
     /// The time from `start_ms` to the response, by this machine's clock.
+    #[serde(rename = "age_ms", serialize_with = "optional_milliseconds")]
     pub age: Option<Duration>,
     /// The open transaction's partitions, sorted.
+    #[serde(serialize_with = "named_partitions")]
     pub partitions: Vec<Partition>,
 }
 
@@ -82,24 +86,32 @@ impl Transaction {
     pub fn is_ongoing(&self) -> bool {
         self.state == ONGOING
     }
-
-    pub fn to_json(&self) -> Value {
-        json!({
-            "id": self.id,
-            "state": self.state,
-            "producer_id": self.producer_id,
-            "producer_epoch": self.producer_epoch,
-            "timeout_ms": self.timeout.as_millis(),
-            "start_ms": self.start_ms,
-            "age_ms": self.age.map(|age| age.as_millis()),
-            "partitions": partitions_json(&self.partitions),
-        })
-    }
 }
 
-pub(crate) fn partitions_json(partitions: &[Partition]) -> Value {
-    let to_json = |(topic, partition): &Partition| json!({"topic": topic, "partition": partition});
-    partitions.iter().map(to_json).collect()
+fn milliseconds<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+    (time.as_millis() as u64).serialize(serializer)
+}
+
+#[allow(clippy::ref_option, reason = "serde passes a reference to the field")]
+fn optional_milliseconds<S: Serializer>(
+    time: &Option<Duration>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    time.map(|time| time.as_millis() as u64).serialize(serializer)
+}
+
+/// Writes each partition as an object with its `topic` and its `partition`.
+pub(crate) fn named_partitions<S: Serializer>(
+    partitions: &[Partition],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    #[derive(Serialize)]
+    struct NamedPartition<'a> {
+        topic: &'a str,
+        partition: i32,
+    }
+    let named = partitions.iter().map(|(topic, index)| NamedPartition { topic, partition: *index });
+    serializer.collect_seq(named)
 }
 
 /// Which transactional ids to list.
@@ -132,8 +144,13 @@ pub async fn list(cluster: &mut Cluster, filter: Filter) -> Result<Listing, Fail
         listing.gaps.push(format!("{partitions} of {STATE_TOPIC} without a leader"));
     }
     let brokers: Vec<BrokerId> = cluster.metadata.brokers.iter().map(|b| b.node_id).collect();
+    let mut calls = Vec::new();
     for broker in brokers {
-        match list_on_broker(cluster, broker, filter).await {
+        let (client, retry) = (cluster.broker(broker).await, cluster.retry);
+        calls.push(async move { list_on_broker(client?, retry, broker, filter).await });
+    }
+    for listed in join_all(calls).await {
+        match listed {
             Ok(mut transactions) => listing.transactions.append(&mut transactions),
             Err(Failure::Message { message, .. }) => listing.gaps.push(message),
             Err(other) => return Err(other),
@@ -214,12 +231,13 @@ async fn has_coordinators(cluster: &mut Cluster) -> Result<bool, Failure> {
 }
 
 async fn list_on_broker(
-    cluster: &mut Cluster,
+    client: Client,
+    retry: RetryPolicy,
     broker: BrokerId,
     filter: Filter,
 ) -> Result<Vec<Transaction>, Failure> {
-    let (client, retries) = (cluster.broker(broker).await?, cluster.retry.start());
-    let what = format!("cannot list the transactions of broker {}", broker.0);
+    let retries = retry.start();
+    let what = format!("cannot list the transactions of node {}", broker.0);
     let states = match filter {
         Filter::All => Vec::new(),
         Filter::Open => OPEN_STATES.map(StrBytes::from_static_str).to_vec(),

@@ -12,12 +12,13 @@ use std::{
 use clap::Args;
 use futures_util::future::try_join_all;
 use kafka_protocol::messages::BrokerId;
-use serde_json::json;
+use serde::Serialize;
 use tidelog_admin::{
+    advice::{SuggestedCommand, suggest},
     cluster_facts::{
-        ClusterFacts, Contact, NodeState, PartitionFacts, QuorumFacts,
+        ClusterFacts, Contact, NodeState, PartitionCount, PartitionFacts, QuorumFacts,
         collect::partitions_of,
-        partition_list,
+        node_list, partition_list,
         topic_configs::{TopicConfig, describe_topic_configs},
     },
     command_error::{Exit, Failure},
@@ -34,8 +35,7 @@ use tidelog_client::{
 use crate::{
     cluster_connection::collect,
     common_args::{BrokerArgs, Output},
-    output,
-    status::render::with_connection_flags,
+    connection_flags, output,
     wait::WaitArgs,
 };
 
@@ -77,61 +77,61 @@ struct StopFacts {
 }
 
 /// The nodes that were judged, and every reason not to stop them.
+#[derive(Serialize)]
 struct Verdict {
+    /// The node, if there is only one.
+    node: Option<i32>,
     nodes: Vec<i32>,
+    can_stop: bool,
     objections: Vec<Objection>,
 }
 
 /// A reason not to stop the nodes.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Serialize)]
 struct Objection {
     text: String,
     /// What the operator must change. `None` if the objection can end by itself.
     remedy: Option<Remedy>,
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
 enum Remedy {
-    Command(String),
+    Command(SuggestedCommand),
     Advice(String),
 }
 
 impl Objection {
-    fn remedy_text(&self) -> Option<&str> {
-        let (Remedy::Command(text) | Remedy::Advice(text)) = self.remedy.as_ref()?;
-        Some(text)
+    fn remedy_text(&self) -> Option<String> {
+        self.remedy.as_ref().map(|remedy| match remedy {
+            Remedy::Command(command) => command.to_string(),
+            Remedy::Advice(text) => text.clone(),
+        })
+    }
+}
+
+impl Remedy {
+    fn run(command: SuggestedCommand) -> Remedy {
+        Remedy::Command(command.with_flags(&connection_flags::current()))
     }
 }
 
 pub(crate) async fn run(args: &CanStopArgs) -> Result<(), Failure> {
     let check = async || {
         let facts = collect_stop_facts(args).await?;
-        Ok(Verdict { objections: objections(&facts), nodes: Vec::from_iter(facts.stopping) })
+        let objections = objections(&facts);
+        let nodes = Vec::from_iter(facts.stopping);
+        let node = if let [node] = nodes[..] { Some(node) } else { None };
+        Ok(Verdict { node, nodes, can_stop: objections.is_empty(), objections })
     };
-    let verdict = args.wait.until(check, |found: &Verdict| reason_to_wait(&found.objections));
-    let Verdict { nodes, mut objections } = verdict.await?;
-    for objection in &mut objections {
-        if let Some(Remedy::Command(command)) = &mut objection.remedy {
-            *command = with_connection_flags(command, &args.brokers);
-        }
-    }
+    let verdict =
+        args.wait.until(check, |found: &Verdict| reason_to_wait(&found.objections)).await?;
     let printed = match args.output {
-        Output::Json => {
-            let objection = |it: &Objection| json!({ "text": it.text, "remedy": it.remedy_text() });
-            let listed: Vec<_> = objections.iter().map(objection).collect();
-            let can_stop = objections.is_empty();
-            let node = if let [node] = nodes[..] { Some(node) } else { None };
-            output::json(&json!({
-                "node": node,
-                "nodes": nodes,
-                "can_stop": can_stop,
-                "objections": listed,
-            }))
-        }
-        Output::Table => output::text(&to_text(&nodes, &objections)),
+        Output::Json => output::json(&verdict),
+        Output::Table => output::text(&to_text(&verdict)),
     };
     // A closed pipe exits with 0, which a script would take for permission.
-    if objections.is_empty() { printed } else { Err(Failure::Silent(Exit::Unhealthy)) }
+    if verdict.can_stop { printed } else { Err(Failure::Silent(Exit::Unhealthy)) }
 }
 
 /// Waiting is useless while any objection needs the operator.
@@ -140,18 +140,15 @@ fn reason_to_wait(objections: &[Objection]) -> Option<String> {
     objections.first().filter(|_| can_end).map(|objection| objection.text.clone())
 }
 
-fn to_text(nodes: &[i32], objections: &[Objection]) -> String {
-    let subject = match nodes {
-        [node] => format!("node {node}"),
-        _ => format!("nodes {}", abbreviated_list(nodes)),
-    };
-    if objections.is_empty() {
+fn to_text(Verdict { nodes, objections, can_stop, .. }: &Verdict) -> String {
+    let subject = node_list(nodes.iter().copied());
+    if *can_stop {
         return format!("{subject} can stop\n");
     }
     let mut text = format!("{subject} can't stop now:\n");
     for objection in objections {
         text += &format!("  {}\n", printable(&objection.text));
-        text.extend(objection.remedy_text().map(|it| format!("    fix  {}\n", printable(it))));
+        text.extend(objection.remedy_text().map(|it| format!("    fix  {}\n", printable(&it))));
     }
     text
 }
@@ -195,9 +192,9 @@ fn select_nodes(
 ) -> Result<BTreeSet<i32>, Failure> {
     let is_known = |id: &i32| facts.nodes.contains_key(id) || facts.quorum.voters().contains(id);
     if let Some(node) = named.iter().find(|id| !is_known(id)) {
-        let ids = abbreviated_list(&Vec::from_iter(facts.brokers()));
+        let ids = abbreviated_list(&Vec::from_iter(facts.nodes.keys()));
         let what = format!("there is no node {node}");
-        return Err(Failure::new(Exit::NotFound, what).tip(format!("the brokers are {ids}")));
+        return Err(Failure::new(Exit::NotFound, what).tip(format!("the nodes are {ids}")));
     }
     let mut selected = BTreeSet::from_iter(named.iter().copied());
     let Some(rack) = rack else { return Ok(selected) };
@@ -225,7 +222,7 @@ async fn partition_views(
         let client = cluster.broker(BrokerId(id)).await?;
         requests.push(async move {
             let response = client.call(&metadata_of(None), METADATA_VERSION).await;
-            response.map_err(|error| Failure::from(&error).context(&format!("broker {id}")))
+            response.map_err(|error| Failure::from(&error).context(&format!("node {id}")))
         });
     }
     let adding = facts.partitions.iter().map(|it| ((it.topic.as_str(), it.index), &it.adding));
@@ -308,7 +305,7 @@ fn replay_objection(cluster: &ClusterFacts, stopping: &BTreeSet<i32>) -> Option<
     let mut ids = BTreeSet::from_iter(shared.flat_map(|partition| &partition.isr).copied());
     ids.retain(|id| !stopping.contains(id) && cluster.is_replaying(*id));
     ids.first()?;
-    let names = cluster.names(ids);
+    let names = node_list(ids);
     let text =
         format!("groups or transactions could stall until {names} can finish replaying them");
     Some(Objection { text, remedy: None })
@@ -362,8 +359,8 @@ fn partition_objections(facts: &StopFacts) -> Vec<Objection> {
         partitions.dedup_by_key(|it| (it.topic.clone(), it.index));
         let is_offline = effect == LossEffect::Offline;
         let effect = if is_offline { "go offline" } else { "refuse writes with acks=all" };
-        let (number, names) = (partitions.len() as u64, partition_list(&partitions));
-        let text = format!("{} would {effect}{absence}: {names}", count(number, "partition"));
+        let number = PartitionCount::of(partitions.iter().copied());
+        let text = format!("{number} would {effect}{absence}: {}", partition_list(&partitions));
         let remedy = match shortage {
             Shortage::Temporary => None,
             Shortage::TooFewReplicas => more_replicas(facts, &partitions),
@@ -389,7 +386,7 @@ fn fewer_nodes(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Remedy {
         })
     };
     match racks.are_enough() && partitions.iter().all(is_repairable) {
-        true => Remedy::Command("tidelog cluster rebalance".to_owned()),
+        true => Remedy::run(suggest("cluster rebalance")),
         false => Remedy::Advice(FEWER_NODES.to_owned()),
     }
 }
@@ -409,7 +406,7 @@ fn absence(cluster: &ClusterFacts, ids: BTreeSet<i32>) -> String {
         };
         by_reason.entry(reason).or_default().push(id);
     }
-    let parts = by_reason.into_iter().map(|(why, ids)| format!("{} {why}", cluster.names(ids)));
+    let parts = by_reason.into_iter().map(|(why, ids)| format!("{} {why}", node_list(ids)));
     let parts: Vec<String> = parts.collect();
     if parts.is_empty() { String::new() } else { format!(" ({})", parts.join("; ")) }
 }
@@ -440,7 +437,7 @@ fn more_replicas(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Option<Re
     let is_enough =
         |factor: &usize| factor - racks.most_replicas_on(&stopping, *factor) >= min_isr(*factor);
     Some(match (nodes.len().min(3)..=nodes.len()).find(is_enough) {
-        Some(factor) => Remedy::Command(more_replicas_command(topics, factor, nodes.len())),
+        Some(factor) => Remedy::run(more_replicas_command(topics, factor, nodes.len())),
         None => Remedy::Advice(FEWER_NODES.to_owned()),
     })
 }
@@ -471,20 +468,16 @@ mod tests {
     fn a_node_can_stop_only_if_the_others_are_known_to_take_over() {
         let both =
             |why| vec![format!("{NO_MAJORITY} ({why})"), format!("{NO_WRITES} ({why}): t-0")];
-        let behind = || vec![format!("{NO_WRITES} (broker 3 not in sync): t-0")];
+        let behind = || vec![format!("{NO_WRITES} (node 3 not in sync): t-0")];
         let cases: [Case; 12] = [
             ("all is well", |_| {}, vec![]),
             ("it is down already", |it| it.cluster.kill_and_fence(1), vec![]),
-            ("another is down", |it| it.cluster.kill_and_fence(3), both("broker 3 down")),
-            (
-                "the metadata still lists a dead node",
-                |it| it.cluster.kill(3),
-                both("broker 3 down"),
-            ),
+            ("another is down", |it| it.cluster.kill_and_fence(3), both("node 3 down")),
+            ("the metadata still lists a dead node", |it| it.cluster.kill(3), both("node 3 down")),
             (
                 "another is shutting down",
                 |it| it.cluster.add_problem(2, ProblemKind::Stopping),
-                both("broker 2 not ready"),
+                both("node 2 not ready"),
             ),
             (
                 "only one broker's metadata shows the restart of 3",
@@ -499,12 +492,15 @@ mod tests {
             (
                 "an internal topic depends on it",
                 |it| it.cluster.partitions.push(partition("__offsets", &[1, 2], &[1])),
-                vec!["1 partition would go offline (broker 2 not in sync): __offsets-0".to_owned()],
+                vec![
+                    "1 internal partition would go offline (node 2 not in sync): __offsets-0"
+                        .to_owned(),
+                ],
             ),
             (
                 "another reports damage",
                 |it| it.cluster.add_problem(2, ProblemKind::DamagedPartitions),
-                vec![format!("{NO_WRITES} (broker 2 damaged): t-0")],
+                vec![format!("{NO_WRITES} (node 2 damaged): t-0")],
             ),
             (
                 "it reports damage itself",
@@ -611,12 +607,12 @@ mod tests {
                     stop_of_six(it, &[4, 5, 6], &[1, 4]);
                     it.cluster.kill_and_fence(5);
                 },
-                vec![format!("{NO_WRITES} (broker 5 down): t-0 []")],
+                vec![format!("{NO_WRITES} (node 5 down): t-0 []")],
             ),
         ];
         for (name, change, expected) in cases {
             let describe =
-                |it: &Objection| format!("{} [{}]", it.text, it.remedy_text().unwrap_or(""));
+                |it: &Objection| format!("{} [{}]", it.text, it.remedy_text().unwrap_or_default());
             assert_eq!(Vec::from_iter(verdict(change).iter().map(describe)), expected, "{name}");
         }
     }

@@ -10,7 +10,7 @@ mod remove;
 use clap::Subcommand;
 use tidelog_admin::command_error::Failure;
 
-use crate::{json_preview, reassignment::MOVE_LISTS};
+use crate::json_preview;
 
 const LIFE_CYCLE: &str = "\
 Turn one node into three. Stop it, and start it again with these flags. Then start two new nodes in
@@ -60,15 +60,24 @@ pub enum ClusterCommand {
 pub(crate) async fn run(command: &ClusterCommand) -> Result<(), Failure> {
     match command {
         ClusterCommand::Rebalance(args) => {
-            json_preview::run((args.output, args.change), MOVE_LISTS, rebalance::run(args)).await
+            json_preview::run((args.output, args.change), async |preview| {
+                rebalance::run(args, preview).await
+            })
+            .await
         }
         ClusterCommand::Remove(args) => {
-            json_preview::run((args.output, args.change), MOVE_LISTS, remove::run(args)).await
+            json_preview::run((args.output, args.change), async |preview| {
+                remove::run(args, preview).await
+            })
+            .await
         }
         ClusterCommand::Moves(args) => moves::run(args).await,
         ClusterCommand::CanStop(args) => can_stop::run(args).await,
         ClusterCommand::Recover(args) => {
-            json_preview::run((args.output, args.change), &["partitions"], recover::run(args)).await
+            json_preview::run((args.output, args.change), async |preview| {
+                recover::run(args, preview).await
+            })
+            .await
         }
         ClusterCommand::FinalizeUpgrade(args) => finalize_upgrade::run(args).await,
     }

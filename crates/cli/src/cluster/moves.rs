@@ -4,11 +4,14 @@ use std::{cmp::Reverse, time::Duration};
 
 use clap::Args;
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     reassignment::{
-        progress::{Copied, first_obstacle, obstacle},
+        MoveRow, Moves,
+        progress::Copied,
         snapshot::{Snapshot, partition_name},
-        throttle_settings, to_json,
+        throttle_settings,
     },
     text::{NONE, bytes, count},
 };
@@ -18,14 +21,10 @@ use tidelog_types::BrokerId;
 use crate::{
     cluster_connection::connect,
     common_args::{BrokerArgs, Output},
+    connection_flags::for_this_cluster,
     output::{self, Align, Column, format_table},
     prompt::ChangeArgs,
-    reassignment::{
-        execute,
-        follow::{Awaited, all_pending},
-        proposal::replica_list,
-        throttle,
-    },
+    reassignment::{execute, follow::Awaited, proposal::replica_list, throttle},
 };
 
 const METADATA_LAG_MAX: Duration = Duration::from_secs(2);
@@ -106,9 +105,10 @@ pub(super) async fn run(args: &MovesArgs) -> Result<(), Failure> {
         _ if is_idle => None,
         _ => throttle_settings::rate(cluster, &snapshot).await?,
     };
+    let moves = Moves::of(&snapshot, rate);
     match args.output {
-        Output::Json => output::json(&to_json(&snapshot, rate))?,
-        Output::Table => output::text(&to_text(&snapshot, rate))?,
+        Output::Json => output::json(&moves)?,
+        Output::Table => output::text(&to_text(&moves))?,
     }
     if args.watch && !is_idle {
         execute::wait(cluster, Awaited::Idle, has_decommission).await?;
@@ -140,7 +140,7 @@ async fn cancel(
     check_cancellable(snapshot)?;
     let moves = count(snapshot.running.len() as u64, "move");
     let rate = throttle_settings::rate(cluster, snapshot).await?;
-    output::text(&to_text(snapshot, rate))?;
+    output::text(&to_text(&Moves::of(snapshot, rate)))?;
     if !change.should_apply(&format!("Cancel {moves} and delete what was copied?"))? {
         return Ok(());
     }
@@ -158,10 +158,11 @@ async fn note_kept_replicas(cluster: &mut Cluster, before: &Snapshot) -> Result<
         let kept = kept_replicas(before, &Snapshot::poll(cluster, false).await?);
         if kept.is_empty() || retries.backoff(()).await.is_err() {
             for (name, node) in kept {
-                output::note(&format!(
-                    "{name} keeps its new replica on node {node}, because no old one was in sync. \
-                     Remove it later with `tidelog topic move`"
-                ));
+                output::note(&for_this_cluster(advice![
+                    format!("{name} keeps its new replica on node {node}"),
+                    ", because no old one was in sync. Remove it later with ",
+                    suggest("topic move")
+                ]));
             }
             return Ok(());
         }
@@ -183,45 +184,45 @@ fn kept_replicas(before: &Snapshot, now: &Snapshot) -> Vec<(String, BrokerId)> {
 fn check_cancellable(snapshot: &Snapshot) -> Result<(), Failure> {
     let Some(node) = snapshot.draining().first().copied() else { return Ok(()) };
     let message = format!("node {node} is being removed, so its moves would start again");
-    Err(Failure::new(Exit::Failed, message)
-        .tip(format!("cancel the removal with `tidelog cluster remove {node} --cancel`")))
+    Err(Failure::new(Exit::Failed, message).tip(advice![
+        "cancel the removal with ",
+        suggest("cluster remove").words(node).words("--cancel")
+    ]))
 }
 
-fn to_text(snapshot: &Snapshot, rate: Option<u64>) -> String {
+fn to_text(report: &Moves) -> String {
     let mut text = String::new();
-    if !snapshot.running.is_empty() {
-        let copied = Copied::sum(snapshot.running.keys().map(|key| Copied::of(snapshot, key)));
-        let moves = count(snapshot.running.len() as u64, "move");
-        let limit = rate.map(|rate| format!(", throttled to {}/s on each node", bytes(rate)));
-        let (copied, limit) = (copied.to_text(), limit.unwrap_or_default());
-        text += &format!("{}\n{moves}, {copied} copied{limit}\n", table(snapshot));
+    if !report.moves.is_empty() {
+        let copied = Copied::sum(report.moves.iter().map(|it| it.copied)).to_text();
+        let moves = count(report.moves.len() as u64, "move");
+        let limit = report
+            .throttle_bytes_per_second
+            .map_or(String::new(), |rate| format!(", throttled to {}/s on each node", bytes(rate)));
+        text += &format!("{}\n{moves}, {copied} copied{limit}\n", table(&report.moves));
     }
-    for node in snapshot.draining() {
-        let left = count(snapshot.partitions_on(node).len() as u64, "replica");
-        text += &format!("node {node} is being removed, and has {left} left\n");
+    for removal in &report.removals {
+        let left = count(removal.replicas_left as u64, "replica");
+        text += &format!("node {} is being removed, and has {left} left\n", removal.node);
     }
-    if snapshot.running.is_empty()
-        && let Some(cause) = first_obstacle(snapshot, &all_pending(snapshot))
-    {
-        text += &format!("{cause}\n");
-    }
+    text.extend(report.removal_obstacle.iter().map(|cause| format!("{cause}\n")));
     if text.is_empty() { IDLE.to_owned() } else { text }
 }
 
 /// Lists the moves that wait for something first, then those with the most bytes left.
-fn table(snapshot: &Snapshot) -> String {
-    let moves = snapshot.running.iter();
-    let mut moves: Vec<_> = moves
-        .map(|(key, running)| (key, running, Copied::of(snapshot, key), obstacle(snapshot, key)))
-        .collect();
-    moves.sort_by_key(|(_, _, copied, cause)| {
-        (cause.is_none(), Reverse(copied.total_bytes.saturating_sub(copied.done_bytes)))
+fn table(moves: &[MoveRow]) -> String {
+    let mut moves = Vec::from_iter(moves);
+    moves.sort_by_key(|MoveRow { copied, waits_for, .. }| {
+        (waits_for.is_none(), Reverse(copied.total_bytes.saturating_sub(copied.done_bytes)))
     });
     let hidden = moves.len().saturating_sub(MOVES_SHOWN_MAX);
-    let rows = moves.into_iter().take(MOVES_SHOWN_MAX).map(|(key, running, copied, cause)| {
-        let [from, to] =
-            [running.original_replicas(), running.target_replicas()].map(|it| replica_list(&it));
-        vec![partition_name(key), from, to, copied.to_text(), cause.unwrap_or(NONE.to_owned())]
+    let rows = moves.into_iter().take(MOVES_SHOWN_MAX).map(|row| {
+        vec![
+            partition_name(&(row.topic.clone(), row.partition)),
+            replica_list(&row.from),
+            replica_list(&row.to),
+            row.copied.to_text(),
+            row.waits_for.as_deref().unwrap_or(NONE).to_owned(),
+        ]
     });
     let table = format_table(&COLUMNS, rows);
     match hidden {
@@ -249,7 +250,7 @@ mod tests {
     #[test]
     fn the_list_begins_with_the_moves_that_wait() {
         let mut cluster = snapshot(3, &[&[1], &[1]]);
-        assert_eq!(to_text(&cluster, None), IDLE);
+        assert_eq!(to_text(&Moves::of(&cluster, None)), IDLE);
         start_move(&mut cluster, 0, &[2]);
         start_move(&mut cluster, 1, &[3]);
         set_size(&mut cluster, 1, 3, MIB / 2);
@@ -263,7 +264,7 @@ t-0        1     2         0 B of 1.0 MiB  -
 2 moves, 512.0 KiB of 2.0 MiB copied, throttled to 1.0 MiB/s on each node
 node 1 is being removed, and has 2 replicas left
 ";
-        assert_eq!(to_text(&cluster, Some(MIB)), expected);
+        assert_eq!(to_text(&Moves::of(&cluster, Some(MIB))), expected);
         let error = check_cancellable(&cluster).unwrap_err().to_string();
         assert!(error.contains("`tidelog cluster remove 1 --cancel`"), "{error}");
     }
@@ -274,8 +275,11 @@ node 1 is being removed, and has 2 replicas left
         cluster.layout.brokers[0].placement = Placement::Draining;
         let expected = "node 1 is being removed, and has 1 replica left\n\
                         t-0 can't move: too few brokers can take a replica\n";
-        assert_eq!(to_text(&cluster, None), expected);
+        assert_eq!(to_text(&Moves::of(&cluster, None)), expected);
         cluster.shrinking_topics.insert("t".to_owned());
-        assert_eq!(to_text(&cluster, None), "node 1 is being removed, and has 1 replica left\n");
+        assert_eq!(
+            to_text(&Moves::of(&cluster, None)),
+            "node 1 is being removed, and has 1 replica left\n"
+        );
     }
 }

@@ -2,6 +2,8 @@
 
 use clap::Args;
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::Failure,
     reassignment::snapshot::{Snapshot, key_of},
 };
@@ -12,7 +14,7 @@ use crate::{
     common_args::{BrokerArgs, Output},
     connection_flags::for_this_cluster,
     prompt::ChangeArgs,
-    reassignment::{ReassignArgs, execute, proposal::Proposal},
+    reassignment::{MovePreview, ReassignArgs, execute, proposal::Proposal},
 };
 
 pub(super) const HELP: &str = "\
@@ -43,18 +45,19 @@ pub struct RebalanceArgs {
     pub brokers: BrokerArgs,
 }
 
-pub(super) async fn run(args: &RebalanceArgs) -> Result<(), Failure> {
+pub(super) async fn run(args: &RebalanceArgs, preview: &mut MovePreview) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     let snapshot = Snapshot::read(&mut cluster).await?;
     let scope = snapshot.layout.partitions.iter().map(key_of).collect();
     let down = snapshot.layout.brokers.iter().find(|broker| !broker.is_alive);
     let unchanged = match down.map(|broker| broker.id) {
         None => "nothing to move: the cluster is balanced".to_owned(),
-        Some(id) => for_this_cluster(&format!(
-            "nothing to move while node {id} is down; if it won't return, run `tidelog cluster \
-             remove {id}`"
-        )),
+        Some(id) => for_this_cluster(advice![
+            format!("nothing to move while node {id} is down; if it won't return, run "),
+            suggest("cluster remove").words(id)
+        ]),
     };
     let proposal = Proposal::new(snapshot, Goal::Balanced, scope);
-    execute::propose(&mut cluster, &proposal, (&args.reassign, args.change), &unchanged).await
+    execute::propose(&mut cluster, &proposal, (&args.reassign, args.change), &unchanged, preview)
+        .await
 }

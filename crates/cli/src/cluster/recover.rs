@@ -6,9 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use kafka_protocol::messages::{ElectLeadersRequest, elect_leaders_request::TopicPartitions};
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_admin::{
-    cluster_facts::{PartitionFacts, QuorumFacts, broker_list, partition_list},
+    advice,
+    advice::suggest,
+    cluster_facts::{PartitionFacts, QuorumFacts, node_list, partition_list},
     command_error::{Exit, Failure},
     text::{self, NONE, count},
 };
@@ -19,7 +21,6 @@ use self::replica_logs::{OfflinePartition, ReplicaLog};
 use crate::{
     cluster_connection::collect,
     common_args::{BrokerArgs, Output},
-    json_preview,
     output::{self, Align, format_table},
     prompt::ChangeArgs,
 };
@@ -44,13 +45,61 @@ pub struct RecoverArgs {
     pub brokers: BrokerArgs,
 }
 
-pub(crate) async fn run(args: &RecoverArgs) -> Result<(), Failure> {
+/// What unclean elections would do.
+#[derive(Default, Serialize)]
+pub(crate) struct RecoveryPreview {
+    partitions: Vec<PartitionPreview>,
+}
+
+#[derive(Serialize)]
+struct PartitionPreview {
+    topic: String,
+    partition: i32,
+    replicas: Vec<ReplicaRow>,
+    /// `None` if no replica runs.
+    new_leader: Option<i32>,
+    consequence: String,
+}
+
+#[derive(Serialize)]
+struct ReplicaRow {
+    #[serde(rename = "broker")]
+    node: i32,
+    state: ReplicaState,
+    /// Whether it has every acknowledged record.
+    complete: bool,
+    end_offset: Option<i64>,
+    last_epoch: Option<i32>,
+    bytes: Option<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(into = "&str")]
+enum ReplicaState {
+    Up,
+    Damaged,
+    Suspect,
+    Down,
+}
+
+impl From<ReplicaState> for &str {
+    fn from(state: ReplicaState) -> Self {
+        match state {
+            ReplicaState::Up => "up",
+            ReplicaState::Damaged => "damaged",
+            ReplicaState::Suspect => "suspect",
+            ReplicaState::Down => "down",
+        }
+    }
+}
+
+pub(crate) async fn run(args: &RecoverArgs, preview: &mut RecoveryPreview) -> Result<(), Failure> {
     let (mut cluster, offline) = find_offline(args).await?;
     if offline.is_empty() {
         return output::text("no partition is offline\n");
     }
-    output::text(&preview(&offline))?;
-    json_preview::add(|| json!({ "partitions": Value::from_iter(offline.iter().map(to_json)) }));
+    preview.partitions = offline.iter().map(preview_of).collect();
+    output::text(&to_text(&preview.partitions))?;
     let (electable, stranded): (Vec<_>, Vec<_>) =
         offline.iter().partition(|partition| partition.expected_leader().is_some());
     if !electable.is_empty() {
@@ -73,7 +122,7 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<(), Failure> {
     }
     let names = partition_list(&Vec::from_iter(stranded.iter().map(|it| &it.state)));
     Err(Failure::new(Exit::Failed, format!("still offline, because no replica runs: {names}")).tip(
-        "start a broker that has a replica of these partitions. If its disk is lost, start it on \
+        "start a node that has a replica of these partitions. If its disk is lost, start it on \
          an empty directory with --set node.accept.loss=true, and run this command again",
     ))
 }
@@ -82,7 +131,8 @@ async fn find_offline(args: &RecoverArgs) -> Result<(Cluster, Vec<OfflinePartiti
     let (mut cluster, facts) = collect(&args.brokers).await?;
     if let QuorumFacts::Leaderless { .. } = facts.quorum {
         let what = "no leader can be elected, because the cluster has no active controller";
-        return Err(Failure::new(Exit::Unavailable, what).tip("`tidelog status` says what to do"));
+        return Err(Failure::new(Exit::Unavailable, what)
+            .tip(advice![suggest("status"), " says what to do"]));
     }
     if !args.topics.is_empty() {
         cluster.find_topics(&args.topics).await?;
@@ -115,10 +165,10 @@ fn check_unchanged(
 }
 
 /// Formats a row for each replica, and then a sentence for each partition.
-fn preview(offline: &[OfflinePartition]) -> String {
+fn to_text(offline: &[PartitionPreview]) -> String {
     let columns = [
         ("partition", Align::Left),
-        ("broker", Align::Right),
+        ("node", Align::Right),
         ("state", Align::Left),
         ("complete", Align::Left),
         ("end offset", Align::Right),
@@ -129,57 +179,59 @@ fn preview(offline: &[OfflinePartition]) -> String {
         partition.replicas.iter().map(|replica| replica_row(partition, replica))
     });
     let mut text = format_table(&columns, rows) + "\n";
-    text.extend(offline.iter().map(|it| format!("{}: {}\n", it.name(), consequence(it))));
-    if offline.iter().filter_map(OfflinePartition::expected_leader).any(|it| !it.is_complete) {
+    for PartitionPreview { topic, partition, consequence, .. } in offline {
+        text += &format!("{topic}-{partition}: {consequence}\n");
+    }
+    let loses_records = |partition: &PartitionPreview| {
+        partition.replicas.iter().any(|it| Some(it.node) == partition.new_leader && !it.complete)
+    };
+    if offline.iter().any(loses_records) {
         text += "A transaction whose commit marker is lost may also lose its earlier records.\n";
     }
-    let awaited = BTreeSet::from_iter(offline.iter().flat_map(OfflinePartition::awaited_brokers));
+    // The return of these nodes ends the outage without any loss.
+    let replicas = offline.iter().flat_map(|partition| &partition.replicas);
+    let awaited = replicas.filter(|it| it.complete && it.state == ReplicaState::Down);
+    let awaited = BTreeSet::from_iter(awaited.map(|replica| replica.node));
     if !awaited.is_empty() {
-        let brokers = broker_list(awaited);
+        let nodes = node_list(awaited);
         text += &format!(
             "\nWaiting loses nothing: a partition continues by itself once a replica with all \
-             acknowledged records is back. Start {brokers} if you can.\n"
+             acknowledged records is back. Start {nodes} if you can.\n"
         );
     }
     text
 }
 
-fn to_json(partition: &OfflinePartition) -> Value {
-    let replicas = partition.replicas.iter().map(|replica| {
-        json!({
-            "broker": replica.broker,
-            "state": state_of(replica),
-            "complete": replica.is_complete,
-            "end_offset": replica.end_offset,
-            "last_epoch": replica.last_epoch,
-            "bytes": replica.bytes,
-        })
+fn preview_of(partition: &OfflinePartition) -> PartitionPreview {
+    let replicas = partition.replicas.iter().map(|replica| ReplicaRow {
+        node: replica.broker,
+        state: match replica {
+            ReplicaLog { is_running: false, .. } => ReplicaState::Down,
+            ReplicaLog { is_suspect: true, .. } => ReplicaState::Suspect,
+            ReplicaLog { is_damaged: true, .. } => ReplicaState::Damaged,
+            _ => ReplicaState::Up,
+        },
+        complete: replica.is_complete,
+        end_offset: replica.end_offset,
+        last_epoch: replica.last_epoch,
+        bytes: replica.bytes,
     });
-    json!({
-        "topic": partition.state.topic,
-        "partition": partition.state.index,
-        "replicas": Value::from_iter(replicas),
-        "new_leader": partition.expected_leader().map(|leader| leader.broker),
-        "consequence": consequence(partition),
-    })
-}
-
-fn state_of(replica: &ReplicaLog) -> &'static str {
-    match replica {
-        ReplicaLog { is_running: false, .. } => "down",
-        ReplicaLog { is_suspect: true, .. } => "suspect",
-        ReplicaLog { is_damaged: true, .. } => "damaged",
-        _ => "up",
+    PartitionPreview {
+        topic: partition.state.topic.clone(),
+        partition: partition.state.index,
+        replicas: replicas.collect(),
+        new_leader: partition.expected_leader().map(|leader| leader.broker),
+        consequence: consequence(partition),
     }
 }
 
-fn replica_row(partition: &OfflinePartition, replica: &ReplicaLog) -> Vec<String> {
+fn replica_row(partition: &PartitionPreview, replica: &ReplicaRow) -> Vec<String> {
     let known = |text: Option<String>| text.unwrap_or_else(|| NONE.to_owned());
     vec![
-        partition.name(),
-        replica.broker.to_string(),
-        state_of(replica).to_owned(),
-        if replica.is_complete { "yes" } else { "no" }.to_owned(),
+        format!("{}-{}", partition.topic, partition.partition),
+        replica.node.to_string(),
+        <&str>::from(replica.state).to_owned(),
+        if replica.complete { "yes" } else { "no" }.to_owned(),
         known(replica.end_offset.map(|offset| offset.to_string())),
         known(replica.last_epoch.map(|epoch| epoch.to_string())),
         known(replica.bytes.map(text::bytes)),
@@ -193,9 +245,9 @@ fn consequence(partition: &OfflinePartition) -> String {
     };
     let loss = match leader.end_offset {
         _ if leader.is_suspect => {
-            "its log may lack records, so it refuses reads and writes until you run `tidelog wal \
-             accept-loss`"
-                .to_owned()
+            let accept = suggest("wal accept-loss").without_flags();
+            let why = "its log may lack records, so it refuses reads and writes until you run ";
+            advice![why, accept].to_string()
         }
         _ if leader.is_complete => "it has every acknowledged record".to_owned(),
         Some(end) if let Some(stored) = partition.remote_end.filter(|stored| *stored > end) => {
@@ -211,7 +263,7 @@ fn consequence(partition: &OfflinePartition) -> String {
         Some(end) => format!("any records from offset {end} on would be lost"),
         None => "the records that it lacks would be lost".to_owned(),
     };
-    format!("broker {} would lead; {loss}", leader.broker)
+    format!("node {} would lead; {loss}", leader.broker)
 }
 
 /// Requests elections of exactly these sorted partitions, and prints the result.
@@ -281,13 +333,13 @@ mod tests {
         let down = ReplicaLog::default;
         let suspect = || ReplicaLog { is_suspect: true, ..log(9, 90) };
         for (replicas, compares_logs, expected) in [
-            (vec![down(), log(1, 5), log(1, 7)], true, "broker 3 would lead; any records from"),
-            (vec![log(1, 50), log(2, 7)], true, "broker 2 would lead; any records from offset 7 "),
-            (vec![log(1, 7), log(1, 7)], true, "broker 1 would lead"),
-            (vec![suspect(), log(1, 7)], true, "broker 2 would lead"),
-            (vec![log(-1, 0), suspect()], true, "broker 2 would lead; its log may lack records"),
-            (vec![log(-1, 0)], true, "broker 1 would lead; it is empty"),
-            (vec![down(), log(1, 5), log(1, 7)], false, "broker 2 would lead"),
+            (vec![down(), log(1, 5), log(1, 7)], true, "node 3 would lead; any records from"),
+            (vec![log(1, 50), log(2, 7)], true, "node 2 would lead; any records from offset 7 "),
+            (vec![log(1, 7), log(1, 7)], true, "node 1 would lead"),
+            (vec![suspect(), log(1, 7)], true, "node 2 would lead"),
+            (vec![log(-1, 0), suspect()], true, "node 2 would lead; its log may lack records"),
+            (vec![log(-1, 0)], true, "node 1 would lead; it is empty"),
+            (vec![down(), log(1, 5), log(1, 7)], false, "node 2 would lead"),
             (vec![down()], true, "no replica runs"),
         ] {
             let text = consequence(&offline(replicas, compares_logs));
@@ -309,8 +361,8 @@ mod tests {
     fn the_preview_recommends_waiting_only_for_a_complete_replica() {
         for is_complete in [true, false] {
             let absent = ReplicaLog { is_complete, ..ReplicaLog::default() };
-            let text = preview(&[offline(vec![log(1, 5), absent], true)]);
-            assert_eq!(text.contains("Start broker 2 if you can"), is_complete, "{text}");
+            let text = to_text(&[preview_of(&offline(vec![log(1, 5), absent], true))]);
+            assert_eq!(text.contains("Start node 2 if you can"), is_complete, "{text}");
         }
     }
 }

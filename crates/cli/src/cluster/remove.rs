@@ -8,6 +8,8 @@ use std::{collections::BTreeSet, time::Duration};
 use clap::Args;
 use kafka_protocol::messages::UnregisterBrokerRequest;
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     cluster_facts::QuorumFacts,
     command_error::{Exit, Failure},
     config::requests::Resource,
@@ -16,7 +18,8 @@ use tidelog_admin::{
         requests::{check, with_failover},
         snapshot::Snapshot,
     },
-    text::{abbreviated_list, count, shell_word},
+    status::diagnosis::alter_command,
+    text::{abbreviated_list, count},
 };
 use tidelog_balancer::{Goal, Placement, SkipReason};
 use tidelog_client::Cluster;
@@ -29,7 +32,7 @@ use crate::{
     output,
     prompt::ChangeArgs,
     reassignment::{
-        ReassignArgs,
+        MovePreview, ReassignArgs,
         execute::{self, ExitNote},
         follow::Awaited,
         proposal::{Proposal, partition_names},
@@ -79,7 +82,7 @@ pub struct RemoveArgs {
     pub brokers: BrokerArgs,
 }
 
-pub(super) async fn run(args: &RemoveArgs) -> Result<(), Failure> {
+pub(super) async fn run(args: &RemoveArgs, preview: &mut MovePreview) -> Result<(), Failure> {
     let (cluster, node) = (&mut connect(&args.brokers).await?, BrokerId(args.node));
     let snapshot = name_lost_majority(Snapshot::read(cluster).await, args).await?;
     if snapshot.broker(node).is_none() && is_controller(args).await? {
@@ -94,7 +97,7 @@ pub(super) async fn run(args: &RemoveArgs) -> Result<(), Failure> {
         let validated = configs::validate(cluster, &decommission_change(node, true)).await;
         name_lost_majority(validated, args).await?;
     }
-    execute::show(cluster, &proposal, &args.reassign).await?;
+    execute::show(cluster, &proposal, &args.reassign, preview).await?;
     if !args.change.should_apply(&format!("Remove node {node}?"))? {
         return Ok(());
     }
@@ -150,9 +153,8 @@ async fn name_lost_majority<T>(
              of the voters",
             args.node
         );
-        return Err(
-            Failure::new(Exit::Unavailable, message).tip("`tidelog status` says what to do")
-        );
+        return Err(Failure::new(Exit::Unavailable, message)
+            .tip(advice![suggest("status"), " says what to do"]));
     }
     result
 }
@@ -199,18 +201,18 @@ fn check_enough_nodes(proposal: &Proposal, node: BrokerId, staying: usize) -> Re
         format!("cannot remove node {node}: no other node can take its replica of {names}");
     let too_wide = stuck.iter().filter_map(|key| proposal.snapshot.partition(key));
     let too_wide = too_wide.filter(|partition| partition.replication_factor > staying);
-    let topics: BTreeSet<String> = too_wide.map(|it| shell_word(&it.topic)).collect();
-    let topics: Vec<String> = topics.into_iter().take(SUGGESTED_TOPICS_MAX).collect();
+    let topics: BTreeSet<&str> = too_wide.map(|it| it.topic.as_str()).collect();
+    let topics: Vec<&str> = topics.into_iter().take(SUGGESTED_TOPICS_MAX).collect();
     let tip = match topics.is_empty() {
         true => {
             "start the nodes that are down, or add one. A cordoned node takes no replica".into()
         }
-        false => format!(
-            "add a node first, or keep fewer replicas: `tidelog topic alter --replicas {staying} \
-             -- {}`. With min.insync.replicas set to {staying} or more, one stopped node then \
-             blocks writes with acks=all",
-            topics.join(" ")
-        ),
+        false => advice![
+            "add a node first, or keep fewer replicas: ",
+            alter_command(&topics, &format!("--replicas {staying}")),
+            format!(". With min.insync.replicas set to {staying} or more"),
+            ", one stopped node then blocks writes with acks=all"
+        ],
     };
     Err(Failure::new(Exit::Failed, message).tip(tip))
 }
@@ -226,7 +228,7 @@ async fn decommission(
     let start = async |cluster: &mut Cluster| configs::alter(cluster, &change).await;
     throttle::start_with(cluster, proposal, args.throttle, start).await?;
     if args.no_wait {
-        let command = for_this_cluster("`tidelog cluster moves`");
+        let command = for_this_cluster(suggest("cluster moves"));
         return output::text(&format!(
             "started to remove node {node}; {command} shows the progress\n"
         ));
@@ -260,9 +262,10 @@ async fn remove_in_steps(
     node: BrokerId,
     args: &ReassignArgs,
 ) -> Result<(), Failure> {
-    let command = format!("`tidelog cluster remove {node}`");
+    let command = suggest("cluster remove").words(node);
     set_cordon(cluster, snapshot, node, Some("*")).await?;
-    let unfinished = ExitNote::new(format!("to finish the removal, run {command} again"));
+    let unfinished =
+        ExitNote::new(advice!["to finish the removal, run ", command.clone(), " again"]);
     // Until the cordon takes effect, and without one, new topics may still use the broker.
     let is_alive = loop {
         let proposal = propose(Snapshot::read(cluster).await?, node)?;
@@ -280,6 +283,7 @@ async fn remove_in_steps(
     unfinished.dismiss();
     if is_alive {
         // A running broker would register again.
+        let command = for_this_cluster(command);
         return output::text(&format!(
             "node {node} has no replicas. Stop it, then run {command} again to unregister it\n"
         ));
@@ -354,7 +358,7 @@ async fn cancel(
     let moves = Snapshot::read(cluster).await?.moves_off(node);
     execute::cancel(cluster, &moves).await?;
     throttle::remove_if_idle(cluster, has_decommission).await?;
-    let command = for_this_cluster("`tidelog cluster rebalance`");
+    let command = for_this_cluster(suggest("cluster rebalance"));
     output::text(&format!("node {node} stays; {command} moves replicas back to it\n"))
 }
 
@@ -378,10 +382,7 @@ mod tests {
         one_down.layout.brokers[2].is_alive = false;
         for (cluster, expected) in [
             (snapshot(1, &[]), "no other node would be left"),
-            (
-                snapshot(3, &[&[1, 2, 3]]),
-                "`tidelog topic alter --replicas 2 -- t`. With min.insync",
-            ),
+            (snapshot(3, &[&[1, 2, 3]]), "`tidelog topic alter t --replicas 2`. With min.insync"),
             (one_down, "its replica of t-0\n  tip: start the nodes that are down"),
         ] {
             let error = propose(cluster, BrokerId(1)).unwrap_err().to_string();

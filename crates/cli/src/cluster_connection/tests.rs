@@ -30,7 +30,7 @@ async fn only_the_partitions_that_are_used_need_a_leader() {
         (&[1, -1, 2, 1], &[0, 1, 2, 3], Ok(&[0, 3])),
         (&[1, -1, 2], &[1], Err("partition 1 of topic t has no leader")),
         (&[-1, -1, 1], &[0, 1], Err("partitions 0, 1 of topic t have no leader")),
-        (&[1, -1, 2], &[1, 2], Err("broker 2 should be at ")),
+        (&[1, -1, 2], &[1, 2], Err("node 2 should be at ")),
     ];
     let (_reserved, closed_port) = reserve(0);
     for (leaders, wanted, expected) in cases {

@@ -6,6 +6,8 @@ use std::{
 };
 
 use tidelog_admin::{
+    advice,
+    advice::{Advice, suggest},
     command_error::{Exit, Failure},
     offset_lookup::Partition as PartitionKey,
     reassignment::{
@@ -20,15 +22,13 @@ use tidelog_balancer::Move;
 use tidelog_client::Cluster;
 
 use super::{
-    ReassignArgs,
+    MovePreview, ReassignArgs,
     follow::{Awaited, follow},
-    preview,
     proposal::Proposal,
     rack_risks, throttle,
 };
 use crate::{
     connection_flags::for_this_cluster,
-    json_preview,
     output::{self, note},
     prompt::ChangeArgs,
     security_level::{self, Support},
@@ -39,15 +39,12 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long they wait for a node that catches up or replays, and the pause between attempts.
 const REPLAY_TIMEOUT: Duration = Duration::from_mins(10);
 const REPLAY_BACKOFF: Duration = Duration::from_secs(1);
-/// What the user reads when a command ends before its moves.
-pub(crate) const MOVES_GO_ON: &str = "the reassignments continue in the cluster: `tidelog \
-                                      cluster moves` shows them, and `--watch` waits for them";
 
 /// Prints a note when it is dropped, as on Ctrl-C or after an error, unless it was dismissed.
-pub(crate) struct ExitNote(Option<String>);
+pub(crate) struct ExitNote(Option<Advice>);
 
 impl ExitNote {
-    pub fn new(text: impl Into<String>) -> ExitNote {
+    pub fn new(text: impl Into<Advice>) -> ExitNote {
         ExitNote(Some(text.into()))
     }
 
@@ -58,7 +55,9 @@ impl ExitNote {
 
 impl Drop for ExitNote {
     fn drop(&mut self) {
-        self.0.iter().for_each(|text| note(&for_this_cluster(text)));
+        if let Some(advice) = self.0.take() {
+            note(&for_this_cluster(advice));
+        }
     }
 }
 
@@ -69,6 +68,7 @@ pub(crate) async fn propose(
     proposal: &Proposal,
     (args, change): (&ReassignArgs, ChangeArgs),
     unchanged: &str,
+    preview: &mut MovePreview,
 ) -> Result<(), Failure> {
     if proposal.targets().is_empty() && proposal.leader_changes() == 0 {
         proposal.check_complete()?;
@@ -76,7 +76,7 @@ pub(crate) async fn propose(
     }
     proposal.check_room()?;
     check_policy(cluster, proposal).await?;
-    show(cluster, proposal, args).await?;
+    show(cluster, proposal, args, preview).await?;
     if !change.should_apply("Start the reassignment?")? {
         return Ok(());
     }
@@ -106,13 +106,14 @@ pub(crate) async fn show(
     cluster: &mut Cluster,
     proposal: &Proposal,
     args: &ReassignArgs,
+    preview: &mut MovePreview,
 ) -> Result<(), Failure> {
     if args.throttle.is_some() {
         throttle_settings::check_available(cluster, &proposal.snapshot).await?;
     }
     let warnings = rack_risks::warnings(cluster, proposal).await;
-    json_preview::add(|| preview::to_json(proposal, &warnings));
-    output::text(&preview::format(proposal, &warnings, args.throttle))
+    *preview = MovePreview::of(proposal, warnings);
+    output::text(&preview.to_text(args.throttle))
 }
 
 /// Fails if another client has reassigned a planned partition while the question was open.
@@ -148,7 +149,7 @@ pub(crate) async fn execute(
         let snapshot = Snapshot::poll(cluster, false).await?;
         elect(cluster, snapshot, &proposal.scope, Vec::new(), false).await?;
         throttle::remove_if_idle(cluster, has_decommission).await?;
-        let command = for_this_cluster("`tidelog cluster moves`");
+        let command = for_this_cluster(suggest("cluster moves"));
         output::text(&format!("started {moves}; {command} shows the progress\n"))?;
         return check_accepted(&rejected);
     }
@@ -165,7 +166,11 @@ pub(crate) async fn wait(
     awaited: Awaited,
     has_decommission: bool,
 ) -> Result<Snapshot, Failure> {
-    let interrupted = ExitNote::new(MOVES_GO_ON);
+    let interrupted = ExitNote::new(advice![
+        "the reassignments continue in the cluster: ",
+        suggest("cluster moves"),
+        " shows them, and `--watch` waits for them"
+    ]);
     let followed = follow(cluster, awaited, has_decommission).await;
     if !matches!(followed, Err(Failure::Message { exit: Exit::Unavailable, .. })) {
         interrupted.dismiss();
@@ -240,7 +245,7 @@ async fn elect(
             });
             if since.elapsed() > REPLAY_TIMEOUT {
                 let message = format!("the preferred replica doesn't lead {left}, such as {name}");
-                let tip = "check `tidelog status`, and run the command again";
+                let tip = advice!["check ", suggest("status"), ", and run the command again"];
                 return Err(Failure::new(Exit::Failed, message).tip(tip));
             }
             tokio::time::sleep(REPLAY_BACKOFF).await;

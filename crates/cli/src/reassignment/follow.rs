@@ -7,6 +7,8 @@ use std::{
 };
 
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     offset_lookup::Partition as PartitionKey,
     reassignment::{
@@ -19,15 +21,13 @@ use tidelog_types::BrokerId;
 use tokio::time::sleep;
 
 use super::{preview::REGROWING_TOPICS, proposal::partition_names};
-use crate::progress_display::ProgressDisplay;
+use crate::{connection_flags::for_this_cluster, progress_display::ProgressDisplay};
 
 /// The delay between two polls. It grows with the time that a poll takes, to spare large clusters.
 const POLL_DELAY: Range<Duration> = Duration::from_millis(250)..Duration::from_secs(5);
 /// How long a broker's metadata may lag. Only after this time does a missing move count as
 /// cancelled.
 const METADATA_LAG_MAX: Duration = Duration::from_secs(10);
-const STANDS_STILL: &str = "the new replicas are not catching up: is the throttle below the \
-                            write rate? `tidelog status` checks the nodes";
 
 /// What a command waits for.
 #[derive(Debug)]
@@ -73,7 +73,13 @@ pub(crate) async fn follow(
             WaitState::Abandoned(_) => cluster.fail_over().await,
         }
         progress.update(start.elapsed(), &snapshot, &pending);
-        let stall = progress.stands_still().then(|| STANDS_STILL.to_owned());
+        let stall = progress.stands_still().then(|| {
+            for_this_cluster(advice![
+                "the new replicas are not catching up: is the throttle below the write rate? ",
+                suggest("status"),
+                " checks the nodes"
+            ])
+        });
         let bytes = (progress.copied().done_bytes, progress.copied().total_bytes);
         display.show(&progress.to_text(), bytes, first_obstacle(&snapshot, &pending).or(stall));
         if progress.stands_still() && last_failover.elapsed() > METADATA_LAG_MAX {
@@ -107,7 +113,7 @@ impl Awaited {
             }
             Awaited::Idle => {
                 let state = if snapshot.is_idle() { WaitState::Done } else { WaitState::Running };
-                (all_pending(snapshot), state)
+                (snapshot.all_pending(), state)
             }
         }
     }
@@ -143,12 +149,6 @@ fn why_abandoned(moves: &[PartitionKey]) -> String {
         ),
         None => format!("these moves were cancelled or replaced by other moves: {names}"),
     }
-}
-
-/// Returns the partitions that move, or that must leave a node that is being removed.
-pub(crate) fn all_pending(snapshot: &Snapshot) -> BTreeSet<PartitionKey> {
-    let leaving = snapshot.draining().into_iter().flat_map(|node| snapshot.partitions_on(node));
-    leaving.chain(snapshot.running.keys().cloned()).collect()
 }
 
 #[cfg(test)]

@@ -14,6 +14,8 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     reassignment::snapshot::{Snapshot, key_of},
     text::count,
@@ -21,11 +23,9 @@ use tidelog_admin::{
 use tidelog_balancer::{Goal, Placement};
 use tidelog_client::Cluster;
 
+pub(crate) use self::preview::MovePreview;
 use self::proposal::{Proposal, partition_names};
 use crate::prompt::ChangeArgs;
-
-/// The lists in the JSON preview of moves.
-pub(crate) const MOVE_LISTS: &[&str] = &["nodes", "moves", "skipped", "notes"];
 
 /// The flags of a command that moves replicas.
 #[derive(Debug, Clone, Copy, Args)]
@@ -45,10 +45,11 @@ pub(crate) async fn change_replication_factor(
     factor: usize,
     args: &ReassignArgs,
     change: ChangeArgs,
+    preview: &mut MovePreview,
 ) -> Result<(), Failure> {
     let proposal = propose_factor(Snapshot::read(cluster).await?, topics, factor)?;
     let unchanged = format!("every partition has {} already", count(factor as u64, "replica"));
-    execute::propose(cluster, &proposal, (args, change), &unchanged).await
+    execute::propose(cluster, &proposal, (args, change), &unchanged, preview).await
 }
 
 fn propose_factor(
@@ -68,15 +69,18 @@ fn propose_factor(
     }
     if !busy.is_empty() {
         let message = format!("these partitions are still moving: {}", partition_names(&busy));
-        return Err(Failure::new(Exit::Failed, message)
-            .tip("wait with `tidelog cluster moves --watch`, or stop them with `--cancel`"));
+        return Err(Failure::new(Exit::Failed, message).tip(advice![
+            "wait with ",
+            suggest("cluster moves --watch"),
+            ", or stop them with `--cancel`"
+        ]));
     }
     let nodes = snapshot.layout.brokers.iter().filter(|it| it.placement != Placement::Draining);
     let nodes = nodes.count();
     if grows && factor > nodes {
         let message = format!("{factor} replicas need {factor} nodes, but the cluster has {nodes}");
         return Err(Failure::new(Exit::Failed, message)
-            .tip("`tidelog cluster --help` shows how to add nodes"));
+            .tip(advice![suggest("cluster --help").without_flags(), " shows how to add nodes"]));
     }
     Ok(Proposal::new(snapshot, Goal::Required, scope))
 }

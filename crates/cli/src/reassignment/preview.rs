@@ -2,12 +2,12 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_admin::{
-    reassignment::{progress::format_duration, snapshot::partition_name},
+    reassignment::{node_ids, progress::format_duration, snapshot::partition_name},
     text::{NONE, abbreviated_list, bytes, count},
 };
-use tidelog_balancer::{Broker, Move, Placement};
+use tidelog_balancer::{Broker, Placement};
 use tidelog_types::BrokerId;
 
 use super::proposal::{Proposal, partition_names, replica_list};
@@ -36,76 +36,96 @@ const MOVE_COLUMNS: [Column; 4] = [
     ("to copy", Align::Right),
 ];
 
+/// What a proposal would change.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct MovePreview {
+    nodes: Vec<NodePreview>,
+    moves: Vec<PlannedMove>,
+    skipped: Vec<SkippedPartition>,
+    /// What the plan leaves out, gives up, risks or doesn't know.
+    notes: Vec<String>,
+    leader_changes: usize,
+}
+
+#[derive(Debug, Serialize)]
+struct NodePreview {
+    node: i32,
+    rack: Option<String>,
+    state: &'static str,
+    #[serde(flatten)]
+    change: NodeChange,
+}
+
 /// What one node has, before or after the moves.
-#[derive(Debug, Default, Clone, Copy)]
+#[derive(Debug, Default, Clone, Copy, Serialize)]
 struct NodeLoad {
     replicas: u64,
     leaders: u64,
+    #[serde(rename = "bytes")]
     size_bytes: u64,
 }
 
-#[derive(Debug, Default, Clone, Copy)]
+#[derive(Debug, Default, Clone, Copy, Serialize)]
 struct NodeChange {
     before: NodeLoad,
     after: NodeLoad,
     received_bytes: u64,
 }
 
-pub(crate) fn format(proposal: &Proposal, warnings: &[String], throttle: Option<u64>) -> String {
-    let changes = node_changes(proposal);
-    let rows = proposal
-        .snapshot
-        .layout
-        .brokers
-        .iter()
-        .map(|broker| node_row(broker, changes.get(&broker.id).copied().unwrap_or_default()));
-    let mut text = format_table(&NODE_COLUMNS, rows) + "\n";
-    if !proposal.plan.moves.is_empty() {
-        text += &(largest_moves(&proposal.plan.moves) + "\n");
-    }
-    let received_max = changes.values().map(|change| change.received_bytes).max().unwrap_or(0);
-    let lines = remarks(proposal).into_iter().chain(warnings.iter().cloned());
-    let lines = lines.chain([summary(proposal, throttle, received_max)]);
-    lines.fold(text, |text, line| text + &line + "\n")
+#[derive(Debug, Serialize)]
+struct PlannedMove {
+    topic: String,
+    partition: i32,
+    from: Vec<i32>,
+    to: Vec<i32>,
+    bytes_to_copy: u64,
 }
 
-/// Returns the fields that [`super::MOVE_LISTS`] names, with every move.
-pub(crate) fn to_json(proposal: &Proposal, warnings: &[String]) -> Value {
-    let ids = |ids: &[BrokerId]| Vec::from_iter(ids.iter().map(|id| id.0));
-    let load = |it: NodeLoad| {
-        let NodeLoad { replicas, leaders, size_bytes } = it;
-        json!({ "replicas": replicas, "leaders": leaders, "bytes": size_bytes })
-    };
-    let changes = node_changes(proposal);
-    let nodes = proposal.snapshot.layout.brokers.iter().map(|broker| {
-        let NodeChange { before, after, received_bytes } =
-            changes.get(&broker.id).copied().unwrap_or_default();
-        json!({
-            "node": broker.id.0,
-            "before": load(before),
-            "after": load(after),
-            "received_bytes": received_bytes,
-        })
-    });
-    let moves = proposal.plan.moves.iter().map(|it| {
-        json!({
-            "topic": it.topic,
-            "partition": it.partition,
-            "from": ids(&it.from),
-            "to": ids(&it.to),
-            "bytes_to_copy": it.copied_bytes,
-        })
-    });
-    let skipped = proposal.plan.skipped.iter().map(|it| {
-        json!({ "topic": it.topic, "partition": it.partition, "reason": it.reason.to_string() })
-    });
-    let notes = [&remarks(proposal), warnings].concat();
-    json!({
-        "nodes": Value::from_iter(nodes),
-        "moves": Value::from_iter(moves),
-        "skipped": Value::from_iter(skipped),
-        "notes": notes,
-    })
+#[derive(Debug, Serialize)]
+struct SkippedPartition {
+    topic: String,
+    partition: i32,
+    reason: String,
+}
+
+impl MovePreview {
+    pub(super) fn of(proposal: &Proposal, warnings: Vec<String>) -> MovePreview {
+        let changes = node_changes(proposal);
+        let nodes = proposal.snapshot.layout.brokers.iter().map(|broker| NodePreview {
+            node: broker.id.0,
+            rack: broker.rack.clone(),
+            state: state_of(broker),
+            change: changes.get(&broker.id).copied().unwrap_or_default(),
+        });
+        let moves = proposal.plan.moves.iter().map(|it| PlannedMove {
+            topic: it.topic.clone(),
+            partition: it.partition,
+            from: node_ids(&it.from),
+            to: node_ids(&it.to),
+            bytes_to_copy: it.copied_bytes,
+        });
+        let skipped = proposal.plan.skipped.iter().map(|it| SkippedPartition {
+            topic: it.topic.clone(),
+            partition: it.partition,
+            reason: it.reason.to_string(),
+        });
+        MovePreview {
+            nodes: nodes.collect(),
+            moves: moves.collect(),
+            skipped: skipped.collect(),
+            notes: remarks(proposal).into_iter().chain(warnings).collect(),
+            leader_changes: proposal.leader_changes(),
+        }
+    }
+
+    pub(super) fn to_text(&self, throttle: Option<u64>) -> String {
+        let mut text = format_table(&NODE_COLUMNS, self.nodes.iter().map(node_row)) + "\n";
+        if !self.moves.is_empty() {
+            text += &(largest_moves(&self.moves) + "\n");
+        }
+        text.extend(self.notes.iter().map(|note| format!("{note}\n")));
+        text + &summary(self, throttle) + "\n"
+    }
 }
 
 fn node_changes(proposal: &Proposal) -> BTreeMap<BrokerId, NodeChange> {
@@ -131,22 +151,25 @@ fn node_changes(proposal: &Proposal) -> BTreeMap<BrokerId, NodeChange> {
     changes
 }
 
-fn node_row(broker: &Broker, change: NodeChange) -> Vec<String> {
-    let state = match (broker.is_alive, broker.placement) {
+fn state_of(broker: &Broker) -> &'static str {
+    match (broker.is_alive, broker.placement) {
         (true, Placement::Open) => "up",
         (true, Placement::Cordoned) => "cordoned",
         (true, Placement::Draining) => "leaving",
         (false, Placement::Draining) => "down, leaving",
         (false, _) => "down",
-    };
+    }
+}
+
+fn node_row(NodePreview { node, rack, state, change }: &NodePreview) -> Vec<String> {
     let cell = |format: fn(NodeLoad) -> String| match [change.before, change.after].map(format) {
         [before, after] if before == after => before,
         [before, after] => format!("{before} -> {after}"),
     };
     vec![
-        broker.id.to_string(),
-        broker.rack.clone().unwrap_or(NONE.to_owned()),
-        state.to_owned(),
+        node.to_string(),
+        rack.clone().unwrap_or(NONE.to_owned()),
+        (*state).to_owned(),
         cell(|load| load.replicas.to_string()),
         cell(|load| load.leaders.to_string()),
         cell(|load| bytes(load.size_bytes)),
@@ -154,12 +177,12 @@ fn node_row(broker: &Broker, change: NodeChange) -> Vec<String> {
     ]
 }
 
-fn largest_moves(moves: &[Move]) -> String {
-    let mut largest: Vec<&Move> = moves.iter().collect();
-    largest.sort_by_key(|it| Reverse(it.copied_bytes));
+fn largest_moves(moves: &[PlannedMove]) -> String {
+    let mut largest: Vec<&PlannedMove> = moves.iter().collect();
+    largest.sort_by_key(|it| Reverse(it.bytes_to_copy));
     let rows = largest.iter().take(MOVES_SHOWN_MAX).map(|it| {
         let name = partition_name(&(it.topic.clone(), it.partition));
-        vec![name, replica_list(&it.from), replica_list(&it.to), bytes(it.copied_bytes)]
+        vec![name, replica_list(&it.from), replica_list(&it.to), bytes(it.bytes_to_copy)]
     });
     let table = format_table(&MOVE_COLUMNS, rows);
     match moves.len().saturating_sub(MOVES_SHOWN_MAX) {
@@ -207,13 +230,14 @@ fn remarks(proposal: &Proposal) -> Vec<String> {
     lines
 }
 
-fn summary(proposal: &Proposal, throttle: Option<u64>, received_max: u64) -> String {
-    let moves = &proposal.plan.moves;
+fn summary(preview: &MovePreview, throttle: Option<u64>) -> String {
+    let moves = &preview.moves;
+    let received_max = preview.nodes.iter().map(|it| it.change.received_bytes).max().unwrap_or(0);
     let line = format!(
         "{}, {} to copy, {}",
         count(moves.len() as u64, "move"),
-        bytes(moves.iter().map(|it| it.copied_bytes).sum()),
-        count(proposal.leader_changes() as u64, "leader change"),
+        bytes(moves.iter().map(|it| it.bytes_to_copy).sum()),
+        count(preview.leader_changes as u64, "leader change"),
     );
     match throttle.filter(|rate| received_max > *rate) {
         Some(rate) => {
@@ -230,7 +254,7 @@ mod tests {
         snapshot::{Snapshot, key_of},
         test_snapshot::{MIB, moved, snapshot, start_move},
     };
-    use tidelog_balancer::{Plan, SkipReason, Skipped};
+    use tidelog_balancer::{Move, Plan, SkipReason, Skipped};
 
     use super::*;
 
@@ -275,7 +299,7 @@ this preview assumes that 1 running move will finish
 sizes may be too low, because these nodes reported no sizes: 3
 2 moves, 1.0 MiB to copy, 3 leader changes; at least 1m 4s at 16.0 KiB/s
 ";
-        assert_eq!(format(&proposal, &[], Some(MIB / 64)), expected);
+        assert_eq!(MovePreview::of(&proposal, Vec::new()).to_text(Some(MIB / 64)), expected);
         let error = proposal.check_complete().unwrap_err().to_string();
         let reason = "1 partition could not move; t-2: the partition has no leader";
         assert!(error.contains(reason), "{error}");
@@ -294,8 +318,8 @@ sizes may be too low, because these nodes reported no sizes: 3
     fn the_preview_of_ten_thousand_partitions_fits_on_a_screen() {
         let cluster = snapshot(2, &vec![&[1][..]; 10_000]);
         let moves = (0..5000).map(|index| moved(index, &[1], &[2])).collect();
-        let text =
-            format(&proposal(cluster, moves, (5000..10_000).map(offline).collect()), &[], None);
+        let proposal = proposal(cluster, moves, (5000..10_000).map(offline).collect());
+        let text = MovePreview::of(&proposal, Vec::new()).to_text(None);
         assert!(text.lines().count() <= 24 && text.len() < 1500, "{text}");
         assert!(text.contains("... and 4990 more\n"), "{text}");
         assert!(text.ends_with("5000 moves, 4.9 GiB to copy, 5000 leader changes\n"), "{text}");

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     offset_lookup::Partition as PartitionKey,
     reassignment::snapshot::{Snapshot, key_of, partition_name},
@@ -100,24 +102,27 @@ impl Proposal {
         let all = count(self.plan.skipped.len() as u64, "partition");
         let first = partition_name(&self.skipped(reason)[0]);
         let remedy = match reason {
-            SkipReason::NoLeader => {
-                "start the node that has the partition, or list the remaining replicas with \
-                 `tidelog cluster recover`. If the only copy is lost, start that node on an \
-                 empty directory with --set node.accept.loss=true and run `tidelog cluster \
-                 recover`, which keeps tiered records and the topic's other partitions"
-            }
-            SkipReason::TooFewBrokers => "start or add a node",
-            SkipReason::RackDown => {
+            SkipReason::NoLeader => advice![
+                "start the node that has the partition, or list the remaining replicas with ",
+                suggest("cluster recover"),
+                ". If the only copy is lost, start that node on an empty directory with --set \
+                 node.accept.loss=true and run ",
+                suggest("cluster recover"),
+                ", which keeps tiered records and the topic's other partitions"
+            ],
+            SkipReason::TooFewBrokers => "start or add a node".into(),
+            SkipReason::RackDown => advice![
                 "start a node of that rack. If the rack won't return, remove each of its nodes \
-                 with `tidelog cluster remove NODE`"
-            }
+                 with ",
+                suggest("cluster remove NODE")
+            ],
             SkipReason::LastInSyncReplica => {
-                "wait until the partition's other replicas are in sync"
+                "wait until the partition's other replicas are in sync".into()
             }
-            SkipReason::NoSpace => "free disk space or add a node",
+            SkipReason::NoSpace => "free disk space or add a node".into(),
         };
         Err(Failure::new(Exit::Failed, format!("{all} could not move; {first}: {reason}"))
-            .tip(format!("{remedy}. Then run the command again")))
+            .tip(remedy.and(". Then run the command again")))
     }
 }
 
@@ -127,6 +132,6 @@ pub(crate) fn partition_names(keys: &[PartitionKey]) -> String {
 }
 
 /// Formats replicas as `1,2,3`.
-pub(crate) fn replica_list(ids: &[BrokerId]) -> String {
+pub(crate) fn replica_list(ids: &[impl ToString]) -> String {
     ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }

@@ -1,20 +1,19 @@
 //! `tidelog status`: checks every node, and names each problem with its remedy.
 
-pub(crate) mod render;
+mod render;
 
 use std::time::Duration;
 
 use clap::Args;
 use tidelog_admin::{
     command_error::{Exit, Failure},
-    status::{STALLED_AFTER, Status, admin_port::query, collect},
+    status::{STALLED_AFTER, admin_port::query, collect, report::StatusReport},
 };
 
 use crate::{
     cluster_connection::{self, load_security},
     common_args::{BrokerArgs, Output},
-    connection_flags::servers_to_name,
-    output,
+    connection_flags, output,
     wait::WaitArgs,
     watch,
 };
@@ -50,15 +49,13 @@ pub struct StatusArgs {
 pub(crate) async fn run(args: &StatusArgs) -> Result<(), Failure> {
     let check = async || Box::pin(collect_status(args)).await;
     if args.watch {
-        return watch::repeat(async || Ok(render::to_text(&check().await?, &args.brokers))).await;
+        return watch::repeat(async || Ok(render::to_text(&check().await?))).await;
     }
-    let first_problem = |status: &Status| status.problems().next().map(|it| it.text.clone());
+    let first_problem = |status: &StatusReport| status.problems.first().cloned();
     let status = args.wait.until(check, first_problem).await?;
-    let servers = servers_to_name(&args.brokers);
-    let file = args.brokers.command_config.as_deref();
     match args.output {
-        Output::Json => output::json(&status.to_json(servers, file))?,
-        Output::Table => output::text(&render::to_text(&status, &args.brokers))?,
+        Output::Json => output::json(&status)?,
+        Output::Table => output::text(&render::to_text(&status))?,
     }
     first_problem(&status).map_or(Ok(()), |_| Err(Failure::Silent(Exit::Unhealthy)))
 }
@@ -89,10 +86,11 @@ async fn explain_unavailable(failure: Failure, args: &StatusArgs) -> Failure {
 }
 
 /// Checks the cluster and diagnoses it.
-async fn collect_status(args: &StatusArgs) -> Result<Status, Failure> {
+async fn collect_status(args: &StatusArgs) -> Result<StatusReport, Failure> {
     match cluster_connection::collect(&args.brokers).await {
         Ok(collected) => {
-            Ok(collect::check(collected, args.stalled_after, args.admin.clone()).await)
+            let status = collect::check(collected, args.stalled_after, args.admin.clone()).await;
+            Ok(status.into_report(&connection_flags::current()))
         }
         Err(failure) => Err(explain_unavailable(failure, args).await),
     }

@@ -4,6 +4,8 @@ use std::{collections::BTreeSet, slice};
 
 use clap::{ArgGroup, Args};
 use tidelog_admin::{
+    advice,
+    advice::{Advice, suggest},
     command_error::{Exit, Failure},
     offset_lookup::{Partition, select_partitions},
     reassignment::snapshot::{Snapshot, partition_name},
@@ -17,7 +19,7 @@ use crate::{
     common_args::{BrokerArgs, Output},
     prompt::ChangeArgs,
     reassignment::{
-        ReassignArgs, execute,
+        MovePreview, ReassignArgs, execute,
         proposal::{Proposal, replica_list},
     },
 };
@@ -59,7 +61,7 @@ pub struct MoveArgs {
     pub brokers: BrokerArgs,
 }
 
-pub(super) async fn run(args: &MoveArgs) -> Result<(), Failure> {
+pub(super) async fn run(args: &MoveArgs, preview: &mut MovePreview) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     cluster.find_topics(slice::from_ref(&args.topic)).await?;
     select_partitions(&cluster, &args.topic, &[args.partition])?;
@@ -70,7 +72,8 @@ pub(super) async fn run(args: &MoveArgs) -> Result<(), Failure> {
     let moves = Vec::from_iter(plan(&snapshot, &key, to, args.leader.map(BrokerId))?);
     let proposal =
         Proposal { snapshot, plan: Plan { moves, skipped: Vec::new() }, scope: [key].into() };
-    execute::propose(&mut cluster, &proposal, (&args.reassign, args.change), &unchanged).await
+    execute::propose(&mut cluster, &proposal, (&args.reassign, args.change), &unchanged, preview)
+        .await
 }
 
 /// Checks the target, and returns the move unless the partition has these replicas in this order.
@@ -81,14 +84,18 @@ fn plan(
     leader: Option<BrokerId>,
 ) -> Result<Option<Move>, Failure> {
     let name = partition_name(key);
-    let refuse = |exit, why: String, tip: &str| {
+    let refuse = |exit, why: String, tip: Advice| {
         Err(Failure::new(exit, format!("cannot move {name}: {why}")).tip(tip))
     };
     let Some(partition) = snapshot.partition(key).filter(|it| it.leader.is_some()) else {
-        return refuse(Exit::Failed, "the partition is offline".to_owned(), "run `tidelog status`");
+        return refuse(
+            Exit::Failed,
+            "the partition is offline".to_owned(),
+            advice!["run ", suggest("status")],
+        );
     };
     if !partition.is_movable {
-        let tip = "wait with `tidelog cluster moves --watch`";
+        let tip = advice!["wait with ", suggest("cluster moves --watch")];
         return refuse(Exit::Failed, "the partition is still being reassigned".to_owned(), tip);
     }
     let from = partition.replicas.clone();
@@ -96,12 +103,16 @@ fn plan(
         to.clone_from(&from);
     }
     if BTreeSet::from_iter(&to).len() < to.len() {
-        return refuse(Exit::Usage, "--to names a node twice".to_owned(), "list each node once");
+        return refuse(
+            Exit::Usage,
+            "--to names a node twice".to_owned(),
+            "list each node once".into(),
+        );
     }
     if let Some(leader) = leader {
         let Some(position) = to.iter().position(|id| *id == leader) else {
             let why = format!("node {leader} is not among the replicas {}", replica_list(&to));
-            return refuse(Exit::Usage, why, "add it with --to");
+            return refuse(Exit::Usage, why, "add it with --to".into());
         };
         to[..=position].rotate_right(1);
     }
@@ -110,16 +121,20 @@ fn plan(
         let Some(broker) = snapshot.broker(**id) else {
             let nodes = Vec::from_iter(snapshot.layout.brokers.iter().map(|it| it.id));
             let tip = format!("its nodes are {}", abbreviated_list(&nodes));
-            return refuse(Exit::NotFound, format!("the cluster has no node {id}"), &tip);
+            return refuse(Exit::NotFound, format!("the cluster has no node {id}"), tip.into());
         };
         if !broker.is_alive || broker.placement != Placement::Open {
             let why = format!("node {id} is down, cordoned or being removed");
-            return refuse(Exit::Failed, why, "choose another node");
+            return refuse(Exit::Failed, why, "choose another node".into());
         }
     }
     if from.contains(&to[0]) && !partition.isr.contains(&to[0]) {
         let why = format!("node {} would lead, but its replica is not in sync", to[0]);
-        return refuse(Exit::Failed, why, "wait until it has caught up, or choose another leader");
+        return refuse(
+            Exit::Failed,
+            why,
+            "wait until it has caught up, or choose another leader".into(),
+        );
     }
     let copied_bytes = partition.size_bytes.saturating_mul(added.len() as u64);
     let (topic, partition) = key.clone();

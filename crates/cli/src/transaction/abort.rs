@@ -5,6 +5,8 @@ use kafka_protocol::messages::{
     write_txn_markers_request::{WritableTxnMarker, WritableTxnMarkerTopic},
 };
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     connection_errors::no_leader,
     offset_lookup::select_partitions,
@@ -92,8 +94,10 @@ async fn abort_hanging(args: &AbortArgs, topic: &str, partition: i32) -> Result<
 fn nothing_hangs(open: &OpenTransactions, partition: &str) -> Failure {
     if !open.copied.is_empty() {
         let text = format!("{UNCHANGED}: {partition} is mirrored from another cluster");
-        return Failure::new(Exit::Failed, text)
-            .tip("end the transaction at the source, or run `tidelog mirror promote --force`");
+        return Failure::new(Exit::Failed, text).tip(advice![
+            "end the transaction at the source, or run ",
+            suggest("mirror promote --force")
+        ]);
     }
     match (open.gaps.first(), open.known.first()) {
         (Some(gap), _) => Failure::new(
@@ -104,7 +108,7 @@ fn nothing_hangs(open: &OpenTransactions, partition: &str) -> Failure {
             Exit::Failed,
             format!("{UNCHANGED}: every open transaction in {partition} has a coordinator"),
         )
-        .tip(format!("`{}` aborts the oldest", abort_command(&known.id))),
+        .tip(advice![abort_command(&known.id), " aborts the oldest"]),
         (None, None) => {
             Failure::new(Exit::Failed, format!("{UNCHANGED}: {partition} has no open transaction"))
         }

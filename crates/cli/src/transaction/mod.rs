@@ -10,7 +10,7 @@ use tidelog_admin::{
     transaction::{
         partition_names,
         queries::{self, Filter, Listing, Transaction},
-        show_age, show_partitions, to_json,
+        show_age, show_partitions,
     },
 };
 
@@ -113,7 +113,7 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
     let Listing { transactions, gaps } = queries::list(&mut cluster, filter).await?;
     gaps.iter().for_each(|gap| output::note(&format!("some transactions may be missing: {gap}")));
     match args.output {
-        Output::Json => output::json(&to_json(&transactions))?,
+        Output::Json => output::json(&transactions)?,
         Output::Table if !transactions.is_empty() => print_table(&transactions)?,
         Output::Table if !gaps.is_empty() => {}
         Output::Table if args.all => {
@@ -140,7 +140,7 @@ async fn describe(args: &DescribeArgs) -> Result<(), Failure> {
     }
     match args.output {
         _ if transactions.is_empty() => {}
-        Output::Json => output::json(&to_json(&transactions))?,
+        Output::Json => output::json(&transactions)?,
         Output::Table => {
             output::text(&transactions.iter().map(to_text).collect::<Vec<_>>().join("\n"))?;
         }

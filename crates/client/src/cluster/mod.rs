@@ -413,7 +413,7 @@ impl Cluster {
             ),
             false => server_of(&self.metadata, id).ok_or("is not available"),
         };
-        address.map_err(|why| ClusterError::Unavailable(format!("broker {} {why}", id.0)))
+        address.map_err(|why| ClusterError::Unavailable(format!("node {} {why}", id.0)))
     }
 
     /// Returns whether the connection goes through a node's operator socket.
@@ -434,7 +434,7 @@ impl Cluster {
 
     /// Builds the error for a request to a broker that got no response.
     pub fn request_failure(&self, id: BrokerId, error: &ClientError) -> ClusterError {
-        let server = self.address_of(id).unwrap_or_else(|_| format!("broker {}", id.0));
+        let server = self.address_of(id).unwrap_or_else(|_| format!("node {}", id.0));
         ClusterError::Request { server, source: error.clone() }
     }
 

@@ -1,4 +1,4 @@
-//! The pages. Each collects its data as JSON, and has a view that renders it.
+//! The pages. Each collects its data in one type, and has a view that renders it.
 
 pub(crate) mod cluster;
 pub(crate) mod group_delete;
@@ -16,16 +16,35 @@ pub(crate) mod schemas;
 pub(crate) mod topic_changes;
 pub(crate) mod topics;
 
-use crate::html::charts::TimeChart;
+use tidelog_admin::{
+    advice,
+    advice::{Advice, suggest},
+};
+
+use crate::{cluster_activity::TrafficPoint, html::charts::TimeChart};
 
 /// The number of rows on a page of a page's main table.
 const ROWS: usize = 50;
-const NO_SAMPLES: &str = "no samples yet. The chart's first point appears within 10 seconds, \
-     or within 4 minutes in the 6-hour view";
-const NEEDS_DESCRIBE: &str = "you need Describe permission on the cluster to see this. An \
-    administrator can grant it with `tidelog acl add`";
-const THROUGHPUT: TimeChart = TimeChart {
+const THROUGHPUT: TimeChart<TrafficPoint> = TimeChart {
     title: "Throughput",
     units: &[("B/s", 1.0), ("KiB/s", 1024.0), ("MiB/s", 1024.0 * 1024.0)],
-    lines: &[("produce_bytes", "produced"), ("fetch_bytes", "consumed")],
+    lines: &[("produced", |it| Some(it.produce_bytes)), ("consumed", |it| Some(it.fetch_bytes))],
 };
+
+/// Says why a chart of traffic has no points.
+fn no_chart(may_describe_cluster: bool) -> Advice {
+    if !may_describe_cluster {
+        return needs_describe();
+    }
+    "no samples yet. The chart's first point appears within 10 seconds, or within 4 minutes in the \
+     6-hour view"
+        .into()
+}
+
+fn needs_describe() -> Advice {
+    advice![
+        "you need Describe permission on the cluster to see this. An administrator can grant it \
+         with ",
+        suggest("acl add")
+    ]
+}

@@ -61,19 +61,19 @@ impl Controller {
         let reject = |text| Err(ControllerError::InvalidRequest(text));
         if self.remaining_brokers().next().is_none() {
             return reject(format!(
-                "Broker {broker_id} can't be removed, because no other broker would remain."
+                "Node {broker_id} can't be removed, because no other broker would remain."
             ));
         }
         if !self.remaining(ProcessRole::Controller).any(|id| self.image.cluster().may_vote(id)) {
             return reject(format!(
-                "Broker {broker_id} can't be removed, because no remaining broker may vote in the \
+                "Node {broker_id} can't be removed, because no remaining broker may vote in the \
                  metadata quorum. Add another voter first."
             ));
         }
         let topics = self.topics_without_room();
         if !topics.is_empty() {
             return reject(format!(
-                "Broker {broker_id} can't be removed, because too few brokers would remain for the \
+                "Node {broker_id} can't be removed, because too few brokers would remain for the \
                  replicas of {}. Add or uncordon a node, or lower the replication factor with \
                  `tidelog topic alter TOPIC --replicas N`.",
                 format_partitions(&topics)

@@ -136,7 +136,7 @@ impl Usage {
             let current = self.replicas.get(id).copied().unwrap_or(0);
             if current + more > limit {
                 return Err(ControllerError::PolicyViolation(format!(
-                    "Broker {id} has {current} replicas, and {more} more would exceed its limit of \
+                    "Node {id} has {current} replicas, and {more} more would exceed its limit of \
                      {limit}. Move replicas to other brokers, or {}",
                     how_to_raise("broker.replicas.max")
                 )));

@@ -8,6 +8,7 @@ use std::{cmp::Ordering, collections::BTreeMap};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+pub use super::group_lag::Lag;
 use super::tags::DescribeClusterTag;
 
 const TAG: i32 = DescribeClusterTag::Activity as i32;
@@ -73,6 +74,10 @@ pub struct ActivityReport {
     pub may_describe_cluster: bool,
     /// Whether the node knows no controller, so that its metadata may be stale.
     pub lacks_controller: bool,
+    /// Whether there are topics that the user may not describe. Set only with the right above.
+    pub hides_topics: bool,
+    /// The address of the node's console, if the user's browser may reach it.
+    pub console_url: Option<String>,
     /// The traffic in each interval in which the node ran, by the interval's end.
     pub traffic: BTreeMap<i64, Traffic>,
     /// The rates of the topics that have traffic.
@@ -185,26 +190,6 @@ impl ClientRate {
     pub fn by_load(a: &ClientRate, b: &ClientRate) -> Ordering {
         let bytes = |it: &ClientRate| it.produce_bytes + it.fetch_bytes;
         bytes(b).total_cmp(&bytes(a)).then(b.requests.total_cmp(&a.requests))
-    }
-}
-
-/// A group's lag in some partitions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lag {
-    /// The unread records, if all leaders have responded.
-    pub records: Option<i64>,
-    /// The age of the oldest of them, if it is known and the user may read them.
-    pub seconds: Option<i64>,
-}
-
-impl Lag {
-    /// Combines the lags of different partitions. An unknown part makes the total unknown.
-    #[must_use]
-    pub fn plus(self, other: Lag) -> Lag {
-        Lag {
-            records: self.records.zip(other.records).map(|(a, b)| a.saturating_add(b)),
-            seconds: self.seconds.zip(other.seconds).map(|(a, b)| a.max(b)),
-        }
     }
 }
 

@@ -94,7 +94,7 @@ impl AcceptedLoss {
         let AcceptedLoss { topic, partition, resume_offset, .. } = self;
         let mut subject = format!("broker {node_id}");
         let mut detail = format!(
-            "an operator has given up damaged records of {topic}-{partition} on broker {node_id}"
+            "an operator has given up damaged records of {topic}-{partition} on node {node_id}"
         );
         if let Some(offset) = resume_offset {
             // Each such loss gets its own entry, because its offsets are unknown.

@@ -1,6 +1,7 @@
 //! Starts a node's WAL, metadata log and broker in that order, and stops them again.
 
 use std::{
+    net::SocketAddr,
     path::{Path, PathBuf},
     sync::{Arc, mpsc::SyncSender},
     thread,
@@ -345,6 +346,7 @@ impl Node {
         limits: Arc<Limits>,
         reloader: &CertificateReloader,
         registry: Option<&RunningRegistry>,
+        admin: Option<SocketAddr>,
     ) {
         let failing_listeners = reloader.failing_listeners();
         let expired_listeners = reloader.expired_listeners();
@@ -397,6 +399,7 @@ impl Node {
             problems: Box::new(problems),
             limits: rows,
             registry: registry.map(|it| it.address),
+            admin,
         });
     }
 

@@ -142,6 +142,7 @@ fn start_and_serve(
     let mut starting =
         StartingNode { settings, registry, dir, fs, open_files, stage, known, schemas };
     let access = Arc::new(AdminAccess::of(&starting.settings, &sockets.addresses, tls));
+    let admin_address = sockets.admin.as_ref().map(|socket| socket.local_addr()).transpose()?;
     let admin = starting.serve_admin_port(&mut sockets, tls, &access)?;
 
     let endpoints = sockets.endpoints();
@@ -171,7 +172,8 @@ fn start_and_serve(
         bail!(ignored);
     }
     starting.admit_http_clients(&mut sockets, tls, &access, (&node.broker, identity.cluster_id))?;
-    node.share_process_info(Arc::clone(&sockets.limits), &reloader, starting.schemas.get());
+    let schemas = starting.schemas.get();
+    node.share_process_info(Arc::clone(&sockets.limits), &reloader, schemas, admin_address);
 
     // Recovery has freed much memory, and a busy node may not be quiet enough to trim for long.
     tidelog_base::heap_trim::trim();

@@ -408,7 +408,7 @@ fn a_status_says_whether_all_is_well_and_who_lags() {
     let status = succeeds(&node, &["status"], "");
     assert!(status.starts_with(&format!("{} is healthy\n", node.bootstrap())), "{status}");
     for line in
-        ["brokers  1 of 1 responding", " free  ", "groups   1 of 1 behind", "late   Empty    2"]
+        ["nodes    1 of 1 responding", " free  ", "groups   1 of 1 behind", "late   Empty    2"]
     {
         assert!(status.contains(line), "no {line:?}: {status}");
     }

@@ -91,7 +91,7 @@ fn clients_of_a_broker_that_may_have_been_replaced_look_for_another_one() {
     let mut status = Command::new(tidelog());
     status.args(["status", "--bootstrap-servers", &cluster[1].bootstrap()]);
     let text = String::from_utf8(finish(status, "").stdout).expect("text");
-    assert!(text.contains("broker 1 is not ready: lease expired: "), "{text}");
+    assert!(text.contains("node 1 is not ready: lease expired: "), "{text}");
     let alone = partitions(&cluster[1], "alone").expect("nobody else could lead it");
     assert_eq!(alone[0].leader, Some(1));
     cluster.links().set_links_of(1, LinkState::Open);

@@ -96,7 +96,7 @@ fn freeze_on_the_controller(threads: &[(&str, &str)]) {
         });
         assert_ne!(cluster.leader(), stuck);
         let found = wait_for_finding(&format!("-b {}", cluster[next].bootstrap()), finding);
-        assert!(found.text.starts_with(&format!("broker {stuck} ")), "{found:?}");
+        assert!(found.text.starts_with(&format!("node {stuck} ")), "{found:?}");
 
         drop(frozen);
         wait_until("the node is ready again", CLUSTER_TIMEOUT, || node.is_ready());

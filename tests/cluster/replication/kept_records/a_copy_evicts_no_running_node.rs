@@ -43,5 +43,5 @@ fn the_copy_waits_for_the_death_of_its_original_and_the_loss_is_recorded() {
     cluster[2].kill();
     copy.wait_until_ready();
     let lost = wait_for_finding(&flags(&cluster), "records_lost");
-    assert!(lost.text.contains("broker 2 has started on a copy"), "{lost:?}");
+    assert!(lost.text.contains("node 2 has started on a copy"), "{lost:?}");
 }

@@ -121,7 +121,7 @@ fn remove_a_dead_node(cluster: &mut Cluster, cli: &Cli) {
     cli.ok("topic delete only-copy --yes");
     cli.ok("cluster moves --watch");
     cli.fails("cluster remove 4 --yes", 3, "its nodes are 1, 2, 3");
-    cli.fails("cluster remove 3 --yes", 1, "`tidelog topic alter --replicas 2 -- orders`");
+    cli.fails("cluster remove 3 --yes", 1, "`tidelog topic alter orders --replicas 2`");
 }
 
 fn orders(cluster: &Cluster) -> Vec<Partition> {

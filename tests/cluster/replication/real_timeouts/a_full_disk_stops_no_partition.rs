@@ -77,7 +77,7 @@ fn a_full_node_hands_over_and_has_room_again_once_retention_is_lowered() {
     assert!(is_full(&scene.cluster[3]).expect("a metric"));
     let status_flags = format!("-b {}", scene.cluster[1].bootstrap());
     let finding = wait_for_finding(&status_flags, "disk_full");
-    assert!(finding.text.starts_with("broker 3 is not ready: disk full"), "{finding:?}");
+    assert!(finding.text.starts_with("node 3 is not ready: disk full"), "{finding:?}");
     assert!(finding.command.contains(" bulky -c retention.bytes="), "{finding:?}");
 
     // The node must start and apply the new retention while its disk is still full.

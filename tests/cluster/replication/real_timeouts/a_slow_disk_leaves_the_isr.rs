@@ -31,7 +31,7 @@ const BETWEEN_STALLS: Duration = Duration::from_millis(6);
 fn a_slow_leader_hands_over_without_duplicates_and_rejoins_when_another_node_dies() {
     with_first_node_removed(|cluster| {
         let flags = format!("-b {}", cluster[2].bootstrap());
-        assert!(wait_for_finding(&flags, "slow_disk").text.starts_with("broker 1: "));
+        assert!(wait_for_finding(&flags, "slow_disk").text.starts_with("node 1: "));
         let (code, text) = run_line(&format!("tidelog cluster can-stop 3 {flags}"));
         assert!(code == 5 && text.contains("out of the ISR for a slow disk"), "{text}");
         assert!(!text.contains("majority"), "the slow node is ready: {text}");

@@ -129,7 +129,7 @@ fn records_that_lose_an_election_are_kept_until_their_topic_is_deleted() {
     let status = command(&["status", "--bootstrap-servers", &cluster[1].bootstrap()]);
     let text = unwrapped(&String::from_utf8_lossy(&status.stdout));
     assert_eq!(status.status.code(), Some(5), "{text}");
-    assert!(text.contains("broker 3 keeps 1 file") && text.contains("may have lost"), "{text}");
+    assert!(text.contains("node 3 keeps 1 file") && text.contains("may have lost"), "{text}");
 
     assert_eq!(cluster[1].wire().delete_topic(TOPIC).expect("a response"), 0);
     wait_until("the copy is deleted", CLUSTER_TIMEOUT, || {

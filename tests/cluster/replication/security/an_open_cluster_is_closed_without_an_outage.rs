@@ -44,8 +44,7 @@ fn no_write_fails_while_a_cluster_is_closed_and_its_certificates_are_renewed() {
         let (add_tls, open) = (with_tls(&authority, (&cluster, node)), cluster[node].bootstrap());
         let listeners = format!("PLAINTEXT://{open},SASL_SSL://{}", secure[node - 1]);
         restart(&mut cluster, node, &listeners, |options| observing(add_tls(options)));
-        let peers =
-            ["plaintext with node.id 2, 3", "plaintext with node.id 3", "no plaintext peer"];
+        let peers = ["plaintext with nodes 2, 3", "plaintext with node 3", "no plaintext peer"];
         wait_for_status(&cluster[1], peers[node - 1]);
     }
 

@@ -8,7 +8,8 @@ use tidelog_protocol::extensions::problem_kinds::ProblemKind as Kind;
 
 use super::{COMMAND_TOPICS_MAX, Finding, StatusFacts, alter_command};
 use crate::{
-    cluster_facts::topic_configs::SizeLimit,
+    advice::SuggestedCommand,
+    cluster_facts::{node_list, topic_configs::SizeLimit},
     status::size_limits::ReplicaLimit,
     text::{bytes, count},
 };
@@ -42,7 +43,7 @@ pub(super) fn finding(facts: &StatusFacts) -> Option<Finding> {
     let worst = disks.iter().min_by_key(|disk| disk.suggested_cap())?;
     let largest = &worst.topics[0];
     let mut text = format!(
-        "the size limits of the replicas on broker {} add up to {}, but its disk has {}, so it \
+        "the size limits of the replicas on node {} add up to {}, but its disk has {}, so it \
          can fill despite retention. Topic {} may take the most: {} of {}",
         worst.broker,
         bytes(worst.sum_with_cap(u64::MAX).try_into().unwrap_or(u64::MAX)),
@@ -53,7 +54,7 @@ pub(super) fn finding(facts: &StatusFacts) -> Option<Finding> {
     );
     if disks.len() > 1 {
         let others = disks.iter().map(|disk| disk.broker).filter(|id| *id != worst.broker);
-        text += &format!(". The limits also exceed the disk of {}", facts.cluster.names(others));
+        text += &format!(". The limits also exceed the disk of {}", node_list(others));
     }
     let remedy = "grow the disk, add nodes, or lower the limits, which apply to each partition";
     let Some((setting, command)) = worst.lowering_command() else {
@@ -93,7 +94,7 @@ fn limited_disks(facts: &StatusFacts) -> Vec<LimitedDisk<'_>> {
 impl LimitedDisk<'_> {
     /// Returns the command that lowers the highest limits. It sets one setting, and prefers the one
     /// that loses no record.
-    fn lowering_command(&self) -> Option<(SizeLimit, String)> {
+    fn lowering_command(&self) -> Option<(SizeLimit, SuggestedCommand)> {
         let cap = self.suggested_cap()?;
         for (setting, key) in [
             (SizeLimit::LocalRetention, "local.retention.bytes"),
@@ -195,7 +196,8 @@ mod tests {
             (&[(600, None), (400, TOTAL)], None),
             (&[(highest, TOTAL); 3], Some("a b c -c retention.bytes=116MiB")),
         ] {
-            let command = finding(&facts(&[1000], limits)).unwrap().command;
+            let command =
+                finding(&facts(&[1000], limits)).unwrap().command.map(|it| it.to_string());
             assert_eq!(command, expected.map(|rest| format!("tidelog topic alter {rest}")));
         }
     }
@@ -203,9 +205,9 @@ mod tests {
     #[test]
     fn one_warning_describes_the_smallest_disk_and_names_the_others() {
         let found = finding(&facts(&[1000, 100], &[(600, TOTAL)])).unwrap();
-        let expected = "the size limits of the replicas on broker 2 add up to 1.2 GiB, but its \
+        let expected = "the size limits of the replicas on node 2 add up to 1.2 GiB, but its \
             disk has 100.0 MiB, so it can fill despite retention. Topic a may take the most: 2 \
-            replicas of 600.0 MiB. The limits also exceed the disk of broker 1";
+            replicas of 600.0 MiB. The limits also exceed the disk of node 1";
         assert_eq!((found.severity, found.text.as_str()), (Severity::Warning, expected));
     }
 }

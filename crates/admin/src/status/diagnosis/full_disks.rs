@@ -10,13 +10,15 @@ use tidelog_protocol::extensions::{
 
 use super::{Finding, StatusFacts, alter_command};
 use crate::{
+    advice,
+    advice::{Advice, SuggestedCommand, suggest},
     cluster_facts::{ClusterFacts, NodeFacts, topic_configs::SizeLimit},
     log_dirs::DiskSpace,
     offset_argument::local_time,
-    text::{bytes, shell_word},
+    text::bytes,
 };
 
-pub(super) const CANCEL_MOVES: &str = "tidelog cluster moves --cancel";
+pub(super) const CANCEL_MOVES: &str = "cluster moves --cancel";
 pub(super) const NO_INODES_REMEDY: &str = "remove files of other programs from that disk (df -i), \
      or delete a topic that you don't need";
 const USUAL_REMEDY: &str = "grow the disk, or remove files of other programs from it";
@@ -31,16 +33,16 @@ pub(super) fn almost_full_disk(facts: &StatusFacts, id: i32, node: &NodeFacts) -
         return None;
     }
     let (free, total) = (bytes(disk.usable_bytes), bytes(disk.total_bytes));
-    let text = format!("the disk of broker {id} is almost full: {free} of {total} are free");
+    let text = format!("the disk of node {id} is almost full: {free} of {total} are free");
     Some(make_room(facts, id, Kind::DiskAlmostFull, text))
 }
 
 /// Suggests cancelling the moves to the node, or else the mildest remedy for one of its topics.
 pub(super) fn make_room(facts: &StatusFacts, id: i32, kind: Kind, text: String) -> Finding {
-    let finding = |remedy: String| Finding::new(kind, text, format!("{USUAL_REMEDY}{remedy}"));
+    let finding = |remedy: Advice| Finding::new(kind, text, advice![USUAL_REMEDY, remedy]);
     if facts.cluster.partitions.iter().any(|partition| partition.adding.contains(&id)) {
         let remedy = ". Or cancel all moves, which deletes the node's new replicas";
-        return finding(remedy.to_owned()).with_command(CANCEL_MOVES.to_owned());
+        return finding(remedy.into()).with_command(suggest(CANCEL_MOVES));
     }
     let mut users = disk_users(facts, id);
     users.sort_by_key(|user| (severity(user.relief), Reverse(user.bytes)));
@@ -51,9 +53,9 @@ pub(super) fn make_room(facts: &StatusFacts, id: i32, kind: Kind, text: String) 
             ". Or run the trims below: topic {topic} takes {} on that disk, and a future date has \
              stopped its retention",
             bytes(*size)
-        ));
+        ).into());
     }
-    let Some(user) = users.first() else { return finding(String::new()) };
+    let Some(user) = users.first() else { return finding(Advice::default()) };
     let (remedy, command) = relieve(user, &hosted_partitions(facts, id, &user.topic));
     finding(remedy).with_command(command)
 }
@@ -77,7 +79,7 @@ fn hosted_partitions(facts: &StatusFacts, id: i32, topic: &str) -> Vec<i32> {
 }
 
 /// Returns the remedy's text after the usual one, and its command.
-fn relieve(user: &DiskUser, hosted: &[i32]) -> (String, Option<String>) {
+fn relieve(user: &DiskUser, hosted: &[i32]) -> (Advice, Option<SuggestedCommand>) {
     let topic = user.topic.as_str();
     let size = bytes(user.bytes);
     match user.relief {
@@ -87,7 +89,7 @@ fn relieve(user: &DiskUser, hosted: &[i32]) -> (String, Option<String>) {
                  are not compacted yet",
                 bytes(uncompacted_bytes)
             );
-            (remedy, None)
+            (remedy.into(), None)
         }
         Relief::NoCompactionLag { uncompacted_bytes } => {
             let remedy = format!(
@@ -95,7 +97,7 @@ fn relieve(user: &DiskUser, hosted: &[i32]) -> (String, Option<String>) {
                  on that disk are not compacted yet",
                 bytes(uncompacted_bytes)
             );
-            (remedy, Some(alter_command(&[topic], "-c min.compaction.lag.ms=0")))
+            (remedy.into(), Some(alter_command(&[topic], "-c min.compaction.lag.ms=0")))
         }
         Relief::Limit { is_local, limit, freed_bytes } => {
             let (action, key) = match is_local {
@@ -107,7 +109,7 @@ fn relieve(user: &DiskUser, hosted: &[i32]) -> (String, Option<String>) {
                  on that disk",
                 bytes(freed_bytes)
             );
-            (remedy, Some(alter_command(&[topic], &format!("-c {key}={limit}"))))
+            (remedy.into(), Some(alter_command(&[topic], &format!("-c {key}={limit}"))))
         }
         Relief::Trim { freed_bytes } => {
             let size = bytes(freed_bytes);
@@ -119,13 +121,14 @@ fn relieve(user: &DiskUser, hosted: &[i32]) -> (String, Option<String>) {
                  for lack of in-sync replicas, it still frees the disk: repeat it once they are \
                  back"
             );
-            (remedy, Some(trim_command(topic, &format!("{flags}--before end"))))
+            (remedy.into(), Some(trim_command(topic, &format!("{flags}--before end"))))
         }
         Relief::Nothing => {
-            let remedy = format!(
-                ". Its largest topic is {topic}, with {size}. `tidelog topic list --sort size` \
-                 shows which topics you could delete"
-            );
+            let remedy = advice![
+                format!(". Its largest topic is {topic}, with {size}. "),
+                suggest("topic list --sort size"),
+                " shows which topics you could delete"
+            ];
             (remedy, None)
         }
     }
@@ -201,9 +204,6 @@ pub(super) fn blocked_retention(date: &FutureDate) -> Finding {
     Finding::new(Kind::RetentionBlocked, text, remedy).with_command(command)
 }
 
-fn trim_command(topic: &str, flags: &str) -> String {
-    match topic.starts_with('-') {
-        true => format!("tidelog topic trim {flags} -- {}", shell_word(topic)),
-        false => format!("tidelog topic trim {} {flags}", shell_word(topic)),
-    }
+fn trim_command(topic: &str, flags: &str) -> SuggestedCommand {
+    suggest("topic trim").operand(topic).words(flags)
 }

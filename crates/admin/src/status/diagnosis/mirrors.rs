@@ -8,7 +8,11 @@ use tidelog_protocol::extensions::{
 };
 
 use super::{Finding, StatusFacts};
-use crate::{mirror::show_ms, text::shell_operand};
+use crate::{
+    advice,
+    advice::{Advice, SuggestedCommand, suggest},
+    mirror::show_ms,
+};
 
 /// The age from which a round is a problem. One transaction at the source may delay it that long:
 /// it is the default of `transaction.max.timeout.ms`.
@@ -68,7 +72,7 @@ fn of_one_kind(mirror: &MirrorReport, problems: &[MirrorProblem]) -> Finding {
     let text = format!("mirror {} {what}: {cause}{more}", mirror.definition.name);
     let is_unverified = kind == Kind::Unverified;
     let command = command(if is_unverified { "verify" } else { "describe" }, mirror);
-    Finding::new(problem_kind, text, remedy).with_command(command)
+    Finding::new(problem_kind, text, Advice::of_node(remedy)).with_command(command)
 }
 
 /// Reports group offsets that are old, unless a failure explains that. Lag also delays the rounds.
@@ -84,9 +88,12 @@ fn old_round(mirror: &MirrorReport, stalled_after: Duration) -> Option<Finding> 
         None => format!("mirror {name} has not caught up, and has copied no group offsets yet"),
     };
     text.extend(mirror.round_waits_for.iter().map(|reason| format!(": {reason}")));
-    let remedy = "end a long transaction at the source, or fix the topic that `tidelog mirror \
-        describe` reports as not being copied. If the lag doesn't shrink, raise \
-        mirror.max.bytes.per.second or the bandwidth";
+    let remedy = advice![
+        "end a long transaction at the source, or fix the topic that ",
+        command("describe", mirror),
+        " reports as not being copied. If the lag doesn't shrink, raise \
+         mirror.max.bytes.per.second or the bandwidth"
+    ];
     let finding = Finding::new(ProblemKind::MirrorBehind, text, remedy);
     // The first copy may take days.
     let is_expected = mirror.round_age_ms.is_none() || age < ROUND_AGE_MAX;
@@ -105,9 +112,9 @@ fn of_way_back(
     if let Some(MirrorProblem { cause, remedy, .. }) = problems.iter().min_by_key(|it| it.kind) {
         let more = if problems.len() > 1 { " (and more)" } else { "" };
         let text = format!("the way back of mirror {name} is broken: {cause}{more}");
-        let retries = format!("remove the cause; `tidelog mirror copy-back {name}` keeps trying");
-        let finding =
-            Finding::new(ProblemKind::WayBackBroken, text, remedy.clone().unwrap_or(retries));
+        let retries = advice!["remove the cause; ", command("copy-back", mirror), " keeps trying"];
+        let remedy = remedy.as_deref().map_or(retries, Advice::of_node);
+        let finding = Finding::new(ProblemKind::WayBackBroken, text, remedy);
         return Some(finding.with_command(command("describe", mirror)));
     }
     let report = way_back.current_report()?;
@@ -122,14 +129,15 @@ fn of_way_back(
         show_ms(report.round_age_ms)
     );
     text.extend(report.round_waits_for.iter().map(|reason| format!(": {reason}")));
-    let remedy = format!(
-        "end a long transaction in this cluster. If the lag doesn't shrink, give `tidelog mirror \
-         copy-back {name}` more bandwidth, or higher quotas in both clusters"
-    );
+    let remedy = advice![
+        "end a long transaction in this cluster. If the lag doesn't shrink, give ",
+        command("copy-back", mirror),
+        " more bandwidth, or higher quotas in both clusters"
+    ];
     let finding = Finding::new(ProblemKind::WayBackBehind, text, remedy);
     Some(finding.with_command(command("describe", mirror)).warning_if(age < ROUND_AGE_MAX))
 }
 
-fn command(subcommand: &str, mirror: &MirrorReport) -> String {
-    format!("tidelog mirror {subcommand} {}", shell_operand(&mirror.definition.name))
+fn command(subcommand: &str, mirror: &MirrorReport) -> SuggestedCommand {
+    suggest("mirror").words(subcommand).operand(&mirror.definition.name)
 }

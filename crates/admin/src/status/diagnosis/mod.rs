@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use serde::{Serialize, Serializer};
 use tidelog_protocol::extensions::{
     lost_records::LossReport,
     mirror::MirrorReport,
@@ -23,10 +24,12 @@ use tidelog_protocol::extensions::{
 
 use super::{blocking_transactions::BlockingTransaction, size_limits::ReplicaLimit};
 use crate::{
+    advice,
+    advice::{Advice, ConnectionFlags, SuggestedCommand, suggest},
     cluster_facts::{ClusterFacts, topic_configs::TopicConfig},
     group::streams::SHUTDOWN_REMEDY,
     log_dirs::DiskSpace,
-    text::{count, shell_operand, shell_word},
+    text::count,
     transaction::show_age,
 };
 
@@ -99,25 +102,42 @@ pub struct StuckGroup {
 }
 
 /// Something that is wrong or at risk.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// Its row's name is stable for programs, such as `node_down`.
+    #[serde(serialize_with = "kind_name")]
     pub kind: Kind,
     pub severity: Severity,
     /// What is wrong. It may have names that clients chose.
     pub text: String,
     /// What to do about it.
-    pub remedy: String,
-    /// The command that does it, without connection flags.
-    pub command: Option<String>,
+    pub remedy: Advice,
+    /// The command that does it.
+    pub command: Option<SuggestedCommand>,
+    /// The node whose own state it describes.
+    pub node: Option<i32>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(into = "&str")]
 pub enum Severity {
     /// The cluster is not healthy.
     Problem,
     /// A risk, or something that may be intended. It doesn't change the exit code.
     Warning,
+}
+
+impl From<Severity> for &str {
+    fn from(severity: Severity) -> Self {
+        match severity {
+            Severity::Problem => "problem",
+            Severity::Warning => "warning",
+        }
+    }
+}
+
+fn kind_name<S: Serializer>(kind: &Kind, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(kind.row().name)
 }
 
 /// Returns the problems and then the warnings.
@@ -131,7 +151,8 @@ pub fn diagnose(facts: &StatusFacts) -> Vec<Finding> {
         Vec::from_iter(facts.blocking_transactions.iter().map(BlockingTransaction::to_finding));
     if findings.iter().any(|finding| finding.kind == Kind::DiskFull) {
         for finding in &mut transactions {
-            finding.remedy.insert_str(0, "no transaction ends on a full disk, so make room. Then ");
+            let first = "no transaction ends on a full disk, so make room. Then ";
+            finding.remedy = advice![first, finding.remedy.clone()];
         }
     }
     findings.extend(abbreviated(transactions, "more blocking transaction"));
@@ -152,35 +173,43 @@ pub fn diagnose(facts: &StatusFacts) -> Vec<Finding> {
 }
 
 /// Returns the command that gives these topics `needed` replicas, or the usual three if it can.
-pub fn more_replicas_command(topics: BTreeSet<&str>, needed: usize, nodes: usize) -> String {
+pub fn more_replicas_command(
+    topics: BTreeSet<&str>,
+    needed: usize,
+    nodes: usize,
+) -> SuggestedCommand {
     let replicas = needed.max(nodes.min(3));
     let topics = Vec::from_iter(topics.into_iter().take(COMMAND_TOPICS_MAX));
     alter_command(&topics, &format!("--replicas {replicas}"))
 }
 
-fn alter_command(topics: &[&str], flags: &str) -> String {
-    let names = Vec::from_iter(topics.iter().map(|topic| shell_word(topic))).join(" ");
-    match topics.iter().any(|topic| topic.starts_with('-')) {
-        true => format!("tidelog topic alter {flags} -- {names}"),
-        false => format!("tidelog topic alter {names} {flags}"),
-    }
+/// Suggests `topic alter`. `flags` must need no quoting.
+pub fn alter_command(topics: &[&str], flags: &str) -> SuggestedCommand {
+    topics.iter().fold(suggest("topic alter"), |command, topic| command.operand(topic)).words(flags)
 }
 
 impl Finding {
     /// Creates a finding with the severity of its kind.
-    pub fn new(kind: Kind, text: impl Into<String>, remedy: impl Into<String>) -> Finding {
+    pub fn new(kind: Kind, text: impl Into<String>, remedy: impl Into<Advice>) -> Finding {
         let severity = match kind.row().severity {
             problem_kinds::Severity::Unready | problem_kinds::Severity::Problem => {
                 Severity::Problem
             }
             problem_kinds::Severity::Warning => Severity::Warning,
         };
-        Finding { kind, severity, text: text.into(), remedy: remedy.into(), command: None }
+        Finding {
+            kind,
+            severity,
+            text: text.into(),
+            remedy: remedy.into(),
+            command: None,
+            node: None,
+        }
     }
 
     /// Creates a finding of a kind whose row has its remedy.
     pub fn with_usual_remedy(kind: Kind, text: impl Into<String>) -> Finding {
-        Finding::new(kind, text, kind.row().remedy.unwrap_or_default())
+        Finding::new(kind, text, usual_remedy(kind))
     }
 
     /// Returns its name for programs, such as `node_down`.
@@ -193,9 +222,27 @@ impl Finding {
         if condition { Finding { severity: Severity::Warning, ..self } } else { self }
     }
 
-    pub fn with_command(self, command: impl Into<Option<String>>) -> Finding {
+    pub fn with_command(self, command: impl Into<Option<SuggestedCommand>>) -> Finding {
         Finding { command: command.into(), ..self }
     }
+
+    /// Makes its commands reach the cluster.
+    pub fn with_flags(self, flags: &ConnectionFlags) -> Finding {
+        let command = self.command.map(|command| command.with_flags(flags));
+        let text = match self.kind {
+            // These have only names that clients chose. The others may quote a node's advice.
+            Kind::GroupStuck
+            | Kind::GroupNotReady
+            | Kind::GroupShuttingDown
+            | Kind::TransactionBlocks => self.text,
+            _ => Advice::of_node(&self.text).with_flags(flags).to_string(),
+        };
+        Finding { text, remedy: self.remedy.with_flags(flags), command, ..self }
+    }
+}
+
+fn usual_remedy(kind: Kind) -> Advice {
+    Advice::of_node(kind.row().remedy.unwrap_or_default())
 }
 
 /// Keeps the first few findings, problems first, and counts the rest in one more.
@@ -213,7 +260,7 @@ fn unready_group(name: &str, reason: &str) -> Finding {
     let text = format!("Streams group {name} gets no tasks: {reason}");
     let remedy = "correct these topics, or the application's rights or settings";
     Finding::new(Kind::GroupNotReady, text, remedy)
-        .with_command(format!("tidelog group describe {}", shell_operand(name)))
+        .with_command(suggest("group describe").operand(name))
 }
 
 fn stuck_group(StuckGroup { stall, member, rebalances }: &StuckGroup) -> Finding {
@@ -233,7 +280,7 @@ fn stuck_group(StuckGroup { stall, member, rebalances }: &StuckGroup) -> Finding
             "the group is rebalancing: find the member that keeps joining or leaving, and restart \
              it",
         )
-        .with_command(format!("tidelog group describe {}", shell_operand(group_id))),
+        .with_command(suggest("group describe").operand(group_id)),
         Some(member) => Finding::new(
             Kind::GroupStuck,
             text,
@@ -242,11 +289,11 @@ fn stuck_group(StuckGroup { stall, member, rebalances }: &StuckGroup) -> Finding
                  fails on this record, skip the record"
             ),
         )
-        .with_command(format!(
-            "tidelog group reset --topic={topic} --partition={partition} --skip={offset} \
-             --running {}",
-            shell_operand(group_id)
-        )),
+        .with_command(
+            suggest("group reset")
+                .words(format!("--topic={topic} --partition={partition} --skip={offset} --running"))
+                .operand(group_id),
+        ),
     };
     finding.warning_if(*duration < GROUP_STALL_MAX)
 }

@@ -14,9 +14,12 @@ use tidelog_types::{deletion_settings::keeps_most, recorded_loss::LossKind};
 use super::{
     Finding, StatusFacts,
     full_disks::{CANCEL_MOVES, NO_INODES_REMEDY, almost_full_disk, blocked_retention, make_room},
+    usual_remedy,
 };
 use crate::{
-    cluster_facts::{ClusterFacts, Contact, NodeFacts, NodeState, QuorumFacts},
+    advice,
+    advice::{Advice, SuggestedCommand, suggest},
+    cluster_facts::{ClusterFacts, Contact, NodeFacts, NodeState, QuorumFacts, node_list},
     group::losses::reset_command,
     offset_argument::local_time,
     text::{abbreviated_list, shell_word},
@@ -28,9 +31,6 @@ const CLOCK_SKEW_MAX_MS: u64 = 30_000;
 
 const FINAL_DAMAGE_REMEDY: &str = "check the node's disk. Then stop the node, and restore the \
      segments from a backup or accept the loss of the records";
-const LOST_STORE_REMEDY: &str = "check remote.storage.url and the mount. If the store is gone for \
-     good, give it up with `tidelog topic trim` as docs/operations/tiered-storage.md describes, \
-     and wait until the leaders have uploaded their records again";
 const PRODUCE_AGAIN_REMEDY: &str = "tell the topic's owners, and produce the lost records again if \
      you need them";
 
@@ -41,22 +41,27 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
         let text = format!("{server} belongs to another cluster ({id}) than {}", cluster.server);
         Finding::new(Kind::ForeignServer, text, "remove it from the bootstrap servers")
     }));
-    findings.extend(cluster.nodes.iter().filter_map(|(id, node)| contact(facts, *id, node)));
+    let of_node = |id: i32, finding: Finding| Finding { node: Some(id), ..finding };
+    for (id, node) in &cluster.nodes {
+        findings.extend(contact(facts, *id, node).map(|it| of_node(*id, it)));
+    }
     findings.extend(no_controller(cluster));
     for (id, node) in &cluster.nodes {
-        findings.extend(almost_full_disk(facts, *id, node));
+        findings.extend(almost_full_disk(facts, *id, node).map(|it| of_node(*id, it)));
         let own = node
             .problems()
             .filter(|it| !it.facts.is_recorded_loss && !it.facts.is_of_unnamed_groups);
-        findings.extend(own.filter_map(|it| reported(facts, *id, node, it)));
+        let own = own.filter_map(|it| reported(facts, *id, node, it));
+        findings.extend(own.map(|it| of_node(*id, it)));
     }
     findings.extend(recorded_losses(facts));
     findings.extend(unnamed_groups_at_risk(cluster));
-    findings.extend(
-        facts.admin_problems.iter().map(|problem| {
-            Finding::new(Kind::AdminPort, problem, "the node's log has the details")
-        }),
-    );
+    findings.extend(facts.admin_problems.iter().map(|problem| {
+        let verify = suggest("wal verify").without_flags();
+        let remedy =
+            advice!["the node's log has the details. For damage, ", verify, " checks all records"];
+        Finding::new(Kind::AdminPort, problem, remedy)
+    }));
     findings.extend(wrong_clocks(cluster));
     findings.extend(missing_authorizer(cluster));
     findings.extend(acls_not_enforced(cluster));
@@ -66,7 +71,7 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     findings
 }
 
-const ACKNOWLEDGE_REMEDY: &str = "If the entry remains after that, end it with";
+const ACKNOWLEDGE_REMEDY: &str = ". If the entry remains after that, end it with ";
 
 /// Returns each recorded loss once, although every node reports it.
 fn recorded_losses(facts: &StatusFacts) -> Vec<Finding> {
@@ -84,12 +89,9 @@ fn recorded_losses(facts: &StatusFacts) -> Vec<Finding> {
                 text: loss.detail.clone(),
                 remedy: match is_note {
                     true => it.remedy,
-                    false => {
-                        let command = acknowledge_command(listed);
-                        format!("{}. {ACKNOWLEDGE_REMEDY} `{command}`", it.remedy)
-                    }
+                    false => advice![it.remedy, ACKNOWLEDGE_REMEDY, acknowledge_command(listed)],
                 },
-                command: listed.and_then(reset_command).or(Some("tidelog loss list".to_owned())),
+                command: listed.and_then(reset_command).or_else(|| Some(suggest("loss list"))),
                 ..it
             });
             let new = finding.filter(|new| findings.iter().all(|old| old.text != new.text));
@@ -100,12 +102,12 @@ fn recorded_losses(facts: &StatusFacts) -> Vec<Finding> {
 }
 
 /// Returns the command that ends an entry, or all entries of its group.
-fn acknowledge_command(loss: Option<&ListedLoss>) -> String {
+fn acknowledge_command(loss: Option<&ListedLoss>) -> SuggestedCommand {
     let selection = match loss.and_then(ListedLoss::group) {
         Some(group) => format!("--group={}", shell_word(group)),
         None => loss.and_then(|loss| loss.id.clone()).unwrap_or_else(|| "ID".to_owned()),
     };
-    format!("tidelog loss acknowledge {selection}")
+    suggest("loss acknowledge").words(selection)
 }
 
 /// Returns the kind, the group and the topic of a group's loss.
@@ -121,13 +123,13 @@ fn unnamed_groups_at_risk(cluster: &ClusterFacts) -> Option<Finding> {
     (!texts.is_empty()).then(|| Finding::with_usual_remedy(Kind::UnreadAtRisk, texts.join("; ")))
 }
 
-fn cut_off_remedy() -> &'static str {
-    Kind::SessionExpired.row().remedy.unwrap_or_default()
+fn cut_off_remedy() -> Advice {
+    usual_remedy(Kind::SessionExpired)
 }
 
 fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
     let cluster = &facts.cluster;
-    let name = cluster.names([id]);
+    let name = node_list([id]);
     let at = node.address.as_ref().map_or(String::new(), |address| format!(" at {address}"));
     let why = node.contact.failure().unwrap_or_else(|| "the controller has fenced it".to_owned());
     match cluster.state_of(id) {
@@ -156,19 +158,26 @@ fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
                 _ => "the node's log says why it stopped or can't join: start it again",
             };
             let start = format!("{start} with its previous settings and data directory");
-            let remove = format!("replace it, or run `tidelog cluster remove {id}`");
+            let remove = advice!["replace it, or run ", suggest("cluster remove").words(id)];
             let remedy = match &cluster.quorum {
                 // A removal needs a controller.
-                QuorumFacts::Leaderless { .. } => start,
+                QuorumFacts::Leaderless { .. } => start.into(),
                 _ if facts.leaving.contains(&id) => {
-                    "the node is being removed: `tidelog cluster moves` shows the progress"
-                        .to_owned()
+                    advice![
+                        "the node is being removed: ",
+                        suggest("cluster moves"),
+                        " shows the progress"
+                    ]
                 }
-                QuorumFacts::Led { voters, .. } if voters.len() == 1 => format!(
-                    "{start}, unless `tidelog raft lead-alone` has excluded it from the metadata \
-                     quorum. In that case, or if it is permanently lost, {remove}"
-                ),
-                _ => format!("{start}. If it is permanently lost, {remove}"),
+                QuorumFacts::Led { voters, .. } if voters.len() == 1 => advice![
+                    start,
+                    ", unless ",
+                    suggest("raft lead-alone").without_flags(),
+                    " has excluded it from the metadata quorum. In that case, or if it is \
+                     permanently lost, ",
+                    remove
+                ],
+                _ => advice![start, ". If it is permanently lost, ", remove],
             };
             Some(Finding::new(Kind::NodeDown, format!("{name}{at} is down: {why}"), remedy))
         }
@@ -179,33 +188,34 @@ fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
 fn unreachable(cluster: &ClusterFacts, id: i32, node: &NodeFacts, why: &str) -> Finding {
     let address = node.address.as_deref().unwrap_or_default();
     let (kind, remedy) = match &node.contact {
-        Contact::Rejected { remedy, .. } => (Kind::NodeRejectsClient, (*remedy).to_owned()),
-        Contact::NotRelayed(_) => (Kind::NodeCutOff, cut_off_remedy().to_owned()),
+        Contact::Rejected { remedy, .. } => (Kind::NodeRejectsClient, Advice::of_node(remedy)),
+        Contact::NotRelayed(_) => (Kind::NodeCutOff, cut_off_remedy()),
         Contact::WrongProtocol(_) => (
             Kind::WrongProtocol,
             "give that listener the same security protocol as on the other nodes, and check that \
-             advertised.listeners names its port. If both are right, the broker may be at its \
+             advertised.listeners names its port. If both are right, the node may be at its \
              connection limit"
-                .to_owned(),
+                .into(),
         ),
         // The only broker is the one that has responded at the bootstrap address.
         _ if cluster.brokers().count() == 1 => (
             Kind::WrongAdvertisedAddress,
             format!(
-                "restart the broker with an address that clients can reach: --advertise {} (in \
+                "restart the node with an address that clients can reach: --advertise {} (in \
                  Apache Kafka, set advertised.listeners)",
                 cluster.server
-            ),
+            )
+            .into(),
         ),
         _ => (
             Kind::WrongAdvertisedAddress,
             "set its advertised.listeners to an address that clients can reach, and restart the \
-             broker. If the address is right, check DNS and the firewall"
-                .to_owned(),
+             node. If the address is right, check DNS and the firewall"
+                .into(),
         ),
     };
     let runs = if cluster.quorum == QuorumFacts::Unknown { "is in the metadata" } else { "runs" };
-    let text = format!("broker {id} {runs} and tells clients to connect to {address}, but {why}");
+    let text = format!("node {id} {runs} and tells clients to connect to {address}, but {why}");
     Finding::new(kind, text, remedy)
 }
 
@@ -225,11 +235,13 @@ fn no_controller(cluster: &ClusterFacts) -> Option<Finding> {
     let (absent, all) = (down.len(), voters.len());
     let text =
         format!("the metadata quorum has lost its majority, {absent} of {all} voters are down");
-    let remedy = format!(
-        "start {needed} of {}, without emptying a data directory. If their disks are lost, stop \
-         the surviving node and run `tidelog raft lead-alone` there to make it the only voter",
-        cluster.names(down)
-    );
+    let remedy = advice![
+        format!("start {needed} of {}", node_list(down)),
+        ", without emptying a data directory. If their disks are lost, stop the surviving node and \
+         run ",
+        suggest("raft lead-alone").without_flags(),
+        " there to make it the only voter"
+    ];
     Some(Finding::new(Kind::MajorityLost, format!("{text}: {effect}"), remedy))
 }
 
@@ -244,15 +256,15 @@ fn reported(
     let text = match kind.row().list {
         ReportList::Notes => detail.clone(), // it is about a group
         _ if kind.makes_unready() => {
-            format!("{} is not ready: {detail}", facts.cluster.names([id]))
+            format!("{} is not ready: {detail}", node_list([id]))
         }
-        _ => format!("{}: {detail}", facts.cluster.names([id])),
+        _ => format!("{}: {detail}", node_list([id])),
     };
     let usual = Finding::with_usual_remedy(*kind, text.clone());
     let with_remedy = |remedy: &str| Finding::new(*kind, text.clone(), remedy);
-    let tool = |name| {
-        let data_dir = shell_word(&node.report.as_ref()?.data_dir);
-        Some(format!("tidelog wal {name} --data-dir {data_dir}"))
+    let tool = |name: &str| {
+        let data_dir = &node.report.as_ref()?.data_dir;
+        Some(suggest("wal").words(name).flag("data-dir", data_dir).without_flags())
     };
     let loss_kind = problem_facts.loss.as_ref().map(|loss| loss.loss_kind());
     Some(match (kind, &problem_facts.accept_loss_operands) {
@@ -269,36 +281,32 @@ fn reported(
             with_remedy("wait: the node recovers once there is an active controller")
         }
         (Kind::DamagedPartitions, Some(partitions)) => {
-            let command = tool("accept-loss").map(|tool| with_operands(&tool, partitions));
+            let command = tool("accept-loss")
+                .map(|tool| partitions.iter().fold(tool, |tool, name| tool.operand(name)));
             with_remedy(FINAL_DAMAGE_REMEDY).with_command(command)
         }
         (Kind::UnreadableRecords, _) => usual.with_command(tool("verify")),
         (Kind::RetentionBlocked, _) => {
             problem_facts.future_date.as_deref().map_or(usual, blocked_retention)
         }
-        (Kind::MovePaused, _) => usual.with_command(CANCEL_MOVES.to_owned()),
+        (Kind::MovePaused, _) => usual.with_command(suggest(CANCEL_MOVES)),
         (Kind::RemoteLogDamaged | Kind::RemoteSweepFailing, _)
             if has_lost_store(&facts.cluster) =>
         {
-            with_remedy(LOST_STORE_REMEDY)
+            let remedy = advice![
+                "check remote.storage.url and the mount. If the store is gone for good, give it up \
+                 with ",
+                suggest("topic trim"),
+                " as docs/operations/tiered-storage.md describes, and wait until the leaders have \
+                 uploaded their records again"
+            ];
+            Finding { remedy, ..usual }
         }
         (Kind::RecordsLost, _) if loss_kind.is_some_and(|it| it != LossKind::UncleanElection) => {
             with_remedy(PRODUCE_AGAIN_REMEDY)
         }
         _ => usual,
     })
-}
-
-/// Appends operands to a command. A topic's name may look like a flag.
-fn with_operands(command: &str, operands: &[String]) -> String {
-    let mut command = command.to_owned();
-    if operands.iter().any(|operand| operand.starts_with('-')) {
-        command += " --";
-    }
-    for operand in operands {
-        command += &format!(" {}", shell_word(operand));
-    }
-    command
 }
 
 fn has_lost_store(cluster: &ClusterFacts) -> bool {
@@ -326,7 +334,7 @@ fn wrong_clocks(cluster: &ClusterFacts) -> Vec<Finding> {
     // Of only two clocks, either may be the wrong one.
     let is_ambiguous = known.len() == 1;
     let others = if is_ambiguous { "this machine's" } else { "the others" };
-    let nodes = known.iter().filter_map(|(id, ms)| wrong(cluster.names([*id]), *ms, others));
+    let nodes = known.iter().filter_map(|(id, ms)| wrong(node_list([*id]), *ms, others));
     let own = wrong("this machine".to_owned(), 0, "the cluster's").map(|it| it.warning_if(true));
     nodes.map(|finding| finding.warning_if(is_ambiguous)).chain(own).collect()
 }
@@ -338,7 +346,7 @@ fn missing_authorizer(cluster: &ClusterFacts) -> Option<Finding> {
     if closed.is_empty() || open.is_empty() {
         return None;
     }
-    let open = cluster.names(open.into_iter().map(|(id, _)| id));
+    let open = node_list(open.into_iter().map(|(id, _)| id));
     let text = format!("every request is allowed on {open}, while the other nodes check ACLs");
     let remedy =
         "set the same authorizer.class.name on all nodes, and restart those that you change";
@@ -349,9 +357,8 @@ fn acls_not_enforced(cluster: &ClusterFacts) -> Option<Finding> {
     let observes = |node: &NodeFacts| node.problems().any(|it| it.kind == Kind::AclsNotEnforced);
     let ids = Vec::from_iter(cluster.nodes.iter().filter(|it| observes(it.1)).map(|it| *it.0));
     ids.first()?;
-    let text =
-        format!("ACLs are not enforced on {}: authorizer.mode is observe", cluster.names(ids));
-    let command = "tidelog config set authorizer.mode=enforce".to_owned();
+    let text = format!("ACLs are not enforced on {}: authorizer.mode is observe", node_list(ids));
+    let command = suggest("config set authorizer.mode=enforce");
     Some(Finding::with_usual_remedy(Kind::AclsNotEnforced, text).with_command(command))
 }
 
@@ -366,14 +373,14 @@ fn differing_defaults(cluster: &ClusterFacts) -> Vec<Finding> {
     by_key.retain(|_, values| values.len() > 1);
     let findings = by_key.into_iter().map(|(key, values)| {
         let most = values.keys().map(ToString::to_string).reduce(|a, b| keeps_most(&a, &b));
-        let each = values.into_iter().map(|(it, ids)| format!("{it} on {}", cluster.names(ids)));
+        let each = values.into_iter().map(|(it, ids)| format!("{it} on {}", node_list(ids)));
         let text = format!(
             "the brokers' {key} differs, so a change of leader can delete records: {}",
             Vec::from_iter(each).join("; ")
         );
         let remedy = "give all brokers the same value, and remove any that was set with --node. \
                       This command sets the value that keeps the most records";
-        let command = format!("tidelog config set {key}={}", most.unwrap_or_default());
+        let command = suggest("config set").words(format!("{key}={}", most.unwrap_or_default()));
         Finding::new(Kind::DefaultsDiffer, text, remedy).with_command(command)
     });
     findings.collect()
@@ -388,8 +395,11 @@ fn spared_records(cluster: &ClusterFacts) -> Option<Finding> {
         "retention.ms deletes no promoted or restored records of {topics} until {until}, or until \
          a record that was produced since then expires"
     );
-    let remedy = "if you need those records for longer, raise retention.ms with `tidelog \
-                  topic alter`. Any value that you set applies to them at once";
+    let remedy = advice![
+        "if you need those records for longer, raise retention.ms with ",
+        suggest("topic alter"),
+        ". Any value that you set applies to them at once"
+    ];
     Some(Finding::new(Kind::RestoredRecordsSpared, text, remedy))
 }
 
@@ -401,7 +411,7 @@ fn stores_on_data_disks(cluster: &ClusterFacts) -> Option<Finding> {
     let text = format!(
         "the remote store is in the data directory of {}: tiering frees no space there, and the \
          store and its backups are lost with that disk",
-        cluster.names(ids)
+        node_list(ids)
     );
     let remedy = "move the store to a bucket or another volume, and set remote.storage.url \
                   (docs/operations/tiered-storage.md)";

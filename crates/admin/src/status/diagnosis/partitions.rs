@@ -6,9 +6,13 @@ use tidelog_protocol::extensions::problem_kinds::ProblemKind as Kind;
 
 use super::{COMMAND_TOPICS_MAX, Finding, StatusFacts, alter_command, more_replicas_command};
 use crate::{
-    cluster_facts::{ClusterFacts, PartitionFacts, QuorumFacts, broker_list, partition_list},
+    advice,
+    advice::{Advice, suggest},
+    cluster_facts::{
+        ClusterFacts, PartitionCount, PartitionFacts, QuorumFacts, node_list, partition_list,
+    },
     reassignment::throttle_settings::KAFKA_REPLICAS,
-    text::{abbreviated_list, count, shell_word},
+    text::{abbreviated_list, count},
     transaction::show_age,
 };
 
@@ -30,7 +34,7 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
         let remedy = "all replicas run, but none is known to have every acknowledged record. \
              Unless a restore from a backup is still running, review the loss and run an unclean \
              election";
-        let command = "tidelog cluster recover".to_owned();
+        let command = suggest("cluster recover");
         Finding::new(Kind::PartitionsOffline, text, remedy).with_command(command)
     }));
     let what = "with too few in-sync replicas for writes with acks=all";
@@ -56,7 +60,7 @@ pub(in crate::status) fn single_copy_topics(cluster: &ClusterFacts) -> BTreeSet<
 
 /// Counts and names partitions. Returns `None` if there are none.
 fn summary(partitions: &[&PartitionFacts], what: &str) -> Option<String> {
-    let number = count(partitions.len() as u64, "partition");
+    let number = PartitionCount::of(partitions.iter().copied());
     (!partitions.is_empty()).then(|| format!("{number} {what}: {}", partition_list(partitions)))
 }
 
@@ -66,22 +70,27 @@ fn offline_with_absent_replica(
 ) -> Option<Finding> {
     let text = summary(partitions, "without a leader")?;
     let replicas = partitions.iter().flat_map(|partition| &partition.replicas).copied();
-    let absent = broker_list(replicas.filter(|id| !cluster.is_serving(*id)));
+    let absent = node_list(replicas.filter(|id| !cluster.is_serving(*id)));
     let has_running =
         partitions.iter().flat_map(|it| &it.replicas).any(|id| cluster.is_serving(*id));
-    let finding = |remedy| Finding::new(Kind::PartitionsOffline, text, remedy);
+    let finding = |remedy: Advice| Finding::new(Kind::PartitionsOffline, text, remedy);
     Some(match cluster.quorum {
-        QuorumFacts::Leaderless { .. } => finding(format!("bring back {absent}")),
-        _ if !has_running => finding(format!(
-            "bring back {absent}, and no records are lost. If the disk is lost, so are the \
-             records that are neither tiered nor in a backup: start the node on an empty \
-             directory with --set node.accept.loss=true, and then run `tidelog cluster recover`"
-        )),
-        _ => finding(format!(
-            "bring back {absent}, and no records are lost. If you can't, review what an unclean \
-             election of another replica would lose"
-        ))
-        .with_command("tidelog cluster recover".to_owned()),
+        QuorumFacts::Leaderless { .. } => finding(advice!["bring back ", absent]),
+        _ if !has_running => finding(advice![
+            "bring back ",
+            absent,
+            ", and no records are lost. If the disk is lost, so are the records that are neither \
+             tiered nor in a backup: start the node on an empty directory with --set \
+             node.accept.loss=true, and then run ",
+            suggest("cluster recover")
+        ]),
+        _ => finding(advice![
+            "bring back ",
+            absent,
+            ", and no records are lost. If you can't, review what an unclean election of another \
+             replica would lose"
+        ])
+        .with_command(suggest("cluster recover")),
     })
 }
 
@@ -104,7 +113,7 @@ fn out_of_sync(
         let remedy = format!(
             "a replication throttle limits how fast {} can catch up on {}. Unless a reassignment \
              needs that throttle, remove it",
-            broker_list(running),
+            node_list(running),
             abbreviated_list(&throttled)
         );
         let flags = KAFKA_REPLICAS.map(|key| format!("--unset {key}")).join(" ");
@@ -114,13 +123,13 @@ fn out_of_sync(
     }
     let remedy = match absent.is_empty() {
         true if running.iter().all(|id| cluster.has_slow_disk(*id)) => {
-            format!("repair the slow disk of {}", broker_list(running))
+            format!("repair the slow disk of {}", node_list(running))
         }
         true => format!(
             "wait for {} to catch up. If that doesn't happen, check the disk and the network there",
-            broker_list(running)
+            node_list(running)
         ),
-        false => format!("bring back {}; replicas catch up by themselves", broker_list(absent)),
+        false => format!("bring back {}; replicas catch up by themselves", node_list(absent)),
     };
     Some(Finding::new(kind, text, remedy))
 }
@@ -145,8 +154,8 @@ fn stalled_reassignments(facts: &StatusFacts) -> Vec<Finding> {
     }
     let stalled = by_target.into_iter().filter_map(|(id, partitions)| {
         let (why, remedy, flags) = stall_cause(facts, id, &partitions)?;
-        let text = summary(&partitions, &format!("can't move to broker {id}, because {why}"))?;
-        let command = format!("tidelog cluster moves {flags}");
+        let text = summary(&partitions, &format!("can't move to node {id}, because {why}"))?;
+        let command = suggest("cluster moves").words(flags);
         Some(Finding::new(Kind::MoveStalled, text, remedy).with_command(command))
     });
     stalled.collect()
@@ -171,13 +180,13 @@ fn stall_cause(
         return None; // the node's own report is more specific
     }
     let idle = node.report.as_ref()?.reassignment_idle.filter(|it| *it >= facts.stalled_after)?;
-    let why = format!("that broker has received no records for {}", show_age(idle));
+    let why = format!("that node has received no records for {}", show_age(idle));
     Some(match (node.unready_problem(), facts.is_throttled) {
         (Some(_), _) => (why, cancel, "--cancel"),
         (None, true) => (why, "the throttle is too low: raise it, or remove it", "--throttle off"),
         (None, false) => (
             why,
-            "check the broker's log and its network to the leaders, or cancel all moves",
+            "check the node's log and its network to the leaders, or cancel all moves",
             "--cancel",
         ),
     })
@@ -189,14 +198,14 @@ fn lost_records(facts: &StatusFacts) -> Vec<Finding> {
         if storage.loss.truncated_files > 0 {
             let files = count(storage.loss.truncated_files, "file");
             let text =
-                format!("broker {id} keeps {files} of acknowledged records that it has truncated");
+                format!("node {id} keeps {files} of acknowledged records that it has truncated");
             let report = facts.cluster.nodes.get(id).and_then(|node| node.report.as_ref());
-            let data_dir = report.map_or("DIRECTORY".to_owned(), |it| shell_word(&it.data_dir));
-            let tool = format!("tidelog wal truncated --data-dir {data_dir}");
-            let remedy = format!(
-                "on that node, save what you need with `{tool} --records`, then delete the files"
-            );
-            let command = report.map(|_| format!("{tool} --delete"));
+            let data_dir = report.map_or("DIRECTORY", |report| &report.data_dir);
+            let tool = suggest("wal truncated").flag("data-dir", data_dir).without_flags();
+            let save = tool.clone().words("--records");
+            let remedy =
+                advice!["on that node, save what you need with ", save, ", then delete the files"];
+            let command = report.map(|_| tool.words("--delete"));
             findings.push(Finding::new(Kind::RecordsTruncated, text, remedy).with_command(command));
         }
     }
@@ -218,7 +227,7 @@ fn single_copies(cluster: &ClusterFacts) -> Option<Finding> {
         || (is_rack_down && serving_racks.len() < 3)
         || singles.any(|partition| absent.contains(&partition.replicas[0]));
     if must_wait {
-        let remedy = format!("bring back {}. Then {remedy}", broker_list(absent));
+        let remedy = format!("bring back {}. Then {remedy}", node_list(absent));
         return Some(Finding::new(Kind::SingleCopy, text, remedy));
     }
     let command = more_replicas_command(topics, 2, cluster.brokers().count());

@@ -8,7 +8,9 @@ use tidelog_types::BrokerId;
 
 use super::{Finding, StatusFacts};
 use crate::{
-    cluster_facts::{ClusterFacts, PartitionFacts, broker_list, partition_list},
+    advice,
+    advice::suggest,
+    cluster_facts::{ClusterFacts, PartitionCount, PartitionFacts, node_list, partition_list},
     text::{abbreviated_list, count},
 };
 
@@ -87,7 +89,7 @@ fn summary(risks: &[(&PartitionFacts, RackRisk)]) -> Option<String> {
     let partitions = Vec::from_iter(risks.iter().map(|(partition, _)| *partition));
     let mut text = format!(
         "the loss of {cause} would stop the writes to {}",
-        count(partitions.len() as u64, "partition")
+        PartitionCount::of(partitions.iter().copied())
     );
     let offline = risks.iter().filter(|(_, risk)| risk.effect == LossEffect::Offline).count();
     if offline > 0 {
@@ -104,21 +106,23 @@ fn spread_replicas(
     let cluster = &facts.cluster;
     let cordoned = Vec::from_iter(cluster.brokers().filter(|id| facts.cordoned.contains(id)));
     if !cordoned.is_empty() && risks.iter().any(|(partition, _)| needs_cordoned(facts, partition)) {
-        let remedy = format!(
+        let remedy = advice![
             "a rebalance needs a node that is not cordoned in each rack. Add one, or clear \
-             cordoned.log.dirs on {}. Then run `tidelog cluster rebalance`",
-            broker_list(cordoned)
-        );
+             cordoned.log.dirs on ",
+            node_list(cordoned),
+            ". Then run ",
+            suggest("cluster rebalance")
+        ];
         return Finding::new(Kind::ReplicasInOneRack, text, remedy);
     }
     let remedy = "spread their replicas over the racks. Each rack needs a node that is not \
                   cordoned and has room";
     let absent = Vec::from_iter(cluster.brokers().filter(|id| !cluster.is_serving(*id)));
     if !absent.is_empty() {
-        let remedy = format!("bring back {}. Then {remedy}", broker_list(absent));
+        let remedy = format!("bring back {}. Then {remedy}", node_list(absent));
         return Finding::new(Kind::ReplicasInOneRack, text, remedy);
     }
-    let command = "tidelog cluster rebalance".to_owned();
+    let command = suggest("cluster rebalance");
     Finding::new(Kind::ReplicasInOneRack, text, remedy).with_command(command)
 }
 
@@ -160,7 +164,7 @@ mod tests {
             (&[][..], None),
             (&[2], None), // it has a replica already
             (&[3], None), // node 5 is in the same rack
-            (&[3, 5], Some("on brokers 3, 5.")),
+            (&[3, 5], Some("on nodes 3, 5.")),
         ] {
             let mut facts = StatusFacts { cluster: three_nodes(), ..StatusFacts::default() };
             for (id, rack) in (1..).zip(["a", "b", "c", "a", "c"]) {
@@ -174,7 +178,10 @@ mod tests {
             let found = findings(&facts);
             let [finding] = &found[..] else { panic!("one finding, not {found:?}") };
             assert_eq!(finding.command.is_none(), blocking.is_some(), "{cordoned:?}");
-            assert!(finding.remedy.contains(blocking.unwrap_or("spread")), "{finding:?}");
+            assert!(
+                finding.remedy.to_string().contains(blocking.unwrap_or("spread")),
+                "{finding:?}"
+            );
         }
     }
 }

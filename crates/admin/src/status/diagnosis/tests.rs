@@ -43,7 +43,8 @@ fn check(cases: &[Case]) {
         assert_eq!(Vec::from_iter(kinds).join(" "), *expected_kinds, "case {number}");
         findings.iter().for_each(assert_command_is_tested);
         let lines = findings.iter().map(|Finding { text, remedy, command, .. }| {
-            format!("{text}\n{remedy}\n$ {}\n", command.as_deref().unwrap_or("none"))
+            let command = command.as_ref().map_or("none".to_owned(), ToString::to_string);
+            format!("{text}\n{remedy}\n$ {command}\n")
         });
         let all = String::from_iter(lines);
         for piece in *pieces {
@@ -54,7 +55,7 @@ fn check(cases: &[Case]) {
 
 /// A command that changes something is printed only for a kind whose row names a test.
 fn assert_command_is_tested(finding: &Finding) {
-    let Some(command) = &finding.command else { return };
+    let Some(command) = finding.command.as_ref().map(ToString::to_string) else { return };
     let verb = command.split(' ').nth(2).unwrap_or_default();
     let only_reads = ["describe", "list", "verify"].contains(&verb);
     assert!(only_reads || finding.kind.row().advice_test.is_some(), "{finding:?}");
@@ -76,13 +77,13 @@ fn a_node_that_is_down_is_named_before_its_symptoms() {
         (
             |it| it.cluster.kill_and_fence(3),
             "node_down under_replicated",
-            &["broker 3 at b3:9092 is down: nothing listens there", "bring back broker 3;"],
+            &["node 3 at b3:9092 is down: nothing listens there", "bring back node 3;"],
         ),
         (|it| it.cluster.kill(3), "node_down under_replicated", &[]),
         (
             lose_majority,
             "node_down node_down majority_lost under_min_isr",
-            &["broker 2 at", "broker 3 at", "start 1 of brokers 2, 3"],
+            &["node 2 at", "node 3 at", "start 1 of nodes 2, 3"],
         ),
         (
             |it| {
@@ -90,7 +91,7 @@ fn a_node_that_is_down_is_named_before_its_symptoms() {
                 it.cluster.partitions[0].leader = Some(2);
             },
             "node_down node_down majority_lost partitions_offline",
-            &["bring back brokers 2, 3\n$ none"],
+            &["bring back nodes 2, 3\n$ none"],
         ),
         (
             |it| it.cluster.quorum = QuorumFacts::Leaderless { voters: vec![1, 2, 3] },
@@ -108,12 +109,12 @@ fn a_node_that_runs_but_fails_clients_is_not_called_down() {
         (
             |it| it.cluster.set_contact(3, refused()),
             "wrong_advertised_address",
-            &["broker 3 runs and tells clients to connect to b3:9092, but nothing listens there"],
+            &["node 3 runs and tells clients to connect to b3:9092, but nothing listens there"],
         ),
         (
             |it| it.cluster.set_contact(3, Contact::OtherNode(1)),
             "wrong_advertised_address",
-            &["but broker 1 is there", "advertised.listeners"],
+            &["but node 1 is there", "advertised.listeners"],
         ),
         (
             |it| {
@@ -183,7 +184,7 @@ fn retention_is_suggested_only_where_it_frees_the_disk() {
                 it.cluster.add_problem(2, Kind::DiskFull);
             },
             "disk_full",
-            &["broker 2 is not ready: DETAIL", "$ none"],
+            &["node 2 is not ready: DETAIL", "$ none"],
         ),
         (
             |it| {
@@ -308,7 +309,7 @@ fn a_full_disk_never_suggests_deleting_the_history_of_a_tiered_topic() {
                 it.cluster.report_mut(2).is_store_on_data_disk = true;
             },
             "disk_almost_full (remote_store_on_data_disk)",
-            &["which topics you could delete\n$ none", "in the data directory of broker 2"],
+            &["which topics you could delete\n$ none", "in the data directory of node 2"],
         ),
     ]);
 }
@@ -324,7 +325,7 @@ fn failures_with_the_remote_store_are_problems_and_lag_is_a_warning() {
         },
         "remote_sweep_failing remote_log_damaged remote_store_failing no_remote_store \
          (remote_upload_lagging)",
-        &["broker 2: DETAIL", "`tidelog group reset`", "set remote.storage.url"],
+        &["node 2: DETAIL", "`tidelog group reset`", "set remote.storage.url"],
     )]);
 }
 
@@ -334,7 +335,7 @@ fn a_nodes_own_report_gets_its_remedy() {
         (
             |it| it.cluster.add_problem(2, Kind::DamagedPartitions),
             "partition_damaged",
-            &["broker 2: DETAIL", "LogDamaged"],
+            &["node 2: DETAIL", "LogDamaged"],
         ),
         (
             |it| {
@@ -343,7 +344,7 @@ fn a_nodes_own_report_gets_its_remedy() {
                 it.cluster.report_mut(2).problems[0].facts.accept_loss_operands = Some(operands);
             },
             "partition_damaged",
-            &["broker 2: DETAIL", "$ tidelog wal accept-loss --data-dir '/data dir' -- -a-0 t-1\n"],
+            &["node 2: DETAIL", "$ tidelog wal accept-loss --data-dir '/data dir' -- -a-0 t-1\n"],
         ),
         (
             |it| it.cluster.add_problem(2, Kind::TransactionMemory),
@@ -353,7 +354,7 @@ fn a_nodes_own_report_gets_its_remedy() {
         (
             |it| (1..=2).for_each(|id| it.cluster.add_problem(id, Kind::AclsNotEnforced)),
             "(acls_not_enforced)",
-            &["on brokers 1, 2", "$ tidelog config set authorizer.mode=enforce\n"],
+            &["on nodes 1, 2", "$ tidelog config set authorizer.mode=enforce\n"],
         ),
         (|it| it.cluster.add_problem(2, Kind::Unknown), "node_problem", &["DETAIL"]),
     ]);
@@ -370,7 +371,7 @@ fn the_clock_that_differs_from_most_others_is_wrong() {
         (
             |it| set_clocks(it, [Some(0), Some(0), Some(-HOUR_MS)]),
             "clock_wrong",
-            &["the clock of broker 3 is 1h behind the others"],
+            &["the clock of node 3 is 1h behind the others"],
         ),
         (
             |it| set_clocks(it, [Some(HOUR_MS); 3]),
@@ -380,7 +381,7 @@ fn the_clock_that_differs_from_most_others_is_wrong() {
         (
             |it| set_clocks(it, [Some(HOUR_MS), None, None]),
             "(clock_wrong)",
-            &["the clock of broker 1 is 1h ahead of this machine's"],
+            &["the clock of node 1 is 1h ahead of this machine's"],
         ),
         (|it| set_clocks(it, [Some(i64::MIN), Some(0), Some(0)]), "clock_wrong", &[]),
     ]);
@@ -431,7 +432,7 @@ fn a_partition_that_depends_on_one_rack_is_named_with_its_repair() {
                 it.cluster.kill_and_fence(2);
             },
             "node_down (replicas_in_one_rack)",
-            &["bring back broker 2. Then spread"],
+            &["bring back node 2. Then spread"],
         ),
         (
             |it| {
@@ -450,7 +451,7 @@ fn a_partition_that_depends_on_one_rack_is_named_with_its_repair() {
                 it.cluster.kill_and_fence(2);
             },
             "node_down (replicas_in_one_rack) (single_copy)",
-            &["bring back broker 2. Then add replicas"],
+            &["bring back node 2. Then add replicas"],
         ),
     ]);
 }
@@ -480,7 +481,7 @@ fn a_move_is_a_problem_only_if_it_stands_still() {
                 it.cluster.kill_and_fence(3);
             },
             "node_down move_stalled",
-            &["can't move to broker 3, because it is down", "$ tidelog cluster moves --cancel\n"],
+            &["can't move to node 3, because it is down", "$ tidelog cluster moves --cancel\n"],
         ),
     ]);
 }
@@ -527,7 +528,7 @@ fn a_remedy_is_offered_only_if_it_can_work_now() {
                 it.cluster.kill_and_fence(3);
             },
             "node_down partitions_offline (single_copy)",
-            &["node.accept.loss=true", "recover`\n$ none", "broker 3. Then add", "fails\n$ none"],
+            &["node.accept.loss=true", "recover`\n$ none", "node 3. Then add", "fails\n$ none"],
         ),
         (
             |it| {

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     io,
+    net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -14,6 +15,7 @@ use tidelog_types::acl::{AclOperation, Resource};
 use crate::{
     api::{broker::Broker, request_context::RequestContext},
     common::timer_thread::TimerThread,
+    config::Endpoint,
     metrics::activity::{lag_history::GroupTopic, now_ms, traffic_history::StorageMetrics},
 };
 
@@ -68,6 +70,9 @@ impl Broker {
             true => self.cluster_activity(context, &query),
             false => ActivityReport::default(),
         };
+        if context.is_from_console() {
+            report.console_url = self.console_url(context);
+        }
         if query.client_rates {
             let is_own =
                 |(principal, _): &(String, String)| principal == context.principal.as_str();
@@ -92,11 +97,34 @@ impl Broker {
         report
     }
 
+    /// Returns `None` unless this node has a console that the user's browser may reach.
+    fn console_url(&self, context: &RequestContext) -> Option<String> {
+        let settings = &self.settings.broker;
+        let listening = self.process.get()?.admin.filter(|_| settings.console_enable)?;
+        let mut endpoints = self.identity.endpoints.iter();
+        let advertised = &endpoints.find(|it| *it.listener == **context.listener())?.host;
+        let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
+        // Another node may have relayed the request, from the loopback address of its own machine.
+        let is_local = is_loopback(context.client_address().ip())
+            && (advertised == "localhost" || advertised.parse().is_ok_and(is_loopback));
+        if is_loopback(listening.ip()) && !is_local {
+            return None;
+        }
+        let host = match listening.ip().is_unspecified() {
+            true => advertised.clone(),
+            false => settings.admin().ok()??.host,
+        };
+        let scheme = if settings.admin_has_tls() { "https" } else { "http" };
+        Some(format!("{scheme}://{}/console/", Endpoint { host, port: listening.port() }))
+    }
+
     /// Returns the parts that need Describe on the cluster, as the metrics do.
     fn cluster_activity(&self, context: &RequestContext, query: &ActivityQuery) -> ActivityReport {
         let is_visible = |topic: &str| self.may_list(context, Resource::topic(topic));
         let mut report = ActivityReport { may_describe_cluster: true, ..ActivityReport::default() };
         report.lacks_controller = self.raft.status().leader.is_none();
+        report.hides_topics = self.has_authorizer()
+            && self.image.load().topics().iter().any(|topic| !is_visible(topic.name()));
         if let Some(window) = query.traffic {
             report.traffic = lock(&self.metrics.traffic_history).intervals(window);
         }
@@ -151,7 +179,7 @@ impl Broker {
     ) -> Option<impl Fn(Lag) -> Lag + use<>> {
         let (group, topic) = (Resource::group(group), Resource::topic(topic));
         let may_read = self.is_authorized(context, AclOperation::Read, topic);
-        let redact = move |lag: Lag| Lag { seconds: lag.seconds.filter(|_| may_read), ..lag };
+        let redact = move |lag: Lag| if may_read { lag } else { lag.with_hidden_age() };
         (self.may_list(context, group) && self.may_list(context, topic)).then_some(redact)
     }
 }

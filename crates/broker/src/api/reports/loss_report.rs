@@ -62,7 +62,7 @@ impl Broker {
                 subject: format!("broker {me} epoch {epoch}"),
             };
             let detail = format!(
-                "broker {me} has started on a copy of its data directory. Where it is the only \
+                "node {me} has started on a copy of its data directory. Where it is the only \
                  replica of topic {}, any records written since that copy was made are lost",
                 topic.name()
             );
@@ -153,10 +153,15 @@ impl Broker {
         problems
     }
 
-    pub(crate) fn group_losses(&self, context: &RequestContext, group_id: &str) -> GroupLosses {
-        let (mut recorded, subject) =
-            (self.listed_losses(context), LossKey::group_subject(group_id));
-        recorded.retain(|it| it.group() == Some(subject));
+    /// `listed` are the [`Broker::listed_losses`] of the same user.
+    pub(crate) fn group_losses(
+        &self,
+        context: &RequestContext,
+        listed: &[ListedLoss],
+        group_id: &str,
+    ) -> GroupLosses {
+        let subject = LossKey::group_subject(group_id);
+        let recorded = listed.iter().filter(|it| it.group() == Some(subject)).cloned().collect();
         let at_risk =
             self.visible_risks(context, Some(group_id)).iter().map(describe_risk).collect();
         GroupLosses { recorded, at_risk }

@@ -33,6 +33,8 @@ pub struct ProcessInfo {
     pub limits: Box<dyn Fn() -> Vec<NodeLimit> + Send + Sync>,
     /// The address that the schema registry listens on, if it is on.
     pub registry: Option<SocketAddr>,
+    /// The address of the admin port, if there is one.
+    pub admin: Option<SocketAddr>,
 }
 
 impl Broker {
@@ -186,7 +188,7 @@ impl Broker {
         problems.extend(blocked.map(|it| Kind::DeadLettersBlocked.with_detail(it)));
         for id in self.replicas.isr_watch().slow_followers(self.clock.elapsed()) {
             let detail =
-                format!("the node delays producers, because its follower on broker {id} lags");
+                format!("the node delays producers, because its follower on node {id} lags");
             problems.push(Kind::SlowFollower.with_detail(detail));
         }
         problems.extend(self.slow_disk().into_iter().chain(self.unsynced_writes()));

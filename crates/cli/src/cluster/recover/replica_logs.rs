@@ -63,12 +63,6 @@ impl OfflinePartition {
             (log.last_epoch.filter(|_| !log.is_suspect), log.end_offset, !log.is_damaged)
         })
     }
-
-    /// Returns the brokers whose return ends the outage without any loss.
-    pub fn awaited_brokers(&self) -> impl Iterator<Item = i32> {
-        let awaited = self.replicas.iter().filter(|log| log.is_complete && !log.is_running);
-        awaited.map(|log| log.broker)
-    }
 }
 
 /// Describes the replicas of these partitions, as far as the brokers support that.

@@ -168,7 +168,7 @@ fn invalid_placement_settings_are_rejected() {
 
 #[test]
 fn the_last_broker_and_the_last_voter_are_not_decommissioned() {
-    let last = |id| format!("Broker {id} can't be removed, because no other broker would remain.");
+    let last = |id| format!("Node {id} can't be removed, because no other broker would remain.");
     assert_eq!(decommission(&mut cluster(1), 1), Err(last(1)));
 
     let mut test = cluster(2);
@@ -195,7 +195,7 @@ fn a_decommission_needs_a_broker_for_each_replica() {
     let mut test = cluster(4);
     test.create(&[topic_on("wide", &[1, 2, 3]), topic_on("narrow", &[1, 2])]);
     cordon(&mut test, 4);
-    let expected = "Broker 1 can't be removed, because too few brokers would remain for the \
+    let expected = "Node 1 can't be removed, because too few brokers would remain for the \
                     replicas of wide. Add or uncordon a node, or lower the replication factor with \
                     `tidelog topic alter TOPIC --replicas N`.";
     assert_eq!(decommission(&mut test, 1), Err(expected.to_owned()));

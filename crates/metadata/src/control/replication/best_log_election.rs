@@ -57,7 +57,7 @@ impl BestLogElected {
         };
         let detail = format!(
             "{topic}-{partition} may have lost acknowledged records in the unclean election of \
-             broker {}, whose log ended at offset {}",
+             node {}, whose log ended at offset {}",
             self.leader, self.log_end_offset
         );
         LossReport { key, offsets: Vec::new(), count: 1, detail }

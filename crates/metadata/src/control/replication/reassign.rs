@@ -166,7 +166,7 @@ impl Controller {
             false => "Give the partition three replicas first, which repairs the damage.",
         };
         Err(ControllerError::InvalidReplicaAssignment(format!(
-            "The replica on broker {damaged} is damaged, so the one on broker {needed} can't be \
+            "The replica on node {damaged} is damaged, so the one on node {needed} can't be \
              removed. {remedy}"
         )))
     }
