@@ -106,6 +106,9 @@ impl LogDirs {
         topic: &str,
         partition: &MetadataResponsePartition,
     ) -> Option<RemoteLogReport> {
+        if self.brokers.values().all(|broker| broker.remote_logs.is_empty()) {
+            return None;
+        }
         let key = (topic.to_owned(), partition.partition_index);
         let ids = [&partition.leader_id].into_iter().chain(&partition.replica_nodes);
         let reports = ids.filter_map(|id| self.replica_remote_log(id.0, &key));
@@ -122,17 +125,6 @@ impl LogDirs {
         partition: &Partition,
     ) -> Option<RemoteLogReport> {
         self.brokers.get(&broker)?.remote_logs.get(partition).copied()
-    }
-
-    /// Returns a topic's size in the remote store, if that of every partition is known.
-    pub fn remote_bytes<'a>(
-        &self,
-        topic: &str,
-        partitions: impl IntoIterator<Item = &'a MetadataResponsePartition>,
-    ) -> Option<u64> {
-        let mut logs = partitions.into_iter().map(|partition| self.remote_log(topic, partition));
-        let first = logs.next()??.remote_bytes;
-        logs.try_fold(first, |sum, log| Some(sum.saturating_add(log?.remote_bytes)))
     }
 
     /// Returns the size of a partition's largest replica.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use kafka_protocol::messages::DescribeClusterRequest;
+use serde::Serialize;
 use tidelog_client::Cluster;
 use tidelog_protocol::extensions::mirror::{
     MirrorReport, MirrorRequest, MirrorResponse, TAG, TopicReport, TopicState, WayBack, decode,
@@ -15,6 +16,40 @@ use crate::{
     reassignment::progress::format_duration,
     text::count,
 };
+
+/// The state of a topic that a mirror copies.
+#[derive(Debug, Serialize)]
+pub struct MirroredTopic {
+    pub mirror: String,
+    pub state: TopicState,
+    pub lag_records: u64,
+    pub lag_seconds: u64,
+}
+
+impl MirroredTopic {
+    /// Returns `None` if the topic is writable.
+    #[must_use]
+    pub fn find(mirrors: &[MirrorReport], topic: &str) -> Option<MirroredTopic> {
+        copying(mirrors, topic).map(|(mirror, topic)| MirroredTopic {
+            mirror: mirror.definition.name.clone(),
+            state: topic.state,
+            lag_records: topic.lag_records,
+            lag_seconds: topic.lag_ms / 1000,
+        })
+    }
+}
+
+/// Returns the name of a topic's state, as its JSON has it.
+#[must_use]
+pub fn state_name(state: TopicState) -> &'static str {
+    match state {
+        TopicState::Copying => "copying",
+        TopicState::Unverified => "unverified",
+        TopicState::Stopped => "stopped",
+        TopicState::Promoting => "promoting",
+        TopicState::Promoted => "promoted",
+    }
+}
 
 /// Sends a request once. Returns `None` if the broker doesn't know it, as Apache Kafka doesn't.
 pub async fn send(

@@ -1,29 +1,65 @@
-//! Lists SCRAM users and their mechanisms.
+//! Lists SCRAM users with their mechanisms, and the super users.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use kafka_protocol::messages::{
     DescribeUserScramCredentialsRequest, describe_user_scram_credentials_request::UserName,
     describe_user_scram_credentials_response::DescribeUserScramCredentialsResult,
 };
-use serde_json::{Value, json};
-use tidelog_client::Cluster;
-use tidelog_types::{ErrorCode, scram_credential::ScramMechanism};
+use serde::Serialize;
+use tidelog_client::{Cluster, request_builders::server_of};
+use tidelog_types::{ErrorCode, acl::AclOperation, scram_credential::ScramMechanism};
 
-use crate::command_error::Failure;
+use crate::{command_error::Failure, config::requests::describe_node, rights::Rights};
 
 /// The only version of both SCRAM APIs.
 pub const VERSION: i16 = 0;
 
-/// Returns the names of each user's mechanisms.
-pub async fn listed(cluster: &Cluster) -> Result<BTreeMap<String, Vec<&'static str>>, Failure> {
-    let users = describe(cluster, None).await?;
-    let names = |user| mechanisms(user).into_iter().map(ScramMechanism::name).collect();
-    Ok(users.iter().map(|it| (it.user.to_string(), names(it))).collect())
+/// A user who has a stored password.
+#[derive(Debug, Serialize)]
+pub struct UserRow {
+    pub name: String,
+    pub mechanisms: Vec<&'static str>,
+    /// `None` if [`super_users`] are unknown.
+    pub super_user: Option<bool>,
 }
 
-pub fn to_json(users: &BTreeMap<String, Vec<&str>>) -> Value {
-    users.iter().map(|(name, names)| json!({ "name": name, "mechanisms": names })).collect()
+/// Returns the users, sorted by name.
+pub async fn listed(cluster: &mut Cluster) -> Result<Vec<UserRow>, Failure> {
+    let users = describe(cluster, None).await?;
+    let super_users = super_users(cluster).await;
+    let mut rows = Vec::from_iter(users.iter().map(|user| {
+        let name = user.user.to_string();
+        UserRow {
+            super_user: super_users.as_ref().map(|all| all.contains(&format!("User:{name}"))),
+            mechanisms: mechanisms(user).into_iter().map(ScramMechanism::name).collect(),
+            name,
+        }
+    }));
+    rows.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(rows)
+}
+
+/// Returns the principals in one node's `super.users`, or none if it has no authorizer. They are
+/// unknown if the user lacks DescribeConfigs on the cluster, and Apache Kafka hides them.
+pub async fn super_users(cluster: &mut Cluster) -> Option<Vec<String>> {
+    // Brokers would record a refusal.
+    if !Rights::on_cluster(cluster).await.ok()?.allows(AclOperation::DescribeConfigs) {
+        return None;
+    }
+    cluster.refresh(Some(&[])).await.ok()?;
+    let ids = cluster.metadata.brokers.iter().map(|broker| broker.node_id);
+    // The bootstrap broker is known to respond.
+    let id = ids
+        .filter(|id| cluster.can_reach(*id))
+        .min_by_key(|id| server_of(&cluster.metadata, *id).as_ref() != Some(&cluster.server))?;
+    let settings = describe_node(cluster, id.0).await.ok()?;
+    let value = |key: &str| settings.get(key)?.current.value.as_deref();
+    if value("authorizer.class.name").is_none_or(|name| name.trim().is_empty()) {
+        return Some(Vec::new());
+    }
+    let principals = value("super.users")?.split(';').map(str::trim);
+    Some(principals.filter(|principal| !principal.is_empty()).map(str::to_owned).collect())
 }
 
 /// Describes one user, or all.

@@ -1,9 +1,9 @@
 //! Finds the inputs of a valid command line that would be silently ignored.
 
-use std::{collections::BTreeMap, env, path::Path};
+use std::{env, path::Path};
 
 use clap::{ArgMatches, Command, parser::ValueSource};
-use tidelog_admin::{command_error::Failure, text::printable};
+use tidelog_admin::command_error::Failure;
 
 use crate::{client_file, output::note};
 
@@ -42,16 +42,6 @@ const DEPENDENCIES: [Dependency; 5] = [
         value: "metadata",
     },
 ];
-
-/// Warns of each value of `-c` that a later one replaces. A script may override its own defaults.
-pub(crate) fn warn_of_repeated_keys(settings: &[(String, String)]) {
-    let mut values = BTreeMap::new();
-    for (key, value) in settings {
-        if let Some(earlier) = values.insert(key, value).filter(|earlier| *earlier != value) {
-            note(&printable(&format!("warning: {key} is named twice: {value} replaces {earlier}")));
-        }
-    }
-}
 
 /// A parsed command line.
 #[derive(Debug)]

@@ -1,49 +1,46 @@
-//! Collects a command's previews for `-o json`, and prints them as one object when it ends.
+//! Prints a command's preview for `-o json`, as one object when the command ends.
 //!
 //! Meanwhile the command's text goes to standard error, where the user reads it before a prompt.
 
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use serde_json::{Value, json};
-use tidelog_admin::command_error::Failure;
-use tidelog_base::lock;
+use serde::Serialize;
+use tidelog_admin::{command_error::Failure, text::format_json};
 
 use crate::{common_args::Output, output, prompt::ChangeArgs};
 
-/// The object so far. A process runs one command.
-static PREVIEW: Mutex<Option<Value>> = Mutex::new(None);
+/// Whether standard output is reserved for a preview. A process runs one command.
+static IS_COLLECTING: AtomicBool = AtomicBool::new(false);
 
-/// Runs a command that previews a change. `lists` names the fields that are empty if nothing would
-/// change. A command that fails before its preview prints no JSON.
-pub(crate) async fn run(
-    (format, change): (Output, ChangeArgs),
-    lists: &[&str],
-    command: impl Future<Output = Result<(), Failure>>,
-) -> Result<(), Failure> {
-    if format == Output::Table {
-        return command.await;
-    }
-    let mut empty = json!({ "dry_run": change.dry_run });
-    lists.iter().for_each(|name| empty[name] = json!([]));
-    *lock(&PREVIEW) = Some(empty.clone());
-    let result = command.await;
-    let preview = lock(&PREVIEW).take();
-    match preview {
-        Some(preview) if result.is_ok() || preview != empty => result.and(output::json(&preview)),
-        _ => result,
-    }
+#[derive(Serialize)]
+struct Previewed<P> {
+    dry_run: bool,
+    #[serde(flatten)]
+    preview: P,
 }
 
-/// Adds the fields of an object to the preview, if there is one.
-pub(crate) fn add(fields: impl FnOnce() -> Value) {
-    if let Some(Value::Object(preview)) = &mut *lock(&PREVIEW)
-        && let Value::Object(fields) = fields()
-    {
-        preview.extend(fields);
+/// Runs a command that fills in its preview. The default preview says that nothing would change;
+/// `None` has no keys. A command that fails before it has filled in anything prints no JSON.
+pub(crate) async fn run<P: Serialize + Default>(
+    (format, change): (Output, ChangeArgs),
+    command: impl AsyncFnOnce(&mut P) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut preview = P::default();
+    IS_COLLECTING.store(format == Output::Json, Ordering::Relaxed);
+    let result = command(&mut preview).await;
+    IS_COLLECTING.store(false, Ordering::Relaxed);
+    if format == Output::Table {
+        return result;
     }
+    let as_json = |preview| format_json(&Previewed { dry_run: change.dry_run, preview });
+    let json = as_json(preview);
+    if result.is_err() && json == as_json(P::default()) {
+        return result;
+    }
+    result.and(output::text(&json))
 }
 
 /// Returns whether standard output is reserved for a preview.
 pub(crate) fn is_collecting() -> bool {
-    lock(&PREVIEW).is_some()
+    IS_COLLECTING.load(Ordering::Relaxed)
 }

@@ -13,8 +13,9 @@ use std::{
 
 use clap::{ArgMatches, Args, Command, Subcommand, parser::ValueSource};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     name_suggestions,
     text::{NONE, printable},
@@ -114,6 +115,15 @@ pub struct ProfileFlags {
 struct Profiles {
     current: Option<String>,
     profiles: BTreeMap<String, Profile>,
+}
+
+/// A profile in the list.
+#[derive(Serialize)]
+struct ProfileRow<'a> {
+    profile: &'a str,
+    current: bool,
+    #[serde(flatten)]
+    flags: Profile,
 }
 
 pub(crate) fn run(command: &ProfileCommand) -> Result<(), Failure> {
@@ -224,29 +234,33 @@ fn list(all: &Profiles, format: Output) -> Result<(), Failure> {
     if let Some(name) = all.current.as_ref().filter(|name| !all.profiles.contains_key(*name)) {
         output::note(&format!("warning: the current profile {name:?} doesn't exist"));
     }
-    let rows = all.profiles.iter().map(|(name, profile)| {
-        json!({
-            "profile": name,
-            "current": all.current.as_ref() == Some(name),
-            "bootstrap_servers": profile.bootstrap_servers,
-            "command_config": profile.command_config,
-            "schema_registry": profile.schema_registry.as_deref().map(redact),
-        })
-    });
+    let rows = Vec::from_iter(all.profiles.iter().map(|(name, profile)| {
+        let schema_registry = profile.schema_registry.as_deref().map(redact);
+        ProfileRow {
+            profile: name,
+            current: all.current.as_ref() == Some(name),
+            flags: Profile { schema_registry, ..profile.clone() },
+        }
+    }));
     if format == Output::Json {
-        return output::json(&rows.collect());
+        return output::json(&rows);
     }
-    if all.profiles.is_empty() {
-        output::note("no profile yet; `tidelog profile set NAME -b HOST:PORT` creates one");
+    if rows.is_empty() {
+        let set = suggest("profile set NAME -b HOST:PORT").without_flags();
+        output::note(&advice!["no profile yet; ", set, " creates one"].to_string());
         return Ok(());
     }
     let columns = ["profile", "current", "brokers", "command config", "schema registry"];
-    let keys = ["profile", "current", "bootstrap_servers", "command_config", "schema_registry"];
-    let rows = rows.map(|row| {
-        let cell = |key| row[key].as_str().unwrap_or(if row[key] == true { "yes" } else { NONE });
-        keys.map(|key| cell(key).to_owned()).to_vec()
-    });
-    output::table(&columns.map(|name| (name, Align::Left)), rows)
+    let cells = |ProfileRow { profile, current, flags }| {
+        vec![
+            String::from(profile),
+            if current { "yes" } else { NONE }.to_owned(),
+            flags.bootstrap_servers,
+            flags.command_config.map_or(NONE.to_owned(), |path| path.display().to_string()),
+            flags.schema_registry.unwrap_or(NONE.to_owned()),
+        ]
+    };
+    output::table(&columns.map(|name| (name, Align::Left)), rows.into_iter().map(cells))
 }
 
 impl Profile {

@@ -1,6 +1,6 @@
 //! `tidelog quota`: lists, sets and removes client quotas.
 
-use std::net::IpAddr;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use kafka_protocol::{
@@ -11,8 +11,10 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
-use serde_json::{Map, Value, json};
+use serde::Serialize;
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     config::units::{SIZE_UNITS, parse_bytes},
     text::{NONE, printable},
@@ -140,6 +142,14 @@ pub enum QuotaName {
     Connections,
 }
 
+/// An entity's quotas, with Kafka's entity types and keys.
+#[derive(Serialize)]
+struct QuotaRow<'a> {
+    /// A default entity has no name.
+    entity: BTreeMap<&'a str, Option<&'a str>>,
+    quotas: BTreeMap<&'a str, f64>,
+}
+
 pub(crate) async fn run(command: &QuotaCommand) -> Result<(), Failure> {
     match command {
         QuotaCommand::List(args) => list(args).await,
@@ -150,8 +160,9 @@ pub(crate) async fn run(command: &QuotaCommand) -> Result<(), Failure> {
 
 async fn list(args: &ListArgs) -> Result<(), Failure> {
     let entries = describe(&connect(&args.brokers).await?).await?;
+    let rows = Vec::from_iter(entries.iter().map(QuotaRow::of));
     if args.output == Output::Json {
-        return output::json(&entries.iter().map(to_json).collect());
+        return output::json(&rows);
     }
     let columns = [
         ("user", Align::Left),
@@ -163,7 +174,7 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
         ("mutations", Align::Right),
         ("connections", Align::Right),
     ];
-    output::table(&columns, entries.iter().map(to_row))
+    output::table(&columns, rows.iter().map(QuotaRow::cells))
 }
 
 async fn set(args: &SetArgs) -> Result<(), Failure> {
@@ -195,12 +206,14 @@ async fn unset(args: &UnsetArgs) -> Result<(), Failure> {
     let is_named = |kind: &QuotaKind| {
         args.quotas.is_empty() || args.quotas.iter().any(|it| it.kind() == *kind)
     };
-    let is_set = |kind: &QuotaKind| entry.is_some_and(|entry| value_of(entry, *kind).is_some());
+    let is_set = |kind: &QuotaKind| {
+        entry.is_some_and(|entry| entry.values.iter().any(|it| &*it.key == kind.key()))
+    };
     let kinds = QuotaKind::ALL.into_iter().filter(is_named).filter(is_set);
     let ops: Vec<OpData> = kinds.map(|kind| op(kind).with_remove(true)).collect();
     if ops.is_empty() {
         let failure = Failure::new(Exit::NotFound, format!("{entity} has no such quota"));
-        return Err(failure.tip("`tidelog quota list` shows the quotas"));
+        return Err(failure.tip(advice![suggest("quota list"), " shows the quotas"]));
     }
     alter(&cluster, &entity, ops, "removed").await
 }
@@ -248,35 +261,28 @@ fn entity_of(entry: &DescribedEntry) -> Result<QuotaEntity, String> {
     QuotaEntity::from_components(components.map(|it| (&*it.entity_type, it.entity_name.as_deref())))
 }
 
-fn value_of(entry: &DescribedEntry, kind: QuotaKind) -> Option<f64> {
-    entry.values.iter().find(|value| &*value.key == kind.key()).map(|value| value.value)
-}
+impl QuotaRow<'_> {
+    fn of(entry: &DescribedEntry) -> QuotaRow<'_> {
+        let entity = entry.entity.iter().map(|it| (&*it.entity_type, it.entity_name.as_deref()));
+        let quotas = entry.values.iter().map(|it| (&*it.key, it.value));
+        QuotaRow { entity: entity.collect(), quotas: quotas.collect() }
+    }
 
-fn to_row(entry: &DescribedEntry) -> Vec<String> {
-    let name = |entity_type: &str| {
-        let component = entry.entity.iter().find(|it| &*it.entity_type == entity_type);
-        component.map_or(NONE, |it| it.entity_name.as_deref().unwrap_or(DEFAULT)).to_owned()
-    };
-    let value = |kind| match (kind, value_of(entry, kind)) {
-        (_, None) => NONE.to_owned(),
-        (QuotaKind::Produce | QuotaKind::Fetch, Some(bytes)) => {
-            format!("{}/s", format_bytes(bytes))
-        }
-        (QuotaKind::Request, Some(percent)) => format!("{percent}%"),
-        (_, Some(rate)) => format!("{rate}/s"),
-    };
-    let names = [QuotaEntity::USER, QuotaEntity::CLIENT_ID, QuotaEntity::IP].map(name);
-    names.into_iter().chain(QuotaKind::ALL.map(value)).collect()
-}
-
-/// Formats an entry with Kafka's entity types and keys. A default entity's name is null.
-fn to_json(entry: &DescribedEntry) -> Value {
-    let entity = entry
-        .entity
-        .iter()
-        .map(|it| (it.entity_type.to_string(), json!(it.entity_name.as_deref())));
-    let quotas = entry.values.iter().map(|it| (it.key.to_string(), json!(it.value)));
-    json!({ "entity": entity.collect::<Map<_, _>>(), "quotas": quotas.collect::<Map<_, _>>() })
+    fn cells(&self) -> Vec<String> {
+        let name = |entity_type: &str| {
+            self.entity.get(entity_type).map_or(NONE, |name| name.unwrap_or(DEFAULT)).to_owned()
+        };
+        let value = |kind: QuotaKind| match (kind, self.quotas.get(kind.key()).copied()) {
+            (_, None) => NONE.to_owned(),
+            (QuotaKind::Produce | QuotaKind::Fetch, Some(bytes)) => {
+                format!("{}/s", format_bytes(bytes))
+            }
+            (QuotaKind::Request, Some(percent)) => format!("{percent}%"),
+            (_, Some(rate)) => format!("{rate}/s"),
+        };
+        let names = [QuotaEntity::USER, QuotaEntity::CLIENT_ID, QuotaEntity::IP].map(name);
+        names.into_iter().chain(QuotaKind::ALL.map(value)).collect()
+    }
 }
 
 /// Formats bytes exactly, in the unit that gives the smallest whole number.

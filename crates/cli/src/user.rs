@@ -15,9 +15,11 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
-    text::{printable, shell_operand},
-    user::{VERSION, describe, listed, mechanisms, to_json},
+    text::printable,
+    user::{UserRow, VERSION, describe, listed, mechanisms},
 };
 use tidelog_client::Cluster;
 use tidelog_security::{
@@ -48,7 +50,7 @@ Examples:
 /// The subcommands of `tidelog user`.
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
-    /// Lists the users and their mechanisms
+    /// Lists the users and their mechanisms, and marks the super users
     List(ListArgs),
     /// Creates a user
     #[command(after_help = CREATE_EXAMPLES)]
@@ -127,20 +129,29 @@ pub(crate) async fn run(command: &UserCommand) -> Result<(), Failure> {
 }
 
 async fn list(args: &ListArgs) -> Result<(), Failure> {
-    let users = listed(&connect(&args.brokers).await?).await?;
+    let users = listed(&mut connect(&args.brokers).await?).await?;
     if args.output == Output::Json {
-        return output::json(&to_json(&users));
+        return output::json(&users);
     }
-    let rows = users.into_iter().map(|(name, mechanisms)| vec![name, mechanisms.join(",")]);
-    output::table(&[("name", Align::Left), ("mechanisms", Align::Left)], rows)
+    let has_super_user = users.iter().any(|user| user.super_user == Some(true));
+    let mut columns = vec![("name", Align::Left), ("mechanisms", Align::Left)];
+    columns.extend(has_super_user.then_some(("super-user", Align::Left)));
+    let cells = |UserRow { name, mechanisms, super_user }| {
+        let mut cells = vec![name, mechanisms.join(",")];
+        let answer = if super_user == Some(true) { "yes" } else { "no" };
+        cells.extend(has_super_user.then(|| answer.to_owned()));
+        cells
+    };
+    output::table(&columns, users.into_iter().map(cells))
 }
 
 async fn create(args: &PasswordArgs, password: Secret) -> Result<(), Failure> {
     let cluster = connect(&args.brokers).await?;
-    let (name, word) = (printable(&args.name), shell_operand(&args.name));
+    let name = printable(&args.name);
     if describe(&cluster, Some(&args.name)).await?.iter().any(|it| !mechanisms(it).is_empty()) {
-        return Err(Failure::new(Exit::Failed, format!("the user {name} already exists"))
-            .tip(format!("`tidelog user change-password {word}` changes its password")));
+        return Err(Failure::new(Exit::Failed, format!("the user {name} already exists")).tip(
+            advice![suggest("user change-password").operand(&args.name), " changes its password"],
+        ));
     }
     let wanted = args.mechanism.map_or(ScramMechanism::ALL.into(), |only| BTreeSet::from([only]));
     set_password(&cluster, args, &password, wanted, &format!("created the user {name}")).await
@@ -211,8 +222,9 @@ async fn alter_each(
     let mut changed: Option<ScramMechanism> = None;
     for mechanism in mechanisms {
         alter(cluster, &request(mechanism), failed).await.map_err(|failure| match changed {
-            Some(it) => failure
-                .append_tip(&format!("Only the user's {} credential was changed.", it.name())),
+            Some(it) => {
+                failure.append_tip(format!("Only the user's {} credential was changed.", it.name()))
+            }
             None => failure,
         })?;
         changed = Some(mechanism);
@@ -240,7 +252,10 @@ async fn mechanisms_of_existing(
         describe(cluster, Some(name)).await?.iter().flat_map(mechanisms).collect();
     if found.is_empty() {
         return Err(Failure::new(Exit::NotFound, format!("there is no user {}", printable(name)))
-            .tip("`tidelog user list` shows the users, except those in JAAS settings"));
+            .tip(advice![
+                suggest("user list"),
+                " shows the users, except those in JAAS settings"
+            ]));
     }
     Ok(found)
 }

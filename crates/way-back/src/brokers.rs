@@ -14,7 +14,10 @@ use kafka_protocol::{
     messages::{ApiKey, BrokerId, MetadataResponse},
     protocol::Request,
 };
-use tidelog_admin::command_error::{Exit, Failure};
+use tidelog_admin::{
+    advice::Advice,
+    command_error::{Exit, Failure},
+};
 use tidelog_client::{
     Client, ClientConfig, ClientError, ConnectError, ServedVersions, handshake_any,
     is_authorization_code,
@@ -35,6 +38,8 @@ pub struct Endpoint {
     pub servers: Vec<String>,
     /// The credentials. The timeouts are the way back's own.
     pub config: ClientConfig,
+    /// The file with those credentials, for suggested commands.
+    pub command_config: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +52,8 @@ pub(crate) enum Side {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Trouble {
     pub cause: String,
-    /// What an operator must do, unless the failure may pass by itself.
+    /// What an operator must do, unless the failure may pass by itself. It is text, because the
+    /// copier reports it to the controller.
     pub remedy: Option<String>,
 }
 
@@ -370,7 +376,7 @@ impl fmt::Display for Trouble {
 impl From<Trouble> for Failure {
     fn from(trouble: Trouble) -> Failure {
         match trouble.remedy {
-            Some(remedy) => Failure::new(Exit::Failed, trouble.cause).tip(remedy),
+            Some(remedy) => Failure::new(Exit::Failed, trouble.cause).tip(Advice::of_node(&remedy)),
             None => Failure::new(Exit::Unavailable, trouble.cause)
                 .tip("check that cluster and the network, and run the command again"),
         }

@@ -11,6 +11,8 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tidelog_admin::{
+    advice,
+    advice::{Advice, suggest},
     command_error::{Exit, Failure},
     text::count,
 };
@@ -70,7 +72,7 @@ pub struct SettingChange {
     /// The keys, with this cluster's values.
     pub settings: Vec<(&'static str, String)>,
     /// The end of a sentence, with the command that sets them in Kafka.
-    pub advice: String,
+    pub advice: Advice,
 }
 
 /// One attempt to go back.
@@ -173,15 +175,20 @@ impl Return<'_> {
                 let failure = Failure::new(Exit::Failed, text);
                 return Err(match problem {
                     Some(problem) if problem.kind == MirrorProblemKind::Stopped => {
-                        failure.tip(format!("the way back has stopped: {}", problem.detail))
+                        failure.tip(advice![
+                            "the way back has stopped: ",
+                            Advice::of_node(&problem.detail)
+                        ])
                     }
-                    Some(problem) => {
-                        failure.tip(format!("the way back is failing: {}", problem.detail))
-                    }
-                    None if report.is_none() => failure.tip(
-                        "no copier could run in that time; `tidelog status` names what stops \
-                         Tidelog, such as a full disk",
-                    ),
+                    Some(problem) => failure.tip(advice![
+                        "the way back is failing: ",
+                        Advice::of_node(&problem.detail)
+                    ]),
+                    None if report.is_none() => failure.tip(advice![
+                        "no copier could run in that time; ",
+                        suggest("status"),
+                        " names what stops Tidelog, such as a full disk"
+                    ]),
                     None => {
                         let reason = report.and_then(|report| report.round_waits_for.as_deref());
                         reason.into_iter().fold(failure, Failure::detail).tip(

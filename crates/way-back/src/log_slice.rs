@@ -7,6 +7,7 @@ mod tests;
 use std::{collections::VecDeque, ops::Range};
 
 use bytes::Bytes;
+use tidelog_admin::advice::suggest;
 use tidelog_mirror::{obstacle::PartitionName, read_batch::ReadBatch, way_back::PRODUCER_ID};
 use tidelog_protocol::batch::{
     builder::BatchBuilder, compaction_rewrite::scan_records, validation,
@@ -360,7 +361,8 @@ impl Difference {
              records that you need from there to Tidelog. Then delete the topic in Kafka, as you \
              must also after creating it again in Tidelog: the way back copies it again, and \
              writes a marker for each offset below Tidelog's log start. Or give up its way back, \
-             by adding it to the --exclude of `tidelog mirror alter {mirror}`"
+             by adding it to the --exclude of `{}`",
+            suggest("mirror alter").operand(mirror)
         );
         Trouble::lasting(format!("{name} differs at offset {}: {what}", self.offset), remedy)
     }

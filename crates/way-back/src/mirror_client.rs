@@ -3,6 +3,8 @@
 use std::cell::Cell;
 
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     mirror::send,
 };
@@ -78,7 +80,8 @@ impl MirrorClient {
                 Err(Trouble::lasting(message, self.brokers.side.grant("Alter on the cluster")))
             }
             Err(Failure::Message { message, .. }) => {
-                Err(Trouble::lasting(message, "`tidelog mirror describe` lists the mirrors"))
+                let remedy = advice![suggest("mirror describe"), " lists the mirrors"];
+                Err(Trouble::lasting(message, remedy.to_string()))
             }
             Err(Failure::BrokenPipe | Failure::Silent(_)) => Err(incomplete()),
         }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use tidelog_admin::command_error::Failure;
+use serde::Serialize;
+use tidelog_admin::{advice::Advice, command_error::Failure};
 use tidelog_mirror::{
     obstacle::PartitionName,
     way_back::{appender::Producer, rounds::Group},
@@ -18,7 +19,7 @@ use crate::{
 };
 
 /// What the way back will copy.
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
 pub struct Preview {
     /// Kafka's cluster id.
     pub source_cluster_id: String,
@@ -29,13 +30,13 @@ pub struct Preview {
     /// This cluster's other topics, apart from internal ones.
     pub other_topics: Vec<String>,
     /// One sentence for each topic or group that can't be copied now, with the remedy.
-    pub refusals: Vec<String>,
+    pub refusals: Vec<Advice>,
     /// The settings with which Kafka keeps less.
     pub differences: Vec<Difference>,
 }
 
 /// One topic of a [`Preview`].
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
 pub struct TopicPreview {
     /// The topic's name.
     pub name: String,
@@ -82,7 +83,7 @@ impl WayBack {
             topics,
             groups,
             other_topics: others.map(|(name, _)| name.to_string()).collect(),
-            refusals,
+            refusals: refusals.iter().map(|text| Advice::of_node(text)).collect(),
             differences: differences(&inspections),
             source_cluster_id: layout.kafka.cluster_id,
         })

@@ -13,7 +13,11 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
-use tidelog_admin::text::{shell_operand, shell_word};
+use tidelog_admin::{
+    advice,
+    advice::{Advice, suggest},
+    text::shell_word,
+};
 use tidelog_client::request_builders::{TOPIC_RESOURCE, config_resource, metadata_of, topic_name};
 use tidelog_mirror::{
     settings::Configs,
@@ -138,11 +142,17 @@ impl WayBack {
     }
 
     /// Returns the end of a sentence, with the command that changes a topic's settings in Kafka.
-    pub(crate) fn change_command(&self, topic: &str, changes: &[Change]) -> String {
-        let flags = changes.iter().map(|(key, value)| format!(" -c {key}={value}"));
-        let flags = String::from_iter(flags);
-        let server = shell_word(&self.kafka.endpoint.servers[0]);
-        format!("{AT_SOURCE}tidelog topic alter {}{flags} -b {server}`", shell_operand(topic))
+    pub(crate) fn change_command(&self, topic: &str, changes: &[Change]) -> Advice {
+        let kafka = &self.kafka.endpoint;
+        let mut command = suggest("topic alter").operand(topic).without_flags();
+        for (key, value) in changes {
+            command = command.words(format!("-c {key}={value}"));
+        }
+        command = command.words(format!("-b {}", shell_word(&kafka.servers[0])));
+        if let Some(path) = &kafka.command_config {
+            command = command.flag("command-config", path);
+        }
+        advice![AT_SOURCE.trim_end_matches('`'), command]
     }
 
     async fn read_configs(&self, brokers: &Brokers, inspections: &mut Inspections) -> Result<()> {

@@ -37,7 +37,7 @@ fn topics_and_settings_change_as_previewed_on_three_nodes() {
 
     cluster[3].kill();
     let down = cli.succeeds("config set message.max.bytes=4000 --node 3 --yes");
-    assert!(down.contains("unknown  4000 (node)"), "{down}");
+    assert!(down.contains("unknown  4 kB (node)"), "{down}");
     cluster[3].restart();
     cli.wait_for("config get message.max.bytes --node 3", "4000   node");
 }
@@ -78,9 +78,9 @@ fn alter_topics(cli: &Cli) {
     let alter = "topic alter a -c retention.ms=3600000 --unset max.message.bytes -p 3";
     let preview = cli.succeeds(&format!("{alter} --dry-run"));
     for expected in [
-        "max.message.bytes  5000 (topic)         1048588 (default)  a\n",
-        "partitions         2                    3                  a\n",
-        "retention.ms       604800000 (default)  3600000 (topic)    a\n",
+        "max.message.bytes  5 kB (topic)      1048588 (default)  a\n",
+        "partitions         2                 3                  a\n",
+        "retention.ms       7 days (default)  1 hour (topic)     a\n",
         "warning: topic a: keys will map to other partitions",
         "warning: topic a: shorter retention: records older than 1h will be deleted",
     ] {
@@ -93,7 +93,7 @@ fn alter_topics(cli: &Cli) {
         ("topic alter a -c retention.ms=1 --unset retention.ms", 2, "retention.ms is named twice"),
         ("topic alter a -p 1 -y", 1, "has 2 partitions, and none can be removed"),
         ("topic alter a --unset retention.mss -y", 3, "did you mean retention.ms"),
-        ("topic alter a -p 3 -c retention.ms=soon --dry-run", 1, "soon"),
+        ("topic alter a -p 3 -c retention.ms=-77 --dry-run", 1, "-77"),
         ("topic alter a c -p 3 -y", 3, "there is no topic c"),
     ] {
         cli.exits(line, code, expected);
@@ -171,9 +171,9 @@ fn watch_until_caught_up(cli: &Cli) {
 fn change_broker_settings(cli: &Cli) {
     let get = "config get message.max.bytes --node 1";
     for (line, code, expected) in [
-        ("config set message.max.bytes=2000", 2, "1048588 (default)  2000 (cluster)"),
+        ("config set message.max.bytes=2000", 2, "1048588 (default)  2 kB (cluster)"),
         ("config set message.max.bytes=2000 --dry-run", 0, "dry run: nothing was changed"),
-        ("config set message.max.bytes=many --dry-run", 1, "many"),
+        ("config set message.max.bytes=-77 --dry-run", 1, "-77"),
         ("config set message.max.byte=2000 -y", 3, "did you mean message.max.bytes"),
         ("config get retention.ms", 3, "`tidelog topic alter TOPIC -c retention.ms=VALUE`"),
         ("config set node.id=7 -y", 1, "node.id can't change while a node runs"),

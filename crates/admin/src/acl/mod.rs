@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kafka_protocol::messages::DescribeAclsResponse;
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_client::Cluster;
 use tidelog_protocol::acl_messages::{self, InvalidAclField};
 use tidelog_types::{ErrorCode, acl::Acl, acl_filter::AclFilter};
@@ -12,6 +12,18 @@ use crate::command_error::{Exit, Failure};
 
 /// The version of the three ACL APIs. It is the first with tagged fields.
 pub const ACLS_VERSION: i16 = 2;
+
+/// An ACL in a list.
+#[derive(Debug, Serialize)]
+pub struct AclRow {
+    pub principal: String,
+    pub permission: &'static str,
+    pub operation: &'static str,
+    pub resource_type: &'static str,
+    pub resource: String,
+    pub pattern: &'static str,
+    pub host: String,
+}
 
 /// Fails unless a response's error code is zero.
 pub fn check(code: i16, what: &str, message: Option<&str>) -> Result<(), Failure> {
@@ -26,14 +38,14 @@ pub fn check(code: i16, what: &str, message: Option<&str>) -> Result<(), Failure
     }
 }
 
-/// Returns all ACLs, or null if the broker has no authorizer.
-pub(crate) async fn all(cluster: &Cluster) -> Result<Value, Failure> {
+/// Returns all ACLs, or `None` if the broker has no authorizer.
+pub(crate) async fn all(cluster: &Cluster) -> Result<Option<Vec<AclRow>>, Failure> {
     let request = acl_messages::to_describe_request(&AclFilter::default());
     let response = cluster.send(&request, ACLS_VERSION).await?;
     if response.error_code == ErrorCode::SecurityDisabled.code() {
-        return Ok(Value::Null);
+        return Ok(None);
     }
-    Ok(BTreeSet::from_iter(acls_of(&response)?).iter().map(to_json).collect())
+    Ok(Some(BTreeSet::from_iter(acls_of(&response)?).iter().map(AclRow::from).collect()))
 }
 
 /// Returns the ACLs that match any filter, sorted.
@@ -54,14 +66,16 @@ fn acls_of(response: &DescribeAclsResponse) -> Result<Vec<Acl>, Failure> {
     acl_messages::from_resources(&response.resources).map_err(unknown)
 }
 
-pub fn to_json(acl: &Acl) -> Value {
-    json!({
-        "principal": acl.principal.as_str(),
-        "permission": acl.permission.name(),
-        "operation": acl.operation.name(),
-        "resource_type": acl.resource_type.name(),
-        "resource": acl.resource_name,
-        "pattern": acl.pattern_type.name(),
-        "host": acl.host,
-    })
+impl From<&Acl> for AclRow {
+    fn from(acl: &Acl) -> AclRow {
+        AclRow {
+            principal: acl.principal.as_str().to_owned(),
+            permission: acl.permission.name(),
+            operation: acl.operation.name(),
+            resource_type: acl.resource_type.name(),
+            resource: acl.resource_name.clone(),
+            pattern: acl.pattern_type.name(),
+            host: acl.host.clone(),
+        }
+    }
 }

@@ -2,11 +2,17 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use serde_json::{Value, json};
+use serde::{Serialize, Serializer};
 use tidelog_types::retention_hold::{RETENTION_GROUPS, group_ids};
 
-use super::settings::{Change, Level, Origin, Settings, unit_ms};
-use crate::text;
+use super::{
+    settings::{Change, Level, Origin, Settings, unit_ms},
+    units::exact_words,
+};
+use crate::{
+    advice::{Advice, ConnectionFlags},
+    text,
+};
 
 /// The keys that limit the age of records, for a topic and for a broker, in order of precedence.
 const RETENTION_TIME: [&str; 4] =
@@ -21,14 +27,25 @@ const NOT_ON_ALL_DISKS: &str = "the records that are only in the remote store \
 const UNLIMITED: i64 = i64::MAX;
 
 /// A preview for several topics or nodes. Those with the same row or warning share it.
-#[derive(Debug)]
+#[derive(Debug, Clone, Default)]
 pub struct Preview {
     /// `topic` or `node`.
     pub kind: &'static str,
-    /// The names for each key, old value and new value.
-    pub rows: BTreeMap<[String; 3], Vec<String>>,
-    /// The names for each warning.
-    pub warnings: BTreeMap<String, Vec<String>>,
+    /// The names for each row.
+    pub rows: BTreeMap<Row, Vec<String>>,
+    /// Each warning and its names, by the warning's text.
+    warnings: BTreeMap<String, (Advice, Vec<String>)>,
+}
+
+/// A key with its old and its new value, each with its origin: `172800000 (topic)`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+pub struct Row {
+    pub key: String,
+    pub old: String,
+    pub new: String,
+    /// The same with times and sizes in words: `2 days (topic)`.
+    pub old_readable: String,
+    pub new_readable: String,
 }
 
 /// The effective values of a topic or a broker, by key.
@@ -56,9 +73,12 @@ impl Preview {
                 None if change.value.is_some() => Level { origin, value: change.value.clone() },
                 None => Level { origin: Origin::Default, value: None },
             };
-            let show = |it: &Level| format!("{} ({})", it.show(change.is_secret), it.origin.name());
-            let old = before.get(change.key.as_str()).map_or("unknown".to_owned(), show);
-            self.add_row(name, [change.key.clone(), old, show(&new)]);
+            let old = before.get(change.key.as_str());
+            let unknown = || ["unknown", "unknown"].map(str::to_owned);
+            let [old, old_readable] = old.map_or_else(unknown, |old| show(change, old));
+            let [shown, new_readable] = show(change, &new);
+            let row = Row { key: change.key.clone(), old, new: shown, old_readable, new_readable };
+            self.rows.entry(row).or_default().push(name.to_owned());
             after.insert(&change.key, new);
         }
         for warning in warnings(&before, &after) {
@@ -66,23 +86,64 @@ impl Preview {
         }
     }
 
-    /// Adds a key with its old and its new value.
-    pub fn add_row(&mut self, name: &str, row: [String; 3]) {
+    /// Adds a number that is not a setting.
+    pub fn add_row(&mut self, name: &str, key: &str, old: i32, new: i32) {
+        let [old, old_readable, new, new_readable] = [old, old, new, new].map(|it| it.to_string());
+        let row = Row { key: key.to_owned(), old, new, old_readable, new_readable };
         self.rows.entry(row).or_default().push(name.to_owned());
     }
 
-    pub fn warn(&mut self, name: &str, warning: String) {
-        self.warnings.entry(warning).or_default().push(name.to_owned());
+    pub fn warn(&mut self, name: &str, warning: impl Into<Advice>) {
+        let warning = warning.into();
+        let (_, names) = self.warnings.entry(warning.to_string()).or_insert((warning, Vec::new()));
+        names.push(name.to_owned());
     }
 
-    /// Returns the rows, each with its `topics` or `nodes`, and the warnings.
-    pub fn to_json(&self) -> Value {
-        let changes = self.rows.iter().map(|([key, old, new], names)| {
-            json!({ "key": key, "old": old, "new": new, format!("{}s", self.kind): names })
-        });
-        let warnings = Vec::from_iter(self.warnings.keys());
-        json!({ "changes": Value::from_iter(changes), "warnings": warnings })
+    /// Returns each warning with its names.
+    pub fn warnings(&self) -> impl Iterator<Item = (&Advice, &[String])> {
+        self.warnings.values().map(|(warning, names)| (warning, &names[..]))
     }
+
+    /// Gives the warnings' commands the flags with which they reach the cluster.
+    #[must_use]
+    pub fn with_flags(mut self, flags: &ConnectionFlags) -> Preview {
+        for (warning, _) in self.warnings.values_mut() {
+            *warning = std::mem::take(warning).with_flags(flags);
+        }
+        self
+    }
+}
+
+/// Writes the `changes`, each with its `topics` or `nodes`, and the `warnings`.
+impl Serialize for Preview {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        #[derive(Serialize)]
+        struct Keys<'a> {
+            changes: Vec<NamedRow<'a>>,
+            warnings: Vec<&'a Advice>,
+        }
+        #[derive(Serialize)]
+        struct NamedRow<'a> {
+            #[serde(flatten)]
+            row: &'a Row,
+            #[serde(flatten)]
+            names: BTreeMap<String, &'a Vec<String>>,
+        }
+        let rows = self.rows.iter();
+        let changes = rows.map(|(row, names)| NamedRow {
+            row,
+            names: [(format!("{}s", self.kind), names)].into(),
+        });
+        let warnings = self.warnings().map(|(warning, _)| warning);
+        Keys { changes: changes.collect(), warnings: warnings.collect() }.serialize(serializer)
+    }
+}
+
+/// Formats a value with its origin: as it is stored, and in words.
+fn show(change: &Change, level: &Level) -> [String; 2] {
+    let stored = level.show(change.is_secret);
+    let words = exact_words(&change.key, &stored);
+    [stored, words].map(|value| format!("{value} ({})", level.origin.name()))
 }
 
 /// Returns the ways in which the new values lose records that the old ones keep.
@@ -264,7 +325,8 @@ mod tests {
         let change = Change { is_secret: true, ..Change::set("password", "hunter3") };
         let preview =
             preview(&[("password", &[(Origin::Static, "hunter2")])], change, Origin::Node);
-        let row = ["password", "[hidden] (static)", "[hidden] (node)"].map(str::to_owned);
-        assert_eq!(preview.rows.into_keys().collect::<Vec<_>>(), [row]);
+        let json = serde_json::json!(preview).to_string();
+        assert!(json.contains(r#""new":"[hidden] (node)""#) && !json.contains("hunter"), "{json}");
+        assert!(json.contains(r#""old":"[hidden] (static)""#), "{json}");
     }
 }

@@ -1,20 +1,24 @@
 //! Reads and changes the settings of topics and brokers, with DescribeConfigs and
 //! IncrementalAlterConfigs.
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use kafka_protocol::messages::{
     BrokerId, DescribeConfigsRequest, IncrementalAlterConfigsRequest,
     describe_configs_response::{DescribeConfigsResult, DescribeConfigsSynonym},
     incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig},
 };
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_client::{
-    Client, Cluster,
+    Client, Cluster, is_authorization_code,
     request_builders::{
         BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, GROUP_RESOURCE, TOPIC_RESOURCE, config_resource,
     },
 };
+use tidelog_types::ErrorCode;
 
 use super::{
     settings::{Change, HIDDEN, Level, Origin, Setting, Settings, unit_ms},
@@ -32,6 +36,8 @@ const INCREMENTAL_ALTER_CONFIGS_VERSION: i16 = 0;
 const DOCUMENTATION_VERSION: i16 = 3;
 /// The maximum number of resources in one request.
 const RESOURCES_MAX: usize = 200;
+/// The same, for a request that names a few keys.
+const RESOURCES_WITH_KEYS_MAX: usize = 2000;
 /// The wire values of the config operations.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
@@ -53,6 +59,45 @@ pub enum Mode {
     ValidateOnly,
     /// It stores the change.
     Apply,
+}
+
+/// A setting of a topic or a node, described for people.
+#[derive(Debug, Serialize)]
+pub struct SettingRow {
+    pub key: String,
+    /// `None` if the value is null or secret.
+    pub value: Option<String>,
+    /// A time or a size in words.
+    pub readable: Option<String>,
+    pub origin: Origin,
+    pub description: Option<String>,
+}
+
+/// Fetches these keys, or all, with only their effective values. It omits the topics that don't
+/// exist, and those whose settings the user may not describe.
+pub async fn describe_readable_topics(
+    cluster: &Cluster,
+    topics: &[String],
+    keys: Option<&[&str]>,
+) -> Result<BTreeMap<String, Settings>, Failure> {
+    let mut described = BTreeMap::new();
+    let versions = DESCRIBE_CONFIGS_VERSION..=DESCRIBE_CONFIGS_VERSION;
+    let Some(version) = cluster.version::<DescribeConfigsRequest>(versions) else {
+        return Ok(described);
+    };
+    let topics = Vec::from_iter(BTreeSet::from_iter(topics));
+    for chunk in topics.chunks(keys.map_or(RESOURCES_MAX, |_| RESOURCES_WITH_KEYS_MAX)) {
+        let resources = chunk.iter().map(|name| config_resource(TOPIC_RESOURCE, name, keys));
+        let request = DescribeConfigsRequest::default().with_resources(resources.collect());
+        for result in cluster.send(&request, version).await?.results {
+            let code = result.error_code;
+            if !is_authorization_code(code) && code != ErrorCode::UnknownTopicOrPartition.code() {
+                let name = result.resource_name.to_string();
+                described.insert(name.clone(), settings_of(&Resource::Topic(name), result)?);
+            }
+        }
+    }
+    Ok(described)
 }
 
 /// Fetches all settings of each topic.
@@ -99,9 +144,11 @@ pub async fn describe_node(cluster: &mut Cluster, id: i32) -> Result<Settings, F
     Ok(settings)
 }
 
-/// Describes every setting of a topic or a node for people: its `key`, `value`, `readable` value,
-/// `origin` and `description`.
-pub(crate) async fn explain(cluster: &mut Cluster, resource: &Resource) -> Result<Value, Failure> {
+/// Describes every setting of a topic or a node for people.
+pub(crate) async fn explain(
+    cluster: &mut Cluster,
+    resource: &Resource,
+) -> Result<Vec<SettingRow>, Failure> {
     let request = describe_request(resource.kind(), &[resource.name()]);
     let request = request.with_include_documentation(true);
     let mut response = match resource {
@@ -117,13 +164,13 @@ pub(crate) async fn explain(cluster: &mut Cluster, resource: &Resource) -> Resul
     let texts = BTreeMap::from_iter(texts);
     let rows = settings_of(resource, result)?.into_iter().map(|(key, setting)| {
         let Level { origin, value } = setting.current;
-        json!({
-            "readable": value.as_deref().and_then(|value| units::readable(&key, value)),
-            "description": texts.get(&key).and_then(Option::as_deref),
-            "key": key,
-            "value": value,
-            "origin": origin.name(),
-        })
+        SettingRow {
+            readable: value.as_deref().and_then(|value| units::readable(&key, value)),
+            description: texts.get(&key).and_then(Option::as_deref).map(str::to_owned),
+            key,
+            value,
+            origin,
+        }
     });
     Ok(rows.collect())
 }

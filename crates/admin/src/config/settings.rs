@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Serialize, Serializer};
+
 use crate::{
     command_error::{Exit, Failure},
     text::NONE,
@@ -26,7 +28,7 @@ pub struct Setting {
 }
 
 /// A value, and where it is set.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Level {
     pub origin: Origin,
     /// `None` if the value is null, secret or unknown.
@@ -34,7 +36,7 @@ pub struct Level {
 }
 
 /// Kafka's `ConfigSource`, in order of precedence.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Origin {
     Topic,
     Group,
@@ -122,6 +124,12 @@ impl Origin {
     }
 }
 
+impl Serialize for Origin {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name())
+    }
+}
+
 impl Change {
     /// Stores a value.
     pub fn set(key: &str, value: &str) -> Change {
@@ -141,6 +149,18 @@ pub fn check_distinct(changes: &[Change]) -> Result<(), Failure> {
         Some(Change { key, .. }) => Err(Failure::new(Exit::Usage, format!("{key} is named twice"))),
         None => Ok(()),
     }
+}
+
+/// Rejects settings that give one key two values. Brokers would keep the last.
+pub fn check_one_value_each(settings: &[(String, String)]) -> Result<(), Failure> {
+    let mut values = BTreeMap::new();
+    for (key, value) in settings {
+        if values.insert(key, value.trim()).is_some_and(|earlier| earlier != value.trim()) {
+            let why = format!("{key} is named twice, with different values");
+            return Err(Failure::new(Exit::Usage, why).tip("keep one of them"));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the milliseconds in the unit that a key ends with, or 1 if it names no larger unit.

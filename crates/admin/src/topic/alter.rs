@@ -6,11 +6,11 @@ use kafka_protocol::messages::{
     CreatePartitionsRequest, create_partitions_request::CreatePartitionsTopic,
     metadata_response::MetadataResponseTopic,
 };
-use serde_json::Value;
+use serde::Serialize;
 use tidelog_client::{Cluster, request_builders::topic_name};
 
 use super::{
-    create_delete::{rejection, request_failure},
+    create_delete::{PARTITIONS_AT_ONCE, TOPICS_AT_ONCE, rejection, request_failure},
     describe::LogFacts,
     schemas_topic::SchemasTopic,
 };
@@ -20,7 +20,7 @@ use crate::{
     config::{
         preview::{IS_TIERED, Preview},
         requests::{self, Mode, Resource},
-        settings::{Change, Level, MIN_INSYNC, Origin, Settings, check_distinct},
+        settings::{Change, Level, MIN_INSYNC, Origin, Settings},
     },
     name_suggestions,
     text::count,
@@ -35,14 +35,20 @@ const NO_LONGER_SPARED: &str = "the copied records are no longer exempt from ret
     older than retention.ms will be deleted";
 
 /// The changes of settings and partition counts. Replicas have a plan of their own.
+#[derive(Serialize)]
 pub struct Plan {
-    pub settings: Vec<(Resource, Vec<Change>)>,
+    #[serde(skip)]
+    settings: Vec<(Resource, Vec<Change>)>,
     /// The topics that get more partitions, with their new counts.
-    pub partitions: Vec<(String, i32)>,
+    #[serde(skip)]
+    partitions: Vec<(String, i32)>,
     /// The number of topics that change.
+    #[serde(skip)]
     pub topics: u64,
+    #[serde(flatten)]
     pub preview: Preview,
     /// Set if the changes endanger the schema registry's topic.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub schemas_risk: Option<String>,
 }
 
@@ -53,30 +59,6 @@ pub struct TargetCounts {
     pub replicas: Option<u16>,
     /// Whether they apply to all topics. Those that can't have them are then skipped.
     pub is_for_all: bool,
-}
-
-/// Changes the settings and the partition count of one topic, and returns the preview.
-pub(crate) async fn one(
-    cluster: &mut Cluster,
-    name: &str,
-    changes: &[Change],
-    partitions: Option<i32>,
-    mode: Mode,
-) -> Result<Value, Failure> {
-    check_distinct(changes)?;
-    let names = [name.to_owned()];
-    cluster.find_topics(&names).await?;
-    let counts = TargetCounts { partitions, replicas: None, is_for_all: false };
-    let plan = plan(cluster, counts, &names, changes).await?;
-    plan.send(cluster, Mode::ValidateOnly).await?;
-    if mode == Mode::Apply {
-        plan.send(cluster, mode).await?;
-    }
-    let mut preview = plan.preview.to_json();
-    if let Some(risk) = plan.schemas_risk {
-        preview["schemas_risk"] = risk.into();
-    }
-    Ok(preview)
 }
 
 pub async fn plan(
@@ -150,12 +132,11 @@ impl Plan {
     ) -> Result<bool, Failure> {
         let mut needed = Vec::new();
         for change in changes {
-            let keys = settings.keys().map(String::as_str);
-            let unknown = || name_suggestions::unknown("topic setting", &change.key, keys);
+            let unknown = || unknown_setting(&change.key, settings);
             let stored = settings.get(&change.key).ok_or_else(unknown)?.stored_at(Origin::Topic);
             let ends_exemption = is_exempt_from_retention && change.key == RETENTION_MS;
             if ends_exemption && change.value.as_deref() != Some("-1") {
-                self.preview.warn(name, NO_LONGER_SPARED.to_owned());
+                self.preview.warn(name, NO_LONGER_SPARED);
             }
             if ends_exemption || stored.and_then(|it| it.value.as_ref()) != change.value.as_ref() {
                 needed.push(change.clone());
@@ -193,10 +174,15 @@ impl Plan {
             );
             return Err(Failure::new(Exit::Failed, why));
         }
-        self.preview.add_row(name, ["partitions".to_owned(), old.to_string(), new.to_string()]);
-        self.preview.warn(name, KEYS_MOVE.to_owned());
+        self.preview.add_row(name, "partitions", old, new);
+        self.preview.warn(name, KEYS_MOVE);
         self.partitions.push((name.to_owned(), new));
         Ok(true)
+    }
+
+    /// Returns whether the plan changes a setting.
+    pub fn has_settings(&self) -> bool {
+        !self.settings.is_empty()
     }
 
     pub async fn send(&self, cluster: &mut Cluster, mode: Mode) -> Result<(), Failure> {
@@ -204,8 +190,10 @@ impl Plan {
         cluster.refresh(Some(&[])).await?;
         let sent = async {
             requests::alter(cluster, &cluster.bootstrap, &self.settings, mode).await?;
-            for (name, partitions) in &self.partitions {
-                create_partitions(cluster, name, *partitions, mode).await?;
+            let largest = self.partitions.iter().map(|(_, count)| *count).max().unwrap_or(1);
+            let at_once = PARTITIONS_AT_ONCE / largest.unsigned_abs() as usize;
+            for topics in self.partitions.chunks(at_once.clamp(1, TOPICS_AT_ONCE)) {
+                create_partitions(cluster, topics, mode).await?;
             }
             Ok(())
         };
@@ -223,27 +211,41 @@ fn ends_compaction(change: &Change) -> bool {
     change.key == "cleanup.policy" && change.value.as_deref().map(str::trim) != Some("compact")
 }
 
+/// Suggests similar keys, or else lists all.
+fn unknown_setting(key: &str, settings: &Settings) -> Failure {
+    let keys = Vec::from_iter(settings.keys().map(String::as_str));
+    match name_suggestions::unknown("topic setting", key, keys.iter().copied()) {
+        failure @ Failure::Message { tip: None, .. } => {
+            failure.tip(format!("the settings are {}", keys.join(", ")))
+        }
+        failure => failure,
+    }
+}
+
 async fn create_partitions(
     cluster: &Cluster,
-    name: &str,
-    partitions: i32,
+    topics: &[(String, i32)],
     mode: Mode,
 ) -> Result<(), Failure> {
-    let topic = CreatePartitionsTopic::default()
-        .with_name(topic_name(name))
-        .with_count(partitions)
-        .with_assignments(None);
+    let topics = topics.iter().map(|(name, partitions)| {
+        CreatePartitionsTopic::default()
+            .with_name(topic_name(name))
+            .with_count(*partitions)
+            .with_assignments(None)
+    });
     let request = CreatePartitionsRequest::default()
-        .with_topics(vec![topic])
+        .with_topics(topics.collect())
         .with_timeout_ms(cluster.config.timeout_ms())
         .with_validate_only(mode == Mode::ValidateOnly);
-    let context = format!("cannot add partitions to topic {name}");
+    let context = |name: &str| format!("cannot add partitions to topic {name}");
     let response = cluster.bootstrap.call(&request, CREATE_PARTITIONS_VERSION).await;
-    let response = response.map_err(|error| request_failure(cluster, &error, &context))?;
-    match response.results.iter().find(|result| result.error_code != 0) {
-        Some(it) => Err(rejection(cluster, it.error_code, context, it.error_message.as_deref())),
-        None => Ok(()),
-    }
+    let response = response
+        .map_err(|error| request_failure(cluster, &error, &context(&request.topics[0].name)))?;
+    let Some(failed) = response.results.iter().find(|result| result.error_code != 0) else {
+        return Ok(());
+    };
+    let message = failed.error_message.as_deref();
+    Err(rejection(cluster, failed.error_code, context(&failed.name), message))
 }
 
 /// Counts the records that a tiered topic loses without the store: those below the highest local

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use kafka_protocol::messages::{
     BrokerId, ListOffsetsRequest, list_offsets_response::ListOffsetsPartitionResponse,
 };
-use serde_json::Value;
+use serde::Serialize;
 use tidelog_client::{
     Client, ClientError, Cluster,
     request_builders::{OffsetSpec, list_offsets, topic_name},
@@ -30,7 +30,8 @@ const CLOCK_SKEW_MAX_MS: i64 = 60_000;
 
 /// What is known of the last write to a partition or a topic. A topic has the greatest value of its
 /// partitions, and the topics that seem least used have the lowest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(into = "LastWriteKeys")]
 pub enum LastWrite {
     /// It has never had a record.
     Never,
@@ -44,6 +45,19 @@ pub enum LastWrite {
     Future(i64),
     /// A partition is unavailable, and may have newer records than the others.
     Unknown,
+}
+
+/// The keys that a [`LastWrite`] adds to a topic's JSON.
+#[derive(Serialize)]
+struct LastWriteKeys {
+    last_write_state: &'static str,
+    last_write_ms: Option<i64>,
+}
+
+impl From<LastWrite> for LastWriteKeys {
+    fn from(write: LastWrite) -> LastWriteKeys {
+        LastWriteKeys { last_write_state: write.state(), last_write_ms: write.timestamp_ms() }
+    }
 }
 
 /// The last writes of some topics.
@@ -113,12 +127,6 @@ impl LastWrite {
             LastWrite::Emptied => Some(-1),
             _ => self.timestamp_ms(),
         }
-    }
-
-    /// Adds `last_write_state` and `last_write_ms` to a topic's JSON.
-    pub fn add_to_json(self, topic: &mut Value) {
-        topic["last_write_state"] = self.state().into();
-        topic["last_write_ms"] = self.timestamp_ms().into();
     }
 
     fn state(self) -> &'static str {

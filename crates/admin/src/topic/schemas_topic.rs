@@ -4,7 +4,11 @@ use kafka_protocol::messages::DescribeClusterRequest;
 use tidelog_client::Cluster;
 use tidelog_protocol::extensions::{mirror::decode, registry::TOPIC_TAG};
 
-use crate::command_error::{Exit, Failure};
+use crate::{
+    advice,
+    advice::suggest,
+    command_error::{Exit, Failure},
+};
 
 /// The name that Confluent's and Redpanda's registries use too.
 const USUAL_NAME: &str = "_schemas";
@@ -43,6 +47,9 @@ impl SchemasTopic {
 
 /// Refuses a command's change that has such a risk, unless the user has passed `--force`.
 pub fn require_force(risk: Option<String>, is_forced: bool) -> Result<(), Failure> {
-    let tip = "`tidelog schema delete` deletes single subjects; --force makes this change anyway";
-    risk.filter(|_| !is_forced).map_or(Ok(()), |why| Err(Failure::new(Exit::Failed, why).tip(tip)))
+    let Some(why) = risk.filter(|_| !is_forced) else { return Ok(()) };
+    Err(Failure::new(Exit::Failed, why).tip(advice![
+        suggest("schema delete"),
+        " deletes single subjects; --force makes this change anyway"
+    ]))
 }

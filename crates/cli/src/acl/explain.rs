@@ -3,9 +3,11 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use kafka_protocol::messages::{DescribeAclsRequest, DescribeAclsResponse};
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_admin::{
     acl::{ACLS_VERSION, check},
+    advice,
+    advice::{SuggestedCommand, suggest},
     command_error::{Exit, Failure},
     text::{abbreviated_list, printable},
     transaction::show_age,
@@ -26,7 +28,8 @@ use tidelog_types::{
 use super::{PreviewArgs, WhyArgs, manage, remedy};
 use crate::{
     cluster_connection::connect,
-    common_args::{BrokerArgs, Output},
+    common_args::Output,
+    connection_flags::{self, for_this_cluster},
     output::{self, Align, format_table},
     security_level,
 };
@@ -40,6 +43,51 @@ struct RecentActivity {
     observing: Vec<i32>,
     /// Whether a broker sent no report.
     has_gaps: bool,
+}
+
+/// One request, and the rule that decides it.
+#[derive(Serialize)]
+struct DecisionRow<'a> {
+    principal: &'a str,
+    groups: Option<Vec<String>>,
+    host: String,
+    operation: &'static str,
+    resource_type: &'static str,
+    resource: Option<&'a str>,
+    allowed: bool,
+    rule: String,
+    /// The commands that would allow the request.
+    commands: Vec<SuggestedCommand>,
+    refused: Option<RefusalRow<'a>>,
+    #[serde(skip)]
+    question: &'a Question,
+}
+
+#[derive(Serialize)]
+struct RefusalRow<'a> {
+    api: &'a str,
+    seconds_ago: u64,
+    enforced: bool,
+    #[serde(skip)]
+    age: Duration,
+}
+
+#[derive(Serialize)]
+struct AnonymousRow<'a> {
+    host: String,
+    listener: &'a str,
+    client_id: &'a str,
+    seconds_ago: u64,
+    #[serde(skip)]
+    age: Duration,
+}
+
+/// What enforcing the ACLs would refuse.
+#[derive(Serialize)]
+struct EnforcementPreview<'a> {
+    observing_brokers: &'a [i32],
+    refusals: Vec<DecisionRow<'a>>,
+    anonymous: Vec<AnonymousRow<'a>>,
 }
 
 pub(super) async fn why(args: &WhyArgs) -> Result<(), Failure> {
@@ -57,12 +105,13 @@ pub(super) async fn why(args: &WhyArgs) -> Result<(), Failure> {
         (principals.is_empty() || own.any(|it| principals.contains(it)))
             && (resources.is_empty() || resources.iter().any(is_it))
     });
+    let rows = rows(&activity.refusals);
     match args.output {
-        Output::Json => output::json(&to_json(&activity.refusals, &args.brokers))?,
-        Output::Table if activity.refusals.is_empty() => {
+        Output::Json => output::json(&rows)?,
+        Output::Table if rows.is_empty() => {
             output::note("no broker has recorded a matching denied request since it started");
         }
-        Output::Table => output::text(&refusals_text(&activity.refusals, &args.brokers))?,
+        Output::Table => output::text(&refusals_text(&rows))?,
     }
     note_observing(&activity.observing);
     if activity.has_gaps { Err(Failure::Silent(Exit::Unavailable)) } else { Ok(()) }
@@ -95,11 +144,12 @@ async fn decide(args: &WhyArgs, operation: AclOperation) -> Result<(), Failure> 
             decisions.extend(report.decisions);
         }
     }
+    let rows = rows(&decisions);
     match args.output {
-        Output::Json => output::json(&to_json(&decisions, &args.brokers))?,
+        Output::Json => output::json(&rows)?,
         Output::Table => {
-            let verdicts: String = decisions.iter().map(verdict).collect();
-            output::text(&(verdicts + &commands_text(&decisions, &args.brokers)))?;
+            let verdicts: String = rows.iter().map(verdict).collect();
+            output::text(&(verdicts + &commands_text(&rows)))?;
         }
     }
     note_observing(observing.as_slice());
@@ -116,18 +166,19 @@ pub(super) async fn preview(args: &PreviewArgs) -> Result<(), Failure> {
     let is_recent = |age| args.since.is_none_or(|since| age <= since);
     refusals.retain(|decision| !decision.rule.allows() && is_recent(age_of(decision)));
     anonymous.retain(|(_, age)| is_recent(*age));
+    let preview = EnforcementPreview {
+        observing_brokers: &observing,
+        refusals: rows(&refusals),
+        anonymous: anonymous.iter().map(anonymous_row).collect(),
+    };
     match args.output {
-        Output::Json => output::json(&json!({
-            "observing_brokers": observing,
-            "refusals": to_json(&refusals, &args.brokers),
-            "anonymous": anonymous.iter().map(anonymous_json).collect::<Value>(),
-        }))?,
+        Output::Json => output::json(&preview)?,
         Output::Table => {
             let refused = match refusals.is_empty() {
                 true => "The ACLs allow every request that the brokers have seen.\n".to_owned(),
-                false => format!("The ACLs refuse:\n{}", refusals_text(&refusals, &args.brokers)),
+                false => format!("The ACLs refuse:\n{}", refusals_text(&preview.refusals)),
             };
-            output::text(&format!("{refused}\n{}", anonymous_text(&anonymous)))?;
+            output::text(&format!("{refused}\n{}", anonymous_text(&preview.anonymous)))?;
             match observing.is_empty() {
                 true => output::note(
                     "no broker is in observe mode (which only records denials): the ACLs are \
@@ -173,8 +224,8 @@ async fn recent_activity(cluster: &mut Cluster) -> Result<RecentActivity, Failur
     activity.has_gaps = !failures.is_empty();
     for (id, failure) in failures {
         let failure =
-            failure.context(&format!("the authorizer report of broker {} is missing", id.0));
-        output::note(failure.to_string().trim_end());
+            failure.context(&format!("the authorizer report of node {} is missing", id.0));
+        output::note(failure.with_flags(&connection_flags::current()).to_string().trim_end());
     }
     let (mut questions, mut clients) = (BTreeSet::new(), BTreeSet::new());
     // Brokers may disagree, for example about super users. Keep a refusal that still applies.
@@ -199,7 +250,7 @@ fn to_report(response: &DescribeAclsResponse) -> Result<AuthorizerReport, Failur
     ) {
         // The usual tip would suggest this very command.
         Err(Failure::Message { exit: exit @ Exit::Refused, message, .. }) => {
-            let tip = Some("run the command as a user who has Describe on the cluster".to_owned());
+            let tip = Some("run the command as a user who has Describe on the cluster".into());
             return Err(Failure::Message { exit, message, tip });
         }
         checked => checked?,
@@ -207,8 +258,9 @@ fn to_report(response: &DescribeAclsResponse) -> Result<AuthorizerReport, Failur
     match AuthorizerReport::from_tagged_fields(&response.unknown_tagged_fields) {
         Ok(Some(report)) => Ok(report),
         Ok(None) => {
-            Err(Failure::new(Exit::Failed, "only Tidelog's brokers explain their decisions")
-                .tip("`tidelog acl list --topic NAME` shows the ACLs that cover a topic"))
+            Err(Failure::new(Exit::Failed, "only Tidelog's brokers explain their decisions").tip(
+                advice![suggest("acl list --topic NAME"), " shows the ACLs that cover a topic"],
+            ))
         }
         Err(error) => Err(Failure::new(Exit::Failed, format!("unreadable report: {error}"))),
     }
@@ -225,12 +277,12 @@ fn note_observing(brokers: &[i32]) {
     }
 }
 
-fn verdict(Decision { question, rule, .. }: &Decision) -> String {
+fn verdict(DecisionRow { question, rule, allowed, .. }: &DecisionRow<'_>) -> String {
     let Question { address, operation, .. } = question;
     let principal = client_text(question);
-    let may = if rule.allows() { "may" } else { "may not" };
+    let may = if *allowed { "may" } else { "may not" };
     let request = format!("{principal} at {address} {may} {operation} {}", resource_text(question));
-    format!("{}\n  rule: {}\n", printable(&request), printable(&rule_text(rule)))
+    format!("{}\n  rule: {}\n", printable(&request), printable(rule))
 }
 
 fn client_text(Question { principal, groups, .. }: &Question) -> String {
@@ -263,40 +315,43 @@ fn rule_text(rule: &Rule) -> String {
     }
 }
 
-fn refusals_text(refusals: &[Decision], brokers: &BrokerArgs) -> String {
+fn refusals_text(refusals: &[DecisionRow<'_>]) -> String {
     let columns = ["ago", "principal", "host", "api", "operation", "resource", "rule"];
-    let row = |decision: &Decision| {
-        let Decision { question, rule, refused } = decision;
-        let prefix = if rule.allows() { "now allowed: " } else { "" };
+    let cells = |row: &DecisionRow<'_>| {
+        let prefix = if row.allowed { "now allowed: " } else { "" };
+        let refused = row.refused.as_ref();
         vec![
-            show_age(age_of(decision)),
-            client_text(question),
-            question.address.to_string(),
-            refused.as_ref().map(|refused| refused.api.clone()).unwrap_or_default(),
-            question.operation.to_string(),
-            shorten(resource_text(question)),
-            format!("{prefix}{}", rule_text(rule)),
+            show_age(refused.map_or(Duration::ZERO, |refused| refused.age)),
+            client_text(row.question),
+            row.host.clone(),
+            refused.map_or("", |refused| refused.api).to_owned(),
+            row.operation.to_owned(),
+            shorten(resource_text(row.question)),
+            format!("{prefix}{}", row.rule),
         ]
     };
-    let table = format_table(&columns.map(|name| (name, Align::Left)), refusals.iter().map(row));
-    table + &commands_text(refusals, brokers)
+    let table = format_table(&columns.map(|name| (name, Align::Left)), refusals.iter().map(cells));
+    table + &commands_text(refusals)
 }
 
-fn commands_text(decisions: &[Decision], brokers: &BrokerArgs) -> String {
+fn commands_text(decisions: &[DecisionRow<'_>]) -> String {
     let mut seen = BTreeSet::new();
-    let commands = decisions.iter().flat_map(|decision| remedy::commands(decision, brokers));
+    let commands = decisions.iter().flat_map(|row| &row.commands).map(ToString::to_string);
     let new = commands.filter(|command| seen.insert(command.clone()));
     let mut text: String = new.map(|command| format!("  {command}\n")).collect();
     if !text.is_empty() {
         text.insert_str(0, "\nTo allow these requests, if you trust their clients:\n");
     }
-    let refused = || decisions.iter().filter(|it| !it.rule.allows()).map(|it| &it.question);
+    let refused = || decisions.iter().filter(|it| !it.allowed).map(|it| it.question);
     let is_first_step = |it: &Question| {
         (it.operation, it.resource_type) == (AclOperation::Describe, ResourceType::Topic)
     };
     if refused().any(is_first_step) {
-        text += "\nA client needs Describe first, and then Read or Write. `tidelog acl add` with \
-                 --producer or --consumer grants all that it needs.\n";
+        text += &for_this_cluster(advice![
+            "\nA client needs Describe first, and then Read or Write. ",
+            suggest("acl add"),
+            " with --producer or --consumer grants all that it needs.\n"
+        ]);
     }
     if refused().any(|it| it.groups.is_unknown()) {
         text += "\nWith unknown groups, every group's Deny applies, and no group's Allow. The \
@@ -311,13 +366,13 @@ fn commands_text(decisions: &[Decision], brokers: &BrokerArgs) -> String {
     text
 }
 
-fn anonymous_text(clients: &[(AnonymousClient, Duration)]) -> String {
+fn anonymous_text(clients: &[AnonymousRow<'_>]) -> String {
     if clients.is_empty() {
         return "The brokers have seen no anonymous clients.\n".to_owned();
     }
-    let row = |(client, age): &(AnonymousClient, Duration)| {
-        let AnonymousClient { address, listener, client_id } = client.clone();
-        vec![show_age(*age), address.to_string(), listener, shorten(client_id)]
+    let row = |client: &AnonymousRow<'_>| {
+        let AnonymousRow { host, listener, client_id, age, .. } = client;
+        vec![show_age(*age), host.clone(), (*listener).to_owned(), shorten((*client_id).to_owned())]
     };
     let columns = ["ago", "host", "listener", "client"].map(|name| (name, Align::Left));
     format!("Clients that have not logged in:\n{}", format_table(&columns, clients.iter().map(row)))
@@ -332,33 +387,39 @@ fn shorten(text: String) -> String {
     }
 }
 
-fn to_json(decisions: &[Decision], brokers: &BrokerArgs) -> Value {
-    let one = |decision: &Decision| {
+fn rows(decisions: &[Decision]) -> Vec<DecisionRow<'_>> {
+    let flags = connection_flags::current();
+    let rows = decisions.iter().map(|decision| {
         let Decision { question, rule, refused } = decision;
-        json!({
-            "principal": question.principal.as_str(),
-            "groups": question.groups.names(),
-            "host": question.address.to_string(),
-            "operation": question.operation.name(),
-            "resource_type": question.resource_type.name(),
-            "resource": question.resource_name,
-            "allowed": rule.allows(),
-            "rule": rule_text(rule),
-            "commands": remedy::commands(decision, brokers),
-            "refused": refused.as_ref().map(|it| {
-                let seconds = it.age.as_secs();
-                json!({ "api": it.api, "seconds_ago": seconds, "enforced": it.was_enforced })
+        let commands = remedy::commands(decision).into_iter();
+        DecisionRow {
+            principal: question.principal.as_str(),
+            groups: question.groups.names(),
+            host: question.address.to_string(),
+            operation: question.operation.name(),
+            resource_type: question.resource_type.name(),
+            resource: question.resource_name.as_deref(),
+            allowed: rule.allows(),
+            rule: rule_text(rule),
+            commands: commands.map(|command| command.with_flags(&flags)).collect(),
+            refused: refused.as_ref().map(|refused| RefusalRow {
+                api: &refused.api,
+                seconds_ago: refused.age.as_secs(),
+                enforced: refused.was_enforced,
+                age: refused.age,
             }),
-        })
-    };
-    decisions.iter().map(one).collect()
+            question,
+        }
+    });
+    rows.collect()
 }
 
-fn anonymous_json((client, age): &(AnonymousClient, Duration)) -> Value {
-    json!({
-        "host": client.address.to_string(),
-        "listener": client.listener,
-        "client_id": client.client_id,
-        "seconds_ago": age.as_secs(),
-    })
+fn anonymous_row((client, age): &(AnonymousClient, Duration)) -> AnonymousRow<'_> {
+    AnonymousRow {
+        host: client.address.to_string(),
+        listener: &client.listener,
+        client_id: &client.client_id,
+        seconds_ago: age.as_secs(),
+        age: *age,
+    }
 }

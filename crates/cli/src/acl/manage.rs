@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest};
 use tidelog_admin::{
-    acl::{ACLS_VERSION, check, describe, to_json},
+    acl::{ACLS_VERSION, AclRow, check, describe},
+    advice,
+    advice::suggest,
     cluster_facts::require_supported,
     command_error::{Exit, Failure},
     text::{count, printable},
@@ -92,9 +94,13 @@ pub(super) async fn list(args: &ListArgs) -> Result<(), Failure> {
         security_level::note_inactive_acls(&cluster).await?;
     }
     match args.output {
-        Output::Json => output::json(&acls.iter().map(to_json).collect()),
+        Output::Json => output::json(&Vec::from_iter(acls.iter().map(AclRow::from))),
         Output::Table if acls.is_empty() => {
-            output::note(&for_this_cluster("found no ACL; `tidelog acl add` creates one"));
+            output::note(&for_this_cluster(advice![
+                "found no ACL; ",
+                suggest("acl add"),
+                " creates one"
+            ]));
             Ok(())
         }
         Output::Table => output::text(&table(&acls)),
@@ -109,10 +115,10 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
     let mut acls = describe(&cluster, &args.acls.selection.to_filters(pattern)).await?;
     acls.retain(|acl| args.acls.matches_entry(acl));
     if acls.is_empty() {
-        return Err(Failure::new(Exit::NotFound, "no ACL matches").tip(
-            "`tidelog acl list` shows all ACLs. To delete a Deny or prefixed ACL, add \
-             --deny or --prefix",
-        ));
+        return Err(Failure::new(Exit::NotFound, "no ACL matches").tip(advice![
+            suggest("acl list"),
+            " shows all ACLs. To delete a Deny or prefixed ACL, add --deny or --prefix"
+        ]));
     }
     let number = count(acls.len() as u64, "ACL");
     if !args.yes {
@@ -266,15 +272,11 @@ fn each_or_any<T>(values: Vec<T>) -> Vec<Option<T>> {
 fn table(acls: &[Acl]) -> String {
     let columns = ["principal", "permission", "operation", "type", "name", "pattern", "host"];
     let row = |acl: &Acl| {
-        vec![
-            acl.principal.to_string(),
-            acl.permission.to_string(),
-            acl.operation.to_string(),
-            acl.resource_type.to_string(),
-            acl.resource_name.clone(),
-            acl.pattern_type.to_string(),
-            acl.host.clone(),
-        ]
+        let AclRow { principal, permission, operation, resource_type, resource, pattern, host } =
+            AclRow::from(acl);
+        let cells =
+            [&*principal, permission, operation, resource_type, &*resource, pattern, &*host];
+        cells.map(str::to_owned).to_vec()
     };
     format_table(&columns.map(|name| (name, Align::Left)), acls.iter().map(row))
 }

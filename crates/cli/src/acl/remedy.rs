@@ -1,18 +1,19 @@
 //! Builds the commands that allow a refused request. Its names come from a client without rights.
 
-use tidelog_admin::text::{shell_flag, shell_word};
+use tidelog_admin::{
+    advice::{SuggestedCommand, suggest},
+    text::shell_flag,
+};
 use tidelog_protocol::extensions::authorizer::{Decision, Question};
 use tidelog_types::{
     Principal,
     acl::{AclOperation, PatternType, ResourceType, Rule, WILDCARD},
 };
 
-use crate::common_args::BrokerArgs;
-
 /// Returns the commands that allow a decision's request, in order. There is no `add` for a name
 /// that would make it grant more than the client requested, and clients without a login are
 /// offered no right to alter anything.
-pub(super) fn commands(decision: &Decision, brokers: &BrokerArgs) -> Vec<String> {
+pub(super) fn commands(decision: &Decision) -> Vec<SuggestedCommand> {
     let Question { principal, operation, resource_type, resource_name, .. } = &decision.question;
     let mut commands = Vec::new();
     let is_admin_right = matches!(
@@ -28,23 +29,22 @@ pub(super) fn commands(decision: &Decision, brokers: &BrokerArgs) -> Vec<String>
     if let Rule::Acl(deny) = &decision.rule
         && let Some(resource) = resource_flag(deny.resource_type, &deny.resource_name)
     {
-        let prefix = if deny.pattern_type == PatternType::Prefixed { " --prefix" } else { "" };
-        let (user, host) = (principal_flag(&deny.principal), shell_flag("host", &deny.host));
-        let operation = deny.operation;
-        commands.push(format!(
-            "delete --deny {user} --operation {operation} {resource}{prefix} {host}"
-        ));
+        let delete = suggest("acl delete --deny").words(principal_flag(&deny.principal));
+        let mut delete = delete.flag("operation", deny.operation).words(resource);
+        if deny.pattern_type == PatternType::Prefixed {
+            delete = delete.words("--prefix");
+        }
+        commands.push(delete.flag("host", &deny.host));
     }
     // A shell ends an argument at a NUL.
     let is_exact = |name: &&str| !name.is_empty() && *name != WILDCARD && !name.contains('\0');
     let name =
         resource_name.as_deref().filter(|name| is_exact(name) && is_exact(&principal.name()));
     if let Some(resource) = name.and_then(|name| resource_flag(*resource_type, name)) {
-        commands
-            .push(format!("add {} --operation {operation} {resource}", principal_flag(principal)));
+        let add = suggest("acl add").words(principal_flag(principal));
+        commands.push(add.flag("operation", operation).words(resource));
     }
-    let connection = connection_flags(brokers);
-    commands.iter().map(|command| format!("tidelog acl {command}{connection}")).collect()
+    commands
 }
 
 /// Returns whether a group's Deny applies only because the client may be a member. Deleting it
@@ -52,17 +52,6 @@ pub(super) fn commands(decision: &Decision, brokers: &BrokerArgs) -> Vec<String>
 fn is_denied_for_unknown_groups(decision: &Decision) -> bool {
     decision.question.groups.is_unknown()
         && matches!(&decision.rule, Rule::Acl(acl) if acl.principal.is_group())
-}
-
-/// Repeats the flags that select the cluster, so that a pasted command reaches the same one.
-fn connection_flags(brokers: &BrokerArgs) -> String {
-    let servers = format!(" -b {}", shell_word(&brokers.bootstrap_servers.join(",")));
-    match &brokers.command_config {
-        Some(path) => {
-            format!("{servers} {}", shell_flag("command-config", &path.to_string_lossy()))
-        }
-        None => servers,
-    }
 }
 
 fn principal_flag(principal: &Principal) -> String {
@@ -84,16 +73,12 @@ fn resource_flag(resource_type: ResourceType, name: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use tidelog_types::{
         Groups,
         acl::{Acl, AclPermission},
     };
 
     use super::*;
-
-    const CONNECTION: &str = "-b a:1 --command-config 'my file'";
 
     fn remedy(user: &str, group: &str, rule: Rule) -> Vec<String> {
         let question = Question {
@@ -104,12 +89,8 @@ mod tests {
             resource_type: ResourceType::Group,
             resource_name: Some(group.to_owned()),
         };
-        let brokers = BrokerArgs {
-            bootstrap_servers: vec!["a:1".to_owned()],
-            command_config: Some("my file".into()),
-            timeout: Duration::ZERO,
-        };
-        commands(&Decision { question, rule, refused: None }, &brokers)
+        let commands = commands(&Decision { question, rule, refused: None });
+        commands.iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -124,7 +105,7 @@ mod tests {
             ("ann", "", None),
             ("*", "g", None),
         ] {
-            let expected = expected.map(|flags| format!("tidelog acl add {flags} {CONNECTION}"));
+            let expected = expected.map(|flags| format!("tidelog acl add {flags}"));
             assert_eq!(remedy(user, group, Rule::DefaultDeny), Vec::from_iter(expected));
         }
     }
@@ -144,7 +125,7 @@ mod tests {
             "delete --deny --user '*' --operation All --group g --prefix --host '*'",
             "add --user ann --operation Read --group g1",
         ];
-        let expected = expected.map(|command| format!("tidelog acl {command} {CONNECTION}"));
+        let expected = expected.map(|command| format!("tidelog acl {command}"));
         assert_eq!(remedy("ann", "g1", Rule::Acl(deny)), expected);
         assert_eq!(remedy("ann", "g1", Rule::SuperUser), [""; 0]);
     }

@@ -1,13 +1,15 @@
 //! `tidelog backup create` and `tidelog backup verify`.
 
-use serde_json::json;
+use serde::Serialize;
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     text::{bytes, count},
 };
 use tidelog_client::Cluster;
 use tidelog_protocol::extensions::backup::{
-    BackupRequest, PointQuery, PointSummary, Verified, VerifyCursor,
+    BackupRequest, DamagedOffsets, PointQuery, PointSummary, Verified, VerifyCursor,
 };
 
 use super::{CreateArgs, VerifyArgs, call, choose, contents, exact_time, partial};
@@ -17,6 +19,31 @@ use crate::{
 
 /// The most damaged objects that the message names.
 const NAMED_MAX: usize = 20;
+
+/// What scripts need to know of a restore point.
+#[derive(Serialize)]
+pub(super) struct Point<'a> {
+    prefix: &'a str,
+    time: String,
+    time_ms: i64,
+    complete: bool,
+    topics: u64,
+    partitions: u64,
+    bytes: u64,
+    tiered_bytes: u64,
+    failed_partitions: u64,
+    failed: &'a [String],
+    unrestored_topics: &'a [String],
+}
+
+#[derive(Serialize)]
+struct VerifiedPoint<'a> {
+    #[serde(flatten)]
+    point: Point<'a>,
+    read_bytes: u64,
+    damage: &'a [String],
+    damaged_offsets: &'a [DamagedOffsets],
+}
 
 pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
     let (cluster, mut after) = (connect(&args.brokers).await?, None);
@@ -37,7 +64,7 @@ pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
     };
     drop(display);
     match args.output {
-        Output::Json => output::json(&to_json(&point))?,
+        Output::Json => output::json(&Point::of(&point))?,
         Output::Table if point.failed_count > 0 => {}
         Output::Table => {
             let time = exact_time(point.time_ms);
@@ -46,7 +73,8 @@ pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
     }
     match point.failed_count {
         0 => Ok(()),
-        _ => Err(partial(&point).tip("`tidelog status` names the cause; the cluster keeps trying")),
+        _ => Err(partial(&point)
+            .tip(advice![suggest("status"), " names the cause; the cluster keeps trying"])),
     }
 }
 
@@ -57,10 +85,12 @@ pub(super) async fn verify(args: &VerifyArgs) -> Result<(), Failure> {
     let Verified { bytes: read, damage, damaged_offsets, .. } = read_all(&cluster, &point).await?;
     let time = exact_time(point.time_ms);
     if args.output == Output::Json {
-        let mut json = to_json(&point);
-        (json["read_bytes"], json["damage"]) = (json!(read), json!(damage));
-        json["damaged_offsets"] = json!(damaged_offsets);
-        output::json(&json)?;
+        output::json(&VerifiedPoint {
+            point: Point::of(&point),
+            read_bytes: read,
+            damage: &damage,
+            damaged_offsets: &damaged_offsets,
+        })?;
     } else if damage.is_empty() && point.failed_count == 0 {
         let contents = contents(&point);
         output::text(&format!("the restore point of {time} is complete and intact: {contents}\n"))?;
@@ -75,12 +105,13 @@ pub(super) async fn verify(args: &VerifyArgs) -> Result<(), Failure> {
         .then(|| format!("and {} more; `-o json` lists all", damage.len() - NAMED_MAX));
     let named = damage.iter().take(NAMED_MAX).chain(&more);
     let failure = named.fold(Failure::new(Exit::Failed, text), |it, line| it.detail(line));
-    Err(failure.tip(
+    Err(failure.tip(advice![
         "run this command in the cluster that wrote the backup, which then uploads the damaged \
-         records again if its replicas still have them; check that with `tidelog backup create` \
-         and another `verify`. To use this restore point, you need --skip-damaged, or the objects' \
-         earlier versions from the bucket",
-    ))
+         records again if its replicas still have them; check that with ",
+        suggest("backup create"),
+        " and another `verify`. To use this restore point, you need --skip-damaged, or the \
+         objects' earlier versions from the bucket"
+    ]))
 }
 
 /// Reads all that a restore of the point reads, and returns the damage in order.
@@ -115,19 +146,20 @@ fn partition_of(damage: &str) -> &str {
     damage.split_once(':').map_or(damage, |(partition, _)| partition)
 }
 
-/// Returns what scripts need to know of a point.
-pub(super) fn to_json(point: &PointSummary) -> serde_json::Value {
-    json!({
-        "prefix": point.reference.prefix,
-        "time": exact_time(point.time_ms),
-        "time_ms": point.time_ms,
-        "complete": point.failed_count == 0,
-        "topics": point.topics,
-        "partitions": point.partitions,
-        "bytes": point.bytes,
-        "tiered_bytes": point.tiered_bytes,
-        "failed_partitions": point.failed_count,
-        "failed": point.failed,
-        "unrestored_topics": point.unrestored_topics,
-    })
+impl Point<'_> {
+    pub(super) fn of(point: &PointSummary) -> Point<'_> {
+        Point {
+            prefix: &point.reference.prefix,
+            time: exact_time(point.time_ms),
+            time_ms: point.time_ms,
+            complete: point.failed_count == 0,
+            topics: point.topics,
+            partitions: point.partitions,
+            bytes: point.bytes,
+            tiered_bytes: point.tiered_bytes,
+            failed_partitions: point.failed_count,
+            failed: &point.failed,
+            unrestored_topics: &point.unrestored_topics,
+        }
+    }
 }

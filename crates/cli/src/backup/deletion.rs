@@ -5,9 +5,11 @@ use std::{collections::BTreeMap, time::Duration};
 use chrono::Utc;
 use kafka_protocol::messages::DescribeClusterRequest;
 use tidelog_admin::{
+    advice,
+    advice::{Advice, suggest},
     command_error::{Exit, Failure},
     offset_argument::local_time,
-    text::{printable, shell_operand},
+    text::printable,
 };
 use tidelog_client::Cluster;
 use tidelog_protocol::extensions::{
@@ -66,19 +68,14 @@ impl Coverage {
     }
 
     /// Says until when a topic that is deleted now can be restored.
-    pub fn note(&self, topic: &str) -> String {
+    pub fn note(&self, topic: &str) -> Advice {
         let retention_ms = self.retention.as_millis().min(1 << 50) as i64;
         let until = local_time(Utc::now().timestamp_millis() / 1000 * 1000 + retention_ms);
-        let command = format!("`tidelog topic restore {}`", shell_operand(topic));
-        match self.doubts.contains_key(topic) {
-            true => {
-                format!(
-                    "{command} may fail, or restore the topic without its newest records; try it \
-                     before {until}"
-                )
-            }
-            false => format!("{command} brings it back until {until}"),
-        }
+        let outlook = match self.doubts.contains_key(topic) {
+            true => " may fail, or restore the topic without its newest records; try it before ",
+            false => " brings it back until ",
+        };
+        advice![suggest("topic restore").operand(topic), outlook, until]
     }
 }
 

@@ -1,7 +1,8 @@
 //! `tidelog backup check`, `list` and `release`.
 
-use serde_json::json;
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     text::{NONE, printable},
 };
@@ -25,7 +26,7 @@ pub(super) async fn check(args: &CheckArgs) -> Result<(), Failure> {
 pub(super) async fn list(args: &ListArgs) -> Result<(), Failure> {
     let prefixes = call(&connect(&args.brokers).await?, &BackupRequest::List).await?.prefixes;
     if args.output == Output::Json {
-        return output::json(&json!(prefixes));
+        return output::json(&prefixes);
     }
     if prefixes.is_empty() {
         output::note(
@@ -84,8 +85,9 @@ pub(super) async fn release(args: &ReleaseArgs) -> Result<(), Failure> {
             Some(other) => format!(
                 "the hold is on the prefix {}; release it in the cluster that owns that prefix",
                 other.prefix
-            ),
-            None => "`tidelog backup list` shows the holds".to_owned(),
+            )
+            .into(),
+            None => advice![suggest("backup list"), " shows the holds"],
         };
         let text = format!("{holder} has no hold on this cluster's prefix");
         return Err(Failure::new(Exit::NotFound, text).tip(tip));

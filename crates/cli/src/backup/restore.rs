@@ -4,13 +4,15 @@ use std::time::{Duration, Instant};
 
 use chrono::Utc;
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 use tidelog_admin::{
+    advice,
+    advice::{Advice, suggest},
     cluster_facts::require_supported,
     command_error::{Exit, Failure},
     group::queries::OFFSETS_TOPIC,
     reassignment::progress::format_duration,
-    text::{bytes, count, printable},
+    text::{bytes, count, printable, shell_word},
     transaction::queries::STATE_TOPIC,
 };
 use tidelog_client::Cluster;
@@ -21,12 +23,13 @@ use tokio::time::sleep;
 
 use super::{
     TimeArgs, call, choose, contents,
-    create_verify::{read_all, to_json},
+    create_verify::{Point, read_all},
     exact_time, failed_lines, partial,
 };
 use crate::{
     cluster_connection::connect,
     common_args::{BrokerArgs, Output},
+    connection_flags::{self, for_this_cluster},
     output,
     progress_display::ProgressDisplay,
     prompt::ChangeArgs,
@@ -64,6 +67,17 @@ pub struct CommonArgs {
     pub brokers: BrokerArgs,
 }
 
+/// What a restore has done, or would do.
+#[derive(Serialize)]
+struct Restored<'a> {
+    #[serde(flatten)]
+    point: Point<'a>,
+    dry_run: bool,
+    notes: &'a [Advice],
+    left_out: &'a [DamagedOffsets],
+    unchecked_bytes: u64,
+}
+
 /// Restores a topic under a new name, or else a cluster. The default prefix is this cluster's.
 pub(crate) async fn run(
     prefix: Option<&String>,
@@ -74,9 +88,11 @@ pub(crate) async fn run(
     require_supported(&cluster).await?;
     let names = topic.map(|(name, new_name)| (name.clone(), new_name.clone()));
     let query = PointQuery { prefix: prefix.cloned(), at_ms: args.time.at, topic: names };
-    let mut point = choose_restorable(&cluster, query).await?;
+    let point = choose_restorable(&cluster, query).await?;
+    let mut notes = Vec::from_iter(point.notes.iter().map(|note| Advice::of_node(note)));
     if let (Some(_), Some((_, new_name))) = (prefix, topic) {
-        point.notes.extend(foreign_ids_warning(&mut cluster, &args.brokers, [new_name]).await?);
+        let warning = foreign_ids_warning(&mut cluster, &args.brokers, [new_name]).await?;
+        notes.extend(warning.map(Advice::from));
     }
     let verified = match args.skip_damaged {
         true => read_all(&cluster, &point).await?,
@@ -84,9 +100,11 @@ pub(crate) async fn run(
     };
     let left_out = &verified.damaged_offsets;
     let unchecked = unchecked_note(&point).filter(|_| !args.skip_damaged);
-    point.notes.extend(unchecked.clone());
+    notes.extend(unchecked.clone());
+    let flags = connection_flags::current();
+    let notes = Vec::from_iter(notes.into_iter().map(|note| note.with_flags(&flags)));
     let is_json = args.output == Output::Json;
-    let text = preview(&point, topic, left_out);
+    let text = preview(&point, topic, left_out, &notes);
     match is_json {
         true if args.change.yes || args.change.dry_run => {}
         true => text.lines().for_each(output::note),
@@ -99,7 +117,13 @@ pub(crate) async fn run(
         restore(cluster, &point, &verified, args.brokers.timeout).await?;
     }
     match args.output {
-        Output::Json => print_json(&point, left_out, args, is_applied),
+        Output::Json => output::json(&Restored {
+            point: Point::of(&point),
+            dry_run: !is_applied,
+            notes: &notes,
+            left_out,
+            unchecked_bytes: if args.skip_damaged { 0 } else { point.tiered_bytes },
+        }),
         Output::Table if is_applied => print_success(&point, left_out, unchecked),
         Output::Table => Ok(()),
     }
@@ -145,23 +169,10 @@ async fn restore(
     Ok(())
 }
 
-fn print_json(
-    point: &PointSummary,
-    left_out: &[DamagedOffsets],
-    args: &CommonArgs,
-    is_applied: bool,
-) -> Result<(), Failure> {
-    let mut json = to_json(point);
-    (json["dry_run"], json["notes"]) = (json!(!is_applied), json!(point.notes));
-    json["left_out"] = json!(left_out);
-    json["unchecked_bytes"] = json!(if args.skip_damaged { 0 } else { point.tiered_bytes });
-    output::json(&json)
-}
-
 fn print_success(
     point: &PointSummary,
     left_out: &[DamagedOffsets],
-    unchecked: Option<String>,
+    unchecked: Option<Advice>,
 ) -> Result<(), Failure> {
     let topic = point.reference.topic.as_ref();
     let what = topic.map_or("the cluster".to_owned(), |it| format!("topic {}", printable(&it.1)));
@@ -169,27 +180,23 @@ fn print_success(
     output::text(&format!(
         "restored {what}; retention.ms is suspended for the restored records for up to a day\n"
     ))?;
-    unchecked.into_iter().for_each(|text| output::note(&text));
+    unchecked.into_iter().for_each(|text| output::note(&for_this_cluster(text)));
     Ok(())
 }
 
 /// The store copies tiered records itself, so a restore that succeeds says nothing about them.
-fn unchecked_note(point: &PointSummary) -> Option<String> {
-    let prefix = printable(&point.reference.prefix);
-    let time = exact_time(point.time_ms);
-    (point.tiered_bytes > 0).then(|| {
-        format!(
-            "{} of tiered records are copied, but NOT CHECKED; check them with `tidelog backup \
-             verify --from={prefix} --at {time}`",
-            bytes(point.tiered_bytes)
-        )
-    })
+fn unchecked_note(point: &PointSummary) -> Option<Advice> {
+    let from = format!("--from={}", shell_word(&point.reference.prefix));
+    let verify = suggest("backup verify").words(from).flag("at", exact_time(point.time_ms));
+    let text = " of tiered records are copied, but NOT CHECKED; check them with ";
+    (point.tiered_bytes > 0).then(|| advice![bytes(point.tiered_bytes), text, verify])
 }
 
 fn preview(
     point: &PointSummary,
     topic: Option<(&String, &String)>,
     left_out: &[DamagedOffsets],
+    notes: &[Advice],
 ) -> String {
     let age_ms = Utc::now().timestamp_millis().saturating_sub(point.time_ms).max(0);
     let age = format_duration(Duration::from_millis(age_ms.unsigned_abs()));
@@ -219,7 +226,7 @@ fn preview(
         let more = more.map(|more| format!("and {more} more; `--dry-run -o json` lists all"));
         text.extend(named.chain(more).map(|line| format!("          {line}\n")));
     }
-    text.extend(point.notes.iter().map(|note| format!("note      {}\n", printable(note))));
+    text.extend(notes.iter().map(|note| format!("note      {}\n", note.clone().printable())));
     text
 }
 
@@ -272,11 +279,12 @@ async fn follow(
                     .filter(|_| progress.is_damaged);
                 if stalled.is_some_and(|(since, _)| since.elapsed() >= DAMAGE_TIMEOUT) {
                     return Err(Failure::new(Exit::Failed, progress.error.unwrap_or_default())
-                        .tip(
+                        .tip(advice![
                             "put an intact copy of the object into the remote store, or run the \
-                             command again with --skip-damaged to restore what is intact. `tidelog \
-                             backup cancel` ends the restore",
-                        ));
+                             command again with --skip-damaged to restore what is intact. ",
+                            suggest("backup cancel"),
+                            " ends the restore"
+                        ]));
                 }
                 let loaded =
                     point.bytes.saturating_sub(progress.remaining_bytes.unwrap_or(u64::MAX));

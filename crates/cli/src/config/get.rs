@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_admin::{
     command_error::{Exit, Failure},
-    config::settings::{Origin, Setting},
+    config::settings::{Level, Origin},
     text::abbreviated_list,
 };
 
@@ -17,9 +17,13 @@ use crate::{
 };
 
 /// A setting, and the nodes on which it has this value and origin.
+#[derive(Serialize)]
 struct Row<'a> {
     key: &'a str,
-    setting: &'a Setting,
+    #[serde(flatten)]
+    current: &'a Level,
+    secret: bool,
+    dynamic: bool,
     nodes: Vec<i32>,
 }
 
@@ -37,7 +41,7 @@ pub(super) async fn run(args: &GetArgs) -> Result<(), Failure> {
     }
     let rows = rows(&nodes, &selected_keys(&nodes, args));
     match args.output {
-        Output::Json => output::json(&rows.iter().map(Row::to_json).collect())?,
+        Output::Json => output::json(&rows)?,
         Output::Table => {
             let columns = ["setting", "value", "origin", "changes", "nodes"];
             output::table(&columns.map(|name| (name, Align::Left)), rows.iter().map(Row::cells))?;
@@ -60,7 +64,14 @@ fn rows<'a>(nodes: &'a NodeSettings, keys: &BTreeSet<&str>) -> Vec<Row<'a>> {
     for (id, settings) in &nodes.by_id {
         for (key, setting) in settings.iter().filter(|(key, _)| keys.contains(key.as_str())) {
             let row = rows.entry((key, setting.current.origin, &setting.current.value));
-            row.or_insert_with(|| Row { key, setting, nodes: Vec::new() }).nodes.push(*id);
+            let row = row.or_insert_with(|| Row {
+                key,
+                current: &setting.current,
+                secret: setting.is_secret,
+                dynamic: !setting.is_static,
+                nodes: Vec::new(),
+            });
+            row.nodes.push(*id);
         }
     }
     let mut rows: Vec<Row<'_>> = rows.into_values().collect();
@@ -70,24 +81,12 @@ fn rows<'a>(nodes: &'a NodeSettings, keys: &BTreeSet<&str>) -> Vec<Row<'a>> {
 
 impl Row<'_> {
     fn cells(&self) -> Vec<String> {
-        let Setting { current, is_secret, is_static, .. } = self.setting;
         vec![
             self.key.to_owned(),
-            current.show(*is_secret),
-            current.origin.name().to_owned(),
-            if *is_static { "on restart" } else { "any time" }.to_owned(),
+            self.current.show(self.secret),
+            self.current.origin.name().to_owned(),
+            if self.dynamic { "any time" } else { "on restart" }.to_owned(),
             abbreviated_list(&self.nodes),
         ]
-    }
-
-    fn to_json(&self) -> Value {
-        json!({
-            "key": self.key,
-            "value": self.setting.current.value,
-            "origin": self.setting.current.origin.name(),
-            "secret": self.setting.is_secret,
-            "dynamic": !self.setting.is_static,
-            "nodes": self.nodes,
-        })
     }
 }

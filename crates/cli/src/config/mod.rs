@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     config::{
         requests,
@@ -131,8 +133,8 @@ pub(crate) async fn run(command: &BrokerConfigCommand) -> Result<(), Failure> {
 }
 
 async fn change(args: &TargetArgs, changes: Vec<Change>) -> Result<(), Failure> {
-    let flags = (args.output, args.change);
-    json_preview::run(flags, preview::SETTING_LISTS, set_unset::run(args, changes)).await
+    let run = async |preview: &mut _| set_unset::run(args, changes, preview).await;
+    json_preview::run((args.output, args.change), run).await
 }
 
 /// Parses the pairs here, because clap's error would quote a malformed one, which may be a secret.
@@ -185,11 +187,15 @@ impl NodeSettings {
     fn unknown_key(&self, key: &str) -> Failure {
         let keys = self.by_id.values().take(1).flat_map(|settings| settings.keys());
         let failure = name_suggestions::unknown("broker setting", key, keys.map(String::as_str));
-        match TopicSettings::property(key) {
-            Some(_) => failure.append_tip(&format!(
-                "It is a topic setting: `tidelog topic alter TOPIC -c {key}=VALUE`"
-            )),
-            None => failure,
+        if TopicSettings::property(key).is_some() {
+            let alter = suggest("topic alter TOPIC").words(format!("-c {key}=VALUE"));
+            return failure.append_tip(advice!["It is a topic setting: ", alter]);
+        }
+        match failure {
+            Failure::Message { tip: None, .. } => {
+                failure.tip(advice![suggest("config get --all"), " lists the settings"])
+            }
+            _ => failure,
         }
     }
 }

@@ -4,6 +4,8 @@ use std::slice;
 
 use kafka_protocol::messages::BrokerId;
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     config::{
         preview::Preview,
@@ -11,18 +13,26 @@ use tidelog_admin::{
         settings::{Change, MIN_INSYNC, Origin, Setting, Settings, check_distinct},
     },
     reassignment::snapshot::registered_brokers,
-    text::{abbreviated_list, count, printable, shell_word},
+    text::{abbreviated_list, count, printable},
 };
 use tidelog_client::Cluster;
 use tidelog_types::no_effect_settings;
 
 use super::{NodeSettings, TargetArgs, preview::print_preview};
-use crate::{cluster_connection::connect, connection_flags::for_this_cluster, output};
+use crate::{
+    cluster_connection::connect,
+    connection_flags::{self, for_this_cluster},
+    output,
+};
 
 /// A key that Apache Kafka lacks.
 const TIDELOG_KEY: &str = "admin.listener";
 
-pub(super) async fn run(args: &TargetArgs, mut changes: Vec<Change>) -> Result<(), Failure> {
+pub(super) async fn run(
+    args: &TargetArgs,
+    mut changes: Vec<Change>,
+    shown: &mut Preview,
+) -> Result<(), Failure> {
     check_distinct(&changes)?;
     let mut cluster = connect(&args.brokers).await?;
     cluster.refresh(Some(&[])).await?;
@@ -58,13 +68,17 @@ pub(super) async fn run(args: &TargetArgs, mut changes: Vec<Change>) -> Result<(
         check_minimum_changes(&affected)?;
     }
     alter(&mut cluster, &resource, &changes, Mode::ValidateOnly).await?;
-    print_preview(&preview(&affected, &resource, &changes))?;
+    *shown = preview(&affected, &resource, &changes).with_flags(&connection_flags::current());
+    print_preview(shown)?;
     if resets_minimum {
-        output::note(&for_this_cluster(&format!(
-            "all nodes share one {MIN_INSYNC}, which is reset to the value in the active \
-             controller's static configuration, or else to the default. `tidelog config get \
-             {MIN_INSYNC}` shows the result"
-        )));
+        output::note(&for_this_cluster(advice![
+            format!(
+                "all nodes share one {MIN_INSYNC}, which is reset to the value in the active \
+                 controller's static configuration, or else to the default. "
+            ),
+            suggest("config get").operand(MIN_INSYNC),
+            " shows the result"
+        ]));
     }
     let what = format!("{} of {resource}", count(changes.len() as u64, "setting"));
     if args.change.should_apply(&format!("Change {what}?"))? {
@@ -123,7 +137,8 @@ fn check_minimum_changes(nodes: &[(i32, &Settings)]) -> Result<(), Failure> {
         "{MIN_INSYNC} would keep its value: every node has the same one in its file, environment \
          or flags"
     );
-    let tip = format!("set another value with `tidelog config set {MIN_INSYNC}=N`");
+    let tip =
+        advice!["set another value with ", suggest("config set").words(format!("{MIN_INSYNC}=N"))];
     Err(Failure::new(Exit::Failed, message).tip(tip))
 }
 
@@ -162,10 +177,10 @@ fn preview(affected: &[(i32, &Settings)], resource: &Resource, changes: &[Change
                 preview.warn(&name, warning);
             }
             if settings.get(key).is_some_and(|it| it.current.origin < resource.origin()) {
-                let unset = format!("tidelog config unset {} --node {id}", shell_word(key));
+                let unset = suggest("config unset").operand(key).flag("node", id);
                 preview.warn(
                     &name,
-                    format!("the node's own value still applies; `{unset}` removes it"),
+                    advice!["the node's own value still applies; ", unset, " removes it"],
                 );
             }
         }

@@ -1,11 +1,13 @@
 //! `tidelog mirror describe`.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeSet};
 
-use serde_json::json;
+use serde::Serialize;
 use tidelog_admin::{
+    advice,
+    advice::{Advice, suggest},
     command_error::Failure,
-    mirror::{show_lag, show_ms, show_way_back},
+    mirror::{show_lag, show_ms, show_way_back, state_name},
     text::{NONE, count},
 };
 use tidelog_protocol::extensions::mirror::{
@@ -13,25 +15,46 @@ use tidelog_protocol::extensions::mirror::{
     TopicReport, TopicState,
 };
 
-use super::{DescribeArgs, call, connect, line};
+use super::{DescribeArgs, call, connect, excluded_topics, line, node_line};
 use crate::{
     common_args::Output,
+    connection_flags::for_this_cluster,
     output::{self, Align, format_table},
 };
 
 /// The most rows in a table of partitions or groups.
 const ROWS_MAX: usize = 30;
 
+const EXCLUDED_NOTE: &str = "The way back doesn't copy the topics that are `excluded`: they have \
+    gone back to the source, or --exclude has ended their way back.";
+
+#[derive(Serialize)]
+struct Mirrors<'a> {
+    mirrors: Vec<Mirror<'a>>,
+}
+
+#[derive(Serialize)]
+struct Mirror<'a> {
+    #[serde(flatten)]
+    report: &'a MirrorReport,
+    /// The promoted topics that the way back no longer copies.
+    excluded_topics: BTreeSet<&'a str>,
+}
+
 pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
     let (name, with_partitions) = (args.name.clone(), args.name.is_some());
     let request = MirrorRequest::Describe { name, with_partitions };
-    let mirrors = call(&mut connect(&args.brokers).await?, &request).await?.mirrors;
+    let reports = call(&mut connect(&args.brokers).await?, &request).await?.mirrors;
+    let mirrors =
+        reports.iter().map(|it| Mirror { report: it, excluded_topics: excluded_topics::of(it) });
+    let mirrors = Vec::from_iter(mirrors);
     if args.output == Output::Json {
-        return output::json(&json!({ "mirrors": mirrors }));
+        return output::json(&Mirrors { mirrors });
     }
     if mirrors.is_empty() {
+        let help = suggest("mirror create --help").without_flags();
         output::note(
-            "this cluster has no mirror; `tidelog mirror create --help` shows how to begin",
+            &advice!["this cluster has no mirror; ", help, " shows how to begin"].to_string(),
         );
     }
     output::text(&Vec::from_iter(mirrors.iter().map(to_text)).join("\n"))
@@ -41,10 +64,10 @@ pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
 pub(super) fn definition_text(definition: &MirrorDefinition, source_cluster_id: &str) -> String {
     let MirrorDefinition { name, pattern, exclude, copies_acls, configs } = definition;
     let acls = if *copies_acls { ", and ACLs and quotas" } else { ", but no ACLs" };
-    let mut text = line("mirror", name) + &line("source", &format!("cluster {source_cluster_id}"));
-    text += &line("copies", &format!("topics that match {pattern} with their group offsets{acls}"));
-    text.extend(exclude.iter().map(|it| line("excludes", &format!("topics that match {it}"))));
-    text.extend(configs.iter().map(|(key, value)| line("sets", &format!("{key}={value}"))));
+    let mut text = line("mirror", name) + &line("source", format!("cluster {source_cluster_id}"));
+    text += &line("copies", format!("topics that match {pattern} with their group offsets{acls}"));
+    text.extend(exclude.iter().map(|it| line("excludes", format!("topics that match {it}"))));
+    text.extend(configs.iter().map(|(key, value)| line("sets", format!("{key}={value}"))));
     text
 }
 
@@ -70,7 +93,7 @@ pub(super) fn cut_over_table(topics: &[TopicReport]) -> Option<String> {
     (!rows.is_empty()).then(|| format_table(&columns, rows))
 }
 
-fn to_text(mirror: &MirrorReport) -> String {
+fn to_text(Mirror { report: mirror, excluded_topics }: &Mirror<'_>) -> String {
     let mut text = definition_text(&mirror.definition, &mirror.source_cluster_id);
     if mirror.is_promoted && mirror.way_back.is_some() {
         text += &line("state", "promoted; it copies nothing into this cluster");
@@ -80,20 +103,28 @@ fn to_text(mirror: &MirrorReport) -> String {
             "promoted; it copies nothing, and only reports writes that still arrive at the source",
         );
     } else {
-        text += &(line("lag", &show_lag(mirror)) + &line("offsets", &round_text(mirror)));
+        text += &(line("lag", show_lag(mirror)) + &line("offsets", round_text(mirror)));
         let groups = count(mirror.group_count as u64, "group");
         text.extend(
             mirror
                 .groups_age_ms
-                .map(|_| line("groups", &format!("{groups} with offsets in these topics"))),
+                .map(|_| line("groups", format!("{groups} with offsets in these topics"))),
         );
-        text.extend(mirror.round_waits_for.iter().map(|reason| line("delayed", reason)));
+        text.extend(mirror.round_waits_for.iter().map(|reason| node_line("delayed", reason)));
     }
-    text.extend(mirror.problems.iter().map(|problem| line("problem", &problem.detail)));
-    text.extend(mirror.differences.iter().map(|it| line("differs", &it.to_string())));
+    text.extend(mirror.problems.iter().map(|problem| node_line("problem", &problem.detail)));
+    text.extend(mirror.differences.iter().map(|it| node_line("differs", it)));
     text += &way_back_text(mirror);
+    if !excluded_topics.is_empty() {
+        text += &line("note", EXCLUDED_NOTE);
+    }
     let (topics, groups) = (&mirror.topics, group_table(&mirror.groups));
-    let tables = [topic_table(topics), partition_table(topics), groups, cut_over_table(topics)];
+    let tables = [
+        topic_table(topics, excluded_topics),
+        partition_table(topics),
+        groups,
+        cut_over_table(topics),
+    ];
     text.extend(tables.iter().flatten().map(|table| format!("\n{table}")));
     text
 }
@@ -101,20 +132,21 @@ fn to_text(mirror: &MirrorReport) -> String {
 /// Formats the state of a mirror's way back, if it has one.
 pub(super) fn way_back_text(mirror: &MirrorReport) -> String {
     let Some(way_back) = &mirror.way_back else { return String::new() };
-    let mut text = line("way back", &show_way_back(way_back));
+    let mut text = line("way back", show_way_back(way_back));
     if let Some(report) = way_back.current_report() {
         let age = show_ms(report.round_age_ms);
-        text += &line("", &format!("the group offsets at the source are {age} old"));
-        text.extend(report.round_waits_for.iter().map(|reason| line("delayed", reason)));
-        text.extend(report.differences.iter().map(|it| line("differs", &it.to_string())));
+        text += &line("", format!("the group offsets at the source are {age} old"));
+        text.extend(report.round_waits_for.iter().map(|reason| node_line("delayed", reason)));
+        text.extend(report.differences.iter().map(|it| node_line("differs", it)));
     }
     for problem in way_back.problems(&mirror.definition.name) {
-        text += &line("problem", &format!("the way back is broken: {}", problem.detail));
+        text +=
+            &line("problem", advice!["the way back is broken: ", Advice::of_node(&problem.detail)]);
     }
     text
 }
 
-fn topic_table(topics: &[TopicReport]) -> Option<String> {
+fn topic_table(topics: &[TopicReport], excluded: &BTreeSet<&str>) -> Option<String> {
     let columns = [
         ("topic", Align::Left),
         ("state", Align::Left),
@@ -125,13 +157,12 @@ fn topic_table(topics: &[TopicReport]) -> Option<String> {
     let row = |topic: &TopicReport| {
         let lag = [topic.lag_records.to_string(), show_ms(topic.lag_ms)];
         let no_lag = [NONE, NONE].map(str::to_owned);
-        let (state, [records, time]) = match topic.state {
-            TopicState::Copying => ("copying", lag),
-            TopicState::Unverified => ("unverified", lag),
-            TopicState::Stopped => ("stopped", lag),
-            TopicState::Promoting => ("promoting", no_lag),
-            TopicState::Promoted => ("promoted", no_lag),
+        let [records, time] = match topic.state {
+            TopicState::Copying | TopicState::Unverified | TopicState::Stopped => lag,
+            TopicState::Promoting | TopicState::Promoted => no_lag,
         };
+        let is_excluded = excluded.contains(topic.name.as_str());
+        let state = if is_excluded { "excluded" } else { state_name(topic.state) };
         vec![topic.name.clone(), state.to_owned(), topic.partition_count.to_string(), records, time]
     };
     (!topics.is_empty()).then(|| format_table(&columns, topics.iter().map(row)))
@@ -202,7 +233,7 @@ fn partition_table(topics: &[TopicReport]) -> Option<String> {
             offset(it.end_offset),
             offset(it.source_end_offset),
             it.open_transactions.to_string(),
-            it.problem.as_deref().unwrap_or(no_problem).to_owned(),
+            for_this_cluster(Advice::of_node(it.problem.as_deref().unwrap_or(no_problem))),
         ]
     });
     let more = more_rows(notable.len(), "more partition");

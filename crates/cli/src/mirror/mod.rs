@@ -2,6 +2,7 @@
 
 mod definition;
 mod describe;
+mod excluded_topics;
 mod promote;
 mod verify;
 mod way_back;
@@ -10,11 +11,12 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
 use tidelog_admin::{
+    advice::{Advice, SuggestedCommand, suggest},
     cluster_facts::require_supported,
     command_error::{Exit, Failure},
     config::units::parse_setting,
     mirror::{failure_context, send},
-    text::{printable, shell_operand},
+    text::printable,
 };
 use tidelog_client::Cluster;
 use tidelog_protocol::extensions::mirror::{MirrorReport, MirrorRequest, MirrorResponse};
@@ -22,9 +24,9 @@ use tidelog_protocol::extensions::mirror::{MirrorReport, MirrorRequest, MirrorRe
 use crate::{
     cluster_connection,
     common_args::{BrokerArgs, Output},
+    connection_flags::for_this_cluster,
     json_preview,
     prompt::ChangeArgs,
-    status::render::with_connection_flags,
 };
 
 /// The delay between two polls.
@@ -253,15 +255,18 @@ pub(crate) async fn run(command: &MirrorCommand) -> Result<(), Failure> {
     match command {
         MirrorCommand::Check(_) => unreachable!("the server runs `mirror check`"),
         MirrorCommand::Create(args) => {
-            json_preview::run((args.output, args.change), &[], definition::create(args)).await
+            let run = async |shown: &mut _| definition::create(args, shown).await;
+            json_preview::run((args.output, args.change), run).await
         }
         MirrorCommand::Alter(args) => {
-            json_preview::run((args.output, args.change), &[], definition::alter(args)).await
+            let run = async |shown: &mut _| definition::alter(args, shown).await;
+            json_preview::run((args.output, args.change), run).await
         }
         MirrorCommand::Describe(args) => describe::run(args).await,
         MirrorCommand::Verify(args) => verify::run(args).await,
         MirrorCommand::Promote(args) => {
-            json_preview::run((args.output, args.change), &[], promote::run(args)).await
+            let run = async |shown: &mut _| promote::run(args, shown).await;
+            json_preview::run((args.output, args.change), run).await
         }
         MirrorCommand::CopyBack(args) => way_back::copy_back(args).await,
         MirrorCommand::GoBack(args) => way_back::go_back(args).await,
@@ -314,12 +319,16 @@ fn required<T>(field: Option<T>) -> Result<T, Failure> {
 }
 
 /// Formats one line of a preview or a description.
-fn line(label: &str, text: &str) -> String {
-    format!("{label:10}{}\n", printable(text))
+fn line(label: &str, text: impl Into<Advice>) -> String {
+    format!("{label:10}{}\n", printable(&for_this_cluster(text)))
 }
 
-/// Formats a subcommand for this mirror, so that it reaches the same cluster.
-fn suggestion(subcommand: &str, name: &str, brokers: &BrokerArgs) -> String {
-    let command = format!("tidelog mirror {subcommand} {}", shell_operand(name));
-    format!("`{}`", with_connection_flags(&command, brokers))
+/// Formats a line whose text a node or a copier has written.
+fn node_line(label: &str, text: &(impl ToString + ?Sized)) -> String {
+    line(label, Advice::of_node(&text.to_string()))
+}
+
+/// Suggests a subcommand for this mirror.
+fn suggestion(subcommand: &str, name: &str) -> SuggestedCommand {
+    suggest("mirror").words(subcommand).operand(name)
 }

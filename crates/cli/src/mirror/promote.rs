@@ -5,8 +5,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use serde_json::json;
+use serde::Serialize;
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     mirror::show_ms,
     text::{abbreviated_list, count, shell_flag},
@@ -21,9 +23,9 @@ use super::{
     POLL_DELAY, PromoteArgs, call, connect,
     definition::groups_text,
     describe::{cut_over_table, round_text},
-    describe_one, is_transient, line, required, suggestion,
+    describe_one, is_transient, line, node_line, required, suggestion,
 };
-use crate::{common_args::BrokerArgs, json_preview, output, progress_display::ProgressDisplay};
+use crate::{common_args::BrokerArgs, output, progress_display::ProgressDisplay};
 
 /// The controller may take 25 s. A request that was given up earlier could still take effect.
 const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(30);
@@ -32,8 +34,6 @@ const FENCE_WARNING: &str = "\
 warning   If the source has allow.everyone.if.no.acl.found=true, a topic's first ACL
           locks out all other users, including the mirror's user. Before you add
           this ACL, allow those users to read the topic.
-warning   This ACL also denies `tidelog mirror copy-back`. To keep a way back, make its
-          user a super user at the source, or deny each producer by name instead.
 ";
 
 const CONSUMER_NOTE: &str = "\
@@ -44,7 +44,6 @@ note      This command can't see a consumer without a group, such as Spark's or 
 const REGISTRY_WARNING: &str = "\
 warning   _schemas lacks a compatibility level that is set in the schema registry's
           properties file; Tidelog's registry then uses BACKWARD. Before you move
-          to it, run `tidelog schema compare URL` with the old registry's URL.
 ";
 
 const FORCE_WARNING: &str = "\
@@ -58,31 +57,44 @@ warning   Records that are not copied yet will be missing.
           retention.bytes and compaction delete records at once.
 ";
 
-pub(super) async fn run(args: &PromoteArgs) -> Result<(), Failure> {
+/// What the promotion would do, and later what it has done.
+#[derive(Serialize)]
+pub(super) struct PromotionPreview {
+    topics: Vec<TopicReport>,
+    waits_for: Option<String>,
+    groups: Vec<String>,
+    moved_groups: Vec<String>,
+    round_age_ms: Option<u64>,
+    fence_command: Option<String>,
+}
+
+pub(super) async fn run(
+    args: &PromoteArgs,
+    shown: &mut Option<PromotionPreview>,
+) -> Result<(), Failure> {
     let timeout = args.brokers.timeout.max(RESPONSE_TIMEOUT_MIN);
     let mut cluster = connect(&BrokerArgs { timeout, ..args.brokers.clone() }).await?;
     let planned = required(call(&mut cluster, &request(args, true)).await?.promotion)?;
     let mirror = describe_selected(&mut cluster, &args.name, &planned).await?;
-    json_preview::add(|| {
-        json!({
-            "topics": mirror.topics,
-            "waits_for": planned.waits_for,
-            "groups": planned.groups,
-            "moved_groups": planned.moved_groups,
-            "round_age_ms": mirror.round_age_ms,
-            "fence_command": fence_command(&planned.topics),
-        })
+    let shown = shown.insert(PromotionPreview {
+        topics: mirror.topics.clone(),
+        waits_for: planned.waits_for.clone(),
+        groups: planned.groups.clone(),
+        moved_groups: planned.moved_groups.clone(),
+        round_age_ms: mirror.round_age_ms,
+        fence_command: fence_command(&planned.topics),
     });
     output::text(&preview(args, &planned, &mirror))?;
     if !args.change.should_apply("Promote? That can't be undone.")? {
         return Ok(());
     }
     let begun = begin(&mut cluster, args).await?;
-    json_preview::add(|| json!({ "waits_for": null, "moved_groups": begun.moved_groups }));
+    shown.waits_for = None;
+    shown.moved_groups.clone_from(&begun.moved_groups);
     let mirror = follow(&mut cluster, &args.name, &begun, timeout).await.map_err(|failure| {
         failure.append_tip("The promotion finishes by itself; run the command again to follow it")
     })?;
-    json_preview::add(|| json!({ "topics": mirror.topics }));
+    shown.topics.clone_from(&mirror.topics);
     output::text(&result_text(args, &begun, &mirror))
 }
 
@@ -148,9 +160,11 @@ async fn follow(
         }
         if began_at.elapsed() >= timeout {
             let text = format!("these topics are not writable yet: {}", abbreviated_list(&left));
-            return Err(Failure::new(Exit::Unavailable, text).tip(
-                "each partition needs a leader and enough in-sync replicas; see `tidelog status`.",
-            ));
+            return Err(Failure::new(Exit::Unavailable, text).tip(advice![
+                "each partition needs a leader and enough in-sync replicas; see ",
+                suggest("status"),
+                "."
+            ]));
         }
         let total = mirror.topics.len() as u64;
         let done = total - left.len() as u64;
@@ -162,8 +176,8 @@ async fn follow(
 fn preview(args: &PromoteArgs, promotion: &Promotion, mirror: &MirrorReport) -> String {
     let topics = count(promotion.topics.len() as u64, "topic");
     let mut text = line("mirror", &args.name);
-    text += &line("promotes", &format!("{topics}: {}", abbreviated_list(&promotion.topics)));
-    text.extend(mirror.groups_age_ms.map(|_| line("with", &groups_text(&promotion.groups))));
+    text += &line("promotes", format!("{topics}: {}", abbreviated_list(&promotion.topics)));
+    text.extend(mirror.groups_age_ms.map(|_| line("with", groups_text(&promotion.groups))));
     text += &line(
         "note",
         match (&args.topics, mirror.definition.copies_acls) {
@@ -173,18 +187,22 @@ fn preview(args: &PromoteArgs, promotion: &Promotion, mirror: &MirrorReport) -> 
         },
     );
     text += CONSUMER_NOTE;
-    text.extend(mirror.differences.iter().map(|it| line("differs", &it.to_string())));
+    text.extend(mirror.differences.iter().map(|it| node_line("differs", it)));
     if !promotion.moved_groups.is_empty() {
         let groups = abbreviated_list(&promotion.moved_groups);
         text += &line(
             "note",
-            &format!(
+            format!(
                 "These groups already consume in this cluster, and keep their offsets: {groups}"
             ),
         );
     }
-    text.extend(promotion.topics.iter().any(|it| it == "_schemas").then_some(REGISTRY_WARNING));
-    text.extend(promotion.waits_for.iter().map(|reason| line("not ready", reason)));
+    if promotion.topics.iter().any(|it| it == "_schemas") {
+        let compare = suggest("schema compare URL");
+        text += REGISTRY_WARNING;
+        text += &line("", advice!["to it, run ", compare, " with the old registry's URL."]);
+    }
+    text.extend(promotion.waits_for.iter().map(|reason| node_line("not ready", reason)));
     if args.force {
         text += &losses(mirror);
         text += FORCE_WARNING;
@@ -192,6 +210,11 @@ fn preview(args: &PromoteArgs, promotion: &Promotion, mirror: &MirrorReport) -> 
     if let Some(command) = fence_command(&promotion.topics) {
         text += &line("fence", "A promotion doesn't stop the source's producers. This ACL does:");
         text += &(line("", &command) + FENCE_WARNING);
+        let copy_back = suggest("mirror copy-back").without_flags();
+        let denies = advice!["This ACL also denies ", copy_back, ". To keep a way back, make its"];
+        text += &line("warning", denies);
+        text +=
+            &line("", "user a super user at the source, or deny each producer by name instead.");
     }
     text
 }
@@ -201,12 +224,12 @@ fn losses(mirror: &MirrorReport) -> String {
     let records = mirror.topics.iter().fold(0, |sum, it| it.lag_records.saturating_add(sum));
     let time = show_ms(mirror.topics.iter().map(|topic| topic.lag_ms).max().unwrap_or(0));
     let mut text =
-        line("lag", &format!("at least {}; last caught up {time} ago", count(records, "record")));
-    text += &line("offsets", &round_text(mirror));
+        line("lag", format!("at least {}; last caught up {time} ago", count(records, "record")));
+    text += &line("offsets", round_text(mirror));
     let open = Vec::from_iter(mirror.topics.iter().flat_map(open_transactions));
     text + &match open.is_empty() {
         true => line("aborts", "no open transaction"),
-        false => line("aborts", &format!("the open transactions: {}", abbreviated_list(&open))),
+        false => line("aborts", format!("the open transactions: {}", abbreviated_list(&open))),
     }
 }
 
@@ -230,17 +253,17 @@ fn result_text(args: &PromoteArgs, promotion: &Promotion, mirror: &MirrorReport)
     }
     text += &line("next", "restart the topics' producers and consumers against this cluster");
     if mirror.way_back.as_ref().and_then(WayBack::current_report).is_none() {
-        let copy_back = suggestion("copy-back", &args.name, &args.brokers);
-        text += &line("", &format!("to keep a way back to the source, keep {copy_back} running"));
+        let copy_back = suggestion("copy-back", &args.name);
+        text +=
+            &line("", advice!["to keep a way back to the source, keep ", copy_back, " running"]);
     }
     if mirror.is_promoted {
-        let [verify, delete] =
-            ["verify", "delete"].map(|it| suggestion(it, &args.name, &args.brokers));
+        let [verify, delete] = ["verify", "delete"].map(|it| suggestion(it, &args.name));
         text += &line(
             "then",
-            &format!("to stay here, run {verify} once no producer can write to the source"),
+            advice!["to stay here, run ", verify, " once no producer can write to the source"],
         );
-        text += &line("", &format!("if that succeeds, or the source is lost, run {delete}"));
+        text += &line("", advice!["if that succeeds, or the source is lost, run ", delete]);
     }
     text
 }

@@ -5,7 +5,7 @@ use std::{
     time::Instant,
 };
 
-use serde_json::json;
+use serde::Serialize;
 use tidelog_admin::{
     command_error::{Exit, Failure},
     text::{abbreviated_list, bytes, count, printable},
@@ -18,12 +18,21 @@ use tidelog_protocol::extensions::mirror::{
 use tokio::time::sleep;
 
 use super::{
-    POLL_DELAY, VerifyArgs, call, connect, definition::groups_text, describe_one, line, required,
+    POLL_DELAY, VerifyArgs, call, connect, definition::groups_text, describe_one, line, node_line,
+    required,
 };
 use crate::{common_args::Output, output, progress_display::ProgressDisplay};
 
 /// The most differences and failures that the message names.
 const NAMED_MAX: usize = 20;
+
+/// The result of a comparison. That of one group has no records.
+#[derive(Serialize)]
+struct Comparison<'a> {
+    #[serde(flatten)]
+    records: Option<&'a Verification>,
+    groups: &'a [GroupReport],
+}
 
 pub(super) async fn run(args: &VerifyArgs) -> Result<(), Failure> {
     let (mut cluster, began_at) = (connect(&args.brokers).await?, Instant::now());
@@ -59,9 +68,7 @@ pub(super) async fn run(args: &VerifyArgs) -> Result<(), Failure> {
         && result.failures.is_empty();
     match args.output {
         Output::Json => {
-            let mut json = json!(result);
-            json["groups"] = json!(mirror.groups);
-            output::json(&json)?;
+            output::json(&Comparison { records: Some(&result), groups: &mirror.groups })?
         }
         Output::Table if is_equal => output::text(&equal_text(&args.name, &result, &mirror))?,
         Output::Table => {}
@@ -127,7 +134,7 @@ async fn await_group(cluster: &mut Cluster, args: &VerifyArgs, group: &str) -> R
     let (mut mirror, late) = wait(cluster, args, waits_for).await?;
     mirror.groups.retain(|it| it.group == group);
     if args.output == Output::Json {
-        output::json(&json!({ "groups": mirror.groups }))?;
+        output::json(&Comparison { records: None, groups: &mirror.groups })?;
     }
     let conflict = mirror.groups.iter().find(|it| it.state == GroupState::Conflict);
     let unknown = "the group has no offsets in a topic that the mirror still copies, or the \
@@ -215,7 +222,7 @@ fn equal_text(name: &str, result: &Verification, mirror: &MirrorReport) -> Strin
     ] {
         text.extend(groups.map(|groups| line(label, &groups)));
     }
-    text.extend(mirror.differences.iter().map(|it| line("differs", &it.to_string())));
+    text.extend(mirror.differences.iter().map(|it| node_line("differs", it)));
     text
 }
 

@@ -1,14 +1,17 @@
 //! `tidelog topic alter`: changes the settings, partition count and replication factor of topics.
 
+use serde::Serialize;
 use tidelog_admin::{
     command_error::Failure,
     config::{
+        preview::Preview,
         requests::Mode,
         settings::{Change, check_distinct},
     },
     text::count,
     topic::{
         alter::{TargetCounts, plan},
+        counts::replication_factor,
         schemas_topic::require_force,
     },
 };
@@ -19,26 +22,35 @@ use crate::{
     cluster_connection::connect,
     config::preview::print_preview,
     output,
-    reassignment::{change_replication_factor, execute::ExitNote},
+    reassignment::{MovePreview, change_replication_factor, execute::ExitNote},
 };
 
 const STILL_PENDING: &str =
     "the topic settings and partitions are unchanged; repeat the command to change them";
 
-pub(super) async fn run(args: &AlterArgs) -> Result<(), Failure> {
+#[derive(Default, Serialize)]
+pub(super) struct AlterPreview {
+    #[serde(flatten)]
+    settings: Preview,
+    #[serde(flatten)]
+    moves: MovePreview,
+}
+
+pub(super) async fn run(args: &AlterArgs, preview: &mut AlterPreview) -> Result<(), Failure> {
     let set = args.config.iter().map(|(key, value)| Change::set(key, value));
     let changes: Vec<Change> = set.chain(args.unset.iter().map(|key| Change::unset(key))).collect();
     check_distinct(&changes)?;
     let mut cluster = connect(&args.brokers).await?;
     let topics = select_topics(&mut cluster, args).await?;
-    let counts =
-        TargetCounts { partitions: args.partitions, replicas: args.replicas, is_for_all: args.all };
+    let replicas = replication_factor(&mut cluster, args.replicas).await?.map(i16::unsigned_abs);
+    let counts = TargetCounts { partitions: args.partitions, replicas, is_for_all: args.all };
     let mut plan = plan(&mut cluster, counts, &topics, &changes).await?;
     require_force(plan.schemas_risk.take(), args.force)?;
     plan.send(&mut cluster, Mode::ValidateOnly).await?;
+    preview.settings = plan.preview.clone();
     print_preview(&plan.preview)?;
     let what = count(plan.topics, "topic");
-    let is_confirmed = match args.replicas {
+    let is_confirmed = match replicas {
         None if plan.topics == 0 => return output::text("nothing to change\n"),
         None => args.change.should_apply(&format!("Change {what}?"))?,
         Some(factor) => {
@@ -48,8 +60,10 @@ pub(super) async fn run(args: &AlterArgs) -> Result<(), Failure> {
             // Replicas come first: writes would fail if min.insync.replicas rose while the new
             // replicas are still copying.
             let (factor, reassign) = (factor.into(), &args.reassign);
+            let moves = &mut preview.moves;
             let pending = is_confirmed.then(|| ExitNote::new(STILL_PENDING));
-            change_replication_factor(&mut cluster, &topics, factor, reassign, args.change).await?;
+            change_replication_factor(&mut cluster, &topics, factor, reassign, args.change, moves)
+                .await?;
             pending.into_iter().for_each(ExitNote::dismiss);
             is_confirmed
         }

@@ -1,12 +1,16 @@
 //! `tidelog topic create` and `tidelog topic delete`.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use tidelog_admin::{
     command_error::{Exit, Failure},
-    text::{NONE, count, printable},
+    config::settings::check_one_value_each,
+    figure::Figure,
+    text::{count, printable},
     topic::{
-        create_delete::{
-            create_one, delete_one, deletion_warning, describe_records, record_counts,
-        },
+        counts::replication_factor,
+        create_delete::{self, Created, RecordCount, deletion_warning, record_counts},
+        describe::topic_ids,
         listed,
         schemas_topic::{SchemasTopic, require_force},
     },
@@ -21,40 +25,44 @@ use crate::{
     backup::{cancel, deletion::Coverage},
     cluster_connection::connect,
     connection_flags::for_this_cluster,
-    ignored_inputs::warn_of_repeated_keys,
     output::{self, Align},
     prompt::confirm,
 };
 
 pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
     args.topics.iter().skip(1).try_for_each(|name| check_further_name(name))?;
-    warn_of_repeated_keys(&args.config);
+    check_one_value_each(&args.config)?;
     let mut cluster = connect(&args.brokers).await?;
     let configs: Vec<(&str, &str)> =
         args.config.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
-    for name in &args.topics {
-        let new = NewTopic {
-            name,
-            partitions: args.partitions.unwrap_or(-1),
-            replication_factor: args.replication_factor.unwrap_or(-1),
-            configs: &configs,
+    let factor = replication_factor(&mut cluster, args.replication_factor).await?;
+    let names = distinct(&args.topics);
+    let topics = Vec::from_iter(names.iter().map(|name| NewTopic {
+        name,
+        partitions: args.partitions.unwrap_or(-1),
+        replication_factor: factor.unwrap_or(-1),
+        configs: &configs,
+    }));
+    let print = |Created { name, is_new, partitions, replicas }: Created<'_>| {
+        let what = if is_new { "created topic" } else { "found existing topic" };
+        let partitions = count(partitions as u64, "partition");
+        let replicas = match factor {
+            Some(_) => format!(" and {}", count(replicas as u64, "replica")),
+            None => String::new(),
         };
-        let created = create_one(&mut cluster, &new, args.if_not_exists).await?;
-        let partitions = count(cluster.partitions(name).len() as u64, "partition");
-        let what = if created { "created topic" } else { "found existing topic" };
-        let replicas = match cluster.topic(name).and_then(|topic| topic.partitions.first()) {
-            Some(first) if args.replication_factor.is_some() => {
-                format!(" and {}", count(first.replica_nodes.len() as u64, "replica"))
-            }
-            _ => String::new(),
-        };
-        output::text(&format!("{what} {name} with {partitions}{replicas}\n"))?;
-    }
-    Ok(())
+        output::text(&format!("{what} {name} with {partitions}{replicas}\n"))
+    };
+    create_delete::create(&mut cluster, &topics, args.if_not_exists, print).await
+}
+
+/// Keeps the first of equal names. Brokers refuse a request that names a topic twice.
+fn distinct(names: &[String]) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    names.iter().filter(|name| seen.insert(*name)).cloned().collect()
 }
 
 /// Checks an operand after the first, which may be a value that lacks its flag. The broker would
-/// reject it only after it has created the topics before it.
+/// reject it only after it has created the other topics.
 fn check_further_name(name: &str) -> Result<(), Failure> {
     let is_legal = |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter);
     if name.is_empty() || !name.chars().all(is_legal) {
@@ -83,19 +91,21 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
     let topics = match patterns {
         Some(patterns) => matching(&mut cluster, &patterns, &schemas).await?,
         None => match cluster.find_topics(&args.topics).await {
-            Ok(()) => args.topics.clone(),
+            Ok(()) => distinct(&args.topics),
             Err(error) => return cancel_restore(&cluster, args, error.into()).await,
         },
     };
     require_force(topics.iter().find_map(|name| schemas.risk(name)), args.force)?;
-    let mut ids = Vec::new();
-    for name in topics.iter().filter(|_| !args.change.yes) {
-        ids.push(cluster.topic_id(name, None).await?);
-    }
+    let ids = match args.change.yes {
+        true => BTreeMap::new(),
+        false => topic_ids(&cluster, &topics).await?,
+    };
     if args.regex || args.change.dry_run {
         print_preview(&mut cluster, &topics).await?;
     }
-    topics.iter().filter_map(|name| deletion_warning(name)).for_each(|text| output::note(&text));
+    for warning in topics.iter().filter_map(|name| deletion_warning(name)) {
+        output::note(&for_this_cluster(warning));
+    }
     if args.change.dry_run {
         output::note("dry run: nothing is deleted");
         return Ok(());
@@ -111,25 +121,24 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
         if args.change.yes || is_confirmed && warnings.is_empty() {
             break;
         }
-        let records = describe_records(&mut cluster, &topics).await;
+        let records = RecordCount::query(&mut cluster, &topics).await.words();
         let what = if args.regex { count(topics.len() as u64, "topic") } else { topics.join(", ") };
         confirm(&format!("Delete {what} with {records}?"), "nothing is deleted")?;
         (cluster, is_confirmed) = (connect(&args.brokers).await?, true);
     }
-    for (name, id) in topics.iter().zip(ids) {
-        if cluster.topic_id(name, None).await?.is_some_and(|now| Some(now) != id) {
+    if !args.change.yes {
+        let now = topic_ids(&cluster, &topics).await?;
+        if let Some((name, _)) = now.iter().find(|(name, id)| ids.get(*name) != Some(*id)) {
             let text = format!("topic {name} was created again meanwhile, so nothing is deleted");
             return Err(Failure::new(Exit::Failed, text).tip("run the command again"));
         }
     }
-    for name in &topics {
-        delete_one(&mut cluster, name).await?;
+    let print = |name: &str| {
         output::text(&format!("deleted topic {name}\n"))?;
-        if let Some(coverage) = &coverage {
-            output::text(&format!("{}\n", for_this_cluster(&coverage.note(name))))?;
-        }
-    }
-    Ok(())
+        let Some(coverage) = &coverage else { return Ok(()) };
+        output::text(&format!("{}\n", for_this_cluster(coverage.note(name))))
+    };
+    create_delete::delete(&mut cluster, &topics, print).await
 }
 
 /// Returns the topics that match, without internal ones and the registry's. Fails if there is none.
@@ -151,8 +160,8 @@ async fn matching(
 async fn print_preview(cluster: &mut Cluster, topics: &[String]) -> Result<(), Failure> {
     let records = record_counts(cluster, topics).await;
     let columns = [("topic", Align::Left), ("partitions", Align::Right), ("records", Align::Right)];
-    let row = |(name, records): (&String, Option<i64>)| {
-        let records = records.map_or(NONE.to_owned(), |it| it.to_string());
+    let row = |(name, records): (&String, Figure<i64>)| {
+        let records = records.cell(|records| records);
         vec![name.clone(), cluster.partitions(name).len().to_string(), records]
     };
     output::table(&columns, topics.iter().zip(records).map(row))

@@ -1,11 +1,11 @@
 //! `tidelog topic describe`: a topic's partitions, their offsets and sizes, and its overrides.
 
-use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
 use tidelog_admin::{
     command_error::Failure,
+    figure::Figure,
     offset_argument::local_time,
     text::{self, NONE, count, printable},
-    topic::describe::{LogFacts, TopicDescription, leader},
+    topic::describe::{PartitionDescription, TopicDescription, describe},
 };
 
 use super::DescribeArgs;
@@ -17,16 +17,12 @@ use crate::{
 
 pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
-    let logs = LogFacts::fetch(&mut cluster, &args.topics).await?;
-    if logs.dirs.is_refused {
+    let described = describe(&mut cluster, &args.topics).await?;
+    if described.iter().any(|topic| topic.size.bytes == Figure::Hidden) {
         output::note("the sizes are left out: this user lacks Describe on the cluster");
     }
-    let mut described = Vec::new();
-    for name in &args.topics {
-        described.push(logs.describe(&cluster, name).await?);
-    }
     match args.output {
-        Output::Json => output::json(&described.iter().map(TopicDescription::to_json).collect()),
+        Output::Json => output::json(&described),
         Output::Table => {
             let texts: Vec<String> = described.iter().map(to_text).collect();
             output::text(&texts.join("\n"))
@@ -34,12 +30,12 @@ pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
     }
 }
 
-fn list(nodes: &[kafka_protocol::messages::BrokerId]) -> String {
-    nodes.iter().map(|node| node.0.to_string()).collect::<Vec<_>>().join(",")
+fn list(nodes: &[i32]) -> String {
+    Vec::from_iter(nodes.iter().map(i32::to_string)).join(",")
 }
 
-fn to_text(topic: &TopicDescription<'_>) -> String {
-    let is_tiered = topic.partitions.iter().any(|partition| topic.remote_log(partition).is_some());
+fn to_text(topic: &TopicDescription) -> String {
+    let is_tiered = topic.size.is_tiered();
     let mut columns = vec![
         ("partition", Align::Right),
         ("leader", Align::Right),
@@ -51,32 +47,31 @@ fn to_text(topic: &TopicDescription<'_>) -> String {
     let sizes: &[&str] =
         if is_tiered { &["local start", "local size", "remote size"] } else { &["size"] };
     columns.extend(sizes.iter().map(|label| (*label, Align::Right)));
-    let row = |partition: &&MetadataResponsePartition| {
-        let (start, end) = topic.offset_range(partition);
+    let row = |partition: &PartitionDescription| {
         let shown = |number: Option<i64>| number.map_or(NONE.to_owned(), |n| n.to_string());
-        let size = |bytes: Option<u64>| bytes.map_or(NONE.to_owned(), text::bytes);
-        let remote = topic.remote_log(partition);
         let mut cells = vec![
-            partition.partition_index.to_string(),
-            leader(partition).map_or(NONE.to_owned(), |leader| leader.to_string()),
-            list(&partition.replica_nodes),
-            list(&partition.isr_nodes),
-            shown(start),
-            shown(end),
+            partition.partition.to_string(),
+            shown(partition.leader.map(i64::from)),
+            list(&partition.replicas),
+            list(&partition.in_sync),
+            shown(partition.start),
+            shown(partition.end),
         ];
-        cells.extend(is_tiered.then(|| shown(remote.map(|log| log.local_start.0))));
-        cells.push(size(topic.bytes(partition)));
-        cells.extend(is_tiered.then(|| size(remote.map(|log| log.remote_bytes))));
+        cells.extend(is_tiered.then(|| shown(partition.local_start)));
+        cells.push(partition.size.bytes.cell(text::bytes));
+        cells.extend(is_tiered.then(|| partition.size.remote_bytes.cell(text::bytes)));
         cells
     };
-    let mut text = format!("{}: {}", topic.name, count(topic.partitions.len() as u64, "partition"));
-    if let Some(bytes) = topic.total_bytes() {
-        text += &format!(", {}{}", text::bytes(bytes), if is_tiered { " local" } else { "" });
+    let partitions = count(topic.partitions.len() as u64, "partition");
+    let mut text = format!("{}: {partitions}", topic.topic);
+    if topic.size.bytes.lower_bound().is_some() {
+        let place = if is_tiered { " local" } else { "" };
+        text += &format!(", {}{place}", topic.size.bytes.cell(text::bytes));
     }
-    if let Some(bytes) = topic.total_remote_bytes() {
-        text += &format!(", {} remote", text::bytes(bytes));
+    if is_tiered {
+        text += &format!(", {} remote", topic.size.remote_bytes.cell(text::bytes));
     }
-    for (key, value) in &topic.configs {
+    for (key, value) in &topic.config {
         text += &format!(", {key}={value}");
     }
     let spared = topic.spared_until_ms.map(local_time).map(|until| {

@@ -3,14 +3,23 @@
 use std::cmp::Reverse;
 
 use clap::ValueEnum;
-use serde_json::Value;
+use serde::Serialize;
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::Failure,
+    figure::Figure,
     group::by_topic::GroupsByTopic,
-    log_dirs::{self, LogDirs},
+    log_dirs,
     text::{NONE, abbreviated_list, bytes, count, printable, shell_word},
-    topic::{ListedTopic, last_write::LastWrites, listed},
+    topic::{
+        TopicRow,
+        last_write::{LastWrite, LastWrites},
+        listed,
+        retention::{self, Retention},
+    },
 };
+use tidelog_client::Cluster;
 
 use super::{
     ListArgs,
@@ -19,6 +28,7 @@ use super::{
 use crate::{
     cluster_connection::connect,
     common_args::Output,
+    connection_flags::for_this_cluster,
     output::{self, Align},
 };
 
@@ -48,10 +58,23 @@ pub enum TopicOrder {
     Groups,
 }
 
-/// What `--long` adds to the list.
-struct TopicUsage {
-    writes: LastWrites,
-    groups: GroupsByTopic,
+#[derive(Serialize)]
+struct ListedTopic {
+    #[serde(flatten)]
+    row: TopicRow,
+    #[serde(flatten)]
+    usage: Option<Usage>,
+}
+
+/// What `--long` adds to a topic.
+#[derive(Serialize)]
+struct Usage {
+    #[serde(flatten)]
+    last_write: LastWrite,
+    groups: Vec<String>,
+    groups_complete: bool,
+    /// `None` if the user may not describe the settings.
+    retention: Option<Retention>,
 }
 
 pub(super) async fn run(args: &ListArgs) -> Result<(), Failure> {
@@ -67,123 +90,120 @@ pub(super) async fn run(args: &ListArgs) -> Result<(), Failure> {
         None => cluster.refresh(None).await?,
     }
     let log_dirs = log_dirs::describe(&mut cluster, names).await;
-    let select = |topics: &mut Vec<ListedTopic<'_>>| {
-        topics.dedup_by_key(|topic| topic.name);
-        topics.retain(|topic| patterns.as_ref().is_none_or(|it| it.matches(topic.name)));
-    };
-    let includes_internal = args.internal || names.is_some();
-    let mut usage = None;
-    if let Some(mut groups) = groups {
-        if log_dirs.is_refused {
-            groups.gaps.push("this user sees only the groups that it may describe".to_owned());
-        }
-        let mut topics = listed(&cluster, includes_internal);
-        select(&mut topics);
-        let names = Vec::from_iter(topics.iter().map(|topic| topic.name.to_owned()));
-        usage = Some(TopicUsage { writes: LastWrites::query(&mut cluster, &names).await, groups });
-    }
-    let mut topics = listed(&cluster, includes_internal);
-    select(&mut topics);
-    sort(&mut topics, args.sort, &log_dirs, usage.as_ref());
+    let mut selected = listed(&cluster, args.internal || names.is_some());
+    selected.retain(|topic| patterns.as_ref().is_none_or(|it| it.matches(topic.name)));
+    let rows = selected.into_iter().map(|topic| topic.row(&log_dirs));
+    let mut topics = Vec::from_iter(rows.map(|row| ListedTopic { row, usage: None }));
     if is_long || args.sort == TopicOrder::Size {
-        note_gaps(&topics, &log_dirs, usage.as_ref());
+        note_missing_sizes(&topics, log_dirs.is_refused);
     }
+    if let Some(groups) = groups {
+        add_usage(&mut cluster, &mut topics, groups, !log_dirs.is_refused).await?;
+    }
+    sort(&mut topics, args.sort);
     if args.output == Output::Json {
-        let rows = topics.iter().map(|topic| to_json(topic, &log_dirs, usage.as_ref()));
-        return output::json(&rows.collect());
+        return output::json(&topics);
     }
     if topics.is_empty() {
-        let none = "no topic yet that this user may see; `tidelog topic create NAME` creates one";
-        let no_match = format!("no topic matches; {PATTERN_TIP}");
-        output::note(if args.regex { &no_match } else { none });
+        output::note(&for_this_cluster(match args.regex {
+            true => advice!["no topic matches; ", PATTERN_TIP],
+            false => advice![
+                "no topic yet that this user may see; ",
+                suggest("topic create NAME"),
+                " creates one"
+            ],
+        }));
         return Ok(());
     }
-    print_table(&topics, &log_dirs, usage.as_ref())
-}
-
-/// Sorts topics that are in the order of their names. Equal ones keep that order.
-fn sort(
-    topics: &mut [ListedTopic<'_>],
-    order: TopicOrder,
-    log_dirs: &LogDirs,
-    usage: Option<&TopicUsage>,
-) {
-    match (order, usage) {
-        (TopicOrder::Size, _) => topics.sort_by_cached_key(|topic| Reverse(topic.bytes(log_dirs))),
-        (TopicOrder::LastWrite, Some(usage)) => topics.sort_by_cached_key(|topic| {
-            let order = usage.writes.of(topic.name).order();
-            (order.is_none(), order)
-        }),
-        (TopicOrder::Groups, Some(usage)) => {
-            topics.sort_by_cached_key(|topic| usage.groups.of(topic.name).len());
-        }
-        (TopicOrder::Name, _) | (_, None) => {}
-    }
+    print_table(&topics, is_long)
 }
 
 /// Says what is left out, so that no topic is deleted for a missing value.
-fn note_gaps(topics: &[ListedTopic<'_>], log_dirs: &LogDirs, usage: Option<&TopicUsage>) {
-    let without_size = topics.iter().filter(|topic| topic.bytes(log_dirs).is_none());
-    let without_size = Vec::from_iter(without_size.map(|topic| topic.name));
-    if log_dirs.is_refused {
+fn note_missing_sizes(topics: &[ListedTopic], is_refused: bool) {
+    let incomplete = topics.iter().filter(|it| !matches!(it.row.size.bytes, Figure::Exact(_)));
+    let incomplete = Vec::from_iter(incomplete.map(|topic| &topic.row.topic));
+    if is_refused {
         output::note("the sizes are left out: this user lacks Describe on the cluster");
-    } else if !without_size.is_empty() {
+    } else if !incomplete.is_empty() {
         output::note(&format!(
-            "the size of {} is left out, because no replica of a partition responds: {}",
-            count(without_size.len() as u64, "topic"),
-            abbreviated_list(&without_size)
+            "the size of {} is incomplete, because no replica of a partition responds: {}",
+            count(incomplete.len() as u64, "topic"),
+            abbreviated_list(&incomplete)
         ));
     }
-    let Some(TopicUsage { writes, groups }) = usage else { return };
+}
+
+/// Adds what `--long` shows, and says what is left out.
+async fn add_usage(
+    cluster: &mut Cluster,
+    topics: &mut [ListedTopic],
+    mut groups: GroupsByTopic,
+    may_describe_cluster: bool,
+) -> Result<(), Failure> {
+    let names = Vec::from_iter(topics.iter().map(|topic| topic.row.topic.clone()));
+    let mut retentions = retention::query(cluster, &names, may_describe_cluster).await?;
+    let writes = LastWrites::query(cluster, &names).await;
+    if !may_describe_cluster {
+        groups.gaps.push("this user sees only the groups that it may describe".to_owned());
+    }
+    for (topic, name) in topics.iter_mut().zip(&names) {
+        topic.usage = Some(Usage {
+            last_write: writes.of(name),
+            groups: groups.of(name).to_vec(),
+            groups_complete: groups.gaps.is_empty(),
+            retention: retentions.remove(name),
+        });
+    }
     for gap in &writes.gaps {
         output::note(gap);
     }
     for gap in &groups.gaps {
         output::note(&format!("some groups may be missing: {}", printable(gap)));
     }
+    Ok(())
 }
 
-fn to_json(topic: &ListedTopic<'_>, log_dirs: &LogDirs, usage: Option<&TopicUsage>) -> Value {
-    let mut row = topic.to_json(log_dirs);
-    if let Some(TopicUsage { writes, groups }) = usage {
-        writes.of(topic.name).add_to_json(&mut row);
-        row["groups"] = groups.of(topic.name).into();
-        row["groups_complete"] = groups.gaps.is_empty().into();
+/// Sorts topics that are in the order of their names. Equal ones keep that order.
+fn sort(topics: &mut [ListedTopic], order: TopicOrder) {
+    match order {
+        TopicOrder::Name => {}
+        TopicOrder::Size => topics.sort_by_key(|it| Reverse(it.row.size.bytes.exact())),
+        TopicOrder::LastWrite => topics.sort_by_key(|topic| {
+            let order = topic.usage.as_ref().and_then(|usage| usage.last_write.order());
+            (order.is_none(), order)
+        }),
+        TopicOrder::Groups => {
+            topics.sort_by_key(|topic| topic.usage.as_ref().map(|usage| usage.groups.len()));
+        }
     }
-    row
 }
 
-fn print_table(
-    topics: &[ListedTopic<'_>],
-    log_dirs: &LogDirs,
-    usage: Option<&TopicUsage>,
-) -> Result<(), Failure> {
-    let remote_bytes = |it: &ListedTopic<'_>| log_dirs.remote_bytes(it.name, it.partitions);
-    let is_tiered = topics.iter().any(|topic| remote_bytes(topic).is_some());
+fn print_table(topics: &[ListedTopic], is_long: bool) -> Result<(), Failure> {
+    let is_tiered = topics.iter().any(|topic| topic.row.size.is_tiered());
     let mut columns = vec![("topic", Align::Left)];
     let sizes: &[&str] = if is_tiered { &["local size", "remote size"] } else { &["size"] };
     columns.extend(["partitions", "replicas"].iter().chain(sizes).map(|it| (*it, Align::Right)));
-    if usage.is_some() {
-        columns.extend([("last write", Align::Left), ("groups", Align::Left)]);
+    if is_long {
+        columns.extend(["retention", "last write", "groups"].map(|it| (it, Align::Left)));
     }
-    let size = |size: Option<u64>| size.map_or(NONE.to_owned(), bytes);
-    let row = |topic: &ListedTopic<'_>| {
+    let cells = |ListedTopic { row, usage }: &ListedTopic| {
         let mut cells = vec![
-            topic.name.to_owned(),
-            topic.partitions.len().to_string(),
-            topic.replicas().to_string(),
-            size(topic.bytes(log_dirs)),
+            row.topic.clone(),
+            row.partitions.to_string(),
+            row.replicas.to_string(),
+            row.size.bytes.cell(bytes),
         ];
         if is_tiered {
-            cells.push(size(remote_bytes(topic)));
+            cells.push(row.size.remote_bytes.cell(bytes));
         }
-        if let Some(TopicUsage { writes, groups }) = usage {
-            cells.push(writes.of(topic.name).show());
-            cells.push(groups_cell(groups.of(topic.name), groups.gaps.is_empty()));
+        if let Some(Usage { last_write, groups, groups_complete, retention }) = usage {
+            cells.push(retention.as_ref().map_or(NONE, |it| it.words.as_str()).to_owned());
+            cells.push(last_write.show());
+            cells.push(groups_cell(groups, *groups_complete));
         }
         cells
     };
-    output::table(&columns, topics.iter().map(row))
+    output::table(&columns, topics.iter().map(cells))
 }
 
 /// Quotes each name that could be taken for several, or for no group.

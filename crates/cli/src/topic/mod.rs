@@ -5,22 +5,22 @@ mod create_delete;
 mod describe;
 mod list;
 mod move_partition;
-mod patterns;
+pub(crate) mod patterns;
 mod policy;
 mod trim;
 
 use clap::{ArgGroup, Args, Subcommand};
 use tidelog_admin::{
     command_error::Failure, config::units::parse_setting, offset_argument::Position,
+    topic::counts::parse_count,
 };
 
 use crate::{
     backup::restore,
     common_args::{BrokerArgs, Output},
-    config::preview::SETTING_LISTS,
     json_preview,
     prompt::ChangeArgs,
-    reassignment::{MOVE_LISTS, ReassignArgs},
+    reassignment::ReassignArgs,
 };
 
 const CREATE_EXAMPLE: &str = "\
@@ -107,7 +107,7 @@ pub struct ListArgs {
     /// Also list internal topics, such as __consumer_offsets
     #[arg(long)]
     pub internal: bool,
-    /// Also show each topic's last write and its groups
+    /// Also show each topic's last write, its groups and its retention
     #[arg(long, short)]
     pub long: bool,
     /// The order of the topics
@@ -128,12 +128,12 @@ pub struct CreateArgs {
     #[arg(value_name = "TOPIC", required = true)]
     pub topics: Vec<String>,
     /// Number of partitions; the broker's num.partitions if not given
-    #[arg(long, short, value_name = "NUMBER", value_parser = clap::value_parser!(i32).range(1..))]
+    #[arg(long, short, value_name = "NUMBER", value_parser = parse_count)]
     pub partitions: Option<i32>,
     /// Number of replicas; the broker's default.replication.factor if not given
-    #[arg(long, short, value_name = "NUMBER", value_parser = clap::value_parser!(i16).range(1..))]
+    #[arg(long, short, value_name = "NUMBER", value_parser = parse_count)]
     #[arg(alias = "replicas")]
-    pub replication_factor: Option<i16>,
+    pub replication_factor: Option<i32>,
     /// A setting of the topics, such as cleanup.policy=compact; can be repeated
     #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_setting)]
     pub config: Vec<(String, String)>,
@@ -180,13 +180,13 @@ pub struct AlterArgs {
     #[arg(long, value_name = "KEY", group = "changes", conflicts_with = "no_wait")]
     pub unset: Vec<String>,
     /// The new number of partitions, which can only grow
-    #[arg(long, short, value_name = "NUMBER", value_parser = clap::value_parser!(i32).range(1..))]
+    #[arg(long, short, value_name = "NUMBER", value_parser = parse_count)]
     #[arg(group = "changes", conflicts_with = "no_wait")]
     pub partitions: Option<i32>,
     /// The new number of replicas of each partition
-    #[arg(long, short, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, short, value_name = "NUMBER", value_parser = parse_count)]
     #[arg(group = "changes", alias = "replication-factor")]
-    pub replicas: Option<u16>,
+    pub replicas: Option<i32>,
     /// Allow ending the compaction of the schema registry's topic, or adding partitions to it
     #[arg(long)]
     pub force: bool,
@@ -274,12 +274,12 @@ pub(crate) async fn run(command: &TopicCommand) -> Result<(), Failure> {
         TopicCommand::Create(args) => create_delete::create(args).await,
         TopicCommand::Describe(args) => describe::run(args).await,
         TopicCommand::Alter(args) => {
-            let lists = [SETTING_LISTS, MOVE_LISTS].concat();
-            json_preview::run((args.output, args.change), &lists, alter::run(args)).await
+            let alter = async |preview: &mut _| alter::run(args, preview).await;
+            json_preview::run((args.output, args.change), alter).await
         }
         TopicCommand::Move(args) => {
-            json_preview::run((args.output, args.change), MOVE_LISTS, move_partition::run(args))
-                .await
+            let run = async |preview: &mut _| move_partition::run(args, preview).await;
+            json_preview::run((args.output, args.change), run).await
         }
         TopicCommand::Policy(command) => policy::run(command).await,
         TopicCommand::Trim(args) => trim::run(args).await,

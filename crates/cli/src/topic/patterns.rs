@@ -1,4 +1,4 @@
-//! Selects topics by regular expressions, for `topic list` and `topic delete`.
+//! Selects topics by regular expressions, for `topic list`, `topic delete` and `mirror`.
 
 use regex::bytes::{Regex, RegexBuilder};
 use tidelog_admin::{
@@ -11,7 +11,7 @@ pub(super) const PATTERN_TIP: &str =
     "a regular expression must match the whole name: 'test-.*' matches all that begin with test-";
 
 /// Regular expressions that match whole topic names, as in Kafka's tools and in rpk.
-pub(super) struct TopicPatterns(Vec<Regex>);
+pub(crate) struct TopicPatterns(Vec<Regex>);
 
 impl TopicPatterns {
     pub fn parse(patterns: &[String]) -> Result<TopicPatterns, Failure> {

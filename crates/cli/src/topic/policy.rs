@@ -9,8 +9,10 @@ use clap::{Args, Subcommand};
 use kafka_protocol::messages::{
     BrokerId, DescribeConfigsRequest, describe_configs_response::DescribeConfigsResult,
 };
-use serde_json::json;
+use serde::Serialize;
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     config::{
         requests::{self, Mode, Resource},
@@ -36,6 +38,7 @@ use tidelog_types::{
 use crate::{
     cluster_connection,
     common_args::{BrokerArgs, Output},
+    connection_flags::for_this_cluster,
     output::{self, Align},
     prompt::ChangeArgs,
     security_level,
@@ -101,6 +104,15 @@ pub struct CheckArgs {
 /// The violations of each topic that was checked.
 type Findings = BTreeMap<String, BTreeSet<Violation>>;
 
+#[derive(Serialize)]
+struct ViolationRow<'a> {
+    topic: &'a str,
+    key: &'a str,
+    value: &'a str,
+    section: &'a str,
+    rule: &'a str,
+}
+
 pub(super) async fn run(command: &PolicyCommand) -> Result<(), Failure> {
     match command {
         PolicyCommand::Show(brokers) => {
@@ -116,7 +128,7 @@ async fn set(args: &SetArgs) -> Result<(), Failure> {
     let invalid = |why| Failure::new(Exit::Usage, format!("{}: {why}", args.file.display()));
     let text = text_file::read_lossy(&args.file).map_err(invalid)?;
     if text.trim().is_empty() {
-        let tip = "`tidelog topic policy unset` removes the policy";
+        let tip = advice![suggest("topic policy unset"), " removes the policy"];
         return Err(invalid("the file is empty".to_owned()).tip(tip));
     }
     let without_comments = text.lines().map(|line| line.split('#').next().unwrap_or_default());
@@ -173,7 +185,12 @@ async fn connect(brokers: &BrokerArgs) -> Result<Cluster, Failure> {
 /// Returns the policy's lines, or notes that there is none.
 async fn stored(cluster: &Cluster) -> Result<Option<String>, Failure> {
     let Some(text) = read(cluster).await? else {
-        output::note("the cluster has no topic policy; `tidelog topic policy set FILE` sets one");
+        let set = suggest("topic policy set FILE");
+        output::note(&for_this_cluster(advice![
+            "the cluster has no topic policy; ",
+            set,
+            " sets one"
+        ]));
         return Ok(None);
     };
     // The output would escape tabs and carriage returns, and `set` couldn't read it again.
@@ -299,16 +316,18 @@ fn print(findings: &Findings, format: Output) -> Result<(), Failure> {
     let columns = ["topic", "key", "value", "section", "rule"];
     let mut rows = Vec::new();
     for (topic, violations) in findings {
-        for Violation { key, value, section, rule } in violations.iter().cloned() {
-            rows.push(vec![topic.clone(), key.to_owned(), value, section, rule]);
+        for Violation { key, value, section, rule } in violations {
+            rows.push(ViolationRow { topic, key, value, section, rule });
         }
     }
     let found = count(rows.len() as u64, "violation");
     if format == Output::Json {
-        let object = |row: &Vec<String>| json!(BTreeMap::from_iter(columns.iter().zip(row)));
-        output::json(&rows.iter().map(object).collect())?;
+        output::json(&rows)?;
     } else if !rows.is_empty() {
-        output::table(&columns.map(|name| (name, Align::Left)), rows)?;
+        let cells = |it: &ViolationRow<'_>| {
+            [it.topic, it.key, it.value, it.section, it.rule].map(str::to_owned).to_vec()
+        };
+        output::table(&columns.map(|name| (name, Align::Left)), rows.iter().map(cells))?;
     }
     let checked = count(findings.len() as u64, "topic");
     output::note(&format!("{found} in the {checked} whose settings this user may describe"));

@@ -8,15 +8,17 @@ use kafka_protocol::messages::{
     delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic},
     delete_records_response::DeleteRecordsPartitionResult,
 };
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     config::requests::describe_topics,
     connection_errors::no_leader,
     group::holds::trim_warnings,
     offset_argument::{self, Position, show_time},
     offset_lookup::{self, NEW_LEADER_TEXT, OffsetRange, select_partitions},
-    text::{abbreviated_list, count, shell_operand},
+    text::{abbreviated_list, count},
     topic::schemas_topic::{SchemasTopic, require_force},
 };
 use tidelog_client::{Cluster, is_retriable_code, request_builders::topic_name};
@@ -47,6 +49,24 @@ struct Trim {
     new_start: i64,
 }
 
+/// What the command deletes.
+#[derive(Serialize)]
+struct TrimPreview<'a> {
+    topic: &'a str,
+    dry_run: bool,
+    partitions: Vec<TrimRow>,
+    warnings: &'a [String],
+}
+
+#[derive(Serialize)]
+struct TrimRow {
+    partition: i32,
+    start: i64,
+    new_start: i64,
+    end: i64,
+    deleted: i64,
+}
+
 /// The settings of a topic that matter for a trim.
 struct TrimPolicy {
     is_tiered: bool,
@@ -65,9 +85,15 @@ pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
     let trims = plan(&mut cluster, args).await?;
     let deleted = trims.iter().map(|it| (it.partition, it.range.start..it.new_start)).collect();
     let warnings = trim_warnings(&mut cluster, &args.topic, &groups, &deleted).await;
+    let preview = TrimPreview {
+        topic: &args.topic,
+        dry_run: args.change.dry_run,
+        partitions: trims.iter().map(Trim::row).collect(),
+        warnings: &warnings,
+    };
     match args.output {
-        Output::Json => output::json(&to_json(args, &trims, &warnings))?,
-        Output::Table => output::text(&to_text(args, &trims))?,
+        Output::Json => output::json(&preview)?,
+        Output::Table => output::text(&to_text(args.before, &preview))?,
     }
     warnings.iter().for_each(|warning| output::note(&format!("warning: {warning}")));
     let total = trims.iter().map(Trim::deleted).fold(0, i64::saturating_add);
@@ -127,11 +153,10 @@ async fn check_policy(cluster: &Cluster, topic: &str) -> Result<TrimPolicy, Fail
     let is_tiered = has("remote.storage.enable", "true");
     if has("cleanup.policy", "compact") && !is_tiered {
         let why = format!("topic {topic} is compacted, so it keeps the last record of each key");
-        return Err(Failure::new(Exit::Failed, why).tip(format!(
-            "`tidelog topic alter -c cleanup.policy=compact,delete {}` allows trimming, but also \
-             lets retention delete records",
-            shell_operand(topic)
-        )));
+        return Err(Failure::new(Exit::Failed, why).tip(advice![
+            suggest("topic alter -c cleanup.policy=compact,delete").operand(topic),
+            " allows trimming, but also lets retention delete records"
+        ]));
     }
     Ok(TrimPolicy { is_tiered, groups: value(RETENTION_GROUPS).unwrap_or_default().to_owned() })
 }
@@ -191,11 +216,12 @@ fn explain_timeout(failure: Failure, groups: &str) -> Failure {
     if group_ids(groups).next().is_none() {
         return failure;
     }
-    failure.append_tip(
+    failure.append_tip(advice![
         "a topic with retention.groups deletes only when the groups' coordinators respond, and \
-         records their losses with the active controller first. `tidelog status` shows what it \
-         waits for",
-    )
+         records their losses with the active controller first. ",
+        suggest("status"),
+        " shows what it waits for"
+    ])
 }
 
 /// Moves the start offsets, and retries while leaders change. A repeated request deletes no more.
@@ -256,11 +282,14 @@ async fn delete_once(
             let context = format!("cannot trim partition {partition_index} of topic {topic}");
             let mut failure = Failure::from_code(error_code, context, None);
             if error_code == ErrorCode::PolicyViolation.code() {
-                failure = failure.tip(
+                failure = failure.tip(advice![
                     "a compacted topic can't be trimmed, and a mirrored topic follows its source: \
-                     trim it in the source cluster, or run `tidelog mirror promote` first. \
-                     `tidelog mirror describe` lists the mirrored topics",
-                );
+                     trim it in the source cluster, or run ",
+                    suggest("mirror promote"),
+                    " first. ",
+                    suggest("mirror describe"),
+                    " lists the mirrored topics"
+                ]);
             }
             let unconfirmed = [ErrorCode::NotEnoughReplicas, ErrorCode::OffsetNotAvailable];
             if unconfirmed.iter().any(|code| code.code() == error_code) {
@@ -320,26 +349,21 @@ impl Trim {
     fn kept(&self) -> i64 {
         self.range.end - self.new_start
     }
+
+    fn row(&self) -> TrimRow {
+        let Trim { partition, range, new_start, .. } = *self;
+        TrimRow {
+            partition,
+            start: range.start,
+            new_start,
+            end: range.end,
+            deleted: self.deleted(),
+        }
+    }
 }
 
-fn to_json(args: &TrimArgs, trims: &[Trim], warnings: &[String]) -> Value {
-    let partition = |trim: &Trim| {
-        json!({
-            "partition": trim.partition,
-            "start": trim.range.start,
-            "new_start": trim.new_start,
-            "end": trim.range.end,
-            "deleted": trim.deleted(),
-        })
-    };
-    let partitions: Vec<Value> = trims.iter().map(partition).collect();
-    let topic = &args.topic;
-    let dry_run = args.change.dry_run;
-    json!({ "topic": topic, "dry_run": dry_run, "partitions": partitions, "warnings": warnings })
-}
-
-fn to_text(args: &TrimArgs, trims: &[Trim]) -> String {
-    let time = match args.before {
+fn to_text(before: Position, preview: &TrimPreview<'_>) -> String {
+    let time = match before {
         Position::Time(time) => format!(
             "Each partition will start at its first record at or after {}:\n",
             show_time(&time)
@@ -347,12 +371,14 @@ fn to_text(args: &TrimArgs, trims: &[Trim]) -> String {
         _ => String::new(),
     };
     let columns = ["partition", "start", "new start", "deleted", "kept"];
-    let row = |trim: &Trim| {
-        let Trim { partition, range, new_start, .. } = *trim;
-        let numbers = [partition.into(), range.start, new_start, trim.deleted(), trim.kept()];
+    let row = |&TrimRow { partition, start, new_start, end, deleted }: &TrimRow| {
+        let numbers = [partition.into(), start, new_start, deleted, end - new_start];
         numbers.iter().map(i64::to_string).collect()
     };
-    time + &format_table(&columns.map(|name| (name, Align::Right)), trims.iter().map(row))
+    time + &format_table(
+        &columns.map(|name| (name, Align::Right)),
+        preview.partitions.iter().map(row),
+    )
 }
 
 #[cfg(test)]

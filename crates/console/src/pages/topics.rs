@@ -3,105 +3,184 @@
 use std::collections::BTreeMap;
 
 use maud::{Markup, html};
-use serde_json::{Value, json};
-use tidelog_admin::session::{LastWrites, count};
-use tidelog_protocol::extensions::activity::{ActivityQuery, Lag};
+use serde::Serialize;
+use tidelog_admin::{
+    activity::ClusterActivity,
+    advice,
+    advice::{Advice, suggest},
+    config::requests::SettingRow,
+    figure::Figure,
+    figure_keys,
+    group::lag::{self, GroupLag},
+    mirror::{MirroredTopic, state_name},
+    rights::{AclOperation, Rights},
+    session::Session,
+    text::count,
+    topic::{
+        Size, TopicRow,
+        describe::{PartitionDescription, TopicDescription},
+        last_write::LastWrite,
+        retention::Retention,
+    },
+};
+use tidelog_protocol::extensions::activity::ActivityQuery;
 
-use super::{NEEDS_DESCRIBE, NO_SAMPLES, ROWS, THROUGHPUT};
+use super::{ROWS, THROUGHPUT, no_chart};
 use crate::{
-    cluster_activity::{self, gaps, lags, set_lag, set_rate, topic_rates},
+    cluster_activity::{self, Rates, TrafficPoint, topic_rates},
     html::{
+        cell::{self, Cell, Unit},
         charts::{self, TimeChart},
-        items, layout, string,
-        table::{self, Cell, Column, Table},
-        text::{hint, name},
+        layout,
+        table::{Column, Table},
+        text::{self, name, sentence},
     },
     page::{PageResult, Refresh, show},
     urls,
     visit::Visit,
 };
 
-const TOPICS: Table = Table {
-    id: "topics",
-    title: "Size, rate and lag",
-    columns: &[
-        ("topic", "Topic", Cell::Topic),
-        ("state", "State", Cell::State),
-        ("partitions", "Partitions", Cell::Count),
-        ("replicas", "Replicas", Cell::Count),
-        ("bytes", "Size", Cell::Bytes),
-        ("produce_bytes", "Produced", Cell::ByteRate),
-        ("produce_records", "Records/s", Cell::Rate),
-        ("fetch_bytes", "Consumed", Cell::ByteRate),
-        ("groups", "Groups", Cell::Count),
-        ("lag", "Highest lag", Cell::Count),
-        ("lag_seconds", "Behind by", Cell::Seconds),
-    ],
-    sort: "topic",
-    rows_per_page: ROWS,
-    empty: "no topic yet that you may see. `tidelog topic create NAME` creates one",
-};
-/// The columns of the list with `usage=1`, which helps to find topics to delete.
-const USAGE_COLUMNS: &[Column] = &[
-    ("topic", "Topic", Cell::Topic),
-    ("state", "State", Cell::State),
-    ("partitions", "Partitions", Cell::Count),
-    ("replicas", "Replicas", Cell::Count),
-    ("bytes", "Size", Cell::Bytes),
-    ("last_write_order", "Last write", Cell::Custom(last_write)),
-    ("group_names", "Groups", Cell::Group),
+figure_keys!(groups);
+
+#[derive(Serialize)]
+struct TopicList {
+    gaps: Vec<Advice>,
+    topics: Vec<ListedTopic>,
+}
+
+#[derive(Serialize)]
+struct ListedTopic {
+    #[serde(flatten)]
+    row: TopicRow,
+    /// `None` if the user may not describe the settings.
+    retention: Option<Retention>,
+    #[serde(flatten)]
+    rates: Rates,
+    #[serde(flatten, serialize_with = "groups")]
+    groups: Figure<usize>,
+    /// The highest lag of a group.
+    #[serde(flatten)]
+    lag: GroupLag,
+    #[serde(flatten)]
+    usage: Option<Usage>,
+}
+
+/// What the list has with `usage=1`, which helps to find topics to delete.
+#[derive(Serialize)]
+struct Usage {
+    #[serde(flatten)]
+    write: LastWrite,
+    last_write: String,
+    last_write_order: Option<i64>,
+    group_names: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct TopicPage {
+    #[serde(flatten)]
+    description: TopicDescription,
+    #[serde(flatten)]
+    rates: Rates,
+    traffic: Vec<TrafficPoint>,
+    groups: Vec<TopicGroup>,
+    mirror: Option<MirroredTopic>,
+    gaps: Vec<Advice>,
+    #[serde(skip)]
+    may_describe_cluster: bool,
+    #[serde(skip)]
+    rights: Rights,
+}
+
+#[derive(Serialize)]
+struct TopicGroup {
+    group: String,
+    #[serde(flatten)]
+    lag: GroupLag,
+}
+
+#[derive(Serialize)]
+struct SettingsPage<'a> {
+    topic: &'a str,
+    settings: Vec<SettingRow>,
+    #[serde(skip)]
+    rights: Rights,
+}
+
+/// The columns with which both forms of the list begin.
+const LIST_COLUMNS: &[Column<ListedTopic>] = &[
+    ("topic", "Topic", |it| Cell::Topic(&it.row.topic)),
+    ("state", "State", |it| Cell::State(it.row.state.name())),
+    ("partitions", "Partitions", |it| Unit::Count.of(it.row.partitions)),
+    ("replicas", "Replicas", |it| Unit::Count.of(it.row.replicas)),
+    ("retention", "Retention", |it| retention(it.retention.as_ref())),
+    ("bytes", "Size", |it| Unit::Bytes.of(it.row.size.bytes)),
 ];
-const CHARTS: [TimeChart; 2] = [
+const TRAFFIC_COLUMNS: &[Column<ListedTopic>] = &[
+    ("produce_bytes", "Produced", |it| Unit::ByteRate.of(it.rates.produce_bytes)),
+    ("produce_records", "Records/s", |it| Unit::Rate.of(it.rates.produce_records)),
+    ("fetch_bytes", "Consumed", |it| Unit::ByteRate.of(it.rates.fetch_bytes)),
+    ("groups", "Groups", |it| Unit::Count.of(it.groups)),
+    ("lag", "Highest lag", |it| Unit::Count.of(it.lag.records)),
+    ("lag_seconds", "Behind by", |it| Unit::Seconds.of(it.lag.seconds)),
+];
+const USAGE_COLUMNS: &[Column<ListedTopic>] = &[
+    ("last_write_order", "Last write", |it| it.usage.as_ref().map_or(Cell::Missing, last_write)),
+    ("group_names", "Groups", |it| {
+        let names = it.usage.iter().flat_map(|usage| &usage.group_names);
+        Cell::list(names.map(|name| Cell::Group(name)))
+    }),
+];
+const CHARTS: [TimeChart<TrafficPoint>; 2] = [
     THROUGHPUT,
     TimeChart {
         title: "Records",
         units: &[("records/s", 1.0)],
-        lines: &[("produce_records", "produced")],
+        lines: &[("produced", |point| Some(point.produce_records))],
     },
 ];
-const FIGURES: [Column; 6] = [
-    ("records", "Records", Cell::Count),
-    ("retention", "Retention", Cell::Name),
-    ("bytes", "Size of one replica", Cell::Bytes),
-    ("produce_bytes", "Produced", Cell::ByteRate),
-    ("produce_records", "Records/s", Cell::Rate),
-    ("fetch_bytes", "Consumed", Cell::ByteRate),
+const FIGURES: &[Column<TopicPage>] = &[
+    ("records", "Records", |it| Unit::Count.of(it.description.records)),
+    ("retention", "Retention", |it| retention(it.description.retention.as_ref())),
+    ("bytes", "Size of one replica", |it| Unit::Bytes.of(it.description.size.bytes)),
+    ("produce_bytes", "Produced", |it| Unit::ByteRate.of(it.rates.produce_bytes)),
+    ("produce_records", "Records/s", |it| Unit::Rate.of(it.rates.produce_records)),
+    ("fetch_bytes", "Consumed", |it| Unit::ByteRate.of(it.rates.fetch_bytes)),
 ];
-const PARTITIONS: Table = Table {
+const PARTITIONS: Table<PartitionDescription> = Table {
     id: "partitions",
     title: "Partitions",
     columns: &[
-        ("partition", "Partition", Cell::Name),
-        ("leader", "Leader", Cell::Custom(leader)),
-        ("in_sync", "Replicas", Cell::Custom(replicas)),
-        ("start", "Start offset", Cell::Id),
-        ("end", "End offset", Cell::Id),
-        ("bytes", "Size", Cell::Bytes),
+        ("partition", "Partition", |it| Cell::id(it.partition)),
+        ("leader", "Leader", leader),
+        ("in_sync", "Replicas", replicas),
+        ("start", "Start offset", |it| Cell::Id(it.start)),
+        ("end", "End offset", |it| Cell::Id(it.end)),
+        ("bytes", "Size", |it| Unit::Bytes.of(it.size.bytes)),
     ],
     sort: "partition",
     rows_per_page: ROWS,
     empty: "the topic is still being created",
 };
-const GROUPS: Table = Table {
+const GROUPS: Table<TopicGroup> = Table {
     id: "groups",
     title: "Groups",
     columns: &[
-        ("group", "Group", Cell::Group),
-        ("lag", "Lag", Cell::Count),
-        ("lag_seconds", "Behind by", Cell::Seconds),
+        ("group", "Group", |it| Cell::Group(&it.group)),
+        ("lag", "Lag", |it| Unit::Count.of(it.lag.records)),
+        ("lag_seconds", "Behind by", |it| Unit::Seconds.of(it.lag.seconds)),
     ],
     sort: "-lag",
     rows_per_page: 10,
     empty: "no group that you may see has committed an offset in this topic",
 };
-pub(super) const SETTINGS: Table = Table {
+pub(super) const SETTINGS: Table<SettingRow> = Table {
     id: "settings",
     title: "Settings",
     columns: &[
-        ("key", "Setting", Cell::Name),
-        ("value", "Value", Cell::Custom(setting_value)),
-        ("origin", "Set by", Cell::Name),
-        ("description", "Meaning", Cell::Custom(meaning)),
+        ("key", "Setting", |it| Cell::Name(&it.key)),
+        ("value", "Value", setting_value),
+        ("origin", "Set by", |it| Cell::Name(it.origin.name())),
+        ("description", "Meaning", meaning),
     ],
     sort: "-origin",
     rows_per_page: ROWS,
@@ -114,61 +193,96 @@ fn rates_and_lags() -> ActivityQuery {
 
 pub(crate) async fn list(visit: &Visit) -> PageResult {
     let mut session = visit.session().await?;
-    let mut topics = session.topics().await?;
-    topics.retain(|topic| topic["internal"] == false || visit.query.is_on("internal"));
-    let shows_usage = visit.query.is_on("usage");
-    let mut usage_gaps = Vec::new();
-    if shows_usage {
-        let names = Vec::from_iter(topics.iter().map(|row| string(&row["topic"]).to_owned()));
-        let writes = session.last_writes(&names).await;
-        topics.iter_mut().for_each(|row| set_last_write(row, &writes));
-        usage_gaps = writes.gaps;
-    }
+    let rows = session.topics(visit.query.is_on("internal")).await?;
+    let names = Vec::from_iter(rows.iter().map(|row| row.topic.clone()));
+    let writes = match visit.query.is_on("usage") {
+        true => Some(session.last_writes(&names).await),
+        false => None,
+    };
     let activity = session.activity(&rates_and_lags()).await?;
-    let (rates, has_rates) = (topic_rates(&activity), activity.may_describe_cluster());
-    let mut by_topic: BTreeMap<&str, BTreeMap<&str, Lag>> = BTreeMap::new();
-    for (group, topics) in lags(&activity) {
+    let mut gaps = cluster_activity::gaps(&activity);
+    let mut retentions = read_retentions(&session, &names, &activity, &mut gaps).await;
+    let rates = topic_rates(&activity);
+    let mut lags_by_topic: BTreeMap<&str, BTreeMap<&str, GroupLag>> = BTreeMap::new();
+    for (group, topics) in lag::measured(&activity) {
         for (topic, lag) in topics {
-            by_topic.entry(topic).or_default().insert(group, *lag);
+            lags_by_topic.entry(topic).or_default().insert(group, lag);
         }
     }
-    for row in &mut topics {
-        let name = string(&row["topic"]);
-        let rate = rates.get(name).copied().unwrap_or_default();
-        let lags = by_topic.remove(name).unwrap_or_default();
-        set_rate(row, has_rates.then_some(rate));
-        row["groups"] = lags.len().into();
-        if shows_usage {
-            row["group_names"] = lags.keys().copied().collect();
+    let topics = Vec::from_iter(rows.into_iter().map(|row| {
+        let lags = lags_by_topic.remove(row.topic.as_str()).unwrap_or_default();
+        let usage = writes.as_ref().map(|writes| writes.of(&row.topic)).map(|write| Usage {
+            write,
+            last_write: write.show(),
+            last_write_order: write.order(),
+            group_names: lags.keys().map(|group| (*group).to_owned()).collect(),
+        });
+        ListedTopic {
+            retention: retentions.remove(&row.topic),
+            rates: Rates::of(&activity, rates.get(row.topic.as_str()).copied()),
+            // A node that is missing may coordinate further groups.
+            groups: match activity.missing.is_empty() {
+                true => Figure::Exact(lags.len()),
+                false => Figure::AtLeast(lags.len()),
+            },
+            lag: lags.into_values().reduce(GroupLag::highest).unwrap_or_default(),
+            usage,
+            row,
         }
-        // An unknown lag may be the highest.
-        set_lag(row, lags.into_values().max_by_key(|lag| lag.records.unwrap_or(i64::MAX)));
-    }
-    if shows_usage && !has_rates {
-        usage_gaps.push("the sizes are left out: you lack Describe on the cluster".to_owned());
-    }
-    let mut data = json!({ "gaps": ([gaps(&activity), usage_gaps].concat()) });
-    data["topics"] = topics.into();
+    }));
     // The search for the last writes reads from every partition, so it must not repeat by itself.
-    let refresh = if shows_usage { Refresh::Never } else { Refresh::Live };
-    show(visit, "Topics", refresh, &data, list_view)
+    let refresh = if writes.is_some() { Refresh::Never } else { Refresh::Live };
+    if let Some(writes) = writes {
+        gaps.extend(writes.gaps.into_iter().map(Advice::from));
+        if !activity.may_describe_cluster() {
+            gaps.push("the sizes are left out: you lack Describe on the cluster".into());
+        }
+    }
+    show(visit, "Topics", refresh, &TopicList { gaps, topics }, list_view)
 }
 
-fn list_view(visit: &Visit, data: &Value) -> Markup {
+/// The list is still shown if this fails.
+async fn read_retentions(
+    session: &Session,
+    topics: &[String],
+    activity: &ClusterActivity,
+    gaps: &mut Vec<Advice>,
+) -> BTreeMap<String, Retention> {
+    match session.retentions(topics, activity.may_describe_cluster()).await {
+        Ok(retentions) => retentions,
+        Err(_) => {
+            gaps.push("the retention is left out: the node has not described the topics".into());
+            BTreeMap::new()
+        }
+    }
+}
+
+fn list_view(visit: &Visit, list: &TopicList) -> Markup {
     let shows_usage = visit.query.is_on("usage");
-    let (title, columns) = match shows_usage {
+    let (title, more) = match shows_usage {
         true => ("Size, last write and groups", USAGE_COLUMNS),
-        false => (TOPICS.title, TOPICS.columns),
+        false => ("Size, rate and lag", TRAFFIC_COLUMNS),
     };
-    let columns = &with_tiers(columns, &data["topics"]);
+    let mut columns = [LIST_COLUMNS, more].concat();
+    if list.topics.iter().any(|it| it.row.size.is_tiered()) {
+        split_size(&mut columns, |it| remote_size(it.row.size));
+    }
+    let empty = "no topic yet that you may see";
+    let table =
+        Table { id: "topics", title, columns: &columns, sort: "topic", rows_per_page: ROWS, empty };
+    let may_create = visit.user.relay.may_create_topics();
+    let changes = may_create.then(|| ("Create a topic", urls::page("new-topic")));
     let switch = |field: &str, what: &str| {
         let (verb, value) = if visit.query.is_on(field) { ("Hide", "") } else { ("Show", "1") };
         html! { a href=(visit.url_with(&[(field, value)])) { (verb) " " (what) } }
     };
     html! {
-        (layout::heading(visit, "Topics", &[("Create a topic", urls::page("new-topic"))]))
-        (layout::warnings(&data["gaps"]))
-        ((Table { title, columns, ..TOPICS }).render(visit, &data["topics"]))
+        (layout::heading(visit, "Topics", changes.as_slice()))
+        (layout::warnings(visit, &list.gaps))
+        (table.render(visit, &list.topics))
+        @if list.topics.is_empty() && may_create {
+            p { (text::advice(visit, &advice![suggest("topic create NAME"), " creates one"])) }
+        }
         @if shows_usage {
             p.soft {
                 "The last write is the newest timestamp of a topic's records. The groups are \
@@ -182,176 +296,154 @@ fn list_view(visit: &Visit, data: &Value) -> Markup {
     }
 }
 
-fn set_last_write(row: &mut Value, writes: &LastWrites) {
-    let write = writes.of(string(&row["topic"]));
-    write.add_to_json(row);
-    row["last_write"] = write.show().into();
-    row["last_write_order"] = write.order().into();
-}
-
-fn last_write(row: &Value) -> Markup {
-    Cell::Name.show(&row["last_write"])
-}
-
 pub(crate) async fn partitions(visit: &Visit, topic: &str) -> PageResult {
     let mut session = visit.session().await?;
-    let mut data = session.topic(topic).await?;
+    let mut description = session.topic(topic).await?;
     let window = cluster_activity::window(visit)?;
     let topic_traffic = Some((topic.to_owned(), window));
-    let query = ActivityQuery { topic_traffic, ..rates_and_lags() };
-    let activity = session.activity(&query).await?;
-    data["traffic"] = cluster_activity::traffic(&activity, window);
-    let offsets = |it: &Value| Some((it["end"].as_i64()? - it["start"].as_i64()?).max(0));
-    data["records"] = items(&data["partitions"]).iter().map(offsets).sum::<Option<i64>>().into();
-    // The page is complete without the right to read the settings.
-    data["retention"] = session.topic_settings(topic).await.ok().as_ref().map(retention).into();
-    let rate = topic_rates(&activity).remove(topic).unwrap_or_default();
-    set_rate(&mut data, activity.may_describe_cluster().then_some(rate));
-    let groups = lags(&activity).into_iter().filter_map(|(group, topics)| {
-        let Lag { records, seconds } = topics.get(topic)?;
-        Some(json!({ "group": group, "lag": records, "lag_seconds": seconds }))
-    });
-    data["groups"] = groups.collect();
-    if activity.may_describe_cluster() {
-        data["mirror"] = session.topic_mirror(topic).await.unwrap_or_default();
+    let activity = session.activity(&ActivityQuery { topic_traffic, ..rates_and_lags() }).await?;
+    let may_describe_cluster = activity.may_describe_cluster();
+    let mirror = match may_describe_cluster {
+        true => session.topic_mirror(topic).await.unwrap_or_default(),
+        false => None,
+    };
+    if mirror.is_some() {
+        description.retention = Some(Retention::mirrored());
     }
-    if data["mirror"].is_object() {
-        data["retention"] = "same as the source topic".into();
-    }
-    data["gaps"] = cluster_activity::gaps(&activity).into();
-    show(visit, topic, Refresh::Live, &data, |visit, data| {
-        let partitions = &data["partitions"];
-        let columns = &with_tiers(PARTITIONS.columns, partitions);
-        let no_chart = if data["produce_bytes"].is_null() { NEEDS_DESCRIBE } else { NO_SAMPLES };
-        html! {
-            (header(visit, data))
-            (layout::warnings(&data["gaps"]))
-            (mirror_note(&data["mirror"]))
-            (layout::figures(data, &with_tiers(&FIGURES, partitions)))
-            (charts::section(visit, "Traffic", &CHARTS, &data["traffic"], no_chart))
-            ((Table { columns, ..PARTITIONS }).render(visit, partitions))
-            (GROUPS.render(visit, &data["groups"]))
-        }
-    })
+    let groups =
+        Vec::from_iter(lag::measured(&activity).into_iter().filter_map(|(group, lags)| {
+            Some(TopicGroup { group: group.to_owned(), lag: *lags.get(topic)? })
+        }));
+    let rights = session.topic_rights(topic).await?;
+    let page = TopicPage {
+        description,
+        rates: Rates::of(&activity, topic_rates(&activity).get(topic).copied()),
+        traffic: cluster_activity::traffic(&activity, window),
+        groups,
+        mirror,
+        gaps: cluster_activity::gaps(&activity),
+        may_describe_cluster,
+        rights,
+    };
+    show(visit, topic, Refresh::Live, &page, topic_view)
 }
 
-fn mirror_note(mirror: &Value) -> Markup {
+fn topic_view(visit: &Visit, page: &TopicPage) -> Markup {
+    let topic = &page.description;
+    let mut figures = FIGURES.to_vec();
+    let mut columns = PARTITIONS.columns.to_vec();
+    if topic.size.is_tiered() {
+        split_size(&mut figures, |it| remote_size(it.description.size));
+        split_size(&mut columns, |it| remote_size(it.size));
+        let end = columns.iter().position(|(key, ..)| *key == "end").expect("a column");
+        columns.insert(end, ("local_start", "Local start", |it| Cell::Id(it.local_start)));
+    }
+    let no_chart = no_chart(page.may_describe_cluster);
     html! {
-        @if mirror.is_object() {
-            p.box.warning {
-                (Cell::State.show(&mirror["state"]))
-                " The mirror " strong { (Cell::Name.show(&mirror["mirror"])) }
-                " copies this topic from another cluster. The topic is read-only until it is \
-                 promoted."
-                " Lag: " (count(mirror["lag_records"].as_u64().unwrap_or_default(), "record"))
-                " and " (Cell::Seconds.show(&mirror["lag_seconds"])) "."
-            }
-        }
+        (header(visit, &topic.topic, page.rights))
+        (layout::warnings(visit, &page.gaps))
+        @if let Some(mirror) = &page.mirror { (mirror_note(mirror)) }
+        (layout::figures(page, &figures))
+        (charts::section(visit, "Traffic", &CHARTS, &page.traffic, no_chart))
+        ((Table { columns: &columns, ..PARTITIONS }).render(visit, &topic.partitions))
+        (GROUPS.render(visit, &page.groups))
     }
 }
 
-/// Says how long a topic with these settings keeps its records.
-fn retention(settings: &Value) -> String {
-    let find =
-        |key: &str| items(settings).iter().find(|it| it["key"] == key).unwrap_or(&Value::Null);
-    let shown = |key| find(key)["readable"].as_str().unwrap_or(string(&find(key)["value"]));
-    let policy = shown("cleanup.policy");
-    let limits = [("retention.ms", ""), ("retention.bytes", " per partition")].into_iter();
-    let limits = limits.filter(|(key, _)| policy.contains("delete") && shown(key) != "unlimited");
-    let limits =
-        Vec::from_iter(limits.map(|(key, scope)| format!("{}{scope}", shown(key)))).join(" or ");
-    match (policy.contains("compact"), limits.as_str()) {
-        (true, "") => "compacted".to_owned(),
-        (true, _) => format!("compacted, {limits}"),
-        (false, "") => "unlimited".to_owned(),
-        (false, _) => limits,
+fn mirror_note(mirror: &MirroredTopic) -> Markup {
+    html! {
+        p.box.warning {
+            (Cell::State(state_name(mirror.state)))
+            " The mirror " strong { (name(&mirror.mirror)) }
+            " copies this topic from another cluster. The topic is read-only until it is promoted."
+            " Lag: " (count(mirror.lag_records, "record"))
+            " and " (Unit::Seconds.of(mirror.lag_seconds)) "."
+        }
     }
 }
 
 pub(crate) async fn settings(visit: &Visit, topic: &str) -> PageResult {
-    let settings = visit.session().await?.topic_settings(topic).await?;
-    let data = json!({ "topic": topic, "settings": settings });
-    show(visit, topic, Refresh::Never, &data, |visit, data| {
-        html! { (header(visit, data)) (SETTINGS.render(visit, &data["settings"])) }
+    let mut session = visit.session().await?;
+    let settings = session.topic_settings(topic).await?;
+    let page = SettingsPage { topic, settings, rights: session.topic_rights(topic).await? };
+    show(visit, topic, Refresh::Never, &page, |visit, page| {
+        html! { (header(visit, page.topic, page.rights)) (SETTINGS.render(visit, &page.settings)) }
     })
 }
 
-/// Renders the title, the changes and the tabs that all pages about the data's `topic` share.
-pub(super) fn header(visit: &Visit, data: &Value) -> Markup {
-    let topic = string(&data["topic"]);
+/// Renders the title that all pages about a topic share, with the changes and the tabs that the
+/// user may use.
+pub(super) fn header(visit: &Visit, topic: &str, rights: Rights) -> Markup {
+    use AclOperation::{Alter, AlterConfigs, Delete, DescribeConfigs, Read, Write};
     let base = urls::topic(topic);
-    let changes = [("Produce", "produce"), ("Alter", "alter"), ("Delete", "delete")];
-    let changes = changes.map(|(label, path)| (label, format!("{base}/{path}")));
-    let tabs = [
-        ("Partitions", ""),
-        ("Records", "/records"),
-        ("Settings", "/settings"),
-        ("Schemas", "/schemas"),
+    let changes = [
+        ("Produce", "produce", rights.allows(Write)),
+        ("Alter", "alter", rights.allows(Alter) || rights.allows(AlterConfigs)),
+        ("Delete", "delete", rights.allows(Delete)),
     ];
-    let tabs = &tabs[..tabs.len() - usize::from(visit.user.registry.is_none())];
-    html! { (layout::heading(visit, topic, &changes)) (layout::tabs(visit, &base, tabs)) }
+    let changes = changes.into_iter().filter(|(.., is_allowed)| *is_allowed);
+    let changes = Vec::from_iter(changes.map(|(label, path, _)| (label, format!("{base}/{path}"))));
+    let tabs = [
+        ("Partitions", "", true),
+        ("Records", "/records", rights.allows(Read)),
+        ("Settings", "/settings", rights.allows(DescribeConfigs)),
+        ("Schemas", "/schemas", visit.user.registry.is_some()),
+    ];
+    let tabs = tabs.into_iter().filter(|(.., is_allowed)| *is_allowed);
+    let tabs = Vec::from_iter(tabs.map(|(label, path, _)| (label, path)));
+    html! { (layout::heading(visit, topic, &changes)) (layout::tabs(visit, &base, &tabs)) }
 }
 
-/// Splits the size into a local and a remote one, and adds the local start, if a row is tiered.
-fn with_tiers(columns: &[Column], rows: &Value) -> Vec<Column> {
-    let is_tiered = items(rows).iter().any(|row| !row["remote_bytes"].is_null());
-    let expand = |column: &Column| match column.0 {
-        "start" if is_tiered => vec![*column, ("local_start", "Local start", Cell::Id)],
-        "bytes" if is_tiered => {
-            vec![("bytes", "Local size", Cell::Bytes), ("remote_bytes", "Remote size", Cell::Bytes)]
-        }
-        _ => vec![*column],
-    };
-    columns.iter().flat_map(expand).collect()
+/// Splits the size into a local and a remote one.
+fn split_size<R>(columns: &mut Vec<Column<R>>, remote: for<'r> fn(&'r R) -> Cell<'r>) {
+    let size = columns.iter().position(|(key, ..)| *key == "bytes").expect("a column of sizes");
+    columns[size].1 = "Local size";
+    columns.insert(size + 1, ("remote_bytes", "Remote size", remote));
+}
+
+fn remote_size(size: Size) -> Cell<'static> {
+    Unit::Bytes.of(size.remote_bytes)
+}
+
+/// Sorts by the age at which records are deleted.
+fn retention(retention: Option<&Retention>) -> Cell<'_> {
+    match retention {
+        Some(it) => Cell::custom(name(&it.words), Unit::Milliseconds.of(it.order_ms)),
+        None => Cell::Number(Unit::Milliseconds, Figure::Hidden),
+    }
+}
+
+fn last_write(usage: &Usage) -> Cell<'_> {
+    Cell::custom(name(&usage.last_write), Cell::Time(usage.last_write_order))
 }
 
 /// Renders a value in words, and the stored number below.
-fn setting_value(setting: &Value) -> Markup {
-    match (setting["readable"].as_str(), &setting["value"]) {
-        (Some(readable), value) => html! { (name(readable)) small.stored { (string(value)) } },
-        (None, value) => Cell::Name.show(value),
-    }
-}
-
-fn meaning(setting: &Value) -> Markup {
-    let description = setting["description"].as_str();
-    html! { span.prose.soft { @if let Some(text) = description { (hint(text)) } } }
-}
-
-fn leader(partition: &Value) -> Markup {
-    match &partition["leader"] {
-        Value::Null => html! { span.badge.problem { "none" } },
-        node => Cell::Node.show(node),
-    }
-}
-
-fn replicas(partition: &Value) -> Markup {
-    let isr = items(&partition["in_sync"]);
-    table::list(items(&partition["replicas"]).iter().map(|node| match isr.contains(node) {
-        true => Cell::Node.show(node),
-        false => html! { span.badge.warning { (node) " not in sync" } },
-    }))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_retention_names_only_the_limits_that_apply() {
-        for (policy, time, size, expected) in [
-            ("delete", "7 days", "unlimited", "7 days"),
-            ("delete", "7 days", "1 GiB", "7 days or 1 GiB per partition"),
-            ("delete", "unlimited", "unlimited", "unlimited"),
-            ("compact", "7 days", "1 GiB", "compacted"),
-            ("compact,delete", "1 hour", "unlimited", "compacted, 1 hour"),
-        ] {
-            let settings = json!([
-                { "key": "cleanup.policy", "value": policy },
-                { "key": "retention.ms", "readable": time },
-                { "key": "retention.bytes", "readable": size },
-            ]);
-            assert_eq!(retention(&settings), expected);
+pub(super) fn setting_value(setting: &SettingRow) -> Cell<'_> {
+    let Some(value) = &setting.value else { return Cell::Missing };
+    match &setting.readable {
+        Some(words) => {
+            Cell::custom(html! { (name(words)) small.stored { (value) } }, Cell::Name(value))
         }
+        None => Cell::Name(value),
     }
+}
+
+fn meaning(setting: &SettingRow) -> Cell<'_> {
+    let Some(text) = &setting.description else { return Cell::Missing };
+    Cell::custom(html! { span.prose.soft { (sentence(text)) } }, Cell::Name(text))
+}
+
+fn leader(partition: &PartitionDescription) -> Cell<'_> {
+    match partition.leader {
+        Some(node) => Cell::Node(node),
+        None => Cell::custom(html! { span.badge.problem { "none" } }, Cell::Missing),
+    }
+}
+
+fn replicas(partition: &PartitionDescription) -> Cell<'_> {
+    let shown = partition.replicas.iter().map(|node| match partition.in_sync.contains(node) {
+        true => html! { (Cell::Node(*node)) },
+        false => html! { span.badge.warning { (node) " not in sync" } },
+    });
+    Cell::custom(cell::list(shown), Cell::list(partition.in_sync.iter().copied().map(Cell::Node)))
 }

@@ -87,14 +87,16 @@ fn the_command_shows_last_writes_and_groups_on_request_and_sorts_by_them() {
 
     let table = shell(&node, "tidelog topic list --long");
     assert_eq!(table.lines().count(), 7, "no note, and one line for each topic: {table}");
-    for expected in ["SIZE  LAST WRITE", "2099-06-1", "(future)", "2020-06-1", "', nobody\n"] {
+    for expected in
+        ["SIZE  RETENTION  LAST WRITE", "2099-06-1", "(future)", "2020-06-1", "', nobody\n"]
+    {
         assert!(table.contains(expected), "{expected}: {table}");
     }
     let plain = run(&node, "tidelog topic list never");
     assert_eq!(plain, "TOPIC  PARTITIONS  REPLICAS  SIZE\nnever           2         1   0 B\n");
     let expected = json!([{
         "topic": "never", "partitions": 2, "replicas": 1, "internal": false, "bytes": 0,
-        "remote_bytes": null,
+        "bytes_at_least": 0, "remote_bytes": null, "remote_bytes_at_least": null, "state": "in sync",
     }]);
     assert_eq!(listed(&node, "never"), expected);
 }
@@ -160,9 +162,10 @@ fn a_topic_with_an_unavailable_partition_has_no_last_write_and_comes_last() {
         let rows = listed(&cluster[1], &format!("--long --sort {key}"));
         assert_eq!(column(&rows, "/topic"), ["whole", "partial"]);
         assert_eq!(column(&rows, "/last_write_state"), ["dated", "unknown"]);
+        assert!(rows[1]["bytes"].is_null() && rows[1]["bytes_at_least"].as_u64() > Some(9000));
     }
     let shown = run(&cluster[1], "tidelog topic list --long");
-    for note in ["the size of 1 topic is left out", "its leader doesn't respond: partial"] {
+    for note in ["the size of 1 topic is incomplete", "its leader doesn't respond: partial"] {
         assert!(shown.contains(note), "{shown}");
     }
 }

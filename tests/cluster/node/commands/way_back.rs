@@ -57,18 +57,25 @@ fn an_offset_beyond_the_sources_end_is_replaced(pair: &Pair) {
 
 fn go_back_commits_a_group_that_moved_before_its_input(pair: &Pair) {
     pair.new.succeed(&["seq 3 | tidelog produce output"]);
+    pair.new.succeed(&["tidelog topic alter output -c retention.ms=30d --yes"]);
     commit_offset(&pair.destination, "early", "input", 5);
     commit_offset(&pair.destination, "reader", "output", 6);
     pair.new.wait_for("tidelog mirror describe old", |output| output.contains(" moved "));
     let flags = format!("--topics output --yes --source-config {}", pair.source_config());
-    pair.new.check(&format!("tidelog mirror go-back old {flags}"), 0, "verified");
+    let result = pair.new.check(&format!("tidelog mirror go-back old {flags}"), 0, "verified");
+    let alter = result.split('`').rfind(|it| it.starts_with("tidelog topic alter")).expect(&result);
+    assert!(alter.ends_with(&format!("--command-config {}", pair.source_config())), "{alter}");
+    pair.new.succeed(&[&format!("{alter} --yes")]);
+    pair.old.check("tidelog topic describe output", 0, "retention.ms=2592000000");
+    pair.new.check("tidelog mirror describe old", 0, "output     excluded");
     assert_eq!(pair.at_source("early", "input"), Some(5));
     assert_eq!(pair.at_source("reader", "output"), Some(6));
 }
 
 fn a_topic_that_is_selected_again_rewinds_no_group(pair: &Pair) {
     commit_offset(&pair.source, "reader", "output", 8);
-    pair.new.succeed(&["tidelog mirror alter old --exclude other --yes"]);
+    let warning = "copies these topics again: output\n";
+    pair.new.check("tidelog mirror alter old --exclude other --yes", 0, warning);
     pair.new.wait_for(DESCRIBE, |output| output.contains("reader is further in output-0"));
     assert_eq!(pair.at_source("reader", "output"), Some(8));
 }

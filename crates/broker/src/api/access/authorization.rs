@@ -32,6 +32,21 @@ impl Broker {
         self.authorizer.as_ref().is_none_or(|authorizer| authorizer.is_authorized(action))
     }
 
+    /// Returns whether this user may create a topic of some name. It records no refusal.
+    #[must_use]
+    pub fn may_create_topics(&self, user: &Identity, address: IpAddr) -> bool {
+        let Some(authorizer) = &self.authorizer else { return true };
+        let Identity { principal, groups } = user;
+        let operation = AclOperation::Create;
+        let may_create = |resource_type, resource_name| {
+            let action =
+                Action { principal, groups, address, operation, resource_type, resource_name };
+            authorizer.is_authorized(action)
+        };
+        may_create(ResourceType::Cluster, Some(Resource::CLUSTER.name))
+            || may_create(ResourceType::Topic, None)
+    }
+
     /// Returns whether a user of the schema registry has a right. The refusal of a required one is
     /// counted, remembered and audited.
     #[must_use]
