@@ -7,7 +7,7 @@ use tidelog_client::{
     Cluster, is_authorization_code,
     request_builders::{CoordinatorType, group_id, metadata_of},
 };
-pub pub use tidelog_types::acl::AclOperation;
+pub use tidelog_types::acl::AclOperation;
 
 use crate::command_error::Failure;
 

@@ -70,12 +70,6 @@ impl Session {
         explain(&mut self.cluster, &Resource::Topic(name.to_owned())).await
     }
 
-    /// Returns the same for a node.
-    pub async fn node_settings(&mut self, id: i32) -> Result<Vec<SettingRow>, Failure> {
-        self.cluster.refresh(Some(&[])).await?;
-        explain(&mut self.cluster, &Resource::Node(id)).await
-    }
-
     /// Fails if the protocol can't carry this number of replicas.
     pub async fn replication_factor(
         &mut self,

@@ -222,7 +222,9 @@ impl Form for AlterForm {
             } @else {
                 (table::plain(CHANGES, &rows))
                 (layout::warnings(visit, plan.preview.warnings().map(|(warning, _)| warning)))
-                @if plan.schemas_risk.is_some() { (checkbox(&Fields::default(), FORCE, FORCE_LABEL)) }
+                @if plan.schemas_risk.is_some() {
+                    (checkbox(&Fields::default(), FORCE, FORCE_LABEL))
+                }
             }
         }
     }

@@ -96,7 +96,8 @@ fn the_command_shows_last_writes_and_groups_on_request_and_sorts_by_them() {
     assert_eq!(plain, "TOPIC  PARTITIONS  REPLICAS  SIZE\nnever           2         1   0 B\n");
     let expected = json!([{
         "topic": "never", "partitions": 2, "replicas": 1, "internal": false, "bytes": 0,
-        "bytes_at_least": 0, "remote_bytes": null, "remote_bytes_at_least": null, "state": "in sync",
+        "bytes_at_least": 0, "remote_bytes": null, "remote_bytes_at_least": null,
+        "state": "in sync",
     }]);
     assert_eq!(listed(&node, "never"), expected);
 }
