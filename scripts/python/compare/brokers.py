@@ -167,19 +167,33 @@ def tidelog_cluster(arguments, home, count, *more, proxy=None):
 
 
 @contextmanager
-def kafka_cluster(arguments, home, count, *more):
-    """Nodes that are both broker and controller, with the default settings and with `more`."""
-    ports = free_ports(2 * count)
-    clients, controllers = ports[:count], ports[count:]
-    voters = ",".join(f"{number}@127.0.0.1:{port}" for number, port in enumerate(controllers, 1))
+def kafka_cluster(arguments, home, count, *more, proxy=None):
+    """Nodes that are both broker and controller, with the default settings and with `more`.
+
+    With a `proxy`, as for `tidelog_cluster`, they replicate through a listener of their own.
+    """
+    ports = free_ports(3 * count)
+    reached_at = {port: proxy(port) if proxy else port for port in ports[count:]}
+    voters = ",".join(f"{number}@127.0.0.1:{reached_at[port]}"
+                      for number, port in enumerate(ports[count:2 * count], 1))
     java, cluster_id = ["java", *JVM, "-cp", f"{arguments.kafka}/*"], str(uuid.uuid4())
     nodes = {}
-    for number, (client, controller) in enumerate(zip(clients, controllers, strict=True), 1):
+    for number in range(1, count + 1):
+        client, controller, internal = ports[number - 1::count]
+        listeners = f"PLAINTEXT://127.0.0.1:{client},CONTROLLER://127.0.0.1:{controller}"
+        network = [f"listeners={listeners}"]
+        if proxy:
+            network = [f"listeners={listeners},INTERNAL://127.0.0.1:{internal}",
+                       f"advertised.listeners=PLAINTEXT://127.0.0.1:{client},"
+                       f"CONTROLLER://127.0.0.1:{reached_at[controller]},"
+                       f"INTERNAL://127.0.0.1:{reached_at[internal]}",
+                       "inter.broker.listener.name=INTERNAL",
+                       "listener.security.protocol.map="
+                       "PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,INTERNAL:PLAINTEXT"]
         properties = home / f"server{number}.properties"
         properties.write_text("\n".join([
             "process.roles=broker,controller", f"node.id={number}",
-            f"controller.quorum.voters={voters}", "controller.listener.names=CONTROLLER",
-            f"listeners=PLAINTEXT://127.0.0.1:{client},CONTROLLER://127.0.0.1:{controller}",
+            f"controller.quorum.voters={voters}", "controller.listener.names=CONTROLLER", *network,
             f"log.dirs={home}/node{number}", f"offsets.topic.replication.factor={count}", *more]))
         done = subprocess.run([*java, "kafka.tools.StorageTool", "format", "-t", cluster_id,
                                "-c", properties], capture_output=True, text=True, check=False)

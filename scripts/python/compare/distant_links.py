@@ -1,12 +1,14 @@
 """Proxies that delay all traffic in both directions, as the network between two zones does."""
 
+import argparse
 import asyncio
+import selectors
 import socket
 import statistics
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 
 READ_BYTES = 1 << 20
@@ -14,6 +16,9 @@ READ_BYTES = 1 << 20
 IN_TRANSIT_MAX = 1024
 CONTROL_ROUND_TRIPS = 50
 CLOSE_SECONDS_MAX = 5
+
+# Gets a port, and returns a new one that leads to it.
+Proxy = Callable[[int], int]
 
 
 class DistantLinks:
@@ -88,7 +93,8 @@ async def await_connections() -> None:
 @contextmanager
 def distant_links(one_way_ms: float) -> Iterator[DistantLinks]:
     """The proxies stop at the block's end."""
-    loop = asyncio.new_event_loop()
+    # The default selector, epoll, rounds each wait up to whole milliseconds.
+    loop = asyncio.SelectorEventLoop(selectors.SelectSelector())
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
     try:
@@ -97,3 +103,19 @@ def distant_links(one_way_ms: float) -> Iterator[DistantLinks]:
         asyncio.run_coroutine_threadsafe(await_connections(), loop).result()
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
+
+
+def add_round_trip(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--round-trip-ms", type=float, default=0, metavar="MS",
+                        help="the round trip between the nodes of a cluster; clients stay near")
+
+
+def proxy_between_nodes(round_trip_ms: float, stack: ExitStack) -> tuple[Proxy | None, str]:
+    """A proxy if a round trip is wanted, and a sentence with the one that it really has."""
+    if round_trip_ms <= 0:
+        return None, ""
+    links = stack.enter_context(distant_links(round_trip_ms / 2))
+    # The proxy's own work is a part of the round trip.
+    excess_ms = links.round_trip_ms() - round_trip_ms
+    links.one_way_seconds = max(links.one_way_seconds - excess_ms / 2000, 0)
+    return links.proxy, f" A round trip between them takes {links.round_trip_ms():.2f} ms."

@@ -18,6 +18,9 @@ PAYLOADS = 10_000
 # A new producer is first slower than its rate, and then catches up.
 RATE_TOLERANCE = 0.05
 START_SECONDS_MAX = 60
+# Without a fixed rate, a new producer reaches its own in this time.
+RAMP_SECONDS = 6
+FLAT_OUT_RECORD_BYTES = 1000
 # Many more requests for the same records, so that a JVM compiles their path sooner.
 SMALL_BATCHES = ["linger.ms=0", "batch.size=2048"]
 
@@ -34,6 +37,15 @@ def java_producer(jars: Path, cluster: Cluster, topic: str,
                  "--command-property", "compression.type=lz4", "enable.idempotence=true", *settings]
         with producer_performance(jars, cluster, topic, flags) as counts:
             yield counts
+
+
+@contextmanager
+def default_producer(jars: Path, cluster: Cluster, topic: str) -> Iterator[Iterator[int]]:
+    """Like `java_producer`, but with its default settings and at full speed, once it has that."""
+    flags = ["--record-size", str(FLAT_OUT_RECORD_BYTES), "--throughput", "-1"]
+    with producer_performance(jars, cluster, topic, flags) as counts:
+        next(islice(counts, RAMP_SECONDS - 1, None))
+        yield counts
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import math
 import os
 import re
 import signal
@@ -77,11 +78,12 @@ def warm_up_cluster(arguments: argparse.Namespace, host: KeptCluster) -> dict[st
             for name, load in loads.items()}
 
 
-def until_settled(measure: Callable[[], float]) -> list[float]:
+def until_settled(measure: Callable[[], float], seconds_max: float = math.inf) -> list[float]:
     """The rates of the first series of slices that settles, or else those of the last one."""
+    deadline = time.monotonic() + seconds_max
     for _ in range(WARM_UP_SERIES_MAX):
-        rates = warm_up(measure)
-        if has_settled(rates):
+        rates = warm_up(measure, deadline)
+        if has_settled(rates) or time.monotonic() >= deadline:
             break
     return rates
 

@@ -3,6 +3,7 @@
     scripts/compare shapes                            all shapes on one node
     scripts/compare shapes --shapes lz4-5,fan-out --rounds 5 --duration 8
     scripts/compare shapes --nodes 3 --shapes java,plain-100,plain-1
+    scripts/compare zones                             three nodes with 1 ms between them
 
 All producers are idempotent. Tidelog syncs, and Kafka acknowledges from its page cache. Before each
 shape, Kafka runs it until its processor time for a request has stopped falling. The exit code is 1
@@ -10,6 +11,7 @@ if a shape could not be measured.
 """
 
 import argparse
+import math
 import signal
 import sys
 import tempfile
@@ -34,19 +36,28 @@ from compare.brokers import (
 )
 from compare.clusters import create_topics, delete_topics
 from compare.disk import Disk
-from compare.java_producer import SMALL_BATCHES, await_steady_rate, cost_of_records, java_producer
+from compare.distant_links import Proxy, add_round_trip, proxy_between_nodes
+from compare.java_producer import (
+    FLAT_OUT_RECORD_BYTES,
+    SMALL_BATCHES,
+    await_steady_rate,
+    cost_of_records,
+    default_producer,
+    java_producer,
+)
 from compare.loads import LARGE, RECORD_BYTES, Flags, short_records
 from compare.main import ENDING, KEPT_KAFKA, NODE_BYTES_MIN, check_disk, end, rotated, say
 from compare.rounds import ROUNDS_MIN, DisturbanceMeter, TooBusy, repeat_disturbed
 from compare.runs import LONG_SLICE_SECONDS, await_idle, bench, until_settled, write_to_all
 from compare.setup import add_repeats, conditions
-from compare.tables import DIRECTIONS, Report, amount, figures, ratio, table, with_range
+from compare.tables import DIRECTIONS, MB, Report, amount, figures, ratio, table, with_range
 from compare.warmup import SLICE_SECONDS, has_settled
 
 # The figures of one round, by broker.
 Round = dict[str, Report]
 
 TITLES = {"mb": "MB/s ↑", "cpu": "processor µs a request ↓", "p99": "p99, ms ↓",
+          "rate": "requests/s ↑", "p50": "median write, ms ↓",
           "neighbour_mb": "the neighbours' MB/s ↑", "records": "records/s",
           "record_cpu": "processor µs a record ↓", "core_percent": "processor, % of a core",
           "compiler_percent": "Java's compiler, % of that",
@@ -69,6 +80,8 @@ class Shape(NamedTuple):
     # A second load, which runs at the same time on another topic.
     neighbours: Flags | None = None
     has_history: bool = False
+    # Otherwise ProducerPerformance runs at full speed, with its defaults.
+    is_java_steady: bool = False
 
 
 def flat_out(codec: str, records: int) -> Shape:
@@ -94,8 +107,13 @@ SHAPES = {
     "zstd-200": Shape("8 × 5 in flight, 200 × 1 KB", large("zstd", 200)),
     "plain-100": flat_out("none", 100),
     "plain-1": flat_out("none", 1)._replace(partitions=16),
+    "single-1": Shape("1 connection, which waits for each record of 100 B",
+                      short_records(1, 1).flags, ("rate", "p50"), partitions=1),
+    "single-256": Shape("256 such connections", short_records(256, 1).flags, ("rate",), 12),
+    "java-1": Shape("Kafka's ProducerPerformance with its defaults, to one partition", [],
+                    ("mb",), partitions=1),
     "java": Shape("Kafka's ProducerPerformance: 50,000 JSON records a second, lz4", [],
-                  ("record_cpu", "records"), partitions=24),
+                  ("record_cpu", "records"), partitions=24, is_java_steady=True),
     "quiet-beside-gzip": Shape("500 small lz4 batches a second beside 8 producers of large gzip ones",
                                ["--compression", "lz4", "--batch-records", 5, "--rate", 500],
                                ("p99", "neighbour_mb"), warmup_seconds=1,
@@ -110,12 +128,13 @@ def main() -> None:
     for ending in ENDING:
         signal.signal(ending, end)
     head = [["shape", "figure", "Tidelog", "Kafka", "ratio"], ["---", "---", "--:", "--:", "--:"]]
-    print(f"Measured beside {arguments.kafka.name} {conditions(arguments)}.\n"
-          f"Nodes: {arguments.nodes}. Medians and ranges of {arguments.rounds} rounds; "
-          f"{DIRECTIONS}.\n\n{table(head)}", end="", flush=True)
     failures = []
     with ExitStack() as stack:
-        subjects = start_subjects(arguments, stack)
+        proxy, distance = proxy_between_nodes(arguments.round_trip_ms, stack)
+        print(f"Measured beside {arguments.kafka.name} {conditions(arguments)}.\n"
+              f"Nodes: {arguments.nodes}.{distance} Medians and ranges of {arguments.rounds} "
+              f"rounds; {DIRECTIONS}.\n\n{table(head)}", end="", flush=True)
+        subjects = start_subjects(arguments, stack, proxy)
         for name in arguments.shapes:
             try:
                 print(table(compare_shape(arguments, subjects, name)), end="", flush=True)
@@ -145,7 +164,7 @@ class Subject:
     def warm_up_shared_code(self) -> None:
         """Changes topic and shape often, because a JVM compiles again when it takes a new path."""
         names = [name for name in dict.fromkeys(["lz4-5", "plain-1", *self.arguments.shapes])
-                 if "mb" in SHAPES[name].shown]
+                 if SHAPES[name].flags and not SHAPES[name].neighbours]
         turns, deadline = cycle(names), time.monotonic() + self.arguments.warmup
         while time.monotonic() < deadline:
             name = next(turns)
@@ -161,15 +180,19 @@ class Subject:
         if not shape.flags:
             return self.warm_up_with_java(shape)
         at_once = shape._replace(warmup_seconds=0)
-        return until_settled(lambda: 1e6 / self.run_load_tool(at_once, SLICE_SECONDS)["cpu"])
+        return until_settled(lambda: 1e6 / self.run_load_tool(at_once, SLICE_SECONDS)["cpu"],
+                             self.arguments.shape_warmup)
 
     def warm_up_with_java(self, shape: Shape) -> list[float]:
+        if not shape.is_java_steady:  # each slice has a new topic, to spare the disk
+            return until_settled(lambda: 1e6 / self.run_java(shape, SLICE_SECONDS)["record_cpu"],
+                                 self.arguments.shape_warmup)
         with self.topic(shape.partitions) as topic, self.java(topic, *SMALL_BATCHES) as counts:
             cost_of_records(self.cluster, counts, self.arguments.warmup)
         with self.topic(shape.partitions) as topic, self.java(topic) as counts:
             await_steady_rate(counts)
             measure = partial(cost_of_records, self.cluster, counts, LONG_SLICE_SECONDS)
-            return until_settled(lambda: 1e6 / measure()["record_cpu"])
+            return until_settled(lambda: 1e6 / measure()["record_cpu"], self.arguments.shape_warmup)
 
     def run(self, shape: Shape, seconds: int) -> Report:
         self.disk.settle()
@@ -180,10 +203,18 @@ class Subject:
         return found
 
     def run_java(self, shape: Shape, seconds: int) -> Report:
+        if not shape.is_java_steady:
+            with self.topic(shape.partitions) as topic:
+                return self.run_default_producer(topic, seconds)
         with self.topic(shape.partitions) as topic, self.java(topic) as counts:
             await_steady_rate(counts)
             # The load is light, and the kernel reports processor time in steps of 10 ms.
             return cost_of_records(self.cluster, counts, 2 * seconds)
+
+    def run_default_producer(self, topic: str, seconds: int) -> Report:
+        with default_producer(self.arguments.kafka, self.cluster, topic) as counts:
+            found = cost_of_records(self.cluster, counts, seconds)
+        return found | {"mb": found["records"] * FLAT_OUT_RECORD_BYTES / MB}
 
     def run_load_tool(self, shape: Shape, seconds: int) -> Report:
         timed: Flags = ["--warmup", shape.warmup_seconds, "--duration"]
@@ -236,14 +267,16 @@ class Subject:
         return found
 
 
-def start_subjects(arguments: argparse.Namespace, stack: ExitStack) -> list[Subject]:
+def start_subjects(arguments: argparse.Namespace, stack: ExitStack,
+                   proxy: Proxy | None) -> list[Subject]:
     """Starts Tidelog and Kafka, and warms up the code that all of Kafka's requests share."""
     subjects = []
     for name, start, settings in [("Tidelog", tidelog_cluster, arguments.set),
                                   ("Kafka", kafka_cluster, KEPT_KAFKA)]:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=arguments.dir)))
         check_disk(home, False, arguments.nodes * NODE_BYTES_MIN)
-        cluster = stack.enter_context(start(arguments, home, arguments.nodes, *settings))
+        cluster = stack.enter_context(
+            start(arguments, home, arguments.nodes, *settings, proxy=proxy))
         stack.callback(cluster.send, signal.SIGKILL)  # a shutdown can take minutes
         await_brokers(cluster)
         subjects.append(Subject(name, arguments, cluster, Disk(home)))
@@ -309,6 +342,9 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--warmup", type=int, default=90, metavar="SECONDS",
                         help="Kafka's load before the first shape, and again before java "
                              "(default: 90); 0 also skips the warm-up of each shape")
+    parser.add_argument("--shape-warmup", type=float, default=math.inf, metavar="SECONDS",
+                        help="after this time, a shape's own warm-up starts no further slice")
+    add_round_trip(parser)
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE",
                         help="a setting of Tidelog's nodes; may be repeated")
     parser.add_argument("--dir", type=Path, default=tempfile.gettempdir(),
@@ -324,6 +360,10 @@ def parse_arguments() -> argparse.Namespace:
         parser.error(f"--shapes: {', '.join(unknown)}: expected some of {', '.join(SHAPES)}")
     if arguments.rounds < 1 or arguments.duration < 1 or arguments.warmup < 0:
         parser.error("--rounds and --duration must be at least 1, --warmup at least 0")
+    if arguments.shape_warmup < 1:
+        parser.error("--shape-warmup must be at least 1")
+    if arguments.round_trip_ms and arguments.nodes == 1:
+        parser.error("--round-trip-ms needs --nodes 3")
     if not arguments.dir.is_dir():
         parser.error(f"--dir {arguments.dir}: there is no such directory")
     return arguments

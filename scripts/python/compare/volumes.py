@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 from compare.brokers import await_brokers, kafka_cluster, tidelog_cluster
 from compare.disk import Disk
+from compare.distant_links import Proxy, add_round_trip, proxy_between_nodes
 from compare.java_producer import producer_performance
 from compare.loads import Flags
 from compare.main import ENDING, KEPT_KAFKA, end, rotated
@@ -34,8 +35,6 @@ from compare.shapes import Subject
 from compare.tables import ratio, table, with_range
 
 SECONDS = 4
-# A new Java producer reaches its rate in this time.
-JAVA_WARMUP_SECONDS = 6
 # The slow disk stalls and works for these times in turns. The measurement begins after the third.
 STALL_SECONDS, WORKING_SECONDS, SLOW_SECONDS = 0.2, 0.006, 15
 SMALL: Flags = ["--batch-records", 1]
@@ -63,10 +62,7 @@ def median_write(flags: Flags, subject: Subject, topic: str) -> float:
 
 
 def java_rate(subject: Subject, topic: str) -> float:
-    flags = ["--record-size", "1000", "--throughput", "-1"]
-    with producer_performance(subject.arguments.kafka, subject.cluster, topic, flags) as counts:
-        measured = islice(counts, JAVA_WARMUP_SECONDS, JAVA_WARMUP_SECONDS + SECONDS)
-        return statistics.mean(measured) / 1000
+    return float(subject.run_default_producer(topic, SECONDS)["mb"])
 
 
 def steady(subject: Subject, topic: str) -> float:
@@ -106,12 +102,14 @@ def main() -> None:
     for ending in ENDING:
         signal.signal(ending, end)
     head = [["load", "figure", "Tidelog", "Kafka", "ratio"], ["---", "---", "--:", "--:", "--:"]]
-    print(f"Measured beside {arguments.kafka.name} {conditions(arguments)}.\n"
-          f"Nodes: {len(arguments.volumes)}. Medians and ranges of {arguments.rounds} rounds. "
-          f"The disk's round trip takes {round_trip_ms(arguments.dir):.2f} ms.\n\n{table(head)}",
-          end="", flush=True)
     with ExitStack() as stack:
-        subjects = start_subjects(arguments, stack)
+        proxy, distance = proxy_between_nodes(arguments.round_trip_ms, stack)
+        print(f"Measured beside {arguments.kafka.name} {conditions(arguments)}.\n"
+              f"Nodes: {len(arguments.volumes)}.{distance} "
+              f"Medians and ranges of {arguments.rounds} rounds. "
+              f"The disk's round trip takes {round_trip_ms(arguments.dir):.2f} ms.\n\n"
+              f"{table(head)}", end="", flush=True)
+        subjects = start_subjects(arguments, stack, proxy)
         for name in arguments.loads:
             load = LOADS[name]
             found: dict[str, list[float]] = {subject.name: [] for subject in subjects}
@@ -138,7 +136,8 @@ def round_trip_ms(directory: Path) -> float:
     return 1000 * statistics.median(times)
 
 
-def start_subjects(arguments: argparse.Namespace, stack: ExitStack) -> list[Subject]:
+def start_subjects(arguments: argparse.Namespace, stack: ExitStack,
+                   proxy: Proxy | None) -> list[Subject]:
     """Starts Tidelog and Kafka, and warms Kafka up."""
     subjects = []
     # With the default limit of the WAL, such small volumes would get no early files.
@@ -148,7 +147,8 @@ def start_subjects(arguments: argparse.Namespace, stack: ExitStack) -> list[Subj
         for number, volume in enumerate(arguments.volumes, 1):
             data = stack.enter_context(tempfile.TemporaryDirectory(dir=volume.path))
             (home / f"node{number}").symlink_to(data)
-        cluster = stack.enter_context(start(arguments, home, len(arguments.volumes), *settings))
+        cluster = stack.enter_context(
+            start(arguments, home, len(arguments.volumes), *settings, proxy=proxy))
         stack.callback(cluster.send, signal.SIGKILL)
         await_brokers(cluster)
         subjects.append(Subject(name, arguments, cluster, Disk(arguments.dir)))
@@ -184,6 +184,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=ROUNDS_MIN)
     parser.add_argument("--warmup", type=int, default=60, metavar="SECONDS",
                         help="Kafka's warm-up, for each node (default: %(default)s)")
+    add_round_trip(parser)
     parser.add_argument("--tidelog", type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--kafka", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()

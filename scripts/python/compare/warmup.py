@@ -1,5 +1,7 @@
 """Repeats a load until a request's processor time stops falling: Java compiles what runs often."""
 
+import math
+import time
 from collections.abc import Callable
 
 SLICE_SECONDS = 2
@@ -7,10 +9,10 @@ SLICES_MAX = 12
 RISE = 1.05
 
 
-def warm_up(measure: Callable[[], float]) -> list[float]:
+def warm_up(measure: Callable[[], float], deadline: float = math.inf) -> list[float]:
     """The rates that `measure` returned, from a cold broker to a warm one."""
     rates: list[float] = []
-    while len(rates) < SLICES_MAX and not has_settled(rates):
+    while len(rates) < SLICES_MAX and not has_settled(rates) and time.monotonic() < deadline:
         rates.append(measure())
     return rates
 

@@ -15,6 +15,7 @@ sys.path.insert(0, str(ROOT / "scripts/python"))
 from compare.builds import Figures, answered, table
 from compare.distant_links import distant_links
 from compare.documents import markers, part_in, parts_of, put_into, put_rows
+from compare.features.rows import Outcome, Peer, Row, Times, worst_first
 from compare.java_producer import await_steady_rate, record_counts
 from compare.latency import LOADS, rows
 from compare.shapes import Round, cells
@@ -61,6 +62,34 @@ class Latency(unittest.TestCase):
         self.assertEqual(rows(LOADS["five"], by_build, 20)[0][1:],
                          ["median, round trips", "1.10", "2.20", "0.50×"])
         self.assertEqual(rows(LOADS["new-node"], by_build[:1], 20)[1][1:], ["p99, ms", "30.0"])
+
+
+class Features(unittest.TestCase):
+    ROW = Row("row", lambda _: float, Peer("peer", lambda _: float))
+
+    def outcome(self, row: Row, ratios: list[float], growth: float = 1) -> Outcome:
+        small = [ratio / growth / 10 for ratio in ratios]
+        return Outcome(row, Times(small), Times(ratios, [1] * len(ratios) if row.peer else []))
+
+    def test_only_a_row_without_its_own_limit_has_an_allowance_for_noise(self) -> None:
+        for row, ratios, misses in [
+            (self.ROW, [1.05, 2, 2], []),
+            (self.ROW, [1.2, 2, 2], ["too slow"]),
+            (self.ROW._replace(limit=1), [0.5, 1.05, 1.05], ["too slow"]),
+            (self.ROW._replace(limit=3), [2, 2, 9], []),
+            (self.ROW._replace(is_bound_by_sync=True), [9, 9, 9], []),
+        ]:
+            self.assertEqual(self.outcome(row, ratios).misses(), misses, (row, ratios))
+
+    def test_growth_is_judged_without_a_peer(self) -> None:
+        row = self.ROW._replace(peer=None)
+        self.assertEqual([self.outcome(row, [5], growth).misses() for growth in [1.4, 1.6]],
+                         [[], ["grows too fast"]])
+
+    def test_failures_come_first_and_then_the_rows_furthest_beyond_their_limit(self) -> None:
+        ordered = [Outcome(self.ROW, error="no result"), self.outcome(self.ROW, [3]),
+                   self.outcome(self.ROW._replace(limit=10), [20]), self.outcome(self.ROW, [0.9])]
+        self.assertEqual(worst_first(ordered[::-1]), ordered)
 
 
 class Shapes(unittest.TestCase):

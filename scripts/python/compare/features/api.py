@@ -212,14 +212,18 @@ def describe_log_dirs(site: Site) -> Trial:
                     lambda sizes: sum(map(bool, sizes)))
 
 
+def indexes_by_topic(site: Site) -> list[Message]:
+    return [{"Name": topic, "PartitionIndexes": range(each)} for topic, each in site.topics.items()]
+
+
 def describe_producers(site: Site) -> Trial:
-    topics = [{"Name": topic, "PartitionIndexes": range(each)} for topic, each in site.topics.items()]
-    return repeated(site, "DescribeProducers", {"Topics": topics},
+    return repeated(site, "DescribeProducers", {"Topics": indexes_by_topic(site)},
                     "Topics.Partitions.ActiveProducers", 3 * site.size)
 
 
 def find_coordinators(site: Site, groups: list[str]) -> Trial:
-    return repeated(site, "FindCoordinator", {"CoordinatorKeys": groups}, "Coordinators", len(groups))
+    return repeated(site, "FindCoordinator", {"CoordinatorKeys": groups}, "Coordinators",
+                    len(groups))
 
 
 def list_groups(site: Site) -> Trial:
@@ -232,13 +236,14 @@ def describe_groups(site: Site) -> Trial:
 
 def describe_modern_groups(kind: str, share: int, site: Site) -> Trial:
     groups = site.modern_groups(kind, site.size // share)
-    return repeated(site, f"{kind}GroupDescribe", {"GroupIds": groups}, "Groups.Members", len(groups))
+    return repeated(site, f"{kind}GroupDescribe", {"GroupIds": groups}, "Groups.Members",
+                    len(groups))
 
 
 def offsets_of_wide_group(site: Site) -> Trial:
-    topics = [{"Name": topic, "PartitionIndexes": range(each)} for topic, each in site.topics.items()]
-    return repeated(site, "OffsetFetch", {"Groups": [{"GroupId": site.wide_group, "Topics": topics}]},
-                    "Groups.Topics.Partitions.CommittedOffset", [COMMITTED] * 3 * site.size, list)
+    fields = {"Groups": [{"GroupId": site.wide_group, "Topics": indexes_by_topic(site)}]}
+    return repeated(site, "OffsetFetch", fields, "Groups.Topics.Partitions.CommittedOffset",
+                    [COMMITTED] * 3 * site.size, list)
 
 
 def offsets_of_groups(site: Site) -> Trial:
@@ -363,7 +368,8 @@ def alter_quotas(site: Site) -> Trial:
 
 
 def describe_users(site: Site) -> Trial:
-    return listing(site, "DescribeUserScramCredentials", {"Users": None}, "Results.User", site.users)
+    return listing(site, "DescribeUserScramCredentials", {"Users": None}, "Results.User",
+                   site.users)
 
 
 def alter_users(site: Site) -> Trial:
@@ -407,7 +413,8 @@ ROWS = [
     beside_kafka("OffsetCommit", commit_offsets, limit=1.2),
     beside_kafka("OffsetDelete", delete_offsets),
     beside_kafka("DeleteGroups", delete_groups, is_bound_by_sync=True),
-    beside_kafka("ConsumerGroupHeartbeat, joins", partial(join_one_group, "Consumer", 1), limit=1.2),
+    beside_kafka("ConsumerGroupHeartbeat, joins", partial(join_one_group, "Consumer", 1),
+                 limit=1.2),
     beside_kafka("ShareGroupHeartbeat, joins", partial(join_one_group, "Share", 10),
                  is_bound_by_sync=True),
     beside_kafka("InitProducerId", init_producer_ids, is_bound_by_sync=True),

@@ -22,8 +22,8 @@ SECONDS_MAX = 60
 ENVIRONMENT = {name: value for name, value in os.environ.items()
                if not name.startswith(("TIDELOG_", "KAFKA_", "KCAT_"))}
 # Without these, kcat pauses when its queue is full, and waits at the end of a partition.
-KCAT_CONSUMER = ["-C", "-e", "-q", "-X", "fetch.wait.max.ms=10", "-X", "queued.min.messages=10000000",
-                 "-X", "queued.max.messages.kbytes=1000000"]
+KCAT_CONSUMER = ["-C", "-e", "-q", "-X", "fetch.wait.max.ms=10",
+                 "-X", "queued.min.messages=10000000", "-X", "queued.max.messages.kbytes=1000000"]
 ORDER_FIELDS = {"id": "long", "customer": "string", "status": "string", "total": "double",
                 "note": "string"}
 ORDER_SCHEMAS = {
@@ -257,7 +257,8 @@ def in_turn(*trials: Trial) -> Trial:
     return lambda: sum(trial() for trial in trials)
 
 
-def naming(words: str, names: Callable[[Site], Iterable[str]], takes_names: bool = False) -> Prepare:
+def naming(words: str, names: Callable[[Site], Iterable[str]],
+           takes_names: bool = False) -> Prepare:
     """A command whose output must have each of the names."""
     def prepare(site: Site) -> Trial:
         wanted = [*names(site)]
@@ -304,7 +305,8 @@ ROWS = [
     Row("produce, uniqueItems", unique_items),
     Row("produce, Avro union", union_values),
     Row("produce and consume, wide Avro record", partial(wide_values, registry.avro_record)),
-    Row("produce and consume, wide Protobuf message", partial(wide_values, registry.protobuf_message)),
+    Row("produce and consume, wide Protobuf message",
+        partial(wide_values, registry.protobuf_message)),
     Row("produce and consume, wide JSON Schema", partial(wide_values, registry.json_object)),
     Row("group describe", describe_groups, Peer("its requests", requests_of_describe), limit=10),
     Row("group reset", reset_group, Peer("its requests", requests_of_reset), limit=10),

@@ -4,11 +4,11 @@
     scripts/compare features --only 'ListOffsets|^command: consume' --rounds 5
     scripts/compare features --size 170 --seed 2 --report features.json
 
-Each row runs at --size and at ten times that. The table has the larger run: by default 1,000 groups,
-3,000 partitions, a partition of a million records, and 300,000 records for the commands.
+Each row runs at --size and at ten times that. The table has the larger run: by default 1,000
+groups, 3,000 partitions, a partition of a million records, and 300,000 records for the commands.
 
     ratio     Tidelog's time over the peer's: the median of the rounds, whose range is the spread
-    limit     the highest ratio that passes; "sync" if Tidelog waits for syncs that Kafka doesn't make
+    limit     the highest ratio that passes; "sync" if only Tidelog waits for syncs
     growth    the time at ten times the size over the time at the size, divided by ten: 1 is linear
 
 The exit code is 1 if a row fails, misses its limit, or has a growth above 1.5.
@@ -53,7 +53,8 @@ SETTINGS = [
     "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",
     "super.users=User:ANONYMOUS",
 ]
-ONE_KAFKA = [f"{log}.{setting}=1" for log in ["transaction.state.log", "share.coordinator.state.topic"]
+ONE_KAFKA = [f"{log}.{setting}=1"
+             for log in ["transaction.state.log", "share.coordinator.state.topic"]
              for setting in ["replication.factor", "min.isr"]]
 
 
@@ -150,8 +151,9 @@ def noting_failure(outcome: Outcome, size: int) -> Iterator[None]:
 
 def report(arguments: argparse.Namespace, outcomes: list[Outcome], disturbance: float) -> None:
     described = (f"Size {arguments.size} and {FACTOR * arguments.size:,}, seed {arguments.seed}, "
-                 f"{arguments.rounds} rounds, beside {arguments.kafka.name} {conditions(arguments)}. "
-                 f"Other processes and the hypervisor took {disturbance:.0%} of the processors.")
+                 f"{arguments.rounds} rounds, beside {arguments.kafka.name} "
+                 f"{conditions(arguments)}. Other processes and the hypervisor took "
+                 f"{disturbance:.0%} of the processors.")
     print(described, "", results_table(outcomes), sep="\n")
     for outcome in outcomes:
         if outcome.error:
@@ -174,7 +176,7 @@ def parse_arguments() -> argparse.Namespace:
         epilog="rows:\n" + "\n".join(f"  {row.name}" for row in all_rows()),
         formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--size", type=int, default=100,
-                        help="the groups of the smaller run; all other counts follow (default: 100)")
+                        help="the groups of the smaller run; other counts follow (default: 100)")
     parser.add_argument("--seed", type=int, default=1,
                         help="draws names, record sizes, keys and partition counts (default: 1)")
     parser.add_argument("--only", default="", metavar="PATTERN",
@@ -182,7 +184,8 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=ROUNDS_MIN)
     parser.add_argument("--warmup", type=float, default=0.3, metavar="SECONDS",
                         help="Kafka's warm-up for each row at each size (default: %(default)s)")
-    parser.add_argument("--report", type=Path, metavar="FILE", help="also write the results as JSON")
+    parser.add_argument("--report", type=Path, metavar="FILE",
+                        help="also write the results as JSON")
     parser.add_argument("--dir", type=Path, default=tempfile.gettempdir(),
                         help="where data directories go: on the disk that is to be measured")
     for internal in ["--tidelog", "--kafka", "--serializers"]:
@@ -195,7 +198,8 @@ def parse_arguments() -> argparse.Namespace:
     if not arguments.rows:
         parser.error(f"--only {arguments.only}: no row has such a name; --help lists them")
     if arguments.size < SIZE_MIN or arguments.rounds < 1 or arguments.warmup < 0:
-        parser.error(f"--size must be at least {SIZE_MIN}, --rounds at least 1, --warmup at least 0")
+        parser.error(f"--size must be at least {SIZE_MIN}, --rounds at least 1, "
+                     "--warmup at least 0")
     for flag, directory in [("--dir", arguments.dir),
                             ("--report", arguments.report and arguments.report.parent)]:
         if directory and not directory.is_dir():

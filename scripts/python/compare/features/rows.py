@@ -84,17 +84,18 @@ class Outcome:
         return min(ratios) > NOISE
 
     def rank(self) -> tuple[bool, bool, float]:
-        """Failures are worst, then missed limits, and then the figure that is nearest to its limit."""
+        """Failures are worst, then missed limits. Among those, the share of a limit counts."""
         ratio = 0 if self.row.is_bound_by_sync else (self.ratio() or 0) / (self.row.limit or 1)
         return bool(self.error), bool(self.misses()), max(ratio, (self.growth() or 0) / GROWTH_MAX)
 
     def cells(self) -> list[str]:
         row, ratios = self.row, self.large.ratios()
         limit = "sync" if row.is_bound_by_sync else f"{row.limit or 1:g}" if row.peer else "–"
-        spread = f"{amount(min(ratios), 2)}–{amount(max(ratios), 2)}" if len(ratios) > 1 else "–"
+        spread = f"{figure(min(ratios))}–{figure(max(ratios))}" if len(ratios) > 1 else "–"
         return [row.name, row.peer.title if row.peer else "–", milliseconds(self.large.ours),
                 milliseconds(self.large.peers), figure(self.ratio()), spread, limit,
-                figure(median(self.small.ratios())), figure(self.growth()), ", ".join(self.misses())]
+                figure(median(self.small.ratios())), figure(self.growth()),
+                ", ".join(self.misses())]
 
     def to_json(self) -> dict[str, object]:
         row = self.row

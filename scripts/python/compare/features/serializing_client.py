@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 
-FIELDS = {"id": "long", "customer": "string", "status": "string", "total": "double", "note": "string"}
+FIELDS = {"id": "long", "customer": "string", "status": "string", "total": "double",
+          "note": "string"}
 PREFIX_BYTES = 5
 
 

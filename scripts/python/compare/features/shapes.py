@@ -72,7 +72,8 @@ class Shapes:
         path.write_text("\n".join(lines) + "\n")
         return path
 
-    def batch(self, count: int, first_ms: int = 0, step_ms: int = 0, producer_id: int = -1) -> bytes:
+    def batch(self, count: int, first_ms: int = 0, step_ms: int = 0,
+              producer_id: int = -1) -> bytes:
         """A record batch of orders, whose timestamps count from `first_timestamp`."""
         records = bytearray()
         for number in range(count):

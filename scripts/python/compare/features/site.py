@@ -49,8 +49,9 @@ class Site:
         self.create_topics(shapes.topics)
         producer = eventually(lambda: self.client.call("InitProducerId", TransactionalId=None))
         for topic, partitions in shapes.topics.items():
-            self.produce(topic, [shapes.batch(shapes.records_in(topic), index, partitions,
-                                              producer["ProducerId"]) for index in range(partitions)])
+            records = shapes.records_in(topic)
+            self.produce(topic, [shapes.batch(records, index, partitions, producer["ProducerId"])
+                                 for index in range(partitions)])
         return shapes.topics
 
     @cached_property
@@ -178,7 +179,8 @@ class Site:
         """The first request for a coordinator creates its topic."""
         keys = self.shapes.names("probe", 500)
         eventually(lambda: self.client.call("FindCoordinator", CoordinatorKeys=keys))
-        eventually(lambda: self.client.call("OffsetFetch", Groups=[{"GroupId": key} for key in keys]))
+        groups = [{"GroupId": key} for key in keys]
+        eventually(lambda: self.client.call("OffsetFetch", Groups=groups))
 
     def join_classic_group(self, group: str, topic: str) -> Message:
         """Returns the fields that identify the new group's only member."""
@@ -186,7 +188,8 @@ class Site:
         no_user_data, partitions = struct.pack(">i", -1), self.topics[topic]
         joined = self.client.call(
             "JoinGroup", GroupId=group, SessionTimeoutMs=SESSION_MS, RebalanceTimeoutMs=TIMEOUT_MS,
-            ProtocolType="consumer", Protocols=[{"Name": "range", "Metadata": names + no_user_data}])
+            ProtocolType="consumer",
+            Protocols=[{"Name": "range", "Metadata": names + no_user_data}])
         member = {"GroupId": group, "GenerationId": joined["GenerationId"],
                   "MemberId": joined["MemberId"]}
         assigned = names + struct.pack(f">{partitions + 1}i", partitions, *range(partitions))
@@ -232,7 +235,8 @@ def committing(group: str, topics: Topics, offset: int) -> Message:
 def producing(topic: str, batches: list[bytes]) -> Message:
     """One batch for each partition."""
     data = [{"Index": index, "Records": batch} for index, batch in enumerate(batches)]
-    return {"Acks": -1, "TimeoutMs": TIMEOUT_MS, "TopicData": [{"Name": topic, "PartitionData": data}]}
+    return {"Acks": -1, "TimeoutMs": TIMEOUT_MS,
+            "TopicData": [{"Name": topic, "PartitionData": data}]}
 
 
 def fetching(topics: Topics, offset: int) -> Message:
