@@ -75,9 +75,7 @@ fn read<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<Position, String> 
         tidelog_base::reject_ambiguous_unit(text)?;
     }
     if text.starts_with('+') {
-        return Err("no position counts forward: write the offset itself. `tidelog group \
-                    describe` shows a group's offsets"
-            .to_owned());
+        return Err("no position counts forward: write the offset itself".to_owned());
     }
     if let Some(count @ 0..) = text.strip_prefix('-').and_then(|it| it.parse::<i64>().ok()) {
         return Ok(Position::BeforeEnd(count));

@@ -1,6 +1,9 @@
 //! ListOffsets lookups: the offset ranges of partitions, and the offset of a `Position` in each.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use chrono::Utc;
 use futures_util::future::join_all;
@@ -178,10 +181,6 @@ pub async fn resolve(
 }
 
 impl OffsetRange {
-    pub(crate) fn has_records(self) -> bool {
-        self.start < self.end
-    }
-
     /// Resolves a position to an offset, clamped to this range. A time later than the last record
     /// resolves to the end.
     fn resolve(self, position: Position, by_time: Option<i64>) -> i64 {
@@ -278,6 +277,9 @@ impl OffsetLookup {
 
     /// Drops offsets that were not requested, and reports a partition that the responses omit.
     fn match_request(&mut self, requested: &[Partition]) {
+        if self.offsets.keys().eq(requested) {
+            return;
+        }
         let offset = |it: &Partition| Some((it.clone(), *self.offsets.get(it)?));
         self.offsets = requested.iter().filter_map(offset).collect();
         let omitted = requested.iter().find(|it| !self.offsets.contains_key(it));
@@ -397,7 +399,7 @@ pub fn select_partitions(
     topic: &str,
     requested: &[i32],
 ) -> Result<Vec<Partition>, Failure> {
-    let existing = cluster.partitions(topic);
+    let (existing, requested) = (cluster.partitions(topic), BTreeSet::from_iter(requested));
     if let Some(missing) = requested.iter().find(|partition| !existing.contains(partition)) {
         let last = existing.last().copied().unwrap_or(0);
         let what = format!("topic {topic} has no partition {missing}, only 0 to {last}");

@@ -2,8 +2,9 @@
 
 use clap::{Args, Subcommand, builder::PossibleValuesParser};
 use kafka_protocol::messages::{BrokerId, DescribeClusterRequest};
-use serde_json::json;
 use tidelog_admin::{
+    advice,
+    advice::{Advice, suggest},
     command_error::{Exit, Failure},
     group::losses::{carrier, note_advice, reset_command},
     offset_argument::local_time,
@@ -19,14 +20,13 @@ use tidelog_types::{
 use crate::{
     cluster_connection::connect,
     common_args::{BrokerArgs, Output},
+    connection_flags::{self, for_this_cluster},
     output::{self, Align, format_table},
     prompt::ChangeArgs,
 };
 
 /// The flags that select entries in place of ids.
 const SELECTORS: [&str; 4] = ["all", "group", "topic", "kind"];
-const CHANGED_TIP: &str =
-    "an id changes with its entry: stop what adds to the loss, and run `tidelog loss list` again";
 
 /// The subcommands of `tidelog loss`.
 #[derive(Debug, Subcommand)]
@@ -103,7 +103,7 @@ pub(crate) async fn run(command: &LossCommand) -> Result<(), Failure> {
         LossCommand::List(args) => {
             let losses = args.selection.list(&args.brokers).await?;
             match args.output {
-                Output::Json => output::json(&json!(losses)),
+                Output::Json => output::json(&losses),
                 Output::Table => print(&losses),
             }
         }
@@ -147,7 +147,7 @@ async fn acknowledge(args: &AcknowledgeArgs) -> Result<(), Failure> {
     let ids = Vec::from_iter(losses.iter().filter_map(|loss| loss.id.clone()));
     if let Some(id) = args.ids.iter().find(|id| !ids.contains(id)) {
         let text = format!("no entry has the id {id}, so nothing was changed");
-        return Err(Failure::new(Exit::NotFound, text).tip(CHANGED_TIP));
+        return Err(Failure::new(Exit::NotFound, text).tip(changed_tip()));
     }
     print(&losses)?;
     if !ids.is_empty() && args.change.should_apply("Stop reporting these losses?")? {
@@ -187,10 +187,15 @@ async fn send(brokers: &BrokerArgs, request: &LossRequest) -> Result<Vec<ListedL
             .ok_or_else(unsupported),
         Some(ErrorCode::ResourceNotFound) => {
             let text = format!("{context}: {}", message.unwrap_or_default());
-            Err(Failure::new(Exit::NotFound, text).tip(CHANGED_TIP))
+            Err(Failure::new(Exit::NotFound, text).tip(changed_tip()))
         }
         _ => Err(Failure::from_code(response.error_code, context, message)),
     }
+}
+
+fn changed_tip() -> Advice {
+    let why = "an id changes with its entry: stop what adds to the loss, and run ";
+    advice![why, suggest("loss list"), " again"]
 }
 
 fn print(losses: &[ListedLoss]) -> Result<(), Failure> {
@@ -202,10 +207,8 @@ fn print(losses: &[ListedLoss]) -> Result<(), Failure> {
     let table = (!of_groups.is_empty()).then(|| group_table(&of_groups));
     output::text(&Vec::from_iter(others.iter().map(to_text).chain(table)).join("\n"))?;
     if losses.iter().any(|it| it.loss_kind().is_note()) {
-        output::note(&format!(
-            "deleted_unread_idle and offset_expired are notes: {}",
-            note_advice()
-        ));
+        let kinds = "deleted_unread_idle and offset_expired are notes: ";
+        output::note(&for_this_cluster(advice![kinds, note_advice()]));
     }
     Ok(())
 }
@@ -216,8 +219,9 @@ fn group_table(totals: &[ListedLoss]) -> String {
     let row = |it: &ListedLoss| {
         vec![it.kind.clone(), it.last_ms.map_or(NONE.to_owned(), local_time), it.detail.clone()]
     };
-    let resets = totals.iter().filter_map(reset_command);
-    let resets = String::from_iter(resets.map(|it| format!("reset      {}\n", printable(&it))));
+    let flags = connection_flags::current();
+    let resets = totals.iter().filter_map(reset_command).map(|it| it.with_flags(&flags));
+    let resets = String::from_iter(resets.map(|it| format!("reset      {it}\n")));
     format_table(&columns, totals.iter().map(row)) + &resets
 }
 

@@ -123,6 +123,9 @@ pub enum GroupRequest {
     /// Lists the offsets in mirrored partitions, of some of the groups after this one. Gets
     /// [`GroupResponse::MirroredOffsets`].
     ListMirroredOffsets(Option<String>),
+    /// Requests that change nothing and respond at once, such as those that describe a group. Gets
+    /// [`GroupResponse::Reads`].
+    Reads(Vec<GroupRequest>),
 }
 
 /// The response to a [`GroupRequest`].
@@ -169,6 +172,8 @@ pub enum GroupResponse {
     MemberHeartbeat(Result<HeartbeatResult, GroupError>),
     /// The pattern's topics are stored, or no member needs them any more.
     PatternUpdated,
+    /// The responses to [`GroupRequest::Reads`], in order.
+    Reads(Vec<GroupResponse>),
     /// The response to [`GroupRequest::ReportLogs`].
     LogsReported,
     /// The ConsumerGroupDescribe or ShareGroupDescribe response.
@@ -357,6 +362,8 @@ pub struct ResetOffsets {
     pub previewed: Vec<Option<Offset>>,
     /// Whether the reset fails if the group has committed other offsets since.
     pub requires_unchanged: bool,
+    /// Whether the reset fails if the group has members.
+    pub requires_stopped: bool,
 }
 
 /// A group, and what a recent reset did.
@@ -364,6 +371,8 @@ pub struct ResetOffsets {
 pub struct LastReset {
     /// The number of members now.
     pub members: usize,
+    /// Whether a reset has just removed the members, and they may still rejoin.
+    pub awaits_members: bool,
     /// Whether the members are known to belong to Kafka Streams.
     pub is_streams: bool,
     /// Empty without a recent reset.
@@ -436,7 +445,7 @@ pub struct FetchOffsets {
     /// The member epoch, or -1 if the client sends none.
     pub member_epoch: i32,
     /// The topic partitions to fetch, or `None` for all that have an offset.
-    pub partitions: Option<Vec<(String, i32)>>,
+    pub partitions: Option<Vec<(Arc<str>, i32)>>,
     /// Whether the client must wait for pending transactional offsets to complete.
     pub require_stable: bool,
 }
@@ -445,7 +454,7 @@ pub struct FetchOffsets {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchedOffset {
     /// The topic name.
-    pub topic: String,
+    pub topic: Arc<str>,
     /// The id of the topic when the offset was committed; zero if there is none.
     pub topic_id: TopicId,
     /// The partition index.
@@ -468,6 +477,12 @@ pub struct FetchedOffset {
     pub may_be_empty: bool,
     /// Whether the partition would then start at its log start, because the group has committed.
     pub starts_if_empty: bool,
+}
+
+/// Compares topic names. The offsets of one topic usually share theirs, which saves the comparison.
+#[must_use]
+pub fn is_same_topic(a: &Arc<str>, b: &Arc<str>) -> bool {
+    Arc::ptr_eq(a, b) || a == b
 }
 
 /// Whether a partition has records that consumers can read.

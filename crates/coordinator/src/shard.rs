@@ -9,6 +9,7 @@ mod modern_groups;
 pub(crate) mod new_topics;
 pub mod positions;
 mod provisional_members;
+mod rebalance_cause;
 mod restored_offsets;
 mod running_reset;
 mod streams_groups;
@@ -44,6 +45,7 @@ use crate::request::{
 use crate::settings::GroupSettings;
 use crate::state_change_events::{Event, ShardChange, Volatile};
 use group_entry::GroupEntry;
+pub use rebalance_cause::RebalanceCause;
 pub use restored_offsets::StoredOffset;
 use transactional_producers::TransactionalProducers;
 
@@ -105,68 +107,6 @@ pub struct Rebalance {
     pub member: Option<RebalanceMember>,
     /// The reason given by the client that triggered the rebalance, truncated if too long.
     pub reason: Option<String>,
-}
-
-/// The event that triggered a rebalance.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RebalanceCause {
-    /// A client became a member.
-    MemberJoined,
-    /// A member rejoined with changed metadata, or the leader rejoined to reassign.
-    MemberRejoined,
-    /// A static member restarted during a rebalance, or with different protocols.
-    StaticMemberReplaced,
-    /// A member left or was removed by an administrator.
-    MemberLeft,
-    /// A member's session timed out.
-    SessionExpired,
-    /// A member did not send SyncGroup in time.
-    SyncExpired,
-    /// The leader's assignment does not fit into a record.
-    AssignmentTooLarge,
-    /// The loaded group has more members than are allowed now.
-    OverCapacity,
-    /// A subscribed topic was created, deleted or given more partitions.
-    TopicsChanged,
-    /// A member did not give up its partitions or tasks in time.
-    RevocationExpired,
-    /// An administrator removed all members to reset the offsets.
-    OffsetsReset,
-}
-
-impl RebalanceCause {
-    /// All causes, for registering metrics.
-    pub const ALL: [RebalanceCause; 11] = [
-        RebalanceCause::MemberJoined,
-        RebalanceCause::MemberRejoined,
-        RebalanceCause::StaticMemberReplaced,
-        RebalanceCause::MemberLeft,
-        RebalanceCause::SessionExpired,
-        RebalanceCause::SyncExpired,
-        RebalanceCause::AssignmentTooLarge,
-        RebalanceCause::OverCapacity,
-        RebalanceCause::TopicsChanged,
-        RebalanceCause::RevocationExpired,
-        RebalanceCause::OffsetsReset,
-    ];
-
-    /// Returns the cause as a metric label value.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            RebalanceCause::MemberJoined => "member_joined",
-            RebalanceCause::MemberRejoined => "member_rejoined",
-            RebalanceCause::StaticMemberReplaced => "static_member_replaced",
-            RebalanceCause::MemberLeft => "member_left",
-            RebalanceCause::SessionExpired => "session_expired",
-            RebalanceCause::SyncExpired => "sync_expired",
-            RebalanceCause::AssignmentTooLarge => "assignment_too_large",
-            RebalanceCause::OverCapacity => "over_capacity",
-            RebalanceCause::TopicsChanged => "topics_changed",
-            RebalanceCause::RevocationExpired => "revocation_expired",
-            RebalanceCause::OffsetsReset => "offsets_reset",
-        }
-    }
 }
 
 /// A read-only view of a group, for metrics.
@@ -339,7 +279,7 @@ impl GroupShard {
                 self.respond(id, GroupResponse::FetchOffsets(self.fetch_with_starts(request)))
             }
             GroupRequest::ReportLogs(group_id, logs) => self.plan_logs(id, group_id, logs, now),
-            GroupRequest::DeleteOffsets(request) => self.plan_delete_offsets(id, request),
+            GroupRequest::DeleteOffsets(request) => self.plan_delete_offsets(id, request, now),
             GroupRequest::List(request) => {
                 let groups = self.groups.iter();
                 let listed = groups.filter_map(|(id, entry)| entry.listed(id, request));
@@ -349,7 +289,7 @@ impl GroupShard {
                 let group = self.group(group_id).ok_or(ErrorCode::GroupIdNotFound);
                 self.respond(id, GroupResponse::Describe(group.map(Group::described)))
             }
-            GroupRequest::Delete { group_id } => self.plan_delete(id, group_id),
+            GroupRequest::Delete { group_id } => self.plan_delete(id, group_id, now),
             GroupRequest::MemberHeartbeat(kind, request) => {
                 self.plan_member_heartbeat(id, *kind, request, now)
             }
@@ -384,6 +324,10 @@ impl GroupShard {
                 self.plan_mirrored_deletion(id, request)
             }
             GroupRequest::ListMirroredOffsets(after) => self.list_mirrored(id, after.as_deref()),
+            GroupRequest::Reads(requests) => {
+                let read = |request| self.plan(id, request, now, position).into_read_response();
+                self.respond(id, GroupResponse::Reads(requests.iter().map(read).collect()))
+            }
         }
     }
 
@@ -627,10 +571,13 @@ impl GroupShard {
         self.with_new_group(planned, &request.group_id)
     }
 
-    fn plan_delete_offsets(&self, id: RequestId, request: &DeleteOffsets) -> Planned {
+    fn plan_delete_offsets(&self, id: RequestId, request: &DeleteOffsets, now: Now) -> Planned {
         let found = self.groups.get_key_value(request.group_id.as_str());
         let deleted = check_group_id(&request.group_id).and_then(|()| {
             let (group_id, entry) = found.ok_or(ErrorCode::GroupIdNotFound)?;
+            if entry.awaits_removed_members(now) {
+                return Err(ErrorCode::NonEmptyGroup);
+            }
             let (records, codes) =
                 offsets::delete(group_id, &entry.protected_topics()?, &entry.offsets, request);
             let accepted = request.partitions.iter().zip(&codes);
@@ -645,9 +592,14 @@ impl GroupShard {
         }
     }
 
-    fn plan_delete(&self, id: RequestId, group_id: &str) -> Planned {
+    fn plan_delete(&self, id: RequestId, group_id: &str, now: Now) -> Planned {
         let found = self.groups.get_key_value(group_id).ok_or(ErrorCode::GroupIdNotFound);
-        let deleted = found.and_then(|(group_id, entry)| entry.delete(group_id));
+        let deleted = found.and_then(|(group_id, entry)| {
+            if entry.awaits_removed_members(now) {
+                return Err(ErrorCode::NonEmptyGroup);
+            }
+            entry.delete(group_id)
+        });
         match deleted {
             Ok(records) => {
                 self.respond(id, GroupResponse::Delete(ErrorCode::None)).with_records(records)
@@ -729,11 +681,10 @@ impl GroupShard {
     /// Applies `change` to a group, creating the group if needed and removing it if it ends up
     /// unused. Keeps the deadline index and the memory estimate up to date.
     fn with_group(&mut self, group_id: &Arc<str>, change: impl FnOnce(&mut GroupEntry)) {
-        if !self.groups.contains_key(group_id) {
-            self.groups.insert(group_id.clone(), GroupEntry::default());
+        let entry = self.groups.entry(group_id.clone()).or_insert_with(|| {
             self.memory_bytes += GROUP_BYTES + group_id.len();
-        }
-        let entry = self.groups.get_mut(group_id).expect("cannot update an unknown group");
+            GroupEntry::default()
+        });
         let before = entry.next_deadline();
         self.memory_bytes -= entry.memory_bytes();
         change(entry);
@@ -752,6 +703,11 @@ impl GroupShard {
 }
 
 impl Planned {
+    fn into_read_response(mut self) -> GroupResponse {
+        assert!(self.events.is_empty(), "a read must not change the shard");
+        self.replies.pop().expect("a read must respond at once").1
+    }
+
     fn with_records(mut self, records: Vec<GroupRecord>) -> Planned {
         self.events.extend(records.into_iter().map(Event::Record));
         self

@@ -1,14 +1,12 @@
 //! Finds the groups of each topic: those that have an offset in it, or a member that consumes it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use futures_util::future::join_all;
-use kafka_protocol::messages::ConsumerGroupDescribeRequest;
-use tidelog_client::{Client, Cluster};
+use tidelog_client::Cluster;
 
 use super::{
-    queries::{self, GROUPS_AT_ONCE, ListedGroupInfo, Listing},
-    share::{self, SHARE},
+    list::positions_of,
+    queries::{self, Listing},
 };
 use crate::text::count;
 
@@ -27,25 +25,14 @@ impl GroupsByTopic {
             Ok(listing) => listing,
             Err(failure) => Listing { groups: Vec::new(), gaps: vec![failure.to_string()] },
         };
-        let version = cluster.version::<ConsumerGroupDescribeRequest>(0..=0);
+        let positions = positions_of(cluster, &groups).await;
         let mut by_topic: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        let mut unread = groups.len();
-        for chunk in groups.chunks(GROUPS_AT_ONCE) {
-            let mut calls = Vec::new();
-            for group in chunk {
-                let Ok(client) = cluster.broker(group.coordinator).await else { continue };
-                calls.push(async move { (group, topics_of(&client, version, group).await) });
-            }
-            for (group, topics) in join_all(calls).await {
-                let Some(topics) = topics else { continue };
-                unread -= 1;
-                for topic in topics {
-                    by_topic.entry(topic).or_default().push(group.name.clone());
-                }
+        for (group, positions) in &positions {
+            for topic in positions.topics() {
+                by_topic.entry(topic.clone()).or_default().push((*group).to_owned());
             }
         }
-        // Two brokers may list a group that is moving between them.
-        by_topic.values_mut().for_each(Vec::dedup);
+        let unread = groups.iter().filter(|it| !positions.contains_key(it.name.as_str())).count();
         if unread > 0 {
             gaps.push(format!(
                 "cannot read the offsets of {}: this user lacks Describe on the group, or the \
@@ -60,18 +47,4 @@ impl GroupsByTopic {
     pub fn of(&self, topic: &str) -> &[String] {
         self.by_topic.get(topic).map_or(&[], Vec::as_slice)
     }
-}
-
-/// Returns `None` if the coordinator doesn't report the group's offsets.
-async fn topics_of(
-    coordinator: &Client,
-    version: Option<i16>,
-    group: &ListedGroupInfo,
-) -> Option<BTreeSet<String>> {
-    if group.kind == SHARE {
-        let progress = share::progress(coordinator, &group.name).await.ok()?;
-        return Some(progress.starts.into_keys().map(|(topic, _)| topic).collect());
-    }
-    let positions = queries::fetch_positions(coordinator, version, group).await?;
-    Some(positions.into_keys().map(|(topic, _)| topic).collect())
 }

@@ -1,5 +1,7 @@
 //! Deletes a group, or its offsets in some topics.
 
+use std::collections::BTreeSet;
+
 use kafka_protocol::messages::{
     DeleteGroupsRequest, OffsetDeleteRequest,
     offset_delete_request::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic},
@@ -11,39 +13,69 @@ use tidelog_client::{
 use tidelog_types::ErrorCode;
 
 use super::{
+    batch::GroupBatch,
     queries::{self, Group},
-    require_empty,
+    require_empty, running_reset,
     share::{self, SHARE},
 };
 use crate::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     offset_lookup::Offsets,
-    text::shell_operand,
 };
 
 /// The newest DeleteGroups version that every broker since Kafka 1.1 supports.
 const DELETE_GROUPS_VERSION: i16 = 1;
 
-/// Fails unless the group exists and has no members.
-pub async fn check_deletable(cluster: &mut Cluster, name: &str) -> Result<(), Failure> {
-    require_empty(&find(cluster, name).await?, "delete the group")
+/// Fails unless all these groups exist and are stopped.
+pub async fn check_deletable(cluster: &mut Cluster, names: &[String]) -> Result<(), Failure> {
+    for batch in GroupBatch::find(cluster, names.iter().map(String::as_str)).await? {
+        let groups = queries::existing(cluster, &batch).await?;
+        for (group, report) in groups.values().zip(batch.reports(cluster).await?) {
+            require_empty(group, "delete the group")?;
+            if report.last_reset.awaits_members {
+                return Err(awaits_members(&group.name));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Deletes an empty group with all its offsets.
 pub async fn delete_group(cluster: &mut Cluster, name: &str) -> Result<(), Failure> {
-    let client = cluster.coordinator(CoordinatorType::Group, name).await?;
-    let request = DeleteGroupsRequest::default().with_groups_names(vec![group_id(name)]);
-    let context = format!("cannot delete group {name}");
-    let response = client.call(&request, DELETE_GROUPS_VERSION).await;
-    let response = response.map_err(|error| Failure::from(&error).context(&context))?;
-    match response.results.first().map_or(-1, |group| group.error_code) {
-        0 => Ok(()),
-        code if code == ErrorCode::NonEmptyGroup.code() => {
+    delete_groups(cluster, &[name.to_owned()], &mut BTreeSet::new()).await
+}
+
+/// Deletes empty groups, and adds them to `deleted`. Some may be deleted although it fails.
+pub async fn delete_groups(
+    cluster: &mut Cluster,
+    names: &[String],
+    deleted: &mut BTreeSet<String>,
+) -> Result<(), Failure> {
+    for batch in GroupBatch::find(cluster, names.iter().map(String::as_str)).await? {
+        let ids = batch.names.iter().map(|name| group_id(name));
+        let request = DeleteGroupsRequest::default().with_groups_names(ids.collect());
+        let context = |name: &str| format!("cannot delete group {name}");
+        let response = batch.client.call(&request, DELETE_GROUPS_VERSION).await;
+        let response =
+            response.map_err(|error| Failure::from(&error).context(&context(batch.names[0])))?;
+        let results = response.results;
+        deleted.extend(
+            results.iter().filter(|it| it.error_code == 0).map(|it| it.group_id.to_string()),
+        );
+        let Some(name) = batch.names.iter().find(|name| !deleted.contains(**name)) else {
+            continue;
+        };
+        let result = results.iter().find(|it| it.group_id.as_str() == *name);
+        let code = result.map_or(ErrorCode::UnknownServerError.code(), |it| it.error_code);
+        if code == ErrorCode::NonEmptyGroup.code() {
             let what = format!("group {name} has members again and was not deleted");
-            Err(Failure::new(Exit::Failed, what))
+            return Err(Failure::new(Exit::Failed, what));
         }
-        code => Err(Failure::from_code(code, context, None)),
+        return Err(Failure::from_code(code, context(name), None));
     }
+    Ok(())
 }
 
 /// A planned deletion of a group's offsets in one topic.
@@ -63,7 +95,10 @@ impl<'a> OffsetDeletion<'a> {
         topic: &'a str,
         requested: &[i32],
     ) -> Result<Self, Failure> {
-        let group = find(cluster, name).await?;
+        let group = queries::find(cluster, name).await?;
+        if running_reset::last_reset(cluster, name).await?.is_some_and(|it| it.awaits_members) {
+            return Err(awaits_members(name));
+        }
         if group.kind == SHARE {
             require_empty(&group, "delete the group's offsets")?;
             if !requested.is_empty() {
@@ -74,16 +109,16 @@ impl<'a> OffsetDeletion<'a> {
         if group.members.iter().flat_map(|it| &it.partitions).any(|(of, _)| of == topic) {
             return Err(still_subscribed(name, topic));
         }
-        let (mut offsets, _) = queries::progress(cluster, name, group.kind).await?;
-        offsets.retain(|(of, index), _| {
-            of == topic && (requested.is_empty() || requested.contains(index))
-        });
+        let mut offsets = queries::offsets(cluster, name, group.kind).await?;
+        let wanted = BTreeSet::from_iter(requested);
+        offsets
+            .retain(|(of, index), _| of == topic && (wanted.is_empty() || wanted.contains(index)));
         let missing = requested.iter().find(|it| !offsets.contains_key(&(topic.to_owned(), **it)));
         if missing.is_some() || offsets.is_empty() {
             cluster.find_topics(&[topic.to_owned()]).await?;
             let partition = missing.map(|it| format!("partition {it} of ")).unwrap_or_default();
             let what = format!("group {name} has no offset in {partition}topic {topic}");
-            let tip = format!("`tidelog group describe {}` lists its offsets", shell_operand(name));
+            let tip = advice![suggest("group describe").operand(name), " lists its offsets"];
             return Err(Failure::new(Exit::NotFound, what).tip(tip));
         }
         Ok(OffsetDeletion { group, topic, offsets })
@@ -117,11 +152,10 @@ impl<'a> OffsetDeletion<'a> {
     }
 }
 
-async fn find(cluster: &mut Cluster, name: &str) -> Result<Group, Failure> {
-    match queries::describe(cluster, name).await? {
-        Some(group) => Ok(group),
-        None => Err(queries::unknown_group(cluster, name).await),
-    }
+fn awaits_members(group: &str) -> Failure {
+    let why = format!("group {group} was just reset while it ran, and its members are rejoining");
+    Failure::new(Exit::Failed, why)
+        .tip("stop them once they are back. If they have stopped, try again 45 s after the reset")
 }
 
 fn still_subscribed(group: &str, topic: &str) -> Failure {

@@ -40,5 +40,5 @@ pub async fn trim_warnings(
 
 async fn offsets_of(cluster: &mut Cluster, name: &str) -> Result<Offsets, Failure> {
     let kind = queries::describe(cluster, name).await?.map_or("", |group| group.kind);
-    Ok(queries::progress(cluster, name, kind).await?.0)
+    queries::offsets(cluster, name, kind).await
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::future::join_all;
 use kafka_protocol::messages::{BrokerId, DescribeClusterRequest, DescribeClusterResponse};
 use tidelog_client::{Cluster, request_builders::CoordinatorType};
 use tidelog_protocol::extensions::{
@@ -12,13 +13,16 @@ use tidelog_protocol::extensions::{
 use tidelog_types::recorded_loss::LossKind;
 
 use crate::{
+    advice::{Advice, SuggestedCommand, suggest},
     command_error::Failure,
-    text::{shell_flag, shell_operand},
 };
 
+/// The most topics whose notes are ended without first requesting which of them have any.
+const UNCHECKED_TOPICS_MAX: usize = 20;
+
 /// Returns what a group's owner can do about a note.
-pub fn note_advice() -> &'static str {
-    ProblemKind::IdleGroupLoss.row().remedy.unwrap_or_default()
+pub fn note_advice() -> Advice {
+    Advice::of_node(ProblemKind::IdleGroupLoss.row().remedy.unwrap_or_default())
 }
 
 /// Returns `None` if the group's coordinator has no list of losses.
@@ -58,20 +62,18 @@ pub(crate) async fn own_problems(
 }
 
 /// Ends a group's notes after a reset. That is stored already, so a failure only leaves the notes.
-pub(super) async fn end_notes(cluster: &mut Cluster, group: &str, topics: BTreeSet<String>) {
+pub(super) async fn end_notes(cluster: &mut Cluster, group: &str, mut topics: BTreeSet<&str>) {
     let Some(version) = cluster.version::<DescribeClusterRequest>(0..=0) else { return };
-    let Ok(client) = cluster.coordinator(CoordinatorType::Group, group).await else { return };
-    for topic in topics {
-        let request = carrier(&LossRequest::EndNotes { group: group.to_owned(), topic });
-        let _ = client.call(&request, version).await;
+    if topics.len() > UNCHECKED_TOPICS_MAX {
+        let Ok(Some(losses)) = of_group(cluster, group).await else { return };
+        let noted = BTreeSet::from_iter(losses.recorded.into_iter().filter_map(|it| it.topic));
+        topics.retain(|topic| noted.contains(*topic));
     }
-}
-
-/// Returns how a list of groups marks this one.
-pub fn mark(losses: &[ListedLoss], group: &str) -> Option<&'static str> {
-    let own = losses.iter().filter(|it| it.subject == group && it.group().is_some());
-    let has_only_notes = own.map(|it| it.loss_kind().is_note()).min()?;
-    Some(if has_only_notes { "note" } else { "problem" })
+    let Ok(client) = cluster.coordinator(CoordinatorType::Group, group).await else { return };
+    let requests = Vec::from_iter(topics.into_iter().map(|topic| {
+        carrier(&LossRequest::EndNotes { group: group.to_owned(), topic: topic.to_owned() })
+    }));
+    join_all(requests.iter().map(|request| client.call(request, version))).await;
 }
 
 /// Returns the Kafka request that carries a request for the list of losses.
@@ -83,31 +85,33 @@ pub fn carrier(request: &LossRequest) -> DescribeClusterRequest {
 ///
 /// It creates only a group that may have expired with its offsets. A named group that has not
 /// started needs no reset, and may be meant to become a share group.
-pub fn reset_command(loss: &ListedLoss) -> Option<String> {
-    let (group, topic) = (shell_operand(loss.group()?), loss.topic.as_ref()?);
-    let target = match (loss.loss_kind(), &Vec::from_iter(loss.reset_offsets())[..]) {
+pub fn reset_command(loss: &ListedLoss) -> Option<SuggestedCommand> {
+    let (group, topic) = (loss.group()?, loss.topic.as_ref()?);
+    let has_expired = loss.loss_kind() == LossKind::OffsetExpired;
+    let reset = suggest(if has_expired { "group reset --create" } else { "group reset" });
+    let reset = match (loss.loss_kind(), &Vec::from_iter(loss.reset_offsets())[..]) {
         (LossKind::DeletedUnreadIdle, _) => return None,
         // The entry precedes its deletion, so after a crash its records may still exist.
         (LossKind::DeletedUnread, offsets) | (_, offsets @ []) => {
             let partitions = offsets.iter().map(|(index, _)| format!("--partition={index} "));
-            format!("--topic={topic} {}--to=start", String::from_iter(partitions))
+            reset.words(format!("--topic={topic} {}--to=start", String::from_iter(partitions)))
         }
-        (_, [(partition, to)]) => format!("--topic={topic} --partition={partition} --to={to}"),
+        (_, [(partition, to)]) => {
+            reset.words(format!("--topic={topic} --partition={partition} --to={to}"))
+        }
         (_, several) => {
             let pairs = Vec::from_iter(several.iter().map(|(index, to)| format!("{index}={to}")));
-            shell_flag("offsets", &format!("{topic}:{}", pairs.join(",")))
+            reset.flag("offsets", format!("{topic}:{}", pairs.join(",")))
         }
     };
-    let create = if loss.loss_kind() == LossKind::OffsetExpired { "--create " } else { "" };
-    Some(format!("tidelog group reset {create}{target} {group}"))
+    Some(reset.operand(group))
 }
 
 /// Returns a sentence for each warning, and for the entries of each topic.
-pub fn sentences(GroupLosses { recorded, at_risk }: &GroupLosses) -> Vec<String> {
-    let advice =
-        recorded.iter().any(|it| it.loss_kind().is_note()).then(|| note_advice().to_owned());
+pub(super) fn sentences(GroupLosses { recorded, at_risk }: &GroupLosses) -> Vec<Advice> {
+    let advice = recorded.iter().any(|it| it.loss_kind().is_note()).then(note_advice);
     let entries = totals(recorded).into_iter().map(|it| it.detail);
-    at_risk.iter().cloned().chain(entries).chain(advice).collect()
+    at_risk.iter().cloned().chain(entries).map(Advice::from).chain(advice).collect()
 }
 
 fn field(response: &DescribeClusterResponse) -> Option<&[u8]> {
@@ -136,7 +140,8 @@ mod tests {
                 ..ListedLoss::default()
             };
             let total = totals(&Vec::from_iter(partitions.iter().map(entry))).remove(0);
-            assert_eq!(reset_command(&total), Some(format!("tidelog group reset {expected} g")));
+            let command = reset_command(&total).map(|command| command.to_string());
+            assert_eq!(command, Some(format!("tidelog group reset {expected} g")));
         }
     }
 }

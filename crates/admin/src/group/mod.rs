@@ -1,12 +1,14 @@
 //! Lists, describes, resets and deletes groups of every type.
 
+mod batch;
 pub mod by_topic;
-mod caught_up;
 pub mod delete;
+mod first_unread;
 pub mod holds;
 pub mod lag;
+pub mod list;
 pub mod losses;
-pub mod oldest_unread;
+pub mod outline;
 pub mod progress;
 pub mod queries;
 pub mod rebalances;
@@ -16,36 +18,10 @@ pub mod share;
 pub mod streams;
 pub mod way_back;
 
-use std::collections::BTreeMap;
-
-use serde_json::{Value, json};
-use tidelog_protocol::extensions::loss::ListedLoss;
-
 use crate::{
     command_error::{Exit, Failure},
     text::count,
 };
-
-pub fn to_json(
-    groups: &[queries::ListedGroupInfo],
-    lags: &BTreeMap<String, lag::GroupLag>,
-    recorded: &[ListedLoss],
-) -> Value {
-    let group = |group: &queries::ListedGroupInfo| {
-        let lag = lags.get(&group.name);
-        let total = lag.and_then(|lag| lag.total);
-        let mut row =
-            json!({"group": group.name, "state": group.state, "type": group.kind, "lag": total});
-        if let Some(lag) = lag {
-            row["lag_at_least"] = lag.at_least.into();
-        }
-        if let Some(mark) = losses::mark(recorded, &group.name) {
-            row["loss"] = mark.into();
-        }
-        row
-    };
-    groups.iter().map(group).collect()
-}
 
 /// Fails if the group has members, because brokers only alter empty groups.
 pub fn require_empty(group: &queries::Group, action: &str) -> Result<(), Failure> {

@@ -1,238 +1,339 @@
 //! Collects a group's committed offset, lag and members for each partition.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use chrono::Utc;
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_client::Cluster;
-use tidelog_protocol::extensions::loss::{GroupLosses, totals};
+use tidelog_protocol::extensions::{
+    group_reset::GroupReport,
+    loss::{ListedLoss, totals},
+};
 
 use super::{
-    lag::{self, ReportedRange},
+    batch::GroupBatch,
+    lag::{GroupLag, Logs, Needed, Positions},
     losses,
-    oldest_unread::{self, OldestUnread},
-    queries::{self, Group, Member},
-    rebalances,
-    running_reset::{self, ResetReport},
-    streams,
+    queries::{self, Group, GroupOffsets, Member},
+    rebalances::Rebalance,
+    running_reset::LastReset,
+    share::SHARE,
+    streams::{self, MemberTasks, StreamsState},
 };
 use crate::{
+    advice,
+    advice::{Advice, ConnectionFlags, SuggestedCommand, suggest},
     command_error::{Exit, Failure},
-    offset_lookup::{OffsetRange, Offsets, Partition},
-    text::count,
-    transaction::queries::partitions_json,
+    offset_lookup::Partition,
+    text::{abbreviated_list, count},
 };
 
 /// The most assigned partitions that the console describes. A client may invent any number.
 const CONSOLE_PARTITIONS_MAX: usize = 20_000;
 
-/// A group with its committed offsets and the offset ranges of its partitions.
+/// The result of `tidelog group describe` for one group.
+#[derive(Debug, Serialize)]
 pub struct GroupProgress {
-    pub group: Group,
-    pub committed: Offsets,
-    /// The unfinished records of a share group.
-    pub share_lags: Offsets,
-    pub ranges: BTreeMap<Partition, ReportedRange>,
-    pub oldest_unread: OldestUnread,
+    pub group: String,
+    pub state: String,
+    #[serde(rename = "type")]
+    pub kind: &'static str,
+    #[serde(flatten)]
+    pub lag: GroupLag,
+    pub partitions_without_commit: usize,
+    pub last_reset: Option<LastReset>,
     /// `None` if the broker has no list of losses.
-    pub losses: Option<GroupLosses>,
-    pub now_ms: i64,
-    pub last_reset: ResetReport,
+    pub losses: Option<Vec<ListedLoss>>,
+    /// What the group has missed, or is about to miss.
+    pub warnings: Vec<Advice>,
+    /// The commands that let the group read what it may have skipped.
+    pub resets: Vec<SuggestedCommand>,
+    pub rebalances: Vec<Rebalance>,
+    pub members: Vec<MemberRow>,
+    pub partitions: Vec<PartitionRow>,
+    #[serde(flatten)]
+    pub streams: Option<StreamsState>,
+    /// Why the lag or its age is unknown, or only a lower bound.
+    #[serde(skip)]
+    pub lag_notes: Vec<String>,
 }
 
-/// A group's state in one partition: one row of the output.
-pub struct Row<'a> {
-    pub partition: &'a Partition,
+/// A member, with its tasks if it belongs to a Streams group.
+#[derive(Debug, Serialize)]
+pub struct MemberRow {
+    #[serde(flatten)]
+    pub member: Member,
+    #[serde(flatten)]
+    pub tasks: Option<MemberTasks>,
+}
+
+/// A group's state in one partition.
+#[derive(Debug, Serialize)]
+pub struct PartitionRow {
+    pub topic: String,
+    pub partition: i32,
     pub committed: Option<i64>,
-    pub share_lag: Option<i64>,
-    pub range: ReportedRange,
+    pub start: Option<i64>,
+    pub end: Option<i64>,
+    #[serde(flatten)]
+    pub lag: GroupLag,
+    /// The member id of the first owner, and its client id and host.
+    pub member: Option<String>,
+    pub client_id: Option<String>,
+    pub host: Option<String>,
     /// Only the members of a share group share a partition.
-    pub members: Vec<&'a Member>,
-    /// The age of the oldest unread record, if it was read.
-    pub oldest_age_ms: Option<i64>,
+    pub owners: usize,
 }
 
-impl Row<'_> {
-    pub fn lag(&self) -> Option<i64> {
-        self.share_lag.or(lag::of_partition(self.committed, self.range))
-    }
-
-    /// Returns the age of the oldest unread record, or 0 if there is none.
-    pub fn lag_seconds(&self) -> Option<i64> {
-        match self.lag()? {
-            0 => Some(0),
-            // A producer's clock may be ahead of ours.
-            _ => Some(self.oldest_age_ms?.max(0) / 1000),
-        }
-    }
-
-    /// Returns whether the partition has unread records of unknown age.
-    pub fn lacks_age(&self) -> bool {
-        self.lag().is_some() && self.lag_seconds().is_none()
-    }
-
-    pub fn end(&self) -> Option<i64> {
-        self.range.known().map(|range| range.end)
-    }
-
-    /// Returns whether the partition has records but the group has no committed offset for it.
-    pub fn lacks_commit(&self) -> bool {
-        self.committed.is_none() && self.range.known().is_some_and(OffsetRange::has_records)
-    }
-
-    /// Returns whether records were deleted before the group read them.
-    fn has_missed_records(&self) -> bool {
-        let start = self.range.known().map(|range| range.start);
-        self.committed.is_some_and(|offset| start.is_some_and(|start| offset < start))
-    }
+/// What a group's coordinator has reported.
+struct GroupFacts {
+    group: Group,
+    offsets: GroupOffsets,
+    positions: Positions,
+    report: GroupReport,
 }
 
 impl GroupProgress {
-    pub async fn fetch(cluster: &mut Cluster, name: &str) -> Result<GroupProgress, Failure> {
-        let Some(group) = queries::describe(cluster, name).await? else {
-            return Err(queries::unknown_group(cluster, name).await);
-        };
-        let assigned: usize = group.members.iter().map(|member| member.partitions.len()).sum();
-        if cluster.is_relayed() && assigned > CONSOLE_PARTITIONS_MAX {
-            let why = format!(
-                "group {name} has {assigned} partitions, too many for the web console to show"
-            );
-            return Err(
-                Failure::new(Exit::Failed, why).tip("`tidelog group describe` shows the group")
-            );
+    /// Describes the groups in the order of their names. Fails if one of them doesn't exist.
+    pub async fn fetch(
+        cluster: &mut Cluster,
+        names: &[String],
+    ) -> Result<Vec<GroupProgress>, Failure> {
+        let mut facts = BTreeMap::new();
+        for batch in GroupBatch::find(cluster, names.iter().map(String::as_str)).await? {
+            let groups = queries::existing(cluster, &batch).await?;
+            groups.values().try_for_each(|group| check_size(cluster, group))?;
+            let is_share_group = |name: &str| groups[name].kind == SHARE;
+            let offsets = batch.offsets(cluster, cluster.retry.start(), is_share_group).await;
+            let reports = batch.reports(cluster).await?;
+            let results = offsets.into_values().zip(reports);
+            for ((name, group), (offsets, report)) in groups.into_iter().zip(results) {
+                facts.insert(name, GroupFacts::new(group, offsets?, report));
+            }
         }
-        let (committed, share_lags) = queries::progress(cluster, name, group.kind).await?;
-        let owned = group.members.iter().flat_map(|member| member.partitions.iter().cloned());
-        let partitions: BTreeSet<Partition> = committed.keys().cloned().chain(owned).collect();
-        let offsets = committed.iter().map(|(partition, offset)| (partition, *offset));
-        let ranges = queries::offset_ranges(cluster, &partitions, offsets).await?;
-        let oldest_unread = oldest_unread::find(cluster, &first_unread(&committed, &ranges)).await;
-        let last_reset = running_reset::last_reset(cluster, name).await?.unwrap_or_default();
-        let losses = losses::of_group(cluster, name).await?;
-        let now_ms = Utc::now().timestamp_millis();
-        Ok(GroupProgress {
-            losses,
-            last_reset,
-            group,
-            committed,
-            share_lags,
-            ranges,
-            oldest_unread,
-            now_ms,
-        })
+        let positions = Vec::from_iter(facts.values().map(|facts| &facts.positions));
+        let logs = Logs::fetch(cluster, &positions, Needed::RecordsAndAges).await?;
+        Ok(names.iter().map(|name| GroupProgress::new(&facts[name.as_str()], &logs)).collect())
     }
 
-    pub fn rows(&self) -> Vec<Row<'_>> {
-        let mut owners: BTreeMap<&Partition, Vec<&Member>> = BTreeMap::new();
-        for member in &self.group.members {
-            member.partitions.iter().for_each(|it| owners.entry(it).or_default().push(member));
+    /// Makes the suggested commands reach the cluster.
+    #[must_use]
+    pub fn with_flags(mut self, flags: &ConnectionFlags) -> GroupProgress {
+        self.warnings = self.warnings.into_iter().map(|it| it.with_flags(flags)).collect();
+        self.resets = self.resets.into_iter().map(|it| it.with_flags(flags)).collect();
+        if let Some(reset) = &mut self.last_reset {
+            reset.undo = reset.undo.take().map(|undo| undo.with_flags(flags));
         }
-        let row = |partition| Row {
-            partition,
-            committed: self.committed.get(partition).copied(),
-            share_lag: self.share_lags.get(partition).copied(),
-            range: self.ranges[partition],
-            members: owners.get(partition).cloned().unwrap_or_default(),
-            oldest_age_ms: (self.oldest_unread.timestamps_ms.get(partition))
-                .map(|timestamp_ms| self.now_ms - timestamp_ms),
-        };
-        let is_relevant = |row: &Row<'_>| {
-            let may_have_records = row.lacks_commit() || row.range == ReportedRange::Unknown;
-            row.committed.is_some() || !row.members.is_empty() || may_have_records
-        };
-        self.ranges.keys().map(row).filter(is_relevant).collect()
+        self
     }
 
-    /// Describes what the group has missed, or is about to miss.
-    pub fn warnings(&self) -> Vec<String> {
-        if let Some(losses) = &self.losses {
-            let shutdown = streams::shutdown_reason(&self.group);
-            let shutdown =
-                shutdown.map(|it| format!("{it}. To end it, {}", streams::SHUTDOWN_REMEDY));
-            return shutdown.into_iter().chain(losses::sentences(losses)).collect();
-        }
-        let missed = self.rows().iter().filter(|row| row.has_missed_records()).count();
-        let partitions = count(missed as u64, "partition");
-        let text = format!("records deleted before the group read them: in {partitions}");
-        Vec::from_iter((missed > 0).then_some(text))
-    }
-
-    /// Returns the commands that let the group read what it may have skipped.
-    pub fn resets(&self) -> Vec<String> {
-        let entries = self.losses.iter().flat_map(|it| totals(&it.recorded));
-        entries.filter_map(|it| losses::reset_command(&it)).collect()
-    }
-
-    pub fn to_json(&self) -> Value {
-        let rows = self.rows();
-        let partition = |row: &Row<'_>| {
-            json!({
-                "topic": row.partition.0,
-                "partition": row.partition.1,
-                "committed": row.committed,
-                "start": row.range.known().map(|range| range.start),
-                "end": row.end(),
-                "lag": row.lag(),
-                "lag_seconds": row.lag_seconds(),
-                "member": row.members.first().map(|member| &member.id),
-            })
-        };
-        let member = |member: &Member| {
-            json!({
-                "id": member.id,
-                "client_id": member.client_id,
-                "host": member.host,
-                "partitions": partitions_json(&Vec::from_iter(member.partitions.iter().cloned())),
-            })
-        };
-        // Report no total if any lag is unknown: monitoring must not see the sum drop because
-        // leaders or commits are missing.
-        let known: i64 = rows.iter().filter_map(Row::lag).sum();
-        let lag = is_complete(&rows).then_some(known);
-        let has_ages = lag.is_some() && !rows.iter().any(Row::lacks_age);
-        let json = json!({
-            "group": self.group.name,
-            "state": self.group.state,
-            "type": self.group.kind,
-            "lag": lag,
-            "lag_at_least": known,
-            "last_reset": running_reset::to_json(&self.group.name, &self.last_reset),
-            "lag_seconds": rows.iter().filter_map(Row::lag_seconds).max().filter(|_| has_ages),
-            "partitions_without_commit": rows.iter().filter(|row| row.lacks_commit()).count(),
-            "losses": self.losses.as_ref().map(|it| &it.recorded),
-            "warnings": self.warnings(),
-            "rebalances": rebalances::to_json(&self.last_reset.rebalances),
-            "resets": self.resets(),
-            "members": self.group.members.iter().map(member).collect::<Vec<_>>(),
-            "partitions": rows.iter().map(partition).collect::<Vec<_>>(),
+    fn new(facts: &GroupFacts, logs: &Logs) -> GroupProgress {
+        let GroupFacts { group, positions, report, .. } = facts;
+        let partitions = partition_rows(facts, logs);
+        let recorded = report.losses.as_ref().map(|losses| losses.recorded.clone());
+        let entries = totals(recorded.as_deref().unwrap_or_default());
+        let members = group.members.iter().enumerate().map(|(index, member)| MemberRow {
+            member: member.clone(),
+            tasks: MemberTasks::of(group, index),
         });
-        streams::with_tasks(&self.group, json)
+        GroupProgress {
+            group: group.name.clone(),
+            state: group.state.clone(),
+            kind: group.kind,
+            lag: logs.total(positions),
+            partitions_without_commit: partitions.iter().filter(|it| it.lacks_commit()).count(),
+            last_reset: LastReset::of(&group.name, &report.last_reset),
+            losses: recorded,
+            warnings: warnings(facts, &partitions),
+            resets: entries.iter().filter_map(losses::reset_command).collect(),
+            rebalances: report.last_reset.rebalances.iter().map(Rebalance::from).collect(),
+            members: members.collect(),
+            streams: StreamsState::of(group),
+            lag_notes: lag_notes(facts, &partitions, logs),
+            partitions,
+        }
     }
 }
 
-/// Returns the offset of the first unread record in each partition that has one, largest lag first.
-pub fn first_unread<'a>(
-    committed: &'a Offsets,
-    ranges: &BTreeMap<Partition, ReportedRange>,
-) -> Vec<(&'a Partition, i64)> {
-    let lagging = committed.iter().filter_map(|(partition, offset)| {
-        let range = ranges[partition];
-        let lag = lag::of_partition(Some(*offset), range).filter(|lag| *lag > 0)?;
-        Some((Reverse(lag), partition, range.known()?.start.max(*offset)))
+impl GroupFacts {
+    fn new(group: Group, offsets: GroupOffsets, report: GroupReport) -> GroupFacts {
+        let mut positions = Positions::new(&offsets, &group.members);
+        positions.add_bounds(&report.latest_starts);
+        GroupFacts { group, offsets, positions, report }
+    }
+}
+
+impl PartitionRow {
+    /// Returns the owner's client id and host, or the number of owners if there are several.
+    pub fn owner(&self) -> Option<String> {
+        match (self.owners, &self.client_id, &self.host) {
+            (1, Some(client_id), Some(host)) => Some(format!("{client_id} at {host}")),
+            (0 | 1, ..) => None,
+            (owners, ..) => Some(count(owners as u64, "member")),
+        }
+    }
+
+    fn name(&self) -> String {
+        format!("{}-{}", self.topic, self.partition)
+    }
+
+    /// Returns whether the partition has records but the group has no committed offset for it.
+    fn lacks_commit(&self) -> bool {
+        self.committed.is_none() && self.start < self.end
+    }
+}
+
+fn check_size(cluster: &Cluster, group: &Group) -> Result<(), Failure> {
+    let assigned: usize = group.members.iter().map(|member| member.partitions.len()).sum();
+    if !cluster.is_relayed() || assigned <= CONSOLE_PARTITIONS_MAX {
+        return Ok(());
+    }
+    let name = &group.name;
+    let why =
+        format!("group {name} has {assigned} partitions, too many for the web console to show");
+    let tip = advice![suggest("group describe").operand(name), " shows the group"];
+    Err(Failure::new(Exit::Failed, why).tip(tip))
+}
+
+/// Returns the group's partitions, and the others of its topics that may have records.
+fn partition_rows(facts: &GroupFacts, logs: &Logs) -> Vec<PartitionRow> {
+    let GroupFacts { group, offsets, positions, .. } = facts;
+    let mut owners: BTreeMap<&Partition, Vec<&Member>> = BTreeMap::new();
+    for member in &group.members {
+        member.partitions.iter().for_each(|it| owners.entry(it).or_default().push(member));
+    }
+    let mut partitions = BTreeSet::from_iter(positions.partitions.keys().cloned());
+    for topic in positions.topics() {
+        partitions.extend(logs.with_records(topic).iter().map(|index| (topic.clone(), *index)));
+    }
+    let row = |partition: Partition| {
+        let owners = owners.get(&partition).map_or(&[][..], Vec::as_slice);
+        let range = logs.range(&partition);
+        PartitionRow {
+            committed: offsets.committed.get(&partition).copied(),
+            start: range.map(|range| range.start),
+            end: range.map(|range| range.end),
+            lag: logs.lag(&partition, positions.partitions.get(&partition).copied().flatten()),
+            member: owners.first().map(|member| member.id.clone()),
+            client_id: owners.first().map(|member| member.client_id.clone()),
+            host: owners.first().map(|member| member.host.clone()),
+            owners: owners.len(),
+            topic: partition.0,
+            partition: partition.1,
+        }
+    };
+    partitions.into_iter().map(row).collect()
+}
+
+fn lag_notes(facts: &GroupFacts, rows: &[PartitionRow], logs: &Logs) -> Vec<String> {
+    let mut notes = Vec::new();
+    if rows.is_empty() {
+        notes.push("nothing committed yet".to_owned());
+    }
+    let names = Vec::from_iter(rows.iter().filter(|it| it.lacks_commit()).map(PartitionRow::name));
+    if !names.is_empty() {
+        let partitions = count(names.len() as u64, "partition");
+        notes.push(format!("nothing committed yet in {partitions}: {}", abbreviated_list(&names)));
+    }
+    let unreachable = rows.iter().filter(|row| {
+        row.end.is_none() && logs.is_unreachable(&(row.topic.clone(), row.partition))
     });
-    let lagging: BTreeSet<_> = lagging.collect();
-    lagging.into_iter().map(|(_, partition, offset)| (partition, offset)).collect()
+    let names = Vec::from_iter(unreachable.map(PartitionRow::name));
+    if !names.is_empty() {
+        let (partitions, names) =
+            (count(names.len() as u64, "partition"), abbreviated_list(&names));
+        notes.push(format!("lag unknown in {partitions} that cannot be reached: {names}"));
+    }
+    let mut refused = facts.positions.topics();
+    refused.retain(|topic| logs.first.refused_topics.contains(*topic));
+    if !refused.is_empty() {
+        let topics = abbreviated_list(&refused);
+        notes.push(format!("showing the lag in seconds needs the right to read {topics}"));
+    }
+    notes
 }
 
-/// Returns whether the lags of the rows add up to the group's whole lag.
-pub fn is_complete(rows: &[Row<'_>]) -> bool {
-    count_unknown(rows) == 0 && !rows.iter().any(Row::lacks_commit)
+fn warnings(GroupFacts { group, report, .. }: &GroupFacts, rows: &[PartitionRow]) -> Vec<Advice> {
+    if let Some(losses) = &report.losses {
+        let shutdown = streams::shutdown_reason(group);
+        let shutdown = shutdown.map(|it| advice![it, ". To end it, ", streams::SHUTDOWN_REMEDY]);
+        return shutdown.into_iter().chain(losses::sentences(losses)).collect();
+    }
+    let missed = rows.iter().filter(|row| row.committed.is_some() && row.committed < row.start);
+    match missed.count() {
+        0 => Vec::new(),
+        missed => {
+            let partitions = count(missed as u64, "partition");
+            vec![format!("records deleted before the group read them: in {partitions}").into()]
+        }
+    }
 }
 
-/// Counts the partitions whose offset range is unknown.
-pub fn count_unknown(rows: &[Row<'_>]) -> usize {
-    rows.iter().filter(|row| row.range == ReportedRange::Unknown).count()
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use serde_json::json;
+    use tidelog_protocol::extensions::group_lag::FirstUnread;
+
+    use super::*;
+    use crate::figure::Figure::{AtLeast, Exact, Unknown};
+
+    /// Describes a group with one member, from the committed offset and the log of each partition.
+    /// The first unread record of partition 0 is 90 s old.
+    fn describe(partitions: &[(Option<i64>, Option<Range<i64>>)]) -> GroupProgress {
+        let numbered = || (0..).map(|number| ("t".to_owned(), number)).zip(partitions);
+        let member = Member {
+            id: "m".to_owned(),
+            client_id: "c".to_owned(),
+            host: "h".to_owned(),
+            partitions: numbered().map(|(partition, _)| partition).collect(),
+        };
+        let (name, state) = ("g".to_owned(), "Stable".to_owned());
+        let group = Group { name, state, kind: "classic", members: vec![member], streams: None };
+        let committed = numbered().filter_map(|(key, (offset, _))| Some((key, (*offset)?)));
+        let offsets = GroupOffsets { committed: committed.collect(), unfinished: None };
+        let mut logs = Logs::new(numbered().map(|(key, (_, log))| (key, log.clone())).collect());
+        logs.first.found.insert(("t".to_owned(), 0), [(3, FirstUnread::Timestamp(10_000))].into());
+        logs.now_ms = 100_000;
+        GroupProgress::new(&GroupFacts::new(group, offsets, GroupReport::default()), &logs)
+    }
+
+    #[test]
+    fn a_lag_that_is_not_exact_names_its_partitions() {
+        let behind = (Some(3), Some(0..5));
+        let no_commit = |name| format!("nothing committed yet in 1 partition: {name}");
+        let no_leader = "lag unknown in 1 partition that cannot be reached: t-1".to_owned();
+        for (partitions, records, seconds, note) in [
+            (vec![behind.clone(), (None, Some(7..7))], Exact(2), Exact(90), None),
+            (vec![behind.clone(), (Some(1), Some(0..9))], Exact(10), AtLeast(90), None),
+            (
+                vec![behind.clone(), (None, Some(0..9))],
+                AtLeast(2),
+                AtLeast(90),
+                Some(no_commit("t-1")),
+            ),
+            (vec![behind, (Some(3), None)], AtLeast(2), AtLeast(90), Some(no_leader)),
+            (vec![(None, Some(0..9))], Unknown, Unknown, Some(no_commit("t-0"))),
+            (vec![], Unknown, Unknown, Some("nothing committed yet".to_owned())),
+        ] {
+            let progress = describe(&partitions);
+            assert_eq!(progress.lag, GroupLag { records, seconds }, "{partitions:?}");
+            assert_eq!(progress.lag_notes, Vec::from_iter(note));
+        }
+    }
+
+    #[test]
+    fn json_has_only_a_lower_bound_if_a_partition_lacks_a_commit() {
+        let json = json!(describe(&[(None, Some(0..500)), (Some(10), Some(60..100))]));
+        let figures = ["lag", "lag_at_least", "partitions_without_commit"].map(|key| &json[key]);
+        assert_eq!(json!(figures), json!([null, 40, 1]));
+        let partition = json!({
+            "topic": "t", "partition": 1, "committed": 10, "start": 60, "end": 100, "lag": 40,
+            "lag_at_least": 40, "lag_seconds": null, "lag_seconds_at_least": null, "member": "m",
+            "client_id": "c", "host": "h", "owners": 1,
+        });
+        assert_eq!(json["partitions"][1], partition);
+        let missed = "records deleted before the group read them: in 1 partition";
+        assert_eq!(json["warnings"], json!([missed]));
+    }
 }

@@ -1,41 +1,28 @@
-//! Queries brokers for consumer groups: their members, committed offsets and lag.
+//! Queries brokers for groups: their members and committed offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Buf as _;
 use kafka_protocol::messages::{
-    BrokerId, ConsumerGroupDescribeRequest, DescribeGroupsRequest, ListGroupsRequest,
-    OffsetFetchRequest, OffsetFetchResponse, consumer_group_describe_response,
-    describe_groups_response::DescribedGroupMember,
+    BrokerId, ListGroupsRequest, OffsetFetchResponse, consumer_group_describe_response,
+    describe_groups_response::{DescribedGroup, DescribedGroupMember},
 };
-use tidelog_client::{
-    Client, ClientError, Cluster, Retries, RetryPolicy, is_retriable_code,
-    request_builders::{CoordinatorType, OFFSET_FETCH_VERSION, OffsetSpec, group_id},
-};
-use tidelog_types::{ErrorCode, streams_messages::DescribedStreamsGroup};
-use tokio::task::JoinSet;
+use serde::Serialize;
+use tidelog_client::{Cluster, request_builders::CoordinatorType};
+use tidelog_types::streams_messages::DescribedStreamsGroup;
 
-use super::{
-    caught_up,
-    lag::{self, ReportedRange},
-    share::{self, SHARE},
-    streams::{self, STREAMS},
-};
+use super::{batch::GroupBatch, share::SHARE};
 use crate::{
-    command_error::{Exit, Failure},
+    command_error::Failure,
     connection_errors::backoff_or_fail,
     name_suggestions,
-    offset_lookup::{self, Isolation, OffsetRange, Offsets, Partition},
+    offset_lookup::{Offsets, Partition},
     text::{count, printable},
-    transaction::queries::STATE_TOPIC,
+    transaction::queries::named_partitions,
 };
 
-/// The DescribeGroups version used; every broker since Kafka 2.1 supports it.
-const DESCRIBE_GROUPS_VERSION: i16 = 1;
 /// The leader of each partition of this topic coordinates the groups stored in that partition.
 pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
-/// The maximum number of groups whose offsets are fetched concurrently.
-pub(super) const GROUPS_AT_ONCE: usize = 100;
 /// The maximum length of a topic's name.
 const TOPIC_BYTES_MAX: u16 = 249;
 /// The memory for a classic group's decoded assignments, enough for 100,000 usual partitions.
@@ -63,12 +50,51 @@ pub struct Group {
     pub streams: Option<DescribedStreamsGroup>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Member {
     pub id: String,
     pub client_id: String,
     pub host: String,
+    #[serde(serialize_with = "partition_list")]
     pub partitions: BTreeSet<Partition>,
+}
+
+/// A group's committed offsets, or the first unfinished offsets of a share group.
+#[derive(Debug, Default)]
+pub(super) struct GroupOffsets {
+    pub committed: Offsets,
+    /// A share group's numbers of unfinished records, which Apache Kafka omits in this version.
+    pub unfinished: Option<Offsets>,
+}
+
+fn partition_list<S: serde::Serializer>(
+    partitions: &BTreeSet<Partition>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    named_partitions(&Vec::from_iter(partitions.iter().cloned()), serializer)
+}
+
+impl Group {
+    pub(super) fn consumer(group: &consumer_group_describe_response::DescribedGroup) -> Group {
+        Group {
+            name: group.group_id.to_string(),
+            state: group.group_state.to_string(),
+            kind: "consumer",
+            members: group.members.iter().map(consumer_member).collect(),
+            streams: None,
+        }
+    }
+
+    pub(super) fn classic(group: &DescribedGroup) -> Group {
+        let mut bytes_left = ASSIGNMENT_BYTES_MAX;
+        Group {
+            name: group.group_id.to_string(),
+            state: group.group_state.to_string(),
+            kind: "classic",
+            members: group.members.iter().map(|it| classic_member(it, &mut bytes_left)).collect(),
+            streams: None,
+        }
+    }
 }
 
 impl Member {
@@ -124,7 +150,7 @@ async fn list_on_broker(
     let version = cluster.version::<ListGroupsRequest>(0..=5).unwrap_or(0);
     let client = cluster.broker(coordinator).await?;
     let deadline = cluster.retry.start();
-    let what = format!("cannot list the groups of broker {}", coordinator.0);
+    let what = format!("cannot list the groups of node {}", coordinator.0);
     let listed = loop {
         let response = client.call(&ListGroupsRequest::default(), version).await;
         let response = response.map_err(|error| Failure::from(&error).context(&what))?;
@@ -144,72 +170,35 @@ async fn list_on_broker(
 
 /// Describes a group of any type. Returns `None` if the group doesn't exist.
 pub async fn describe(cluster: &mut Cluster, name: &str) -> Result<Option<Group>, Failure> {
-    let client = cluster.coordinator(CoordinatorType::Group, name).await?;
-    let version = cluster.version::<ConsumerGroupDescribeRequest>(0..=0);
-    match describe_at(&client, version, name, cluster.retry.start()).await? {
-        Some(group) => Ok(Some(group)),
-        None => match share::describe(cluster, name).await? {
-            Some(group) => Ok(Some(group)),
-            None => streams::describe(cluster, name).await,
-        },
+    let batch = batch_of(cluster, name).await?;
+    let mut groups = batch.describe(cluster, cluster.retry.start()).await;
+    groups.remove(name).expect("each name has a result")
+}
+
+/// As [`describe`], but fails if the group doesn't exist.
+pub(super) async fn find(cluster: &mut Cluster, name: &str) -> Result<Group, Failure> {
+    match describe(cluster, name).await? {
+        Some(group) => Ok(group),
+        None => Err(unknown_group(cluster, name).await),
     }
 }
 
-/// Describes a group at its coordinator. `version` is the ConsumerGroupDescribe version, if the
-/// coordinator supports that API.
-async fn describe_at(
-    client: &Client,
-    version: Option<i16>,
-    name: &str,
-    deadline: Retries,
-) -> Result<Option<Group>, Failure> {
-    let what = format!("group {name}");
-    while let Some(version) = version {
-        let request = ConsumerGroupDescribeRequest::default().with_group_ids(vec![group_id(name)]);
-        let response = client.call(&request, version).await;
-        let response = response.map_err(|error| Failure::from(&error).context(&what))?;
-        let described = response.groups.into_iter().next();
-        let code = described.as_ref().map_or(0, |described| described.error_code);
-        if is_retriable_code(code) || code == ErrorCode::TopicAuthorizationFailed.code() {
-            backoff_or_fail(deadline, code, &what).await?;
-            continue;
-        }
-        if let Some(described) = described.filter(|described| described.error_code == 0) {
-            return Ok(Some(Group {
-                name: name.to_owned(),
-                state: described.group_state.to_string(),
-                kind: "consumer",
-                members: described.members.iter().map(consumer_member).collect(),
-                streams: None,
-            }));
-        }
-        break; // the group is of another type, or doesn't exist
+/// As [`find`], for all groups of a batch.
+pub(super) async fn existing<'a>(
+    cluster: &mut Cluster,
+    batch: &GroupBatch<'a>,
+) -> Result<BTreeMap<&'a str, Group>, Failure> {
+    let mut groups = BTreeMap::new();
+    for (name, group) in batch.describe(cluster, cluster.retry.start()).await {
+        let Some(group) = group? else { return Err(unknown_group(cluster, name).await) };
+        groups.insert(name, group);
     }
-    let request = DescribeGroupsRequest::default().with_groups(vec![group_id(name)]);
-    let described = loop {
-        let response = client.call(&request, DESCRIBE_GROUPS_VERSION).await;
-        let response = response.map_err(|error| Failure::from(&error).context(&what))?;
-        let described = response.groups.into_iter().next();
-        let empty_response =
-            || Failure::new(Exit::Failed, "the DescribeGroups response has no group");
-        let described = described.ok_or_else(empty_response)?;
-        match described.error_code {
-            0 => break described,
-            code if code == ErrorCode::GroupIdNotFound.code() => return Ok(None),
-            code => backoff_or_fail(deadline, code, &what).await?,
-        }
-    };
-    if described.group_state.as_str() == "Dead" {
-        return Ok(None);
-    }
-    let mut bytes_left = ASSIGNMENT_BYTES_MAX;
-    Ok(Some(Group {
-        name: name.to_owned(),
-        state: described.group_state.to_string(),
-        kind: "classic",
-        members: described.members.iter().map(|it| classic_member(it, &mut bytes_left)).collect(),
-        streams: None,
-    }))
+    Ok(groups)
+}
+
+async fn batch_of<'a>(cluster: &mut Cluster, name: &'a str) -> Result<GroupBatch<'a>, Failure> {
+    let client = cluster.coordinator(CoordinatorType::Group, name).await?;
+    Ok(GroupBatch { client, names: vec![name] })
 }
 
 /// Builds the "no such group" error, with suggestions of similar names.
@@ -267,38 +256,20 @@ fn assigned(member: &DescribedGroupMember, bytes_left: &mut usize) -> Option<BTr
     Some(partitions)
 }
 
-/// Fetches the committed offsets of a group of this type, or a share group's start offsets and lag.
-pub(super) async fn progress(
+/// Fetches the committed offsets of a group of this type, or a share group's start offsets.
+pub(super) async fn offsets(
     cluster: &mut Cluster,
-    group: &str,
+    name: &str,
     kind: &str,
-) -> Result<(Offsets, Offsets), Failure> {
-    if kind != SHARE {
-        return Ok((committed(cluster, group).await?, Offsets::new()));
-    }
-    let client = cluster.coordinator(CoordinatorType::Group, group).await?;
-    share::progress(&client, group).await.map(|progress| (progress.starts, progress.lags))
+) -> Result<Offsets, Failure> {
+    let batch = batch_of(cluster, name).await?;
+    let mut offsets = batch.offsets(cluster, cluster.retry.start(), |_| kind == SHARE).await;
+    Ok(offsets.remove(name).expect("each name has a result")?.committed)
 }
 
 /// Fetches a group's committed offsets.
 pub async fn committed(cluster: &mut Cluster, group: &str) -> Result<Offsets, Failure> {
-    let client = cluster.coordinator(CoordinatorType::Group, group).await?;
-    let deadline = cluster.retry.start();
-    let what = format!("cannot read the offsets of group {group}");
-    loop {
-        let response = fetch_offsets(&client, group).await;
-        let response = response.map_err(|error| Failure::from(&error).context(&what))?;
-        match response.error_code {
-            0 => return Ok(offsets_of(&response)),
-            code => backoff_or_fail(deadline, code, &what).await?,
-        }
-    }
-}
-
-async fn fetch_offsets(client: &Client, group: &str) -> Result<OffsetFetchResponse, ClientError> {
-    // `None` requests the offsets of all topics.
-    let request = OffsetFetchRequest::default().with_group_id(group_id(group)).with_topics(None);
-    client.call(&request, OFFSET_FETCH_VERSION).await
+    offsets(cluster, group, "classic").await
 }
 
 pub fn offsets_of(response: &OffsetFetchResponse) -> Offsets {
@@ -309,146 +280,16 @@ pub fn offsets_of(response: &OffsetFetchResponse) -> Offsets {
     committed.map(|(topic, p)| ((topic, p.partition_index), p.committed_offset)).collect()
 }
 
-/// The partitions that a group consumes, with the committed offset of each.
-type GroupPositions = BTreeMap<Partition, Option<i64>>;
-
-/// Returns the lag of each group. Omits groups whose coordinator doesn't respond.
-pub async fn lags(
-    cluster: &mut Cluster,
-    groups: &[ListedGroupInfo],
-) -> Result<BTreeMap<String, lag::GroupLag>, Failure> {
-    let version = cluster.version::<ConsumerGroupDescribeRequest>(0..=0);
-    let mut positions: BTreeMap<String, GroupPositions> = BTreeMap::new();
-    let (shared, groups): (Vec<_>, Vec<_>) =
-        groups.iter().cloned().partition(|it| it.kind == SHARE);
-    for chunk in groups.chunks(GROUPS_AT_ONCE) {
-        let mut requests = JoinSet::new();
-        for group in chunk {
-            let Ok(client) = cluster.broker(group.coordinator).await else { continue };
-            let group = group.clone();
-            requests.spawn(async move {
-                let response = fetch_positions(&client, version, &group).await;
-                (group.name, response)
-            });
-        }
-        while let Some(joined) = requests.join_next().await {
-            if let (name, Some(response)) = joined.expect("the request task must not panic") {
-                positions.insert(name, response);
-            }
-        }
-    }
-    let mut share_lags = BTreeMap::new();
-    for group in shared {
-        if let Ok(client) = cluster.broker(group.coordinator).await
-            && let Ok(progress) = share::progress(&client, &group.name).await
-            && progress.lags.len() == progress.starts.len()
-        {
-            let starts = progress.starts.into_iter().map(|(key, start)| (key, Some(start)));
-            positions.insert(group.name.clone(), starts.collect());
-            share_lags.insert(group.name, progress.lags.values().sum::<i64>());
-        }
-    }
-    let partitions: BTreeSet<Partition> =
-        positions.values().flat_map(|positions| positions.keys().cloned()).collect();
-    let committed = positions.values().flatten().filter_map(|(of, offset)| Some((of, (*offset)?)));
-    let ranges = offset_ranges(cluster, &partitions, committed).await?;
-    let lag = |(name, positions): (String, GroupPositions)| {
-        let topics = BTreeSet::from_iter(positions.keys().map(|(topic, _)| topic));
-        let of_topic = |it: &String| ranges.range((it.clone(), i32::MIN)..=(it.clone(), i32::MAX));
-        let partitions = (topics.iter().copied().flat_map(of_topic))
-            .map(|(partition, range)| (positions.get(partition).copied().flatten(), *range));
-        let known = partitions.clone().filter_map(|(at, range)| lag::of_partition(at, range));
-        let unfinished = share_lags.get(&name).copied();
-        let at_least = unfinished.unwrap_or_else(|| known.sum());
-        let is_total =
-            lag::of_group(partitions).is_some() || (unfinished.is_some() && positions.is_empty());
-        (name, lag::GroupLag { total: is_total.then_some(at_least), at_least })
-    };
-    Ok(positions.into_iter().map(lag).collect())
-}
-
-/// Fetches a group's partitions and committed offsets. Returns `None` if the offset fetch fails.
-pub(super) async fn fetch_positions(
-    client: &Client,
-    version: Option<i16>,
-    group: &ListedGroupInfo,
-) -> Option<GroupPositions> {
-    let response = fetch_offsets(client, &group.name).await.ok();
-    let committed = offsets_of(&response.filter(|response| response.error_code == 0)?);
-    let mut positions: GroupPositions =
-        committed.into_iter().map(|(key, offset)| (key, Some(offset))).collect();
-    if group.state != "Empty" {
-        // Groups of other types can't be described; only their committed offsets are used.
-        let once = RetryPolicy::NEVER.start();
-        let described = match group.kind.as_str() {
-            STREAMS => streams::describe_at(client, &group.name, once).await,
-            _ => describe_at(client, version, &group.name, once).await,
-        };
-        let members = described.into_iter().flatten().flat_map(|group| group.members);
-        for partition in members.flat_map(|member| member.partitions) {
-            positions.entry(partition).or_insert(None);
-        }
-    }
-    Some(positions)
-}
-
-/// Fetches the offset ranges of these partitions and of all others in their topics, in one attempt
-/// that doesn't wait for leaders. Also checks whether any record is left behind the `committed`
-/// offsets that are near the end.
-pub(super) async fn offset_ranges<'a>(
-    cluster: &mut Cluster,
-    partitions: &BTreeSet<Partition>,
-    committed: impl Iterator<Item = (&'a Partition, i64)>,
-) -> Result<BTreeMap<Partition, ReportedRange>, Failure> {
-    let topics = BTreeSet::from_iter(partitions.iter().map(|(topic, _)| topic.clone()));
-    let requested = BTreeSet::from_iter(topics.iter().cloned().chain([STATE_TOPIC.to_owned()]));
-    cluster.refresh(Some(&Vec::from_iter(requested))).await?;
-    let mut partitions = partitions.clone();
-    for topic in topics {
-        partitions.extend(cluster.partitions(&topic).into_iter().map(|it| (topic.clone(), it)));
-    }
-    let exists = |(topic, partition): &&Partition| !cluster.is_deleted(topic, *partition);
-    let existing: Vec<Partition> = partitions.iter().filter(exists).cloned().collect();
-    let isolation = Isolation::ReadUncommitted;
-    let starts =
-        offset_lookup::list_once(cluster, &existing, OffsetSpec::Start, isolation).await.offsets;
-    let ends =
-        offset_lookup::list_once(cluster, &existing, OffsetSpec::End, isolation).await.offsets;
-    let has_transactions = !cluster.is_deleted(STATE_TOPIC, 0);
-    let caught_up = caught_up::find(cluster, committed.filter(|_| has_transactions), &ends).await;
-    let mut ranges: BTreeMap<Partition, ReportedRange> =
-        partitions.iter().map(|partition| (partition.clone(), ReportedRange::Deleted)).collect();
-    for partition in existing {
-        let range = match (starts.get(&partition), ends.get(&partition)) {
-            (Some(&start), Some(&end)) => {
-                let range = OffsetRange { start, end: start.max(end) };
-                match caught_up.get(&partition) {
-                    Some(&caught_up) => ReportedRange::EndsEarly { range, caught_up },
-                    None => ReportedRange::Known(range),
-                }
-            }
-            _ => ReportedRange::Unknown,
-        };
-        ranges.insert(partition, range);
-    }
-    Ok(ranges)
-}
-
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use bytes::{BufMut as _, BytesMut};
     use kafka_protocol::{
-        messages::{
-            ApiKey, ConsumerProtocolAssignment, consumer_protocol_assignment::TopicPartition,
-        },
+        messages::{ConsumerProtocolAssignment, consumer_protocol_assignment::TopicPartition},
         protocol::Encodable as _,
     };
-    use tidelog_client::request_builders::{METADATA_VERSION, topic_name};
+    use tidelog_client::request_builders::topic_name;
 
     use super::*;
-    use crate::scripted_broker::{ScriptedBroker, bind, connect_to, encoded, metadata};
 
     #[test]
     fn an_assignment_that_claims_more_topics_than_it_has_is_unreadable() {
@@ -457,20 +298,6 @@ mod tests {
             assigned(&DescribedGroupMember::default().with_member_assignment(bytes), &mut 1000),
             None
         );
-    }
-
-    #[tokio::test]
-    async fn a_leaderless_partition_is_not_reported_as_deleted() {
-        let (listener, port) = bind().await;
-        let metadata_bytes = encoded(&metadata(&[port], &[-1]), METADATA_VERSION);
-        let script = move |key| (key == ApiKey::Metadata).then(|| metadata_bytes.clone()).flatten();
-        let _broker = ScriptedBroker::start(listener, Arc::new(script));
-        let mut cluster = connect_to(port).await;
-        let [existing, gone] = [("t".to_owned(), 0), ("gone".to_owned(), 0)];
-        let requested = BTreeSet::from([existing.clone(), gone.clone()]);
-        let expected = [(existing, ReportedRange::Unknown), (gone, ReportedRange::Deleted)].into();
-        let ranges = offset_ranges(&mut cluster, &requested, std::iter::empty()).await;
-        assert_eq!(ranges.expect("a response"), expected);
     }
 
     #[test]

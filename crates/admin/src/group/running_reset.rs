@@ -2,7 +2,7 @@
 
 use chrono::Utc;
 use kafka_protocol::messages::DescribeClusterRequest;
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_client::{Cluster, is_retriable_code, request_builders::CoordinatorType};
 pub use tidelog_protocol::extensions::group_reset::ResetReport;
 use tidelog_protocol::extensions::group_reset::{
@@ -12,28 +12,68 @@ use tidelog_types::ErrorCode;
 
 use super::reset::OffsetChange;
 use crate::{
+    advice,
+    advice::{SuggestedCommand, suggest},
     command_error::{Exit, Failure},
-    offset_argument::local_time,
-    text::{abbreviated_list, count, shell_flag, shell_operand},
+    text::{abbreviated_list, count},
 };
 
+/// The last reset that a group's coordinator has made, within a day.
+#[derive(Debug, Serialize)]
+pub struct LastReset {
+    pub time_ms: i64,
+    pub partitions: usize,
+    /// The command that restores the offsets from before the reset, if there were any.
+    pub undo: Option<SuggestedCommand>,
+    /// Why the reset didn't hold, if it didn't.
+    pub problem: Option<String>,
+}
+
+/// What must hold when the coordinator makes a reset.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Conditions {
+    /// The committed offsets are those of the plan.
+    pub is_unchanged: bool,
+    /// The group has no members.
+    pub is_stopped: bool,
+}
+
+impl LastReset {
+    pub fn of(group: &str, report: &ResetReport) -> Option<LastReset> {
+        Some(LastReset {
+            time_ms: report.reset_ms?,
+            partitions: report.offsets.len(),
+            undo: undo_command(group, report),
+            problem: problem(report),
+        })
+    }
+}
+
 /// Removes the group's members and stores the offsets, all at once.
-pub async fn reset(
+pub(super) async fn reset(
     cluster: &mut Cluster,
     group: &str,
-    changes: &[OffsetChange],
-    requires_unchanged: bool,
+    changes: &[&OffsetChange],
+    conditions: Conditions,
 ) -> Result<ResetReport, Failure> {
-    let offsets =
-        changes.iter().cloned().map(|OffsetChange { partition: (topic, partition), from, to }| {
-            PartitionReset { topic, partition, from, to }
-        });
-    let group = group.to_owned();
-    let id = Utc::now().timestamp_micros();
-    let request = ResetRequest { group, id, offsets: offsets.collect(), requires_unchanged };
+    let offsets = changes.iter().map(|change| PartitionReset {
+        topic: change.topic.clone(),
+        partition: change.partition,
+        from: change.from,
+        to: change.to,
+    });
+    let request = ResetRequest {
+        group: group.to_owned(),
+        id: Utc::now().timestamp_micros(),
+        offsets: offsets.collect(),
+        requires_unchanged: conditions.is_unchanged,
+        requires_stopped: conditions.is_stopped,
+        described: Vec::new(),
+    };
     let sent = send(cluster, &request).await.map_err(|failure| match failure {
         Failure::Message { exit: Exit::Retriable | Exit::Unavailable, .. } => {
-            failure.append_tip("`tidelog group describe` shows whether the reset took effect")
+            let describe = suggest("group describe").operand(group);
+            failure.append_tip(advice![describe, " shows whether the reset took effect"])
         }
         _ => failure,
     });
@@ -71,8 +111,8 @@ pub(super) fn warnings(group: &ResetReport) -> Vec<String> {
 
 /// Warns of the partitions that [`undo_command`] will leave out.
 pub(super) fn partial_undo(changes: &[OffsetChange]) -> Option<String> {
-    let new = changes.iter().filter(|it| it.from.is_none()).map(|it| &it.partition);
-    let names = Vec::from_iter(new.map(|(topic, index)| format!("{topic}-{index}")));
+    let names =
+        Vec::from_iter(changes.iter().filter(|it| it.from.is_none()).map(OffsetChange::name));
     (!names.is_empty()).then(|| {
         format!(
             "the group has no offset in {}, so it can't go back there",
@@ -81,17 +121,17 @@ pub(super) fn partial_undo(changes: &[OffsetChange]) -> Option<String> {
     })
 }
 
-/// Returns the command that restores the offsets from before a reset, if there were any.
-pub fn undo_command(group: &str, report: &ResetReport) -> Option<String> {
-    let flags = report.offsets.chunk_by(|a, b| a.topic == b.topic).filter_map(|topic| {
+fn undo_command(group: &str, report: &ResetReport) -> Option<SuggestedCommand> {
+    let mut command = None;
+    for topic in report.offsets.chunk_by(|a, b| a.topic == b.topic) {
         let offsets = topic.iter().filter_map(|it| Some(format!("{}={}", it.partition, it.from?)));
         let offsets = Vec::from_iter(offsets).join(",");
-        (!offsets.is_empty())
-            .then(|| shell_flag("offsets", &format!("{}:{offsets}", topic[0].topic)))
-    });
-    let flags = Vec::from_iter(flags).join(" ");
-    (!flags.is_empty())
-        .then(|| format!("tidelog group reset --running {flags} {}", shell_operand(group)))
+        if !offsets.is_empty() {
+            let reset = command.unwrap_or_else(|| suggest("group reset --running"));
+            command = Some(reset.flag("offsets", format!("{}:{offsets}", topic[0].topic)));
+        }
+    }
+    command.map(|command| command.operand(group))
 }
 
 /// Explains why a reset didn't hold, if it didn't.
@@ -107,18 +147,9 @@ pub fn problem(report: &ResetReport) -> Option<String> {
     })
 }
 
-/// Returns the lines about a recent reset for `tidelog group describe`.
-pub fn to_text(report: &ResetReport) -> String {
-    let Some(time) = report.reset_ms.map(local_time) else { return String::new() };
-    let partitions = count(report.offsets.len() as u64, "partition");
-    let problem = problem(report).map(|it| it + "\n").unwrap_or_default();
-    format!("reset while running: {partitions}, at {time}\n{problem}")
-}
-
-/// Returns null without a recent reset.
-pub fn to_json(group: &str, report: &ResetReport) -> Value {
-    let Some(time_ms) = report.reset_ms else { return Value::Null };
-    json!({ "time_ms": time_ms, "undo": undo_command(group, report), "problem": problem(report) })
+/// Returns the Kafka request that carries a request to a group's coordinator.
+pub(super) fn carrier(request: &ResetRequest) -> DescribeClusterRequest {
+    DescribeClusterRequest::default().with_unknown_tagged_fields([(TAG, encode(request))].into())
 }
 
 /// Retries also after an unknown outcome, because the coordinator recognizes the request's id.
@@ -127,8 +158,7 @@ async fn send(
     request: &ResetRequest,
 ) -> Result<Option<ResetReport>, Failure> {
     let Some(version) = cluster.version::<DescribeClusterRequest>(0..=0) else { return Ok(None) };
-    let carrier = DescribeClusterRequest::default()
-        .with_unknown_tagged_fields([(TAG, encode(request))].into());
+    let carrier = carrier(request);
     let action = if request.offsets.is_empty() { "describe" } else { "reset" };
     let what = format!("cannot {action} group {}", request.group);
     let retries = cluster.retry.start();

@@ -18,29 +18,23 @@ use tidelog_client::{
 use tidelog_protocol::share_groups::tagged_lag;
 use tidelog_types::ErrorCode;
 
-use super::queries::{Group, Member, host};
+use super::queries::{Group, GroupOffsets, Member, host};
 use crate::{command_error::Failure, offset_lookup::Offsets};
 
 /// The type of a share group, as brokers and commands name it.
 pub const SHARE: &str = "share";
 const DESCRIBE_VERSION: i16 = 1;
 
-/// A share group's progress.
-#[derive(Debug, Default)]
-pub struct ShareProgress {
-    /// The first unfinished offset of each partition.
-    pub starts: Offsets,
-    /// The number of unfinished records. Apache Kafka doesn't report it in this version.
-    pub lags: Offsets,
-}
-
 /// Describes a share group. Returns `None` if the group is of another type or doesn't exist.
-pub(super) async fn describe(cluster: &mut Cluster, name: &str) -> Result<Option<Group>, Failure> {
+pub(super) async fn describe(
+    cluster: &Cluster,
+    client: &Client,
+    name: &str,
+) -> Result<Option<Group>, Failure> {
     let versions = DESCRIBE_VERSION..=DESCRIBE_VERSION;
     let Some(version) = cluster.version::<ShareGroupDescribeRequest>(versions) else {
         return Ok(None);
     };
-    let client = cluster.coordinator(CoordinatorType::Group, name).await?;
     let request = ShareGroupDescribeRequest::default().with_group_ids(vec![group_id(name)]);
     let what = format!("group {name}");
     let response = client.call(&request, version).await;
@@ -64,7 +58,7 @@ pub(super) async fn describe(cluster: &mut Cluster, name: &str) -> Result<Option
 }
 
 /// Fetches a share group's progress from its coordinator.
-pub(super) async fn progress(coordinator: &Client, name: &str) -> Result<ShareProgress, Failure> {
+pub(super) async fn progress(coordinator: &Client, name: &str) -> Result<GroupOffsets, Failure> {
     let what = format!("cannot read the offsets of group {name}");
     let group = DescribeShareGroupOffsetsRequestGroup::default().with_group_id(group_id(name));
     let request =
@@ -74,17 +68,15 @@ pub(super) async fn progress(coordinator: &Client, name: &str) -> Result<SharePr
     if let Some(failed) = groups.iter().find(|group| group.error_code != 0) {
         return Err(Failure::from_code(failed.error_code, what, None));
     }
-    let mut progress = ShareProgress::default();
+    let (mut committed, mut unfinished) = (Offsets::new(), Offsets::new());
     for topic in groups.iter().flat_map(|group| &group.topics) {
         for partition in topic.partitions.iter().filter(|it| it.start_offset >= 0) {
             let key = (topic.topic_name.to_string(), partition.partition_index);
-            progress.starts.insert(key.clone(), partition.start_offset);
-            progress
-                .lags
-                .extend(tagged_lag(&partition.unknown_tagged_fields).map(|lag| (key, lag)));
+            committed.insert(key.clone(), partition.start_offset);
+            unfinished.extend(tagged_lag(&partition.unknown_tagged_fields).map(|lag| (key, lag)));
         }
     }
-    Ok(progress)
+    Ok(GroupOffsets { committed, unfinished: Some(unfinished) })
 }
 
 /// Sets the start offsets of an empty share group, and forgets its records in flight.

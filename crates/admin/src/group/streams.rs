@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::join_all;
 use kafka_protocol::messages::{MetadataRequest, metadata_request::MetadataRequestTopic};
-use serde_json::Value;
+use serde::Serialize;
 use tidelog_client::{
     Client, ClientError, Cluster, Retries,
-    request_builders::{CoordinatorType, group_id, topic_name},
+    request_builders::{group_id, topic_name},
 };
 use tidelog_protocol::ApiKey;
 use tidelog_types::{
@@ -16,7 +17,7 @@ use tidelog_types::{
     },
 };
 
-use super::queries::{Group, Member, host};
+use super::queries::{Group, ListedGroupInfo, Member, host};
 use crate::{command_error::Failure, connection_errors::backoff_or_fail};
 
 /// The type of a Streams group, as brokers and commands name it.
@@ -28,23 +29,74 @@ pub(crate) const SHUTDOWN_REMEDY: &str = "stop all instances and their automatic
     until the group is empty (streams.session.timeout.ms, 45 s by default), and start them again";
 /// Every broker with Streams groups supports this version.
 const METADATA_VERSION: i16 = 9;
+/// The most groups that are described concurrently.
+const GROUPS_AT_ONCE: usize = 20;
 
-/// Describes a Streams group. Returns `None` if the group is of another type or doesn't exist.
-pub(crate) async fn describe(cluster: &mut Cluster, name: &str) -> Result<Option<Group>, Failure> {
-    if !cluster.serves(ApiKey::StreamsGroupDescribe.code(), 0) {
-        return Ok(None);
-    }
-    let client = cluster.coordinator(CoordinatorType::Group, name).await?;
-    describe_at(&client, name, cluster.retry.start()).await
+/// What only a Streams group has.
+#[derive(Debug, Serialize)]
+pub struct StreamsState {
+    /// Why its members get no tasks.
+    pub not_ready: Option<String>,
 }
 
-/// As [`describe`], at the group's coordinator.
+/// The tasks of a member, with their ids as Kafka Streams logs them.
+#[derive(Debug, Serialize)]
+pub struct MemberTasks {
+    pub process_id: String,
+    pub active_tasks: Vec<String>,
+    pub standby_tasks: Vec<String>,
+}
+
+impl StreamsState {
+    pub(super) fn of(group: &Group) -> Option<StreamsState> {
+        let not_ready = not_ready_reason(group).map(str::to_owned);
+        group.streams.is_some().then_some(StreamsState { not_ready })
+    }
+}
+
+impl MemberTasks {
+    pub(super) fn of(group: &Group, member_index: usize) -> Option<MemberTasks> {
+        let member = group.streams.as_ref()?.members.get(member_index)?;
+        let names = |tasks: &Tasks| tasks.iter().map(ToString::to_string).collect();
+        Some(MemberTasks {
+            process_id: member.metadata.process_id.to_string(),
+            active_tasks: names(&member.assignment.active),
+            standby_tasks: names(&member.assignment.standby),
+        })
+    }
+}
+
+/// Describes Streams groups concurrently. A group is `None` if it has ended or changed its type.
+pub(crate) async fn describe_all(
+    cluster: &mut Cluster,
+    groups: &[&ListedGroupInfo],
+) -> Vec<Result<Option<Group>, Failure>> {
+    let mut described = Vec::new();
+    for groups in groups.chunks(GROUPS_AT_ONCE) {
+        let mut clients = Vec::new();
+        for group in groups {
+            clients.push(cluster.broker(group.coordinator).await);
+        }
+        let (cluster, retries) = (&*cluster, cluster.retry.start());
+        let calls = groups.iter().zip(clients).map(|(group, client)| async move {
+            describe_at(cluster, &client?, &group.name, retries).await
+        });
+        described.extend(join_all(calls).await);
+    }
+    described
+}
+
+/// Describes a Streams group. Returns `None` if the group is of another type or doesn't exist.
 pub(super) async fn describe_at(
+    cluster: &Cluster,
     client: &Client,
     name: &str,
     deadline: Retries,
 ) -> Result<Option<Group>, Failure> {
     use ErrorCode::{GroupIdNotFound, InvalidGroupId, UnsupportedVersion};
+    if !cluster.serves(ApiKey::StreamsGroupDescribe.code(), 0) {
+        return Ok(None);
+    }
     let what = format!("group {name}");
     let failure = |error: ClientError| Failure::from(&error).context(&what);
     let group = loop {
@@ -74,24 +126,6 @@ pub(crate) fn shutdown_reason(group: &Group) -> Option<String> {
     (status.code == StreamsStatusCode::ShutdownApplication).then(|| {
         format!("{} The request stops each new instance until the group is empty", status.detail)
     })
-}
-
-/// Returns the ids of tasks as Kafka Streams logs them.
-pub fn task_names(tasks: &Tasks) -> Vec<String> {
-    tasks.iter().map(ToString::to_string).collect()
-}
-
-/// Adds the fields that only a Streams group has to the JSON of a group.
-pub(super) fn with_tasks(group: &Group, mut json: Value) -> Value {
-    let Some(described) = &group.streams else { return json };
-    json["not_ready"] = not_ready_reason(group).into();
-    for (index, member) in described.members.iter().enumerate() {
-        let row = &mut json["members"][index];
-        row["process_id"] = (*member.metadata.process_id).into();
-        row["active_tasks"] = task_names(&member.assignment.active).into();
-        row["standby_tasks"] = task_names(&member.assignment.standby).into();
-    }
-    json
 }
 
 /// Fetches the partition count of each topic that the group reads.

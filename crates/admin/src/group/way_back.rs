@@ -12,6 +12,8 @@ use tokio::time::sleep;
 
 use super::{delete::delete_group, queries::describe};
 use crate::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     config::{
         requests::{Mode, Resource, alter},
@@ -31,7 +33,8 @@ pub async fn remove(cluster: &mut Cluster, group: &str) -> Result<Vec<String>, F
     while describe(cluster, group).await?.is_some_and(|found| !found.members.is_empty()) {
         if began_at.elapsed() >= EXIT_TIMEOUT {
             let text = format!("after 30 s, a copier is still a member of the group {group}");
-            return Err(Failure::new(Exit::Failed, text).tip("stop `tidelog mirror copy-back`."));
+            let tip = advice!["stop ", suggest("mirror copy-back").without_flags(), "."];
+            return Err(Failure::new(Exit::Failed, text).tip(tip));
         }
         sleep(POLL_DELAY).await;
     }

@@ -1,7 +1,7 @@
 //! The group coordinator's metrics. Every child is resolved once, never per request.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
 };
 
@@ -23,6 +23,9 @@ const TOPIC: &str = "__consumer_offsets";
 const AT_RISK_MAX: usize = 100;
 /// The most groups whose overwritten resets a node warns of.
 const OVERWRITTEN_MAX: usize = 20;
+
+/// By group, the topics and partitions without a commit, and where it began there at the latest.
+pub(crate) type LatestStarts = BTreeMap<Arc<str>, Vec<(String, i32, i64)>>;
 
 /// A reset of a running group that didn't hold.
 #[derive(Debug, Clone)]
@@ -76,6 +79,7 @@ pub struct GroupMetrics {
     /// The groups that made no progress up to the latest lag measurement, for `tidelog status`.
     pub stalled: Mutex<Vec<StalledGroup>>,
     pub(crate) lag_history: Mutex<LagHistory>,
+    pub(crate) latest_starts: Mutex<Arc<LatestStarts>>,
     /// The most urgent partition of each group in each topic, the most urgent first.
     pub(crate) at_risk: Mutex<Vec<UnreadRisk>>,
     pub(crate) overwritten_resets: Mutex<Vec<OverwrittenReset>>,
@@ -118,6 +122,7 @@ impl GroupMetrics {
             share: ShareMetrics::register(registry)?,
             stalled: Mutex::default(),
             lag_history: Mutex::default(),
+            latest_starts: Mutex::default(),
             at_risk: Mutex::default(),
             overwritten_resets: Mutex::default(),
             rebalance_history: Mutex::default(),

@@ -1,7 +1,7 @@
 //! `tidelog group config`: shows and changes the settings of a group.
 
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 use tidelog_admin::{
     command_error::Failure,
     config::{
@@ -47,6 +47,17 @@ pub struct ConfigArgs {
     pub brokers: BrokerArgs,
 }
 
+/// One setting of a group.
+#[derive(Serialize)]
+struct GroupSetting<'a> {
+    key: &'a str,
+    value: Option<&'a str>,
+    origin: &'static str,
+    /// The value as the table shows it.
+    #[serde(skip)]
+    shown: String,
+}
+
 /// Applies the changes and prints the changed settings. Without changes, it prints all settings.
 pub(super) async fn run(args: &ConfigArgs) -> Result<(), Failure> {
     let set = args.pairs.iter().map(|(key, value)| Change::set(key, value));
@@ -77,12 +88,15 @@ pub(super) async fn run(args: &ConfigArgs) -> Result<(), Failure> {
         let (client, group) = (cluster.controller().await?, Resource::Group(args.group.clone()));
         requests::alter(&cluster, &client, &[(group, changes)], Mode::Apply).await?;
     }
-    let rows = settings.iter().map(|(key, it)| (key, &it.current, it.current.origin.name()));
+    let rows = Vec::from_iter(settings.iter().map(|(key, Setting { current, .. })| GroupSetting {
+        key,
+        value: current.value.as_deref(),
+        origin: current.origin.name(),
+        shown: current.show(false),
+    }));
     if args.output == Output::Json {
-        let rows =
-            rows.map(|(key, it, from)| json!({ "key": key, "value": it.value, "origin": from }));
-        return output::json(&rows.collect());
+        return output::json(&rows);
     }
-    let rows = rows.map(|(key, it, origin)| vec![key.clone(), it.show(false), origin.to_owned()]);
+    let rows = rows.into_iter().map(|it| vec![it.key.to_owned(), it.shown, it.origin.to_owned()]);
     output::table(&["setting", "value", "origin"].map(|name| (name, Align::Left)), rows)
 }

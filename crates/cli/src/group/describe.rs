@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use tidelog_admin::{
     command_error::Failure,
+    figure::Figure,
     group::{
-        lag,
-        progress::{GroupProgress, Row, count_unknown, is_complete},
-        queries::{Group, Member},
-        rebalances, running_reset,
-        streams::{not_ready_reason, task_names},
+        lag::GroupLag,
+        progress::{GroupProgress, MemberRow, PartitionRow},
     },
-    text::{NONE, abbreviated_list, count, format_json, printable},
+    offset_argument::local_time,
+    text::{NONE, count, format_json, printable},
     transaction::show_age,
 };
 use tidelog_client::Cluster;
@@ -20,6 +19,7 @@ use super::DescribeArgs;
 use crate::{
     cluster_connection::connect,
     common_args::Output,
+    connection_flags,
     output::{self, Align, format_table},
     watch,
 };
@@ -33,61 +33,71 @@ pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
 }
 
 async fn screen(cluster: &mut Cluster, args: &DescribeArgs) -> Result<String, Failure> {
-    let mut all = Vec::new();
-    for name in &args.groups {
-        all.push(GroupProgress::fetch(cluster, name).await?);
-    }
+    let flags = connection_flags::current();
+    let groups = GroupProgress::fetch(cluster, &args.groups).await?;
+    let groups = Vec::from_iter(groups.into_iter().map(|group| group.with_flags(&flags)));
     Ok(match args.output {
-        Output::Json => format_json(&all.iter().map(GroupProgress::to_json).collect()),
-        Output::Table => all.iter().map(to_text).collect::<Vec<_>>().join("\n"),
+        Output::Json => format_json(&groups),
+        Output::Table => Vec::from_iter(groups.iter().map(to_text)).join("\n"),
     })
 }
 
-fn to_text(progress: &GroupProgress) -> String {
-    let (group, rows) = (&progress.group, progress.rows());
-    let known: i64 = rows.iter().filter_map(Row::lag).sum();
-    let lag = match lag::of_group(rows.iter().map(|row| (row.committed, row.range))) {
-        Some(_) => format!("{} behind", count(known, "record")),
-        None if known > 0 => format!("at least {} behind", count(known, "record")),
-        None => "lag unknown".to_owned(),
-    };
+fn to_text(group: &GroupProgress) -> String {
+    let lines = summary(group).into_iter().map(|line| printable(&line) + "\n");
+    String::from_iter(lines) + &partition_table(&group.partitions) + &task_table(&group.members)
+}
+
+/// Returns the lines above the tables.
+fn summary(group: &GroupProgress) -> Vec<String> {
     let members = count(group.members.len() as u64, "member");
     let state = group.state.to_lowercase();
-    let mut text = format!("{}: {lag}, {members}, {state}\n", printable(&group.name));
+    let mut lines = vec![format!("{}: {}, {members}, {state}", group.group, show_lag(group.lag))];
     if group.kind != "classic" {
-        text += &format!("type: {}\n", group.kind);
+        lines.push(format!("type: {}", group.kind));
     }
-    if let Some(reason) = not_ready_reason(group) {
-        text += &format!("no tasks are assigned: {}\n", printable(reason));
+    if let Some(reason) = group.streams.as_ref().and_then(|streams| streams.not_ready.as_ref()) {
+        lines.push(format!("no tasks are assigned: {reason}"));
     }
-    text += &age_text(progress, &rows);
-    text += &running_reset::to_text(&progress.last_reset);
-    match rows.iter().filter(|row| row.lacks_commit()).count() {
-        _ if rows.is_empty() => text += "nothing committed yet\n",
-        0 => {}
-        lack => {
-            text += &format!("nothing committed yet in {}\n", count(lack as u64, "partition"));
-        }
+    lines.extend(show_oldest(group.lag));
+    lines.extend(group.lag_notes.iter().cloned());
+    if let Some(reset) = &group.last_reset {
+        let partitions = count(reset.partitions as u64, "partition");
+        lines.push(format!("last reset: {partitions}, at {}", local_time(reset.time_ms)));
+        lines.extend(reset.problem.clone());
+        lines.extend(reset.undo.as_ref().map(|undo| format!("to go back: {undo}")));
     }
-    let unknown = count_unknown(&rows);
-    if unknown > 0 {
-        let partitions = count(unknown as u64, "partition");
-        text += &format!("lag unknown in {partitions} that cannot be reached\n");
-    }
-    for warning in progress.warnings() {
-        text += &format!("{}\n", printable(&warning));
-    }
-    for reset in progress.resets() {
-        text += &format!("to read what it may have skipped: {}\n", printable(&reset));
-    }
-    let idle = group.members.iter().filter(|member| member.partitions.is_empty());
-    let idle: Vec<String> = idle.map(Member::show).collect();
+    lines.extend(group.warnings.iter().map(ToString::to_string));
+    lines.extend(group.resets.iter().map(|it| format!("to read what it may have skipped: {it}")));
+    let idle = group.members.iter().filter(|row| row.member.partitions.is_empty());
+    let idle = Vec::from_iter(idle.map(|row| row.member.show()));
     if !idle.is_empty() {
-        text += &format!("members without a partition: {}\n", idle.join(", "));
+        lines.push(format!("members without a partition: {}", idle.join(", ")));
     }
-    text += &rebalances::to_text(&progress.last_reset.rebalances);
-    if rows.is_empty() {
-        return text;
+    if !group.rebalances.is_empty() {
+        lines.push("last rebalances:".to_owned());
+        lines.extend(group.rebalances.iter().map(|rebalance| format!("  {rebalance}")));
+    }
+    lines
+}
+
+fn show_lag(lag: GroupLag) -> String {
+    match lag.records {
+        Figure::Exact(records) => format!("{} behind", count(records, "record")),
+        Figure::AtLeast(records) => format!("at least {} behind", count(records, "record")),
+        Figure::Hidden | Figure::Unknown => "lag unknown".to_owned(),
+    }
+}
+
+fn show_oldest(lag: GroupLag) -> Option<String> {
+    let seconds = lag.seconds.lower_bound().filter(|_| lag.is_behind())?;
+    let bound = if lag.seconds.exact().is_some() { "" } else { "at least " };
+    let age = show_age(Duration::from_secs(seconds.unsigned_abs()));
+    Some(format!("the oldest unread record is {bound}{age} old"))
+}
+
+fn partition_table(partitions: &[PartitionRow]) -> String {
+    if partitions.is_empty() {
+        return String::new();
     }
     let columns = [
         ("topic", Align::Left),
@@ -98,162 +108,51 @@ fn to_text(progress: &GroupProgress) -> String {
         ("seconds", Align::Right),
         ("member", Align::Left),
     ];
-    let row = |row: &Row<'_>| {
-        let shown = |number: Option<i64>| number.map_or(NONE.to_owned(), |n| n.to_string());
+    let offset = |offset: Option<i64>| offset.map_or(NONE.to_owned(), |it| it.to_string());
+    let rows = partitions.iter().map(|row| {
         vec![
-            row.partition.0.clone(),
-            row.partition.1.to_string(),
-            shown(row.committed),
-            shown(row.end()),
-            shown(row.lag()),
-            shown(row.lag_seconds()),
-            match row.members[..] {
-                [] => NONE.to_owned(),
-                [only] => only.show(),
-                _ => count(row.members.len() as u64, "member"),
-            },
+            row.topic.clone(),
+            row.partition.to_string(),
+            offset(row.committed),
+            offset(row.end),
+            row.lag.records.cell(|records| records),
+            row.lag.seconds.cell(|seconds| seconds),
+            row.owner().unwrap_or_else(|| NONE.to_owned()),
         ]
-    };
-    text + &format_table(&columns, rows.iter().map(row)) + &task_table(group)
+    });
+    format_table(&columns, rows)
 }
 
 /// Lists the tasks of each member of a Streams group.
-fn task_table(group: &Group) -> String {
-    let Some(streams) = group.streams.as_ref().filter(|it| !it.members.is_empty()) else {
+fn task_table(members: &[MemberRow]) -> String {
+    let list = |tasks: &[String]| if tasks.is_empty() { NONE.to_owned() } else { tasks.join(",") };
+    let rows = Vec::from_iter(members.iter().filter_map(|MemberRow { member, tasks }| {
+        let tasks = tasks.as_ref()?;
+        Some(vec![list(&tasks.active_tasks), list(&tasks.standby_tasks), member.show()])
+    }));
+    if rows.is_empty() {
         return String::new();
-    };
-    let rows = group.members.iter().zip(&streams.members).map(|(member, described)| {
-        let tasks = [&described.assignment.active, &described.assignment.standby];
-        let [active, standby] = tasks.map(|tasks| match tasks.is_empty() {
-            true => NONE.to_owned(),
-            false => printable(&task_names(tasks).join(",")),
-        });
-        vec![active, standby, member.show()]
-    });
+    }
     let columns = ["active tasks", "standby tasks", "member"].map(|name| (name, Align::Left));
     format!("\n{}", format_table(&columns, rows))
 }
 
-/// Describes the age of the oldest unread record, and why it may be unknown.
-fn age_text(progress: &GroupProgress, rows: &[Row<'_>]) -> String {
-    let mut text = String::new();
-    let lagging = rows.iter().filter(|row| row.lag() > Some(0));
-    if let Some(seconds) = lagging.filter_map(Row::lag_seconds).max() {
-        let is_partial = !is_complete(rows) || rows.iter().any(Row::lacks_age);
-        let bound = if is_partial { "at least " } else { "" };
-        let age = show_age(Duration::from_secs(seconds.unsigned_abs()));
-        text += &format!("the oldest unread record is {bound}{age} old\n");
-    }
-    let refused = Vec::from_iter(&progress.oldest_unread.refused_topics);
-    if !refused.is_empty() {
-        let topics = printable(&abbreviated_list(&refused));
-        text += &format!("showing the lag in seconds needs the right to read {topics}\n");
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
-    use tidelog_admin::{
-        group::{lag::ReportedRange, oldest_unread::OldestUnread, progress::first_unread},
-        offset_lookup::{OffsetRange, Offsets},
-    };
-
-    use super::*;
-
-    /// Builds a group from (committed offset, start offset, end offset) for each partition of one
-    /// topic.
-    fn progress(partitions: &[(Option<i64>, i64, i64)]) -> GroupProgress {
-        let numbered = || (0..).map(|number| ("t".to_owned(), number)).zip(partitions);
-        let member = Member {
-            id: "m".to_owned(),
-            client_id: "c".to_owned(),
-            host: "h".to_owned(),
-            partitions: numbered().map(|(partition, _)| partition).collect(),
-        };
-        let (name, state) = ("g".to_owned(), "Stable".to_owned());
-        GroupProgress {
-            last_reset: Default::default(),
-            group: Group { name, state, kind: "classic", members: vec![member], streams: None },
-            committed: numbered()
-                .filter_map(|(key, (offset, ..))| Some((key, (*offset)?)))
-                .collect(),
-            ranges: numbered()
-                .map(|(key, (_, start, end))| {
-                    (key, ReportedRange::Known(OffsetRange { start: *start, end: *end }))
-                })
-                .collect(),
-            share_lags: Offsets::new(),
-            oldest_unread: OldestUnread::default(),
-            losses: None,
-            now_ms: 100_000,
-        }
-    }
+    use super::{Figure::*, *};
 
     #[test]
-    fn the_lag_in_seconds_is_the_age_of_the_oldest_unread_record() {
-        let partition = |number| ("t".to_owned(), number);
-        let mut progress = progress(&[(Some(5), 0, 5), (Some(1), 3, 5), (Some(1), 0, 9)]);
-        let unread = first_unread(&progress.committed, &progress.ranges);
-        assert_eq!(unread, [(&partition(2), 1), (&partition(1), 3)]);
-        let seconds = |progress: &GroupProgress| {
-            let json = progress.to_json();
-            let of = |number: usize| &json["partitions"][number]["lag_seconds"];
-            json!([json["lag_seconds"], [of(0), of(1), of(2)]])
-        };
-        progress.oldest_unread.timestamps_ms.insert(partition(1), 9_500);
-        assert_eq!(seconds(&progress), json!([null, [0, 90, null]]));
-        assert!(to_text(&progress).contains("record is at least 1m 30s old\n"));
-        progress.oldest_unread.timestamps_ms.insert(partition(2), 200_000);
-        assert_eq!(seconds(&progress), json!([90, [0, 90, 0]]));
-        assert!(to_text(&progress).contains("record is 1m 30s old\n"));
-    }
-
-    #[test]
-    fn the_text_reports_missing_commits_and_missed_records() {
-        let no_commit = "nothing committed yet in 1 partition\n";
-        for (partitions, expected) in [
-            (&[(Some(3), 0, 5)][..], "g: 2 records behind, 1 member, stable\nTOPIC".to_owned()),
-            (&[(None, 0, 500)], format!("g: lag unknown, 1 member, stable\n{no_commit}TOPIC")),
-            (
-                &[(None, 0, 500), (Some(1), 0, 2)],
-                format!("g: at least 1 record behind, 1 member, stable\n{no_commit}TOPIC"),
-            ),
-            (
-                &[(Some(10), 60, 100)],
-                "g: 40 records behind, 1 member, stable\n\
-                 records deleted before the group read them: in 1 partition\nTOPIC"
-                    .to_owned(),
-            ),
-            (&[], "g: lag unknown, 1 member, stable\nnothing committed yet\n".to_owned()),
+    fn the_text_tells_a_lower_bound_from_an_exact_lag() {
+        let old = |age| Some(format!("the oldest unread record is {age} old"));
+        for (records, seconds, lag, oldest) in [
+            (Exact(0), Exact(0), "0 records behind", None),
+            (Exact(2), Exact(90), "2 records behind", old("1m 30s")),
+            (Exact(2), Hidden, "2 records behind", None),
+            (AtLeast(1), AtLeast(90), "at least 1 record behind", old("at least 1m 30s")),
+            (Unknown, Unknown, "lag unknown", None),
         ] {
-            let text = to_text(&progress(partitions));
-            assert!(text.starts_with(&expected), "{expected}, but: {text}");
+            let figures = GroupLag { records, seconds };
+            assert_eq!((show_lag(figures), show_oldest(figures)), (lag.to_owned(), oldest));
         }
-    }
-
-    #[test]
-    fn a_lag_is_unknown_while_a_partition_cannot_be_reached() {
-        let mut progress = progress(&[(Some(3), 0, 5), (Some(3), 0, 500)]);
-        progress.ranges.insert(("t".to_owned(), 1), ReportedRange::Unknown);
-        let text = to_text(&progress);
-        let expected = "g: at least 2 records behind, 1 member, stable\n\
-                        lag unknown in 1 partition that cannot be reached\nTOPIC";
-        assert!(text.starts_with(expected), "{text}");
-        let json = progress.to_json();
-        assert_eq!((&json["lag"], &json["partitions"][1]["lag"]), (&Value::Null, &Value::Null));
-    }
-
-    #[test]
-    fn json_has_only_a_lower_bound_if_a_partition_lacks_a_commit() {
-        let json = progress(&[(None, 0, 500), (Some(10), 60, 100)]).to_json();
-        let figures = ["lag", "lag_at_least", "partitions_without_commit"].map(|key| &json[key]);
-        assert_eq!(json!(figures), json!([null, 40, 1]));
-        let partition = json!({
-            "topic": "t", "partition": 1, "committed": 10, "start": 60, "end": 100, "lag": 40,
-            "lag_seconds": null, "member": "m",
-        });
-        assert_eq!(json["partitions"][1], partition);
     }
 }

@@ -5,17 +5,14 @@ mod delete;
 mod describe;
 mod reset;
 
-use std::collections::BTreeMap;
-
 use clap::{Args, Subcommand};
 use tidelog_admin::{
     command_error::{Exit, Failure},
-    group::{lag::GroupLag, losses, queries, to_json},
+    group::list::{GroupList, GroupRow, LossMark},
     offset_argument::{self, Position},
     offset_lookup::Offsets,
     text::NONE,
 };
-use tidelog_protocol::extensions::loss::ListedLoss;
 
 use crate::{
     cluster_connection::connect,
@@ -28,7 +25,7 @@ use crate::{
 const DESCRIBE_HELP: &str = "\
 LAG is the number of records after the committed offset. SECONDS is the age of the first of them,
 by its timestamp and this machine's clock. For a share group, the offset is that of the first
-unfinished record, and LAG counts only the unfinished ones.";
+unfinished record, and LAG counts only the unfinished ones. >= marks a lower bound.";
 
 const RESET_EXAMPLES: &str = "\
 Stop the group's members first, or add --running.
@@ -188,8 +185,8 @@ pub(crate) async fn run(command: &GroupCommand) -> Result<(), Failure> {
         GroupCommand::Reset(args) => reset::run(args).await,
         GroupCommand::Delete(args) => delete::groups(args).await,
         GroupCommand::DeleteOffsets(args) => {
-            let deletion = Box::pin(delete::offsets(args));
-            json_preview::run((args.output, args.change), &["partitions"], deletion).await
+            let deletion = async |preview: &mut _| Box::pin(delete::offsets(args, preview)).await;
+            json_preview::run((args.output, args.change), deletion).await
         }
     }
 }
@@ -197,13 +194,11 @@ pub(crate) async fn run(command: &GroupCommand) -> Result<(), Failure> {
 /// Lists the groups of all reachable brokers. The exit code shows whether the list is complete.
 async fn list(args: &ListArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
-    let queries::Listing { groups, gaps } = queries::list(&mut cluster).await?;
-    gaps.iter().for_each(|gap| output::note(&format!("some groups may be missing: {gap}")));
-    let lags = queries::lags(&mut cluster, &groups).await?;
-    let recorded = losses::list(&cluster).await?;
+    let GroupList { groups, gaps } = GroupList::fetch(&mut cluster).await?;
+    gaps.iter().for_each(|gap| output::note(gap));
     match args.output {
-        Output::Json => output::json(&to_json(&groups, &lags, &recorded))?,
-        Output::Table if !groups.is_empty() => print_table(&groups, &lags, &recorded)?,
+        Output::Json => output::json(&groups)?,
+        Output::Table if !groups.is_empty() => print_table(&groups)?,
         Output::Table if gaps.is_empty() => {
             output::note("no group yet: one appears when its first member joins or commits");
         }
@@ -215,11 +210,7 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
     }
 }
 
-fn print_table(
-    groups: &[queries::ListedGroupInfo],
-    lags: &BTreeMap<String, GroupLag>,
-    recorded: &[ListedLoss],
-) -> Result<(), Failure> {
+fn print_table(groups: &[GroupRow]) -> Result<(), Failure> {
     let columns = [
         ("group", Align::Left),
         ("state", Align::Left),
@@ -227,19 +218,16 @@ fn print_table(
         ("lag", Align::Right),
         ("loss", Align::Left),
     ];
-    let has_losses = recorded.iter().any(|it| it.group().is_some());
+    let has_losses = groups.iter().any(|group| group.loss.is_some());
     let columns = &columns[..columns.len() - usize::from(!has_losses)];
     let or_none = |text: &str| if text.is_empty() { NONE.to_owned() } else { text.to_owned() };
-    let row = |group: &queries::ListedGroupInfo| {
-        let lag = lags.get(&group.name).and_then(|lag| lag.total);
-        let lag = lag.map_or(NONE.to_owned(), |total| total.to_string());
-        let loss = losses::mark(recorded, &group.name).unwrap_or(NONE).to_owned();
+    let row = |group: &GroupRow| {
         let cells = [
-            output::name_cell(&group.name),
+            output::name_cell(&group.group),
             or_none(&group.state),
             or_none(&group.kind),
-            lag,
-            loss,
+            group.lag.cell(|lag| lag),
+            group.loss.map_or(NONE, LossMark::name).to_owned(),
         ];
         cells[..columns.len()].to_vec()
     };

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use chrono::Utc;
-use serde_json::{Value, json};
+use serde::Serialize;
 use tidelog_admin::{
+    advice,
+    advice::suggest,
     command_error::{Exit, Failure},
     group::{
-        reset::{GroupToReset, OffsetChange, ResetOptions, Target},
+        reset::{OffsetChange, ResetPlan, ResetSpec, Target},
         running_reset,
     },
-    offset_argument::{Position, show_time},
     offset_lookup::Offsets,
     text::{NONE, printable},
 };
@@ -21,53 +21,49 @@ use super::ResetArgs;
 use crate::{
     cluster_connection::connect,
     common_args::Output,
+    connection_flags::{self, for_this_cluster},
     output::{self, Align, format_table},
     prompt::confirm,
-    status::render::with_connection_flags,
 };
 
 /// How long the command watches a running group after its reset: two usual commit intervals.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
-const CREATE_TIP: &str = "--create creates it, but not as a share group: start and stop a share \
-    consumer instead. A group in retention.groups needs no reset before its first start";
+
+#[derive(Serialize)]
+struct Previewed<'a> {
+    dry_run: bool,
+    #[serde(flatten)]
+    plan: &'a ResetPlan,
+}
 
 pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
-    let options = ResetOptions { may_create: args.create, may_remove_members: args.running };
-    let found = GroupToReset::find(&mut cluster, &args.group, options).await;
-    let group = found.map_err(|failure| match failure {
-        Failure::Message { exit: Exit::NotFound, .. } => failure.append_tip(CREATE_TIP),
-        _ => failure,
-    })?;
     let target = args.to.map(Target::Position).or(args.skip.map(Target::Skip));
-    let target = target
-        .unwrap_or_else(|| Target::Offsets(args.offsets.iter().flat_map(Offsets::clone).collect()));
-    let moves = group.plan(&mut cluster, &args.topic, &args.partition, &target).await?;
-    let warnings = group.warnings(&mut cluster, &target, &moves).await?;
-    if args.output == Output::Json {
-        output::json(&to_json(args, &moves))?;
-    } else {
-        output::text(&to_text(args, &moves))?;
+    let offsets = || Target::Offsets(args.offsets.iter().flat_map(Offsets::clone).collect());
+    let spec = ResetSpec {
+        group: &args.group,
+        topics: &args.topic,
+        partitions: &args.partition,
+        target: target.unwrap_or_else(offsets),
+        may_create: args.create,
+        may_remove_members: args.running,
+    };
+    let plan = ResetPlan::new(&mut cluster, &spec).await?;
+    match args.output {
+        Output::Json => output::json(&Previewed { dry_run: args.dry_run, plan: &plan })?,
+        Output::Table => output::text(&to_text(&plan))?,
     }
-    warn_if_out_of_range(&target, &moves);
-    warnings.iter().for_each(|warning| output::note(&format!("warning: {}", printable(warning))));
+    plan.warnings.iter().for_each(|it| output::note(&format!("warning: {}", printable(it))));
     if args.dry_run {
         return Ok(());
     }
     if !args.yes {
         confirm(&format!("Reset the offsets of group {}?", args.group), "nothing is changed")?;
         cluster = connect(&args.brokers).await?;
+        plan.check_unchanged(&mut cluster).await?;
     }
-    if group.is_running {
-        return reset_running(&mut cluster, args, &moves).await;
-    }
-    let offsets = moves.into_iter().map(|moved| (moved.partition, moved.to)).collect();
-    group.commit(&mut cluster, &offsets).await?;
-    if args.output == Output::Table {
-        output::text(&format!("reset the offsets of group {}\n", printable(&args.group)))?;
-    }
-    Ok(())
+    apply(&mut cluster, args, &plan).await
 }
 
 /// Parses `TOPIC:PARTITION=OFFSET,PARTITION=OFFSET`.
@@ -85,22 +81,25 @@ pub(super) fn parse_offsets(text: &str) -> Result<Offsets, &'static str> {
     parsed.ok_or("expected TOPIC:PARTITION=OFFSET, as in orders:0=120,1=98")
 }
 
-async fn reset_running(
-    cluster: &mut Cluster,
-    args: &ResetArgs,
-    moves: &[OffsetChange],
-) -> Result<(), Failure> {
-    let members = running_reset::describe(cluster, &args.group).await?.members;
-    let report = running_reset::reset(cluster, &args.group, moves, args.skip.is_some()).await?;
+async fn apply(cluster: &mut Cluster, args: &ResetArgs, plan: &ResetPlan) -> Result<(), Failure> {
+    let mut members = None;
+    if plan.is_running() {
+        members = Some(running_reset::describe(cluster, &args.group).await?.members);
+    }
+    let last_reset = plan.apply(cluster, args.skip.is_some()).await?;
     let mut lines = vec![format!("reset the offsets of group {}", printable(&args.group))];
-    if let Some(undo) = running_reset::undo_command(&args.group, &report) {
-        lines.push(format!("to go back: {}", with_connection_flags(&undo, &args.brokers)));
+    if let Some(undo) = last_reset.as_ref().and_then(|reset| reset.undo.clone()) {
+        lines.push(format!("to go back: {}", undo.with_flags(&connection_flags::current())));
     }
     match args.output {
         Output::Table => output::text(&(lines.join("\n") + "\n"))?,
-        Output::Json => lines.iter().for_each(|line| output::note(line)),
+        Output::Json if last_reset.is_some() => lines.iter().for_each(|line| output::note(line)),
+        Output::Json => {}
     }
-    watch(cluster, &args.group, members).await
+    match members {
+        Some(members) => watch(cluster, &args.group, members).await,
+        None => Ok(()),
+    }
 }
 
 /// Waits until the removed members are back, and fails if another client undoes the reset.
@@ -123,43 +122,15 @@ async fn watch(cluster: &mut Cluster, group: &str, removed: usize) -> Result<(),
     if removed > 0 {
         output::note("not all members have rejoined yet. Restart those that don't poll any more");
     }
-    output::note("`tidelog group describe` shows if a later commit undoes the reset");
+    let describe = suggest("group describe").operand(group);
+    output::note(&for_this_cluster(advice![describe, " shows if a later commit undoes the reset"]));
     Ok(())
 }
 
-fn warn_if_out_of_range(target: &Target, moves: &[OffsetChange]) {
-    match *target {
-        Target::Offsets(ref offsets) if moves.iter().any(|it| it.to != offsets[&it.partition]) => {
-            output::note("warning: an offset outside its partition becomes the start or the end");
-        }
-        Target::Position(Position::Offset(offset))
-            if moves.iter().any(|moved| moved.to < offset) =>
-        {
-            output::note(&format!(
-                "warning: a partition that ends before offset {offset} is reset to its end"
-            ))
-        }
-        Target::Position(Position::Offset(offset)) if moves.iter().any(|it| it.to > offset) => {
-            output::note(&format!("warning: offset {offset} is deleted, so the start applies"));
-        }
-        Target::Position(Position::Time(time)) if time > Utc::now() => {
-            output::note("warning: this time is in the future");
-        }
-        _ => {}
-    }
-}
-
-fn to_json(args: &ResetArgs, moves: &[OffsetChange]) -> Value {
-    let partitions: Vec<Value> = moves.iter().map(OffsetChange::to_json).collect();
-    json!({ "group": args.group, "dry_run": args.dry_run, "partitions": partitions })
-}
-
-fn to_text(args: &ResetArgs, moves: &[OffsetChange]) -> String {
-    let time = match args.to {
-        Some(Position::Time(time)) => {
-            format!("Resetting to the first record at or after {}:\n", show_time(&time))
-        }
-        _ => String::new(),
+fn to_text(plan: &ResetPlan) -> String {
+    let time = match &plan.time {
+        Some(time) => format!("Resetting to the first record at or after {time}:\n"),
+        None => String::new(),
     };
     let columns = [
         ("topic", Align::Left),
@@ -170,12 +141,12 @@ fn to_text(args: &ResetArgs, moves: &[OffsetChange]) -> String {
     ];
     let row = |moved: &OffsetChange| {
         vec![
-            moved.partition.0.clone(),
-            moved.partition.1.to_string(),
+            moved.topic.clone(),
+            moved.partition.to_string(),
             moved.from.map_or(NONE.to_owned(), |from| from.to_string()),
             moved.to.to_string(),
-            moved.change(),
+            moved.change.clone(),
         ]
     };
-    time + &format_table(&columns, moves.iter().map(row))
+    time + &format_table(&columns, plan.partitions.iter().map(row))
 }

@@ -43,7 +43,7 @@ pub struct ResetMark {
 pub enum NextCommit {
     /// No client has committed yet.
     Awaited = 0,
-    /// A member that joined after the reset has committed.
+    /// A member that joined after the reset has committed, or the group was stopped before it.
     Member = 1,
     /// A non-member has committed, and may not have seen the reset.
     NonMember = 2,

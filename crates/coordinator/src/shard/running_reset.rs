@@ -34,7 +34,7 @@ impl GroupShard {
         let group_id = self.intern_group_id(&request.commit.group_id);
         let entry = self.groups.get(&group_id).unwrap_or(&unknown);
         // The first attempt's response was lost.
-        let repeated = entry.described_reset(Some(request.id));
+        let repeated = entry.described_reset(Some(request.id), now);
         if !repeated.partitions.is_empty() {
             return self.respond(id, GroupResponse::LastReset(Ok(repeated)));
         }
@@ -54,7 +54,8 @@ impl GroupShard {
     pub(super) fn last_reset(&self, group_id: &str, now: Now) -> LastReset {
         let Some(entry) = self.groups.get(group_id) else { return LastReset::default() };
         let last = entry.reset_partitions().map(|it| it.mark).max_by_key(|it| (it.reset_ms, it.id));
-        entry.described_reset(last.filter(|mark| is_recent(mark, now.wall_ms)).map(|mark| mark.id))
+        let id = last.filter(|mark| is_recent(mark, now.wall_ms)).map(|mark| mark.id);
+        entry.described_reset(id, now)
     }
 
     /// Passes the marks of recent resets on to the offsets that replace them.
@@ -64,7 +65,8 @@ impl GroupShard {
         records: &mut [GroupRecord],
         now: Now,
     ) {
-        let Some(entry) = self.groups.get(request.group_id.as_str()) else { return };
+        let entry = self.groups.get(request.group_id.as_str());
+        let Some(entry) = entry.filter(|entry| entry.offsets.was_reset) else { return };
         let committer =
             if request.generation_id < 0 { NextCommit::NonMember } else { NextCommit::Member };
         for record in records {
@@ -94,6 +96,9 @@ impl GroupShard {
         }
         assert_eq!(records.len(), request.previewed.len(), "a reset must store all its offsets");
         let (mut partitions, mut removed) = (Vec::new(), entry.removed_members());
+        // No client of a stopped group has a position with which it could undo the reset.
+        let is_stopped = request.requires_stopped && !entry.awaits_removed_members(now);
+        let next_commit = if is_stopped { NextCommit::Member } else { NextCommit::Awaited };
         for (record, previewed) in records.iter_mut().zip(&request.previewed) {
             let GroupRecord::OffsetCommit { topic, partition, value: Some(value), .. } = record
             else {
@@ -114,7 +119,7 @@ impl GroupShard {
                 reset_ms: now.wall_ms,
                 from,
                 to: value.offset,
-                next_commit: NextCommit::Awaited,
+                next_commit,
                 removed: Some(mem::take(&mut removed).into()),
             };
             // The notes are missing until this shard's metadata has the topic.
@@ -173,9 +178,19 @@ impl GroupEntry {
         if !request.member_id.is_empty() {
             return self.has_removed(&request.member_id);
         }
-        self.reset_partitions().any(|it| {
-            let has_removed_members = it.mark.removed.is_some_and(|ids| !ids.is_empty());
-            has_removed_members && now.wall_ms < it.mark.reset_ms + ANONYMOUS_FENCE_MS
+        self.reset_partitions().any(|it| it.mark.has_just_removed_members(now))
+    }
+
+    /// Returns whether a reset has just removed the members, and none has rejoined since. The group
+    /// only looks empty: its consumers are running.
+    pub(super) fn awaits_removed_members(&self, now: Now) -> bool {
+        if !self.offsets.was_reset || self.member_count() > 0 {
+            return false;
+        }
+        self.reset_partitions().any(|ResetPartition { mark, .. }| {
+            mark.has_just_removed_members(now)
+                && mark.next_commit != NextCommit::Member
+                && self.uncommitted.assigned_ms <= Some(mark.reset_ms)
         })
     }
 
@@ -208,6 +223,9 @@ impl GroupEntry {
 
     fn check_reset(&self, request: &ResetOffsets) -> Result<(), GroupError> {
         check_group_id(&request.commit.group_id)?;
+        if request.requires_stopped && self.member_count() > 0 {
+            return Err(GroupError::new(ErrorCode::NonEmptyGroup, "it has members again"));
+        }
         if self.protected_topics().is_err() {
             let message = "its members don't commit offsets. Stop them first";
             return Err(GroupError::new(ErrorCode::InvalidRequest, message));
@@ -220,13 +238,21 @@ impl GroupEntry {
         Ok(())
     }
 
-    fn described_reset(&self, id: Option<i64>) -> LastReset {
+    fn described_reset(&self, id: Option<i64>, now: Now) -> LastReset {
         LastReset {
             members: self.member_count(),
+            awaits_members: self.awaits_removed_members(now),
             is_streams: self.streams().is_some()
                 || self.group.protocol_name.as_deref() == Some(STREAMS_PROTOCOL),
             partitions: self.reset_partitions().filter(|it| Some(it.mark.id) == id).collect(),
         }
+    }
+}
+
+impl ResetMark {
+    fn has_just_removed_members(&self, now: Now) -> bool {
+        self.removed.as_ref().is_some_and(|ids| !ids.is_empty())
+            && now.wall_ms < self.reset_ms + ANONYMOUS_FENCE_MS
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tidelog_types::{TopicId, TopicIdPartition, group_config::ReadFromStart};
 
-use super::{GroupShard, group_entry::GroupEntry};
+use super::{GroupShard, GroupSummary, group_entry::GroupEntry};
 use crate::ClusterMetadata;
 use crate::group::modern::named_partitions;
 use crate::group::subscription::Subscription;
@@ -45,6 +45,21 @@ impl TargetEpoch {
         let mut notes = self.notes.clone()?;
         Arc::make_mut(&mut notes).topics.values_mut().for_each(|it| *it = unchanged(it.current));
         Some(TargetEpoch { notes: Some(notes), ..*self }).filter(|it| it != self)
+    }
+}
+
+impl<'a> GroupSummary<'a> {
+    /// Returns the topic and the index of each partition that is assigned to a member.
+    pub fn assigned_partitions(&self) -> impl Iterator<Item = (&'a str, i32)> + use<'a> {
+        let GroupSummary { entry, metadata, .. } = *self;
+        let assigned = entry.assigned_partitions(&**metadata).into_iter();
+        assigned.filter_map(|id| Some((metadata.topic_name(id.topic_id)?, id.partition)))
+    }
+
+    /// Returns the time of the latest assignment, in milliseconds since the epoch.
+    #[must_use]
+    pub fn assigned_ms(&self) -> Option<i64> {
+        self.entry.uncommitted.assigned_ms
     }
 }
 

@@ -3,10 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 pub use super::mirror::{decode, encode};
-use super::tags::DescribeClusterTag;
+use super::{loss::GroupLosses, tags::DescribeClusterTag};
 
 /// The tag of both the request's and the response's field.
 pub const TAG: i32 = DescribeClusterTag::GroupReset as i32;
+/// The most groups that one request describes.
+pub const DESCRIBED_GROUPS_MAX: usize = 100;
 
 /// A request to a group's coordinator. The response is a [`ResetReport`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,6 +21,23 @@ pub struct ResetRequest {
     pub offsets: Vec<PartitionReset>,
     /// Whether the reset fails if a committed offset differs from its `from`.
     pub requires_unchanged: bool,
+    /// Whether the reset fails if the group has members.
+    #[serde(default)]
+    pub requires_stopped: bool,
+    /// Groups to describe in place of `group`. The response is then a [`GroupReport`] for each.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub described: Vec<String>,
+}
+
+/// What a coordinator knows of a group, beyond what Kafka's requests return.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupReport {
+    /// Its last reset and rebalances.
+    pub last_reset: ResetReport,
+    /// What it has missed. `None` if the broker has no list of losses.
+    pub losses: Option<GroupLosses>,
+    /// Topics and partitions without a commit, with the offset at which it began at the latest.
+    pub latest_starts: Vec<(String, i32, i64)>,
 }
 
 /// A group's offset in one partition, before and after a reset.
@@ -39,6 +58,9 @@ pub struct PartitionReset {
 pub struct ResetReport {
     /// The number of members now.
     pub members: usize,
+    /// Whether a reset has just removed the members, and they may still rejoin.
+    #[serde(default)]
+    pub awaits_members: bool,
     /// Whether the members are known to belong to Kafka Streams.
     pub is_streams: bool,
     /// The time of the reset, in milliseconds since 1970.

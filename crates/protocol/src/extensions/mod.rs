@@ -5,6 +5,7 @@ pub mod authorizer;
 pub mod backup;
 pub mod copy_room;
 pub mod disk_users;
+pub mod group_lag;
 pub mod group_reset;
 pub mod growing_topics;
 pub mod loss;

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use tidelog_base::lock;
 use tidelog_coordinator::{
     GroupRequest, GroupResponse,
@@ -11,7 +12,10 @@ use tidelog_coordinator::{
 };
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::extensions::{
-    group_reset::{PartitionReset, ResetReport, ResetRequest, TAG, decode, encode},
+    group_reset::{
+        DESCRIBED_GROUPS_MAX, GroupReport, PartitionReset, ResetReport, ResetRequest, TAG, decode,
+        encode,
+    },
     node_report::NodeProblem,
     problem_kinds::ProblemKind,
 };
@@ -80,14 +84,11 @@ async fn execute(
     let request: ResetRequest = decode(&encoded)
         .ok_or_else(|| Rejection::invalid("the request needs a later release on this node"))?;
     let group = &request.group;
+    if !request.described.is_empty() {
+        return Ok(encode(&describe_all(&broker, &context, &request.described).await?));
+    }
     if request.offsets.is_empty() {
-        broker
-            .require(&context, AclOperation::Describe, Resource::group(group))
-            .map_err(rejection)?;
-        let describe = GroupRequest::DescribeReset(group.clone());
-        let mut report = call(&broker, &context, group, describe).await?;
-        report.rebalances = lock(&broker.metrics.coordinator.rebalance_history).of_group(group);
-        return Ok(encode(&report));
+        return Ok(encode(&describe(&broker, &context, group).await?));
     }
     let mut reset = check(&broker, &context, &request)?;
     if !broker.mirrors.lower_commits(&mut reset.commit.offsets).await.is_empty() {
@@ -102,6 +103,44 @@ async fn execute(
         confirmed.await;
     }
     Ok(encode(&result?))
+}
+
+async fn describe_all(
+    broker: &Broker,
+    context: &RequestContext,
+    groups: &[String],
+) -> Result<Vec<GroupReport>, Rejection> {
+    // Each report may be large, so a request must not repeat a group.
+    if groups.len() > DESCRIBED_GROUPS_MAX || !groups.is_sorted_by(|a, b| a < b) {
+        let why = format!("expected up to {DESCRIBED_GROUPS_MAX} different groups, in order");
+        return Err(Rejection::invalid(why));
+    }
+    let resets = join_all(groups.iter().map(|group| describe(broker, context, group))).await;
+    let listed = broker.listed_losses(context);
+    let starts = Arc::clone(&lock(&broker.metrics.coordinator.latest_starts));
+    let mut reports = Vec::new();
+    for (group, last_reset) in groups.iter().zip(resets) {
+        let starts = starts.get(group.as_str()).into_iter().flatten();
+        let visible = starts.filter(|(topic, ..)| broker.may_list(context, Resource::topic(topic)));
+        reports.push(GroupReport {
+            last_reset: last_reset?,
+            losses: Some(broker.group_losses(context, &listed, group)),
+            latest_starts: visible.cloned().collect(),
+        });
+    }
+    Ok(reports)
+}
+
+async fn describe(
+    broker: &Broker,
+    context: &RequestContext,
+    group: &str,
+) -> Result<ResetReport, Rejection> {
+    broker.require(context, AclOperation::Describe, Resource::group(group)).map_err(rejection)?;
+    let request = GroupRequest::DescribeReset(group.to_owned());
+    let mut report = call(broker, context, group, request).await?;
+    report.rebalances = lock(&broker.metrics.coordinator.rebalance_history).of_group(group);
+    Ok(report)
 }
 
 /// Requires the rights of LeaveGroup and OffsetCommit.
@@ -148,6 +187,7 @@ fn check(
         id: request.id,
         previewed,
         requires_unchanged: request.requires_unchanged,
+        requires_stopped: request.requires_stopped,
     })
 }
 
@@ -169,8 +209,9 @@ async fn call(
     }
 }
 
-fn to_report(LastReset { members, is_streams, partitions }: LastReset) -> ResetReport {
-    let mut report = ResetReport { members, is_streams, ..ResetReport::default() };
+fn to_report(reset: LastReset) -> ResetReport {
+    let LastReset { members, awaits_members, is_streams, partitions } = reset;
+    let mut report = ResetReport { members, awaits_members, is_streams, ..ResetReport::default() };
     for ResetPartition { topic, partition, mark } in partitions {
         let topic = topic.to_string();
         let from = mark.from.map(|from| from.0);
@@ -208,7 +249,10 @@ fn audit(
     let address = context.client_address().ip();
     for offsets in offsets.chunks(AUDITED_PER_LINE) {
         let offsets = Vec::from_iter(offsets.iter().map(show)).join(", ");
-        let change = format!("remove the members of group {} and reset {offsets}", request.group);
+        let change = match request.requires_stopped {
+            true => format!("reset group {} in {offsets}", request.group),
+            false => format!("remove the members of group {} and reset {offsets}", request.group),
+        };
         broker.audit.change(user, address, "DescribeCluster", &change, code);
     }
 }

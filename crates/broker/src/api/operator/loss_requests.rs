@@ -40,7 +40,9 @@ async fn execute(
     match request {
         Some(LossRequest::List) => Ok(encode(&broker.listed_losses(&context))),
         // It has only the entries whose group and topic the user may describe.
-        Some(LossRequest::OfGroup(group)) => Ok(encode(&broker.group_losses(&context, &group))),
+        Some(LossRequest::OfGroup(group)) => {
+            Ok(encode(&broker.group_losses(&context, &broker.listed_losses(&context), &group)))
+        }
         Some(LossRequest::OwnProblems) => {
             let problems = broker.group_problems(&context).into_iter();
             Ok(encode(&Vec::<OwnProblem>::from_iter(

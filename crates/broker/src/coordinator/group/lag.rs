@@ -2,13 +2,12 @@
 //!
 //! A separate thread measures periodically, never on an offset commit. A setting limits the number
 //! of series; those with the largest lag are exported.
-//!
-//! Many consumers commit the offset after their last record, so they never pass the markers and
-//! aborted records that follow it. A group that has only those left has no lag.
+//! [`tidelog_protocol::extensions::group_lag`] has the arithmetic, which the commands share.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     io, mem,
+    ops::Range,
     sync::Arc,
     thread,
 };
@@ -16,22 +15,23 @@ use std::{
 use crossbeam::channel::{Receiver, Sender, bounded};
 use tidelog_base::lock;
 use tidelog_peers::{LogOffsets, NextRecord, OffsetsQuery};
+use tidelog_protocol::extensions::group_lag::{
+    Backlog, FirstUnread, GroupPosition, PartitionProgress, may_have_records,
+};
 use tidelog_types::{Clock, Offset, TopicId, TopicIdPartition};
 use tokio::runtime::{Builder, Runtime};
 
 use super::{
-    lag_coverage, lag_offset_lookup,
-    lag_selection::{GroupOffset, LagInput, Reader},
+    lag_coverage::UncommittedByTopic,
+    lag_offset_lookup,
+    lag_selection::{GroupOffset, LagInput, OffsetKind, Reader},
     stall_detector::{MemberPosition, StallDetector},
 };
 use crate::{
     lifecycle::Cluster,
     metrics::{
-        activity::{
-            self,
-            lag_history::{GroupTopic, LagSample},
-        },
-        groups::GroupMetrics,
+        activity::{self, lag_history::GroupTopic},
+        groups::{GroupMetrics, LatestStarts},
     },
     partition::replica_manager::ReplicaManager,
 };
@@ -62,19 +62,20 @@ pub(super) type Series = (Arc<str>, String, i32);
 /// that offset is unchanged.
 pub(crate) type UnreadCache = BTreeMap<Series, (Offset, NextRecord)>;
 
-pub(super) type LogsByTopic = BTreeMap<Arc<str>, TopicLogs>;
+type LogsByTopic = BTreeMap<Arc<str>, TopicLogs>;
 
 /// The offsets of each of a topic's partitions, if its leader responds.
 #[derive(PartialEq, Eq)]
-pub(super) struct TopicLogs {
+struct TopicLogs {
     topic_id: TopicId,
-    pub partitions: Vec<Option<LogOffsets>>,
+    partitions: Vec<Option<LogOffsets>>,
 }
 
 /// The lags that follow from committed offsets and log offsets. An idle node reuses it.
 #[derive(Default)]
 pub(crate) struct Measurement {
     offsets: Vec<GroupOffset>,
+    uncommitted: UncommittedByTopic,
     logs: LogsByTopic,
     pub lags: Vec<Lag>,
 }
@@ -82,33 +83,52 @@ pub(crate) struct Measurement {
 /// The measured lag of one series.
 pub(crate) struct Lag {
     series: Series,
-    /// The first unread offset. Never below the log start offset: deleted records can't be read.
-    next: Offset,
-    /// The lag from the committed offset, as Kafka's tools count it.
-    records: i64,
+    /// The offset of its [`GroupOffset`].
+    offset: Offset,
+    position: GroupPosition,
     id: TopicIdPartition,
+    log_start_offset: Offset,
     high_watermark: Offset,
     reader: Reader,
 }
 
 impl Lag {
-    /// Returns the records that the group can still read, and the timestamp of the first.
-    fn sample(&self, cache: &UnreadCache) -> LagSample {
-        let unread = cache.get(&self.series).map(|(_, record)| record);
-        if unread.map_or(self.next, |record| record.offset) >= self.high_watermark {
-            return LagSample::CAUGHT_UP;
-        }
-        let oldest_ms = unread.and_then(|record| record.timestamp_ms).filter(|ms| *ms >= 0);
-        LagSample { records: Some(self.high_watermark.0 - self.next.0), oldest_ms }
+    /// Returns the first unread offset that is not deleted.
+    fn next(&self) -> Offset {
+        Offset(self.position.next_offset(self.log_start_offset.0))
+    }
+
+    /// Returns the lag as Kafka's tools count it, with deleted records and markers.
+    fn offsets_behind(&self) -> i64 {
+        self.high_watermark.0.saturating_sub(self.offset.0).max(0)
+    }
+
+    fn is_bound(&self) -> bool {
+        matches!(self.position, GroupPosition::NotAfter(_))
+    }
+
+    fn progress(&self, cache: &UnreadCache) -> PartitionProgress {
+        let found = cache.get(&self.series).filter(|(from, _)| *from == self.next());
+        let first_unread = match found.map(|(_, record)| record) {
+            Some(record) if record.offset >= self.high_watermark => FirstUnread::Absent,
+            Some(NextRecord { timestamp_ms: Some(ms), .. }) => FirstUnread::Timestamp(*ms),
+            _ => FirstUnread::Unknown,
+        };
+        let log = Some(self.log_start_offset.0..self.high_watermark.0);
+        PartitionProgress { position: self.position, log, first_unread }
     }
 
     fn committed(&self) -> Offset {
-        self.high_watermark.plus(-self.records)
+        self.offset.min(self.high_watermark)
     }
 
     /// Returns the position of the member that consumes the partition, if the group has one.
-    fn position(&self, cache: &UnreadCache) -> Option<MemberPosition> {
+    fn member_position(&self, cache: &UnreadCache) -> Option<MemberPosition> {
         let Reader::Member(member) = self.reader else { return None };
+        // A stall's remedy names the record that blocks the member, which a bound doesn't know.
+        if self.is_bound() {
+            return None;
+        }
         let readable = cache.get(&self.series).filter(|(_, record)| record.is_stable);
         Some(MemberPosition {
             series: self.series.clone(),
@@ -139,12 +159,16 @@ impl LagMeter {
         for input in queue {
             let (has_changed, dormant) = match input {
                 Some(input) => {
-                    (current, omitted) =
-                        (runtime.block_on(self.measure(input.offsets)), input.omitted);
+                    current = current.followed_by(input.offsets, input.uncommitted);
+                    runtime.block_on(self.refresh(&mut current));
+                    omitted = input.omitted;
                     (true, input.dormant)
                 }
                 None => (runtime.block_on(self.refresh(&mut current)), None),
             };
+            if has_changed {
+                *lock(&self.metrics.latest_starts) = Arc::new(current.latest_starts());
+            }
             let lags = &current.lags;
             let omitted = omitted + lags.len().saturating_sub(self.series_max);
             self.metrics.lags_omitted.set(omitted as i64);
@@ -153,7 +177,7 @@ impl LagMeter {
             if has_changed || found != cache {
                 (totals, cache) = (current.totals(&found), found);
             }
-            let positions = lags.iter().filter_map(|lag| lag.position(&cache)).collect();
+            let positions = lags.iter().filter_map(|lag| lag.member_position(&cache)).collect();
             *lock(&self.metrics.stalled) = stalls.observe(positions, self.clock.elapsed());
             let in_use = lags.iter().filter(|lag| lag.reader != Reader::Absent);
             let in_use = in_use.map(|lag| &*lag.series.0).collect();
@@ -173,18 +197,26 @@ impl LagMeter {
     }
 
     /// Queries the logs again. Returns whether any has changed.
-    async fn refresh(&self, Measurement { offsets, logs, lags }: &mut Measurement) -> bool {
-        let before = mem::replace(logs, self.query_topics(offsets).await);
-        let has_changed = *logs != before;
-        if has_changed {
-            *lags = ranked_lags(offsets, logs);
+    async fn refresh(&self, measurement: &mut Measurement) -> bool {
+        let Measurement { offsets, uncommitted, logs, lags } = measurement;
+        let committed = offsets.iter().map(|it| it.topic.as_str());
+        let names = committed.chain(uncommitted.keys().map(|(_, topic)| topic.as_str())).collect();
+        let before = mem::replace(logs, self.query_topics(names).await);
+        if *logs == before {
+            return false;
         }
-        has_changed
+        for ((_, topic), partitions) in uncommitted.iter_mut() {
+            if let Some(topic) = logs.get(topic.as_str()) {
+                partitions.observe(&topic.partitions);
+            }
+        }
+        let bounds = uncommitted.iter().flat_map(|(key, partitions)| partitions.bounds(key));
+        *lags = ranked_lags(offsets.iter().cloned().chain(bounds), logs);
+        true
     }
 
-    async fn query_topics(&self, offsets: &[GroupOffset]) -> LogsByTopic {
+    async fn query_topics(&self, names: BTreeSet<&str>) -> LogsByTopic {
         let all = Arc::clone(&self.replicas.topics());
-        let names = BTreeSet::from_iter(offsets.iter().map(|it| it.topic.as_str()));
         let topics = Vec::from_iter(names.into_iter().filter_map(|name| all.named(name).ok()));
         let ids = topics.iter().flat_map(|it| {
             (0..it.partition_count())
@@ -205,21 +237,21 @@ impl LagMeter {
         cache: &UnreadCache,
     ) -> UnreadCache {
         let (mut found, mut searches) = (UnreadCache::new(), Vec::new());
-        for lag in lags.filter(|lag| lag.next < lag.high_watermark) {
-            let cached = cache
-                .get(&lag.series)
-                .filter(|(next, record)| *next == lag.next && record.offset <= lag.high_watermark);
+        for lag in lags.filter(|lag| lag.next() < lag.high_watermark) {
+            let cached = cache.get(&lag.series).filter(|(next, record)| {
+                *next == lag.next() && record.offset <= lag.high_watermark
+            });
             found.extend(cached.map(|cached| (lag.series.clone(), *cached)));
             match cached {
                 Some((_, record)) if record.is_stable || record.offset == lag.high_watermark => {}
                 Some((_, record)) => searches.push((lag, record.offset)),
-                None => searches.push((lag, lag.next)),
+                None => searches.push((lag, lag.next())),
             }
         }
         searches.truncate(self.series_max + EXTRA_SEARCHES_MAX);
         let results = self.query(searches.iter().map(|(lag, from)| (lag.id, Some(*from)))).await;
         found.extend(searches.into_iter().zip(results).filter_map(|((lag, _), offsets)| {
-            Some((lag.series.clone(), (lag.next, offsets?.next_record?)))
+            Some((lag.series.clone(), (lag.next(), offsets?.next_record?)))
         }));
         found
     }
@@ -247,20 +279,26 @@ impl LagMeter {
         let now_ms = self.clock.wall_ms();
         let (mut records, mut ages) = (Vec::new(), Vec::new());
         for lag in lags {
-            let unread = cache.get(&lag.series).map(|(_, record)| record);
-            let is_caught_up = unread.is_some_and(|record| record.offset >= lag.high_watermark);
+            let progress = lag.progress(&cache);
+            let backlog = progress.backlog();
+            let Some(readable) = backlog.records() else { continue };
             let partition = lag.series.2.to_string();
             let labels = [&*lag.series.0, lag.series.1.as_str(), partition.as_str()];
-            let age = match unread.and_then(|record| record.timestamp_ms) {
-                Some(..0) => None, // a record without a timestamp has no age
-                Some(ms) => Some(now_ms.saturating_sub(ms).max(0) as f64 / 1000.0),
-                None if is_caught_up || lag.next >= lag.high_watermark => Some(0.0),
+            let age = match (backlog.age_ms(now_ms), progress.first_unread) {
+                (Some(age_ms), _) => Some(age_ms as f64 / 1000.0),
                 // The lookup has failed, so the last value stays.
-                None => self.metrics.lag_seconds.get(labels),
+                (None, FirstUnread::Unknown) => self.metrics.lag_seconds.get(labels),
+                (None, _) => None,
+            };
+            // Without the deleted records, the lag of a stuck group would stop growing, and end its
+            // alert, just when retention overtakes the group.
+            let deleted = match progress.first_unread {
+                FirstUnread::Absent => 0,
+                _ => lag.log_start_offset.0.saturating_sub(lag.offset.0).max(0),
             };
             let labels = labels.map(str::to_owned);
             ages.extend(age.map(|age| (labels.clone(), age)));
-            records.push((labels, if is_caught_up { 0.0 } else { lag.records as f64 }));
+            records.push((labels, readable.saturating_add(deleted) as f64));
         }
         self.metrics.lag_records.replace(records);
         self.metrics.lag_seconds.replace(ages);
@@ -269,31 +307,77 @@ impl LagMeter {
 }
 
 impl Measurement {
-    /// A partition without a commit has no lag, so a total that needs it is unknown.
-    fn totals(&self, cache: &UnreadCache) -> BTreeMap<GroupTopic, LagSample> {
-        let mut counts = partition_counts(&self.offsets);
-        for key in lag_coverage::partly_committed(&self.logs, &self.offsets) {
-            *counts.entry(key).or_default() += 1;
+    /// Begins the next measurement.
+    fn followed_by(self, offsets: Vec<GroupOffset>, mut next: UncommittedByTopic) -> Measurement {
+        for (key, partitions) in &mut next {
+            if let Some(earlier) = self.uncommitted.get(key) {
+                partitions.inherit(earlier);
+            }
         }
-        sum_by_topic(counts, &self.lags, cache)
+        Measurement { offsets, uncommitted: next, ..Measurement::default() }
     }
+
+    /// Sums up the lag of each group in each topic in which it has an offset or a member.
+    fn totals(&self, cache: &UnreadCache) -> BTreeMap<GroupTopic, Backlog> {
+        let committed = self.offsets.iter().map(|it| (&it.group_id, &it.topic));
+        let keys = committed.chain(self.uncommitted.keys().map(|(group, topic)| (group, topic)));
+        let mut by_topic = BTreeMap::from_iter(keys.map(|key| (key, Vec::new())));
+        for lag @ Lag { series: (group_id, topic, _), .. } in &self.lags {
+            by_topic.entry((group_id, topic)).or_default().push(lag);
+        }
+        let with_records = BTreeMap::from_iter(self.logs.iter().map(|(name, topic)| {
+            let logs = topic.partitions.iter().map(|log| log.map(range_of));
+            (&**name, logs.filter(|log| may_have_records(log.as_ref())).count())
+        }));
+        let totals = by_topic.into_iter().map(|((group_id, topic), lags)| {
+            let partitions = lags.into_iter().map(|lag| lag.progress(cache));
+            let count = with_records.get(topic.as_str());
+            let total = count.map(|count| Backlog::of_topic(partitions, *count));
+            ((Arc::clone(group_id), topic.clone()), total.unwrap_or(Backlog::UNKNOWN))
+        });
+        totals.collect()
+    }
+
+    fn latest_starts(&self) -> LatestStarts {
+        let mut starts = LatestStarts::new();
+        for bound in self.uncommitted.iter().flat_map(|(key, partitions)| partitions.bounds(key)) {
+            let GroupOffset { group_id, topic, partition, offset, .. } = bound;
+            starts.entry(group_id).or_default().push((topic, partition, offset.0));
+        }
+        starts
+    }
+}
+
+fn range_of(log: LogOffsets) -> Range<i64> {
+    log.log_start_offset.0..log.high_watermark.0
 }
 
 /// Returns the lags in the partitions whose leaders respond, largest first. The kinds of [`Reader`]
 /// take turns, because abandoned groups have the largest lags.
-fn ranked_lags(offsets: &[GroupOffset], logs: &LogsByTopic) -> Vec<Lag> {
-    let lags = offsets.iter().cloned().filter_map(|progress| {
-        let GroupOffset { group_id, topic, partition, offset, reader } = progress;
+fn ranked_lags(offsets: impl Iterator<Item = GroupOffset>, logs: &LogsByTopic) -> Vec<Lag> {
+    let lags = offsets.filter_map(|progress| {
+        let GroupOffset { group_id, topic, partition, offset, kind, reader } = progress;
         let TopicLogs { topic_id, partitions } = logs.get(topic.as_str())?;
         let LogOffsets { log_start_offset, high_watermark, .. } =
             (*partitions.get(usize::try_from(partition).ok()?)?)?;
+        let position = match kind {
+            OffsetKind::Committed => GroupPosition::Committed(offset.0),
+            OffsetKind::Shared(start) => {
+                let unfinished = high_watermark.0.saturating_sub(offset.max(log_start_offset).0);
+                GroupPosition::Unfinished(start.0, unfinished)
+            }
+            // Until more records arrive, the bound says nothing.
+            OffsetKind::NotAfter if offset >= high_watermark => return None,
+            OffsetKind::NotAfter => GroupPosition::NotAfter(offset.0),
+        };
         let id = TopicIdPartition { topic_id: *topic_id, partition };
-        let records = high_watermark.0.saturating_sub(offset.0).max(0);
-        let (series, next) = ((group_id, topic, partition), offset.max(log_start_offset));
-        Some(Lag { series, next, records, id, high_watermark, reader })
+        let series = (group_id, topic, partition);
+        Some(Lag { series, offset, position, id, log_start_offset, high_watermark, reader })
     });
     let mut lags: Vec<Lag> = lags.collect();
-    lags.sort_by(|a, b| b.records.cmp(&a.records).then_with(|| a.series.cmp(&b.series)));
+    lags.sort_by(|a, b| {
+        b.offsets_behind().cmp(&a.offsets_behind()).then_with(|| a.series.cmp(&b.series))
+    });
     let mut ranks = [0; 3];
     let ranked = lags.into_iter().map(|lag| {
         let kind = match lag.reader {
@@ -302,32 +386,7 @@ fn ranked_lags(offsets: &[GroupOffset], logs: &LogsByTopic) -> Vec<Lag> {
             Reader::Absent => 2,
         };
         ranks[kind] += 1;
-        ((lag.records == 0, ranks[kind], kind), lag)
+        ((lag.offsets_behind() == 0, ranks[kind], kind), lag)
     });
     ranked.collect::<BTreeMap<_, _>>().into_values().collect()
-}
-
-fn partition_counts(offsets: &[GroupOffset]) -> BTreeMap<GroupTopic, usize> {
-    let runs = offsets.chunk_by(|a, b| a.group_id == b.group_id && a.topic == b.topic);
-    runs.map(|run| ((Arc::clone(&run[0].group_id), run[0].topic.clone()), run.len())).collect()
-}
-
-/// Sums the lags of each group in each topic. The sum is unknown if a partition is missing.
-fn sum_by_topic(
-    partition_counts: BTreeMap<GroupTopic, usize>,
-    lags: &[Lag],
-    cache: &UnreadCache,
-) -> BTreeMap<GroupTopic, LagSample> {
-    let mut sums: BTreeMap<(&str, &str), (LagSample, usize)> = BTreeMap::new();
-    for lag @ Lag { series: (group_id, topic, _), .. } in lags {
-        let (sum, count) = sums.entry((group_id, topic)).or_insert((LagSample::CAUGHT_UP, 0));
-        sum.add(lag.sample(cache));
-        *count += 1;
-    }
-    let complete = partition_counts.into_iter().map(|(key, expected)| {
-        let sum = sums.get(&(&*key.0, &*key.1)).filter(|(_, count)| *count == expected);
-        let sample = sum.map(|(sample, _)| *sample).unwrap_or_default();
-        (key, sample)
-    });
-    complete.collect()
 }

@@ -7,11 +7,13 @@ use std::{
 };
 
 use tidelog_peers::{LogOffsets, NextRecord, OffsetsQuery, Request, Response};
+use tidelog_protocol::batch::record_iterator::Records;
 use tidelog_replica::StableRange;
 use tidelog_types::{BatchHeader, BrokerId, Entry, LeaderEpoch, Offset};
 use tokio::{task::JoinSet, time::timeout_at};
 
 use crate::{
+    common::spawn_blocking::spawn_blocking,
     lifecycle::Cluster,
     partition::{
         OffsetSnapshot, Partition, batch_reads::has_records_to_consume,
@@ -26,6 +28,9 @@ const SEARCH_READ_BYTES: [usize; 4] = [1 << 10, 64 << 10, 1 << 20, 4 << 20];
 const COLD_READS_MAX: usize = 64;
 /// The total timeout for one lookup's disk reads.
 const COLD_READS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most bytes of records that one lookup scans, and of one batch. Beyond that, a batch's
+/// timestamp stands for those of its records.
+const SCANNED_BYTES_MAX: (usize, usize) = (64 << 20, 8 << 20);
 /// How long a leader may take to respond.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of queries per request. Limited because heartbeats share the connection.
@@ -127,7 +132,7 @@ pub(crate) async fn look_up(
 ) -> Vec<Option<LogOffsets>> {
     let topics = Arc::clone(&replicas.topics());
     let deadline = Instant::now() + COLD_READS_TIMEOUT;
-    let mut search = RecordSearch { cold_reads_left: COLD_READS_MAX, deadline };
+    let mut search = RecordSearch { cold_reads_left: COLD_READS_MAX, scanned_bytes: 0, deadline };
     let mut results = Vec::with_capacity(queries.len());
     for OffsetsQuery { id, search_from } in queries {
         let partition = topics.with_id(id.topic_id).and_then(|topic| topic.log(id.partition));
@@ -162,12 +167,12 @@ fn only_looks_empty(view: &OffsetSnapshot) -> bool {
 /// Searches for records within the limits of one lookup.
 struct RecordSearch {
     cold_reads_left: usize,
+    scanned_bytes: usize,
     deadline: Instant,
 }
 
 impl RecordSearch {
-    /// Skips markers and aborted records from `offset` on. A record's timestamp is approximated by
-    /// that of its batch.
+    /// Skips markers and aborted records from `offset` on.
     async fn next_record(
         &mut self,
         partition: &Partition,
@@ -190,14 +195,46 @@ impl RecordSearch {
             let Some(batches) = batches.filter(|batches| !batches.is_empty()) else {
                 break;
             };
-            for batch in batches.iter().map(Entry::batch_header) {
-                if has_records_to_consume(&batch, &range.aborts) {
-                    return NextRecord { offset, timestamp_ms: Some(time_of(&batch)), is_stable };
+            for batch in batches {
+                let header = batch.batch_header();
+                if has_records_to_consume(&header, &range.aborts)
+                    && let timestamp_ms @ Some(_) = self.timestamp_from(batch, offset).await
+                {
+                    return NextRecord { offset, timestamp_ms, is_stable };
                 }
-                offset = batch.next_offset();
+                offset = header.next_offset();
             }
         }
         NextRecord { offset, timestamp_ms: None, is_stable: false }
+    }
+
+    /// Returns the timestamp of a batch's first record from `offset` on, unless compaction has left
+    /// none there.
+    async fn timestamp_from(&mut self, batch: Entry, offset: Offset) -> Option<i64> {
+        let header = batch.batch_header();
+        let is_first = offset <= header.base_offset
+            && header.next_offset() == header.base_offset.plus(header.records_count.into())
+            && header.delete_horizon_ms().is_none();
+        let (lookup_bytes_max, batch_bytes_max) = SCANNED_BYTES_MAX;
+        if is_first || header.is_log_append_time() || self.scanned_bytes >= lookup_bytes_max {
+            return Some(time_of(&header));
+        }
+        // Decompression may take milliseconds, and this thread may serve connections.
+        let scan = spawn_blocking(move || {
+            let mut records = Records::open(&batch, batch_bytes_max).ok()?;
+            let first = records.by_ref().map_while(Result::ok).find(|it| it.offset >= offset);
+            Some((first.map(|it| it.timestamp_ms), records.into_decompressed().len()))
+        });
+        match timeout_at(self.deadline.into(), scan).await {
+            Ok(Ok(Some((timestamp_ms, bytes)))) => {
+                self.scanned_bytes += bytes;
+                timestamp_ms
+            }
+            _ => {
+                self.scanned_bytes += batch_bytes_max;
+                Some(time_of(&header))
+            }
+        }
     }
 }
 

@@ -3,10 +3,16 @@
 //!
 //! Architecture invariant: pure.
 
-use std::{cmp::Reverse, sync::Arc};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use tidelog_coordinator::GroupSummary;
 use tidelog_types::Offset;
+
+use super::lag_coverage::{Uncommitted, UncommittedByTopic};
 
 /// The maximum number of committed offsets in one measurement, over all groups.
 const OFFSETS_MAX: usize = 100_000;
@@ -15,6 +21,8 @@ const OFFSETS_MAX: usize = 100_000;
 const IDLE_OFFSETS_MIN: usize = 2_000;
 /// The time without a commit after which a group without members is idle.
 const IDLE_AFTER_MS: i64 = 3_600_000;
+/// The type of a share group.
+const SHARE: &str = "share";
 
 /// A group's committed offset in one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,8 +35,20 @@ pub(crate) struct GroupOffset {
     pub partition: i32,
     /// The offset of the next record to consume.
     pub offset: Offset,
+    /// What the offset stands for.
+    pub kind: OffsetKind,
     /// Who consumes the partition.
     pub reader: Reader,
+}
+
+/// What the offset of a [`GroupOffset`] stands for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OffsetKind {
+    Committed,
+    /// A share group's first unfinished offset, which is this one, plus its finished records.
+    Shared(Offset),
+    /// The group has not committed in the partition, and began there at the latest.
+    NotAfter,
 }
 
 /// Who consumes a partition for a group.
@@ -46,6 +66,7 @@ pub(crate) enum Reader {
 /// The coordinator's state for one measurement.
 pub(crate) struct LagInput {
     pub offsets: Vec<GroupOffset>,
+    pub uncommitted: UncommittedByTopic,
     /// The offsets of dormant groups, unless their earlier measurement stays. They get no series.
     pub dormant: Option<Vec<GroupOffset>>,
     /// The number of committed offsets that are not in `offsets`.
@@ -81,20 +102,53 @@ pub(super) fn select(
         idle_left = idle_left.saturating_sub(if is_idle { added } else { 0 });
         omitted += group.offsets_len().saturating_sub(added);
     }
-    LagInput { offsets, dormant: (with_dormant || idle_left > 0).then_some(dormant), omitted }
+    let dormant = (with_dormant || idle_left > 0).then_some(dormant);
+    LagInput { offsets, uncommitted: uncommitted(&groups), dormant, omitted }
+}
+
+/// Returns the assigned partitions without an offset, up to the limit of a measurement.
+fn uncommitted(groups: &[GroupSummary<'_>]) -> UncommittedByTopic {
+    let (mut found, mut room) = (UncommittedByTopic::new(), OFFSETS_MAX);
+    for group in groups.iter().filter(|group| group.members > 0) {
+        let committed =
+            BTreeSet::from_iter(group.offsets().map(|(topic, index, _)| (topic, index)));
+        let mut by_topic: BTreeMap<&str, BTreeMap<i32, Option<Offset>>> = BTreeMap::new();
+        let missing = group.assigned_partitions().filter(|it| !committed.contains(it));
+        for (topic, partition) in missing.take(room) {
+            by_topic.entry(topic).or_default().insert(partition, None);
+            room -= 1;
+        }
+        // A share group starts in a partition only when a member first fetches from it.
+        let has_started = group.state == "Stable" && group.group_type != SHARE;
+        for (topic, first_ends) in by_topic {
+            let uncommitted = Uncommitted {
+                assigned_ms: group.assigned_ms().filter(|_| has_started),
+                commits_in_topic: committed.range((topic, 0)..(topic, i32::MAX)).next().is_some(),
+                first_ends,
+            };
+            found.insert((group.group_id.into(), topic.to_owned()), uncommitted);
+        }
+    }
+    found
 }
 
 fn offsets_of(group: &GroupSummary<'_>, is_idle: bool) -> impl Iterator<Item = GroupOffset> {
     let group_id: Arc<str> = group.group_id.into();
     let owners = (group.members > 0).then(|| group.owners());
+    let mut share_starts = BTreeMap::new();
+    if group.group_type == SHARE {
+        share_starts.extend(group.first_needed_offsets().map(|it| ((it.0, it.1), it.2)));
+    }
     group.offsets().map(move |(topic, partition, offset)| {
         let reader = match owners.as_ref().map(|owner_of| owner_of(topic, partition)) {
             Some(owner) if owner.is_some() || group.state != "Stable" => Reader::Member(owner),
             None if !is_idle => Reader::Committer,
             _ => Reader::Absent,
         };
+        let start = share_starts.get(&(topic, partition)).copied();
+        let kind = start.map_or(OffsetKind::Committed, OffsetKind::Shared);
         let (group_id, topic) = (Arc::clone(&group_id), topic.to_owned());
-        GroupOffset { group_id, topic, partition, offset, reader }
+        GroupOffset { group_id, topic, partition, offset, kind, reader }
     })
 }
 
@@ -129,7 +183,7 @@ mod tests {
             (5_000, 9_000, false, ("0", 5_001, Some(0), 0)),
             (IDLE_AFTER_MS, 10, false, ("5000", 2_000, None, 3_001)),
         ] {
-            let LagInput { offsets, dormant, omitted } =
+            let LagInput { offsets, dormant, omitted, .. } =
                 select(shard.groups().collect(), now_ms, series_max, with_dormant);
             let dormant = dormant.as_ref().map(Vec::len);
             assert_eq!((&*offsets[0].group_id, offsets.len(), dormant, omitted), expected);

@@ -5,7 +5,10 @@ use std::{
     sync::Arc,
 };
 
-use tidelog_protocol::extensions::activity::{Lag, Window};
+use tidelog_protocol::extensions::{
+    activity::Window,
+    group_lag::{Backlog, Lag},
+};
 
 use super::timeline::Timeline;
 
@@ -17,29 +20,6 @@ const UNCHANGED_AFTER_S: i64 = 2 * Window::FINE_STEP_S;
 /// A group id and a topic name.
 pub(crate) type GroupTopic = (Arc<str>, String);
 
-/// One measurement. It has a timestamp and no age, so that it stays the same for a stopped group.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct LagSample {
-    /// The number of unread records, if it is known.
-    pub records: Option<i64>,
-    /// The timestamp of the oldest unread record, if it is known; `i64::MAX` if there is none.
-    pub oldest_ms: Option<i64>,
-}
-
-impl LagSample {
-    pub const CAUGHT_UP: LagSample = LagSample { records: Some(0), oldest_ms: Some(i64::MAX) };
-
-    /// Adds the lag in another partition.
-    pub fn add(&mut self, other: LagSample) {
-        self.records = self.records.zip(other.records).map(|(a, b)| a.saturating_add(b));
-        self.oldest_ms = self.oldest_ms.min(other.oldest_ms);
-    }
-
-    fn at(self, time_s: i64) -> Lag {
-        Lag { records: self.records, seconds: self.oldest_ms.map(|ms| (time_s - ms / 1000).max(0)) }
-    }
-}
-
 /// The lags of the groups that this node coordinates.
 #[derive(Debug, Default)]
 pub(crate) struct LagHistory {
@@ -47,7 +27,7 @@ pub(crate) struct LagHistory {
     pub current: Arc<Vec<(GroupTopic, Lag)>>,
     /// The latest of the rare measurements of long unused groups. `current` takes precedence.
     pub dormant: Arc<Vec<(GroupTopic, Lag)>>,
-    timelines: BTreeMap<GroupTopic, Timeline<LagSample>>,
+    timelines: BTreeMap<GroupTopic, Timeline<Backlog>>,
 }
 
 impl LagHistory {
@@ -56,7 +36,7 @@ impl LagHistory {
     pub fn record(
         &mut self,
         now_s: i64,
-        samples: BTreeMap<GroupTopic, LagSample>,
+        samples: BTreeMap<GroupTopic, Backlog>,
         in_use: &BTreeSet<&str>,
     ) {
         let mut previous = std::mem::take(&mut self.timelines);
@@ -69,12 +49,12 @@ impl LagHistory {
             timeline.record(now_s, *sample);
             self.timelines.insert(key.clone(), timeline);
         }
-        self.current = Arc::new(samples.into_iter().map(|(key, it)| (key, it.at(now_s))).collect());
+        self.current = lags_at(now_s, samples);
     }
 
     /// Replaces the measurement of the dormant groups.
-    pub fn record_dormant(&mut self, now_s: i64, samples: BTreeMap<GroupTopic, LagSample>) {
-        self.dormant = Arc::new(samples.into_iter().map(|(key, it)| (key, it.at(now_s))).collect());
+    pub fn record_dormant(&mut self, now_s: i64, samples: BTreeMap<GroupTopic, Backlog>) {
+        self.dormant = lags_at(now_s, samples);
     }
 
     /// Returns a group's lag in a topic at the end of each interval, if it has a history.
@@ -83,24 +63,39 @@ impl LagHistory {
         let point = |end_s| {
             let &(changed_s, sample) = timeline.at(end_s)?;
             let measured_s = if end_s - changed_s > UNCHANGED_AFTER_S { end_s } else { changed_s };
-            Some((end_s, sample.at(measured_s)))
+            Some((end_s, sample.at(measured_s * 1000)))
         };
         Some(window.ends().filter_map(point).collect())
     }
 }
 
+fn lags_at(now_s: i64, samples: BTreeMap<GroupTopic, Backlog>) -> Arc<Vec<(GroupTopic, Lag)>> {
+    Arc::new(samples.into_iter().map(|(key, backlog)| (key, backlog.at(now_s * 1000))).collect())
+}
+
 #[cfg(test)]
 mod tests {
+    use tidelog_protocol::extensions::group_lag::{FirstUnread, GroupPosition, PartitionProgress};
+
     use super::*;
 
     #[test]
     fn the_records_of_a_stopped_group_age_and_a_deleted_group_is_forgotten() {
         let (key, mut history): (GroupTopic, _) = (("g".into(), "t".into()), LagHistory::default());
-        let behind = LagSample { records: Some(3), oldest_ms: Some(237_000) };
-        for (now_s, sample) in [(118, LagSample::CAUGHT_UP), (238, behind), (358, behind)] {
+        let behind = PartitionProgress {
+            position: GroupPosition::Committed(0),
+            log: Some(0..3),
+            first_unread: FirstUnread::Timestamp(237_000),
+        }
+        .backlog();
+        for (now_s, sample) in [(118, Backlog::CAUGHT_UP), (238, behind), (358, behind)] {
             history.record(now_s, [(key.clone(), sample)].into(), &BTreeSet::new());
         }
-        let lag = |records, seconds| Lag { records: Some(records), seconds: Some(seconds) };
+        let lag = |records, seconds| Lag {
+            records: Some(records),
+            seconds: Some(seconds),
+            ..Lag::default()
+        };
         let window = Window::before(361, Window::COARSE_STEP_S);
         let expected = vec![(120, lag(0, 0)), (240, lag(3, 1)), (360, lag(3, 123))];
         assert_eq!(history.series(&key, window), Some(expected));
@@ -110,7 +105,7 @@ mod tests {
 
     #[test]
     fn groups_over_the_limit_have_a_lag_but_no_history() {
-        let sample = |id: usize| ((id.to_string().into(), "t".to_owned()), LagSample::CAUGHT_UP);
+        let sample = |id: usize| ((id.to_string().into(), "t".to_owned()), Backlog::CAUGHT_UP);
         let mut history = LagHistory::default();
         history.record(5, (0..=TIMELINES_MAX).map(sample).collect(), &BTreeSet::new());
         let sizes = (history.current.len(), history.timelines.len());

@@ -28,6 +28,29 @@ fn no_commit_of_a_removed_member_undoes_a_reset_at_the_next_coordinator() {
 }
 
 #[test]
+fn a_group_counts_as_running_until_its_removed_members_have_rejoined_or_timed_out() {
+    let delete = || GroupRequest::Delete { group_id: GROUP.to_owned() };
+    for has_rejoined in [false, true] {
+        let mut test = with_partitions(1);
+        test.beat(full("a", 0, &[])).unwrap();
+        assert_eq!(test.mark(stopped_reset(1)), Err(ErrorCode::NonEmptyGroup));
+        test.mark(reset(2, None)).unwrap();
+        assert_eq!(test.mark(stopped_reset(3)).unwrap().next_commit, NextCommit::Awaited);
+        let mut test = test.successor(&compacted(&test.log));
+        test.pass(Duration::from_secs(5));
+        assert_eq!(test.call(delete()), GroupResponse::Delete(ErrorCode::NonEmptyGroup));
+        if has_rejoined {
+            test.beat(full("a", 0, &[])).unwrap();
+            test.beat(full("a", LEAVE_EPOCH, &[])).unwrap();
+        } else {
+            test.pass(Duration::from_secs(45));
+        }
+        assert_eq!(test.mark(stopped_reset(4)).unwrap().next_commit, NextCommit::Member);
+        assert_eq!(test.call(delete()), GroupResponse::Delete(ErrorCode::None));
+    }
+}
+
+#[test]
 fn two_resets_fence_the_removed_member_but_no_consumer_that_assigns_its_partitions() {
     let mut test = with_partitions(1);
     test.beat(full("removed", 0, &[])).unwrap();
@@ -189,7 +212,13 @@ fn reset(id: i64, required: Option<i64>) -> GroupRequest {
         id,
         previewed,
         requires_unchanged,
+        requires_stopped: false,
     })
+}
+
+fn stopped_reset(id: i64) -> GroupRequest {
+    let GroupRequest::ResetOffsets(reset) = reset(id, None) else { unreachable!() };
+    GroupRequest::ResetOffsets(ResetOffsets { requires_stopped: true, ..reset })
 }
 
 impl GroupTest {

@@ -191,7 +191,13 @@ impl StreamsTest {
 
     fn reset_offsets(&mut self) {
         let (commit, id) = (input_commit("", -1, 0), self.group.request_count.cast_signed());
-        let reset = ResetOffsets { commit, id, previewed: vec![None], requires_unchanged: false };
+        let reset = ResetOffsets {
+            commit,
+            id,
+            previewed: vec![None],
+            requires_unchanged: false,
+            requires_stopped: false,
+        };
         let response = self.group.call(GroupRequest::ResetOffsets(reset));
         assert!(matches!(response, GroupResponse::LastReset(Ok(_))), "{response:?}");
     }

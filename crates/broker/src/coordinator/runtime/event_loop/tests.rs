@@ -28,7 +28,7 @@ use crate::{
     coordinator::{
         group::{
             lag::{LagMeter, UnreadCache},
-            lag_selection::{GroupOffset, Reader},
+            lag_selection::{GroupOffset, OffsetKind, Reader},
         },
         runtime::command_queue::{ReplyTo, ResponseReceiver},
     },
@@ -201,7 +201,8 @@ fn topic(name: &str, id: u8) -> TopicSpec {
 }
 
 fn group_offset(group_id: Arc<str>, offset: Offset) -> GroupOffset {
-    GroupOffset { group_id, topic: OFFSETS.into(), partition: 0, offset, reader: Reader::Absent }
+    let (kind, reader) = (OffsetKind::Committed, Reader::Absent);
+    GroupOffset { group_id, topic: OFFSETS.into(), partition: 0, offset, kind, reader }
 }
 
 fn commit_of(topic: &str, topic_id: TopicId, offset: Offset) -> CommitOffsets {
