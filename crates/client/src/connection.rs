@@ -416,7 +416,7 @@ async fn run_client(
     memory: Option<ResponseMemory>,
     arrived: Arc<AtomicUsize>,
 ) {
-    wire.hand_over_from(if memory.is_some() { LARGE_BYTES_MIN } else { usize::MAX });
+    wire.hand_over_from(LARGE_BYTES_MIN);
     let mut reservation = Reservation::new(memory);
     let mut in_flight: VecDeque<(i32, ResponseSender)> = VecDeque::new();
     let ended = poll_fn(|cx| {

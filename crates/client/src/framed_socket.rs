@@ -293,6 +293,8 @@ impl Wire {
         ready!(self.socket.poll_readable(cx))?;
         let (filled, missing) = (self.incoming.body.len(), self.incoming.missing());
         let body = &mut self.incoming.body;
+        // Growing it in steps would copy it. Its pages cost nothing until they are filled.
+        body.reserve_exact(missing);
         body.resize(filled + missing.min(4 * SCRATCH_BYTES), 0);
         let read = self.socket.poll_read(cx, &mut body[filled..]);
         body.truncate(filled + if let Poll::Ready(Ok(count)) = read { count } else { 0 });

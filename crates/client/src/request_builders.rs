@@ -167,8 +167,21 @@ pub fn produce(
     acks: i16,
     timeout_ms: i32,
 ) -> ProduceRequest {
-    let partition = PartitionProduceData::default().with_index(partition).with_records(Some(batch));
-    let topic = TopicProduceData::default().with_name(topic).with_partition_data(vec![partition]);
+    produce_batches(topic, vec![(partition, batch)], acks, timeout_ms)
+}
+
+/// Builds a Produce request from `(partition, batch)` pairs.
+pub fn produce_batches(
+    topic: TopicName,
+    batches: Vec<(i32, Bytes)>,
+    acks: i16,
+    timeout_ms: i32,
+) -> ProduceRequest {
+    let partitions = batches.into_iter().map(|(partition, batch)| {
+        PartitionProduceData::default().with_index(partition).with_records(Some(batch))
+    });
+    let topic =
+        TopicProduceData::default().with_name(topic).with_partition_data(partitions.collect());
     ProduceRequest::default()
         .with_acks(acks)
         .with_timeout_ms(timeout_ms)

@@ -3,8 +3,9 @@
 use std::cmp::Ordering;
 
 use chrono::{DateTime, FixedOffset};
+use memchr::memmem::Finder;
 
-use crate::{Content, DecodedRecord, Field, RecordPart, decimal::Decimal, filter::parse_hex, json};
+use crate::{Content, DecodedRecord, Field, RecordPart, decimal::Digits, filter::parse_hex, json};
 
 /// Each operator, after those that begin with it, and the orderings that satisfy it.
 const OPERATORS: [(&str, Operator); 7] = [
@@ -31,10 +32,12 @@ pub(crate) struct Condition {
     target: Target,
     operator: Operator,
     pub wanted: String,
-    number: Option<Decimal>,
+    is_number: bool,
     time: Option<DateTime<FixedOffset>>,
     /// Whether `wanted` was in quotes, so that strings are compared with it only as text.
     is_quoted: bool,
+    /// What canonical JSON must contain to meet the condition, if that is known.
+    required: Option<Finder<'static>>,
 }
 
 #[derive(Debug, Clone)]
@@ -71,9 +74,12 @@ impl Condition {
         let quoted = unquote(wanted);
         let is_quoted = quoted.is_some();
         let wanted = quoted.unwrap_or_else(|| wanted.to_owned());
-        let number = Decimal::parse(&wanted);
+        let is_number = Digits::parse(&wanted).is_some();
         let time = parse_time(&wanted);
-        Some(Condition { target, operator, wanted, number, time, is_quoted })
+        // Numbers and times have many spellings.
+        let has_one_spelling = matches!(operator, Operator::Equal) && !is_number && time.is_none();
+        let required = has_one_spelling.then(|| Finder::new(&json::escape(&wanted)).into_owned());
+        Some(Condition { target, operator, wanted, is_number, time, is_quoted, required })
     }
 
     /// Returns whether the outcome depends on this part of a record.
@@ -96,8 +102,14 @@ impl Condition {
     }
 
     fn accepts_field(&self, field: &Field<'_>, path: &str) -> bool {
-        match &field.content {
-            Content::Json(json) => json::has_field(json, path, &|token| self.accepts(token)),
+        if !path.is_empty() && field.is_undetected() && !json::has_optional_escape(field.bytes) {
+            // Most records don't match, so it is checked last whether the bytes are JSON at all.
+            return self.required.as_ref().is_none_or(|text| text.find(field.bytes).is_some())
+                && str::from_utf8(field.bytes).is_ok_and(|text| self.accepts_json(text, path))
+                && matches!(field.content(), Content::Json(_));
+        }
+        match field.content() {
+            Content::Json(json) => self.accepts_json(json, path),
             // Only JSON has anything at a path.
             _ if !path.is_empty() => false,
             Content::Text(text) => self.accepts_text(text),
@@ -109,16 +121,14 @@ impl Condition {
         }
     }
 
+    fn accepts_json(&self, json: &str, path: &str) -> bool {
+        json::has_field(json, path, &|token| self.accepts(token))
+    }
+
     /// Tests the first token of a JSON value.
     fn accepts(&self, token: &str) -> bool {
         if let Some(inner) = token.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
-            // Only a string with an escape is copied.
-            if inner.contains('\\')
-                && let Ok(unescaped) = serde_json::from_str::<String>(token)
-            {
-                return self.accepts_text(&unescaped);
-            }
-            return self.accepts_text(inner);
+            return self.accepts_text(json::unquote(token).as_deref().unwrap_or(inner));
         }
         match token {
             // An array's items are tested one by one. The array itself meets only `!=null`.
@@ -133,7 +143,7 @@ impl Condition {
 
     /// Tests a string, which may be a decimal or a timestamp.
     fn accepts_text(&self, text: &str) -> bool {
-        if self.number.is_some() && !self.is_quoted {
+        if self.is_number && !self.is_quoted {
             // Hashes and ids such as 12e3 are no numbers.
             if let Some(ordering) = self.compare_number(text)
                 && !text.contains(['e', 'E'])
@@ -152,8 +162,7 @@ impl Condition {
 
     /// Returns `None` unless both the text and the wanted value are numbers.
     fn compare_number(&self, text: &str) -> Option<Ordering> {
-        let wanted = self.number.as_ref()?;
-        Some(Decimal::parse(text)?.compare(wanted))
+        Some(Digits::parse(text)?.cmp(&Digits::parse(&self.wanted)?))
     }
 }
 
@@ -195,8 +204,8 @@ fn split(text: &str) -> Option<Operands<'_>> {
 
 /// Returns the content of a JSON string, or of a text in single quotes.
 fn unquote(text: &str) -> Option<String> {
-    if let Ok(content) = serde_json::from_str(text) {
-        return Some(content);
+    if let Some(content) = json::unquote(text) {
+        return Some(content.into_owned());
     }
     let content = text.strip_prefix('\'')?.strip_suffix('\'')?;
     if content.contains('\'') { None } else { Some(content.to_owned()) }

@@ -1,6 +1,6 @@
 //! Turns keys and values into text, JSON, integers or hex.
 
-use std::{borrow::Cow, fmt::Write as _, str::FromStr, sync::Arc};
+use std::{borrow::Cow, cell::OnceCell, str::FromStr, sync::Arc};
 
 use serde::Serialize;
 use tidelog_protocol::batch::record_iterator::KeyedRecord;
@@ -60,8 +60,8 @@ pub struct DecodedRecord<'a> {
 pub struct Field<'a> {
     /// The bytes as they were fetched.
     pub bytes: &'a [u8],
-    /// What they stand for.
-    pub content: Content<'a>,
+    /// What they stand for. For [`Format::Auto`], it is detected when it is first needed.
+    content: OnceCell<Content<'a>>,
     /// The schema that they name, if they are read by it.
     pub schema: Option<FieldSchema>,
     /// Why they are hex although they have a schema id or another format was chosen.
@@ -104,8 +104,16 @@ pub async fn decode_each(
     mut visit: impl FnMut(usize, &DecodedRecord<'_>),
 ) {
     let subjects = RecordPart::BOTH.map(|part| part.subject(topic));
-    let jobs = Vec::from_iter(records.iter().map(|record| jobs_of(record, formats, &subjects)));
-    let queue = Vec::from_iter(jobs.iter().flatten().flatten());
+    // Each job, after the index of its record and the part that it decodes.
+    let mut jobs = Vec::new();
+    for (index, record) in records.iter().enumerate() {
+        let framed = Framed::of(record);
+        if framed.iter().any(Option::is_some) {
+            let of_record = RecordPart::BOTH.into_iter().zip(jobs_of(framed, formats, &subjects));
+            jobs.extend(of_record.filter_map(|(part, job)| Some((index, part, job?))));
+        }
+    }
+    let queue = Vec::from_iter(jobs.iter().map(|(_, _, job)| job));
     let mut plain = PlainParts::default();
     let mut child = None;
     // Records without schema ids neither start the child nor wait for it.
@@ -115,49 +123,56 @@ pub async fn decode_each(
         plain = schemas.plain_parts(topic).await;
         child = Some(schemas.converse(&queue).await);
     }
-    for (index, (raw, [key_job, value_job])) in records.iter().zip(&jobs).enumerate() {
-        // The child replies in the order of the queue, in which a key precedes its value.
-        let mut key = None;
-        if let Some(bytes) = &raw.key {
-            let job = key_job.as_ref();
-            key = Some(read_field(bytes, formats.key, job, plain.key, &mut child).await);
+    // The child replies in the order of the queue.
+    let mut jobs = jobs.iter().peekable();
+    for (index, raw) in records.iter().enumerate() {
+        let mut record = DecodedRecord {
+            raw,
+            key: raw.key.as_ref().map(|bytes| Field::new(bytes, formats.key)),
+            value: raw.value.as_ref().map(|bytes| Field::new(bytes, formats.value)),
+            lacks_registry: false,
+        };
+        while let Some((_, part, job)) = jobs.next_if(|(of_record, ..)| *of_record == index) {
+            let (field, is_plain) = match part {
+                RecordPart::Key => (&mut record.key, plain.key),
+                RecordPart::Value => (&mut record.value, plain.value),
+            };
+            let field = field.as_mut().expect("a null key or value must have no job");
+            apply_schema(field, job, is_plain, &mut child).await;
+            record.lacks_registry |= field.schema.is_some() && schemas.is_none();
         }
-        let mut value = None;
-        if let Some(bytes) = &raw.value {
-            let job = value_job.as_ref();
-            value = Some(read_field(bytes, formats.value, job, plain.value, &mut child).await);
-        }
-        let has_schema = key.iter().chain(&value).any(|field| field.schema.is_some());
-        let lacks_registry = has_schema && schemas.is_none();
-        visit(index, &DecodedRecord { raw, key, value, lacks_registry });
+        visit(index, &record);
     }
 }
 
-/// Reads a key or value. If it has a job and there is a child, it takes the child's next reply.
+/// Reads a key or value by its schema. If there is a child, it takes the child's next reply.
 /// With `is_plain`, the registry has no subject for this part of the topic's records.
-async fn read_field<'a>(
-    bytes: &'a [u8],
-    format: Format,
-    job: Option<&Job>,
+async fn apply_schema(
+    field: &mut Field<'_>,
+    job: &Job,
     is_plain: bool,
     child: &mut Option<Conversation<'_>>,
-) -> Field<'a> {
-    let Some(&Job { action, id: Some(id), .. }) = job else { return Field::new(bytes, format) };
+) {
+    let id = job.id.expect("a job that decodes must have a schema id");
     match child {
         Some(child) => match child.next().await {
             // The bytes only happen to begin like a schema id.
-            Err(_) if is_plain => Field::new(bytes, format),
-            reply => Field::of_reply(bytes, id, reply),
+            Err(_) if is_plain => {}
+            reply => *field = Field::of_reply(field.bytes, id, reply),
         },
         // Beside a value without a schema, a key of eight bytes is taken for a Java long.
-        None if action == Action::DecodeShortKeyOfPlainValue => Field::new(bytes, format),
-        None => Field::without_registry(bytes, id),
+        None if job.action == Action::DecodeShortKeyOfPlainValue => {}
+        None => *field = Field::without_registry(field.bytes, id),
     }
 }
 
 /// Returns the jobs that decode a record's key and value.
-fn jobs_of(record: &KeyedRecord, formats: Formats, subjects: &[Arc<str>; 2]) -> [Option<Job>; 2] {
-    let [key, value] = Framed::of(record);
+fn jobs_of(
+    framed: [Option<Framed>; 2],
+    formats: Formats,
+    subjects: &[Arc<str>; 2],
+) -> [Option<Job>; 2] {
+    let [key, value] = framed;
     let [key_subject, value_subject] = subjects;
     let key_action = match key.as_ref().is_some_and(|key| key.may_be_long) {
         true if value.is_none() => Action::DecodeShortKeyOfPlainValue,
@@ -203,7 +218,7 @@ impl<'a> DecodedRecord<'a> {
     pub fn undecoded(&self) -> impl Iterator<Item = (RecordPart, &Field<'a>)> {
         let fields =
             RecordPart::BOTH.into_iter().filter_map(|part| Some((part, self.field(part)?)));
-        fields.filter(|(_, field)| field.schema.is_some() && field.content == Content::Hex)
+        fields.filter(|(_, field)| field.schema.is_some() && *field.content() == Content::Hex)
     }
 }
 
@@ -212,10 +227,10 @@ impl<'a> Field<'a> {
     #[must_use]
     pub fn new(bytes: &'a [u8], format: Format) -> Field<'a> {
         let as_it_is =
-            |content| Field { is_converted: false, ..Field::converted(bytes, Ok(content)) };
+            |content| Field { bytes, content, schema: None, problem: None, is_converted: false };
         match format {
-            Format::Auto => as_it_is(detect(bytes)),
-            Format::Text => as_it_is(Content::Text(String::from_utf8_lossy(bytes))),
+            Format::Auto => as_it_is(OnceCell::new()),
+            Format::Text => as_it_is(Content::Text(String::from_utf8_lossy(bytes)).into()),
             Format::Json => {
                 let json = SchemaId::split(bytes).map_or(bytes, |(_, rest)| rest);
                 Field::converted(bytes, json::canonical(json).map(Content::Json))
@@ -242,12 +257,13 @@ impl<'a> Field<'a> {
     }
 
     fn without_registry(bytes: &'a [u8], id: SchemaId) -> Field<'a> {
-        let mut field = Field::new(bytes, Format::Auto);
-        // Binary encodings often happen to be valid UTF-8.
-        if !matches!(field.content, Content::Json(_)) {
-            field.content = Content::Hex;
-        }
-        Field { schema: Some(FieldSchema { id, format: None, type_name: None }), ..field }
+        let content = match detect(bytes) {
+            json @ Content::Json(_) => json,
+            // Binary encodings often happen to be valid UTF-8.
+            _ => Content::Hex,
+        };
+        let schema = Some(FieldSchema { id, format: None, type_name: None });
+        Field { content: content.into(), schema, ..Field::new(bytes, Format::Auto) }
     }
 
     fn converted(bytes: &'a [u8], content: Result<Content<'a>, String>) -> Field<'a> {
@@ -255,13 +271,23 @@ impl<'a> Field<'a> {
             Ok(content) => (content, None),
             Err(why) => (Content::Hex, Some(why)),
         };
-        Field { bytes, content, schema: None, problem, is_converted: true }
+        Field { bytes, content: content.into(), schema: None, problem, is_converted: true }
+    }
+
+    /// Returns what the bytes stand for.
+    pub fn content(&self) -> &Content<'a> {
+        self.content.get_or_init(|| detect(self.bytes))
+    }
+
+    /// Returns whether it is still open if the bytes are JSON, text or hex.
+    pub(crate) fn is_undetected(&self) -> bool {
+        self.content.get().is_none()
     }
 
     /// Returns what a command prints in place of the bytes, if it doesn't print those.
     #[must_use]
     pub fn converted_text(&self) -> Option<Cow<'_, str>> {
-        self.is_converted.then(|| match &self.content {
+        self.is_converted.then(|| match self.content() {
             Content::Text(text) | Content::Json(text) => Cow::Borrowed(&**text),
             Content::Integer(number) => number.to_string().into(),
             Content::Hex => hex(self.bytes).into(),
@@ -299,7 +325,8 @@ fn integer(bytes: &[u8]) -> Result<i64, String> {
 pub fn hex(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(3 * bytes.len());
     for byte in bytes {
-        let _ = write!(text, "{byte:02x} ");
+        let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
+        text.extend([digit(byte >> 4), digit(byte & 15), ' ']);
     }
     text.pop();
     text
@@ -358,8 +385,8 @@ mod tests {
         ] {
             let field = Field::new(bytes, format);
             assert_eq!(
-                (field.content, field.problem.is_some()),
-                (content, has_problem),
+                (field.content(), field.problem.is_some()),
+                (&content, has_problem),
                 "{bytes:?}"
             );
         }

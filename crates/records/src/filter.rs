@@ -17,6 +17,9 @@ pub struct Filter {
     in_text: Spellings,
     in_json: Spellings,
     in_hex: Spellings,
+    /// For each spelling, its pieces between JSON's punctuation. Whatever bytes turn out to be,
+    /// they match only if they have all pieces of a spelling, or an optional escape.
+    pieces: Vec<Spellings>,
     condition: Option<Condition>,
     text: String,
 }
@@ -34,13 +37,16 @@ impl Filter {
             let inside = json::canonical_part(&format!("\"{text}"))[1..].to_owned();
             [text.clone(), json::canonical_part(text), inside, json::escape(text)]
         });
-        Filter {
-            in_json: Spellings::new(in_json.map(String::into_bytes)),
-            in_hex: Spellings::new([text.as_bytes().to_vec()].into_iter().chain(parse_hex(text))),
-            in_text: Spellings::new(plain.into_iter().map(String::into_bytes)),
-            condition: Condition::parse(text),
-            text: text.to_owned(),
-        }
+        let in_json = Spellings::new(in_json.map(String::into_bytes));
+        let in_hex = Spellings::new([text.as_bytes().to_vec()].into_iter().chain(parse_hex(text)));
+        let in_text = Spellings::new(plain.into_iter().map(String::into_bytes));
+        let all = [&in_json, &in_hex, &in_text].into_iter().flat_map(|spellings| &spellings.0);
+        let pieces = BTreeSet::from_iter(all.map(Finder::needle)).into_iter().map(|spelling| {
+            Spellings::new(spelling.split(|byte| json::is_punctuation(*byte)).map(<[u8]>::to_vec))
+        });
+        let pieces = pieces.collect();
+        let condition = Condition::parse(text);
+        Filter { in_text, in_json, in_hex, pieces, condition, text: text.to_owned() }
     }
 
     /// Returns whether every record matches.
@@ -95,7 +101,14 @@ impl Filter {
     }
 
     fn is_in(&self, field: &Field<'_>) -> bool {
-        match &field.content {
+        // Checking JSON takes ten times as long as this.
+        if field.is_undetected()
+            && !self.pieces.iter().any(|pieces| pieces.all_occur_in(field.bytes))
+            && !json::has_optional_escape(field.bytes)
+        {
+            return false;
+        }
+        match field.content() {
             Content::Text(text) => self.in_text.occur_in(text.as_bytes()),
             Content::Json(json) => self.in_json.occur_in(json.as_bytes()),
             Content::Integer(number) => self.in_text.occur_in(number.to_string().as_bytes()),
@@ -112,6 +125,10 @@ impl Spellings {
 
     fn occur_in(&self, bytes: &[u8]) -> bool {
         self.0.iter().any(|finder| finder.find(bytes).is_some())
+    }
+
+    fn all_occur_in(&self, bytes: &[u8]) -> bool {
+        self.0.iter().all(|finder| finder.find(bytes).is_some())
     }
 }
 
@@ -211,6 +228,38 @@ mod tests {
             (b"\xff\x00text", "00 ff", false),
         ] {
             assert_eq!(is_found(value, text).await, expected, "{text}");
+        }
+    }
+
+    #[tokio::test]
+    async fn skipping_bytes_before_they_are_checked_changes_no_result() {
+        let values: [&[u8]; 8] = [
+            ORDER.as_bytes(),
+            br#"{ "status" : "paid", "total" : [ 2.50 , true ], "note": "a\t\"b\" , c" }"#,
+            br#"{"st\u0061tus":"p\u0061id","note":"a\/b"}"#,
+            br#"{"status":"paid","total":2.50"#,
+            br#"{"status":"pa id","total":"2.5"} "#,
+            b"status: paid, a/b\r",
+            b"\0\xff{\"status\":\"paid\"}",
+            b"[ ]",
+        ];
+        let searches = r#"paid|"status":"paid"|status": "paid|:[2.50,true]|[]|a/b|a\/b|a\t\"b|b\r|
+            "b" , c|00 ff|value.status=paid|value.status!=paid|value.total=2.5|value.total=true|
+            value.note=a/b|value.note="a\t\"b\" , c"|value.total>1|value.status=pa id"#;
+        let mut batch = BatchBuilder::new(0);
+        values.iter().for_each(|value| batch.push(0, None, Some(value)));
+        let records =
+            Vec::from_iter(Records::open(&batch.entry(), 1 << 20).unwrap().keyed().flatten());
+        for search in searches.split('|').map(str::trim_start) {
+            let (filter, mut found) = (Filter::new(search), 0);
+            decode_each(None, Formats::default(), ("t", &records), |index, record| {
+                let is_match = filter.matches(record);
+                record.value.as_ref().unwrap().content();
+                assert_eq!(is_match, filter.matches(record), "{search} in value {index}");
+                found += usize::from(is_match);
+            })
+            .await;
+            assert!(found > 0, "{search}");
         }
     }
 

@@ -1,6 +1,6 @@
 //! The jobs that a parent sends to the child process, and the child's replies.
 //!
-//! A request is a session's number and a number of jobs. The child caches schemas for one session.
+//! A request is a session's number and a part with jobs. The child caches schemas for one session.
 //! A job is an action and three parts: the subject, the schema id and the content. A reply is a tag
 //! and two parts: a name and a body. A part is a length and its bytes. Numbers have four bytes,
 //! big-endian.
@@ -108,36 +108,47 @@ impl Action {
     ];
 }
 
-pub(crate) fn write_request(out: &mut impl Write, session: u32, jobs: &[&Job]) -> io::Result<()> {
-    out.write_all(&session.to_be_bytes())?;
-    out.write_all(&(jobs.len() as u32).to_be_bytes())?;
+pub(crate) fn write_request(out: &mut Vec<u8>, session: u32, jobs: &[&Job]) -> io::Result<()> {
+    out.extend(session.to_be_bytes());
+    // The length of the jobs is filled in afterwards.
+    out.extend([0; 4]);
+    let start = out.len();
     for job in jobs {
         let id = job.id.map(SchemaId::prefix).unwrap_or_default();
         write_parts(out, job.action as u8, [job.subject.as_bytes(), &id, &job.content])?;
     }
+    let length = (out.len() - start) as u32;
+    out[start - 4..start].copy_from_slice(&length.to_be_bytes());
     Ok(())
 }
 
 /// Returns the session's number and the jobs.
 pub(crate) fn read_request(input: &mut impl Read) -> io::Result<(u32, Vec<Job>)> {
     let session = u32::from_be_bytes(read_array(input)?);
-    let count = u32::from_be_bytes(read_array(input)?);
-    let jobs = (0..count).map(|_| read_job(input)).collect::<io::Result<_>>()?;
+    let request = Bytes::from(read_part(input)?);
+    let mut rest = &request[..];
+    let mut jobs = Vec::new();
+    let mut subject = Arc::<str>::from("");
+    while !rest.is_empty() {
+        let [code] = read_array(&mut rest)?;
+        let action = Action::ALL.into_iter().find(|action| *action as u8 == code);
+        let subject_bytes = split_part(&mut rest)?;
+        if subject.as_bytes() != subject_bytes {
+            subject = String::from_utf8_lossy(subject_bytes).into();
+        }
+        jobs.push(Job {
+            action: action.ok_or(io::ErrorKind::InvalidData)?,
+            subject: Arc::clone(&subject),
+            id: SchemaId::split(split_part(&mut rest)?).map(|(id, _)| id),
+            content: request.slice_ref(split_part(&mut rest)?),
+        });
+    }
     Ok((session, jobs))
 }
 
-fn read_job(input: &mut impl Read) -> io::Result<Job> {
-    let [code] = read_array(input)?;
-    let action = Action::ALL.into_iter().find(|action| *action as u8 == code);
-    let subject = read_part(input)?;
-    let id = read_part(input)?;
-    let content = read_part(input)?;
-    Ok(Job {
-        action: action.ok_or(io::ErrorKind::InvalidData)?,
-        subject: String::from_utf8_lossy(&subject).into(),
-        id: SchemaId::split(&id).map(|(id, _)| id),
-        content: content.into(),
-    })
+fn split_part<'a>(input: &mut &'a [u8]) -> io::Result<&'a [u8]> {
+    let length = u32::from_be_bytes(read_array(input)?) as usize;
+    Ok(input.split_off(..length).ok_or(io::ErrorKind::InvalidData)?)
 }
 
 /// Returns the status and the body with which the parent's registry responds to a GET request.

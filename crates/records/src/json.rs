@@ -2,8 +2,10 @@
 
 use std::{borrow::Cow, iter};
 
-use memchr::memchr2;
-use serde::de::IgnoredAny;
+use memchr::memchr_iter;
+
+pub use crate::json_syntax::unquote;
+use crate::json_syntax::{ValidJson, check, end_of_plain_text, is_optional_escape};
 
 /// JSON is indented no deeper than this, or its size could grow quadratically.
 const INDENT_MAX: usize = 12;
@@ -31,7 +33,7 @@ pub fn tokens(mut json: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-fn is_punctuation(byte: u8) -> bool {
+pub(crate) fn is_punctuation(byte: u8) -> bool {
     matches!(byte, b'{' | b'}' | b'[' | b']' | b':' | b',')
 }
 
@@ -41,14 +43,16 @@ fn is_space(token: &str) -> bool {
 
 fn string_length(bytes: &[u8]) -> usize {
     let mut position = 1;
-    while let Some(found) = bytes.get(position..).and_then(|rest| memchr2(b'"', b'\\', rest)) {
-        if bytes[position + found] == b'"' {
-            return position + found + 1;
+    loop {
+        position = end_of_plain_text(bytes, position);
+        match bytes.get(position) {
+            None => return bytes.len(),
+            Some(b'"') => return position + 1,
+            // Skips the backslash and the character that it escapes.
+            Some(b'\\') => position += 2,
+            Some(_) => position += 1,
         }
-        // Skips the backslash and the character that it escapes.
-        position += found + 2;
     }
-    bytes.len()
 }
 
 /// Indents compact JSON, or its beginning.
@@ -79,16 +83,8 @@ pub fn indent(json: &str) -> String {
 /// # Errors
 /// Says where it is invalid.
 pub fn canonical(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
-    let text = str::from_utf8(bytes).map_err(|_| "invalid JSON: it is not UTF-8")?;
-    serde_json::from_str::<IgnoredAny>(text).map_err(|error| {
-        match (error.line(), error.column()) {
-            _ if text.trim_ascii().is_empty() => "invalid JSON: it is empty".to_owned(),
-            _ if error.is_eof() => "invalid JSON: it ends too early".to_owned(),
-            (1, column) => format!("invalid JSON at column {column}"),
-            (line, column) => format!("invalid JSON at line {line}, column {column} of the JSON"),
-        }
-    })?;
-    if !bytes.iter().any(|byte| byte.is_ascii_whitespace() || *byte == b'\\') {
+    let ValidJson { text, is_canonical } = check(bytes, |_| {})?;
+    if is_canonical {
         return Ok(text.into());
     }
     let mut compact = String::with_capacity(text.len());
@@ -96,26 +92,22 @@ pub fn canonical(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
     Ok(compact.into())
 }
 
-/// Splits a canonical object or array into the texts of its values. In an object, each follows its
-/// quoted name.
-#[must_use]
-pub fn children(json: &str) -> Vec<&str> {
-    let mut found = Vec::new();
-    let mut depth = 0;
-    let mut start = "{".len();
-    let mut position = 0;
-    for token in tokens(json) {
-        let end = position + token.len();
-        if depth == 1 && matches!(token, "," | ":" | "}" | "]") {
-            if start < position {
-                found.push(&json[start..position]);
-            }
-            start = end;
-        }
-        depth += nesting_change(token);
-        position = end;
-    }
-    found
+/// Returns false if [`canonical`] would change nothing in these bytes but whitespace. That is next
+/// to punctuation, so all text between two punctuation marks then stays as it is.
+pub(crate) fn has_optional_escape(bytes: &[u8]) -> bool {
+    let mut letters = memchr_iter(b'\\', bytes).filter_map(|position| bytes.get(position + 1));
+    letters.any(|letter| is_optional_escape(*letter))
+}
+
+/// Checks JSON, and splits an object or array into the texts of its values. In an object, each
+/// follows its quoted name.
+///
+/// # Errors
+/// Says where it is invalid.
+pub fn children(bytes: &[u8]) -> Result<Vec<&str>, String> {
+    let mut ranges = Vec::with_capacity(16);
+    let ValidJson { text, .. } = check(bytes, |range| ranges.push(range))?;
+    Ok(ranges.into_iter().map(|range| &text[range]).collect())
 }
 
 /// Returns how many more objects and arrays a part of a document opens than it closes.
@@ -140,29 +132,33 @@ pub(crate) fn canonical_part(part: &str) -> String {
 }
 
 fn canonical_token(token: &str) -> Cow<'_, str> {
-    if !token.starts_with('"') || !token.contains('\\') {
+    if !token.starts_with('"') || !has_optional_escape(token.as_bytes()) {
         return token.into();
     }
-    if let Ok(text) = serde_json::from_str::<String>(token) {
-        return format!("\"{}\"", escape(&text)).into();
+    if let Some(text) = unquote(token) {
+        return quote(&text).into();
     }
     // A part of a document may end inside a string.
-    if let Ok(text) = serde_json::from_str::<String>(&format!("{token}\"")) {
+    if let Some(text) = unquote(&format!("{token}\"")) {
         return format!("\"{}", escape(&text)).into();
     }
     token.into()
 }
 
+fn quote(text: &str) -> String {
+    serde_json::to_string(text).expect("a string must be valid JSON")
+}
+
 /// Returns text as it appears between the quotes of a canonical string.
 pub(crate) fn escape(text: &str) -> String {
-    let quoted = serde_json::Value::from(text).to_string();
+    let quoted = quote(text);
     quoted[1..quoted.len() - 1].to_owned()
 }
 
-/// Returns whether canonical JSON has a value at the dotted `path` whose first token `is_wanted`.
-/// An array's index may be left out, which selects every item.
+/// Returns whether JSON has a value at the dotted `path` whose first token `is_wanted`. An array's
+/// index may be left out, which selects every item. The JSON's strings must be canonical.
 pub(crate) fn has_field(json: &str, path: &str, is_wanted: &dyn Fn(&str) -> bool) -> bool {
-    let mut rest = tokens(json).filter(|token| !matches!(*token, "," | ":"));
+    let mut rest = tokens(json).filter(|token| !matches!(*token, "," | ":") && !is_space(token));
     rest.next().is_some_and(|first| find(first, &mut rest, path, 0, is_wanted))
 }
 
@@ -237,6 +233,14 @@ mod tests {
         let expected = r#"{"b":[1.00000000000000001,"a b"],"ü/":"\"\u000a\ud800"}"#;
         assert_eq!(canonical(written).unwrap(), expected);
         assert_eq!(canonical(b"{\"a\":").unwrap_err(), "invalid JSON: it ends too early");
+    }
+
+    #[test]
+    fn children_are_the_names_and_values_of_the_outermost_level() {
+        let object = br#" {"a" : [1, {"b":2}], "c":{ } ,"d":"," } "#;
+        let expected = [r#""a""#, r#"[1, {"b":2}]"#, r#""c""#, "{ }", r#""d""#, r#"",""#];
+        assert_eq!(children(object).unwrap(), expected);
+        assert_eq!(children(b"[[],1]").unwrap(), ["[]", "1"]);
     }
 
     #[test]

@@ -77,7 +77,7 @@ fn push_decoded(line: &mut String, name: &str, field: &Field<'_>) {
     if let Some(schema) = &field.schema {
         *line += &format!(",\"{name}_schema\":{}", json!(schema));
     }
-    *line += &match field.content {
+    *line += &match field.content() {
         Content::Json(_) | Content::Integer(_) => format!(",\"{name}_decoded\":{text}"),
         Content::Text(_) | Content::Hex => format!(",\"{name}_decoded\":{}", json!(text)),
     };

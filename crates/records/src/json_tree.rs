@@ -3,6 +3,7 @@
 //! `serde_json` keeps either only with a feature that would change every crate's output.
 
 use std::{
+    borrow::Cow,
     fmt::{self, Write as _},
     rc::Rc,
     str::FromStr,
@@ -10,7 +11,7 @@ use std::{
 
 use indexmap::IndexMap;
 
-use crate::json::{DEPTH_MAX, tokens};
+use crate::json::{DEPTH_MAX, tokens, unquote};
 
 /// A JSON value. Cloning it copies no members or items. For equality, the spelling of numbers
 /// counts, and the order of members doesn't.
@@ -136,13 +137,13 @@ impl From<&str> for Json {
 impl<'a> TreeBuilder<'a> {
     /// Returns the next value or bracket.
     fn token(&mut self) -> &'a str {
-        for token in tokens(&self.text[self.position..]) {
-            self.position += token.len();
-            if !matches!(token.trim_ascii(), "" | "," | ":") {
-                return token;
-            }
-        }
-        unreachable!("valid JSON closes each of its brackets")
+        let is_skipped = |byte: &u8| matches!(byte, b',' | b':') || byte.is_ascii_whitespace();
+        self.position +=
+            self.text.as_bytes()[self.position..].iter().copied().take_while(is_skipped).count();
+        let token = tokens(&self.text[self.position..]).next();
+        let token = token.expect("valid JSON must close each of its brackets");
+        self.position += token.len();
+        token
     }
 
     /// Returns the next token, unless it is the bracket `close`.
@@ -177,7 +178,8 @@ impl<'a> TreeBuilder<'a> {
     }
 
     fn members(&mut self, depth: usize) -> Result<Members, TreeError> {
-        let mut members = Members::new();
+        // Most records then need no second allocation. Nested objects may be many.
+        let mut members = Members::with_capacity(if depth == 0 { 14 } else { 0 });
         while let Some(quoted) = self.token_before("}") {
             let name = self.string(quoted)?;
             let first = self.token();
@@ -187,14 +189,14 @@ impl<'a> TreeBuilder<'a> {
             }
         }
         if self.dialect.sorts_members {
-            members.sort_keys();
+            members.sort_unstable_keys();
         }
         Ok(members)
     }
 
     fn string(&self, token: &str) -> Result<String, TreeError> {
-        let invalid = |_| self.error("a string has half a surrogate pair".to_owned());
-        serde_json::from_str(token).map_err(invalid)
+        let invalid = || self.error("a string has half a surrogate pair".to_owned());
+        unquote(token).map(Cow::into_owned).ok_or_else(invalid)
     }
 
     fn error(&self, why: String) -> TreeError {

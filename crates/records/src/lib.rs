@@ -6,7 +6,7 @@
 //! * A codec's process never parses a schema, runs a schema library or contacts a registry. A
 //!   child process of the same binary does, with limits on memory and time. `schemas` is its code.
 //! * Decoding doesn't fail. What can't be decoded becomes hex, with the reason.
-//! * Encoding never rounds a decimal or a time, drops a field or guesses a type. It fails instead.
+//! * Encoding never rounds an integer, a decimal or a time, drops a field or guesses a type.
 //! * A child has no secret in its arguments or its environment.
 //! * No record can name a host: it only selects a schema in the configured registry.
 
@@ -19,6 +19,7 @@ mod filter;
 mod job;
 pub mod json;
 mod json_line;
+mod json_syntax;
 pub mod json_tree;
 mod registry;
 mod registry_client;
@@ -44,5 +45,8 @@ pub use schema_id::{RecordPart, SchemaId};
 pub use schemas::built_in_protobuf_files;
 #[cfg(any(test, feature = "test-fuzz"))]
 pub use schemas::fuzz;
-pub use submission::{COMPATIBILITY_LEVELS, REGISTRY_MODES, parse_reference};
+pub use submission::{
+    COMPATIBILITY_LEVELS, REGISTRY_MODES, SchemaCheck, SchemaReference, SchemaSubmission,
+    SchemaVerdict, StoredSchema, parse_reference,
+};
 pub use writing::{SchemaChoice, WriterSchema};

@@ -183,21 +183,22 @@ impl SchemaCodec {
     pub async fn encode(
         &self,
         schema: &WriterSchema,
-        documents: &mut [&mut Vec<u8>],
+        documents: &mut [&mut Bytes],
     ) -> Result<(), (usize, String)> {
         let jobs = Vec::from_iter(documents.iter_mut().map(|json| Job {
             action: Action::Encode,
             subject: Arc::clone(&schema.subject),
             id: Some(schema.id),
-            content: std::mem::take(*json).into(),
+            content: std::mem::take(*json),
         }));
         let queue = Vec::from_iter(&jobs);
+        let prefix = schema.id.prefix();
         let mut conversation = self.converse(&queue).await;
         for (index, document) in documents.iter_mut().enumerate() {
             let reply = conversation.next().await.map_err(|why| (index, why))?;
             let encoded =
                 reply.ok_or_else(|| (index, "the encoder process returned nothing".to_owned()))?;
-            **document = [schema.id.prefix(), encoded.body].concat();
+            **document = [&prefix[..], &encoded.body].concat().into();
         }
         Ok(())
     }

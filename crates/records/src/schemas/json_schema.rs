@@ -3,14 +3,14 @@
 use std::{
     cell::{OnceCell, RefCell},
     cmp::Ordering,
-    collections::BTreeMap,
+    collections::{BTreeMap, HashSet},
 };
 
 use percent_encoding::percent_decode_str;
 use regex_lite::Regex;
 
-use super::json_values::{Json, Members, SchemaMismatch, list};
-use crate::{json::DEPTH_MAX, registry::References};
+use super::json_values::{ByValue, Json, Members, SchemaMismatch, list};
+use crate::{decimal::Digits, json::DEPTH_MAX, registry::References};
 
 /// The keywords that can't be checked. Ignoring them would let a value through that doesn't fit.
 const UNSUPPORTED: [&str; 4] =
@@ -120,7 +120,7 @@ impl JsonSchema {
                 self.add_targets(base, value);
             }
         }
-        for item in schema.items().unwrap_or_default() {
+        for item in schema.as_array().unwrap_or_default() {
             self.add_targets(base, item);
         }
     }
@@ -200,7 +200,7 @@ impl Scope<'_> {
     /// Applies a keyword that concerns every type of value.
     fn check_any(self, keyword: Keyword<'_>, value: &Json) -> Verdict {
         let Keyword { name, operand, schema } = keyword;
-        let operands = operand.items().unwrap_or(std::slice::from_ref(operand));
+        let operands = operand.as_array().unwrap_or(std::slice::from_ref(operand));
         match name {
             "type" if !operands.iter().any(|name| has_type(value, name)) => {
                 let names = Vec::from_iter(operands.iter().filter_map(|name| name.text().ok()));
@@ -284,10 +284,8 @@ impl Scope<'_> {
             },
             ("contains", _) => self.check_contains(keyword, items),
             ("uniqueItems", Json::Bool(true)) => {
-                let is_repeated = |index: &usize| {
-                    items[..*index].iter().any(|item| item.has_same_value(&items[*index]))
-                };
-                match (0..items.len()).find(is_repeated) {
+                let mut seen = HashSet::with_capacity(items.len());
+                match items.iter().position(|item| !seen.insert(ByValue(item))) {
                     Some(index) => Err(SchemaMismatch::new("it repeats an item").within(index)),
                     None => Ok(()),
                 }
@@ -318,7 +316,7 @@ impl Scope<'_> {
     fn check_object(self, keyword: Keyword<'_>, value: &Json, members: &Members) -> Verdict {
         let operand = keyword.operand;
         match keyword.name {
-            "required" => require(operand.items().unwrap_or_default(), members)?,
+            "required" => require(operand.as_array().unwrap_or_default(), members)?,
             "properties" => {
                 for (name, schema) in operand.each_member() {
                     let Some(member) = members.get(name) else { continue };
@@ -380,8 +378,10 @@ impl Scope<'_> {
 
     fn is_match(self, pattern: &str, text: &str) -> bool {
         let mut patterns = self.document.patterns.borrow_mut();
-        let compile = || Regex::new(&translate(pattern)).ok();
-        match patterns.entry(pattern.to_owned()).or_insert_with(compile) {
+        if !patterns.contains_key(pattern) {
+            patterns.insert(pattern.to_owned(), Regex::new(&translate(pattern)).ok());
+        }
+        match &patterns[pattern] {
             Some(regex) => regex.is_match(text),
             None => {
                 self.give_up(format!("the pattern {pattern}"));
@@ -405,10 +405,8 @@ impl Counted {
             _ => return Ok(()),
         };
         // A limit that is not a count restricts nothing.
-        let Some(integer) = operand.number().and_then(|limit| limit.unscaled_at(0)) else {
-            return Ok(());
-        };
-        let Ok(limit) = usize::try_from(integer) else { return Ok(()) };
+        let with_fraction = || usize::try_from(operand.number()?.unscaled_at(0)?).ok();
+        let Some(limit) = operand.as_number().or_else(with_fraction) else { return Ok(()) };
         let count = count();
         if count.cmp(&limit) == refused {
             let why = format!("expected {words} {limit} {}, not {count}", self.unit);
@@ -452,8 +450,8 @@ fn translate(pattern: &str) -> String {
 }
 
 fn has_type(value: &Json, name: &Json) -> bool {
-    match (name.text().unwrap_or_default(), value) {
-        ("integer", _) => value.number().is_some_and(|number| number.unscaled_at(0).is_some()),
+    match (name.as_str().unwrap_or_default(), value) {
+        ("integer", _) => value.digits().is_some_and(Digits::is_integer),
         ("null", Json::Null)
         | ("boolean", Json::Bool(_))
         | ("number", Json::Number(_))
@@ -476,10 +474,14 @@ fn check_number(keyword: Keyword<'_>, value: &Json) -> Verdict {
         "multipleOf" => ("a multiple of", |_| true),
         _ => return Ok(()),
     };
-    let Some(limit) = operand.number() else { return Ok(()) };
-    let fits = value.number().is_some_and(|number| {
-        accepts(number.compare(&limit)) && (name != "multipleOf" || number.is_multiple_of(&limit))
-    });
+    let Some(limit) = operand.digits() else { return Ok(()) };
+    let fits = match name {
+        "multipleOf" => value
+            .number()
+            .zip(operand.number())
+            .is_some_and(|(number, factor)| number.is_multiple_of(&factor)),
+        _ => value.digits().is_some_and(|number| accepts(number.cmp(&limit))),
+    };
     if fits { Ok(()) } else { Err(value.expected(format_args!("{words} {}", operand.describe()))) }
 }
 

@@ -1,11 +1,19 @@
 //! Reads typed values from a JSON tree, and says why a value doesn't fit its schema.
 
-use std::{fmt, str::FromStr};
+use std::{
+    fmt,
+    hash::{Hash, Hasher},
+    str::FromStr,
+};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 
 pub(super) use crate::json_tree::{Json, Members};
-use crate::{decimal::Decimal, json, json_tree::Dialect};
+use crate::{
+    decimal::{Decimal, Digits},
+    json, json_syntax,
+    json_tree::Dialect,
+};
 
 /// How much of a value a message quotes.
 const QUOTED_BYTES_MAX: usize = 40;
@@ -13,6 +21,12 @@ const QUOTED_BYTES_MAX: usize = 40;
 const LISTED_MAX: usize = 12;
 /// The member that names an object's type, where the schema allows several.
 pub(super) const TYPE_MEMBER: &str = "@type";
+
+/// The length up to which a float of 32 bits holds every integer.
+const EXACT_DIGITS_MAX: usize = 7;
+
+/// A key of a hash table that compares as [`Json::has_same_value`] does.
+pub(super) struct ByValue<'a>(pub &'a Json);
 
 /// Why a value doesn't fit its schema, and where.
 #[derive(Debug)]
@@ -37,7 +51,8 @@ impl Json {
     fn parse_with(bytes: &[u8], allows_repeats: bool) -> Result<Json, String> {
         // Sorted members give equal values the same encoding.
         let dialect = Dialect { spell_number: str::to_owned, allows_repeats, sorts_members: true };
-        Json::from_valid(&json::canonical(bytes)?, dialect).map_err(|error| error.why)
+        Json::from_valid(json_syntax::check(bytes, |_| {})?.text, dialect)
+            .map_err(|error| error.why)
     }
 
     /// Returns the member with this name, if it is a string.
@@ -82,6 +97,10 @@ impl Json {
         if let Json::Number(text) = self { Decimal::parse(text) } else { None }
     }
 
+    pub(super) fn digits(&self) -> Option<Digits<'_>> {
+        if let Json::Number(text) = self { Digits::parse(text) } else { None }
+    }
+
     /// Reads a decimal from a number or a string.
     pub(super) fn decimal(&self) -> Result<Decimal, SchemaMismatch> {
         match self.number() {
@@ -98,7 +117,30 @@ impl Json {
         })
     }
 
-    pub(super) fn float<T: FromStr + Copy + Into<f64>>(&self) -> Result<T, SchemaMismatch> {
+    /// Reads a float, unless that changes a number which is written as an integer. A number with a
+    /// fraction or an exponent is rounded, because no float is exactly 0.1.
+    pub(super) fn float<T>(&self) -> Result<T, SchemaMismatch>
+    where
+        T: FromStr + Copy + Into<f64> + fmt::Display,
+    {
+        let nearest = self.nearest_float::<T>()?;
+        if let Json::Number(text) = self
+            && text.len() > EXACT_DIGITS_MAX
+            && !text.contains(['.', 'e', 'E'])
+            // The first is its exact value, and the second has the digits that readers print.
+            && *text != format!("{nearest:.0}")
+            && *text != nearest.to_string()
+        {
+            let bits = 8 * size_of::<T>();
+            return Err(SchemaMismatch::new(format!(
+                "a float of {bits} bits would round {} to {nearest}; add .0 to allow that",
+                self.describe()
+            )));
+        }
+        Ok(nearest)
+    }
+
+    pub(super) fn nearest_float<T: FromStr + Copy + Into<f64>>(&self) -> Result<T, SchemaMismatch> {
         let parsed = match self {
             Json::Number(text) => {
                 text.parse().ok().filter(|number: &T| (*number).into().is_finite())
@@ -124,8 +166,8 @@ impl Json {
                         members.get(name).is_some_and(|other| own.has_same_value(other))
                     })
             }
-            _ => match (self.number(), other.number()) {
-                (Some(own), Some(other)) => own.compare(&other).is_eq(),
+            _ => match (self.digits(), other.digits()) {
+                (Some(own), Some(other)) => own == other,
                 _ => self == other,
             },
         }
@@ -143,6 +185,35 @@ impl Json {
             Json::String(text) => format!("\"{}\"", json::escape(&short(text))),
             Json::Array(_) => "an array".to_owned(),
             Json::Object(_) => "an object".to_owned(),
+        }
+    }
+}
+
+impl PartialEq for ByValue<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.has_same_value(other.0)
+    }
+}
+
+impl Eq for ByValue<'_> {}
+
+impl Hash for ByValue<'_> {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        std::mem::discriminant(self.0).hash(state);
+        match self.0 {
+            Json::Null => {}
+            Json::Bool(value) => value.hash(state),
+            Json::Number(text) => Digits::parse(text).ok_or(text).hash(state),
+            Json::String(text) => text.hash(state),
+            Json::Array(items) => {
+                items.len().hash(state);
+                items.iter().for_each(|item| ByValue(item).hash(state));
+            }
+            // `Json::parse` has sorted the members.
+            Json::Object(members) => {
+                members.len().hash(state);
+                members.iter().for_each(|(name, value)| (name, ByValue(value)).hash(state));
+            }
         }
     }
 }

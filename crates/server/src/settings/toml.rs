@@ -4,7 +4,10 @@
 //! `"wal.queue.max.bytes" = 1048576`. Numbers, booleans and text are all read as text, so that one
 //! check says what is wrong with a value.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use tidelog_types::properties::{Entry, INVALID_TEXT, NO_BREAK_SPACE, SyntaxError};
 use toml::de::{DeTable, DeValue, Error};
@@ -15,35 +18,81 @@ const DUPLICATE: &str = "duplicate key";
 /// Returns all entries in line order, and the file's syntax errors.
 pub fn read(text: &str) -> (Vec<Entry>, Vec<SyntaxError>) {
     let (table, errors) = DeTable::parse_recoverable(text);
-    let mut found = EntryCollector { text, entries: Vec::new(), mistakes: Vec::new() };
-    found.flatten("", table.get_ref());
-    let mut entries = found.entries;
+    let mut found = EntryCollector::collect(text, table.get_ref());
+    let mut entries = std::mem::take(&mut found.entries);
     entries.sort_by_key(|entry| entry.line);
     let mut mistakes = found.mistakes;
+    let mut wrong_lines = BTreeSet::from_iter(mistakes.iter().map(|mistake| mistake.line));
+    // Of repeated keys, the map keeps the last one that it gets.
+    let first_lines = BTreeMap::from_iter(entries.iter().rev().map(|it| (&*it.key, it.line)));
     for error in &errors {
+        let line = found.lines.number_at(&error.span().unwrap_or_default());
         // One typo often causes several errors on a line. Keep the first, which is the most useful.
-        let mistake = to_syntax_error(text, error, &entries);
-        if mistakes.iter().all(|other: &SyntaxError| other.line != mistake.line) {
-            mistakes.push(mistake);
+        if wrong_lines.insert(line) {
+            let what = describe(error, &found.lines, line, &first_lines);
+            mistakes.push(SyntaxError { line, what });
         }
     }
-    entries.retain(|entry| mistakes.iter().all(|mistake| mistake.line != entry.line));
+    entries.retain(|entry| !wrong_lines.contains(&entry.line));
     mistakes.extend(remove_duplicates(&mut entries));
     mistakes.sort_by_key(|mistake| mistake.line);
     (entries, mistakes)
 }
 
+/// The lines of a text.
+struct Lines<'a> {
+    texts: Vec<&'a str>,
+    /// The position after each line break.
+    ends: Vec<usize>,
+    /// The numbers of the lines that begin a table.
+    headers: Vec<usize>,
+}
+
 struct EntryCollector<'a> {
-    text: &'a str,
+    lines: Lines<'a>,
     entries: Vec<Entry>,
     mistakes: Vec<SyntaxError>,
 }
 
-impl EntryCollector<'_> {
+impl<'a> Lines<'a> {
+    fn new(text: &'a str) -> Lines<'a> {
+        let texts = Vec::from_iter(text.lines());
+        let ends = text.match_indices('\n').map(|(position, _)| position + 1).collect();
+        let is_header = |number: &usize| texts[number - 1].trim_start().starts_with('[');
+        let headers = (1..=texts.len()).filter(is_header).collect();
+        Lines { texts, ends, headers }
+    }
+
+    fn number_at(&self, span: &Range<usize>) -> usize {
+        1 + self.ends.partition_point(|end| *end <= span.start)
+    }
+
+    fn text(&self, number: usize) -> &'a str {
+        self.texts.get(number - 1).copied().unwrap_or_default()
+    }
+
+    /// Returns the full key on a line. The parser's duplicate-key error names only its last part.
+    fn key_in(&self, number: usize) -> Option<String> {
+        let earlier = &self.headers[..self.headers.partition_point(|header| *header < number)];
+        let header = earlier.last().map_or("", |header| self.text(*header));
+        let alone = format!("{header}\n{}", self.text(number));
+        let table = DeTable::parse(&alone).ok()?;
+        EntryCollector::collect(&alone, table.get_ref()).entries.pop().map(|entry| entry.key)
+    }
+}
+
+impl<'a> EntryCollector<'a> {
+    fn collect(text: &'a str, table: &DeTable<'_>) -> EntryCollector<'a> {
+        let lines = Lines::new(text);
+        let mut found = EntryCollector { lines, entries: Vec::new(), mistakes: Vec::new() };
+        found.flatten("", table);
+        found
+    }
+
     fn flatten(&mut self, prefix: &str, table: &DeTable<'_>) {
         for (name, value) in table {
             let key = format!("{prefix}{}", name.get_ref());
-            let line = line_at(self.text, &name.span());
+            let line = self.lines.number_at(&name.span());
             let value = match value.get_ref() {
                 DeValue::Table(inner) => {
                     self.flatten(&format!("{key}."), inner);
@@ -75,31 +124,23 @@ impl EntryCollector<'_> {
     }
 }
 
-fn to_syntax_error(text: &str, error: &Error, entries: &[Entry]) -> SyntaxError {
-    let span = error.span().unwrap_or_default();
-    let line = line_at(text, &span);
+/// Words the parser's error. The line is not quoted, because it may hold a secret.
+fn describe(
+    error: &Error,
+    lines: &Lines<'_>,
+    line: usize,
+    first_lines: &BTreeMap<&str, usize>,
+) -> String {
     if error.message() == DUPLICATE
-        && let Some(key) = key_in(text, line)
-        && let Some(first) = entries.iter().find(|entry| entry.key == key)
+        && let Some(key) = lines.key_in(line)
+        && let Some(first) = first_lines.get(&*key)
     {
-        return SyntaxError { line, what: duplicate_message(&key, first.line) };
+        return duplicate_message(&key, *first);
     }
-    if text.lines().nth(line - 1).is_some_and(|line| line.contains('\u{a0}')) {
-        return SyntaxError { line, what: format!("{} ({NO_BREAK_SPACE})", error.message()) };
+    if lines.text(line).contains('\u{a0}') {
+        return format!("{} ({NO_BREAK_SPACE})", error.message());
     }
-    // The line is not quoted, because it may hold a secret.
-    SyntaxError { line, what: error.message().to_owned() }
-}
-
-/// Returns the full key on a line. The parser's duplicate-key error names only its last part.
-fn key_in(text: &str, line: usize) -> Option<String> {
-    let is_header = |text: &&str| text.trim_start().starts_with('[');
-    let header = text.lines().take(line - 1).filter(is_header).last().unwrap_or_default();
-    let alone = format!("{header}\n{}", text.lines().nth(line - 1)?);
-    let table = DeTable::parse(&alone).ok()?;
-    let mut found = EntryCollector { text: &alone, entries: Vec::new(), mistakes: Vec::new() };
-    found.flatten("", table.get_ref());
-    found.entries.pop().map(|entry| entry.key)
+    error.message().to_owned()
 }
 
 /// Reports keys that are distinct in TOML but equal once flattened (quoted, dotted or in a table).
@@ -119,11 +160,6 @@ fn remove_duplicates(entries: &mut Vec<Entry>) -> Vec<SyntaxError> {
 
 fn duplicate_message(key: &str, first: usize) -> String {
     format!("{key} is set here and in line {first}: remove one of them")
-}
-
-fn line_at(text: &str, span: &Range<usize>) -> usize {
-    let before = text.get(..span.start).unwrap_or(text);
-    1 + before.bytes().filter(|byte| *byte == b'\n').count()
 }
 
 #[cfg(test)]
@@ -157,6 +193,15 @@ mod tests {
             "5: e: expected text, a number, true or false",
         ];
         assert_eq!(mistakes, expected);
+    }
+
+    /// Counting the lines again for each key would take minutes.
+    #[test]
+    fn many_keys_and_mistakes_take_linear_time() {
+        let text = String::from_iter((0..10_000).map(|it| format!("k{it} = 1\nk{it} = 2\n")));
+        let (entries, mistakes) = read(&text);
+        let last = SyntaxError { line: 20_000, what: duplicate_message("k9999", 19_999) };
+        assert_eq!((entries.len(), mistakes.last()), (10_000, Some(&last)));
     }
 
     #[test]

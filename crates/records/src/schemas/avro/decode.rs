@@ -30,7 +30,7 @@ impl AvroSchema {
         }
         // The type of a union's record is the branch whose index comes first in the bytes.
         let written_type = match &self.root {
-            Type::Union(branches) => Input(bytes).choose(branches)?,
+            Type::Union(union) => Input(bytes).choose(&union.branches)?,
             root => root,
         };
         Ok(self.record(written_type).map_or("", |(name, _)| name).to_owned())
@@ -55,12 +55,11 @@ impl AvroSchema {
                     self.write(values, input, out)
                 })
             }),
-            Type::Union(branches) => {
-                let branch = input.choose(branches)?;
-                let object_count = || branches.iter().filter(|other| self.is_object(other)).count();
+            Type::Union(union) => {
+                let branch = input.choose(&union.branches)?;
                 match self.record(branch) {
                     // Only its name tells the record from the union's other objects.
-                    Some((name, fields)) if object_count() > 1 => {
+                    Some((name, fields)) if union.has_several_objects(self) => {
                         self.write_record(Some(name), fields, input, out)
                     }
                     _ => self.write(branch, input, out),
@@ -77,7 +76,7 @@ impl AvroSchema {
                 let scale = input.int()?;
                 out.decimal(input.bytes()?, scale.into())
             }
-            Definition::Enum(symbols) => out.scalar(input.choose(symbols)?),
+            Definition::Enum { symbols, .. } => out.scalar(input.choose(symbols)?),
             Definition::Fixed(size, bytes_type) => {
                 write_bytes(*bytes_type, input.take(*size)?, out)
             }

@@ -1,12 +1,13 @@
-//! Encodes JSON as Avro. It reads what `decode` writes, and never rounds a decimal or a time.
+//! Encodes JSON as Avro. It reads what `decode` writes.
 
 use std::cmp::Reverse;
 
 use num_bigint::BigInt;
 use prost_reflect::prost::encoding::encode_varint;
+use smallvec::{SmallVec, smallvec};
 use uuid::Uuid;
 
-use super::{AvroSchema, BytesType, DURATION_FIELDS, Definition, RecordField, Type};
+use super::{AvroSchema, BytesType, DURATION_FIELDS, Definition, RecordField, Type, Union};
 use crate::{
     decimal::precision,
     job::FIELD_BYTES_MAX,
@@ -29,7 +30,7 @@ enum Rank {
     NamedRecord {
         known_members: Reverse<usize>,
     },
-    /// An integer, an array or a map. `decode` writes `@type` for every record beside a map.
+    /// A null, integer, array or map. `decode` writes `@type` for every record beside a map.
     Direct,
     Record {
         known_members: Reverse<usize>,
@@ -39,13 +40,6 @@ enum Rank {
     Float,
     Other,
     Null,
-}
-
-/// A union's record that a value fits.
-struct FittingRecord<'a> {
-    name: &'a str,
-    /// The branch's index and the value.
-    encoded: Vec<u8>,
 }
 
 impl AvroSchema {
@@ -62,7 +56,7 @@ impl AvroSchema {
         if let Type::Bytes(bytes_type) = &self.root {
             return Ok(encoder.bytes(*bytes_type, &json, None)?);
         }
-        let mut out = Vec::new();
+        let mut out = Vec::with_capacity(text.len());
         encoder.write(&self.root, &json, &mut out)?;
         Ok(out)
     }
@@ -82,6 +76,13 @@ impl Encoder<'_> {
             }
             Type::Int(_) => put_long(json.integer::<i32>()?.into(), out),
             Type::Long(_) => put_long(json.integer()?, out),
+            // The user can't change how a schema spells its default.
+            Type::Float if self.defaults > 0 => {
+                out.extend(json.nearest_float::<f32>()?.to_le_bytes())
+            }
+            Type::Double if self.defaults > 0 => {
+                out.extend(json.nearest_float::<f64>()?.to_le_bytes())
+            }
             Type::Float => out.extend(json.float::<f32>()?.to_le_bytes()),
             Type::Double => out.extend(json.float::<f64>()?.to_le_bytes()),
             Type::String { is_uuid } => {
@@ -102,7 +103,7 @@ impl Encoder<'_> {
                     self.write(value_type, value, out).map_err(|mismatch| mismatch.within(key))
                 })?
             }
-            Type::Union(branches) => self.write_union(branches, json, out)?,
+            Type::Union(union) => self.write_union(union, json, out)?,
             Type::Named(index) => self.write_named(*index, json, out)?,
         }
         Ok(())
@@ -135,9 +136,8 @@ impl Encoder<'_> {
                     put_bytes(&decimal.unscaled.to_signed_bytes_be(), out);
                 }
             },
-            Definition::Enum(symbols) => {
-                let position =
-                    symbols.iter().position(|symbol| json.text().is_ok_and(|text| text == symbol));
+            Definition::Enum { symbols, indexes } => {
+                let position = json.as_str().and_then(|symbol| indexes.get(symbol).copied());
                 let unknown = || json.expected(format_args!("one of {}", list(symbols)));
                 put_long(position.ok_or_else(unknown)? as i64, out);
             }
@@ -160,13 +160,21 @@ impl Encoder<'_> {
         members: &Members,
         out: &mut Vec<u8>,
     ) -> Result<(), SchemaMismatch> {
-        let is_known =
-            |name: &str| name == TYPE_MEMBER || fields.iter().any(|field| field.name == name);
-        if let Some(name) = members.keys().find(|name| !is_known(name)) {
+        let mut is_known: SmallVec<[bool; 32]> = smallvec![false; members.len()];
+        let mut values = SmallVec::<[Option<&Json>; 32]>::with_capacity(fields.len());
+        for field in fields {
+            let index = members.get_index_of(&field.name);
+            if let Some(index) = index {
+                is_known[index] = true;
+            }
+            values.push(index.map(|index| &members[index]));
+        }
+        let mut names = members.keys().zip(is_known);
+        if let Some((name, _)) = names.find(|(name, is_known)| !is_known && *name != TYPE_MEMBER) {
             return Err(SchemaMismatch::unknown(name, fields.iter().map(|field| &field.name)));
         }
-        for RecordField { name, field_type, default } in fields {
-            let written = match (members.get(name), default) {
+        for (RecordField { name, field_type, default }, value) in fields.iter().zip(values) {
+            let written = match (value, default) {
                 (Some(value), _) => self.write(field_type, value, out),
                 // A record's default may contain itself.
                 (None, Some(default)) if self.defaults < DEPTH_MAX => {
@@ -185,50 +193,54 @@ impl Encoder<'_> {
     /// Writes the branch that `@type` names, or else the best one that the value fits.
     fn write_union(
         self,
-        branches: &[Type],
+        union: &Union,
         json: &Json,
         out: &mut Vec<u8>,
     ) -> Result<(), SchemaMismatch> {
         if let Some(name) = json.text_of(TYPE_MEMBER)
             && let Some(value) = json.get("value")
-            && let Some(index) =
-                branches.iter().position(|branch| self.scalar_name(branch) == Some(name))
+            && let Some((index, branch)) =
+                union.others(self.schema).find(|(_, branch)| self.scalar_name(branch) == Some(name))
         {
             put_long(index as i64, out);
-            return self.write(&branches[index], value, out);
+            return self.write(branch, value, out);
         }
-        self.require_one_reading(branches, json)?;
+        self.require_one_reading(union, json)?;
         // A default takes the first branch that it fits, in the schema's order.
         let is_default = self.defaults > 0;
-        let mut candidates = Vec::from_iter(branches.iter().enumerate());
-        if !is_default {
-            candidates.sort_by_key(|(_, branch)| self.rank(branch, json));
+        let mut candidates = SmallVec::<[_; 4]>::new();
+        for (index, branch) in union.others(self.schema).chain(union.records_for(self.schema, json))
+        {
+            let rank = if is_default { Rank::Other } else { self.rank(branch, json) };
+            candidates.push(((rank, index), branch));
         }
-        let mut records = Vec::new();
+        candidates.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+        // The names of the records that fit. A record is written only if no other one fits.
+        let mut records = SmallVec::<[&str; 1]>::new();
         let mut first_mismatch = None;
-        for (index, branch) in candidates {
-            let mut encoded = Vec::new();
-            put_long(index as i64, &mut encoded);
-            if let Err(mismatch) = self.write(branch, json, &mut encoded) {
-                first_mismatch.get_or_insert(mismatch);
-            } else if !is_default && let Some((name, _)) = self.schema.record(branch) {
-                // A record is written only if no other one fits.
-                records.push(FittingRecord { name, encoded });
-            } else if records.is_empty() {
-                out.extend(encoded);
-                return Ok(());
+        for ((_, index), branch) in candidates {
+            let record = self.schema.record(branch).filter(|_| !is_default);
+            if record.is_none() && !records.is_empty() {
+                continue;
+            }
+            let start = out.len();
+            put_long(index as i64, out);
+            match (self.write(branch, json, out), record) {
+                (Ok(()), Some((name, _))) => records.push(name),
+                (Ok(()), None) => return Ok(()),
+                (Err(mismatch), _) => {
+                    out.truncate(start);
+                    first_mismatch.get_or_insert(mismatch);
+                }
             }
         }
         match &records[..] {
-            [] => Err(self.union_mismatch(branches, json, first_mismatch)),
-            [only] => {
-                out.extend(&only.encoded);
-                Ok(())
-            }
+            [] => Err(self.union_mismatch(&union.branches, json, first_mismatch)),
+            [_] => Ok(()),
             several => Err(SchemaMismatch::new(format!(
                 "the value matches the union branches {}; add \"{TYPE_MEMBER}\" with one of these \
                  names",
-                list(several.iter().map(|record| record.name))
+                list(several)
             ))),
         }
     }
@@ -251,12 +263,14 @@ impl Encoder<'_> {
     }
 
     /// Rejects text that is both a string, and the JSON of bytes, a decimal or a time.
-    fn require_one_reading(self, branches: &[Type], json: &Json) -> Result<(), SchemaMismatch> {
-        if self.defaults > 0 || json.text().is_err() {
+    fn require_one_reading(self, union: &Union, json: &Json) -> Result<(), SchemaMismatch> {
+        let branches = || union.others(self.schema).map(|(_, branch)| branch);
+        let has_one_scalar = || branches().filter_map(|it| self.scalar_name(it)).nth(1).is_none();
+        if self.defaults > 0 || json.as_str().is_none() || has_one_scalar() {
             return Ok(());
         }
         let mut names = Vec::new();
-        for branch in branches {
+        for branch in branches() {
             let Some(name) = self.scalar_name(branch) else { continue };
             // An enum's symbol and a float's NaN mean the same as the string.
             let means_the_string =
@@ -302,11 +316,12 @@ impl Encoder<'_> {
             };
         }
         match (branch, json) {
-            (Type::Map(_), Json::Object(_))
+            (Type::Null, Json::Null)
+            | (Type::Map(_), Json::Object(_))
             | (Type::Array(_), Json::Array(_))
             | (Type::Int(None) | Type::Long(None), Json::Number(_)) => Rank::Direct,
             (Type::Named(index), Json::String(_))
-                if matches!(self.schema.named[*index].definition, Definition::Enum(_)) =>
+                if matches!(self.schema.named[*index].definition, Definition::Enum { .. }) =>
             {
                 Rank::Symbol
             }
@@ -362,7 +377,8 @@ impl Encoder<'_> {
 
 /// Returns whether `@type` has this full name, or its last part.
 fn is_name(json: &Json, full_name: &str) -> bool {
-    json.text().is_ok_and(|name| name == full_name || Some(name) == full_name.rsplit('.').next())
+    json.as_str()
+        .is_some_and(|name| name == full_name || Some(name) == full_name.rsplit('.').next())
 }
 
 fn uuid(json: &Json) -> Result<Uuid, SchemaMismatch> {

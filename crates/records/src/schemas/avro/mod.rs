@@ -2,9 +2,11 @@
 
 mod decode;
 mod encode;
+mod union;
 
 use std::collections::BTreeMap;
 
+use self::union::Union;
 use super::{
     json_values::Json,
     time::{MICROS, MILLIS, NANOS, TimeType},
@@ -33,7 +35,7 @@ enum Type {
     Bytes(BytesType),
     Array(Box<Type>),
     Map(Box<Type>),
-    Union(Vec<Type>),
+    Union(Union),
     /// An index in [`AvroSchema::named`].
     Named(usize),
 }
@@ -58,7 +60,11 @@ enum Definition {
     Pending,
     Record(Vec<RecordField>),
     VariableDecimal,
-    Enum(Vec<String>),
+    Enum {
+        symbols: Vec<String>,
+        /// The index of each symbol.
+        indexes: BTreeMap<String, usize>,
+    },
     Fixed(usize, BytesType),
 }
 
@@ -95,11 +101,6 @@ impl AvroSchema {
         let Named { full_name, definition } = &self.named[*index];
         if let Definition::Record(fields) = definition { Some((full_name, fields)) } else { None }
     }
-
-    /// Returns whether a type's JSON is an object with fields or entries.
-    fn is_object(&self, avro_type: &Type) -> bool {
-        matches!(avro_type, Type::Map(_)) || self.record(avro_type).is_some()
-    }
 }
 
 impl Parser {
@@ -107,7 +108,7 @@ impl Parser {
         let name = match (json, json.get("type")) {
             (Json::Array(branches), _) => {
                 let branches = branches.iter().map(|branch| self.parse(branch, namespace));
-                return branches.collect::<Result<_, _>>().map(Type::Union);
+                return Ok(Type::Union(Union::new(branches.collect::<Result<_, _>>()?)));
             }
             (Json::String(name), _) | (_, Some(Json::String(name))) => name.as_str(),
             (_, Some(inner)) => return self.parse(inner, namespace),
@@ -156,7 +157,10 @@ impl Parser {
                 for symbol in attribute(json, "symbols")?.items()? {
                     symbols.push(symbol.text()?.to_owned());
                 }
-                Definition::Enum(symbols)
+                // The first of repeated symbols counts.
+                let numbered = symbols.iter().cloned().enumerate().rev();
+                let indexes = numbered.map(|(index, symbol)| (symbol, index)).collect();
+                Definition::Enum { symbols, indexes }
             }
             "fixed" => {
                 let size = attribute(json, "size")?.integer::<u32>()? as usize;

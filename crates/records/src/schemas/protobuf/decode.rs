@@ -19,9 +19,11 @@ impl ProtobufSchema {
     /// Returns the name of the record's message.
     pub fn decode(&self, mut bytes: &[u8], out: &mut JsonWriter) -> Result<String, String> {
         let indexes = read_indexes(&mut bytes);
-        let found = self.messages.iter().find(|message| Some(&message.indexes) == indexes.as_ref());
-        let IndexedMessage { indexes, descriptor } =
-            found.ok_or("the Protobuf message indexes match no message of the schema")?;
+        let find = |indexes| self.messages.binary_search_by_key(&&indexes, |it| &it.indexes).ok();
+        let found = indexes
+            .and_then(find)
+            .ok_or("the Protobuf message indexes match no message of the schema")?;
+        let IndexedMessage { indexes, descriptor } = &self.messages[found];
         let name = descriptor.full_name();
         let message = parse(descriptor.clone(), bytes)?;
         // Any message but the first needs its name to be encoded again.

@@ -1,6 +1,9 @@
 //! Encodes JSON as Protobuf. It reads what `decode` writes, and the field names of Protobuf's JSON.
 
-use std::{collections::HashMap, str::FromStr};
+use std::{
+    collections::{BTreeMap, HashMap},
+    str::FromStr,
+};
 
 use prost_reflect::{
     Cardinality, DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, Syntax,
@@ -35,7 +38,7 @@ impl ProtobufSchema {
                 members.shift_remove(TYPE_MEMBER);
                 (named, fields(&named.descriptor, &members)?)
             }
-            None if self.messages.iter().filter(|message| message.is_top_level()).count() > 1 => {
+            None if self.messages.last().is_some_and(|last| last.indexes[0] > 0) => {
                 let advise = |mismatch| {
                     let why = String::from(mismatch);
                     let name = first.descriptor.full_name();
@@ -45,9 +48,10 @@ impl ProtobufSchema {
             }
             _ => (first, message(&first.descriptor, &json)?),
         };
-        let mut out = Vec::new();
+        let mut out = Vec::with_capacity(text.len());
         put_indexes(&chosen.indexes, &mut out);
-        out.extend(encoded.encode_to_vec());
+        // `encode` would first go through the message to compute its length.
+        encoded.encode_raw(&mut out);
         Ok(out)
     }
 
@@ -94,8 +98,8 @@ fn fields(
     members: &Members,
 ) -> Result<DynamicMessage, SchemaMismatch> {
     let mut message = DynamicMessage::new(descriptor.clone());
-    // The member that has set each field or oneof.
-    let mut given = HashMap::new();
+    // The member that has set each field or oneof, by the number of its first field.
+    let mut given = BTreeMap::new();
     for (name, json) in members {
         let field = descriptor.get_field_by_name(name);
         let Some(field) = field.or_else(|| descriptor.get_field_by_json_name(name)) else {
@@ -106,20 +110,22 @@ fn fields(
             continue;
         }
         // A second value would replace the first.
-        let slot = match field.containing_oneof() {
-            Some(oneof) => oneof.name().to_owned(),
-            None => field.name().to_owned(),
-        };
+        let first_of_oneof = field.containing_oneof().and_then(|oneof| oneof.fields().next());
+        let slot = first_of_oneof.as_ref().unwrap_or(&field).number();
         if let Some(other) = given.insert(slot, name) {
             let why = format!("it can't be set together with {other}");
             return Err(SchemaMismatch::new(why).within(name));
         }
         let value = field_value(&field, json).map_err(|mismatch| mismatch.within(name))?;
         // It is equal to the default, which a field without presence omits.
-        if !field.supports_presence() && is_negative_zero(&value) {
+        if is_negative_zero(&value) && !field.supports_presence() {
             return Err(SchemaMismatch::new("-0 would be written as 0").within(name));
         }
         message.set_field(&field, value);
+    }
+    // Only proto2 has required fields.
+    if descriptor.parent_file().syntax() == Syntax::Proto3 {
+        return Ok(message);
     }
     for field in descriptor.fields() {
         if field.cardinality() == Cardinality::Required && !message.has_field(&field) {
@@ -250,7 +256,7 @@ fn well_known(
     let Some(well_known) = WellKnown::of(descriptor) else { return Ok(None) };
     Ok(Some(match (well_known, json) {
         (WellKnown::Wrapper, _) => as_field(1)?,
-        (WellKnown::Value, _) => as_field(value_field_number(json)?)?,
+        (WellKnown::Value, _) => as_field(value_field_number(json))?,
         (WellKnown::Any, _) => match json.get(TYPE_MEMBER) {
             Some(url) => any(descriptor, url, json)?,
             None => return Ok(None),
@@ -282,18 +288,15 @@ fn well_known(
 }
 
 /// Returns the field of `google.protobuf.Value` that holds this kind of JSON.
-fn value_field_number(json: &Json) -> Result<u32, SchemaMismatch> {
-    Ok(match json {
+fn value_field_number(json: &Json) -> u32 {
+    match json {
         Json::Null => 1,
-        Json::Number(text) if text.parse().is_ok_and(is_rounded) => {
-            return Err(json.expected("a number that a double holds exactly, or a string"));
-        }
         Json::Number(_) => 2,
         Json::String(_) => 3,
         Json::Bool(_) => 4,
         Json::Object(_) => 5,
         Json::Array(_) => 6,
-    })
+    }
 }
 
 fn duration(text: &str) -> Option<NumberedValues> {
@@ -312,10 +315,6 @@ fn date(text: &str) -> Option<NumberedValues> {
 /// Numbers the values from 1.
 fn int32_fields(values: &[i64]) -> NumberedValues {
     (1..).zip(values.iter().map(|value| Value::I32(*value as i32))).collect()
-}
-
-fn is_rounded(integer: i128) -> bool {
-    integer as f64 as i128 != integer
 }
 
 fn any(

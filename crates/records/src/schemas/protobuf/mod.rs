@@ -27,7 +27,7 @@ use crate::registry::References;
 const ROOT: &str = "registered-schema.proto";
 
 pub(super) struct ProtobufSchema {
-    /// The messages that a record may be. The first is the default.
+    /// The messages that a record may be, sorted by their indexes. The first is the default.
     messages: Vec<IndexedMessage>,
 }
 
@@ -76,12 +76,6 @@ impl ProtobufSchema {
         let mut messages = Vec::new();
         number(&mut file_with_messages(root).messages(), &[], &implicit, &mut messages);
         Ok(ProtobufSchema { messages })
-    }
-}
-
-impl IndexedMessage {
-    fn is_top_level(&self) -> bool {
-        self.indexes.len() == 1
     }
 }
 

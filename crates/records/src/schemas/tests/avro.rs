@@ -123,6 +123,10 @@ fn typed_json_is_completed_or_refused_with_its_field() {
         (MILLIS, r#""2026-12-22T13:00:00.0001Z""#, "expected seconds with at most 3 decimal"),
         (r#""string""#, "007", r#""007""#),
         (r#""string""#, "\0\0\0\0\x01\0", "expected JSON, not bytes that are encoded already"),
+        (r#""float""#, "16777217", "a float of 32 bits would round 16777217 to 16777216; add .0"),
+        (r#""float""#, "16777217.0", "16777216.0"),
+        (r#""float""#, "1099511627776", "1099511600000.0"),
+        (r#""float""#, "1099511600000", "1099511600000.0"),
         (r#""float""#, "1e39", "expected a number of 32 bits"),
         (
             &nested,
@@ -158,4 +162,21 @@ fn typed_json_is_completed_or_refused_with_its_field() {
     ] {
         avro(schema).assert_written_as(json, expected);
     }
+}
+
+/// Comparing each with each would take minutes.
+#[test]
+fn wide_records_and_large_unions_take_linear_time() {
+    let each = |item: &dyn Fn(usize) -> String| Vec::from_iter((0..20_000).map(item)).join(",");
+    let field = |index| format!(r#"{{"name":"f{index}","type":"int"}}"#);
+    let wide = format!(r#"{{"type":"record","name":"R","fields":[{}]}}"#, each(&field));
+    let json = format!("{{{}}}", each(&|index| format!(r#""f{index}":1"#)));
+    avro(&wide).assert_equivalent(&[2; 20_000], &json);
+
+    let event =
+        |index| format!(r#"{{"type":"record","name":"E{index}","fields":[{}]}}"#, field(index));
+    let events = format!(r#"{{"type":"array","items":[{}]}}"#, each(&event));
+    let named = format!("[{}]", each(&|index| format!(r#"{{"@type":"E{index}","f{index}":1}}"#)));
+    let unnamed = format!("[{}]", each(&|index| format!(r#"{{"f{index}":1}}"#)));
+    avro(&events).assert_equivalent(&avro(&events).encode(&unnamed).unwrap(), &named);
 }

@@ -67,3 +67,11 @@ fn a_value_is_written_as_it_is_or_refused_with_its_field() {
         source.assert_written_as(bad, reason);
     }
 }
+
+/// Comparing each item with each would take many minutes.
+#[test]
+fn unique_items_take_linear_time() {
+    let items = String::from_iter((0..50_000).map(|id| format!(r#"{{"a":{id},"b":[]}},"#)));
+    let source = Source("JSON", &[], r#"{"uniqueItems":true}"#);
+    source.assert_written_as(&format!(r#"[{items}{{"b":[],"a":7.0}}]"#), "field 50000: it repeats");
+}

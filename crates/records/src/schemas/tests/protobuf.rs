@@ -133,7 +133,7 @@ fn a_value_that_would_change_is_refused() {
     for (json, expected) in [
         (r#"{"d":-0.0}"#, "field d: -0 would be written as 0"),
         (r#"{"m":{"1":"a","01":"b"}}"#, "field m: two of its keys are the same"),
-        (r#"{"v":9007199254740993}"#, "field v: expected a number that a double holds exactly"),
+        (r#"{"v":9007199254740993}"#, "field v: a float of 64 bits would round"),
         (r#"{"t":{"seconds":1,"nanos":-1}}"#, r#"{"t":{"seconds":1,"nanos":-1}"#),
     ] {
         schema.assert_written_as(json, expected);

@@ -16,6 +16,15 @@ struct Comparison<'a> {
     visited: BTreeMap<(&'a Name, &'a Name), Vec<Problem>>,
 }
 
+/// The branches of a reader's union, so that a writer's type is not compared with each.
+#[derive(Default)]
+struct Branches<'a> {
+    unnamed: Vec<&'a Type>,
+    by_full_name: BTreeMap<&'a Name, &'a Type>,
+    /// The named branches, by the last part of their name and of each alias.
+    by_simple_name: BTreeMap<&'a str, Vec<&'a Type>>,
+}
+
 pub(super) fn problems(reader: &AvroSchema, writer: &AvroSchema, sides: &Sides) -> Vec<Problem> {
     Comparison { reader, writer, sides, visited: BTreeMap::new() }.types(&reader.root, &writer.root)
 }
@@ -24,11 +33,18 @@ impl<'a> Comparison<'a> {
     fn types(&mut self, reader: &'a Type, writer: &'a Type) -> Vec<Problem> {
         match (reader, writer) {
             // The writer may have chosen any of its branches.
-            (_, Type::Union(branches)) => {
-                let problems = branches.iter().flat_map(|branch| self.types(reader, branch));
+            (Type::Union(branches), Type::Union(written)) => {
+                let branches = Branches::new(self.reader, branches);
+                let problems = written.iter().flat_map(|branch| self.any_branch(&branches, branch));
                 problems.take(PROBLEMS_MAX).collect()
             }
-            (Type::Union(branches), _) => self.any_branch(branches, writer),
+            (_, Type::Union(written)) => {
+                let problems = written.iter().flat_map(|branch| self.types(reader, branch));
+                problems.take(PROBLEMS_MAX).collect()
+            }
+            (Type::Union(branches), _) => {
+                self.any_branch(&Branches::new(self.reader, branches), writer)
+            }
             (Type::Array(reader, _), Type::Array(writer, _))
             | (Type::Map(reader, _), Type::Map(writer, _)) => self.types(reader, writer),
             (Type::Primitive(reader, _), Type::Primitive(writer, _)) if reads(reader, writer) => {
@@ -41,9 +57,21 @@ impl<'a> Comparison<'a> {
 
     /// Returns no problems if a branch of the reader's union reads the type, and otherwise those of
     /// the first branch that may match.
-    fn any_branch(&mut self, branches: &'a [Type], writer: &'a Type) -> Vec<Problem> {
+    fn any_branch(&mut self, branches: &Branches<'a>, writer: &'a Type) -> Vec<Problem> {
+        let candidates = match writer {
+            Type::Named(name) => {
+                // Many branches may differ only in their namespace.
+                if let Some(same) = branches.by_full_name.get(name)
+                    && self.types(same, writer).is_empty()
+                {
+                    return Vec::new();
+                }
+                branches.by_simple_name.get(name.simple.as_str()).map_or(&[][..], Vec::as_slice)
+            }
+            _ => &branches.unnamed,
+        };
         let mut nearest = None;
-        for branch in branches {
+        for branch in candidates {
             if !self.may_match(branch, writer) {
                 continue;
             }
@@ -148,6 +176,23 @@ impl<'a> Comparison<'a> {
             return vec![Problem::new("ALIAS_AMBIGUOUS", text)];
         }
         self.types(&field.field_type, &first.field_type)
+    }
+}
+
+impl<'a> Branches<'a> {
+    fn new(schema: &'a AvroSchema, branches: &'a [Type]) -> Branches<'a> {
+        let mut all = Branches::default();
+        for branch in branches {
+            let Type::Named(name) = branch else {
+                all.unnamed.push(branch);
+                continue;
+            };
+            all.by_full_name.insert(name, branch);
+            for known_as in [name].into_iter().chain(&schema.definitions[name].aliases) {
+                all.by_simple_name.entry(&known_as.simple).or_default().push(branch);
+            }
+        }
+        all
     }
 }
 
